@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from . import _files, _home, _packages, _results, _versions
+from ._advice import Advisor
 from ._bridge import Bridge, Fields
 from ._errors import ClusterError, JobError, NoWorkerError, SetupError, UntrustedResultError
 from ._nearby import Nearby
@@ -104,6 +105,7 @@ class Calls:
         self.home = _home.Home()
         self.files: _files.Files | None = None
         self.nearby = Nearby(self)
+        self._advisor = Advisor(self.bridge)
         self._batch = batch
         self._trusted = trusted
         # The kinds of calls whose results could not be taken from a neighbour.
@@ -174,6 +176,7 @@ class Calls:
     def _send(self, call: Call, job: Fields) -> None:
         job["ID"] = job["KEY"] = call.key
         call.job = job
+        self._advisor.follow(job, bool(self.wheels))
         self.bridge.send(job, functools.partial(self._hear, call))
 
     def _repeat_at_home(self, call: Call, refusal: UntrustedResultError) -> bool:
@@ -263,6 +266,7 @@ class Calls:
         self._send_due()
         if not self._open:
             self.home.tell_of_left(self._is_closed)
+            self._advisor.ask(is_last=True)
         if self._is_closed and not self._open and not self._unnamed:
             self.bridge.end()
             self._is_over.set()
@@ -440,6 +444,7 @@ class Calls:
         previous = told = None
         while not self._is_over.wait(_ASK_LATER if self._ended else _ASK_FIRST):
             self._look_around()
+            self._advisor.ask(is_last=False)
             oldest = self.open_calls()[:1] if ended == self._ended else []
             ended = self._ended
             job = self.bridge.ask({"TASK": "RESULT", "KEY": oldest[0].key}).result() if oldest else {}

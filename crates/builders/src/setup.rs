@@ -284,7 +284,7 @@ impl Setup {
             let slots = if protocols.is_lab { mutirao_wire::MAX_SLOTS } else { worker.slots };
             services.threads = services.threads.max(slots as usize + CALL_THREADS).min(4096);
             if services.allow_exec {
-                add_abilities(&mut protocols.stock);
+                add_abilities(&mut protocols.stock, &services.services);
             }
         }
         if dir.is_none() {
@@ -335,10 +335,10 @@ impl Setup {
 }
 
 /// Adds what every worker has that runs commands, such as its Pythons.
-pub fn add_abilities(stock: &mut mutirao_wire::needs::Stock) {
+pub fn add_abilities(stock: &mut mutirao_wire::needs::Stock, services: &[Box<dyn mutirao_service::Service>]) {
     let newer = [mutirao_wire::setup::NEED_ONCE, mutirao_wire::checkpoint::NEED_PATHS].map(str::to_owned);
-    for name in [mutirao_wire::setup::NEED.to_owned()].into_iter().chain(mutirao_service::pythons::names()).chain(newer)
-    {
+    let software = [mutirao_service::pythons::names(), mutirao_service::platform::names()].concat();
+    for name in [mutirao_wire::setup::NEED.to_owned()].into_iter().chain(software).chain(newer) {
         // The name is skipped if `--has` already lists it, or if that list is full.
         let _: Result<(), String> = stock.named.add(&name);
     }
@@ -346,6 +346,9 @@ pub fn add_abilities(stock: &mut mutirao_wire::needs::Stock) {
     let _: Result<(), String> = stock.named.add(mutirao_wire::setup::NEED_OUTPUTS);
     if cfg!(unix) {
         let _: Result<(), String> = stock.named.add(mutirao_wire::conda::NEED);
+    }
+    for name in services.iter().flat_map(|service| service.abilities()) {
+        let _: Result<(), String> = stock.named.add(&name);
     }
 }
 

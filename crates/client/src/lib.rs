@@ -14,6 +14,7 @@
 //!   connection     lines over TCP or TLS;  credentials: its token and certificates
 //! ```
 
+pub mod advisor;
 pub mod ask;
 pub mod batches;
 mod client;

@@ -2,6 +2,7 @@
 
 use std::fs::{DirBuilder, File};
 use std::io;
+use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -66,9 +67,21 @@ pub struct Workspace {
     /// For a command with a setup.
     #[doc(hidden)]
     pub setups: Option<super::setup::Access>,
+    pub(super) permit: OnceLock<Permit>,
     /// The time between TERM and KILL, and the time from the request to stop until KILL.
     pub(super) grace: Duration,
     pub(super) time_to_stop: Duration,
+}
+
+type Ask = dyn Fn() -> Result<(), crate::Failure> + Send + Sync;
+
+/// Asks the master whether a command may still begin.
+pub(super) struct Permit(pub(super) AssertUnwindSafe<Box<Ask>>);
+
+impl std::fmt::Debug for Permit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Permit")
+    }
 }
 
 impl Workspace {
@@ -84,6 +97,7 @@ impl Workspace {
             checkpoint: None,
             unkept: OnceLock::new(),
             setups: None,
+            permit: OnceLock::new(),
             grace: STOP_GRACE,
             time_to_stop: STOP_GRACE,
         }
@@ -107,6 +121,12 @@ impl Workspace {
     #[doc(hidden)]
     pub fn environment(&self) -> Option<&super::setup::Environment> {
         self.setups.as_ref()?.environment.as_ref()
+    }
+
+    /// Lets the command begin only if `ask` succeeds after its setup.
+    #[doc(hidden)]
+    pub fn ask_before_command(&self, ask: impl Fn() -> Result<(), crate::Failure> + Send + Sync + 'static) {
+        self.permit.get_or_init(|| Permit(AssertUnwindSafe(Box::new(ask))));
     }
 
     /// Notes that the inputs have arrived. `input`: the name of [`JobFiles::input`].

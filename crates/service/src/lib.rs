@@ -30,6 +30,7 @@ mod files;
 mod inner_call;
 mod interface;
 mod output;
+pub mod platform;
 mod pool;
 mod program;
 pub mod pythons;
@@ -103,6 +104,12 @@ pub trait Service: Send + Sync + 'static {
     #[doc(hidden)]
     fn is_shell(&self) -> bool {
         false
+    }
+
+    /// The names that a worker has because of this service.
+    #[doc(hidden)]
+    fn abilities(&self) -> Vec<String> {
+        Vec::new()
     }
 }
 

@@ -193,6 +193,12 @@ impl Running {
         self.setup_time.lock().expect("no holder of this lock panics")
     }
 
+    /// Call it before the command begins. Fails if the job has gone to another worker during its setup.
+    pub(super) fn ask_to_start(&self) -> Result<(), Failure> {
+        let permit = self.workspace.as_ref().and_then(|workspace| workspace.permit.get());
+        permit.map_or(Ok(()), |permit| (*permit.0)())
+    }
+
     pub(super) fn files(&self) -> Option<&JobFiles> {
         self.workspace.as_ref()?.files()
     }

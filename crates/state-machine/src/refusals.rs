@@ -15,9 +15,38 @@ pub const UNACKNOWLEDGED: &str = " results are not acknowledged; expected ACK of
 /// How the failure of a job begins if the disk of its worker is full.
 pub const DISK_IS_FULL: &str = "the worker has no room for the inputs";
 
-/// A failure in one short line: its `DETAIL`, and the last line that a command has printed on standard error.
+/// How many of the last lines of a command are searched for its error.
+const SEARCHED_LINES: usize = 20;
+
+/// A failure in one short line: its `DETAIL`, and the end of what a command has printed on standard error.
+///
+/// R, Node.js, Java and make print more after the cause. So that end begins at the last line that names an error and is not
+/// indented like a frame of a stack. Without such a line it has the last two.
 pub fn last_error(detail: &str, result: Option<&Json>) -> String {
-    let printed = result.and_then(|result| result.member("STDERR")).map(|text| text.value());
-    let line = printed.as_ref().and_then(|text| text.as_str()?.trim_end().lines().next_back());
-    abridge(&line.map_or_else(|| detail.to_owned(), |line| format!("{detail}: {}", line.trim_start())), 300)
+    let printed = result.and_then(|result| result.member("STDERR")).map(|text| text.value()).unwrap_or_default();
+    let lines = printed.as_str().unwrap_or_default().lines().rev().filter(|line| !line.trim().is_empty());
+    let last_first = Vec::from_iter(lines.take(SEARCHED_LINES));
+    let names_error = |line: &&str| {
+        let line = line.to_lowercase();
+        // `erro` is Portuguese, and begins the English word.
+        !line.starts_with([' ', '\t'])
+            && !line.starts_with("make")
+            && (line.contains("erro") || line.contains("exception"))
+    };
+    let count = last_first.iter().position(names_error).map_or(2, |at| at + 1);
+    let end = Vec::from_iter(last_first.iter().take(count).rev().take(3).map(|line| line.trim())).join(" | ");
+    abridge(&if end.is_empty() { detail.to_owned() } else { format!("{detail}: {end}") }, 300)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_closing_line_does_not_hide_the_cause() {
+        let shown = |printed: &str| last_error("1", Some(&Json::of(&serde_json::json!({"STDERR": printed}))));
+        assert_eq!(shown("loading\nError in f() :\n  no zebra\nHalted\n"), "1: Error in f() : | no zebra | Halted");
+        assert_eq!(shown("Traceback\n  import zebra\nImportError: zebra\n"), "1: ImportError: zebra");
+        assert_eq!(shown("a\nno zebra\n\nbye\n"), "1: no zebra | bye");
+    }
 }

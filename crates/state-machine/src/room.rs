@@ -3,6 +3,7 @@
 
 use mutirao_wire::Needs;
 use mutirao_wire::needs::{MAX_STOCKED, Stock};
+use mutirao_wire::software::is_later_glibc;
 
 /// The free slots, memory and named amounts of a worker.
 #[derive(Clone, Copy, Debug)]
@@ -30,6 +31,11 @@ impl<'a> Room<'a> {
         self.slots
     }
 
+    /// All that the worker has, if it tells that.
+    pub fn whole_stock(&self) -> Option<&'a Stock> {
+        self.stock
+    }
+
     /// The free memory and named amounts, if the worker tells what it has.
     pub fn stock(&self) -> Option<Stock> {
         let stock = self.stock?;
@@ -45,7 +51,8 @@ impl<'a> Room<'a> {
                 // It takes nothing, so any place will do.
                 return has_checkpoints.then_some((0, 0));
             }
-            let at = stocked.iter().position(|(it, _)| it == name)?;
+            let at = stocked.iter().position(|(own, _)| own == name);
+            let at = at.or_else(|| stocked.iter().position(|(own, _)| is_later_glibc(own.as_str(), name.as_str())))?;
             Some((at, count.unwrap_or(stocked[at].1.is_some().into())))
         })
     }
@@ -144,6 +151,12 @@ mod tests {
             let started = std::iter::from_fn(|| room.fits(&named(needs)).then(|| room.take(&named(needs))));
             assert_eq!(started.count(), at_once, "--has {has}, --needs {needs}");
         }
+    }
+
+    #[test]
+    fn a_later_c_library_meets_the_need_for_an_earlier_one() {
+        let fits = |needed| Room::new(1, Some(&stock(0, &["glibc-2-28"]))).fits(&named(needed));
+        assert_eq!(["glibc-2-5", "glibc-2-28", "glibc-2-34"].map(fits), [true, true, false]);
     }
 
     #[test]

@@ -166,6 +166,8 @@ pub enum Extra {
     Loan(crate::LoanId),
     /// `HAS` of each worker of a page, in its order.
     Stocks(Vec<Option<Stock>>),
+    /// Of the explanation of a job.
+    Advice(crate::software::Advice),
 }
 
 #[doc(hidden)]

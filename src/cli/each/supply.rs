@@ -6,6 +6,7 @@ use std::{io, thread};
 
 use crossbeam_channel::{Receiver, Select, TryRecvError};
 use mutirao_cli_support::interrupts::is_interrupted;
+use mutirao_client::advisor::Advisor;
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::record::Record;
 use mutirao_client::engine::saving::folder_of;
@@ -46,6 +47,7 @@ struct Course {
     refused: Problems,
     /// `Some` once the batch has been named to the user, with the exit code of printing that name.
     announced: Option<u8>,
+    advisor: Option<Advisor>,
 }
 
 impl<'a> Jobs<'a> {
@@ -55,6 +57,7 @@ impl<'a> Jobs<'a> {
 
     /// Says what is left to do, and returns the exit code. `ending` comes from the thread that collects.
     pub(super) fn conclude(self, sent: Summary<Numbered>, ending: Ending, watch: &Watch) -> Result<u8, Failure> {
+        drop(self.course.advisor);
         let Ending { code, is_over, is_whole } = ending;
         let code = if sent.is_mixed { code.max(exit::FAILURE) } else { code };
         self.course.refused.name("input");
@@ -79,13 +82,14 @@ impl<'a> Jobs<'a> {
     }
 
     /// Names the batch when its first job is accepted.
-    fn announce(&self, job: &JobId, master: &Connection) -> u8 {
+    fn announce(&mut self, job: &JobId, master: &Connection) -> u8 {
         let args = self.template.args;
         let batch = self.batch.as_str();
         eprintln!("batch {batch}");
         if let Some(note) = nobody_offers(&mut args.request.to.open(), job) {
             eprintln!("note: {note}");
         }
+        self.course.advisor = Advisor::start(master, job, over_bar);
         if args.job.timeout.is_none() {
             note_time_limit(&mut master.another(), job);
         }

@@ -99,7 +99,7 @@ impl Reloader {
         }
         let Options { mut setup, .. } = options::resolve(Role::Worker, next.arguments(home, Role::Worker)?)?;
         if setup.services.allow_exec {
-            add_abilities(&mut setup.protocols.stock);
+            add_abilities(&mut setup.protocols.stock, &setup.services.services);
         }
         controls.reload(Reload {
             name: setup.name.unwrap_or_default(),

@@ -13,6 +13,7 @@ use indicatif::ProgressBar;
 use mutirao_batch::inputs::Shell;
 use mutirao_batch::job_file::{Checked, Copying, Place, Reader, Settings};
 use mutirao_batch::result_lines::{Awaited, row, rows};
+use mutirao_client::advisor::Advisor;
 use mutirao_client::command_result::is_cut;
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::exchange::Exchange;
@@ -209,6 +210,7 @@ impl<'a> JobFile<'a> {
                 supplied: 0,
                 refused,
                 unsure: 0,
+                advisors: Vec::new(),
                 rejected: None,
             },
             digest,
@@ -257,6 +259,7 @@ struct Jobs<'a> {
     refused: Problems,
     /// How many of the refused jobs a master may have all the same.
     unsure: usize,
+    advisors: Vec<Advisor>,
     /// Why the last job that the engine has rejected cannot be sent.
     rejected: Option<engine::Error>,
 }
@@ -321,6 +324,11 @@ impl Supply for Jobs<'_> {
                     let is_first = self.survey.firsts.values().any(|first| first == place);
                     if is_first && let Some(note) = nobody_offers(&mut args.to.open(), id) {
                         self.bar.suspend(|| eprintln!("line {place}: {note}"));
+                    }
+                    if is_first {
+                        let bar = self.bar.clone();
+                        self.advisors
+                            .extend(Advisor::start(master, id, move |note| bar.suspend(|| eprintln!("{note}"))));
                     }
                     if self.survey.first_without_limit == Some(*place) {
                         self.bar.suspend(|| note_time_limit(&mut master.another(), id));

@@ -17,13 +17,14 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use mutirao_batch::fields::{add_env, add_setup, parse_key, set_checkpoint};
 use mutirao_batch::inputs::{Shell, bash_warning, quoted};
+use mutirao_client::advisor::Advisor;
 use mutirao_client::ask::{AskError, Conversation, Reply};
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::twice::WrittenTwice;
 use mutirao_client::engine::{Draft, Plan, for_long_output, new_key, single};
 use mutirao_client::files::saved::Saved;
 use mutirao_client::waiting::{Waiting, nobody_offers};
-use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch};
+use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch, software};
 
 use super::job::job_output::OutputWriter;
 use crate::cli::exit;
@@ -308,10 +309,17 @@ fn send(
             note_time_limit(master, id);
         }
     };
+    let advise = |master: &Connection, id: &JobId| {
+        let has_software =
+            software::is_needed(&draft.options.needs) || software::runs_usual_python(&draft.submit.params);
+        if has_software { Advisor::start(master, id, |note| eprintln!("{note}")) } else { None }
+    };
+    let mut advisors = Vec::new();
     let mut told = |id: &JobId, master: &Address| {
         // Standard output is reserved for the result.
         eprintln!("job {id}");
         note_limit(&mut args.to.open_at(master), id);
+        advisors.extend(advise(&args.to.open_at(master), id));
     };
     let mut print = |output: &JobOutput| printed.write(output);
     let mut pause = sleep;
@@ -325,6 +333,7 @@ fn send(
             eprintln!("note: {note}");
         }
         note_limit(master, &answer.job.job_id);
+        advisors.extend(advise(master, &answer.job.job_id));
     }
     Ok(reply)
 }

@@ -6,6 +6,8 @@ mod confinement;
 mod favours;
 #[cfg(unix)]
 mod slots;
+#[cfg(unix)]
+mod software;
 #[cfg(target_os = "linux")]
 mod spare;
 #[cfg(target_os = "linux")]

@@ -268,6 +268,7 @@ impl Waits<'_> {
             reason = format!("{reason}; {clause}");
             facts.help.push(cause);
         }
+        reason.extend(self.why_barred(number).map(|clause| format!("; {clause}")));
         facts.help.retain(|cause| *cause != Cause::Other);
         let (facts, reason) = self.queue.explain_share(number, facts, reason);
         debug_assert!(

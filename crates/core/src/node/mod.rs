@@ -60,6 +60,7 @@ mod routes;
 mod settings;
 mod slots;
 mod small_dialects;
+mod software;
 mod speculation;
 mod startup;
 mod statistics;

@@ -11,7 +11,7 @@ use mutirao_queue::queue::{Finish, Others, Pair, Queue, Site};
 use mutirao_state_machine::attempts::{Admission, Filter, Loss, Reach};
 use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::files::is_fetching;
+use mutirao_wire::files::{PREPARING, is_fetching};
 use mutirao_wire::setup::{has_answer, with_origin};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, BEFORE_FAILING, Progress, ServerId, is_shell, quote};
@@ -119,7 +119,7 @@ impl Jobs<'_> {
     pub(super) fn note_progress(&mut self, progress: Progress, is_borrowed: bool, now: Time) {
         match is_fetching(&progress) {
             Some(true) => {
-                self.queue.fetches(&progress.attempt, is_borrowed);
+                self.queue.fetches(&progress.attempt, is_borrowed, progress.result.as_str() == PREPARING);
                 self.assignments.may_assign = true;
             }
             Some(false) => {}

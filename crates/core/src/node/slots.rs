@@ -14,10 +14,12 @@ use mutirao_wire::guests::is_starvation;
 use mutirao_wire::slots::{Method, SlotMessage, Want};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Address, Body, ErrorAnswer, ErrorCode, MAX_QUOTE, NodeEntry, Role, ServerId, ServiceName, Status, Watch, quote,
+    Address, Body, ErrorAnswer, ErrorCode, MAX_QUOTE, Needs, NodeEntry, Role, ServerId, ServiceName, Status, Watch,
+    quote,
 };
 
 use super::dispatch::demand_of;
+use super::software::{self, Pythons};
 use super::subjects::{Jobs, Sharing};
 use super::work::not_a_master;
 
@@ -49,24 +51,26 @@ fn fits(queue: &Queue, slots: &Slots, offer: &Offer, number: JobNumber) -> bool 
 }
 
 /// Takes back a job that waits for its files at a slower helper, for an offered slot.
-fn take_over_for(queue: &mut Queue, slots: &Slots, offer: &Offer, now: Time) -> Option<(JobNumber, Lane)> {
+fn take_over_for(queue: &mut Queue, farm: &Farm, slots: &Slots, offer: &Offer, now: Time) -> Option<(JobNumber, Lane)> {
     let number = queue.fetching_jobs().into_iter().find(|number| {
         lane_of_job(queue, *number)
             .is_some_and(|lane| offer.methods().contains(&lane.method) && slots.fits(offer, &lane))
             && queue.may_take_over(*number, offer.worker(), true, now)
+            && Pythons { queue, farm, slots }.admit(*number, offer.worker(), now)
     })?;
     queue.take_back(number, now);
     Some((number, lane_of_job(queue, number)?))
 }
 
 /// Adds the jobs that a quicker helper could take over to those that wait for a slot.
-fn add_takeovers(waiting: &mut Vec<Waiting>, queue: &mut Queue, slots: &Slots, now: Time) {
+fn add_takeovers(waiting: &mut Vec<Waiting>, queue: &mut Queue, farm: &Farm, slots: &Slots, now: Time) {
     for number in queue.fetching_jobs().into_iter().filter(|number| queue.fetches_away(*number)) {
         let Some(lane) = lane_of_job(queue, number).filter(|lane| waiting.iter().all(|it| it.lane != *lane)) else {
             continue;
         };
-        let (takers, except): (Vec<_>, Vec<_>) =
-            slots.offered_workers().cloned().partition(|worker| queue.may_take_over(number, worker, true, now));
+        let (takers, except): (Vec<_>, Vec<_>) = slots.offered_workers().cloned().partition(|worker| {
+            queue.may_take_over(number, worker, true, now) && Pythons { queue, farm, slots }.admit(number, worker, now)
+        });
         if !takers.is_empty() {
             waiting.push(Waiting {
                 lane,
@@ -82,11 +86,13 @@ fn add_takeovers(waiting: &mut Vec<Waiting>, queue: &mut Queue, slots: &Slots, n
 }
 
 /// The next job for an offered slot.
-fn job_for(queue: &mut Queue, slots: &Slots, offer: &Offer) -> Option<(JobNumber, Lane)> {
+fn job_for(queue: &mut Queue, farm: &Farm, slots: &Slots, offer: &Offer, now: Time) -> Option<(JobNumber, Lane)> {
     let mut ready = Vec::new();
     for Method { service, method } in offer.methods() {
         let heads = queue.heads_of(service).filter(|(it, ..)| *it == method);
-        let fitting = heads.filter(|(.., number)| fits(queue, slots, offer, *number));
+        let fitting = heads.filter(|(.., number)| {
+            fits(queue, slots, offer, *number) && Pythons { queue, farm, slots }.admit(*number, offer.worker(), now)
+        });
         ready.extend(fitting.map(|(_, urgency, number)| (urgency, (number, ()))));
     }
     let number = match queue.is_shared() {
@@ -119,10 +125,13 @@ impl Jobs<'_> {
     pub(super) fn share_slots(&mut self, now: Time) {
         let Some(slots) = self.slots.as_deref_mut().filter(|_| !self.own.stopped) else { return };
         while let Some(offer) = slots.next_offer() {
-            let job = job_for(self.queue, slots, offer);
-            let job =
-                job.map(|(first, lane)| (self.files.promises.choose(self.queue, first, offer.worker(), now), lane));
-            let job = job.or_else(|| take_over_for(self.queue, slots, offer, now));
+            let job = job_for(self.queue, self.farm, slots, offer, now);
+            let job = job.map(|(first, lane)| {
+                let chosen = self.files.promises.choose(self.queue, first, offer.worker(), now);
+                let pythons = Pythons { queue: self.queue, farm: self.farm, slots };
+                (if chosen == first || pythons.admit(chosen, offer.worker(), now) { chosen } else { first }, lane)
+            });
+            let job = job.or_else(|| take_over_for(self.queue, self.farm, slots, offer, now));
             let started =
                 job.and_then(|(number, lane)| Some((number, lane, self.queue.start(number, offer.worker(), now)?)));
             match started {
@@ -142,6 +151,7 @@ impl Jobs<'_> {
             }
         }
         if slots.wants_waiting(now) {
+            let mut barred = software::review(self.queue, self.farm, slots, now);
             let lanes = self.queue.startable();
             let waiting = lanes.map(|(pair, count, since)| {
                 let lane = lane_of(self.queue, pair);
@@ -149,12 +159,13 @@ impl Jobs<'_> {
                 let avoided = |filter: Filter<'_>| {
                     slots.offered_workers().filter(|it| !filter.admits(it, true)).cloned().collect()
                 };
-                let except = self.queue.filter_of(pair).map(avoided).unwrap_or_default();
+                let mut except: Vec<_> = self.queue.filter_of(pair).map(avoided).unwrap_or_default();
+                except.extend(barred.remove(&pair.index()).unwrap_or_default());
                 let has_home = self.farm.could_take(None, &demand_of(self.queue, pair));
                 Waiting { lane, count, since, is_slow, has_home, except, person: self.queue.standing_in(pair) }
             });
             let mut waiting = waiting.collect();
-            add_takeovers(&mut waiting, self.queue, slots, now);
+            add_takeovers(&mut waiting, self.queue, self.farm, slots, now);
             slots.waiting(waiting, now);
             let stopped = slots.make_room(
                 &|worker, guest, lane| self.farm.is_in_the_way(worker, guest, &demand_of_lane(self.queue, lane)),
@@ -260,7 +271,10 @@ impl Sharing<'_> {
         let Some(slots) = self.slots.as_deref_mut() else { return };
         self.farm.settle_loose();
         slots.set_withheld(self.farm.none_is_lent(), self.farm.lacks_cores());
-        slots.review_wants(&|needs| self.farm.why_unmet(needs), &|worker, Want { method, needs, .. }| {
+        let has = |needs: &Needs| {
+            self.farm.misfits(needs).keys().take(3).cloned().reduce(|all, one| format!("{all}, or {one}"))
+        };
+        slots.review_wants(&|needs| self.farm.why_unmet(needs), &has, &|worker, Want { method, needs, .. }| {
             worker.is_none_or(|worker| self.farm.not_lent(worker).is_none())
                 && self.farm.could_take(
                     worker,

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_state_machine::Identity;
+use mutirao_wire::cause::Extra;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Body, Decision, ErrorAnswer, ErrorCode, JobRef, JobStatus, LoanId, MAX_QUOTE, ServerId, WHY_PAGE, WhyAnswer,
@@ -129,7 +130,12 @@ impl Explainer<'_> {
                     false => (Vec::new(), false),
                 };
                 let server_id = self.own.identity.server_id.clone();
-                Body::WhyAnswer(Box::new(WhyAnswer { server_id, why, decisions, more }))
+                let answer = Body::WhyAnswer(Box::new(WhyAnswer { server_id, why, decisions, more }));
+                let job = if let WhyQuery::Job(job) = query { self.queue.find(job) } else { None };
+                match job.and_then(|number| self.waits().advice(number, now)) {
+                    Some(advice) => answer.with(Extra::Advice(advice)),
+                    None => answer,
+                }
             }
             Err(detail) => {
                 let mut error = ErrorAnswer::new("WHY", ErrorCode::NotFound, detail);

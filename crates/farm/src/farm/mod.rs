@@ -28,6 +28,7 @@ mod native;
 mod needs;
 mod ownership;
 mod quarantine;
+mod software;
 mod state_machine;
 mod tables;
 #[cfg(test)]

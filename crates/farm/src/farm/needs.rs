@@ -12,7 +12,7 @@ use mutirao_state_machine::room::Room;
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::Stock;
-use mutirao_wire::setup::{PYTHONS_FOUND, describes_python, needs_python};
+use mutirao_wire::setup::{PYTHON, PYTHONS_FOUND, describes_python, needs_python};
 use mutirao_wire::{Attempt, Body, JobOrder, Message, Needs, ServerId, ServiceName};
 
 use super::state_machine::Farm;
@@ -288,7 +288,8 @@ impl Farm {
         let cause = if has_python { Cause::NeedsUnmet } else { Cause::NoPython };
         let of_worker = |worker: &Worker| {
             let names = worker.stock()?.named.all().iter().map(|(name, _)| name.as_str());
-            Some(Vec::from_iter(names.filter(|name| describes_python(name))).join(" ")).filter(|it| !it.is_empty())
+            let names = Vec::from_iter(names.filter(|name| describes_python(name)));
+            names.iter().any(|name| name.starts_with(PYTHON)).then(|| names.join(" "))
         };
         let kinds = SortedSet::from_iter(self.workers.values().filter_map(of_worker));
         let kinds = Vec::from_iter(kinds.into_iter().take(MAX_NAMED_KINDS)).join(", ");

@@ -53,7 +53,7 @@ mod state_machine;
 mod tests;
 
 pub use account::Account;
-pub use borrower::Offer;
+pub use borrower::{Offer, OfferedPython};
 pub use config::{Grant, Neighbour, Policy, Rule, SlotConfig};
 pub use lender::Spare;
 pub use links::{Acquaintance, Candidate, FileRoute};

@@ -449,8 +449,8 @@ impl Job {
     /// The time that its worker allows for a setup.
     #[inline]
     fn time_for_setup(&self) -> Duration {
-        let named = self.options().map_or(&[][..], |options| options.needs.named());
-        let has_setup = named.iter().any(|(name, _)| name.as_str() == mutirao_wire::setup::NEED);
+        let needs = |name| self.options().is_some_and(|options| options.needs.has_name(name));
+        let has_setup = needs(mutirao_wire::setup::NEED) || needs(mutirao_wire::conda::NEED);
         if has_setup { mutirao_wire::setup::time_limit(self.timeout()) } else { Duration::ZERO }
     }
 

@@ -54,6 +54,7 @@ mod retention;
 mod retry;
 mod setbacks;
 mod shares;
+mod software;
 mod spans;
 mod speculation;
 mod starts;

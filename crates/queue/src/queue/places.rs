@@ -156,6 +156,7 @@ pub(super) struct Places {
     pub(super) is_batch: bool,
     pub(super) is_loose: bool,
     pub(super) unseen: super::datasets::Unseen,
+    pub(super) software: super::software::Software,
     /// How many of its jobs have not ended.
     pub(super) open: u64,
     /// How many have succeeded as isolated guests since none was open.
@@ -195,6 +196,7 @@ impl Places {
     pub(super) fn expect_job(&mut self, now: Time) {
         if self.open == 0 {
             self.done_by_guests = 0;
+            self.software = Default::default();
         }
         if self.open == 0 && now.since(self.active_at) >= NEW_RUN_AFTER {
             if self.is_batch {

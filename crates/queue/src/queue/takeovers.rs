@@ -1,4 +1,4 @@
-//! Lets an idle worker take over a job that still waits for its files elsewhere.
+//! Lets an idle worker take over a job that still waits for its files or their installation elsewhere.
 //!
 //! A worker whose inputs are slow to arrive says so, and from then on does not start the job without asking. So such an
 //! attempt can be taken back at once, without an answer from its worker, and no command runs twice.
@@ -13,23 +13,32 @@ use mutirao_wire::{Attempt, ServerId};
 use super::Notice;
 use super::job::State;
 use super::moment::Moment;
+use super::names::Pair;
 use super::state_machine::{Failure, Queue};
 
-/// The jobs that wait for files, each with its attempt and whether its worker is borrowed.
-pub(super) type Fetching = SortedMap<JobNumber, (u32, bool)>;
+/// The jobs that wait for files, or for an installation.
+pub(super) type Fetching = SortedMap<JobNumber, Wait>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Wait {
+    attempt: u32,
+    is_borrowed: bool,
+    /// The files are there, and the worker installs an environment or runs a setup.
+    is_preparing: bool,
+}
 
 /// A job keeps its turn at home once a helper has held it for this long, plus a tenth of the job's age.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 
 impl Queue {
-    /// Reports that the worker of an attempt waits for its files.
-    pub fn fetches(&mut self, attempt: &Attempt, is_borrowed: bool) {
+    /// Reports that the worker of an attempt waits for its files, or `is_preparing` with them.
+    pub fn fetches(&mut self, attempt: &Attempt, is_borrowed: bool, is_preparing: bool) {
         let Some(number) = self.number(&attempt.job_id) else { return };
         let Some(job) = self.table.get(number) else { return };
         // The report travels on another connection than the question, and may come after it.
         let has_started = job.setbacks().is_some_and(|it| it.started == attempt.attempt);
         if job.running().is_some_and(|(nth, _)| nth == attempt.attempt) && !has_started {
-            self.fetching.insert(number, (attempt.attempt, is_borrowed));
+            self.fetching.insert(number, Wait { attempt: attempt.attempt, is_borrowed, is_preparing });
         }
     }
 
@@ -43,12 +52,14 @@ impl Queue {
     }
 
     pub(super) fn is_fetching(&self, number: JobNumber) -> bool {
-        self.fetching.get(&number).is_some_and(|(nth, _)| self.running_at(number).is_some_and(|it| it.0 == *nth))
+        self.fetching
+            .get(&number)
+            .is_some_and(|wait| self.running_at(number).is_some_and(|(nth, _)| nth == wait.attempt))
     }
 
     /// Whether a job waits for its files on a borrowed worker.
     pub fn fetches_away(&self, number: JobNumber) -> bool {
-        self.is_fetching(number) && self.fetching[&number].1
+        self.is_fetching(number) && self.fetching[&number].is_borrowed
     }
 
     /// The jobs that wait for their files, the oldest first.
@@ -62,6 +73,17 @@ impl Queue {
             self.fetching.remove(&number);
         }
         current
+    }
+
+    /// The longest wait among the jobs like those of a pair: its worker, its length, and whether the files are there.
+    pub fn longest_wait(&self, pair: Pair, now: Time) -> Option<(&ServerId, Duration, bool)> {
+        let waits = self.fetching.iter().filter_map(|(number, wait)| {
+            let job = self.table.get(*number)?;
+            let State::Running(run) = &job.state else { return None };
+            let is_meant = job.pair.work() == pair.work() && self.is_fetching(*number);
+            is_meant.then(|| (&run.worker, Moment::at(now).since(run.begun), wait.is_preparing))
+        });
+        waits.max_by_key(|(_, waited, _)| *waited)
     }
 
     /// Whether a job that waits for its files is better off on this idle worker.
@@ -86,7 +108,8 @@ impl Queue {
     /// long. If it is a long job, taking it over only at the end of its batch would be too late.
     #[inline]
     pub fn overdue_before(&self, next: JobNumber, worker: &ServerId, now: Time) -> Option<JobNumber> {
-        self.fetching.keys().copied().find(|held| {
+        // A setup ends with its job, so the helper would never get through it.
+        self.fetching.keys().copied().filter(|held| !self.fetching[held].is_preparing).find(|held| {
             let Some((job, next)) = self.table.get(*held).zip(self.table.get(next)) else { return false };
             let State::Running(run) = &job.state else { return false };
             let is_ahead = job.pair.work() == next.pair.work() && job.priority >= next.priority;
@@ -99,7 +122,9 @@ impl Queue {
     pub fn take_back(&mut self, number: JobNumber, now: Time) {
         let Some((nth, worker)) = self.running_at(number).filter(|_| self.is_fetching(number)) else { return };
         let attempt = Attempt { job_id: self.id(number), attempt: nth };
-        let reason = "its files were slow to arrive, so it was taken back before its start".to_owned();
+        let slow =
+            if self.fetching[&number].is_preparing { "its setup was slow" } else { "its files were slow to arrive" };
+        let reason = format!("{slow}, so it was taken back before its start");
         self.out.notice(Notice::Unwanted { attempt, worker: worker.clone(), reason: reason.clone() });
         self.fetching.remove(&number);
         self.table.change(number, |job| job.setbacks_mut().was_taken_over = true);

@@ -337,6 +337,9 @@ impl Transfers<'_> {
             max_bytes: self.files.shared.sets.max_bytes,
             after: view.after_of(&job.job_id).is_some(),
             next: view.has_own_inputs(&job.job_id),
+            preparing: [mutirao_wire::setup::NEED, mutirao_wire::conda::NEED]
+                .iter()
+                .any(|name| options.needs.has_name(name)),
             checkpoint: options.checkpoint.clone(),
             stop_within_ms: time_after_term.map(|time| time.as_millis() as u64),
             owner: (Preparation::may_be_in(&order.params) || mutirao_wire::datasets::may_be_in(&order.params))

@@ -101,6 +101,10 @@ impl Service for Shell {
         true
     }
 
+    fn abilities(&self) -> Vec<String> {
+        crate::pythons::usual_names(self.terms("run"), self.terms(GUEST))
+    }
+
     fn call(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
         let work = || {
             if !params["setup"].is_null() || !params["resident"].is_null() {
@@ -281,6 +285,7 @@ fn kind(value: &Value) -> &'static str {
 
 /// Runs the command of a job, while its directory has the datasets.
 fn run(command: &Command, input: Option<&str>, cell: Option<&Cell>, context: &Context) -> Result<Value, Failure> {
+    context.0.ask_to_start()?;
     datasets::shown_to(context, &mut || run_and_judge(command, input, cell, context))
 }
 

@@ -44,6 +44,7 @@ impl Shell {
         let lease = context.0.in_time_of_setup(prepare).inspect_err(blame_setup)?;
         let lease = lease.ok_or_else(|| context.0.stopped(context.0.why().unwrap_or(Why::Stopped)))?;
         if let Some(resident) = resident {
+            context.0.ask_to_start()?;
             let start = || self.start_resident(read_for(params, context)?.0, python, method, params, &lease, context);
             let mut work = || self.residents.serve(resident, params, &lease, context, start);
             return super::datasets::shown_to(context, &mut work);

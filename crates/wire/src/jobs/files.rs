@@ -50,7 +50,9 @@ pub const OPTIONAL_OUTPUTS_FIELD: &str = "optional_outputs";
 pub const WITHOUT_DIRECTORIES_FIELD: &str = "without_directories";
 /// The `RESULT` of a `PROGRESS` with which a worker says that it waits for inputs, and will ask before it starts.
 pub const FETCHING: &str = r#"{"mutirao.fetching":true}"#;
-/// The same when they have arrived.
+/// The same while it installs an environment or runs a setup.
+pub const PREPARING: &str = r#"{"mutirao.fetching":"setup"}"#;
+/// The same when the wait is over.
 pub const FETCHED: &str = r#"{"mutirao.fetching":false}"#;
 /// Most plain files in one folder. Each takes a request and a sync; an archive is better for more.
 pub const MAX_FILES: usize = 1000;
@@ -71,7 +73,7 @@ pub fn is_file_name(name: &str) -> bool {
 
 /// Whether a worker waits for inputs, if that is what this message is about.
 pub fn is_fetching(progress: &crate::Progress) -> Option<bool> {
-    [FETCHED, FETCHING].iter().position(|text| progress.result.as_str() == *text).map(|at| at == 1)
+    [FETCHED, FETCHING, PREPARING].iter().position(|text| progress.result.as_str() == *text).map(|at| at > 0)
 }
 
 /// The name of an archive of a folder. They are counted from 1.
@@ -187,6 +189,9 @@ pub struct FileOrder {
     /// For a command with a setup or datasets: stands for the owner of the job. The worker keeps those of each apart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
+    /// For a command with a setup or an environment: the master understands [`PREPARING`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub preparing: bool,
 }
 
 impl FileOrder {

@@ -3,8 +3,8 @@
 pub(crate) mod after;
 pub mod batch;
 pub mod checkpoint;
-pub(crate) mod copies;
 pub mod conda;
+pub(crate) mod copies;
 pub mod datasets;
 pub mod files;
 pub(crate) mod history;
@@ -16,6 +16,7 @@ pub mod people;
 pub(crate) mod records;
 pub(crate) mod retry;
 pub mod setup;
+pub mod software;
 pub(crate) mod stats;
 pub(crate) mod target;
 pub mod timeline;

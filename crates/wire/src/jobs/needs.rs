@@ -26,7 +26,7 @@ pub const MAX_COUNT: u32 = 1024;
 pub const MAX_MEMORY: u64 = MAX_TERM;
 
 /// Begins the names that keep a job from workers of earlier releases. No user has typed them, so they are not shown.
-const INTERNAL: &str = "mutirao-";
+pub(super) const INTERNAL: &str = "mutirao-";
 
 /// At most `MOST` names in lower case, sorted, each with or without a count. On the wire it is `["gpu=2","linux"]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -207,12 +207,17 @@ impl Needs {
     #[doc(hidden)]
     pub fn with_name(&self, name: &str) -> Option<Needs> {
         let mut fields = self.fields();
-        let has_it = self.named().iter().any(|(it, _)| it.as_str() == name);
-        (has_it || fields.named.add(name).is_ok()).then(|| Needs::of(fields))
+        (self.has_name(name) || fields.named.add(name).is_ok()).then(|| Needs::of(fields))
+    }
+
+    /// Whether it needs this name.
+    #[doc(hidden)]
+    pub fn has_name(&self, name: &str) -> bool {
+        self.named().iter().any(|(own, _)| own.as_str() == name)
     }
 
     fn has_checkpoints(&self) -> bool {
-        self.named().iter().any(|(name, _)| name.as_str() == checkpoint::NEED)
+        self.has_name(checkpoint::NEED)
     }
 
     /// How many slots the job takes.

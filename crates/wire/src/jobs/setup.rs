@@ -107,7 +107,7 @@ impl Preparation {
 
 /// Whether a name of a worker says which Python it has, or for which platform.
 pub fn describes_python(name: &str) -> bool {
-    [PYTHON, "linux-", "macos-", "windows-"].iter().any(|start| name.starts_with(start))
+    name.starts_with(PYTHON) || super::software::is_platform(name)
 }
 
 /// Whether a job needs some Python.

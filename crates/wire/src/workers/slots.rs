@@ -290,6 +290,8 @@ declare! {
         pub needs: Needs = "NEEDS" as Nested,
         /// `DETAIL`: a sentence without its subject.
         pub detail: String = "DETAIL" as Sentence<1024>,
+        /// `HAS`: what its workers have in place of the software that these jobs need.
+        pub has: Option<String> = "HAS" as Sentence<256>,
     }
 
     /// Free slots of one worker.
@@ -305,6 +307,8 @@ declare! {
         pub methods: Vec<Method> = "METHODS",
         /// `ISOLATED`: commands run there confined and without a network.
         pub is_isolated: bool = "ISOLATED" as Sparse,
+        /// `PYTHON`: the version that this borrower's commands get there as `python3`.
+        pub python: Option<String> = "PYTHON" as Name,
         /// `NEEDS`: the offer is only for jobs with exactly these. `COUNT` then counts jobs.
         pub needs: Needs = "NEEDS" as Nested,
     }

@@ -3,6 +3,7 @@
 //! Each such attempt ends in exactly one [`Notice::Finished`], [`Notice::Unfit`] or [`Notice::Lost`], unless the node
 //! has called [`Slots::unwanted`] before. `wants` decides what the lenders are asked for, and `why` explains it.
 
+mod software;
 mod wants;
 mod why;
 
@@ -20,6 +21,7 @@ use mutirao_wire::sentences;
 use mutirao_wire::slots::{Ended, Ending, Method, Offered, Refusal, Side, SlotMessage, Unused, Want};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, Json, MAX_QUOTE, MAX_SLOTS, Needs, ServerId, abridge, quote};
+pub use software::OfferedPython;
 use wants::Asking;
 
 use super::links::Partner;
@@ -99,6 +101,8 @@ struct Session {
     needed: Time,
     /// The workers that it has offered.
     workers: SortedSet<ServerId>,
+    /// The versions of `python3` on them, as far as it has told.
+    pythons: SortedMap<ServerId, String>,
     has_whole_workers: bool,
     refusal: Option<String>,
     /// Its clauses, unless the lender is of an earlier release.
@@ -172,6 +176,7 @@ impl Slots {
             confirmed: 0,
             needed: now,
             workers: SortedSet::new(),
+            pythons: SortedMap::new(),
             has_whole_workers: false,
             refusal: None,
             refusals: Vec::new(),
@@ -322,8 +327,12 @@ impl Slots {
         if let Some(session) = self.borrowing.session(id).filter(|it| !it.workers.contains(&slots.worker)) {
             if session.workers.len() >= MAX_WORKERS {
                 session.workers.clear();
+                session.pythons.clear();
             }
             session.workers.insert(slots.worker.clone());
+        }
+        if let Some((session, version)) = self.borrowing.session(id).zip(slots.python.take()) {
+            session.pythons.insert(slots.worker.clone(), version);
         }
         if slots.count > 0 {
             self.borrowing.offers.push_back(Offer { lender: id.clone(), slots });
@@ -349,6 +358,7 @@ impl Slots {
                     count: 1,
                     methods,
                     is_isolated,
+                    python: None,
                     needs: Needs::default(),
                 },
             );

@@ -43,6 +43,9 @@ const FIRST_BREADTH: usize = 2;
 /// How long a borrowed worker gets no jobs after an operator has released it.
 const RELEASED_FOR: Duration = Duration::from_secs(60);
 
+/// How long the own workers may take to come back to a master that was restarted.
+const OWN_BACK_WITHIN: Duration = Duration::from_secs(10);
+
 /// A lender is told after this many results, even if nothing else is to be said, so that it can forget them.
 const CONFIRM_EVERY: u64 = 256;
 
@@ -59,6 +62,8 @@ pub(super) struct Asking {
     wary_until: Time,
     /// Until then all masters are called, because they may run jobs from before a restart.
     searches_until: Time,
+    /// Until then its own workers may still be on their way back.
+    own_back_by: Time,
     /// What is wanted may differ from what a lender was told.
     pub(super) may_tell: bool,
 }
@@ -73,7 +78,13 @@ impl Slots {
     /// This master was restarted with jobs that were running. It looks for them at all masters until `until`.
     pub fn search(&mut self, until: Time, now: Time) {
         self.borrowing.asking.searches_until = until;
+        self.borrowing.asking.own_back_by = now + OWN_BACK_WITHIN;
         self.borrowing.asking.due = Some(now);
+    }
+
+    /// Whether this master was restarted so recently that its own workers may not be back yet.
+    pub fn expects_own_workers(&self, now: Time) -> bool {
+        now < self.borrowing.asking.own_back_by
     }
 
     /// In a lab, stays in touch with all masters for a while, because one may bring a lost attempt back.
@@ -100,6 +111,10 @@ impl Slots {
     /// Takes all lanes whose jobs have no free slot here.
     pub fn waiting(&mut self, all: Vec<Waiting>, now: Time) {
         self.shortage.look(all, self.policy.grace, now);
+        if self.expects_own_workers(now) && self.offered_pythons().next().is_some() {
+            // Until then, commands with Python are kept from these workers.
+            self.shortage.due = self.shortage.due.into_iter().chain([self.borrowing.asking.own_back_by]).min();
+        }
         let jobs: u64 = self.shortage.short().map(|(_, count)| count).sum();
         let asking = &mut self.borrowing.asking;
         let had_asked_enough = asking.has_asked_enough();

@@ -96,7 +96,9 @@ struct Borrower {
     /// How many slots it has got for each of the needs that it wants, so that they take turns.
     dealt: SortedMap<Needs, u64>,
     /// Needs that it wants, but that no worker here could meet.
-    unmet: Vec<(Needs, (Cause, String))>,
+    unmet: Vec<(Needs, (Cause, String), Option<String>)>,
+    /// The version of `python3` that it was told for each worker.
+    told_pythons: SortedMap<ServerId, String>,
     /// Whether it has commands that workers here could run, but not confine.
     lacks_confinement: bool,
     /// When its offers are withdrawn if it says nothing.
@@ -239,6 +241,7 @@ impl Slots {
         borrower.sent = 0;
         borrower.confirmed = 0;
         borrower.told = None;
+        borrower.told_pythons.clear();
         if has_nothing && borrower.cools_until <= now {
             self.lending.borrowers.remove(id);
         }
@@ -576,6 +579,7 @@ impl Borrower {
             further_slots: 0,
             dealt: SortedMap::new(),
             unmet: Vec::new(),
+            told_pythons: SortedMap::new(),
             lacks_confinement: false,
             offers_end: now,
             is_silent: false,

@@ -10,6 +10,7 @@ use mutirao_state_machine::LinkId;
 use mutirao_state_machine::room::Room;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::slots::{Hello, ISOLATED, MAX_OFFERED_AGAIN, Method, Offered, Refusal, SlotMessage, Want};
+use mutirao_wire::software::usual_python;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Needs, ServerId, ServiceName, ServiceOffer};
 
@@ -82,6 +83,11 @@ impl Borrower {
             && shell.flat_map(|service| &service.methods).any(|method| method.as_str() == ISOLATED)
     }
 
+    /// The version that its commands get as `python3` on this worker.
+    fn python_on(&self, spare: &Spare<'_>) -> Option<String> {
+        usual_python(spare.whole.whole_stock()?, self.partner.grant.as_ref().is_some_and(|grant| grant.confined))
+    }
+
     /// Whether these jobs are better off waiting at home than for a busy core here.
     fn needs_free_cores(&self, want: &Want) -> bool {
         want.has_home && self.confining(&want.method).is_some()
@@ -135,7 +141,9 @@ impl Borrower {
                     && it.needs.is_plain()
                     && it.methods.len() <= MAX_OFFERED_AGAIN
             };
-            if let Some(offer) = offers.iter_mut().find(fits) {
+            // A result has no room for the worker's Python, which the borrower must know before it uses the slot.
+            let is_known = |offer: &&mut Offered| self.told_pythons.get(&offer.worker) == offer.python.as_ref();
+            if let Some(offer) = offers.iter_mut().find(fits).filter(is_known) {
                 offer.count -= 1;
                 ended.methods.clone_from(&offer.methods);
                 ended.is_isolated = offer.is_isolated;
@@ -144,6 +152,10 @@ impl Borrower {
         }
         self.sent = self.results.len();
         offers.retain(|offer| offer.count > 0);
+        if self.told_pythons.len() >= mutirao_state_machine::MAX_WORKERS {
+            self.told_pythons.clear();
+        }
+        self.told_pythons.extend(offers.iter().filter_map(|offer| Some((offer.worker.clone(), offer.python.clone()?))));
         while !offers.is_empty() {
             let mut names = 0;
             let fitting = offers.iter().take_while(|offer| {
@@ -219,14 +231,16 @@ impl Slots {
 
     /// Checks the wants with needs against the own workers. Call it before [`Slots::lend`]. `could_take`: whether this
     /// worker, or else any, would start such a job if it ran nothing else. `remark`: what to add to a refusal of needs.
+    /// `has`: what the workers have in place of the software for them.
     pub fn review_wants(
         &mut self,
         remark: &dyn Fn(&Needs) -> (Cause, String),
+        has: &dyn Fn(&Needs) -> Option<String>,
         could_take: &dyn Fn(Option<&ServerId>, &Want) -> bool,
     ) {
         for borrower in self.lending.borrowers.values_mut() {
             let unmet = borrower.wants.iter().filter(|want| !want.needs.is_plain() && !could_take(None, want));
-            borrower.unmet = unmet.map(|want| (want.needs.clone(), remark(&want.needs))).collect();
+            borrower.unmet = unmet.map(|want| (want.needs.clone(), remark(&want.needs), has(&want.needs))).collect();
             borrower.lacks_confinement = borrower.wants.iter().any(|want| {
                 let confined = borrower.confining(&want.method).map(|method| Method { method, ..want.method.clone() });
                 confined
@@ -314,13 +328,16 @@ impl Slots {
         let mut clauses = Vec::new();
         let mut wanted: u64 = 0;
         for want @ Want { method, count, needs, .. } in &borrower.wants {
+            let mut has = None;
             let (cause, detail) = if grant.is_some_and(|grant| !grant.may_run(method)) {
                 (Cause::Other, refusals::of_method(method))
             } else if !borrower.may_run(method, &self.links.own) {
                 (Cause::Other, refusals::NO_COMMANDS.to_owned())
             } else if borrower.lacks_confinement && borrower.confining(method).is_some() {
                 (Cause::Other, refusals::CANNOT_CONFINE.to_owned())
-            } else if let Some((_, (cause, remark))) = borrower.unmet.iter().find(|(it, _)| it == needs) {
+            } else if let Some((_, (cause, remark), instead)) = borrower.unmet.iter().find(|(unmet, ..)| unmet == needs)
+            {
+                has.clone_from(instead);
                 (if needs.is_large() { *cause } else { Cause::TooOld }, refusals::of_needs(needs) + remark)
             } else if self.lending.lacks_cores && borrower.needs_free_cores(want) {
                 (Cause::Busy, "has no free core, because its own programs are busy".to_owned())
@@ -328,7 +345,7 @@ impl Slots {
                 wanted = wanted.saturating_add(count.saturating_mul(needs.slots().into()));
                 continue;
             };
-            clauses.push(Refusal { cause, method: Some(method.clone()), needs: needs.clone(), detail });
+            clauses.push(Refusal { cause, method: Some(method.clone()), needs: needs.clone(), detail, has });
         }
         let limit =
             grant.and_then(|it| it.slots).filter(|most| wanted > u64::from(most.saturating_sub(borrower.running)));
@@ -385,6 +402,7 @@ impl Slots {
                 name: spare.name.to_owned(),
                 count: 1,
                 is_isolated: borrower.is_isolated_on(spare),
+                python: borrower.python_on(spare),
                 methods: borrower.wants_of(spare, &needs, &self.links.own).map(|want| want.method.clone()).collect(),
                 needs: needs.clone(),
             }),

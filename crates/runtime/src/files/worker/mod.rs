@@ -209,6 +209,8 @@ impl Transfers<'_> {
         });
         let expected =
             if has_directory && service.as_str() == "shell" { outputs::expected(&params) } else { Vec::new() };
+        let asks_later =
+            prepared.is_none() && service.as_str() == "shell" && supply.ask_after_setup(&params, &workspace);
         let entry = FileRun {
             supply: Arc::clone(&supply),
             workspace: Arc::clone(&workspace),
@@ -222,7 +224,12 @@ impl Transfers<'_> {
         self.files.runs.insert(id, entry);
         let run = Run { service, params, ..run };
         if !has_directory {
-            supply.wait.end();
+            if asks_later {
+                supply.wait.prepare();
+                self.watch_inputs();
+            } else {
+                supply.wait.end();
+            }
             self.run_with_files(run, None);
             return None;
         }
@@ -231,7 +238,15 @@ impl Transfers<'_> {
         self.watch_inputs();
         let fetch = move || {
             let provided = inputs::provide(&supply, &workspace, &expected);
-            Ok(provided.and_then(|provided| supply.ask_to_start().map(|()| provided)).map_err(|error| {
+            let go_on = |provided| {
+                if asks_later {
+                    supply.wait.prepare()
+                } else {
+                    supply.ask_to_start()?
+                }
+                Ok(provided)
+            };
+            Ok(provided.and_then(go_on).map_err(|error| {
                 if error.kind() == ErrorKind::StorageFull && supply.order.pass.is_none() {
                     let _ = supply.stop.recv_timeout(FULL_PAUSE);
                 }

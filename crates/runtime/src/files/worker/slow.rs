@@ -1,13 +1,16 @@
-//! A run whose inputs are slow to arrive. Its worker tells the master of the job, which may then give the job to another
+//! A run whose inputs or setup are slow. Its worker tells the master of the job, which may then give the job to another
 //! worker. In return this one asks before it starts. A run with quick inputs costs no message.
 
-use std::sync::atomic::{AtomicU8, Ordering::SeqCst};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering::SeqCst};
 use std::time::Duration;
 
 use mutirao_core::CoreInput;
-use mutirao_wire::files::{FETCHED, FETCHING, attempt_of};
+use mutirao_service::{Failure, Workspace};
+use mutirao_state_machine::Outcome;
+use mutirao_wire::files::{FETCHED, FETCHING, PREPARING, attempt_of};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Json, Progress};
+use mutirao_wire::{Json, Progress, conda};
 
 use super::Supply;
 use crate::event_loop::subjects::Transfers;
@@ -23,18 +26,30 @@ const ARRIVED: u8 = 3;
 
 /// How far the wait of a run has come. The event loop and the thread that fetches both change it.
 #[derive(Default)]
-pub(super) struct Wait(AtomicU8);
+pub(super) struct Wait {
+    state: AtomicU8,
+    is_preparing: AtomicBool,
+}
 
 impl Wait {
+    /// The inputs are there, and the wait goes on for the setup.
+    pub(super) fn prepare(&self) {
+        self.is_preparing.store(true, SeqCst);
+    }
+
+    fn report(&self) -> &'static str {
+        if self.is_preparing.load(SeqCst) { PREPARING } else { FETCHING }
+    }
+
     /// Ends the wait. Returns whether the master may have heard of it.
     pub(super) fn end(&self) -> bool {
-        self.0.swap(ARRIVED, SeqCst) == REPORTED
+        self.state.swap(ARRIVED, SeqCst) == REPORTED
     }
 
     /// Returns whether to report the wait. `None` if it has ended.
     fn look(&self) -> Option<bool> {
         let next = |state| (state != ARRIVED).then(|| REPORTED.min(state + 1));
-        self.0.fetch_update(SeqCst, SeqCst, next).ok().map(|before| before >= SEEN)
+        self.state.fetch_update(SeqCst, SeqCst, next).ok().map(|before| before >= SEEN)
     }
 }
 
@@ -44,7 +59,23 @@ impl Supply {
         Some(CoreInput::Progress(Box::new(Progress { attempt, result: Json::trusted(text) })))
     }
 
-    /// Call it when the inputs are there. Fails if the job has gone to another worker meanwhile.
+    /// Lets the wait last until the command begins, if that is of use. Returns whether it does.
+    pub(super) fn ask_after_setup(self: &Arc<Supply>, params: &Json, workspace: &Workspace) -> bool {
+        // At home, a setup that the user has written is not cut short.
+        let installs = || [conda::MEMBER, "resident"].iter().any(|name| params.member(name).is_some());
+        if !self.order.preparing || !(self.is_guest() || installs()) {
+            return false;
+        }
+        let supply = Arc::clone(self);
+        workspace.ask_before_command(move || match supply.ask_to_start().map_err(|error| supply.failure(&error)) {
+            Err(Outcome::Failed { detail, retry: true, .. }) => Err(Failure::broken(detail)),
+            Err(Outcome::Failed { detail, .. }) => Err(Failure::refused(detail)),
+            _ => Ok(()),
+        });
+        true
+    }
+
+    /// Call it when the wait is over. Fails if the job has gone to another worker meanwhile.
     pub(super) fn ask_to_start(&self) -> std::io::Result<()> {
         if let Some(input) = self.wait.end().then(|| self.progress(FETCHED)).flatten() {
             self.with_peer(|peer| peer.start())?;
@@ -67,7 +98,8 @@ impl Transfers<'_> {
         self.files.look_at = Time::FAR;
         // A master of an earlier release gives no pass, and takes no job back.
         let supplies = self.files.runs.values().map(|run| &run.supply).filter(|supply| supply.order.pass.is_some());
-        let waiting = supplies.filter_map(|supply| Some(supply.wait.look()?.then(|| supply.progress(FETCHING))));
+        let waiting =
+            supplies.filter_map(|supply| Some(supply.wait.look()?.then(|| supply.progress(supply.wait.report()))));
         for report in Vec::from_iter(waiting) {
             self.watch_inputs();
             if let Some(input) = report.flatten() {
