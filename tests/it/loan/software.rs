@@ -22,7 +22,8 @@ impl Labs {
         let path = |name: &str| format!("{}/{name}", dir.path().display());
         let admin = |line: &str| succeeds(command(line.split(' ')).current_dir(&dir));
         admin("admin secret secret");
-        fs::write(path("token"), admin("admin token --secret-file secret --role neighbour --method shell.run")).unwrap();
+        fs::write(path("token"), admin("admin token --secret-file secret --role neighbour --method shell.run"))
+            .unwrap();
         let lender = Master::start(&["--secret-file", &path("secret")]);
         let home = Master::start(&["--neighbour", &format!("{},token-file={}", lender.address(), path("token"))]);
         Labs { home, lender, dir }
@@ -59,7 +60,7 @@ impl Labs {
 fn workers_with_other_software_get_no_job_and_are_named_once() {
     let labs = Labs::start();
     let _workers = [labs.worker(&labs.home, "own", 98), labs.worker(&labs.lender, "helper", 99)];
-    succeeds(&mut labs.home.node.command("submit --wait --needs python3-98 shell.run -- true"));
+    succeeds(labs.home.node.command("submit --wait --needs python3-98").args(["shell.run", "--", "true"]));
     let note = "cannot help where python3 is Python 3.99, because yours is 3.98; with --conda";
     assert_eq!(labs.each_until_told("--job-timeout 60s", &[note]), "98\n".repeat(4));
     let _other = labs.worker(&labs.home, "other", 97);
@@ -73,8 +74,8 @@ fn a_job_in_the_slow_setup_of_a_helper_goes_to_a_free_worker_and_keeps_its_attem
     let _helper = labs.worker(&labs.lender, "helper", 99);
     let begun = labs.dir.path().join("begun");
     let setup = format!("touch {}; test $WHO = own || sleep 1000", begun.display());
-    let mut each = labs.home.node.command("each --attempts 1 --setup");
-    each.args([&setup, "echo $WHO {}", ":::", "1"]).current_dir(&labs.dir);
+    let mut each = labs.home.node.command("each --attempts 1");
+    each.args(["--setup", &setup, "echo $WHO {}", ":::", "1"]).current_dir(&labs.dir);
     let client = std::thread::spawn(move || succeeds(&mut each));
     wait_until("the setup of the helper", || begun.exists());
     let _own = labs.worker(&labs.home, "own", 99);
