@@ -6,6 +6,7 @@ are then packed from the installed files, and the rest comes from its index.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 import os
@@ -114,8 +115,6 @@ def installed_here(wheels: list[Path]) -> Path:
 def installer() -> Path:
     """An archive from which workers can import pip."""
     place = _pip()
-    if place.is_file():
-        return place
     paths = (path for path in (place / "pip").rglob("*") if path.suffix != ".pyc" and path.is_file())
     return _packed("pip.zip", {path.relative_to(place).as_posix(): path for path in paths})
 
@@ -234,5 +233,5 @@ def _pip() -> Path:
         return Path(spec.origin).parent.parent
     places = [Path(sysconfig.get_path("stdlib"), "ensurepip", "_bundled"), Path("/usr/share/python-wheels")]
     for wheel in (wheel for place in places for wheel in place.glob("pip-*.whl")):
-        return wheel
+        return _cached(_cache(), _KEPT, _mark_of(wheel), functools.partial(shutil.unpack_archive, wheel, format="zip"))
     raise SetupError("`packages` and `requirements` need pip, which this Python lacks; nothing was submitted")

@@ -52,9 +52,14 @@ def install(wheels: list[Path], site: Path, pip: Path) -> None:
 
 
 def _run_pip(wheels: list[Path], site: Path, pip: Path) -> None:
-    command = [sys.executable, "-c", _PIP, str(pip), "install", f"--target={site}", "-r", "wheels.txt", "--quiet"]
-    command += ["--no-index", "--no-deps", "--no-compile", "--no-cache-dir", "--disable-pip-version-check"]
+    options = [f"--target={site}", "-r", "wheels.txt", "--quiet"]
+    options += ["--no-index", "--no-deps", "--no-compile", "--no-cache-dir", "--disable-pip-version-check"]
     with tempfile.TemporaryDirectory(dir=site.parent) as work:
+        if pip.is_file():
+            # Python compiles each module of an archive twice.
+            shutil.unpack_archive(pip, work)
+            pip = Path(work)
+        command = [sys.executable, "-c", _PIP, str(pip), "install", *options]
         Path(work, "wheels.txt").write_text("\n".join(wheel.absolute().as_uri() for wheel in wheels))
         # The settings and programs of this machine's owner have no part in it.
         variables = {name: value for name, value in os.environ.items() if not name.startswith("PIP_")}

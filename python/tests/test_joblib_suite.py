@@ -86,6 +86,8 @@ def adapted_suite(request, monkeypatch):
         monkeypatch.setitem(joblib.parallel.BACKENDS, "mutirao", WithPools)
         monkeypatch.setattr(test_parallel, "get_workers", lambda backend: backend.token)
     monkeypatch.setattr(test_parallel, "check_subprocess_call", run_script)
+    # The backends of joblib 1.2 rename this exception. Ours passes it on, as later ones do.
+    monkeypatch.setattr(test_parallel, "WorkerInterrupt", KeyboardInterrupt, raising=False)
 
 
 def is_for_loky(mark):
