@@ -78,7 +78,7 @@ def start_labs(node: str) -> None:
         run("mount", "-t", "tmpfs", "none", "/usr/lib/R")
     ports = free_ports(2)
     options = ["--host=127.0.0.1", "--autostart=false", "--slots=1"]
-    run(node, "up", "--name=home", f"--port={ports[0]}", *options)
+    run(node, "up", "--name=home", f"--port={ports[0]}", "--has=home", *options)
     invitation = run(node, "invite", "--neighbour=rui").split()[-1]
     at_neighbour(node, "join", invitation, "--name=rui", f"--port={ports[1]}", "--has=rui", *options)
     probe = f"(Rscript -e 1 || python{PYTHON} -V) >/dev/null 2>&1 || echo {{}}"
@@ -107,15 +107,16 @@ def check_share(node: str, batch: str) -> None:
 
 
 def check_examples(node: str, jobs: int) -> None:
-    """The neighbour installs first, because a short batch would end without it."""
+    """Both workers install first, because a short batch would end without the slower one."""
     before = moved()
     [first] = arrivals(node, "--conda=r.yml", 1)
     print(f"first run: a result after {first:.1f} s, {(moved() - before) / 1e6:.0f} MB moved")
+    run(node, "each", "--conda=r.yml", "--needs=home", *FIT, "1")
     local = "".join(run("r/bin/Rscript", "fit.R", str(seed + 1)) for seed in range(jobs))
     assert run(node, "each", "--conda=r.yml", "--batch=R", "--keep-order", *FIT, f"1..{jobs}") == local
     check_share(node, "R")
     package = str(SCRIPT.parent.parent / "python")
-    for arguments in (["first", "1", "rui"], ["Python", str(jobs)]):
+    for arguments in (["first", "1", "rui"], ["second", "1", "home"], ["Python", str(jobs)]):
         run("python/bin/python", "fit.py", *arguments, PYTHONPATH=package, MUTIRAO_PROGRAM=node)
     check_share(node, "Python")
 
