@@ -21,7 +21,7 @@ const SEARCHED_LINES: usize = 20;
 /// A failure in one short line: its `DETAIL`, and the end of what a command has printed on standard error.
 ///
 /// R, Node.js, Java and make print more after the cause. So that end begins at the last line that names an error and is not
-/// indented like a frame of a stack. Without such a line it has the last two.
+/// indented like a frame of a stack. Without such a line it is the last one.
 pub fn last_error(detail: &str, result: Option<&Json>) -> String {
     let printed = result.and_then(|result| result.member("STDERR")).map(|text| text.value()).unwrap_or_default();
     let lines = printed.as_str().unwrap_or_default().lines().rev().filter(|line| !line.trim().is_empty());
@@ -31,9 +31,9 @@ pub fn last_error(detail: &str, result: Option<&Json>) -> String {
         // `erro` is Portuguese, and begins the English word.
         !line.starts_with([' ', '\t'])
             && !line.starts_with("make")
-            && (line.contains("erro") || line.contains("exception"))
+            && ["erro", "erreur", "fehler", "exception"].iter().any(|word| line.contains(*word))
     };
-    let count = last_first.iter().position(names_error).map_or(2, |at| at + 1);
+    let count = last_first.iter().position(names_error).map_or(1, |at| at + 1);
     let end = Vec::from_iter(last_first.iter().take(count).rev().take(3).map(|line| line.trim())).join(" | ");
     abridge(&if end.is_empty() { detail.to_owned() } else { format!("{detail}: {end}") }, 300)
 }
@@ -47,6 +47,6 @@ mod tests {
         let shown = |printed: &str| last_error("1", Some(&Json::of(&serde_json::json!({"STDERR": printed}))));
         assert_eq!(shown("loading\nError in f() :\n  no zebra\nHalted\n"), "1: Error in f() : | no zebra | Halted");
         assert_eq!(shown("Traceback\n  import zebra\nImportError: zebra\n"), "1: ImportError: zebra");
-        assert_eq!(shown("a\nno zebra\n\nbye\n"), "1: no zebra | bye");
+        assert_eq!(shown("working\nbye\n\n"), "1: bye");
     }
 }

@@ -291,7 +291,10 @@ impl fmt::Display for Needs {
 impl fmt::Display for Stock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "memory={}", size_text(self.memory))?;
-        self.named.texts().filter(|text| !text.starts_with(INTERNAL)).try_for_each(|text| write!(f, " {text}"))
+        let shown = self.named.texts().filter(|text| !text.starts_with(INTERNAL));
+        // The C library is of the least interest, and would come before `gpu`.
+        let (library, others): (Vec<_>, Vec<_>) = shown.partition(|text| text.starts_with(super::conda::GLIBC));
+        others.iter().chain(&library).try_for_each(|text| write!(f, " {text}"))
     }
 }
 

@@ -141,7 +141,7 @@ fn a_broken_worker_fails_no_job_of_a_batch_is_named_and_still_gets_other_work() 
     let mut lab = Lab::new(3, first_is_broken);
     lab.submit("py", 32, 3);
     assert_eq!(lab.run(9), (32, 0));
-    assert_eq!(lab.failing(), ["worker w0 failed 4 jobs of batch py: exit code 1: Traceback | no module named numpy"]);
+    assert_eq!(lab.failing(), ["worker w0 failed 4 jobs of batch py: exit code 1: no module named numpy"]);
     lab.submit("other", 6, 3);
     assert_eq!(lab.run(1), (38, 0));
 }
