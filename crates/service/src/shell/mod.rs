@@ -114,7 +114,7 @@ impl Service for Shell {
             let start = self.equip(command, method, params, context)?;
             run(&start.command, input.as_deref(), start.cell(), context)
         };
-        self.with_datasets(method, params, context, || self.with_conda(params, context, work))
+        self.with_datasets(method, params, context, || self.with_conda(method, params, context, work))
     }
 }
 

@@ -18,7 +18,7 @@ use mutirao_wire::time::spoken;
 use serde_json::{Value, json};
 
 use super::prepared::{failed, unusable};
-use super::{Shell, Start, Stay, command_of, datasets, denial, guest_limit_passed, rules_for, said};
+use super::{Shell, Start, Stay, command_of, datasets, denial, guest_limit_passed, read_for, rules_for, said};
 use crate::output::Tail;
 use crate::running::Why;
 use crate::setup::{Access, Environment, Given, Installed, LOOK_AGAIN, Lease};
@@ -70,6 +70,7 @@ impl Shell {
     /// Does the work of a job while its environment is [`installed`], if it has one.
     pub(super) fn with_conda(
         &self,
+        method: &str,
         params: &Value,
         context: &Context,
         work: impl FnOnce() -> Result<Value, Failure>,
@@ -80,7 +81,8 @@ impl Shell {
         let Some(access @ Access { environment: Some(environment), .. }) = access_of(context) else {
             return Err(Failure::refused("a command with `conda` must be a job with FILES, and `conda` needs an `id`"));
         };
-        let lease = context.0.in_time_of_setup(|| self.provide(access, environment, context))?;
+        let try_command = || self.equip(read_for(params, context)?.0, method, params, context).map(drop);
+        let lease = context.0.in_time_of_setup(|| self.provide(access, environment, try_command, context))?;
         let lease = lease.ok_or_else(|| context.0.stopped(context.0.why().unwrap_or(Why::Stopped)))?;
         lease.note_use();
         let made = lease.made.clone().expect("the installation has succeeded");
@@ -97,7 +99,13 @@ impl Shell {
     }
 
     /// Returns a directory with the environment. `None` if the job is stopped before that.
-    fn provide(&self, access: &Access, environment: &Environment, context: &Context) -> Result<Option<Lease>, Failure> {
+    fn provide(
+        &self,
+        access: &Access,
+        environment: &Environment,
+        try_command: impl FnOnce() -> Result<(), Failure>,
+        context: &Context,
+    ) -> Result<Option<Lease>, Failure> {
         let blame_setup = |_: &Failure| context.0.fails(Cause::SetupFailed);
         let lease = loop {
             match access.take_environment(environment, || context.is_stopped()).inspect_err(blame_setup)? {
@@ -107,6 +115,8 @@ impl Shell {
                 ready => return Ok(ready),
             }
         };
+        // Nothing is installed for a job that cannot run here, for example because of its directory.
+        try_command()?;
         // If this attempt has relied on an installation that has changed since, the next one fetches the bundle.
         let bundle = environment.bundle.get().ok_or_else(|| Failure::broken("the job lacks its conda packages"))?;
         self.install(lease, Arc::clone(bundle), &environment.method, context).inspect_err(blame_setup)
