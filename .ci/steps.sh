@@ -9,6 +9,7 @@ step plain documentation "rustdoc, and names that became public by accident" doc
 step plain build "the build of the tests" cargo test --no-run
 step plain test "cargo test" cargo test
 step plain ignored "the tests of tests/it that take long or need small programs" ignored_tests
+step plain conda-local "conda environments, from a tiny local channel" conda_tests
 step plain slow "tests/slow: kills, histories and the commands of the manual" slow_tests
 step plain disks "the logs, with a fault of the disk at every point" cargo test --lib -- --ignored tests::faults
 step plain runtime "the tests of the runtime that need IPv6, multicast or a disk" runtime_tests
@@ -52,7 +53,8 @@ export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_SIM_CODEGEN_UNITS
 export MUTIRAO_SIM_SECONDS=${MUTIRAO_SIM_SECONDS:-8}
 # Both optimised steps name the same packages. Otherwise their features differ, and Cargo builds crates twice.
 optimised=(--profile sim -p mutirao-group -p mutirao-loans -p mutirao-worker -p mutirao-sim)
-# The ignored tests of tests/it with one of these in their name belong to `other-programs`, and the rest to `ignored`.
+# The ignored tests of tests/it with one of these in their name belong to `other-programs`, and the rest to `ignored`
+# or `conda-local`.
 with_other_programs=(http::attention::the_page http::browser call::cache:: mqtt:: json_suite:: desync_guardian prometheus promtool
     nginx haproxy pyjwt servers_behind_the_proxy other_programs_verify any_version_of_landlock)
 
@@ -161,12 +163,19 @@ documentation() {
 }
 
 ignored_tests() {
-    local left_out=("${with_other_programs[@]}" a_release_writes_its_fixture)
+    local left_out=("${with_other_programs[@]}" a_release_writes_its_fixture conda::)
     if [ "$(id -u)" != 0 ]; then left_out+=(becomes_another_user); fi
-    has micromamba || left_out+=(conda::)
     needs_small_programs
     build_programs
     cargo test --test it -- --ignored "${left_out[@]/#/--skip=}"
+}
+
+conda_tests() {
+    has micromamba || skip "needs micromamba"
+    needs python3
+    build_programs
+    # A guest installs at idle priority, so other tests would starve it.
+    cargo test --test it -- --ignored --test-threads 1 conda::
 }
 
 slow_tests() {

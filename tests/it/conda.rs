@@ -63,7 +63,7 @@ fn a_confined_neighbour_installs_once_does_its_share_and_gets_only_new_archives(
     assert_eq!(each(&ana, &format!("--again --env A=b --input job {write}")), "confined glad job");
     assert_eq!(installations(&rui), "1");
 
-    let fetched = || rui.ok("find . -path '*/datasets/*' -type f -size +1000k -printf '%i %s\n' | sort");
+    let fetched = || rui.ok("find . -path '*/datasets/*' -type f -size +90k -printf '%i %s\n' | sort");
     let before = fetched();
     assert_eq!(before.lines().count(), 2, "micromamba and the package `words`");
     ana.ok("sed -i s/greet=1.0/greet=2.0/ env.yml");
