@@ -36,7 +36,8 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     supports_retrieve_callback = True
     supports_timeout = True
     supports_inner_max_num_threads = True
-    default_n_jobs = -1
+    # joblib 1.2 does not ask the backend, and takes `None` for 1.
+    default_n_jobs = -1 if hasattr(ParallelBackendBase, "default_n_jobs") else 1
 
     def __init__(
         self, nesting_level: int | None = None, inner_max_num_threads: int | None = None, **options: Any
