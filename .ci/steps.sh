@@ -258,8 +258,15 @@ other_python() {
 }
 
 python_versions() {
-    other_python --oldest --few
-    other_python --newest --few
+    local code=0
+    has micromamba || skip "needs micromamba"
+    build_programs
+    # Both run at once. With a cache of its own, micromamba does not wait for the other one.
+    CONDA_PKGS_DIRS=$work/pkgs .ci/python target/debug/mutirao --oldest --few &>"$work/oldest.log" &
+    .ci/python target/debug/mutirao --newest --few || code=1
+    wait $! || code=1
+    cat "$work/oldest.log"
+    return "$code"
 }
 
 tests_with_other_programs() {
