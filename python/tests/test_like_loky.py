@@ -8,9 +8,12 @@ import sys
 import time
 from pathlib import Path
 
+import joblib
 import mutirao
 import pytest
 from nodes import until
+
+pytestmark = pytest.mark.skipif(joblib.__version__.startswith("1.2."), reason="the program needs a later joblib")
 
 
 @pytest.fixture(scope="module")

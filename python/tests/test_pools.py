@@ -83,6 +83,7 @@ def test_a_process_ends_after_its_calls_its_idle_time_or_its_executor(cluster):
         until("all have ended", lambda: all(map(has_ended, (first, third, idle))))
 
 
+@pytest.mark.skipif(joblib.__version__.startswith("1.2."), reason="its Parallel takes no options for a backend")
 def test_joblib_takes_the_options_of_loky(cluster):
     with joblib.parallel_config("mutirao", inner_max_num_threads=3, idle_worker_timeout=5, max_nbytes=1):
         calls = map(joblib.delayed(os.getenv), ["OMP_NUM_THREADS", "GIVEN"])
