@@ -1,7 +1,7 @@
 //! Keeps solved lists in the state directory, and bundles in the user's cache, where they may be deleted at any time.
 //!
-//! Both appear by a rename, so readers need no lock. One command at a time makes a bundle, and first deletes what an
-//! interrupted one has left.
+//! Both appear by a rename, so readers need no lock. One command at a time makes a bundle, and takes over the
+//! downloads of one that has failed or was interrupted.
 
 use std::env;
 use std::fs::{self, File, TryLockError};
@@ -31,7 +31,7 @@ pub(super) struct Cache {
 
 /// The right to make a bundle, and a place for that.
 pub(super) struct Work {
-    pub(super) dir: TempDir,
+    pub(super) dir: PathBuf,
     _lock: File,
 }
 
@@ -49,6 +49,11 @@ impl Cache {
     /// The directory of all bundles.
     pub(super) fn bundles(&self) -> PathBuf {
         self.dir.join("bundles")
+    }
+
+    /// What the last command has left. It is among the bundles, so that its archives are found.
+    fn unfinished(&self) -> PathBuf {
+        self.bundles().join("unfinished")
     }
 
     /// A damaged list is an error, because solving again might change results.
@@ -83,9 +88,9 @@ impl Cache {
         }
         let work = self.dir.join("work");
         // The micromamba of a killed command may still be writing there.
-        let _: io::Result<()> = remove_all(&work);
+        let _: io::Result<()> = remove_all(&self.unfinished()).and_then(|()| fs::rename(&work, self.unfinished()));
         create_scratch_dir(&work)?;
-        Ok(Work { dir: TempDir::new_in(work)?, _lock: lock })
+        Ok(Work { dir: TempDir::new_in(work)?.keep(), _lock: lock })
     }
 
     /// Keeps a list and the bundle that was `made` of it. Call it while you have the [`Work`].
@@ -101,6 +106,7 @@ impl Cache {
         file.write_all(&serde_json::to_vec(list)?)?;
         file.as_file().sync_all()?;
         file.persist(self.lists.join(key))?;
+        let _: io::Result<()> = remove_all(&self.dir.join("work")).and(remove_all(&self.unfinished()));
         trim(&self.lists, MAX_LISTS)?;
         trim(&self.bundles(), MAX_BUNDLES)?;
         Bundle::open(&dir.join(BUNDLE), list.needs.clone())

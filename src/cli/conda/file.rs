@@ -126,6 +126,13 @@ pub(super) fn read_text(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&to_utf8(fs::read(path)?)).replace("\r\n", "\n"))
 }
 
+/// Fills in each `${NAME}` that is set, as conda and pip do.
+pub(super) fn with_variables(text: &str) -> String {
+    std::env::vars_os().fold(text.to_owned(), |text, (name, value)| {
+        text.replace(&format!("${{{}}}", name.display()), &value.to_string_lossy())
+    })
+}
+
 /// The lines that say something, without their comments.
 pub(super) fn lines(text: &str) -> impl Iterator<Item = &str> {
     let bare = text.lines().filter_map(|line| line.split(" #").next()?.split("\t#").next()).map(str::trim);

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::env::consts::EXE_SUFFIX;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::{env, fs, io};
 
 use indicatif::DecimalBytes;
@@ -12,7 +12,7 @@ use mutirao_files::local::hash_file;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::file::{EXPLICIT, Environment, read_text};
+use super::file::{EXPLICIT, Environment, read_text, with_variables};
 use super::list::{Package, glibc_in, in_order};
 use super::step;
 
@@ -68,7 +68,7 @@ impl Mamba {
             None => "solving the environment".to_owned(),
         };
         let mut command = self.installing("wanted.yml", &environment.for_solver([]))?;
-        let answer: Value = serde_json::from_str(&step::run(&what, command.arg("--dry-run"))?)?;
+        let answer: Value = serde_json::from_str(&step::run(&what, command.args(["--dry-run", "--json"]))?)?;
         let packages = answer["actions"].get("LINK").ok_or_else(|| io::Error::other("the solver chose no package"))?;
         Ok(in_order(Vec::deserialize(packages)?))
     }
@@ -100,14 +100,18 @@ impl Mamba {
         if missing.is_empty() {
             return Ok(());
         }
-        let what = format!("downloading {} packages", missing.len());
+        let what = "downloading packages";
         let total: u64 = missing.iter().map(|package| package.size).sum();
         let download = |name: &str, text: &str| {
             let mut command = self.with_own_cache(self.installing(name, text)?)?;
-            step::run_showing(&what, command.arg("--download-only"), &|| self.downloaded(total))
+            step::run_showing(what, command.arg("--download-only"), &|| self.downloaded(total))
         };
-        match download("missing.txt", &explicit(missing.iter().map(|package| package.line()))) {
-            // The solver hides passwords and tokens in the addresses that it tells, so only it can use such a channel.
+        let settings = self.info.configuration.iter().filter_map(|path| read_text(path).ok());
+        let channels = environment.channels.iter().cloned().chain(env::var("CONDA_CHANNELS")).chain(settings);
+        let channels = with_variables(&Vec::from_iter(channels).join("\n"));
+        let lines = missing.iter().map(|package| with_login(with_variables(&package.line()), &channels));
+        match download("missing.txt", &explicit(lines)) {
+            // Only the solver knows the mirrors of a channel, and the logins that micromamba has stored.
             Err(_) if environment.archives.is_empty() => download("pinned.yml", &pinned)?,
             outcome => outcome?,
         };
@@ -156,12 +160,14 @@ impl Mamba {
         fs::create_dir_all(self.prefix().join("conda-meta"))?;
         fs::write(self.prefix().join("conda-meta").join("history"), "")?;
         let mut command = Command::new(&self.program);
-        command.args(["install", "--yes", "--json", "--prefix"]).arg(self.prefix()).arg("--file").arg(file);
+        command.args(["install", "--yes", "--prefix"]).arg(self.prefix()).arg("--file").arg(file);
         Ok(command)
     }
 
     /// Hides the user's caches. micromamba downloads no archive of which a cleaned cache has the unpacked files.
     fn with_own_cache(&self, mut command: Command) -> io::Result<Command> {
+        // With `--json` it fails on paths that have a space, and with `--quiet` it tells no errors.
+        command.args(["--log-level", "error"]).stdout(Stdio::null());
         command.env("CONDA_PKGS_DIRS", self.own_cache()).env_remove("MAMBA_PKGS_DIRS");
         // That variable only adds to the caches that the configuration names.
         command.env_remove("CONDARC").env_remove("MAMBARC");
@@ -185,6 +191,18 @@ impl Mamba {
         let bytes = DecimalBytes(archives.filter_map(|path| Some(path.metadata().ok()?.len())).sum());
         if total > 0 { format!(", {bytes} of {}", DecimalBytes(total)) } else { format!(", {bytes}") }
     }
+}
+
+/// The solver has stars for the token or password in an address. This takes it from the same channel in the user's text.
+pub(super) fn with_login(url: String, channels: &str) -> String {
+    let Some((before, after)) = url.split_once("*****") else { return url };
+    let mut words = channels.split(|letter: char| letter.is_whitespace() || "\"',[]".contains(letter));
+    let complete = words.find_map(|word| {
+        let rest = word.strip_prefix(before)?.trim_end_matches('/');
+        let (secret, channel) = rest.split_at(rest.find(['/', '@']).unwrap_or(rest.len()));
+        after.strip_prefix(channel)?.starts_with('/').then(|| format!("{before}{secret}{after}"))
+    });
+    complete.unwrap_or(url)
 }
 
 /// Checks the hash of a download, and notes what an explicit list has not told.

@@ -78,8 +78,8 @@ pub(crate) fn prepare(path: &Path, python: Option<&str>, solve_again: bool) -> i
     if let Some(bundle) = ready()? {
         return Ok(bundle);
     }
-    let mamba = Mamba::find(work.dir.path())?;
-    let made = work.dir.path().join("new").join(BUNDLE);
+    let mamba = Mamba::find(&work.dir)?;
+    let made = work.dir.join("new").join(BUNDLE);
     let fill = |list| fill(&made, list, &environment, &mamba, &cache);
     let list = match kept()? {
         Some(list) => fill(list).map_err(|error| {

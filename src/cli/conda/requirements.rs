@@ -7,7 +7,7 @@ use std::{fs, io};
 use mutirao_files::local::{at, hash_file};
 use percent_encoding::percent_decode_str;
 
-use super::file::{lines, read_text};
+use super::file::{lines, read_text, with_variables};
 
 /// Files that include each other more deeply do so in a circle.
 const MAX_DEPTH: usize = 20;
@@ -52,7 +52,7 @@ impl Requirements {
             let included = value_of(line, "-r", "--requirement").or(constraints);
             let links = value_of(line, "-f", "--find-links").map(|place| dir.join(place));
             if let Some(path) = included.filter(|place| !place.starts_with("http:") && !place.starts_with("https:")) {
-                let path = dir.join(without_scheme(path));
+                let path = dir.join(without_scheme(&with_variables(path)));
                 let text = read_text(&path).map_err(at(&path))?;
                 self.add(&text, path.parent().unwrap_or(dir), constraints.is_some(), depth + 1)?;
             } else if let Some(links) = links.filter(|place| place.exists()) {
@@ -121,9 +121,6 @@ fn without_scheme(place: &str) -> String {
 /// The real path in a requirement such as `./lib[fast]` or `lib @ file:///src/lib`.
 fn local_path(line: &str, dir: &Path) -> Option<PathBuf> {
     let place = line.find("file:").map_or(line, |start| &line[start..]);
-    let mut place = place.split(['[', ';', '#']).next()?.split(" --").next()?.trim().to_owned();
-    for (name, value) in std::env::vars_os() {
-        place = place.replace(&format!("${{{}}}", name.display()), &value.to_string_lossy());
-    }
+    let place = with_variables(place.split(['[', ';', '#']).next()?.split(" --").next()?.trim());
     if place.contains(['/', '\\', '.']) { dir.join(without_scheme(&place)).canonicalize().ok() } else { None }
 }

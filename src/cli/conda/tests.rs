@@ -48,6 +48,16 @@ fn requirements_and_sources_count_as_changes_and_results_do_not() {
 }
 
 #[test]
+fn a_download_gets_only_the_login_of_its_own_channel() {
+    let channels = "channels: [https://h/t/one/a, 'https://h/t/two/ab/', https://me:three@h]";
+    for (url, secret) in
+        [("https://h/t/*****/ab/p", "two"), ("https://me:*****@h/p", "three"), ("https://me:*****@h2/p", "*****")]
+    {
+        assert_eq!(mamba::with_login(url.to_owned(), channels), url.replace("*****", secret));
+    }
+}
+
+#[test]
 fn packages_follow_what_they_depend_on() {
     let packages = vec![package("a", &["python >=3"]), package("pip", &["python"]), package("python", &["pip"])];
     assert_eq!(

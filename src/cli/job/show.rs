@@ -77,7 +77,6 @@ pub(crate) fn run(args: &ResultArgs) -> u8 {
     if !args.json
         && let Ok(reply) = &outcome
         && let Body::JobAnswer(answer) = &reply.message.body
-        && runs_command(&answer.job)
     {
         show_packages(&mut master, &answer.job.job_id);
     }
