@@ -10,8 +10,9 @@ import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from . import _conda
 from ._bridge import Bridge
-from ._errors import ClusterError
+from ._errors import ClusterError, SetupError
 from ._executor import new_batch
 from ._program import note, program
 
@@ -39,6 +40,7 @@ class Client:
         """Submits a line for the shell, or a program with its arguments. Returns the name of its batch."""
         batch = batch or new_batch()
         words = ["sh", "-c", command] if isinstance(command, str) else list(map(os.fspath, command))
+        _solve_first(options)
         self._run(["submit", *_options(batch=batch, **options), *self._to, "--", *words])
         return batch
 
@@ -59,6 +61,7 @@ class Client:
             source, text = "--csv=-", table.getvalue()
         else:
             source, text = "--null", "".join(f"{row}\0" for row in rows)
+        _solve_first(options)
         self._run(["each", "--detach", source, *_options(batch=batch, **options), *self._to, "--", command], text)
         return batch
 
@@ -94,6 +97,15 @@ class Client:
             if line.startswith(("warning:", "note:") if check else "warning:"):
                 note(line)
         return ran
+
+
+def _solve_first(options: dict[str, Any]) -> None:
+    """What a command prints is read only at its end, so this long step is done apart to show its progress."""
+    if options.get("conda"):
+        try:
+            _conda.solve(os.fspath(options["conda"]), options.pop("solve_again", False))
+        except SetupError as error:
+            raise ClusterError(str(error)) from None
 
 
 def _options(**options: Any) -> list[str]:

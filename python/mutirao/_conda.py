@@ -21,7 +21,7 @@ IMPLIED_NEEDS = ("mutirao-setup", "mutirao-datasets")
 class Environment:
     def __init__(self, file: str, solve_again: bool) -> None:
         """Solves the file for this version of Python, or takes the kept list. Raises `SetupError`."""
-        solved = _solve(file, solve_again)
+        solved = solve(file, solve_again, f"--python={_packages.VERSION}")
         self._file = file
         self.bundle = Path(solved["PATH"])
         self.id: str = solved["CONDA"]["id"]
@@ -65,9 +65,9 @@ def spellings_of(file: str | os.PathLike[str]) -> set[str]:
     return {f"conda={path}" for path in (os.path.normpath(file), whole, whole.removeprefix(os.getcwd() + os.sep))}
 
 
-def _solve(file: str, again: bool) -> Fields:
-    options = [f"--python={_packages.VERSION}", *(["--solve-again"] if again else [])]
-    command = [program(), "tool", "conda", *options, "--", file]
+def solve(file: str, again: bool, *options: str) -> Fields:
+    """Makes the bundle, and shows the progress. Raises `SetupError`."""
+    command = [program(), "tool", "conda", *options, *(["--solve-again"] if again else []), "--", file]
     error: list[str] = []
     answer = ""
     # A notebook shows only what passes through `sys.stderr`.

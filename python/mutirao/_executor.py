@@ -1,9 +1,9 @@
-"""`Executor`: makes a job of each call, and sends the files that it needs.
+"""`Executor`: makes a job of each call.
 
     the caller's threads                 process `mutirao tool bridge`     thread "mutirao"
     --------------------                 -----------------------------     ----------------
     submit: pickles the call
-      |  new code, large arguments --UPLOAD--> sends the files --SET-->    finishes the future in `Executor._sets`
+      |  new code, large arguments --UPLOAD--> sends the files --SET-->    finishes the future in `Uploads._sets`
       v                                                                      |
     `Calls._unsent` <------------- once its files are at the master ---------+
       |  at most `max_workers` at a time
@@ -41,7 +41,7 @@ from pathlib import Path
 from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Union, cast
 
-from . import _conda, _dask, _disks, _packages, _platforms, _results, _unpack
+from . import _conda, _dask, _disks, _packages, _platforms, _unpack
 from ._arguments import Arguments
 from ._bridge import Fields
 from ._calls import Call, Calls
@@ -51,8 +51,9 @@ from ._kit import Kit
 from ._nearby import Offer
 from ._program import note
 from ._resume import ResumedCalls
-from ._shared import File, Shared
+from ._shared import Shared
 from ._surroundings import Private
+from ._uploads import Uploads
 
 if TYPE_CHECKING:
     from ._nested import Children
@@ -70,9 +71,6 @@ _SETUP_MS = 3600 * 1000
 _INITIALIZED_IDLE = 600
 
 _NAME = re.compile(r"[\w-]{1,64}", re.ASCII)
-
-# How many sets of large arguments are remembered, so that they are not uploaded again.
-_MAX_SETS = 1024
 
 
 class Executor(concurrent.futures.Executor):
@@ -196,8 +194,6 @@ class Executor(concurrent.futures.Executor):
         self._python = "python" if self._conda else sys.executable
         self._mark_of = functools.cache(_disks.mark_of)
         self._has_directory = False
-        self._sets: dict[tuple[str, ...], Future[Fields]] = {}
-        self._kits = itertools.count(1)
         self._calls = (ResumedCalls if update else Calls)(to, self.batch, listed(trust))
         weakref.finalize(self, self._calls.close).atexit = False
         try:
@@ -210,11 +206,12 @@ class Executor(concurrent.futures.Executor):
             if self._conda:
                 self._job["NEEDS"] = [need for need in self._job["NEEDS"] if need not in _conda.IMPLIED_NEEDS]
                 self._variables["MUTIRAO_IN_CONDA"] = "1"
-            self._wheels_digest = _unpack.digest_of(wheels)
             given = {*self._variables, *(self._conda.own_variables() if self._conda else ())}
             self._private = Private(self._calls.lasting_directory, self._calls.bridge.local, given)
             self._variables.update(self._private.variables_for_start())
             self._kit = Kit(wheels)
+            setup = {"command": [self._python, "lib/prepare.py"], "name": _unpack.digest_of(wheels)}
+            self._uploads = Uploads(self._calls, self._kit, setup, [self._conda.bundle] if self._conda else [])
             self._arguments = Arguments(self._kit, self._calls.directory, self._calls.is_local)
             if initializer is not None:
                 self._kit.initializer = self._arguments.whole((initializer, tuple(initargs)))
@@ -343,7 +340,7 @@ class Executor(concurrent.futures.Executor):
                 self._kit.follow_reloads()
                 project = self._calls.files
                 if project and project.refresh(is_first=len(self._calls._open) == 1):
-                    self._sets = {(): project.uploaded}
+                    self._uploads.begin_with(project.uploaded)
                 pickled, files = self._arguments.call((fn, args, kwargs), parts)
                 named: list[str] = []
                 if self._identities and isinstance(self._calls, ResumedCalls):
@@ -360,8 +357,8 @@ class Executor(concurrent.futures.Executor):
                     call.is_offered = True
                     call.files = files
                     files = []
-                uploaded = self._upload(files)
-                setup = self._setup
+                uploaded = self._uploads.set_with(files)
+                setup = self._uploads.setup
                 private = self._private.present()
             # A confined worker finds the directory only at the start of a tuple with at most three members.
             directory = _directory()
@@ -385,55 +382,13 @@ class Executor(concurrent.futures.Executor):
                 params["python"] = self._version
             if self._has_directory:
                 params["resident"].update(has_inputs=True, has_outputs=True)
-            uploaded.add_done_callback(functools.partial(_send, self._calls, [(call, {**self._job, "PARAMS": params})]))
+            self._uploads.submit_after(uploaded, call, {**self._job, "PARAMS": params})
         except Exception as error:
             self._calls.fail(call, error)
         except BaseException:
             self._calls.give_up([call])
             raise
         return call
-
-    def _upload(self, files: list[File]) -> Future[Fields]:
-        """The answer names a set with the kit, the user's inputs and these files."""
-        project = self._calls.files
-        bridge = self._calls.bridge
-        if self._kit.has_changed or _has_failed(self._sets[()]):
-            paths, digest = self._kit.write(self._calls.directory / f"kit-{next(self._kits)}")
-            self._kit_paths = list(map(str, paths))
-            if self._conda:
-                self._kit_paths.append(str(self._conda.bundle))
-            # The other sets add to this one. The user's inputs must not be read again for a new kit.
-            self._sets = {(): project.uploaded if project else bridge.ask({"TASK": "UPLOAD", "PATHS": self._kit_paths})}
-            self._setup = {
-                "command": [self._python, "lib/prepare.py"],
-                "name": self._wheels_digest,
-                "run": digest,
-                "inputs": [path.name for path in paths],
-            }
-        if not files and not project:
-            return self._sets[()]
-        # A master that has taken over may lack the earlier sets.
-        names = (str(bridge.moves), *sorted(file.path.name for file in files))
-        if names not in self._sets or _has_failed(self._sets[names]):
-            if len(self._sets) > _MAX_SETS:
-                self._sets = {(): self._sets[()]}
-            uploaded = self._sets[names] = Future()
-
-            def finish(answer: Fields) -> None:
-                # The files are deleted when nothing refers to them, so this keeps them until now.
-                waiting.clear()
-                uploaded.set_result(answer)
-
-            def add_to(base: Future[Fields]) -> None:
-                if _has_failed(base):
-                    return finish(base.result())
-                request = {"TASK": "UPLOAD", "PATHS": added, "WITH": base.result()["SET"]}
-                bridge.send(request, lambda answer: finish({**base.result(), **answer}))
-
-            waiting = list(files)
-            added = [str(file.path) for file in files] + (self._kit_paths if project else [])
-            self._sets[()].add_done_callback(add_to)
-        return self._sets[names]
 
     def map(
         self,
@@ -486,24 +441,6 @@ class Executor(concurrent.futures.Executor):
         if isinstance(error, KeyboardInterrupt):
             self._calls.give_up(self._calls.open_calls())
         self.shutdown()
-
-
-def _send(calls: Calls, waiting: list[tuple[Call, Fields]], uploaded: Future[Fields]) -> None:
-    # A future keeps its callbacks, and would keep the call and its result with them.
-    call, job = waiting.pop()
-    answer = uploaded.result()
-    if "ERROR" in answer:
-        calls.fail(call, _results.failure_of(answer))
-    else:
-        job["FILES"] = answer["SET"]
-        params = job["PARAMS"]
-        for name, datasets in answer.get("PARAMS", {}).items():
-            params[name] = params[name] + datasets if name in params else datasets
-        (calls.nearby if call.is_offered else calls).submit(call, job)
-
-
-def _has_failed(uploaded: Future[Fields]) -> bool:
-    return uploaded.done() and "ERROR" in uploaded.result()
 
 
 def _in_order(owner: Calls, calls: dict[int, Call], unsent: Iterator[Call], until: float | None) -> Iterator[Any]:

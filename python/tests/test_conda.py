@@ -101,9 +101,11 @@ def test_an_executor_inside_a_call_has_the_same_environment(environment, cluster
             pool.submit(nest, "other.yml").result()
 
 
-def test_a_conflict_raises_the_words_of_the_solver(environment):
+def test_a_conflict_raises_the_words_of_the_solver(environment, cluster):
     with pytest.raises(mutirao.SetupError, match=r"(?s)greet.*does not exist"):
         mutirao.Executor(conda=environment("greet=3"))
+    with pytest.raises(mutirao.ClusterError, match=r"(?s)greet.*does not exist"):
+        mutirao.Client().submit("greet", conda=environment("greet=3"))
 
 
 def test_only_wheels_that_are_named_hide_packages_of_the_environment(environment, tmp_path):

@@ -45,7 +45,7 @@ impl Environment {
     /// `None` if the parameters have none, or a wrong one. `owner` is like [`Access::owner`].
     pub fn of(params: &Json, method: &str, owner: impl FnOnce() -> String) -> Option<Environment> {
         let member = if conda::may_be_in(params) { params.member(conda::MEMBER) } else { None };
-        let Conda { id, .. } = serde_json::from_str(member?.as_str()).ok()?;
+        let Conda { id } = serde_json::from_str(member?.as_str()).ok()?;
         Some(Environment { id, owner: owner(), method: method.to_owned(), ..Environment::default() })
     }
 }

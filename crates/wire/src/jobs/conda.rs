@@ -22,9 +22,6 @@ pub const BUNDLE: &str = ".mutirao-conda";
 pub struct Conda {
     /// A digest of the bundle.
     pub id: String,
-    /// What it holds, as `NAME=VERSION=BUILD`. Only people read this.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub packages: Vec<String>,
 }
 
 /// False only if the parameters have no environment. It is much quicker than parsing them.

@@ -1,0 +1,91 @@
+"""Sends the files of calls to the master, as sets. A call is submitted when its set is there, and fails with it."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from concurrent.futures import Future
+from pathlib import Path
+
+from . import _results
+from ._bridge import Fields
+from ._calls import Call, Calls
+from ._kit import Kit
+from ._shared import File
+
+# How many sets of large arguments are remembered, so that they are not uploaded again.
+_MAX_SETS = 1024
+
+
+class Uploads:
+    """Those of one executor, whose lock guards them."""
+
+    def __init__(self, calls: Calls, kit: Kit, setup: Fields, beside_kit: list[Path]) -> None:
+        # The member `setup` of the next job. It is replaced when the kit changes.
+        self.setup = setup
+        self._calls = calls
+        self._kit = kit
+        self._beside_kit = beside_kit
+        self._kit_paths: list[str] = []
+        self._kits = itertools.count(1)
+        self._sets: dict[tuple[str, ...], Future[Fields]] = {}
+
+    def begin_with(self, base: Future[Fields]) -> None:
+        """Forgets all sets. The further ones add to this one."""
+        self._sets = {(): base}
+
+    def set_with(self, files: list[File]) -> Future[Fields]:
+        """The answer names a set with the kit, the user's inputs and these files."""
+        project = self._calls.files
+        bridge = self._calls.bridge
+        if self._kit.has_changed or _has_failed(self._sets[()]):
+            paths, digest = self._kit.write(self._calls.directory / f"kit-{next(self._kits)}")
+            self._kit_paths = list(map(str, paths + self._beside_kit))
+            # The user's inputs must not be read again for a new kit.
+            self.begin_with(project.uploaded if project else bridge.ask({"TASK": "UPLOAD", "PATHS": self._kit_paths}))
+            self.setup = {**self.setup, "run": digest, "inputs": [path.name for path in paths]}
+        if not files and not project:
+            return self._sets[()]
+        # A master that has taken over may lack the earlier sets.
+        names = (str(bridge.moves), *sorted(file.path.name for file in files))
+        if names not in self._sets or _has_failed(self._sets[names]):
+            if len(self._sets) > _MAX_SETS:
+                self.begin_with(self._sets[()])
+            uploaded = self._sets[names] = Future()
+
+            def finish(answer: Fields) -> None:
+                # The files are deleted when nothing refers to them, so this keeps them until now.
+                waiting.clear()
+                uploaded.set_result(answer)
+
+            def add_to(base: Future[Fields]) -> None:
+                if _has_failed(base):
+                    return finish(base.result())
+                request = {"TASK": "UPLOAD", "PATHS": added, "WITH": base.result()["SET"]}
+                bridge.send(request, lambda answer: finish({**base.result(), **answer}))
+
+            waiting = list(files)
+            added = [str(file.path) for file in files] + (self._kit_paths if project else [])
+            self._sets[()].add_done_callback(add_to)
+        return self._sets[names]
+
+    def submit_after(self, uploaded: Future[Fields], call: Call, job: Fields) -> None:
+        uploaded.add_done_callback(functools.partial(_send, self._calls, [(call, job)]))
+
+
+def _send(calls: Calls, waiting: list[tuple[Call, Fields]], uploaded: Future[Fields]) -> None:
+    # A future keeps its callbacks, and would keep the call and its result with them.
+    call, job = waiting.pop()
+    answer = uploaded.result()
+    if "ERROR" in answer:
+        calls.fail(call, _results.failure_of(answer))
+    else:
+        job["FILES"] = answer["SET"]
+        params = job["PARAMS"]
+        for name, datasets in answer.get("PARAMS", {}).items():
+            params[name] = params[name] + datasets if name in params else datasets
+        (calls.nearby if call.is_offered else calls).submit(call, job)
+
+
+def _has_failed(uploaded: Future[Fields]) -> bool:
+    return uploaded.done() and "ERROR" in uploaded.result()
