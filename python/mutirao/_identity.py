@@ -13,6 +13,7 @@ import marshal
 import mmap
 import os
 import pickle
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -206,8 +207,10 @@ class Identities:
             part = waiting.pop()
             words |= part.words
             paths |= part.paths
-            names = part.modules | (self._importable if part.words & _LOADERS else set())
-            for name in {name.partition(".")[0] for name in names}.difference(reached, _sources.LIBRARIES):
+            if part.words & _LOADERS and "*" not in reached:
+                waiting.append(self._importable())
+                reached["*"] = waiting[-1].text
+            for name in {name.partition(".")[0] for name in part.modules}.difference(reached, _sources.LIBRARIES):
                 waiting.append(self._module(name))
                 reached[name] = waiting[-1].text
         variables = {name: os.environ[name] for name in sorted(words.intersection(os.environ)) if self._has_variables}
@@ -218,24 +221,32 @@ class Identities:
     def _module(self, name: str) -> Digest:
         """The digest of a module at the top, with all below it. Comments do not count."""
         if name not in self._modules:
-            files = self._kit._modules.get(name)
-            if files is None:
-                files = {str(path): text for place in _kit._places_of(name) for path, text in _kit._files_at(place)}
-            contents = {path: _meaning_of(path, content) for path, content in files.items()}
-            for module, loaded in self._kit._loaded.items():
-                if module.partition(".")[0] == name and loaded.path in contents:
-                    contents[loaded.path] = _meaning_of(loaded.path, loaded.text)
+            contents = {path: _meaning_of(path, content) for path, content in self._files_of(name).items()}
             self._modules[name] = Digest(sorted(contents.items()))
         return self._modules[name]
 
-    @functools.cached_property
-    def _importable(self) -> set[str]:
-        """The own modules that a computed name could stand for, except the script."""
-        places = [Path(entry) for entry in sys.path if not _sources.is_installed(str(entry))]
-        script = Path(getattr(sys.modules["__main__"], "__file__", "")).stem
-        modules = {path.stem for place in places for path in place.glob("*.py")}
-        packages = {path.parent.name for place in places for path in place.glob("*/*.py")}
-        return (modules | packages) - {script}
+    def _files_of(self, name: str) -> dict[str, bytes]:
+        return self._kit._modules[name] if name in self._kit._modules else self._as_loaded(name)
+
+    def _as_loaded(self, name: str) -> dict[str, bytes]:
+        files = {str(path): text for place in _kit._places_of(name) for path, text in _kit._files_at(place)}
+        files.update({module.path: module.text for module in self._kit._loaded.values() if module.path in files})
+        return files
+
+    def _importable(self) -> Digest:
+        """The own modules that a computed name could stand for, except the script. They may be too many to compile."""
+        if "*" not in self._modules:
+            places = [Path(entry) for entry in sys.path if not _sources.is_installed(str(entry))]
+            script = Path(getattr(sys.modules["__main__"], "__file__", "")).stem
+            names = {path.stem for place in places for path in place.glob("*.py")}
+            names |= {path.parent.name for place in places for path in place.glob("*/*.py")}
+            own = [name for name in names - {script, *_sources.LIBRARIES} if "." not in name]
+            files = sorted(file for name in own for file in self._as_loaded(name).items())
+            digest = self._modules["*"] = Digest([(path, hashlib.sha256(text).hexdigest()) for path, text in files])
+            for path, text in files:
+                if path.endswith(".py"):
+                    digest.words.update(re.findall(r"\w+", text.decode(errors="replace")))
+        return self._modules["*"]
 
 
 def _meaning_of(path: str, content: bytes) -> object:

@@ -276,7 +276,14 @@ def delayed_graph(pool):
 
 
 @plain
+def product_of_blocks(pool):
+    blocks = dask.array.from_array(X, chunks=(50, 4))
+    return (blocks.T @ blocks).compute(scheduler=pool)
+
+
+@objects
 def singular_values(pool):
+    # Some tasks return named tuples.
     return dask.array.linalg.svd(dask.array.from_array(X, chunks=(50, 4)))[1].compute(scheduler=pool)
 
 
