@@ -226,22 +226,23 @@ class Identities:
         return self._modules[name]
 
     def _files_of(self, name: str) -> dict[str, bytes]:
-        return self._kit._modules[name] if name in self._kit._modules else self._as_loaded(name)
+        return self._kit._modules[name] if name in self._kit._modules else self._as_loaded(_kit._places_of(name))
 
-    def _as_loaded(self, name: str) -> dict[str, bytes]:
-        files = {str(path): text for place in _kit._places_of(name) for path, text in _kit._files_at(place)}
+    def _as_loaded(self, places: list[Path]) -> dict[str, bytes]:
+        files = {str(path): text for place in places for path, text in _kit._files_at(place)}
         files.update({module.path: module.text for module in self._kit._loaded.values() if module.path in files})
         return files
 
     def _importable(self) -> Digest:
         """The own modules that a computed name could stand for, except the script. They may be too many to compile."""
         if "*" not in self._modules:
-            places = [Path(entry) for entry in sys.path if not _sources.is_installed(str(entry))]
+            places = [Path(os.path.abspath(entry)) for entry in sys.path if not _sources.is_installed(str(entry))]
             script = Path(getattr(sys.modules["__main__"], "__file__", "")).stem
-            names = {path.stem for place in places for path in place.glob("*.py")}
-            names |= {path.parent.name for place in places for path in place.glob("*/*.py")}
-            own = [name for name in names - {script, *_sources.LIBRARIES} if "." not in name]
-            files = sorted(file for name in own for file in self._as_loaded(name).items())
+            # Asking the finders could change their later answers, as with that of setuptools.
+            found = {path for place in places for path in place.glob("*.py")}
+            found |= {path.parent for place in places for path in place.glob("[!.]*/*.py")}
+            own = [path for path in found if path.stem not in (script, *_sources.LIBRARIES)]
+            files = sorted(self._as_loaded(own).items())
             digest = self._modules["*"] = Digest([(path, hashlib.sha256(text).hexdigest()) for path, text in files])
             for path, text in files:
                 if path.endswith(".py"):
