@@ -20,6 +20,7 @@ mod tests;
 mod wheels;
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 
 use clap::Args;
@@ -105,8 +106,18 @@ fn fill(dir: &Path, mut list: List, environment: &Environment, mamba: &Mamba, ca
     if !environment.pip.wanted.is_empty() {
         list.pip = wheels::collect(dir, &list, environment, mamba)?;
     }
+    set_fixed_times(dir)?;
     let bundle = Bundle::open(dir, Vec::new())?;
     list.needs = list::needs(&list.packages, &bundle.paths(), mamba.glibc());
     list.id = bundle.id;
     Ok(list)
+}
+
+/// A worker keeps one copy of a file for all bundles only if it has the same time in each.
+fn set_fixed_times(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        return fs::read_dir(path)?.try_for_each(|entry| set_fixed_times(&entry?.path()));
+    }
+    let file = fs::File::options().read(true).write(cfg!(windows)).open(path)?;
+    file.set_modified(UNIX_EPOCH + Duration::from_secs(1_000_000_000))
 }

@@ -44,7 +44,12 @@ fn every_line_of_a_flood_is_shown_or_counted_and_a_quiet_app_loses_none() {
     let follow = Process::spawn(&mut master.node.command("logs loud --follow"));
     wait_until("the follower", || follow.stdout.text().contains("READY"));
     fs::write(site.path("go"), "").unwrap();
-    wait_until("the last line", || follow.stdout.lines().last().is_some_and(|line| line.contains("| 100000")));
+    // The whole flood may take any time, as long as lines keep arriving.
+    let mut last = String::new();
+    while !last.contains("| 100000") {
+        std::thread::sleep(std::time::Duration::from_millis(100));
+        last = wait_for("a further line", || follow.stdout.lines().pop().filter(|line| *line != last));
+    }
     // Two lines are those of the worker.
     let (shown, missing) = shown_and_missing(&follow.stdout.text());
     assert_eq!(shown + missing, 100_002);
