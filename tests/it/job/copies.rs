@@ -105,7 +105,7 @@ fn a_master_that_comes_back_learns_what_the_other_one_has_done() {
     let script = format!("echo long >> {}; until test -e {}; do sleep 0.02; done", runs.display(), go.display());
     jobs.push(submit(&first, "long", &script));
     first.node.process.kill();
-    let _second_worker = worker(&second, "w2", &["--allow-exec"]);
+    let _second_worker = worker_for(&second, "w2");
     all_end_well(&second, &jobs[..10]);
     wait_until("the long job", || fs::read_to_string(&runs).unwrap().contains("long"));
 
