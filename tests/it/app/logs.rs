@@ -47,7 +47,6 @@ fn every_line_of_a_flood_is_shown_or_counted_and_a_quiet_app_loses_none() {
     // The whole flood may take any time, as long as lines keep arriving.
     let mut last = String::new();
     while !last.contains("| 100000") {
-        std::thread::sleep(std::time::Duration::from_millis(100));
         last = wait_for("a further line", || follow.stdout.lines().pop().filter(|line| *line != last));
     }
     // Two lines are those of the worker.
