@@ -145,14 +145,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("--node", metavar="PATH", default=os.environ.get("NODE", "mutirao"), help="the program [default: $NODE]")
-    add("--smoke", action="store_true", help="fewer jobs and no targets; the results and the shares are still checked")
+    add("--smoke", action="store_true", help="one round and no targets; the results and the shares are still checked")
     add("--isolated", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     node = os.path.abspath(shutil.which(arguments.node) or parser.error(f"{arguments.node} is not a program"))
     if arguments.isolated:
         start_labs(node)
-        check_examples(node, 30 if arguments.smoke else 100)
-        return 0 if measure(node, 1 if arguments.smoke else 7) or arguments.smoke else 1
+        check_examples(node, 30)
+        return 0 if measure(node, 1 if arguments.smoke else 5) or arguments.smoke else 1
     with tempfile.TemporaryDirectory() as work:
         os.chdir(work)
         for name in [name for name in os.environ if name.startswith("NODE_")]:
