@@ -1,4 +1,4 @@
-//! Finds out which compiled programs this machine can run.
+//! Names this machine's platform and C library, which decide what compiled programs it can run.
 
 use std::env::consts::{ARCH, OS};
 use std::sync::LazyLock;

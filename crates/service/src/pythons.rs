@@ -125,7 +125,7 @@ fn ask(path: &Path) -> Option<(Minor, PathBuf)> {
     Some((minor_of(&format!("python3.{}", lines.next()?))?, lines.next()?.into()))
 }
 
-/// What a program prints, unless it takes longer than [`ANSWERS_WITHIN`].
+/// Runs a program and returns its output. It gives up after [`ANSWERS_WITHIN`].
 pub(super) fn output_of(program: &Path, arguments: &[&str]) -> Option<String> {
     let mut command = super::child_command(program);
     command.args(arguments);

@@ -164,7 +164,7 @@ impl Mamba {
         Ok(command)
     }
 
-    /// Hides the user's caches. micromamba downloads no archive of which a cleaned cache has the unpacked files.
+    /// Hides the user's caches, because micromamba skips a download if it finds the package unpacked there.
     fn with_own_cache(&self, mut command: Command) -> io::Result<Command> {
         // With `--json` it fails on paths that have a space, and with `--quiet` it tells no errors.
         command.args(["--log-level", "error"]).stdout(Stdio::null());
@@ -205,7 +205,7 @@ pub(super) fn with_login(url: String, channels: &str) -> String {
     complete.unwrap_or(url)
 }
 
-/// Checks the hash of a download, and notes what an explicit list has not told.
+/// Checks the hash of a download. An explicit list has no dependencies, platform or size, so this fills them in.
 fn complete(package: &mut Package, archive: &Path) -> io::Result<()> {
     let hash = sha256(archive)?;
     if !package.sha256.is_empty() && hash != package.sha256 {

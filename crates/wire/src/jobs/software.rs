@@ -87,7 +87,7 @@ pub fn usual_python(stock: &Stock, is_confined: bool) -> Option<String> {
     Some(format!("3.{}", of_guests.or_else(|| minor(RUNS_PYTHON))?))
 }
 
-/// Whether a command or its setup runs whichever Python its worker has on the `PATH`, as far as its words show.
+/// Whether a command or its setup names the Python on the worker's `PATH`. Scripts are not read.
 pub fn runs_usual_python(params: &Json) -> bool {
     let text = params.as_str();
     if !text.contains("py") || text.contains("\"resident\":") {
