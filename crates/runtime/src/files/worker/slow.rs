@@ -59,7 +59,7 @@ impl Supply {
         Some(CoreInput::Progress(Box::new(Progress { attempt, result: Json::trusted(text) })))
     }
 
-    /// Lets the wait last until the command begins, if that is of use. Returns whether it does.
+    /// Lets another worker take the job during its setup too. Returns false if this job must stay here.
     pub(super) fn ask_after_setup(self: &Arc<Supply>, params: &Json, workspace: &Workspace) -> bool {
         // At home, a setup that the user has written is not cut short.
         let installs = || [conda::MEMBER, "resident"].iter().any(|name| params.member(name).is_some());
