@@ -26,7 +26,8 @@ _BUFFER = 256 << 10
 _GATHER_FROM = 256
 _GATHER_FOR = 0.02
 
-_encode = json.JSONEncoder(separators=(",", ":")).encode
+_encode = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
+_parse = json.JSONDecoder().raw_decode
 
 
 class Bridge:
@@ -126,7 +127,7 @@ class Bridge:
     def _read(self) -> None:
         failure = None
         for line in self._answers:
-            fields = json.loads(line) if line.endswith(b"\n") else {}
+            fields = _parse(line.decode())[0] if line.endswith(b"\n") else {}
             event = fields.get("EVENT")
             if event == "FAILED" or event == "AWAY" and self.local:
                 failure = fields["DETAIL"]

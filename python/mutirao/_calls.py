@@ -151,7 +151,7 @@ class Calls:
                 when = "interpreter shutdown" if _is_exiting.is_set() else "shutdown"
                 raise RuntimeError(f"cannot schedule new futures after {when}")
             # No neighbour may be able to guess a key, not even from another one. See `_results.outcome_of`.
-            call = Call(self, secrets.token_hex(16))
+            call = Call(self, os.urandom(16).hex())
             self._open[call.key] = call
         return call
 

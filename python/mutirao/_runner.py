@@ -5,8 +5,7 @@ It starts in the directory of its setup, which `_kit` has filled and `_unpack` h
 
 from __future__ import annotations
 
-import base64
-import contextlib
+import binascii
 import faulthandler
 import functools
 import io
@@ -40,6 +39,8 @@ _MAX_MAPPED = 128
 
 # These may be the fault of the machine, so the master may try another one.
 _OF_THE_MACHINE = (ImportError, MemoryError, OSError)
+
+_parse = json.JSONDecoder().raw_decode
 
 
 class _Channel:
@@ -91,7 +92,7 @@ class _Channel:
 
     def _pass_on_files(self) -> None:
         for descriptor, file in self._files.items():
-            while os.fstat(file.fileno()).st_size > self._read[descriptor]:
+            while file.seek(0, os.SEEK_END) > self._read[descriptor]:
                 file.seek(self._read[descriptor])
                 data = file.read(_PIECE)
                 self._read[descriptor] += len(data)
@@ -108,8 +109,11 @@ class _Channel:
 
     def answer(self, frames: bytes, answer: bytes) -> None:
         for stream in self._streams:
-            with contextlib.suppress(ValueError):
+            try:
                 stream.flush()
+            except ValueError:
+                # A call has closed or detached it.
+                continue
         with self._lock:
             self._pass_on_files()
             for descriptor in [descriptor for descriptor, read in self._read.items() if read]:
@@ -253,13 +257,14 @@ def main() -> None:
     # Executors see from this that they are inside a call.
     os.environ.setdefault("MUTIRAO_CALL_HAS", "")
     for line in channel.requests:
-        request = json.loads(line)
-        os.environ.update(JOB_ID=request["JOB_ID"], ATTEMPT=str(request["ATTEMPT"]))
+        request, _ = _parse(line.decode())
+        os.environ["JOB_ID"] = request["JOB_ID"]
+        os.environ["ATTEMPT"] = str(request["ATTEMPT"])
         if time_limit:
             # This also ends a call that holds the interpreter's lock, and shows where it was.
             faulthandler.dump_traceback_later(time_limit, exit=True, file=channel.last_words)
         try:
-            wanted, files, (pickled, private, named, terms) = pickle.loads(base64.b64decode(request["REQUEST"]))
+            wanted, files, (pickled, private, named, terms) = pickle.loads(binascii.a2b_base64(request["REQUEST"]))
             if isinstance(files, Offer) and not (files := files.resolve(request["FILES"], pickled)):
                 faulthandler.cancel_dump_traceback_later()
                 channel.answer(b"", b"")

@@ -29,6 +29,8 @@ class Uploads:
         self._kit_paths: list[str] = []
         self._kits = itertools.count(1)
         self._sets: dict[tuple[str, ...], Future[Fields]] = {}
+        # The last set that is known to be at the master. Most calls have that one, and so need not ask its future.
+        self._stored: Future[Fields] | None = None
 
     def begin_with(self, base: Future[Fields]) -> None:
         """Forgets all sets. The further ones add to this one."""
@@ -38,7 +40,7 @@ class Uploads:
         """The answer names a set with the kit, the user's inputs and these files."""
         project = self._calls.files
         bridge = self._calls.bridge
-        if self._kit.has_changed or _has_failed(self._sets[()]):
+        if self._kit.has_changed or self._sets[()] is not self._stored and _has_failed(self._sets[()]):
             paths, digest = self._kit.write(self._calls.directory / f"kit-{next(self._kits)}")
             self._kit_paths = list(map(str, paths + self._beside_kit))
             # The user's inputs must not be read again for a new kit.
@@ -70,7 +72,11 @@ class Uploads:
         return self._sets[names]
 
     def submit_after(self, uploaded: Future[Fields], call: Call, job: Fields) -> None:
-        uploaded.add_done_callback(functools.partial(_send, self._calls, [(call, job)]))
+        if uploaded is self._stored or uploaded.done() and not _has_failed(uploaded):
+            self._stored = uploaded
+            _send(self._calls, [(call, job)], uploaded)
+        else:
+            uploaded.add_done_callback(functools.partial(_send, self._calls, [(call, job)]))
 
 
 def _send(calls: Calls, waiting: list[tuple[Call, Fields]], uploaded: Future[Fields]) -> None:
