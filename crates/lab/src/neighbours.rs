@@ -92,7 +92,7 @@ mod tests {
     fn doubled(name: &str, proved: Option<&str>) -> Roster {
         let member =
             Member { name: name.into(), role: Role::Neighbour, lab: proved.map(str::to_owned), ..Member::default() };
-        let inviter = Inviter { name: "west-2".into(), version: 0, card: Some(Card::default()) };
+        let inviter = Inviter { name: "west-2".into(), version: 0, card: Some(Card::default()), circle: None };
         Roster {
             members: [("id".into(), member)].into(),
             inviters: [("f".into(), inviter)].into(),

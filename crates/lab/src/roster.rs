@@ -41,6 +41,9 @@ pub struct Member {
     /// The id of the worker whose key this one has shown instead of an invitation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clone_of: Option<String>,
+    /// The local name of the circle that has introduced this neighbour.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub circle: Option<String>,
 }
 
 /// A lab that has invited this one.
@@ -51,6 +54,9 @@ pub struct Inviter {
     pub version: u64,
     /// `None` once this lab has ended the arrangement.
     pub card: Option<Card>,
+    /// The local name of the circle that has introduced this lab.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub circle: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -136,6 +142,7 @@ impl Roster {
             own.revoked |= theirs.revoked;
             own.lab = own.lab.take().or(theirs.lab);
             own.clone_of = own.clone_of.take().or(theirs.clone_of);
+            own.circle = own.circle.take().or(theirs.circle);
             if is_sender {
                 own.addresses = theirs.addresses;
             }
@@ -158,11 +165,13 @@ mod tests {
     fn an_older_copy_undoes_no_revocation() {
         let mut older = Roster::default();
         older.members.insert("a".into(), Member { name: "pc".into(), ..Member::default() });
-        older.inviters.insert("f".into(), Inviter { name: "pc-2".into(), version: 1, card: Some(Card::default()) });
+        older
+            .inviters
+            .insert("f".into(), Inviter { name: "pc-2".into(), version: 1, card: Some(Card::default()), circle: None });
         assert_eq!(older.free_name("pc"), "pc-3");
         let mut newer = older.clone();
         newer.members.get_mut("a").unwrap().revoked = true;
-        newer.inviters.insert("f".into(), Inviter { name: "pc-2".into(), version: 2, card: None });
+        newer.inviters.insert("f".into(), Inviter { name: "pc-2".into(), version: 2, card: None, circle: None });
         for (mut own, other) in [(older.clone(), newer.clone()), (newer.clone(), older)] {
             own.merge(other, "a");
             assert_eq!(own, newer);

@@ -201,7 +201,9 @@ fn as_neighbour(change: &mut Change, args: &UpArgs, invitation: &Invitation, own
          {terms} `{program} loan pause` frees this machine, and `{program} admin revoke {name}` ends it.\n",
         answer.name
     );
-    roster.inviters.insert(invitation.fingerprint.clone(), Inviter { name, version, card: Some(card.clone()) });
+    roster
+        .inviters
+        .insert(invitation.fingerprint.clone(), Inviter { name, version, card: Some(card.clone()), circle: None });
     change.home.save(&roster)?;
     theirs.create()?;
     let _editing_theirs = theirs.edit()?;
