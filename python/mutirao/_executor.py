@@ -93,6 +93,7 @@ class Executor(concurrent.futures.Executor):
         dataset: Those that calls only read. A relative path travels once to each worker; an absolute one stays.
         output_dir: Gets the files that a call writes in its directory, before its future is done.
         trust: The neighbours whose results may hold any object, and so may run code in this program.
+            A member of a circle is `"rui@physics"`, and `"@physics"` stands for all of them.
         to: The master, as `HOST:PORT`.
         batch: The name of the batch. By default it is made of the name of the script.
         update: Whether calls outlive this program, and unchanged ones take over those of earlier runs of `batch`.

@@ -88,17 +88,20 @@ def outcome_of(job: Fields, pickled: bytes, trusted: Collection[str]) -> tuple[A
     # Only the master of the job knows its key, so no neighbour can have written this.
     is_known = isinstance(origin, dict) and str(origin.get("KEY")).endswith(job["ID"])
     neighbour = origin.get("NEIGHBOUR") if is_known else None
-    is_trusted = is_known and (neighbour is None or neighbour in trusted)
+    circle = origin.get("CIRCLE") if is_known else None
+    names = [neighbour, f"@{circle}"] if circle else [neighbour]
+    is_trusted = is_known and (neighbour is None or any(name in trusted for name in names))
     try:
         value = _data.load(pickled) if is_trusted else _data.load_data(pickled)
     except _data.NotData as what:
         if not is_known:
             advice = "its master does not say whose worker has made it; upgrade that master, or return plain data"
             return None, UntrustedResultError(f"the result of job {job['JOB_ID']} holds {what}, and {advice}")
+        choices = " or ".join(f"trust=[{name!r}]" for name in names)
         return None, UntrustedResultError(
             f"the result of job {job['JOB_ID']} comes from the neighbour {neighbour} and holds {what}, whose loading "
             f"could run code here. Return plain data, such as numbers, lists, dictionaries and numeric arrays; or pass "
-            f"trust=[{neighbour!r}] to allow that, or local=True to use no neighbour"
+            f"{choices} to allow that, or local=True to use no neighbour"
         )
     if job["STATUS"] == "OK":
         return value, None

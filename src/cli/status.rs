@@ -165,7 +165,10 @@ impl Report {
                 if let Some((_, group)) = group {
                     text += &format!("\n  agreement  {}", group_text(group));
                 }
-                text.extend(neighbours.iter().map(|it| format!("\n  neighbour  {}", it.sentence())));
+                let invited = neighbours.iter().filter(|view| view.circle.is_none());
+                text.extend(invited.map(|view| format!("\n  neighbour  {}", view.sentence())));
+                let circles = crate::cli::loan::guests::circles(neighbours);
+                text.extend(circles.iter().map(|sentence| format!("\n  circle     {sentence}")));
                 text += &further_text(&hello.1);
                 [printable(&text)].into_iter().chain(peers(&nodes.1, room)).collect::<Vec<_>>().join("\n")
             }

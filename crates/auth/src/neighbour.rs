@@ -12,6 +12,10 @@ use super::{Claims, Secret, TokenError, TokenRequest, TokenRole, UserClaims, use
 
 const ROLE: &str = "neighbour";
 
+/// A member of a circle has a role of its own. An older master refuses that, whereas it would ignore a new claim and take
+/// the member for an invited neighbour.
+const ROLE_IN_CIRCLE: &str = "circle";
+
 /// The content of a token with the role `neighbour`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NeighbourClaims {
@@ -21,6 +25,8 @@ pub struct NeighbourClaims {
     pub slots: Option<u32>,
     /// `confined`: its commands must be confined.
     pub confined: bool,
+    /// `circle`: the issuer's name for the circle through which it is a neighbour.
+    pub circle: Option<String>,
 }
 
 impl NeighbourClaims {
@@ -80,15 +86,21 @@ impl AnyClaims {
             json["role"] = serde_json::json!(TokenRole::Client);
             return UserClaims::new(common(json)?, prefixes.unwrap_or_default()).map(AnyClaims::User);
         }
-        if json["role"] != ROLE {
-            return common(json).map(AnyClaims::Own);
-        }
+        let circle = match (json["role"].as_str(), json["circle"].as_str()) {
+            (Some(ROLE), _) => None,
+            (Some(ROLE_IN_CIRCLE), Some(circle)) if is_valid_name(circle) => Some(circle.to_owned()),
+            (Some(ROLE_IN_CIRCLE), _) => {
+                return Err(TokenError("the claim `circle` is invalid; expected a name".into()));
+            }
+            _ => return common(json).map(AnyClaims::Own),
+        };
         let slots = serde_json::from_value(json["slots"].take());
         let slots = slots.map_err(|_| TokenError("the claim `slots` is invalid; expected a whole number".into()))?;
         let confined: Option<bool> = serde_json::from_value(json["confined"].take())
             .map_err(|_| TokenError("the claim `confined` is invalid; expected true or false".into()))?;
         json["role"] = serde_json::json!(TokenRole::Client);
-        let claims = NeighbourClaims { common: common(json)?, slots, confined: confined.unwrap_or(false) };
+        let confined = confined == Some(true) || circle.is_some();
+        let claims = NeighbourClaims { common: common(json)?, slots, confined, circle };
         if !is_valid_name(claims.name()) {
             return Err(TokenError(
                 "the claim `sub` is invalid; expected 1 to 64 bytes without control characters".into(),
@@ -117,6 +129,15 @@ impl Secret {
     ) -> Result<Token, TokenError> {
         let request = TokenRequest { role: TokenRole::Client, ..request.clone() };
         self.sign_for_neighbour(&request.claims(jsonwebtoken::get_current_timestamp())?, slots, confined)
+    }
+
+    /// Signs these claims for a member of a circle, whose commands are always confined.
+    #[doc(hidden)]
+    pub fn sign_for_circle(&self, claims: &Claims, circle: &str) -> Result<Token, TokenError> {
+        let mut json = serde_json::json!(claims);
+        json["role"] = ROLE_IN_CIRCLE.into();
+        json["circle"] = circle.into();
+        self.current().sign(&json)
     }
 
     /// Signs these claims with the role `neighbour`.
@@ -164,6 +185,17 @@ mod tests {
         assert!(authority.recheck(&rights, read.expires()).unwrap_err().detail.contains("expired"));
         authority.revoked.add(read.id(), None, 0).unwrap();
         assert!(authority.recheck(&rights, 0).unwrap_err().detail.contains("revoked"));
+    }
+
+    #[test]
+    fn a_member_of_a_circle_is_a_confined_neighbour_under_a_role_that_older_masters_refuse() {
+        let authority = authority();
+        let request = TokenRequest { subject: Some("rui@physics".into()), ..TokenRequest::new(TokenRole::Client) };
+        let sign = |circle| authority.secret().unwrap().sign_for_circle(&request.claims(0).unwrap(), circle).unwrap();
+        let Ok(Rights::Neighbour(Some(claims))) = authority.check(&sign("physics"), 0) else { panic!("refused") };
+        assert_eq!((claims.name(), claims.circle.as_deref(), claims.confined), ("rui@physics", Some("physics"), true));
+        assert_ne!(read_unverified(&sign("physics")).unwrap()["role"], ROLE);
+        assert!(authority.check(&sign(""), 0).is_err());
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use mutirao_wire::time::age_text;
 use serde::{Deserialize, Serialize};
 
+use super::state::CircleMember;
 use super::{ABSENT, LOST, Master, State, Worker, key_of};
 
 /// A machine asks for its credentials every 5 s. After this many seconds it counts as silent.
@@ -37,6 +38,9 @@ pub enum LabRole {
 pub struct LabMember {
     pub name: String,
     pub role: LabRole,
+    /// The circle through which it is a neighbour.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub circle: Option<String>,
     /// The id of its worker. Empty if that is not known.
     pub worker: String,
     /// Its last contact with the master that answers.
@@ -122,6 +126,11 @@ impl Attendance {
             state.workers.retain(|_, worker| worker.status != LOST || !member.has_worker(&worker.id, &worker.name));
         }
         self.members.retain(|member| !member.has_ended);
+        let in_circle = |member: &LabMember| {
+            let seen = if member.absent { member.seen } else { None };
+            Some((member.name.clone(), CircleMember { circle: member.circle.clone()?, seen }))
+        };
+        state.circle_members = self.members.iter().filter_map(in_circle).collect();
         for member in self.members.iter().filter(|member| member.absent && member.is_machine()) {
             if state.workers.values().any(|worker| member.has_worker(&worker.id, &worker.name)) {
                 continue;

@@ -52,9 +52,9 @@ pub(super) fn add(state: &mut State, surveys: &[(String, &Findings)], lab: &Atte
         own.extend(disk(master, findings).map(|concern| (Kind::Disk, key.clone(), concern)));
         own.extend(findings.failing.iter().map(|it| (Kind::Worker, key_of(it.worker.as_str()), failing(it))));
         let neighbours = findings.guests.iter().flat_map(|answer| &answer.neighbours);
-        own.extend(
-            neighbours.filter(|it| !it.is_connected).map(|it| (Kind::Worker, format!("~{}", it.name), absent(it))),
-        );
+        // In a circle, somebody is always off.
+        let missed = neighbours.filter(|view| !view.is_connected && view.circle.is_none());
+        own.extend(missed.map(|view| (Kind::Worker, format!("~{}", view.name), absent(view))));
         for lifetime in findings.credentials.iter().filter(|it| it.urgency(state.now) >= Urgency::Soon) {
             let subject = format!("{} {}", lifetime.kind.as_str(), lifetime.holder);
             own.push((Kind::Credential, subject, expiry(lifetime, state.now)));

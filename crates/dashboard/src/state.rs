@@ -41,6 +41,19 @@ pub struct State {
     pub batches: SortedMap<String, Batch>,
     /// The queues that have a weight or a limit, or open jobs and a name that is no batch's.
     pub queues: SortedMap<String, Queue>,
+    /// The other members of the lab's circles, by name. Those that are connected are also neighbours of a master.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub circle_members: SortedMap<String, CircleMember>,
+}
+
+/// A lab that is a neighbour through a circle.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CircleMember {
+    pub circle: String,
+    /// The last contact, if it is absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seen: Option<u64>,
 }
 
 /// Something that needs an operator.

@@ -219,7 +219,10 @@ pub(crate) fn tokens(home: &Home, id: &str, member: &Member, now: u64) -> Outcom
     let worker = ("token", secret.sign(&claims(TokenRole::Worker, &[])?)?);
     let client = ("client.token", secret.sign(&claims(TokenRole::Client, &["*", "shell.*"])?)?);
     let tokens = match member.role {
-        Role::Neighbour => vec![("token", secret.sign_for_neighbour(&claims(TokenRole::Client, &[])?, None, true)?)],
+        Role::Neighbour => match &member.circle {
+            Some(circle) => vec![("token", secret.sign_for_circle(&claims(TokenRole::Client, &[])?, circle)?)],
+            None => vec![("token", secret.sign_for_neighbour(&claims(TokenRole::Client, &[])?, None, true)?)],
+        },
         Role::Client => vec![client],
         Role::Worker => vec![worker, client],
         Role::Master => vec![worker, ("client.token", secret.sign(&claims(TokenRole::Admin, &[])?)?)],

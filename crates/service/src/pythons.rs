@@ -12,7 +12,7 @@ use std::{env, fs, thread};
 use mutirao_process::confine::Confinement;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::setup::PYTHON;
-use mutirao_wire::software::{GUESTS_PYTHON, RUNS_PYTHON};
+use mutirao_wire::software::{CIRCLES_PYTHON, GUESTS_PYTHON, RUNS_PYTHON};
 
 /// The oldest minor version in which the package `mutirao` runs.
 const OLDEST: u32 = 9;
@@ -37,8 +37,12 @@ pub fn names() -> Vec<String> {
     versions.iter().map(|(number, kind)| format!("{PYTHON}{number}{kind}")).collect()
 }
 
-/// The names for the `python3` that own commands and guests get, each on these terms.
-pub(super) fn usual_names(own: Option<&Confinement>, guests: Option<&Confinement>) -> Vec<String> {
+/// The names for the `python3` that own commands, guests and members of circles get, each on these terms.
+pub(super) fn usual_names(
+    own: Option<&Confinement>,
+    guests: Option<&Confinement>,
+    circles: Option<&Confinement>,
+) -> Vec<String> {
     let path = env::var_os("PATH").unwrap_or_default();
     let first = |terms: Option<&Confinement>| {
         let dirs = env::split_paths(&path).chain(terms.map(|_| "/usr/bin".into()));
@@ -50,8 +54,10 @@ pub(super) fn usual_names(own: Option<&Confinement>, guests: Option<&Confinement
         Some(format!("{start}{number}{kind}"))
     };
     let own = first(own);
-    let guests = first(guests).filter(|program| Some(program) != own.as_ref());
-    [(RUNS_PYTHON, own), (GUESTS_PYTHON, guests)]
+    let guests = first(guests);
+    let circles = first(circles).filter(|program| Some(program) != guests.as_ref());
+    let guests = guests.filter(|program| Some(program) != own.as_ref());
+    [(RUNS_PYTHON, own), (GUESTS_PYTHON, guests), (CIRCLES_PYTHON, circles)]
         .into_iter()
         .filter_map(|(start, program)| name(start, program?))
         .collect()

@@ -17,7 +17,8 @@ const HURRIED_GRACE: Duration = Duration::from_secs(2);
 /// A change of a running worker.
 #[derive(Clone, Debug)]
 pub enum Adjustment {
-    /// Running jobs go on, even if they take more than this. Of the stock, only the amounts count.
+    /// Running jobs go on, even if they take more than this. Of the stock, only the amounts, the slots to lend and the
+    /// trusted circles count.
     Limits { slots: u32, stock: Box<Stock>, grace: Duration },
     /// Whether it takes no new jobs. Unlike a drain, this has no deadline and can be undone.
     Closed(bool),
@@ -37,6 +38,8 @@ impl Worker {
                 if let Some(own) = &mut self.jobs.bookings.stock {
                     own.memory = stock.memory;
                     own.named = stock.named;
+                    own.lend_slots = stock.lend_slots;
+                    own.trusted_circles = stock.trusted_circles;
                 }
                 // The verdict of the new terms follows. The old one must not evict those whom only they cover.
                 if let Some(withheld) = &mut self.withheld {

@@ -571,6 +571,7 @@ mod tests {
             let needs = mutirao_wire::needs::JobNeeds {
                 attempt: attempt(job, 1),
                 is_guest: false,
+                circle: None,
                 user: None,
                 needs: named("gpu"),
             };

@@ -326,6 +326,10 @@ impl Worker {
             if stock.owners.is_some() && stock.not_lent.is_some() {
                 stock.owner_slots = Some(std::mem::take(&mut slots));
             }
+            if stock.lend_slots.is_some() && stock.not_lent.is_none() {
+                stock.not_lent = Some("it has --lend-slots, which its master is too old to count".to_owned());
+                stock.is_only_limited = true;
+            }
             services.push(stock.as_offer());
         }
         let here = self.tied().map(|tie| &tie.address);
@@ -466,16 +470,18 @@ impl Worker {
         }
     }
 
-    fn order(&mut self, link: LinkId, order: JobOrder, now: Time) {
+    fn order(&mut self, link: LinkId, mut order: JobOrder, now: Time) {
         let Attempt { job_id, attempt } = order.attempt.clone();
         if self.native_link().is_none() {
             let text = format!("{job_id}, attempt {attempt}, came before the welcome and is ignored");
             return self.out.log(LogLevel::Warn, text);
         }
+        let is_admitted = self.admit_circle(&mut order);
         let guest = self.as_guest(&order);
         let person = self.person_of(&order);
         let is_covered = self.covers(guest.is_some(), person.as_deref());
         let closed = match (self.draining, &self.assignment.moving) {
+            _ if !is_admitted => Some((Cause::NoGuests, NO_GUESTS)),
             _ if self.is_closed => Some((Cause::HandedBack, DRAINING)),
             (Some(_), _) => Some((Cause::HandedBack, DRAINING)),
             (None, Some(_)) => Some((Cause::HandedBack, MOVING)),

@@ -13,9 +13,9 @@ use mutirao_state_machine::{LogLevel, Output, RunId, StateMachine};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::FileOrder;
 use mutirao_wire::needs::{Allotment, JobNeeds};
-use mutirao_wire::slots::GUEST;
+use mutirao_wire::slots::{CIRCLE, GUEST, is_open_to_circles};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, JobOrder};
+use mutirao_wire::{Attempt, JobOrder, ServiceName};
 
 use super::phases::Worker;
 
@@ -162,12 +162,26 @@ impl Worker {
         }
     }
 
+    /// Gives an order that has just arrived the owner's grants, if it is from a trusted circle. Returns false if it is
+    /// from another circle, and needs them.
+    pub(super) fn admit_circle(&self, order: &mut JobOrder) -> bool {
+        let bookings = &self.jobs.bookings;
+        let announced = bookings.announced.as_ref().filter(|needs| needs.attempt == order.attempt);
+        let Some(circle) = announced.and_then(|needs| needs.circle.as_deref()) else { return true };
+        let is_trusted = bookings.stock.as_ref().is_some_and(|stock| stock.trusts(circle));
+        let service = FileOrder::service_of(order);
+        if is_trusted && service == "shell" {
+            order.method = ServiceName::new(GUEST).expect("a name of letters");
+        }
+        is_trusted || is_open_to_circles(&service)
+    }
+
     /// Whether an order that has just arrived is a guest.
     pub(super) fn as_guest(&self, order: &JobOrder) -> Option<Guest> {
         let bookings = &self.jobs.bookings;
         bookings.stock.as_ref().filter(|stock| stock.terms && !order.call)?;
         if bookings.announced.as_ref().is_some_and(|it| it.is_guest && it.attempt == order.attempt) {
-            return Some(Guest::Marked { is_confined: order.method.as_str() == GUEST });
+            return Some(Guest::Marked { is_confined: matches!(order.method.as_str(), GUEST | CIRCLE) });
         }
         // The search spares most jobs the parser.
         let has_borrower = order.params.as_str().contains("\"SCOPE\"")

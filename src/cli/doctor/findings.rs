@@ -90,7 +90,8 @@ pub(super) fn lab(lab: &Attendance) -> Vec<(&'static str, Finding)> {
     let start = "switch it on and type `node up` there; if it is gone for good, `node admin revoke NAME`";
     let upgrade = "upgrade the older one, and type `node up` there";
     for member in &lab.members {
-        if member.absent {
+        // In a circle, somebody is always off.
+        if member.absent && member.circle.is_none() {
             found.push(("members", warning(lab.presence(member), start)));
         }
         found.extend(lab.other_version(member).map(|detail| ("version", warning(detail, upgrade))));

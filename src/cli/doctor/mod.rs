@@ -201,7 +201,7 @@ impl Doctor {
     fn check_neighbours(&self, named: &Address, peer: Option<&NodeEntry>) {
         let answer = self.ask_through(named, peer, "loans?guests=true").map(|line| decode(line.as_bytes()));
         if let Some(Ok(Message { body: Body::GuestsAnswer(answer), .. })) = answer {
-            for finding in answer.neighbours.iter().flat_map(findings::neighbour) {
+            for finding in answer.neighbours.iter().filter(|view| view.circle.is_none()).flat_map(findings::neighbour) {
                 self.report(peer.map_or(named, |peer| &peer.address), "lending", finding);
             }
         }

@@ -63,6 +63,7 @@ fn members(home: &Home, mut contacts: Contacts) -> Outcome<Vec<LabMember>> {
         all.push(LabMember {
             name: member.name,
             role,
+            circle: member.circle,
             worker,
             seen,
             version,
@@ -72,7 +73,13 @@ fn members(home: &Home, mut contacts: Contacts) -> Outcome<Vec<LabMember>> {
     }
     for (fingerprint, inviter) in roster.inviters.into_iter().filter(|(_, inviter)| inviter.card.is_some()) {
         let seen = home.of_neighbour(&fingerprint).read("answered")?.parse().ok();
-        all.push(LabMember { name: inviter.name, role: LabRole::Neighbour, seen, ..LabMember::default() });
+        all.push(LabMember {
+            name: inviter.name,
+            role: LabRole::Neighbour,
+            seen,
+            circle: inviter.circle,
+            ..LabMember::default()
+        });
     }
     all.order_by(|one, other| (&one.name, one.has_ended, other.seen).cmp(&(&other.name, other.has_ended, one.seen)));
     // A person or a neighbour may have joined several times. The latest contact counts.

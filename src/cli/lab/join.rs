@@ -115,8 +115,7 @@ fn as_member(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &
         ))?;
     }
     if starts_anew {
-        // The owner's terms belong to the machine, whatever its lab.
-        change.machine = Machine { worker: before.worker, ..Machine::default() };
+        change.machine = before.without_lab();
         change.before = Machine::default();
     }
     change.machine.role = role;

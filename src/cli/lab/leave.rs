@@ -45,7 +45,7 @@ pub(crate) fn run(args: &LeaveArgs) -> Outcome<String> {
         }
         eprintln!("warning: {error}");
     }
-    let Machine { name, worker, .. } = change.machine.clone();
+    let name = change.machine.name.clone();
     up::stop(home, change.machine.clone())?;
     let program = ProgramName::typed();
     if role != Role::Master && clones::may_be_shared(home) {
@@ -58,8 +58,7 @@ pub(crate) fn run(args: &LeaveArgs) -> Outcome<String> {
     // With the same seed, an invitation that has uses left would lead to the key that has just ended.
     ["seed", "token", "client.token"].into_iter().for_each(|file| home.remove(file));
     let kept = set_aside(home)?;
-    // The owner's terms belong to the machine, whatever its lab.
-    home.save(&Machine { worker, ..Machine::default() })?;
+    home.save(&change.machine.without_lab())?;
     Ok(format!("This machine has left its lab. {kept}`{program} up` starts a new lab, and `{program} join` joins one."))
 }
 

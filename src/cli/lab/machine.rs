@@ -79,6 +79,14 @@ impl Machine {
         }
     }
 
+    /// What stays when it leaves its lab: the owner's terms, which belong to the machine.
+    pub(super) fn without_lab(&self) -> Machine {
+        let mut worker = self.worker.clone();
+        // In the next lab, another circle may have that name.
+        worker.remove("trust-circle");
+        Machine { worker, ..Machine::default() }
+    }
+
     pub(super) fn wants_autostart(&self) -> bool {
         value(&self.own, "autostart").unwrap_or(true)
     }

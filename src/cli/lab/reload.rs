@@ -18,8 +18,9 @@ use super::waiting;
 use crate::cli::node::options::Options;
 
 /// The options that apply at once. Those of the second list apply to the commands that start afterwards.
-const TERMS_AND_LIMITS: &str = "lend-hours lend-when desktop owner slots has grace max-cache-bytes max-stop-within";
-const CONFINEMENT: &str = "confine share guest-network guest-limit lend-unconfined";
+const TERMS_AND_LIMITS: &str =
+    "lend-hours lend-when lend-slots desktop owner slots has grace max-cache-bytes max-stop-within";
+const CONFINEMENT: &str = "confine share guest-network guest-limit lend-unconfined trust-circle";
 
 /// No job starts while one of these waits.
 const CONCERN_JOBS: &str = "allow-exec services seal-key-file";

@@ -39,7 +39,7 @@ pub(crate) struct Supervised {
     /// The names of all neighbours at the last look.
     neighbours: Vec<String>,
     /// The neighbours that the master calls, with the name of each and the fingerprint of its authority.
-    called: SortedMap<Address, (String, String)>,
+    called: SortedMap<Address, (Grant, String)>,
     routes: Routes,
 }
 
@@ -200,7 +200,7 @@ impl Supervised {
                 let is_reached = card.routes.values().any(|route| route == address);
                 let is_taken = own.values().flatten().any(|it| it == address) || wanted.contains_key(&address.parse()?);
                 if is_reached || !is_taken {
-                    wanted.insert(address.parse::<Address>()?, (inviter.name.clone(), fingerprint.clone()));
+                    wanted.insert(address.parse::<Address>()?, (grant_of(inviter), fingerprint.clone()));
                 }
             }
         }
@@ -220,7 +220,7 @@ impl Supervised {
         outcome
     }
 
-    fn call(&mut self, controls: &Controls, address: Address, (name, fingerprint): (String, String)) -> Outcome<()> {
+    fn call(&mut self, controls: &Controls, address: Address, (grant, fingerprint): (Grant, String)) -> Outcome<()> {
         let theirs = self.home.of_neighbour(&fingerprint);
         let (token, _) = TokenFile::read(&theirs.path("token"))?;
         let login = NeighbourLogin {
@@ -228,9 +228,13 @@ impl Supervised {
             token: TokenFile::follow(token, Some(theirs.path("token")))?,
             certificates: Some(Certificates::files().authority(theirs.path("ca.pem")).load()?),
         };
-        let grant = Grant { name: name.clone(), slots: None, methods: Vec::new(), confined: true };
-        controls.set_neighbour(address.clone(), Some((grant, login)));
-        self.called.insert(address, (name, fingerprint));
+        controls.set_neighbour(address.clone(), Some((grant.clone(), login)));
+        self.called.insert(address, (grant, fingerprint));
         Ok(())
     }
+}
+
+/// What a lab that this one calls may do here.
+fn grant_of(lab: &mutirao_lab::roster::Inviter) -> Grant {
+    Grant { name: lab.name.clone(), slots: None, methods: Vec::new(), confined: true, circle: lab.circle.clone() }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mutirao_client::ask::Conversation;
 use mutirao_client::question::{all_pages, question};
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::guests::{GuestView, GuestsAnswer, GuestsQuery, NeighbourView};
 use mutirao_wire::text::{bytes_text, one_line};
 use mutirao_wire::time::age_text;
@@ -68,4 +69,18 @@ pub(crate) fn table(guests: &[GuestView], form: Form) -> String {
         cells.map(|cell| one_line(&cell))
     };
     table::grid(&GUESTS, &Vec::from_iter(guests.iter().map(row)), form.room()).join("\n")
+}
+
+/// One sentence for each circle among these neighbours, in place of one for each member.
+pub(crate) fn circles(neighbours: &[NeighbourView]) -> Vec<String> {
+    let mut connected = SortedMap::<&String, SortedSet<&String>>::new();
+    for view in neighbours {
+        if let Some(circle) = &view.circle {
+            connected.entry(circle).or_default().extend(view.is_connected.then_some(&view.name));
+        }
+    }
+    connected
+        .iter()
+        .map(|(circle, names)| format!("{circle}: {} connected; `node member ls` lists all", names.len()))
+        .collect()
 }

@@ -28,7 +28,7 @@ impl mutirao_client::question::Answer for Said {
 }
 
 /// Requests all pages. `None`: the master is of a version that keeps no account.
-pub(super) fn pages(talk: &mut dyn Conversation) -> Result<Option<Told<Vec<Favours>>>, AskError> {
+pub(crate) fn pages(talk: &mut dyn Conversation) -> Result<Option<Told<Vec<Favours>>>, AskError> {
     let mut replies = Vec::new();
     let mut all: Vec<Favours> = Vec::new();
     loop {
@@ -59,7 +59,7 @@ pub(super) fn listing(mut account: Vec<Favours>) -> String {
 }
 
 /// Rounds down. Long times stay in hours, the usual unit of computing time.
-fn slot_time(time: Duration) -> String {
+pub(crate) fn slot_time(time: Duration) -> String {
     match time.as_secs() {
         0 if time.subsec_millis() > 0 => format!("{} ms", time.subsec_millis()),
         seconds @ 0..120 => format!("{seconds} s"),

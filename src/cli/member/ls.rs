@@ -1,5 +1,7 @@
 //! `node member ls`: one table of all masters, each followed by its workers, and then their neighbours.
 
+mod circles;
+
 use std::time::Duration;
 
 use clap::Args;
@@ -9,6 +11,7 @@ use mutirao_client::connection::Connection;
 use mutirao_client::question::{all_pages, elect, farm, question};
 use mutirao_dashboard::{ABSENT, Attendance, LabRole};
 use mutirao_sorted::{Order, SortedMap};
+use mutirao_wire::favours::Favours;
 use mutirao_wire::guests::{AT_HOST, NOT_LENT, NeighbourView};
 use mutirao_wire::sentences::shown;
 use mutirao_wire::shared::{Entry, KeyPage, Keys, Read, TAG_PREFIX};
@@ -63,6 +66,7 @@ struct View {
     loans: Vec<LoanView>,
     group: Option<ElectAnswer>,
     neighbours: Vec<NeighbourView>,
+    favours: Vec<Favours>,
 }
 
 /// A master or worker. What is not known of it is `None` or empty.
@@ -93,6 +97,9 @@ struct Member {
     /// Only in a lab.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<String>,
+    /// Only for a member of a circle.
+    #[serde(flatten)]
+    in_circle: Option<circles::InCircle>,
     /// Why it gets no jobs, or who uses its slots.
     reason: String,
 }
@@ -119,6 +126,7 @@ fn list(to: &ToArgs, scope: Scope, service: Option<&ServiceName>, form: Form) ->
     if service.is_none() {
         add_lab(&mut members, &attendance::ask(&parts[0].address, to.patience.0));
     }
+    circles::add_favours(&mut members, &parts);
     // Version 0.1 has no shared values, and the token of a user does not show them.
     let _: Result<(), AskError> = add_tags(&mut to.open(), &mut members);
     let has_lost_majority = group.is_some_and(|group| group.group_id.is_some() && !group.quorum);
@@ -152,6 +160,7 @@ fn view(talk: &mut Connection, service: Option<&ServiceName>) -> Result<View, As
         workers: farm(talk)?.1,
         masters: masters::entries(talk, service)?.1,
         loans: loan::pages(talk).map(|(_, answer)| answer.loans).unwrap_or_default(),
+        favours: loan::totals::pages(talk).ok().flatten().map(|(_, account)| account).unwrap_or_default(),
         group: elect(talk).ok().map(|(_, group)| group),
         neighbours: if service.is_none() { loan::guests::neighbours(talk) } else { Vec::new() },
     })
@@ -166,9 +175,11 @@ fn add_lab(rows: &mut Vec<Member>, lab: &Attendance) {
             _ => member.role == LabRole::Master && row.name == member.name,
         };
         let role = if member.is_machine() { "worker" } else { "neighbour" };
-        if member.absent && !rows.iter().any(|row| row.role == role && is_own(row)) {
+        let in_circle = member.circle.as_deref().map(|circle| circles::InCircle::new(circle, 0));
+        if (member.absent || in_circle.is_some()) && !rows.iter().any(|row| row.role == role && is_own(row)) {
             let name = member.worker_name();
-            rows.push(Member { name, server_id: member.worker.clone(), role, status: ABSENT, ..Member::default() });
+            let status = if member.absent { ABSENT } else { "AWAY" };
+            rows.push(Member { name, server_id: member.worker.clone(), role, status, in_circle, ..Member::default() });
         }
         for row in rows.iter_mut().filter(|row| is_own(row)) {
             let mut reasons = vec![std::mem::take(&mut row.reason)];
@@ -176,6 +187,9 @@ fn add_lab(rows: &mut Vec<Member>, lab: &Attendance) {
                 row.last_seen_ms = lab.age(member).map(|age| age.as_millis() as u64);
                 // A narrow table has no room for the last contact.
                 reasons.push(lab.presence(member));
+            }
+            if member.absent && row.in_circle.is_some() && row.status == "AWAY" {
+                row.status = ABSENT;
             }
             if row.role == "worker" {
                 row.version = member.shown_version().map(str::to_owned);
@@ -321,6 +335,7 @@ fn neighbour(view: &NeighbourView, master: &str) -> Member {
         status: if view.is_connected { "ALIVE" } else { "AWAY" },
         running: view.is_connected.then_some(view.running.into()),
         reason: view.reason.clone(),
+        in_circle: view.circle.as_deref().map(|circle| circles::InCircle::new(circle, view.borrowed)),
         ..Member::default()
     }
 }
@@ -401,17 +416,19 @@ fn listing(group: Option<&ElectAnswer>, all: &[Member], form: Form) -> String {
     if all.is_empty() {
         return "no member offers this service; `node member resolve` also finds backends".to_owned();
     }
-    let rows: Vec<_> = all.iter().map(Member::row).collect();
+    let others = || all.iter().filter(|member| member.in_circle.is_none());
+    let rows: Vec<_> = others().map(Member::row).collect();
     let reason = |member: &Member| {
         let who = member.address.clone().filter(|_| member.name.is_empty()).unwrap_or_else(|| member.title());
         (!member.reason.is_empty()).then(|| one_line(&format!("{who}: {}", member.reason)))
     };
-    let mut notes: Vec<String> = all.iter().filter_map(reason).collect();
+    let mut notes: Vec<String> = others().filter_map(reason).collect();
     if all.iter().all(|member| member.role != "worker") {
         notes.push("no workers yet: start one with node worker --master HOST:PORT".to_owned());
     }
     let has_tags = all.iter().any(|member| member.tag.is_some());
     let columns = Columns { titles: &MEMBERS.titles[..MEMBERS.titles.len() - usize::from(!has_tags)], ..MEMBERS };
     let paragraphs = [group.map(group::standing).unwrap_or_default(), table::grid(&columns, &rows, form.room()), notes];
-    paragraphs.iter().filter(|lines| !lines.is_empty()).map(|lines| lines.join("\n")).collect::<Vec<_>>().join("\n\n")
+    let paragraphs = paragraphs.into_iter().chain(circles::paragraphs(all, form));
+    paragraphs.filter(|lines| !lines.is_empty()).map(|lines| lines.join("\n")).collect::<Vec<_>>().join("\n\n")
 }

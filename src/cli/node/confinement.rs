@@ -32,6 +32,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_tightened_limits_hold_without_grants() {
+        use mutirao_process::confine::Confinement;
+        let read = |text: &str| limits(&[text.to_owned()], 16 << 30, 4).unwrap();
+        let kept = |text| {
+            Confinement { limits: read(text), default_limits: read(""), ..Confinement::default() }
+                .without_grants()
+                .limits
+        };
+        assert_eq!(kept("memory=8G,disk=50G,processes=999"), Limits { memory: 8 << 30, ..read("") });
+        assert_eq!(kept("memory=1G,disk=1G,processes=9"), read("memory=1G,disk=1G,processes=9"));
+    }
+
+    #[test]
     fn slots_share_half_of_the_memory_unless_a_limit_is_given() {
         let read = |text: &str| limits(&[text.to_owned()], 16 << 30, 4).map_err(|error| error.0);
         assert_eq!(read(""), Ok(Limits { usual_memory: 2 << 30, ..Limits::default() }));

@@ -62,6 +62,7 @@ pub(super) fn read(
             slots: parts.slots,
             methods: parts.methods,
             confined: parts.confined == Some(true),
+            circle: None,
         };
         neighbours.push(Neighbour { address, grant });
     }
@@ -165,8 +166,13 @@ mod tests {
             let values: Vec<String> = line.split(' ').map(filled).collect();
             read(&values, &["peer:1".parse().unwrap()], None).map(|(neighbours, _)| neighbours).map_err(|error| error.0)
         };
-        let grant =
-            Grant { name: "a:1".into(), slots: Some(2), methods: vec!["a.*".into(), "b.c".into()], confined: false };
+        let grant = Grant {
+            name: "a:1".into(),
+            slots: Some(2),
+            methods: vec!["a.*".into(), "b.c".into()],
+            confined: false,
+            circle: None,
+        };
         assert_eq!(read("a:1,method=a.*,slots=2,token-file=DIR/good,method=b.c").unwrap()[0].grant, grant);
         assert!(read("a:1,token-file=DIR/good,confined=yes").unwrap()[0].grant.confined);
         for (line, what) in [

@@ -1,9 +1,10 @@
-//! The values of `--lend-hours`, `--lend-when` and `--owner`.
+//! The values of `--lend-hours`, `--lend-when`, `--owner` and `--trust-circle`.
 
 use std::str::FromStr;
 
 use clap::ValueEnum;
 use mutirao_cli_support::options::{OptionError, check};
+use mutirao_lab::roster::parse_name;
 use mutirao_runtime::terms::Terms;
 use mutirao_store::pause::PauseDir;
 use serde::Deserialize;
@@ -56,6 +57,17 @@ pub(super) fn owners(desktop: Option<bool>, names: Option<Vec<String>>) -> Resul
         "--owner: expected at most 16 names of 1 to 64 bytes".to_owned()
     })?;
     Ok(desktop.unwrap_or(!names.is_empty()).then_some(names))
+}
+
+/// The names of circles in these values. A name may begin with `@`, as in Python.
+pub(super) fn trusted_circles(values: &[String]) -> Result<Vec<String>, OptionError> {
+    let names = Vec::from_iter(values.iter().flat_map(|list| list.split(',')));
+    // They must fit into the worker's heartbeat.
+    check(names.len() <= 16, || "--trust-circle: expected at most 16 names".to_owned())?;
+    let read = |name: &str| {
+        parse_name(name.trim_start_matches('@')).map_err(|why| OptionError(format!("--trust-circle {name}: {why}")))
+    };
+    names.into_iter().map(read).collect()
 }
 
 /// The terms of a worker with these options.

@@ -18,7 +18,7 @@ use super::option_source::read_file;
 use super::options::{LogLevel, Options, Output, RunArgs, complete, peers};
 use super::run::{self, Failure};
 use super::shared_options::SharedArgs;
-use super::terms::{Hours, When, owners, terms};
+use super::terms::{Hours, When, owners, terms, trusted_circles};
 use crate::cli::node_args::DEFAULT_NODE;
 use crate::cli::path;
 
@@ -80,6 +80,11 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "WHEN", ignore_case = true, help_heading = "Work")]
     lend_when: Option<When>,
 
+    /// The most slots that all neighbours together may use on this machine; 0 lends none. Outside a lab, all other
+    /// masters count [default: all]
+    #[arg(long, value_name = "COUNT", help_heading = "Work")]
+    lend_slots: Option<u32>,
+
     /// Apply --lend-hours, --lend-when and `node loan pause` to the jobs of everybody but this machine's owner, and run
     /// their commands at the lowest priority [default: true with --owner]
     #[arg(long, value_name = "BOOL", help_heading = "Work")]
@@ -113,6 +118,12 @@ pub(crate) struct WorkerArgs {
     /// If this machine cannot confine commands, run those of confined neighbours with all rights of this account
     #[arg(long, value_name = "BOOL", help_heading = "Confinement")]
     lend_unconfined: Option<bool>,
+
+    /// Give the members of this circle what invited neighbours get on this machine: --share, --guest-network,
+    /// --lend-unconfined, --services and raised limits; can be repeated
+    #[arg(long, value_name = "NAME", help_heading = "Confinement")]
+    #[serde(deserialize_with = "super::shared_options::one_or_more")]
+    trust_circle: Option<Vec<String>>,
 
     /// Human-readable name; the worker also finds its state by this name [default: the first eight characters of the
     /// id]
@@ -212,7 +223,7 @@ impl WorkerArgs {
             ($($field:ident),*) => { WorkerArgs { shared: self.shared.or(other.shared), $($field: self.$field.or(other.$field)),* } };
         }
         each! {
-            confine, share, guest_network, guest_limit, lend_unconfined,
+            confine, share, guest_network, guest_limit, lend_unconfined, trust_circle, lend_slots,
             master, slots, has, services, allow_exec, allow_exec_from_anybody, grace, name, port, host, insecure,
             discovery, interval, timeout, data_dir, fresh, ephemeral, log_level, output, config, token_file, work,
             max_cache_bytes, max_stop_within, lend_hours, lend_when, desktop, owner
@@ -283,12 +294,15 @@ impl WorkerArgs {
         options.setup.protocols.stock =
             stock(&self.has.unwrap_or_default()).map_err(|why| OptionError(format!("--has: {why}")))?;
         let memory = options.setup.protocols.stock.memory;
+        options.setup.protocols.stock.lend_slots = self.lend_slots;
+        options.setup.protocols.stock.trusted_circles = trusted_circles(&self.trust_circle.unwrap_or_default())?;
         let confinement = Confinement {
             is_for_all: self.confine == Some(true),
             shared: self.share.unwrap_or_default(),
             has_network: self.guest_network == Some(true),
             lends_unconfined: self.lend_unconfined == Some(true),
             limits: super::confinement::limits(&self.guest_limit.unwrap_or_default(), memory, slots)?,
+            default_limits: super::confinement::limits(&[], memory, slots)?,
         };
         if options.setup.services.allow_exec {
             options.setup.services.services.push(confining_shell(confinement, &private).map_err(OptionError)?);
@@ -379,7 +393,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 52);
+        assert_eq!(count, 54);
     }
 
     #[test]
@@ -417,6 +431,7 @@ mod tests {
         for (line, what) in [
             ("--slots 0", "--slots is 0; expected 1 to 1024"),
             ("--slots 1025", "--slots is 1025"),
+            ("--trust-circle rui@physics", "--trust-circle rui@physics: expected a name"),
             ("--has gpu=0", "--has: `gpu=0` has a bad count"),
             ("--has a,b --has A", "--has: `A` repeats a name"),
             ("--has memory=16", "a number without a unit counts bytes"),

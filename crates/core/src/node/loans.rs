@@ -154,6 +154,7 @@ impl Lending<'_> {
         all.retain(|candidate| !slots.is_shared(&candidate.worker));
         for it in all.iter_mut() {
             it.idle &= self.farm.not_lent(&it.worker).is_none() && slots.why_rests(&it.worker, self.own.now).is_none();
+            it.idle &= self.farm.lend_slots(&it.worker).is_none();
             it.idle &= !gets_slots || !self.farm.lends_slots(&it.worker);
         }
         all

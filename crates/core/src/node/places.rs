@@ -12,7 +12,7 @@ use mutirao_state_machine::attempts::{Admission, Filter, Loss, Reach};
 use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{PREPARING, is_fetching};
-use mutirao_wire::setup::{has_answer, with_origin};
+use mutirao_wire::setup::{Origin, has_answer, with_origin};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, BEFORE_FAILING, Progress, ServerId, is_shell, quote};
 
@@ -65,7 +65,7 @@ impl Jobs<'_> {
     pub(super) fn finish(
         &mut self,
         attempt: &Attempt,
-        (worker, neighbour): (&ServerId, Option<&str>),
+        (worker, neighbour): (&ServerId, Option<&Origin>),
         mut outcome: Outcome,
         cause: Cause,
         now: Time,

@@ -184,9 +184,9 @@ impl Jobs<'_> {
         let Some(slots) = self.slots.as_deref_mut() else { return };
         match notice {
             Notice::Reserve { worker, jobs, needs } => self.farm.reserve_slots(&worker, jobs, needs, now),
-            Notice::Start { worker, order, needs, is_alone, person } => {
+            Notice::Start { worker, order, needs, is_alone, sender } => {
                 let attempt = order.attempt.clone();
-                if !self.farm.start_guest(&worker, order, &needs, is_alone, person, now) {
+                if !self.farm.start_guest(&worker, order, &needs, is_alone, sender, now) {
                     slots.guest_lost(&worker, attempt, "the slot is not free any more", Loss::TakenAway, now);
                 }
             }
@@ -206,7 +206,7 @@ impl Jobs<'_> {
                 slots.claimed(&lender, (worker, &name), attempt, kept, now);
             }
             Notice::Finished { worker, attempt, outcome, cause, neighbour } => {
-                self.finish(&attempt, (&worker, neighbour.as_deref()), outcome, cause, now);
+                self.finish(&attempt, (&worker, neighbour.as_ref()), outcome, cause, now);
             }
             Notice::Abandoned { worker, attempt } => self.queue.stop_waiting(&attempt, &worker, now),
             Notice::Unfit { worker, attempt, cause, detail } => self.unfit(&attempt, &worker, cause, &detail, now),
@@ -288,6 +288,7 @@ impl Sharing<'_> {
                     },
                 )
         });
+        slots.review_terms(&|want, test| self.farm.any_lent_for(want, test));
         let has_room = |method: &Method| self.farm.pick(&method.service, &method.method).is_some();
         let may_offer = !is_retiring && self.farm.kinds_with_room() > 0 && slots.wanted().any(has_room);
         let spares = if may_offer { self.farm.spares() } else { Vec::new() };
@@ -340,6 +341,9 @@ impl Sharing<'_> {
 
 /// Why this master offers no slots of a worker whose terms allow guests.
 pub(super) fn why_not_offered(slots: &Slots, farm: &Farm, worker: &ServerId, now: Time) -> Option<String> {
+    if farm.lend_slots(worker) == Some(0) {
+        return Some("its owner lends no slots (--lend-slots 0)".to_owned());
+    }
     let busy = if slots.has_confined_borrower() { farm.why_no_core(worker) } else { None };
     slots.why_rests(worker, now).or(busy.map(str::to_owned))
 }

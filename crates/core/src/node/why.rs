@@ -235,6 +235,8 @@ impl Explainer<'_> {
             .or_else(|| super::slots::why_not_offered(slots, self.farm, worker, now));
         loans.extend(withheld.map(|why| format!("not lent: {why}")));
         if !loans.is_empty() {
+            let limit = self.farm.lend_slots(worker).filter(|most| *most > 0);
+            loans.extend(limit.map(|most| format!("its owner limits the slots that it lends (--lend-slots {most})")));
             return Some(loans.join("; "));
         }
         let is_here = self.farm.is_borrowed(worker) == Some(false) && self.farm.lends_slots(worker);

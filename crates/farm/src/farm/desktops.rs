@@ -20,9 +20,17 @@ impl Worker {
     pub(super) fn announcement(&self, attempt: &Attempt) -> Option<Message> {
         let needs = self.needs_of(attempt);
         let is_guest = self.wants_mark(attempt);
-        let user = self.running.get(attempt)?.person.as_deref().map(str::to_owned);
+        let running = self.running.get(attempt)?;
+        let user = running.person.as_deref().map(str::to_owned);
+        let circle = running.circle.as_deref().map(str::to_owned);
         (is_guest || needs.is_large() || user.is_some() && self.is_desktop()).then(|| {
-            Message::plain(Body::JobNeeds(Box::new(JobNeeds { attempt: attempt.clone(), is_guest, user, needs })))
+            Message::plain(Body::JobNeeds(Box::new(JobNeeds {
+                attempt: attempt.clone(),
+                is_guest,
+                circle,
+                user,
+                needs,
+            })))
         })
     }
 

@@ -5,10 +5,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_loans::slots::Spare;
+use mutirao_loans::slots::{Sender, Spare};
 use mutirao_state_machine::attempts::Gate;
 use mutirao_state_machine::room::Room;
-use mutirao_wire::slots::FEATURES;
+use mutirao_wire::files::FileOrder;
+use mutirao_wire::slots::{FEATURES, Want};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, MAX_SERVICES, Needs, ServerId, ServiceName};
 
@@ -72,6 +73,20 @@ impl Farm {
     /// What is free on a worker, including what is kept for large jobs, if it can be lent.
     pub fn spare(&self, key: super::WorkerKey) -> Option<Spare<'_>> {
         self.workers.get(&key).and_then(|worker| worker.as_spare(worker.room()))
+    }
+
+    /// Whether a worker that is lent, and could run such a job if it were idle, passes a test.
+    pub fn any_lent_for(&self, Want { method, needs, .. }: &Want, test: &dyn Fn(&Spare<'_>) -> bool) -> bool {
+        let offers = |worker: &&Worker| {
+            worker.services.iter().any(|offer| offer.name == method.service && offer.has(&method.method))
+        };
+        let able = self.workers.values().filter(offers).filter(|worker| worker.whole().fits(needs));
+        able.filter_map(|worker| worker.as_spare(worker.whole())).any(|spare| test(&spare))
+    }
+
+    /// The most slots that a worker lends, if its owner limits them.
+    pub fn lend_slots(&self, worker: &ServerId) -> Option<u32> {
+        self.get(worker)?.stock()?.lend_slots
     }
 
     /// Whether the slots of this worker can be lent. Any other worker can only be lent whole.
@@ -145,7 +160,7 @@ impl Farm {
         order: JobOrder,
         needs: &Needs,
         is_alone: bool,
-        person: Option<String>,
+        Sender { person, circle }: Sender,
         now: Time,
     ) -> bool {
         let can_take = |it: &&Worker| {
@@ -154,12 +169,19 @@ impl Farm {
         let Some(key) = self.get(worker).filter(can_take).filter(|it| it.not_lent().is_none()).map(|it| it.key) else {
             return false;
         };
+        // A borrower can send another job than the one for which it got the slot.
+        if circle.is_some()
+            && !self.spare(key).is_some_and(|spare| spare.admits(circle.as_deref(), &FileOrder::service_of(&order)))
+        {
+            return false;
+        }
         let order = Arc::new(order);
         // The gate holds the order back until it is marked.
         self.assign_later(key, &order, needs, Gate { is_unstored: true, is_alone }, now);
         if let Some(running) = self.workers.get_mut(&key).and_then(|worker| worker.running.get_mut(&order.attempt)) {
             running.is_guest = true;
             running.person = person.map(Into::into);
+            running.circle = circle.map(Into::into);
         }
         self.stored(worker, &order.attempt, now);
         self.settle(key);

@@ -44,6 +44,11 @@ impl Farm {
         terms: Option<Terms>,
     ) {
         let mut stock = said.take_stock().map(Box::new);
+        if let Some(stock) = &mut stock
+            && std::mem::take(&mut stock.is_only_limited)
+        {
+            stock.not_lent = None;
+        }
         if let Some(why) = stock.as_mut().and_then(|stock| stock.not_lent.as_mut()) {
             *why = quote(why, 80);
         }
@@ -106,6 +111,9 @@ impl Farm {
         // A change of the terms alone takes no job away.
         if let Some((old, new)) = native.stock.as_mut().zip(stock.as_ref()) {
             self.changed |= std::mem::replace(&mut old.not_lent, new.not_lent.clone()) != new.not_lent;
+            self.changed |= std::mem::replace(&mut old.lend_slots, new.lend_slots) != new.lend_slots;
+            self.changed |= old.trusted_circles != new.trusted_circles;
+            old.trusted_circles.clone_from(&new.trusted_circles);
             self.changed |= std::mem::replace(&mut old.free_cores, new.free_cores) != new.free_cores;
             self.changed |= std::mem::replace(&mut old.owners, new.owners.clone()) != new.owners;
         }
@@ -160,8 +168,15 @@ impl Farm {
             return;
         }
         if kept {
-            let running =
-                || Running { order: None, begun: self.now, unwanted: false, gate: None, is_guest: false, person: None };
+            let running = || Running {
+                order: None,
+                begun: self.now,
+                unwanted: false,
+                gate: None,
+                is_guest: false,
+                person: None,
+                circle: None,
+            };
             claimant.running.get_or_insert_with(attempt.clone(), running);
         } else {
             welcome.drop.push(attempt.clone());

@@ -303,6 +303,7 @@ impl Farm {
                 gate: None,
                 is_guest: false,
                 person: None,
+                circle: None,
             };
             picked.running.get_or_insert_with(order.attempt.clone(), running);
         }

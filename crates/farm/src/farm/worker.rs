@@ -75,6 +75,8 @@ pub(super) struct Running {
     pub(super) is_guest: bool,
     /// Whose job it is, if its worker is to be told.
     pub(super) person: Option<Box<str>>,
+    /// The circle of the neighbour whose job it is.
+    pub(super) circle: Option<Box<str>>,
 }
 
 /// The kind of worker, with the data for that kind.

@@ -3,6 +3,7 @@
 import { submitJobs } from './actions.js';
 import './apps.js';
 import { drawAttention, otherMasters } from './attention.js';
+import { drawCircles } from './circles.js';
 import { $, h, render } from './dom.js';
 import { drawEvents } from './events.js';
 import { drawFarms } from './farms.js';
@@ -57,7 +58,7 @@ function drawProxies() {
 }
 
 function drawOverview() {
-  for (const part of [drawFarms, drawGuests, drawProxies, drawQueue, drawEvents, drawSelection]) part();
+  for (const part of [drawFarms, drawCircles, drawGuests, drawProxies, drawQueue, drawEvents, drawSelection]) part();
 }
 
 /** Draws what stands above every view, and then the view. */

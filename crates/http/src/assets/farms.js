@@ -79,7 +79,7 @@ function farm(master) {
     sharing.length > 0 && h('p.caption', {}, h('b', {}, `Slots of ${count(sharing.length, 'worker')} lent to ${partners(sharing, 'borrowers')}`)),
     helping.length > 0 && h('p.caption', {}, h('b', {}, `Slots of ${count(helping.length, 'worker')} borrowed from ${partners(helping, 'home')}`)),
     withheld(own),
-    master.neighbours.map(neighbour),
+    master.neighbours.filter(({ name }) => !cluster.circleMembers.has(name)).map(neighbour),
     master.reason && h('p.reason', {}, master.reason));
 }
 
@@ -147,7 +147,7 @@ function place(worker, master, named) {
     h('span', {}, gap ? `→ ${worker.at.name}` : activity(worker)),
     worker.seen !== undefined && h('span', {}, `seen ${duration(cluster.now - worker.seen)} ago`),
     worker.borrowers.length > 0 && h('span', {}, `helps ${partners([worker], 'borrowers')}`),
-    worker.neighbours.length > 0 && h('span', {}, `helps ${worker.neighbours.join(' and ')}`),
+    worker.neighbours.length > 0 && h('span', {}, `helps ${worker.neighbours.length > 2 ? count(worker.neighbours.length, 'neighbour') : worker.neighbours.join(' and ')}`),
     worker.tag && h('span.member-tag', {}, h('bdi', {}, worker.tag)),
     worker.host && h('span', {}, worker.host),
     guest && h('span', {}, `from ${worker.home.name}`));

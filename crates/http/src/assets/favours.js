@@ -18,7 +18,7 @@ const UNITS = [[3600000, 'h'], [60000, 'min']];
  * Slot time is never given in days, because it is no time on the calendar.
  * @param {number} ms
  */
-function slotTime(ms) {
+export function slotTime(ms) {
   const [size, unit] = UNITS.find(([size]) => ms >= 2 * size) ?? [1000, 's'];
   return `${number(Math.floor(ms / size))}\u00a0${unit}`;
 }
@@ -53,8 +53,11 @@ function account(master, entries, longest) {
     ]));
 }
 
+/** The accounts of all masters. */
+export const askForFavours = () => gather(master => list({ TASK: 'LOANS', TOTALS: true }, 'TOTALS', 'PEER', MOST, master));
+
 addAskingView('favours', async () => {
-  const { entries, notes } = await gather(master => list({ TASK: 'LOANS', TOTALS: true }, 'TOTALS', 'PEER', MOST, master));
+  const { entries, notes } = await askForFavours();
   const longest = entries.reduce((most, entry) => Math.max(most, entry.LENT_MS, entry.BORROWED_MS), 1);
   /** @type {Master[]} */
   const masters = cluster.masters;

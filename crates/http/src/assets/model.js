@@ -4,7 +4,7 @@ const COLOURS = 6;
 const collator = new Intl.Collator('en', { numeric: true });
 
 export const byName = (a, b) => collator.compare(a.name, b.name);
-export const cluster = { masters: [], workers: [], nodes: new Map(), events: [], attention: [], throughput: {}, now: 0 };
+export const cluster = { masters: [], workers: [], nodes: new Map(), events: [], attention: [], circleMembers: new Map(), throughput: {}, now: 0 };
 
 /** The sum of a field, or undefined if no item has it. */
 export function sum(items, field) {
@@ -54,6 +54,7 @@ export function load(state, age, lost) {
     nodes: new Map([...workers.map(worker => [worker.key, worker]), ...masters]),
     events: events.sort((a, b) => b.time - a.time || b.key - a.key),
     attention: Object.keys(state.attention ?? {}).sort().map(key => ({ ...state.attention[key], key })),
+    circleMembers: new Map(Object.entries(state.circle_members ?? {})),
     totals: state.totals ?? {},
     proxies: Object.entries(state.proxies ?? {}),
     throughput: state.throughput ?? {},

@@ -52,6 +52,8 @@ pub struct Grant {
     pub methods: Vec<String>,
     /// Whether this neighbour's commands must run confined.
     pub confined: bool,
+    /// The circle through which it is a neighbour. It then has the grants only of the workers that trust this circle.
+    pub circle: Option<String>,
 }
 
 impl Grant {

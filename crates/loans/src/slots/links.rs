@@ -93,6 +93,13 @@ pub(super) struct Partner {
     pub(super) grant: Option<Grant>,
 }
 
+impl Partner {
+    /// The circle through which it is a neighbour.
+    pub(super) fn circle(&self) -> Option<&str> {
+        self.grant.as_ref()?.circle.as_deref()
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Link {
     /// The side of this master.
@@ -249,8 +256,13 @@ impl Links {
         if let Some(contact) = contact {
             contact.trouble = None;
         }
+        let name = match &grant {
+            // Nobody here has chosen to believe a member of a circle, which could call itself like any neighbour.
+            Some(grant) if grant.circle.is_some() => grant.name.clone(),
+            _ => hello.name,
+        };
         if grant.is_some() && side == Side::Borrower {
-            self.out.log_limited(LogLevel::Info, "neighbours", format!("neighbour {} is connected", hello.name));
+            self.out.log_limited(LogLevel::Info, "neighbours", format!("neighbour {name} is connected"));
         }
         let timeout = hello.timeout.clamp(TIMEOUTS.0, TIMEOUTS.1);
         let known_address = known.address.filter(|_| grant.is_none());
@@ -258,7 +270,7 @@ impl Links {
         entry.heard = now;
         let partner = Partner {
             id,
-            name: hello.name,
+            name,
             is_recognised: known_address.is_some(),
             address: entry.called.clone().or(known_address).unwrap_or(Address { host: known.host, port }),
             takes_progress: hello.takes_progress,

@@ -55,11 +55,12 @@ mod tests;
 pub use account::Account;
 pub use borrower::{Offer, OfferedPython};
 pub use config::{Grant, Neighbour, Policy, Rule, SlotConfig};
-pub use lender::Spare;
+pub use lender::{Sender, Spare};
 pub use links::{Acquaintance, Candidate, FileRoute};
 use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::cause::Cause;
+use mutirao_wire::setup::Origin;
 use mutirao_wire::slots::Method;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, LoanId, Needs, OutputTaken, ServerId};
@@ -101,7 +102,7 @@ pub enum Notice {
     /// Replaces the last such notice.
     Reserve { worker: ServerId, jobs: u32, needs: Vec<Needs> },
     /// Give a guest to an own worker. If that is impossible, call [`Slots::guest_lost`].
-    Start { worker: ServerId, order: JobOrder, needs: Needs, is_alone: bool, person: Option<String> },
+    Start { worker: ServerId, order: JobOrder, needs: Needs, is_alone: bool, sender: Sender },
     /// Stop a guest. Its slot is free at once.
     Stop { worker: ServerId, attempt: Attempt, reason: String },
     /// Tell an own worker how much output of a guest was received.
@@ -109,7 +110,7 @@ pub enum Notice {
     /// A lender runs an attempt that this master does not know. Answer at once with [`Slots::claimed`].
     Claim { lender: ServerId, worker: ServerId, name: String, attempt: Attempt },
     /// An attempt on a borrowed slot has ended. `neighbour`: what this cluster calls the lender, if that is one.
-    Finished { worker: ServerId, attempt: Attempt, outcome: Outcome, cause: Cause, neighbour: Option<String> },
+    Finished { worker: ServerId, attempt: Attempt, outcome: Outcome, cause: Cause, neighbour: Option<Origin> },
     /// A borrowed worker lacks what an attempt needs.
     Unfit { worker: ServerId, attempt: Attempt, cause: Cause, detail: String },
     /// A lender has given up an attempt that this master does not know, perhaps because of a restart.

@@ -30,6 +30,8 @@ pub struct Confinement {
     /// Whether the commands of confined neighbours run unconfined if this machine cannot confine them.
     pub lends_unconfined: bool,
     pub limits: Limits,
+    /// What `limits` would be if the owner had set none.
+    pub default_limits: Limits,
 }
 
 /// What a confined command may use for each of its slots.
@@ -75,6 +77,18 @@ impl Confinement {
             Some(why) if self.is_for_all => Err(format!("--confine: this worker cannot confine commands: {why}")),
             obstacle => Ok(obstacle),
         }
+    }
+
+    /// These terms without all that the owner has loosened. What the owner has tightened stays.
+    #[must_use]
+    pub fn without_grants(&self) -> Confinement {
+        let limits = Limits {
+            memory: self.limits.memory.min(self.default_limits.memory),
+            usual_memory: self.limits.usual_memory.min(self.default_limits.usual_memory),
+            disk: self.limits.disk.min(self.default_limits.disk),
+            processes: self.limits.processes.min(self.default_limits.processes),
+        };
+        Confinement { limits, ..Confinement::default() }
     }
 
     /// Whether a confined command can read what is at this path, which has no links.

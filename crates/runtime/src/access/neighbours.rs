@@ -106,5 +106,6 @@ pub(super) fn grant_of(claims: &NeighbourClaims) -> Grant {
         slots: claims.slots,
         methods: claims.methods().to_vec(),
         confined: claims.confined,
+        circle: claims.circle.clone(),
     }
 }

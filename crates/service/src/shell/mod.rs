@@ -24,7 +24,7 @@ use mutirao_process::tree::{self, End, Handle, Rules, Tree};
 use mutirao_wire::ServiceOffer;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::STDIN_FILE;
-use mutirao_wire::slots::{GUEST, ISOLATED};
+use mutirao_wire::slots::{CIRCLE, GUEST, ISOLATED};
 use mutirao_wire::text::bytes_text;
 use serde_json::{Map, Value};
 
@@ -53,11 +53,14 @@ const SHUTDOWN_SPREADS: Duration = Duration::from_secs(2);
 /// With `setup`, another command runs first, once for all jobs of a run. With `resident` too, the process stays for the
 /// next job. See [`mutirao_wire::setup`]. With `conda`, all of them run in an environment: [`mutirao_wire::conda`].
 ///
-/// `shell.guest` is the same for the command of a confined neighbour, and `shell.isolated` for a speculative attempt.
+/// `shell.guest` is the same for the command of a confined neighbour, `shell.circle` for that of a member of a circle,
+/// and `shell.isolated` for a speculative attempt.
 #[derive(Default)]
 pub(super) struct Shell {
     /// `None`: it confines nothing, and takes no such guests.
     confinement: Option<Confinement>,
+    /// The terms for members of circles.
+    without_grants: Confinement,
     /// Why this machine cannot confine commands.
     obstacle: Option<String>,
     residents: Residents,
@@ -91,10 +94,13 @@ impl Service for Shell {
                 "this worker cannot confine commands: {why}; those of confined neighbours {what} --lend-unconfined"
             );
         }
-        if self.terms(ISOLATED).is_some_and(|terms| !terms.has_network) {
-            return super::builtin::offer("shell", &["run", GUEST, ISOLATED], &[]);
-        }
-        super::builtin::offer("shell", if takes_guests { &["run", GUEST] } else { &["run"] }, &[])
+        let methods: &[&str] = match self.terms(GUEST) {
+            Some(terms) if terms.has_network => &["run", GUEST, CIRCLE],
+            Some(_) => &["run", GUEST, ISOLATED, CIRCLE],
+            None if takes_guests => &["run", GUEST],
+            None => &["run"],
+        };
+        super::builtin::offer("shell", methods, &[])
     }
 
     fn is_shell(&self) -> bool {
@@ -102,7 +108,7 @@ impl Service for Shell {
     }
 
     fn abilities(&self) -> Vec<String> {
-        crate::pythons::usual_names(self.terms("run"), self.terms(GUEST))
+        crate::pythons::usual_names(self.terms("run"), self.terms(GUEST), self.terms(CIRCLE))
     }
 
     fn call(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
@@ -125,15 +131,24 @@ impl Service for Shell {
 /// Those of [`Confinement::prepare`].
 pub fn confining_shell(mut terms: Confinement, private: &[PathBuf]) -> Result<Box<dyn Service>, String> {
     let obstacle = terms.prepare(private)?;
-    Ok(Box::new(Shell { confinement: Some(terms), obstacle, ..Shell::default() }))
+    Ok(Box::new(Shell {
+        without_grants: terms.without_grants(),
+        confinement: Some(terms),
+        obstacle,
+        ..Shell::default()
+    }))
 }
 
 impl Shell {
     /// The terms on which a command of this method is confined, if it is.
     fn terms(&self, method: &str) -> Option<&Confinement> {
-        self.confinement
-            .as_ref()
-            .filter(|it| self.obstacle.is_none() && (matches!(method, GUEST | ISOLATED) || it.is_for_all))
+        let terms = self.confinement.as_ref()?;
+        match method {
+            _ if self.obstacle.is_some() => None,
+            CIRCLE => Some(&self.without_grants),
+            GUEST | ISOLATED => Some(terms),
+            _ => terms.is_for_all.then_some(terms),
+        }
     }
 
     /// Gives a command the variables, the directory and the confinement of its job.

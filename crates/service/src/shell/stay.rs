@@ -6,7 +6,7 @@ use std::{env, fs, io};
 
 use mutirao_process::confine::{Cell, Confinement, missing_namespaces, place_of_homes};
 use mutirao_wire::files::OUTPUT_FILE;
-use mutirao_wire::slots::{GUEST, ISOLATED};
+use mutirao_wire::slots::{CIRCLE, GUEST, ISOLATED};
 use mutirao_wire::text::bytes_text;
 use tempfile::TempDir;
 
@@ -60,7 +60,7 @@ impl Stay {
         }
         let home = private_dir_in(&place_of_homes())?;
         command.env("HOME", home.path()).env("TMPDIR", home.path());
-        let may_run_unconfined = matches!(method, GUEST | ISOLATED);
+        let may_run_unconfined = matches!(method, GUEST | CIRCLE | ISOLATED);
         if may_run_unconfined {
             // Refusals are recognised by their English words. This changes only messages, not numbers or sorting.
             command.env("LANGUAGE", "C");
@@ -75,7 +75,7 @@ impl Stay {
             shared: terms.shared.clone(),
             devices: Vec::new(),
             has_network: terms.has_network,
-            is_guest: method == GUEST,
+            is_guest: matches!(method, GUEST | CIRCLE),
             may_run_unconfined,
             memory: memory.max(for_slots(terms.limits.usual_memory)),
             disk: for_slots(terms.limits.disk),

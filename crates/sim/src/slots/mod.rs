@@ -110,7 +110,7 @@ impl SlotPlan {
 
 /// A grant without limits for this master.
 fn grant(master: Host) -> Grant {
-    Grant { name: format!("lab{master}"), slots: None, methods: Vec::new(), confined: false }
+    Grant { name: format!("lab{master}"), slots: None, methods: Vec::new(), confined: false, circle: None }
 }
 
 /// Whether an owner lends every free slot under these settings.

@@ -195,6 +195,12 @@ pub struct FileOrder {
 }
 
 impl FileOrder {
+    /// The service that runs a job, with or without files.
+    pub fn service_of(order: &JobOrder) -> String {
+        FileOrder::of(&order.service, &order.params)
+            .map_or_else(|| order.service.to_string(), |(files, _)| files.service)
+    }
+
     /// Whether the job runs in a directory of its own.
     pub fn has_directory(&self) -> bool {
         !is_optional(&self.set) || self.after || self.checkpoint.is_some()

@@ -117,6 +117,12 @@ declare! {
         pub terms: bool = "TERMS" as Sparse,
         /// `NOT_LENT`: why it takes no guests now.
         pub not_lent: Option<String> = "NOT_LENT",
+        /// `LEND_SLOTS`: the most slots that all masters outside its lab may use together. Left out: all.
+        pub lend_slots: Option<u32> = "LEND_SLOTS",
+        /// `ONLY_LIMITED`: `NOT_LENT` is only meant for masters that would ignore `LEND_SLOTS`.
+        pub is_only_limited: bool = "ONLY_LIMITED" as Sparse,
+        /// `TRUSTED_CIRCLES`: the circles whose members get what its owner has granted to invited neighbours.
+        pub trusted_circles: Vec<String> = "TRUSTED_CIRCLES" as Sparse,
         /// `OWNERS`: it is a desktop, whose terms cover the jobs of everybody but these people.
         pub owners: Option<Vec<String>> = "OWNERS",
         /// `OWNER_SLOTS`: the slots of a desktop that is not lent. Its `SLOTS` is then 0, for older masters.
@@ -136,6 +142,8 @@ declare! {
         pub attempt: Attempt = "" as Flat,
         /// `GUEST`: it is a job of another master.
         pub is_guest: bool = "GUEST" as Sparse,
+        /// `CIRCLE`: the circle through which that master is a neighbour.
+        pub circle: Option<String> = "CIRCLE",
         /// `USER`: whose job it is. This may also follow the `JOB`.
         pub user: Option<String> = "USER",
         /// What it takes.
@@ -356,6 +364,11 @@ codec! {
 }
 
 impl Stock {
+    /// Whether the owner's grants extend to the members of this circle.
+    pub fn trusts(&self, circle: &str) -> bool {
+        self.trusted_circles.iter().any(|trusted| trusted == circle)
+    }
+
     /// Whether this is a desktop whose terms cover the jobs of this person.
     pub fn covers(&self, person: &str) -> bool {
         self.owners.as_ref().is_some_and(|owners| owners.iter().all(|owner| owner != person))

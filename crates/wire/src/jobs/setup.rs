@@ -115,13 +115,25 @@ pub fn needs_python(needs: &Needs) -> bool {
     needs.named().iter().any(|(name, _)| name.as_str().starts_with(PYTHON))
 }
 
+/// The neighbour that has made a result, in the names that this cluster has given.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Origin {
+    /// Its name.
+    pub neighbour: String,
+    /// The circle through which it is a neighbour.
+    pub circle: Option<String>,
+}
+
 /// Says in the result of a resident command which neighbour has made it, if any. `None` for other results.
 ///
 /// The client trusts a result only if this has the `key` of its job. No neighbour ever sees that key, so none can forge
 /// the member, not even through a master that is too old to write it.
-pub fn with_origin(result: &Json, key: &str, neighbour: Option<&str>) -> Option<Json> {
+pub fn with_origin(result: &Json, key: &str, maker: Option<&Origin>) -> Option<Json> {
     let members = result.as_str().strip_prefix('{').filter(|_| has_answer(result))?;
-    let origin = serde_json::json!({"KEY": key, "NEIGHBOUR": neighbour});
+    let mut origin = serde_json::json!({"KEY": key, "NEIGHBOUR": maker.map(|maker| &maker.neighbour)});
+    if let Some(circle) = maker.and_then(|maker| maker.circle.as_deref()) {
+        origin["CIRCLE"] = circle.into();
+    }
     let text = format!("{{\"mutirao.origin\":{origin},{members}");
     (text.len() <= MAX_JSON_BYTES).then(|| Json::trusted(text))
 }
@@ -138,7 +150,8 @@ mod tests {
 
     #[test]
     fn only_an_answer_gets_an_origin_and_only_if_that_fits() {
-        let origin = |text: String| with_origin(&Json::new(text).unwrap(), "k", Some("rui")).map(|it| it.value());
+        let rui = Origin { neighbour: "rui".into(), circle: None };
+        let origin = |text: String| with_origin(&Json::new(text).unwrap(), "k", Some(&rui)).map(|it| it.value());
         let marked = origin(r#"{"ANSWER":"a","EXIT":0}"#.to_owned()).unwrap();
         assert_eq!(marked["mutirao.origin"], serde_json::json!({"KEY": "k", "NEIGHBOUR": "rui"}));
         assert_eq!(marked[ANSWER], "a");

@@ -12,6 +12,9 @@ pub const RUNS_PYTHON: &str = "mutirao-runs-python3-";
 /// The same for a confined guest, if that gets another version.
 pub const GUESTS_PYTHON: &str = "mutirao-guests-python3-";
 
+/// The same for a member of a circle that the worker does not trust, if that gets another version than other guests.
+pub const CIRCLES_PYTHON: &str = "mutirao-circles-python3-";
+
 /// Why a worker or a master cannot run jobs with a feature that it does not know.
 pub const TOO_OLD: &str = "too old a release of mutirao";
 
@@ -85,6 +88,12 @@ pub fn usual_python(stock: &Stock, is_confined: bool) -> Option<String> {
     let minor = |start: &str| stock.named.all().iter().find_map(|(name, _)| name.as_str().strip_prefix(start));
     let of_guests = if is_confined { minor(GUESTS_PYTHON) } else { None };
     Some(format!("3.{}", of_guests.or_else(|| minor(RUNS_PYTHON))?))
+}
+
+/// Like [`usual_python`], for a member of a circle that the worker does not trust.
+pub fn python_of_circles(stock: &Stock) -> Option<String> {
+    let minor = stock.named.all().iter().find_map(|(name, _)| name.as_str().strip_prefix(CIRCLES_PYTHON));
+    minor.map(|minor| format!("3.{minor}")).or_else(|| usual_python(stock, true))
 }
 
 /// Whether a command or its setup names the Python on the worker's `PATH`. Scripts are not read.

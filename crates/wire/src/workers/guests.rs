@@ -55,6 +55,8 @@ declare! {
     pub struct NeighbourView {
         /// `NAME`: the name that this cluster has given it, and its own in brackets if that differs.
         pub name: String = "NAME" as Sentence<160>,
+        /// `CIRCLE`: the circle through which it is a neighbour.
+        pub circle: Option<String> = "CIRCLE",
         /// `ADDRESS`, if it is connected or this master calls it.
         pub address: Option<Address> = "ADDRESS",
         /// `CALLED`: this master opens the connections.

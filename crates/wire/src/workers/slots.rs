@@ -47,6 +47,15 @@ pub const FEATURES: &str = "features";
 /// confine it lacks this method, whereas it would ignore a new field.
 pub const GUEST: &str = "guest";
 
+/// The same for a member of a circle. The command is confined without what the owner has granted to other neighbours.
+/// A worker that trusts the circle runs it as [`GUEST`] instead.
+pub const CIRCLE: &str = "circle";
+
+/// Whether the members of any circle may use a service: it is built in, and no program of the owner can have its name.
+pub fn is_open_to_circles(service: &str) -> bool {
+    matches!(service, "shell" | "system" | "sleep" | "query" | "primes")
+}
+
 /// How the `DETAIL` of such a command ends if it has failed.
 pub const RAN_CONFINED: &str = "; it ran confined";
 

@@ -4,7 +4,13 @@ use super::*;
 
 fn whose(nth: u32, person: &str) -> Body {
     let user = Some(person.to_owned());
-    Body::JobNeeds(Box::new(needs::JobNeeds { attempt: one(nth, 1), is_guest: false, user, needs: Needs::default() }))
+    Body::JobNeeds(Box::new(needs::JobNeeds {
+        attempt: one(nth, 1),
+        is_guest: false,
+        circle: None,
+        user,
+        needs: Needs::default(),
+    }))
 }
 
 #[test]

@@ -18,6 +18,7 @@ use mutirao_state_machine::{LinkId, MAX_WORKERS, Outcome};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::is_fetching;
 use mutirao_wire::sentences;
+use mutirao_wire::setup::Origin;
 use mutirao_wire::slots::{Ended, Ending, Method, Offered, Refusal, Side, SlotMessage, Unused, Want};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, Json, MAX_QUOTE, MAX_SLOTS, Needs, ServerId, abridge, quote};
@@ -347,7 +348,11 @@ impl Slots {
             session.unstored.push_back(attempt.clone());
         }
         let owner = lender.partner.name.clone();
-        let neighbour = lender.partner.grant.as_ref().map(|grant| grant.name.clone());
+        let neighbour = lender
+            .partner
+            .grant
+            .as_ref()
+            .map(|grant| Origin { neighbour: grant.name.clone(), circle: grant.circle.clone() });
         let name = self.book.borrowed(id, &worker).unwrap_or(worker.short()).to_owned();
         if !methods.is_empty() {
             self.offered(

@@ -9,6 +9,7 @@ mod people;
 mod restart;
 mod shown;
 mod silence;
+mod terms;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -22,11 +23,12 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{FileOrder, is_fetching};
 use mutirao_wire::guests::{GuestView, is_measurement, is_starvation};
 use mutirao_wire::slots::{
-    Ended, Ending, MAX_WANTS, Method, RAN_CONFINED, RECALLED, Refusal, Side, SlotMessage, Unused, Want,
+    CIRCLE, Ended, Ending, MAX_WANTS, Method, RAN_CONFINED, RECALLED, Refusal, Side, SlotMessage, Unused, Want,
 };
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, Needs, OutputTaken, ServerId, ServiceName};
 pub use offers::Spare;
+pub use terms::Sender;
 
 use super::links::Partner;
 use super::{FileRoute, Lane, Notice, Slots};
@@ -101,6 +103,8 @@ struct Borrower {
     told_pythons: SortedMap<ServerId, String>,
     /// Whether it has commands that workers here could run, but not confine.
     lacks_confinement: bool,
+    /// What it wants and workers here could run, but the terms of their machines do not allow.
+    barred: Vec<Refusal>,
     /// When its offers are withdrawn if it says nothing.
     offers_end: Time,
     /// It has let offers end, and gets no more until it speaks.
@@ -325,7 +329,12 @@ impl Slots {
         });
         let wrapped = FileOrder::of(&order.service, &order.params).and_then(|(it, _)| ServiceName::new(it.service));
         let method = Method { service: wrapped.unwrap_or_else(|| order.service.clone()), method: order.method.clone() };
-        order.method = borrower.confining(&method).unwrap_or(order.method);
+        let circle = borrower.partner.circle().map(str::to_owned);
+        if let Some(confining) = borrower.confining(&method) {
+            // Only the worker knows for certain whether it trusts a circle.
+            order.method =
+                if circle.is_some() { ServiceName::new(CIRCLE).expect("a name of letters") } else { confining };
+        }
         use_want(&mut borrower.wants, &method, &needs);
         let share = borrower.shares.get(&worker).filter(|share| share.offers(&needs) > 0);
         let name = share.map_or(worker.short(), |share| &share.worker_name).to_owned();
@@ -359,7 +368,7 @@ impl Slots {
         };
         self.add_guest(key, guest, name, now);
         self.unreserve(id, &worker, 1, &needs);
-        self.links.out.notice(Notice::Start { worker, order, needs, is_alone, person });
+        self.links.out.notice(Notice::Start { worker, order, needs, is_alone, sender: Sender { person, circle } });
     }
 
     fn add_guest(&mut self, key: GuestKey, guest: Guest, worker_name: String, now: Time) {
@@ -581,6 +590,7 @@ impl Borrower {
             unmet: Vec::new(),
             told_pythons: SortedMap::new(),
             lacks_confinement: false,
+            barred: Vec::new(),
             offers_end: now,
             is_silent: false,
             results: VecDeque::new(),

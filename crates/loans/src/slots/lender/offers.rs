@@ -9,8 +9,8 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::room::Room;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::slots::{Hello, ISOLATED, MAX_OFFERED_AGAIN, Method, Offered, Refusal, SlotMessage, Want};
-use mutirao_wire::software::usual_python;
+use mutirao_wire::slots::{CIRCLE, Hello, ISOLATED, MAX_OFFERED_AGAIN, Method, Offered, Refusal, SlotMessage, Want};
+use mutirao_wire::software::{python_of_circles, usual_python};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Needs, ServerId, ServiceName, ServiceOffer};
 
@@ -78,14 +78,17 @@ impl Borrower {
 
     /// Whether its commands run confined and without a network on this worker.
     fn is_isolated_on(&self, spare: &Spare<'_>) -> bool {
-        let shell = spare.services.iter().filter(|service| service.name.as_str() == "shell");
         self.partner.grant.as_ref().is_some_and(|grant| grant.confined)
-            && shell.flat_map(|service| &service.methods).any(|method| method.as_str() == ISOLATED)
+            && spare.has_shell(if self.lacks_grants_on(spare) { CIRCLE } else { ISOLATED })
     }
 
     /// The version that its commands get as `python3` on this worker.
     fn python_on(&self, spare: &Spare<'_>) -> Option<String> {
-        usual_python(spare.whole.whole_stock()?, self.partner.grant.as_ref().is_some_and(|grant| grant.confined))
+        let stock = spare.whole.whole_stock()?;
+        if self.lacks_grants_on(spare) {
+            return python_of_circles(stock);
+        }
+        usual_python(stock, self.partner.grant.as_ref().is_some_and(|grant| grant.confined))
     }
 
     /// Whether these jobs are better off waiting at home than for a busy core here.
@@ -106,7 +109,10 @@ impl Borrower {
                 let has =
                     |name: &ServiceName| spare.services.iter().any(|it| it.name == method.service && it.has(name));
                 let is_offered = has(&method.method) && self.confining(method).as_ref().is_none_or(has);
-                is_offered && !except.contains(spare.worker) && self.may_run(method, own)
+                is_offered
+                    && spare.admits(self.partner.circle(), method.service.as_str())
+                    && !except.contains(spare.worker)
+                    && self.may_run(method, own)
             },
         )
     }
@@ -333,6 +339,8 @@ impl Slots {
                 (Cause::Other, refusals::of_method(method))
             } else if !borrower.may_run(method, &self.links.own) {
                 (Cause::Other, refusals::NO_COMMANDS.to_owned())
+            } else if let Some(barred) = borrower.barred_from(want) {
+                (barred.cause, barred.detail.clone())
             } else if borrower.lacks_confinement && borrower.confining(method).is_some() {
                 (Cause::Other, refusals::CANNOT_CONFINE.to_owned())
             } else if let Some((_, (cause, remark), instead)) = borrower.unmet.iter().find(|(unmet, ..)| unmet == needs)
@@ -367,6 +375,7 @@ impl Slots {
             if self.is_kept(spare.worker, healthy) || self.lending.resting.contains_key(spare.worker) {
                 continue;
             }
+            self.end_barred_holds(spare);
             let mut spare = *spare;
             let mut room = spare.room;
             while room.slots() > 0
@@ -386,6 +395,17 @@ impl Slots {
             }
         }
         offers
+    }
+
+    /// Ends the holds for jobs that the terms of a worker no longer allow.
+    fn end_barred_holds(&mut self, spare: &Spare<'_>) {
+        let mut holds = std::mem::take(&mut self.lending.holds);
+        holds.retain(|Hold { borrower, needs, worker }| {
+            let borrower = &self.lending.borrowers[borrower];
+            let allows = |want: &Want| want.needs == *needs && spare.allows(borrower.partner.circle(), want);
+            worker != spare.worker || self.is_of_own_lab(&borrower.partner) || borrower.wants.iter().any(allows)
+        });
+        self.lending.holds = holds;
     }
 
     /// Adds room for one job to the offers of a borrower.
@@ -463,6 +483,7 @@ impl Slots {
     ) -> Option<(&'a ServerId, Needs)> {
         let own = &self.links.own;
         let holds = &self.lending.holds;
+        let lendable = self.lendable_slots(spare);
         let next_needs = |id: &ServerId, borrower: &Borrower| {
             let fits_later = |needs| later.iter().any(|it| it.room.fits(needs) && borrower.wants_more(it, needs, own));
             let has_hold = |needs| holds.iter().any(|hold| hold.is_for(id, needs));
@@ -470,6 +491,7 @@ impl Slots {
                 let may_hold = || needs.is_large() && holds.len() < MAX_HOLDS && !has_hold(needs) && !fits_later(needs);
                 borrower.wants_more(spare, needs, own)
                     && self.is_within_grant(borrower, needs.slots())
+                    && (needs.slots() <= lendable || self.is_of_own_lab(&borrower.partner))
                     && (self.fits_beside_holds(spare.worker, room, id, needs) || may_hold())
             });
             usable.min_by_key(|(_, dealt)| **dealt).map(|(needs, _)| needs.clone())

@@ -104,7 +104,13 @@ fn command_text(method: &Method, params: &Json) -> String {
 fn neighbour(name: String, address: &Address, grant: &Grant) -> NeighbourView {
     let shell = Method { service: ServiceName::new("shell").expect("a name of letters"), method: ServiceName::run() };
     let is_unconfined = !grant.confined && grant.slots != Some(0) && grant.may_run(&shell);
-    NeighbourView { name, address: Some(address.clone()), is_unconfined, ..NeighbourView::default() }
+    NeighbourView {
+        name,
+        address: Some(address.clone()),
+        is_unconfined,
+        circle: grant.circle.clone(),
+        ..NeighbourView::default()
+    }
 }
 
 impl Slots {
@@ -119,7 +125,10 @@ impl Slots {
     /// Tells the node that a neighbour that calls this master has come, or has gone for this reason.
     pub(in crate::slots) fn note_caller(&mut self, link: mutirao_state_machine::LinkId, gone: Option<&str>) {
         let calls = |it: &&super::Borrower| it.link == Some(link) && it.partner.grant.is_some() && !link.is_outbound();
-        if let Some(partner) = self.lending.borrowers.values().find(calls).map(|it| &it.partner) {
+        if let Some(partner) = self.lending.borrowers.values().find(calls).map(|it| &it.partner)
+            // The roster tells which members of a circle are off.
+            && partner.circle().is_none()
+        {
             let gone = gone.map(str::to_owned);
             self.links.out.notice(Notice::Caller { id: partner.id.clone(), name: partner.title(), gone });
         }

@@ -418,6 +418,7 @@ fn each_job_is_told_the_refusal_that_concerns_it() {
 fn a_grant_allows_commands_only_by_name_or_confined() {
     let grant = |methods: &[&str]| Grant {
         confined: false,
+        circle: None,
         name: "lab".into(),
         slots: None,
         methods: methods.iter().map(|it| (*it).into()).collect(),

@@ -32,7 +32,7 @@ use mutirao_transport::Certificates;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{FOR_ONE_JOB, FileOrder, PARAMS_FILE, shared_set_of};
 use mutirao_wire::setup::Preparation;
-use mutirao_wire::slots::{FILES_OUT_OF_REACH, ISOLATED};
+use mutirao_wire::slots::{CIRCLE, FILES_OUT_OF_REACH, ISOLATED};
 use mutirao_wire::spelling::spelled;
 use mutirao_wire::{Address, Json, ServiceName};
 
@@ -187,7 +187,11 @@ impl Transfers<'_> {
             let checkpoint = Some(setups::paths_of(&checkpoints)).filter(|paths: &Vec<_>| !paths.is_empty());
             // A speculative attempt begins with the checkpoint of the guest, which goes on saving its own.
             let to_save = if run.method.as_str() == ISOLATED { None } else { checkpoint };
-            workspace.set_stop(asked, self.files.max_stop_within, to_save);
+            let limit = match run.method.as_str() {
+                CIRCLE => self.files.max_stop_within.min(super::DEFAULT_MAX_STOP_WITHIN),
+                _ => self.files.max_stop_within,
+            };
+            workspace.set_stop(asked, limit, to_save);
         }
         let workspace = Arc::new(workspace);
         let (wanted, stop) = bounded(0);
