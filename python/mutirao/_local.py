@@ -96,7 +96,9 @@ class Cluster:
         path = os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", "")])
         if not secret.exists():
             subprocess.run([program(), "admin", "secret", str(secret)], capture_output=True, check=True)
-        return {**self.variables, "PATH": path}
+        # This cluster ends with its program, and its calls see the allocation as the program does.
+        in_slurm = {"MUTIRAO_IGNORE_SLURM": "1"} if "SLURM_JOB_ID" in os.environ else {}
+        return {**self.variables, "PATH": path, **in_slurm}
 
     def changed_variables(self) -> dict[str, str | None]:
         """What this program has changed since the workers inherited its variables. `None` stands for a deleted one."""

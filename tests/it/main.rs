@@ -19,6 +19,7 @@ pub(crate) mod doctor;
 mod documentation;
 #[cfg(unix)]
 mod each;
+mod ends;
 mod harness;
 #[cfg(unix)]
 mod history;

@@ -34,7 +34,7 @@ mod report;
 mod tests;
 
 pub use mutirao_queue::queue::Predecessor;
-pub use mutirao_worker::{Adjustment, Withheld};
+pub use mutirao_worker::{Adjustment, Ending, Ends, Withheld};
 pub use node::{
     Core, CoreInput, CoreOutput, CoreView, FileNews, FilePush, Forbidden, Node, SERVICES_LINK, ServiceCall, Startup,
     Statistics,

@@ -26,6 +26,9 @@ pub struct About {
     pub version: String,
     /// The id of its worker. Empty if it has none, or does not tell it.
     pub worker: String,
+    /// Whether its worker has ended as its owner has planned, so that it is not absent.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_ended: bool,
 }
 
 impl Stored for About {
@@ -62,7 +65,7 @@ impl Stored for Contacts {
 impl Contacts {
     /// Notes a contact with a member that has proved who it is.
     pub fn note(&mut self, id: &str, about: &About, now: u64) {
-        let about = About { version: quote(&about.version, 32), worker: quote(&about.worker, 64) };
+        let about = About { version: quote(&about.version, 32), worker: quote(&about.worker, 64), ..*about };
         self.members.insert(id.to_owned(), Contact { time: now, about });
     }
 

@@ -32,11 +32,18 @@ fn group_limits(groups: &str, root: &Path) -> impl Iterator<Item = u64> {
     files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok())
 }
 
-/// The devices to which this process is limited. `None` if it may use all. Like CUDA, it stops at a negative number.
+/// The devices to which this process is limited. `None` if it may use all.
 fn visible_devices() -> Option<Vec<String>> {
-    let list = env::var(DEVICES).ok()?;
+    match crate::Allocation::current() {
+        Some(allocation) if !allocation.gpus.is_empty() => Some(allocation.gpus.clone()),
+        _ => Some(devices_in(&env::var(DEVICES).ok()?)),
+    }
+}
+
+/// Like CUDA, it stops at a negative number.
+pub(super) fn devices_in(list: &str) -> Vec<String> {
     let devices = list.split(',').map(str::trim).take_while(|device| !device.is_empty() && !device.starts_with('-'));
-    Some(devices.map(str::to_owned).collect())
+    devices.map(str::to_owned).collect()
 }
 
 /// Checks that a worker does not claim more GPUs than it may use.
@@ -65,6 +72,9 @@ fn units(allotment: &Allotment) -> impl Iterator<Item = (&ServiceName, Vec<Strin
 /// The environment variables for the command of a job or of an instance.
 pub fn variables(allotment: Option<&Allotment>) -> Vec<(String, String)> {
     let mut variables = vec![("JOB_SLOTS".to_owned(), allotment.map_or(1, |it| it.needs.slots()).to_string())];
+    if crate::Allocation::current().is_some() {
+        variables.push(("SLURM_CPUS_PER_TASK".to_owned(), variables[0].1.clone()));
+    }
     let Some(allotment) = allotment else { return variables };
     variables.extend(allotment.needs.memory().map(|bytes| ("JOB_MEMORY".to_owned(), bytes.to_string())));
     for (name, units) in units(allotment) {

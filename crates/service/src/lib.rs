@@ -20,6 +20,7 @@
 //! Every process that is started here leads its own process group and has the limit of open files that the node was
 //! started with. [`mutirao_process::tree`] ends it with its descendants, also after a `kill -9` of the node.
 
+mod allocation;
 mod allotment;
 mod builtin;
 mod cache;
@@ -45,6 +46,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+pub use allocation::Allocation;
 pub use allotment::{check_devices, usable_memory, variables as allotment_variables};
 pub use builtin::{Primes, Query, Sleep, SlowQuery, SumRange, System, builtins};
 pub use cache::{CacheCounts, Redis};
@@ -232,6 +234,9 @@ fn child_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env_remove("NODE_TOKEN").env_remove("NODE_REDIS_URL").env_remove("NODE_MQTT_PASSWORD");
     command.env_remove("P2P_REDIS_URL").env_remove("P2P_JWT_SECRET").env_remove("MUTIRAO_SUPERVISED");
+    if let Some(allocation) = Allocation::current() {
+        allocation.hide_from(&mut command);
+    }
     mutirao_process::arenas::restore_for(&mut command);
     command
 }

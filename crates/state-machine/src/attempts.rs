@@ -1,6 +1,7 @@
 //! What the queue, the farm and the slots tell each other about the start and the loss of an attempt.
 
 use mutirao_wire::ServerId;
+use mutirao_wire::cause::Cause;
 
 /// What the order for an attempt waits for before it may go to its worker. The default waits for nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -31,6 +32,8 @@ pub enum Loss {
     /// Its worker has refused it, or has stopped it and said goodbye. The attempt does not count, unless that has
     /// happened so often that the job must be the cause.
     HandedBack,
+    /// The time of its worker is up. The attempt does not count.
+    TimeUp { has_outlasted: bool },
     /// Its worker went down while it ran other jobs too. The attempt counts, but is never the last one.
     Shared,
     /// Its worker went down while it ran nothing else. The attempt counts.
@@ -38,6 +41,12 @@ pub enum Loss {
 }
 
 impl Loss {
+    /// The loss of an attempt that was handed back for this cause, if that is the end of its worker.
+    pub fn by_end(cause: Cause) -> Option<Loss> {
+        matches!(cause, Cause::TimeUp | Cause::Outlasted)
+            .then_some(Loss::TimeUp { has_outlasted: cause == Cause::Outlasted })
+    }
+
     /// The loss of each attempt of a worker that went down while it ran this many.
     pub const fn among(attempts: usize) -> Loss {
         if attempts > 1 { Loss::Shared } else { Loss::Alone }

@@ -21,6 +21,10 @@ words! {
         HandedBack = "HANDED_BACK",
         /// The same, because its owner does not lend it now.
         NoGuests = "NO_GUESTS",
+        /// The worker has given the job back, because its time is up.
+        TimeUp = "TIME_UP",
+        /// The same, and the job has had at least half of that time. Of a job: that has happened too often.
+        Outlasted = "OUTLASTED",
         /// The disk of the worker has no room for the inputs.
         DiskFull = "DISK_FULL",
         /// The worker cannot exchange files with the master of a guest job.
@@ -56,6 +60,8 @@ words! {
         NoPython = "NO_PYTHON",
         /// No worker has what else the job needs.
         NeedsUnmet = "NEEDS_UNMET",
+        /// The workers that could run the job end too soon.
+        NoTime = "NO_TIME",
         /// Such jobs have failed on all workers that could run it.
         FailsHere = "FAILS_HERE",
         /// Predecessors of the job have not ended.
@@ -99,12 +105,12 @@ words! {
 impl Cause {
     /// Whether a worker has refused the job, so that the attempt does not count.
     pub fn is_refusal(self) -> bool {
-        matches!(self, Cause::HandedBack | Cause::NoGuests)
+        matches!(self, Cause::HandedBack | Cause::NoGuests | Cause::TimeUp | Cause::Outlasted)
     }
 
     /// Whether workers offer the service, but none fits the job.
     pub fn is_misfit(self) -> bool {
-        matches!(self, Cause::TooOld | Cause::NoPython | Cause::NeedsUnmet)
+        matches!(self, Cause::TooOld | Cause::NoPython | Cause::NeedsUnmet | Cause::NoTime)
     }
 }
 
@@ -116,6 +122,10 @@ declare! {
         pub stated: Option<Cause> = "CAUSE",
         /// `HELP`, of a job that waits for a worker: codes for what it can expect of other masters.
         pub help: Vec<Cause> = "HELP" as Sparse,
+        /// `EXACT_CAUSE`: the real code, where `CAUSE` must be one that earlier releases know.
+        pub exact: Option<Cause> = "EXACT_CAUSE",
+        /// `NEEDS_TIME_MS`, of a job that waits for a worker: how much time that must have left for its time limit.
+        pub needs_time: Option<std::time::Duration> = "NEEDS_TIME_MS",
     }
 }
 
@@ -143,13 +153,13 @@ impl Facts {
 
     /// The code.
     pub fn cause(&self) -> Cause {
-        self.stated.unwrap_or_default()
+        self.exact.filter(|exact| *exact != Cause::Other).or(self.stated).unwrap_or_default()
     }
 }
 
 impl From<Cause> for Facts {
     fn from(cause: Cause) -> Facts {
-        Facts { stated: Some(cause), help: Vec::new() }
+        Facts { stated: Some(cause), ..Facts::default() }
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use mutirao_state_machine::refusals::DRAINING;
 use mutirao_state_machine::{Output, RunId, StateMachine};
 use mutirao_wire::Attempt;
 use mutirao_wire::cause::Cause;
@@ -12,7 +11,7 @@ use mutirao_wire::time::Time;
 use super::phases::Worker;
 
 /// The grace period of a worker in a hurry. It is enough to deliver the results that it has.
-const HURRIED_GRACE: Duration = Duration::from_secs(2);
+pub(super) const HURRIED_GRACE: Duration = Duration::from_secs(2);
 
 /// A change of a running worker.
 #[derive(Clone, Debug)]
@@ -24,6 +23,12 @@ pub enum Adjustment {
     Closed(bool),
     /// These runs stop, and their jobs are queued again without blame.
     HandBack(Vec<RunId>),
+    /// When it ends by itself.
+    Ends(crate::Ends),
+    /// It has got SIGCONT, which Slurm sends to all processes before SIGTERM.
+    SignalExpected,
+    /// It has got a signal to stop in an allocation.
+    Signalled,
 }
 
 impl Worker {
@@ -51,6 +56,9 @@ impl Worker {
             Adjustment::Closed(is_closed) if is_closed == self.is_closed => return,
             Adjustment::Closed(is_closed) => self.is_closed = is_closed,
             Adjustment::HandBack(runs) => unwanted = runs,
+            Adjustment::Ends(ends) => self.set_ends(ends, now),
+            Adjustment::SignalExpected => return self.expect_signal(now),
+            Adjustment::Signalled => self.signalled(now),
         }
         if let Some(tie) = self.tie() {
             // If a welcome is on its way, the master is told after it.
@@ -59,10 +67,7 @@ impl Worker {
         self.refresh(now);
         for run in unwanted {
             self.out.output(Output::StopRun { run });
-            if let Some((status, link)) = self.jobs.hand_back(run, Cause::HandedBack, DRAINING).zip(self.native_link())
-            {
-                self.send(link, status.body());
-            }
+            self.hand_back(run, Cause::HandedBack);
         }
         self.tick(now);
     }

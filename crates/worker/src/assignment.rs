@@ -263,7 +263,7 @@ impl Worker {
 
     /// Whether the worker takes no new jobs, because it drains or is about to move.
     pub(super) fn takes_nothing(&self) -> bool {
-        self.is_closed || self.draining.is_some() || self.assignment.moving.is_some()
+        self.is_closed || self.is_ending() || self.draining.is_some() || self.assignment.moving.is_some()
     }
 
     /// Applies the terms from the native master `server_id`, in answer to a message sent at `said`.

@@ -19,7 +19,7 @@ use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::refusals::{NO_ROOM, SLOTS_BUSY, UNACKNOWLEDGED};
 use mutirao_state_machine::unread::Unread;
 use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
-use mutirao_wire::cause::Cause;
+use mutirao_wire::cause::{Cause, Facts};
 use mutirao_wire::needs::Allotment;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -65,6 +65,10 @@ impl Report {
     pub(super) fn body(self) -> Body {
         let has_cause = !self.status.ok && self.status.attempt.is_some();
         let body = Body::WorkerStatus(Box::new(self.status));
+        if matches!(self.cause, Cause::TimeUp | Cause::Outlasted) {
+            // An earlier master would count the attempt for a cause that it does not know.
+            return body.because(Facts { exact: Some(self.cause), ..Cause::HandedBack.into() });
+        }
         if has_cause { body.because(self.cause) } else { body }
     }
 }

@@ -25,6 +25,7 @@ mod bookings;
 mod course;
 mod detour;
 mod discovery;
+mod ends;
 mod jobs;
 mod loyalty;
 mod masters;
@@ -43,6 +44,7 @@ mod usage;
 
 pub use adjustment::Adjustment;
 pub use assignment::AssignmentView;
+pub use ends::{Ending, Ends};
 pub use phases::Worker;
 pub use terms::Withheld;
 
@@ -63,6 +65,8 @@ pub enum Notice {
     Pushes(Address),
     /// Stop the heartbeats to this master.
     Unwatch(Address),
+    /// One of its [`Ends`] has come. The node acts as if it was told to stop.
+    Ends,
     /// The worker has drained: nothing runs, it has said goodbye, and nothing more is due. The node stops.
     Drained,
     /// Store what the worker must tell an owner of generation 2026/2.

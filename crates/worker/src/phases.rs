@@ -102,6 +102,8 @@ pub struct Worker {
     /// The worker drains, until this time at most.
     pub(super) draining: Option<Time>,
     pub(super) withheld: Option<crate::Withheld>,
+    /// `None` unless it may end by itself.
+    pub(super) life: Option<Box<crate::ends::Life>>,
     /// Whether a drain waits for instances of apps to move.
     lingers: bool,
     /// How much longer than the grace period a drain may wait for that.
@@ -153,6 +155,7 @@ impl Worker {
             listens: None,
             draining: None,
             withheld: None,
+            life: None,
             lingers: false,
             overtime: Duration::ZERO,
             awaited: None,
@@ -287,7 +290,14 @@ impl Worker {
     }
 
     /// A run has ended.
-    pub fn finished(&mut self, run: RunId, mut outcome: Outcome, now: Time) {
+    pub fn finished(&mut self, run: RunId, outcome: Outcome, now: Time) {
+        if let Some(outcome) = self.confirm(run, outcome, now) {
+            self.report_end(run, outcome, now);
+        }
+        self.tick(now);
+    }
+
+    pub(super) fn report_end(&mut self, run: RunId, mut outcome: Outcome, now: Time) {
         // A shutdown signals the jobs together with their worker. The master takes this for a hand-back.
         if self.is_draining() && self.jobs.causes.get(&run) == Some(&Cause::Terminated) {
             self.fails(run, Cause::HandedBack);
@@ -307,7 +317,6 @@ impl Worker {
             Ended::Nothing => {}
         }
         self.start_booked();
-        self.tick(now);
     }
 
     /// A run has printed something. Without a session, the output is sent later if the master confirms output, and lost
@@ -559,6 +568,9 @@ impl Worker {
         let Place::Tied(tie) = std::mem::replace(&mut self.place, Place::Nowhere { due: now }) else { return };
         self.log_search(LogLevel::Warn, format!("FALLBACK: master {} {why}", tie.address));
         self.reason = format!("master {} {why}", tie.address);
+        if let Some(life) = &mut self.life {
+            life.last_failure = Some(self.reason.clone());
+        }
         let is_lost_now = tie.joined && self.native_owner().is_some() && !self.assignment.is_lent_to(&tie.address);
         if is_lost_now && self.jobs.patience == Patience::Growing {
             self.lost_at = now;
@@ -667,11 +679,13 @@ impl StateMachine for Worker {
                 line.min(self.timeout_due(tie))
             }
         };
+        let due = due.min(self.ends_deadline());
         Some(due.min(self.drain_ends().unwrap_or_else(|| self.assignment.deadline()))).filter(|due| *due < Time::FAR)
     }
 
     fn tick(&mut self, now: Time) {
         for _ in 0..STEPS {
+            self.tick_ends(now);
             if let Some(until) = self.drain_ends().filter(|_| self.place != Place::Gone) {
                 if self.jobs.is_idle() && !self.lingers {
                     return self.leave("nothing runs, and every result is acknowledged");

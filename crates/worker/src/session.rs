@@ -330,6 +330,7 @@ impl Worker {
                 stock.not_lent = Some("it has --lend-slots, which its master is too old to count".to_owned());
                 stock.is_only_limited = true;
             }
+            stock.time = self.time_left(now);
             services.push(stock.as_offer());
         }
         let here = self.tied().map(|tie| &tie.address);
@@ -480,14 +481,23 @@ impl Worker {
         let guest = self.as_guest(&order);
         let person = self.person_of(&order);
         let is_covered = self.covers(guest.is_some(), person.as_deref());
+        let timed = self.life.as_ref().map(|life| life.timed(&order, now));
+        if let Some(timed) = timed {
+            self.close_if_too_late(timed, now);
+        }
         let closed = match (self.draining, &self.assignment.moving) {
             _ if !is_admitted => Some((Cause::NoGuests, NO_GUESTS)),
-            _ if self.is_closed => Some((Cause::HandedBack, DRAINING)),
+            _ if self.is_closed || self.is_ending() => Some((Cause::HandedBack, DRAINING)),
             (Some(_), _) => Some((Cause::HandedBack, DRAINING)),
             (None, Some(_)) => Some((Cause::HandedBack, MOVING)),
             (None, None) => (is_covered && self.withheld.is_some()).then_some((Cause::NoGuests, NO_GUESTS)),
         };
         let taken = self.jobs.take(order, link, closed);
+        if let Some((life, timed)) = self.life.as_mut().zip(timed)
+            && let Some(run) = self.jobs.run_of(&Attempt { job_id: job_id.clone(), attempt })
+        {
+            life.runs.entry(run).or_insert(timed);
+        }
         if guest.is_some() || person.is_some() {
             self.note_origin(&Attempt { job_id: job_id.clone(), attempt }, guest, person);
         }

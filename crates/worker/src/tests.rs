@@ -14,6 +14,7 @@ use super::*;
 mod adjustment;
 mod assignment;
 mod desktop;
+mod ends;
 mod links;
 mod outages;
 mod strangers;
@@ -90,7 +91,7 @@ impl Harness {
                     (message.body.take_extra(), &message.body)
                 && facts.cause().is_refusal()
             {
-                assert_eq!(sentences::of_status(status), facts.cause(), "earlier releases look for the words");
+                assert_eq!(Some(sentences::of_status(status)), facts.stated, "earlier releases look for the words");
             }
             self.seen.push(effect);
         }

@@ -21,6 +21,9 @@ pub(crate) fn findings() -> Vec<Finding> {
         found.push(problem(detail, "type `node up` with a program that stays installed; running jobs go on"));
     }
     for node in machine.nodes().iter().filter(|node| !home.is_running(node.as_str())) {
+        if *node == Role::Worker && matches!(super::lifetime::report(&home), Ok(Some(_))) {
+            continue;
+        }
         let detail =
             format!("the {} of this machine is not running; see {}", node.as_str(), home.path("log").display());
         found.push(warning(detail, "`node up` starts it, or says why that fails"));

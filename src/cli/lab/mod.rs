@@ -10,6 +10,7 @@
 //!   stored             lets all other commands find the lab
 //!   machine            what this machine is, and the command lines of its nodes
 //!   supervisor         keeps the nodes running;  supervised: their side of that;  autostart: after a reboot
+//!   lifetime           a worker that ends by itself
 //!   attendance         who is absent;  backup: what a backup and a restore do for a lab
 //!   reload             new options for a busy worker;  waiting: for which jobs;  health: what `doctor` finds here
 //!   variables          those of jobs;  local_disk: their place if the home directory is on the network
@@ -25,6 +26,7 @@ pub(super) mod health;
 pub(super) mod invite;
 pub(super) mod join;
 pub(super) mod leave;
+pub(super) mod lifetime;
 mod local_disk;
 mod machine;
 mod options;

@@ -22,6 +22,9 @@ const TERMS_AND_LIMITS: &str =
     "lend-hours lend-when lend-slots desktop owner slots has grace max-cache-bytes max-stop-within";
 const CONFINEMENT: &str = "confine share guest-network guest-limit lend-unconfined trust-circle";
 
+/// These apply at once too.
+const ENDS: &str = "end-when-idle end-after";
+
 /// No job starts while one of these waits.
 const CONCERN_JOBS: &str = "allow-exec services seal-key-file";
 
@@ -91,14 +94,14 @@ impl Reloader {
 
     /// Applies the terms and limits of `machine`.
     fn apply(&mut self, home: &Home, machine: &Machine, controls: &Controls) -> Outcome<()> {
-        let applies = |name: &str| lists(TERMS_AND_LIMITS, name) || lists(CONFINEMENT, name);
+        let applies = |name: &str| lists(TERMS_AND_LIMITS, name) || lists(CONFINEMENT, name) || lists(ENDS, name);
         let mut next = self.in_use.clone();
         next.worker.retain(|name, _| !applies(name));
         next.worker.extend(machine.worker.clone().into_iter().filter(|(name, _)| applies(name)));
         if next == self.in_use {
             return Ok(());
         }
-        let Options { mut setup, .. } = options::resolve(Role::Worker, next.arguments(home, Role::Worker)?)?;
+        let Options { mut setup, ends, .. } = options::resolve(Role::Worker, next.arguments(home, Role::Worker)?)?;
         if setup.services.allow_exec {
             add_abilities(&mut setup.protocols.stock, &setup.services.services);
         }
@@ -110,6 +113,9 @@ impl Reloader {
             shell: setup.services.services.into_iter().find(|service| service.is_shell()),
             begins_to_confine: next.confines() && !self.in_use.confines(),
         })?;
+        if ENDS.split(' ').any(|name| next.worker.get(name) != self.in_use.worker.get(name)) {
+            crate::cli::node::ends::apply(ends.unwrap_or_default(), super::lifetime::used(home), controls);
+        }
         log::info!("lab: now in use: {}", changes(&self.in_use, &next).join(", "));
         self.in_use = next;
         Ok(())

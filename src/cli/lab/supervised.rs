@@ -31,7 +31,7 @@ pub(super) const VARIABLE: &str = "MUTIRAO_SUPERVISED";
 const UNSUPERVISED: Duration = Duration::from_secs(2);
 
 pub(crate) struct Supervised {
-    home: Home,
+    pub(crate) home: Home,
     node: Role,
     revision: String,
     /// The id in the lab of the master that the worker was started for, if that is on another machine.

@@ -174,7 +174,7 @@ pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
             break;
         }
         let tended = match home.load::<Machine>() {
-            Ok(machine) if !machine.is_up => break,
+            Ok(machine) if !machine.is_up || super::lifetime::is_over(home, &machine) => break,
             machine => machine.and_then(|machine| tend(home, &machine, &mut nodes)),
         };
         report(home, &mut last, tended.and(bound_log(home)));
@@ -184,7 +184,7 @@ pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
     for child in nodes.iter_mut().filter_map(|node| node.child.as_mut()) {
         child.wait()?;
     }
-    Ok(())
+    super::lifetime::finish(home)
 }
 
 fn tend(home: &Home, machine: &Machine, nodes: &mut [Node]) -> Outcome<()> {
@@ -296,6 +296,9 @@ impl Node {
         }
         home.write(&format!("{name}.wanted"), &revision)?;
         if self.child.is_none() && is_due && !home.is_running(name) {
+            if self.role == Role::Worker && super::lifetime::has_ended(home) {
+                return Ok(());
+            }
             if self.role == Role::Worker {
                 home.remove(waiting::HURRY);
                 self._local_disk = local_disk::prepare(home, machine)?;

@@ -220,6 +220,7 @@ impl Change {
             supervisor::dismiss(home, machine);
         }
         home.remove(waiting::HURRY);
+        super::lifetime::begin(home, before, machine, args.foreground)?;
         home.save(machine)?;
         if args.now || machine.confines() && !before.confines() && waiting::has_older_worker(home) {
             waiting::hurry(home)?;
@@ -233,7 +234,8 @@ impl Change {
         if args.foreground {
             println!("{news}{}", self.report("It runs until Ctrl-C.", true)?);
             self.turn.unlock()?;
-            return supervisor::run(home, true).map(|()| "stopped".to_owned());
+            supervisor::run(home, true)?;
+            return Ok(super::lifetime::report(home)?.unwrap_or_else(|| "stopped".to_owned()));
         }
         let mut survives = autostart::start(home, machine)?;
         for node in machine.nodes() {
@@ -289,6 +291,9 @@ impl Change {
         let began = Instant::now();
         let mut since = began;
         while !supervised::is_ready(home, machine, node)? {
+            if super::lifetime::report(home)?.is_some() {
+                break;
+            }
             if home.read(&format!("{name}.failed"))? == machine.revision(home, node)? {
                 return Ok(false);
             }

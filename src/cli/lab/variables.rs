@@ -70,7 +70,9 @@ pub(super) fn differing(machine: &Machine) -> Vec<String> {
 pub(super) fn give(command: &mut Command, machine: &Machine, inherits: bool) {
     // Programs for Windows need many variables of the system.
     if !inherits && machine.withholds_variables && cfg!(unix) {
-        let passes = |name: &str| lists(OF_ACCOUNT, name) || name.starts_with("MUTIRAO_");
+        // A worker reads its allocation from these.
+        let is_of_slurm = |name: &str| name.starts_with("SLURM") && name != "SLURM_JWT";
+        let passes = |name: &str| lists(OF_ACCOUNT, name) || name.starts_with("MUTIRAO_") || is_of_slurm(name);
         command.env_clear().envs(env::vars_os().filter(|(name, _)| name.to_str().is_some_and(passes)));
     }
     command.envs(machine.environment.iter());

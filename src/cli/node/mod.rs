@@ -3,6 +3,7 @@
 mod confinement;
 pub(super) mod console;
 pub(super) mod detail;
+pub(super) mod ends;
 mod heartbeat_port;
 mod neighbours;
 pub(super) mod option_source;

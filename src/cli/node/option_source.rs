@@ -249,7 +249,7 @@ mod tests {
     #[test]
     fn every_option_of_a_worker_has_its_key() {
         let args: WorkerArgs = super::parse(&format!("{SHARED}token-file = 't'\nmaster = ['a:1', 'b:2,dialect=2025-2']\nslots = 4\nhas = ['gpu=2']\nmax-cache-bytes = '1G'\nwork = 1\nservices = 's'\nallow-exec = true\nallow-exec-from-anybody = true\ngrace = '1m'\n\
-             max-stop-within = 60\nlend-hours = '19-07'\nlend-when = 'idle'\ndesktop = true\nowner = 'ana'\n\
+             max-stop-within = 60\nend-when-idle = '5m'\nend-after = '2h'\nlend-hours = '19-07'\nlend-when = 'idle'\ndesktop = true\nowner = 'ana'\n\
              name = 'w'\nport = 0\nhost = '::1'\ninsecure = false\ninterval = 1\ntimeout = '3s'\ndata-dir = 'd'\n\
              confine = true\nshare = ['a']\nguest-network = true\nguest-limit = 'disk=1G'\nlend-unconfined = true\n\
              trust-circle = 'physics'\nlend-slots = 1\n\

@@ -45,6 +45,8 @@ pub(crate) struct Options {
     pub(crate) supervisor_ca: Option<PathBuf>,
     /// The bridge to an MQTT broker.
     pub(crate) mqtt: Option<MqttOptions>,
+    /// When a worker ends by itself.
+    pub(crate) ends: Option<mutirao_core::Ends>,
     /// The manifests of teams that were read.
     pub(crate) manifests: Vec<PathBuf>,
     /// How much to log.
@@ -231,6 +233,7 @@ impl Options {
             supervisor,
             supervisor_ca,
             mqtt,
+            ends: None,
             manifests: Vec::new(),
             log_level,
             output,

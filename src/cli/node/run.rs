@@ -12,6 +12,7 @@ use std::{env, fs, process};
 use mutirao_builders::setup::{listen, written};
 use mutirao_builders::{Setup, StartError, StatePlace};
 use mutirao_cli_support::options::OptionError;
+use mutirao_core::Ending;
 use mutirao_runtime::inside::run_beside;
 use mutirao_runtime::{Launch, Listener, RunError, Stop, Tls, TlsError};
 use mutirao_sorted::Order;
@@ -24,6 +25,7 @@ use super::option_source::{read_file, with_places};
 use super::options::{Options, RunArgs};
 use super::remote_peers;
 use crate::cli::exit;
+use crate::cli::lab::lifetime;
 use crate::cli::lab::supervised::Supervised;
 
 /// Why a node could not start, or why it failed.
@@ -38,6 +40,8 @@ pub(crate) enum Failure {
     Place { text: String, code: u8 },
     #[error("the console cannot be started: {0}")]
     Console(std::io::Error),
+    #[error("the worker has ended without ever reaching a master: {0}")]
+    NeverServed(String),
 }
 
 impl Failure {
@@ -52,7 +56,7 @@ impl Failure {
                 exit::STATE_UNUSABLE
             }
             Failure::Place { code, .. } => *code,
-            Failure::Start(_) | Failure::Console(_) => exit::FAILURE,
+            Failure::Start(_) | Failure::Console(_) | Failure::NeverServed(_) => exit::FAILURE,
         }
     }
 }
@@ -89,7 +93,9 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     let listener = listen(options.setup.config.bind)?;
     let bound = listener.local_addr();
     options.listens_on(bound.port());
-    let Options { setup, open, is_first_sprint, log_level, output, manifests, mqtt, .. } = options;
+    let Options { setup, open, is_first_sprint, log_level, output, manifests, mqtt, ends, .. } = options;
+    let home = supervised.as_ref().map(|lab| lab.home.clone());
+    let (tell_ending, ending) = crossbeam_channel::bounded(1);
     let setup = literal!(Setup { tls, ..setup });
     let mut console =
         Console::start(output, log_level, is_worker, &Address::of(bound).to_string()).map_err(Failure::Console)?;
@@ -101,17 +107,30 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
         let launch = if is_worker { launch.launcher(mutirao_locks::launch) } else { launch };
         let master = launch.settings.identity.clone();
         let stop = match (mqtt, supervised) {
-            (None, None) => launch.run(&mut console),
+            (None, None) if ends.is_none() => launch.run(&mut console),
             (mqtt, supervised) => run_beside(launch, &mut console, |node| {
+                node.controls().on_ending(tell_ending);
+                if let Some(ends) = ends {
+                    super::ends::apply(ends, home.as_ref().map(lifetime::used).unwrap_or_default(), &node.controls());
+                    if ends.is_in_allocation {
+                        super::ends::watch_slurm(node.controls())?;
+                    }
+                }
                 supervised.map(|lab| lab.start(node.controls())).transpose()?;
                 mqtt.map(|mqtt| mutirao_mqtt::start(mqtt, master, name_lasts, node)).transpose()
             }),
         };
         Ok(stop.map_err(StartError::from)?)
     });
+    let ending = ending.try_recv().ok();
+    if let Some((home, ending)) = home.as_ref().zip(ending.clone())
+        && let Err(error) = lifetime::note_end(home, ending)
+    {
+        log::warn!("lab: cannot note that this worker has ended: {error}");
+    }
     // Write pending log lines before the final error.
     console.finish();
-    outcome
+    if let Some(Ending::NeverServed(why)) = ending { Err(Failure::NeverServed(why)) } else { outcome }
 }
 
 /// Opens the state and announces the node, which clients can reach since it listens. `open`: other machines can, too.

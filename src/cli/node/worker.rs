@@ -8,7 +8,7 @@ use mutirao_builders::worker_defaults;
 use mutirao_cli_support::option_types::{self, BindHost, Bytes, Discovery, Label, Peer, Peers, Span};
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_process::confine::Confinement;
-use mutirao_service::{Query, Service, SlowQuery, SumRange, check_devices, confining_shell};
+use mutirao_service::{Allocation, Query, Service, SlowQuery, SumRange, check_devices, confining_shell};
 use mutirao_state_machine::WorkerConfig;
 use mutirao_wire::needs::Stock;
 use mutirao_wire::{DISCOVERY_PORT, course};
@@ -66,6 +66,15 @@ pub(crate) struct WorkerArgs {
     /// Ctrl-C ends them at once [default: 30]
     #[arg(long, value_name = "SECONDS", help_heading = "Work")]
     grace: Option<Span>,
+
+    /// End after this long without a job, a call or an app, such as 5m [default: never]
+    #[arg(long, value_name = "DURATION", help_heading = "Work")]
+    end_when_idle: Option<Span>,
+
+    /// Be gone after this time, such as 2h. Jobs whose time limit does not fit are not taken, and running ones are
+    /// handed back in time [default: the rest of a Slurm allocation, or never]
+    #[arg(long, value_name = "DURATION", help_heading = "Work")]
+    end_after: Option<Span>,
 
     /// The longest time that a job with --stop-within or --checkpoint gets to stop, whatever it asks for [default: 60]
     #[arg(long, value_name = "SECONDS", help_heading = "Work")]
@@ -224,6 +233,7 @@ impl WorkerArgs {
         }
         each! {
             confine, share, guest_network, guest_limit, lend_unconfined, trust_circle, lend_slots,
+            end_when_idle, end_after,
             master, slots, has, services, allow_exec, allow_exec_from_anybody, grace, name, port, host, insecure,
             discovery, interval, timeout, data_dir, fresh, ephemeral, log_level, output, config, token_file, work,
             max_cache_bytes, max_stop_within, lend_hours, lend_when, desktop, owner
@@ -245,7 +255,10 @@ impl WorkerArgs {
                 )
             })?;
         }
-        let defaults = worker_defaults();
+        let mut defaults = worker_defaults();
+        if let Some(allocation) = Allocation::current() {
+            defaults.slots = allocation.cores.min(mutirao_wire::MAX_SLOTS);
+        }
         let worker = WorkerConfig {
             masters: masters.iter().map(|master| master.address.clone()).collect(),
             slots: self.slots.unwrap_or(if team.is_enrolled { 1 } else { defaults.slots }),
@@ -290,6 +303,7 @@ impl WorkerArgs {
         options.setup.protocols.terms = Some(terms(self.lend_hours, self.lend_when, owners(self.desktop, self.owner)?));
         options.setup.protocols.fallback = DEFAULT_NODE.parse().ok().filter(|_| is_unguided);
         options.setup.protocols.max_stop_within = self.max_stop_within.map(|span| span.0);
+        options.ends = super::ends::of_options(self.end_when_idle, self.end_after, self.max_stop_within)?;
         options.setup.config.commands_for_anybody = exec_from_anybody;
         options.setup.protocols.stock =
             stock(&self.has.unwrap_or_default()).map_err(|why| OptionError(format!("--has: {why}")))?;
@@ -336,7 +350,7 @@ fn one_or_more<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Opti
     }))
 }
 
-/// What the values of `--has` say together.
+/// What the values of `--has` say together. An allocation supplies what they leave out.
 fn stock(values: &[String]) -> Result<Stock, String> {
     let mut stock = Stock::default();
     for text in values.iter().flat_map(|value| value.split([',', ' '])).filter(|text| !text.is_empty()) {
@@ -346,6 +360,14 @@ fn stock(values: &[String]) -> Result<Stock, String> {
                 stock.memory = parse_memory(&size[1..]).map_err(|expected| format!("memory: {expected}"))?;
             }
             _ => stock.named.add(text)?,
+        }
+    }
+    if let Some(Allocation { memory, gpus, .. }) = Allocation::current() {
+        if stock.memory == 0 {
+            stock.memory = *memory;
+        }
+        if !gpus.is_empty() && stock.named.all().iter().all(|(name, _)| name.as_str() != "gpu") {
+            stock.named.add(&format!("gpu={}", gpus.len()))?;
         }
     }
     check_devices(&stock).map(|()| stock)
@@ -393,7 +415,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 54);
+        assert_eq!(count, 56);
     }
 
     #[test]
@@ -435,6 +457,7 @@ mod tests {
             ("--has gpu=0", "--has: `gpu=0` has a bad count"),
             ("--has a,b --has A", "--has: `A` repeats a name"),
             ("--has memory=16", "a number without a unit counts bytes"),
+            ("--end-when-idle 0", "--end-when-idle: expected a time above 0"),
             ("--grace 366d", "--grace is 31622400s; expected 0 to 365 days"),
             ("--discovery=false", "could not find a master"),
             ("--master a:1,dialect=seed --master a:1,dialect=native", "--master a:1: given twice"),

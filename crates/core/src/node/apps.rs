@@ -106,6 +106,7 @@ impl Work<'_> {
     /// Keeps from jobs what the instances need, and tells the keeper what they have got.
     pub(super) fn book_instances(&mut self, now: Time) {
         let Some((worker, keeper)) = self.worker.as_mut().zip(self.keeper.as_mut()) else { return };
+        worker.set_has_apps(keeper.keeps_any(), now);
         for (fence, allotment) in worker.set_aside(&keeper.needs(), now) {
             keeper.allotted(fence, allotment);
         }

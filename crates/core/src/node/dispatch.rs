@@ -40,6 +40,7 @@ pub(super) fn demand_of(queue: &Queue, pair: Pair) -> Demand<'_> {
         service,
         method,
         needs: queue.needs_of(pair),
+        time: queue.time_of(pair),
         is_local: queue.group_of(pair).1,
         filter: queue.filter_of(pair),
         person: Some(queue.owner_of(pair)),
@@ -54,6 +55,7 @@ fn demand_of_job(queue: &Queue, number: JobNumber) -> Option<Demand<'_>> {
 impl Jobs<'_> {
     /// Assigns jobs to idle workers, the most urgent first.
     pub(super) fn dispatch(&mut self, now: Time) {
+        self.farm.count_down(now);
         self.review_holds();
         if !(std::mem::take(&mut self.assignments.may_assign) | self.farm.changed()) || self.own.stopped {
             return;
@@ -224,10 +226,12 @@ impl Jobs<'_> {
         if let Outcome::Failed { detail, retry: true, .. } = &outcome
             && (cause.is_refusal() || cause == Cause::DiskFull)
         {
+            let loss = Loss::by_end(cause).unwrap_or(Loss::HandedBack);
             match cause.is_refusal() {
-                true => self.queue.lost(&attempt, Loss::HandedBack, detail, now),
+                true => self.queue.lost(&attempt, loss, detail, now),
                 false => self.unfit(&attempt, &ack.worker, cause, detail, now),
             }
+            self.review_length(&attempt, loss, now);
             // Until that is stored, a restart could count the attempt.
             changed = self.queue.number(&attempt.job_id);
         }
@@ -256,11 +260,15 @@ impl Waits<'_> {
     /// Why a job waits for a worker, in one sentence. `None` if it does not.
     pub(super) fn why_queued(&self, number: JobNumber) -> Option<(Facts, String)> {
         let ahead = self.queue.ahead_of(number)?;
-        let (_, service, method) = self.queue.pair_of(number)?;
-        let special =
-            self.why_closed(number).or_else(|| self.why_kept_away(number)).or_else(|| self.why_no_room(number));
+        let (pair, service, method) = self.queue.pair_of(number)?;
+        let special = self
+            .why_no_time(pair)
+            .or_else(|| self.why_closed(number))
+            .or_else(|| self.why_kept_away(number))
+            .or_else(|| self.why_no_room(number));
         let (cause, mut reason) = special.unwrap_or_else(|| self.why_waits(service, method, ahead));
         let mut facts = Facts::from(cause);
+        facts.needs_time = Some(self.queue.time_of(pair).limit).filter(|limit| !limit.is_zero());
         if self.may_borrow(cause, service) {
             facts.help.push(Cause::MayBorrow);
         }
@@ -272,7 +280,8 @@ impl Waits<'_> {
         facts.help.retain(|cause| *cause != Cause::Other);
         let (facts, reason) = self.queue.explain_share(number, facts, reason);
         debug_assert!(
-            [facts.cause(), Cause::NoPython].contains(&sentences::of_queued(&reason).cause()),
+            matches!(cause, Cause::NoTime | Cause::Outlasted)
+                || [facts.cause(), Cause::NoPython].contains(&sentences::of_queued(&reason).cause()),
             "earlier releases look for other words than: {reason}"
         );
         Some((facts, reason + &self.failing_workers(number)))

@@ -24,8 +24,8 @@ pub enum FileNews {
     WantsNext,
     /// It waits until an earlier attempt has saved its checkpoint.
     AwaitsCheckpoint,
-    /// It has saved a checkpoint.
-    SavedCheckpoint,
+    /// It has saved a checkpoint with this digest.
+    SavedCheckpoint(u32),
     /// Its inputs have arrived late, and its worker asks whether to start it. [`super::CoreView::runs`] then says so.
     Starts,
     /// Its worker asks what it gets from its predecessors.
@@ -68,7 +68,7 @@ impl Jobs<'_> {
                 self.queue.has_fetched(attempt);
                 return self.queue.ordered(attempt, now);
             }
-            FileNews::SavedCheckpoint => return self.queue.checkpoint_saved(&attempt.job_id),
+            FileNews::SavedCheckpoint(digest) => return self.queue.checkpoint_saved(&attempt.job_id, digest, now),
             FileNews::Delivers => self.slots.iter_mut().for_each(|slots| slots.keep_lenders(now)),
         }
         self.queue.prolong(attempt, now);

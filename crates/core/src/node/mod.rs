@@ -66,6 +66,7 @@ mod startup;
 mod statistics;
 mod strangers;
 mod subjects;
+mod time_left;
 mod values;
 mod view;
 mod waiters;

@@ -162,6 +162,7 @@ impl Node {
             Notice::Stands(standing) => self.course.edit().standing = standing,
             Notice::Say(link, envelope) => self.course.send(link, *envelope),
             Notice::Deliver(to, result) => self.course.ask(to, *result, course::Purpose::Tell, now),
+            Notice::Ends => self.work().stop_worker(now),
             Notice::Drained => self.stop_now(),
             Notice::TaskReported(link) => self.registry.go_on(link, now),
         }

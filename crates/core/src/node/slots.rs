@@ -46,7 +46,7 @@ pub(super) fn lane_of_job(queue: &Queue, number: JobNumber) -> Option<Lane> {
 fn fits(queue: &Queue, slots: &Slots, offer: &Offer, number: JobNumber) -> bool {
     queue.pair_of(number).is_some_and(|(pair, ..)| {
         let is_admitted = queue.filter_of(pair).is_none_or(|filter| filter.admits(offer.worker(), true));
-        is_admitted && slots.fits(offer, &lane_of(queue, pair))
+        is_admitted && queue.time_of(pair).fits(offer.time()) && slots.fits(offer, &lane_of(queue, pair))
     })
 }
 
@@ -55,6 +55,7 @@ fn take_over_for(queue: &mut Queue, farm: &Farm, slots: &Slots, offer: &Offer, n
     let number = queue.fetching_jobs().into_iter().find(|number| {
         lane_of_job(queue, *number)
             .is_some_and(|lane| offer.methods().contains(&lane.method) && slots.fits(offer, &lane))
+            && queue.pair_of(*number).is_some_and(|(pair, ..)| queue.time_of(pair).fits(offer.time()))
             && queue.may_take_over(*number, offer.worker(), true, now)
             && Pythons { queue, farm, slots }.admit(*number, offer.worker(), now)
     })?;
@@ -69,7 +70,9 @@ fn add_takeovers(waiting: &mut Vec<Waiting>, queue: &mut Queue, farm: &Farm, slo
             continue;
         };
         let (takers, except): (Vec<_>, Vec<_>) = slots.offered_workers().cloned().partition(|worker| {
-            queue.may_take_over(number, worker, true, now) && Pythons { queue, farm, slots }.admit(number, worker, now)
+            queue.may_take_over(number, worker, true, now)
+                && slots.short_of(queue.time_of(Pair::new(lane.number))).all(|short| short != worker)
+                && Pythons { queue, farm, slots }.admit(number, worker, now)
         });
         if !takers.is_empty() {
             waiting.push(Waiting {
@@ -161,6 +164,7 @@ impl Jobs<'_> {
                 };
                 let mut except: Vec<_> = self.queue.filter_of(pair).map(avoided).unwrap_or_default();
                 except.extend(barred.remove(&pair.index()).unwrap_or_default());
+                except.extend(slots.short_of(self.queue.time_of(pair)).cloned());
                 let has_home = self.farm.could_take(None, &demand_of(self.queue, pair));
                 Waiting { lane, count, since, is_slow, has_home, except, person: self.queue.standing_in(pair) }
             });
@@ -216,6 +220,7 @@ impl Jobs<'_> {
             Notice::Lost { attempt, reason, loss } => {
                 let others = self.others(&attempt);
                 self.queue.lost_away(&attempt, loss, &reason, &others, now);
+                self.review_length(&attempt, loss, now);
             }
             Notice::Printed(link, output) => return self.printed(link, &output),
             Notice::Progress(progress) if is_starvation(&progress) => self.starved(&progress.attempt, now),
@@ -283,6 +288,7 @@ impl Sharing<'_> {
                         method: &method.method,
                         needs,
                         is_local: true,
+                        time: Default::default(),
                         filter: None,
                         person: None,
                     },

@@ -485,6 +485,11 @@ impl<'a> CoreView<'a> {
         self.node().worker.as_ref().map(|worker| worker.held_attempts()).unwrap_or_default()
     }
 
+    /// Why this worker has ended by itself, if it has.
+    pub fn ending(self) -> Option<mutirao_worker::Ending> {
+        self.node().worker.as_ref()?.ending()
+    }
+
     /// The master of this worker.
     pub fn master_address(self) -> Option<Address> {
         self.node().worker.as_ref()?.state().master

@@ -33,6 +33,7 @@ mod state_machine;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod time_left;
 mod views;
 mod worker;
 

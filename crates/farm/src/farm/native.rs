@@ -108,6 +108,10 @@ impl Farm {
         let brought = jobs.len();
         let Some(native) = worker.native_mut() else { return };
         native.slots = slots;
+        if let Some(time) = stock.as_ref().and_then(|stock| stock.time) {
+            native.ends_at = self.now + time.left;
+            self.next_count = self.now;
+        }
         // A change of the terms alone takes no job away.
         if let Some((old, new)) = native.stock.as_mut().zip(stock.as_ref()) {
             self.changed |= std::mem::replace(&mut old.not_lent, new.not_lent.clone()) != new.not_lent;
@@ -116,6 +120,7 @@ impl Farm {
             old.trusted_circles.clone_from(&new.trusted_circles);
             self.changed |= std::mem::replace(&mut old.free_cores, new.free_cores) != new.free_cores;
             self.changed |= std::mem::replace(&mut old.owners, new.owners.clone()) != new.owners;
+            self.changed |= std::mem::replace(&mut old.time, new.time) != new.time;
         }
         // A long list of names follows the first ALIVE. The orders that fitted without it still do.
         if let Some((old, new)) = native.stock.as_mut().zip(stock.as_ref())
@@ -268,7 +273,7 @@ impl Farm {
                 let text = format!("worker {} has finished {}: {}", worker.called(), told(attempt), ending(outcome));
                 self.out.log(LogLevel::Debug, text);
             }
-            if cause != Cause::NoGuests {
+            if !matches!(cause, Cause::NoGuests | Cause::TimeUp | Cause::Outlasted) {
                 self.judge(key, &running, outcome);
             }
         } else if worker.native_mut().is_some_and(|native| native.calls.remove(&attempt.job_id)) {

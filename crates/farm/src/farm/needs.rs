@@ -13,6 +13,7 @@ use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::Stock;
 use mutirao_wire::setup::{PYTHON, PYTHONS_FOUND, describes_python, needs_python};
+use mutirao_wire::time_left::TimeNeed;
 use mutirao_wire::{Attempt, Body, JobOrder, Message, Needs, ServerId, ServiceName};
 
 use super::state_machine::Farm;
@@ -31,6 +32,7 @@ pub struct Demand<'a> {
     pub service: &'a ServiceName,
     pub method: &'a ServiceName,
     pub needs: &'a Needs,
+    pub time: TimeNeed,
     /// Only workers that belong to this master will do.
     pub is_local: bool,
     /// Keeps the jobs from workers on which they fail.
@@ -111,6 +113,7 @@ impl Worker {
     fn suits(&self, demand: &Demand<'_>) -> bool {
         self.takes_jobs()
             && !self.is_closed_to(demand)
+            && self.has_time_for(demand)
             && self.whole().fits(demand.needs)
             && self.services.iter().any(|offer| offer.name == *demand.service && offer.has(demand.method))
     }
@@ -129,6 +132,7 @@ impl Farm {
         let best = self.pick(demand.service, demand.method)?;
         if demand.needs.is_plain()
             && !demand.is_local
+            && demand.time == TimeNeed::default()
             && demand.filter.is_none()
             && self.holds.is_empty()
             && !self.is_desktop(best)
@@ -142,7 +146,7 @@ impl Farm {
             let mut room = worker.room();
             let earlier = self.holds.iter().take_while(|hold| hold.job != job);
             earlier.filter(|hold| hold.worker == *key && !overtakes(hold.job)).for_each(|hold| room.hold(&hold.needs));
-            room.fits(demand.needs) && worker.is_admitted(demand)
+            room.fits(demand.needs) && worker.is_admitted(demand) && worker.has_time_for(demand)
         };
         Some(best).filter(fits).or_else(|| self.index.idle(demand.service, demand.method).find(fits))
     }

@@ -74,6 +74,8 @@ pub struct Farm {
     /// Counts jobs and calls that were given to workers.
     pub(super) given: u64,
     pub(super) changed: bool,
+    /// When [`Farm::count_down`] next has something to do.
+    pub(super) next_count: Time,
     /// The latest `now` that was passed in.
     pub(super) now: Time,
 }
@@ -131,6 +133,7 @@ impl Farm {
             next_key: 0,
             given: 0,
             changed: false,
+            next_count: Time::FAR,
             now: Time::ZERO,
         }
     }

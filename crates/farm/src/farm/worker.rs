@@ -88,6 +88,8 @@ pub(super) enum Kind {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Native {
+    /// When its time for jobs is up, if its stock has one.
+    pub(super) ends_at: Time,
     /// How many jobs it can run at a time. 0: it is draining.
     pub(super) slots: u32,
     /// What else it has. `None` for an older worker.
@@ -373,6 +375,7 @@ impl Worker {
         let running = u32::try_from(sent).unwrap_or(u32::MAX);
         let (status, mut reason) = self.state(timeout, now);
         if let Some(stock) = self.stock() {
+            reason.extend(stock.time.map(|time| format!("; ends in {}", mutirao_wire::time::age_text(time.left))));
             reason.extend((self.name == self.id.short()).then(|| format!("{AT_HOST}{}", self.host)));
             reason.extend(self.not_lent().map(|why| format!("{NOT_LENT}{why}")));
             reason = format!("{reason}{HAS}{stock}");

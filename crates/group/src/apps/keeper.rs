@@ -237,6 +237,11 @@ impl Keeper {
         longest.map(|longest| HANDOVER.saturating_add(longest))
     }
 
+    /// Whether any instance runs, or may be restarted.
+    pub fn keeps_any(&self) -> bool {
+        self.instances.values().any(|instance| instance.report.state != Stopped)
+    }
+
     /// Whether the instance with this fencing number runs, or may be restarted.
     pub fn keeps(&self, fence: u64) -> bool {
         self.instances.get(&fence).is_some_and(|it| it.report.state != Stopped)

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::checkpoint::time_to_stop;
+use mutirao_wire::time::Time;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobId, JobOptions, JobTask, MAX_JSON_BYTES, ServiceName, Submit};
 
 use super::job::Job;
@@ -34,9 +35,10 @@ impl Queue {
     }
 
     /// A job has a new checkpoint, which the master with its copy must get too.
-    pub fn checkpoint_saved(&mut self, job: &JobId) {
+    pub fn checkpoint_saved(&mut self, job: &JobId, digest: u32, now: Time) {
         if let Some(number) = self.number(job) {
             self.note_change(number);
+            self.note_checkpoint(number, digest, now);
             self.table.change(number, |job| {
                 if job.setbacks().is_some() {
                     job.setbacks_mut().absences.excused = 0;

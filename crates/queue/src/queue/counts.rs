@@ -4,6 +4,7 @@
 //! keep until the node stops. All later ones are counted together.
 
 use mutirao_state_machine::attempts::Reach;
+use mutirao_wire::time_left::TimeNeed;
 use mutirao_wire::{JobOptions, JobStatus, Needs, ServiceName};
 
 use super::names::Pair;
@@ -69,8 +70,9 @@ impl Queue {
         method: ServiceName,
         options: Option<&JobOptions>,
         needs: Needs,
+        time: TimeNeed,
     ) -> Pair {
-        let pair = self.names.take(service, method, options, needs);
+        let pair = self.names.take(service, method, options, needs, time);
         if self.names.is_used_once(pair) {
             for reach in Reach::ALL {
                 self.table.by_service.assign(pair.work().pair(reach), self.names.service(pair));

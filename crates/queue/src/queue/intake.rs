@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, Output, QueueConfig, StoredJob, StoredState};
 use mutirao_wire::time::Time;
+use mutirao_wire::time_left::TimeNeed;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobStatus, JobTask, Needs, StoredOptions, Submit, literal};
 
 use super::Submitted;
@@ -43,8 +44,9 @@ impl Queue {
         let own_timeout = Some(timeout).filter(|timeout| *timeout != self.config.job_timeout);
         let submit = Submit { timeout: own_timeout, ..Submit::new(service, method, params) };
         let needs = Needs::of_job(&submit, options);
+        let time = self.time_need(timeout, &submit.params, stored.as_ref());
         let Submit { service, method, params, .. } = submit;
-        let pair = self.take_pair(service, method, options, needs);
+        let pair = self.take_pair(service, method, options, needs, time);
         let since = put.after(delay);
         let making =
             Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state: State::Queued };
@@ -110,6 +112,9 @@ impl Queue {
     ) -> Result<Submitted, ErrorAnswer> {
         let mut rare = options
             .map(|options| Rare::new(literal!(StoredOptions { options: options.clone(), ..StoredOptions::default() })));
+        if submit.timeout == Some(self.config.job_timeout) && self.config.job_timeout < mutirao_wire::MAX_JOB_TIME {
+            rare.get_or_insert_default().stored.is_limit_stated = true;
+        }
         if let Some(rare) = &mut rare {
             rare.stored.options.fit_row(&submit.params);
         }
@@ -134,7 +139,9 @@ impl Queue {
         let options = rare.as_ref().map(|rare| &rare.stored.options);
         let has_after = options.is_some_and(|options| options.after.is_some());
         let needs = Needs::of_job(&submit, options);
-        self.check_room(&submit, options, &needs)?;
+        let timeout = submit.timeout.unwrap_or(self.config.job_timeout);
+        let time = self.time_need(timeout, &submit.params, rare.as_ref().map(|rare| &rare.stored));
+        self.check_room(&submit, options, &needs, time)?;
         let number = self.next;
         if number.boot() != self.ids.boot() {
             let detail = "this master has used up the job numbers of this start; restart it";
@@ -144,8 +151,7 @@ impl Queue {
             let reason = self.disk.failure().unwrap_or_default();
             return Err(refusal(JobTask::Submit, ErrorCode::StoreFailed, unstored(reason)));
         }
-        let Submit { service, method, params, priority, delay, timeout, attempts, key, .. } = submit;
-        let timeout = timeout.unwrap_or(self.config.job_timeout);
+        let Submit { service, method, params, priority, delay, attempts, key, .. } = submit;
         let attempts = attempts.unwrap_or(self.config.attempts);
         let durable = self.is_durable();
         if durable {
@@ -159,7 +165,7 @@ impl Queue {
             self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Put { number, spec }) });
         }
         let names = names_of(&service, &method);
-        let pair = self.take_pair(service, method, options, needs);
+        let pair = self.take_pair(service, method, options, needs, time);
         let key: Option<Arc<str>> = key.map(Arc::from);
         if let Some(key) = &key {
             self.keys.insert(key.clone(), number);
@@ -191,7 +197,13 @@ impl Queue {
     }
 
     #[inline]
-    fn check_room(&self, submit: &Submit, options: Option<&JobOptions>, needs: &Needs) -> Result<(), ErrorAnswer> {
+    fn check_room(
+        &self,
+        submit: &Submit,
+        options: Option<&JobOptions>,
+        needs: &Needs,
+        time: TimeNeed,
+    ) -> Result<(), ErrorAnswer> {
         let QueueConfig { max_jobs, max_bytes, .. } = self.config;
         let full = |detail: String| Err(refusal(JobTask::Submit, ErrorCode::QueueFull, detail));
         let open = self.table.open();
@@ -208,7 +220,7 @@ impl Queue {
             ));
         }
         if !self.lanes.has_room(None)
-            && !self.lanes.has_room(self.names.find(&submit.service, &submit.method, options, needs))
+            && !self.lanes.has_room(self.names.find(&submit.service, &submit.method, options, needs, time))
         {
             let kinds = if needs.is_large() { "methods or different needs" } else { "methods" };
             return full(format!("the queue is full: jobs of {MAX_LANES} {kinds} wait or run, which is the limit"));

@@ -64,6 +64,7 @@ mod table;
 mod takeovers;
 #[cfg(test)]
 mod tests;
+mod time_left;
 mod turns;
 mod versions;
 mod views;
@@ -80,6 +81,7 @@ pub use past::Wait;
 pub use places::Site;
 pub use setbacks::Others;
 pub use state_machine::Queue;
+pub use time_left::AFTER_OUTLASTING;
 pub use turns::Turn;
 
 /// The result of a submission that was not refused at once.

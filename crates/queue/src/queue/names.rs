@@ -5,6 +5,7 @@
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::Reach;
+use mutirao_wire::time_left::TimeNeed;
 use mutirao_wire::{BatchName, JobOptions, Needs, QueueName, ServiceName};
 
 use super::past::Stall;
@@ -59,10 +60,11 @@ struct Kind {
     owner: Option<String>,
     is_local: bool,
     needs: Needs,
+    time: TimeNeed,
 }
 
 impl Kind {
-    fn new(method: ServiceName, options: Option<&JobOptions>, needs: Needs) -> Kind {
+    fn new(method: ServiceName, options: Option<&JobOptions>, needs: Needs, time: TimeNeed) -> Kind {
         Kind {
             method,
             queue: options.and_then(JobOptions::named_queue).cloned(),
@@ -70,6 +72,7 @@ impl Kind {
             owner: options.and_then(|options| options.owner.clone()),
             is_local: options.is_some_and(|options| options.local),
             needs,
+            time,
         }
     }
 }
@@ -116,8 +119,9 @@ impl Names {
         method: &ServiceName,
         options: Option<&JobOptions>,
         needs: &Needs,
+        time: TimeNeed,
     ) -> Option<Pair> {
-        let work = self.works.get(service)?.get(&Kind::new(method.clone(), options, needs.clone()))?;
+        let work = self.works.get(service)?.get(&Kind::new(method.clone(), options, needs.clone(), time))?;
         Some(work.pair(Reach::Anywhere))
     }
 
@@ -129,8 +133,9 @@ impl Names {
         method: ServiceName,
         options: Option<&JobOptions>,
         needs: Needs,
+        time: TimeNeed,
     ) -> Pair {
-        let kind = Kind::new(method, options, needs);
+        let kind = Kind::new(method, options, needs, time);
         // Jobs of one kind often come in rows.
         let last = self.entries.get(self.last.0 as usize);
         if !last.is_some_and(|entry| entry.uses > 0 && entry.service == service && entry.kind == kind) {
@@ -225,6 +230,12 @@ impl Names {
         &self.entry(pair).kind.needs
     }
 
+    /// How much time the jobs of a pair that is in use need.
+    #[inline]
+    pub(super) fn time(&self, pair: Pair) -> TimeNeed {
+        self.entry(pair).kind.time
+    }
+
     /// Whether any job has large needs.
     #[inline]
     pub(super) fn has_large(&self) -> bool {
@@ -296,16 +307,18 @@ mod tests {
     fn a_pair_is_kept_once_and_dropped_with_its_last_use() {
         let name = |text| ServiceName::new(text).unwrap();
         let mut names = Names::default();
-        let take = |names: &mut Names, method| names.take(name("query"), name(method), None, Needs::default());
+        let take = |names: &mut Names, method| {
+            names.take(name("query"), name(method), None, Needs::default(), TimeNeed::default())
+        };
         let one = take(&mut names, "a");
         let two = take(&mut names, "a");
         let other = take(&mut names, "b");
         assert!(one == two && one != other);
         assert_eq!((names.uses(), names.task(other)), (3, "query.b".to_owned()));
         names.give_back(one);
-        assert_eq!(names.find(&name("query"), &name("a"), None, &Needs::default()), Some(one));
+        assert_eq!(names.find(&name("query"), &name("a"), None, &Needs::default(), TimeNeed::default()), Some(one));
         names.give_back(one);
-        assert_eq!(names.find(&name("query"), &name("a"), None, &Needs::default()), None);
+        assert_eq!(names.find(&name("query"), &name("a"), None, &Needs::default(), TimeNeed::default()), None);
         assert!(names.has_service(&name("query")) && !names.has_service(&name("a")));
         names.check_invariants();
         assert_eq!(take(&mut names, "c"), one, "its number is used again");

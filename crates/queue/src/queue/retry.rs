@@ -8,6 +8,7 @@ use std::time::Duration;
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::{Time, micros};
+use mutirao_wire::time_left::TimeNeed;
 use mutirao_wire::timeline::AttemptState;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobStatus, JobTask, Needs, Retry, Revision, Submit, is_shell};
 
@@ -55,7 +56,8 @@ impl Queue {
             checked.map_err(|error| ErrorAnswer { code: ErrorCode::BadField, ..error })?;
         }
         let needs = Needs::of_job(&submit, Some(&options));
-        self.check_room_to_requeue(self.names.find(&submit.service, &submit.method, Some(&options), &needs))?;
+        let time = TimeNeed::of_job(submit.timeout, &submit.params, Some(&options));
+        self.check_room_to_requeue(self.names.find(&submit.service, &submit.method, Some(&options), &needs, time))?;
         let first_attempt = job.attempt.saturating_add(1);
         if !is_cancelled {
             self.note_span(number, AttemptState::Failed, now);
@@ -79,6 +81,7 @@ impl Queue {
     pub(super) fn revise(&mut self, number: JobNumber, revision: Revision, has_lane: bool) {
         let Some(job) = self.table.get(number) else { return };
         let before = job.pair;
+        let time = self.time_need(revision.timeout, &job.params(), job.rare.as_ref().map(|rare| &rare.stored));
         let was_final = matches!(job.status(), Some(JobStatus::Ok | JobStatus::Cancelled));
         let submit = self.as_submitted(job, revision.timeout);
         let mut options = job.options().cloned().unwrap_or_default();
@@ -92,7 +95,7 @@ impl Queue {
             self.table.change(number, |job| job.rare.get_or_insert_default().replaced = Some(Box::new(replaced)));
         }
         let needs = Needs::of_job(&submit, Some(&options));
-        let pair = self.take_pair(submit.service, submit.method, Some(&options), needs);
+        let pair = self.take_pair(submit.service, submit.method, Some(&options), needs, time.after(None));
         if has_lane {
             self.open_lane(pair);
             self.close_lane(before);
@@ -106,6 +109,7 @@ impl Queue {
             rare.stored.first_attempt = revision.first_attempt;
             rare.is_revision_unstored = is_durable;
             rare.setbacks = None;
+            rare.stored.cut_short = None;
         });
         self.names.give_back(before);
         if was_final {

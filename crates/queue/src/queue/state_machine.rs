@@ -429,6 +429,7 @@ impl Queue {
         let runs = |job: &&Job| job.running().is_some_and(|(nth, _)| nth == attempt.attempt);
         let Some(job) = self.table.get(number).filter(runs) else { return };
         let failure = match loss {
+            Loss::TimeUp { has_outlasted } => return self.cut_short(number, attempt, has_outlasted, now),
             Loss::HandedBack if job.spared >= MAX_HANDED_BACK => Failure::Overdue,
             Loss::HandedBack | Loss::TakenAway | Loss::Recalled | Loss::Vanished => Failure::TakenAway,
             Loss::Shared | Loss::Alone => Failure::Lost { is_shared: loss == Loss::Shared },

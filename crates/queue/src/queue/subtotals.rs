@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
+use mutirao_wire::time_left::TimeNeed;
 use mutirao_wire::{
     BatchName, BatchView, BatchesAnswer, JOBS_PAGE, JobCounts, JobOptions, JobStatus, NamesQuery, Needs, QueueName,
     ServiceName, Submit, literal,
@@ -174,7 +175,9 @@ impl Queue {
         let open: u64 = open.into_iter().map(|status| row.jobs[column(status)]).sum();
         // The lanes of a user are not counted, but they are no more than its open jobs and no more than all lanes.
         let needs = Needs::of_job(submit, Some(options));
-        let free_lanes = self.lanes.free_for(self.names.find(&submit.service, &submit.method, Some(options), &needs));
+        let time = TimeNeed::of_job(submit.timeout, &submit.params, Some(options));
+        let free_lanes =
+            self.lanes.free_for(self.names.find(&submit.service, &submit.method, Some(options), &needs, time));
         let has_lanes = free_lanes.is_some_and(|free| free <= MAX_LANES / 2 && open >= free as u64);
         open > 0
             && (has_lanes

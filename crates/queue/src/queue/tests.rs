@@ -23,6 +23,7 @@ mod retry;
 mod shown;
 mod spans;
 mod starts;
+mod time_left;
 
 const SECOND: Duration = Duration::from_secs(1);
 

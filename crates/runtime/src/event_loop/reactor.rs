@@ -111,6 +111,9 @@ impl Reactor {
     /// Runs until the node has stopped, then ends the other threads.
     pub(crate) fn run(mut self, watcher: &mut dyn Watcher) -> Result<Stop, RunError> {
         let ended = self.turns(watcher);
+        if let Some((listener, ending)) = self.shutdown.on_ending.take().zip(self.core.view().ending()) {
+            _ = listener.send(ending);
+        }
         self.disk.store_rest(self.core.view());
         // Drop the mailbox first, so that no thread waits for the loop to receive something.
         drop(self.poller.mailbox);
@@ -284,7 +287,7 @@ impl Reactor {
     /// Passes the waiting messages of the mailbox to the core, up to a limit.
     fn read_mailbox(&mut self) {
         for _ in 0..self.poller.mailbox.take_stops() {
-            self.stop(true);
+            self.stop(!self.shutdown.is_in_allocation);
         }
         self.work.run_output.begin(self.sockets.is_congested());
         while let Some(input) = self.work.run_output.next() {
@@ -316,6 +319,11 @@ impl Reactor {
     /// A signal may have gone to all processes, as at the time limit of a batch system. So a master first takes the
     /// checkpoints that its jobs save because of it.
     fn stop_on_signal(&mut self, may_force: bool) {
+        if self.shutdown.is_in_allocation {
+            // Slurm and a batch script may each send one, and checkpoints must still be saved.
+            self.adjust(mutirao_core::Adjustment::Signalled);
+            return self.stop(false);
+        }
         if self.shutdown.has_begun() || self.shutdown.signalled_at.replace(self.scheduler.now).is_some() {
             self.stop(may_force);
         }

@@ -2,8 +2,8 @@
 
 use std::io;
 
-use crossbeam_channel::bounded;
-use mutirao_core::{Adjustment, CoreInput};
+use crossbeam_channel::{Sender, bounded};
+use mutirao_core::{Adjustment, CoreInput, Ending, Ends};
 use mutirao_service::Service;
 use mutirao_state_machine::WorkerConfig;
 use mutirao_wire::Attempt;
@@ -41,6 +41,24 @@ impl Controls {
         self.0.run_on_loop(move |reactor| reactor.adjust(Adjustment::Closed(is_closed)));
     }
 
+    /// Sets when a worker ends by itself.
+    pub fn set_ends(&self, ends: Ends) {
+        self.0.run_on_loop(move |reactor| {
+            reactor.shutdown.is_in_allocation = ends.is_in_allocation;
+            reactor.adjust(Adjustment::Ends(ends));
+        });
+    }
+
+    /// Has a worker say why it has ended, if it ends by itself. The channel must have room.
+    pub fn on_ending(&self, listener: Sender<Ending>) {
+        self.0.run_on_loop(move |reactor| reactor.shutdown.on_ending = Some(listener));
+    }
+
+    /// Tells a worker in an allocation that its jobs may be about to get SIGTERM.
+    pub fn expect_signal(&self) {
+        self.0.run_on_loop(|reactor| reactor.adjust(Adjustment::SignalExpected));
+    }
+
     /// The attempts that a restart of this worker would lose. Waits for the next turn.
     pub fn held_attempts(&self) -> Vec<Attempt> {
         self.0.look(|node, _| node.held_attempts()).unwrap_or_default()
@@ -60,7 +78,7 @@ impl Controls {
 }
 
 impl Reactor {
-    fn adjust(&mut self, adjustment: Adjustment) {
+    pub(super) fn adjust(&mut self, adjustment: Adjustment) {
         self.pass_core_input(CoreInput::Adjust(Box::new(adjustment)));
     }
 

@@ -15,6 +15,10 @@ pub(crate) struct Shutdown {
     stage: Stage,
     /// When a signal asked to stop. A master may wait for checkpoints before it begins.
     pub(super) signalled_at: Option<Time>,
+    /// Whether this is a worker in an allocation, which hurries after a signal.
+    pub(super) is_in_allocation: bool,
+    /// Who learns why a worker has ended by itself.
+    pub(super) on_ending: Option<crossbeam_channel::Sender<mutirao_core::Ending>>,
     /// The longest time from the first request to stop until the loop ends.
     within: Duration,
     /// Whether to serve peers and clients after the first request to stop, until the node has stopped. A worker does,
@@ -42,6 +46,8 @@ impl Shutdown {
         Shutdown {
             stage: Stage::Running,
             signalled_at: None,
+            is_in_allocation: false,
+            on_ending: None,
             within: grace.map_or(STOP_DEADLINE, |grace| grace + STOP_AFTER_GRACE),
             serves_to_the_end: grace.is_some(),
         }

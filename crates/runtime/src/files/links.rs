@@ -1,6 +1,7 @@
 //! Serves the requests of one link for files, on a thread. The event loop decides for each what it may do; see `grants`.
 
 use std::cell::{Cell, RefCell};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::{self, ErrorKind, Read};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -57,7 +58,10 @@ pub(super) fn serve(shared: &Shared, mut link: Link, rights: &Rights) -> io::Res
                 has_next_round = answer.as_ref().is_ok_and(|answer| !answer.missing.is_empty());
                 upload.pin.take_if(|_| !has_next_round);
                 if request.checkpoint.is_some() && answer.is_ok() && !has_next_round {
-                    writing.attempt.iter().for_each(|attempt| shared.tell(attempt, FileNews::SavedCheckpoint));
+                    let roots = writing.folders.first().map(|folder| &folder.roots);
+                    let news =
+                        FileNews::SavedCheckpoint(BuildHasherDefault::<DefaultHasher>::new().hash_one(roots) as u32);
+                    writing.attempt.iter().for_each(|attempt| shared.tell(attempt, news));
                 }
                 shared.note_shortage(answer.as_ref().err(), writing.attempt.as_ref());
                 link.answer(answer)?;

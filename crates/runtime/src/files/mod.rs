@@ -59,6 +59,7 @@ use mutirao_state_machine::{Config, LinkId, RunId};
 use mutirao_store::files::{DATASETS, FILES, FileStore, SETUPS, WORK};
 use mutirao_store::{Dir, Seal};
 use mutirao_transport::Certificates;
+use mutirao_wire::checkpoint::DEFAULT_MAX_STOP_WITHIN;
 use mutirao_wire::files::{FileOrder, INPUTS, attempt_of, folder_of};
 use mutirao_wire::setup::Preparation;
 use mutirao_wire::slots::{Side, SlotMessage};
@@ -72,7 +73,6 @@ use crate::event_loop::subjects::Transfers;
 
 pub(crate) const DEFAULT_MAX_BYTES: u64 = 1 << 30;
 pub(crate) const DEFAULT_CACHE_BYTES: u64 = 10 << 30;
-const DEFAULT_MAX_STOP_WITHIN: Duration = Duration::from_secs(60);
 
 /// How often abandoned sets are searched for. Also how much longer than needed a ticket lasts, because clocks differ.
 const HOUR: Duration = Duration::from_secs(3600);

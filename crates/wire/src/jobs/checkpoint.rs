@@ -65,6 +65,9 @@ pub const OPTIONS: &str = "--checkpoint or --stop-within";
 /// The time after SIGTERM of a command that has a checkpoint and names none.
 const DEFAULT_STOP_WITHIN: Duration = Duration::from_secs(10);
 
+/// The default of `--max-stop-within`.
+pub const DEFAULT_MAX_STOP_WITHIN: Duration = Duration::from_secs(60);
+
 /// What [`parse_path`] accepts, for error messages.
 pub const PATH: &str = "a path inside the directory of the job, of at most 255 bytes and without `..`";
 

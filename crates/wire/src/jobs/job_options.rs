@@ -74,6 +74,12 @@ declare! {
         pub original: Option<Original> = "ORIGINAL",
         /// `FIRST_ATTEMPT` after its last `RETRY`. 0 if it has had none.
         pub first_attempt: u32 = "FIRST_ATTEMPT" as Sparse,
+        /// `CUT_SHORT`, if workers have ended while it ran.
+        #[doc(hidden)]
+        pub cut_short: Option<super::time_left::CutShort> = "CUT_SHORT",
+        /// `LIMIT_STATED`: its user has stated its time limit, although that equals the default of the master.
+        #[doc(hidden)]
+        pub is_limit_stated: bool = "LIMIT_STATED" as Sparse,
     }
 
     /// The job of which another one is a copy.

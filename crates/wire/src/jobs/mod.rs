@@ -19,5 +19,6 @@ pub mod setup;
 pub mod software;
 pub(crate) mod stats;
 pub(crate) mod target;
+pub mod time_left;
 pub mod timeline;
 pub mod usage;

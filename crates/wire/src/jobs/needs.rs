@@ -131,6 +131,8 @@ declare! {
         pub free_cores: Option<u32> = "FREE_CORES",
         /// `CHECKPOINTS`: it obeys `CHECKPOINT` and `STOP_WITHIN_MS`.
         pub checkpoints: bool = "CHECKPOINTS" as Sparse,
+        /// `TIME`: how long it still runs jobs, if it has an end.
+        pub time: Option<super::time_left::TimeLeft> = "TIME",
         /// `TAG`: a text for people, 1 to 64 bytes.
         pub tag: Option<String> = "TAG" as Name,
     }

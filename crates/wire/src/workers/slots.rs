@@ -318,6 +318,8 @@ declare! {
         pub is_isolated: bool = "ISOLATED" as Sparse,
         /// `PYTHON`: the version that this borrower's commands get there as `python3`.
         pub python: Option<String> = "PYTHON" as Name,
+        /// `TIME`: how long the worker still runs jobs, if it has an end.
+        pub time: Option<crate::time_left::TimeLeft> = "TIME",
         /// `NEEDS`: the offer is only for jobs with exactly these. `COUNT` then counts jobs.
         pub needs: Needs = "NEEDS" as Nested,
     }

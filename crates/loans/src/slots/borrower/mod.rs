@@ -4,6 +4,7 @@
 //! has called [`Slots::unwanted`] before. `wants` decides what the lenders are asked for, and `why` explains it.
 
 mod software;
+mod time_left;
 mod wants;
 mod why;
 
@@ -36,6 +37,11 @@ pub struct Offer {
 }
 
 impl Offer {
+    /// How long its worker still runs jobs, if that has an end.
+    pub fn time(&self) -> Option<mutirao_wire::time_left::TimeLeft> {
+        self.slots.time
+    }
+
     pub fn worker(&self) -> &ServerId {
         &self.slots.worker
     }
@@ -115,6 +121,7 @@ pub(super) struct Borrowing {
     lenders: SortedMap<ServerId, Lender>,
     running: SortedMap<Attempt, Borrowed>,
     offers: VecDeque<Offer>,
+    times: time_left::OfferedTimes,
     /// Workers that an operator has released. They get no jobs until this time.
     released: SortedMap<ServerId, Time>,
     asking: Asking,
@@ -325,6 +332,7 @@ impl Slots {
 
     fn offered(&mut self, id: &ServerId, mut slots: Offered) {
         slots.count = slots.count.min(MAX_SLOTS);
+        self.borrowing.times.note(&slots);
         if let Some(session) = self.borrowing.session(id).filter(|it| !it.workers.contains(&slots.worker)) {
             if session.workers.len() >= MAX_WORKERS {
                 session.workers.clear();
@@ -364,6 +372,7 @@ impl Slots {
                     methods,
                     is_isolated,
                     python: None,
+                    time: None,
                     needs: Needs::default(),
                 },
             );
@@ -398,7 +407,7 @@ impl Slots {
             Ending::Returned => {
                 let reason = format!("{name} of {owner} handed it back, which does not count: {}", detail_quoted());
                 let loss = if cause == Cause::Recalled { Loss::Recalled } else { Loss::TakenAway };
-                Notice::Lost { attempt, reason, loss }
+                Notice::Lost { attempt, reason, loss: Loss::by_end(cause).unwrap_or(loss) }
             }
         };
         self.links.out.notice(notice);

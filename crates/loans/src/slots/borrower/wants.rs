@@ -111,6 +111,7 @@ impl Slots {
     /// Takes all lanes whose jobs have no free slot here.
     pub fn waiting(&mut self, all: Vec<Waiting>, now: Time) {
         self.shortage.look(all, self.policy.grace, now);
+        self.shortage.due = self.shortage.due.into_iter().chain(self.borrowing.times.review(now)).min();
         if self.expects_own_workers(now) && self.offered_pythons().next().is_some() {
             // Until then, commands with Python are kept from these workers.
             self.shortage.due = self.shortage.due.into_iter().chain([self.borrowing.asking.own_back_by]).min();

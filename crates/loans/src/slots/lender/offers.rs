@@ -145,6 +145,7 @@ impl Borrower {
                 it.worker == ended.worker
                     && it.count > 0
                     && it.needs.is_plain()
+                    && it.time.is_none()
                     && it.methods.len() <= MAX_OFFERED_AGAIN
             };
             // A result has no room for the worker's Python, which the borrower must know before it uses the slot.
@@ -423,6 +424,7 @@ impl Slots {
                 count: 1,
                 is_isolated: borrower.is_isolated_on(spare),
                 python: borrower.python_on(spare),
+                time: spare.whole.whole_stock().and_then(|stock| stock.time),
                 methods: borrower.wants_of(spare, &needs, &self.links.own).map(|want| want.method.clone()).collect(),
                 needs: needs.clone(),
             }),
