@@ -26,6 +26,7 @@ mod history;
 mod http;
 mod job;
 mod lab;
+mod lab_circles;
 mod lab_members;
 mod lab_people;
 mod lab_recovery;

@@ -2,6 +2,7 @@
 #![cfg(target_os = "linux")]
 
 mod apps;
+mod circles;
 mod cuts;
 mod first_process;
 mod full_disk;

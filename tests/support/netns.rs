@@ -159,6 +159,17 @@ impl Machine {
     /// Makes it the router of a lab, with a second cable to `outside`. Only `caller` may open connections through it, and
     /// only to the port of a node there. They seem to come from the router, and `outside` has no route into the lab.
     pub(crate) fn translate(&self, caller: &Machine, outside: &Machine) {
+        self.translate_to(caller, outside, &[]);
+    }
+
+    /// Like [`Machine::translate`], and `outside` passes connections on to these machines at its switch.
+    pub(crate) fn translate_to(&self, caller: &Machine, outside: &Machine, further: &[Machine]) {
+        let mut targets = outside.ip.clone();
+        for machine in further {
+            outside.forward();
+            machine.ip(&["route", "add", "192.0.2.0/24", "via", &outside.ip]);
+            targets += &format!(", {}", machine.ip);
+        }
         self.ip(&["link", "add", "wan", "type", "veth", "peer", "name", "wan", "netns", &outside.name]);
         for (machine, address) in [(self, "192.0.2.1/24"), (outside, "192.0.2.2/24")] {
             machine.ip(&["address", "add", address, "dev", "wan"]);
@@ -166,8 +177,8 @@ impl Machine {
         }
         self.ip(&["route", "add", "default", "via", "192.0.2.2"]);
         caller.ip(&["route", "add", "default", "via", &self.ip]);
-        self.within(|| std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")).expect("root may turn on forwarding");
-        let allowed = format!("ip saddr {} ip daddr {} tcp dport {PORT}", caller.ip, outside.ip);
+        self.forward();
+        let allowed = format!("ip saddr {} ip daddr {{ {targets} }} tcp dport {PORT}", caller.ip);
         self.nft(&format!(
             "table ip router {{
                 chain input {{ type filter hook input priority 0; policy drop; }}
@@ -177,6 +188,10 @@ impl Machine {
                 chain out {{ type nat hook postrouting priority 100; oifname wan masquerade; }}
             }}\n"
         ));
+    }
+
+    fn forward(&self) {
+        self.within(|| std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")).expect("root may turn on forwarding");
     }
 
     /// Takes the rule away.

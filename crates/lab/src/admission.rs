@@ -8,13 +8,14 @@ use std::time::Duration;
 use mutirao_auth::{Secret, TokenRequest, TokenRole, fingerprint, unauthorized};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::{ErrorAnswer, ErrorCode, Iso8601, literal};
+use mutirao_wire::{ErrorAnswer, ErrorCode, literal};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::card::{Addresses, Card};
+use crate::circles::{Circles, Greeting, serving};
 use crate::clones::{self, Standing};
 use crate::contacts::About;
 use crate::home::Home;
@@ -59,10 +60,13 @@ pub struct Request {
     pub called: bool,
     /// Where a master can be reached.
     pub addresses: Vec<String>,
+    /// False from releases without circles.
+    pub knows_circles: bool,
+    pub circle: Option<Greeting>,
 }
 
 /// What a master gives to a member.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub struct Answer {
     /// The id of the master that answers.
     pub master: String,
@@ -77,6 +81,13 @@ pub struct Answer {
     pub standing: Option<Standing>,
     /// Only for masters.
     pub roster: Option<Roster>,
+    /// Only for masters.
+    pub circles: Option<Circles>,
+    /// The answer to a greeting, or to an invitation to a circle.
+    pub circle: Option<Greeting>,
+    /// The id of the member that was served, if the asker is one.
+    #[serde(skip)]
+    pub member: Option<String>,
 }
 
 /// Answers a request whose sender nobody has checked. `revoked`: the ids of the tokens that the node refuses.
@@ -92,7 +103,9 @@ pub fn answer(
         .map_err(|error| failure(ErrorCode::BadField, &format!("the body is invalid: {error}")))?;
     match admit(home, &request, revoked, crate::now()) {
         Ok(Ok(answer)) => {
-            note_contact(&request.proof.claimed_member(), &request.about);
+            if let Some(id) = &answer.member {
+                note_contact(id, &request.about);
+            }
             Ok(json!(answer))
         }
         Ok(Err(refusal @ CredentialError::Revoked)) => Err((unauthorized(refusal.to_string()), Cause::Revoked)),
@@ -107,17 +120,20 @@ pub fn answer(
 /// The inner error is a refusal.
 fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcome<Result<Answer, CredentialError>> {
     let _editing = home.edit()?;
-    let mut roster: Roster = home.load()?;
     let certificate = CertificateDer::from_pem_slice(home.read("cert.pem")?.as_bytes())?;
     let Some(id) = request.proof.member(&certificate) else {
         let refusal = "the proof is not for the current certificate of this master; try again";
         return Ok(Err(CredentialError::Refused(refusal.to_owned())));
     };
+    let lab = request.lab.as_ref().and_then(|proof| proof.lab(&certificate));
+    if serving::concerns(home, request)? {
+        return serving::serve(home, request, lab.as_deref(), revoked);
+    }
+    let mut roster: Roster = home.load()?;
     // Whoever revokes a token of a member must not see it come back with the next renewal.
     for (id, member) in roster.members.iter_mut() {
         member.revoked |= member.role != Role::Master && revoked.contains(id);
     }
-    let lab = request.lab.as_ref().and_then(|proof| proof.lab(&certificate));
     if !roster.members.contains_key(&id) {
         let mut offers: Offers = home.load()?;
         let previous = request.previous.as_ref().and_then(|proof| proof.member(&certificate));
@@ -173,7 +189,11 @@ fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcom
         masters: roster.masters(),
         files,
         standing: request.place.as_ref().map(|place| clones::hear(&id, place, now)),
-        roster: is_master.then_some(roster),
+        // An earlier release would take the members of circles for invited neighbours.
+        roster: is_master.then(|| if request.knows_circles { roster } else { roster.without_circles() }),
+        circles: is_master.then(|| home.load()).transpose()?,
+        circle: None,
+        member: Some(id),
     }))
 }
 
@@ -189,12 +209,9 @@ fn redeem(
     let offer = match offers.invitations.get_mut(&fingerprint(request.invitation.as_bytes())) {
         None if request.invitation.is_empty() => return Err(refusal("the master does not know this member")),
         None => return Err(refusal("the invitation was revoked, has expired, or comes from another master")),
-        Some(offer) if offer.uses == 0 => return Err(refusal("the invitation was already used")),
-        Some(offer) if offer.expires <= now => {
-            return Err(refusal(&format!("the invitation expired at {}", Iso8601(Duration::from_secs(offer.expires)))));
-        }
         Some(offer) => offer,
     };
+    offer.check(now).map_err(|why| refusal(&why))?;
     offer.uses -= 1;
     let name = match offer.role {
         Role::Client => offer.name.clone(),
@@ -243,7 +260,7 @@ mod tests {
         let home = Home(dir.path().to_owned());
         Secret::create(home.path("secret")).unwrap();
         home.write("cert.pem", "-----BEGIN CERTIFICATE-----\nYWJj\n-----END CERTIFICATE-----\n").unwrap();
-        let offer = Offer { role, name: "rui".into(), uses, expires: DAY };
+        let offer = Offer { role, name: "rui".into(), uses, expires: DAY, circle: None };
         home.save(&Offers { invitations: [(fingerprint(b"open"), offer)].into_iter().collect() }).unwrap();
         (dir, home)
     }

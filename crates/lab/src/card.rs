@@ -18,6 +18,7 @@ use mutirao_wire::{Address, quote, sentences};
 use serde::{Deserialize, Serialize};
 
 use crate::admission::{Answer, Request};
+use crate::circles::Greeting;
 use crate::clones::Standing;
 use crate::home::Stored;
 use crate::proof::{LabProof, Proof, id_of};
@@ -189,6 +190,7 @@ fn post(address: &str, card: &Card, mut asked: Request) -> Outcome<Result<Answer
         _ => "it does not answer with TLS, so nothing was sent".to_owned(),
     })?;
     let certificate = tls.peer_certificates().and_then(<[_]>::first).ok_or("it has shown no certificate")?;
+    asked.knows_circles = true;
     asked.proof = Proof::new(&card.key, certificate);
     asked.previous = asked.previous_key.as_ref().map(|key| Proof::new(key, certificate));
     asked.lab = asked.authority_files.as_ref().and_then(|(authority, key)| LabProof::new(authority, key, certificate));
@@ -220,4 +222,5 @@ fn is_sound(answer: &Answer) -> bool {
         && answer.masters.len() <= MAX_MASTERS
         && answer.masters.contains_key(&answer.master)
         && answer.masters.values().all(are_valid)
+        && answer.circle.as_ref().is_none_or(Greeting::is_sound)
 }

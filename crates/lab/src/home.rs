@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::Outcome;
 
-/// The format of all JSON files here.
+/// The first format of all JSON files here.
 const FORMAT: u64 = 1;
 
 /// Time between two looks at a file that another process may change.
@@ -59,6 +59,15 @@ impl Home {
 
     /// Replaces a file durably, unless it has this content already.
     pub fn write(&self, name: &str, text: &str) -> Outcome<()> {
+        self.replace(name, text, true)
+    }
+
+    /// Like [`Home::write`], but a power cut may leave the file as it was, or empty.
+    pub(crate) fn write_unsynced(&self, name: &str, text: &str) -> Outcome<()> {
+        self.replace(name, text, false)
+    }
+
+    fn replace(&self, name: &str, text: &str, syncs: bool) -> Outcome<()> {
         if self.read(name)? == text {
             return Ok(());
         }
@@ -66,7 +75,9 @@ impl Home {
         let replace = || -> io::Result<()> {
             let mut file = tempfile::NamedTempFile::new_in(&self.0)?;
             file.write_all(text.as_bytes())?;
-            file.as_file().sync_all()?;
+            if syncs {
+                file.as_file().sync_all()?;
+            }
             // Windows refuses to replace a file while another process reads it.
             let mut outcome = file.persist(&path);
             for _ in (0..20).filter(|_| cfg!(windows)) {
@@ -75,7 +86,7 @@ impl Home {
                 outcome = refusal.file.persist(&path);
             }
             outcome?;
-            mutirao_os::sync_dir(path.parent().unwrap_or(&self.0))
+            if syncs { mutirao_os::sync_dir(path.parent().unwrap_or(&self.0)) } else { Ok(()) }
         };
         Ok(replace().map_err(|error| format!("cannot write {}: {error}", path.display()))?)
     }
@@ -100,16 +111,18 @@ impl Home {
         let path = self.path(T::FILE);
         let damaged = |error| format!("{} is damaged: {error}; restore it", path.display());
         let json: Value = serde_json::from_str(&text).map_err(damaged)?;
-        if json["format"] != FORMAT {
+        if !(FORMAT..=T::NEWEST_FORMAT).any(|format| json["format"] == format) {
             Err(format!("{} has the format {}; use the version that wrote it", path.display(), json["format"]))?;
         }
         Ok(serde_json::from_value(json).map_err(damaged)?)
     }
 
     pub fn save<T: Stored>(&self, value: &T) -> Outcome<()> {
-        let mut json = serde_json::to_value(value)?;
-        json["format"] = FORMAT.into();
-        self.write(T::FILE, &format!("{json:#}\n"))
+        self.write(T::FILE, &text_of(value)?)
+    }
+
+    pub(crate) fn save_unsynced<T: Stored>(&self, value: &T) -> Outcome<()> {
+        self.write_unsynced(T::FILE, &text_of(value)?)
     }
 
     pub fn create(&self) -> Outcome<()> {
@@ -147,6 +160,12 @@ impl Home {
     }
 }
 
+fn text_of(value: &impl Stored) -> Outcome<String> {
+    let mut json = serde_json::to_value(value)?;
+    json["format"] = value.format().into();
+    Ok(format!("{json:#}\n"))
+}
+
 /// Opens a file to add to its end.
 pub fn append(path: &Path) -> Outcome<File> {
     let opened = File::options().create(true).read(true).append(true).open(path);
@@ -156,4 +175,12 @@ pub fn append(path: &Path) -> Outcome<File> {
 /// The content of a JSON file in a [`Home`].
 pub trait Stored: Default + Serialize + DeserializeOwned {
     const FILE: &str;
+
+    /// The highest format that can be read.
+    const NEWEST_FORMAT: u64 = FORMAT;
+
+    /// The format that this content needs.
+    fn format(&self) -> u64 {
+        FORMAT
+    }
 }

@@ -6,12 +6,14 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
+use std::time::Duration;
 
 use data_encoding::{BASE32_NOPAD, HEXLOWER};
 use mutirao_sorted::SortedMap;
-use mutirao_wire::Address;
+use mutirao_wire::{Address, Iso8601};
 use serde::{Deserialize, Serialize};
 
+use crate::circles::{CircleView, Ticket};
 use crate::home::Stored;
 use crate::roster::Role;
 
@@ -98,6 +100,25 @@ pub struct Offer {
     pub uses: u32,
     /// Seconds since 1970.
     pub expires: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub circle: Option<Ticket>,
+}
+
+impl Offer {
+    /// Fails if it is used up or has expired. `now` is in seconds since 1970.
+    pub fn check(&self, now: u64) -> Result<(), String> {
+        if self.uses == 0 {
+            return Err("the invitation was already used".to_owned());
+        }
+        if self.expires <= now {
+            return Err(format!("the invitation expired at {}", Iso8601(Duration::from_secs(self.expires))));
+        }
+        Ok(())
+    }
+
+    pub fn is_for(&self, circle: &CircleView) -> bool {
+        self.circle.as_ref().is_some_and(|ticket| ticket.id == circle.id)
+    }
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

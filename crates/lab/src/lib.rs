@@ -9,11 +9,13 @@
 //!   routes      new addresses of masters;  clones: machines from one image;  neighbours: one pair for two labs
 //!   keys        the secret and the authority;  certificates: makes the authority and what it signs
 //!   contacts    when each member was last heard, and its version
+//!   circles     labs that a founder introduces to each other
 //! ```
 
 pub mod admission;
 pub mod card;
 pub mod certificates;
+pub mod circles;
 pub mod clones;
 pub mod contacts;
 pub mod home;

@@ -40,6 +40,48 @@ impl Roster {
         self.inviters.get(lab).filter(|inviter| inviter.card.is_some()).map(|inviter| inviter.name.as_str())
     }
 
+    /// The fingerprint, name and circle of each neighbour that has proved its lab, once for each direction.
+    pub(crate) fn pairs(&self) -> impl Iterator<Item = (&str, &str, Option<&str>)> {
+        let callers = self.members.values().filter(|member| !member.revoked);
+        let called = self.inviters.iter().filter(|(_, inviter)| inviter.card.is_some());
+        callers
+            .filter_map(|member| Some((member.lab.as_deref()?, member.name.as_str(), member.circle.as_deref())))
+            .chain(called.map(|(lab, inviter)| (lab.as_str(), inviter.name.as_str(), inviter.circle.as_deref())))
+    }
+
+    /// The name and circle of a lab, if it is a neighbour.
+    pub(crate) fn pair_with(&self, lab: &str) -> Option<(&str, Option<&str>)> {
+        self.pairs().find(|(known, ..)| *known == lab).map(|(_, name, circle)| (name, circle))
+    }
+
+    /// Whether a lab is a neighbour through an invitation.
+    pub fn is_invited(&self, lab: &str) -> bool {
+        self.pairs().any(|(known, _, circle)| circle.is_none() && known == lab)
+    }
+
+    /// Whether it is or was one.
+    pub(crate) fn was_invited(&self, lab: &str) -> bool {
+        self.inviters.get(lab).is_some_and(|inviter| inviter.circle.is_none())
+            || self.members.values().any(|member| member.circle.is_none() && member.lab.as_deref() == Some(lab))
+    }
+
+    /// The roster without the neighbours that circles have introduced.
+    pub fn without_circles(mut self) -> Roster {
+        self.members.retain(|_, member| member.circle.is_none());
+        self.inviters.retain(|_, inviter| inviter.circle.is_none());
+        self
+    }
+
+    /// Ends the pair that a circle has made with a lab.
+    pub fn end_introduced(&mut self, lab: &str) {
+        if self.inviters.get(lab).is_some_and(|inviter| inviter.circle.is_some()) {
+            self.stop_calling(lab);
+        }
+        for member in self.members.values_mut() {
+            member.revoked |= member.circle.is_some() && member.lab.as_deref() == Some(lab);
+        }
+    }
+
     pub(crate) fn stop_calling(&mut self, lab: &str) {
         if let Some(inviter) = self.inviters.get_mut(lab).filter(|inviter| inviter.card.is_some()) {
             inviter.version += 1;
@@ -59,6 +101,7 @@ impl Roster {
     /// that this lab may call it. The error is a refusal.
     pub(crate) fn welcome(&mut self, name: &str, lab: Option<&str>, is_called: bool) -> Result<String, String> {
         if let Some(lab) = lab {
+            self.end_introduced(lab);
             if is_called && let Some(known) = self.called(lab) {
                 return Err(already(known));
             }

@@ -11,7 +11,7 @@ use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 
 /// Both fields are hexadecimal digits.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Proof {
     public: String,
     signature: String,
@@ -34,11 +34,6 @@ impl Proof {
         Proof { public: HEXLOWER.encode(pair.public_key().as_ref()), signature }
     }
 
-    /// The id of the member, for a proof that was checked already.
-    pub(crate) fn claimed_member(&self) -> String {
-        fingerprint(&HEXLOWER.decode(self.public.as_bytes()).unwrap_or_default())
-    }
-
     /// The id of the member, if the proof was made for this certificate.
     pub(crate) fn member(&self, certificate: &[u8]) -> Option<String> {
         let public = HEXLOWER.decode(self.public.as_bytes()).ok()?;
@@ -49,7 +44,7 @@ impl Proof {
 }
 
 /// How a lab shows a neighbour who it is: the same kind of proof, made with the key of its authority.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct LabProof {
     /// The certificate of the authority, in PEM.
     authority: String,
@@ -63,20 +58,30 @@ const PURPOSE: &[u8] = b"mutirao neighbour\n";
 impl LabProof {
     /// `None` if `key` is no key in PEM, as on a machine that has no lab yet.
     pub(crate) fn new(authority: &str, key: &str, certificate: &[u8]) -> Option<LabProof> {
+        LabProof::sign(authority, key, PURPOSE, certificate)
+    }
+
+    /// The same for any content, after a line that says what it is.
+    pub(crate) fn sign(authority: &str, key: &str, purpose: &[u8], content: &[u8]) -> Option<LabProof> {
         let pair = rcgen::KeyPair::from_pem(key).ok()?;
-        let signature = HEXLOWER.encode(&pair.sign(&[PURPOSE, certificate].concat()).ok()?);
+        let signature = HEXLOWER.encode(&pair.sign(&[purpose, content].concat()).ok()?);
         let proof = Proof { public: HEXLOWER.encode(pair.public_key_raw()), signature };
         Some(LabProof { authority: authority.to_owned(), proof })
     }
 
     /// The fingerprint of the lab, if the proof was made for this certificate.
     pub(crate) fn lab(&self, certificate: &[u8]) -> Option<String> {
+        self.signer(PURPOSE, certificate)
+    }
+
+    /// The fingerprint of the lab, if it has signed this.
+    pub(crate) fn signer(&self, purpose: &[u8], content: &[u8]) -> Option<String> {
         let authority = CertificateDer::from_pem_slice(self.authority.as_bytes()).ok()?;
         let public = HEXLOWER.decode(self.proof.public.as_bytes()).ok()?;
         let signature = HEXLOWER.decode(self.proof.signature.as_bytes()).ok()?;
         // Searching is enough: whoever puts another key into these bytes changes their fingerprint.
         memchr::memmem::find(&authority, &public)?;
-        let signed = [PURPOSE, certificate].concat();
+        let signed = [purpose, content].concat();
         UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &public).verify(&signed, &signature).ok()?;
         Some(fingerprint(&authority))
     }

@@ -20,7 +20,7 @@ use crate::home::Home;
 use crate::invitation::Offers;
 use crate::keys::Keys;
 use crate::roster::{Member, Role, Roster, parse_name};
-use crate::{CredentialError, Outcome, now};
+use crate::{CredentialError, Outcome, circles, now};
 
 /// Time between two requests of a member. They also bring new masters, and tokens from a new secret.
 pub const RENEW_EVERY: Duration = Duration::from_secs(5);
@@ -116,7 +116,8 @@ pub(crate) fn end_membership(home: &Home, roster: &mut Roster, id: &str) -> Outc
     Ok(())
 }
 
-/// Tells the lab of this home that the member leaves. The last master tells the labs that it calls, if they answer.
+/// Tells the lab of this home that the member leaves. The last master leaves its circles, and tells the labs that it
+/// calls, if they answer.
 pub fn resign(home: &Home, role: Role) -> Outcome<()> {
     let card = current_card(home, role)?;
     let mut outcome = Ok(());
@@ -129,6 +130,9 @@ pub fn resign(home: &Home, role: Role) -> Outcome<()> {
         };
     }
     outcome?;
+    for circle in circles::overview(home)? {
+        circles::leave(home, &circle)?;
+    }
     for lab in home.load::<Roster>()?.inviters.keys() {
         let _: Outcome<()> = resign(&home.of_neighbour(lab), Role::Neighbour);
     }
@@ -163,6 +167,9 @@ pub fn store(home: &Home, role: Role, card: &mut Card, answer: Answer) -> Outcom
             }
             roster.merge(theirs, &answer.master);
             home.save(&roster)?;
+            if let Some(theirs) = &answer.circles {
+                circles::merge(home, &card.fingerprint, theirs)?;
+            }
         }
         card.know(roster.masters());
     }
@@ -209,7 +216,7 @@ pub fn current_card(home: &Home, role: Role) -> Outcome<Card> {
 /// Renews what this master has from each lab that has invited its own. Fails with the first error, after trying all.
 pub fn renew_neighbours(home: &Home) -> Outcome<()> {
     let mut outcome = Ok(());
-    for (fingerprint, inviter) in home.load::<Roster>()?.inviters {
+    for (fingerprint, inviter) in home.load::<Roster>()?.without_circles().inviters {
         let theirs = home.of_neighbour(&fingerprint);
         let Some(first) = inviter.card else {
             // If the neighbour does not hear it, it only goes on listing this lab.

@@ -73,6 +73,12 @@ pub struct Roster {
 
 impl Stored for Roster {
     const FILE: &str = "roster.json";
+    const NEWEST_FORMAT: u64 = 2;
+
+    /// An earlier release would give the members of a circle the rights of invited neighbours.
+    fn format(&self) -> u64 {
+        if self.pairs().any(|(_, _, circle)| circle.is_some()) { 2 } else { 1 }
+    }
 }
 
 /// Checks the name of a member or a lab.

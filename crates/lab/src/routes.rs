@@ -28,13 +28,17 @@ pub fn learn(home: &Home, role: Role, address: &Address) -> Outcome<()> {
     renewal::store(home, role, &mut card, answer)
 }
 
+/// Whether anything takes a connection on a route of this card.
+pub(crate) fn is_open(card: &Card) -> bool {
+    let mut sockets = card.routes.values().filter_map(|route| route.to_socket_addrs().ok()).flatten();
+    sockets.any(|socket| TcpStream::connect_timeout(&socket, KNOCK).is_ok())
+}
+
 /// Renews the credentials and routes of a machine without a supervisor, if they are old or no route works. The calls
 /// of this process follow the new routes.
 pub fn refresh(home: &Home, role: Role) -> Outcome<()> {
     let before: Card = home.load()?;
-    let mut sockets = before.routes.values().filter_map(|route| route.to_socket_addrs().ok()).flatten();
-    if home.age("asked") <= RENEW_EVERY * 4 && sockets.any(|socket| TcpStream::connect_timeout(&socket, KNOCK).is_ok())
-    {
+    if home.age("asked") <= RENEW_EVERY * 4 && is_open(&before) {
         return Ok(());
     }
     renewal::renew_from(home, role, None, &Request::default())?;

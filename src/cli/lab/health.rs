@@ -1,5 +1,6 @@
 //! What `node doctor` finds in the files of this machine's lab, without asking a node.
 
+use mutirao_lab::circles::overview;
 use mutirao_lab::home::Home;
 use mutirao_lab::roster::Role;
 
@@ -30,5 +31,6 @@ pub(crate) fn findings() -> Vec<Finding> {
     }
     let waits = waiting::told(&home, &machine, Role::Worker);
     found.extend(waits.map(|text| warning(text, "wait, or stop these jobs with `node up --now`")));
+    found.extend(overview(&home).unwrap_or_default().iter().flat_map(super::circles::findings));
     found
 }

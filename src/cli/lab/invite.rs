@@ -8,6 +8,7 @@ use mutirao_cli_support::{ProgramName, credentials};
 use mutirao_client::question::{AGREEMENT, question};
 use mutirao_lab::admission::{DAY, Request};
 use mutirao_lab::card::Card;
+use mutirao_lab::circles::{CircleView, found, offer_key, overview, parse_circle_name};
 use mutirao_lab::home::Home;
 use mutirao_lab::invitation::{Invitation, Offer, Offers};
 use mutirao_lab::roster::{Role, Roster, parse_name};
@@ -16,6 +17,7 @@ use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MembersAction, MembersDone, ServerId};
 use serde_json::json;
 
+use super::circles::{self, Revocation};
 use super::machine::Machine;
 use super::usage;
 use crate::cli::admin::token::parse_ttl;
@@ -33,6 +35,10 @@ pub(crate) struct InviteArgs {
     /// Invite another lab or somebody's desktop. It stays its owner's, and you lend to each other
     #[arg(long, alias = "neighbor", value_name = "NAME", group = "what", value_parser = parse_name)]
     neighbour: Option<String>,
+
+    /// Invite labs or desktops to a circle, whose members all lend to each other. The first invitation founds it
+    #[arg(long, value_name = "NAME", group = "what", value_parser = parse_circle_name)]
+    circle: Option<String>,
 
     /// Invite a person, whose machine submits jobs and runs none
     #[arg(long, value_name = "NAME", group = "what", value_parser = parse_name)]
@@ -76,7 +82,7 @@ pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
     let roster: Roster = home.load()?;
     let mut offers: Offers = home.load()?;
     if args.list {
-        return Ok(list(&roster, &offers, Form::here(args.json)));
+        return Ok(list(&roster.without_circles(), &overview(&home)?, &offers, Form::here(args.json)));
     }
     if !home.is_running("master") {
         Err("the master of this machine is not running, so nobody could join; `node up` starts it")?;
@@ -89,6 +95,7 @@ pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
     let (role, name) = match (&args.neighbour, &args.client) {
         (Some(name), _) => (Role::Neighbour, name.clone()),
         (_, Some(name)) => (Role::Client, name.clone()),
+        _ if args.circle.is_some() => (Role::Neighbour, format!("invitation-{id:.6}")),
         _ => (if args.master { Role::Master } else { Role::Worker }, format!("invitation-{id:.6}")),
     };
     if let Some((_, other)) = roster.names().find(|known| known.0 == name && known.1 >= Role::Worker) {
@@ -97,7 +104,9 @@ pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
     let expires = now() + args.ttl.as_secs() + 1;
     // Those that have ended stay for a while, so that a latecomer learns why it is refused.
     offers.invitations.retain(|_, offer| now() < offer.expires + 30 * DAY);
-    offers.invitations.insert(id, Offer { role, name: name.clone(), uses: args.uses, expires });
+    let circle = args.circle.as_ref().map(|circle| found(&home, circle)).transpose()?;
+    let key = if circle.is_some() { offer_key(&secret) } else { id };
+    offers.invitations.insert(key, Offer { role, name: name.clone(), uses: args.uses, expires, circle });
     home.save(&offers)?;
 
     let mut addresses = machine.addresses();
@@ -110,20 +119,25 @@ pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
         Invitation { address, ips, role, fingerprint: home.load::<Card>()?.fingerprint, secret }.to_string();
     let until = Iso8601(Duration::from_secs(expires)).to_string();
     let times = if args.uses == 1 { "once".to_owned() } else { format!("{} times", args.uses) };
-    let err = format!("Type this on the new {}. It works {times}, until {until}; keep it private.\n", role.as_str());
+    let joiner = args.circle.as_ref().map_or(role.as_str().to_owned(), |circle| format!("member of {circle}"));
+    let err = format!("Type this on the new {joiner}. It works {times}, until {until}; keep it private.\n");
     let line = format!("{} join {}", ProgramName::typed(), shell_word(&invitation));
     let fields = json!({"INVITATION": invitation, "ROLE": role, "NAME": name, "USES": args.uses, "EXPIRES": until});
     Ok(CommandOutput { err, ..Form::here(args.json).either(line, &fields) })
 }
 
-fn list(roster: &Roster, offers: &Offers, form: Form) -> CommandOutput {
+fn list(roster: &Roster, joined: &[CircleView], offers: &Offers, form: Form) -> CommandOutput {
     const COLUMNS: Columns =
         Columns { titles: &["NAME", "ROLE", "STATE"], numbers: &[], dispensable: &[], coloured: None };
     let mut rows: Vec<_> =
         roster.names().map(|(name, role)| [name, role.as_str(), "joined"].map(str::to_owned)).collect();
     rows.order_by(Ord::cmp);
-    for offer in offers.invitations.values().filter(|offer| offer.uses > 0 && now() < offer.expires) {
-        let state = format!("invited until {}, uses left: {}", Iso8601(Duration::from_secs(offer.expires)), offer.uses);
+    rows.extend(joined.iter().flat_map(circles::rows));
+    for offer in offers.invitations.values().filter(|offer| offer.check(now()).is_ok()) {
+        let circle = joined.iter().find(|circle| offer.is_for(circle));
+        let to = circle.map(|circle| format!(" to @{}", circle.name)).unwrap_or_default();
+        let state =
+            format!("invited{to} until {}, uses left: {}", Iso8601(Duration::from_secs(offer.expires)), offer.uses);
         rows.push([offer.name.clone(), offer.role.as_str().to_owned(), state]);
     }
     let fields: Vec<_> =
@@ -131,13 +145,14 @@ fn list(roster: &Roster, offers: &Offers, form: Form) -> CommandOutput {
     form.either(grid(&COLUMNS, &rows, form.room()).join("\n"), &json!({"MEMBERS": fields}))
 }
 
-/// Whether a member, a neighbour or an invitation of this machine's lab has this name, or had it.
+/// Whether a member, a neighbour, a circle or an invitation of this machine's lab has this name, or had it.
 pub(crate) fn knows(name: &str) -> bool {
     let look = || -> Outcome<bool> {
         let (home, _) = at_master()?;
         let roster: Roster = home.load()?;
         Ok(roster.members.values().any(|it| it.name == name)
             || roster.inviters.values().any(|it| it.name == name)
+            || !circles::named(&overview(&home)?, name).is_empty()
             || home.load::<Offers>()?.invitations.values().any(|it| it.name == name))
     };
     look().unwrap_or(false)
@@ -155,6 +170,10 @@ fn make_leave(card: &mut Card, id: &str, request: &RequestArgs) -> Outcome<()> {
 /// Ends everything that has this name. After an error it can be repeated.
 pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Outcome<CommandOutput> {
     let (home, machine) = at_master()?;
+    let name = &*match circles::revoke(&home, name)? {
+        Revocation::Done(report) => return Ok(request.form().either(report, &json!({"REVOKED": name}))),
+        Revocation::Invited(name) => name,
+    };
     let mut card = renewal::current_card(&home, Role::Master)?;
     let mut talk = request.to.open();
     let mut report = format!("revoked {name}");
@@ -179,6 +198,7 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Out
         }
     }
 
+    report += &circles::keep_revoked(&home, &ended)?;
     let has_new_secret = renewal::revoke(&home, name, &ended)?;
     if has_new_secret {
         report += ". It knew the secret, so the lab switches to a new one within a minute. Tokens from `node admin \

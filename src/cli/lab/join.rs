@@ -15,7 +15,7 @@ use mutirao_lab::clones::{may_be_shared, note_origin};
 use mutirao_lab::home::Home;
 use mutirao_lab::invitation::Invitation;
 use mutirao_lab::roster::{Inviter, Member, Role, Roster};
-use mutirao_lab::{CredentialError, Outcome, neighbours, renewal};
+use mutirao_lab::{CredentialError, Outcome, circles, neighbours, renewal};
 use mutirao_wire::Address;
 
 use super::invite::ONLY_IPV6;
@@ -179,9 +179,14 @@ fn as_neighbour(change: &mut Change, args: &UpArgs, invitation: &Invitation, own
     let theirs = change.home.of_neighbour(&invitation.fingerprint);
     let (mut card, answer) = redeem(change, invitation, Some(&theirs.load()?))?;
     change.found_if_new()?;
+    if let Some(offered) = &answer.circle {
+        renewal::renew_own(&change.home, &change.machine.user, &change.machine.addresses())?;
+        return Ok(super::circles::welcome(&circles::join(&change.home, card, &invitation.secret, offered)?));
+    }
     let _editing = change.home.edit()?;
     let mut roster: Roster = change.home.load()?;
     let lab = &invitation.fingerprint;
+    roster.end_introduced(lab);
     let known = roster.called(lab).or(roster.caller(lab)).map(str::to_owned);
     let is_namesake = |member: &Member| member.is_unknown_lab() && !member.revoked && member.name == answer.lab;
     if known.is_none() && roster.members.values().any(is_namesake) {

@@ -7,6 +7,7 @@
 //! ```text
 //!   up, invite, join   the commands;  options: those of masters and workers that they take
 //!   leave              undoes them;  routes: new addresses of masters;  clones: machines from one disk image
+//!   circles            what these commands and `doctor` do about circles
 //!   stored             lets all other commands find the lab
 //!   machine            what this machine is, and the command lines of its nodes
 //!   supervisor         keeps the nodes running;  supervised: their side of that;  autostart: after a reboot
@@ -21,6 +22,7 @@
 pub(super) mod attendance;
 mod autostart;
 pub(super) mod backup;
+mod circles;
 mod clones;
 pub(super) mod health;
 pub(super) mod invite;

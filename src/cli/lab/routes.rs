@@ -21,10 +21,11 @@ pub(super) fn learn(home: &Home, machine: &Machine, typed: &[Named]) -> Outcome<
         if !machine.exists() {
             Err(usage("--master: this machine is in no lab; `node invite` on the master prints the line to join it"))?;
         }
-        let roster: Roster = home.load()?;
+        let roster = home.load::<Roster>()?.without_circles();
         let mut neighbours = roster.inviters.keys().filter(|lab| roster.called(lab).is_some());
         if let Err(error) = routes::learn(home, machine.role, address)
             && !neighbours.any(|lab| routes::learn(&home.of_neighbour(lab), Role::Neighbour, address).is_ok())
+            && !mutirao_lab::circles::learn(home, address)?
         {
             Err(format!("--master: {error}"))?;
         }

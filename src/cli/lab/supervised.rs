@@ -14,7 +14,7 @@ use mutirao_lab::{Outcome, admission};
 use mutirao_loans::slots::Grant;
 use mutirao_runtime::NeighbourLogin;
 use mutirao_runtime::inside::Controls;
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::Address;
 
@@ -38,6 +38,8 @@ pub(crate) struct Supervised {
     owner: Option<String>,
     /// The names of all neighbours at the last look.
     neighbours: Vec<String>,
+    /// The ids of the former members of circles whose tokens the master refuses.
+    revoked: SortedSet<String>,
     /// The neighbours that the master calls, with the name of each and the fingerprint of its authority.
     called: SortedMap<Address, (Grant, String)>,
     routes: Routes,
@@ -66,6 +68,7 @@ impl Supervised {
                 revision: revision.to_owned(),
                 owner: None,
                 neighbours: Vec::new(),
+                revoked: SortedSet::default(),
                 called: SortedMap::new(),
                 routes: Routes::default(),
             },
@@ -184,6 +187,12 @@ impl Supervised {
 
     fn call_neighbours(&mut self, controls: &Controls) -> Outcome<()> {
         let roster: Roster = self.home.load()?;
+        // The pairs of a circle also end without a command on this machine.
+        for (id, member) in &roster.members {
+            if member.revoked && member.circle.is_some() && self.revoked.insert(id.clone()) {
+                controls.revoke_token(id.clone());
+            }
+        }
         let neighbours = roster.names().filter(|(_, role)| *role == Role::Neighbour).map(|(name, _)| name.to_owned());
         for name in std::mem::replace(&mut self.neighbours, neighbours.collect()) {
             if !self.neighbours.contains(&name) {

@@ -163,6 +163,7 @@ pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
             }
         });
     }
+    keep_circles(home.clone());
     let mut nodes = [Role::Master, Role::Worker].map(|role| Node::new(role, is_in_foreground));
     let mut last = String::new();
     loop {
@@ -185,6 +186,16 @@ pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
         child.wait()?;
     }
     super::lifetime::finish(home)
+}
+
+fn keep_circles(home: Home) {
+    let mut rounds = mutirao_lab::circles::Rounds::new(home.clone());
+    let mut last = String::new();
+    thread::spawn(move || {
+        loop {
+            report(&home, &mut last, rounds.step());
+        }
+    });
 }
 
 fn tend(home: &Home, machine: &Machine, nodes: &mut [Node]) -> Outcome<()> {

@@ -244,7 +244,7 @@ impl Gate<'_> {
                 Auth::Challenge { nonce, claims, to } => self.challenged(slot, nonce, claims.as_deref(), to),
                 Auth::Prove { proof } => self.proved(slot, proof),
                 Auth::Revoked { token_id, expires } => self.take_revocation(link, token_id, *expires).map(|()| None),
-                Auth::Revoke { token_id, expires } => match self.revoke(link, token_id, *expires) {
+                Auth::Revoke { token_id, expires } => match self.revoke(Some(link), token_id, *expires) {
                     Ok(()) => {
                         self.save_revocations(Some((asker, describe(&rights))));
                         return Verdict::Handled;

@@ -45,7 +45,7 @@ impl Gate<'_> {
         let access = self.sockets.connections.find(from).and_then(|slot| self.access_of(slot));
         match access.and_then(|access| access.withheld.as_mut()) {
             Some(withheld) => withheld.add(id, expires, wall_clock().as_secs()).map(drop),
-            None => self.revoke(from, id, expires),
+            None => self.revoke(Some(from), id, expires),
         }
     }
 
@@ -64,19 +64,19 @@ impl Gate<'_> {
             self.share_revocations(slot);
         }
         for (id, expires) in withheld.iter() {
-            if let Err(error) = self.revoke(link, id, *expires) {
+            if let Err(error) = self.revoke(Some(link), id, *expires) {
                 log::warn!(target: LOG, "{}", error.detail);
             }
         }
     }
 
     /// Revokes a token, ends its connections, and tells the other nodes. `from`: where the revocation came from.
-    pub(super) fn revoke(&mut self, from: LinkId, id: &str, expires: Option<u64>) -> Result<(), ErrorAnswer> {
+    pub(crate) fn revoke(&mut self, from: Option<LinkId>, id: &str, expires: Option<u64>) -> Result<(), ErrorAnswer> {
         if !self.access.authority.revoked.add(id, expires, wall_clock().as_secs())? {
             return Ok(());
         }
         log::info!(target: LOG, "the token with the id {} is revoked", mutirao_wire::quote(id, 36));
-        let others = self.sockets.connections.iter().filter(|(_, connection)| connection.link != from);
+        let others = self.sockets.connections.iter().filter(|(_, connection)| Some(connection.link) != from);
         let others = others.filter_map(|(_, it)| Some((it.link, it.access.as_ref()?)));
         let others = others.map(|(link, access)| (link, access.rights == Rights::All && access.withheld.is_none()));
         for (link, is_node) in others.collect::<Vec<_>>() {

@@ -69,6 +69,15 @@ impl Controls {
         self.0.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::AddMaster(Box::new(address))));
     }
 
+    /// Refuses the tokens with this id from now on, and ends their connections.
+    pub fn revoke_token(&self, id: String) {
+        self.0.run_on_loop(move |reactor| {
+            if let Err(error) = reactor.gate().revoke(None, &id, None) {
+                log::warn!(target: crate::LOG, "{}", error.detail);
+            }
+        });
+    }
+
     /// Stops waiting for a neighbour that is revoked. Its jobs here end, and those that it ran start again.
     pub fn revoke_neighbour(&self, name: String) {
         self.0.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::NeighbourRevoked(name)));

@@ -1,0 +1,172 @@
+//! What `join`, `invite --list`, `admin revoke` and `doctor` do and say about circles.
+
+use mutirao_cli_support::ProgramName;
+use mutirao_lab::circles::{self, CircleView, MemberView, PairState};
+use mutirao_lab::home::Home;
+use mutirao_lab::invitation::Offers;
+use mutirao_lab::roster::Roster;
+use mutirao_lab::{Outcome, now};
+
+use super::usage;
+use crate::cli::doctor::findings::{Finding, warning};
+
+/// The most names in one finding.
+const MAX_NAMED: usize = 8;
+
+/// What `join` says.
+pub(super) fn welcome(circle: &CircleView) -> String {
+    let CircleView { name, founder, own_name, .. } = circle;
+    let program = ProgramName::typed();
+    let terms = match cfg!(target_os = "linux") {
+        true => "Their commands run here only confined.".to_owned(),
+        false => {
+            format!("This system cannot confine their commands, so they need --lend-unconfined --trust-circle {name}.")
+        }
+    };
+    format!(
+        "Joined the circle {name} as {own_name}. Its {} members lend to each other.\n\
+         The founder, {founder}, decides who else joins, and each of them becomes your neighbour.\n\
+         {terms} `{program} loan pause` frees this machine.\n\
+         `{program} admin revoke NAME` refuses one member, and `{program} admin revoke @{name}` leaves the circle.\n",
+        circle.members.len() + 1
+    )
+}
+
+/// The rows of `invite --list` for a circle and its members.
+pub(super) fn rows(circle: &CircleView) -> Vec<[String; 3]> {
+    let founder = if circle.is_founder { "this lab" } else { &circle.founder };
+    let state = format!("founded by {founder}, members: {}", circle.members.len() + 1);
+    let mut rows = vec![[format!("@{}", circle.name), "circle".to_owned(), state]];
+    for member in &circle.members {
+        let state = match &member.neighbour {
+            Some(other) if *other != member.name => format!("{}, known here as {other}", member.state.as_str()),
+            _ => member.state.as_str().to_owned(),
+        };
+        rows.push([member.name.clone(), "neighbour".to_owned(), state]);
+    }
+    rows
+}
+
+/// The circles, and the members of circles, that have this full or short name.
+pub(super) fn named<'a>(all: &'a [CircleView], name: &str) -> Vec<(&'a CircleView, Option<&'a MemberView>)> {
+    let mut found = Vec::new();
+    for circle in all {
+        if name.strip_prefix('@').unwrap_or(name) == circle.name {
+            found.push((circle, None));
+        }
+        let full = format!("{name}@{}", circle.name);
+        let members = circle.members.iter().filter(|member| member.name == name || member.name == full);
+        found.extend(members.map(|member| (circle, Some(member))));
+    }
+    found
+}
+
+/// How far `admin revoke` has got.
+pub(super) enum Revocation {
+    /// With this report.
+    Done(String),
+    /// What an invitation has brought under this name is still to be revoked.
+    Invited(String),
+}
+
+/// Revokes the circle or the member of a circle with this name. An invited member or neighbour that has it comes first.
+pub(super) fn revoke(home: &Home, name: &str) -> Outcome<Revocation> {
+    let all = circles::overview(home)?;
+    let is_invited = home.load::<Roster>()?.without_circles().names().any(|(known, _)| known == name)
+        || home.load::<Offers>()?.invitations.values().any(|offer| offer.name == name && offer.check(now()).is_ok());
+    let found = if is_invited { Vec::new() } else { named(&all, name) };
+    let report = match found[..] {
+        [] => return Ok(Revocation::Invited(name.to_owned())),
+        [(circle, None)] => leave(home, circle)?,
+        [(circle, Some(member))] if circle.is_founder => remove(home, circle, member)?,
+        [(_, Some(MemberView { state: PairState::Invited, neighbour: Some(name), .. }))] => {
+            return Ok(Revocation::Invited(name.clone()));
+        }
+        [(_, Some(member))] => {
+            circles::refuse(home, &Roster::default(), Some(&member.lab))?;
+            format!(
+                "revoked {}. It stays in the circle, but no longer lends to this lab or borrows from it",
+                member.name
+            )
+        }
+        _ => {
+            let names = found.iter().map(|(circle, member)| match member {
+                Some(member) => member.name.clone(),
+                None => format!("@{}", circle.name),
+            });
+            Err(usage(format!("{name} has several meanings; expected {}", Vec::from_iter(names).join(" or "))))?
+        }
+    };
+    Ok(Revocation::Done(report))
+}
+
+fn leave(home: &Home, circle: &CircleView) -> Outcome<String> {
+    circles::leave(home, circle)?;
+    let _editing = home.edit()?;
+    let mut offers: Offers = home.load()?;
+    offers.invitations.values_mut().filter(|offer| offer.is_for(circle)).for_each(|offer| offer.uses = 0);
+    home.save(&offers)?;
+    Ok(match circle.is_founder {
+        true => format!("ended the circle {} for all its members", circle.name),
+        false => format!("left the circle {}", circle.name),
+    })
+}
+
+fn remove(home: &Home, circle: &CircleView, member: &MemberView) -> Outcome<String> {
+    circles::remove(home, circle, &member.lab)?;
+    let mut report = format!("removed {} from the circle, for all its members", member.name);
+    if let (PairState::Invited, Some(name)) = (member.state, &member.neighbour) {
+        report += &format!(". It stays your neighbour {name}");
+    }
+    let offers: Offers = home.load()?;
+    for offer in offers.invitations.values().filter(|offer| offer.is_for(circle) && offer.check(now()).is_ok()) {
+        let program = ProgramName::typed();
+        report += &format!(
+            "\nAny other lab can still use an open invitation; `{program} admin revoke {}` ends it",
+            offer.name
+        );
+    }
+    Ok(report)
+}
+
+/// Keeps circles from bringing back the neighbours in `ended`. Returns what a founder has to know about that.
+pub(super) fn keep_revoked(home: &Home, ended: &Roster) -> Outcome<String> {
+    circles::refuse(home, ended, None)?;
+    let founded = circles::overview(home)?.into_iter().filter(|circle| circle.is_founder);
+    let staying = founded.flat_map(|circle| circle.members).filter(|member| ended.is_invited(&member.lab));
+    Ok(Vec::from_iter(staying.map(|member| format!(". It stays in your circle until you revoke {}", member.name)))
+        .concat())
+}
+
+/// The pairs of a circle that cannot lend to each other.
+pub(super) fn findings(circle: &CircleView) -> Vec<Finding> {
+    let with_state = |state| circle.members.iter().filter(move |member| member.state == state);
+    let own = with_state(PairState::NoPort).map(|member| format!("{} and {}", circle.own_name, member.name));
+    let pairs = own.chain(circle.without_port.iter().map(|(one, other)| format!("{one} and {other}")));
+    let mut found = Vec::new();
+    if let Some(pairs) = some_of(pairs.collect()) {
+        found.push(warning(
+            format!(
+                "circle {}: these pairs have no reachable port, and cannot lend to each other: {pairs}",
+                circle.name
+            ),
+            "one of each pair opens its port, or forwards one and types `node up --advertise HOST:PORT`",
+        ));
+    }
+    if let Some(names) = some_of(with_state(PairState::Unreached).map(|member| member.name.clone()).collect()) {
+        found.push(warning(
+            format!("circle {}: this lab has not reached {names} yet", circle.name),
+            "they are probably off; if not, one of each pair needs a reachable port. `node invite --list` names all",
+        ));
+    }
+    found
+}
+
+/// The first few, and how many more there are. `None` if there are none.
+fn some_of(mut names: Vec<String>) -> Option<String> {
+    if names.len() > MAX_NAMED {
+        let more = names.split_off(MAX_NAMED).len();
+        names.push(format!("and {more} more"));
+    }
+    (!names.is_empty()).then(|| names.join(", "))
+}

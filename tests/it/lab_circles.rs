@@ -1,0 +1,57 @@
+//! The commands for circles, with real processes on loopback. `tests/root/circles.rs` uses several machines.
+#![cfg(target_os = "linux")]
+
+use crate::lab::{LOCAL, invited, lab};
+use crate::support::account::Account;
+
+const INVITE: &str = "--circle physics --uses 5";
+
+fn lists(account: &Account, pattern: &str) {
+    account.until(&format!("node invite --list | grep -E '{pattern}'"));
+}
+
+fn forgets(account: &Account, name: &str) {
+    account.until(&format!("node invite --list >list; ! grep {name} list"));
+}
+
+#[test]
+fn a_member_refuses_another_and_leaves_while_the_founder_is_off() {
+    let hub = lab("hub");
+    let line = hub.invite(INVITE);
+    let [east, west] = ["east", "west"].map(|name| {
+        let account = Account::new();
+        assert!(account.ok(&format!("{line} {LOCAL} --name {name}")).contains("hub@physics, decides"));
+        account
+    });
+    east.ok(&line);
+    lists(&hub, "uses left: 3");
+    east.fails("node invite --circle physics", "only hub@physics");
+    lists(&east, "west@physics +neighbour +joined");
+
+    east.ok("node admin revoke west");
+    lists(&west, "east@physics .*refuses this lab");
+    west.ok(&format!("node admin revoke @physics; {line}"));
+    lists(&east, "west@physics .*revoked here");
+    west.ok(&east.invite("--neighbour rui"));
+    lists(&east, "west@physics .*joined, known here as rui");
+
+    hub.ok("node down");
+    west.ok("node admin revoke physics");
+    forgets(&east, "west@physics");
+    lists(&east, "rui +neighbour +joined");
+    hub.ok("node up --port 0");
+    forgets(&hub, "west@physics");
+    hub.ok("node down --leave");
+    forgets(&east, "physics");
+}
+
+#[test]
+fn the_second_master_of_a_founder_borrows_in_the_circle_and_ends_it() {
+    let hub = lab("hub");
+    let desk = invited(&hub, INVITE, &format!("{LOCAL} --name desk --has far"));
+    let second = invited(&hub, "--master", &format!("{LOCAL} --name second"));
+    assert_eq!(second.ok("touch sent; node each --input sent --needs far 'echo {}' ::: lent"), "lent");
+    second.ok("node admin revoke @physics");
+    forgets(&desk, "physics");
+    forgets(&hub, "desk@physics");
+}

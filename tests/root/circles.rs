@@ -1,0 +1,99 @@
+//! Four labs with ordinary accounts form a circle.
+//!
+//! ```text
+//!   desk ── router with NAT ──> hub, east, west
+//! ```
+
+use std::net::TcpStream;
+
+use crate::support::account::Account;
+use crate::support::netns::{Machine, PORT, machines, two_labs};
+
+struct Lab<'a> {
+    name: &'a str,
+    account: Account,
+    machine: &'a Machine,
+}
+
+impl<'a> Lab<'a> {
+    /// Types `node up` or the line of an invitation.
+    fn start(name: &'a str, user: u32, machine: &'a Machine, line: &str) -> Lab<'a> {
+        let lab = Lab { name, account: Account::ordinary(name, user), machine };
+        lab.ok(&format!("{line} --slots 1 --grace 1 --has {name}"));
+        lab
+    }
+
+    fn ok(&self, lines: &str) -> String {
+        self.machine.within(|| self.account.ok(lines))
+    }
+
+    fn until(&self, lines: &str) {
+        self.machine.within(|| self.account.until(lines));
+    }
+
+    fn invite(&self) -> String {
+        self.machine.within(|| self.account.invite("--circle physics --uses 9"))
+    }
+
+    /// Runs a job that only the other lab can take, and checks that it is confined there.
+    fn borrows_from(&self, other: &Lab) {
+        let job = format!(
+            "touch sent; node each --input sent --needs {} 'cat {{}} >/dev/null 2>&1 || uname -n' ::: /etc/login.defs",
+            other.name
+        );
+        assert_eq!(self.ok(&job), other.name);
+    }
+
+    fn loses(&self, other: &Lab) {
+        self.until(&format!("node invite --list >list; ! grep {}@physics list", other.name));
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_circle_lends_without_its_founder_and_a_removal_reaches_a_member_that_was_away() {
+    let [(_open_switch, open), (_hidden_switch, hidden)] = two_labs([3, 2]);
+    hidden[1].translate_to(&hidden[0], &open[0], &open[1..]);
+    let hub = Lab::start("hub", 61011, &open[0], "node up");
+    let line = hub.invite();
+    let east = Lab::start("east", 61012, &open[1], &line);
+    let desk = Lab::start("desk", 61013, &hidden[0], &line);
+    // It cannot tell the desk that it has joined.
+    let west = Lab::start("west", 61014, &open[2], &line);
+    assert!(open[2].within(|| TcpStream::connect(hidden[0].address())).is_err());
+    hub.borrows_from(&desk);
+
+    hub.ok("node down");
+    west.borrows_from(&desk);
+    desk.borrows_from(&east);
+    east.borrows_from(&west);
+
+    desk.ok("node down");
+    hub.ok("node up; node admin revoke west");
+    east.loses(&west);
+    west.loses(&east);
+    west.machine.within(|| west.account.fails(&line, "has revoked this lab"));
+    hub.ok("node down");
+    west.ok("node down");
+    assert!(desk.ok("node invite --list").contains("west@physics"));
+    desk.ok("node up");
+    desk.loses(&west);
+    east.borrows_from(&desk);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn doctor_names_a_pair_of_a_circle_without_a_reachable_port() {
+    let (_switch, all) = machines(3);
+    for closed in &all[1..] {
+        closed.on_input(&format!("tcp dport {PORT} reject with tcp reset"));
+    }
+    let hub = Lab::start("hub", 61015, &all[0], "node up");
+    let line = hub.invite();
+    let east = Lab::start("east", 61016, &all[1], &line);
+    let west = Lab::start("west", 61017, &all[2], &line);
+    east.until("node invite --list | grep west@physics");
+    for lab in [&east, &west, &hub] {
+        lab.until("node doctor --json | grep -E 'no reachable port[^\"]*(east|west)@physics and (east|west)@physics'");
+    }
+}
