@@ -36,6 +36,7 @@ step all python-newest "the same with the newest" other_python --newest
 step all conda "R and another Python from conda-forge, at a neighbour that has neither" conda_at_a_neighbour
 step all openapi "/openapi.json, with schemathesis" openapi
 step all recipes "the recipes for Snakemake and Slurm" recipes
+step all slurm "a batch through --slurm, and as an array, with a real Slurm" recipes slurm
 step all windows "types for Windows" other_system x86_64-pc-windows-msvc
 step all macos "types for macOS" other_system aarch64-apple-darwin
 step all oldest-rust "types with the oldest Rust that is promised" .ci/oldest-rust
@@ -303,7 +304,7 @@ recipes() {
     needs_namespaces
     needs_small_programs
     build_programs
-    .ci/recipes target/debug/mutirao
+    .ci/recipes target/debug/mutirao "$@"
 }
 
 other_system() {

@@ -477,7 +477,7 @@ class Calls:
 
 
 def _has_no_worker(job: Fields) -> bool:
-    return "ERROR" in job or job["STATUS"] == "QUEUED" and job.get("CAUSE") not in _IN_LINE
+    return "ERROR" in job or job["STATUS"] == "QUEUED" and job.get("CAUSE") not in {*_IN_LINE, "AWAITS_ALLOCATION"}
 
 
 def _has_started(job: Fields) -> bool:

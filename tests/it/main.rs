@@ -41,6 +41,7 @@ mod node;
 mod processes;
 mod protocol;
 mod proxy;
+mod slurm;
 mod submit;
 #[path = "../support/mod.rs"]
 mod support;

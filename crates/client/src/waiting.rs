@@ -52,6 +52,7 @@ fn no_worker_note(job: &JobView, facts: &Facts) -> Option<String> {
     let fits_nowhere = cause.is_misfit() || cause == Cause::FailsHere;
     let may_borrow = facts.help.contains(&Cause::MayBorrow) && !facts.help.contains(&Cause::StaysHere);
     let until = match may_borrow {
+        _ if cause == Cause::AwaitsAllocation => "a worker comes",
         true if fits_nowhere => "one comes or is borrowed",
         false if fits_nowhere || cause == Cause::NotOffered => "one comes",
         _ => return None,

@@ -43,6 +43,12 @@ pub struct LabMember {
     pub circle: Option<String>,
     /// The id of its worker. Empty if that is not known.
     pub worker: String,
+    /// Whether it is a login node, whose workers come and go.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub slurm: bool,
+    /// What has gone wrong with its allocations.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trouble: Option<String>,
     /// Its last contact with the master that answers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seen: Option<u64>,
@@ -156,6 +162,9 @@ impl Attendance {
             let mut neighbours = state.masters.values().flat_map(|master| master.neighbours.values());
             let is_connected = neighbours.any(|neighbour| neighbour.connected && member.is_neighbour(&neighbour.name));
             return member.role == LabRole::Neighbour && !is_connected && self.is_silent(member);
+        }
+        if member.slurm {
+            return self.is_silent(member);
         }
         let is_alive = |key: &String| state.masters.get(key).is_some_and(Master::is_alive);
         let works = |worker: &&Worker| worker.is_present() && (is_alive(&worker.at) || is_alive(&worker.home));

@@ -36,6 +36,9 @@ const TOKEN_TTL: Duration = Duration::from_secs(365 * DAY);
 pub struct Request {
     pub proof: Proof,
     pub about: About,
+    /// The question of a login node, which is answered by whoever serves the request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub slurm: Option<Value>,
     /// The secret of an invitation.
     pub invitation: String,
     /// The name that a machine would like to have.
@@ -75,6 +78,9 @@ pub struct Answer {
     /// The name of the member.
     pub name: String,
     pub masters: Addresses,
+    /// The answer to the question of a login node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub slurm: Option<Value>,
     /// Credentials, by the names of their files.
     pub files: SortedMap<String, String>,
     /// Whether the asking machine is a clone. `None` if its request names no place.
@@ -187,6 +193,7 @@ fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcom
         lab: roster.name.clone(),
         name: member.name,
         masters: roster.masters(),
+        slurm: None,
         files,
         standing: request.place.as_ref().map(|place| clones::hear(&id, place, now)),
         // An earlier release would take the members of circles for invited neighbours.

@@ -29,6 +29,12 @@ pub struct About {
     /// Whether its worker has ended as its owner has planned, so that it is not absent.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_ended: bool,
+    /// Whether it is a login node, whose workers come and go.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub slurm: bool,
+    /// What has gone wrong with its allocations.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trouble: Option<String>,
 }
 
 impl Stored for About {
@@ -65,7 +71,8 @@ impl Stored for Contacts {
 impl Contacts {
     /// Notes a contact with a member that has proved who it is.
     pub fn note(&mut self, id: &str, about: &About, now: u64) {
-        let about = About { version: quote(&about.version, 32), worker: quote(&about.worker, 64), ..*about };
+        let trouble = about.trouble.as_ref().map(|text| quote(text, 1400));
+        let about = About { version: quote(&about.version, 32), worker: quote(&about.worker, 64), trouble, ..*about };
         self.members.insert(id.to_owned(), Contact { time: now, about });
     }
 

@@ -64,6 +64,8 @@ words! {
         NoTime = "NO_TIME",
         /// Such jobs have failed on all workers that could run it.
         FailsHere = "FAILS_HERE",
+        /// No present worker can run it, but one that a login node asks Slurm for.
+        AwaitsAllocation = "AWAITS_ALLOCATION",
         /// Predecessors of the job have not ended.
         AwaitsOthers = "AWAITS_OTHERS",
         /// A predecessor has failed or is missing, so somebody must act.

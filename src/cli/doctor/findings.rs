@@ -94,9 +94,22 @@ pub(super) fn lab(lab: &Attendance) -> Vec<(&'static str, Finding)> {
         if member.absent && member.circle.is_none() {
             found.push(("members", warning(lab.presence(member), start)));
         }
+        if let Some(trouble) = member.trouble.as_ref()
+            && member.is_machine()
+        {
+            found.push(("slurm", slurm(&member.name, trouble)));
+        }
         found.extend(lab.other_version(member).map(|detail| ("version", warning(detail, upgrade))));
     }
     found
+}
+
+/// What has gone wrong with the allocations of a login node.
+fn slurm(name: &str, trouble: &str) -> Finding {
+    problem(
+        format!("Slurm on {name}: {trouble}"),
+        "correct that, and type `node up` on the login node to end its pause",
+    )
 }
 
 pub(super) fn unfinished() -> Finding {

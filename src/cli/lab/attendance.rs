@@ -44,7 +44,7 @@ pub(super) fn serve(home: Home, controls: &Controls) -> io::Result<impl Fn(&str,
 /// Stores what the worker of this machine is, for the next request to each master.
 pub(super) fn introduce_worker(home: &Home, controls: &Controls) -> Outcome<()> {
     let worker = controls.server_id().map(|id| id.to_string()).unwrap_or_default();
-    home.save(&About { version: VERSION.to_owned(), worker, has_ended: false })
+    home.save(&About { version: VERSION.to_owned(), worker, ..About::default() })
 }
 
 fn members(home: &Home, mut contacts: Contacts) -> Outcome<Vec<LabMember>> {
@@ -53,7 +53,7 @@ fn members(home: &Home, mut contacts: Contacts) -> Outcome<Vec<LabMember>> {
     let mut all = Vec::new();
     for (id, member) in roster.members {
         let (seen, about) = contacts.members.remove(&id).map(|contact| (contact.time, contact.about)).unzip();
-        let About { version, worker, has_ended } = about.unwrap_or_default();
+        let About { version, worker, has_ended, slurm, trouble } = about.unwrap_or_default();
         let role = match member.role {
             Role::Master => LabRole::Master,
             Role::Worker => LabRole::Worker,
@@ -65,6 +65,8 @@ fn members(home: &Home, mut contacts: Contacts) -> Outcome<Vec<LabMember>> {
             role,
             circle: member.circle,
             worker,
+            slurm,
+            trouble,
             seen,
             version,
             absent: false,

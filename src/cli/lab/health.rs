@@ -5,6 +5,7 @@ use mutirao_lab::home::Home;
 use mutirao_lab::roster::Role;
 
 use super::machine::Machine;
+use super::supervisor::SUPERVISOR;
 use super::waiting;
 use crate::cli::doctor::findings::{Finding, problem, warning};
 
@@ -13,7 +14,7 @@ pub(crate) fn findings() -> Vec<Finding> {
     let Ok(home) = Home::find() else { return Vec::new() };
     let machine: Machine = home.load().unwrap_or_default();
     let mut found = Vec::new();
-    if !machine.is_up || machine.nodes().is_empty() {
+    if !machine.is_up || machine.role < Role::Worker {
         return found;
     }
     if !machine.program.exists() {
@@ -28,6 +29,9 @@ pub(crate) fn findings() -> Vec<Finding> {
         let detail =
             format!("the {} of this machine is not running; see {}", node.as_str(), home.path("log").display());
         found.push(warning(detail, "`node up` starts it, or says why that fails"));
+    }
+    if machine.most_allocations().is_some() && !home.is_running(SUPERVISOR) {
+        found.push(problem("the process that asks Slurm for allocations is not running", "`node up` starts it"));
     }
     let waits = waiting::told(&home, &machine, Role::Worker);
     found.extend(waits.map(|text| warning(text, "wait, or stop these jobs with `node up --now`")));

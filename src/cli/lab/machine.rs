@@ -55,6 +55,9 @@ pub(super) struct Machine {
     pub(super) withholds_variables: bool,
     /// The umask of jobs, taken from the terminal of `up`. `None` in a file from release 0.3.0.
     pub(super) umask: Option<u16>,
+    /// `None` unless it has ever had `--slurm`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) slurm: Option<super::slurm::Site>,
 }
 
 impl Stored for Machine {
@@ -73,6 +76,8 @@ impl Machine {
     /// The nodes that it runs, in the order of their start.
     pub(super) fn nodes(&self) -> &'static [Role] {
         match self.role {
+            Role::Master if self.most_allocations().is_some() => &[Role::Master],
+            Role::Worker if self.most_allocations().is_some() => &[],
             Role::Master => &[Role::Master, Role::Worker],
             Role::Worker => &[Role::Worker],
             Role::Client | Role::Neighbour => &[],
@@ -85,6 +90,15 @@ impl Machine {
         // In the next lab, another circle may have that name.
         worker.remove("trust-circle");
         Machine { worker, ..Machine::default() }
+    }
+
+    /// The value of `--slurm`, if this is a login node.
+    pub(super) fn most_allocations(&self) -> Option<usize> {
+        value(&self.own, "slurm")
+    }
+
+    pub(super) fn worker_option<T: std::str::FromStr>(&self, name: &str) -> Option<T> {
+        value(&self.worker, name)
     }
 
     pub(super) fn wants_autostart(&self) -> bool {

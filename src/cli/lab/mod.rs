@@ -15,6 +15,7 @@
 //!   attendance         who is absent;  backup: what a backup and a restore do for a lab
 //!   reload             new options for a busy worker;  waiting: for which jobs;  health: what `doctor` finds here
 //!   variables          those of jobs;  local_disk: their place if the home directory is on the network
+//!   slurm              a login node, whose workers run in allocations
 //! ```
 //!
 //! Errors are sentences for the user.
@@ -35,6 +36,7 @@ mod options;
 mod reload;
 mod revoked_jobs;
 mod routes;
+pub(super) mod slurm;
 pub(super) mod stored;
 pub(super) mod supervised;
 mod supervisor;

@@ -41,15 +41,20 @@ fn has(command: &Command, name: &str) -> bool {
 }
 
 /// The options that concern the whole machine.
-fn own() -> [Arg; 3] {
+fn own() -> [Arg; 5] {
     let name = Arg::new("name").long("name").value_name("NAME").value_parser(parse_name);
     let data_dir = Arg::new("data_dir").long("data-dir").value_name("DIR").value_parser(crate::cli::path::parser());
     let autostart = Arg::new("autostart").long("autostart").value_name("BOOL");
+    let slurm =
+        Arg::new("slurm").long("slurm").value_name("MOST").value_parser(clap::value_parser!(u16).range(1..=1000));
+    let sbatch = Arg::new("sbatch").long("sbatch").value_name("OPTIONS").allow_hyphen_values(true);
     [
         name.help("Name of this machine [default: its host name]"),
         data_dir
             .help("Directory for jobs and their files [default: that of the credentials; for a worker, a local disk]"),
         autostart.help("Start again after a reboot, by systemd or cron [default: true]"),
+        slurm.help("Run no jobs on this login node, but in up to MOST allocations of Slurm while jobs wait"),
+        sbatch.help("Options of sbatch for each allocation, such as '--partition=short --time=2:00:00 -c 16'"),
     ]
     .map(complete)
 }
@@ -105,6 +110,10 @@ impl FromArgMatches for Given {
 }
 
 impl Given {
+    pub(super) fn concerns_slurm(&self) -> bool {
+        self.0.contains_key("slurm") || self.0.contains_key("sbatch")
+    }
+
     /// Changes these options of a machine. Fails if it runs no node that has one of them.
     pub(super) fn apply(&self, machine: &mut Machine) -> Outcome<()> {
         for name in self.0.get("unset").into_iter().flatten() {
@@ -143,7 +152,7 @@ pub(super) fn check(machine: &Machine) -> Outcome<()> {
     let scratch = tempfile::tempdir()?;
     let secret = scratch.path().join("secret");
     mutirao_auth::Secret::create(&secret)?;
-    for node in machine.nodes() {
+    for node in [Role::Master, Role::Worker].iter().filter(|node| **node <= machine.role) {
         let mut words = vec![node.as_str().to_owned(), format!("--secret-file={}", secret.display())];
         words.extend(machine.chosen(*node));
         words.extend((*node == Role::Worker).then(|| format!("--master={}", crate::cli::node_args::DEFAULT_NODE)));

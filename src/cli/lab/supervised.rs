@@ -3,11 +3,13 @@
 //! A thread follows the files of the lab. It stops the node when that is no longer wanted, and starts a new supervisor
 //! if there is none. A master also answers `POST /lab`, and calls the labs that have invited its own.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
 use mutirao_lab::card::Card;
+use mutirao_lab::contacts::About;
 use mutirao_lab::home::{Home, POLL};
 use mutirao_lab::roster::{Role, Roster};
 use mutirao_lab::{Outcome, admission};
@@ -81,8 +83,21 @@ impl Supervised {
         if self.node == Role::Master {
             let home = self.home.clone();
             let note_contact = super::attendance::serve(home.clone(), &controls)?;
-            controls
-                .serve_lab(move |request| admission::answer(&home, &request.body, &request.revoked, &note_contact))?;
+            let node = controls.clone();
+            controls.serve_lab(move |request| {
+                let served = Cell::new(None);
+                let note = |id: &str, about: &About| {
+                    served.set(Some(id.to_owned()));
+                    note_contact(id, about);
+                };
+                let mut answer = admission::answer(&home, &request.body, &request.revoked, &note)?;
+                if let Some(id) = served.take()
+                    && let Some(backlog) = super::slurm::demand::answer(&home, &id, &request.body, &node)
+                {
+                    answer["slurm"] = backlog;
+                }
+                Ok(answer)
+            })?;
         }
         thread::Builder::new().name("lab".into()).spawn(move || self.follow(&controls)).map(drop)
     }

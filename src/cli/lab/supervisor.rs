@@ -22,7 +22,7 @@ use mutirao_wire::time::Backoff;
 use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System, UpdateKind};
 
 use super::machine::Machine;
-use super::{local_disk, options, supervised, variables, waiting};
+use super::{local_disk, options, slurm, supervised, variables, waiting};
 
 pub(super) const SUPERVISOR: &str = "supervisor";
 
@@ -121,14 +121,14 @@ fn program(home: &Home, machine: &Machine, inherits_variables: bool) -> Outcome<
     Ok(command)
 }
 
-fn log(home: &Home, text: &str) {
+pub(super) fn log(home: &Home, text: &str) {
     let line = format!("{} supervisor: {text}\n", Iso8601(mutirao_os::wall_clock()));
     // On a full disk there is nobody else to tell.
     let _ = append(&home.path("log")).map(|mut file| std::io::Write::write_all(&mut file, line.as_bytes()));
 }
 
 /// Logs the error of a step that is repeated, unless it is the same as the `last` one.
-fn report(home: &Home, last: &mut String, outcome: Outcome<()>) {
+pub(super) fn report(home: &Home, last: &mut String, outcome: Outcome<()>) {
     let text = outcome.err().map(|error| error.to_string()).unwrap_or_default();
     if text != *last && !text.is_empty() {
         log(home, &format!("{text}; trying again"));
@@ -164,6 +164,7 @@ pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
         });
     }
     keep_circles(home.clone());
+    slurm::agent::start(home.clone());
     let mut nodes = [Role::Master, Role::Worker].map(|role| Node::new(role, is_in_foreground));
     let mut last = String::new();
     loop {
@@ -181,6 +182,9 @@ pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
         report(home, &mut last, tended.and(bound_log(home)));
         thread::sleep(POLL);
     }
+    // Allocations outlast a reboot of their login node.
+    let ends_for_good = is_in_foreground || home.load().is_ok_and(|machine: Machine| !machine.is_up);
+    let _turn = ends_for_good.then(|| slurm::release(home).inspect_err(|error| log(home, &error.to_string())));
     stop_nodes(home);
     for child in nodes.iter_mut().filter_map(|node| node.child.as_mut()) {
         child.wait()?;
@@ -287,6 +291,9 @@ impl Node {
     fn tend(&mut self, home: &Home, machine: &Machine) -> Outcome<()> {
         let name = self.role.as_str();
         if !machine.nodes().contains(&self.role) {
+            // The machine may have become a login node.
+            home.remove(&format!("{name}.wanted"));
+            self.child.take_if(|child| matches!(child.try_wait(), Ok(Some(_))));
             return Ok(());
         }
         if let Some(status) = self.child.as_mut().map(Child::try_wait).transpose()?.flatten() {

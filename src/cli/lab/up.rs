@@ -24,7 +24,7 @@ use mutirao_wire::spelling::spelled;
 use super::machine::Machine;
 use super::options::{self, Given};
 use super::supervisor::{self, SUPERVISOR};
-use super::{autostart, local_disk, supervised, usage, variables, waiting};
+use super::{autostart, local_disk, slurm, supervised, usage, variables, waiting};
 use crate::cli::node::run::{Failure, shell_word};
 use crate::cli::node_args::{Named, with_default_port};
 
@@ -54,6 +54,12 @@ pub(crate) struct UpArgs {
     #[arg(long, hide = true)]
     supervise: Option<PathBuf>,
 
+    #[arg(long, hide = true)]
+    allocation: Option<PathBuf>,
+
+    #[arg(long, hide = true, requires = "allocation")]
+    for_master: Option<String>,
+
     /// A new address of a master of this lab, or of a neighbour; it must show the right fingerprint
     #[arg(long, value_name = "HOST:PORT", value_parser = with_default_port)]
     pub(super) master: Vec<Named>,
@@ -66,6 +72,9 @@ pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
     if let Some(dir) = &args.supervise {
         mutirao_os::leave_terminal();
         return supervisor::run(&Home(dir.clone()), false).map(|()| "stopped".to_owned());
+    }
+    if let Some(dir) = &args.allocation {
+        return slurm::allocation::run(&Home(dir.clone()), args.for_master.as_deref().unwrap_or_default());
     }
     let mut change = Change::begin()?;
     super::routes::learn(&change.home, &change.machine, &args.master)?;
@@ -133,7 +142,8 @@ impl Change {
             let port = listen(machine.bind()).map_err(Failure::Start)?.local_addr().port();
             machine.master.insert("port".to_owned(), vec![port.to_string()]);
         }
-        options::check(machine)
+        options::check(machine)?;
+        slurm::prepare(home, machine, given.concerns_slurm())
     }
 
     /// Makes sure that this machine does not act for another one. A running supervisor sees to that itself.
@@ -225,7 +235,7 @@ impl Change {
         if args.now || machine.confines() && !before.confines() && waiting::has_older_worker(home) {
             waiting::hurry(home)?;
         }
-        if machine.nodes().is_empty() {
+        if machine.role < Role::Worker {
             return Ok(format!(
                 "{news}Commands on this machine go to the lab at {}.",
                 machine.masters(home)?.join(", ")
@@ -251,6 +261,7 @@ impl Change {
                 ))?;
             }
         }
+        slurm::confirm(home, machine)?;
         if machine.role == Role::Worker
             && !machine.is_desktop()
             && ["lend-hours", "lend-when"].iter().any(|it| machine.worker.contains_key(*it))
@@ -325,9 +336,12 @@ impl Change {
         let program = ProgramName::typed();
         let word = |name: &str| shell_word(&home.path(name).to_string_lossy());
         let master = machine.masters(home)?.into_iter().next().unwrap_or_default();
+        let in_allocations =
+            machine.most_allocations().map(|most| format!("workers in Slurm's allocations (at most {most})"));
+        let workers = in_allocations.as_deref().unwrap_or("a worker");
         let what = match machine.role {
-            Role::Master => format!("a master on port {} and a worker", machine.bind().port()),
-            _ => format!("a worker for {master}"),
+            Role::Master => format!("a master on port {} and {workers}", machine.bind().port()),
+            _ => format!("{workers} for {master}"),
         };
         let mut text = format!("{} is up, with {what}.\n{survives}\n\n", machine.shown_name());
         let mut given = machine.master.clone();
@@ -400,6 +414,7 @@ pub(super) fn stop(home: &Home, machine: Machine) -> Outcome<()> {
     }
     autostart::remove(home);
     drop(home.wait_for(SUPERVISOR)?);
+    let released = slurm::release(home);
     supervisor::stop_nodes(home);
-    Ok(())
+    released.map(drop)
 }

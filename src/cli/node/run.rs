@@ -26,6 +26,7 @@ use super::options::{Options, RunArgs};
 use super::remote_peers;
 use crate::cli::exit;
 use crate::cli::lab::lifetime;
+use crate::cli::lab::slurm::allocation::Allocated;
 use crate::cli::lab::supervised::Supervised;
 
 /// Why a node could not start, or why it failed.
@@ -87,7 +88,8 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     let in_use =
         |error: Box<dyn std::error::Error>| Failure::Place { text: error.to_string(), code: exit::STATE_IN_USE };
     let (supervised, _claim) = Supervised::claim(is_worker).map_err(in_use)?.unzip();
-    options.setup.protocols.is_lab = supervised.is_some();
+    let allocated = Allocated::find();
+    options.setup.protocols.is_lab = supervised.is_some() || allocated.is_some();
     let tls = trust(&options)?;
     check_services(&options.setup)?;
     let listener = listen(options.setup.config.bind)?;
@@ -117,6 +119,7 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
                     }
                 }
                 supervised.map(|lab| lab.start(node.controls())).transpose()?;
+                allocated.map(|allocation| allocation.start(node.controls())).transpose()?;
                 mqtt.map(|mqtt| mutirao_mqtt::start(mqtt, master, name_lasts, node)).transpose()
             }),
         };

@@ -266,7 +266,8 @@ impl Waits<'_> {
             .or_else(|| self.why_closed(number))
             .or_else(|| self.why_kept_away(number))
             .or_else(|| self.why_no_room(number));
-        let (cause, mut reason) = special.unwrap_or_else(|| self.why_waits(service, method, ahead));
+        let (cause, mut reason) =
+            self.with_prospects(pair, special.unwrap_or_else(|| self.why_waits(service, method, ahead)));
         let mut facts = Facts::from(cause);
         facts.needs_time = Some(self.queue.time_of(pair).limit).filter(|limit| !limit.is_zero());
         if self.may_borrow(cause, service) {

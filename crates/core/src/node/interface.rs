@@ -57,6 +57,8 @@ pub enum CoreInput {
     AddMaster(Box<mutirao_wire::Address>),
     /// From now on this master calls a neighbour at this address with this grant, or with `None` no longer.
     CallNeighbour(Box<(mutirao_wire::Address, Option<Grant>)>),
+    /// A login node would start workers for this master.
+    Announce(Box<super::Announcement>),
     /// The token on this link is revoked. Pass it before the link is closed.
     Revoked(LinkId),
     /// The neighbour with this name is revoked.
@@ -279,6 +281,7 @@ impl Core {
                 self.node.maintenance.hurry(now);
                 self.node.tell_worker(now, |worker, now| worker.hurry(now));
             }
+            CoreInput::Announce(announcement) => self.node.own.hear(*announcement, now),
             CoreInput::ServiceCall(call) => self.node.service_calls(*call, now),
             CoreInput::Process(process, news) => self.node.process_news(process, news, now),
             CoreInput::Files(attempt, news) => self.node.file_news(&attempt, news, now),

@@ -21,11 +21,23 @@ pub(super) struct Own {
     pub(super) protected: bool,
     /// The services that this node itself can run.
     pub(super) offers: Vec<ServiceOffer>,
+    /// What each login node has last announced, and when.
+    pub(super) announcements: Vec<(super::Announcement, Time)>,
 }
 
 impl Own {
     pub(super) fn new(config: Config, identity: Identity, now: Time) -> Own {
-        Own { config, identity, started: now, now, stopped: false, ended: false, protected: false, offers: Vec::new() }
+        Own {
+            config,
+            identity,
+            started: now,
+            now,
+            stopped: false,
+            ended: false,
+            protected: false,
+            offers: Vec::new(),
+            announcements: Vec::new(),
+        }
     }
 
     /// The services of this node and its workers, as announced in heartbeats.

@@ -46,7 +46,7 @@ impl Queue {
     }
 
     /// How many more jobs of a queue may run.
-    pub(super) fn room_in(&self, queue: Option<&QueueName>) -> u64 {
+    pub fn room_in(&self, queue: Option<&QueueName>) -> u64 {
         let running = || self.count_in(queue, JobStatus::Running);
         self.share(queue).limit.map_or(u64::MAX, |limit| limit.saturating_sub(running()))
     }

@@ -33,6 +33,7 @@ pub struct LabRequest {
 pub(crate) type LabRequests = Option<Sender<LabRequest>>;
 
 /// The handle of the other thread.
+#[derive(Clone)]
 pub struct Controls(pub(super) Post);
 
 impl Controls {

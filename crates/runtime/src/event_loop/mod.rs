@@ -29,6 +29,7 @@ mod links;
 pub(crate) mod mailbox;
 mod observers;
 mod poller;
+mod prospects;
 pub(crate) mod reactor;
 mod reading;
 mod reload;

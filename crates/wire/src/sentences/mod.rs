@@ -64,6 +64,7 @@ const DELAYED: &[(&str, Cause)] = &[
 const QUEUED: &[(&str, Cause)] = &[
     ("waits until its start is stored*", Cause::Starting),
     ("waits: a worker is about to get it*", Cause::Starting),
+    ("waits: the login node *", Cause::AwaitsAllocation),
     ("waits: no worker offers *", Cause::NotOffered),
     ("waits: no worker can run it, because those *", Cause::TooOld),
     ("waits: no worker can run it, because none *", Cause::NeedsUnmet),

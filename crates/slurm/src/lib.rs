@@ -1,0 +1,6 @@
+//! When a login node asks Slurm for allocations, and how. `src/cli/lab/slurm` connects this with a lab, and
+//! `docs/slurm.md` is the manual. Errors are sentences for the user.
+
+pub mod commands;
+pub mod options;
+pub mod planner;

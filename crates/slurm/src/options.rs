@@ -1,0 +1,144 @@
+//! Reads the value of `--sbatch`. It refuses what would break "one allocation, one worker", and finds out what it can
+//! about the size of an allocation. Slurm judges all the rest.
+
+use std::time::Duration;
+
+const ONE_WORKER: &str = "an allocation is one worker on one node, and --slurm says how many there may be";
+const OWN_FILES: &str = "allocations keep their output in the directory of the lab, where `node doctor` reads it";
+const OWN_START: &str = "mutirao starts, follows and replaces the allocations itself";
+
+/// Long and short names, each with the reason.
+const REFUSED: [(&str, &str, &str); 13] = [
+    ("array", "-a", ONE_WORKER),
+    ("job-name", "-J", "the name tells these allocations from your other jobs; use --comment"),
+    ("output", "-o", OWN_FILES),
+    ("error", "-e", OWN_FILES),
+    ("chdir", "-D", OWN_FILES),
+    ("wrap", "", OWN_START),
+    ("wait", "-W", OWN_START),
+    ("quiet", "-Q", OWN_START),
+    ("requeue", "", OWN_START),
+    ("test-only", "", OWN_START),
+    ("help", "-h", OWN_START),
+    ("usage", "", OWN_START),
+    ("version", "-V", OWN_START),
+];
+
+/// The words of `--sbatch`.
+#[derive(Clone, Debug, Default)]
+pub struct Options(pub(crate) Vec<String>);
+
+impl Options {
+    /// Splits the text as a shell does. Fails if a quote is open or an option is refused.
+    pub fn parse(text: &str) -> Result<Options, String> {
+        let options = Options(shlex::split(text).ok_or("a quote is not closed")?);
+        for (long, short, reason) in REFUSED {
+            // sbatch also takes the beginning of a name.
+            if (2..=long.len()).any(|length| options.value(&long[..length], short).is_some()) {
+                return Err(format!("leave out --{long}: {reason}"));
+            }
+        }
+        let has_more_nodes = options.value("nodes", "-N").is_some_and(|count| !["1", "1-1"].contains(&count));
+        if has_more_nodes || options.0.iter().any(|word| word == ":") {
+            return Err(format!("expected --nodes=1: {ONE_WORKER}"));
+        }
+        if options.cluster().is_some_and(|name| name.contains(',') || name == "all") {
+            return Err("expected only one name in --clusters".to_owned());
+        }
+        Ok(options)
+    }
+
+    /// The last value of an option. `short` is empty if it has no such name.
+    fn value(&self, long: &str, short: &str) -> Option<&str> {
+        self.0.iter().enumerate().rev().find_map(|(index, word)| {
+            let next = self.0.get(index + 1).map_or("", String::as_str);
+            if let Some(option) = word.strip_prefix("--") {
+                let (name, value) = option.split_once('=').unwrap_or((option, next));
+                return (name == long).then_some(value);
+            }
+            let attached = word.strip_prefix(short)?;
+            (!short.is_empty()).then_some(if attached.is_empty() { next } else { attached })
+        })
+    }
+
+    /// The cluster, unless it is that of the login node.
+    pub fn cluster(&self) -> Option<&str> {
+        self.value("clusters", "-M").or(self.value("cluster", ""))
+    }
+
+    /// The cores of an allocation, if the options settle that.
+    pub fn cores(&self) -> Option<u32> {
+        if self.value("exclusive", "").or(self.value("mincpus", "")).is_some() {
+            return None;
+        }
+        let tasks = self.value("ntasks", "-n").or(self.value("ntasks-per-node", "")).unwrap_or("1");
+        self.value("cpus-per-task", "-c")?.parse::<u32>().ok()?.checked_mul(tasks.parse().ok()?)
+    }
+
+    /// Its memory in bytes, if the options settle that.
+    pub fn memory(&self) -> Option<u64> {
+        match self.value("mem", "") {
+            Some(size) => bytes(size),
+            None => bytes(self.value("mem-per-cpu", "")?)?.checked_mul(self.cores()?.into()),
+        }
+    }
+
+    /// Whether it may have GPUs.
+    pub fn may_have_gpus(&self) -> bool {
+        self.0.iter().any(|word| word.contains("gpu")) || self.value("exclusive", "-G").is_some()
+    }
+
+    /// Its time limit, if the options have one.
+    pub fn time(&self) -> Option<Duration> {
+        time_limit(self.value("time", "-t")?)
+    }
+}
+
+/// `None` also for 0, which means all memory of the node.
+fn bytes(size: &str) -> Option<u64> {
+    let digits = size.trim_end_matches(char::is_alphabetic);
+    let unit = size[digits.len()..].chars().next().unwrap_or('M').to_ascii_uppercase();
+    digits.parse::<u64>().ok()?.checked_mul(1024 << (10 * "KMGT".find(unit)?)).filter(|bytes| *bytes > 0)
+}
+
+/// Reads a time limit in any of Slurm's forms, and rounds it up to minutes as Slurm does. `None` if there is no limit.
+pub(crate) fn time_limit(text: &str) -> Option<Duration> {
+    let units: &[u64] = match (text.contains('-'), text.matches(':').count()) {
+        (true, _) => &[86_400, 3600, 60, 1],
+        (false, 2) => &[3600, 60, 1],
+        (false, _) => &[60, 1],
+    };
+    let parts = text.split(['-', ':']).zip(units).map(|(part, unit)| Some(u64::from(part.parse::<u32>().ok()?) * unit));
+    let seconds = parts.sum::<Option<u64>>()?;
+    (seconds > 0).then(|| Duration::from_secs(seconds.next_multiple_of(60)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_and_times_are_read_in_all_their_forms() {
+        for (text, cores, megabytes, minutes) in [
+            ("-p short --comment 'a b' --wait-all-nodes=1", None, None, None),
+            ("-c4 -n 2 --mem-per-cpu=1G -t 90", Some(8), Some(8192), Some(90)),
+            ("--cpus-per-task 2 --mem 500 --time=1 --time=2:00:00", Some(2), Some(500), Some(120)),
+            ("-c 2 --exclusive --mem=0 -N1 --time=1-1", None, None, Some(1500)),
+            ("--mem=2gb --time=1:30 --export=NONE", None, Some(2048), Some(2)),
+            ("--time=UNLIMITED", None, None, None),
+        ] {
+            let options = Options::parse(text).unwrap();
+            assert_eq!(options.cores(), cores, "{text}");
+            assert_eq!(options.memory().map(|bytes| bytes >> 20), megabytes, "{text}");
+            assert_eq!(options.time().map(|time| time.as_secs() / 60), minutes, "{text}");
+        }
+    }
+
+    #[test]
+    fn options_that_would_hide_or_multiply_allocations_are_refused() {
+        for text in ["-N2", "--nodes 1-4", "--arr=1-9", "-a 1-2", "-Jx", "--output=x", "-W", "-c1 : -c2", "-M a,b", "'"]
+        {
+            assert!(Options::parse(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! The supervisor's thread on a login node. It tells the [`Planner`] what the masters and Slurm say, carries out its
+//! actions, and learns what an allocation offers.
+
+use std::fs::File;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use mutirao_cli_support::option_types::Span;
+use mutirao_core::Prospect;
+use mutirao_lab::Outcome;
+use mutirao_lab::contacts::{About, VERSION};
+use mutirao_lab::home::Home;
+use mutirao_lab::roster::Role;
+use mutirao_slurm::commands::{Slurm, end_of, last_words};
+use mutirao_slurm::options::Options;
+use mutirao_slurm::planner::{Action, Census, Id, Input, Listed, Phase, Planner};
+use mutirao_wire::MAX_SLOTS;
+use mutirao_wire::needs::{MAX_COUNT, MAX_MEMORY};
+use mutirao_wire::time::Time;
+use mutirao_wire::time_left::time_for_jobs;
+
+use super::allocation::{END, OUTPUT, RETIRE, file_of, worker_name};
+use super::demand::{Backlogs, Masters, Question, Silence, TOO_OLD};
+use super::{Site, State, TURN, cancel_all, directory, sbatch_text};
+use crate::cli::lab::machine::Machine;
+use crate::cli::lab::options;
+use crate::cli::lab::supervisor::{log, report};
+use crate::cli::node::run::shell_word;
+
+/// The time between two steps.
+const STEP: Duration = Duration::from_secs(1);
+const STEP_AFTER_ERROR: Duration = Duration::from_secs(15);
+
+pub(super) const WAITS: &str = "has to get an allocation from Slurm";
+
+struct Agent {
+    home: Home,
+    /// The options that the planner knows.
+    machine: Machine,
+    began: Instant,
+    planner: Planner,
+    state: State,
+    masters: Masters,
+    /// The id of the master with the most waiting jobs. The next worker goes there.
+    busiest: String,
+    /// Why Slurm lets an allocation wait.
+    reason: Option<String>,
+}
+
+/// Starts the thread, which ends with the process.
+pub(in crate::cli::lab) fn start(home: Home) {
+    thread::spawn(move || {
+        let mut agent = None;
+        let mut last_error = String::new();
+        loop {
+            report(&home, &mut last_error, step(&home, &mut agent));
+            thread::sleep(if last_error.is_empty() { STEP } else { STEP_AFTER_ERROR });
+        }
+    });
+}
+
+/// Does what is due, which is nothing on a machine that never had `--slurm`. After an error, the next step starts from
+/// what is stored.
+fn step(home: &Home, kept: &mut Option<Agent>) -> Outcome<()> {
+    if home.load::<Machine>()?.slurm.is_none() {
+        return Ok(());
+    }
+    let _turn = home.wait_for(TURN)?;
+    let machine: Machine = home.load()?;
+    let (Some(site), true) = (&machine.slurm, machine.is_up) else { return Ok(()) };
+    let mut agent = kept.take().map_or_else(|| Agent::new(home), Ok)?;
+    if machine != agent.machine {
+        agent.configure(&machine, site)?;
+    }
+    if machine.most_allocations().is_some() || !agent.planner.holdings().is_empty() {
+        agent.step(site)?;
+    }
+    *kept = Some(agent);
+    Ok(())
+}
+
+impl Agent {
+    fn new(home: &Home) -> Outcome<Agent> {
+        let state: State = directory(home).load()?;
+        Ok(Agent {
+            home: home.clone(),
+            machine: Machine::default(),
+            began: Instant::now(),
+            planner: Planner::new(state.holdings.clone()),
+            state,
+            masters: Masters::default(),
+            busiest: String::new(),
+            reason: None,
+        })
+    }
+
+    fn now(&self) -> Time {
+        Time::ZERO + self.began.elapsed()
+    }
+
+    fn tell(&mut self, input: Input) {
+        self.planner.handle(input, self.now());
+    }
+
+    fn configure(&mut self, machine: &Machine, site: &Site) -> Outcome<()> {
+        let revision = machine.revision(&self.home, Role::Worker)? + sbatch_text(machine);
+        let has_new_options = revision != self.state.revision;
+        if has_new_options || site.edits != self.state.edits {
+            self.state =
+                State { revision, edits: site.edits, prospect: guess(&self.home, machine, site)?, ..State::default() };
+        }
+        self.machine = machine.clone();
+        self.tell(Input::Configured { most: machine.most_allocations().unwrap_or(0), has_new_options });
+        Ok(())
+    }
+
+    fn step(&mut self, site: &Site) -> Outcome<()> {
+        let question = self.question();
+        let answers = self.masters.ask(&self.home, &self.machine, &question)?;
+        match &answers {
+            Ok(backlogs) => self.count(backlogs),
+            Err(Silence::Revoked) => {
+                cancel_all(&self.home, site)?;
+                Err("slurm: the lab has revoked this machine, so it has no allocations")?;
+            }
+            Err(_) => {}
+        }
+        let slurm = site.commands(&self.home)?;
+        loop {
+            let action = self.planner.next_action(self.now());
+            self.state.holdings = self.planner.holdings().clone();
+            directory(&self.home).save(&self.state)?;
+            let Some(action) = action else { break };
+            if let Err(error) = self.carry_out(action, &slurm) {
+                log(&self.home, &format!("slurm: {error}"));
+            }
+        }
+        let trouble = if matches!(answers, Err(Silence::TooOld)) { Some(TOO_OLD) } else { self.planner.trouble() };
+        publish(&self.home, trouble)
+    }
+
+    fn question(&self) -> Question {
+        let allocations = &self.planner.holdings().allocations;
+        let news = match (self.planner.trouble(), &self.reason) {
+            (Some(trouble), _) => format!("pauses between its requests to Slurm, because {trouble}"),
+            (None, Some(reason)) => format!("{WAITS} ({reason})"),
+            (None, None) => WAITS.to_owned(),
+        };
+        let workers = allocations.keys().map(|id| worker_name(&self.machine, *id)).collect();
+        let prospect =
+            if self.machine.most_allocations().is_some() { self.state.prospect.clone() } else { Prospect::default() };
+        Question { prospect, news, workers }
+    }
+
+    fn count(&mut self, backlogs: &Backlogs) {
+        let mut census = Census::default();
+        for backlog in backlogs.values() {
+            census.jobs = census.jobs.saturating_add(backlog.jobs);
+            census.wanted = census.wanted.saturating_add(backlog.wanted);
+            for (id, held) in self.planner.holdings().allocations.iter() {
+                let Some(worker) = backlog.workers.get(&worker_name(&self.machine, *id)) else { continue };
+                census.workers.insert(*id, worker.has_worked);
+                if !held.is_unwanted {
+                    self.state.prospect.learn(&worker.offers);
+                }
+            }
+        }
+        if let Some((id, _)) = backlogs.iter().max_by_key(|(_, backlog)| backlog.jobs) {
+            self.busiest.clone_from(id);
+        }
+        self.tell(Input::Census(census));
+    }
+
+    fn carry_out(&mut self, action: Action, slurm: &Slurm) -> Outcome<()> {
+        match action {
+            Action::Submit => {
+                let [program, home] =
+                    [&self.machine.program, &self.home.0].map(|path| shell_word(&path.to_string_lossy()));
+                let line = format!("exec {program} up --allocation={home} --for-master={}", shell_word(&self.busiest));
+                let submitted =
+                    Options::parse(sbatch_text(&self.machine)).and_then(|options| slurm.submit(&options, &line));
+                if let Ok(id) = submitted {
+                    log(&self.home, &format!("slurm: allocation {id} is requested"));
+                }
+                self.tell(Input::Submitted(submitted));
+            }
+            Action::List => {
+                let listing = slurm.list();
+                self.learn_from(listing.as_deref().unwrap_or_default());
+                self.tell(Input::Listed(listing));
+            }
+            Action::Examine(id) => self.tell(Input::Examined(id, self.examine(id))),
+            Action::Withdraw(id) => slurm.cancel(&["--state=PENDING", &id.to_string()])?,
+            Action::Cancel(id) => slurm.cancel(&[&id.to_string()])?,
+            Action::Retire(id) => directory(&self.home).write(&file_of(id, RETIRE), "\n")?,
+        }
+        Ok(())
+    }
+
+    fn learn_from(&mut self, rows: &[Listed]) {
+        let waiting = rows.iter().find(|row| row.phase == Phase::Waiting && row.reason != "None");
+        self.reason = waiting.map(|row| row.reason.clone());
+        let allocations = &self.planner.holdings().allocations;
+        let current = rows.iter().filter(|row| allocations.get(&row.id).is_some_and(|held| !held.is_unwanted));
+        if let Some(time) = current.filter_map(|row| row.time).max() {
+            self.state.prospect.seconds.get_or_insert(time_for_jobs(time).as_secs());
+        }
+    }
+
+    fn examine(&self, id: Id) -> Result<bool, String> {
+        let dir = directory(&self.home);
+        let has_worked = dir.read(&file_of(id, END)).ok().and_then(|text| text.parse().ok());
+        let output = dir.path(&file_of(id, OUTPUT));
+        let outcome = has_worked.ok_or_else(|| match File::open(&output).and_then(|mut file| end_of(&mut file)) {
+            Ok(text) if text.is_empty() => "it has printed nothing".to_owned(),
+            Ok(text) => last_words(&text),
+            Err(_) => format!("it was cancelled before its start, or its node cannot write to {}", dir.0.display()),
+        });
+        // One that never started has no output.
+        let _: std::io::Result<()> =
+            std::fs::rename(output, dir.path(if outcome.is_ok() { "last.out" } else { "failed.out" }));
+        [END, RETIRE].into_iter().for_each(|kind| dir.remove(&file_of(id, kind)));
+        outcome
+    }
+}
+
+/// Stores what this machine tells `doctor`, here and through the masters.
+pub(super) fn publish(home: &Home, trouble: Option<&str>) -> Outcome<()> {
+    if home.load::<Machine>()?.most_allocations().is_none() {
+        return Ok(());
+    }
+    let trouble = trouble.map(str::to_owned);
+    if let Some(text) = &trouble
+        && trouble != About::of(home).trouble
+    {
+        log(home, &format!("slurm: {text}"));
+    }
+    home.save(&About { version: VERSION.to_owned(), slurm: true, trouble, ..About::default() })
+}
+
+/// What the options say about an allocation. Where they say nothing, any job may fit, and the first worker settles it.
+pub(super) fn guess(home: &Home, machine: &Machine, site: &Site) -> Outcome<Prospect> {
+    let sbatch = Options::parse(sbatch_text(machine))?;
+    let setup = options::resolve(Role::Worker, machine.arguments(home, Role::Worker)?)?.setup;
+    let stock = &setup.protocols.stock;
+    let mut named = Prospect::names_in(stock);
+    if sbatch.may_have_gpus() || site.variables.keys().any(|name| name.starts_with("SBATCH_G")) {
+        named.push(format!("gpu={MAX_COUNT}"));
+    }
+    let built_in = setup.services.services.iter().map(|service| service.offer().name.to_string());
+    let end_after = machine.worker_option::<Span>("end-after").map(|span| span.0);
+    Ok(Prospect {
+        slots: machine.worker_option("slots").or(sbatch.cores()).unwrap_or(MAX_SLOTS),
+        memory: if stock.memory > 0 { stock.memory } else { sbatch.memory().unwrap_or(MAX_MEMORY) },
+        named,
+        services: setup.services.directory.is_none().then(|| built_in.collect()),
+        seconds: end_after.into_iter().chain(sbatch.time()).min().map(|time| time_for_jobs(time).as_secs()),
+        is_known: false,
+    })
+}

@@ -1,0 +1,269 @@
+//! What runs in an allocation: a process that finds the masters, starts a worker on the local disk, and cleans up after
+//! it. It exchanges files with the login node, and passes that one's wishes on to a thread of the worker.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus};
+use std::time::{Duration, Instant};
+use std::{env, io, thread};
+
+use crossbeam_channel::Receiver;
+use mutirao_cli_support::interrupts::interrupts;
+use mutirao_lab::admission::Request;
+use mutirao_lab::card::Card;
+use mutirao_lab::contacts::About;
+use mutirao_lab::home::{Home, POLL, host_name};
+use mutirao_lab::roster::Role;
+use mutirao_lab::routes::Aliases;
+use mutirao_lab::{CredentialError, Outcome};
+use mutirao_runtime::inside::Controls;
+use mutirao_slurm::planner::Id;
+
+use super::demand::card_of;
+use super::{Site, directory};
+use crate::cli::admin::protection::worker_options;
+use crate::cli::lab::machine::Machine;
+use crate::cli::lab::options::lists;
+
+/// Tells a worker its directory.
+const VARIABLE: &str = "MUTIRAO_ALLOCATION";
+
+pub(super) const OUTPUT: &str = "out";
+/// The worker has ended without a fault. The file says whether it was seen with a job.
+pub(super) const END: &str = "end";
+/// The worker is to end after its jobs.
+pub(super) const RETIRE: &str = "retire";
+
+/// Files in the worker's directory: it is to end now, a master has accepted it, it has had a job.
+const STOP: &str = "stop";
+const READY: &str = "ready";
+const WORKED: &str = "worked";
+
+const DEFAULTS: [(&str, &str); 2] = [("end-when-idle", "5m"), ("lend-slots", "0")];
+
+/// The values that these variables have on the login node would be wrong on a compute node.
+const OF_NODE: &str = "TMPDIR CUDA_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES HIP_VISIBLE_DEVICES";
+
+/// Long enough for a master to restart.
+const REACH_WITHIN: Duration = Duration::from_secs(10);
+
+/// The time between two looks at the shared disk.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+
+/// The name of a file in the login node's directory.
+pub(super) fn file_of(id: Id, kind: &str) -> String {
+    format!("{id}.{kind}")
+}
+
+pub(super) fn worker_name(machine: &Machine, id: Id) -> String {
+    format!("{:.40}-slurm-{id}", machine.name)
+}
+
+/// Runs until the worker has ended. `home` is that of the login node, and `master` the id of the preferred one.
+pub(in crate::cli::lab) fn run(home: &Home, master: &str) -> Outcome<String> {
+    let id: Id = env::var("SLURM_JOB_ID").map_err(|_| "SLURM_JOB_ID is not set")?.parse()?;
+    let machine: Machine = home.load()?;
+    let site = machine.slurm.as_ref().ok_or_else(|| format!("{} does not see {}", host_name(), home.0.display()))?;
+    if !machine.is_up || machine.most_allocations().is_none() {
+        return Ok("the login node no longer wants workers".to_owned());
+    }
+    let card = find_masters(home, &machine)?;
+    let signals = interrupts(true)?;
+    let scratch = Scratch::create(&machine, site)?;
+    let local = &scratch.dir;
+    local.save(&Card { key: String::new(), ..card.clone() })?;
+    let mut command = worker_command(home, &machine, site, id)?;
+    command.args(card.addresses(master).iter().map(|address| format!("--master={address}")));
+    command.arg("--data-dir").arg(local.path("state")).env(VARIABLE, &local.0);
+    let status = attend(command.spawn()?, &signals, local, || {
+        let must_stop = |now: Machine| !now.is_up || now.confines() && !machine.confines();
+        if home.load().is_ok_and(must_stop) {
+            return Some(STOP);
+        }
+        directory(home).path(&file_of(id, RETIRE)).exists().then_some(RETIRE)
+    })?;
+    if !status.success() && !local.path(STOP).exists() {
+        Err(format!("the worker on {} has ended ({status})", host_name()))?;
+    }
+    if !local.path(READY).exists() {
+        Err(format!("no master has accepted the worker on {}", host_name()))?;
+    }
+    directory(home).write(&file_of(id, END), &local.path(WORKED).exists().to_string())?;
+    Ok("the worker has ended".to_owned())
+}
+
+/// The login node's card, with the routes that work from here.
+fn find_masters(home: &Home, machine: &Machine) -> Outcome<Card> {
+    let began = Instant::now();
+    let request = Request { about: About::of(home), ..Request::default() };
+    loop {
+        let mut card = card_of(home, machine)?;
+        let mut last_error = CredentialError::Unreached("none is known".to_owned());
+        for id in card.masters.clone().keys() {
+            if let Err(error) = card.ask(Some(id), &request) {
+                card.routes.remove(id);
+                last_error = error;
+            }
+        }
+        if !card.routes.is_empty() {
+            return Ok(card);
+        }
+        if began.elapsed() > REACH_WITHIN {
+            Err(format!("{} cannot reach a master: {last_error}", host_name()))?;
+        }
+        thread::sleep(LOOK_EVERY);
+    }
+}
+
+fn worker_command(home: &Home, machine: &Machine, site: &Site, id: Id) -> Outcome<Command> {
+    let mut own = machine.clone();
+    own.worker.insert("name".to_owned(), vec![worker_name(machine, id)]);
+    // Several allocations may share a node.
+    own.worker.remove("port");
+    for (option, default) in DEFAULTS {
+        own.worker.entry(option.to_owned()).or_insert(vec![default.to_owned()]);
+    }
+    own.environment.retain(|name, _| !lists(OF_NODE, name) || machine.named_variables.contains(name));
+    // The worker asks Slurm about its allocation, whose module may have been loaded after the first `up`.
+    if let Some((path, of_slurm)) = own.environment.get_mut("PATH").zip(site.variables.get("PATH"))
+        && path != of_slurm
+    {
+        *path += &format!(":{of_slurm}");
+    }
+    let mut command = Command::new(env::current_exe()?);
+    command.arg("worker").args(own.chosen(Role::Worker));
+    for (option, path) in worker_options(|name| home.path(name).display().to_string()) {
+        command.arg(format!("--{option}={path}"));
+    }
+    command
+        .envs(own.environment.iter())
+        .current_dir(env::home_dir().filter(|dir| dir.is_dir()).unwrap_or_else(env::temp_dir));
+    if let Some(mask) = machine.umask {
+        mutirao_os::set_umask(mask);
+    }
+    Ok(command)
+}
+
+/// Waits for the worker, and meanwhile creates the files that `wish` names.
+fn attend(
+    mut worker: Child,
+    signals: &Receiver<()>,
+    local: &Home,
+    wish: impl Fn() -> Option<&'static str>,
+) -> io::Result<ExitStatus> {
+    let mut looked_at = Instant::now();
+    loop {
+        thread::sleep(POLL);
+        if signals.try_recv().is_ok() {
+            mark(local, STOP);
+        }
+        if let Some(status) = worker.try_wait()? {
+            return Ok(status);
+        }
+        if looked_at.elapsed() >= LOOK_EVERY {
+            looked_at = Instant::now();
+            wish().into_iter().for_each(|name| mark(local, name));
+        }
+    }
+}
+
+/// A full disk must not end the jobs, so an error is ignored.
+fn mark(local: &Home, name: &str) {
+    let _: io::Result<File> = File::create_new(local.path(name));
+}
+
+/// The worker's directory, which is removed when this is dropped.
+struct Scratch {
+    dir: Home,
+    _claim: File,
+}
+
+impl Scratch {
+    /// Also removes what killed allocations have left on this node.
+    fn create(machine: &Machine, site: &Site) -> Outcome<Scratch> {
+        let is_local = |dir: &PathBuf| dir.is_dir() && !mutirao_os::is_on_network(dir);
+        let of_job = ["SLURM_TMPDIR", "TMPDIR"].into_iter().filter_map(env::var_os).map(PathBuf::from).find(is_local);
+        // On a master, the option names the place of its queue.
+        let chosen = if machine.role == Role::Worker { machine.own.get("data-dir") } else { None };
+        let chosen = chosen.and_then(|values| values.last()).map(PathBuf::from);
+        let base = chosen.or(of_job).or_else(mutirao_os::local_directory).unwrap_or_else(env::temp_dir);
+        let prefix = format!("{}-{}.", site.job_name, host_name());
+        let dir = Home(base.join(format!("{prefix}{}", &mutirao_auth::nonce()[..12])));
+        dir.create()?;
+        let scratch = Scratch { _claim: dir.claim("allocation")?, dir };
+        for entry in fs::read_dir(&base).into_iter().flatten().flatten() {
+            let other = Home(entry.path());
+            let is_ours =
+                entry.file_name().to_string_lossy().starts_with(&prefix) && have_one_owner(&other.0, &scratch.dir.0);
+            // One without a card may be about to take its lock.
+            if is_ours && other.path("card.json").exists() && !other.is_running("allocation") {
+                remove(&other.0);
+            }
+        }
+        Ok(scratch)
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        remove(&self.dir.0);
+    }
+}
+
+#[cfg(unix)]
+fn have_one_owner(one: &Path, other: &Path) -> bool {
+    let owner = |path: &Path| fs::symlink_metadata(path).ok().map(|file| std::os::unix::fs::MetadataExt::uid(&file));
+    owner(one) == owner(other)
+}
+
+#[cfg(not(unix))]
+fn have_one_owner(_one: &Path, _other: &Path) -> bool {
+    false
+}
+
+fn remove(dir: &Path) {
+    if let Err(error) = mutirao_os::remove_all(dir) {
+        eprintln!("warning: cannot remove {}: {error}", dir.display());
+    }
+}
+
+/// The worker's side.
+pub(crate) struct Allocated(Home);
+
+impl Allocated {
+    /// `None` unless [`run`] has started this process. A node that one of its jobs starts has another directory.
+    pub(crate) fn find() -> Option<Allocated> {
+        let local = Home(env::var_os(VARIABLE)?.into());
+        env::args_os().any(|word| local.path("state") == word).then_some(Allocated(local))
+    }
+
+    /// Starts a thread, which ends with the process.
+    pub(crate) fn start(self, controls: Controls) -> io::Result<()> {
+        let card: Card = self.0.load().map_err(|error| io::Error::other(error.to_string()))?;
+        let mut aliases = Aliases::default();
+        aliases.add_announced(&card);
+        mutirao_transport::routes::set(aliases.follow(&[card]));
+        thread::Builder::new().name("allocation".into()).spawn(move || self.follow(&controls)).map(drop)
+    }
+
+    fn follow(&self, controls: &Controls) {
+        let local = &self.0;
+        while !local.path(STOP).exists() && local.is_running("allocation") {
+            if controls.is_ready() {
+                mark(local, READY);
+            }
+            let retires = local.path(RETIRE).exists();
+            if retires {
+                controls.set_closed(true);
+            }
+            if !controls.held_attempts().is_empty() {
+                mark(local, WORKED);
+            } else if retires {
+                break;
+            }
+            thread::sleep(POLL);
+        }
+        controls.hurry();
+        controls.stop();
+    }
+}
