@@ -397,9 +397,10 @@ impl Worker {
             if !self.jobs.is_idle() {
                 let running = self.jobs.running();
                 let within = Seconds(self.grace);
+                let hint = if self.is_ending() { "" } else { "; a second signal ends them at once" };
                 self.out.log(
                     LogLevel::Info,
-                    format!("draining: {running} jobs are still running and have {within} s to finish; a second signal ends them at once"),
+                    format!("draining: {running} jobs are still running and have {within} s to finish{hint}"),
                 );
                 self.refresh(now);
             }

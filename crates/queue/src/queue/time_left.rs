@@ -15,8 +15,8 @@ use super::setbacks::Others;
 use super::state_machine::{Failure, Queue};
 
 /// What the user of a job is told when no worker with an end will start it.
-pub const AFTER_OUTLASTING: &str = "it has outlasted two allocations, and is not started in a third. Let it save a \
-    --checkpoint, split it, or submit it again when workers have more time";
+pub const AFTER_OUTLASTING: &str = "it has outlasted two allocations, and is not started in a third. Let it save its \
+    progress in a --checkpoint, split it, or submit it again when workers have more time";
 
 impl Job {
     fn cut_short(&self) -> Option<CutShort> {
@@ -62,7 +62,9 @@ impl Queue {
     /// Buries the job of this attempt if it needs a worker without an end, and there is none to wait for.
     pub fn bury_if_too_long(&mut self, attempt: &Attempt, others: &Others, now: Time) {
         let Some(number) = self.number(&attempt.job_id) else { return };
-        let is_too_long = |job: &Job| job.state == State::Queued && self.time_of(job.pair).is_endless;
+        // A last checkpoint may still be on its way.
+        let is_too_long =
+            |job: &Job| !job.has_checkpoint() && job.state == State::Queued && self.time_of(job.pair).is_endless;
         if self.table.get(number).is_some_and(is_too_long) && others.own.is_empty() && !others.may_borrow {
             // Whoever retries it may have got longer allocations.
             self.set_cuts(number, None, now);
