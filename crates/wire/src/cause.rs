@@ -126,8 +126,6 @@ declare! {
         pub help: Vec<Cause> = "HELP" as Sparse,
         /// `EXACT_CAUSE`: the real code, where `CAUSE` must be one that earlier releases know.
         pub exact: Option<Cause> = "EXACT_CAUSE",
-        /// `NEEDS_TIME_MS`, of a job that waits for a worker: how much time that must have left for its time limit.
-        pub needs_time: Option<std::time::Duration> = "NEEDS_TIME_MS",
     }
 }
 

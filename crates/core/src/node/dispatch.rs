@@ -269,7 +269,6 @@ impl Waits<'_> {
         let (cause, mut reason) =
             self.with_prospects(pair, special.unwrap_or_else(|| self.why_waits(service, method, ahead)));
         let mut facts = Facts::from(cause);
-        facts.needs_time = Some(self.queue.time_of(pair).limit).filter(|limit| !limit.is_zero());
         if self.may_borrow(cause, service) {
             facts.help.push(Cause::MayBorrow);
         }

@@ -31,7 +31,7 @@ fn only_a_stated_limit_counts_and_it_has_its_own_lane() {
     let default = harness.queue.config.job_timeout;
     let jobs = [Some(default), None, Some(MAX_JOB_TIME)].map(|timeout| harness.submit(Submit { timeout, ..job("a") }));
     assert_eq!(jobs.map(|number| harness.need(number).limit), [default, Duration::ZERO, Duration::ZERO]);
-    assert_eq!(harness.next(), jobs[..2]);
+    assert_eq!(harness.next(), jobs);
 }
 
 #[test]
