@@ -42,7 +42,7 @@ fn login_node() -> Account {
 }
 
 #[test]
-fn a_login_node_runs_jobs_in_allocations_until_it_is_revoked() {
+fn a_login_node_runs_jobs_in_allocations_after_a_crash_and_until_it_is_revoked() {
     let alpha = lab("alpha");
     let login = login_node();
     let join = format!("{} --name login --slurm 1 --has far --env KEY=hidden", alpha.invite(""));
@@ -50,6 +50,8 @@ fn a_login_node_runs_jobs_in_allocations_until_it_is_revoked() {
     login.fails(&format!("{join} --sbatch '-N 2'"), "--nodes=1");
     login.ok(&join);
     assert_eq!(login.process("worker"), None);
+    login.until("test -e .local/state/mutirao/lab/standby.lock");
+    login.ok(&format!("kill -9 {}", login.process("up").unwrap()));
     assert_eq!(alpha.ok("node submit --wait --needs far -- sh -c 'echo $KEY'"), "hidden");
     alpha.until("node member ls >members; grep login-slurm- members; ! grep ABSENT members");
     login.ok("! grep -F -e hidden -f .local/state/mutirao/lab/token stored");
@@ -80,7 +82,7 @@ fn doctor_quotes_a_failed_allocation_and_down_needs_no_supervisor() {
     login.ok(&format!("touch broken; {} --slurm 1 --has far", alpha.invite("")));
     alpha.ok("node submit --needs far -- true");
     alpha.until("node doctor | grep 'has failed: no such module'");
-    login.ok("rm broken; touch full; node up");
+    login.ok("touch full; rm broken; node up");
     login.until("grep PENDING queue/*");
     login.ok(&format!("kill -9 {}; node down; {NONE_IS_LEFT}", login.process("up").unwrap()));
 }

@@ -95,7 +95,9 @@ impl Account {
     pub(crate) fn process(&self, command: &str) -> Option<String> {
         let is_it = |id: &String| {
             let line = fs::read_to_string(format!("/proc/{id}/cmdline")).unwrap_or_default();
-            line.split('\0').nth(1) == Some(command) && line.contains(self.home.path().to_str().unwrap())
+            line.split('\0').nth(1) == Some(command)
+                && !line.contains("--stand-by")
+                && line.contains(self.home.path().to_str().unwrap())
         };
         fs::read_dir("/proc").unwrap().flatten().filter_map(|entry| entry.file_name().into_string().ok()).find(is_it)
     }

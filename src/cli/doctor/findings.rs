@@ -96,6 +96,7 @@ pub(super) fn lab(lab: &Attendance) -> Vec<(&'static str, Finding)> {
         }
         if let Some(trouble) = member.trouble.as_ref()
             && member.is_machine()
+            && !member.absent
         {
             found.push(("slurm", slurm(&member.name, trouble)));
         }

@@ -106,7 +106,7 @@ fn executable(home: &Home, machine: &Machine) -> PathBuf {
 }
 
 /// This program, writing to the log. It gets no option from a variable, so it is the same after a reboot.
-fn program(home: &Home, machine: &Machine, inherits_variables: bool) -> Outcome<Command> {
+pub(super) fn program(home: &Home, machine: &Machine, inherits_variables: bool) -> Outcome<Command> {
     let mut command = Command::new(executable(home, machine));
     variables::give(&mut command, machine, inherits_variables);
     for arg in [Role::Master, Role::Worker].map(options::definitions).iter().flat_map(clap::Command::get_arguments) {
@@ -165,6 +165,7 @@ pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
     }
     keep_circles(home.clone());
     slurm::agent::start(home.clone());
+    let mut standby = None;
     let mut nodes = [Role::Master, Role::Worker].map(|role| Node::new(role, is_in_foreground));
     let mut last = String::new();
     loop {
@@ -177,7 +178,9 @@ pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
         }
         let tended = match home.load::<Machine>() {
             Ok(machine) if !machine.is_up || super::lifetime::is_over(home, &machine) => break,
-            machine => machine.and_then(|machine| tend(home, &machine, &mut nodes)),
+            machine => machine.and_then(|machine| {
+                tend(home, &machine, &mut nodes).and(slurm::standby::tend(home, &machine, &mut standby))
+            }),
         };
         report(home, &mut last, tended.and(bound_log(home)));
         thread::sleep(POLL);
@@ -222,7 +225,7 @@ fn tend(home: &Home, machine: &Machine, nodes: &mut [Node]) -> Outcome<()> {
 
 /// Stops the nodes and waits for them. The master is last, so that it gets the last results.
 pub(super) fn stop_nodes(home: &Home) {
-    for node in ["worker", "master"] {
+    for node in [slurm::standby::NAME, "worker", "master"] {
         home.remove(&format!("{node}.wanted"));
         while home.is_running(node) {
             thread::sleep(POLL / 4);

@@ -55,6 +55,9 @@ pub(crate) struct UpArgs {
     supervise: Option<PathBuf>,
 
     #[arg(long, hide = true)]
+    stand_by: Option<PathBuf>,
+
+    #[arg(long, hide = true)]
     allocation: Option<PathBuf>,
 
     #[arg(long, hide = true, requires = "allocation")]
@@ -72,6 +75,9 @@ pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
     if let Some(dir) = &args.supervise {
         mutirao_os::leave_terminal();
         return supervisor::run(&Home(dir.clone()), false).map(|()| "stopped".to_owned());
+    }
+    if let Some(dir) = &args.stand_by {
+        return slurm::standby::run(&Home(dir.clone())).map(|()| "stopped".to_owned());
     }
     if let Some(dir) = &args.allocation {
         return slurm::allocation::run(&Home(dir.clone()), args.for_master.as_deref().unwrap_or_default());

@@ -6,11 +6,13 @@
 //!   agent        the supervisor's thread, which drives the planner of `mutirao_slurm`
 //!   demand       both ends of its question to the masters
 //!   allocation   what runs on the compute node
+//!   standby      starts the supervisor again after a crash
 //! ```
 
 pub(super) mod agent;
 pub(crate) mod allocation;
 pub(super) mod demand;
+pub(super) mod standby;
 
 use std::fs::{self, File};
 use std::time::{Duration, Instant};
