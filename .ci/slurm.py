@@ -74,7 +74,7 @@ def run_batch(seconds: float, expires: bool) -> None:
     members = shell("node member ls")
     assert "-slurm-" not in members and "ABSENT" not in members, members
     idle = sum(held) - sum(map(covered, runs.values()))
-    print(f"  --slurm: {took:.1f} s; {len(held)} allocations were held for {sum(held):.0f} s, and idle for {idle:.0f} s")
+    print(f"  --slurm: {took:.1f} s; {len(held)} allocations held for {sum(held):.0f} s, and idle for {idle:.0f} s")
 
 
 def run_array(seconds: float) -> None:
@@ -91,9 +91,11 @@ def check_down() -> None:
     shell("node submit -- sh -c 'touch ~/started; sleep 100'")
     while not Path("started").exists():
         time.sleep(0.2)
+    name = shell("squeue --noheader --states=RUNNING --format=%j").split()[0]
+    directories = list(Path("/tmp").glob(f"{name}-*"))
     shell("node down")
     assert shell("squeue --noheader --format=%i") == other
-    assert not list(Path("/tmp").glob("mutirao-*-login.*")), "a worker has left its directory"
+    assert directories and not any(map(Path.exists, directories)), directories
 
 
 def main() -> None:

@@ -35,7 +35,7 @@ step all python-oldest "all tests of the Python package with the oldest Python a
 step all python-newest "the same with the newest" other_python --newest
 step all conda "R and another Python from conda-forge, at a neighbour that has neither" conda_at_a_neighbour
 step all openapi "/openapi.json, with schemathesis" openapi
-step all recipes "the recipes for Snakemake and Slurm" recipes
+step all recipes "the recipes for Snakemake, SSH and batch systems" recipes
 step all slurm "a batch through --slurm, and as an array, with a real Slurm" recipes slurm
 step all windows "types for Windows" other_system x86_64-pc-windows-msvc
 step all macos "types for macOS" other_system aarch64-apple-darwin

@@ -67,7 +67,10 @@ fn step(home: &Home, kept: &mut Option<Agent>) -> Outcome<()> {
     }
     let _turn = home.wait_for(TURN)?;
     let machine: Machine = home.load()?;
-    let (Some(site), true) = (&machine.slurm, machine.is_up) else { return Ok(()) };
+    let Some(site) = &machine.slurm else { return Ok(()) };
+    if !machine.is_up {
+        return Ok(());
+    }
     let mut agent = kept.take().map_or_else(|| Agent::new(home), Ok)?;
     if machine != agent.machine {
         agent.configure(&machine, site)?;
