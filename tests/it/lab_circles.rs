@@ -27,6 +27,7 @@ fn a_member_refuses_another_and_leaves_while_the_founder_is_off() {
     lists(&hub, "uses left: 3");
     east.fails("node invite --circle physics", "only hub@physics");
     lists(&east, "west@physics +neighbour +joined");
+    east.until("node doctor --json | grep 'circle physics: connected neighbours: 2'");
 
     east.ok("node admin revoke west");
     lists(&west, "east@physics .*refuses this lab");

@@ -7,10 +7,9 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
 
 use super::process::{PROGRAM, Process, heedful};
-use super::wait::{wait_ok, wait_within};
+use super::wait::{GUEST_DEADLINE, wait_ok, wait_within};
 
 const STAND_INS: [(&str, &str); 3] = [
     ("systemctl", r#"[ "$*" = "is-enabled cron" ] && echo enabled"#),
@@ -65,7 +64,7 @@ impl Account {
     /// Runs lines of the shell. Returns their output, or all that they have said if one fails.
     fn run(&self, lines: &str) -> Result<String, String> {
         let mut shell = Process::spawn(&mut self.shell(&format!("exec >.out 2>.err\n{lines}")));
-        let status = wait_within(Duration::from_secs(120), lines, || shell.ended());
+        let status = wait_within(GUEST_DEADLINE, lines, || shell.ended());
         let [out, err] = [".out", ".err"].map(|name| fs::read_to_string(self.path(name)).unwrap());
         if status.success() { Ok(out.trim().to_owned()) } else { Err(out + &err) }
     }

@@ -38,7 +38,7 @@ pub(crate) struct Finding {
     pub(super) solution: Option<&'static str>,
 }
 
-pub(super) fn ok(detail: impl Display) -> Finding {
+pub(crate) fn ok(detail: impl Display) -> Finding {
     Finding { node: String::new(), check: "", level: Level::Ok, detail: detail.to_string(), solution: None }
 }
 

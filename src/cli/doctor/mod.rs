@@ -28,7 +28,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
 use crate::cli::exit;
-use crate::cli::lab::attendance;
+use crate::cli::lab::{attendance, circles};
 use crate::cli::node_args::NodeArgs;
 use crate::cli::output::command_output::CommandOutput;
 
@@ -201,7 +201,8 @@ impl Doctor {
     fn check_neighbours(&self, named: &Address, peer: Option<&NodeEntry>) {
         let answer = self.ask_through(named, peer, "loans?guests=true").map(|line| decode(line.as_bytes()));
         if let Some(Ok(Message { body: Body::GuestsAnswer(answer), .. })) = answer {
-            for finding in answer.neighbours.iter().filter(|view| view.circle.is_none()).flat_map(findings::neighbour) {
+            let invited = answer.neighbours.iter().filter(|view| view.circle.is_none()).flat_map(findings::neighbour);
+            for finding in invited.chain(circles::connections(&answer.neighbours)) {
                 self.report(peer.map_or(named, |peer| &peer.address), "lending", finding);
             }
         }

@@ -6,9 +6,11 @@ use mutirao_lab::home::Home;
 use mutirao_lab::invitation::Offers;
 use mutirao_lab::roster::Roster;
 use mutirao_lab::{Outcome, now};
+use mutirao_sorted::SortedSet;
+use mutirao_wire::guests::NeighbourView;
 
 use super::usage;
-use crate::cli::doctor::findings::{Finding, warning};
+use crate::cli::doctor::findings::{Finding, ok, warning};
 
 /// The most names in one finding.
 const MAX_NAMED: usize = 8;
@@ -160,6 +162,24 @@ pub(super) fn findings(circle: &CircleView) -> Vec<Finding> {
         ));
     }
     found
+}
+
+/// One finding for each circle among the neighbours of a master. Somebody is always off, so that alone is no warning.
+pub(crate) fn connections(neighbours: &[NeighbourView]) -> Vec<Finding> {
+    let finding = |circle: &String| {
+        let members = neighbours.iter().filter(|view| view.circle.as_ref() == Some(circle));
+        let (connected, others): (Vec<_>, Vec<_>) = members.partition(|view| view.is_connected);
+        let mut detail = format!("circle {circle}: connected neighbours: {}", connected.len());
+        if let Some(names) = some_of(others.iter().map(|view| view.name.clone()).collect()) {
+            detail += &format!("; off or out of reach: {names}");
+        }
+        if connected.is_empty() {
+            warning(detail, "check the network; `node why NAME` has the reason")
+        } else {
+            ok(detail)
+        }
+    };
+    SortedSet::from_iter(neighbours.iter().filter_map(|view| view.circle.as_ref())).into_iter().map(finding).collect()
 }
 
 /// The first few, and how many more there are. `None` if there are none.

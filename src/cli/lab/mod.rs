@@ -23,7 +23,7 @@
 pub(super) mod attendance;
 mod autostart;
 pub(super) mod backup;
-mod circles;
+pub(super) mod circles;
 mod clones;
 pub(super) mod health;
 pub(super) mod invite;

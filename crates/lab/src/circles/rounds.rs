@@ -26,6 +26,9 @@ const UNPAIRED: Backoff = Backoff::new(Duration::from_millis(500), Duration::fro
 /// The same for a neighbour that does not answer. It greets by itself when it returns.
 const ABSENT: Backoff = Backoff::new(RENEW_EVERY, Duration::from_secs(300));
 
+/// The longest pause for the founder. After a restore it may know none of the present members, and so cannot greet.
+const FOUNDER_PAUSE: Duration = Duration::from_secs(15);
+
 /// The id of a circle, and a lab in it.
 type Key = (String, String);
 
@@ -35,7 +38,10 @@ struct Facts {
     /// Of this lab and the other one.
     addresses: [Vec<String>; 2],
     generations: [u64; 2],
+    /// When it has joined. A lab that has left and returned has revoked its earlier tokens.
+    joined: u64,
     common_circles: usize,
+    is_founder: bool,
     is_refused: bool,
     has_no_port: bool,
 }
@@ -84,6 +90,7 @@ impl Schedule {
         let mut regular: SortedMap<&String, (bool, Duration, &Key)> = SortedMap::new();
         for (key, peer) in self.peers.iter().filter(|(_, peer)| !peer.is_under_way) {
             let pause = if peer.lacks_pair { UNPAIRED } else { ABSENT }.pause(peer.tries);
+            let pause = if peer.facts.is_founder { pause.min(FOUNDER_PAUSE) } else { pause };
             if peer.has_news || (peer.lacks_pair || peer.is_absent) && now >= peer.greeted + pause {
                 due.push(key.clone());
             } else if self.turns.get(&key.0).is_none_or(|turn| now >= *turn) && now >= peer.greeted + RENEW_EVERY / 2 {
@@ -135,6 +142,8 @@ fn wanted(home: &Home, lab: &Lab) -> SortedMap<Key, (Facts, bool)> {
                 addresses: [own_addresses.clone(), lab.addresses_of(id, other)],
                 generations: [lab.roster.generation.0, lab.circles.notes.get(other).map_or(0, |note| note.generation)],
                 common_circles: lab.circles.known.keys().filter(|id| lab.shares(id, other)).count(),
+                joined: list.labs[other].joined,
+                is_founder: *other == list.founder,
                 is_refused: state == PairState::Refused,
                 has_no_port: state == PairState::NoPort,
             };
