@@ -93,6 +93,15 @@ def test_a_result_is_not_trusted_unless_the_master_has_said_where_it_comes_from(
     assert isinstance(outcome(len, origin, ["eva"])[1], UntrustedResultError)
 
 
+def test_a_member_of_a_circle_is_trusted_only_by_its_full_name_or_by_its_circle():
+    namesake = {"KEY": "key-1", "NEIGHBOUR": "rui@physics"}
+    member = {**namesake, "CIRCLE": "physics"}
+    assert outcome(len, member, ["rui@physics"]) == outcome(len, member, ["@physics"]) == (len, None)
+    _, refusal = outcome(len, member, ["rui", "physics", "@optics"])
+    assert "trust=['rui@physics'] or trust=['@physics']" in str(refusal)
+    assert isinstance(outcome(len, namesake, ["@physics"])[1], UntrustedResultError)
+
+
 def test_the_pickled_exception_of_a_neighbour_is_not_loaded(tmp_path):
     trap = pickle.dumps(Calls(os.mkdir, (str(tmp_path / "made"),)))
     rui = {"KEY": "key-1", "NEIGHBOUR": "rui"}

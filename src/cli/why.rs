@@ -139,6 +139,14 @@ fn with_lab(talk: &mut Connection, what: &str, mut found: Vec<Explanation>, is_j
     let is_about_work = !is_json && found.iter().any(|told| matches!(told.kind, "job" | "batch"));
     let is_missed = |member: &LabMember| member.absent && member.is_machine();
     let lacks_workers = is_about_work && lab.members.iter().any(is_missed) && has_waiting_jobs(talk);
+    let namesakes = Vec::from_iter(lab.members.iter().filter(|member| member.name_in_circle() == Some(what)));
+    if found.is_empty() && !namesakes.is_empty() && lab.members.iter().all(|member| member.name != what) {
+        let explain = |member: &LabMember| {
+            let links = neighbours(talk, &member.name).unwrap_or_default();
+            with_lab(talk, &member.name, links, is_json)
+        };
+        return namesakes.into_iter().flat_map(explain).collect();
+    }
     let is_unexplained = found.is_empty();
     for member in &lab.members {
         let is_named =

@@ -8,6 +8,7 @@ mod app;
 #[cfg(unix)]
 mod batch;
 mod call;
+mod circle_grants;
 mod class;
 mod cli;
 #[cfg(unix)]

@@ -82,6 +82,11 @@ impl LabMember {
         self.role == LabRole::Neighbour && shown.split(' ').next() == Some(&self.name)
     }
 
+    /// `NAME` of `NAME@CIRCLE`, if it is a member of a circle.
+    pub fn name_in_circle(&self) -> Option<&str> {
+        self.name.strip_suffix(self.circle.as_deref()?)?.strip_suffix('@')
+    }
+
     /// Its version, as people are told it. `None` before the first contact.
     pub fn shown_version(&self) -> Option<&str> {
         self.seen?;

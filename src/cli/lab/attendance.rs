@@ -7,6 +7,7 @@ use std::time::Duration;
 use mutirao_cli_support::credentials;
 use mutirao_dashboard::{Attendance, LabMember, LabRole};
 use mutirao_lab::card::Card;
+use mutirao_lab::circles::{self, PairState};
 use mutirao_lab::contacts::{About, Contacts, VERSION};
 use mutirao_lab::home::Home;
 use mutirao_lab::roster::{Role, Roster};
@@ -82,6 +83,15 @@ fn members(home: &Home, mut contacts: Contacts) -> Outcome<Vec<LabMember>> {
             circle: inviter.circle,
             ..LabMember::default()
         });
+    }
+    for circle in circles::overview(home)? {
+        // The roster has a member only after the two labs have met.
+        for member in circle.members {
+            if member.neighbour.is_none() && matches!(member.state, PairState::Unreached | PairState::NoPort) {
+                let circle = Some(circle.name.clone());
+                all.push(LabMember { name: member.name, role: LabRole::Neighbour, circle, ..LabMember::default() });
+            }
+        }
     }
     all.order_by(|one, other| (&one.name, one.has_ended, other.seen).cmp(&(&other.name, other.has_ended, one.seen)));
     // A person or a neighbour may have joined several times. The latest contact counts.

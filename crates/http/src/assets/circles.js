@@ -2,7 +2,7 @@
 
 import { $, h, render } from './dom.js';
 import { askForFavours, slotTime } from './favours.js';
-import { duration, number } from './format.js';
+import { count, duration } from './format.js';
 import { byName, cluster, sum } from './model.js';
 import { panel } from './parts.js';
 
@@ -17,10 +17,10 @@ let nextQuestion = 0;
 /** @param {Member} member */
 function activity({ seen, links }) {
   if (cluster.lost) return 'unknown';
-  if (!links.length) return seen === undefined ? 'off' : `off for ${duration(cluster.now - seen)}`;
+  if (!links.length) return seen === undefined ? 'off' : `off, seen ${duration(cluster.now - seen)} ago`;
   const here = sum(links, 'running');
   const there = sum(links, 'borrowed');
-  const jobs = [here > 0 && `${number(here)} here`, there > 0 && `${number(there)} there`].filter(Boolean);
+  const jobs = [here > 0 && `${count(here, 'job')} here`, there > 0 && `${count(there, 'job')} there`].filter(Boolean);
   return jobs.length ? h('b', {}, jobs.join(', ')) : 'connected';
 }
 
@@ -33,7 +33,7 @@ function tile(member) {
   const title = [name, ...links.map(link => link.reason)].filter(Boolean).join('\n');
   return h('li', { key: name, class: !links.length && 'away', title },
     h('p', {}, h('b', {}, h('bdi', {}, name.split('@')[0])), h('span', {}, activity(member))),
-    h('p.muted', {}, `lent ${total('LENT_MS')}, borrowed ${total('BORROWED_MS')}`));
+    h('p.muted', {}, `we lent ${total('LENT_MS')}, borrowed ${total('BORROWED_MS')}`));
 }
 
 /**
@@ -42,7 +42,7 @@ function tile(member) {
  */
 function circle(name, members) {
   const connected = members.filter(member => member.links.length).length;
-  const summary = `${connected} connected, ${members.length - connected} off. Their jobs run here, and ours there.`;
+  const summary = `${connected} connected, ${members.length - connected} off`;
   return panel(`circle-${name}`, `Circle ${name}`, h('p.muted', {}, summary), h('ul.circle', {}, members.map(tile)));
 }
 

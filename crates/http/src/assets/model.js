@@ -4,7 +4,7 @@ const COLOURS = 6;
 const collator = new Intl.Collator('en', { numeric: true });
 
 export const byName = (a, b) => collator.compare(a.name, b.name);
-export const cluster = { masters: [], workers: [], nodes: new Map(), events: [], attention: [], circleMembers: new Map(), throughput: {}, now: 0 };
+export const cluster = { masters: [], workers: [], nodes: new Map(), events: [], attention: [], circleMembers: new Map(), throughput: {}, now: 0, lost: false };
 
 /** The sum of a field, or undefined if no item has it. */
 export function sum(items, field) {

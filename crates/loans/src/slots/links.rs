@@ -3,6 +3,7 @@
 //! A borrower opens a link when it first needs it, and closes it after [`IDLE_FOR`] without a need. So an idle cluster
 //! has none. The links to a neighbour, one for each side, are opened by the master that has the token, and stay.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
@@ -11,7 +12,7 @@ use mutirao_state_machine::requests::PATIENCE;
 use mutirao_state_machine::{Effect, LinkId, LogLevel, Outbox, Output};
 use mutirao_wire::slots::{Hello, Side, SlotMessage};
 use mutirao_wire::time::{Backoff, Seconds, Time};
-use mutirao_wire::{Address, Body, Host, Message, ServerId};
+use mutirao_wire::{Address, Body, Host, MAX_NAME_BYTES, Message, ServerId};
 
 use super::{Grant, Notice};
 
@@ -97,6 +98,14 @@ impl Partner {
     /// The circle through which it is a neighbour.
     pub(super) fn circle(&self) -> Option<&str> {
         self.grant.as_ref()?.circle.as_deref()
+    }
+
+    /// What lists call a worker of it. That of a member of a circle cannot pass for an own or an invited neighbour's.
+    pub(super) fn name_of_worker<'a>(&self, given: &'a str) -> Cow<'a, str> {
+        let Some(circle) = self.circle() else { return given.into() };
+        let room = MAX_NAME_BYTES.saturating_sub(circle.len() + 1);
+        let stem = (0..=room).rev().find_map(|end| given.get(..end)).unwrap_or_default();
+        format!("{stem}@{circle}").into()
     }
 }
 

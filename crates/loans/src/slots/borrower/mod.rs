@@ -526,7 +526,8 @@ impl Slots {
         lender.running += 1;
         let partner = (&borrowed.lender, lender.partner.name.as_str());
         let slots = borrowed.lane.needs.slots();
-        self.book.begin(Side::Borrower, partner, (&borrowed.worker, worker_name), slots, &mut self.links.out, now);
+        let worker_name = lender.partner.name_of_worker(worker_name);
+        self.book.begin(Side::Borrower, partner, (&borrowed.worker, &worker_name), slots, &mut self.links.out, now);
         self.borrowing.running.insert(attempt, borrowed);
         self.is_unsettled = true;
     }

@@ -1,0 +1,68 @@
+//! What the neighbours of a lab get on its machine: the owner's grants, and how many slots.
+#![cfg(target_os = "linux")]
+
+use std::fs;
+
+use crate::lab::{LOCAL, invited, lab};
+use crate::support::account::Account;
+use crate::support::wait::{GUEST_DEADLINE, wait_within};
+
+/// Submits a job that only the owner's machine can run, and returns its id.
+fn submit(borrower: &Account, job: &str) -> String {
+    borrower.ok(&format!("node submit --needs desk --attempts 1 {job} >job; cut -d ' ' -f 1 job"))
+}
+
+/// All that is said about a command when it has ended there.
+fn end_of(borrower: &Account, line: &str) -> String {
+    let job = submit(borrower, &format!("-- sh -c '{line}'"));
+    wait_within(GUEST_DEADLINE, line, || {
+        let shown = borrower.ok(&format!("node job show --json {job} || true"));
+        shown.contains("STDOUT").then_some(shown)
+    })
+}
+
+#[test]
+#[ignore = "needs Landlock"]
+fn a_member_gets_the_grants_of_an_invited_neighbour_only_while_its_circle_is_trusted() {
+    let owner = lab("hub");
+    fs::create_dir(owner.path("shared")).unwrap();
+    fs::write(owner.path("shared/data"), "granted").unwrap();
+    owner.ok("node up --has desk --share shared");
+    let rui = invited(&owner, "--neighbour rui", &format!("{LOCAL} --name rui"));
+    let namesake = invited(&owner, "--circle physics", &format!("{LOCAL} --name rui"));
+    let read = format!("cat {}", owner.path("shared/data").display());
+
+    assert!(end_of(&rui, &read).contains("granted"));
+    assert!(end_of(&namesake, &read).contains("Permission denied"));
+    owner.ok("node up --trust-circle physics");
+    assert!(end_of(&namesake, &read).contains("granted"));
+    owner.ok("node up --unset trust-circle");
+    assert!(end_of(&namesake, &read).contains("Permission denied"));
+
+    owner.until("node loan ls --totals | grep '^rui@physics: lent'");
+    owner.until("node member ls | grep -E '^rui@physics .* ALIVE'");
+
+    // The lab that has called knows the circle from its roster, and not from a token.
+    owner.ok("node up --unset has");
+    namesake.ok(&format!("node up --has desk --share {}", owner.path("shared").display()));
+    assert!(end_of(&owner, &read).contains("Permission denied"));
+    owner.until("node history | grep rui-worker@physics");
+}
+
+#[test]
+fn all_neighbours_together_get_only_the_slots_that_the_machine_lends() {
+    let owner = lab("hub");
+    owner.ok("node up --has desk --slots 4 --lend-slots 0");
+    let neighbours = ["rui", "eva"].map(|name| invited(&owner, &format!("--neighbour {name}"), LOCAL));
+    for neighbour in &neighbours {
+        let [job, _] = [(); 2].map(|()| submit(neighbour, "sleep 3600000"));
+        neighbour.until(&format!("node why {job} | grep -e --lend-slots"));
+    }
+    for slots in [1, 3] {
+        owner.ok(&format!("node up --lend-slots {slots}"));
+        let is_at_limit = format!("node member ls | grep -E '^hub-worker .* {slots}/4'");
+        owner.until(&is_at_limit);
+        owner.ok("node submit --wait --local -- true");
+        owner.until(&is_at_limit);
+    }
+}
