@@ -3,7 +3,7 @@
 //! It may use `transport` and `store`. It knows no options, starts no node and prints nothing; `src/cli/lab` does that.
 //!
 //! ```text
-//!   home        the directory in which a machine keeps all this
+//!   home        the directory in which a machine keeps all this;  watch: when to read it again
 //!   roster      who belongs to the lab;  invitation: the text, and the open ones
 //!   admission   answers POST /lab;  card: asks there, with a proof;  renewal: stores what it brings
 //!   routes      new addresses of masters;  clones: machines from one image;  neighbours: one pair for two labs
@@ -27,6 +27,7 @@ mod proof;
 pub mod renewal;
 pub mod roster;
 pub mod routes;
+pub mod watch;
 
 /// The error is a sentence for the user. Where a caller has to decide, it gets a [`CredentialError`] instead.
 pub type Outcome<T> = Result<T, Box<dyn std::error::Error>>;

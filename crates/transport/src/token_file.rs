@@ -57,12 +57,17 @@ impl TokenFile {
     /// Begins with `first`, which was read from `path` if there is one. A thread follows the file, and warns before the
     /// token expires. Fails if the system has no thread for that.
     pub fn follow(first: Token, path: Option<PathBuf>) -> io::Result<TokenFile> {
+        let file = TokenFile::without_thread(first, path);
+        let weak = Arc::downgrade(&file.0);
+        thread::Builder::new().name("token".into()).spawn(move || watch(&weak))?;
+        Ok(file)
+    }
+
+    /// Like [`TokenFile::follow`], for a caller that watches many files and calls [`TokenFile::reload`] itself.
+    pub fn without_thread(first: Token, path: Option<PathBuf>) -> TokenFile {
         let state = State { newest: first.clone(), accepted: first, is_refused: false, is_refusal_logged: false };
         // A pipe can be read only once.
-        let shared = Arc::new(Shared { path: path.filter(|path| path.is_file()), state: Mutex::new(state) });
-        let weak = Arc::downgrade(&shared);
-        thread::Builder::new().name("token".into()).spawn(move || watch(&weak))?;
-        Ok(TokenFile(shared))
+        TokenFile(Arc::new(Shared { path: path.filter(|path| path.is_file()), state: Mutex::new(state) }))
     }
 
     /// The token for a new connection.

@@ -12,6 +12,7 @@ use mutirao_lab::card::Card;
 use mutirao_lab::contacts::About;
 use mutirao_lab::home::{Home, POLL};
 use mutirao_lab::roster::{Role, Roster};
+use mutirao_lab::watch::Watch;
 use mutirao_lab::{Outcome, admission};
 use mutirao_loans::slots::Grant;
 use mutirao_runtime::NeighbourLogin;
@@ -32,6 +33,9 @@ pub(super) const VARIABLE: &str = "MUTIRAO_SUPERVISED";
 /// How long there may be no supervisor. Whoever kills all processes at once is done by then.
 const UNSUPERVISED: Duration = Duration::from_secs(2);
 
+/// How often the roster and the cards are read although they seem unchanged.
+const REREAD_EVERY: Duration = Duration::from_secs(30);
+
 pub(crate) struct Supervised {
     pub(crate) home: Home,
     node: Role,
@@ -45,6 +49,10 @@ pub(crate) struct Supervised {
     /// The neighbours that the master calls, with the name of each and the fingerprint of its authority.
     called: SortedMap<Address, (Grant, String)>,
     routes: Routes,
+    /// The tokens for the addresses in `called`.
+    tokens: SortedMap<Address, TokenFile>,
+    directory: Watch,
+    cards: Watch,
 }
 
 /// Whether a node runs with the current options of its machine. A worker must also have found a master.
@@ -73,6 +81,9 @@ impl Supervised {
                 revoked: SortedSet::default(),
                 called: SortedMap::new(),
                 routes: Routes::default(),
+                tokens: SortedMap::new(),
+                directory: Watch::of_home(),
+                cards: Watch::new(Duration::ZERO, REREAD_EVERY),
             },
             claim,
         )))
@@ -103,18 +114,23 @@ impl Supervised {
     }
 
     fn follow(mut self, controls: &Controls) {
-        let mut supervised_at = Instant::now();
+        let mut alone_since = None;
         let mut last = None;
         // If the options have changed since the start of this process, it does not know its own, and simply restarts.
         let is_own =
             |machine: &Machine| machine.revision(&self.home, Role::Worker).is_ok_and(|own| own == self.revision);
         let mut reloader = self.home.load().ok().filter(is_own).map(Reloader::new);
         while !controls.is_stopping() {
+            let is_waiting = alone_since.is_some() || reloader.as_ref().is_some_and(Reloader::is_waiting);
+            if !self.directory.is_due([&self.home.0], Instant::now()) && !is_waiting {
+                thread::sleep(POLL);
+                continue;
+            }
             let stays = self.follow_revision(reloader.as_mut(), controls);
             if matches!(stays, Ok(false)) {
                 break;
             }
-            let fault = stays.and(self.look(controls, &mut supervised_at)).err().map(|error| error.to_string());
+            let fault = stays.and(self.look(controls, &mut alone_since)).err().map(|error| error.to_string());
             if let Some(fault) = fault.as_ref().filter(|_| fault != last) {
                 log::warn!("lab: {fault}; trying again");
             }
@@ -181,20 +197,38 @@ impl Supervised {
             && self.owner.as_ref().is_some_and(|id| !card.masters.contains_key(id)))
     }
 
-    fn look(&mut self, controls: &Controls, supervised_at: &mut Instant) -> Outcome<()> {
+    fn look(&mut self, controls: &Controls, alone_since: &mut Option<Instant>) -> Outcome<()> {
         if self.home.is_running(SUPERVISOR) {
-            *supervised_at = Instant::now();
-        } else if supervised_at.elapsed() > UNSUPERVISED * if self.node == Role::Master { 1 } else { 2 } {
-            *supervised_at = Instant::now();
+            *alone_since = None;
+        } else if alone_since.get_or_insert_with(Instant::now).elapsed()
+            > UNSUPERVISED * if self.node == Role::Master { 1 } else { 2 }
+        {
+            *alone_since = None;
             log::warn!("lab: the supervisor has ended, and is started again");
             supervisor::detach(&self.home, &self.home.load()?)?;
         }
         let ready = format!("{}.ready", self.node.as_str());
-        if self.home.read(&ready)? != self.revision && controls.is_ready() {
+        let is_starting = self.home.read(&ready)? != self.revision;
+        if is_starting {
+            self.directory.look_again();
+        }
+        if is_starting && controls.is_ready() {
             if self.node == Role::Worker {
                 super::attendance::introduce_worker(&self.home, controls)?;
             }
             self.home.write(&ready, &self.revision)?;
+        }
+        self.follow_cards(controls).inspect_err(|_| self.cards.look_again())
+    }
+
+    fn follow_cards(&mut self, controls: &Controls) -> Outcome<()> {
+        let mut files = ["machine.json", "roster.json", "card.json"].map(|name| self.home.path(name)).to_vec();
+        if self.node == Role::Master {
+            let neighbours = self.home.path("neighbours").read_dir().into_iter().flatten().flatten();
+            files.extend(neighbours.flat_map(|dir| ["card.json", "token"].map(|name| dir.path().join(name))));
+        }
+        if !self.cards.is_due(files, Instant::now()) {
+            return Ok(());
         }
         self.routes.follow(&self.home, self.node, controls)?;
         if self.node == Role::Master { self.call_neighbours(controls) } else { Ok(()) }
@@ -232,10 +266,14 @@ impl Supervised {
             let stays = wanted.get(address) == Some(lab);
             if !stays {
                 controls.set_neighbour(address.clone(), None);
+                self.tokens.remove(address);
             }
             stays
         });
         let mut outcome = Ok(());
+        for (address, token) in self.tokens.iter() {
+            outcome = outcome.and(token.reload().map_err(|error| format!("the token for {address}: {error}").into()));
+        }
         for (address, lab) in wanted {
             if !self.called.contains_key(&address) {
                 outcome = outcome.and(self.call(controls, address, lab));
@@ -247,11 +285,13 @@ impl Supervised {
     fn call(&mut self, controls: &Controls, address: Address, (grant, fingerprint): (Grant, String)) -> Outcome<()> {
         let theirs = self.home.of_neighbour(&fingerprint);
         let (token, _) = TokenFile::read(&theirs.path("token"))?;
+        let token = TokenFile::without_thread(token, Some(theirs.path("token")));
         let login = NeighbourLogin {
             address: address.clone(),
-            token: TokenFile::follow(token, Some(theirs.path("token")))?,
-            certificates: Some(Certificates::files().authority(theirs.path("ca.pem")).load()?),
+            token: token.clone(),
+            certificates: Some(Certificates::files().authority(theirs.path("ca.pem")).load_once()?),
         };
+        self.tokens.insert(address.clone(), token);
         controls.set_neighbour(address.clone(), Some((grant.clone(), login)));
         self.called.insert(address, (grant, fingerprint));
         Ok(())

@@ -16,6 +16,7 @@ use mutirao_lab::home::{Home, POLL, append};
 use mutirao_lab::hosts::Host;
 use mutirao_lab::renewal::{self, RENEW_EVERY};
 use mutirao_lab::roster::Role;
+use mutirao_lab::watch::Watch;
 use mutirao_lab::{CredentialError, Outcome};
 use mutirao_wire::Iso8601;
 use mutirao_wire::time::Backoff;
@@ -168,6 +169,7 @@ pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
     let mut standby = None;
     let mut nodes = [Role::Master, Role::Worker].map(|role| Node::new(role, is_in_foreground));
     let mut last = String::new();
+    let mut watch = Watch::of_home();
     loop {
         if signals.try_recv().is_ok() {
             // In the background, this is how a shutdown begins.
@@ -175,6 +177,10 @@ pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
                 report(home, &mut last, waiting::hurry(home).map_err(Into::into));
             }
             break;
+        }
+        if !watch.is_due([&home.0], Instant::now()) && nodes.iter_mut().all(Node::needs_nothing) {
+            thread::sleep(POLL);
+            continue;
         }
         let tended = match home.load::<Machine>() {
             Ok(machine) if !machine.is_up || super::lifetime::is_over(home, &machine) => break,
@@ -289,6 +295,11 @@ impl Node {
             is_in_foreground,
             _local_disk: None,
         }
+    }
+
+    /// Whether it runs, or this supervisor has never started it.
+    fn needs_nothing(&mut self) -> bool {
+        self.child.as_mut().map_or(self.revision.is_empty(), |child| matches!(child.try_wait(), Ok(None)))
     }
 
     fn tend(&mut self, home: &Home, machine: &Machine) -> Outcome<()> {

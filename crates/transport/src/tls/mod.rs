@@ -86,6 +86,18 @@ impl CertificateFiles {
         self.load_with(Configs::new, words::explain_for_node)
     }
 
+    /// Like `load`, for files that never change. It needs no thread.
+    #[doc(hidden)]
+    pub fn load_once(self) -> Result<Certificates, CertificateError> {
+        let configs = Mutex::new(Configs::new(&self, &Contents::read(&self)?)?);
+        Ok(Certificates(Arc::new(Shared {
+            configs,
+            files: self,
+            explain: words::explain_for_node,
+            _end: bounded(0).0,
+        })))
+    }
+
     fn load_with(self, configure: Configure, explain: Explain) -> Result<Certificates, CertificateError> {
         let contents = Contents::read(&self)?;
         let (_end, ended) = bounded(0);
