@@ -45,6 +45,7 @@ for name in $(basename -s .rs benches/*.rs); do
 done
 step all bench-lending "a short run of benches/lending" bench_lending
 step all bench-owner "a short run of benches/owner.py" bench_owner
+step all bench-circle "a short run of benches/circle.py" bench_circle
 step all bench-files "a short run of benches/files" bench_files
 step all bench-python "a short run of benches/python" python_package --bench
 step all fuzz "a short run of each fuzz target" fuzz
@@ -332,6 +333,12 @@ bench_owner() {
     needs procps python3
     build_programs
     timeout 180 python3 benches/owner.py --node target/debug/mutirao --seconds 2
+}
+
+bench_circle() {
+    needs iproute2 python3
+    build_programs
+    timeout 180 python3 benches/circle.py --node target/debug/mutirao --smoke
 }
 
 bench_files() {
