@@ -3,7 +3,7 @@
 use mutirao_loans::slots::{Rule, Slots};
 use mutirao_sorted::Order;
 use mutirao_state_machine::RunId;
-use mutirao_wire::guests::{GuestView, GuestsAnswer, GuestsQuery, MAX_NEIGHBOURS, NeighbourView};
+use mutirao_wire::guests::{GuestView, GuestsAnswer, GuestsQuery, NeighbourView};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, MAX_LINE_BYTES, ServerId};
 
@@ -12,6 +12,12 @@ use super::subjects::Explainer;
 
 /// Bytes for the lists of an answer. The rest of the line is for its `ID` and the other fields.
 const ROOM: usize = MAX_LINE_BYTES - 2048;
+
+/// The part of that for neighbours. It leaves room for several guests.
+const ROOM_FOR_NEIGHBOURS: usize = ROOM * 3 / 4;
+
+/// The most callers in an answer that are gone.
+const MAX_GONE: usize = 24;
 
 impl Explainer<'_> {
     pub(super) fn guests(&self, query: &GuestsQuery, now: Time) -> GuestsAnswer {
@@ -33,11 +39,15 @@ impl Explainer<'_> {
         let is_gone = |(id, caller): &(&ServerId, NeighbourView)| {
             present.iter().all(|(other, it)| it.name != caller.name && other.and_then(master) != master(id))
         };
-        let gone = self.history.callers(now.since(self.own.started), now).filter(is_gone).take(MAX_NEIGHBOURS / 2);
+        let gone = self.history.callers(now.since(self.own.started), now).filter(is_gone).take(MAX_GONE);
         let mut all: Vec<NeighbourView> = gone.map(|(_, view)| view).collect();
         all.extend(present.into_iter().map(|(_, view)| view));
         all.order_by_key(|view| view.is_connected);
-        all.truncate(MAX_NEIGHBOURS);
+        let mut bytes = 0;
+        all.retain(|view| {
+            bytes += view.to_text().len() + 1;
+            bytes <= ROOM_FOR_NEIGHBOURS
+        });
         all
     }
 }

@@ -341,6 +341,7 @@ impl Node {
             name: self.own.identity.name.clone(),
             side: Side::Borrower,
             takes_progress: true,
+            is_quiet: false,
             takes_starved: true,
             takes_needs: true,
             // The event loop adds it, because the core makes no secrets.

@@ -28,6 +28,10 @@ const TIMEOUTS: (Duration, Duration) = (Duration::from_millis(30), Duration::fro
 /// The pauses before an address is called again. A restarted partner is found before its timeout is over.
 const AGAIN: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
+/// The same for a member of a circle that has been away for some calls. Dozens of them may be off all night.
+const AGAIN_IN_CIRCLE: Duration = Duration::from_secs(10);
+const QUICK_CALLS_IN_CIRCLE: u32 = 30;
+
 /// The pause before a master is called again that has answered with an error, as older versions do.
 const AFTER_REFUSAL: Duration = Duration::from_secs(30);
 
@@ -64,7 +68,8 @@ pub struct FileRoute<'a> {
     pub called: Option<&'a Address>,
     /// What a lender that passes files on has said as `FILES`.
     pub pass: Option<&'a str>,
-    pub is_neighbour: bool,
+    /// Whether a link for files should be open even while no job needs one.
+    pub is_kept_ready: bool,
     /// How many attempts run for the borrower.
     pub running: usize,
 }
@@ -87,6 +92,8 @@ pub(super) struct Partner {
     pub(super) takes_starved: bool,
     /// It knows that jobs have needs.
     pub(super) takes_needs: bool,
+    /// Both sides have said `QUIET`.
+    pub(super) is_quiet: bool,
     /// The pass for links to a lender that passes files on.
     pub(super) files: Option<String>,
     pub(super) timeout: Duration,
@@ -95,6 +102,11 @@ pub(super) struct Partner {
 }
 
 impl Partner {
+    /// Whether its links are watched even while no slot is in use. A circle has too many for that.
+    pub(super) fn is_always_watched(&self) -> bool {
+        self.grant.is_some() && !self.is_quiet
+    }
+
     /// The circle through which it is a neighbour.
     pub(super) fn circle(&self) -> Option<&str> {
         self.grant.as_ref()?.circle.as_deref()
@@ -119,7 +131,7 @@ struct Link {
     partner: Option<(ServerId, Duration)>,
     heard: Time,
     said: Time,
-    /// Slots are in use, or the partner is a neighbour. Then a failure must be noticed within the timeout.
+    /// Slots are in use, or the partner is always watched. Then a failure must be noticed within the timeout.
     is_watched: bool,
 }
 
@@ -210,13 +222,12 @@ impl Links {
     }
 
     pub(super) fn file_route<'a>(&'a self, link: LinkId, partner: &'a Partner, running: usize) -> FileRoute<'a> {
-        let is_neighbour = partner.grant.is_some();
         FileRoute {
             partner: &partner.id,
             link,
             called: self.called(link),
             pass: partner.files.as_deref(),
-            is_neighbour,
+            is_kept_ready: partner.is_always_watched(),
             running,
         }
     }
@@ -227,9 +238,19 @@ impl Links {
         key.is_some_and(|key| self.contacts.get(&key).is_none_or(|contact| contact.grant.is_none()))
     }
 
+    fn is_in_circle(&self, link: LinkId) -> bool {
+        let contact = self.table.get(&link).and_then(|entry| self.contacts.get(&(entry.side, entry.called.clone()?)));
+        let grant = contact.and_then(|contact| contact.grant.as_ref()).or(self.grants.get(&link));
+        grant.is_some_and(|grant| grant.circle.is_some())
+    }
+
     pub(super) fn opened(&mut self, link: LinkId, now: Time) {
         if let Some(side) = self.table.get(&link).map(|it| it.side) {
-            self.send(link, SlotMessage::Hello(Hello { side, ..self.own.clone() }), now);
+            self.send(
+                link,
+                SlotMessage::Hello(Hello { side, is_quiet: self.is_in_circle(link), ..self.own.clone() }),
+                now,
+            );
         }
     }
 
@@ -285,6 +306,7 @@ impl Links {
             takes_progress: hello.takes_progress,
             takes_starved: hello.takes_starved,
             takes_needs: hello.takes_needs,
+            is_quiet: hello.is_quiet && self.is_in_circle(link),
             // It goes into the head of an HTTP request.
             files: hello.files.filter(|pass| pass.len() <= 1024 && pass.bytes().all(|byte| byte.is_ascii_graphic())),
             is_open: hello.open || (known.is_unchecked && grant.is_none()),
@@ -330,6 +352,7 @@ impl Links {
 
     /// A link has ended or could not be opened. Returns the side of this master and the partner, if there was one.
     pub(super) fn closed(&mut self, link: LinkId, reason: &str, now: Time) -> Option<(Side, ServerId)> {
+        let is_in_circle = self.is_in_circle(link);
         self.grants.remove(&link);
         let Link { side, called, partner, .. } = self.table.remove(&link)?;
         if let Some(address) = called
@@ -340,7 +363,8 @@ impl Links {
                 contact.failures = 0;
             }
             contact.link = None;
-            contact.again = now + AGAIN.pause(contact.failures);
+            let is_off = is_in_circle && contact.failures >= QUICK_CALLS_IN_CIRCLE;
+            contact.again = now + if is_off { AGAIN_IN_CIRCLE } else { AGAIN.pause(contact.failures) };
             contact.failures = contact.failures.saturating_add(1);
             let is_news = contact.trouble.as_deref() != Some(reason);
             if contact.grant.is_some() && side == Side::Borrower && is_news {

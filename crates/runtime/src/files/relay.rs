@@ -118,8 +118,8 @@ impl Transfers<'_> {
         let mut wanted = SortedMap::new();
         for route in slots.routes_to_lenders() {
             let running = route.running.max(self.files.savers.behind(route.partner.as_str()));
-            // A neighbour always has one, because opening it may take several slow round trips.
-            let count = running.min(most).max(route.is_neighbour.into());
+            // An invited neighbour always has one, because opening it may take several slow round trips.
+            let count = running.min(most).max(route.is_kept_ready.into());
             if let Some((address, pass)) = route.called.zip(route.pass).filter(|_| count > 0) {
                 wanted.insert(route.link, (count, address.clone(), pass.to_owned()));
             }

@@ -10,9 +10,6 @@ use crate::timeline::AttemptState;
 use crate::usage::Usage;
 use crate::{Address, Attempt, JobStatus, Json, Progress, ServerId, ServiceName};
 
-/// Most neighbours in one answer. With the longest texts they leave room for several guests.
-pub const MAX_NEIGHBOURS: usize = 48;
-
 /// In the `REASON` of `WORKERS`, this stands before the reason why a worker takes no guests.
 pub const NOT_LENT: &str = "; not lent: ";
 
@@ -38,7 +35,7 @@ declare! {
     /// The answer to `LOANS` with `GUESTS`.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct GuestsAnswer {
-        /// `NEIGHBOURS`: at most 48 masters of other clusters, first those that are not connected.
+        /// `NEIGHBOURS`: as many masters of other clusters as fit, first those that are not connected.
         pub neighbours: Vec<NeighbourView> = "NEIGHBOURS" as AtMost<{ usize::MAX }>,
         /// `THRESHOLD`: whether this master follows the threshold rule.
         pub threshold: bool = "THRESHOLD",

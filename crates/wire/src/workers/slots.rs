@@ -253,6 +253,8 @@ declare! {
         pub takes_starved: bool = "STARVED" as Sparse,
         /// `NEEDS`: whether the speaker understands the fields of that name.
         pub takes_needs: bool = "NEEDS" as Sparse,
+        /// `QUIET`: the speaker needs no frequent signs of life from this neighbour while no slot is in use.
+        pub is_quiet: bool = "QUIET" as Sparse,
         /// `FILES`: the lender passes files on. A borrower that has opened the connection opens links for them with
         /// this pass.
         pub files: Option<String> = "FILES",

@@ -265,7 +265,7 @@ impl Slots {
             }
             let is_in_use = lender.running > 0 || !session.unstored.is_empty() || session.confirmed < session.stored;
             let is_neighbour = lender.partner.grant.is_some();
-            self.links.watch(link, is_in_use || is_neighbour, now);
+            self.links.watch(link, is_in_use || lender.partner.is_always_watched(), now);
             if is_in_use || is_neighbour || self.borrowing.asking.breadth > 0 {
                 session.needed = now;
             }
@@ -323,7 +323,7 @@ impl Slots {
         }
         let lender = &self.borrowing.lenders[id];
         let awaits = lender.session.as_ref().is_some_and(|session| !session.unstored.is_empty());
-        self.links.watch(link, lender.running > 0 || awaits || lender.partner.grant.is_some(), now);
+        self.links.watch(link, lender.running > 0 || awaits || lender.partner.is_always_watched(), now);
     }
 
     pub(in crate::slots) fn borrowing_deadline(&self) -> Option<Time> {

@@ -558,7 +558,7 @@ impl Slots {
             let Some(link) = borrower.link else { continue };
             borrower.flush(link, Vec::new(), &mut self.links, now);
             let is_in_use = borrower.slots() > 0 || !borrower.results.is_empty();
-            self.links.watch(link, is_in_use || borrower.partner.grant.is_some(), now);
+            self.links.watch(link, is_in_use || borrower.partner.is_always_watched(), now);
             if self.links.is_due(link, now) {
                 borrower.say_offer(link, Vec::new(), &mut self.links, now);
             }

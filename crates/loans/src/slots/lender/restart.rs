@@ -67,6 +67,7 @@ impl Slots {
                 is_recognised: false,
                 is_open: true,
                 takes_progress: false,
+                is_quiet: false,
                 takes_starved: false,
                 takes_needs: false,
                 files: None,

@@ -459,3 +459,23 @@ fn a_released_worker_is_free_of_guests_after_the_grace() {
     world.run(20 * SECOND);
     assert_eq!(running(&world, 0, 1), 2);
 }
+
+#[test]
+fn idle_neighbours_speak_rarely_only_if_both_know_each_other_through_a_circle() {
+    let is_quiet = |circles: [Option<&str>; 2]| {
+        let mut world = World::new(&[&[1], &[1]]);
+        world.introduce(&circles.map(|circle| Grant {
+            name: "lab".into(),
+            slots: None,
+            methods: Vec::new(),
+            confined: true,
+            circle: circle.map(str::to_owned),
+        }));
+        let ends = world.ends.clone();
+        world.run(600 * SECOND);
+        assert_eq!((world.ends.len(), &world.ends), (4, &ends), "the first two links are still open");
+        world.sent < 60
+    };
+    let floor = Some("floor");
+    assert_eq!([[floor, floor], [floor, None], [None, floor], [None, None]].map(is_quiet), [true, false, false, false]);
+}

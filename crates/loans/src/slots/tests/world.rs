@@ -130,6 +130,7 @@ pub(super) fn hello(master: usize) -> Hello {
         timeout: TIMEOUT,
         open: false,
         takes_progress: true,
+        is_quiet: false,
         takes_starved: true,
         takes_needs: true,
         files: None,
@@ -312,6 +313,16 @@ impl World {
             self.tick(self.deadline().map_or(end, |due| due.min(end)));
             self.deliver_all();
         }
+    }
+
+    /// Master 0 calls master 1 as a neighbour. Each gives the other one of the grants.
+    pub(super) fn introduce(&mut self, grants: &[crate::slots::Grant; 2]) {
+        self.masters[0].slots.call_neighbour(&address(1), Some(&grants[0]), self.now);
+        self.tick(self.now);
+        for end in self.ends.iter().filter(|end| end.master == 1) {
+            self.masters[1].slots.granted(end.link, grants[1].clone());
+        }
+        self.deliver_all();
     }
 
     fn post(&mut self, (master, link): (usize, LinkId), arrival: Arrival) {
