@@ -291,12 +291,12 @@ impl Kept {
     /// Looks at the memory, and kills a tree that has too much. With a grace time, it could take still more.
     fn measure_if_due(&mut self, now: Time) {
         let Some(meter) = self.meter.as_mut().filter(|meter| now >= meter.next_look) else { return };
-        meter.look(&self.members);
+        let Some(ids) = meter.look(&self.members) else { return };
         if self.rules.yields {
             lower_priority();
         }
         if let Some(confined) = self.confined.as_mut().filter(|_| self.breach.is_none()) {
-            self.breach = confined.breach(&self.members.ids());
+            self.breach = confined.breach(&ids);
         }
         if meter.excess().is_some() || self.breach.is_some() {
             self.deadlines.stop(now, now);

@@ -83,18 +83,20 @@ impl Members {
     }
 
     /// The memory of all processes together, in bytes. Pages that they share count once, and those of files not at all.
-    /// That is slow to find out, so the result is only an upper bound if that is at most `known`.
-    pub(super) fn memory_if_above(&self, known: u64) -> u64 {
+    /// That is slow to find out, so the result is only an upper bound if that is at most `known`. The ids of the
+    /// processes come with it.
+    pub(super) fn memory_if_above(&self, known: u64) -> (u64, Vec<i32>) {
         let found = self.find();
         let resident = |entry: &Entry| entry.resident.saturating_mul(rustix::param::page_size() as u64);
         let bound = found.values().map(resident).sum();
         if bound <= known {
-            return bound;
+            return (bound, found.into_keys().collect());
         }
         let exact = |id: i32| own_share(&fs::read_to_string(format!("/proc/{id}/smaps_rollup")).ok()?);
         let owners = found.iter().filter(|(id, entry)| !(entry.is_forked && uses_memory_of(entry.parent, **id)));
         // A process that has changed its user hides the exact figure.
-        owners.map(|(id, _)| exact(*id).or_else(|| Some(resident(&read(*id)?))).unwrap_or(0)).sum()
+        let memory = owners.map(|(id, _)| exact(*id).or_else(|| Some(resident(&read(*id)?))).unwrap_or(0)).sum();
+        (memory, found.into_keys().collect())
     }
 
     /// `counts` gets the system's answer to the question whether a signal could be sent.

@@ -13,6 +13,7 @@ use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 
 use super::members::Members;
+use super::rest::Rest;
 
 /// The time until the first look, and the shortest between two. A command that ends earlier costs no look.
 const SOON: Duration = Duration::from_millis(20);
@@ -49,6 +50,9 @@ pub(super) struct Meter {
     begun: Time,
     /// The most memory that a look has found, in bytes.
     peak: u64,
+    /// What the last look has found.
+    memory: u64,
+    rest: Rest,
     pub(super) next_look: Time,
 }
 
@@ -61,24 +65,35 @@ impl Meter {
             limit,
             begun,
             peak: 0,
+            memory: 0,
+            rest: Rest::default(),
             next_look: begun + SOON,
         }
     }
 
-    /// Looks at the memory of the tree, and plans the next look.
-    pub(super) fn look(&mut self, members: &Members) {
+    /// Looks at the memory of the tree, and plans the next look. Returns the processes, unless none has run meanwhile.
+    pub(super) fn look(&mut self, members: &Members) -> Option<Vec<i32>> {
         let looked_at = now();
         let cpu_before = own_cpu();
-        let memory = confirmed(self.limit, || members.memory_if_above(self.peak));
+        let mut ids = None;
+        if !self.rest.lasts(looked_at) {
+            self.memory = confirmed(self.limit, || {
+                let (memory, found) = members.memory_if_above(self.peak);
+                ids = Some(found);
+                memory
+            });
+            self.rest.found(ids.clone().unwrap_or_default(), looked_at);
+        }
         // On a busy machine most of the time is spent waiting for a core.
         let cost = now().since(looked_at).min(own_cpu().saturating_sub(cpu_before));
-        self.peak = self.peak.max(memory);
+        self.peak = self.peak.max(self.memory);
         let mut pause = (looked_at.since(self.begun) / 2).min((cost * USUAL_COST_DIVISOR).clamp(USUALLY, SELDOM));
         if let Some(limit) = self.limit {
-            let room = limit.saturating_sub(memory);
+            let room = limit.saturating_sub(self.memory);
             pause = pause.min(Duration::from_millis(room / (FILL_RATE / 1000)));
         }
         self.next_look = looked_at + pause.max(SOON).max((cost * COST_DIVISOR).min(SELDOM));
+        ids
     }
 
     /// The memory that the tree was found with, in bytes, if that is more than its limit.

@@ -37,6 +37,8 @@ mod members;
 #[cfg(unix)]
 mod meter;
 #[cfg(unix)]
+mod rest;
+#[cfg(unix)]
 pub(crate) mod this_process;
 #[cfg(unix)]
 mod unix;
