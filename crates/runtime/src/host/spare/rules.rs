@@ -76,6 +76,7 @@ pub(super) struct Rules {
     /// The oldest first.
     guests: SortedMap<RunId, Guest>,
     others_before: f32,
+    resting_before: u32,
     looks_until_trial: u32,
     /// For how many more looks only so many guests are welcome.
     wary: Option<(u32, u32)>,
@@ -112,7 +113,11 @@ impl Rules {
             _ => Some((WARY_LOOKS, (self.guests.len() - starved) as u32)),
         };
         let lasting = look.others.min(std::mem::replace(&mut self.others_before, look.others));
-        let unused = (lasting > tolerated).then_some((look.cores - lasting + tolerated) as u32);
+        // The master counts a core for each guest, but one that only waits needs none. Two looks cover the gap between
+        // such a guest and the next.
+        let resting = self.guests.values().filter(|guest| guest.wants < LITTLE).count() as u32;
+        let resting = resting.max(std::mem::replace(&mut self.resting_before, resting));
+        let unused = (lasting > tolerated).then_some((look.cores - lasting + tolerated) as u32 + resting);
         self.free_cores = unused.into_iter().chain(self.wary.map(|(_, guests)| guests)).min();
     }
 
@@ -167,6 +172,16 @@ mod tests {
             rules.free_cores
         });
         assert_eq!(free, [None, None, None, Some(1), Some(1), Some(0), None]);
+    }
+
+    #[test]
+    fn a_guest_that_only_waits_leaves_its_core_on_offer() {
+        let mut rules = Rules::default();
+        let free = [&[][..], &[], &[0], &[0, 1], &[1], &[1]].map(|threads| {
+            second(&mut rules, 1.0, threads, true);
+            rules.free_cores
+        });
+        assert_eq!(free, [None, Some(1), Some(2), Some(2), Some(2), Some(1)]);
     }
 
     #[test]
