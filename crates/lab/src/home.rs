@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::Outcome;
@@ -110,11 +110,11 @@ impl Home {
         }
         let path = self.path(T::FILE);
         let damaged = |error| format!("{} is damaged: {error}; restore it", path.display());
-        let json: Value = serde_json::from_str(&text).map_err(damaged)?;
-        if !(FORMAT..=T::NEWEST_FORMAT).any(|format| json["format"] == format) {
-            Err(format!("{} has the format {}; use the version that wrote it", path.display(), json["format"]))?;
+        let header: Header = serde_json::from_str(&text).map_err(damaged)?;
+        if !(FORMAT..=T::NEWEST_FORMAT).any(|format| header.format == format) {
+            Err(format!("{} has the format {}; use the version that wrote it", path.display(), header.format))?;
         }
-        Ok(serde_json::from_value(json).map_err(damaged)?)
+        Ok(serde_json::from_str(&text).map_err(damaged)?)
     }
 
     pub fn save<T: Stored>(&self, value: &T) -> Outcome<()> {
@@ -158,6 +158,13 @@ impl Home {
     pub fn is_running(&self, name: &str) -> bool {
         File::open(self.path(&format!("{name}.lock"))).is_ok_and(|file| file.try_lock_shared().is_err())
     }
+}
+
+/// What all JSON files here have.
+#[derive(Deserialize)]
+struct Header {
+    #[serde(default)]
+    format: Value,
 }
 
 fn text_of(value: &impl Stored) -> Outcome<String> {

@@ -54,9 +54,11 @@ pub fn renew_own(home: &Home, user: &str, addresses: &[Address]) -> Outcome<()> 
     let mut roster: Roster = home.load()?;
     let id = home.load::<Card>()?.id();
     let own = roster.members.get_mut(&id).ok_or("roster.json or card.json is missing; restore it")?;
-    own.addresses = addresses.iter().map(Address::to_string).collect();
+    let before = std::mem::replace(&mut own.addresses, addresses.iter().map(Address::to_string).collect());
     let user = parse_name(user).unwrap_or_else(|_| own.name.clone());
-    home.save(&roster)?;
+    if own.addresses != before {
+        home.save(&roster)?;
+    }
     // The id changes daily, so that revoking the password of the dashboard does not lock its owner out for good.
     let token_id = format!("{id}-{}", now() / DAY);
     for (name, token) in tokens(home, &token_id, &Member { name: user, ..Member::default() }, now())? {

@@ -120,11 +120,14 @@ impl Supervised {
         let is_own =
             |machine: &Machine| machine.revision(&self.home, Role::Worker).is_ok_and(|own| own == self.revision);
         let mut reloader = self.home.load().ok().filter(is_own).map(Reloader::new);
-        while !controls.is_stopping() {
+        loop {
             let is_waiting = alone_since.is_some() || reloader.as_ref().is_some_and(Reloader::is_waiting);
             if !self.directory.is_due([&self.home.0], Instant::now()) && !is_waiting {
                 thread::sleep(POLL);
                 continue;
+            }
+            if controls.is_stopping() {
+                break;
             }
             let stays = self.follow_revision(reloader.as_mut(), controls);
             if matches!(stays, Ok(false)) {

@@ -13,6 +13,10 @@ use super::controls::Controls;
 use super::reactor::Reactor;
 
 const READ_EVERY: Duration = Duration::from_secs(2);
+
+/// Each so many members of circles add [`READ_EVERY`] to the pause, because their files take time to read.
+const MEMBERS_PER_PAUSE: usize = 5;
+
 const MAX_WAITING: usize = 256;
 
 impl Controls {
@@ -30,13 +34,14 @@ impl Controls {
             let mut request = Err(RecvTimeoutError::Timeout);
             while request != Err(RecvTimeoutError::Disconnected) {
                 let attendance = read();
+                let in_circles = attendance.members.iter().filter(|member| member.circle.is_some()).count();
                 post.run_on_loop(move |reactor| {
                     reactor.web.attendance = attendance;
                     if let Ok(link) = request {
                         reactor.publisher().take_attendance(link);
                     }
                 });
-                request = requests.recv_timeout(READ_EVERY);
+                request = requests.recv_timeout(READ_EVERY * (1 + in_circles / MEMBERS_PER_PAUSE) as u32);
             }
         };
         thread::Builder::new().name("attendance".into()).spawn(serve).map(drop)
