@@ -7,6 +7,9 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
+/// The pause of a loop for which no look is due. Waking up is most of what an idle lab costs.
+pub const CALM_POLL: Duration = Duration::from_millis(500);
+
 pub struct Watch {
     stamps: Vec<Option<(SystemTime, u64)>>,
     alert_for: Duration,

@@ -12,7 +12,7 @@ use mutirao_lab::card::Card;
 use mutirao_lab::contacts::About;
 use mutirao_lab::home::{Home, POLL};
 use mutirao_lab::roster::{Role, Roster};
-use mutirao_lab::watch::Watch;
+use mutirao_lab::watch::{CALM_POLL, Watch};
 use mutirao_lab::{Outcome, admission};
 use mutirao_loans::slots::Grant;
 use mutirao_runtime::NeighbourLogin;
@@ -123,7 +123,7 @@ impl Supervised {
         loop {
             let is_waiting = alone_since.is_some() || reloader.as_ref().is_some_and(Reloader::is_waiting);
             if !self.directory.is_due([&self.home.0], Instant::now()) && !is_waiting {
-                thread::sleep(POLL);
+                thread::sleep(CALM_POLL);
                 continue;
             }
             if controls.is_stopping() {

@@ -16,7 +16,7 @@ use mutirao_lab::home::{Home, POLL, append};
 use mutirao_lab::hosts::Host;
 use mutirao_lab::renewal::{self, RENEW_EVERY};
 use mutirao_lab::roster::Role;
-use mutirao_lab::watch::Watch;
+use mutirao_lab::watch::{CALM_POLL, Watch};
 use mutirao_lab::{CredentialError, Outcome};
 use mutirao_wire::Iso8601;
 use mutirao_wire::time::Backoff;
@@ -179,7 +179,7 @@ pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
             break;
         }
         if !watch.is_due([&home.0], Instant::now()) && nodes.iter_mut().all(Node::needs_nothing) {
-            thread::sleep(POLL);
+            thread::sleep(CALM_POLL);
             continue;
         }
         let tended = match home.load::<Machine>() {
