@@ -7,17 +7,8 @@ use std::{env, thread};
 
 use crate::allotment::DEVICES;
 
-/// The variables of Slurm that jobs inherit. The others would give each job the size or the rank of its worker.
-const INHERITED: [&str; 8] = [
-    "SLURM_JOB_ID",
-    "SLURM_JOB_NAME",
-    "SLURM_CLUSTER_NAME",
-    "SLURM_SUBMIT_DIR",
-    "SLURM_TMPDIR",
-    "SLURM_CONF",
-    "SLURM_CONF_SERVER",
-    "SLURM_JWT",
-];
+/// A variable with one of these in its name would give each job the size or the rank of its worker.
+const OF_THE_WORKER: [&str; 10] = ["CPU", "GPU", "MEM", "NODE", "TASKS", "PROC", "LOCALID", "GTIDS", "STEP", "PMI"];
 
 const SQUEUE_WITHIN: Duration = Duration::from_secs(10);
 
@@ -119,8 +110,8 @@ impl Allocation {
 
     /// Keeps a command from taking the whole allocation for its own.
     pub(crate) fn hide_from(&self, command: &mut Command) {
-        for name in variables_with(&["SLURM_", "SLURMD_", "PMI_", "PMIX_"]) {
-            if !INHERITED.contains(&name.as_str()) {
+        for name in variables_with(&["SLURM_", "PMI_", "PMIX_"]) {
+            if OF_THE_WORKER.iter().any(|part| name.contains(part)) {
                 command.env_remove(name);
             }
         }
