@@ -21,21 +21,26 @@ from pathlib import Path
 
 sys.path.append(os.path.join(os.path.dirname(__file__), "support"))
 
-from harness import ISOLATE, free_ports, set_up_loopback
+from harness import ISOLATE, free_ports, set_up_loopback, until
 
 SLOTS = 2
 ROUNDS = 3
 SECONDS = 3
 
 
+def variables(desk: Path) -> dict[str, str]:
+    return {"PATH": "/usr/bin:/bin", "HOME": str(desk)}
+
+
 def run(node: str, desk: Path, *words: str) -> str:
-    variables = {"PATH": "/usr/bin:/bin", "HOME": str(desk)}
-    return subprocess.check_output([node, *words], env=variables, cwd=desk, text=True, timeout=300)
+    return subprocess.check_output([node, *words], env=variables(desk), cwd=desk, text=True, timeout=300)
 
 
 def start(node: str, desk: Path, port: int, *words: str) -> None:
     desk.mkdir()
-    run(node, desk, *words, f"--name={desk.name}", f"--port={port}", f"--slots={SLOTS}", "--autostart=false")
+    options = [f"--name={desk.name}", f"--port={port}", f"--slots={SLOTS}", "--foreground"]
+    subprocess.Popen([node, *words, *options], env=variables(desk), stdout=subprocess.DEVNULL)
+    until(f"{desk.name} is up", (desk / ".local/state/mutirao/lab/worker.ready").exists)
 
 
 def batch(node: str, desk: Path, jobs: int) -> float:

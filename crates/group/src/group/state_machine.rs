@@ -31,7 +31,8 @@ use crate::ledger::{Applied, Ledger};
 /// The longest time between two checks of the peers.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// The same for the leader of a large, settled group, and for its other members. Changes still cause a check at once.
+/// The same for a master that is alone or leads a large, settled group, and for the other members of such a group.
+/// Changes still cause a check at once.
 const LEADER_LOOK: Duration = Duration::from_secs(1);
 const RARE_LOOK: Duration = Duration::from_secs(30);
 
@@ -303,7 +304,10 @@ impl Group {
             Some(_) => self.look_at_members(now),
             None => self.search(now),
         }
-        let settled = self.active.as_ref().filter(|it| it.is_large_and_settled() && !it.proofs.is_waiting());
+        let is_alone = self.view.masters.is_empty() && self.ledger().members().nth(1).is_none();
+        let settled = self.active.as_ref().filter(|active| {
+            (active.is_large_and_settled() || is_alone && active.leads()) && !active.proofs.is_waiting()
+        });
         if let Some(active) = settled.filter(|_| self.look_at > now) {
             self.look_at = now + if active.leads() { LEADER_LOOK } else { RARE_LOOK };
         }

@@ -29,6 +29,10 @@ const ABSENT: Backoff = Backoff::new(RENEW_EVERY, Duration::from_secs(300));
 /// The longest pause for the founder. After a restore it may know none of the present members, and so cannot greet.
 const FOUNDER_PAUSE: Duration = Duration::from_secs(15);
 
+/// From this many members on, the period is longer. Each greeting makes both sides read their lists.
+const MANY: usize = 20;
+const PERIOD_FOR_MANY: Duration = Duration::from_secs(15);
+
 /// The id of a circle, and a lab in it.
 type Key = (String, String);
 
@@ -100,7 +104,7 @@ impl Schedule {
             }
         }
         for (id, (_, _, key)) in regular {
-            self.turns.insert(id.clone(), now + RENEW_EVERY);
+            self.turns.insert(id.clone(), now + if self.peers.len() < MANY { RENEW_EVERY } else { PERIOD_FOR_MANY });
             due.push(key.clone());
         }
         for (_, peer) in self.peers.iter_mut().filter(|(key, _)| due.contains(key)) {
@@ -267,7 +271,7 @@ mod tests {
         let mut schedule = Schedule::default();
         schedule.follow(members(49));
         assert_eq!(run(&mut schedule, 0..1, 0), [49, 0]);
-        assert_eq!(run(&mut schedule, 1..246, 0), [49, 0]);
+        assert_eq!(run(&mut schedule, 1..736, 0), [49, 0]);
         assert!(schedule.peers.values().all(|peer| !peer.greeted.is_zero()));
     }
 
@@ -278,7 +282,7 @@ mod tests {
         run(&mut schedule, 0..1, 0);
         assert!(run(&mut schedule, 10..14, 20)[0] > 0);
         run(&mut schedule, 14..1000, 20);
-        assert_eq!(run(&mut schedule, 1000..1300, 20), [60, 20]);
+        assert_eq!(run(&mut schedule, 1000..1300, 20), [20, 20]);
     }
 
     #[test]

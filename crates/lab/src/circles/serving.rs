@@ -23,7 +23,7 @@ type LastRequests = SortedMap<(String, String), (u64, Greeting)>;
 static LAST_REQUESTS: LazyLock<Mutex<LastRequests>> = LazyLock::new(Mutex::default);
 
 /// For how many milliseconds a request is told to others. Each member asks each other one within that time.
-const SIGHTING_LASTS: u64 = 600_000;
+const SIGHTING_LASTS: u64 = 1_800_000;
 
 /// The inner error is a refusal.
 type Served = Outcome<Result<Answer, CredentialError>>;
