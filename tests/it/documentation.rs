@@ -104,6 +104,8 @@ fn options() -> BTreeMap<String, BTreeSet<String>> {
 fn misnamed(shown: &str, options: &BTreeMap<String, BTreeSet<String>>) -> Option<String> {
     let name = |word: &str| word.split(['=', '[']).next().unwrap_or_default().to_owned();
     let is_option = |word: &str| word.starts_with("--") && word.len() > 2;
+    // Options in quotes are for another program.
+    let shown: String = shown.split('\'').step_by(2).collect();
     let words: Vec<&str> = shown.split_whitespace().take_while(|word| !["--", "#", "|", ">"].contains(word)).collect();
     let words = match words[..] {
         [option, ..] if is_option(option) => {

@@ -19,8 +19,8 @@ const WITHHELD: &str = "secret-file token-file tls-ca tls-cert tls-key tls-clien
     ephemeral insecure allow-exec-from-anybody";
 
 /// The help shows only these.
-const EVERYDAY: &str =
-    "port advertise slots has lend-hours lend-when lend-slots desktop owner share confine guest-network trust-circle";
+const EVERYDAY: &str = "port advertise slots has lend-hours lend-when lend-slots desktop owner share confine guest-network \
+    trust-circle end-when-idle end-after";
 
 /// Of the options that both nodes have, these go only to the master if there is one, and the next only to the worker.
 const FOR_MASTER: &str = "port host discovery allow-open http-host http-origin";
