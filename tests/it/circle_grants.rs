@@ -34,6 +34,7 @@ fn a_member_gets_the_grants_of_an_invited_neighbour_only_while_its_circle_is_tru
 
     assert!(end_of(&rui, &read).contains("granted"));
     assert!(end_of(&namesake, &read).contains("Permission denied"));
+    owner.ok("node up --trust-circle fysics 2>&1 | grep 'no such circle'");
     owner.ok("node up --trust-circle physics");
     assert!(end_of(&namesake, &read).contains("granted"));
     owner.ok("node up --unset trust-circle");

@@ -15,6 +15,17 @@ use crate::cli::doctor::findings::{Finding, ok, warning};
 /// The most names in one finding.
 const MAX_NAMED: usize = 8;
 
+/// Warns of each name in `--trust-circle` that no circle of this master has. It may be mistyped.
+pub(super) fn warn_of_unknown(home: &Home, trusted: &[String]) -> Outcome<()> {
+    let known = circles::overview(home)?;
+    for name in trusted.iter().flat_map(|names| names.split(',')) {
+        if known.iter().all(|circle| circle.name != name.trim_start_matches('@')) {
+            eprintln!("warning: --trust-circle {name}: this lab is in no such circle; `invite --list` names them");
+        }
+    }
+    Ok(())
+}
+
 /// What `join` says.
 pub(super) fn welcome(circle: &CircleView) -> String {
     let CircleView { name, founder, own_name, .. } = circle;

@@ -220,6 +220,9 @@ impl Change {
         }
         if machine.role == Role::Master {
             renewal::renew_own(home, &machine.user, &machine.addresses())?;
+            if let Some(trusted) = machine.worker.get("trust-circle") {
+                super::circles::warn_of_unknown(home, trusted)?;
+            }
         }
         if !before.is_up {
             // An interrupted `down` may have left a supervisor that is about to end.
