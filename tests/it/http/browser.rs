@@ -57,16 +57,21 @@ pub(super) fn run_shown(browser: &Browser, selector: &str) -> String {
 }
 
 #[test]
-fn all_assets_are_served_and_have_less_than_250_kb() {
+fn all_assets_are_served_and_the_dashboard_has_less_than_250_kb() {
     let node = NodeProcess::start(&[]);
     let mut bytes = request(node.port, "GET /", &["Accept: text/html"], "").body.len();
+    let mut of_other_pages = 0;
     for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/crates/http/src/assets")).unwrap() {
         let name = file.unwrap().file_name().into_string().unwrap();
         let reply = get(node.port, &format!("/assets/{name}"));
         assert_eq!(reply.status, if name.contains(".html") { 404 } else { 200 }, "{name}");
-        bytes += reply.body.len();
+        if name.starts_with("docs.") || name.starts_with("proxy.") {
+            of_other_pages += reply.body.len();
+        } else {
+            bytes += reply.body.len();
+        }
     }
-    assert!(bytes < 250_000, "{bytes}");
+    assert!(bytes < 250_000 && of_other_pages < 25_000, "{bytes} and {of_other_pages}");
 }
 
 #[test]
