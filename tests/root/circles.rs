@@ -58,7 +58,7 @@ fn a_circle_lends_without_its_founder_and_a_removal_reaches_a_member_that_was_aw
     let line = hub.invite();
     let east = Lab::start("east", 61012, &open[1], &line);
     let desk = Lab::start("desk", 61013, &hidden[0], &line);
-    // It cannot tell the desk that it has joined.
+    // The desk is behind NAT, so this newcomer cannot greet it.
     let west = Lab::start("west", 61014, &open[2], &line);
     assert!(open[2].within(|| TcpStream::connect(hidden[0].address())).is_err());
     hub.borrows_from(&desk);

@@ -127,7 +127,7 @@ impl Worker {
         if !life.is_over {
             life.closed_for = None;
         }
-        // What the jobs that run already have asked for is not known any more.
+        // The `--stop-within` of running jobs was not kept, so they get the longest one.
         for run in self.jobs.attempts().iter().filter_map(|attempt| self.jobs.run_of(attempt)) {
             life.runs.entry(run).or_insert(Timed { begun: now, to_stop: Some(ends.max_stop_within) });
         }

@@ -146,7 +146,7 @@ impl Lab {
                 && let Some(since) = note.missed_since
             {
                 note.addresses.clone_from(&sighting.addresses);
-                // What it has said earlier may only mean that the two were on at different times.
+                // An older report proves nothing, because the two labs may have been on at different times.
                 note.has_no_port |= sighting.misses_you && now.saturating_sub(sighting.age) > since.max(started);
             }
         }
@@ -176,7 +176,7 @@ impl Lab {
             _ => return None,
         }
         let (name, circle) = self.label(&asked.id, lab)?;
-        // All masters of this lab arrive at the same id, and no key has it.
+        // All masters of this lab compute the same id. It is not the hash of a key, so nobody can claim it.
         let mut ids = (0..MAX_ADMISSIONS).map(|count| fingerprint(format!("{lab} {count}").as_bytes()));
         let id =
             ids.find(|id| !revoked.contains(id) && self.roster.members.get(id).is_none_or(|known| !known.revoked))?;

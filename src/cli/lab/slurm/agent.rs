@@ -219,7 +219,7 @@ impl Agent {
             Ok(text) => last_words(&text),
             Err(_) => format!("it was cancelled before its start, or its node cannot write to {}", dir.0.display()),
         });
-        // One that never started has no output.
+        // This fails if the allocation never started, and so has no output.
         let _: std::io::Result<()> =
             std::fs::rename(output, dir.path(if outcome.is_ok() { "last.out" } else { "failed.out" }));
         [END, RETIRE].into_iter().for_each(|kind| dir.remove(&file_of(id, kind)));

@@ -195,7 +195,7 @@ impl Scratch {
             let other = Home(entry.path());
             let is_ours =
                 entry.file_name().to_string_lossy().starts_with(&prefix) && have_one_owner(&other.0, &scratch.dir.0);
-            // One without a card may be about to take its lock.
+            // A directory without a card may belong to an allocation that is about to take its lock.
             if is_ours && other.path("card.json").exists() && !other.is_running("allocation") {
                 remove(&other.0);
             }
