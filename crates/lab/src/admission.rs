@@ -36,7 +36,7 @@ const TOKEN_TTL: Duration = Duration::from_secs(365 * DAY);
 pub struct Request {
     pub proof: Proof,
     pub about: About,
-    /// The question of a login node, which is answered by whoever serves the request.
+    /// With this, a login node asks how many jobs wait for Slurm. The caller of [`answer`] adds the reply.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slurm: Option<Value>,
     /// The secret of an invitation.

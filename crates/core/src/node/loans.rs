@@ -502,7 +502,7 @@ mod tests {
         let epoch = Epoch { generation: 0, counter: 1 };
         let loan = LentWorker { loan_id: loan_id.clone(), worker, owner, borrower, epoch, lease };
         node.group.as_mut().unwrap().ask(99, LoanAction::Record(LoanRecord::Lend(loan)), node.own.now);
-        // That was no input of the node, so it needs a tick to carry out the effects.
+        // The test has called the group directly, so the node needs a tick to carry out the effects.
         node.group.as_mut().unwrap().look_soon(node.own.now);
         run(&mut node, CHECK_AFTER / 2);
         assert!(node.group.as_ref().unwrap().holds(&loan_id));

@@ -108,7 +108,7 @@ impl Prospect {
         let hoped =
             needs.named().iter().map(|(name, _)| name.as_str()).filter(|name| !self.is_known && is_software(name));
         for text in self.named.iter().take(MAX_STOCKED).map(String::as_str).chain(hoped) {
-            // Of two equal names, the first counts.
+            // Adding a name twice fails, which keeps the first amount.
             let _: Result<(), String> = stock.named.add(text);
         }
         stock

@@ -63,7 +63,7 @@ impl PairState {
     }
 }
 
-/// The circles that the lab of this home is in. Empty unless the machine is a master.
+/// The circles that this lab belongs to. Empty unless the machine is a master.
 pub fn overview(home: &Home) -> Outcome<Vec<CircleView>> {
     let lab = Lab::load(home)?;
     Ok(lab.circles.known.keys().filter(|id| lab.is_in(id)).map(|id| lab.view(id)).collect())

@@ -1,6 +1,6 @@
 //! Tells cheaply that no process of a tree has run since the last look, so that the next one would find the same.
 //!
-//! A look costs over a millisecond, which adds up on a worker with many commands that only wait.
+//! Measuring a tree takes over a millisecond, which adds up on a worker with many commands that only wait.
 
 use std::time::Duration;
 

@@ -124,7 +124,7 @@ fn worker_command(home: &Home, machine: &Machine, site: &Site, id: Id) -> Outcom
         own.worker.entry(option.to_owned()).or_insert(vec![default.to_owned()]);
     }
     own.environment.retain(|name, _| !lists(OF_NODE, name) || machine.named_variables.contains(name));
-    // The worker asks Slurm about its allocation, whose module may have been loaded after the first `up`.
+    // The worker calls `squeue`, which the `PATH` that the first `up` has stored may lack.
     if let Some((path, of_slurm)) = own.environment.get_mut("PATH").zip(site.variables.get("PATH"))
         && path != of_slurm
     {
