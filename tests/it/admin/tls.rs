@@ -137,6 +137,9 @@ fn certificates_from_openssl_work_or_the_refusal_says_what_to_change() {
     let shell = |lines: &str| succeeds(Command::new("sh").args(["-ec", lines]).current_dir(site.path("")));
     let manual = include_str!("../../../docs/security.md").lines();
     shell(&manual.filter(|it| it.starts_with("openssl ") || it.starts_with("printf ")).collect::<Vec<_>>().join("\n"));
+    // Python verifies this strictly from 3.13 on.
+    shell("openssl verify -x509_strict -purpose sslserver -CAfile ca.pem lab-1.pem");
+    shell("openssl verify -x509_strict -purpose sslclient -CAfile ca.pem lab-1.pem");
     shell(
         "sign='openssl x509 -req -in lab-1.csr -CA ca.pem -CAkey ca.key'
         $sign -extfile lab-1.ext -sha1 -out sha1.pem
