@@ -96,7 +96,7 @@ debian_package() {
     dpkg-deb --root-owner-group -Zxz --build "$deb" "$made" >/dev/null
 }
 
-git -C "$root" ls-files 'README*' CHANGELOG.md CONTRIBUTING.md protocol.md run_examples.txt docs examples packaging ':!packaging/debian' ':!packaging/pack.sh' ':!packaging/tune.sh' >"$work/files"
+git -C "$root" ls-files 'README*' CHANGELOG.md CONTRIBUTING.md protocol.md run_examples.txt docs examples packaging ':!packaging/debian' ':!packaging/pack.sh' ':!packaging/portable.sh' ':!packaging/tune.sh' >"$work/files"
 (cd "$root" && tar -cf - -T "$work/files") | (cd "$tree" && tar -xf -)
 cp "$programs/mutirao$exe" "$programs/node$exe" "$tree"
 library_licences >"$tree/THIRD-PARTY.txt"

@@ -5,8 +5,8 @@
 #   train    runs the short benchmarks with it, and then an idle master and worker, on 127.0.0.1:19101
 #   build    compiles the programs again for those counts, into target/x86_64-unknown-linux-gnu/dist
 #
-# Without arguments it does all three. It needs the llvm-profdata of rustc's version of LLVM: on the PATH, or from
-# `rustup component add llvm-tools`.
+# Without arguments it does all three. It needs micromamba, and the llvm-profdata of rustc's version of LLVM: on the PATH,
+# or from `rustup component add llvm-tools`.
 set -eu
 cd "$(dirname -- "$0")/.."
 target=x86_64-unknown-linux-gnu
@@ -16,7 +16,7 @@ PATH=$(rustc --print sysroot)/lib/rustlib/$target/bin:$PATH
 export CARGO_PROFILE_DIST_DEBUG=false
 
 measure() {
-    RUSTFLAGS=-Cprofile-generate cargo build --locked --profile dist --target $target -p mutirao --bin mutirao
+    RUSTFLAGS=-Cprofile-generate packaging/portable.sh cargo build --locked --profile dist --target $target -p mutirao --bin mutirao
     mkdir -p "$counts"
     cp target/$target/dist/mutirao "$counts"
 }
@@ -48,7 +48,7 @@ layout() {
 build() {
     layout >"$counts/layout.ld"
     RUSTFLAGS="-Cprofile-use=$counts/all.profdata -Clink-arg=-Wl,-T,$counts/layout.ld" \
-        cargo build --locked --profile dist --target $target -p mutirao --bins
+        packaging/portable.sh cargo build --locked --profile dist --target $target -p mutirao --bins
 }
 
 [ $# -gt 0 ] || set -- measure train build

@@ -1,4 +1,4 @@
-# Makes a release from a tag such as v0.3.0: an archive and a wheel for each system, and Debian packages for Linux.
+# Makes a release from a tag such as v0.4.0: an archive and a wheel for each system, and Debian packages for Linux.
 name: release
 on:
   push:
@@ -17,7 +17,6 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          # The programs need a C library as new as the one that they are built with, so Linux builds on Debian 12.
           - {system: ubuntu-24.04, container: "rust:1-bookworm", tuned: true}
           - {system: ubuntu-24.04-arm, container: "rust:1-bookworm"}
           - {system: macos-latest}
@@ -34,6 +33,9 @@ jobs:
       # In a container, the checkout belongs to another user.
       - if: runner.os == 'Linux'
         run: git config --global --add safe.directory "$PWD"
+      # It fetches the old C library that the programs are linked with.
+      - if: runner.os == 'Linux'
+        uses: mamba-org/setup-micromamba@v2
       - if: runner.os != 'Linux'
         run: rustup toolchain install stable --profile minimal --no-self-update && rustup default stable
       - name: Check that the tag is the version
@@ -50,7 +52,8 @@ jobs:
           packaging/pack.sh target/x86_64-unknown-linux-gnu/dist
       - if: ${{ !matrix.tuned }}
         run: |
-          cargo build --locked --profile dist -p mutirao --bins
+          build=(cargo build --locked --profile dist -p mutirao --bins)
+          if [ "$RUNNER_OS" = Linux ]; then packaging/portable.sh "${build[@]}"; else "${build[@]}"; fi
           packaging/pack.sh
       - name: Run the demo from the unpacked archive
         run: |
@@ -58,6 +61,7 @@ jobs:
           cd "$(mktemp -d)"
           if [ "$RUNNER_OS" = Windows ]; then unzip -q "$packages"/*.zip; else tar -xzf "$packages"/*.tar.gz; fi
           cd mutirao-*
+          if [ "$RUNNER_OS" = Linux ]; then "$GITHUB_WORKSPACE/packaging/portable.sh" --check mutirao node; fi
           ./node demo
       - name: Run the demo from the installed package
         if: runner.os == 'Linux'
