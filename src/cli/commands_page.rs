@@ -1,7 +1,7 @@
 //! Generates `docs/commands.md` from the parser's definitions: every command with its arguments and options; and the
 //! words of the launcher. Tests check that both files are up to date.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
@@ -19,9 +19,19 @@ const BEGIN: &str = "\
 # Commands
 
 Every command, option, default and exit code. `node` and `mutirao` accept the same ones; `node help COMMAND` shows them in a terminal.
-A test generates this page from the definitions in the program.
+A test generates this page from the definitions in the program. An option that several commands have is described once, and the others link to it.
+
+The defaults are those of bare masters and workers. [A lab](labs.md) has some of its own.
 
 ";
+
+const SHARED: &str = "Shared options";
+
+/// The options of most commands that ask a node, besides the credentials.
+const MOST_HAVE: [&str; 4] = ["to", "timeout", "json", "local"];
+
+/// The section that describes an option, by the option's row.
+type Described = BTreeMap<String, String>;
 
 const HEAD: &str = "| argument or option | environment | default | meaning |\n|---|---|---|---|\n";
 
@@ -105,8 +115,10 @@ fn page() -> String {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         let _ = writeln!(page, "| [`node {path}`](#{}) | {} |", anchor(&path), cell(&about));
     }
-    page += "\n## node\n\nStarts a master.\n\n```text\nnode [OPTIONS]\n```\n\n";
-    page += &options(&command);
+    let mut described = Described::new();
+    page += &shared_options(&command, &mut described);
+    page += "## node\n\nStarts a master.\n\n```text\nnode [OPTIONS]\n```\n\n";
+    page += &options("node", &command, &mut described);
     for (path, command) in below("", &command) {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         let usage = command.clone().render_usage().to_string();
@@ -114,17 +126,12 @@ fn page() -> String {
         page += &if path == "master" {
             "Its options are those of [`node`](#node).\n\n".to_owned()
         } else {
-            options(command)
+            options(&path, command, &mut described)
         };
         if let Some(help) = command.get_after_long_help() {
             let _ = write!(page, "```text\n{}\n```\n\n", help.to_string().trim_end());
         }
     }
-    page += "## Credentials\n\nEvery command that asks a node has these options.\n\n";
-    page += HEAD;
-    let status = command.find_subcommand("status").unwrap();
-    page.extend(status.get_arguments().filter(|arg| arg.get_help_heading() == Some(credentials::HEADING)).map(row));
-    page += "\nAn option that is typed comes first, then `NODE_TOKEN_FILE`, `NODE_TOKEN` and `NODE_SECRET_FILE`.\n\n";
     page += SOURCES;
     page += "| code | meaning |\n|---|---|\n";
     for (code, meaning) in exit::all().iter() {
@@ -144,35 +151,53 @@ fn below<'a>(path: &str, command: &'a Command) -> Vec<(String, &'a Command)> {
 }
 
 fn anchor(heading: &str) -> String {
-    heading.replace(' ', "-")
+    heading.to_lowercase().replace(' ', "-")
 }
 
-/// The arguments and options of a command, with one table for each heading.
-fn options(command: &Command) -> String {
+/// The section with the options that most commands have, as `batch ls` defines them.
+fn shared_options(program: &Command, described: &mut Described) -> String {
+    let typical = program.find_subcommand("batch").unwrap().find_subcommand("ls").unwrap();
+    let is_shared = |arg: &&Arg| {
+        arg.get_help_heading() == Some(credentials::HEADING) || MOST_HAVE.contains(&arg.get_long().unwrap_or_default())
+    };
+    let rows: Vec<String> = typical.get_arguments().filter(is_shared).map(row).collect();
+    described.extend(rows.iter().map(|row| (row.clone(), SHARED.to_owned())));
+    format!(
+        "\n## {SHARED}\n\n{HEAD}{}\nOn a machine of a lab, commands find its master and their credentials without these options. \
+         A credential that is typed comes first, then `NODE_TOKEN_FILE`, `NODE_TOKEN` and `NODE_SECRET_FILE`.\n\n",
+        rows.concat()
+    )
+}
+
+/// The arguments and options of a command, with one table for each heading. Options that an earlier section describes
+/// are only named.
+fn options(path: &str, command: &Command, described: &mut Described) -> String {
     let is_shown = |arg: &&Arg| !arg.is_hide_set() && !["help", "version"].contains(&arg.get_id().as_str());
-    let all: Vec<&Arg> = command.get_arguments().filter(is_shown).collect();
-    let mut headings: Vec<Option<&str>> = Vec::new();
-    for arg in &all {
-        if !headings.contains(&arg.get_help_heading()) {
-            headings.push(arg.get_help_heading());
+    let mut tables: Vec<(Option<&str>, String)> = Vec::new();
+    let mut elsewhere = BTreeMap::<String, Vec<String>>::new();
+    for arg in command.get_arguments().filter(is_shown) {
+        let row = row(arg);
+        if let Some(name) = arg.get_long() {
+            let section = described.entry(row.clone()).or_insert_with(|| path.to_owned());
+            if section != path {
+                elsewhere.entry(section.clone()).or_default().push(format!("--{name}"));
+                continue;
+            }
+        }
+        match tables.iter_mut().find(|(heading, _)| *heading == arg.get_help_heading()) {
+            Some((_, rows)) => *rows += &row,
+            None => tables.push((arg.get_help_heading(), row)),
         }
     }
     let mut text = String::new();
-    for heading in headings {
-        if heading == Some(credentials::HEADING) {
-            let own = all.iter().filter(|arg| arg.get_help_heading() == heading);
-            let names: Vec<String> = own.map(|arg| format!("--{}", arg.get_long().unwrap())).collect();
-            // One more row for the table before.
-            text.pop();
-            let _ = write!(text, "| `{}` | | | See [Credentials](#credentials) |\n\n", names.join(" "));
-            continue;
-        }
+    for (heading, rows) in tables {
         if let Some(heading) = heading {
             let _ = write!(text, "**{heading}**\n\n");
         }
-        text += HEAD;
-        all.iter().filter(|arg| arg.get_help_heading() == heading).for_each(|arg| text += &row(arg));
-        text += "\n";
+        let _ = writeln!(text, "{HEAD}{rows}");
+    }
+    for (section, names) in elsewhere {
+        let _ = write!(text, "From [{section}](#{}): `{}`\n\n", anchor(&section), names.join(" "));
     }
     text
 }
@@ -234,6 +259,14 @@ fn old_spellings() -> String {
 #[test]
 fn the_page_is_that_of_the_definitions() {
     compare("docs/commands.md", &page());
+}
+
+#[test]
+fn no_option_is_described_twice() {
+    let mut seen = BTreeSet::new();
+    for row in page().lines().filter(|line| line.starts_with("| `--")) {
+        assert!(seen.insert(row.to_owned()), "{row}");
+    }
 }
 
 #[test]

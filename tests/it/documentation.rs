@@ -68,6 +68,19 @@ fn every_file_in_a_sentence_exists() {
     assert!(missing.is_empty(), "{missing:#?}");
 }
 
+#[test]
+fn a_comment_above_an_example_names_tests_that_exist() {
+    let mut count = 0;
+    for page in pages() {
+        for comment in read(&page).lines().filter_map(|line| line.strip_prefix("<!-- tested by ")) {
+            let tests = comment.trim_end_matches(" -->");
+            assert!(tests.split(", ").all(exists), "{}: {tests}", page.display());
+            count += 1;
+        }
+    }
+    assert!(count > 20, "{count}");
+}
+
 /// Whether there is such a file, with `.rs` or without.
 fn exists(file: &str) -> bool {
     root().join(file).exists() || root().join(format!("{file}.rs")).exists()
@@ -83,6 +96,9 @@ fn options() -> BTreeMap<String, BTreeSet<String>> {
             heading.clone_into(&mut command);
             let inherited = if heading == "master" { options["node"].clone() } else { BTreeSet::new() };
             options.insert(command.clone(), inherited);
+        } else if line.starts_with("From [") {
+            let names = line.split('`').nth(1).unwrap_or_default().split(' ');
+            options.entry(command.clone()).or_default().extend(names.map(str::to_owned));
         } else if let Some(row) = line.strip_prefix("| `") {
             let quoted: Vec<&str> = row.split('`').step_by(2).collect();
             if command == "Old spellings" {
