@@ -3,6 +3,7 @@
 //! Each has a directory `lab-HOST`, named when it was set up. Its supervisor notes there what the machine is called
 //! now, so that it is found under a new name. The system's id alone proves nothing, because clones of a disk share it.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::{env, fs};
 
@@ -42,7 +43,12 @@ impl Host {
 
 /// The directory of this machine below a shared `base`. It need not exist.
 pub(crate) fn find(base: &Path) -> Home {
-    let chosen = env::var(CHOICE).ok();
+    find_chosen(base, env::var(CHOICE).ok())
+}
+
+fn find_chosen(base: &Path, chosen: Option<String>) -> Home {
+    // The instances of apps get their IP address in a variable of the same name.
+    let chosen = chosen.filter(|host| host.parse::<IpAddr>().is_err());
     let named = Home(base.join(format!("lab-{}", chosen.clone().unwrap_or_else(host_name))));
     if chosen.is_some() || named.path("machine.json").exists() {
         return named;
@@ -78,6 +84,14 @@ impl Home {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_address_of_an_instance_is_not_taken_for_a_host_name() {
+        let base = tempfile::tempdir().unwrap();
+        let found = |chosen: &str| find_chosen(base.path(), Some(chosen.to_owned())).0;
+        assert_eq!(found("earlier"), base.path().join("lab-earlier"));
+        assert_eq!(found("10.0.0.2"), find(base.path()).0);
+    }
 
     #[test]
     fn a_renamed_machine_finds_its_directory_and_a_clone_does_not_take_it() {

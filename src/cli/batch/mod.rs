@@ -105,7 +105,7 @@ pub(crate) enum BatchCommand {
 
 #[derive(Args, Debug)]
 pub(crate) struct Batch {
-    /// The name of the batch; in a lab, OWNER__NAME is that of somebody else
+    /// The name of the batch; in a lab, USER__NAME is that of somebody else
     #[arg(value_parser = parse_name)]
     name: ServiceName,
     #[command(flatten)]

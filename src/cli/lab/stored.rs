@@ -68,6 +68,12 @@ pub(crate) fn names_masters() -> bool {
     LAB.get().is_some_and(|lab| lab.to.is_some())
 }
 
+/// Whether the master of this machine's lab runs, and has this port.
+pub(crate) fn listens_on(port: u16) -> bool {
+    let Some(Lab { home, to: Some(to), .. }) = LAB.get() else { return false };
+    home.is_running("master") && to.split(',').next().is_some_and(|own| own.ends_with(&format!(":{port}")))
+}
+
 /// Sets the defaults of the command at `path`.
 pub(crate) fn set_defaults(path: &str, command: &mut Command) {
     let Some(Lab { home, machine, to: Some(to) }) = LAB.get() else { return };

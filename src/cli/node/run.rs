@@ -25,9 +25,9 @@ use super::option_source::{read_file, with_places};
 use super::options::{Options, RunArgs};
 use super::remote_peers;
 use crate::cli::exit;
-use crate::cli::lab::lifetime;
 use crate::cli::lab::slurm::allocation::Allocated;
 use crate::cli::lab::supervised::Supervised;
+use crate::cli::lab::{lifetime, stored};
 
 /// Why a node could not start, or why it failed.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +39,8 @@ pub(crate) enum Failure {
     /// The state cannot be opened; `text` includes the commands that help.
     #[error("{text}")]
     Place { text: String, code: u8 },
+    #[error("port taken: your lab listens on port {0}; pick another --port, or stop the lab with `node down`")]
+    PortOfLab(u16),
     #[error("the console cannot be started: {0}")]
     Console(std::io::Error),
     #[error("the worker has ended without ever reaching a master: {0}")]
@@ -49,7 +51,7 @@ impl Failure {
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             Failure::Options(_) | Failure::Start(StartError::Run(RunError::Config(_))) => exit::USAGE,
-            Failure::Start(StartError::PortTaken(_)) => exit::PORT_TAKEN,
+            Failure::Start(StartError::PortTaken(_)) | Failure::PortOfLab(_) => exit::PORT_TAKEN,
             Failure::Start(StartError::State(StateError::InUse { .. } | StateError::InUseElsewhere { .. })) => {
                 exit::STATE_IN_USE
             }
@@ -92,7 +94,13 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     options.setup.protocols.is_lab = supervised.is_some() || allocated.is_some();
     let tls = trust(&options)?;
     check_services(&options.setup)?;
-    let listener = listen(options.setup.config.bind)?;
+    let bind = options.setup.config.bind;
+    let listener = listen(bind).map_err(|error| match error {
+        StartError::PortTaken(_) if supervised.is_none() && stored::listens_on(bind.port()) => {
+            Failure::PortOfLab(bind.port())
+        }
+        error => error.into(),
+    })?;
     let bound = listener.local_addr();
     options.listens_on(bound.port());
     let Options { setup, open, is_first_sprint, log_level, output, manifests, mqtt, ends, .. } = options;

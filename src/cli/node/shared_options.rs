@@ -26,12 +26,12 @@ pub(crate) struct SharedArgs {
     #[arg(long, value_name = "TEXT", help_heading = "Identity and state")]
     pub(crate) tag: Option<Label>,
 
-    /// Secret of the cluster (see the command secret). Other nodes must know it, and clients need a token
+    /// Secret of the cluster (see `admin secret`). Other nodes must know it, and clients need a token
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     secret_file: Option<PathBuf>,
 
-    /// Key (see the command secret) that encrypts what the node stores; existing data is converted. Read again when it
+    /// Key (see `admin secret`) that encrypts what the node stores; existing data is converted. Read again when it
     /// changes
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]

@@ -177,7 +177,7 @@ fn reload(command: &str) -> io::Result<()> {
 }
 
 fn section(program: Program, service: &ServiceName, servers: &SortedSet<SocketAddr>) -> String {
-    let mut lines = vec!["# Written by `node export`. Changes will be overwritten.".to_owned()];
+    let mut lines = vec!["# Written by `node proxy export`. Changes will be overwritten.".to_owned()];
     if servers.is_empty() {
         lines.push(format!("# The registry lists no healthy server of {service}."));
     }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use std::{io, thread};
+use std::{io, slice, thread};
 
 use clap::Args;
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded, select};
@@ -30,7 +30,7 @@ use crate::cli::credentials::{self, CredentialArgs, read_seal_key, read_secret};
 use crate::cli::node::console::{Console, filter_of};
 use crate::cli::node::options::{LogLevel, Output};
 use crate::cli::node::run::Failure;
-use crate::cli::{exit, path};
+use crate::cli::{exit, lab, path};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -136,10 +136,7 @@ fn serve(args: &ProxyArgs) -> Result<u8, Failure> {
     let tls = credentials::certificates(args.tls_cert.clone(), args.tls_key.clone(), None, false);
     let tls = tls.map_err(Failure::Options)?;
     let secret = args.secret_file.as_deref().map(read_secret).transpose().map_err(Failure::Options)?;
-    let credentials = Credentials {
-        login: CredentialArgs::login_with(args.token_file.clone(), secret.clone()).map_err(Failure::Options)?,
-        certificates: args.registry_certificates().map_err(usage)?,
-    };
+    let credentials = args.registry_credentials(secret.clone()).map_err(Failure::Options)?;
     let text = args.read_file().map_err(usage)?;
     let config = args.resolve(&text, secret.as_ref()).map_err(usage)?;
     let stop = interrupts(false).map_err(Failure::Console)?;
@@ -188,6 +185,21 @@ fn finish(relay: Relay, grace: Span, stop: &Receiver<()>) -> io::Result<u8> {
 }
 
 impl ProxyArgs {
+    /// The credentials that the options name. Without any, those of this machine's lab, if all registries are its masters.
+    fn registry_credentials(&self, secret: Option<Secret>) -> Result<Credentials, OptionError> {
+        let mut login = CredentialArgs::login_with(self.token_file.clone(), secret)?;
+        let mut certificates = self.registry_certificates().map_err(OptionError)?;
+        let stored = |registry| lab::stored::credentials_for(slice::from_ref(registry), false);
+        if login.is_none()
+            && certificates.is_none()
+            && let Some((authority, token)) = self.registry.iter().map(stored).reduce(Option::and).flatten()
+        {
+            login = CredentialArgs::login_with(Some(token), None)?;
+            certificates = credentials::certificates(None, None, Some(authority), false)?;
+        }
+        Ok(Credentials { login, certificates })
+    }
+
     /// What the proxy trusts and shows when it asks a registry. `None`: it asks without TLS.
     fn registry_certificates(&self) -> Result<Option<Certificates>, String> {
         let Some(authority) = self.tls_ca.clone() else { return Ok(None) };

@@ -95,7 +95,7 @@ impl Tally {
     }
 }
 
-/// The result of a run. `docs/classroom.md` explains the fields.
+/// The result of a run. `docs/reference/classroom.md` explains the fields.
 #[derive(Serialize, Deserialize)]
 pub struct Report {
     pub target: String,

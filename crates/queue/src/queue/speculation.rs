@@ -95,7 +95,7 @@ impl Queue {
         let speculative = Speculative { attempt, worker: worker.clone(), begun: Moment::at(now), is_promoted: false };
         self.speculation.running.insert(number, speculative);
         let job_id = self.id(number);
-        let text = format!("runs a speculative attempt at job {job_id}, which a helper has not finished yet");
+        let text = format!("runs a speculative attempt at job {job_id}, which a lender has not finished yet");
         self.out.log(LogLevel::Debug, format!("worker {worker} {text}"));
         self.out.decision(worker, text);
         Some(JobOrder {
@@ -150,7 +150,7 @@ impl Queue {
         self.speculation.due = None;
         if speculative.is_promoted && !is_ok {
             // The confinement may be the cause.
-            let why = "neither a helper nor a speculative attempt has finished it, which does not count";
+            let why = "neither a lender nor a speculative attempt has finished it, which does not count";
             self.fail(number, nth, Failure::TakenAway, why.to_owned(), now);
             self.set_reach(number, Reach::Home);
         }
