@@ -1,17 +1,18 @@
-//! Every command in README.md and docs/ is run as written, or says why it is not.
+//! Every command in README.md and docs/ is run as written, or names the test that runs it.
 //!
 //! A page is one session: its commands share a directory, a home and a PATH, and ports 9101 to 9199 are replaced by
 //! free ones. Nodes and workers that the page starts run until its end. README.md, run_examples.txt and the lessons
-//! follow each other in one home, as a reader would try them.
+//! follow each other in one home, as a reader would try them. `node up` stops the page's nodes, and starts a lab with
+//! two slots on loopback.
 //!
 //! What a block of `console` shows is compared with what is printed. Numbers, ids and the order of lines may differ,
 //! and `...` stands for anything. A block of `text output` shows some lines of what the command before it prints.
 //!
 //! `MUTIRAO_PAGE=docs/jobs.md` runs only that page.
 //!
-//! A block behind a line `<!-- not run: REASON -->` is left out. Of its commands, and of commands and options within
-//! sentences and tables, `tests/it/documentation.rs` checks only the names, against docs/commands.md, which the program
-//! writes.
+//! A block below a line `<!-- tested by FILE, FILE -->` or `<!-- untested: REASON -->` is left out. Of its commands, and
+//! of commands and options within sentences and tables, `tests/it/documentation.rs` checks only the names, against
+//! docs/commands.md, which the program writes.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -67,7 +68,7 @@ fn commands(text: &str) -> Vec<Shown> {
         match (block, text.trim().strip_prefix("```")) {
             (None, Some(language)) => {
                 let kind = language.split(' ').next().unwrap_or_default();
-                // Those of `rust` are documentation tests. A program in another language must say why it is not run.
+                // Those of `rust` are documentation tests. A program in another language must name its test.
                 let known = ["sh", "console", "text", "toml", "yaml", "json", "rust", "transcript"].contains(&kind)
                     || (left_out && ["python", "powershell"].contains(&kind));
                 assert!(known, "line {line}: a block of `{language}`; commands are in blocks of `sh` or `console`");
@@ -101,9 +102,10 @@ fn commands(text: &str) -> Vec<Shown> {
     found
 }
 
-/// Whether this line says that the next block is not run, and why.
+/// Whether this line names another test for the next block, or says why it has none.
 fn is_left_out(line: &str) -> bool {
-    line.strip_prefix("<!-- not run: ")
+    line.strip_prefix("<!-- tested by ")
+        .or(line.strip_prefix("<!-- untested: "))
         .and_then(|rest| rest.strip_suffix("-->"))
         .is_some_and(|why| !why.trim().is_empty())
 }
@@ -158,6 +160,8 @@ struct Session {
     directory: tempfile::TempDir,
     /// Where commands look for a node that are not told where.
     usual: String,
+    /// Between `node up` and `node down`, commands find the lab's master instead.
+    has_lab: bool,
     background: Vec<(Option<u16>, Process)>,
     /// The commands of those that run_examples.txt has started.
     examples: Vec<String>,
@@ -175,10 +179,10 @@ impl Session {
         fs::set_permissions(bin.join("cargo"), fs::Permissions::from_mode(0o755)).expect("it is ours");
         symlink(root().join("examples"), directory.path().join("examples")).expect("a new link");
         fs::copy(root().join("Cargo.toml"), directory.path().join("Cargo.toml")).expect("a new file");
-        Session { directory, usual: usual.to_owned(), background: Vec::new(), examples: Vec::new() }
+        Session { directory, usual: usual.to_owned(), has_lab: false, background: Vec::new(), examples: Vec::new() }
     }
 
-    fn shell(&self, line: &str) -> Command {
+    fn shell(&mut self, line: &str) -> Command {
         // Without the variables that a user may have set for nodes.
         let clean = command::<&str>([]);
         let mut shell = Command::new("sh");
@@ -187,14 +191,25 @@ impl Session {
         }
         let bin = self.directory.path().join("bin");
         let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
-        shell.args(["-c", line]).env("PATH", path).env("HOME", self.directory.path()).env("NODE_TO", &self.usual);
+        shell.args(["-c", line]).env("PATH", path).env("HOME", self.directory.path());
+        if line.starts_with("node up") && !self.has_lab {
+            let (host, port) = self.usual.split_once(':').expect("an address");
+            shell.envs([("NODE_HOST", host), ("NODE_PORT", port), ("NODE_SLOTS", "2"), ("NODE_AUTOSTART", "false")]);
+            self.has_lab = true;
+        }
+        if !self.has_lab {
+            shell.env("NODE_TO", &self.usual);
+        }
+        if line.starts_with("node down") {
+            self.has_lab = false;
+        }
         shell.env("XDG_STATE_HOME", self.directory.path().join("state")).current_dir(self.directory.path());
         shell
     }
 
     fn run(&mut self, page: &Path, shown: &Shown) {
         let what = format!("{}:{}: `{}`", page.display(), shown.line, shown.command);
-        if shown.command.contains("stop the two from above") {
+        if shown.command.starts_with("node up") && !self.has_lab {
             self.stop_all();
         }
         if goes_on(&shown.command) {
@@ -283,6 +298,14 @@ impl Session {
     }
 }
 
+impl Drop for Session {
+    fn drop(&mut self) {
+        if self.has_lab {
+            let _ = self.shell("node down").output();
+        }
+    }
+}
+
 /// Whether a command is a netcat that stays for seconds after its answer. Without `-w`, that of Debian would never end.
 fn lingers(command: &str) -> bool {
     assert!(!command.contains("| nc ") || command.contains(" -w "), "`{command}` needs -w");
@@ -353,7 +376,7 @@ fn the_readme_the_examples_and_the_lessons_run_in_order_in_one_home() {
 
 #[test]
 fn commands_are_found_and_numbers_do_not_count() {
-    let page = "```sh\n# only a comment\nnode demo\n```\n\n<!-- not run: needs two machines -->\n```sh\nnode x\n```\ntext\n\
+    let page = "```sh\n# only a comment\nnode demo\n```\n\n<!-- untested: needs two machines -->\n```sh\nnode x\n```\ntext\n\
                 ```console\n$ node jobs\nQUEUED  1\n\n$ node y\n```\n";
     let shown = |line, command: &str, prints: Option<&[&str]>| Shown {
         line,

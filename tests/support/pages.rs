@@ -12,10 +12,11 @@ pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// The pages at the top and those below docs/, from the root.
+/// The pages at the top, that of the study, and those below docs/, from the root.
 pub(crate) fn pages() -> Vec<PathBuf> {
     let top = ["README.md", "README.pt-BR.md", "protocol.md", "CONTRIBUTING.md", "CHANGELOG.md"];
     let mut found = Vec::from(top.map(PathBuf::from));
+    found.push("examples/study/README.md".into());
     let below = files(&root().join("docs")).into_iter().filter(|path| path.extension().is_some_and(|it| it == "md"));
     found.extend(below.map(|path| path.strip_prefix(root()).expect("it is below the root").to_owned()));
     found.sort();

@@ -103,6 +103,9 @@ impl Session {
             _ => panic!("run_examples.txt: the harness does not know how to run {words:?}"),
         };
         let mut command = command(args);
+        if args.first().is_some_and(|first| first == "up") {
+            command.env("NODE_HOST", "127.0.0.1");
+        }
         command.envs(variables.iter().filter_map(|variable| variable.split_once('=')));
         command.env("XDG_STATE_HOME", self.state.path()).env("HOME", self.state.path());
         command.env("LOCALAPPDATA", self.state.path()).current_dir(Path::new(env!("CARGO_MANIFEST_DIR")));
