@@ -183,7 +183,8 @@ impl<'a> Collector<'a> {
     fn warn_of_other_folders(&self, tally: Tally) {
         let Some(dir) = self.dir else { return };
         let folders = fs::read_dir(dir).into_iter().flatten().flatten().filter(|it| it.path().join("exit").exists());
-        let others = folders.count().saturating_sub(tally.ok + tally.failed + tally.unfinished);
+        let visible = folders.filter(|it| !it.file_name().as_encoded_bytes().starts_with(b"."));
+        let others = visible.count().saturating_sub(tally.ok + tally.failed + tally.unfinished);
         if others > 0 {
             eprintln!("warning: {} also has the folders of {others} other jobs", dir.display());
         }

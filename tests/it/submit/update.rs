@@ -30,6 +30,23 @@ fn an_update_says_what_changes_and_a_dry_run_only_says_it() {
 }
 
 #[test]
+fn an_outdated_folder_that_was_saved_without_a_record_is_set_aside() {
+    let desk = Desk::new(&[]);
+    let _worker = desk.worker("2");
+    let out = desk.directory.path().join("out");
+    desk.exits(0, "each --batch b --update --output-dir first echo", "old\n");
+    fs::rename(desk.directory.path().join("first"), &out).unwrap();
+    let (_, said) = desk.exits(0, "each --batch b --update --output-dir out echo", "new\n");
+    assert!(said.contains("is set aside") && !said.contains("other jobs"), "{said}");
+    let mut folders = Vec::from_iter(fs::read_dir(out).unwrap().flatten().map(|folder| {
+        let is_hidden = folder.file_name().to_string_lossy().starts_with('.');
+        (is_hidden, fs::read_to_string(folder.path().join("stdout")).unwrap())
+    }));
+    folders.sort();
+    assert_eq!(folders, [(false, "new\n".to_owned()), (true, "old\n".to_owned())]);
+}
+
+#[test]
 fn a_kept_job_prints_all_its_output_and_a_file_of_jobs_is_updated_too() {
     let desk = Desk::new(&[]);
     let _worker = desk.worker("2");

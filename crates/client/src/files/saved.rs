@@ -280,8 +280,14 @@ impl Saved {
         Ok(())
     }
 
-    /// Removes what was saved in the folder of a job that has left its batch.
+    /// Removes what was saved in the folder of a job that has left its batch. A folder without a record is set aside.
     pub fn remove_folder(&self, folder: &Path) -> io::Result<()> {
+        // Release 0.3.0 or a command in another directory has saved it, so the user may have edited it.
+        if !self.has_made(folder) && folder.join("exit").exists() {
+            let aside = self.set_aside(folder, "outdated")?;
+            note(&format!("{folder:?} is no longer a job of the batch, and is set aside as {aside:?}"));
+            return Ok(());
+        }
         self.remove(&real(folder), &|entry| entry.source == Source::Written).map(drop)
     }
 
