@@ -177,6 +177,11 @@ pub fn outputs_of(
 ) -> Result<(String, String), ErrorAnswer> {
     let (set, job) = set_of(node, rights, job_id, now)?;
     if !job.status.is_ended() {
+        // The client may have been told of the end before this master restarted.
+        if node.has_unconfirmed_end(&job.job_id, now) {
+            let detail = format!("the end of job {job_id} is being copied to another master; try again");
+            return Err(ErrorAnswer::new("", ErrorCode::Busy, detail));
+        }
         return Err(ErrorAnswer::new(
             "",
             ErrorCode::WrongState,

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::support::farm::{Master, worker};
 use crate::support::process::succeeds;
 use crate::support::site::Site;
+use crate::support::web::get;
 use crate::support::{wait_for, wait_until};
 
 const QUICK: [&str; 6] = ["--interval", "0.2", "--timeout", "2", "--lend", "nobody"];
@@ -193,4 +194,28 @@ fn a_master_without_a_disk_stores_no_copies() {
         first.node.process.stderr.text().contains("stores no copies: it keeps its jobs in memory only")
     });
     assert_eq!(first.count("QUEUED"), 0, "nothing was accepted");
+}
+
+#[test]
+fn a_download_is_told_to_try_again_until_a_restarted_master_has_heard_from_the_other() {
+    let site = Site::new();
+    let mut first = master("a", None, &["--copies", "2"]);
+    let mut second = master("b", Some(&first), &[]);
+    let _worker = worker_for(&first, "w");
+    submit(&first, "ready", "true");
+    fs::write(site.path("in"), "abc").unwrap();
+    site.ok(&format!("submit --to {} --key done shell.run --input in --output seen -- cp in out", first.address()));
+    let job = first.ask(&json!({"TASK": "RESULT", "KEY": "done"}));
+    let target = format!("/jobs/{}/files/out", job["JOB_ID"].as_str().unwrap());
+    let port = first.node.port;
+    let arrives = || {
+        let answer = get(port, &target);
+        assert!(answer.text() == "abc" || answer.json()["ERROR"] == "BUSY", "{}", answer.text());
+        answer.text() == "abc"
+    };
+    second.node.process.kill();
+    first.crash();
+    arrives();
+    second.crash();
+    wait_until("the output", arrives);
 }

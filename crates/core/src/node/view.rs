@@ -384,6 +384,13 @@ impl<'a> CoreView<'a> {
         Some((queue.options_of(number)?.files.as_ref()?, queue.shown(number, now, false)?))
     }
 
+    /// Whether a job has ended, but the master with its other copy has not confirmed that, as after a restart.
+    pub fn has_unconfirmed_end(self, job: &JobId, now: Time) -> bool {
+        let queue = &self.node().queue;
+        let number = queue.find(&JobRef::Id(job.clone())).filter(|number| queue.is_uncopied(*number));
+        number.and_then(|number| queue.view(number, now, false)).is_some_and(|job| job.status.is_ended())
+    }
+
     /// The options of a job, if it has any.
     pub fn job_options(self, job: &JobId) -> Option<&'a mutirao_wire::JobOptions> {
         let queue = &self.node().queue;

@@ -57,6 +57,7 @@ fn forbidden(detail: &str) -> io::Error {
 pub(super) fn as_error(error: ErrorAnswer) -> io::Error {
     let kind = match error.code {
         ErrorCode::NotFound => ErrorKind::NotFound,
+        ErrorCode::Busy => ErrorKind::ResourceBusy,
         ErrorCode::Unauthorized | ErrorCode::Forbidden => ErrorKind::PermissionDenied,
         _ => ErrorKind::InvalidInput,
     };
