@@ -34,6 +34,8 @@ step all confined-heavy "R, MPI, PyTorch and other large programs, confined and 
 step all python-oldest "all tests of the Python package with the oldest Python and joblib" other_python --oldest
 step all python-newest "the same with the newest" other_python --newest
 step all conda "R and another Python from conda-forge, at a neighbour that has neither" conda_at_a_neighbour
+step all study "examples/study across three labs, beside a plain loop" study
+step all upgrade "a lab of the previous release, upgraded under load" upgrade
 step all openapi "/openapi.json, with schemathesis" openapi
 step all recipes "the recipes for Snakemake, SSH and batch systems" recipes
 step all slurm "a batch through --slurm, and as an array, with a real Slurm" recipes slurm
@@ -293,6 +295,28 @@ conda_at_a_neighbour() {
     has micromamba || skip "needs micromamba"
     build_programs
     timeout 1500 python3 benches/conda.py --node target/debug/mutirao --smoke
+}
+
+study() {
+    needs_namespaces
+    needs python3
+    has micromamba || skip "needs micromamba"
+    build_programs
+    timeout 1500 python3 .ci/study.py target/debug/mutirao
+}
+
+upgrade() {
+    local previous=ed38a5b9
+    local source=target/releases/$previous
+    needs_namespaces
+    PATH=/usr/sbin:/usr/bin:/sbin:/bin needs git python3 python3-venv
+    git cat-file -e $previous || skip "this clone lacks the commit $previous"
+    build_programs
+    mkdir -p $source
+    git archive $previous | tar -x -C $source
+    share_build $source/target/debug
+    (cd $source && build_programs)
+    timeout 1500 .ci/upgrade $source/target/debug/mutirao target/debug/mutirao
 }
 
 openapi() {
