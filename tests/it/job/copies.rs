@@ -206,7 +206,7 @@ fn a_download_is_told_to_try_again_until_a_restarted_master_has_heard_from_the_o
     fs::write(site.path("in"), "abc").unwrap();
     site.ok(&format!("submit --to {} --key done shell.run --input in --output seen -- cp in out", first.address()));
     let job = first.ask(&json!({"TASK": "RESULT", "KEY": "done"}));
-    let target = format!("/jobs/{}/files/out", job["JOB_ID"].as_str().unwrap());
+    let target = format!("/results/{}/out", job["JOB_ID"].as_str().unwrap());
     let port = first.node.port;
     let arrives = || {
         let answer = get(port, &target);
