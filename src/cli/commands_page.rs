@@ -28,7 +28,7 @@ The defaults are those of bare masters and workers. [A lab](labs.md) has some of
 const SHARED: &str = "Shared options";
 
 /// The options of most commands that ask a node, besides the credentials.
-const MOST_HAVE: [&str; 4] = ["to", "timeout", "json", "local"];
+const MOST_HAVE: [&str; 3] = ["to", "timeout", "json"];
 
 /// The section that describes an option, by the option's row.
 type Described = BTreeMap<String, String>;

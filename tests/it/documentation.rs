@@ -113,6 +113,9 @@ fn options() -> BTreeMap<String, BTreeSet<String>> {
             options.entry(command.clone()).or_default().extend(names.map(str::to_owned));
         }
     }
+    // `up` passes on options that its help does not list.
+    let passed_on = &options["node"] | &options["worker"];
+    options.entry("up".to_owned()).or_default().extend(passed_on);
     options
 }
 

@@ -210,7 +210,7 @@ fn a_download_is_told_to_try_again_until_a_restarted_master_has_heard_from_the_o
     let port = first.node.port;
     let arrives = || {
         let answer = get(port, &target);
-        assert!(answer.text() == "abc" || answer.json()["ERROR"] == "BUSY", "{}", answer.text());
+        assert!(answer.text() == "abc" || answer.json()["error"] == "BUSY", "{}", answer.text());
         answer.text() == "abc"
     };
     second.node.process.kill();
