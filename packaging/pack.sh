@@ -70,6 +70,7 @@ debian_package() {
     mkdir "$units-preset"
     printf 'disable %s.service\n' mutirao mutirao-worker mutirao-proxy >"$units-preset/80-mutirao.preset"
     cp "$root/packaging/debian/sysusers" "$deb/usr/lib/sysusers.d/mutirao.conf"
+    install -D -m 644 "$root/packaging/debian/lintian-overrides" "$share/lintian/overrides/mutirao"
     "$tree/mutirao" tool completions bash >"$share/bash-completion/completions/mutirao"
     "$tree/mutirao" tool completions zsh >"$share/zsh/vendor-completions/_mutirao"
     "$tree/mutirao" tool completions fish >"$share/fish/vendor_completions.d/mutirao.fish"
