@@ -1,4 +1,4 @@
-"""What commit 04040404 (0.4.0) stored and offered, tried with another binary. See ../README.md.
+"""What commit 9cb53225 (0.4.0) stored and offered, tried with another binary. See ../README.md.
 
     python3 kit.py check BINARY      opens data.tar.gz, and compares the HTTP routes with routes.txt
     python3 kit.py make BINARY       writes data.tar.gz and routes.txt anew
