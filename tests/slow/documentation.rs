@@ -68,7 +68,7 @@ fn commands(text: &str) -> Vec<Shown> {
         match (block, text.trim().strip_prefix("```")) {
             (None, Some(language)) => {
                 let kind = language.split(' ').next().unwrap_or_default();
-                // Those of `rust` are documentation tests. A program in another language must name its test.
+                // Cargo runs the Rust blocks. A block in another language needs a comment that names its test.
                 let known = ["sh", "console", "text", "toml", "yaml", "json", "rust", "transcript"].contains(&kind)
                     || (left_out && ["python", "powershell"].contains(&kind));
                 assert!(known, "line {line}: a block of `{language}`; commands are in blocks of `sh` or `console`");
@@ -160,7 +160,7 @@ struct Session {
     directory: tempfile::TempDir,
     /// Where commands look for a node that are not told where.
     usual: String,
-    /// Between `node up` and `node down`, commands find the lab's master instead.
+    /// Whether a lab is up. Commands then get no `NODE_TO`, so that they find its master by themselves.
     has_lab: bool,
     background: Vec<(Option<u16>, Process)>,
     /// The commands of those that run_examples.txt has started.
