@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from ._bridge import Bridge, Fields
-from ._program import note
+from ._console import note
 
 # The shortest time between two questions, in seconds.
 _PAUSE = 0.1

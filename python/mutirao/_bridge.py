@@ -13,9 +13,10 @@ from concurrent.futures import Future
 from typing import Any
 
 from . import _local
+from ._console import note
 from ._errors import ClusterError
 from ._lasting import LastingCluster
-from ._program import APART, note, program
+from ._program import APART, program
 
 Fields = dict[str, Any]
 

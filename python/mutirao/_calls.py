@@ -23,10 +23,10 @@ from typing import Any
 from . import _files, _home, _packages, _results, _versions
 from ._advice import Advisor
 from ._bridge import Bridge, Fields
+from ._console import note
 from ._errors import ClusterError, JobError, NoWorkerError, SetupError, UntrustedResultError
 from ._nearby import Nearby
 from ._place import END, Look
-from ._program import note
 from ._scratch import Scratch
 from ._shared import File
 

@@ -12,9 +12,10 @@ from typing import Any
 
 from . import _conda
 from ._bridge import Bridge
+from ._console import note
 from ._errors import ClusterError, SetupError
 from ._executor import new_batch
-from ._program import note, program
+from ._program import program
 
 # The exit code of a command whose time to wait is over.
 _TIMED_OUT = 6

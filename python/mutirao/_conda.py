@@ -11,8 +11,9 @@ from pathlib import Path
 
 from . import _packages
 from ._bridge import Fields
+from ._console import note
 from ._errors import SetupError
-from ._program import note, program
+from ._program import program
 
 # A worker that takes conda environments understands these too, and a job has room for only a few needs.
 IMPLIED_NEEDS = ("mutirao-setup", "mutirao-datasets")

@@ -26,7 +26,7 @@ from types import CodeType, FunctionType
 from typing import Any, NamedTuple
 
 from . import _sources
-from ._program import note
+from ._console import note
 from ._sources import Source
 
 note_once = functools.cache(note)

@@ -45,11 +45,11 @@ from . import _conda, _dask, _disks, _packages, _platforms, _unpack
 from ._arguments import Arguments
 from ._bridge import Fields
 from ._calls import Call, Calls
+from ._console import note
 from ._files import Files
 from ._identity import Digest, Identities
 from ._kit import Kit
 from ._nearby import Offer
-from ._program import note
 from ._resume import ResumedCalls
 from ._shared import Shared
 from ._surroundings import Private

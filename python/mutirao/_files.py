@@ -11,9 +11,9 @@ import time
 from collections.abc import Callable, Collection
 
 from ._bridge import Bridge, Fields
+from ._console import note
 from ._errors import ClusterError, JobError, NoWorkerError
 from ._home import some_of
-from ._program import note
 
 # Up to so many files are looked at for each call. More are looked at for a tenth of the time while calls are open.
 _FEW = 200

@@ -19,9 +19,9 @@ from importlib.machinery import all_suffixes
 
 from . import _disks, _sources
 from ._bridge import Fields
+from ._console import note
 from ._errors import JobError, RemoteError, name_of, remote_error
 from ._place import END, Look, count_entries, is_within, names_a_server
-from ._program import note
 
 
 def split(answer: bytes) -> tuple[bytes, bytes]:

@@ -18,8 +18,9 @@ import threading
 from pathlib import Path
 
 from . import _keeper
+from ._console import note
 from ._local import Cluster, own_processors
-from ._program import APART, note, program
+from ._program import APART, program
 
 
 class LastingCluster(Cluster):

@@ -18,8 +18,9 @@ import threading
 import time
 from pathlib import Path
 
+from ._console import note
 from ._errors import ClusterError
-from ._program import APART, note, program
+from ._program import APART, program
 
 # How long a node may take to start, in seconds.
 _STARTS_WITHIN = 60

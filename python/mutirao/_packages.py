@@ -21,9 +21,9 @@ from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
 from pathlib import Path
 
 from . import _installed, _unpack
+from ._console import note
 from ._errors import SetupError
 from ._platforms import HERE, Target
-from ._program import note
 
 VERSION = f"{sys.version_info[0]}.{sys.version_info[1]}"
 

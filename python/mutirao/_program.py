@@ -27,7 +27,3 @@ def program() -> str:
     if found is None:
         raise ClusterError("the program mutirao is missing; install the wheel, or name the program in MUTIRAO_PROGRAM")
     return os.path.abspath(found)
-
-
-def note(text: str) -> None:
-    print(f"mutirao: {text}", file=sys.stderr, flush=True)

@@ -6,13 +6,13 @@ import base64
 import contextlib
 import linecache
 import re
-import sys
 from collections.abc import Collection
 from typing import Any
 
 from . import _data
 from ._arguments import sources
 from ._bridge import Fields
+from ._console import show
 from ._errors import ClusterError, JobError, RemoteTraceback, SetupError, UntrustedResultError, remote_error
 
 
@@ -56,10 +56,7 @@ class Output:
     def _show(self, stream: str, data: bytes) -> None:
         if data:
             self._shown[stream] += len(data)
-            # A closed stream must not keep the result from the caller.
-            with contextlib.suppress(Exception):
-                getattr(sys, stream).write(data.decode(errors="replace"))
-                getattr(sys, stream).flush()
+            show(stream, data.decode(errors="replace"))
 
 
 def has_answer(job: Fields) -> bool:

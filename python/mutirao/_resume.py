@@ -23,11 +23,11 @@ from typing import Any
 from . import _home, _reads, _results
 from ._bridge import Fields
 from ._calls import Call, Calls, _has_started, _unfinished
+from ._console import note
 from ._errors import JobError
 from ._identity import digest_of
 from ._lasting import LastingCluster
 from ._place import END
-from ._program import note
 
 # After so many seconds without a call, the program is taken to have submitted all that it wants for now.
 _QUIET_AFTER = 2

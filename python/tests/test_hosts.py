@@ -129,6 +129,13 @@ def test_jupyter_shows_prints_in_the_cell_that_made_the_call(notebook):
         assert shown == {"stdout": f"olá {name}\n", "stderr": "careful\n"}
 
 
+def test_jupyter_shows_late_prints_in_the_cell_that_waits(notebook, tmp_path):
+    """nbconvert drops what arrives for a cell that has ended."""
+    notebook.run(f"gate = pathlib.Path({str(tmp_path)!r}, 'gate')\nos.mkfifo(gate)")
+    notebook.run("call = pool.submit(lambda: print(gate.read_text()))")
+    assert notebook.run("gate.write_text('late')\ncall.result()") == {"stdout": "late\n"}
+
+
 @pytest.mark.parametrize(
     "code", ["list(pool.map(stay, 'ab'))", "with mutirao.Executor() as own: [own.submit(stay, n) for n in 'ab']"]
 )
