@@ -2,7 +2,7 @@
 //! `plain` it gets no namespaces.
 
 use std::fs;
-use std::os::unix::fs::chown;
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
@@ -165,6 +165,23 @@ fn a_guest_is_stopped_above_each_limit() {
             assert!(end.contains(why) && end.contains("--guest-limit"), "{line}: {end}");
         }
         assert_eq!(fs::read_dir(desk.path("tmp")).unwrap().count(), 0);
+    }
+}
+
+#[test]
+#[ignore = "needs Landlock and python3"]
+fn a_shared_program_may_look_for_its_own_place_but_a_hidden_listing_counts() {
+    let tools = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o755)).tempdir().unwrap();
+    let above = tools.path().display();
+    let bin = format!("{above}/bin");
+    succeeds(Command::new("install").args(["-D", "-t", &bin, "/bin/cat", "/bin/ls"]));
+    for mode in MODES {
+        let desk = Desk::start(mode, "newest", &format!("--share {bin}"));
+        assert_eq!(desk.guest("", &format!("{bin}/cat {above} 2>&-; echo done")), "done\n");
+        for program in [format!("{bin}/ls"), "/bin/cat".into()] {
+            let (_, error) = exits(1, &mut desk.submit(&desk.borrower, "", &format!("{program} {above} 2>&-; true")));
+            assert!(error.contains("was denied"), "{error}");
+        }
     }
 }
 

@@ -40,7 +40,8 @@ pub(super) fn open(caller: &Caller<'_>, from: u64, address: u64, flags: OFlags) 
     match caller.find(from, &path, flags.contains(OFlags::NOFOLLOW)) {
         Ok(file) => {
             let Ok(real) = real_path(&file) else { return Ok(None) };
-            if namespaces::covered(&real).is_none() || is_unlisted(&file) {
+            let may_be_denied = namespaces::covered(&real).is_none() || is_unlisted(&file);
+            if may_be_denied && !locates_itself(caller, &real, flags) {
                 denials::note(cell, &real);
             }
             return Ok(facts::open_for(cell, &real, flags));
@@ -75,6 +76,13 @@ fn hidden(caller: &Caller<'_>, from: u64, path: &Path) -> Option<PathBuf> {
     }
     let real = namespaces::covered(&whole)?;
     (whole.symlink_metadata().is_err() && real.try_exists().unwrap_or(true)).then_some(whole)
+}
+
+/// Whether a program opens a directory above its own file, and not to list it. uv does so to compare directories.
+fn locates_itself(caller: &Caller<'_>, path: &Path, flags: OFlags) -> bool {
+    !flags.contains(OFlags::DIRECTORY)
+        && caller.task.cell.shared.iter().any(|dir| dir.starts_with(path))
+        && std::fs::read_link(caller.in_proc("exe")).is_ok_and(|program| program.starts_with(path))
 }
 
 /// Whether this stands for a directory of the owner on the way to a shared one.
