@@ -30,6 +30,7 @@ mod executor;
 mod files;
 mod inner_call;
 mod interface;
+pub mod locale;
 mod output;
 pub mod platform;
 mod pool;

@@ -201,6 +201,12 @@ impl Machine {
         if node == Role::Worker && self.variable_edits > 0 {
             text += &self.variable_edits.to_string();
         }
+        if node == Role::Master {
+            let is_followed =
+                |name: &String| mutirao_service::locale::is_sent(name) && self.named_variables.contains(name);
+            let followed = self.environment.iter().filter(|(name, _)| is_followed(name));
+            text.extend(followed.map(|(name, value)| format!(" {name}={value}")));
+        }
         Ok(mutirao_auth::fingerprint(text.as_bytes()))
     }
 

@@ -291,6 +291,7 @@ fn slots(args: &RunArgs) -> SlotConfig {
         sets_keep: args.keep.is_some(),
         sets_cooldown: args.cooldown.is_some(),
         neighbours: Vec::new(),
+        locale: mutirao_service::locale::of_this_process(),
     }
 }
 

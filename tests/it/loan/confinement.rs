@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::support::farm::{Master, worker};
-use crate::support::process::{Process, command, exits, fails, succeeds};
+use crate::support::process::{NodeProcess, Process, command, exits, fails, succeeds};
 use crate::support::slots::{wait_why, why};
 use crate::support::wait::{GUEST_DEADLINE, wait_within};
 
@@ -52,7 +52,7 @@ impl Desk {
         owner.args(["./mutirao", "worker", "--master", &lender.address(), "--token-file", "worker.token"]);
         owner.args(format!("--allow-exec --slots 1 --has gpu=2 --share shared {options}").split_whitespace());
         owner.envs([("HOME", path("")), ("TMPDIR", path("tmp")), ("MUTIRAO_DEVICES", path("dev"))]);
-        owner.env("MUTIRAO_LANDLOCK_ABI", landlock);
+        owner.envs([("MUTIRAO_LANDLOCK_ABI", landlock), ("TZ", "JST-9"), ("LC_ALL", "C")]);
         if rustix::process::geteuid().is_root() {
             for own in ["", "shared", "tmp", "worker.token"].map(path).iter().map(AsRef::as_ref).chain([shm.path()]) {
                 chown(own, Some(OWNER), Some(OWNER)).unwrap();
@@ -183,6 +183,25 @@ fn a_shared_program_may_look_for_its_own_place_but_a_hidden_listing_counts() {
             assert!(error.contains("was denied"), "{error}");
         }
     }
+}
+
+#[test]
+#[ignore = "needs Landlock and python3"]
+fn a_guest_and_its_setup_have_the_time_zone_and_the_locale_of_their_master() {
+    let mut desk = Desk::start("namespaces", "newest", "");
+    let port = desk.borrower.node.port;
+    desk.borrower.node.process.kill();
+    let neighbour = format!("{},token-file={}", desk.lender.address(), desk.path("neighbour.token"));
+    let mut master = command(["--port", &port.to_string(), "--neighbour", &neighbour, "--data-dir"]);
+    master.arg(desk.borrower.directory()).env_clear().envs([("TZ", "BRT3"), ("LANG", "C.UTF-8")]);
+    desk.borrower.node = NodeProcess::listening(Process::spawn(&mut master), port).unwrap();
+
+    let line = "date -d @0 +%H; printf ação | wc -m";
+    fs::write(desk.path("line"), format!("exec >made; {line}")).unwrap();
+    assert_eq!(desk.guest("", line), "21\n4\n");
+    assert_eq!(desk.guest("--input line --setup sh<line", "cat made"), "21\n4\n");
+    assert_eq!(desk.guest("--env TZ=UTC --env LANG=C", line), "00\n6\n");
+    assert_eq!(desk.own(line), "09\n6\n");
 }
 
 #[test]

@@ -354,6 +354,7 @@ impl Node {
         let policy = self.settings.slot_policy(&self.settings.loan_options);
         let mut slots = Slots::new(own, policy, &self.settings.slot_options.neighbours);
         slots.set_patience(patience);
+        slots.set_locale(self.settings.slot_options.locale.clone());
         if self.queue.held() > 0 {
             slots.search(now + lost_after(config.timeout), now);
             slots.look_out(now);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mutirao_wire::files::WRAPPER;
 use mutirao_wire::slots::{GUEST, Method};
-use mutirao_wire::{Address, ServiceName};
+use mutirao_wire::{Address, Json, ServiceName};
 
 use crate::whole::{Lend, LoanConfig};
 
@@ -30,6 +30,8 @@ pub struct SlotConfig {
     pub sets_cooldown: bool,
     /// The masters of other clusters that this master connects to.
     pub neighbours: Vec<Neighbour>,
+    /// The variables of time zone and locale for its commands at neighbours, as an object. `None`: the lender's apply.
+    pub locale: Option<Json>,
 }
 
 /// A master of another cluster that this master connects to.

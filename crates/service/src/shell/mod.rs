@@ -31,14 +31,14 @@ use serde_json::{Map, Value};
 use self::outputs::Outputs;
 use self::residents::Residents;
 use self::stay::Stay;
-use super::{Context, Failure, STOP_GRACE, Service, set_pwd, set_unless_given};
+use super::{Context, Failure, STOP_GRACE, Service, locale, set_pwd, set_unless_given};
 
 /// How long the end of a job by SIGTERM is held back. If the signal reaches the worker meanwhile, it hands the job back.
 const SHUTDOWN_SPREADS: Duration = Duration::from_secs(2);
 
 /// `shell.run {"command":["prog","arg",..]}` or `{"line":"a line for the shell"}`. Optional fields: `env` (an object of
 /// strings, added to this node's environment), `dir` (working directory) and `stdin` (a string; default: empty input).
-/// A master adds `"threads":1` for a job that states one slot.
+/// A master adds `"threads":1` for a job that states one slot, and [`locale`] for one that runs at a neighbour.
 ///
 /// All output is reported while the command runs. The result is `{"EXIT":0,"STDOUT":"..","STDERR":".."}`. A job keeps
 /// the last 16 KiB of each output; a call as much as fits into one line. If the exit code is not 0, the run fails with
@@ -72,6 +72,8 @@ struct Start {
     command: Command,
     /// `Some` if it is confined.
     stay: Option<Stay>,
+    /// Lines that come first on its standard error.
+    warnings: String,
 }
 
 impl Start {
@@ -118,7 +120,7 @@ impl Service for Shell {
             }
             let (command, input) = read_for(params, context)?;
             let start = self.equip(command, method, params, context)?;
-            run(&start.command, input.as_deref(), start.cell(), context)
+            run(&start, input.as_deref(), context)
         };
         self.with_datasets(method, params, context, || self.with_conda(method, params, context, work))
     }
@@ -154,6 +156,7 @@ impl Shell {
     /// Gives a command the variables, the directory and the confinement of its job.
     fn equip(&self, mut command: Command, method: &str, params: &Value, context: &Context) -> Result<Start, Failure> {
         self.residents.make_room_for(context);
+        locale::apply(&mut command, params);
         if let Some(attempt) = context.attempt() {
             set_unless_given(&mut command, "JOB_ID", attempt.job_id.as_str());
             set_unless_given(&mut command, "ATTEMPT", attempt.attempt.to_string());
@@ -180,7 +183,7 @@ impl Shell {
             set_unless_given(&mut command, "PYTHONUNBUFFERED", "1");
         }
         set_pwd(&mut command);
-        Ok(Start { command, stay })
+        Ok(Start { command, stay, warnings: locale::warnings(params) })
     }
 }
 
@@ -299,22 +302,20 @@ fn kind(value: &Value) -> &'static str {
 }
 
 /// Runs the command of a job, while its directory has the datasets.
-fn run(command: &Command, input: Option<&str>, cell: Option<&Cell>, context: &Context) -> Result<Value, Failure> {
+fn run(start: &Start, input: Option<&str>, context: &Context) -> Result<Value, Failure> {
     context.0.ask_to_start()?;
-    datasets::shown_to(context, &mut || run_and_judge(command, input, cell, context))
+    datasets::shown_to(context, &mut || run_and_judge(start, input, context))
 }
 
-fn run_and_judge(
-    command: &Command,
-    input: Option<&str>,
-    cell: Option<&Cell>,
-    context: &Context,
-) -> Result<Value, Failure> {
+fn run_and_judge(start: &Start, input: Option<&str>, context: &Context) -> Result<Value, Failure> {
+    let command = &start.command;
+    let cell = start.cell();
     let file = context.files().and_then(|files| files.input.as_ref());
     let file = file.filter(|file| input.is_none() && !names_file(command, file));
     let file = file.map(File::open).transpose();
     let file = file.map_err(|error| Failure::broken(format!("cannot read the input: {error}")))?;
     let mut outputs = Outputs::new(context);
+    outputs.warn(&start.warnings);
     let end = execute(command, file, input, cell, &mut outputs);
     let end = end.map_err(|error| cannot_start(&command.get_program().to_string_lossy(), &error, cell.is_some()))?;
     outputs.finish(&end.left_behind);

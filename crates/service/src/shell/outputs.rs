@@ -100,6 +100,13 @@ impl<'a> Outputs<'a> {
         }
     }
 
+    /// Adds lines of the worker to standard error.
+    pub(super) fn warn(&mut self, lines: &str) {
+        if !lines.is_empty() {
+            self.push(Stream::Err, lines.as_bytes());
+        }
+    }
+
     /// Ends the output, with a note about the processes that the command has left behind.
     pub(super) fn finish(&mut self, left_behind: &[String]) {
         if !left_behind.is_empty() {

@@ -56,7 +56,7 @@ impl Shell {
         let mut start = self.equip(command, method, params, context)?;
         start.stay.iter_mut().for_each(|stay| stay.cell.let_read(&dir));
         let (Some(made), None) = (&lease.made, own_dir) else {
-            return run(&start.command, input.as_deref(), start.cell(), context);
+            return run(&start, input.as_deref(), context);
         };
         let scratch;
         let place = match (context.files(), start.cell()) {
@@ -69,7 +69,7 @@ impl Shell {
         };
         start.move_to(&place);
         let _lent = made.lend(&place, access.given()).map_err(unusable).inspect_err(blame_setup)?;
-        let outcome = run(&start.command, input.as_deref(), start.cell(), context);
+        let outcome = run(&start, input.as_deref(), context);
         if lease.is_spoiled(start.stay.is_some()) && lease.stop_sharing() {
             return Err(Failure::broken(
                 "a job has changed an environment or a large file of the setup while several jobs used it; make that \

@@ -153,7 +153,8 @@ impl Residents {
         start: impl FnOnce() -> Result<Start, Failure>,
     ) -> Result<Value, Failure> {
         let setups = (lease.number, super::conda::installed(context).map(|installed| installed.number));
-        let key = format!("{:?}", (setups, &resident.key, resident.has_outputs, &params["env"], &context.0.allotment));
+        let variables = (&params["env"], &params["locale"]);
+        let key = format!("{:?}", (setups, &resident.key, resident.has_outputs, variables, &context.0.allotment));
         let mut pool = locked(&self.0);
         let found = pool.idle.iter().rposition(|it| it.key == key && !it.tree.has_ended());
         let idle = found.map(|at| pool.idle.remove(at));
@@ -299,6 +300,7 @@ impl Process {
             }
         });
         let mut outputs = Outputs::new(context);
+        outputs.warn(&std::mem::take(&mut self.start.warnings));
         if let Some(cell) = self.start.cell()
             && let Some(dir) = denial::tried_directory(&resident.request)
         {

@@ -3,6 +3,7 @@
 //! Each such attempt ends in exactly one [`Notice::Finished`], [`Notice::Unfit`] or [`Notice::Lost`], unless the node
 //! has called [`Slots::unwanted`] before. `wants` decides what the lenders are asked for, and `why` explains it.
 
+mod locale;
 mod software;
 mod time_left;
 mod wants;
@@ -125,6 +126,7 @@ pub(super) struct Borrowing {
     /// Workers that an operator has released. They get no jobs until this time.
     released: SortedMap<ServerId, Time>,
     asking: Asking,
+    locale: Option<Json>,
 }
 
 impl Borrowing {
@@ -428,7 +430,7 @@ impl Slots {
 
     /// Uses the next offered slot for an attempt that the queue has started on its worker. If the gate says that the
     /// attempt is unstored, the lender hears of it after [`Slots::stored`].
-    pub fn run(&mut self, lane: Lane, order: JobOrder, user: Option<&str>, gate: Gate, now: Time) {
+    pub fn run(&mut self, lane: Lane, mut order: JobOrder, user: Option<&str>, gate: Gate, now: Time) {
         let Some(offer) = self.borrowing.offers.front_mut() else { return };
         let id = offer.lender.clone();
         let worker = offer.slots.worker.clone();
@@ -443,6 +445,9 @@ impl Slots {
         let attempt = order.attempt.clone();
         let partner = &self.borrowing.lenders[&id].partner;
         let user = if partner.grant.is_some() || self.is_of_own_lab(partner) { user.map(str::to_owned) } else { None };
+        if partner.grant.is_some() {
+            self.add_locale(&mut order);
+        }
         let unsent = Some(Box::new((link, order, user, gate)));
         let earlier = Duration::ZERO;
         let borrowed = Borrowed { lender: id, worker, lane, is_fetching: false, unsent, begun: now, earlier };
