@@ -4,8 +4,8 @@
 
 #[path = "1508f714.rs"]
 mod commit_1508f714;
-#[path = "9cb53225.rs"]
-mod commit_9cb53225;
+#[path = "b9a1b22d.rs"]
+mod commit_b9a1b22d;
 #[path = "d550743.rs"]
 mod commit_d550743;
 #[path = "ed38a5b9.rs"]

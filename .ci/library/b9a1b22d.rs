@@ -1,4 +1,4 @@
-//! The library of 9cb53225: this file compiles while all of it exists. Written by record.py; do not edit.
+//! The library of b9a1b22d: this file compiles while all of it exists. Written by record.py; do not edit.
 #![cfg_attr(rustfmt, rustfmt::skip)]
 #![allow(warnings, clippy::all)]
 use mutirao as m;
