@@ -1,6 +1,6 @@
 # shellcheck shell=bash disable=SC2154
 # The steps of .ci/run, in the order in which they run. Each must work alone, on a machine that has nothing but Rust.
-# .ci/run supplies `step`, the exit code `$cannot_run` and the temporary directory `$work`.
+# .ci/run supplies `step`, the exit code `$cannot_run` and an empty directory `$work` for each step.
 
 step plain format "the format of Rust" cargo fmt --all --check
 step plain scripts "lints and types of Python and JavaScript" scripts
