@@ -33,7 +33,7 @@ pub fn of_this_process() -> Option<Json> {
     if variables.get("LC_ALL").is_some_and(|value| !value.is_empty()) {
         variables.retain(|name, _| *name == "LC_ALL");
     }
-    // If one of them is missing here, programs at home ignore them all.
+    // If one of these locales is not installed here, programs at home use the C locale, so guests must use it too.
     if !variables.values().all(|value| has_locale(value)) {
         variables.clear();
     }
@@ -86,7 +86,7 @@ fn missing_locale(params: &Value) -> Option<&str> {
     CATEGORIES.iter().filter_map(|name| wanted(params, name)).find(|value| !has_locale(value))
 }
 
-/// Sets the variables of a command whose `params` have `locale`. Those that it already has stay.
+/// Gives a command the time zone and the locale from `params`. Variables that the job has set take precedence.
 pub(crate) fn apply(command: &mut Command, params: &Value) {
     if cfg!(windows) || !params["locale"].is_object() {
         return;

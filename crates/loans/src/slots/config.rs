@@ -30,7 +30,7 @@ pub struct SlotConfig {
     pub sets_cooldown: bool,
     /// The masters of other clusters that this master connects to.
     pub neighbours: Vec<Neighbour>,
-    /// The variables of time zone and locale for its commands at neighbours, as an object. `None`: the lender's apply.
+    /// The time zone and locale that this master sends to neighbours, as an object of variables. `None`: it sends none.
     pub locale: Option<Json>,
 }
 

@@ -72,7 +72,7 @@ struct Start {
     command: Command,
     /// `Some` if it is confined.
     stay: Option<Stay>,
-    /// Lines that come first on its standard error.
+    /// The worker writes these lines to the standard error of the job before the command starts.
     warnings: String,
 }
 

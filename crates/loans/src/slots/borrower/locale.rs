@@ -4,7 +4,7 @@ use mutirao_wire::{JobOrder, Json, MAX_JSON_BYTES, is_shell};
 
 use super::Slots;
 
-/// So many bytes of the parameters stay free for what the masters add about files.
+/// This many bytes of the parameters stay free, because masters later add a description of the files of the job.
 const ROOM_FOR_FILES: usize = 4096;
 
 impl Slots {

@@ -78,7 +78,7 @@ fn hidden(caller: &Caller<'_>, from: u64, path: &Path) -> Option<PathBuf> {
     (whole.symlink_metadata().is_err() && real.try_exists().unwrap_or(true)).then_some(whole)
 }
 
-/// Whether a program opens a directory above its own file, and not to list it. uv does so to compare directories.
+/// Whether a program opens a parent directory of its executable without asking for a listing, as uv does.
 fn locates_itself(caller: &Caller<'_>, path: &Path, flags: OFlags) -> bool {
     !flags.contains(OFlags::DIRECTORY)
         && caller.task.cell.shared.iter().any(|dir| dir.starts_with(path))
