@@ -212,7 +212,7 @@ models() {
 }
 
 compatibility() {
-    needs faketime iproute2 python3
+    needs faketime iproute2 python3 python3-venv
     .ci/compatibility
 }
 
