@@ -1,75 +1,19 @@
-//! Files on the disk of this machine: how they are recognised, read, written and removed on each system.
+//! Files on the disk of this machine: how they are hashed, read, written and removed on each system.
 
 use std::collections::HashMap;
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
+use mutirao_os::Stamp;
 pub use mutirao_os::remove_all;
 
 use crate::listing::Listings;
-use crate::{FileEntry, Name, Object, Source, refused};
+use crate::{Name, Object, Source, refused};
 
 /// How often a file that changes meanwhile is read before it is refused.
 const READINGS: usize = 3;
-
-/// What is known about a file without reading it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stamp {
-    pub size: u64,
-    /// The time of modification, in nanoseconds since 1970.
-    pub modified: i64,
-    /// The time of the last change, which no program can set. 0 where the system has none.
-    pub changed: i64,
-    /// The numbers of its device and its inode, or zeroes.
-    pub id: (u64, u64),
-    /// The nine bits of its permissions.
-    pub mode: u32,
-    /// The numbers of its user and its group, or zeroes.
-    pub owner: (u32, u32),
-}
-
-impl Stamp {
-    #[cfg(unix)]
-    pub fn of(metadata: &Metadata) -> Stamp {
-        use std::os::unix::fs::MetadataExt;
-        let nanoseconds = |seconds: i64, rest: i64| seconds.saturating_mul(1_000_000_000).saturating_add(rest);
-        Stamp {
-            size: metadata.len(),
-            modified: nanoseconds(metadata.mtime(), metadata.mtime_nsec()),
-            changed: nanoseconds(metadata.ctime(), metadata.ctime_nsec()),
-            id: (metadata.dev(), metadata.ino()),
-            mode: metadata.mode() & 0o777,
-            owner: (metadata.uid(), metadata.gid()),
-        }
-    }
-
-    #[cfg(not(unix))]
-    pub fn of(metadata: &Metadata) -> Stamp {
-        let modified = metadata.modified().map_or(0, nanoseconds_of);
-        Stamp { size: metadata.len(), modified, changed: 0, id: (0, 0), mode: 0o644, owner: (0, 0) }
-    }
-
-    /// The entry of a file with this stamp.
-    pub fn entry(&self, content: Object) -> FileEntry {
-        FileEntry { content, mode: self.mode, modified: Some(self.modified) }
-    }
-
-    /// How long the file could still change without getting another stamp, because the clock of a disk moves in steps.
-    /// Zero if any later change shows.
-    pub fn settles_in(&self) -> Duration {
-        // The coarsest disks count in steps of two seconds. All others follow the ticks of the kernel.
-        let step: i64 = if self.changed % 10_000_000 == 0 { 2_100_000_000 } else { 20_000_000 };
-        let left = self.changed.saturating_add(step).saturating_sub(nanoseconds_of(SystemTime::now()));
-        Duration::from_nanos(left.clamp(0, step).unsigned_abs())
-    }
-}
-
-/// A time in nanoseconds since 1970. Earlier times count as 0.
-pub fn nanoseconds_of(time: SystemTime) -> i64 {
-    time.duration_since(UNIX_EPOCH).map_or(0, |since| i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
-}
 
 /// Sets the time of modification. A disk that refuses the time keeps its own.
 pub fn set_modified(file: &File, nanoseconds: i64) {
@@ -113,7 +57,7 @@ impl Local {
     /// A file that is not as it was when it was hashed.
     pub fn changed(&self) -> Option<&Path> {
         self.files.values().find_map(|origin| match origin {
-            Origin::Path(path, stamp) if path.metadata().ok().map(|it| Stamp::of(&it)) != Some(*stamp) => Some(&**path),
+            Origin::Path(path, stamp) if Stamp::at(path).ok() != Some(*stamp) => Some(&**path),
             _ => None,
         })
     }
@@ -204,20 +148,6 @@ pub fn set_mode(file: &File, mode: u32) {
 /// This system has no such bits.
 #[cfg(not(unix))]
 pub fn set_mode(_: &File, _: u32) {}
-
-/// Whether stamps show every change below `dir`. In a tmpfs, writing through mapped memory can leave the times as they
-/// are. FAT, exFAT and many disks behind FUSE have no time that programs cannot set.
-#[cfg(target_os = "linux")]
-pub fn shows_changes(dir: &Path) -> bool {
-    const UNRELIABLE: [rustix::fs::FsWord; 4] = [0x0102_1994, 0x4d44, 0x2011_bab0, 0x6573_5546];
-    rustix::fs::statfs(dir).is_ok_and(|disk| !UNRELIABLE.contains(&disk.f_type))
-}
-
-/// Whether stamps show every change. Only Unix has a time that programs cannot set.
-#[cfg(not(target_os = "linux"))]
-pub fn shows_changes(_: &Path) -> bool {
-    cfg!(unix)
-}
 
 /// Whether the disk of `dir` is mounted so that no file on it can be executed.
 #[cfg(target_os = "linux")]

@@ -15,9 +15,11 @@ use hashes::Hashes;
 use ignoring::Ignoring;
 pub use ignoring::{Exclusions, IGNORE_FILE};
 
+use mutirao_os::Stamp;
+
 use crate::listing::too_many;
-use crate::local::{Local, Origin, Stamp, at, hash_file};
-use crate::{MAX_ENTRIES, Name, Node, Object, Tree, refused};
+use crate::local::{Local, Origin, at, hash_file};
+use crate::{FileEntry, MAX_ENTRIES, Name, Node, Object, Tree, refused};
 
 /// Some inputs, and where their bytes are.
 #[derive(Default)]
@@ -67,7 +69,7 @@ impl Scan {
         if size > 0 {
             self.local.files.insert(content, Origin::Copy(Arc::new(copy), 0));
         }
-        self.insert(name, Node::File(stamp.map_or(crate::FileEntry::plain(content), |stamp| stamp.entry(content))))
+        self.insert(name, Node::File(stamp.map_or(FileEntry::plain(content), |stamp| FileEntry::stamped(content, stamp))))
     }
 
     fn insert(&mut self, name: Name, node: Node) -> io::Result<()> {
@@ -91,7 +93,7 @@ impl Search<'_> {
             let known = self.hashes.get(path, within, Stamp::of(metadata));
             let (content, stamp) = known.map_or_else(|| self.hash(path, within, metadata), Ok).map_err(at(path))?;
             self.scan.local.files.insert(content, Origin::Path(path.to_owned(), stamp));
-            return self.scan.insert(name, Node::File(stamp.entry(content))).map_err(at(path));
+            return self.scan.insert(name, Node::File(FileEntry::stamped(content, stamp))).map_err(at(path));
         }
         if !metadata.is_dir() {
             let detail = "expected a file or a directory; special files cannot be sent, so leave it out with --exclude";

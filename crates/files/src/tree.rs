@@ -9,6 +9,8 @@ use std::ops::Bound;
 use std::path::{Component, Path, PathBuf};
 use std::{fmt, io};
 
+use mutirao_os::Stamp;
+
 use crate::{Object, refused};
 
 /// The most files, directories and links among the inputs of a job, and among its outputs.
@@ -141,6 +143,11 @@ impl FileEntry {
     /// A file of which only the content is known.
     pub fn plain(content: Object) -> FileEntry {
         FileEntry { content, mode: 0o644, modified: None }
+    }
+
+    /// A file with the permissions and the time of this stamp.
+    pub fn stamped(content: Object, stamp: Stamp) -> FileEntry {
+        FileEntry { content, mode: stamp.mode, modified: Some(stamp.modified_nanoseconds()) }
     }
 
     /// Whether its owner may execute it.

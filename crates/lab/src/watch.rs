@@ -3,15 +3,16 @@
 //! The files of a [`Home`](crate::home::Home) are replaced by renaming, so its directory changes with each of them. A
 //! coarse clock or a network disk can hide a change, so a look is also due after some time without one.
 
-use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
+
+use mutirao_os::Stamp;
 
 /// The pause of a loop for which no look is due. Waking up is most of what an idle lab costs.
 pub const CALM_POLL: Duration = Duration::from_millis(500);
 
 pub struct Watch {
-    stamps: Vec<Option<(SystemTime, u64)>>,
+    stamps: Vec<Option<Stamp>>,
     alert_for: Duration,
     at_least_every: Duration,
     changed_at: Option<Instant>,
@@ -31,8 +32,7 @@ impl Watch {
 
     /// Whether these files or directories should be read now.
     pub fn is_due(&mut self, paths: impl IntoIterator<Item = impl AsRef<Path>>, now: Instant) -> bool {
-        let files = paths.into_iter().map(|path| fs::metadata(path).ok());
-        let stamps = Vec::from_iter(files.map(|file| Some((file.as_ref()?.modified().ok()?, file?.len()))));
+        let stamps = Vec::from_iter(paths.into_iter().map(|path| Stamp::at(path).ok()));
         if stamps != self.stamps {
             self.stamps = stamps;
             self.changed_at = Some(now);
@@ -63,7 +63,7 @@ mod tests {
         let mut watch = Watch::new(Duration::from_secs(1), Duration::from_secs(10));
         let due = (0..20).filter(|second| {
             match second {
-                14 => fs::write(&path, "new").unwrap(),
+                14 => std::fs::write(&path, "new").unwrap(),
                 18 => watch.look_again(),
                 _ => {}
             }

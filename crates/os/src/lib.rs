@@ -1,4 +1,5 @@
-//! What both clients and nodes need of the operating system: clocks, the directory for state, and inherited signals.
+//! What both clients and nodes need of the operating system: clocks, the directory for state, file stamps, and
+//! inherited signals.
 //!
 //! It uses `wire`. What only an event loop needs is in `runtime`, and process trees are in `process`.
 
@@ -7,6 +8,7 @@ mod directories;
 mod removal;
 #[cfg(unix)]
 mod signals;
+mod stamp;
 mod versions;
 
 pub use clocks::{now, wall_clock};
@@ -14,6 +16,7 @@ pub use directories::{create_dir, create_scratch_dir, is_on_network, local_direc
 pub use removal::remove_all;
 #[cfg(unix)]
 pub use signals::is_ignored;
+pub use stamp::{Stamp, nanoseconds_of, shows_changes};
 pub use versions::{current_metadata, version_of};
 
 /// Lets this process outlive the terminal in which it was started.

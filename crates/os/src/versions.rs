@@ -7,7 +7,7 @@ use std::time::UNIX_EPOCH;
 
 use mutirao_wire::batch::digest;
 
-use crate::is_on_network;
+use crate::{Stamp, is_on_network};
 
 /// 16 hexadecimal digits that depend on the names, sizes and times of the files at and below `path`. Links are followed.
 ///
@@ -33,7 +33,7 @@ pub fn version_of(path: &Path, may_see: &dyn Fn(&Path) -> bool) -> io::Result<St
         };
         let is_remote = is_on_network(&real);
         let found = real.metadata()?;
-        add(&next, &facts_of(&real, &found, is_remote)?);
+        add(&next, &facts_of(&real, &found, is_remote));
         if !found.is_dir() || above.contains(&real) {
             continue;
         }
@@ -41,7 +41,7 @@ pub fn version_of(path: &Path, may_see: &dyn Fn(&Path) -> bool) -> io::Result<St
         for entry in fs::read_dir(&next)? {
             let entry = entry?;
             if entry.file_type()?.is_file() {
-                add(&entry.path(), &facts_of(&entry.path(), &entry.metadata()?, is_remote)?);
+                add(&entry.path(), &facts_of(&entry.path(), &entry.metadata()?, is_remote));
             } else if entry.file_name() != "lost+found" {
                 open.push((entry.path(), above.clone()));
             }
@@ -50,13 +50,13 @@ pub fn version_of(path: &Path, may_see: &dyn Fn(&Path) -> bool) -> io::Result<St
     Ok(format!("{sum:016x}"))
 }
 
-fn facts_of(path: &Path, listed: &Metadata, is_remote: bool) -> io::Result<String> {
+fn facts_of(path: &Path, listed: &Metadata, is_remote: bool) -> String {
     if !listed.is_file() {
-        return Ok(String::new());
+        return String::new();
     }
     let current = if is_remote { current_metadata(path).ok() } else { None };
-    let found = current.as_ref().unwrap_or(listed);
-    Ok(format!("{} {}", found.len(), found.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos()))
+    let (size, modified) = Stamp::of(current.as_ref().unwrap_or(listed)).size_and_time();
+    format!("{size} {}", modified.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos())
 }
 
 /// The metadata of a regular file as its server has it. NFS answers from a cache for a minute, unless the file is opened.

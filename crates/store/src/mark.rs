@@ -24,6 +24,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use mutirao_os::Stamp;
 use uuid::Uuid;
 
 /// Name of the file.
@@ -182,7 +183,7 @@ impl Line {
 
     /// Whether another node renews the mark within `watch`.
     fn changes_within(&self, watch: Duration) -> bool {
-        let look = || (fs::read(&self.file).ok(), fs::metadata(&self.file).and_then(|data| data.modified()).ok());
+        let look = || (fs::read(&self.file).ok(), Stamp::at(&self.file).ok().map(|stamp| stamp.size_and_time()));
         let before = look();
         let end = Instant::now() + watch;
         while Instant::now() < end {

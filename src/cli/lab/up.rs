@@ -132,9 +132,8 @@ impl Change {
         }
         machine.is_up = true;
         machine.program = env::current_exe()?;
-        let file = fs::metadata(&machine.program)?;
-        let modified = file.modified()?.duration_since(std::time::UNIX_EPOCH).ok();
-        machine.build = spelled("% %", &[&file.len(), &modified]).0;
+        let (size, modified) = mutirao_os::Stamp::at(&machine.program)?.size_and_time();
+        machine.build = spelled("% %", &[&size, &modified.duration_since(std::time::UNIX_EPOCH).ok()]).0;
         if !home.is_running(SUPERVISOR) {
             variables::take_place(machine);
             machine.user = ["USER", "LOGNAME", "USERNAME"].iter().find_map(|it| env::var(it).ok()).unwrap_or_default();

@@ -6,11 +6,11 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 
-use mutirao_files::local::{Origin, Stamp, at, hash_file};
+use mutirao_files::local::{Origin, at, hash_file};
 pub use mutirao_files::scan::Exclusions;
 use mutirao_files::scan::Scan;
 use mutirao_files::{Name, Node, Object, listing};
-use mutirao_os::state_directory;
+use mutirao_os::{Stamp, state_directory};
 use mutirao_wire::files::{MAX_FILES, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_file_name, is_reserved};
 use mutirao_wire::text::{Decoder, to_utf8};
 
@@ -195,7 +195,7 @@ impl Inputs {
 
     /// Whether this file is one of them.
     pub fn has(&self, path: &Path) -> bool {
-        let Some(stamp) = path.metadata().ok().filter(fs::Metadata::is_file).map(|it| Stamp::of(&it)) else {
+        let Some(stamp) = Stamp::at(path).ok().filter(|stamp| stamp.kind.is_file()) else {
             return false;
         };
         let is_same_file = |origin: &Origin| matches!(origin, Origin::Path(_, own) if *own == stamp);
@@ -204,8 +204,9 @@ impl Inputs {
         let mut namesakes =
             self.scan.tree.files().filter(|(name, file)| file.content.size == stamp.size && name.last() == last);
         let has_content = |content| hash_file(path).is_ok_and(|(own, _)| own == content);
+        let modified = Some(stamp.modified_nanoseconds());
         self.scan.local.files.values().any(is_same_file)
-            || namesakes.any(|(_, file)| file.modified == Some(stamp.modified) && has_content(file.content))
+            || namesakes.any(|(_, file)| file.modified == modified && has_content(file.content))
     }
 
     /// Whether a job with them needs a worker that knows directories and executable files.

@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
-use mutirao_files::local::{Stamp, hash_file, nanoseconds_of, set_modified};
+use mutirao_os::{Stamp, nanoseconds_of};
+use mutirao_files::local::{hash_file, set_modified};
 use mutirao_files::{FileEntry, Object};
 use mutirao_wire::batch::digest;
 use mutirao_wire::{BatchName, JobId};
@@ -173,7 +174,7 @@ impl Saved {
         if content != file.content {
             return false;
         }
-        if let Some(modified) = file.modified.filter(|modified| *modified != stamp.modified)
+        if let Some(modified) = file.modified.filter(|modified| *modified != stamp.modified_nanoseconds())
             && let Ok(equal) = File::options().read(true).write(cfg!(windows)).open(path)
         {
             set_modified(&equal, modified);
@@ -207,7 +208,7 @@ impl Saved {
             let is_edited = match &entry {
                 Some(entry) => entry.content != present,
                 // It may have been saved from another directory, or by an earlier release.
-                None => self.is_update || Stamp::of(&found).modified > self.began.min(written.unwrap_or(i64::MAX)),
+                None => self.is_update || Stamp::of(&found).modified_nanoseconds() > self.began.min(written.unwrap_or(i64::MAX)),
             };
             if is_edited && found.len() > 0 {
                 let aside = self.set_aside(path, "edited")?;

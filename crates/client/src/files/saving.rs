@@ -6,8 +6,9 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 
+use mutirao_os::Stamp;
 use mutirao_files::link::{Part, Sink};
-use mutirao_files::local::{Stamp, at, set_mode, set_modified};
+use mutirao_files::local::{at, set_mode, set_modified};
 use mutirao_files::store::BATCH_OBJECTS;
 use mutirao_files::{FileEntry, Hasher, LARGE, Object, pass_on};
 
@@ -56,7 +57,7 @@ impl Replacement {
         if let Err(fs::TryLockError::WouldBlock) = file.try_lock() {
             return Err(io::Error::other("another command is saving the same output in this directory"));
         }
-        let before = real.metadata().ok().map(|it| Stamp::of(&it));
+        let before = Stamp::at(&real).ok();
         if let Some(before) = before {
             // Only root may give a file away, but anybody may keep a group that they are in.
             #[cfg(unix)]
@@ -81,7 +82,7 @@ impl Replacement {
             set_modified(&file, modified);
         }
         if !self.is_new {
-            real.metadata().into_iter().for_each(|before| set_mode(&file, Stamp::of(&before).mode));
+            Stamp::at(&real).into_iter().for_each(|before| set_mode(&file, before.mode));
         } else if entry.is_some_and(FileEntry::is_executable) {
             let mode = Stamp::of(&file.metadata()?).mode;
             set_mode(&file, mode | ((mode & 0o444) >> 2));

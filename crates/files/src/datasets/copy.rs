@@ -7,8 +7,10 @@ use std::io::{self, ErrorKind, Read};
 use std::path::PathBuf;
 use std::sync::Mutex;
 
+use mutirao_os::Stamp;
+
 use super::locked;
-use crate::local::{self, Stamp, remove_all};
+use crate::local::{self, remove_all};
 use crate::worker::write_file;
 use crate::{FileEntry, Object, Pulse, Pulsing};
 
@@ -88,13 +90,9 @@ impl SharedCopy {
                 return true;
             }
             // Only the content tells a further link from an edit whose time was set back.
-            Stamp { changed: before.changed, ..*now } == before && self.has_content(&|| Ok(())).unwrap_or(false)
+            now.ignoring_links() == before.ignoring_links() && self.has_content(&|| Ok(())).unwrap_or(false)
         };
-        *state = self
-            .path
-            .metadata()
-            .ok()
-            .map(|found| Stamp::of(&found))
+        *state = Stamp::at(&self.path).ok()
             .filter(is_same)
             .map_or(State::Spoiled, State::Good);
         if *state == State::Spoiled {
@@ -111,7 +109,7 @@ impl SharedCopy {
         self.check(&mut state, true);
         if let State::Good(stamp) = &mut *state {
             change()?;
-            stamp.changed = Stamp::of(&self.path.metadata()?).changed;
+            stamp.changed = Stamp::at(&self.path)?.changed;
         }
         Ok(())
     }

@@ -15,14 +15,15 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
 use copy::{SharedCopy, State};
+use mutirao_os::{Stamp, shows_changes};
 use mutirao_sorted::Order;
 pub use view::Dataset;
 
 use crate::link::{Part, Sink};
-use crate::local::{Stamp, remove_all, shows_changes};
+use crate::local::remove_all;
 use crate::store::{BATCH_OBJECTS, Store};
 use crate::{FileEntry, Name, Node, Object, Pulse, Pulsing, Tree, listing, refused};
 
@@ -251,7 +252,7 @@ impl Datasets {
                 let stamp = Stamp::of(&entry.metadata().ok()?);
                 // Each new link has moved the time of change.
                 let used = if cfg!(unix) {
-                    UNIX_EPOCH + Duration::from_nanos(stamp.changed.unsigned_abs())
+                    stamp.last_change()
                 } else {
                     SystemTime::now()
                 };

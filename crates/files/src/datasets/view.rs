@@ -10,9 +10,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use mutirao_os::Stamp;
+
 use super::copy::{SharedCopy, State};
 use super::{Wanted, locked};
-use crate::local::{self, Stamp, make_place, remove_all};
+use crate::local::{self, make_place, remove_all};
 use crate::{Name, Node, refused};
 
 /// The most links that are made before the first job starts.
@@ -202,5 +204,5 @@ fn identity_of(entry: &DirEntry) -> u64 {
 /// The standard library does not tell the identity of a file on this system.
 #[cfg(not(unix))]
 fn identity_of(entry: &DirEntry) -> u64 {
-    hash_of(entry.metadata().ok().filter(fs::Metadata::is_file).map(|found| (found.len(), found.modified().ok())))
+    hash_of(entry.metadata().ok().filter(fs::Metadata::is_file).map(|found| Stamp::of(&found).size_and_time()))
 }

@@ -9,9 +9,8 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mutirao_os::{current_metadata, is_on_network};
+use mutirao_os::{Stamp, current_metadata, is_on_network, nanoseconds_of, shows_changes};
 
-use crate::local::{Stamp, nanoseconds_of, shows_changes};
 use crate::{Name, Object};
 
 /// Inputs with fewer bytes and few files are hashed more quickly than their record is written.
@@ -134,7 +133,8 @@ fn remove_old(dir: &Path) {
     }
 }
 
-fn key_of(path: &Name, Stamp { size, modified, changed, id, .. }: Stamp) -> Hash {
-    let numbers = [size, modified as u64, changed as u64, id.0, id.1].map(u64::to_le_bytes);
+fn key_of(path: &Name, stamp: Stamp) -> Hash {
+    let Stamp { size, changed, id, .. } = stamp;
+    let numbers = [size, stamp.modified_nanoseconds() as u64, changed as u64, id.0, id.1].map(u64::to_le_bytes);
     Object::of(&[numbers.as_flattened(), &path.to_bytes()].concat()).hash
 }

@@ -8,9 +8,10 @@ use std::sync::Arc;
 
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use mutirao_os::Stamp;
 use mutirao_wire::text::to_utf8;
 
-use crate::local::{Stamp, at};
+use crate::local::at;
 use crate::{Name, refused, too_large};
 
 /// The file whose patterns hold for its directory and all below it.

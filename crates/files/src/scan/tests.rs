@@ -65,7 +65,7 @@ fn a_remembered_hash_is_not_used_after_an_edit_that_keeps_the_size_and_the_time(
         scan.tree.get(&name("large")).cloned()
     };
     let before = content();
-    while crate::local::shows_changes(&input) && !dir.path().join("hashes").exists() {
+    while mutirao_os::shows_changes(&input) && !dir.path().join("hashes").exists() {
         assert_eq!(content(), before);
     }
     let time = input.join("large").metadata().unwrap().modified().unwrap();

@@ -16,11 +16,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use mutirao_auth::nonce;
-use mutirao_os::create_scratch_dir;
+use mutirao_os::{Stamp, create_scratch_dir, nanoseconds_of, shows_changes};
 use mutirao_sorted::Order;
 pub use outputs::Outputs;
 
-use crate::local::{self, Stamp, at, remove_all};
+use crate::local::{self, at, remove_all};
 use crate::store::Store;
 use crate::{FileEntry, Hasher, LARGE, Name, Node, Pulse, Pulsing, Source, Tree, pass_on};
 
@@ -189,7 +189,7 @@ impl Checkout {
         let mut checkout = Checkout::of(root);
         let dir = checkout.dir();
         create_scratch_dir(&dir).map_err(at(&dir))?;
-        checkout.shows_changes = local::shows_changes(&dir);
+        checkout.shows_changes = shows_changes(&dir);
         checkout.note(Name::default(), Node::Directory, &dir.symlink_metadata()?);
         Ok(checkout)
     }
@@ -261,7 +261,7 @@ impl Checkout {
         let mut reader = store.reader();
         let mut damage = Ok(());
         // Files without a time are a little older than all that the run writes.
-        let now = local::nanoseconds_of(SystemTime::now() - Duration::from_secs(5));
+        let now = nanoseconds_of(SystemTime::now() - Duration::from_secs(5));
         for (name, node) in entries {
             let path = dir.join(name.to_path()?);
             let made = match node {
@@ -308,7 +308,7 @@ impl Checkout {
         let until = Instant::now() + Duration::from_secs(3);
         while Instant::now() < until {
             fs::write(&probe, "x")?;
-            if Some(Stamp::of(&probe.metadata()?).changed) > newest {
+            if Some(Stamp::at(&probe)?.changed) > newest {
                 self.placed.values_mut().for_each(|it| it.is_unsettled = false);
                 break;
             }

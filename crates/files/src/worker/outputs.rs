@@ -4,10 +4,12 @@ use std::fs::{self, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use mutirao_os::Stamp;
+
 use super::{Checkout, Placed, walk};
 use crate::attached::{OURS, aside};
-use crate::local::{Local, Origin, Stamp, hash_file};
-use crate::{MAX_ENTRIES, Name, Node, Tree, too_large};
+use crate::local::{Local, Origin, hash_file};
+use crate::{FileEntry, MAX_ENTRIES, Name, Node, Tree, too_large};
 
 /// What a run has written.
 #[derive(Default)]
@@ -129,7 +131,7 @@ impl Outputs {
     fn add_file(&mut self, name: &Name, path: &Path, found: &Metadata, placed: Option<&Placed>) -> bool {
         let now = Stamp::of(found);
         let before =
-            placed.filter(|it| (it.stamp.size, it.stamp.modified, it.stamp.mode) == (now.size, now.modified, now.mode));
+            placed.filter(|it| it.stamp.size_and_time() == now.size_and_time() && it.stamp.mode == now.mode);
         let is_allowed = |size| if size > self.max_bytes { Err(too_large("it", self.max_bytes)) } else { Ok(()) };
         let hashed = is_allowed(if before.is_some() { 0 } else { now.size }).and_then(|()| hash_file(path));
         if let (Ok((content, _)), Some(Placed { node: Node::File(input), .. })) = (&hashed, before)
@@ -140,7 +142,7 @@ impl Outputs {
         let added = hashed.and_then(|(content, stamp)| {
             is_allowed(content.size)?;
             self.local.files.insert(content, Origin::Path(path.to_owned(), stamp));
-            self.tree.insert(name.clone(), Node::File(stamp.entry(content)))
+            self.tree.insert(name.clone(), Node::File(FileEntry::stamped(content, stamp)))
         });
         if let Err(error) = added {
             let why = format!("the output {name:?} is lost: {error}");

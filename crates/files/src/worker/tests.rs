@@ -128,7 +128,7 @@ fn inputs_keep_their_times_and_modes() {
     inputs.insert(name("run"), Node::File(file)).unwrap();
     let bench = Bench::new();
     let checkout = bench.provide(&inputs).unwrap();
-    assert_eq!(Stamp::of(&checkout.dir().join("run").metadata().unwrap()).entry(file.content), file);
+    assert_eq!(FileEntry::stamped(file.content, Stamp::at(checkout.dir().join("run")).unwrap()), file);
 }
 
 #[test]

@@ -4,10 +4,11 @@
 //! greets one member of each circle in each period. Each greeting has a thread, so an absent member delays no other.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
-use std::{fs, thread};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use mutirao_os::Stamp;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Backoff;
 
@@ -164,8 +165,8 @@ fn wanted(home: &Home, lab: &Lab) -> SortedMap<Key, (Facts, bool)> {
 pub struct Rounds {
     home: Home,
     lab: Arc<Lab>,
-    /// The times and sizes of the files from which `lab` was read.
-    marks: [Option<(SystemTime, u64)>; 2],
+    /// Those of the files from which `lab` was read.
+    stamps: [Option<Stamp>; 2],
     schedule: Schedule,
     started: Instant,
     results: (Sender<Visit>, Receiver<Visit>),
@@ -176,7 +177,7 @@ impl Rounds {
         Rounds {
             home,
             lab: Arc::default(),
-            marks: [None; 2],
+            stamps: [None; 2],
             schedule: Schedule::default(),
             started: Instant::now(),
             results: unbounded(),
@@ -224,22 +225,19 @@ impl Rounds {
             self.schedule.end(&key, visit.answer.is_ok(), uptime);
             if visit.answer.is_ok() && self.schedule.peers.get(&key).is_some_and(|peer| peer.lacks_pair) {
                 // A token alone changes neither file.
-                self.marks = [None; 2];
+                self.stamps = [None; 2];
             }
         }
         visit::store(&self.home, &visits, super::now().saturating_sub(uptime.as_millis() as u64))
     }
 
     fn follow_files(&mut self) -> Outcome<()> {
-        let marks = [Circles::FILE, Roster::FILE].map(|name| {
-            let file = fs::metadata(self.home.path(name)).ok()?;
-            Some((file.modified().ok()?, file.len()))
-        });
-        if marks[0].is_some() && marks != self.marks {
+        let stamps = [Circles::FILE, Roster::FILE].map(|name| Stamp::at(self.home.path(name)).ok());
+        if stamps[0].is_some() && stamps != self.stamps {
             // This also ends the pairs that a crash between the writes of the two files has left.
             self.lab = Arc::new(Lab::change(&self.home, |lab| Ok(lab.clone()))?);
             self.schedule.follow(wanted(&self.home, &self.lab));
-            self.marks = marks;
+            self.stamps = stamps;
         }
         Ok(())
     }

@@ -22,7 +22,7 @@ pub enum Trust {
 impl Version {
     /// Whether any of its files is not empty.
     pub fn has_bytes(&self) -> bool {
-        self.0.iter().any(|entry| entry.kind.is_file() && entry.bytes > 0)
+        self.0.iter().any(|entry| entry.stamp.kind.is_file() && entry.stamp.size > 0)
     }
 }
 
@@ -57,11 +57,11 @@ impl Checkpoint {
                 continue;
             }
             let Ok(entry) = Entry::at(name.clone(), dir.join(&name)) else { continue };
-            if entry.kind.is_dir() {
+            if entry.stamp.kind.is_dir() {
                 open.extend(
                     fs::read_dir(&entry.path).into_iter().flatten().flatten().map(|below| name.join(below.file_name())),
                 );
-            } else if entry.kind.is_file() {
+            } else if entry.stamp.kind.is_file() {
                 files.push(entry);
             }
         }
@@ -106,7 +106,7 @@ impl Checkpoint {
         }
         let code = state.end.as_ref().filter(|end| !end.stopped).and_then(|end| end.status?.code());
         let is_new = |entry: &Entry| !state.whole.0.contains(entry) && !state.first.0.contains(entry);
-        let has_new_empty_file = last.0.iter().filter(|entry| entry.kind.is_file() && entry.bytes == 0).any(is_new);
+        let has_new_empty_file = last.0.iter().filter(|entry| entry.stamp.kind.is_file() && entry.stamp.size == 0).any(is_new);
         match code {
             None | Some(0) => Trust::Sound,
             _ if last.is_empty() => Trust::Sound,

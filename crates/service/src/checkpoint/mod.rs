@@ -10,12 +10,13 @@ mod losses;
 mod recent;
 
 use std::collections::HashMap;
-use std::fs::{self, File, FileType};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
+use mutirao_os::Stamp;
 use mutirao_process::tree::{End, Tree, small_thread};
 use mutirao_sorted::Order;
 use mutirao_wire::checkpoint::Unkept;
@@ -43,10 +44,7 @@ struct Entry {
     /// Its path in the checkpoint, and where it really is.
     name: PathBuf,
     path: PathBuf,
-    kind: FileType,
-    bytes: u64,
-    modified: SystemTime,
-    changed: SystemTime,
+    stamp: Stamp,
 }
 
 /// The checkpoint at one time. Each directory comes before its entries.
@@ -55,33 +53,33 @@ pub struct Version(Vec<Entry>);
 
 impl Version {
     fn is_quiet_for(&self, time: Duration) -> bool {
-        self.0.iter().all(|entry| entry.changed.elapsed().unwrap_or_else(|ahead| ahead.duration()) >= time)
+        self.0.iter().all(|entry| entry.stamp.last_change().elapsed().unwrap_or_else(|ahead| ahead.duration()) >= time)
     }
 
     /// Whether it has no file.
     pub fn is_empty(&self) -> bool {
-        !self.0.iter().any(|entry| entry.kind.is_file())
+        !self.0.iter().any(|entry| entry.stamp.kind.is_file())
     }
 
     /// Puts it into the directory `to`. `may_link`: nothing writes its files any more.
     pub fn copy(&self, to: &Path, may_link: bool) -> io::Result<()> {
-        for Entry { name, path, kind, modified, .. } in &self.0 {
+        for Entry { name, path, stamp } in &self.0 {
             let copy = to.join(name);
             copy.parent().map_or(Ok(()), mutirao_os::create_scratch_dir)?;
-            if kind.is_dir() {
+            if stamp.kind.is_dir() {
                 #[cfg(target_os = "linux")]
                 open_without_links(path)?;
                 fs::create_dir(copy)?;
-            } else if kind.is_symlink() {
+            } else if stamp.kind.is_symlink() {
                 #[cfg(unix)]
                 std::os::unix::fs::symlink(fs::read_link(path)?, copy)?;
-            } else if kind.is_file() && !(may_link && fs::hard_link(path, &copy).is_ok()) {
+            } else if stamp.kind.is_file() && !(may_link && fs::hard_link(path, &copy).is_ok()) {
                 let mut original = open_without_links(path)?;
                 let mut copy = File::create_new(copy)?;
                 io::copy(&mut original, &mut copy)?;
                 // Some disks keep neither.
                 let _: io::Result<()> =
-                    copy.set_modified(*modified).and(copy.set_permissions(original.metadata()?.permissions()));
+                    copy.set_modified(stamp.modified).and(copy.set_permissions(original.metadata()?.permissions()));
             }
         }
         Ok(())
@@ -195,7 +193,7 @@ impl Checkpoint {
             return None;
         }
         #[cfg(windows)]
-        if is_quiet && version.0.iter().any(|entry| entry.kind.is_file() && has_writer(&entry.path)) {
+        if is_quiet && version.0.iter().any(|entry| entry.stamp.kind.is_file() && has_writer(&entry.path)) {
             self.state().open = version;
             return None;
         }
@@ -327,7 +325,7 @@ fn version_in(dir: &Path, names: &[PathBuf]) -> io::Result<Version> {
     let mut entries = Vec::new();
     while let Some((name, path)) = open.pop() {
         let entry = Entry::at(name, path)?;
-        if entry.kind.is_dir() {
+        if entry.stamp.kind.is_dir() {
             for below in fs::read_dir(&entry.path)? {
                 let below = below?;
                 open.push((entry.name.join(below.file_name()), below.path()));
@@ -341,16 +339,8 @@ fn version_in(dir: &Path, names: &[PathBuf]) -> io::Result<Version> {
 
 impl Entry {
     fn at(name: PathBuf, path: PathBuf) -> io::Result<Entry> {
-        let found = path.symlink_metadata()?;
-        let modified = found.modified()?;
-        #[cfg(unix)]
-        let changed = {
-            use std::os::unix::fs::MetadataExt;
-            SystemTime::UNIX_EPOCH + Duration::new(found.ctime().unsigned_abs(), found.ctime_nsec() as u32)
-        };
-        #[cfg(not(unix))]
-        let changed = modified;
-        Ok(Entry { name, path, kind: found.file_type(), bytes: found.len(), modified, changed })
+        let stamp = Stamp::of(&path.symlink_metadata()?);
+        Ok(Entry { name, path, stamp })
     }
 }
 

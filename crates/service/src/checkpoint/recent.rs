@@ -51,11 +51,11 @@ impl Checkpoint {
 
 impl Version {
     fn bytes(&self) -> u64 {
-        self.0.iter().map(|entry| entry.bytes).sum()
+        self.0.iter().map(|entry| entry.stamp.size).sum()
     }
 
     /// The effort of a copy, in bytes.
     pub(super) fn cost(&self) -> u64 {
-        self.0.iter().map(|entry| entry.bytes.max(64 << 10)).sum()
+        self.0.iter().map(|entry| entry.stamp.size.max(64 << 10)).sum()
     }
 }

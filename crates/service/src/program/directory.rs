@@ -9,6 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use mutirao_os::Stamp;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{ServiceName, text};
 
@@ -44,8 +45,8 @@ struct Seen {
 #[derive(Clone, Debug, PartialEq)]
 struct Good {
     manifest: Manifest,
-    /// Modification times and sizes of the program's files.
-    files: SortedMap<PathBuf, (Option<SystemTime>, u64)>,
+    /// Sizes and modification times of the program's files. A new link or mode must not restart the service.
+    files: SortedMap<PathBuf, (u64, SystemTime)>,
 }
 
 /// Result of a check.
@@ -154,8 +155,8 @@ impl Directory {
         };
         let Ok(manifest) = manifest.map_err(|warning| warnings.push(warning)) else { return false };
         let state = |file: PathBuf| {
-            let data = fs::metadata(&file).ok()?;
-            Some((file, (data.modified().ok(), data.len())))
+            let stamp = Stamp::at(&file).ok()?;
+            Some((file, stamp.size_and_time()))
         };
         let files = manifest.files().filter_map(state).collect();
         let good = Some(Good { manifest, files });

@@ -1,33 +1,16 @@
 //! Tells whether files have changed, without reading them. The caches of Python and of fonts do not count, because any
 //! import or plot may write them.
 
-use std::fs::Metadata;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::path::Path;
+
+use mutirao_os::Stamp;
 
 use super::contents::walk;
 
 pub(super) fn is_cache(path: &Path) -> bool {
     path.ends_with("__pycache__") || path.ends_with("var/cache/fontconfig")
-}
-
-/// Stands for the kind, mode, size and time of an entry. It also notices a write that restores the time, if the file
-/// `is_private`: a new hard link would look the same.
-pub(super) fn stamp(found: &Metadata, is_private: bool) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    if !found.is_dir() {
-        (found.len(), found.modified().ok(), is_private).hash(&mut hasher);
-    }
-    #[cfg(unix)]
-    {
-        use std::os::unix::fs::MetadataExt;
-        (found.mode(), found.ino()).hash(&mut hasher);
-        if is_private && !found.is_dir() {
-            (found.ctime(), found.ctime_nsec()).hash(&mut hasher);
-        }
-    }
-    hasher.finish()
 }
 
 /// Stands for all that is below `top`. Another release may compute another value, which only repeats a setup.
@@ -43,7 +26,7 @@ pub(super) fn fingerprint(top: &Path, mut enter: impl FnMut(&Path)) -> io::Resul
             enter(&top.join(path));
         }
         let mut hasher = DefaultHasher::new();
-        (path, stamp(found, false)).hash(&mut hasher);
+        (path, Stamp::of(found).digest(false)).hash(&mut hasher);
         sum = sum.wrapping_add(hasher.finish());
         Ok(true)
     })?;

@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mutirao_os::remove_all;
+use mutirao_os::{Stamp, remove_all};
 use mutirao_wire::spelling::spelled;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,7 @@ impl Input {
         match self.digest.is_empty() {
             true => found.is_dir(),
             false => {
-                !found.is_dir() && found.len() == self.bytes && found.modified().is_ok_and(|it| it == self.modified)
+                !found.is_dir() && Stamp::of(found).size_and_time() == (self.bytes, self.modified)
             }
         }
     }
@@ -147,7 +147,7 @@ pub(super) fn update(root: &Path, from: Option<&Path>, only: &HashSet<PathBuf>) 
         if stays { Ok(true) } else { remove_all(&dir.join(path)).map(|()| false) }
     })?;
     // The directories stay in their order, before all files.
-    wanted.sort_by_key(|(_, found, _)| found.modified().ok().filter(|_| !found.is_dir()));
+    wanted.sort_by_key(|(_, found, _)| (!found.is_dir()).then(|| Stamp::of(found).modified));
     let mut record = Record { bytes: old.bytes, ..Record::default() };
     for (path, found, digest) in wanted {
         let source = from.unwrap_or(root).join(&path);
@@ -165,8 +165,8 @@ pub(super) fn update(root: &Path, from: Option<&Path>, only: &HashSet<PathBuf>) 
                 copy(&source, &target, before.map_or_else(SystemTime::now, |it| it.modified))?;
             }
         }
-        let placed = target.symlink_metadata()?;
-        record.inputs.insert(key_of(&path), Input { digest, bytes: placed.len(), modified: placed.modified()? });
+        let (bytes, modified) = Stamp::of(&target.symlink_metadata()?).size_and_time();
+        record.inputs.insert(key_of(&path), Input { digest, bytes, modified });
     }
     record.write(root)
 }

@@ -10,9 +10,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use mutirao_os::{create_scratch_dir, remove_all};
+use mutirao_os::{Stamp, create_scratch_dir, remove_all};
 
-use super::changes::{Watch, fingerprint, is_cache, stamp};
+use super::changes::{Watch, fingerprint, is_cache};
 use super::contents::{FILES, copy, link, survey, walk};
 use super::{Given, locked};
 
@@ -80,7 +80,7 @@ impl Made {
                     return Ok(false);
                 }
                 if found.is_file() {
-                    files.push((found.len(), path.to_owned(), stamp(found, false)));
+                    files.push((found.len(), path.to_owned(), Stamp::of(found).digest(false)));
                 }
                 Ok(true)
             })?;
@@ -100,7 +100,7 @@ impl Made {
 
     /// Whether all is as the setup has left it. A confined job can write only to the hard links.
     pub(crate) fn is_intact(&self, is_confined: bool) -> bool {
-        let stamp_at = |path: &Path| self.dir.join(path).symlink_metadata().ok().map(|found| stamp(&found, false));
+        let stamp_at = |path: &Path| self.dir.join(path).symlink_metadata().ok().map(|found| Stamp::of(&found).digest(false));
         self.large.iter().all(|(path, before)| stamp_at(path) == Some(*before))
             && (is_confined || locked(&self.watch).confirms(&self.dir, self.fingerprint))
     }
@@ -168,7 +168,7 @@ impl Made {
             } else if !found.is_file() {
                 link(&source, &target)?;
             } else if !(may_share && self.large.contains_key(path) && fs::hard_link(&source, &target).is_ok()) {
-                copy(&source, &target, found.modified()?)?;
+                copy(&source, &target, Stamp::of(found).modified)?;
             }
             if !path.ancestors().any(is_cache) {
                 stamps.insert(path.to_owned(), self.stamp_of_copy(path, &target.symlink_metadata()?));
@@ -179,7 +179,7 @@ impl Made {
     }
 
     fn stamp_of_copy(&self, path: &Path, found: &Metadata) -> u64 {
-        stamp(found, !self.large.contains_key(path))
+        Stamp::of(found).digest(!self.large.contains_key(path))
     }
 
     /// Keeps a copy for the next job if it is unchanged. Otherwise only what the job has written stays in its directory.
