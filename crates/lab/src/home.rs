@@ -4,11 +4,12 @@
 //! file.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
+use mutirao_os::{Commit, replace_private};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -59,36 +60,20 @@ impl Home {
 
     /// Replaces a file durably, unless it has this content already.
     pub fn write(&self, name: &str, text: &str) -> Outcome<()> {
-        self.replace(name, text, true)
+        self.replace(name, text, Commit::DURABLE)
     }
 
     /// Like [`Home::write`], but a power cut may leave the file as it was, or empty.
     pub(crate) fn write_unsynced(&self, name: &str, text: &str) -> Outcome<()> {
-        self.replace(name, text, false)
+        self.replace(name, text, Commit::UNSYNCED)
     }
 
-    fn replace(&self, name: &str, text: &str, syncs: bool) -> Outcome<()> {
+    fn replace(&self, name: &str, text: &str, commit: Commit) -> Outcome<()> {
         if self.read(name)? == text {
             return Ok(());
         }
-        let path = self.path(name);
-        let replace = || -> io::Result<()> {
-            let mut file = tempfile::NamedTempFile::new_in(&self.0)?;
-            file.write_all(text.as_bytes())?;
-            if syncs {
-                file.as_file().sync_all()?;
-            }
-            // Windows refuses to replace a file while another process reads it.
-            let mut outcome = file.persist(&path);
-            for _ in (0..20).filter(|_| cfg!(windows)) {
-                let Err(refusal) = outcome else { break };
-                thread::sleep(POLL / 7);
-                outcome = refusal.file.persist(&path);
-            }
-            outcome?;
-            if syncs { mutirao_os::sync_dir(path.parent().unwrap_or(&self.0)) } else { Ok(()) }
-        };
-        Ok(replace().map_err(|error| format!("cannot write {}: {error}", path.display()))?)
+        let written = replace_private(&self.0, name, text.as_bytes(), Commit { waits_for_readers: true, ..commit });
+        Ok(written.map_err(|error| format!("cannot write {}: {error}", self.path(name).display()))?)
     }
 
     /// Removes a file if that is possible.

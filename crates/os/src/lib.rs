@@ -1,11 +1,12 @@
-//! What both clients and nodes need of the operating system: clocks, the directory for state, file stamps, and
-//! inherited signals.
+//! What both clients and nodes need of the operating system: clocks, the directory for state, file stamps, atomic
+//! replacement of files, and inherited signals.
 //!
 //! It uses `wire`. What only an event loop needs is in `runtime`, and process trees are in `process`.
 
 mod clocks;
 mod directories;
 mod removal;
+mod replacement;
 #[cfg(unix)]
 mod signals;
 mod stamp;
@@ -14,6 +15,7 @@ mod versions;
 pub use clocks::{now, wall_clock};
 pub use directories::{create_dir, create_scratch_dir, is_on_network, local_directory, state_directory, sync_dir};
 pub use removal::remove_all;
+pub use replacement::{Commit, replace, replace_private};
 #[cfg(unix)]
 pub use signals::is_ignored;
 pub use stamp::{Stamp, nanoseconds_of, shows_changes};

@@ -106,7 +106,7 @@ pub(super) fn convert(from: &Dir, to: &Dir) -> io::Result<()> {
         let Some(bytes) = if_found(fs::read(from.join(HISTORY).join(&name)))? else { continue };
         let lines = bytes.split_inclusive(|byte| *byte == b'\n').filter_map(|line| open_line(&from.seal, ring, line));
         let copy: Vec<u8> = lines.flat_map(|line| close_line(&to.seal, ring, line.into_owned())).collect();
-        super::disk::replace(&to.join(HISTORY), &name, &copy)?;
+        mutirao_os::replace(&to.join(HISTORY), &name, &copy)?;
     }
     Ok(())
 }

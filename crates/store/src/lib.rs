@@ -38,7 +38,7 @@
 pub mod backup;
 pub mod course;
 mod dialects;
-pub mod disk;
+mod disk;
 mod error;
 pub mod favours;
 pub mod files;

@@ -6,9 +6,10 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use mutirao_os::replace;
 use serde::{Deserialize, Serialize};
 
-use super::disk::{if_found, remove, replace};
+use super::disk::{if_found, remove};
 use super::place::{machine_hash, machine_name};
 
 const PAUSE: &str = "pause.json";

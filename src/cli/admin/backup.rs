@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use mutirao_os::Commit;
 use mutirao_builders::StartError;
 use mutirao_client::files::remote;
 use mutirao_store::backup::{self, Contents, LabFiles, Label, Restored};
@@ -120,9 +121,7 @@ fn download(args: &BackupArgs) -> io::Result<(Label, u64)> {
         label = backup::add_lab(&mut part, label, &files)?;
     }
     let bytes = part.as_file().metadata()?.len();
-    part.as_file().sync_all()?;
-    part.persist(&args.file)?;
-    mutirao_os::sync_dir(folder)?;
+    Commit::DURABLE.persist(part, &args.file)?;
     Ok((label, bytes))
 }
 

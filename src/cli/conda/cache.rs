@@ -5,13 +5,13 @@
 
 use std::env;
 use std::fs::{self, File, TryLockError};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use mutirao_client::files::bundle::Bundle;
 use mutirao_files::local::at;
-use mutirao_os::{create_dir, create_scratch_dir, remove_all, state_directory};
+use mutirao_os::{Commit, create_dir, create_scratch_dir, remove_all, replace_private, state_directory};
 use mutirao_wire::conda::BUNDLE;
 use tempfile::{NamedTempFile, TempDir};
 
@@ -102,10 +102,7 @@ impl Cache {
             fs::rename(made, dir.join(BUNDLE))?;
         }
         create_dir(&self.lists).map_err(at(&self.lists))?;
-        let mut file = NamedTempFile::new_in(&self.lists)?;
-        file.write_all(&serde_json::to_vec(list)?)?;
-        file.as_file().sync_all()?;
-        file.persist(self.lists.join(key))?;
+        replace_private(&self.lists, key, &serde_json::to_vec(list)?, Commit { syncs_dir: false, ..Commit::DURABLE })?;
         let _: io::Result<()> = remove_all(&self.dir.join("work")).and(remove_all(&self.unfinished()));
         trim(&self.lists, MAX_LISTS)?;
         trim(&self.bundles(), MAX_BUNDLES)?;

@@ -15,7 +15,6 @@ use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::Span;
 use mutirao_proxy::discovery::{Instance, instances};
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_store::disk;
 use mutirao_wire::{Address, ServiceName};
 use serde_json::json;
 
@@ -139,7 +138,7 @@ impl Export<'_> {
             if self.args.reload.is_some() {
                 fs::write(&reload_due, "").map_err(unwritten)?;
             }
-            disk::replace(&dir, &name, section.as_bytes()).map_err(unwritten)?;
+            mutirao_os::replace(&dir, &name, section.as_bytes()).map_err(unwritten)?;
             eprintln!("wrote {shown}; servers of {}: {}", self.args.service, self.sockets.values().flatten().count());
         }
         if let Some(command) = self.args.reload.as_deref().filter(|_| reload_due.exists()) {

@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 
-use mutirao_os::Stamp;
+use mutirao_os::{Commit, Stamp};
 use mutirao_files::link::{Part, Sink};
 use mutirao_files::local::{at, set_mode, set_modified};
 use mutirao_files::store::BATCH_OBJECTS;
@@ -88,7 +88,8 @@ impl Replacement {
             set_mode(&file, mode | ((mode & 0o444) >> 2));
         }
         let ready = saved.before_replacing(&real, self.hasher.finish(), entry.and_then(|entry| entry.modified));
-        ready.and_then(|()| fs::rename(&hidden, real)).inspect_err(|_| drop(fs::remove_file(&hidden)))
+        ready.inspect_err(|_| drop(fs::remove_file(&hidden)))?;
+        Commit::UNSYNCED.rename(&file, &hidden, &real)
     }
 
     fn discard(self) {

@@ -5,11 +5,11 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File, Metadata};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mutirao_os::{Stamp, current_metadata, is_on_network, nanoseconds_of, shows_changes};
+use mutirao_os::{Commit, replace_private, Stamp, current_metadata, is_on_network, nanoseconds_of, shows_changes};
 
 use crate::{Name, Object};
 
@@ -97,15 +97,14 @@ impl Hashes {
 
     pub(super) fn save(self) {
         let is_worth_it = self.has_news && (self.bytes >= WORTH_BYTES || self.now.len() >= 64 * WORTH_FILES);
-        let Some((dir, file)) = self.file.as_deref().filter(|_| is_worth_it).and_then(|it| Some((it.parent()?, it)))
-        else {
+        let place = self.file.as_deref().and_then(|file| file.parent().zip(file.file_name()));
+        let Some((dir, name)) = place else { return };
+        if !is_worth_it {
             return;
-        };
+        }
         let write = || -> io::Result<()> {
             mutirao_os::create_scratch_dir(dir)?;
-            let mut new = tempfile::NamedTempFile::new_in(dir)?;
-            new.write_all(&self.now)?;
-            new.persist(file)?;
+            replace_private(dir, name, &self.now, Commit::UNSYNCED)?;
             // A sweep may have thousands of inputs, and each would look at the records of all others.
             static TIDIED: std::sync::Once = std::sync::Once::new();
             TIDIED.call_once(|| remove_old(dir));

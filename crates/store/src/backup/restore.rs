@@ -92,7 +92,7 @@ fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
         create_dir(&former)?;
         for name in [IDENTITY, revocations::FILE] {
             let Some(bytes) = if_found(fs::read(dir.join(name)))? else { continue };
-            crate::disk::replace(&former, name, &bytes)?;
+            mutirao_os::replace(&former, name, &bytes)?;
         }
     }
     let aside = unused(dir, "replaced-");

@@ -141,7 +141,7 @@ impl StateDir {
         if target == Target::Sealed {
             return keyring.update(|ring| ring.moving = None);
         }
-        disk::replace(dir, IDENTITY, keyring.content().as_bytes())?;
+        mutirao_os::replace(dir, IDENTITY, keyring.content().as_bytes())?;
         self.keyring = None;
         Ok(())
     }

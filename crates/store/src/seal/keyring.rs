@@ -257,7 +257,7 @@ impl Shared {
     fn replace(&mut self, key: Key, ring: Ring) -> io::Result<()> {
         // Proxies share their keyring, and with it the name of its temporary file.
         let _turn = File::open(&self.dir).and_then(|dir| dir.lock().map(|()| dir));
-        disk::replace(&self.dir, self.name, &encode(self.name, &key, &ring))?;
+        mutirao_os::replace(&self.dir, self.name, &encode(self.name, &key, &ring))?;
         self.key = key;
         self.ring = ring;
         Ok(())

@@ -159,9 +159,9 @@ impl Dir {
         stored.map(|stored| self.seal.open(name.as_bytes(), &stored).map(Cow::into_owned)).transpose()
     }
 
-    /// Replaces a small file, as [`disk::replace`] does.
+    /// Replaces a small file, as [`mutirao_os::replace`] does.
     pub(super) fn replace(&self, name: &str, content: Vec<u8>) -> io::Result<()> {
-        disk::replace(&self.path, name, &self.seal.close(name.as_bytes(), content))
+        mutirao_os::replace(&self.path, name, &self.seal.close(name.as_bytes(), content))
     }
 
     /// Like [`Dir::replace`], with one line of JSON.
