@@ -21,6 +21,7 @@ use base64::prelude::BASE64_STANDARD;
 use globset::GlobBuilder;
 use mutirao_wire::Json;
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, PARAMS_FILE, RESULT_FILE, STDIN_FILE};
+use mutirao_wire::shell;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -302,13 +303,11 @@ pub fn check_clashes(params: &Json, tree: &Tree, clashes: &[Name]) -> io::Result
     Ok(())
 }
 
-/// Splits the command into words, and drops quotes and operators. `>` is kept, so that callers can recognise outputs.
+/// The [`shell::words`] of the command.
 pub fn words(params: &Json) -> Vec<String> {
     let params = params.value();
     let arguments = params["command"].as_array().into_iter().flatten().chain([&params["line"]]);
-    let line = Vec::from_iter(arguments.filter_map(|argument| argument.as_str())).join(" ").replace('>', " > ");
-    let words = line.split(|letter: char| letter.is_whitespace() || "'\"`;|&<()=".contains(letter));
-    words.filter(|word| !word.is_empty()).map(str::to_owned).collect()
+    shell::words(arguments.filter_map(|argument| argument.as_str()))
 }
 
 /// The words of a command that may stand for files of its predecessors under their plain paths.
@@ -318,7 +317,8 @@ pub fn words_read_at_top(params: &Json) -> Vec<String> {
     if words.iter().any(|word| Path::new(word).starts_with(DIRECTORY) && !word.ends_with(".stdout")) {
         return Vec::new();
     }
-    let is_written = |word: &str| words.windows(2).any(|pair| pair == [">", word] || pair == ["-o", word]);
+    let is_written =
+        |word: &str| [">", "-o"].iter().any(|marker| shell::words_after(&words, marker).any(|it| it == word));
     words.iter().filter(|word| word.contains(char::is_alphanumeric) && !is_written(word)).cloned().collect()
 }
 

@@ -69,7 +69,10 @@ impl Scan {
         if size > 0 {
             self.local.files.insert(content, Origin::Copy(Arc::new(copy), 0));
         }
-        self.insert(name, Node::File(stamp.map_or(FileEntry::plain(content), |stamp| FileEntry::stamped(content, stamp))))
+        self.insert(
+            name,
+            Node::File(stamp.map_or(FileEntry::plain(content), |stamp| FileEntry::stamped(content, stamp))),
+        )
     }
 
     fn insert(&mut self, name: Name, node: Node) -> io::Result<()> {

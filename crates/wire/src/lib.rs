@@ -75,7 +75,7 @@ pub use jobs::{batch, checkpoint, conda, datasets, files, needs, people, setup, 
 pub use json::Json;
 pub use message::*;
 pub use mutirao_primitives::limits::*;
-pub use mutirao_primitives::{Documents, json_mistake, text, time};
+pub use mutirao_primitives::{Documents, json_mistake, shell, text, time};
 pub use workers::control::*;
 pub use workers::farm::*;
 pub use workers::loan::*;

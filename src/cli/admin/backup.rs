@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mutirao_os::Commit;
 use mutirao_builders::StartError;
 use mutirao_client::files::remote;
+use mutirao_os::Commit;
 use mutirao_store::backup::{self, Contents, LabFiles, Label, Restored};
 use mutirao_store::{Owner, StateDir, default_base};
 use serde_json::json;

@@ -8,8 +8,8 @@ use mutirao_cli_support::ProgramName;
 use mutirao_lab::Outcome;
 use mutirao_lab::certificates::{self, LOOPBACK, names_of_master, sign};
 use mutirao_transport::tls::server_name;
+use mutirao_wire::shell::shell_word;
 
-use crate::cli::node::run::shell_word;
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::path;
 

@@ -26,6 +26,7 @@ use mutirao_lab::keys::Keys;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_transport::Certificates;
 use mutirao_transport::tls::server_name;
+use mutirao_wire::shell::shell_word;
 use mutirao_wire::{Address, Host, Iso8601, literal};
 use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
@@ -33,7 +34,6 @@ use rustls::pki_types::pem::PemObject;
 
 use super::protection::{master_options, worker_options};
 use crate::cli::credentials::read_token;
-use crate::cli::node::run::shell_word;
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::path;
 

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_batch::fields::{parse_key, parse_name};
-use mutirao_batch::inputs::quoted;
 use mutirao_client::ask::{AskError, Conversation};
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::is_standby;
 use mutirao_client::question::{Told, each_page, each_page_of_jobs, question};
 use mutirao_sorted::SortedMap;
+use mutirao_wire::shell::{Shell, quoted_line};
 use mutirao_wire::text::{bytes_text, one_line, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
@@ -298,10 +298,10 @@ pub(crate) fn work_text(job: &JobRecord) -> String {
     let Some(params) = &job.params else { return String::new() };
     let value = if runs_command(&job.view) { params.value() } else { Value::Null };
     let words: Vec<&str> = value["command"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-    match words[..] {
-        [] => value["line"].as_str().unwrap_or(params.as_str()).to_owned(),
-        ["sh" | "bash", "-c", line] | ["cmd", "/D", "/V:OFF", "/S", "/C", line] => line.to_owned(),
-        _ => words.iter().map(|word| quoted(word.as_bytes())).collect::<Vec<_>>().join(" "),
+    match Shell::of_command(&words) {
+        _ if words.is_empty() => value["line"].as_str().unwrap_or(params.as_str()).to_owned(),
+        Some((_, &[line])) => line.to_owned(),
+        _ => quoted_line(&words),
     }
 }
 

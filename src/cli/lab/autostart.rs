@@ -10,10 +10,10 @@ use std::{env, fs};
 
 use mutirao_lab::Outcome;
 use mutirao_lab::home::Home;
+use mutirao_wire::shell::shell_word;
 
 use super::machine::Machine;
 use super::supervisor::{self, SUPERVISOR};
-use crate::cli::node::run::shell_word;
 
 /// Runs a program of the system. Returns what it has printed, or else its errors.
 fn system(words: &[&str], input: &[u8]) -> Result<Vec<u8>, String> {

@@ -14,6 +14,7 @@ use mutirao_lab::invitation::{Invitation, Offer, Offers};
 use mutirao_lab::roster::{Role, Roster, parse_name};
 use mutirao_lab::{Outcome, now, renewal};
 use mutirao_sorted::{Order, SortedSet};
+use mutirao_wire::shell::shell_word;
 use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MembersAction, MembersDone, ServerId};
 use serde_json::json;
 
@@ -21,7 +22,6 @@ use super::circles::{self, Revocation};
 use super::machine::Machine;
 use super::usage;
 use crate::cli::admin::token::parse_ttl;
-use crate::cli::node::run::shell_word;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{Columns, grid};

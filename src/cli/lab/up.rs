@@ -19,13 +19,14 @@ use mutirao_lab::hosts::CHOICE;
 use mutirao_lab::roster::Role;
 use mutirao_lab::{CredentialError, Outcome, renewal};
 use mutirao_process::confine::{ALLOW_NAMESPACES, missing_namespaces};
+use mutirao_wire::shell::shell_word;
 use mutirao_wire::spelling::spelled;
 
 use super::machine::Machine;
 use super::options::{self, Given};
 use super::supervisor::{self, SUPERVISOR};
 use super::{autostart, local_disk, slurm, supervised, usage, variables, waiting};
-use crate::cli::node::run::{Failure, shell_word};
+use crate::cli::node::run::Failure;
 use crate::cli::node_args::{Named, with_default_port};
 
 /// How long a node may take to start, once the previous one has ended.

@@ -18,6 +18,7 @@ use mutirao_runtime::{Launch, Listener, RunError, Stop, Tls, TlsError};
 use mutirao_sorted::Order;
 use mutirao_store as store;
 use mutirao_store::{StateDir, StateError};
+use mutirao_wire::shell::shell_word;
 use mutirao_wire::{Address, literal};
 
 use super::console::Console;
@@ -308,15 +309,6 @@ pub(super) fn command_without(args: impl Iterator<Item = OsString>, option: &str
         is_value = is_option;
     }
     words
-}
-
-/// Quotes one word for a shell.
-pub(crate) fn shell_word(word: &str) -> String {
-    let is_plain = |c: char| c.is_alphanumeric() || "-_./:=,@%+".contains(c) || cfg!(windows) && c == '\\';
-    if !word.is_empty() && word.chars().all(is_plain) {
-        return word.to_owned();
-    }
-    if cfg!(windows) { format!("\"{word}\"") } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use mutirao_batch::fields::{add_env, add_setup, parse_key, set_checkpoint};
-use mutirao_batch::inputs::{Shell, bash_warning, quoted};
+use mutirao_batch::inputs::{Shell, bash_warning};
 use mutirao_client::advisor::Advisor;
 use mutirao_client::ask::{AskError, Conversation, Reply};
 use mutirao_client::connection::Connection;
@@ -24,6 +24,7 @@ use mutirao_client::engine::twice::WrittenTwice;
 use mutirao_client::engine::{Draft, Plan, for_long_output, new_key, single};
 use mutirao_client::files::saved::Saved;
 use mutirao_client::waiting::{Waiting, nobody_offers};
+use mutirao_wire::shell::quoted_line;
 use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch, software};
 
 use super::job::job_output::OutputWriter;
@@ -285,7 +286,7 @@ impl SubmitArgs {
             [line] => line.clone(),
             _ if shell == Shell::Cmd => return Err("--shell cmd takes the command as one argument".to_owned()),
             // The user's own shell has read these words already.
-            words => Vec::from_iter(words.iter().map(|word| quoted(word.as_bytes()))).join(" "),
+            words => quoted_line(words),
         };
         Ok(shell.words().iter().map(|word| (*word).to_owned()).chain([line]).collect())
     }

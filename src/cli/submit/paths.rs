@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use mutirao_batch::inputs::quoted;
 use mutirao_client::command_result;
 use mutirao_files::Name;
+use mutirao_wire::shell::quoted;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Json, Stream};
 

@@ -1,6 +1,8 @@
 //! Inputs that are themselves lines for the shell: those of `node each` without a command, or with nothing but `{}`.
 
-use super::{Command, Shell, bash_warning, quoted, warn};
+use mutirao_wire::shell::{Shell, quoted};
+
+use super::{Command, bash_warning, warn};
 
 pub(super) struct Commands {
     shell: Shell,

@@ -15,9 +15,10 @@ use std::iter;
 use std::path::Path;
 
 pub use lists::LIST;
+pub use mutirao_wire::shell::Shell;
 use mutirao_wire::text::{Decoder, Lines, not_utf8, one_line};
 use mutirao_wire::{Json, MAX_JSON_BYTES};
-pub use template::{Command, PathTemplate, Shell, bash_warning, quoted};
+pub use template::{Command, PathTemplate, bash_warning};
 
 use self::commands::Commands;
 use self::lists::Combinations;

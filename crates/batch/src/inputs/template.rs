@@ -3,18 +3,15 @@
 //! A value with special characters is assigned to a variable, and its placeholder becomes a reference to that. The
 //! shell therefore never reads an input as code, even where this module misjudges the quotes around a placeholder.
 
-mod bashisms;
 mod cmd;
 mod path;
-mod syntax;
 
 use std::ops::Range;
 
-pub use bashisms::bash_warning;
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::quote;
+use mutirao_wire::shell::{Document, Reader, Shell, Within, bashisms, is_in_name, quoted};
 pub use path::PathTemplate;
-use syntax::{Document, Reader, Within};
 
 /// What may follow the name of a value. They stand for all of it; for it without its extension, without its directory,
 /// and without both; and for its directory.
@@ -25,37 +22,6 @@ const FOREIGN: [&str; 12] = ["%", "##", "0#", "0%", "..", "...", "/..", "/...", 
 
 /// Where bash may evaluate text as an expression, in which `a[$(...)]` runs a command.
 const EVALUATING: [&str; 10] = ["((", "[[", "$[", "${", "]=", "let ", "declare ", "typeset ", "local ", "-v "];
-
-/// The shell that reads the lines on the workers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shell {
-    Sh,
-    Bash,
-    /// The `cmd.exe` of Windows.
-    Cmd,
-}
-
-impl Shell {
-    /// The shell that `--shell` names.
-    pub fn parse(name: &str) -> Result<Shell, &'static str> {
-        let mut all = [Shell::Sh, Shell::Bash, Shell::Cmd].into_iter();
-        all.find(|shell| shell.words()[0] == name).ok_or("expected sh, bash or cmd")
-    }
-
-    /// The program and the arguments that come before a line.
-    pub fn words(self) -> &'static [&'static str] {
-        match self {
-            Shell::Sh => &["sh", "-c"],
-            Shell::Bash => &["bash", "-c"],
-            Shell::Cmd => &["cmd", "/D", "/V:OFF", "/S", "/C"],
-        }
-    }
-
-    /// Takes the meaning from the next character, in the shell and before a placeholder.
-    fn escape(self) -> char {
-        if self == Shell::Cmd { '^' } else { '\\' }
-    }
-}
 
 /// What the user has typed, with its placeholders. Without a line, each input is one.
 #[derive(Clone, Copy, Debug)]
@@ -354,22 +320,11 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-fn is_in_name(letter: char) -> bool {
-    letter.is_ascii_alphanumeric() || letter == '_'
-}
-
-/// One word of the shell that stands for these bytes.
-pub fn quoted(bytes: &[u8]) -> String {
-    if !bytes.is_empty() && bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"_-+./:@%".contains(byte)) {
-        return String::from_utf8_lossy(bytes).into_owned();
-    }
-    let mut word = String::from("'");
-    for chunk in bytes.utf8_chunks() {
-        word += &chunk.valid().replace('\'', r"'\''");
-        // JSON cannot carry these bytes.
-        word.extend(chunk.invalid().iter().map(|byte| format!(r#"'"$(printf '\{byte:o}')"'"#)));
-    }
-    word + "'"
+/// The warning about a line that `sh` may misread. `None` if it needs none.
+pub fn bash_warning(line: &str) -> Option<String> {
+    let found = Vec::from_iter(bashisms(line).iter().map(|text| format!("`{text}`")));
+    let all = quote(&found.join(", "), 200);
+    (!found.is_empty()).then(|| format!("sh runs this line, and may misread {all} without failing; use --shell bash"))
 }
 
 #[cfg(all(test, not(windows)))]
@@ -494,5 +449,12 @@ mod tests {
         for line in ["(( {} > 1 ))", "[[ {} -gt 1 ]]", "n={}; echo $((n))"] {
             assert!(filled(Shell::Bash, line, "a[$(id)]").is_err(), "{line}");
         }
+    }
+
+    #[test]
+    fn only_a_line_with_bashisms_gets_a_warning() {
+        let warning = bash_warning("source env; work &> log").unwrap();
+        assert!(warning.contains("misread `source`, `&>` without"), "{warning}");
+        assert_eq!(bash_warning("work > log"), None);
     }
 }

@@ -9,7 +9,7 @@ use mutirao_files::{Name, listing};
 use mutirao_wire::checkpoint::MORE_PATHS;
 use mutirao_wire::datasets::IN_PLACE;
 use mutirao_wire::files::{OUTPUTS_FIELD, is_optional};
-use mutirao_wire::is_shell;
+use mutirao_wire::{is_shell, shell};
 use serde_json::Value;
 
 use super::Draft;
@@ -48,10 +48,10 @@ impl Forgotten {
         let row = options.row.as_ref().map(|row| row.value()).unwrap_or_default();
         let dir = Path::new(params["dir"].as_str().unwrap_or_default());
         let words = words(&submit.params);
-        let redirected = words.windows(2).filter(|pair| pair[0] == ">").map(|pair| Path::new(&pair[1]));
+        let redirected = shell::words_after(&words, ">").map(Path::new);
         let written = Vec::from_iter(redirected.chain(self.outputs.iter().map(PathBuf::as_path)));
         // A name may have spaces if it is an argument of its own, or is in quotes.
-        let quoted = texts(&params["command"]).chain(params["line"].as_str()).flat_map(|text| text.split(['\'', '"']));
+        let quoted = texts(&params["command"]).chain(params["line"].as_str()).flat_map(shell::between_quotes);
         let values = texts(&row["INPUTS"]).chain(texts(&params["env"]));
         let mut found: Vec<String> = Vec::new();
         for word in words.iter().map(String::as_str).chain(quoted).chain(values).map(before_wildcard) {

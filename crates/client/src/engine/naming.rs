@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use mutirao_files::Name;
 pub(super) use mutirao_files::after::words;
-use mutirao_wire::Json;
+use mutirao_wire::{Json, shell};
 
 use crate::files::inputs::Naming;
 
@@ -28,7 +28,7 @@ fn is_named(path: &Name, named: &[Name]) -> bool {
 
 /// A job has `INPUT` only if its only input is a file at the top.
 fn uses_variable(words: &[String]) -> bool {
-    words.iter().any(|word| ["$INPUT", "${INPUT", "%INPUT%"].iter().any(|variable| word.contains(variable)))
+    shell::may_use_variable(words, "INPUT")
 }
 
 /// Decides where the inputs of a single job arrive. A command that names `runs/a.csv` gets it under that path, unless it
@@ -56,9 +56,7 @@ pub(super) fn named_inputs(nested: &[Name], params: &Json) -> Vec<Name> {
     if nested.len() == 1 && uses_variable(&words) {
         return Vec::new();
     }
-    let after_mkdir = words.split(|word| word == "mkdir").skip(1);
-    let made = Vec::from_iter(after_mkdir.filter_map(|rest| rest.iter().find(|word| !word.starts_with('-'))).cloned());
-    let made = paths_in(&made);
+    let made = paths_in(&shell::created_directories(&words));
     let is_made = |path: &Name| made.iter().any(|dir| path == dir || path.is_below(dir));
     nested.iter().filter(|path| is_named(path, &named) && !is_made(path)).cloned().collect()
 }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use mutirao_files::{Name, Node, Object, Tree};
 use mutirao_wire::Json;
 use mutirao_wire::files::{IN_PLACE_FIELD, OUTPUTS_FIELD};
+use mutirao_wire::shell::possible_paths;
 use serde_json::Value;
 
 use super::inputs::{Exclusions, Inputs};
@@ -133,51 +134,9 @@ pub fn named_paths(params: &Json, with_overwritten: bool) -> Vec<Name> {
                 fields.retain(|field, _| field != OUTPUTS_FIELD && field != IN_PLACE_FIELD);
                 values.extend(fields.into_values());
             }
-            Value::String(text) => {
-                // Quotes may hold one name with spaces, or code with several names.
-                for word in shell_words(&text, with_overwritten) {
-                    words.extend(word.split(is_separator).map(str::to_owned));
-                    words.extend(word.split(['\'', '"']).map(str::to_owned));
-                    words.push(word);
-                }
-                words.push(text);
-            }
+            Value::String(text) => words.extend(possible_paths(&text, with_overwritten)),
             _ => {}
         }
     }
     words.iter().filter_map(|word| Name::of_path(Path::new(word))).filter(|name| !name.is_empty()).collect()
-}
-
-fn is_separator(letter: char) -> bool {
-    letter.is_whitespace() || "`;|&<>()=".contains(letter)
-}
-
-/// Splits a line as a shell does, and removes its quotes.
-fn shell_words(line: &str, with_overwritten: bool) -> Vec<String> {
-    let mut words = Vec::new();
-    let mut word = String::new();
-    let mut quote = None;
-    // The number of `>` before the word.
-    let mut arrows = 0;
-    let mut letters = line.chars().chain([' ']);
-    while let Some(letter) = letters.next() {
-        match (letter, quote) {
-            _ if quote == Some(letter) => quote = None,
-            ('\'' | '"', None) => quote = Some(letter),
-            ('\\', None) if cfg!(unix) => word.extend(letters.next()),
-            (_, None) if is_separator(letter) => {
-                if !word.is_empty() {
-                    if arrows != 1 || with_overwritten {
-                        words.push(word.clone());
-                    }
-                    word.clear();
-                    arrows = 0;
-                }
-                arrows += usize::from(letter == '>');
-            }
-            _ => word.push(letter),
-        }
-    }
-    words.push(word);
-    words
 }

@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
-use mutirao_os::{Stamp, nanoseconds_of};
 use mutirao_files::local::{hash_file, set_modified};
 use mutirao_files::{FileEntry, Object};
+use mutirao_os::{Stamp, nanoseconds_of};
 use mutirao_wire::batch::digest;
 use mutirao_wire::{BatchName, JobId};
 
@@ -208,7 +208,10 @@ impl Saved {
             let is_edited = match &entry {
                 Some(entry) => entry.content != present,
                 // It may have been saved from another directory, or by an earlier release.
-                None => self.is_update || Stamp::of(&found).modified_nanoseconds() > self.began.min(written.unwrap_or(i64::MAX)),
+                None => {
+                    self.is_update
+                        || Stamp::of(&found).modified_nanoseconds() > self.began.min(written.unwrap_or(i64::MAX))
+                }
             };
             if is_edited && found.len() > 0 {
                 let aside = self.set_aside(path, "edited")?;

@@ -6,11 +6,11 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 
-use mutirao_os::{Commit, Stamp};
 use mutirao_files::link::{Part, Sink};
 use mutirao_files::local::{at, set_mode, set_modified};
 use mutirao_files::store::BATCH_OBJECTS;
 use mutirao_files::{FileEntry, Hasher, LARGE, Object, pass_on};
+use mutirao_os::{Commit, Stamp};
 
 use super::is_dash;
 use super::saved::Saved;

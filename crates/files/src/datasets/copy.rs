@@ -92,9 +92,7 @@ impl SharedCopy {
             // Only the content tells a further link from an edit whose time was set back.
             now.ignoring_links() == before.ignoring_links() && self.has_content(&|| Ok(())).unwrap_or(false)
         };
-        *state = Stamp::at(&self.path).ok()
-            .filter(is_same)
-            .map_or(State::Spoiled, State::Good);
+        *state = Stamp::at(&self.path).ok().filter(is_same).map_or(State::Spoiled, State::Good);
         if *state == State::Spoiled {
             // If this fails, the next copy finds a wrong file and tries again.
             let _: io::Result<()> = remove_all(&self.path);

@@ -251,11 +251,7 @@ impl Datasets {
             files.extend(fs::read_dir(&self.dir).into_iter().flatten().flatten().filter_map(|entry| {
                 let stamp = Stamp::of(&entry.metadata().ok()?);
                 // Each new link has moved the time of change.
-                let used = if cfg!(unix) {
-                    stamp.last_change()
-                } else {
-                    SystemTime::now()
-                };
+                let used = if cfg!(unix) { stamp.last_change() } else { SystemTime::now() };
                 Some((entry.file_name().into_string().ok()?, Kept { bytes: stamp.size, used, copy: None }))
             }));
         }

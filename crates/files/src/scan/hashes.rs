@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mutirao_os::{Commit, replace_private, Stamp, current_metadata, is_on_network, nanoseconds_of, shows_changes};
+use mutirao_os::{Commit, Stamp, current_metadata, is_on_network, nanoseconds_of, replace_private, shows_changes};
 
 use crate::{Name, Object};
 

@@ -130,8 +130,7 @@ impl Outputs {
 
     fn add_file(&mut self, name: &Name, path: &Path, found: &Metadata, placed: Option<&Placed>) -> bool {
         let now = Stamp::of(found);
-        let before =
-            placed.filter(|it| it.stamp.size_and_time() == now.size_and_time() && it.stamp.mode == now.mode);
+        let before = placed.filter(|it| it.stamp.size_and_time() == now.size_and_time() && it.stamp.mode == now.mode);
         let is_allowed = |size| if size > self.max_bytes { Err(too_large("it", self.max_bytes)) } else { Ok(()) };
         let hashed = is_allowed(if before.is_some() { 0 } else { now.size }).and_then(|()| hash_file(path));
         if let (Ok((content, _)), Some(Placed { node: Node::File(input), .. })) = (&hashed, before)

@@ -6,6 +6,7 @@ use std::io;
 use std::path::{self, Path};
 
 use mutirao_process::start_error;
+use mutirao_wire::shell::names_program;
 
 use super::os::{self, is_executable, may_signal_all};
 
@@ -81,11 +82,7 @@ pub(super) fn changes_user(command: &[OsString]) -> Option<&'static str> {
     if may_signal_all() {
         return None;
     }
-    let is_border = |letter: char| letter.is_whitespace() || ";|&()`".contains(letter);
-    let words = |text: &OsString| text.to_string_lossy().split(is_border).map(str::to_owned).collect::<Vec<_>>();
-    let name = |word: &String| word.rsplit('/').next().unwrap_or_default().to_owned();
-    let names: Vec<String> = command.iter().flat_map(words).map(|word| name(&word)).collect();
-    CHANGE_USER.into_iter().find(|program| names.iter().any(|name| name == program))
+    CHANGE_USER.into_iter().find(|program| command.iter().any(|text| names_program(&text.to_string_lossy(), program)))
 }
 
 #[cfg(all(test, unix))]

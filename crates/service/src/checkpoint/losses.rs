@@ -106,7 +106,8 @@ impl Checkpoint {
         }
         let code = state.end.as_ref().filter(|end| !end.stopped).and_then(|end| end.status?.code());
         let is_new = |entry: &Entry| !state.whole.0.contains(entry) && !state.first.0.contains(entry);
-        let has_new_empty_file = last.0.iter().filter(|entry| entry.stamp.kind.is_file() && entry.stamp.size == 0).any(is_new);
+        let has_new_empty_file =
+            last.0.iter().filter(|entry| entry.stamp.kind.is_file() && entry.stamp.size == 0).any(is_new);
         match code {
             None | Some(0) => Trust::Sound,
             _ if last.is_empty() => Trust::Sound,

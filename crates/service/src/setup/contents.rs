@@ -40,9 +40,7 @@ impl Input {
     fn is_untouched(&self, found: &Metadata) -> bool {
         match self.digest.is_empty() {
             true => found.is_dir(),
-            false => {
-                !found.is_dir() && Stamp::of(found).size_and_time() == (self.bytes, self.modified)
-            }
+            false => !found.is_dir() && Stamp::of(found).size_and_time() == (self.bytes, self.modified),
         }
     }
 }

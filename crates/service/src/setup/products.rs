@@ -100,7 +100,8 @@ impl Made {
 
     /// Whether all is as the setup has left it. A confined job can write only to the hard links.
     pub(crate) fn is_intact(&self, is_confined: bool) -> bool {
-        let stamp_at = |path: &Path| self.dir.join(path).symlink_metadata().ok().map(|found| Stamp::of(&found).digest(false));
+        let stamp_at =
+            |path: &Path| self.dir.join(path).symlink_metadata().ok().map(|found| Stamp::of(&found).digest(false));
         self.large.iter().all(|(path, before)| stamp_at(path) == Some(*before))
             && (is_confined || locked(&self.watch).confirms(&self.dir, self.fingerprint))
     }

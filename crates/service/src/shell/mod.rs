@@ -21,11 +21,11 @@ use mutirao_process::THREAD_VARIABLES;
 use mutirao_process::confine::{Cell, Confinement};
 use mutirao_process::start_error::explain_start_error;
 use mutirao_process::tree::{self, End, Handle, Rules, Tree};
-use mutirao_wire::ServiceOffer;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::STDIN_FILE;
 use mutirao_wire::slots::{CIRCLE, GUEST, ISOLATED};
 use mutirao_wire::text::bytes_text;
+use mutirao_wire::{ServiceOffer, shell};
 use serde_json::{Map, Value};
 
 use self::outputs::Outputs;
@@ -269,18 +269,10 @@ fn limit_threads(command: &mut Command, threads: u64) {
 /// on its standard input for keystrokes.
 fn names_file(command: &Command, file: &Path) -> bool {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
-    let is_in_name = |letter: char| letter.is_alphanumeric() || "._-".contains(letter);
-    let has_word = |text: &str, word: &str| {
-        let is_alone =
-            |at: usize| !text[..at].ends_with(is_in_name) && !text[at + word.len()..].starts_with(is_in_name);
-        text.match_indices(word).any(|(at, _)| is_alone(at))
-    };
-    let spellings = [&*name, &name.replace('\'', r"'\''"), &name.replace(' ', r"\ "), "$INPUT", "${INPUT}", "%INPUT%"]
-        .map(str::to_owned);
     // A program without a directory is looked for elsewhere.
     let program = Some(command.get_program()).filter(|program| Path::new(program).components().count() > 1);
     let mut texts = command.get_args().chain(program).map(OsStr::to_string_lossy);
-    name != STDIN_FILE && texts.any(|text| spellings.iter().any(|word| has_word(&text, word)))
+    name != STDIN_FILE && texts.any(|text| shell::names_file(&text, &name) || shell::names_variable(&text, "INPUT"))
 }
 
 fn command_of(program: &str, arguments: &[&str]) -> Command {

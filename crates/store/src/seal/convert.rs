@@ -18,9 +18,7 @@ use super::{Dir, Seal};
 use crate::disk::{if_found, remove};
 use crate::identity::IDENTITY;
 use crate::state_dir::{io_error, unreadable};
-use crate::{
-    StateDir, StateError, course, dialects, disk, favours, files, group, history, jobs, peers, revocations, values,
-};
+use crate::{StateDir, StateError, course, dialects, favours, files, group, history, jobs, peers, revocations, values};
 
 /// The directory of the converted copy.
 const STAGE: &str = "converting";

@@ -4,7 +4,7 @@ use super::conda::GLIBC;
 use super::needs::{INTERNAL, Stock};
 use super::setup::PYTHON;
 use crate::declaration::declare::{Sparse, Value, declare};
-use crate::{Json, Needs};
+use crate::{Json, Needs, shell};
 
 /// Begins the name for the minor version that a command gets as `python3`, such as `mutirao-runs-python3-11`.
 pub const RUNS_PYTHON: &str = "mutirao-runs-python3-";
@@ -105,16 +105,7 @@ pub fn runs_usual_python(params: &Json) -> bool {
     let params = params.value();
     let runs_it = |command: &serde_json::Value| {
         let texts = command.as_array().into_iter().flatten().chain([command]).filter_map(|text| text.as_str());
-        let is_gap = |letter: char| letter.is_whitespace() || ";|&()`'\"".contains(letter);
-        let brings_another = |word: &str| {
-            matches!(word.rsplit('/').next(), Some("activate" | "uv" | "pixi" | "conda" | "mamba" | "micromamba"))
-                || word.ends_with("/python")
-                || word.ends_with("/python3") && word != "/usr/bin/python3"
-                || word.starts_with("python3.")
-        };
-        let is_script = |word: &str| word.starts_with("./") && word.ends_with(".py");
-        let mut words = texts.flat_map(|text| text.split(is_gap)).take_while(|word| !brings_another(word));
-        words.any(|word| matches!(word, "python" | "python3" | "/usr/bin/python3") || is_script(word))
+        shell::runs_python_on_path(texts)
     };
     let has_own = !params[super::conda::MEMBER].is_null() || !params["python"].is_null();
     !has_own && [&params["command"], &params["line"], &params["setup"]["command"]].into_iter().any(runs_it)

@@ -170,7 +170,8 @@ fn import(manifest: &Manifest) -> Result<(), String> {
     // The label comes from a stranger, and must not lead out of the directory.
     let dir = import_dir()?;
     let name = manifest.group.replace(|c: char| !c.is_ascii_alphanumeric(), "_") + ".json";
-    let written = mutirao_os::create_dir(&dir).and_then(|()| mutirao_os::replace(&dir, &name, manifest.text().as_bytes()));
+    let written =
+        mutirao_os::create_dir(&dir).and_then(|()| mutirao_os::replace(&dir, &name, manifest.text().as_bytes()));
     written.map_err(|error| format!("cannot write to {}: {error}", dir.display()))?;
     say(format!("imported as {}; nodes read it when they start", dir.join(name).display()));
     Ok(())

@@ -16,6 +16,7 @@ use mutirao_slurm::options::Options;
 use mutirao_slurm::planner::{Action, Census, Id, Input, Listed, Phase, Planner};
 use mutirao_wire::MAX_SLOTS;
 use mutirao_wire::needs::{MAX_COUNT, MAX_MEMORY};
+use mutirao_wire::shell::shell_word;
 use mutirao_wire::time::Time;
 use mutirao_wire::time_left::time_for_jobs;
 
@@ -25,7 +26,6 @@ use super::{Site, State, TURN, cancel_all, directory, sbatch_text};
 use crate::cli::lab::machine::Machine;
 use crate::cli::lab::options;
 use crate::cli::lab::supervisor::{log, report};
-use crate::cli::node::run::shell_word;
 
 /// The time between two steps.
 const STEP: Duration = Duration::from_secs(1);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mutirao_wire::files::FileOrder;
 use mutirao_wire::guests::{GuestView, NeighbourView};
+use mutirao_wire::shell::{Shell, readable_line};
 use mutirao_wire::slots::{Ended, Ending, Method};
 use mutirao_wire::time::Time;
 use mutirao_wire::timeline::AttemptState;
@@ -92,11 +93,10 @@ pub(super) fn begun(
 fn command_text(method: &Method, params: &Json) -> String {
     let value = if method.service.as_str() == "shell" { params.value() } else { serde_json::Value::Null };
     let words: Vec<&str> = value["command"].as_array().into_iter().flatten().filter_map(|it| it.as_str()).collect();
-    let quoted = |word: &&str| if word.contains(' ') { format!("'{word}'") } else { (*word).to_owned() };
-    let text = match words[..] {
-        [] => value["line"].as_str().map_or_else(|| format!("{method} {params}"), str::to_owned),
-        ["sh" | "bash", "-c", line] => line.to_owned(),
-        _ => Vec::from_iter(words.iter().map(quoted)).join(" "),
+    let text = match Shell::of_command(&words) {
+        _ if words.is_empty() => value["line"].as_str().map_or_else(|| format!("{method} {params}"), str::to_owned),
+        Some((Shell::Sh | Shell::Bash, &[line])) => line.to_owned(),
+        _ => readable_line(&words),
     };
     abridge(&text.replace('\n', " ⏎ ").replace('\t', " "), MAX_COMMAND)
 }

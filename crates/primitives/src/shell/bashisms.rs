@@ -1,8 +1,8 @@
 //! Finds what only bash understands in a line for `sh`. On Debian and Ubuntu that is dash, which reads most of it as
 //! something else, or skips the command, and may still end with the exit code 0.
 
-use super::syntax::{Reader, Within, begins_word};
-use super::{Shell, is_in_name};
+use super::Shell;
+use super::syntax::{Reader, Within, begins_word, is_in_name};
 
 const OPERATORS: [&str; 7] = ["&>", "|&", "<<<", "<(", ">(", "$'", "$["];
 
@@ -37,19 +37,22 @@ const VARIABLES: [&str; 11] = [
     "PIPESTATUS",
 ];
 
-/// The warning about a line that `sh` may misread. `None` if it needs none.
-pub fn bash_warning(line: &str) -> Option<String> {
+/// The parts of a line that `sh` may misread, in their order and each once.
+pub fn bashisms(line: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut reader = Reader::new(line, Shell::Sh);
     while let Some((before, rest)) = reader.look() {
         let within = reader.within();
         let text = variable(before, rest, within).or_else(|| within.is_code().then(|| syntax(before, rest))?);
-        let shown = text.filter(|_| !reader.is_escaped).map(|text| format!("`{}`", text.trim()));
-        found.extend(shown.filter(|shown| !found.contains(shown)));
+        if let Some(text) = text.map(|text| text.trim().to_owned())
+            && !reader.is_escaped
+            && !found.contains(&text)
+        {
+            found.push(text);
+        }
         reader.advance();
     }
-    let all = mutirao_wire::quote(&found.join(", "), 200);
-    (!found.is_empty()).then(|| format!("sh runs this line, and may misread {all} without failing; use --shell bash"))
+    found
 }
 
 fn first_name(text: &str) -> &str {
@@ -110,12 +113,12 @@ mod tests {
             ("((n > 3)) && echo -e $'a'", "`((`, `echo -e`, `$'`"),
             ("x=$(echo -e a)", "`echo -e`"),
         ] {
-            assert!(bash_warning(line).unwrap().contains(&format!("misread {named} without")), "{line}");
+            assert_eq!(format!("`{}`", bashisms(line).join("`, `")), named, "{line}");
         }
     }
 
     #[test]
-    fn portable_lines_and_quoted_text_get_no_warning() {
+    fn portable_lines_and_quoted_text_have_none() {
         for line in [
             "work {} {.} {1/.} {#} > log 2>&1 # &>",
             "bash -c '[[ $RANDOM == {1..3} ]]' \"a &> b\" \\$RANDOM $RANDOM_SEED",
@@ -123,7 +126,7 @@ mod tests {
             "python3 <<'END'\nx = {1,2} # $RANDOM\nEND",
             "UID=$(id -u); echo $UID",
         ] {
-            assert_eq!(bash_warning(line), None, "{line}");
+            assert_eq!(bashisms(line), [""; 0], "{line}");
         }
     }
 }

@@ -7,7 +7,7 @@ use super::Shell;
 
 /// What surrounds a character most closely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Within {
+pub enum Within {
     /// Commands: the line itself, or parentheses.
     Code,
     Backticks,
@@ -25,46 +25,49 @@ pub(super) enum Within {
 }
 
 impl Within {
-    pub(super) fn is_code(self) -> bool {
+    /// Whether commands can begin here.
+    pub fn is_code(self) -> bool {
         matches!(self, Within::Code | Within::Backticks)
     }
 
-    pub(super) fn is_text(self) -> bool {
+    /// Whether operators have no meaning here.
+    pub fn is_text(self) -> bool {
         !self.is_code() && self != Within::Arithmetic
     }
 }
 
 /// A here-document. The ranges are bytes of the line.
 #[derive(Debug, Default)]
-pub(super) struct Document {
+pub struct Document {
     /// The delimiter behind `<<`, with its quotes.
-    pub(super) opening: Range<usize>,
-    pub(super) body: Range<usize>,
+    pub opening: Range<usize>,
+    pub body: Range<usize>,
     /// The line with the delimiter, without its line break. It is empty if there is none.
-    pub(super) closing: Range<usize>,
-    pub(super) is_literal: bool,
+    pub closing: Range<usize>,
+    pub is_literal: bool,
     delimiter: String,
     strips_tabs: bool,
 }
 
 /// A position in a line.
-pub(super) struct Reader<'a> {
+pub struct Reader<'a> {
     line: &'a str,
     shell: Shell,
     /// In bytes. The caller may move it past a placeholder.
-    pub(super) at: usize,
+    pub at: usize,
     open: Vec<Within>,
+    /// Whether an escape character takes the meaning from the next character.
     pub(super) is_escaped: bool,
     /// The documents that begin after the next line break.
     announced: VecDeque<Document>,
     /// Those that are being read, each with the length of `open` outside it.
     begun: Vec<(Document, usize)>,
     /// Those that have ended.
-    pub(super) documents: Vec<Document>,
+    pub documents: Vec<Document>,
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(line: &'a str, shell: Shell) -> Reader<'a> {
+    pub fn new(line: &'a str, shell: Shell) -> Reader<'a> {
         Reader {
             line,
             shell,
@@ -77,12 +80,13 @@ impl<'a> Reader<'a> {
         }
     }
 
-    pub(super) fn within(&self) -> Within {
+    /// What surrounds the next character.
+    pub fn within(&self) -> Within {
         self.open.last().copied().unwrap_or(Within::Code)
     }
 
     /// The text before the position, and the rest. `None` at the end.
-    pub(super) fn look(&mut self) -> Option<(&'a str, &'a str)> {
+    pub fn look(&mut self) -> Option<(&'a str, &'a str)> {
         while let Some((document, depth)) = self.begun.pop_if(|(document, _)| document.body.end <= self.at) {
             self.at = self.at.max(document.closing.end);
             self.open.truncate(depth);
@@ -92,7 +96,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads one character.
-    pub(super) fn advance(&mut self) {
+    pub fn advance(&mut self) {
         use Within::{Arithmetic, Backticks, Code, Comment, Document, Double, Escapes, LiteralDocument, Single};
 
         let (before, rest) = self.line.split_at(self.at);
@@ -182,6 +186,48 @@ pub(super) fn begins_word(before: &str) -> bool {
     before.is_empty() || earlier.is_some_and(|earlier| !earlier.ends_with('\\'))
 }
 
+/// Whether the name of a variable may contain this character.
+pub fn is_in_name(letter: char) -> bool {
+    letter.is_ascii_alphanumeric() || letter == '_'
+}
+
 fn is_in_variable(before: &str) -> bool {
     before.rsplit_once("${").is_some_and(|(_, inside)| !inside.contains('}'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Within::{Arithmetic, Backticks, Code, Comment, Double, Escapes, LiteralDocument, Single};
+    use super::*;
+
+    /// What surrounds each `@`.
+    fn surroundings(shell: Shell, line: &str) -> Vec<Within> {
+        let mut reader = Reader::new(line, shell);
+        let mut found = Vec::new();
+        while let Some((_, rest)) = reader.look() {
+            if rest.starts_with('@') {
+                found.push(reader.within());
+            }
+            reader.advance();
+        }
+        found
+    }
+
+    #[test]
+    fn quotes_substitutions_and_comments_nest() {
+        let found = surroundings(Shell::Sh, r#"'@' "@ $(a @) `@`" $((@)) \'@ # '@"#);
+        assert_eq!(found, [Single, Double, Code, Backticks, Arithmetic, Code, Comment]);
+    }
+
+    #[test]
+    fn a_here_document_ends_at_its_delimiter() {
+        let found = surroundings(Shell::Sh, "a <<X @\n'@\nX\nb <<'Y'\n$(@\nY\n@");
+        assert_eq!(found, [Code, Within::Document, LiteralDocument, Code]);
+    }
+
+    #[test]
+    fn each_shell_has_its_own_quotes() {
+        let found = Shell::ALL.map(|shell| surroundings(shell, r#"$'@' "@""#));
+        assert_eq!(found, [[Single, Double], [Escapes, Double], [Code, Double]]);
+    }
 }

@@ -1,0 +1,73 @@
+//! All analysis of shell text: it splits, quotes and searches command lines.
+//!
+//! The functions take the arguments of a command or a line, accept any text, and never fail. [`Reader`] follows quotes,
+//! comments and here-documents as a shell does. The functions that split and search are heuristics: they also look into
+//! quoted text, which may be code for another program, and expand nothing. Their answers decide where jobs run and which
+//! files they get, so a change can alter the identities of stored jobs.
+
+mod bashisms;
+mod quoting;
+mod search;
+mod split;
+mod syntax;
+
+pub use bashisms::bashisms;
+pub use quoting::{quoted, quoted_line, readable_line, shell_word};
+pub use search::{
+    created_directories, may_use_variable, names_file, names_program, names_variable, runs_python_on_path, words_after,
+};
+pub use split::{between_quotes, possible_paths, words};
+pub use syntax::{Document, Reader, Within, is_in_name};
+
+/// The shell that reads the lines on the workers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shell {
+    Sh,
+    Bash,
+    /// The `cmd.exe` of Windows.
+    Cmd,
+}
+
+impl Shell {
+    const ALL: [Shell; 3] = [Shell::Sh, Shell::Bash, Shell::Cmd];
+
+    /// The shell that `--shell` names.
+    pub fn parse(name: &str) -> Result<Shell, &'static str> {
+        Shell::ALL.into_iter().find(|shell| shell.words()[0] == name).ok_or("expected sh, bash or cmd")
+    }
+
+    /// The program and the arguments that come before a line.
+    pub fn words(self) -> &'static [&'static str] {
+        match self {
+            Shell::Sh => &["sh", "-c"],
+            Shell::Bash => &["bash", "-c"],
+            Shell::Cmd => &["cmd", "/D", "/V:OFF", "/S", "/C"],
+        }
+    }
+
+    /// The shell that a command starts with its [`words`](Shell::words), and the remaining arguments, the line first.
+    pub fn of_command<'a, 'w>(command: &'a [&'w str]) -> Option<(Shell, &'a [&'w str])> {
+        Shell::ALL.into_iter().find_map(|shell| Some((shell, command.strip_prefix(shell.words())?)))
+    }
+
+    /// Takes the meaning from the next character, in the shell and before a placeholder.
+    pub fn escape(self) -> char {
+        if self == Shell::Cmd { '^' } else { '\\' }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shell_is_recognised_by_exactly_its_words() {
+        for shell in Shell::ALL {
+            let command = [shell.words(), &["a | b", "name"]].concat();
+            assert_eq!(Shell::of_command(&command), Some((shell, &["a | b", "name"][..])));
+        }
+        for command in [&["sh", "script"][..], &["bash", "-ec", "a"], &["cmd", "/C", "a"], &[]] {
+            assert_eq!(Shell::of_command(command), None);
+        }
+    }
+}

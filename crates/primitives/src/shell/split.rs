@@ -1,0 +1,99 @@
+//! Splits shell text into words, without expanding anything.
+
+/// These end a word outside quotes, as whitespace does.
+const CONTROL: &str = ";|&()`";
+
+pub(super) const QUOTES: &str = "'\"";
+
+/// These stand before a path, as in `<in`, `>out` and `--file=name`.
+const BEFORE_PATH: &str = "<>=";
+
+fn ends_word(letter: char, separators: &str) -> bool {
+    letter.is_whitespace() || CONTROL.contains(letter) || separators.contains(letter)
+}
+
+/// Splits at whitespace, control operators and these `separators`, even within quotes. No word is empty.
+pub(super) fn split<'a>(text: &'a str, separators: &'a str) -> impl Iterator<Item = &'a str> {
+    text.split(|letter| ends_word(letter, separators)).filter(|word| !word.is_empty())
+}
+
+/// The words in the arguments of a command, without quotes and operators. Quotes do not join words, because they may
+/// hold code. Each `>` is kept as a word, so that callers can recognise outputs.
+pub fn words<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Vec<String> {
+    let line = Vec::from_iter(arguments).join(" ").replace('>', " > ");
+    split(&line, "'\"<=").map(str::to_owned).collect()
+}
+
+/// The text before, between and after the quotes. A part may be a name with spaces.
+pub fn between_quotes(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|letter| QUOTES.contains(letter))
+}
+
+/// Every part of a line that may be a path, some of them more than once. `with_overwritten`: also those after `>`.
+pub fn possible_paths(line: &str, with_overwritten: bool) -> Vec<String> {
+    let mut paths = Vec::new();
+    // Quotes may hold one name with spaces, or code with several names.
+    for word in unquoted_words(line, with_overwritten) {
+        paths.extend(split(&word, BEFORE_PATH).chain(between_quotes(&word)).map(str::to_owned));
+        paths.push(word);
+    }
+    paths.push(line.to_owned());
+    paths.retain(|path| !path.is_empty());
+    paths
+}
+
+/// Splits a line as a shell does, and removes its quotes.
+fn unquoted_words(line: &str, with_overwritten: bool) -> Vec<String> {
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut quote = None;
+    // The number of `>` before the word.
+    let mut arrows = 0;
+    let mut letters = line.chars().chain([' ']);
+    while let Some(letter) = letters.next() {
+        match (letter, quote) {
+            _ if quote == Some(letter) => quote = None,
+            ('\'' | '"', None) => quote = Some(letter),
+            ('\\', None) if cfg!(unix) => word.extend(letters.next()),
+            (_, None) if ends_word(letter, BEFORE_PATH) => {
+                if !word.is_empty() {
+                    if arrows != 1 || with_overwritten {
+                        words.push(word.clone());
+                    }
+                    word.clear();
+                    arrows = 0;
+                }
+                arrows += usize::from(letter == '>');
+            }
+            _ => word.push(letter),
+        }
+    }
+    words.push(word);
+    words
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_lose_their_quotes_and_all_operators_but_redirections_of_output() {
+        let found = words(["sh", "-c", "fit --in='a b'<c|(d&&`e`)>>\"f\";"]);
+        assert_eq!(found, ["sh", "-c", "fit", "--in", "a", "b", "c", "d", "e", ">", ">", "f"]);
+    }
+
+    #[test]
+    fn quoted_text_may_be_one_path_or_code_with_several() {
+        let paths = possible_paths(r#"cat 'a b' --in=c; python3 -c "open('d e')" 'unclosed"#, false);
+        for path in ["a b", "a", "b", "c", "d e", "unclosed"] {
+            assert!(paths.iter().any(|found| found == path), "{path} is not among {paths:?}");
+        }
+        assert_eq!(possible_paths(r"cat a\ b", false).contains(&"a b".to_owned()), cfg!(unix));
+    }
+
+    #[test]
+    fn an_overwritten_file_counts_only_on_request_but_an_appended_one_always() {
+        let has = |line, with_overwritten| possible_paths(line, with_overwritten).contains(&"out".to_owned());
+        assert_eq!([has("a > out", false), has("a > out", true), has("a >>out", false)], [false, true, true]);
+    }
+}
