@@ -4,6 +4,8 @@
 
 #![cfg(test)]
 
+mod single_implementations;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
