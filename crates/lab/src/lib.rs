@@ -1,6 +1,7 @@
 //! Who belongs to a lab, and how members get and renew their credentials. `docs/protocol/joining.md` has the messages.
 //!
-//! It may use `transport` and `store`. It knows no options, starts no node and prints nothing; `src/cli/lab` does that.
+//! It may use `transport` and `store`. It knows no options, starts no node and prints nothing; `supervisor` and
+//! `src/cli/lab` do that.
 //!
 //! ```text
 //!   home        the directory in which a machine keeps all this;  watch: when to read it again

@@ -1,4 +1,4 @@
-//! When a login node asks Slurm for allocations, and how. `src/cli/lab/slurm` connects this with a lab, and
+//! When a login node asks Slurm for allocations, and how. The crate `supervisor` connects this with a lab, and
 //! `docs/slurm.md` is the manual. Errors are sentences for the user.
 
 pub mod commands;

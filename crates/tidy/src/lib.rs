@@ -403,7 +403,7 @@ const READERS: &[(&str, &str)] = &[
     ("crates/classroom/", ""),
     ("crates/worker/src/course.rs", ""),
     ("crates/runtime/src/files/worker/outputs.rs", "ermission denied"),
-    ("src/cli/lab/autostart.rs", "no crontab"),
+    ("crates/supervisor/src/autostart.rs", "no crontab"),
     ("src/cli/launcher.rs", "bad option"),
     ("src/cli/toml_error.rs", ""),
     // The demo chooses its captions by the logs of nodes that it has started and named itself.

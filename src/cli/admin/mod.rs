@@ -2,6 +2,5 @@
 
 pub(super) mod backup;
 pub(super) mod cert;
-pub(super) mod protection;
 pub(super) mod setup;
 pub(super) mod token;

@@ -24,6 +24,7 @@ use mutirao_lab::Outcome;
 use mutirao_lab::certificates::write_new;
 use mutirao_lab::keys::Keys;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_supervisor::protection::{master_options, worker_options};
 use mutirao_transport::Certificates;
 use mutirao_transport::tls::server_name;
 use mutirao_wire::shell::shell_word;
@@ -32,7 +33,6 @@ use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::protection::{master_options, worker_options};
 use crate::cli::credentials::read_token;
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::path;

@@ -14,10 +14,10 @@ use mutirao_lab::home::{Home, Stored};
 use mutirao_lab::renewal::current_card;
 use mutirao_lab::roster::{Role, Roster};
 use mutirao_store::backup::{Contents, LabFiles};
+use mutirao_supervisor::machine::Machine;
+use mutirao_supervisor::supervisor::SUPERVISOR;
 
 use super::join::set_aside;
-use super::machine::Machine;
-use super::supervisor::SUPERVISOR;
 use super::up::{self, UpArgs};
 use crate::cli::exit;
 use crate::cli::node::run::Failure;

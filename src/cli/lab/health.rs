@@ -3,10 +3,10 @@
 use mutirao_lab::circles::overview;
 use mutirao_lab::home::Home;
 use mutirao_lab::roster::Role;
+use mutirao_supervisor::machine::Machine;
+use mutirao_supervisor::supervisor::SUPERVISOR;
+use mutirao_supervisor::{lifetime, waiting};
 
-use super::machine::Machine;
-use super::supervisor::SUPERVISOR;
-use super::waiting;
 use crate::cli::doctor::findings::{Finding, problem, warning};
 
 /// Nothing, unless this machine should be running nodes.
@@ -23,7 +23,7 @@ pub(crate) fn findings() -> Vec<Finding> {
         found.push(problem(detail, "type `node up` with a program that stays installed; running jobs go on"));
     }
     for node in machine.nodes().iter().filter(|node| !home.is_running(node.as_str())) {
-        if *node == Role::Worker && matches!(super::lifetime::report(&home), Ok(Some(_))) {
+        if *node == Role::Worker && matches!(lifetime::report(&home), Ok(Some(_))) {
             continue;
         }
         let detail =

@@ -14,12 +14,12 @@ use mutirao_lab::invitation::{Invitation, Offer, Offers};
 use mutirao_lab::roster::{Role, Roster, parse_name};
 use mutirao_lab::{Outcome, now, renewal};
 use mutirao_sorted::{Order, SortedSet};
+use mutirao_supervisor::machine::Machine;
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MembersAction, MembersDone, ServerId};
 use serde_json::json;
 
 use super::circles::{self, Revocation};
-use super::machine::Machine;
 use super::usage;
 use crate::cli::admin::token::parse_ttl;
 use crate::cli::node_args::RequestArgs;

@@ -16,12 +16,13 @@ use mutirao_lab::home::Home;
 use mutirao_lab::invitation::Invitation;
 use mutirao_lab::roster::{Inviter, Member, Role, Roster};
 use mutirao_lab::{CredentialError, Outcome, circles, neighbours, renewal};
+use mutirao_supervisor::clones;
+use mutirao_supervisor::machine::Machine;
 use mutirao_wire::Address;
 
 use super::invite::ONLY_IPV6;
-use super::machine::Machine;
 use super::up::{Change, UpArgs};
-use super::{clones, usage};
+use super::usage;
 
 /// Options of `node join`.
 #[derive(Args, Debug)]

@@ -9,11 +9,12 @@ use mutirao_lab::admission::Request;
 use mutirao_lab::home::Home;
 use mutirao_lab::roster::{Role, Roster};
 use mutirao_lab::{CredentialError, Outcome, clones, renewal};
+use mutirao_supervisor::machine::Machine;
+use mutirao_supervisor::supervisor;
 use mutirao_wire::{Body, JobsAnswer, MembersAction, MembersDone};
 
 use super::join::set_aside;
-use super::machine::Machine;
-use super::up::{self, Change};
+use super::up::Change;
 use crate::cli::credentials::CredentialArgs;
 
 /// Options of `node down`.
@@ -46,7 +47,7 @@ pub(crate) fn run(args: &LeaveArgs) -> Outcome<String> {
         eprintln!("warning: {error}");
     }
     let name = change.machine.name.clone();
-    up::stop(home, change.machine.clone())?;
+    supervisor::shut_down(home, change.machine.clone())?;
     let program = ProgramName::typed();
     if role != Role::Master && clones::may_be_shared(home) {
         eprintln!(

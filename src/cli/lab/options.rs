@@ -2,13 +2,15 @@
 //!
 //! They are taken from the definitions of these commands, so a new option of a node needs nothing here.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use mutirao_lab::Outcome;
 use mutirao_lab::roster::{Role, parse_name};
+use mutirao_supervisor::WorkerOptions;
+use mutirao_supervisor::machine::{Machine, Values};
 
-use super::machine::{Machine, Values};
 use super::usage;
 use crate::cli::node::options::{Options, RunArgs, complete};
 use crate::cli::node::worker::WorkerArgs;
@@ -26,14 +28,20 @@ const EVERYDAY: &str = "port advertise slots has lend-hours lend-when lend-slots
 const FOR_MASTER: &str = "port host discovery allow-open http-host http-origin";
 const FOR_WORKER: &str = "allow-exec services";
 
-pub(super) fn lists(list: &str, name: &str) -> bool {
+fn lists(list: &str, name: &str) -> bool {
     list.split(' ').any(|word| word == name)
 }
 
 /// The definitions of `node master` or `node worker`.
-pub(super) fn definitions(node: Role) -> Command {
+fn definitions(node: Role) -> Command {
     let command = Command::new(node.as_str());
     if node == Role::Master { RunArgs::augment_args(command) } else { WorkerArgs::augment_args(command) }
+}
+
+/// The environment variables that set an option of a master or worker.
+pub(super) fn variables() -> Vec<OsString> {
+    let commands = [Role::Master, Role::Worker].map(definitions);
+    commands.iter().flat_map(Command::get_arguments).filter_map(Arg::get_env).map(OsString::from).collect()
 }
 
 fn has(command: &Command, name: &str) -> bool {
@@ -118,7 +126,7 @@ impl Given {
     pub(super) fn apply(&self, machine: &mut Machine) -> Outcome<()> {
         for name in self.0.get("unset").into_iter().flatten() {
             if name == "env" {
-                super::variables::forget_named(machine);
+                mutirao_supervisor::variables::forget_named(machine);
             } else if !has(&add_options(Command::new("up")), name) {
                 Err(usage(format!("--unset {name}: expected the name of an option, such as lend-hours")))?;
             }
@@ -161,8 +169,13 @@ pub(super) fn check(machine: &Machine) -> Outcome<()> {
     Ok(())
 }
 
+pub(super) fn parse_worker(words: Vec<String>) -> Outcome<WorkerOptions> {
+    let Options { setup, ends, .. } = resolve(Role::Worker, words)?;
+    Ok(WorkerOptions { setup, ends })
+}
+
 /// Reads the command line of a node, without regard to variables.
-pub(super) fn resolve(node: Role, words: Vec<String>) -> Outcome<Options> {
+fn resolve(node: Role, words: Vec<String>) -> Outcome<Options> {
     let matches = definitions(node).mut_args(|arg| arg.env(None::<&str>)).try_get_matches_from(words)?;
     Ok(match node {
         Role::Master => run::options(RunArgs::from_arg_matches(&matches)?)?,

@@ -3,7 +3,6 @@
 //! `up` returns when the nodes run with the new options, or have said for which jobs these wait. If a node fails to
 //! start with them, the previous ones are put back.
 
-use std::io::Write;
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -14,18 +13,19 @@ use mutirao_batch::fields::parse_env;
 use mutirao_builders::setup::listen;
 use mutirao_cli_support::ProgramName;
 use mutirao_lab::admission::Request;
-use mutirao_lab::home::{Home, POLL, Stored, host_name};
+use mutirao_lab::home::{Home, POLL, host_name};
 use mutirao_lab::hosts::CHOICE;
 use mutirao_lab::roster::Role;
 use mutirao_lab::{CredentialError, Outcome, renewal};
 use mutirao_process::confine::{ALLOW_NAMESPACES, missing_namespaces};
+use mutirao_supervisor::machine::Machine;
+use mutirao_supervisor::supervisor::{self, SUPERVISOR};
+use mutirao_supervisor::{autostart, clones, lifetime, local_disk, slurm, supervised, variables, waiting};
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::spelling::spelled;
 
-use super::machine::Machine;
 use super::options::{self, Given};
-use super::supervisor::{self, SUPERVISOR};
-use super::{autostart, local_disk, slurm, supervised, usage, variables, waiting};
+use super::{CLI, usage};
 use crate::cli::node::run::Failure;
 use crate::cli::node_args::{Named, with_default_port};
 
@@ -75,10 +75,10 @@ pub(crate) struct UpArgs {
 pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
     if let Some(dir) = &args.supervise {
         mutirao_os::leave_terminal();
-        return supervisor::run(&Home(dir.clone()), false).map(|()| "stopped".to_owned());
+        return supervisor::run(&Home(dir.clone()), CLI, false).map(|()| "stopped".to_owned());
     }
     if let Some(dir) = &args.stand_by {
-        return slurm::standby::run(&Home(dir.clone())).map(|()| "stopped".to_owned());
+        return slurm::standby::run(&Home(dir.clone()), CLI).map(|()| "stopped".to_owned());
     }
     if let Some(dir) = &args.allocation {
         return slurm::allocation::run(&Home(dir.clone()), args.for_master.as_deref().unwrap_or_default());
@@ -149,13 +149,16 @@ impl Change {
             machine.master.insert("port".to_owned(), vec![port.to_string()]);
         }
         options::check(machine)?;
-        slurm::prepare(home, machine, given.concerns_slurm())
+        match slurm::prepare(home, machine, given.concerns_slurm()) {
+            Err(error) if error.is::<slurm::InvalidOptions>() => Err(usage(error.to_string()))?,
+            outcome => outcome,
+        }
     }
 
     /// Makes sure that this machine does not act for another one. A running supervisor sees to that itself.
     pub(super) fn check_clone(&mut self) -> Outcome<()> {
         if self.machine.exists() && !self.home.is_running(SUPERVISOR) {
-            super::clones::check(&self.home, &mut self.machine)?;
+            clones::check(&self.home, &mut self.machine)?;
         }
         Ok(())
     }
@@ -239,7 +242,7 @@ impl Change {
             supervisor::dismiss(home, machine);
         }
         home.remove(waiting::HURRY);
-        super::lifetime::begin(home, before, machine, args.foreground)?;
+        lifetime::begin(home, before, machine, args.foreground)?;
         home.save(machine)?;
         if args.now || machine.confines() && !before.confines() && waiting::has_older_worker(home) {
             waiting::hurry(home)?;
@@ -253,10 +256,10 @@ impl Change {
         if args.foreground {
             println!("{news}{}", self.report("It runs until Ctrl-C.", true)?);
             self.turn.unlock()?;
-            supervisor::run(home, true)?;
-            return Ok(super::lifetime::report(home)?.unwrap_or_else(|| "stopped".to_owned()));
+            supervisor::run(home, CLI, true)?;
+            return Ok(lifetime::report(home)?.unwrap_or_else(|| "stopped".to_owned()));
         }
-        let mut survives = autostart::start(home, machine)?;
+        let mut survives = autostart::start(home, machine, CLI)?;
         for node in machine.nodes() {
             if !self.wait_for(*node)? {
                 let log = fs::read(home.path("log"))?;
@@ -270,7 +273,7 @@ impl Change {
                 ))?;
             }
         }
-        slurm::confirm(home, machine)?;
+        slurm::confirm(home, machine, CLI)?;
         if machine.role == Role::Worker
             && !machine.is_desktop()
             && ["lend-hours", "lend-when"].iter().any(|it| machine.worker.contains_key(*it))
@@ -301,7 +304,7 @@ impl Change {
         if self.before.is_up && self.before.role == previous.role {
             return self.home.save(&previous).map(|()| "The previous options are in use");
         }
-        stop(&self.home, previous).map(|()| "Nothing is running")
+        supervisor::shut_down(&self.home, previous).map(|()| "Nothing is running")
     }
 
     /// Returns whether the node has started, or waits for jobs. Fails if that is still open after [`START_WITHIN`].
@@ -311,7 +314,7 @@ impl Change {
         let began = Instant::now();
         let mut since = began;
         while !supervised::is_ready(home, machine, node)? {
-            if super::lifetime::report(home)?.is_some() {
+            if lifetime::report(home)?.is_some() {
                 break;
             }
             if home.read(&format!("{name}.failed"))? == machine.revision(home, node)? {
@@ -408,22 +411,8 @@ pub(crate) fn down() -> Outcome<String> {
         thread::sleep(POLL * 15);
         eprintln!("{WAITING}");
     });
-    stop(&change.home, change.machine)?;
+    supervisor::shut_down(&change.home, change.machine)?;
     let program = ProgramName::typed();
     let name = change.before.shown_name();
     Ok(format!("{name} is down. Its data stays in {}, and `{program} up` starts it again.", change.home.0.display()))
-}
-
-pub(super) fn stop(home: &Home, machine: Machine) -> Outcome<()> {
-    if let Err(error) = home.save(&Machine { is_up: false, ..machine }) {
-        // A full disk has no room for a new file, but the old one can take a text of the same length.
-        let text = home.read(Machine::FILE)?.replace(r#""is_up": true"#, r#""is_up":false"#);
-        let file = fs::File::options().write(true).open(home.path(Machine::FILE));
-        file.and_then(|mut file| file.write_all(text.as_bytes()).and(file.sync_all())).map_err(|_| error)?;
-    }
-    autostart::remove(home);
-    drop(home.wait_for(SUPERVISOR)?);
-    let released = slurm::release(home);
-    supervisor::stop_nodes(home);
-    released.map(drop)
 }

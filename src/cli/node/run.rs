@@ -18,6 +18,9 @@ use mutirao_runtime::{Launch, Listener, RunError, Stop, Tls, TlsError};
 use mutirao_sorted::Order;
 use mutirao_store as store;
 use mutirao_store::{StateDir, StateError};
+use mutirao_supervisor::lifetime::{self, NeverServed};
+use mutirao_supervisor::slurm::allocation::Allocated;
+use mutirao_supervisor::supervised::Supervised;
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::{Address, literal};
 
@@ -26,9 +29,7 @@ use super::option_source::{read_file, with_places};
 use super::options::{Options, RunArgs};
 use super::remote_peers;
 use crate::cli::exit;
-use crate::cli::lab::slurm::allocation::Allocated;
-use crate::cli::lab::supervised::Supervised;
-use crate::cli::lab::{lifetime, stored};
+use crate::cli::lab::{CLI, stored};
 
 /// Why a node could not start, or why it failed.
 #[derive(Debug, thiserror::Error)]
@@ -44,8 +45,8 @@ pub(crate) enum Failure {
     PortOfLab(u16),
     #[error("the console cannot be started: {0}")]
     Console(std::io::Error),
-    #[error("the worker has ended without ever reaching a master: {0}")]
-    NeverServed(String),
+    #[error(transparent)]
+    NeverServed(NeverServed),
 }
 
 impl Failure {
@@ -90,7 +91,7 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     let is_worker = options.setup.config.worker.is_some();
     let in_use =
         |error: Box<dyn std::error::Error>| Failure::Place { text: error.to_string(), code: exit::STATE_IN_USE };
-    let (supervised, _claim) = Supervised::claim(is_worker).map_err(in_use)?.unzip();
+    let (supervised, _claim) = Supervised::claim(is_worker, CLI).map_err(in_use)?.unzip();
     let allocated = Allocated::find();
     options.setup.protocols.is_lab = supervised.is_some() || allocated.is_some();
     let tls = trust(&options)?;
@@ -142,7 +143,7 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     }
     // Write pending log lines before the final error.
     console.finish();
-    if let Some(Ending::NeverServed(why)) = ending { Err(Failure::NeverServed(why)) } else { outcome }
+    if let Some(Ending::NeverServed(why)) = ending { Err(Failure::NeverServed(NeverServed(why))) } else { outcome }
 }
 
 /// Opens the state and announces the node, which clients can reach since it listens. `open`: other machines can, too.

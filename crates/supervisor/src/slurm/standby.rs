@@ -8,17 +8,18 @@ use std::time::{Duration, Instant};
 use mutirao_lab::Outcome;
 use mutirao_lab::home::{Home, POLL};
 
-use crate::cli::lab::machine::Machine;
-use crate::cli::lab::supervisor::{self, SUPERVISOR};
+use crate::Cli;
+use crate::machine::Machine;
+use crate::supervisor::{self, SUPERVISOR};
 
-pub(in crate::cli::lab) const NAME: &str = "standby";
+pub const NAME: &str = "standby";
 const WANTED: &str = "standby.wanted";
 
 /// How long there may be no supervisor. Whoever kills all processes at once is done by then.
 const UNSUPERVISED: Duration = Duration::from_secs(4);
 
 /// Starts or ends the process, as the machine needs it. `child`: the one that this supervisor has started.
-pub(in crate::cli::lab) fn tend(home: &Home, machine: &Machine, child: &mut Option<Child>) -> Outcome<()> {
+pub fn tend(home: &Home, machine: &Machine, cli: Cli, child: &mut Option<Child>) -> Outcome<()> {
     child.take_if(|child| matches!(child.try_wait(), Ok(Some(_))));
     if machine.slurm.is_none() {
         return Ok(());
@@ -27,12 +28,12 @@ pub(in crate::cli::lab) fn tend(home: &Home, machine: &Machine, child: &mut Opti
         home.remove(WANTED);
     } else if child.is_none() && !home.is_running(NAME) {
         home.write(WANTED, "\n")?;
-        *child = Some(supervisor::program(home, machine, true)?.args(["up", "--stand-by"]).arg(&home.0).spawn()?);
+        *child = Some(supervisor::program(home, machine, cli, true)?.args(["up", "--stand-by"]).arg(&home.0).spawn()?);
     }
     Ok(())
 }
 
-pub(in crate::cli::lab) fn run(home: &Home) -> Outcome<()> {
+pub fn run(home: &Home, cli: Cli) -> Outcome<()> {
     let _claim = home.claim(NAME)?;
     let mut supervised_at = Instant::now();
     while home.path(WANTED).exists() {
@@ -40,7 +41,7 @@ pub(in crate::cli::lab) fn run(home: &Home) -> Outcome<()> {
             supervised_at = Instant::now();
         } else if supervised_at.elapsed() > UNSUPERVISED {
             supervised_at = Instant::now();
-            supervisor::detach(home, &home.load()?)?;
+            supervisor::detach(home, &home.load()?, cli)?;
         }
         thread::sleep(POLL * 2);
     }

@@ -1,10 +1,11 @@
 //! The process that keeps the nodes of a machine running, renews their credentials, and bounds their log.
 //!
 //! It writes the wanted [revision](Machine::revision) of each node to `NODE.wanted`, and starts a node whenever none
-//! holds `NODE.lock`. A node [follows](super::reload) a new revision, or stops by itself. So no process ids are stored, and a
+//! holds `NODE.lock`. A node [follows](crate::supervised) a new revision, or stops by itself. So no process ids are stored, and a
 //! new supervisor takes over running nodes without disturbing their jobs. A failed start leaves `NODE.failed`.
 
 use std::fs::{self, File};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use std::{env, thread};
 
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_lab::admission::Request;
-use mutirao_lab::home::{Home, POLL, append};
+use mutirao_lab::home::{Home, POLL, Stored, append};
 use mutirao_lab::hosts::Host;
 use mutirao_lab::renewal::{self, RENEW_EVERY};
 use mutirao_lab::roster::Role;
@@ -22,10 +23,10 @@ use mutirao_wire::Iso8601;
 use mutirao_wire::time::Backoff;
 use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System, UpdateKind};
 
-use super::machine::Machine;
-use super::{local_disk, options, slurm, supervised, variables, waiting};
+use crate::machine::Machine;
+use crate::{Cli, local_disk, slurm, supervised, variables, waiting};
 
-pub(super) const SUPERVISOR: &str = "supervisor";
+pub const SUPERVISOR: &str = "supervisor";
 
 /// Above this size the log moves to `log.1`.
 const MAX_LOG_BYTES: u64 = 5 << 20;
@@ -34,13 +35,13 @@ const MAX_LOG_BYTES: u64 = 5 << 20;
 const AGAIN: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 
 /// The command line of a supervisor.
-pub(super) fn words(home: &Home, machine: &Machine) -> [String; 3] {
+pub fn words(home: &Home, machine: &Machine) -> [String; 3] {
     [machine.program.display().to_string(), "up".to_owned(), format!("--supervise={}", home.0.display())]
 }
 
 /// Starts a supervisor that does not depend on this process or its terminal.
-pub(super) fn detach(home: &Home, machine: &Machine) -> Outcome<()> {
-    let mut command = program(home, machine, true)?;
+pub fn detach(home: &Home, machine: &Machine, cli: Cli) -> Outcome<()> {
+    let mut command = program(home, machine, cli, true)?;
     // CREATE_NEW_PROCESS_GROUP and CREATE_NO_WINDOW.
     #[cfg(windows)]
     std::os::windows::process::CommandExt::creation_flags(&mut command, 0x0800_0200);
@@ -50,7 +51,7 @@ pub(super) fn detach(home: &Home, machine: &Machine) -> Outcome<()> {
 }
 
 /// The processes of this machine, with their command lines.
-pub(super) fn processes() -> System {
+pub fn processes() -> System {
     let mut system = System::new();
     let wanted = ProcessRefreshKind::nothing().without_tasks().with_cmd(UpdateKind::Always);
     system.refresh_processes_specifics(ProcessesToUpdate::All, true, wanted);
@@ -59,7 +60,7 @@ pub(super) fn processes() -> System {
 
 /// Ends a supervisor in the background, so that one of another program can take over. It is killed, because any
 /// request to stop would stop its nodes too.
-pub(super) fn dismiss(home: &Home, machine: &Machine) {
+pub fn dismiss(home: &Home, machine: &Machine) {
     let [_, arguments @ ..] = words(home, machine).map(std::ffi::OsString::from);
     for (id, process) in processes().processes() {
         if process.cmd().ends_with(&arguments) && shares_directory(home, id.as_u32()) && process.kill() {
@@ -85,7 +86,7 @@ fn shares_directory(_home: &Home, _process: u32) -> bool {
 }
 
 /// Waits up to ten seconds until a supervisor runs, or until none does. Returns whether that has happened.
-pub(super) fn wait_until_running(home: &Home, runs: bool) -> bool {
+pub fn wait_until_running(home: &Home, runs: bool) -> bool {
     let end = Instant::now() + Duration::from_secs(10);
     while home.is_running(SUPERVISOR) != runs && Instant::now() < end {
         thread::sleep(POLL / 4);
@@ -107,13 +108,11 @@ fn executable(home: &Home, machine: &Machine) -> PathBuf {
 }
 
 /// This program, writing to the log. It gets no option from a variable, so it is the same after a reboot.
-pub(super) fn program(home: &Home, machine: &Machine, inherits_variables: bool) -> Outcome<Command> {
+pub fn program(home: &Home, machine: &Machine, cli: Cli, inherits_variables: bool) -> Outcome<Command> {
     let mut command = Command::new(executable(home, machine));
     variables::give(&mut command, machine, inherits_variables);
-    for arg in [Role::Master, Role::Worker].map(options::definitions).iter().flat_map(clap::Command::get_arguments) {
-        if let Some(variable) = arg.get_env() {
-            command.env_remove(variable);
-        }
+    for variable in (cli.option_variables)() {
+        command.env_remove(variable);
     }
     let log = append(&home.path("log"))?;
     command.env_remove(supervised::VARIABLE);
@@ -122,14 +121,14 @@ pub(super) fn program(home: &Home, machine: &Machine, inherits_variables: bool) 
     Ok(command)
 }
 
-pub(super) fn log(home: &Home, text: &str) {
+pub fn log(home: &Home, text: &str) {
     let line = format!("{} supervisor: {text}\n", Iso8601(mutirao_os::wall_clock()));
     // On a full disk there is nobody else to tell.
-    let _ = append(&home.path("log")).map(|mut file| std::io::Write::write_all(&mut file, line.as_bytes()));
+    let _ = append(&home.path("log")).map(|mut file| file.write_all(line.as_bytes()));
 }
 
 /// Logs the error of a step that is repeated, unless it is the same as the `last` one.
-pub(super) fn report(home: &Home, last: &mut String, outcome: Outcome<()>) {
+pub fn report(home: &Home, last: &mut String, outcome: Outcome<()>) {
     let text = outcome.err().map(|error| error.to_string()).unwrap_or_default();
     if text != *last && !text.is_empty() {
         log(home, &format!("{text}; trying again"));
@@ -138,7 +137,7 @@ pub(super) fn report(home: &Home, last: &mut String, outcome: Outcome<()>) {
 }
 
 /// Runs until `node down` or a signal, and until the nodes have ended.
-pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
+pub fn run(home: &Home, cli: Cli, is_in_foreground: bool) -> Outcome<()> {
     let _claim = match home.claim(SUPERVISOR) {
         // After a failure, systemd would try again for ever.
         Err(_) if !is_in_foreground && home.is_running(SUPERVISOR) => return Ok(()),
@@ -152,7 +151,7 @@ pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
             std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false)),
         )?;
     }
-    super::clones::check(home, &mut home.load()?)?;
+    crate::clones::check(home, &mut home.load()?)?;
     let signals = interrupts(false)?;
     for step in [renew, renewal::renew_neighbours] {
         let home = home.clone();
@@ -165,7 +164,7 @@ pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
         });
     }
     keep_circles(home.clone());
-    slurm::agent::start(home.clone());
+    slurm::agent::start(home.clone(), cli);
     let mut standby = None;
     let mut nodes = [Role::Master, Role::Worker].map(|role| Node::new(role, is_in_foreground));
     let mut last = String::new();
@@ -183,9 +182,9 @@ pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
             continue;
         }
         let tended = match home.load::<Machine>() {
-            Ok(machine) if !machine.is_up || super::lifetime::is_over(home, &machine) => break,
+            Ok(machine) if !machine.is_up || crate::lifetime::is_over(home, &machine) => break,
             machine => machine.and_then(|machine| {
-                tend(home, &machine, &mut nodes).and(slurm::standby::tend(home, &machine, &mut standby))
+                tend(home, &machine, cli, &mut nodes).and(slurm::standby::tend(home, &machine, cli, &mut standby))
             }),
         };
         report(home, &mut last, tended.and(bound_log(home)));
@@ -198,7 +197,7 @@ pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
     for child in nodes.iter_mut().filter_map(|node| node.child.as_mut()) {
         child.wait()?;
     }
-    super::lifetime::finish(home)
+    crate::lifetime::finish(home)
 }
 
 fn keep_circles(home: Home) {
@@ -211,7 +210,7 @@ fn keep_circles(home: Home) {
     });
 }
 
-fn tend(home: &Home, machine: &Machine, nodes: &mut [Node]) -> Outcome<()> {
+fn tend(home: &Home, machine: &Machine, cli: Cli, nodes: &mut [Node]) -> Outcome<()> {
     if let Some(mask) = machine.umask {
         mutirao_os::set_umask(mask);
     }
@@ -223,14 +222,29 @@ fn tend(home: &Home, machine: &Machine, nodes: &mut [Node]) -> Outcome<()> {
                 // Each look costs the master a connection.
                 thread::sleep(POLL * 2);
             }
-            _ => node.tend(home, machine)?,
+            _ => node.tend(home, machine, cli)?,
         }
     }
     if home.host().is_some() { home.save(&Host::here()) } else { Ok(()) }
 }
 
+/// Marks the machine as down, and waits until its supervisor, allocations and nodes have ended.
+pub fn shut_down(home: &Home, machine: Machine) -> Outcome<()> {
+    if let Err(error) = home.save(&Machine { is_up: false, ..machine }) {
+        // A full disk has no room for a new file, but the old one can take a text of the same length.
+        let text = home.read(Machine::FILE)?.replace(r#""is_up": true"#, r#""is_up":false"#);
+        let file = fs::File::options().write(true).open(home.path(Machine::FILE));
+        file.and_then(|mut file| file.write_all(text.as_bytes()).and(file.sync_all())).map_err(|_| error)?;
+    }
+    crate::autostart::remove(home);
+    drop(home.wait_for(SUPERVISOR)?);
+    let released = slurm::release(home);
+    stop_nodes(home);
+    released.map(drop)
+}
+
 /// Stops the nodes and waits for them. The master is last, so that it gets the last results.
-pub(super) fn stop_nodes(home: &Home) {
+pub fn stop_nodes(home: &Home) {
     for node in [slurm::standby::NAME, "worker", "master"] {
         home.remove(&format!("{node}.wanted"));
         while home.is_running(node) {
@@ -250,7 +264,7 @@ fn renew(home: &Home) -> Outcome<()> {
         request.place = Some(mutirao_lab::clones::place(home));
     }
     match renewal::renew(home, machine.role, &request) {
-        Ok(()) => super::clones::separate_if_told(home, &mut home.load()?),
+        Ok(()) => crate::clones::separate_if_told(home, &mut home.load()?),
         // Its secret is accepted for a moment longer, so it would join the group again.
         Err(error @ CredentialError::Revoked) if machine.role == Role::Master => {
             log(home, &error.to_string());
@@ -302,7 +316,7 @@ impl Node {
         self.child.as_mut().map_or(self.revision.is_empty(), |child| matches!(child.try_wait(), Ok(None)))
     }
 
-    fn tend(&mut self, home: &Home, machine: &Machine) -> Outcome<()> {
+    fn tend(&mut self, home: &Home, machine: &Machine, cli: Cli) -> Outcome<()> {
         let name = self.role.as_str();
         if !machine.nodes().contains(&self.role) {
             // The machine may have become a login node.
@@ -328,7 +342,7 @@ impl Node {
         }
         home.write(&format!("{name}.wanted"), &revision)?;
         if self.child.is_none() && is_due && !home.is_running(name) {
-            if self.role == Role::Worker && super::lifetime::has_ended(home) {
+            if self.role == Role::Worker && crate::lifetime::has_ended(home) {
                 return Ok(());
             }
             if self.role == Role::Worker {
@@ -337,7 +351,7 @@ impl Node {
             }
             waiting::forget(home, self.role);
             home.remove(&format!("{name}.ready"));
-            let mut command = program(home, machine, self.role == Role::Master || self.is_in_foreground)?;
+            let mut command = program(home, machine, cli, self.role == Role::Master || self.is_in_foreground)?;
             command.args(machine.arguments(home, self.role)?);
             command.env(supervised::VARIABLE, format!("{revision} {}", home.0.display()));
             // Ctrl-C in a terminal must reach only the supervisor, which stops the nodes in their order.
@@ -354,8 +368,6 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
-
     use super::*;
 
     #[test]

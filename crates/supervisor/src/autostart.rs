@@ -12,8 +12,9 @@ use mutirao_lab::Outcome;
 use mutirao_lab::home::Home;
 use mutirao_wire::shell::shell_word;
 
-use super::machine::Machine;
-use super::supervisor::{self, SUPERVISOR};
+use crate::Cli;
+use crate::machine::Machine;
+use crate::supervisor::{self, SUPERVISOR};
 
 /// Runs a program of the system. Returns what it has printed, or else its errors.
 fn system(words: &[&str], input: &[u8]) -> Result<Vec<u8>, String> {
@@ -49,7 +50,7 @@ fn unit_path(home: &Home) -> Option<PathBuf> {
 const WHEN_MOUNTED: &str = r#"until [ -x "$0" ] && [ -d "${2#*=}" ]; do sleep 5; done; exec "$0" "$@""#;
 
 /// Starts a supervisor unless one runs. Returns a sentence that says what it survives.
-pub(super) fn start(home: &Home, machine: &Machine) -> Outcome<String> {
+pub fn start(home: &Home, machine: &Machine, cli: Cli) -> Outcome<String> {
     let name = unit_name(home);
     let words = ["/bin/sh", "-c", WHEN_MOUNTED].map(str::to_owned).into_iter().chain(supervisor::words(home, machine));
     let command = Vec::from_iter(words.map(|word| shell_word(&word))).join(" ").replace('%', r"\%");
@@ -72,7 +73,7 @@ pub(super) fn start(home: &Home, machine: &Machine) -> Outcome<String> {
         remove(home);
     }
     if !home.is_running(SUPERVISOR) {
-        supervisor::detach(home, machine)?;
+        supervisor::detach(home, machine, cli)?;
     }
     let has_cron = machine.wants_autostart() && install_cron();
     let ends_at_logout = cfg!(windows) || loginctl_says_yes(&["show-session", "--property=KillUserProcesses"]);
@@ -104,7 +105,7 @@ fn unit_command([program, arguments @ ..]: [String; 3]) -> String {
     Vec::from_iter(words.map(|word| format!("\"{}\"", escaped(word)))).join(" ")
 }
 
-pub(super) fn install_unit(home: &Home, machine: &Machine) -> Option<()> {
+pub fn install_unit(home: &Home, machine: &Machine) -> Option<()> {
     let lingers = || loginctl_says_yes(&["show-user", &machine.user, "--property=Linger"]);
     let may_linger = || system(&["loginctl", "--no-ask-password", "enable-linger"], b"").is_ok();
     (systemctl(&["show-environment"]) && (lingers() || may_linger())).then_some(())?;
@@ -140,7 +141,7 @@ fn set_crontab(home: &Home, command: Option<&str>) -> bool {
 }
 
 /// Undoes what [`start`] has arranged for reboots. The account goes on lingering, since other units may need that.
-pub(super) fn remove(home: &Home) {
+pub fn remove(home: &Home) {
     if let Some(path) = unit_path(home).filter(|path| path.exists()) {
         systemctl(&["disable", &unit_name(home)]);
         // A unit that stays starts a supervisor, which ends at once after `node down`.

@@ -12,10 +12,8 @@ use mutirao_runtime::inside::{Controls, Reload};
 use mutirao_sorted::SortedSet;
 use mutirao_wire::Attempt;
 
-use super::machine::Machine;
-use super::options::{self, lists};
-use super::waiting;
-use crate::cli::node::options::Options;
+use crate::machine::Machine;
+use crate::{Cli, WorkerOptions, lists, waiting};
 
 /// The options that apply at once. Those of the second list apply to the commands that start afterwards.
 const TERMS_AND_LIMITS: &str =
@@ -31,6 +29,7 @@ const CONCERN_JOBS: &str = "allow-exec services seal-key-file";
 pub(super) struct Reloader {
     /// What this process runs with.
     in_use: Machine,
+    cli: Cli,
     restart: Option<Restart>,
 }
 
@@ -52,8 +51,8 @@ pub(super) enum Progress {
 }
 
 impl Reloader {
-    pub(super) fn new(in_use: Machine) -> Reloader {
-        Reloader { in_use, restart: None }
+    pub(super) fn new(in_use: Machine, cli: Cli) -> Reloader {
+        Reloader { in_use, cli, restart: None }
     }
 
     pub(super) fn is_waiting(&self) -> bool {
@@ -101,7 +100,7 @@ impl Reloader {
         if next == self.in_use {
             return Ok(());
         }
-        let Options { mut setup, ends, .. } = options::resolve(Role::Worker, next.arguments(home, Role::Worker)?)?;
+        let WorkerOptions { mut setup, ends } = (self.cli.parse_worker)(next.arguments(home, Role::Worker)?)?;
         if setup.services.allow_exec {
             add_abilities(&mut setup.protocols.stock, &setup.services.services);
         }
@@ -114,7 +113,7 @@ impl Reloader {
             begins_to_confine: next.confines() && !self.in_use.confines(),
         })?;
         if ENDS.split(' ').any(|name| next.worker.get(name) != self.in_use.worker.get(name)) {
-            crate::cli::node::ends::apply(ends.unwrap_or_default(), super::lifetime::used(home), controls);
+            (self.cli.apply_ends)(ends.unwrap_or_default(), crate::lifetime::used(home), controls);
         }
         log::info!("lab: now in use: {}", changes(&self.in_use, &next).join(", "));
         self.in_use = next;

@@ -21,9 +21,9 @@ use mutirao_slurm::planner::Id;
 
 use super::demand::card_of;
 use super::{Site, directory};
-use crate::cli::admin::protection::worker_options;
-use crate::cli::lab::machine::Machine;
-use crate::cli::lab::options::lists;
+use crate::lists;
+use crate::machine::Machine;
+use crate::protection::worker_options;
 
 /// Tells a worker its directory.
 const VARIABLE: &str = "MUTIRAO_ALLOCATION";
@@ -60,7 +60,7 @@ pub(super) fn worker_name(machine: &Machine, id: Id) -> String {
 }
 
 /// Runs until the worker has ended. `home` is that of the login node, and `master` the id of the preferred one.
-pub(in crate::cli::lab) fn run(home: &Home, master: &str) -> Outcome<String> {
+pub fn run(home: &Home, master: &str) -> Outcome<String> {
     let id: Id = env::var("SLURM_JOB_ID").map_err(|_| "SLURM_JOB_ID is not set")?.parse()?;
     let machine: Machine = home.load()?;
     let site = machine.slurm.as_ref().ok_or_else(|| format!("{} does not see {}", host_name(), home.0.display()))?;
@@ -228,17 +228,17 @@ fn remove(dir: &Path) {
 }
 
 /// The worker's side.
-pub(crate) struct Allocated(Home);
+pub struct Allocated(Home);
 
 impl Allocated {
     /// `None` unless [`run`] has started this process. A node that one of its jobs starts has another directory.
-    pub(crate) fn find() -> Option<Allocated> {
+    pub fn find() -> Option<Allocated> {
         let local = Home(env::var_os(VARIABLE)?.into());
         env::args_os().any(|word| local.path("state") == word).then_some(Allocated(local))
     }
 
     /// Starts a thread, which ends with the process.
-    pub(crate) fn start(self, controls: Controls) -> io::Result<()> {
+    pub fn start(self, controls: Controls) -> io::Result<()> {
         let card: Card = self.0.load().map_err(|error| io::Error::other(error.to_string()))?;
         let mut aliases = Aliases::default();
         aliases.add_announced(&card);

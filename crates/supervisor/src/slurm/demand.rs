@@ -16,7 +16,7 @@ use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::cli::lab::machine::Machine;
+use crate::machine::Machine;
 
 pub(super) const TOO_OLD: &str = "no allocation is requested until a master is upgraded to a release with --slurm";
 
@@ -97,7 +97,7 @@ pub(super) fn withdraw(home: &Home, machine: &Machine) {
 }
 
 /// The master's answer to the admitted member with this id. `None` without a question, or if it may add no workers.
-pub(in crate::cli::lab) fn answer(home: &Home, id: &str, body: &Value, controls: &Controls) -> Option<Value> {
+pub(crate) fn answer(home: &Home, id: &str, body: &Value, controls: &Controls) -> Option<Value> {
     let Question { prospect, news, workers } = Question::deserialize(body.get("slurm")?).ok()?;
     let member = home.load::<Roster>().ok()?.members.remove(id).filter(|member| member.role >= Role::Worker)?;
     let announcement = Announcement { member: member.name, prospect, news };

@@ -10,11 +10,11 @@ use mutirao_lab::home::{Home, POLL};
 use mutirao_lab::roster::Role;
 use mutirao_lab::{Outcome, renewal};
 
-use super::machine::Machine;
+use crate::machine::Machine;
 
 /// Asks the lab before the nodes start, because a node with the id of another one would end that one's jobs. This can
 /// take 20 s. Without an answer, the machine counts as the original. Fails on the clone of a master.
-pub(super) fn check(home: &Home, machine: &mut Machine) -> Outcome<()> {
+pub fn check(home: &Home, machine: &mut Machine) -> Outcome<()> {
     if machine.role == Role::Master
         && let Some(address) = clones::original_master(home)?
     {
@@ -38,7 +38,7 @@ pub(super) fn check(home: &Home, machine: &mut Machine) -> Outcome<()> {
 }
 
 /// Stores a new membership and name, if the last master that was asked has called this machine a clone.
-pub(super) fn separate_if_told(home: &Home, machine: &mut Machine) -> Outcome<()> {
+pub fn separate_if_told(home: &Home, machine: &mut Machine) -> Outcome<()> {
     if home.load::<Card>()?.standing != Standing::Clone {
         return Ok(());
     }
@@ -49,12 +49,12 @@ pub(super) fn separate_if_told(home: &Home, machine: &mut Machine) -> Outcome<()
     machine.own.remove("name");
     machine.name = name;
     // A running worker has the id of the original, so its restart cannot wait.
-    super::waiting::hurry(home)?;
+    crate::waiting::hurry(home)?;
     home.save(machine)
 }
 
 /// The worker makes a new id at its next start.
-pub(super) fn forget_worker_id(home: &Home, machine: &Machine) -> Outcome<()> {
+pub fn forget_worker_id(home: &Home, machine: &Machine) -> Outcome<()> {
     while let Some(state) = machine.state(home, Role::Worker) {
         fs::remove_file(state.join("identity.json"))?;
     }

@@ -1,7 +1,11 @@
-//! What a master or worker does in addition when a [supervisor](super::supervisor) has started it.
+//! What a master or worker does in addition when a [supervisor](crate::supervisor) has started it.
 //!
 //! A thread follows the files of the lab. It stops the node when that is no longer wanted, and starts a new supervisor
 //! if there is none. A master also answers `POST /lab`, and calls the labs that have invited its own.
+
+mod attendance;
+mod reload;
+mod routes;
 
 use std::cell::Cell;
 use std::fs::File;
@@ -21,14 +25,15 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::Address;
 
-use super::machine::Machine;
-use super::reload::{Progress, Reloader};
-use super::routes::{self, Routes};
-use super::supervisor::{self, SUPERVISOR};
-use super::waiting::{self, HURRY, PATIENT};
+use self::reload::{Progress, Reloader};
+use self::routes::Routes;
+use crate::Cli;
+use crate::machine::Machine;
+use crate::supervisor::{self, SUPERVISOR};
+use crate::waiting::{self, HURRY, PATIENT};
 
 /// Has the revision of the node, a space, and the directory of the lab. Jobs do not inherit it.
-pub(super) const VARIABLE: &str = "MUTIRAO_SUPERVISED";
+pub const VARIABLE: &str = "MUTIRAO_SUPERVISED";
 
 /// How long there may be no supervisor. Whoever kills all processes at once is done by then.
 const UNSUPERVISED: Duration = Duration::from_secs(2);
@@ -36,8 +41,9 @@ const UNSUPERVISED: Duration = Duration::from_secs(2);
 /// How often the roster and the cards are read although they seem unchanged.
 const REREAD_EVERY: Duration = Duration::from_secs(30);
 
-pub(crate) struct Supervised {
-    pub(crate) home: Home,
+pub struct Supervised {
+    pub home: Home,
+    cli: Cli,
     node: Role,
     revision: String,
     /// The id in the lab of the master that the worker was started for, if that is on another machine.
@@ -56,7 +62,7 @@ pub(crate) struct Supervised {
 }
 
 /// Whether a node runs with the current options of its machine. A worker must also have found a master.
-pub(super) fn is_ready(home: &Home, machine: &Machine, node: Role) -> Outcome<bool> {
+pub fn is_ready(home: &Home, machine: &Machine, node: Role) -> Outcome<bool> {
     let name = node.as_str();
     Ok(home.is_running(name) && home.read(&format!("{name}.ready"))? == machine.revision(home, node)?)
 }
@@ -64,7 +70,7 @@ pub(super) fn is_ready(home: &Home, machine: &Machine, node: Role) -> Outcome<bo
 impl Supervised {
     /// `None` if no supervisor has started this process. Keep the files until the node has ended. Fails if such a node
     /// is running already.
-    pub(crate) fn claim(is_worker: bool) -> Outcome<Option<(Supervised, Vec<File>)>> {
+    pub fn claim(is_worker: bool, cli: Cli) -> Outcome<Option<(Supervised, Vec<File>)>> {
         let variable = env::var(VARIABLE).unwrap_or_default();
         let Some((revision, dir)) = variable.split_once(' ') else { return Ok(None) };
         let home = Home(dir.into());
@@ -74,6 +80,7 @@ impl Supervised {
         Ok(Some((
             Supervised {
                 home,
+                cli,
                 node,
                 revision: revision.to_owned(),
                 owner: None,
@@ -90,10 +97,10 @@ impl Supervised {
     }
 
     /// Starts the threads, which end with the process.
-    pub(crate) fn start(self, controls: Controls) -> io::Result<()> {
+    pub fn start(self, controls: Controls) -> io::Result<()> {
         if self.node == Role::Master {
             let home = self.home.clone();
-            let note_contact = super::attendance::serve(home.clone(), &controls)?;
+            let note_contact = attendance::serve(home.clone(), &controls)?;
             let node = controls.clone();
             controls.serve_lab(move |request| {
                 let served = Cell::new(None);
@@ -103,7 +110,7 @@ impl Supervised {
                 };
                 let mut answer = admission::answer(&home, &request.body, &request.revoked, &note)?;
                 if let Some(id) = served.take()
-                    && let Some(backlog) = super::slurm::demand::answer(&home, &id, &request.body, &node)
+                    && let Some(backlog) = crate::slurm::demand::answer(&home, &id, &request.body, &node)
                 {
                     answer["slurm"] = backlog;
                 }
@@ -119,7 +126,7 @@ impl Supervised {
         // If the options have changed since the start of this process, it does not know its own, and simply restarts.
         let is_own =
             |machine: &Machine| machine.revision(&self.home, Role::Worker).is_ok_and(|own| own == self.revision);
-        let mut reloader = self.home.load().ok().filter(is_own).map(Reloader::new);
+        let mut reloader = self.home.load().ok().filter(is_own).map(|machine| Reloader::new(machine, self.cli));
         loop {
             let is_waiting = alone_since.is_some() || reloader.as_ref().is_some_and(Reloader::is_waiting);
             if !self.directory.is_due([&self.home.0], Instant::now()) && !is_waiting {
@@ -208,7 +215,7 @@ impl Supervised {
         {
             *alone_since = None;
             log::warn!("lab: the supervisor has ended, and is started again");
-            supervisor::detach(&self.home, &self.home.load()?)?;
+            supervisor::detach(&self.home, &self.home.load()?, self.cli)?;
         }
         let ready = format!("{}.ready", self.node.as_str());
         let is_starting = self.home.read(&ready)? != self.revision;
@@ -217,7 +224,7 @@ impl Supervised {
         }
         if is_starting && controls.is_ready() {
             if self.node == Role::Worker {
-                super::attendance::introduce_worker(&self.home, controls)?;
+                attendance::introduce_worker(&self.home, controls)?;
             }
             self.home.write(&ready, &self.revision)?;
         }

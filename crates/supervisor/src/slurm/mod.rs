@@ -9,10 +9,10 @@
 //!   standby      starts the supervisor again after a crash
 //! ```
 
-pub(super) mod agent;
-pub(crate) mod allocation;
-pub(super) mod demand;
-pub(super) mod standby;
+pub(crate) mod agent;
+pub mod allocation;
+pub(crate) mod demand;
+pub mod standby;
 
 use std::fs::{self, File};
 use std::time::{Duration, Instant};
@@ -28,9 +28,9 @@ use mutirao_slurm::planner::Holdings;
 use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 
-use super::machine::Machine;
-use super::options::lists;
-use super::usage;
+use crate::Cli;
+use crate::lists;
+use crate::machine::Machine;
 
 /// Slurm's commands get these variables of the terminal, and the defaults for `sbatch`. Others may hold keys, or would
 /// hide allocations from `squeue` and `scancel`.
@@ -46,9 +46,25 @@ const TURN: &str = "slurm";
 /// How long `down` waits for cancelled allocations. Slurm usually kills them after 30 s.
 const END_WITHIN: Duration = Duration::from_secs(40);
 
+/// Why `--slurm` or `--sbatch` cannot be used. Nothing was changed.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidOptions {
+    #[error("--sbatch has no effect without --slurm MOST")]
+    SbatchWithoutSlurm,
+    #[error("--slurm: a client cannot add workers; use an invitation without --client")]
+    OnClient,
+    #[error("--sbatch: {0}")]
+    Unparsable(String),
+    #[error("--sbatch: the previous cluster still has allocations; type `node down` first")]
+    ClusterInUse,
+    /// A trial submission has failed with this message.
+    #[error("--slurm: {0}")]
+    Rejected(String),
+}
+
 /// How a machine reaches Slurm. It stays after `--unset slurm`, because allocations may be left.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Site {
+pub struct Site {
     job_name: String,
     variables: SortedMap<String, String>,
     /// How often `up` was typed. Each time ends a pause.
@@ -99,18 +115,20 @@ impl Site {
 }
 
 /// Checks `--slurm` and `--sbatch`. If one of them `is_typed` now, it also tries them with Slurm.
-pub(super) fn prepare(home: &Home, machine: &mut Machine, is_typed: bool) -> Outcome<()> {
+///
+/// Fails with [`InvalidOptions`] if the user has to correct them.
+pub fn prepare(home: &Home, machine: &mut Machine, is_typed: bool) -> Outcome<()> {
     if machine.most_allocations().is_none() {
         if is_typed {
-            Err(usage("--sbatch has no effect without --slurm MOST"))?;
+            Err(InvalidOptions::SbatchWithoutSlurm)?;
         }
         machine.own.remove("sbatch");
         return Ok(());
     }
     if machine.role < Role::Worker {
-        Err(usage("--slurm: a client cannot add workers; use an invitation without --client"))?;
+        Err(InvalidOptions::OnClient)?;
     }
-    let options = Options::parse(sbatch_text(machine)).map_err(|why| usage(format!("--sbatch: {why}")))?;
+    let options = Options::parse(sbatch_text(machine)).map_err(InvalidOptions::Unparsable)?;
     let job_name = format!("mutirao-{}", &mutirao_auth::nonce()[..12]);
     let site = machine.slurm.get_or_insert(Site { job_name, ..Site::default() });
     site.edits += 1;
@@ -118,26 +136,26 @@ pub(super) fn prepare(home: &Home, machine: &mut Machine, is_typed: bool) -> Out
         let cluster = site.variables.get(CLUSTER).cloned();
         site.take_variables(&options);
         if site.variables.get(CLUSTER) != cluster.as_ref() && !directory(home).load::<State>()?.holdings.is_empty() {
-            Err(usage("--sbatch: the previous cluster still has allocations; type `node down` first"))?;
+            Err(InvalidOptions::ClusterInUse)?;
         }
-        site.commands(home)?.test(&options).map_err(|why| usage(format!("--slurm: {why}")))?;
+        site.commands(home)?.test(&options).map_err(InvalidOptions::Rejected)?;
     }
     Ok(())
 }
 
 /// Returns when no job runs on this login node. Fails if its masters cannot tell it what waits.
-pub(super) fn confirm(home: &Home, machine: &Machine) -> Outcome<()> {
+pub fn confirm(home: &Home, machine: &Machine, cli: Cli) -> Outcome<()> {
     let Some(site) = &machine.slurm else { return Ok(()) };
     if machine.most_allocations().is_none() {
         demand::withdraw(home, machine);
         return Ok(());
     }
-    super::supervisor::wait_until_running(home, true);
+    crate::supervisor::wait_until_running(home, true);
     while home.is_running("worker") {
         thread::sleep(POLL / 4);
     }
     // A job that is submitted right after `up` must already hear what it waits for.
-    let prospect = agent::guess(home, machine, site)?;
+    let prospect = agent::guess(home, machine, site, cli)?;
     let question = demand::Question { prospect, news: agent::WAITS.to_owned(), workers: Vec::new() };
     agent::publish(home, None)?;
     match demand::Masters::default().ask(home, machine, &question)? {
@@ -148,7 +166,7 @@ pub(super) fn confirm(home: &Home, machine: &Machine) -> Outcome<()> {
 
 /// Cancels all our allocations, and gives them time to hand back their jobs. None is requested until the result is
 /// dropped.
-pub(super) fn release(home: &Home) -> Outcome<Option<File>> {
+pub fn release(home: &Home) -> Outcome<Option<File>> {
     let machine: Machine = home.load()?;
     let Some(site) = &machine.slurm else { return Ok(None) };
     let turn = home.wait_for(TURN)?;

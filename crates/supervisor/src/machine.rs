@@ -14,10 +14,10 @@ use mutirao_transport::tls::server_name;
 use mutirao_wire::{Address, Host};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::admin::protection::{master_options, worker_options};
+use crate::protection::{master_options, worker_options};
 
 /// The values of options, by their long names.
-pub(super) type Values = SortedMap<String, Vec<String>>;
+pub type Values = SortedMap<String, Vec<String>>;
 
 const MASTER_DEFAULTS: [(&str, &str); 3] = [("host", "0.0.0.0"), ("job-timeout", "none"), ("keep-for", "30d")];
 
@@ -25,39 +25,39 @@ const MASTER_DEFAULTS: [(&str, &str); 3] = [("host", "0.0.0.0"), ("job-timeout",
 const BRIDGES: [&str; 6] = ["docker", "br-", "virbr", "lxc", "cni", "podman"];
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Machine {
+pub struct Machine {
     /// Never `Neighbour`: that is a master of its own lab.
-    pub(super) role: Role,
+    pub role: Role,
     /// Its name in the roster. Empty if the machine is not set up.
-    pub(super) name: String,
+    pub name: String,
     /// The account, which is the owner of the jobs that are submitted on a master.
-    pub(super) user: String,
+    pub user: String,
     /// The id of the master that has invited it, which a worker and commands prefer.
-    pub(super) inviter: String,
+    pub inviter: String,
     /// False after `node down`.
-    pub(super) is_up: bool,
+    pub is_up: bool,
     /// The options that were given for each node, and for `up` itself.
-    pub(super) master: Values,
-    pub(super) worker: Values,
-    pub(super) own: Values,
+    pub master: Values,
+    pub worker: Values,
+    pub own: Values,
     /// The program, and its size and time, so that typing `up` after an upgrade restarts the nodes.
-    pub(super) program: PathBuf,
-    pub(super) build: String,
+    pub program: PathBuf,
+    pub build: String,
     /// Variables of the terminal that the nodes would lack after a reboot.
-    pub(super) environment: SortedMap<String, String>,
+    pub environment: SortedMap<String, String>,
     /// The variables that the owner has named with `--env`, and how often the owner has changed them.
     #[serde(default)]
-    pub(super) named_variables: Vec<String>,
+    pub named_variables: Vec<String>,
     #[serde(default)]
-    pub(super) variable_edits: u64,
+    pub variable_edits: u64,
     /// Whether jobs get only the stored variables. On a machine that release 0.3.0 has set up, they may need others.
     #[serde(default)]
-    pub(super) withholds_variables: bool,
+    pub withholds_variables: bool,
     /// The umask of jobs, taken from the terminal of `up`. `None` in a file from release 0.3.0.
-    pub(super) umask: Option<u16>,
+    pub umask: Option<u16>,
     /// `None` unless it has ever had `--slurm`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) slurm: Option<super::slurm::Site>,
+    pub slurm: Option<crate::slurm::Site>,
 }
 
 impl Stored for Machine {
@@ -69,12 +69,12 @@ fn value<T: std::str::FromStr>(values: &Values, name: &str) -> Option<T> {
 }
 
 impl Machine {
-    pub(super) fn exists(&self) -> bool {
+    pub fn exists(&self) -> bool {
         !self.name.is_empty()
     }
 
     /// The nodes that it runs, in the order of their start.
-    pub(super) fn nodes(&self) -> &'static [Role] {
+    pub fn nodes(&self) -> &'static [Role] {
         match self.role {
             Role::Master if self.most_allocations().is_some() => &[Role::Master],
             Role::Worker if self.most_allocations().is_some() => &[],
@@ -85,7 +85,7 @@ impl Machine {
     }
 
     /// What stays when it leaves its lab: the owner's terms, which belong to the machine.
-    pub(super) fn without_lab(&self) -> Machine {
+    pub fn without_lab(&self) -> Machine {
         let mut worker = self.worker.clone();
         // In the next lab, another circle may have that name.
         worker.remove("trust-circle");
@@ -93,50 +93,50 @@ impl Machine {
     }
 
     /// The value of `--slurm`, if this is a login node.
-    pub(super) fn most_allocations(&self) -> Option<usize> {
+    pub fn most_allocations(&self) -> Option<usize> {
         value(&self.own, "slurm")
     }
 
-    pub(super) fn worker_option<T: std::str::FromStr>(&self, name: &str) -> Option<T> {
+    pub fn worker_option<T: std::str::FromStr>(&self, name: &str) -> Option<T> {
         value(&self.worker, name)
     }
 
-    pub(super) fn wants_autostart(&self) -> bool {
+    pub fn wants_autostart(&self) -> bool {
         value(&self.own, "autostart").unwrap_or(true)
     }
 
-    pub(super) fn confines(&self) -> bool {
+    pub fn confines(&self) -> bool {
         value(&self.worker, "confine").unwrap_or(false)
     }
 
-    pub(super) fn has_program_of(&self, other: &Machine) -> bool {
+    pub fn has_program_of(&self, other: &Machine) -> bool {
         self.program == other.program && self.build == other.build
     }
 
     /// The name that its owner has chosen, or else that in the roster.
-    pub(super) fn shown_name(&self) -> String {
+    pub fn shown_name(&self) -> String {
         value(&self.own, "name").unwrap_or_else(|| self.name.clone())
     }
 
     /// The directory below which a node has its state.
-    pub(super) fn data_dir(&self, home: &Home, node: Role) -> PathBuf {
+    pub fn data_dir(&self, home: &Home, node: Role) -> PathBuf {
         value(&self.own, "data-dir").unwrap_or_else(|| home.0.clone()).join(node.as_str())
     }
 
     /// The state of a node, if it has any. By itself a node would not find that after a change of its port or name.
-    pub(super) fn state(&self, home: &Home, node: Role) -> Option<PathBuf> {
+    pub fn state(&self, home: &Home, node: Role) -> Option<PathBuf> {
         let entries = self.data_dir(home, node).read_dir().ok()?.flatten();
         entries.map(|entry| entry.path()).filter(|dir| dir.join("identity.json").exists()).min()
     }
 
     /// Where its master listens.
-    pub(super) fn bind(&self) -> SocketAddr {
+    pub fn bind(&self) -> SocketAddr {
         let ip = value(&self.master, "host").map_or(Ipv4Addr::UNSPECIFIED.into(), |host: BindHost| host.0);
         SocketAddr::new(ip, value(&self.master, "port").unwrap_or(9101))
     }
 
     /// Where programs on this machine reach its master.
-    pub(super) fn local_address(&self) -> Address {
+    pub fn local_address(&self) -> Address {
         let mut socket = self.bind();
         if socket.ip().is_unspecified() {
             socket.set_ip(if socket.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
@@ -145,7 +145,7 @@ impl Machine {
     }
 
     /// Where other machines may reach its master, the best first. There is at least one.
-    pub(super) fn addresses(&self) -> Vec<Address> {
+    pub fn addresses(&self) -> Vec<Address> {
         let bind = self.bind();
         let at = |host| Address { host, port: bind.port() };
         let told = value::<Advertise>(&self.master, "advertise");
@@ -163,23 +163,23 @@ impl Machine {
     }
 
     /// The masters that its worker and its commands use, the preferred one first.
-    pub(super) fn masters(&self, home: &Home) -> Outcome<Vec<String>> {
+    pub fn masters(&self, home: &Home) -> Outcome<Vec<String>> {
         let own = (self.role == Role::Master).then(|| self.local_address().to_string());
         Ok(own.into_iter().chain(current_card(home, self.role)?.addresses(&self.inviter)).collect())
     }
 
     /// Who owns the jobs that are submitted here.
-    pub(super) fn person(&self) -> &str {
+    pub fn person(&self) -> &str {
         if self.role == Role::Master && parse_name(&self.user).is_ok() { &self.user } else { &self.name }
     }
 
     /// Whether its terms cover the jobs of the other people in the lab.
-    pub(super) fn is_desktop(&self) -> bool {
+    pub fn is_desktop(&self) -> bool {
         value(&self.worker, "desktop").unwrap_or(self.worker.contains_key("owner"))
     }
 
     /// The options that were given for a node, over the defaults of a lab.
-    pub(super) fn chosen(&self, node: Role) -> Vec<String> {
+    pub fn chosen(&self, node: Role) -> Vec<String> {
         let is_master = node == Role::Master;
         let name = if node == self.role { self.shown_name() } else { format!("{}-worker", self.shown_name()) };
         let mut all = if is_master { self.master.clone() } else { self.worker.clone() };
@@ -194,7 +194,7 @@ impl Machine {
     }
 
     /// Names all that a node must follow. Without `--env`, a supervisor of release 0.3.0 computes the same.
-    pub(super) fn revision(&self, home: &Home, node: Role) -> Outcome<String> {
+    pub fn revision(&self, home: &Home, node: Role) -> Outcome<String> {
         let own_master = (self.role == Role::Master).then(|| self.bind());
         let parts = (own_master, &self.program, &self.build, self.chosen(node), self.data_dir(home, node));
         let mut text = serde_json::to_string(&parts)?;
@@ -211,7 +211,7 @@ impl Machine {
     }
 
     /// All arguments of a node, beginning with its command.
-    pub(super) fn arguments(&self, home: &Home, node: Role) -> Outcome<Vec<String>> {
+    pub fn arguments(&self, home: &Home, node: Role) -> Outcome<Vec<String>> {
         let path = |name: &str| home.path(name).display().to_string();
         let masters = self.masters(home)?.into_iter();
         let mut options = if node == Role::Master { master_options(path) } else { worker_options(path) };
@@ -219,7 +219,7 @@ impl Machine {
             Role::Master => options.extend(masters.skip(1).map(|peer| ("peer", peer))),
             _ => options.extend(masters.map(|master| ("master", master))),
         }
-        let local = if node == Role::Worker { super::local_disk::place(home, self) } else { None };
+        let local = if node == Role::Worker { crate::local_disk::place(home, self) } else { None };
         let state = local.or_else(|| self.state(home, node)).unwrap_or_else(|| self.data_dir(home, node));
         options.push(("data-dir", state.display().to_string()));
         let options = options.into_iter().map(|(option, value)| format!("--{option}={value}"));

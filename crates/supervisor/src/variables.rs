@@ -9,8 +9,8 @@ use std::process::Command;
 
 use mutirao_process::THREAD_VARIABLES;
 
-use super::machine::Machine;
-use super::options::lists;
+use crate::lists;
+use crate::machine::Machine;
 
 const LISTED: &str = "PATH HOME USER LOGNAME SHELL TMPDIR TZ LANG LANGUAGE LC_ALL LC_COLLATE LC_CTYPE LC_NUMERIC LC_TIME \
     XDG_STATE_HOME XDG_CACHE_HOME LD_LIBRARY_PATH LIBRARY_PATH CPATH PKG_CONFIG_PATH MODULEPATH SSL_CERT_FILE SSL_CERT_DIR \
@@ -25,14 +25,14 @@ fn of_terminal() -> impl Iterator<Item = (String, String)> {
 }
 
 /// Takes the variables that say where the lab is. It may have been copied to another account.
-pub(super) fn take_place(machine: &mut Machine) {
+pub fn take_place(machine: &mut Machine) {
     let is_place = |name: &str| lists("HOME USER LOGNAME XDG_STATE_HOME", name);
     machine.environment.retain(|name, _| !is_place(name));
     machine.environment.extend(of_terminal().filter(|(name, _)| is_place(name)));
 }
 
 /// Notes the `named` variables, and those of the terminal unless the machine `keeps` what it has.
-pub(super) fn take(machine: &mut Machine, named: &[(String, String)], keeps: bool) {
+pub fn take(machine: &mut Machine, named: &[(String, String)], keeps: bool) {
     if !keeps {
         machine.environment.retain(|name, _| machine.named_variables.contains(name));
     }
@@ -52,7 +52,7 @@ pub(super) fn take(machine: &mut Machine, named: &[(String, String)], keeps: boo
 }
 
 /// Forgets the variables that the owner has named. The listed ones among them get the values of the terminal.
-pub(super) fn forget_named(machine: &mut Machine) {
+pub fn forget_named(machine: &mut Machine) {
     machine.withholds_variables = true;
     let named = std::mem::take(&mut machine.named_variables);
     machine.environment.retain(|name, _| !named.contains(name));
@@ -61,13 +61,13 @@ pub(super) fn forget_named(machine: &mut Machine) {
 }
 
 /// The listed variables that jobs do not have as this terminal has them.
-pub(super) fn differing(machine: &Machine) -> Vec<String> {
+pub fn differing(machine: &Machine) -> Vec<String> {
     let others = of_terminal().filter(|(name, value)| machine.environment.get(name) != Some(value));
     others.map(|(name, _)| name).filter(|name| !machine.named_variables.contains(name)).collect()
 }
 
 /// Gives a command the stored variables. Unless it `inherits`, it gets only the settings of this program beside them.
-pub(super) fn give(command: &mut Command, machine: &Machine, inherits: bool) {
+pub fn give(command: &mut Command, machine: &Machine, inherits: bool) {
     // Programs for Windows need many variables of the system.
     if !inherits && machine.withholds_variables && cfg!(unix) {
         // A worker reads its allocation from these.

@@ -10,8 +10,12 @@ use mutirao_lab::roster::Role;
 use mutirao_lab::{Outcome, renewal};
 use serde::{Deserialize, Serialize};
 
-use super::machine::Machine;
-use crate::cli::node::run::Failure;
+use crate::machine::Machine;
+
+/// A worker has ended, for this reason, before any master accepted it.
+#[derive(Debug, thiserror::Error)]
+#[error("the worker has ended without ever reaching a master: {0}")]
+pub struct NeverServed(pub String);
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -29,7 +33,7 @@ impl Stored for Lifetime {
 }
 
 /// Follows `up` or `join`. The time of a worker that is up begins anew only with another `--end-after`.
-pub(super) fn begin(home: &Home, before: &Machine, machine: &Machine, is_in_foreground: bool) -> Outcome<()> {
+pub fn begin(home: &Home, before: &Machine, machine: &Machine, is_in_foreground: bool) -> Outcome<()> {
     let limit = machine.worker.get("end-after");
     if before.is_up && !is_in_foreground && !has_ended(home) && before.worker.get("end-after") == limit {
         return Ok(());
@@ -42,41 +46,41 @@ pub(super) fn begin(home: &Home, before: &Machine, machine: &Machine, is_in_fore
 }
 
 /// How much of `--end-after` has passed.
-pub(crate) fn used(home: &Home) -> Duration {
+pub fn used(home: &Home) -> Duration {
     let began = home.load::<Lifetime>().unwrap_or_default().began;
     began.map_or(Duration::ZERO, |began| mutirao_os::wall_clock().saturating_sub(Duration::from_millis(began)))
 }
 
 /// The worker calls this before it gives up its lock.
-pub(crate) fn note_end(home: &Home, ending: Ending) -> Outcome<()> {
+pub fn note_end(home: &Home, ending: Ending) -> Outcome<()> {
     let has_failed = matches!(ending, Ending::NeverServed(_));
     let (Ending::AsPlanned(why) | Ending::NeverServed(why)) = ending;
     home.save(&About { has_ended: !has_failed, ..About::of(home) })?;
     home.save(&Lifetime { began: None, ended: Some(why), has_failed })
 }
 
-pub(super) fn has_ended(home: &Home) -> bool {
+pub fn has_ended(home: &Home) -> bool {
     home.load::<Lifetime>().is_ok_and(|lifetime| lifetime.ended.is_some())
 }
 
 /// Says why the worker has ended, if it has. Fails if it has never reached a master.
-pub(super) fn report(home: &Home) -> Outcome<Option<String>> {
+pub fn report(home: &Home) -> Outcome<Option<String>> {
     match home.load::<Lifetime>()? {
-        Lifetime { ended: Some(why), has_failed: true, .. } => Err(Failure::NeverServed(why).to_string())?,
+        Lifetime { ended: Some(why), has_failed: true, .. } => Err(NeverServed(why))?,
         Lifetime { ended, .. } => Ok(ended.map(|why| format!("the worker has ended: {why}"))),
     }
 }
 
 /// Whether nothing is left to supervise.
-pub(super) fn is_over(home: &Home, machine: &Machine) -> bool {
+pub fn is_over(home: &Home, machine: &Machine) -> bool {
     machine.role == Role::Worker && has_ended(home)
 }
 
 /// If that is so, marks the machine as down, and tells its lab.
-pub(super) fn finish(home: &Home) -> Outcome<()> {
+pub fn finish(home: &Home) -> Outcome<()> {
     let Some(machine) = home.load().ok().filter(|machine| is_over(home, machine)) else { return Ok(()) };
     home.save(&Machine { is_up: false, ..machine })?;
-    super::autostart::remove(home);
+    crate::autostart::remove(home);
     // A master that is away cannot be waited for.
     let _: Result<(), _> = renewal::renew(home, Role::Worker, &Request::default());
     Ok(())

@@ -23,9 +23,9 @@ use mutirao_wire::time_left::time_for_jobs;
 use super::allocation::{END, OUTPUT, RETIRE, file_of, worker_name};
 use super::demand::{Backlogs, Masters, Question, Silence, TOO_OLD};
 use super::{Site, State, TURN, cancel_all, directory, sbatch_text};
-use crate::cli::lab::machine::Machine;
-use crate::cli::lab::options;
-use crate::cli::lab::supervisor::{log, report};
+use crate::Cli;
+use crate::machine::Machine;
+use crate::supervisor::{log, report};
 
 /// The time between two steps.
 const STEP: Duration = Duration::from_secs(1);
@@ -35,6 +35,7 @@ pub(super) const WAITS: &str = "has to get an allocation from Slurm";
 
 struct Agent {
     home: Home,
+    cli: Cli,
     /// The options that the planner knows.
     machine: Machine,
     began: Instant,
@@ -48,12 +49,12 @@ struct Agent {
 }
 
 /// Starts the thread, which ends with the process.
-pub(in crate::cli::lab) fn start(home: Home) {
+pub(crate) fn start(home: Home, cli: Cli) {
     thread::spawn(move || {
         let mut agent = None;
         let mut last_error = String::new();
         loop {
-            report(&home, &mut last_error, step(&home, &mut agent));
+            report(&home, &mut last_error, step(&home, cli, &mut agent));
             thread::sleep(if last_error.is_empty() { STEP } else { STEP_AFTER_ERROR });
         }
     });
@@ -61,7 +62,7 @@ pub(in crate::cli::lab) fn start(home: Home) {
 
 /// Does what is due, which is nothing on a machine that never had `--slurm`. After an error, the next step starts from
 /// what is stored.
-fn step(home: &Home, kept: &mut Option<Agent>) -> Outcome<()> {
+fn step(home: &Home, cli: Cli, kept: &mut Option<Agent>) -> Outcome<()> {
     if home.load::<Machine>()?.slurm.is_none() {
         return Ok(());
     }
@@ -71,7 +72,7 @@ fn step(home: &Home, kept: &mut Option<Agent>) -> Outcome<()> {
     if !machine.is_up {
         return Ok(());
     }
-    let mut agent = kept.take().map_or_else(|| Agent::new(home), Ok)?;
+    let mut agent = kept.take().map_or_else(|| Agent::new(home, cli), Ok)?;
     if machine != agent.machine {
         agent.configure(&machine, site)?;
     }
@@ -83,10 +84,11 @@ fn step(home: &Home, kept: &mut Option<Agent>) -> Outcome<()> {
 }
 
 impl Agent {
-    fn new(home: &Home) -> Outcome<Agent> {
+    fn new(home: &Home, cli: Cli) -> Outcome<Agent> {
         let state: State = directory(home).load()?;
         Ok(Agent {
             home: home.clone(),
+            cli,
             machine: Machine::default(),
             began: Instant::now(),
             planner: Planner::new(state.holdings.clone()),
@@ -109,8 +111,8 @@ impl Agent {
         let revision = machine.revision(&self.home, Role::Worker)? + sbatch_text(machine);
         let has_new_options = revision != self.state.revision;
         if has_new_options || site.edits != self.state.edits {
-            self.state =
-                State { revision, edits: site.edits, prospect: guess(&self.home, machine, site)?, ..State::default() };
+            let prospect = guess(&self.home, machine, site, self.cli)?;
+            self.state = State { revision, edits: site.edits, prospect, ..State::default() };
         }
         self.machine = machine.clone();
         self.tell(Input::Configured { most: machine.most_allocations().unwrap_or(0), has_new_options });
@@ -242,9 +244,9 @@ pub(super) fn publish(home: &Home, trouble: Option<&str>) -> Outcome<()> {
 }
 
 /// What the options say about an allocation. Where they say nothing, any job may fit, and the first worker settles it.
-pub(super) fn guess(home: &Home, machine: &Machine, site: &Site) -> Outcome<Prospect> {
+pub(super) fn guess(home: &Home, machine: &Machine, site: &Site, cli: Cli) -> Outcome<Prospect> {
     let sbatch = Options::parse(sbatch_text(machine))?;
-    let setup = options::resolve(Role::Worker, machine.arguments(home, Role::Worker)?)?.setup;
+    let setup = (cli.parse_worker)(machine.arguments(home, Role::Worker)?)?.setup;
     let stock = &setup.protocols.stock;
     let mut named = Prospect::names_in(stock);
     if sbatch.may_have_gpus() || site.variables.keys().any(|name| name.starts_with("SBATCH_G")) {

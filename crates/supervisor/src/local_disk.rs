@@ -10,17 +10,17 @@ use mutirao_lab::home::Home;
 use mutirao_lab::roster::Role;
 use mutirao_store::files::{DATASETS, FILES, SETUPS, WORK};
 
-use super::machine::Machine;
+use crate::machine::Machine;
 
 const IDENTITY: &str = "identity.json";
 
 /// Whether the worker would otherwise use the network, without its owner having chosen that.
-pub(super) fn is_needed(home: &Home, machine: &Machine) -> bool {
+pub fn is_needed(home: &Home, machine: &Machine) -> bool {
     !machine.own.contains_key("data-dir") && mutirao_os::is_on_network(&home.0)
 }
 
 /// The state directory of the worker, if it needs a local one and this machine has a place for it.
-pub(super) fn place(home: &Home, machine: &Machine) -> Option<PathBuf> {
+pub fn place(home: &Home, machine: &Machine) -> Option<PathBuf> {
     if !is_needed(home, machine) {
         return None;
     }
@@ -28,7 +28,7 @@ pub(super) fn place(home: &Home, machine: &Machine) -> Option<PathBuf> {
 }
 
 /// Makes that directory ready while no worker runs. Returns a lock, which keeps systemd from deleting old files there.
-pub(super) fn prepare(home: &Home, machine: &Machine) -> Outcome<Option<File>> {
+pub fn prepare(home: &Home, machine: &Machine) -> Outcome<Option<File>> {
     let Some(local) = place(home, machine).map(Home) else { return Ok(None) };
     let shared = Home(machine.state(home, Role::Worker).unwrap_or_else(|| home.path("worker").join("state")));
     if shared.read(IDENTITY)?.is_empty() {

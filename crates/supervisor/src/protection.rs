@@ -2,7 +2,7 @@
 //! give these.
 
 /// The options that protect a master. `path` tells where a file of its credentials is.
-pub(crate) fn master_options(path: impl Fn(&str) -> String) -> Vec<(&'static str, String)> {
+pub fn master_options(path: impl Fn(&str) -> String) -> Vec<(&'static str, String)> {
     vec![
         ("secret-file", path("secret")),
         ("tls-ca", path("ca.pem")),
@@ -14,6 +14,6 @@ pub(crate) fn master_options(path: impl Fn(&str) -> String) -> Vec<(&'static str
 }
 
 /// Like [`master_options`], for a worker.
-pub(crate) fn worker_options(path: impl Fn(&str) -> String) -> Vec<(&'static str, String)> {
+pub fn worker_options(path: impl Fn(&str) -> String) -> Vec<(&'static str, String)> {
     vec![("token-file", path("token")), ("tls-ca", path("ca.pem"))]
 }

@@ -16,30 +16,30 @@ use mutirao_lab::roster::Role;
 use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::{JobStatus, JobsQuery};
 
-use super::machine::Machine;
+use crate::machine::Machine;
 
 /// A worker that can wait for its jobs holds the lock of this name.
-pub(super) const PATIENT: &str = "patient-worker";
+pub const PATIENT: &str = "patient-worker";
 
 /// While this file exists, a worker that has to end does not wait for its jobs.
-pub(super) const HURRY: &str = "hurry";
+pub const HURRY: &str = "hurry";
 
 const MAX_LISTED: usize = 8;
 
-pub(super) fn hurry(home: &Home) -> std::io::Result<()> {
+pub fn hurry(home: &Home) -> std::io::Result<()> {
     fs::write(home.path(HURRY), "")
 }
 
-pub(super) fn tell(home: &Home, node: Role, revision: &str, text: &str) -> Outcome<()> {
+pub fn tell(home: &Home, node: Role, revision: &str, text: &str) -> Outcome<()> {
     home.write(&format!("{}.waiting", node.as_str()), &format!("{revision} {text}"))
 }
 
-pub(super) fn forget(home: &Home, node: Role) {
+pub fn forget(home: &Home, node: Role) {
     home.remove(&format!("{}.waiting", node.as_str()));
 }
 
 /// What the node waits for before it gets the present options of its machine, if anything.
-pub(super) fn told(home: &Home, machine: &Machine, node: Role) -> Option<String> {
+pub fn told(home: &Home, machine: &Machine, node: Role) -> Option<String> {
     if !home.is_running(node.as_str()) || home.path(HURRY).exists() {
         return None;
     }
@@ -48,7 +48,7 @@ pub(super) fn told(home: &Home, machine: &Machine, node: Role) -> Option<String>
 }
 
 /// Names one or more jobs.
-pub(super) fn listed(jobs: Vec<String>) -> String {
+pub fn listed(jobs: Vec<String>) -> String {
     match jobs.len() {
         1 => format!("the job {}", jobs[0]),
         ..=MAX_LISTED => format!("the jobs {}", jobs.join(", ")),
@@ -57,7 +57,7 @@ pub(super) fn listed(jobs: Vec<String>) -> String {
 }
 
 /// Names the jobs on those workers of a master whose ids are meant. Fails if the master does not answer.
-pub(super) fn running_jobs(home: &Home, master: &str, is_meant: &dyn Fn(&str) -> bool) -> Outcome<Option<String>> {
+pub fn running_jobs(home: &Home, master: &str, is_meant: &dyn Fn(&str) -> bool) -> Outcome<Option<String>> {
     let credentials = Credentials {
         login: Some(Login::Fixed(TokenFile::read(&home.path("client.token"))?.0)),
         certificates: Some(Certificates::files().authority(home.path("ca.pem")).load()?),
@@ -73,18 +73,18 @@ pub(super) fn running_jobs(home: &Home, master: &str, is_meant: &dyn Fn(&str) ->
     Ok(Some(if ids.is_empty() { "the jobs of guests".to_owned() } else { listed(ids) }))
 }
 
-pub(super) fn worker_id(home: &Home, machine: &Machine) -> Option<String> {
+pub fn worker_id(home: &Home, machine: &Machine) -> Option<String> {
     let identity = fs::read(machine.state(home, Role::Worker)?.join("identity.json")).ok()?;
     Some(serde_json::from_slice::<serde_json::Value>(&identity).ok()?["server_id"].as_str()?.to_owned())
 }
 
-pub(super) fn has_older_worker(home: &Home) -> bool {
+pub fn has_older_worker(home: &Home) -> bool {
     home.is_running("worker") && !home.is_running(PATIENT)
 }
 
 /// Why the running nodes must stay as they are, if the worker is a busy one of release 0.3.0. It would also give up its
 /// jobs if it went to another master while its own restarts.
-pub(super) fn for_older_worker(home: &Home, machine: &Machine) -> Option<String> {
+pub fn for_older_worker(home: &Home, machine: &Machine) -> Option<String> {
     if !has_older_worker(home) || home.path(HURRY).exists() {
         return None;
     }
