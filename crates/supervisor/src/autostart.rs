@@ -12,9 +12,8 @@ use mutirao_lab::Outcome;
 use mutirao_lab::home::Home;
 use mutirao_wire::shell::shell_word;
 
-use crate::Cli;
 use crate::machine::Machine;
-use crate::supervisor::{self, SUPERVISOR};
+use crate::{Cli, SUPERVISOR, launch};
 
 /// Runs a program of the system. Returns what it has printed, or else its errors.
 fn system(words: &[&str], input: &[u8]) -> Result<Vec<u8>, String> {
@@ -52,10 +51,10 @@ const WHEN_MOUNTED: &str = r#"until [ -x "$0" ] && [ -d "${2#*=}" ]; do sleep 5;
 /// Starts a supervisor unless one runs. Returns a sentence that says what it survives.
 pub fn start(home: &Home, machine: &Machine, cli: Cli) -> Outcome<String> {
     let name = unit_name(home);
-    let words = ["/bin/sh", "-c", WHEN_MOUNTED].map(str::to_owned).into_iter().chain(supervisor::words(home, machine));
+    let words = ["/bin/sh", "-c", WHEN_MOUNTED].map(str::to_owned).into_iter().chain(launch::words(home, machine));
     let command = Vec::from_iter(words.map(|word| shell_word(&word))).join(" ").replace('%', r"\%");
     let install_cron = || set_crontab(home, Some(&command)) && cron_starts();
-    let start_unit = || systemctl(&["start", &name]) && supervisor::wait_until_running(home, true);
+    let start_unit = || systemctl(&["start", &name]) && launch::wait_until_running(home, true);
     if machine.wants_autostart() && install_unit(home, machine).is_some() {
         if home.is_running(SUPERVISOR) || start_unit() {
             let mut condition = "";
@@ -73,7 +72,7 @@ pub fn start(home: &Home, machine: &Machine, cli: Cli) -> Outcome<String> {
         remove(home);
     }
     if !home.is_running(SUPERVISOR) {
-        supervisor::detach(home, machine, cli)?;
+        launch::detach(home, machine, cli)?;
     }
     let has_cron = machine.wants_autostart() && install_cron();
     let ends_at_logout = cfg!(windows) || loginctl_says_yes(&["show-session", "--property=KillUserProcesses"]);
@@ -93,7 +92,7 @@ fn cron_starts() -> bool {
     let states = NAMES.map(|name| state(name).unwrap_or_default());
     let any_is = |word: &str| states.iter().any(|state| state.trim_ascii() == word.as_bytes());
     let is_cron = |process: &sysinfo::Process| NAMES.iter().any(|name| process.name() == *name);
-    let runs = || supervisor::processes().processes().values().any(is_cron);
+    let runs = || launch::processes().processes().values().any(is_cron);
     // macOS starts it whenever there is a table.
     cfg!(target_os = "macos") || any_is("enabled") || !any_is("disabled") && !any_is("masked") && runs()
 }
@@ -109,7 +108,7 @@ pub fn install_unit(home: &Home, machine: &Machine) -> Option<()> {
     let lingers = || loginctl_says_yes(&["show-user", &machine.user, "--property=Linger"]);
     let may_linger = || system(&["loginctl", "--no-ask-password", "enable-linger"], b"").is_ok();
     (systemctl(&["show-environment"]) && (lingers() || may_linger())).then_some(())?;
-    let command = unit_command(supervisor::words(home, machine));
+    let command = unit_command(launch::words(home, machine));
     // With a shared home directory, every machine sees this unit.
     let host = sysinfo::System::host_name().filter(|_| mutirao_os::is_on_network(&home.0)).unwrap_or_default();
     let unit = format!(
@@ -141,7 +140,7 @@ fn set_crontab(home: &Home, command: Option<&str>) -> bool {
 }
 
 /// Undoes what [`start`] has arranged for reboots. The account goes on lingering, since other units may need that.
-pub fn remove(home: &Home) {
+pub(crate) fn remove(home: &Home) {
     if let Some(path) = unit_path(home).filter(|path| path.exists()) {
         systemctl(&["disable", &unit_name(home)]);
         // A unit that stays starts a supervisor, which ends at once after `node down`.

@@ -38,7 +38,7 @@ pub fn check(home: &Home, machine: &mut Machine) -> Outcome<()> {
 }
 
 /// Stores a new membership and name, if the last master that was asked has called this machine a clone.
-pub fn separate_if_told(home: &Home, machine: &mut Machine) -> Outcome<()> {
+pub(crate) fn separate_if_told(home: &Home, machine: &mut Machine) -> Outcome<()> {
     if home.load::<Card>()?.standing != Standing::Clone {
         return Ok(());
     }

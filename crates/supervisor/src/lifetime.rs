@@ -59,7 +59,7 @@ pub fn note_end(home: &Home, ending: Ending) -> Outcome<()> {
     home.save(&Lifetime { began: None, ended: Some(why), has_failed })
 }
 
-pub fn has_ended(home: &Home) -> bool {
+pub(crate) fn has_ended(home: &Home) -> bool {
     home.load::<Lifetime>().is_ok_and(|lifetime| lifetime.ended.is_some())
 }
 
@@ -72,12 +72,12 @@ pub fn report(home: &Home) -> Outcome<Option<String>> {
 }
 
 /// Whether nothing is left to supervise.
-pub fn is_over(home: &Home, machine: &Machine) -> bool {
+pub(crate) fn is_over(home: &Home, machine: &Machine) -> bool {
     machine.role == Role::Worker && has_ended(home)
 }
 
 /// If that is so, marks the machine as down, and tells its lab.
-pub fn finish(home: &Home) -> Outcome<()> {
+pub(crate) fn finish(home: &Home) -> Outcome<()> {
     let Some(machine) = home.load().ok().filter(|machine| is_over(home, machine)) else { return Ok(()) };
     home.save(&Machine { is_up: false, ..machine })?;
     crate::autostart::remove(home);

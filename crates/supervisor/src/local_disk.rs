@@ -28,7 +28,7 @@ pub fn place(home: &Home, machine: &Machine) -> Option<PathBuf> {
 }
 
 /// Makes that directory ready while no worker runs. Returns a lock, which keeps systemd from deleting old files there.
-pub fn prepare(home: &Home, machine: &Machine) -> Outcome<Option<File>> {
+pub(crate) fn prepare(home: &Home, machine: &Machine) -> Outcome<Option<File>> {
     let Some(local) = place(home, machine).map(Home) else { return Ok(None) };
     let shared = Home(machine.state(home, Role::Worker).unwrap_or_else(|| home.path("worker").join("state")));
     if shared.read(IDENTITY)?.is_empty() {

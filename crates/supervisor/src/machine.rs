@@ -97,7 +97,7 @@ impl Machine {
         value(&self.own, "slurm")
     }
 
-    pub fn worker_option<T: std::str::FromStr>(&self, name: &str) -> Option<T> {
+    pub(crate) fn worker_option<T: std::str::FromStr>(&self, name: &str) -> Option<T> {
         value(&self.worker, name)
     }
 
@@ -194,7 +194,7 @@ impl Machine {
     }
 
     /// Names all that a node must follow. Without `--env`, a supervisor of release 0.3.0 computes the same.
-    pub fn revision(&self, home: &Home, node: Role) -> Outcome<String> {
+    pub(crate) fn revision(&self, home: &Home, node: Role) -> Outcome<String> {
         let own_master = (self.role == Role::Master).then(|| self.bind());
         let parts = (own_master, &self.program, &self.build, self.chosen(node), self.data_dir(home, node));
         let mut text = serde_json::to_string(&parts)?;
@@ -211,7 +211,7 @@ impl Machine {
     }
 
     /// All arguments of a node, beginning with its command.
-    pub fn arguments(&self, home: &Home, node: Role) -> Outcome<Vec<String>> {
+    pub(crate) fn arguments(&self, home: &Home, node: Role) -> Outcome<Vec<String>> {
         let path = |name: &str| home.path(name).display().to_string();
         let masters = self.masters(home)?.into_iter();
         let mut options = if node == Role::Master { master_options(path) } else { worker_options(path) };

@@ -9,7 +9,6 @@ use std::process::Command;
 
 use mutirao_process::THREAD_VARIABLES;
 
-use crate::lists;
 use crate::machine::Machine;
 
 const LISTED: &str = "PATH HOME USER LOGNAME SHELL TMPDIR TZ LANG LANGUAGE LC_ALL LC_COLLATE LC_CTYPE LC_NUMERIC LC_TIME \
@@ -18,7 +17,7 @@ const LISTED: &str = "PATH HOME USER LOGNAME SHELL TMPDIR TZ LANG LANGUAGE LC_AL
     CUDA_HOME CUDA_VISIBLE_DEVICES CUDA_DEVICE_ORDER ROCR_VISIBLE_DEVICES HIP_VISIBLE_DEVICES";
 
 /// Every system sets these, and release 0.3.0 has not stored them.
-const OF_ACCOUNT: &str = "HOME USER LOGNAME SHELL";
+const OF_ACCOUNT: &[&str] = &["HOME", "USER", "LOGNAME", "SHELL"];
 
 fn of_terminal() -> impl Iterator<Item = (String, String)> {
     LISTED.split(' ').chain(THREAD_VARIABLES).filter_map(|name| Some((name.to_owned(), env::var(name).ok()?)))
@@ -26,7 +25,7 @@ fn of_terminal() -> impl Iterator<Item = (String, String)> {
 
 /// Takes the variables that say where the lab is. It may have been copied to another account.
 pub fn take_place(machine: &mut Machine) {
-    let is_place = |name: &str| lists("HOME USER LOGNAME XDG_STATE_HOME", name);
+    let is_place = |name: &str| ["HOME", "USER", "LOGNAME", "XDG_STATE_HOME"].contains(&name);
     machine.environment.retain(|name, _| !is_place(name));
     machine.environment.extend(of_terminal().filter(|(name, _)| is_place(name)));
 }
@@ -67,12 +66,12 @@ pub fn differing(machine: &Machine) -> Vec<String> {
 }
 
 /// Gives a command the stored variables. Unless it `inherits`, it gets only the settings of this program beside them.
-pub fn give(command: &mut Command, machine: &Machine, inherits: bool) {
+pub(crate) fn give(command: &mut Command, machine: &Machine, inherits: bool) {
     // Programs for Windows need many variables of the system.
     if !inherits && machine.withholds_variables && cfg!(unix) {
         // A worker reads its allocation from these.
         let is_of_slurm = |name: &str| name.starts_with("SLURM") && name != "SLURM_JWT";
-        let passes = |name: &str| lists(OF_ACCOUNT, name) || name.starts_with("MUTIRAO_") || is_of_slurm(name);
+        let passes = |name: &str| OF_ACCOUNT.contains(&name) || name.starts_with("MUTIRAO_") || is_of_slurm(name);
         command.env_clear().envs(env::vars_os().filter(|(name, _)| name.to_str().is_some_and(passes)));
     }
     command.envs(machine.environment.iter());

@@ -19,7 +19,7 @@ use mutirao_wire::{JobStatus, JobsQuery};
 use crate::machine::Machine;
 
 /// A worker that can wait for its jobs holds the lock of this name.
-pub const PATIENT: &str = "patient-worker";
+pub(crate) const PATIENT: &str = "patient-worker";
 
 /// While this file exists, a worker that has to end does not wait for its jobs.
 pub const HURRY: &str = "hurry";
@@ -30,7 +30,7 @@ pub fn hurry(home: &Home) -> std::io::Result<()> {
     fs::write(home.path(HURRY), "")
 }
 
-pub fn tell(home: &Home, node: Role, revision: &str, text: &str) -> Outcome<()> {
+pub(crate) fn tell(home: &Home, node: Role, revision: &str, text: &str) -> Outcome<()> {
     home.write(&format!("{}.waiting", node.as_str()), &format!("{revision} {text}"))
 }
 
@@ -48,7 +48,7 @@ pub fn told(home: &Home, machine: &Machine, node: Role) -> Option<String> {
 }
 
 /// Names one or more jobs.
-pub fn listed(jobs: Vec<String>) -> String {
+pub(crate) fn listed(jobs: Vec<String>) -> String {
     match jobs.len() {
         1 => format!("the job {}", jobs[0]),
         ..=MAX_LISTED => format!("the jobs {}", jobs.join(", ")),
@@ -84,7 +84,7 @@ pub fn has_older_worker(home: &Home) -> bool {
 
 /// Why the running nodes must stay as they are, if the worker is a busy one of release 0.3.0. It would also give up its
 /// jobs if it went to another master while its own restarts.
-pub fn for_older_worker(home: &Home, machine: &Machine) -> Option<String> {
+pub(crate) fn for_older_worker(home: &Home, machine: &Machine) -> Option<String> {
     if !has_older_worker(home) || home.path(HURRY).exists() {
         return None;
     }

@@ -14,8 +14,8 @@ use mutirao_lab::home::{Home, Stored};
 use mutirao_lab::renewal::current_card;
 use mutirao_lab::roster::{Role, Roster};
 use mutirao_store::backup::{Contents, LabFiles};
+use mutirao_supervisor::SUPERVISOR;
 use mutirao_supervisor::machine::Machine;
-use mutirao_supervisor::supervisor::SUPERVISOR;
 
 use super::join::set_aside;
 use super::up::{self, UpArgs};

@@ -4,8 +4,7 @@ use mutirao_lab::circles::overview;
 use mutirao_lab::home::Home;
 use mutirao_lab::roster::Role;
 use mutirao_supervisor::machine::Machine;
-use mutirao_supervisor::supervisor::SUPERVISOR;
-use mutirao_supervisor::{lifetime, waiting};
+use mutirao_supervisor::{SUPERVISOR, lifetime, waiting};
 
 use crate::cli::doctor::findings::{Finding, problem, warning};
 

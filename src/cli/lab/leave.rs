@@ -10,7 +10,6 @@ use mutirao_lab::home::Home;
 use mutirao_lab::roster::{Role, Roster};
 use mutirao_lab::{CredentialError, Outcome, clones, renewal};
 use mutirao_supervisor::machine::Machine;
-use mutirao_supervisor::supervisor;
 use mutirao_wire::{Body, JobsAnswer, MembersAction, MembersDone};
 
 use super::join::set_aside;
@@ -47,7 +46,7 @@ pub(crate) fn run(args: &LeaveArgs) -> Outcome<String> {
         eprintln!("warning: {error}");
     }
     let name = change.machine.name.clone();
-    supervisor::shut_down(home, change.machine.clone())?;
+    mutirao_supervisor::shut_down(home, change.machine.clone())?;
     let program = ProgramName::typed();
     if role != Role::Master && clones::may_be_shared(home) {
         eprintln!(

@@ -13,8 +13,8 @@ use mutirao_lab::home::Home;
 use mutirao_lab::renewal::current_card;
 use mutirao_lab::roster::Role;
 use mutirao_lab::{Outcome, routes};
+use mutirao_supervisor::SUPERVISOR;
 use mutirao_supervisor::machine::Machine;
-use mutirao_supervisor::supervisor::SUPERVISOR;
 use mutirao_wire::Address;
 
 struct Lab {

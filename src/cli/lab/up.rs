@@ -5,7 +5,6 @@
 
 use std::net::TcpListener;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use clap::Args;
@@ -19,8 +18,8 @@ use mutirao_lab::roster::Role;
 use mutirao_lab::{CredentialError, Outcome, renewal};
 use mutirao_process::confine::{ALLOW_NAMESPACES, missing_namespaces};
 use mutirao_supervisor::machine::Machine;
-use mutirao_supervisor::supervisor::{self, SUPERVISOR};
-use mutirao_supervisor::{autostart, clones, lifetime, local_disk, slurm, supervised, variables, waiting};
+use mutirao_supervisor::readiness::{self, NotReady};
+use mutirao_supervisor::{SUPERVISOR, autostart, clones, launch, lifetime, local_disk, slurm, variables, waiting};
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::spelling::spelled;
 
@@ -28,12 +27,6 @@ use super::options::{self, Given};
 use super::{CLI, usage};
 use crate::cli::node::run::Failure;
 use crate::cli::node_args::{Named, with_default_port};
-
-/// How long a node may take to start, once the previous one has ended.
-const START_WITHIN: Duration = Duration::from_secs(30);
-
-/// How long `up` waits for running jobs to end, before it reports that a restart is postponed.
-const SHORT_JOBS: Duration = Duration::from_secs(2);
 
 const WAITING: &str = "waiting for running jobs; those that take longer than --grace are stopped and queued again";
 
@@ -75,7 +68,7 @@ pub(crate) struct UpArgs {
 pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
     if let Some(dir) = &args.supervise {
         mutirao_os::leave_terminal();
-        return supervisor::run(&Home(dir.clone()), CLI, false).map(|()| "stopped".to_owned());
+        return mutirao_supervisor::run(&Home(dir.clone()), CLI, false).map(|()| "stopped".to_owned());
     }
     if let Some(dir) = &args.stand_by {
         return slurm::standby::run(&Home(dir.clone()), CLI).map(|()| "stopped".to_owned());
@@ -239,7 +232,7 @@ impl Change {
                 // Otherwise systemd would start the previous program again.
                 autostart::install_unit(home, machine);
             }
-            supervisor::dismiss(home, machine);
+            launch::dismiss(home, machine);
         }
         home.remove(waiting::HURRY);
         lifetime::begin(home, before, machine, args.foreground)?;
@@ -256,21 +249,20 @@ impl Change {
         if args.foreground {
             println!("{news}{}", self.report("It runs until Ctrl-C.", true)?);
             self.turn.unlock()?;
-            supervisor::run(home, CLI, true)?;
+            mutirao_supervisor::run(home, CLI, true)?;
             return Ok(lifetime::report(home)?.unwrap_or_else(|| "stopped".to_owned()));
         }
         let mut survives = autostart::start(home, machine, CLI)?;
         for node in machine.nodes() {
-            if !self.wait_for(*node)? {
-                let log = fs::read(home.path("log"))?;
-                let log = String::from_utf8_lossy(log.get(logged..).unwrap_or(&log));
-                let cause = log.lines().find_map(|line| line.strip_prefix("error: ")).unwrap_or("it has crashed");
-                let state = self.undo()?;
-                Err(format!(
-                    "the {} does not start: {cause}. {state}; see {}",
-                    node.as_str(),
-                    home.path("log").display()
-                ))?;
+            match readiness::wait(home, machine, *node) {
+                Err(error) if matches!(error.downcast_ref(), Some(NotReady::Failed(_))) => {
+                    let log = fs::read(home.path("log"))?;
+                    let log = String::from_utf8_lossy(log.get(logged..).unwrap_or(&log));
+                    let cause = log.lines().find_map(|line| line.strip_prefix("error: ")).unwrap_or("it has crashed");
+                    let state = self.undo()?;
+                    Err(format!("{error}: {cause}. {state}; see {}", home.path("log").display()))?;
+                }
+                outcome => outcome?,
             }
         }
         slurm::confirm(home, machine, CLI)?;
@@ -304,34 +296,7 @@ impl Change {
         if self.before.is_up && self.before.role == previous.role {
             return self.home.save(&previous).map(|()| "The previous options are in use");
         }
-        supervisor::shut_down(&self.home, previous).map(|()| "Nothing is running")
-    }
-
-    /// Returns whether the node has started, or waits for jobs. Fails if that is still open after [`START_WITHIN`].
-    fn wait_for(&self, node: Role) -> Outcome<bool> {
-        let Change { home, machine, .. } = self;
-        let name = node.as_str();
-        let began = Instant::now();
-        let mut since = began;
-        while !supervised::is_ready(home, machine, node)? {
-            if lifetime::report(home)?.is_some() {
-                break;
-            }
-            if home.read(&format!("{name}.failed"))? == machine.revision(home, node)? {
-                return Ok(false);
-            }
-            if began.elapsed() > SHORT_JOBS && waiting::told(home, machine, node).is_some() {
-                break;
-            }
-            if home.is_running(name) && home.path(&format!("{name}.ready")).exists() {
-                since = Instant::now();
-            } else if since.elapsed() > START_WITHIN {
-                let what = if node == Role::Worker { "has reached no master" } else { "is not ready" };
-                Err(format!("the {name} {what} yet, and goes on trying; see {}", home.path("log").display()))?;
-            }
-            thread::sleep(POLL / 4);
-        }
-        Ok(true)
+        mutirao_supervisor::shut_down(&self.home, previous).map(|()| "Nothing is running")
     }
 
     fn report(&self, survives: &str, inherits_variables: bool) -> Outcome<String> {
@@ -411,7 +376,7 @@ pub(crate) fn down() -> Outcome<String> {
         thread::sleep(POLL * 15);
         eprintln!("{WAITING}");
     });
-    supervisor::shut_down(&change.home, change.machine)?;
+    mutirao_supervisor::shut_down(&change.home, change.machine)?;
     let program = ProgramName::typed();
     let name = change.before.shown_name();
     Ok(format!("{name} is down. Its data stays in {}, and `{program} up` starts it again.", change.home.0.display()))

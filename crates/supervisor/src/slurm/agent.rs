@@ -2,7 +2,6 @@
 //! actions, and learns what an allocation offers.
 
 use std::fs::File;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use mutirao_cli_support::option_types::Span;
@@ -21,19 +20,19 @@ use mutirao_wire::time::Time;
 use mutirao_wire::time_left::time_for_jobs;
 
 use super::allocation::{END, OUTPUT, RETIRE, file_of, worker_name};
-use super::demand::{Backlogs, Masters, Question, Silence, TOO_OLD};
+use super::demand::{Backlogs, Masters, Question, Silence};
 use super::{Site, State, TURN, cancel_all, directory, sbatch_text};
 use crate::Cli;
+use crate::log_file::log;
 use crate::machine::Machine;
-use crate::supervisor::{log, report};
 
 /// The time between two steps.
-const STEP: Duration = Duration::from_secs(1);
-const STEP_AFTER_ERROR: Duration = Duration::from_secs(15);
+pub(crate) const STEP: Duration = Duration::from_secs(1);
+pub(crate) const STEP_AFTER_ERROR: Duration = Duration::from_secs(15);
 
 pub(super) const WAITS: &str = "has to get an allocation from Slurm";
 
-struct Agent {
+pub(crate) struct Agent {
     home: Home,
     cli: Cli,
     /// The options that the planner knows.
@@ -48,21 +47,9 @@ struct Agent {
     reason: Option<String>,
 }
 
-/// Starts the thread, which ends with the process.
-pub(crate) fn start(home: Home, cli: Cli) {
-    thread::spawn(move || {
-        let mut agent = None;
-        let mut last_error = String::new();
-        loop {
-            report(&home, &mut last_error, step(&home, cli, &mut agent));
-            thread::sleep(if last_error.is_empty() { STEP } else { STEP_AFTER_ERROR });
-        }
-    });
-}
-
 /// Does what is due, which is nothing on a machine that never had `--slurm`. After an error, the next step starts from
 /// what is stored.
-fn step(home: &Home, cli: Cli, kept: &mut Option<Agent>) -> Outcome<()> {
+pub(crate) fn step(home: &Home, cli: Cli, kept: &mut Option<Agent>) -> Outcome<()> {
     if home.load::<Machine>()?.slurm.is_none() {
         return Ok(());
     }
@@ -124,9 +111,9 @@ impl Agent {
         let answers = self.masters.ask(&self.home, &self.machine, &question)?;
         match &answers {
             Ok(backlogs) => self.count(backlogs),
-            Err(Silence::Revoked) => {
+            Err(silence @ Silence::Revoked) => {
                 cancel_all(&self.home, site)?;
-                Err("slurm: the lab has revoked this machine, so it has no allocations")?;
+                Err(format!("slurm: {silence}"))?;
             }
             Err(_) => {}
         }
@@ -140,8 +127,10 @@ impl Agent {
                 log(&self.home, &format!("slurm: {error}"));
             }
         }
-        let trouble = if matches!(answers, Err(Silence::TooOld)) { Some(TOO_OLD) } else { self.planner.trouble() };
-        publish(&self.home, trouble)
+        match answers {
+            Err(silence @ Silence::TooOld) => publish(&self.home, Some(&silence.to_string())),
+            _ => publish(&self.home, self.planner.trouble()),
+        }
     }
 
     fn question(&self) -> Question {

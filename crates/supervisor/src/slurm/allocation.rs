@@ -21,7 +21,6 @@ use mutirao_slurm::planner::Id;
 
 use super::demand::card_of;
 use super::{Site, directory};
-use crate::lists;
 use crate::machine::Machine;
 use crate::protection::worker_options;
 
@@ -42,7 +41,7 @@ const WORKED: &str = "worked";
 const DEFAULTS: [(&str, &str); 2] = [("end-when-idle", "5m"), ("lend-slots", "0")];
 
 /// The values that these variables have on the login node would be wrong on a compute node.
-const OF_NODE: &str = "TMPDIR CUDA_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES HIP_VISIBLE_DEVICES";
+const OF_NODE: &[&str] = &["TMPDIR", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"];
 
 /// Long enough for a master to restart.
 const REACH_WITHIN: Duration = Duration::from_secs(10);
@@ -123,7 +122,7 @@ fn worker_command(home: &Home, machine: &Machine, site: &Site, id: Id) -> Outcom
     for (option, default) in DEFAULTS {
         own.worker.entry(option.to_owned()).or_insert(vec![default.to_owned()]);
     }
-    own.environment.retain(|name, _| !lists(OF_NODE, name) || machine.named_variables.contains(name));
+    own.environment.retain(|name, _| !OF_NODE.contains(&name.as_str()) || machine.named_variables.contains(name));
     // The worker calls `squeue`, which the `PATH` that the first `up` has stored may lack.
     if let Some((path, of_slurm)) = own.environment.get_mut("PATH").zip(site.variables.get("PATH"))
         && path != of_slurm

@@ -18,8 +18,6 @@ use serde_json::{Value, json};
 
 use crate::machine::Machine;
 
-pub(super) const TOO_OLD: &str = "no allocation is requested until a master is upgraded to a release with --slurm";
-
 /// A master that has not answered is left alone for this many times as long as the attempt took.
 const REST_FACTOR: u32 = 5;
 
@@ -35,10 +33,13 @@ pub(super) struct Question {
 }
 
 /// Why no master has answered.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(super) enum Silence {
+    #[error("no master answers")]
     Unreached,
+    #[error("no allocation is requested until a master is upgraded to a release with --slurm")]
     TooOld,
+    #[error("the lab has revoked this machine, so it has no allocations")]
     Revoked,
 }
 

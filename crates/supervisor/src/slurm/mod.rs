@@ -29,13 +29,13 @@ use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 
 use crate::Cli;
-use crate::lists;
 use crate::machine::Machine;
 
 /// Slurm's commands get these variables of the terminal, and the defaults for `sbatch`. Others may hold keys, or would
 /// hide allocations from `squeue` and `scancel`.
-const PASSED: &str = "PATH LD_LIBRARY_PATH HOME USER LOGNAME SLURM_CONF SLURM_CONF_SERVER SLURM_CLUSTERS";
-const IGNORED_DEFAULTS: &str = "SBATCH_ARRAY_INX SBATCH_WAIT SBATCH_JOB_NAME";
+const PASSED: &[&str] =
+    &["PATH", "LD_LIBRARY_PATH", "HOME", "USER", "LOGNAME", "SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTERS"];
+const IGNORED_DEFAULTS: &[&str] = &["SBATCH_ARRAY_INX", "SBATCH_WAIT", "SBATCH_JOB_NAME"];
 
 /// All three commands obey this variable.
 const CLUSTER: &str = "SLURM_CLUSTERS";
@@ -103,10 +103,10 @@ impl Site {
 
     /// Takes the variables of this terminal. Those that lead to Slurm stay if it lacks them.
     fn take_variables(&mut self, options: &Options) {
-        self.variables.retain(|name, _| lists(PASSED, name) && name != CLUSTER);
+        self.variables.retain(|name, _| PASSED.contains(&name.as_str()) && name != CLUSTER);
         let all = env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        let is_default = |name: &str| name.starts_with("SBATCH_") && !lists(IGNORED_DEFAULTS, name);
-        self.variables.extend(all.filter(|(name, _)| lists(PASSED, name) || is_default(name)));
+        let is_default = |name: &str| name.starts_with("SBATCH_") && !IGNORED_DEFAULTS.contains(&name);
+        self.variables.extend(all.filter(|(name, _)| PASSED.contains(&name.as_str()) || is_default(name)));
         let default_cluster = self.variables.remove("SBATCH_CLUSTERS");
         if let Some(cluster) = options.cluster().map(str::to_owned).or(default_cluster) {
             self.variables.insert(CLUSTER.to_owned(), cluster);
@@ -150,7 +150,7 @@ pub fn confirm(home: &Home, machine: &Machine, cli: Cli) -> Outcome<()> {
         demand::withdraw(home, machine);
         return Ok(());
     }
-    crate::supervisor::wait_until_running(home, true);
+    crate::launch::wait_until_running(home, true);
     while home.is_running("worker") {
         thread::sleep(POLL / 4);
     }
@@ -159,14 +159,14 @@ pub fn confirm(home: &Home, machine: &Machine, cli: Cli) -> Outcome<()> {
     let question = demand::Question { prospect, news: agent::WAITS.to_owned(), workers: Vec::new() };
     agent::publish(home, None)?;
     match demand::Masters::default().ask(home, machine, &question)? {
-        Err(demand::Silence::TooOld) => Err(format!("this machine is up, but {}", demand::TOO_OLD))?,
+        Err(silence @ demand::Silence::TooOld) => Err(format!("this machine is up, but {silence}"))?,
         _ => Ok(()),
     }
 }
 
 /// Cancels all our allocations, and gives them time to hand back their jobs. None is requested until the result is
 /// dropped.
-pub fn release(home: &Home) -> Outcome<Option<File>> {
+pub(crate) fn release(home: &Home) -> Outcome<Option<File>> {
     let machine: Machine = home.load()?;
     let Some(site) = &machine.slurm else { return Ok(None) };
     let turn = home.wait_for(TURN)?;

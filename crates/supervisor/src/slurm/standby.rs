@@ -3,45 +3,27 @@
 
 use std::process::Child;
 use std::thread;
-use std::time::{Duration, Instant};
 
 use mutirao_lab::Outcome;
 use mutirao_lab::home::{Home, POLL};
 
-use crate::Cli;
 use crate::machine::Machine;
-use crate::supervisor::{self, SUPERVISOR};
+use crate::planner::Process::Standby;
+use crate::watchdog::Watchdog;
+use crate::{Cli, SUPERVISOR, launch};
 
-pub const NAME: &str = "standby";
-const WANTED: &str = "standby.wanted";
-
-/// How long there may be no supervisor. Whoever kills all processes at once is done by then.
-const UNSUPERVISED: Duration = Duration::from_secs(4);
-
-/// Starts or ends the process, as the machine needs it. `child`: the one that this supervisor has started.
-pub fn tend(home: &Home, machine: &Machine, cli: Cli, child: &mut Option<Child>) -> Outcome<()> {
-    child.take_if(|child| matches!(child.try_wait(), Ok(Some(_))));
-    if machine.slurm.is_none() {
-        return Ok(());
-    }
-    if !machine.nodes().is_empty() {
-        home.remove(WANTED);
-    } else if child.is_none() && !home.is_running(NAME) {
-        home.write(WANTED, "\n")?;
-        *child = Some(supervisor::program(home, machine, cli, true)?.args(["up", "--stand-by"]).arg(&home.0).spawn()?);
-    }
-    Ok(())
+pub(crate) fn start(home: &Home, machine: &Machine, cli: Cli) -> Outcome<Child> {
+    home.write(&Standby.wanted_file(), "\n")?;
+    Ok(launch::program(home, machine, cli, true)?.args(["up", "--stand-by"]).arg(&home.0).spawn()?)
 }
 
+/// The body of the process. Fails if another one is running, or if a supervisor cannot be started.
 pub fn run(home: &Home, cli: Cli) -> Outcome<()> {
-    let _claim = home.claim(NAME)?;
-    let mut supervised_at = Instant::now();
-    while home.path(WANTED).exists() {
-        if home.is_running(SUPERVISOR) {
-            supervised_at = Instant::now();
-        } else if supervised_at.elapsed() > UNSUPERVISED {
-            supervised_at = Instant::now();
-            supervisor::detach(home, &home.load()?, cli)?;
+    let _claim = home.claim(Standby.name())?;
+    let mut watchdog = Watchdog::new(Standby);
+    while home.path(&Standby.wanted_file()).exists() {
+        if watchdog.handle(home.is_running(SUPERVISOR), mutirao_os::now()) {
+            launch::detach(home, &home.load()?, cli)?;
         }
         thread::sleep(POLL * 2);
     }

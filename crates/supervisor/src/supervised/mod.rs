@@ -1,10 +1,11 @@
-//! What a master or worker does in addition when a [supervisor](crate::supervisor) has started it.
+//! What a master or worker does in addition when a [supervisor](crate::run) has started it.
 //!
 //! A thread follows the files of the lab. It stops the node when that is no longer wanted, and starts a new supervisor
 //! if there is none. A master also answers `POST /lab`, and calls the labs that have invited its own.
 
 mod attendance;
 mod reload;
+mod restart;
 mod routes;
 
 use std::cell::Cell;
@@ -27,16 +28,16 @@ use mutirao_wire::Address;
 
 use self::reload::{Progress, Reloader};
 use self::routes::Routes;
-use crate::Cli;
+use crate::log_file::ErrorFilter;
 use crate::machine::Machine;
-use crate::supervisor::{self, SUPERVISOR};
+use crate::planner::Process;
+use crate::readiness::startup_poll;
 use crate::waiting::{self, HURRY, PATIENT};
+use crate::watchdog::Watchdog;
+use crate::{Cli, SUPERVISOR, launch};
 
 /// Has the revision of the node, a space, and the directory of the lab. Jobs do not inherit it.
-pub const VARIABLE: &str = "MUTIRAO_SUPERVISED";
-
-/// How long there may be no supervisor. Whoever kills all processes at once is done by then.
-const UNSUPERVISED: Duration = Duration::from_secs(2);
+pub(crate) const VARIABLE: &str = "MUTIRAO_SUPERVISED";
 
 /// How often the roster and the cards are read although they seem unchanged.
 const REREAD_EVERY: Duration = Duration::from_secs(30);
@@ -57,14 +58,11 @@ pub struct Supervised {
     routes: Routes,
     /// The tokens for the addresses in `called`.
     tokens: SortedMap<Address, TokenFile>,
+    /// Whether it has been ready since its start.
+    was_ready: bool,
+    watchdog: Watchdog,
     directory: Watch,
     cards: Watch,
-}
-
-/// Whether a node runs with the current options of its machine. A worker must also have found a master.
-pub fn is_ready(home: &Home, machine: &Machine, node: Role) -> Outcome<bool> {
-    let name = node.as_str();
-    Ok(home.is_running(name) && home.read(&format!("{name}.ready"))? == machine.revision(home, node)?)
 }
 
 impl Supervised {
@@ -89,6 +87,8 @@ impl Supervised {
                 called: SortedMap::new(),
                 routes: Routes::default(),
                 tokens: SortedMap::new(),
+                was_ready: false,
+                watchdog: Watchdog::new(Process::of(node)),
                 directory: Watch::of_home(),
                 cards: Watch::new(Duration::ZERO, REREAD_EVERY),
             },
@@ -121,14 +121,14 @@ impl Supervised {
     }
 
     fn follow(mut self, controls: &Controls) {
-        let mut alone_since = None;
-        let mut last = None;
+        let began = mutirao_os::now();
+        let mut errors = ErrorFilter::default();
         // If the options have changed since the start of this process, it does not know its own, and simply restarts.
         let is_own =
             |machine: &Machine| machine.revision(&self.home, Role::Worker).is_ok_and(|own| own == self.revision);
         let mut reloader = self.home.load().ok().filter(is_own).map(|machine| Reloader::new(machine, self.cli));
         loop {
-            let is_waiting = alone_since.is_some() || reloader.as_ref().is_some_and(Reloader::is_waiting);
+            let is_waiting = self.watchdog.deadline().is_some() || reloader.as_ref().is_some_and(Reloader::is_waiting);
             if !self.directory.is_due([&self.home.0], Instant::now()) && !is_waiting {
                 thread::sleep(CALM_POLL);
                 continue;
@@ -140,11 +140,10 @@ impl Supervised {
             if matches!(stays, Ok(false)) {
                 break;
             }
-            let fault = stays.and(self.look(controls, &mut alone_since)).err().map(|error| error.to_string());
-            if let Some(fault) = fault.as_ref().filter(|_| fault != last) {
-                log::warn!("lab: {fault}; trying again");
+            errors.begin_round();
+            if let Some(line) = stays.and(self.look(controls)).err().and_then(|error| errors.report(&error)) {
+                log::warn!("lab: {line}");
             }
-            last = fault;
             if self.has_lost_its_way(controls).unwrap_or(false) {
                 break;
             }
@@ -153,7 +152,7 @@ impl Supervised {
                 controls.hurry();
                 break;
             }
-            thread::sleep(POLL);
+            thread::sleep(if self.was_ready { POLL } else { startup_poll(mutirao_os::now().since(began)) });
         }
         controls.stop();
         while !self.home.path(HURRY).exists() {
@@ -164,7 +163,7 @@ impl Supervised {
 
     /// Returns whether the node goes on. Only a worker has a `reloader`.
     fn follow_revision(&mut self, reloader: Option<&mut Reloader>, controls: &Controls) -> Outcome<bool> {
-        let wanted = self.home.read(&format!("{}.wanted", self.node.as_str()))?;
+        let wanted = self.home.read(&Process::of(self.node).wanted_file())?;
         if wanted == self.revision && !reloader.as_ref().is_some_and(|reloader| reloader.is_waiting()) {
             return Ok(true);
         }
@@ -207,15 +206,10 @@ impl Supervised {
             && self.owner.as_ref().is_some_and(|id| !card.masters.contains_key(id)))
     }
 
-    fn look(&mut self, controls: &Controls, alone_since: &mut Option<Instant>) -> Outcome<()> {
-        if self.home.is_running(SUPERVISOR) {
-            *alone_since = None;
-        } else if alone_since.get_or_insert_with(Instant::now).elapsed()
-            > UNSUPERVISED * if self.node == Role::Master { 1 } else { 2 }
-        {
-            *alone_since = None;
+    fn look(&mut self, controls: &Controls) -> Outcome<()> {
+        if self.watchdog.handle(self.home.is_running(SUPERVISOR), mutirao_os::now()) {
             log::warn!("lab: the supervisor has ended, and is started again");
-            supervisor::detach(&self.home, &self.home.load()?, self.cli)?;
+            launch::detach(&self.home, &self.home.load()?, self.cli)?;
         }
         let ready = format!("{}.ready", self.node.as_str());
         let is_starting = self.home.read(&ready)? != self.revision;
@@ -227,6 +221,7 @@ impl Supervised {
                 attendance::introduce_worker(&self.home, controls)?;
             }
             self.home.write(&ready, &self.revision)?;
+            self.was_ready = true;
         }
         self.follow_cards(controls).inspect_err(|_| self.cards.look_again())
     }

@@ -1,45 +1,23 @@
 //! How a worker follows `node up` without stopping a job.
 //!
-//! Terms and limits apply in the running process. All else needs a restart, which waits until the worker holds no job.
-//! Until the jobs that ran at the time have ended, it takes others too, so that one long job leaves no machine idle. It
-//! takes none if the restart changes what they would get.
+//! Terms and limits apply in the running process. All else needs a [`Restart`].
 
 use mutirao_builders::setup::add_abilities;
 use mutirao_lab::Outcome;
 use mutirao_lab::home::Home;
 use mutirao_lab::roster::Role;
 use mutirao_runtime::inside::{Controls, Reload};
-use mutirao_sorted::SortedSet;
-use mutirao_wire::Attempt;
 
+use super::restart::{ENDS, Restart, changes, differ_in, reloaded};
 use crate::machine::Machine;
-use crate::{Cli, WorkerOptions, lists, waiting};
-
-/// The options that apply at once. Those of the second list apply to the commands that start afterwards.
-const TERMS_AND_LIMITS: &str =
-    "lend-hours lend-when lend-slots desktop owner slots has grace max-cache-bytes max-stop-within";
-const CONFINEMENT: &str = "confine share guest-network guest-limit lend-unconfined trust-circle";
-
-/// These apply at once too.
-const ENDS: &str = "end-when-idle end-after";
-
-/// No job starts while one of these waits.
-const CONCERN_JOBS: &str = "allow-exec services seal-key-file";
+use crate::{Cli, WorkerOptions, waiting};
 
 pub(super) struct Reloader {
     /// What this process runs with.
     in_use: Machine,
     cli: Cli,
-    restart: Option<Restart>,
-}
-
-/// A restart that waits for jobs.
-struct Restart {
-    revision: String,
-    /// What needs it, in words for the owner.
-    changes: Vec<String>,
-    /// The worker takes new jobs while it holds one of these.
-    open_during: Vec<Attempt>,
+    /// The revision that waits for a restart.
+    restart: Option<(String, Restart)>,
 }
 
 /// How far a worker has come with a new revision.
@@ -61,42 +39,33 @@ impl Reloader {
 
     /// Takes the next step towards the `wanted` revision.
     pub(super) fn follow(&mut self, home: &Home, wanted: &str, controls: &Controls) -> Outcome<Progress> {
-        if self.restart.as_ref().is_none_or(|restart| restart.revision != wanted) {
+        if self.restart.as_ref().is_none_or(|(revision, _)| revision != wanted) {
             let machine: Machine = home.load()?;
-            let applied = self.apply(home, &machine, controls);
-            let applied = applied.inspect_err(|error| log::warn!("lab: the new options need a restart: {error}"));
-            let closes = applied.is_err() || concerns_jobs(&self.in_use, &machine);
-            let open_during = if closes { Vec::new() } else { controls.held_attempts() };
-            let changes = changes(&self.in_use, &machine);
-            self.restart = (!changes.is_empty()).then(|| Restart { revision: wanted.to_owned(), changes, open_during });
+            let held = match self.apply(home, &machine, controls) {
+                Ok(()) => controls.held_attempts(),
+                Err(error) => {
+                    log::warn!("lab: the new options need a restart: {error}");
+                    // No further job may start under the previous terms.
+                    Vec::new()
+                }
+            };
+            self.restart = Restart::new(&self.in_use, &machine, held).map(|restart| (wanted.to_owned(), restart));
         }
-        let Some(Restart { changes, open_during, .. }) = &mut self.restart else {
+        let Some((_, restart)) = &mut self.restart else {
             controls.set_closed(false);
             return Ok(Progress::Applied);
         };
-        let held = controls.held_attempts();
-        open_during.retain(|attempt| held.contains(attempt));
-        controls.set_closed(open_during.is_empty());
-        let (awaited, meanwhile) = if open_during.is_empty() {
-            // A job may have come just before the worker was closed.
-            (controls.held_attempts(), "Until then the worker takes no new jobs")
-        } else {
-            (open_during.clone(), "Until then the worker takes new jobs, and it finishes those too")
-        };
-        if awaited.is_empty() {
-            return Ok(Progress::MayRestart);
+        controls.set_closed(!restart.accepts_jobs(&controls.held_attempts()));
+        // A job may have come just before the worker was closed, so the attempts are read again.
+        match restart.waits_for(&controls.held_attempts()) {
+            Some(text) => waiting::tell(home, Role::Worker, wanted, &text).map(|()| Progress::Waits),
+            None => Ok(Progress::MayRestart),
         }
-        let jobs = waiting::listed(awaited.iter().map(|attempt| attempt.job_id.to_string()).collect());
-        let text = format!("The restart of the worker for {} waits for {jobs}. {meanwhile}.", changes.join(", "));
-        waiting::tell(home, Role::Worker, wanted, &text).map(|()| Progress::Waits)
     }
 
     /// Applies the terms and limits of `machine`.
     fn apply(&mut self, home: &Home, machine: &Machine, controls: &Controls) -> Outcome<()> {
-        let applies = |name: &str| lists(TERMS_AND_LIMITS, name) || lists(CONFINEMENT, name) || lists(ENDS, name);
-        let mut next = self.in_use.clone();
-        next.worker.retain(|name, _| !applies(name));
-        next.worker.extend(machine.worker.clone().into_iter().filter(|(name, _)| applies(name)));
+        let next = reloaded(&self.in_use, machine);
         if next == self.in_use {
             return Ok(());
         }
@@ -112,31 +81,11 @@ impl Reloader {
             shell: setup.services.services.into_iter().find(|service| service.is_shell()),
             begins_to_confine: next.confines() && !self.in_use.confines(),
         })?;
-        if ENDS.split(' ').any(|name| next.worker.get(name) != self.in_use.worker.get(name)) {
+        if differ_in(ENDS, &self.in_use, &next) {
             (self.cli.apply_ends)(ends.unwrap_or_default(), crate::lifetime::used(home), controls);
         }
         log::info!("lab: now in use: {}", changes(&self.in_use, &next).join(", "));
         self.in_use = next;
         Ok(())
     }
-}
-
-fn concerns_jobs(old: &Machine, new: &Machine) -> bool {
-    old.environment != new.environment
-        || CONCERN_JOBS.split(' ').any(|name| old.worker.get(name) != new.worker.get(name))
-}
-
-/// What differs for the worker.
-fn changes(old: &Machine, new: &Machine) -> Vec<String> {
-    let names = SortedSet::from_iter(old.worker.keys().chain(new.worker.keys()));
-    let options = names.into_iter().filter(|name| old.worker.get(*name) != new.worker.get(*name));
-    let others = [
-        ("the new program", !old.has_program_of(new)),
-        ("the new variables", old.environment != new.environment),
-        ("its master's new address", old.role != new.role || old.local_address() != new.local_address()),
-        ("--name", old.shown_name() != new.shown_name()),
-        ("--data-dir", old.own.get("data-dir") != new.own.get("data-dir")),
-    ];
-    let others = others.into_iter().filter(|(_, differs)| *differs).map(|(what, _)| what.to_owned());
-    others.chain(options.map(|name| format!("--{name}"))).collect()
 }
