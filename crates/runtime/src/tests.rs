@@ -11,7 +11,7 @@ mod work;
 
 use mutirao_wire::{Address, EventKind, ServerId, Session, Status};
 
-use super::limits::{IDLE_DEADLINE, LINGER, STOP_DEADLINE, WRITE_DEADLINE};
+use super::limits::{IDLE_DEADLINE, LINGER, OUTPUT_LIMIT, STOP_DEADLINE, WRITE_DEADLINE};
 use super::*;
 use crate::event_loop::reactor::Reactor;
 use crate::sockets::connection::{Connection, Phase};
@@ -384,11 +384,23 @@ fn output_that_nobody_takes_ends_the_connection_in_time_and_progress_counts() {
 }
 
 #[test]
+fn a_second_request_to_stop_does_not_wait_for_a_client_that_does_not_read() {
+    let (mut reactor, slot, _stream) = at_rest();
+    reactor.stuff(slot);
+    reactor.begin_to_stop();
+    reactor.perform(mutirao_state_machine::Output::Stopped);
+    assert!(reactor.shutdown.is_flushing() && !reactor.sockets.have_written_all());
+    reactor.stopper().stop();
+    assert_eq!(reactor.run(&mut Notes(channel().0)).unwrap(), Stop::Forced);
+}
+
+#[test]
 fn a_stream_that_is_taken_too_slowly_is_cut_and_not_buffered_for_ever() {
     let (mut reactor, slot, _stream) = at_rest();
     reactor.stuff(slot);
     let connection = reactor.sockets.connections.get(slot).unwrap();
-    connection.out.buffer(&mut reactor.sockets.pool).extend_from_slice(&vec![b' '; 1024 * 1024]);
+    // The buffers of a full socket may still grow, and take some megabytes more.
+    connection.out.buffer(&mut reactor.sockets.pool).extend_from_slice(&vec![b' '; 16 * OUTPUT_LIMIT]);
     reactor.settle(slot);
     assert!(reactor.sockets.connections.get(slot).is_some(), "what was asked for is not cut");
     reactor.sockets.connections.get(slot).unwrap().streams = true;

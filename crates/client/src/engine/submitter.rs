@@ -401,11 +401,16 @@ mod tests {
     }
 
     /// Returns the outcome, the numbers of the pipeline, and the verdicts of the jobs that were not accepted.
-    fn drive(total: usize, address: &Address, give_up: Duration) -> (Result<(), AskError>, Pipeline, Vec<Verdict>) {
+    fn drive(
+        total: usize,
+        address: &Address,
+        patience: Duration,
+        give_up: Duration,
+    ) -> (Result<(), AskError>, Pipeline, Vec<Verdict>) {
         let encode =
             |number: usize| Job::new("run", number.to_string(), Draft::new(job(None), JobOptions::default()), ());
         let mut jobs = (0..total).map(encode);
-        let exchange = Exchange::new(0, &Connection::new(address.clone(), Duration::from_millis(500)), |_| {});
+        let exchange = Exchange::new(0, &Connection::new(address.clone(), patience), |_| {});
         let mut submitter = Submitter::new(exchange, Record::unkept(), give_up);
         let mut verdicts = Vec::new();
         let mut outcome = Ok(());
@@ -439,7 +444,7 @@ mod tests {
         let acts = some(Act::Take, 1500).chain(some(Act::Full, 900)).chain(some(Act::TakeAndClose, 2));
         let acts = acts.chain([Act::Take, Act::Silence, Act::Busy, Act::Full, Act::Take]).collect();
         let (address, has) = node(acts);
-        let (outcome, jobs, _) = drive(5000, &address, LONG);
+        let (outcome, jobs, _) = drive(5000, &address, Duration::from_millis(500), LONG);
         outcome.unwrap();
         assert_eq!((jobs.accepted, jobs.known, jobs.refused), (5000, 0, 0));
         assert_eq!(has.lock().unwrap().len(), 5000);
@@ -448,7 +453,7 @@ mod tests {
     #[test]
     fn a_node_that_was_never_there_ends_it_at_once() {
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
-        let (outcome, jobs, _) = drive(10, &Address::of(free), LONG);
+        let (outcome, jobs, _) = drive(10, &Address::of(free), LONG, LONG);
         assert!(outcome.unwrap_err().is_unreachable());
         assert_eq!(jobs.accepted, 0);
     }
@@ -456,7 +461,7 @@ mod tests {
     #[test]
     fn without_progress_the_rest_is_given_up_with_the_reason() {
         let (address, _) = node(vec![Act::Take, Act::Take, Act::Busy]);
-        let (outcome, jobs, verdicts) = drive(2000, &address, Duration::ZERO);
+        let (outcome, jobs, verdicts) = drive(2000, &address, LONG, Duration::ZERO);
         outcome.unwrap();
         assert_eq!((jobs.accepted + verdicts.len(), jobs.refused), (2000, verdicts.len()));
         assert!(matches!(&verdicts[0], Verdict::Unsure(why) if why.starts_with("may have been accepted: ")));
@@ -466,7 +471,7 @@ mod tests {
     #[test]
     fn a_full_queue_is_never_given_up() {
         let (address, has) = node(vec![Act::Full, Act::Full, Act::Full, Act::Take]);
-        let (outcome, _, verdicts) = drive(1, &address, Duration::ZERO);
+        let (outcome, _, verdicts) = drive(1, &address, LONG, Duration::ZERO);
         outcome.unwrap();
         assert_eq!((verdicts, has.lock().unwrap().len()), (vec![], 1));
     }
@@ -474,7 +479,7 @@ mod tests {
     #[test]
     fn what_is_refused_for_good_is_not_tried_again() {
         let (address, has) = node(vec![Act::Refuse]);
-        let (outcome, jobs, _) = drive(10, &address, LONG);
+        let (outcome, jobs, _) = drive(10, &address, LONG, LONG);
         outcome.unwrap();
         assert_eq!((jobs.refused, has.lock().unwrap().len()), (10, 0));
     }
