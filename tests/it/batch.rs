@@ -19,7 +19,7 @@ pub(super) struct Desk {
 
 impl Desk {
     pub(super) fn new(options: &[&str]) -> Desk {
-        let master = Master::start(&[&["--timeout", "60", "--retry-pause", "0.01"], options].concat());
+        let master = Master::start(&[&["--retry-pause", "0.01"], options].concat());
         Desk { master, directory: tempfile::tempdir().unwrap() }
     }
 

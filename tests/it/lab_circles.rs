@@ -49,9 +49,11 @@ fn a_member_refuses_another_and_leaves_while_the_founder_is_off() {
 #[test]
 fn the_second_master_of_a_founder_borrows_in_the_circle_and_ends_it() {
     let hub = lab("hub");
-    let desk = invited(&hub, INVITE, &format!("{LOCAL} --name desk --has far"));
+    // The desk confines the job if its kernel has Landlock, and runs it in any case.
+    let desk =
+        invited(&hub, INVITE, &format!("{LOCAL} --name desk --has far --lend-unconfined --trust-circle physics"));
     let second = invited(&hub, "--master", &format!("{LOCAL} --name second"));
-    assert_eq!(second.ok("touch sent; node each --input sent --needs far 'echo {}' ::: lent"), "lent");
+    assert_eq!(second.ok_as_guest("touch sent; node each --input sent --needs far 'echo {}' ::: lent"), "lent");
     second.ok("node admin revoke @physics");
     forgets(&desk, "physics");
     forgets(&hub, "desk@physics");

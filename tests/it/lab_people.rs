@@ -17,7 +17,7 @@ fn the_terms_of_a_desktop_cover_everybody_but_its_owner() {
     let bob = invited(&alpha, "--client bob", "");
     let desk = invited(&alpha, "", "--name desk --has desk --slots 3 --grace 1 --desktop");
     let nice = "node submit --wait --needs desk -- nice";
-    assert_eq!([bob.ok(nice), desk.ok(nice)], ["19".to_owned(), desk.ok("nice")]);
+    assert_eq!([bob.ok_as_guest(nice), desk.ok(nice)], ["19".to_owned(), desk.ok("nice")]);
 
     let long =
         "node submit --needs desk --attempts 1 -- sh -c 'echo $ATTEMPT >>~/$JOB_ID; sleep 999' | cut -d ' ' -f 1";

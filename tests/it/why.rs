@@ -50,10 +50,8 @@ impl ByHand {
     }
 }
 
-/// A master that gives nobody up unless the options say so, because workers typed by hand answer no heartbeats.
 fn master(options: &[&str]) -> Master {
-    let timeout = if options.contains(&"--timeout") { &[][..] } else { &["--timeout", "120"] };
-    Master::start(&[&["--durability", "memory", "--interval", "0.2"], timeout, options].concat())
+    Master::start(&[&["--durability", "memory", "--interval", "0.2"], options].concat())
 }
 
 fn why(master: &Master, about: &str, what: &str) -> String {

@@ -41,7 +41,7 @@ impl<'a> Lab<'a> {
             "touch sent; node each --input sent --needs {} 'cat {{}} >/dev/null 2>&1 || uname -n' ::: /etc/login.defs",
             other.name
         );
-        assert_eq!(self.ok(&job), other.name);
+        assert_eq!(self.machine.within(|| self.account.ok_as_guest(&job)), other.name);
     }
 
     fn loses(&self, other: &Lab) {

@@ -8,8 +8,8 @@ use tempfile::TempDir;
 use crate::history::clients::Doors;
 use crate::history::seed::{Draw, seed};
 use crate::history::{run, size};
-use crate::support::group::QUICK;
 use crate::support::netns::{Machine, PORT, Switch, machines};
+use crate::support::timeouts::QUICK;
 use crate::support::wait::sleep;
 use crate::support::{Client, NodeProcess, wait_until};
 

@@ -37,6 +37,6 @@ fn five_lines_make_a_lab_with_a_desktop_behind_nat() {
     for (machine, account) in [(&open[0], &first), (&open[1], &second), (&hidden[0], &desk)] {
         machine.within(|| account.ok("node up --slots 2"));
     }
-    assert_eq!(open[1].within(|| second.ok(SWEEP)), "desk 1\nlab-1 0\nlab-2 0");
-    assert_eq!(hidden[0].within(|| desk.ok(SWEEP)), "desk 0\nlab-1 1\nlab-2 1");
+    assert_eq!(open[1].within(|| second.ok_as_guest(SWEEP)), "desk 1\nlab-1 0\nlab-2 0");
+    assert_eq!(hidden[0].within(|| desk.ok_as_guest(SWEEP)), "desk 0\nlab-1 1\nlab-2 1");
 }

@@ -15,6 +15,7 @@ use serde_json::Value;
 use crate::support::netns::{Machine, Switch, machines};
 use crate::support::process::{Process, command};
 use crate::support::site::Site;
+use crate::support::timeouts::LONG;
 use crate::support::wait::wait_within;
 
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -63,7 +64,8 @@ impl Labs {
 
     fn as_member<'c>(&self, command: &'c mut Command) -> &'c mut Command {
         command.env("NODE_SECRET_FILE", self.site.path("secret")).env("XDG_STATE_HOME", self.site.path("state"));
-        command.env("NODE_LOG_LEVEL", "warn")
+        // The jobs keep all cores busy, and no test here waits for a timeout.
+        command.env("NODE_LOG_LEVEL", "warn").env("NODE_TIMEOUT", LONG)
     }
 
     /// Runs lines for the shell on the laptop, which talks to the first lab. Returns what they print.

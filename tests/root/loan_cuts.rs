@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::lending::{Lab, Step};
+use crate::support::lending::{Expiry, Lab, Step};
 use crate::support::netns::{Machine, Switch, machines};
 use crate::support::wait::watch;
 
@@ -24,7 +24,7 @@ impl Field {
         let (switch, all) = machines(3);
         let [borrower, owner, worker] = <[Machine; 3]>::try_from(all).ok().expect("three").map(Arc::new);
         let places = [&borrower, &owner, &worker].map(|machine| Some(Arc::clone(machine)));
-        let mut lab = Lab::start_at(places, options);
+        let mut lab = Lab::start_at(places, Expiry::Everything, options);
         lab.reach(Step::Renewing);
         Field { lab, borrower, owner, worker, _switch: switch }
     }

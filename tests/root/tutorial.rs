@@ -67,7 +67,8 @@ fn the_tutorial_runs_as_printed() {
         }
         let not = if command.ends_with("# fails") { "!" } else { "" };
         let mut run = || {
-            let said = networks[*machine].within(|| accounts[*machine].ok(&format!("{not} {{ {line}\n}} 2>&1")));
+            let said =
+                networks[*machine].within(|| accounts[*machine].ok_as_guest(&format!("{not} {{ {line}\n}} 2>&1")));
             let said: Vec<String> = said.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect();
             if let Some(line) = said.iter().map(|line| line.trim()).find(|line| matches("... join ...:9101/...", line))
             {

@@ -9,7 +9,8 @@ use crate::history::clients::Doors;
 use crate::history::seed::{Draw, seed};
 use crate::history::{run, size};
 use crate::support::Client;
-use crate::support::group::{Masters, QUICK};
+use crate::support::group::Masters;
+use crate::support::timeouts::QUICK;
 use crate::support::wait::sleep;
 
 /// The ports of the nodes on 127.0.0.1.

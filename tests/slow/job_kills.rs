@@ -7,8 +7,8 @@ use serde_json::json;
 
 use crate::support::Client;
 use crate::support::farm::{Master, worker_command};
-use crate::support::group::QUICK;
 use crate::support::process::Process;
+use crate::support::timeouts::QUICK;
 use crate::support::wait::{sleep, wait_until};
 
 /// Jobs are submitted while master and workers are killed at random moments; every accepted one is done in the end.

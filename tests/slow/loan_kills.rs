@@ -6,13 +6,20 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::support::lending::{Lab, Party, Step};
+use crate::support::lending::{Expiry, Lab, Party, Step};
 use crate::support::wait::wait_until;
 
 /// One cell: the loan is held at a step, a party is killed, the others deal with it, it is started anew, and all ends
 /// well.
 fn cell(step: Step, victim: Party, first: First) {
-    let mut lab = Lab::start();
+    let expiry = match (step, victim, &first) {
+        (Step::Renewing, Party::Worker, _) => Expiry::Everything,
+        (Step::Renewing, ..) => Expiry::Lease,
+        (_, Party::Worker, _) => Expiry::Guest,
+        (_, _, First::Restart) => Expiry::Nothing,
+        _ => Expiry::Everything,
+    };
+    let mut lab = Lab::start(expiry);
     lab.reach(step);
     lab.party(victim).kill();
     for party in [Party::Borrower, Party::Owner, Party::Worker] {
@@ -83,7 +90,7 @@ cells! {
 
 #[test]
 fn a_borrower_that_is_suspended_beyond_the_lease_uses_nobody_after_it() {
-    let mut lab = Lab::start();
+    let mut lab = Lab::start(Expiry::Everything);
     lab.reach(Step::Working);
     lab.borrower.suspend();
     lab.wait_home();
@@ -104,7 +111,7 @@ fn a_borrower_that_is_suspended_beyond_the_lease_uses_nobody_after_it() {
 
 #[test]
 fn an_owner_that_is_suspended_beyond_the_lease_has_its_worker_back() {
-    let mut lab = Lab::start();
+    let mut lab = Lab::start(Expiry::Everything);
     lab.reach(Step::Working);
     lab.owner.suspend();
     // The lease runs out unrenewed: the job that was under way is done by somebody else, or later.
@@ -117,8 +124,7 @@ fn an_owner_that_is_suspended_beyond_the_lease_has_its_worker_back() {
 
 #[test]
 fn an_owner_that_was_killed_knows_from_the_ledger_whom_it_had_lent() {
-    let options = ["--lease", "20", "--grace", "10"];
-    let mut lab = Lab::start_at([const { None }; 3], &options);
+    let mut lab = Lab::start_at([const { None }; 3], Expiry::Nothing, &["--lease", "20", "--grace", "10"]);
     lab.reach(Step::Working);
     lab.owner.kill();
     lab.owner.start();
@@ -138,7 +144,7 @@ fn an_owner_that_was_killed_knows_from_the_ledger_whom_it_had_lent() {
 
 #[test]
 fn a_borrower_that_was_killed_knows_from_the_ledger_what_was_agreed_on() {
-    let mut lab = Lab::start_at([const { None }; 3], &["--lease", "20"]);
+    let mut lab = Lab::start_at([const { None }; 3], Expiry::Nothing, &["--lease", "20"]);
     lab.reach(Step::Working);
     lab.borrower.kill();
     lab.borrower.start();

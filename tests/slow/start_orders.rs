@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::group::{Masters, QUICK};
+use crate::support::group::Masters;
+use crate::support::timeouts::QUICK;
 
 /// A leader must be there within this after a start, in every order.
 const LEADER_WITHIN: Duration = Duration::from_secs(5);

@@ -11,8 +11,9 @@ use serde_json::{Value, json};
 
 use crate::executor::{Bench, lives, manifest, program};
 use crate::support::farm::{Master, worker, worker_command};
-use crate::support::group::{Masters, QUICK};
+use crate::support::group::Masters;
 use crate::support::process::{Process, command, succeeds};
+use crate::support::timeouts::{PATIENT, QUICK};
 use crate::support::{DEADLINE, FakePeer, NodeProcess, wait_for, wait_until};
 
 /// Runs `action`, and fails if it takes this many seconds or more.
@@ -97,6 +98,19 @@ fn without_a_majority_a_command_is_stopped_before_its_lease_ends() {
         masters.kill(1);
         wait_until("the command to be stopped", || !lives(&process));
     });
+}
+
+#[test]
+fn a_holder_renews_its_lease_in_time_while_the_leader_keeps_changing() {
+    let masters = Masters::started(3, &PATIENT);
+    let words = ["lock", "run", "job", "--to", &masters.address(0), "--ttl", "6s", "--"];
+    let holder = Process::spawn(command(words).args(["sh", "-c", "echo $$; exec sleep 600"]));
+    let process = wait_for("the command to run", || holder.stdout.lines().pop());
+    let begun = Instant::now();
+    for nth in (0..3).cycle().take_while(|_| begun.elapsed() < Duration::from_secs(6)) {
+        masters.hand_over_to(nth);
+    }
+    assert!(lives(&process) && holder.stdout.lines().len() == 1, "{}", holder.stderr.text());
 }
 
 #[test]

@@ -7,9 +7,13 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use super::process::{PROGRAM, Process, heedful};
 use super::wait::{GUEST_DEADLINE, wait_ok, wait_within};
+
+/// How long lines of the shell may take. They often hold several commands, each of which starts or stops nodes.
+const LINES_DEADLINE: Duration = Duration::from_secs(90);
 
 const STAND_INS: [(&str, &str); 3] = [
     ("systemctl", r#"[ "$*" = "is-enabled cron" ] && echo enabled"#),
@@ -63,8 +67,12 @@ impl Account {
 
     /// Runs lines of the shell. Returns their output, or all that they have said if one fails.
     fn run(&self, lines: &str) -> Result<String, String> {
+        self.run_within(LINES_DEADLINE, lines)
+    }
+
+    fn run_within(&self, deadline: Duration, lines: &str) -> Result<String, String> {
         let mut shell = Process::spawn(&mut self.shell(&format!("exec >.out 2>.err\n{lines}")));
-        let status = wait_within(GUEST_DEADLINE, lines, || shell.ended());
+        let status = wait_within(deadline, lines, || shell.ended());
         let [out, err] = [".out", ".err"].map(|name| fs::read_to_string(self.path(name)).unwrap());
         if status.success() { Ok(out.trim().to_owned()) } else { Err(out + &err) }
     }
@@ -72,6 +80,12 @@ impl Account {
     #[track_caller]
     pub(crate) fn ok(&self, lines: &str) -> String {
         self.run(lines).unwrap_or_else(|said| panic!("{lines}: {said}"))
+    }
+
+    /// Like [`Account::ok`], for lines that wait for a guest.
+    #[track_caller]
+    pub(crate) fn ok_as_guest(&self, lines: &str) -> String {
+        self.run_within(GUEST_DEADLINE, lines).unwrap_or_else(|said| panic!("{lines}: {said}"))
     }
 
     #[track_caller]

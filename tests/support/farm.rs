@@ -12,6 +12,7 @@ use tempfile::TempDir;
 use super::files::{copy_of_live_state, entries};
 use super::ports::free_port;
 use super::process::{NodeProcess, Process, command};
+use super::timeouts::with_long_timeout;
 use super::wait::{DEADLINE, GUEST_DEADLINE, wait_for, wait_until, wait_within};
 
 /// A master with a state directory of its own.
@@ -38,7 +39,7 @@ impl Master {
             all.extend(["--name", "alpha"]);
         }
         all.extend(options.iter().map(String::as_str));
-        NodeProcess::start_on(port, &all)
+        NodeProcess::start_on(port, &with_long_timeout(&all))
     }
 
     /// Where its state is.
@@ -133,7 +134,7 @@ pub(crate) fn worker_command(master: &str, name: &str, options: &[&str]) -> Comm
 
 /// A worker of this master, once the master has it and knows its services.
 pub(crate) fn worker(master: &Master, name: &str, options: &[&str]) -> Process {
-    let process = Process::spawn(&mut worker_command(&master.address(), name, options));
+    let process = Process::spawn(&mut worker_command(&master.address(), name, &with_long_timeout(options)));
     // The first ALIVE must be short, so `system` with its many methods may only follow in the second.
     let is_ready = |worker: Value| worker["STATUS"] == "IDLE" && worker["SERVICES"].to_string().contains("\"system\"");
     wait_until(&format!("worker {name} to join"), || master.worker(name).is_some_and(is_ready));

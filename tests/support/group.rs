@@ -10,17 +10,9 @@ use tempfile::TempDir;
 use super::files::{copy_of_live_state, entries};
 use super::ports::free_port;
 use super::process::{NodeProcess, Process, command};
+use super::timeouts::with_long_timeout;
 use super::wait::poll;
 use super::{DEADLINE, wait_for, wait_until};
-
-/// For tests that wait for a timeout: peers come and go within a second. On a busy machine a living peer may go, too.
-pub(crate) const QUICK: [&str; 4] = ["--interval", "0.2", "--timeout", "1"];
-
-/// For tests that need no timeout: peers are seen soon, and none is given up while the test runs.
-pub(crate) const PATIENT: [&str; 4] = ["--interval", "0.2", "--timeout", "60"];
-
-/// For masters that start together and all stay: like [`PATIENT`], and a slow leader is not replaced.
-pub(crate) const STEADY: [&str; 6] = ["--interval", "0.2", "--timeout", "60", "--election", "10"];
 
 /// Masters that know each other by `--peer`, some of them running.
 pub(crate) struct Masters {
@@ -73,7 +65,8 @@ impl Masters {
         for other in (0..count).filter(|other| *other != nth) {
             command.args(["--peer", &self.address(other)]);
         }
-        command.arg("--data-dir").arg(data).args(&self.options);
+        let options: Vec<&str> = self.options.iter().map(String::as_str).collect();
+        command.arg("--data-dir").arg(data).args(with_long_timeout(&options));
         // The port may be in its last moments of a process that was killed.
         wait_for("the port to be free", || NodeProcess::listening(Process::spawn(&mut command), port))
     }
@@ -151,6 +144,14 @@ impl Masters {
     pub(crate) fn wait_leader(&self) -> usize {
         let running = self.running();
         wait_for("a leader", || self.leader().filter(|nth| running.contains(nth)))
+    }
+
+    /// Hands the leadership over to one, and waits until all that run say that it leads.
+    pub(crate) fn hand_over_to(&self, nth: usize) {
+        let mut lead = command(["lead", &format!("m{nth}"), "--to", &self.address(nth)]);
+        wait_until("the leadership to be handed over", || {
+            lead.output().expect("the program under test starts").status.success() && self.leader() == Some(nth)
+        });
     }
 
     /// Waits until so many vote, and all that run know it.

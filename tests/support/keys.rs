@@ -7,6 +7,7 @@ use ring::hmac;
 use serde_json::{Value, json};
 
 use super::NodeProcess;
+use super::timeouts::with_long_timeout;
 use super::web::request;
 
 /// A secret in a directory of its own.
@@ -51,7 +52,7 @@ impl Keys {
     }
 
     pub(crate) fn master(&self, options: &[&str]) -> NodeProcess {
-        NodeProcess::start(&[&["--secret-file", &self.path, "--interval", "0.2"], options].concat())
+        NodeProcess::start(&with_long_timeout(&[&["--secret-file", &self.path, "--interval", "0.2"], options].concat()))
     }
 
     /// The body of the response to an admin.

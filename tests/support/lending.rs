@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::client::Client;
-use super::group::QUICK;
 use super::netns::{Machine, PORT};
 use super::ports::free_port;
 use super::process::{NodeProcess, Output, Process, command};
+use super::timeouts::{LONG, PATIENT, QUICK};
 use super::wait::{DEADLINE, sleep, wait_for, wait_ok, wait_until};
 
 /// Jobs that saturate a master: one runs, and the others are above the capacity.
@@ -27,7 +27,7 @@ const JOBS: usize = 7;
 const NOTICED: Duration = Duration::from_secs(1);
 
 /// What every master is told beside its place.
-const MASTER: [&str; 18] = [
+const MASTER: [&str; 14] = [
     "--cpu-threshold",
     "0",
     "--expect",
@@ -42,11 +42,38 @@ const MASTER: [&str; 18] = [
     "0.2",
     "--grace",
     "1",
-    "--lease",
-    "1.5",
-    "--forget-owner",
-    "60",
 ];
+
+/// What expires within seconds, because the test waits for it. Everything else outlasts the test.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Expiry {
+    Nothing,
+    /// The borrower gives up a silent worker.
+    Guest,
+    /// The lease, so that it is renewed every second.
+    Lease,
+    /// The lease, and the timeouts of all parties.
+    Everything,
+}
+
+impl Expiry {
+    fn lease(self) -> [&'static str; 2] {
+        // A lease counts from the request, so a short one may be over before a busy group has agreed on the loan.
+        let seconds = match self {
+            Expiry::Nothing | Expiry::Guest => LONG,
+            Expiry::Lease => "3",
+            Expiry::Everything => "1.5",
+        };
+        ["--lease", seconds]
+    }
+
+    fn timeout_of(self, party: Party) -> [&'static str; 4] {
+        match (self, party) {
+            (Expiry::Everything, _) | (Expiry::Guest, Party::Borrower) => QUICK,
+            _ => PATIENT,
+        }
+    }
+}
 
 /// Whoever takes part in a loan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -260,13 +287,13 @@ fn overridden(usual: &[&str], options: &[&str]) -> Vec<String> {
 
 impl Lab {
     /// On this machine, once the masters see each other and all workers are at home.
-    pub(crate) fn start() -> Lab {
-        Lab::start_at([const { None }; 3], &[])
+    pub(crate) fn start(expiry: Expiry) -> Lab {
+        Lab::start_at([const { None }; 3], expiry, &[])
     }
 
     /// The borrower with its own worker, the owner, and the worker that is lent on a machine each. `options` are those
     /// of both masters.
-    pub(crate) fn start_at(places: [Option<Arc<Machine>>; 3], options: &[&str]) -> Lab {
+    pub(crate) fn start_at(places: [Option<Arc<Machine>>; 3], expiry: Expiry, options: &[&str]) -> Lab {
         let dir = tempfile::tempdir().expect("a directory");
         fs::create_dir(dir.path().join("gates")).expect("a directory");
         let [at_borrower, at_owner, at_worker] = places;
@@ -277,11 +304,12 @@ impl Lab {
             machine.as_ref().map_or_else(|| format!("127.0.0.1:{port}"), |machine| machine.address())
         };
         let addresses = (address(&at_borrower, borrower), address(&at_owner, owner));
-        let master = |name: &'static str, port: u16, peer: &str, keep: &str, machine: Option<Arc<Machine>>| {
+        let master = |party: Party, port: u16, peer: &str, machine: Option<Arc<Machine>>| {
+            let (name, keep) = if party == Party::Borrower { ("borrower", "1") } else { ("owner", "0") };
             let state = dir.path().join(name).display().to_string();
             let mut args = vec!["--port".to_owned(), port.to_string(), "--name".into(), name.into()];
             args.extend(["--data-dir".into(), state, "--peer".into(), peer.to_owned(), "--keep".into(), keep.into()]);
-            args.extend(overridden(&[&MASTER[..], &QUICK].concat(), options));
+            args.extend(overridden(&[&MASTER[..], &expiry.lease(), &expiry.timeout_of(party)].concat(), options));
             if let Some(machine) = &machine {
                 let open = ["--host", "0.0.0.0", "--insecure", "--advertise", &machine.address()];
                 args.extend(open.map(str::to_owned));
@@ -294,16 +322,16 @@ impl Lab {
             let args: Vec<String> = ["worker", "--master", home, "--name", name, "--port", "0", "--slots", "1"]
                 .iter()
                 .chain(&["--grace", "1", "--data-dir", &state, "--services", &services])
-                .chain(&QUICK)
+                .chain(&expiry.timeout_of(Party::Worker))
                 .map(|word| (*word).to_owned())
                 .collect();
             Node { name, process: None, suspended: false, logs: Vec::new(), args, port: None, machine }
         };
         let mut lab = Lab {
             own: worker("b1", &addresses.0, at_borrower.clone()),
-            borrower: master("borrower", borrower, &addresses.1, "1", at_borrower),
+            borrower: master(Party::Borrower, borrower, &addresses.1, at_borrower),
             worker: worker("w", &addresses.1, at_worker),
-            owner: master("owner", owner, &addresses.0, "0", at_owner),
+            owner: master(Party::Owner, owner, &addresses.0, at_owner),
             is_cut: false,
             twice: None,
             jobs: Default::default(),

@@ -31,6 +31,7 @@ pub(crate) mod student;
 pub(crate) mod tap;
 #[cfg(target_os = "linux")]
 pub(crate) mod terminal;
+pub(crate) mod timeouts;
 pub(crate) mod transcript;
 pub(crate) mod wait;
 pub(crate) mod web;

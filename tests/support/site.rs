@@ -6,6 +6,7 @@ use std::process::Command;
 
 use super::ports::free_port;
 use super::process::{PROGRAM, Process, command, succeeds};
+use super::timeouts::with_long_timeout;
 use super::{NodeProcess, wait_for, wait_until};
 
 /// A directory in which commands run. It has the file `secret`, and the directory `certs`.
@@ -58,6 +59,8 @@ impl Site {
     }
 
     pub(crate) fn node(&self, line: &str) -> NodeProcess {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let line = with_long_timeout(&words).join(" ");
         wait_for("a free port", || {
             let port = free_port();
             NodeProcess::listening(self.spawn(&format!("{line} --port {port} --ephemeral --interval 0.2")), port)

@@ -1,4 +1,4 @@
-//! Two masters with default options, and a worker at the second one whose slots the first one borrows.
+//! Two masters, and a worker at the second one whose slots the first one borrows.
 
 use std::fs;
 
@@ -7,6 +7,7 @@ use tempfile::TempDir;
 
 use super::farm::{Master, worker_command};
 use super::process::Process;
+use super::timeouts::with_long_timeout;
 use super::wait::wait_until;
 
 pub(crate) struct Pair {
@@ -22,7 +23,8 @@ pub(crate) struct Pair {
 
 /// A worker that runs commands in this directory, once its master has it.
 pub(crate) fn worker_in(place: &TempDir, master: &Master, name: &str, slots: &str) -> Process {
-    let mut command = worker_command(&master.address(), name, &["--allow-exec", "--slots", slots]);
+    let options = with_long_timeout(&["--allow-exec", "--slots", slots]);
+    let mut command = worker_command(&master.address(), name, &options);
     let process = Process::spawn(command.current_dir(place.path()));
     let has_all = |worker: Value| worker["SERVICES"].to_string().contains("\"system\"");
     wait_until(&format!("worker {name} to join"), || master.worker(name).is_some_and(has_all));

@@ -77,7 +77,7 @@ fn a_master_that_is_restored_from_a_plain_copy_takes_its_newer_jobs_back() {
 
 #[test]
 fn a_restored_majority_waits_for_the_master_with_the_newest_ledger() {
-    let mut masters = Masters::started(3, &TIMES);
+    let mut masters = Masters::started(3, &["--interval", "0.2", "--expect", "3"]);
     (0..3).for_each(|nth| masters.kill(nth));
     let copies = [masters.copy(0), masters.copy(1)];
     (0..3).for_each(|nth| masters.start(nth));

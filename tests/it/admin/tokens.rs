@@ -11,6 +11,7 @@ use crate::support::farm::worker_command;
 use crate::support::keys::{Keys, bearer, sign};
 use crate::support::ports::free_port;
 use crate::support::process::Process;
+use crate::support::timeouts::EXPIRING;
 use crate::support::web::{python, request, send, text_of};
 use crate::support::{FakePeer, NodeProcess, wait_for, wait_until};
 
@@ -40,8 +41,9 @@ fn only_nodes_with_the_secret_join_and_the_others_are_told_why() {
 #[ignore = "slow: takes 10 s or more"]
 fn a_worker_with_a_token_is_lent_runs_commands_and_is_thrown_out_when_it_is_revoked() {
     let keys = Keys::new();
-    let owner = keys.master(&["--keep", "0"]);
-    let busy = keys.master(&["--peer", &owner.address(), "--capacity", "2", "--hold", "0.1"]);
+    let owner = keys.master(&[&EXPIRING[..], &["--keep", "0"]].concat());
+    let busy =
+        keys.master(&[&EXPIRING[..], &["--peer", &owner.address(), "--capacity", "2", "--hold", "0.1"]].concat());
     let token = keys.token(Worker, &[]);
     let options = ["--token-file", &keys.file("token", &token), "--allow-exec"];
     let worker = Process::spawn(&mut worker_command(&owner.address(), "w", &options));

@@ -6,10 +6,11 @@ use mutirao::TokenRole;
 use serde_json::Value;
 
 use crate::support::farm::{Master, worker, worker_command};
-use crate::support::group::{Masters, PATIENT};
+use crate::support::group::Masters;
 use crate::support::keys::Keys;
 use crate::support::process::{NodeProcess, Process, command, exits, succeeds};
 use crate::support::site::Site;
+use crate::support::timeouts::PATIENT;
 use crate::support::web::get;
 use crate::support::{wait_for, wait_until};
 

@@ -9,10 +9,11 @@ use rustix::process::Signal;
 
 use crate::support::farm::{Master, worker, worker_command};
 use crate::support::files::entries;
-use crate::support::group::{Masters, PATIENT};
+use crate::support::group::Masters;
 use crate::support::ports::free_port;
 use crate::support::process::{PROGRAM, Process};
 use crate::support::site::Site;
+use crate::support::timeouts::PATIENT;
 use crate::support::wait::wait_within;
 use crate::support::{wait_until, web};
 

@@ -10,10 +10,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::support::farm::{Master, worker, worker_command};
-use crate::support::group::{Masters, QUICK};
+use crate::support::group::Masters;
 use crate::support::process::{NodeProcess, PROGRAM, Process, command, succeeds};
 use crate::support::proxy::Proxy;
 use crate::support::site::{Site, says};
+use crate::support::timeouts::{EXPIRING, QUICK};
 use crate::support::{wait_for, wait_until, watch, web};
 
 const EXEC: [&str; 1] = ["--allow-exec"];
@@ -126,7 +127,7 @@ fn updates_lose_no_request_through_the_proxy() {
 #[ignore = "slow: takes 10 s or more"]
 fn killed_instances_and_those_of_killed_workers_are_replaced_and_never_doubled() {
     let kills = std::env::var("MUTIRAO_APP_KILLS").map_or(4, |count| count.parse().unwrap());
-    let master = Master::start(&[]);
+    let master = Master::start(&EXPIRING);
     let (name, script) = sleeper(1);
     let join = |nth: usize| Process::spawn(&mut worker_command(&master.address(), &format!("w{nth}"), &EXEC));
     let mut workers: Vec<Process> = (0..3).map(join).collect();
@@ -178,6 +179,7 @@ fn killed_instances_and_those_of_killed_workers_are_replaced_and_never_doubled()
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn masters_restart_nothing_and_workers_hand_over() {
+    // The app settles only after the timeout of the killed master.
     let mut masters = Masters::started(3, &QUICK);
     let (name, script) = sleeper(2);
     let leader = masters.wait_leader();

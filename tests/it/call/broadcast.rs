@@ -26,7 +26,7 @@ pub(crate) fn peer_of(address: &str) -> Master {
 
 #[test]
 fn every_node_is_called_once_or_has_an_error() {
-    let mut far = Master::start(&["--timeout", "60"]);
+    let mut far = Master::start(&[]);
     let near = peer_of(&far.address());
     let workers = [worker(&near, "w1", &[]), worker(&far, "w2", &["--allow-exec"])];
     let all = [near.node.process.id(), far.node.process.id(), workers[0].id(), workers[1].id()].map(u64::from);

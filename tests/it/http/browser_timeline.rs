@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::browser_driver::Browser;
 use crate::support::farm::{Master, worker};
 use crate::support::keys::Keys;
+use crate::support::timeouts::EXPIRING;
 use crate::support::wait_until;
 use crate::support::web::get;
 
@@ -55,7 +56,7 @@ fn another_master_lists_the_attempts_of_a_batch_also_after_its_restart() {
 #[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
 fn the_timeline_shows_a_loan_its_recall_a_failure_and_a_lost_master() {
     let browser = Browser::start();
-    let owner = Master::start(&["--name", "owner", "--grace", "0.2", "--cooldown", "600"]);
+    let owner = Master::start(&[&EXPIRING[..], &["--name", "owner", "--grace", "0.2", "--cooldown", "600"]].concat());
     let borrower = Master::start(&["--name", HOSTILE, "--peer", &owner.address()]);
     let _worker = worker(&owner, "<img src=y>", &["--slots", "1"]);
     open(&browser, &owner.address(), "timeline");

@@ -8,9 +8,10 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
 use crate::support::farm::{Master, worker, worker_command};
-use crate::support::group::{Masters, PATIENT, QUICK};
+use crate::support::group::Masters;
 use crate::support::ports::free_port;
 use crate::support::process::Process;
+use crate::support::timeouts::{PATIENT, QUICK};
 use crate::support::web::{get, post};
 use crate::support::{NodeProcess, wait_until};
 

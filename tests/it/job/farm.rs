@@ -9,18 +9,15 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::support::farm::{Master, worker, worker_command};
-use crate::support::group::QUICK;
 use crate::support::ports::free_port;
 use crate::support::process::{Process, command, example, fails, run};
 use crate::support::server::Server;
+use crate::support::timeouts::{EXPIRING, PATIENT, QUICK};
 use crate::support::{Client, FakePeer, NodeProcess, wait_for, wait_until, watch, with};
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
-
-/// Options with which nobody is given up on a busy machine.
-const PATIENT: [&str; 4] = ["--interval", "0.2", "--timeout", "120"];
 
 /// A command that notes each of its starts, and runs until the test opens the gate or has ended.
 struct Gate(tempfile::TempDir);
@@ -62,7 +59,8 @@ fn a_job_is_done_by_a_worker_and_its_result_is_kept() {
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn the_usual_log_tells_of_changes_and_not_of_single_jobs() {
-    let master = Master::start(&["--interval", "0.2", "--log-level", "info", "--output", "none"]);
+    let master =
+        Master::start(&[&EXPIRING[..], &["--interval", "0.2", "--log-level", "info", "--output", "none"]].concat());
     let mut worker = worker(&master, "w1", &["--interval", "0.2", "--log-level", "info"]);
     let jobs = [json!({"ms": 1}), json!({"ms": "long"})].map(|params| master.submit("sleep", params));
     assert_eq!(jobs.each_ref().map(|job| master.result(job)["STATUS"].clone()), ["OK", "NOK"]);

@@ -5,15 +5,18 @@ use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::group::{Masters, PATIENT, QUICK, STEADY};
+use crate::support::group::Masters;
 use crate::support::process::{NodeProcess, Process, command, fails, run, succeeds};
 use crate::support::terminal::Terminal;
+use crate::support::timeouts::{PATIENT, STEADY};
+use crate::support::wait::sleep;
 use crate::support::{wait_for, wait_until, with};
 
 /// A command that writes a line every so often: when, by which fence, and that it is it. `$1`: the file, `$2`: what it
@@ -87,14 +90,15 @@ fn exists(process: i32) -> bool {
     fs::read_to_string(format!("/proc/{process}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
-/// `node lock run` with these options and this command.
+/// `node lock run` with these options and this command. Its lease lasts an hour unless the options set a time.
 fn elect(to: &str, options: &[&str], words: &[&str]) -> Process {
     Process::spawn(&mut elect_command(to, options, words))
 }
 
 fn elect_command(to: &str, options: &[&str], words: &[&str]) -> Command {
     let head = ["elect", "job", "--to", to];
-    command(head.iter().chain(options).chain(&["--"]).chain(words))
+    let ttl = if options.contains(&"--ttl") { &[][..] } else { &["--ttl", "1h"] };
+    command(head.iter().chain(ttl).chain(options).chain(&["--"]).chain(words))
 }
 
 /// A candidate whose command writes into the journal.
@@ -117,7 +121,7 @@ fn kill(process: u32, signal: Signal) {
 
 /// A master alone, which leads.
 fn master() -> NodeProcess {
-    let node = NodeProcess::start(&QUICK);
+    let node = NodeProcess::start(&PATIENT);
     wait_until("it to lead", || node.ask(r#"{"TASK":"ELECT"}"#)["STATE"] == "LEADER");
     node
 }
@@ -189,7 +193,7 @@ fn signals_reach_the_command_and_end_who_waits() {
     let path = journal.path();
     let mut holder = elect(&node.address(), &["--ttl", "1h"], &["sh", "-c", script, "signals", path.to_str().unwrap()]);
     journal.wait_starts(1);
-    let mut waiting = writer(&node.address(), "10s", &journal);
+    let mut waiting = writer(&node.address(), "1h", &journal);
     wait_until("it to say who holds it", || waiting.stderr.text().contains("is held by"));
     let text = waiting.stderr.text();
     assert!(text.contains(lease(&node)["HOLDER"].as_str().unwrap()) && text.lines().count() == 1, "{text}");
@@ -305,39 +309,42 @@ fn a_stopped_guard_does_not_keep_the_command_alive_when_the_lease_is_lost() {
 
 #[test]
 fn a_master_that_is_killed_and_leaders_that_change_restart_nothing() {
-    transfers(5, "1h");
+    transfers(5);
 }
 
 #[test]
 #[ignore = "slow: holds 100 elections"]
 fn a_hundred_elections_restart_nothing() {
-    // Renewals fall among the elections.
-    transfers(100, "10s");
+    transfers(100);
 }
 
-fn transfers(count: usize, ttl: &str) {
+/// `tests/slow/time_limits.rs` checks that a holder renews a short lease in time among such elections.
+fn transfers(count: usize) {
     let mut masters = Masters::started(3, &PATIENT);
     let journal = Journal::new();
     let leader = masters.wait_leader();
     // It is told of one master only, and learns of the others.
-    let mut candidate = writer(&masters.address(leader), ttl, &journal);
+    let mut candidate = writer(&masters.address(leader), "1h", &journal);
     let (fence, process) = journal.wait_starts(1);
     let term = |masters: &Masters, nth: usize| masters.ask(nth, &json!({"TASK": "ELECT"}))["TERM"].as_u64().unwrap();
     // A slow leader may have been replaced by now, and handing over to its successor would need no election.
-    let (mut next, before) = wait_for("a leader and its term", || {
+    let (first, before) = wait_for("a leader and its term", || {
         let before = term(&masters, leader);
         let current = masters.leader()?;
         (term(&masters, current) == before).then_some((current, before))
     });
-    for _ in 0..count {
-        next = (next + 1) % 3;
-        let name = format!("m{next}");
-        let address = masters.address(next);
-        wait_until("the leadership to be handed over", || {
-            run(["lead", name.as_str(), "--to", &address]).status.success() && masters.leader() == Some(next)
-        });
-    }
-    assert!(term(&masters, next) >= before + count as u64, "there were as many elections");
+    let holder = &masters.decide(first, &json!({"TASK": "LEASE"}))["LEASES"][0]["HOLDER"];
+    let renewal = json!({"TASK": "LEASE", "ACTION": "RENEW", "NAME": "job", "HOLDER": holder, "FENCE": fence});
+    thread::scope(|scope| {
+        let elections = scope.spawn(|| (1..=count).for_each(|step| masters.hand_over_to((first + step) % 3)));
+        // The holder has no reason to renew so long a lease yet, so the test does that in its name.
+        for nth in (0..3).cycle().take_while(|_| !elections.is_finished()) {
+            let renewed = masters.decide(nth, &renewal);
+            assert_eq!((&renewed["RESPONSE"], &renewed["FENCE"]), (&json!("OK"), &json!(fence)), "{renewed}");
+            sleep(Duration::from_millis(50));
+        }
+    });
+    assert!(term(&masters, (first + count) % 3) >= before + count as u64, "there were as many elections");
     // A leader dies and comes back. Then the one that it was told of dies.
     let second = masters.wait_leader();
     masters.kill(second);

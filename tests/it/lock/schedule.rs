@@ -6,9 +6,10 @@ use mutirao::TokenRole;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::support::group::{Masters, QUICK, STEADY};
+use crate::support::group::Masters;
 use crate::support::keys::Keys;
 use crate::support::process::{Process, command, run};
+use crate::support::timeouts::{PATIENT, STEADY};
 use crate::support::{NodeProcess, wait_for, wait_until};
 
 fn elect(to: &str, options: &[&str], script: &str) -> std::process::Command {
@@ -54,7 +55,7 @@ fn a_waiter_gives_up_at_its_limit_and_never_gets_the_lock_afterwards() {
 
 #[test]
 fn a_missed_time_of_day_runs_once_and_its_result_outlives_holder_and_master() {
-    let mut masters = Masters::started(1, &QUICK);
+    let mut masters = Masters::started(1, &PATIENT);
     masters.wait_leader();
     // India has no clock changes, and is 5:30 ahead. The run was due an hour ago, and the last one three days before.
     let due = unix() / 60 * 60 - 3600;
@@ -91,7 +92,7 @@ fn a_missed_time_of_day_runs_once_and_its_result_outlives_holder_and_master() {
 #[test]
 fn a_client_token_runs_a_cron_expression_and_a_killed_holder_leaves_the_result_unknown() {
     let keys = Keys::new();
-    let node = NodeProcess::start(&[&QUICK[..], &["--secret-file", &keys.path]].concat());
+    let node = NodeProcess::start(&[&PATIENT[..], &["--secret-file", &keys.path]].concat());
     let to = node.address();
     let token = keys.file("token", &keys.token(TokenRole::Client, &[]));
     let options = ["--token-file", &token, "--ttl", "2s", "--cron", "*/2 * * * * *"];
@@ -106,7 +107,7 @@ fn a_client_token_runs_a_cron_expression_and_a_killed_holder_leaves_the_result_u
 
 #[test]
 fn wrong_schedules_are_refused_with_their_cause() {
-    let node = NodeProcess::start(&QUICK);
+    let node = NodeProcess::start(&PATIENT);
     for (options, expected) in [
         (&["--at", "25:00", "--zone", "UTC"][..], "--at `25:00`: expected a time"),
         (&["--cron", "* * *", "--zone", "UTC"], "number of fields"),

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::support::group::{Masters, PATIENT, QUICK, STEADY};
+use crate::support::group::Masters;
 use crate::support::process::{NodeProcess, Process, command, run, succeeds};
+use crate::support::timeouts::{PATIENT, QUICK, STEADY};
 use crate::support::{DEADLINE, wait_for, wait_until};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -157,11 +158,11 @@ fn a_lease_outlives_the_leader_that_granted_it() {
 
 #[test]
 fn a_master_joins_later_by_any_member_and_leaves_by_its_own_word() {
-    let masters = Masters::started(2, &QUICK);
+    let masters = Masters::started(2, &PATIENT);
     let state = tempfile::tempdir().unwrap();
     let peer = masters.address(1);
     let options = ["--name", "late", "--peer", &peer, "--data-dir", state.path().to_str().unwrap()];
-    let late = NodeProcess::start(&[&options[..], &QUICK[..]].concat());
+    let late = NodeProcess::start(&[&options[..], &PATIENT[..]].concat());
     masters.wait_voters(3);
     succeeds(&mut command(["leave", "--to", &late.address()]));
     masters.wait_voters(2);
@@ -203,7 +204,7 @@ fn the_leadership_is_handed_over_on_request() {
 
 #[test]
 fn a_master_that_lost_its_state_is_another_member_and_replaces_itself() {
-    let mut masters = Masters::started(3, &QUICK);
+    let mut masters = Masters::started(3, &PATIENT);
     let lost = (masters.wait_leader() + 1) % 3;
     masters.kill(lost);
     masters.discard(lost);
@@ -297,7 +298,7 @@ fn a_master_alone_and_its_copy_find_each_other() {
 
 #[test]
 fn a_master_that_calls_itself_is_no_copy() {
-    let mut masters = Masters::new(1, &QUICK);
+    let mut masters = Masters::new(1, &PATIENT);
     let own = masters.address(0).replace("127.0.0.1", "localhost");
     masters.options(&["--peer", &own]);
     masters.start(0);

@@ -12,7 +12,7 @@ fn control(master: &Master, action: &str, worker: &str) -> Value {
 
 /// An owner with the worker `w`, and a master without workers that borrows as soon as two jobs wait.
 fn neighbours(cooldown: &str) -> (Master, Master, Process) {
-    let both = ["--timeout", "60", "--interval", "0.2", "--cooldown", cooldown];
+    let both = ["--interval", "0.2", "--cooldown", cooldown];
     let owner = Master::start(&[&both[..], &["--name", "owner", "--keep", "0", "--grace", "0.1"]].concat());
     let process = worker(&owner, "w", &["--slots", "1"]);
     let borrower =
@@ -23,7 +23,7 @@ fn neighbours(cooldown: &str) -> (Master, Master, Process) {
 
 #[test]
 fn a_drained_worker_finishes_its_job_and_gets_nothing_until_it_is_resumed() {
-    let master = Master::start(&["--timeout", "60"]);
+    let master = Master::start(&[]);
     let _worker = worker(&master, "w", &[]);
     let running = master.submit("sleep", json!({"ms": 300}));
     assert!(master.node.ok("drain w").starts_with("w is drained"));

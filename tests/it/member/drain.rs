@@ -5,9 +5,10 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::farm::{Master, worker, worker_command};
-use crate::support::group::{Masters, QUICK};
+use crate::support::group::Masters;
 use crate::support::process::{NodeProcess, Process, command, succeeds};
 use crate::support::site::says;
+use crate::support::timeouts::QUICK;
 use crate::support::{wait_for, wait_until};
 
 /// Jobs that run until the test lets them end.

@@ -1,39 +1,38 @@
 //! Real nodes that live, die, stop and come back beside each other.
 
-use std::io::Write;
-use std::net::{Ipv4Addr, TcpStream};
-use std::time::Duration;
-
 use rustix::process::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::fake_peer::Closing;
+use crate::support::farm::{Master, worker};
 use crate::support::pattern::is_uuid;
 use crate::support::ports::free_port;
+use crate::support::site::says;
+use crate::support::timeouts::PATIENT;
 use crate::support::{Client, FakePeer, NodeProcess, wait_for, wait_until};
 
-/// Heartbeats often enough for a test, and a timeout that a busy test machine does not run into.
+/// For the tests of the timeout.
 const FAST: [&str; 4] = ["--interval", "0.2", "--timeout", "2"];
 const TIMEOUT_MS: u64 = 2000;
 
-/// A node without state that beats fast and knows these peers.
-fn node(peers: &[&str]) -> NodeProcess {
+/// A node without state that has this interval and timeout, and knows these peers.
+fn node(times: [&str; 4], peers: &[&str]) -> NodeProcess {
     let peers = peers.iter().flat_map(|peer| ["--peer", peer]);
-    NodeProcess::start(&FAST.into_iter().chain(peers).collect::<Vec<_>>())
+    NodeProcess::start(&times.into_iter().chain(peers).collect::<Vec<_>>())
 }
 
 /// Two nodes that know each other by `--peer`.
-fn pair() -> (NodeProcess, NodeProcess) {
+fn pair(times: [&str; 4]) -> (NodeProcess, NodeProcess) {
     let port = free_port();
-    let first = node(&[&format!("127.0.0.1:{port}")]);
+    let first = node(times, &[&format!("127.0.0.1:{port}")]);
     let peer = first.address();
-    let second = NodeProcess::start_on(port, &[&FAST[..], &["--peer", &peer, "--ephemeral"]].concat());
+    let second = NodeProcess::start_on(port, &[&times[..], &["--peer", &peer, "--ephemeral"]].concat());
     (first, second)
 }
 
 #[test]
 fn two_nodes_see_each_other_alive_by_their_ids() {
-    let (first, second) = pair();
+    let (first, second) = pair(PATIENT);
     first.wait_status(&second.address(), "ALIVE");
     second.wait_status(&first.address(), "ALIVE");
     assert_eq!(first.entry_of(&second.address()).unwrap()["SERVER_ID"], *second.server_id());
@@ -43,7 +42,7 @@ fn two_nodes_see_each_other_alive_by_their_ids() {
 
 #[test]
 fn a_killed_peer_is_timeout_but_not_before_its_last_answer_plus_the_timeout() {
-    let (first, mut second) = pair();
+    let (first, mut second) = pair(FAST);
     let address = second.address();
     // Gossip can show it ALIVE before it has answered this node.
     wait_until("its first answer", || {
@@ -63,7 +62,7 @@ fn a_killed_peer_is_timeout_but_not_before_its_last_answer_plus_the_timeout() {
 fn a_peer_that_comes_back_keeps_its_id_and_leaves_no_ghost() {
     let state = tempfile::tempdir().unwrap();
     let port = free_port();
-    let first = node(&[&format!("127.0.0.1:{port}")]);
+    let first = node(FAST, &[&format!("127.0.0.1:{port}")]);
     let peer = first.address();
     let args = [&FAST[..], &["--peer", &peer, "--data-dir", state.path().to_str().unwrap()]].concat();
     let mut second = NodeProcess::start_on(port, &args);
@@ -82,7 +81,7 @@ fn a_peer_that_comes_back_keeps_its_id_and_leaves_no_ghost() {
 
 #[test]
 fn sigterm_says_goodbye_and_ends_with_zero() {
-    let (first, mut second) = pair();
+    let (first, mut second) = pair(PATIENT);
     let address = second.address();
     first.wait_status(&address, "ALIVE");
     second.wait_status(&first.address(), "ALIVE");
@@ -93,7 +92,7 @@ fn sigterm_says_goodbye_and_ends_with_zero() {
 
 #[test]
 fn an_answer_that_is_open_at_the_end_is_flushed() {
-    let mut node = node(&[]);
+    let mut node = node(PATIENT, &[]);
     let mut client = node.client();
     client.ask(r#"{"TASK":"EVENTS"}"#);
     node.process.signal(Signal::INT);
@@ -104,29 +103,22 @@ fn an_answer_that_is_open_at_the_end_is_flushed() {
 
 #[test]
 fn a_second_signal_ends_the_node_at_once() {
-    let mut node = node(&[]);
-    // A client that asks and does not read: the goodbye waits for it.
-    let mut deaf = TcpStream::connect((Ipv4Addr::LOCALHOST, node.port)).unwrap();
-    deaf.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
-    let questions = "{\"TASK\":\"HELLO\"}\n".repeat(4096);
-    // A write also stalls while the node gets no CPU. It has stopped reading only if it answers others meanwhile.
-    let mut other = node.client();
-    while deaf.write(questions.as_bytes()).is_ok() {
-        while deaf.write(questions.as_bytes()).is_ok() {}
-        (0..200).for_each(|_| _ = other.ask(r#"{"TASK":"LOAD"}"#));
-    }
-
-    // The goodbye lasts less than a second, and signals that arrive together count as one. So they keep coming.
-    let status = wait_for("the node to end", || {
-        node.process.signal(Signal::INT);
-        node.process.ended()
-    });
-    assert_eq!(status.code(), Some(130), "the code of an end without goodbye");
+    // Neither the job nor the grace period ends within the test, so only the second signal can end the node.
+    let mut master = Master::start(&["--grace", "1h"]);
+    let _worker = worker(&master, "w", &[]);
+    master.submit("sleep", json!({"ms": 500_000}));
+    wait_until("the job to run", || master.count("RUNNING") == 1);
+    let node = &mut master.node.process;
+    node.signal(Signal::INT);
+    // Signals that arrive together count as one.
+    says(node, "stopping: waiting for 1 running job");
+    node.signal(Signal::INT);
+    assert_eq!(node.wait().0.code(), Some(130), "the code of an end without goodbye");
 }
 
 #[test]
 fn a_stopped_process_is_timeout_and_both_sides_recover_when_it_goes_on() {
-    let (first, second) = pair();
+    let (first, second) = pair(FAST);
     let one = first.address();
     let two = second.address();
     first.wait_status(&two, "ALIVE");
@@ -169,7 +161,7 @@ fn await_event(stream: &mut Client, last: &mut u64, kind: &str, address: &str) -
 fn the_stream_of_events_tells_the_life_of_a_peer() {
     let port = free_port();
     let address = format!("127.0.0.1:{port}");
-    let first = node(&[&address]);
+    let first = node(FAST, &[&address]);
     let mut stream = first.client();
     let begin = stream.ask(r#"{"TASK":"EVENTS"}"#);
     assert_eq!(begin["RESPONSE"], "OK", "{begin}");
@@ -189,8 +181,8 @@ fn the_stream_of_events_tells_the_life_of_a_peer() {
 
 #[test]
 fn a_node_learns_a_native_peer_from_its_heartbeat() {
-    let first = node(&[]);
-    let second = node(&[&first.address()]);
+    let first = node(PATIENT, &[]);
+    let second = node(PATIENT, &[&first.address()]);
     first.wait_status(&second.address(), "ALIVE");
     let entry = first.entry_of(&second.address()).unwrap();
     assert_eq!(entry["LEARNT"], "heartbeat", "{entry}");
@@ -201,7 +193,7 @@ fn a_node_learns_a_native_peer_from_its_heartbeat() {
 fn a_peer_of_2026_1_that_answers_with_server_uuid_is_alive() {
     let answer = r#"{"SERVER_UUID": "Master_B", "TASK": "HEARTBEAT", "RESPONSE": "ALIVE"}"#;
     let peer = FakePeer::repeating(free_port(), answer, Closing::Never);
-    let node = node(&[&peer.address()]);
+    let node = node(PATIENT, &[&peer.address()]);
     node.wait_status(&peer.address(), "ALIVE");
     assert_eq!(node.entry_of(&peer.address()).unwrap()["SERVER_ID"], "Master_B");
     let first = &peer.noted()[0].line;
@@ -213,7 +205,7 @@ fn a_peer_of_2026_1_that_answers_with_server_uuid_is_alive() {
 fn a_peer_that_closes_after_each_answer_has_not_failed() {
     let answer = r#"{"TASK": "HEARTBEAT", "RESPONSE": "ALIVE", "SERVER_ID": "seed-1"}"#;
     let peer = FakePeer::repeating(free_port(), answer, Closing::AfterAnswer);
-    let node = node(&[&peer.address()]);
+    let node = node(FAST, &[&peer.address()]);
     let mut stream = node.client();
     stream.ask(r#"{"TASK":"EVENTS"}"#);
     // More answers than the timeout has room for without a fresh one among them.
@@ -226,11 +218,11 @@ fn a_peer_that_closes_after_each_answer_has_not_failed() {
 
 #[test]
 fn a_peer_may_be_named_and_a_node_that_names_itself_leaves_itself_out() {
-    let second = node(&[]);
+    let second = node(PATIENT, &[]);
     let port = free_port();
     let own = format!("127.0.0.1:{port}");
     let named = format!("localhost:{}", second.port);
-    let args = [&FAST[..], &["--ephemeral", "--peer", &own, "--peer", &named]].concat();
+    let args = [&PATIENT[..], &["--ephemeral", "--peer", &own, "--peer", &named]].concat();
     let first = NodeProcess::start_on(port, &args);
     wait_until("the named peer to be the only one, and ALIVE", || {
         let nodes = first.nodes();
@@ -240,7 +232,7 @@ fn a_peer_may_be_named_and_a_node_that_names_itself_leaves_itself_out() {
 
 #[test]
 fn the_registry_is_printed_every_interval_in_the_form_of_the_seed() {
-    let (first, second) = pair();
+    let (first, second) = pair(PATIENT);
     let id = second.server_id();
     let own = &first.server_id()[..8];
     let prefix = format!("[{own}] registry: ");
@@ -260,8 +252,8 @@ fn the_registry_is_printed_every_interval_in_the_form_of_the_seed() {
 
 #[test]
 fn output_json_prints_nothing_but_json_lines() {
-    let peer = node(&[]);
-    let node = NodeProcess::start(&[&FAST[..], &["--peer", &peer.address(), "--output", "json"]].concat());
+    let peer = node(PATIENT, &[]);
+    let node = NodeProcess::start(&[&PATIENT[..], &["--peer", &peer.address(), "--output", "json"]].concat());
     wait_until("five printed lines", || node.process.stdout.lines().len() >= 5);
     for line in node.process.stdout.lines() {
         let value: Result<Value, _> = serde_json::from_str(&line);
@@ -271,7 +263,7 @@ fn output_json_prints_nothing_but_json_lines() {
 
 #[test]
 fn nodes_can_be_asked_for_one_peer_by_id_address_and_name() {
-    let (first, second) = pair();
+    let (first, second) = pair(PATIENT);
     first.wait_status(&second.address(), "ALIVE");
     let id = second.server_id();
     let queries = [("SERVER_ID", id.clone()), ("ADDRESS", second.address()), ("NAME", id[..8].to_owned())];
@@ -289,7 +281,7 @@ fn nodes_can_be_asked_for_one_peer_by_id_address_and_name() {
 fn a_large_registry_is_told_in_pages_without_gap_or_repetition() {
     // Nobody listens at 127.0.0.2 on these ports; configured peers are in the registry all the same.
     let peers: Vec<String> = (0..150).map(|index| format!("127.0.0.2:{}", 2000 + index)).collect();
-    let node = node(&peers.iter().map(String::as_str).collect::<Vec<_>>());
+    let node = node(PATIENT, &peers.iter().map(String::as_str).collect::<Vec<_>>());
     let mut client = node.client();
     let mut keys: Vec<String> = Vec::new();
     let mut pages = 0;

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
-use crate::support::group::{Masters, STEADY};
+use crate::support::group::Masters;
 use crate::support::ports::free_port;
 use crate::support::process::{PROGRAM, Process};
+use crate::support::timeouts::{PATIENT, STEADY};
 use crate::support::wait::sleep;
 use crate::support::web::send;
 use crate::support::{Client, DEADLINE, Line, NodeProcess, wait_until, with};
@@ -257,7 +258,7 @@ fn a_half_closed_connection_gets_all_its_answers_and_then_the_end() {
 fn a_half_closed_stream_goes_on() {
     let port = free_port();
     let address = format!("127.0.0.1:{port}");
-    let node = NodeProcess::start(&["--interval", "0.2", "--timeout", "2", "--peer", &address]);
+    let node = NodeProcess::start(&[&PATIENT[..], &["--peer", &address]].concat());
     let mut stream = node.client();
     stream.send(b"{\"TASK\":\"EVENTS\"}\n").unwrap();
     stream.finish();

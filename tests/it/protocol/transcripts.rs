@@ -38,7 +38,7 @@ const AT_LEAST: usize = 55;
 const LENDS: [&str; 4] = ["--keep", "0", "--cooldown", "0"];
 
 /// What two nodes of their own are told, too: one that has two jobs and no worker borrows one at once.
-const BORROWS: [&str; 8] = ["--capacity", "1", "--hold", "0", "--interval", "0.2", "--timeout", "5"];
+const BORROWS: [&str; 8] = ["--capacity", "1", "--hold", "0", "--interval", "0.2", "--timeout", "60"];
 
 /// The text of a page.
 fn page(path: &str) -> String {
@@ -62,8 +62,8 @@ struct World {
 impl World {
     fn start() -> World {
         let alone = NodeProcess::start(&["--name", "alpha"]);
-        let peer = NodeProcess::start(&["--name", "beta", "--interval", "0.2", "--timeout", "5"]);
-        let args = ["--name", "alpha", "--peer", &peer.address(), "--interval", "0.2", "--timeout", "5"];
+        let peer = NodeProcess::start(&["--name", "beta", "--interval", "0.2", "--timeout", "60"]);
+        let args = ["--name", "alpha", "--peer", &peer.address(), "--interval", "0.2", "--timeout", "60"];
         let paired = NodeProcess::start(&args);
         paired.wait_status(&peer.address(), "ALIVE");
         World { alone, paired, peer, dark: free_port() }

@@ -1,10 +1,11 @@
 //! The proxy in front of an app, while the masters of its registry come and go.
 
 use crate::support::farm::worker_command;
-use crate::support::group::{Masters, PATIENT};
+use crate::support::group::Masters;
 use crate::support::process::{PROGRAM, Process, succeeds};
 use crate::support::proxy::Proxy;
 use crate::support::site::says;
+use crate::support::timeouts::PATIENT;
 use crate::support::{wait_until, web};
 
 #[test]

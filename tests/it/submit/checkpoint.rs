@@ -9,6 +9,7 @@ use crate::support::farm::{Master, worker};
 use crate::support::process::{exits, succeeds};
 use crate::support::site::Site;
 use crate::support::slots::Pair;
+use crate::support::timeouts::EXPIRING;
 use crate::support::web::post;
 use crate::support::{wait_for, wait_until};
 
@@ -67,7 +68,8 @@ fn a_worker_that_stops_and_the_next_attempt_both_wait_for_a_slow_checkpoint() {
 #[test]
 fn sigterm_to_all_processes_keeps_what_a_handler_below_a_shell_writes() {
     let site = Site::new();
-    let mut master = Master::start(&[]);
+    // If the first worker ends before the master is back, its job is held until the timeout.
+    let mut master = Master::start(&EXPIRING);
     let mut first = worker(&master, "first", &["--allow-exec", "--grace", "600"]);
     // A second SIGTERM would end this handler.
     let handler = "trap - TERM; sleep 1; echo last > state; exit";

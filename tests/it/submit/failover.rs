@@ -8,11 +8,14 @@ use rustix::process::Signal;
 use crate::support::farm::{Master, worker, worker_command};
 use crate::support::process::{Process, succeeds};
 use crate::support::site::{Site, says};
+use crate::support::timeouts::LONG;
 use crate::support::wait_until;
 
 /// Two masters that know each other, and give each job `copies` copies.
 pub(super) fn pair(copies: &str) -> (Master, Master) {
-    let options = ["--interval", "0.2", "--timeout", "2", "--lend", "nobody", "--copies", copies];
+    // A master takes copies over only after the timeout.
+    let timeout = if copies == "1" { LONG } else { "2" };
+    let options = ["--interval", "0.2", "--timeout", timeout, "--lend", "nobody", "--copies", copies];
     let first = Master::start(&[&options[..], &["--name", "a"]].concat());
     let second = Master::start(&[&options[..], &["--name", "b", "--peer", &first.address()]].concat());
     first.node.wait_status(&second.address(), "ALIVE");

@@ -13,10 +13,10 @@ use super::masters::{Queue, is_alive, official};
 use super::{alive, wait_log};
 use crate::support::fake_peer::FakePeer;
 use crate::support::farm::Master;
-use crate::support::group::{PATIENT, QUICK};
 use crate::support::ports::free_port;
 use crate::support::process::{Process, command};
 use crate::support::student::{Heard, Student, python};
+use crate::support::timeouts::{PATIENT, QUICK};
 use crate::support::{DEADLINE, wait_for, wait_until};
 
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 255, 250);

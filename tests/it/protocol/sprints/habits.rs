@@ -11,6 +11,7 @@ use crate::support::farm::Master;
 use crate::support::ports::free_port;
 use crate::support::process::{command, succeeds};
 use crate::support::student::{Heard, Student, one_shot};
+use crate::support::timeouts::EXPIRING;
 use crate::support::wait::sleep;
 use crate::support::{wait_for, wait_until, watch};
 
@@ -94,7 +95,7 @@ fn the_job_of_a_worker_that_closes_its_connection_and_does_not_report_goes_to_an
         "worker_id": "W", "original_master_address": "127.0.0.1:9998", "worker_host": "127.0.0.1", "worker_port": 9997,
     }});
     for first in [alive("W"), registers] {
-        let master = Master::start(&[]);
+        let master = Master::start(&EXPIRING);
         let job = submit(&master, json!("user-1"));
         assert_eq!(one_shot(master.node.port, &first)["TASK"], "QUERY");
         // Many programs report on another connection: it has some time for that.

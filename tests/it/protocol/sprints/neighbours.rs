@@ -9,11 +9,12 @@ use crate::support::fake_peer::{FakePeer, Talk};
 use crate::support::farm::Master;
 use crate::support::ports::free_port;
 use crate::support::student::one_shot;
+use crate::support::timeouts::EXPIRING;
 use crate::support::{wait_for, wait_until};
 
 /// A master of ours that knows this neighbour by its address alone, and has more to do than it can.
-fn saturated(neighbour: &FakePeer) -> Master {
-    let master = Master::start(&[&BUSY[..], &["--peer", &neighbour.address()]].concat());
+fn saturated(neighbour: &FakePeer, options: &[&str]) -> Master {
+    let master = Master::start(&[&BUSY[..], &["--peer", &neighbour.address()], options].concat());
     (0..4).for_each(|nth| drop(submit(&master, Value::from(format!("user-{nth}")))));
     master
 }
@@ -50,7 +51,8 @@ fn a_neighbour_is_asked_for_workers_whatever_it_replies_to_a_heartbeat() {
     ];
     for (nth, (reply, name)) in replies.into_iter().enumerate() {
         let neighbour = FakePeer::replying(free_port(), "B", reply, refuses);
-        let master = saturated(&neighbour);
+        // A neighbour that ignores heartbeats is asked only after they have timed out.
+        let master = saturated(&neighbour, &EXPIRING);
         neighbour.wait_count("request_help", 1, is_request);
         if nth == 4 {
             continue;
@@ -65,7 +67,7 @@ fn a_neighbour_is_asked_for_workers_whatever_it_replies_to_a_heartbeat() {
 #[test]
 fn a_neighbour_is_told_the_name_of_who_asks_as_its_master_id() {
     let neighbour = FakePeer::start(free_port(), "B", true, refuses);
-    let master = saturated(&neighbour);
+    let master = saturated(&neighbour, &[]);
     neighbour.wait_count("request_help", 1, is_request);
     let request = neighbour.lines().into_iter().find(is_request).expect("it was waited for");
     let id = master.ask(&json!({"TASK": "HELLO"}))["SERVER_ID"].clone();
@@ -94,7 +96,7 @@ fn a_neighbour_that_knows_another_form_is_asked_in_that_one_and_it_is_remembered
                 }
             }
         });
-        let master = saturated(&neighbour);
+        let master = saturated(&neighbour, &[]);
         neighbour.wait_count("the request that it knows", 2, knows);
         assert!(neighbour.count(is_request) == 1, "{:?}", neighbour.lines());
         wait_log(&master.node.process, &["trying another form"]);
@@ -112,7 +114,7 @@ fn a_neighbour_that_says_nothing_to_what_it_does_not_know_is_asked_in_the_next_f
             talk.say(&json!({"SERVER_UUID": "B", "RESPONSE": "UNAVAILABLE"}));
         }
     });
-    let _master = saturated(&neighbour);
+    let _master = saturated(&neighbour, &[]);
     neighbour.wait_count("WORKER_REQUEST", 2, |line| line["TASK"] == "WORKER_REQUEST");
     assert_eq!(neighbour.count(is_request), 1, "{:?}", neighbour.lines());
 }

@@ -83,7 +83,7 @@ fn kinds(node: &NodeProcess) -> Vec<String> {
 #[ignore = "slow: takes 10 s or more"]
 fn two_masters_report_every_ten_seconds_what_they_say_of_themselves() {
     let supervisor = Supervisor::start();
-    let quick = ["--interval", "0.2", "--timeout", "2", "--hold", "0.1", "--cooldown", "0"];
+    let quick = ["--interval", "0.2", "--hold", "0.1", "--cooldown", "0"];
     let to = supervisor.server.address();
     let beta = Master::start(&[&quick[..], &["--name", "beta", "--supervisor", &to]].concat());
     let peer = beta.address();

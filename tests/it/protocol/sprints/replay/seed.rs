@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::recording::Recording;
 use crate::support::fake_peer::Closing;
 use crate::support::ports::free_port;
+use crate::support::timeouts::PATIENT;
 use crate::support::{FakePeer, NodeProcess, wait_until};
 
 const SEED: &str = include_str!("../../../../fixtures/seed.ndjson");
@@ -88,7 +89,7 @@ fn what_the_node_asks_is_understood_by_a_reader_of_the_seed() {
     let exchange = &exchanges()[0];
     let peer = FakePeer::repeating(free_port(), exchange.answer.trim_end(), Closing::AfterAnswer);
     let told = format!("{},dialect=seed", peer.address());
-    let node = NodeProcess::start(&["--peer", &told, "--interval", "0.2", "--timeout", "2"]);
+    let node = NodeProcess::start(&[&PATIENT[..], &["--peer", &told]].concat());
     node.wait_status(&peer.address(), "ALIVE");
     let recorded: Value = serde_json::from_str(&exchange.request).expect("a request is JSON");
     assert_eq!(peer.heard(|line| *line != recorded), [Value::Null; 0]);
