@@ -1,11 +1,9 @@
 //! Checks and defaults for the fields of a job, which are the same in a file and on the command line.
 
 use mutirao_cli_support::option_types::Bytes;
-use mutirao_wire::checkpoint::{MORE_PATHS, NEED_PATHS};
-use mutirao_wire::needs::{MAX_MEMORY, MAX_NEEDED, Needs};
-use mutirao_wire::setup::{self, Setup};
+use mutirao_wire::needs::MAX_MEMORY;
 use mutirao_wire::text::typographic_quote;
-use mutirao_wire::{JobOptions, Json, MAX_JSON_BYTES, ServiceName, Submit, is_shell};
+use mutirao_wire::ServiceName;
 
 /// Longest excerpt on either side of a JSON error, in characters.
 const AROUND: usize = 30;
@@ -42,74 +40,6 @@ pub fn parse_env(text: &str) -> Result<(String, String), String> {
             Err(std::env::VarError::NotUnicode(_)) => Err("the value of this variable is not UTF-8".to_owned()),
         },
     }
-}
-
-/// Adds variables to the `env` of a command. Those that it already has stay, and otherwise the last of a name counts.
-pub fn add_env(submit: &mut Submit, variables: &[(String, String)]) -> Result<(), String> {
-    if variables.is_empty() {
-        return Ok(());
-    }
-    if !is_shell(&submit.service, &submit.method) {
-        let Submit { service, method, .. } = submit;
-        return Err(format!("--env is only for shell.run, not for {service}.{method}; pass the values in PARAMS"));
-    }
-    let mut params = submit.params.value();
-    let env = params.as_object_mut().ok_or("--env needs a command, after `--` or in PARAMS")?.entry("env");
-    let env = env.or_insert_with(|| serde_json::json!({})).as_object_mut();
-    let env = env.ok_or("--env cannot be added, because `env` in PARAMS is not an object")?;
-    for (name, value) in variables.iter().rev() {
-        env.entry(name).or_insert_with(|| value.as_str().into());
-    }
-    submit.params = Json::of(&params);
-    match submit.params.as_str().len() {
-        length if length > MAX_JSON_BYTES => {
-            Err(format!("PARAMS with --env is {length} bytes; expected at most {MAX_JSON_BYTES}"))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Gives a command a setup.
-pub fn add_setup(submit: &mut Submit, setup: Option<&Setup>) -> Result<(), String> {
-    let Some(setup) = setup else { return Ok(()) };
-    if !is_shell(&submit.service, &submit.method) {
-        return Err(format!("--setup is only for shell.run, not for {}.{}", submit.service, submit.method));
-    }
-    let mut params = submit.params.value();
-    let members = params.as_object_mut().ok_or("--setup needs a command, after `--` or in PARAMS")?;
-    members.insert("setup".to_owned(), serde_json::json!(setup));
-    submit.params = Json::of(&params);
-    match submit.params.as_str().len() {
-        length if length > MAX_JSON_BYTES => {
-            Err(format!("PARAMS with --setup is {length} bytes; expected at most {MAX_JSON_BYTES}"))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// The needs of a job that has a setup. `once`: see [`Setup::once`].
-pub fn needs_with_setup(needs: &Needs, once: bool) -> Result<Needs, String> {
-    let names: &[&str] = if once { &[setup::NEED, setup::NEED_ONCE] } else { &[setup::NEED] };
-    let too_many = || format!("a job with --setup can need at most {} names", MAX_NEEDED - names.len());
-    names.iter().try_fold(needs.clone(), |needs, name| needs.with_name(name)).ok_or_else(too_many)
-}
-
-/// Gives a command a checkpoint with these paths, if there are any.
-pub fn set_checkpoint(submit: &mut Submit, options: &mut JobOptions, paths: &[String]) -> Result<(), String> {
-    let Some((first, more)) = paths.split_first() else { return Ok(()) };
-    options.checkpoint = Some(first.clone());
-    if more.is_empty() {
-        return Ok(());
-    }
-    options.needs =
-        options.needs.with_name(NEED_PATHS).ok_or("the job needs too many names for a second --checkpoint")?;
-    let mut params = submit.params.value();
-    params
-        .as_object_mut()
-        .ok_or("--checkpoint needs a command, after `--` or in PARAMS")?
-        .insert(MORE_PATHS.to_owned(), more.into());
-    submit.params = Json::of(&params);
-    Ok(())
 }
 
 /// Parses the memory of a job or a worker, in bytes.

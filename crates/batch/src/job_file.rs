@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use memchr::{memchr, memchr_iter};
 use mutirao_client::engine::Draft;
+use mutirao_client::engine::command::CommandOptions;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Target;
 use mutirao_wire::text::not_utf8;
@@ -19,9 +20,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tempfile::SpooledTempFile;
 
-use crate::fields::{
-    add_env, add_setup, json_fault, needs_with_setup, parse_batch, parse_key, parse_name, set_checkpoint,
-};
+use crate::fields::{json_fault, parse_batch, parse_key, parse_name};
 
 /// The most bytes of one job in a file, with its blanks. A line may be longer only if it has an array.
 const LONGEST: usize = 1 << 20;
@@ -86,12 +85,8 @@ pub struct Settings<'a> {
     pub defaults: &'a dyn Fn(&Target) -> Submit,
     /// The same for its options.
     pub options: &'a JobOptions,
-    /// Variables for the commands.
-    pub env: &'a [(String, String)],
-    /// What runs before them, once on each worker.
-    pub setup: Option<&'a mutirao_wire::setup::Setup>,
-    /// The paths of the checkpoint, for jobs that name none.
-    pub checkpoints: &'a [String],
+    /// What is added to each command.
+    pub command: CommandOptions<'a>,
 }
 
 /// The position of a job, and the job or what is wrong with it.
@@ -143,16 +138,13 @@ impl<R: Read> Reader<R> {
         let checked = entries.and_then(|entries| {
             let fields = Fields::new(entries)?;
             let mut submit = job(&fields, settings.defaults)?;
-            add_env(&mut submit, settings.env)?;
-            add_setup(&mut submit, settings.setup)?;
             let mut options = job_options(&fields, settings.options)?;
-            if options.checkpoint == settings.options.checkpoint {
-                set_checkpoint(&mut submit, &mut options, settings.checkpoints)?;
+            let mut command = settings.command;
+            if options.checkpoint != settings.options.checkpoint {
+                // The line has a checkpoint of its own.
+                command.checkpoints = &[];
             }
-            if let Some(setup) = settings.setup {
-                // The line may have names of its own.
-                options.needs = needs_with_setup(&options.needs, setup.once)?;
-            }
+            command.apply(&mut submit, &mut options)?;
             Ok(Draft::new(submit, options))
         });
         Ok(Some((place, checked)))
@@ -516,7 +508,7 @@ mod tests {
     /// Returns the positions and services of the jobs in a file, and its errors.
     fn found(text: &[u8]) -> (Vec<String>, Vec<(usize, String)>) {
         let settings =
-            Settings { defaults: &defaults, options: &JobOptions::default(), env: &[], setup: None, checkpoints: &[] };
+            Settings { defaults: &defaults, options: &JobOptions::default(), command: CommandOptions::default() };
         let mut reader = Reader::new(text);
         let mut jobs = Vec::new();
         let mut bad = Vec::new();

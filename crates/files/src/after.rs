@@ -20,6 +20,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use globset::GlobBuilder;
 use mutirao_wire::Json;
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, PARAMS_FILE, RESULT_FILE, STDIN_FILE};
 use mutirao_wire::shell;
 use serde::{Deserialize, Serialize};
@@ -305,9 +306,7 @@ pub fn check_clashes(params: &Json, tree: &Tree, clashes: &[Name]) -> io::Result
 
 /// The [`shell::words`] of the command.
 pub fn words(params: &Json) -> Vec<String> {
-    let params = params.value();
-    let arguments = params["command"].as_array().into_iter().flatten().chain([&params["line"]]);
-    shell::words(arguments.filter_map(|argument| argument.as_str()))
+    shell::words(CommandSpec::parse(params).texts())
 }
 
 /// The words of a command that may stand for files of its predecessors under their plain paths.

@@ -9,6 +9,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mutirao_wire::checkpoint::{Unkept, time_to_stop};
+use mutirao_wire::Json;
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::OUTPUT_FILE;
 
 use super::STOP_GRACE;
@@ -64,6 +66,9 @@ pub struct Workspace {
     /// If the run goes on from a checkpoint: what earlier attempts have written outside it.
     #[doc(hidden)]
     pub unkept: OnceLock<Unkept>,
+    /// The `PARAMS` of the order, and their parsed form. That is empty for other services than `shell`.
+    #[doc(hidden)]
+    pub command: Option<(Json, Arc<CommandSpec>)>,
     /// For a command with a setup.
     #[doc(hidden)]
     pub setups: Option<super::setup::Access>,
@@ -96,6 +101,7 @@ impl Workspace {
             has_spilled: AtomicBool::new(false),
             checkpoint: None,
             unkept: OnceLock::new(),
+            command: None,
             setups: None,
             permit: OnceLock::new(),
             grace: STOP_GRACE,

@@ -123,14 +123,17 @@ fn call_with_values<S: Service + ?Sized>(
     params: &Json,
     context: &Context,
 ) -> Result<Json, Failure> {
+    service.call(method, &parse_params(params)?, context).map(|result| Json::of(&result))
+}
+
+fn parse_params(params: &Json) -> Result<Value, Failure> {
     // PARAMS were valid on the wire, where values are not parsed. They may still be nested too deeply or contain a
     // number that is too large.
     let text = params.as_str();
-    let params = serde_json::from_str(text).map_err(|error| {
+    serde_json::from_str(text).map_err(|error| {
         let cause = json_mistake(text.as_bytes()).map_or_else(|| error.to_string(), str::to_owned);
         Failure::refused(format!("cannot parse PARAMS: {cause}"))
-    })?;
-    service.call(method, &params, context).map(|result| Json::of(&result))
+    })
 }
 
 /// Why a run has no result.

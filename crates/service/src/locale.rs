@@ -10,8 +10,9 @@ use std::process::Command;
 use std::sync::LazyLock;
 use std::{env, fs};
 
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::{Json, MAX_QUOTE, quote};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::set_unless_given;
 
@@ -78,25 +79,25 @@ fn normalised(name: &str) -> String {
 }
 
 /// The master's value of a variable, unless the job has its own.
-fn wanted<'p>(params: &'p Value, name: &str) -> Option<&'p str> {
-    if params["env"][name].is_null() { params["locale"][name].as_str() } else { None }
+fn wanted<'p>(spec: &'p CommandSpec, name: &str) -> Option<&'p str> {
+    if spec.env.contains_key(name) { None } else { spec.locale.as_ref()?.get(name).map(String::as_str) }
 }
 
-fn missing_locale(params: &Value) -> Option<&str> {
-    CATEGORIES.iter().filter_map(|name| wanted(params, name)).find(|value| !has_locale(value))
+fn missing_locale(spec: &CommandSpec) -> Option<&str> {
+    CATEGORIES.iter().filter_map(|name| wanted(spec, name)).find(|value| !has_locale(value))
 }
 
-/// Gives a command the time zone and the locale from `params`. Variables that the job has set take precedence.
-pub(crate) fn apply(command: &mut Command, params: &Value) {
-    if cfg!(windows) || !params["locale"].is_object() {
+/// Gives a command the time zone and the locale of its spec. Variables that the job has set take precedence.
+pub(crate) fn apply(command: &mut Command, spec: &CommandSpec) {
+    if cfg!(windows) || spec.locale.is_none() {
         return;
     }
-    if let Some(zone) = wanted(params, ZONE).filter(|zone| has_zone(zone)) {
+    if let Some(zone) = wanted(spec, ZONE).filter(|zone| has_zone(zone)) {
         set_unless_given(command, ZONE, zone);
     }
-    if missing_locale(params).is_none() {
+    if missing_locale(spec).is_none() {
         for name in CATEGORIES {
-            match wanted(params, name) {
+            match wanted(spec, name) {
                 Some(value) => set_unless_given(command, name, value),
                 // An empty variable counts as unset.
                 None if env::var_os(name).is_some() => set_unless_given(command, name, ""),
@@ -107,17 +108,17 @@ pub(crate) fn apply(command: &mut Command, params: &Value) {
 }
 
 /// Lines for the standard error of a command, about what [`apply`] could not give it. Usually there are none.
-pub(crate) fn warnings(params: &Value) -> String {
+pub(crate) fn warnings(spec: &CommandSpec) -> String {
     let line = |kind: &str, name: &str, effect: &str, remedy: &str| {
         let name = quote(name, MAX_QUOTE);
         format!("[this worker lacks the {kind} {name}, so {effect} may differ; try --env {remedy}]\n")
     };
     let mut lines = String::new();
-    if let Some(zone) = wanted(params, ZONE).filter(|zone| !has_zone(zone)) {
+    if let Some(zone) = wanted(spec, ZONE).filter(|zone| !has_zone(zone)) {
         lines += &line("time zone", zone, "times", "TZ=UTC");
     }
-    if params["env"]["LC_ALL"].is_null()
-        && let Some(locale) = missing_locale(params)
+    if !spec.env.contains_key("LC_ALL")
+        && let Some(locale) = missing_locale(spec)
     {
         lines += &line("locale", locale, "sorting and numbers", "LC_ALL=C.UTF-8");
     }
@@ -131,16 +132,17 @@ mod tests {
     #[test]
     fn a_missing_zone_or_locale_is_named_unless_the_job_has_its_own() {
         for zone in ["Nowhere/Town", "../../../etc/passwd", ":/home/a1", "A3\0"] {
-            let mut params = json!({"locale": {"TZ": zone, "LANG": "C", "LC_NUMERIC": "xx_XX.UTF-8", "PATH": "/a"}});
+            let locale = json!({"TZ": zone, "LANG": "C", "LC_NUMERIC": "xx_XX.UTF-8", "PATH": "/a"});
+            let mut spec = CommandSpec::from(json!({"locale": locale}));
             let mut command = Command::new("true");
-            apply(&mut command, &params);
+            apply(&mut command, &spec);
             assert_eq!(command.get_envs().count(), 0, "{zone}");
-            let text = warnings(&params);
+            let text = warnings(&spec);
             assert!(text.contains("lacks the time zone") && text.contains("xx_XX.UTF-8"), "{text}");
-            params["env"] = json!({"TZ": "UTC", "LC_ALL": "C"});
-            assert_eq!(warnings(&params), "");
+            spec.env = [("TZ".into(), "UTC".into()), ("LC_ALL".into(), "C".into())].into();
+            assert_eq!(warnings(&spec), "");
         }
-        assert_eq!(warnings(&json!({"locale": {"TZ": "CET-1CEST,M3.5.0,M10.5.0/3", "LANG": "C.UTF-8"}})), "");
+        assert_eq!(warnings(&json!({"locale": {"TZ": "CET-1CEST,M3.5.0,M10.5.0/3", "LANG": "C.UTF-8"}}).into()), "");
     }
 
     #[test]

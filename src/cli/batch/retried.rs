@@ -7,7 +7,7 @@ use std::time::Duration;
 use mutirao_client::Client;
 use mutirao_client::engine::saving::{Links, save_named};
 use mutirao_client::files::saved::Saved;
-use mutirao_wire::files::{OPTIONAL_OUTPUTS_FIELD, OUTPUTS_FIELD};
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::{JobRecord, JobStatus, Json};
 
 use super::{Batch, Outcome};
@@ -50,7 +50,10 @@ impl Batch {
 
 /// Says how to get the files of `--output`, if any of these retried jobs has some.
 pub(crate) fn note_unsaved<'a>(mut jobs: impl Iterator<Item = &'a JobRecord>) {
-    let has_outputs = |params: &Json| params.member(OUTPUTS_FIELD).or(params.member(OPTIONAL_OUTPUTS_FIELD)).is_some();
+    let has_outputs = |params: &Json| {
+        let spec = CommandSpec::parse(params);
+        !spec.outputs.is_empty() || !spec.optional_outputs.is_empty()
+    };
     if let Some(job) = jobs.find(|job| job.params.as_ref().is_some_and(has_outputs)) {
         let for_all = job.options.batch.as_ref().map(|batch| {
             format!("`node batch retry {batch} --wait` in the directory where you saw the jobs fail, or by ")

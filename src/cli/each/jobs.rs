@@ -1,12 +1,12 @@
 //! Makes the job of each input of `node each`. An error is a mistake in the command or in that input, and names it.
 
-use mutirao_batch::fields::{add_env, add_setup, set_checkpoint};
+use mutirao_client::engine::command::CommandOptions;
 use mutirao_batch::inputs::Input;
 use mutirao_client::engine::twice::WrittenTwice;
 use mutirao_client::engine::{Draft, Plan};
-use mutirao_wire::files::{IN_PLACE_FIELD, OUTPUTS_FIELD};
-use mutirao_wire::{BatchName, JobOptions, Json, MAX_JSON_BYTES, Submit};
-use serde_json::json;
+use mutirao_wire::command::CommandSpec;
+use mutirao_wire::setup::Setup;
+use mutirao_wire::{BatchName, JobOptions, MAX_JSON_BYTES, Submit};
 use uuid::Uuid;
 
 use super::EachArgs;
@@ -32,13 +32,17 @@ impl<'a> Template<'a> {
 
     /// Finds the mistakes that all jobs would have, and notes in the plan what their master must know.
     pub(super) fn check_first(&mut self, input: &Input, plan: &mut Plan) -> Result<Submit, Failure> {
-        let mut submit =
-            self.submit(input).map_err(|what| Failure::unsent(format!("input {}: {what}", input.number)))?;
+        let wrong = |what: String| Failure::unsent(format!("input {}: {what}", input.number));
+        let mut submit = self.submit(input).map_err(wrong)?;
+        let mut options = self.options.clone();
+        let setup = self.setup().map_err(wrong)?;
+        let command = CommandOptions { env: &self.args.job.env, setup: setup.as_ref(), ..CommandOptions::default() };
+        command.apply(&mut submit, &mut options).map_err(wrong)?;
         self.twice = WrittenTwice::find(&self.args.request.to.open(), &self.options, &self.args.files.input);
         self.twice.check(&submit.params)?;
-        let mut options = self.options.clone();
         let datasets = self.paths.datasets_of(input).map_err(Failure::unsent)?;
-        datasets.add_to(&mut submit, &mut options).map_err(Failure::unsent)?;
+        let command = CommandOptions { datasets: Some(&datasets), ..CommandOptions::default() };
+        command.apply(&mut submit, &mut options).map_err(Failure::unsent)?;
         plan.newer_option = options.newer_option(&submit);
         Ok(submit)
     }
@@ -61,12 +65,16 @@ impl<'a> Template<'a> {
         let JobFiles { inputs, outputs, take, is_in_place, incidental } = self.paths.files_of(&input).map_err(wrong)?;
         self.twice.check(&submit.params).map_err(|error| wrong(error.to_string()))?;
         let mut draft = Draft { files: inputs, ..Draft::new(submit, self.options.clone()) };
-        let checkpoints = self.paths.checkpoints_of(&input).map_err(wrong)?;
-        set_checkpoint(&mut draft.submit, &mut draft.options, &checkpoints).map_err(wrong)?;
-        datasets.add_to(&mut draft.submit, &mut draft.options).map_err(wrong)?;
-        if let Some(bundle) = &self.args.job.bundle {
-            bundle.add_to(&mut draft, self.paths.are_sent).map_err(wrong)?;
-        }
+        let setup = self.setup().map_err(wrong)?;
+        let command = CommandOptions {
+            env: &self.args.job.env,
+            setup: setup.as_ref(),
+            checkpoints: &self.paths.checkpoints_of(&input).map_err(wrong)?,
+            datasets: Some(&datasets),
+            conda: self.args.job.bundle.as_deref(),
+            has_files: self.paths.are_sent,
+        };
+        command.apply(&mut draft.submit, &mut draft.options).map_err(wrong)?;
         let is_update = self.args.job.update;
         // An interrupted run may have replaced the input by its output, which must not be processed a second time.
         let own = if is_update || !is_in_place { draft.files.as_mut() } else { None };
@@ -97,29 +105,24 @@ impl<'a> Template<'a> {
         Ok((draft, mark, (input.number, input.line, outputs)))
     }
 
+    fn setup(&self) -> Result<Option<Setup>, String> {
+        self.args.job.setup(self.args.shell())
+    }
+
+    /// The job of an input, before any [`CommandOptions`].
     fn submit(&self, input: &Input) -> Result<Submit, String> {
-        let job = &self.args.job;
         // With `line`, a worker on another system would use a shell that quotes differently.
-        let command = [self.args.shell().words(), &[input.line.as_str()]].concat();
-        let mut params = json!({"command": command});
-        if let Some(dir) = &self.dir {
-            params["dir"] = dir.as_str().into();
-        }
-        for (field, names) in
-            [(OUTPUTS_FIELD, self.paths.expected(input)?), (IN_PLACE_FIELD, self.paths.in_place(input))]
-        {
-            if !names.is_empty() {
-                params[field] = names.into();
-            }
-        }
-        let mut submit = job.defaults(&"shell.run".parse().expect("it is a valid target"));
-        submit.params = Json::of(&params);
+        let words = self.args.shell().words().iter().copied().chain([input.line.as_str()]);
+        let mut spec = CommandSpec::new(words.map(str::to_owned).collect());
+        spec.dir.clone_from(&self.dir);
+        spec.outputs = self.paths.expected(input)?;
+        spec.in_place = self.paths.in_place(input);
+        let mut submit = self.args.job.defaults(&"shell.run".parse().expect("it is a valid target"));
+        submit.params = spec.to_params();
         let length = submit.params.as_str().len();
         if length > MAX_JSON_BYTES {
             return Err(format!("the command takes {length} bytes; expected at most {MAX_JSON_BYTES}"));
         }
-        add_env(&mut submit, &job.env)?;
-        add_setup(&mut submit, job.setup(self.args.shell())?.as_ref())?;
         Ok(submit)
     }
 }

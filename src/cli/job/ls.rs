@@ -17,7 +17,7 @@ use mutirao_wire::{
     BatchName, BatchesAnswer, Body, DEFAULT_QUEUE, ErrorCode, JOBS_PAGE, JobCounts, JobRecord, JobStatus, JobView,
     JobsAnswer, JobsQuery, NamesQuery, QueueName, RecordsAnswer, RecordsQuery, ServiceName, Share, literal, quote,
 };
-use serde_json::Value;
+use mutirao_wire::command::CommandSpec;
 use serde_json::value::RawValue;
 
 use crate::cli::admin::token::parse_ttl;
@@ -296,10 +296,10 @@ fn overview(talk: &mut dyn Conversation, form: Form, scope: Scope) -> Result<Tol
 /// The command of a job as it would be typed, or else its parameters. Empty if the master has not kept them.
 pub(crate) fn work_text(job: &JobRecord) -> String {
     let Some(params) = &job.params else { return String::new() };
-    let value = if runs_command(&job.view) { params.value() } else { Value::Null };
-    let words: Vec<&str> = value["command"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    let spec = if runs_command(&job.view) { CommandSpec::parse(params) } else { CommandSpec::default() };
+    let words = Vec::from_iter(spec.command.iter().map(String::as_str));
     match Shell::of_command(&words) {
-        _ if words.is_empty() => value["line"].as_str().unwrap_or(params.as_str()).to_owned(),
+        _ if words.is_empty() => spec.line.unwrap_or_else(|| params.to_string()),
         Some((_, &[line])) => line.to_owned(),
         _ => quoted_line(&words),
     }

@@ -9,6 +9,7 @@ use mutirao_client::ask::job_line;
 use mutirao_client::files::amend::amend;
 use mutirao_client::files::is_dash;
 use mutirao_client::retry::{Retried, request, retry};
+use mutirao_wire::command::Summary;
 use mutirao_wire::sentences::shown;
 use mutirao_wire::{Address, JobRecord, JobRef, JobStatus, MAX_SLOTS, Retry, RetryOptions, literal};
 
@@ -107,7 +108,7 @@ impl RetryArgs {
         if self.input.is_empty() {
             // Records do not tell whether a job has inputs, but a command with `dir` has none.
             if jobs
-                .any(|job| !runs_command(&job.view) || job.params.as_ref().is_none_or(|it| it.member("dir").is_none()))
+                .any(|job| !runs_command(&job.view) || job.params.as_ref().is_none_or(|it| !Summary::of(it).states_dir))
             {
                 eprintln!(
                     "note: the files that were sent before are used, if any; --input PATH sends one that you have changed"

@@ -5,11 +5,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_batch::fields::{needs_with_setup, parse_batch, parse_checkpoint, parse_env, parse_name};
+use mutirao_batch::fields::{parse_batch, parse_checkpoint, parse_env, parse_name};
 use mutirao_batch::inputs::Shell;
 use mutirao_cli_support::option_types::{JobTimeout, Span};
 use mutirao_client::ask::Conversation;
 use mutirao_client::batches::Keep;
+use mutirao_client::engine::command::needs_with_setup;
 use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::engine::{Mode, Plan, for_long_output};
 use mutirao_client::files::bundle::Bundle;

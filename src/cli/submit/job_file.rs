@@ -16,6 +16,7 @@ use mutirao_batch::result_lines::{Awaited, row, rows};
 use mutirao_client::advisor::Advisor;
 use mutirao_client::command_result::is_cut;
 use mutirao_client::connection::Connection;
+use mutirao_client::engine::command::CommandOptions;
 use mutirao_client::engine::exchange::Exchange;
 use mutirao_client::engine::pipeline::Pipeline;
 use mutirao_client::engine::results::{ResultsError, Tally, results};
@@ -138,22 +139,17 @@ impl<'a> JobFile<'a> {
     fn read(&self, reader: &mut Reader<impl Read>) -> Result<Option<Checked>, Failure> {
         let job = &self.args.job;
         let defaults = &|target: &_| job.defaults(target);
-        let settings = Settings {
-            defaults,
-            options: &self.options,
+        let files = &self.args.files;
+        let command = CommandOptions {
             env: &job.env,
             setup: self.setup.as_ref(),
             checkpoints: &job.checkpoint,
+            datasets: Some(&self.datasets),
+            conda: job.bundle.as_deref(),
+            has_files: !files.input.is_empty() || files.dataset.iter().any(|path| path.is_relative()),
         };
-        let review = |mut draft: Draft| {
-            self.datasets.add_to(&mut draft.submit, &mut draft.options)?;
-            if let Some(bundle) = &job.bundle {
-                let files = &self.args.files;
-                bundle.add_to(
-                    &mut draft,
-                    !files.input.is_empty() || files.dataset.iter().any(|path| path.is_relative()),
-                )?;
-            }
+        let settings = Settings { defaults, options: &self.options, command };
+        let review = |draft: Draft| {
             if job.update && (draft.submit.key.is_some() || draft.options.batch != self.options.batch) {
                 return Err("with --update, a job can have neither a `KEY` nor another `BATCH`".to_owned());
             }

@@ -15,8 +15,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mutirao_batch::fields::{add_env, add_setup, parse_key, set_checkpoint};
+use mutirao_batch::fields::parse_key;
 use mutirao_batch::inputs::{Shell, bash_warning};
+use mutirao_client::engine::command::CommandOptions;
+use mutirao_wire::command::CommandSpec;
 use mutirao_client::advisor::Advisor;
 use mutirao_client::ask::{AskError, Conversation, Reply};
 use mutirao_client::connection::Connection;
@@ -35,7 +37,7 @@ use crate::cli::output::command_output::{self, CommandOutput, Form};
 use files::FileArgs;
 use job_args::{JobSettings, check_patterns, note_time_limit};
 use progress::{Failure, preview};
-use work::{Target, WaitLimit, command_params, parse_json};
+use work::{Target, WaitLimit, parse_json};
 
 /// Options of `node submit`.
 #[derive(Args, Debug)]
@@ -185,11 +187,13 @@ fn warn_of_mistakes(args: &SubmitArgs, submit: &Submit) {
     {
         eprintln!("note: `{time}` is sent as PARAMS, and --wait has no time limit; to set one: --wait={time}");
     }
-    let params = submit.params.value();
-    let words = &params["command"];
-    let line = if words[0] == "sh" && words[1] == "-c" { &words[2] } else { &params["line"] };
+    let spec = CommandSpec::parse(&submit.params);
+    let line = match &spec.command[..] {
+        [shell, option, line, ..] if shell == "sh" && option == "-c" => Some(line),
+        _ => spec.line.as_ref(),
+    };
     if args.is_shell()
-        && let Some(warning) = line.as_str().and_then(bash_warning)
+        && let Some(warning) = line.and_then(|line| bash_warning(line))
     {
         eprintln!("warning: {warning}");
     }
@@ -209,10 +213,15 @@ fn draft(args: &SubmitArgs, submit: Submit, plan: &Plan, saved: &Saved) -> Resul
     }
     // All versions of the only job of a batch have the same input.
     let mut draft = Draft { input: Some(String::new()), ..Draft::new(submit, plan.options.clone()) };
-    set_checkpoint(&mut draft.submit, &mut draft.options, &args.job.checkpoint).map_err(Failure::Usage)?;
-    datasets.add_to(&mut draft.submit, &mut draft.options).map_err(Failure::Usage)?;
+    let command = CommandOptions {
+        checkpoints: &args.job.checkpoint,
+        datasets: Some(&datasets),
+        conda: args.job.bundle.as_deref(),
+        has_files: args.files.are_sent(&inputs),
+        ..CommandOptions::default()
+    };
+    command.apply(&mut draft.submit, &mut draft.options).map_err(Failure::Usage)?;
     if let Some(bundle) = &args.job.bundle {
-        bundle.add_to(&mut draft, args.files.are_sent(&inputs)).map_err(Failure::Usage)?;
         bundle.send_with(&mut inputs)?;
     }
     let are_sent = args.files.are_sent(&inputs);
@@ -250,7 +259,7 @@ impl SubmitArgs {
         let params = match (&self.params, self.command.as_slice()) {
             (Some(params), _) => params.clone(),
             (None, []) => Json::null(),
-            (None, command) if target.is_shell() => command_params(&self.in_shell(command)?),
+            (None, command) if target.is_shell() => CommandSpec::new(self.in_shell(command)?).to_params(),
             (None, _) => {
                 return Err("only shell.run takes a command after `--`; expected PARAMS, a JSON value".to_owned());
             }
@@ -262,8 +271,11 @@ impl SubmitArgs {
             follow: self.follow,
             ..self.job.defaults(target)
         };
-        add_setup(&mut submit, self.job.setup(self.shell.unwrap_or(Shell::Sh))?.as_ref())?;
-        add_env(&mut submit, &self.job.env).map(|()| submit)
+        // The inputs depend on the words in these two options, and the other options on the inputs: see `draft`.
+        let setup = self.job.setup(self.shell.unwrap_or(Shell::Sh))?;
+        let command = CommandOptions { env: &self.job.env, setup: setup.as_ref(), ..CommandOptions::default() };
+        command.apply(&mut submit, &mut self.job.options())?;
+        Ok(submit)
     }
 
     /// `None` if the command does not wait for the job, and `Some(None)` if it waits without a limit.

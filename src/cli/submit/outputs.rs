@@ -8,7 +8,7 @@ use mutirao_client::files::inputs::Inputs;
 use mutirao_client::files::is_dash;
 use mutirao_client::files::saved::Saved;
 use mutirao_files::listing::escape;
-use mutirao_wire::files::{OPTIONAL_OUTPUTS_FIELD, WITHOUT_DIRECTORIES_FIELD};
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::{Json, MAX_JSON_BYTES, Submit, is_shell};
 
 use super::files::FileArgs;
@@ -36,8 +36,8 @@ impl FileArgs {
         for path in self.output.iter().chain(&self.output_dir) {
             saved.expect(path, self.input.iter().any(|input| name_in_job(input) == name_in_job(path)));
         }
-        let mut params = submit.params.value();
-        if self.output.is_empty() || !is_shell(&submit.service, &submit.method) || !params.is_object() {
+        let mut spec = CommandSpec::parse(&submit.params);
+        if self.output.is_empty() || !is_shell(&submit.service, &submit.method) || !spec.is_object() {
             return;
         }
         let named = named_paths(&submit.params, true);
@@ -53,12 +53,13 @@ impl FileArgs {
             }
             outputs.push(escape(&name));
         }
-        for (field, names) in [(OPTIONAL_OUTPUTS_FIELD, outputs), (WITHOUT_DIRECTORIES_FIELD, without_directories)] {
-            if !names.is_empty() {
-                params[field] = names.into();
-            }
+        if !outputs.is_empty() {
+            spec.optional_outputs = outputs;
         }
-        let params = Json::of(&params);
+        if !without_directories.is_empty() {
+            spec.without_directories = without_directories;
+        }
+        let params = spec.to_params();
         if params.as_str().len() <= MAX_JSON_BYTES {
             submit.params = params;
         }

@@ -76,11 +76,6 @@ pub(crate) fn shell_parser() -> impl TypedValueParser<Value = Shell> {
     PossibleValuesParser::new(["sh", "bash", "cmd"]).try_map(|name| Shell::parse(&name))
 }
 
-/// `PARAMS` of `shell.run` for a command.
-pub(crate) fn command_params(command: &[String]) -> Json {
-    Json::of(&serde_json::json!({ "command": command }))
-}
-
 /// Whether a job is one of `shell.run`.
 pub(crate) fn runs_command(job: &JobView) -> bool {
     job.service.as_ref().zip(job.method.as_ref()).is_some_and(|(service, method)| is_shell(service, method))
@@ -151,6 +146,6 @@ mod tests {
     #[test]
     fn a_command_keeps_its_words_apart() {
         let command = ["echo".to_owned(), "a \"b\"".to_owned()];
-        assert_eq!(command_params(&command).as_str(), r#"{"command":["echo","a \"b\""]}"#);
+        assert_eq!(mutirao_wire::command::CommandSpec::new(command.to_vec()).to_params().as_str(), r#"{"command":["echo","a \"b\""]}"#);
     }
 }

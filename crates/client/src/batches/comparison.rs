@@ -8,7 +8,8 @@ use std::fmt;
 
 use mutirao_wire::batch::{BatchJob, NewPlace, digest};
 use mutirao_wire::spelling::spelled;
-use mutirao_wire::{JobId, JobOptions, JobStatus, Json, ServiceName, Submit, conda};
+use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit};
+use mutirao_wire::command::{CommandSpec, may_have_datasets};
 
 /// What decides the result of a job, apart from the outputs of its predecessors, which its master compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,10 +41,24 @@ impl Identity {
         Identity { input: digest([input]), command: digest([command]), files: digest([files]), settings, conda: None }
     }
 
-    /// The value of `conda` for a job with these parameters. A name has no room for more bits.
-    pub(crate) fn of_bundle(params: &Json) -> Option<u16> {
-        let params = conda::may_be_in(params).then(|| params.value())?;
-        Some(digest([params[conda::MEMBER]["id"].as_str()?]) as u16)
+    /// Like [`Identity::of`], for a job with this parsed command. The versions of its datasets and its conda environment
+    /// count as files. Without an `input`, the rest of its parameters tells it from the other jobs.
+    pub(crate) fn of_command(
+        spec: &CommandSpec,
+        submit: &Submit,
+        options: &JobOptions,
+        input: Option<&str>,
+        files: &str,
+    ) -> Identity {
+        let split = if may_have_datasets(&submit.params) { spec.split_versions() } else { None };
+        let (submit, versions) = match split {
+            Some((params, versions)) => (&Submit { params, ..submit.clone() }, versions),
+            None => (submit, String::new()),
+        };
+        let input = input.unwrap_or(submit.params.as_str());
+        // A name has no room for more bits.
+        let conda = spec.conda.as_ref().map(|conda| digest([&conda.id]) as u16);
+        Identity { conda, ..Identity::of(submit, options, input, &format!("{files}{versions}")) }
     }
 
     /// The value for [`JobOptions::identity`].

@@ -6,14 +6,12 @@ use std::path::{Path, PathBuf};
 
 use mutirao_files::after::Pattern;
 use mutirao_files::{Name, listing};
-use mutirao_wire::checkpoint::MORE_PATHS;
-use mutirao_wire::datasets::IN_PLACE;
-use mutirao_wire::files::{OUTPUTS_FIELD, is_optional};
+use mutirao_wire::command::CommandSpec;
+use mutirao_wire::files::is_optional;
 use mutirao_wire::{is_shell, shell};
 use serde_json::Value;
 
 use super::Draft;
-use super::naming::words;
 use crate::files::inputs::Inputs;
 
 /// Each worker has its own files in these directories.
@@ -36,7 +34,7 @@ pub struct Forgotten {
 
 impl Forgotten {
     /// The forgotten files of a job. They are empty once an earlier job has had any. `shared`: the inputs of all jobs.
-    pub(super) fn find(&mut self, draft: &Draft, shared: Option<&Inputs>) -> Vec<String> {
+    pub(super) fn find(&mut self, draft: &Draft, spec: &CommandSpec, shared: Option<&Inputs>) -> Vec<String> {
         let Draft { submit, options, files, .. } = draft;
         let inputs = Vec::from_iter(files.iter().chain(shared));
         let has_unknown_inputs =
@@ -44,15 +42,14 @@ impl Forgotten {
         if self.has_found || has_unknown_inputs || !is_shell(&submit.service, &submit.method) {
             return Vec::new();
         }
-        let params = submit.params.value();
         let row = options.row.as_ref().map(|row| row.value()).unwrap_or_default();
-        let dir = Path::new(params["dir"].as_str().unwrap_or_default());
-        let words = words(&submit.params);
+        let dir = Path::new(spec.dir.as_deref().unwrap_or_default());
+        let words = shell::words(spec.texts());
         let redirected = shell::words_after(&words, ">").map(Path::new);
         let written = Vec::from_iter(redirected.chain(self.outputs.iter().map(PathBuf::as_path)));
         // A name may have spaces if it is an argument of its own, or is in quotes.
-        let quoted = texts(&params["command"]).chain(params["line"].as_str()).flat_map(shell::between_quotes);
-        let values = texts(&row["INPUTS"]).chain(texts(&params["env"]));
+        let quoted = spec.texts().flat_map(shell::between_quotes);
+        let values = texts(&row["INPUTS"]).chain(spec.env.values().map(String::as_str));
         let mut found: Vec<String> = Vec::new();
         for word in words.iter().map(String::as_str).chain(quoted).chain(values).map(before_wildcard) {
             if word.is_empty() || self.absent.contains(word) || found.iter().any(|known| known == word) {
@@ -70,9 +67,9 @@ impl Forgotten {
                 continue;
             };
             let mut in_place =
-                params[IN_PLACE].as_object().into_iter().flatten().map(|(dataset, _)| Path::new(dataset));
+                spec.datasets_in_place.keys().map(Path::new);
             let is_known = written.iter().any(|output| output.starts_with(&typed))
-                || Name::of_path(&typed).is_some_and(|name| is_made_on_worker(&name, draft, &params))
+                || Name::of_path(&typed).is_some_and(|name| is_made_on_worker(&name, draft, spec))
                 || in_place
                     .any(|top| path.starts_with(top) || top.canonicalize().is_ok_and(|top| real.starts_with(top)))
                 || inputs.iter().any(|inputs| inputs.covers(&typed));
@@ -115,15 +112,15 @@ fn of_user(path: &Path, may_be_directory: bool) -> Option<PathBuf> {
 }
 
 /// Whether the job writes this path, or may get it from its setup or its predecessors. If it does not, the job fails.
-fn is_made_on_worker(name: &Name, Draft { options, .. }: &Draft, params: &Value) -> bool {
-    let outputs = texts(&params[OUTPUTS_FIELD]).filter_map(listing::unescape);
+fn is_made_on_worker(name: &Name, Draft { options, .. }: &Draft, spec: &CommandSpec) -> bool {
+    let outputs = spec.outputs.iter().filter_map(|path| listing::unescape(path));
     let mut written = outputs
-        .chain(options.checkpoint.as_deref().into_iter().chain(texts(&params[MORE_PATHS])).filter_map(Name::parse));
+        .chain(options.checkpoint.iter().chain(&spec.checkpoints).filter_map(Name::parse));
     let is_taken = |pattern: &String| {
         Path::new(pattern).starts_with(name.first().to_string())
             || Pattern::new(pattern).is_ok_and(|pattern| pattern.matches(name))
     };
     written.any(|output| output == *name || output.is_below(name) || name.is_below(&output))
         || options.after.as_ref().is_some_and(|after| after.take.is_empty() || after.take.iter().any(is_taken))
-        || !params["setup"].is_null() && params["dir"].is_null()
+        || spec.setup.is_some() && spec.dir.is_none()
 }

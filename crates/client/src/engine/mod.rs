@@ -8,6 +8,7 @@
 //!    │ run                                                       results ──> saving
 //!
 //!   plan       what a run is to do, and which run it continues;  record: what that run has done
+//!   command    builds the command of a job, and its needs, from the options of the run
 //!   run        the steps that all jobs go through;  naming: where inputs arrive;  twice: files with two writers
 //!   changes    names the files that make an update run jobs again
 //!   forgotten  files that a command names and does not get
@@ -21,6 +22,7 @@
 
 mod changes;
 pub mod checkpoints;
+pub mod command;
 pub mod exchange;
 mod failing;
 mod forgotten;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mutirao_wire::batch::OPTIONS;
+use mutirao_wire::command::{CommandSpec, may_have_conda, may_have_datasets};
 use mutirao_wire::{Address, BatchName, JobId, JobOptions, Json, OPEN_PREFIX, ServiceName, Submit, is_shell};
 use uuid::Uuid;
 
@@ -38,6 +39,16 @@ impl Draft {
         Draft { submit, options, input: None, files: None, content: String::new(), estate: None }
     }
 
+    /// Its command. That of another service is empty, unless its parameters have members that count for an identity.
+    fn spec(&self) -> CommandSpec {
+        let Submit { service, method, params, .. } = &self.submit;
+        if is_shell(service, method) || may_have_datasets(params) || may_have_conda(params) {
+            CommandSpec::parse(params)
+        } else {
+            CommandSpec::default()
+        }
+    }
+
     /// Tells the setup of the job, if it has one, what only the whole run knows.
     fn complete_setup(&mut self, plan: &Plan) {
         let [own, typed] = [&self.options, &plan.options]
@@ -46,13 +57,13 @@ impl Draft {
         if !(plan.again || has_placeholders) || !is_shell(&self.submit.service, &self.submit.method) {
             return;
         }
-        let mut params = self.submit.params.value();
-        let Some(setup) = params.get_mut("setup").filter(|setup| setup.is_object()) else { return };
-        setup["afresh"] = plan.again.into();
+        let mut spec = CommandSpec::parse(&self.submit.params);
+        let Some(setup) = &mut spec.setup else { return };
+        setup.afresh = Some(plan.again);
         if has_placeholders {
-            setup["take"] = own.iter().filter(|pattern| typed.contains(pattern)).cloned().collect();
+            setup.take = Some(own.iter().filter(|pattern| typed.contains(pattern)).cloned().collect());
         }
-        self.submit.params = Json::of(&params);
+        self.submit.params = spec.to_params();
     }
 
     /// Lets the master keep all output of a command in a batch, because that output is collected later.
@@ -245,7 +256,8 @@ impl Run {
     /// Gives the next job its identity. Returns the earlier job that is kept in its place.
     pub(super) fn compare(&mut self, draft: &mut Draft) -> Option<JobId> {
         let shared = self.sharing.as_ref().map(|(sharing, _)| &sharing.shared).or(self.plan.shared.as_ref());
-        let forgotten = self.plan.forgotten.find(draft, shared);
+        let spec = draft.spec();
+        let forgotten = self.plan.forgotten.find(draft, &spec, shared);
         if !forgotten.is_empty() {
             (self.plan.show)(Event::Forgotten(&forgotten));
         }
@@ -253,12 +265,8 @@ impl Run {
         if !self.has_records {
             return None;
         }
-        let conda = Identity::of_bundle(&submit.params);
-        let split = crate::files::datasets::split_versions(submit);
-        let (submit, versions) = split.as_ref().map_or((&*submit, ""), |(bare, versions)| (bare, versions.as_str()));
-        let input = input.as_deref().unwrap_or(submit.params.as_str());
-        let mut identity = Identity::of(submit, options, input, &format!("{}{content}{versions}", self.plan.content));
-        identity.conda = conda;
+        let content = format!("{}{content}", self.plan.content);
+        let identity = Identity::of_command(&spec, submit, options, input.as_deref(), &content);
         options.identity = identity.to_name();
         self.changes.add(identity, files.as_ref(), self.update.as_mut().map(|update| &mut update.comparison));
         self.update.as_mut()?.comparison.find(identity, options.place())

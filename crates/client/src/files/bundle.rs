@@ -7,13 +7,11 @@ use std::{fmt, io};
 
 use mutirao_files::{Name, refused};
 use mutirao_wire::conda::{BUNDLE, MEMBER};
-use mutirao_wire::datasets::{self, SENT};
-use mutirao_wire::{JobId, Json, MAX_JSON_BYTES, is_shell, setup};
-use serde_json::{Value, json};
+use mutirao_wire::JobId;
+use serde_json::Value;
 
 use super::inputs::{Exclusions, Inputs, Naming};
 use crate::connection::Connection;
-use crate::engine::Draft;
 
 /// The program that installs a bundle.
 pub const INSTALLER: &str = "micromamba";
@@ -72,35 +70,6 @@ impl Bundle {
         inputs.scan.tree.underlay(&self.files.scan.tree);
         inputs.scan.local.files.extend(self.files.scan.local.files.clone());
         Ok(())
-    }
-
-    /// Names it in a job that is otherwise complete. `has_files`: the job has inputs or outputs of the user. Fails if the
-    /// job is no command, or has no room.
-    pub fn add_to(&self, Draft { submit, options, .. }: &mut Draft, has_files: bool) -> Result<(), String> {
-        let mut params = submit.params.value();
-        if !is_shell(&submit.service, &submit.method) || !params.is_object() {
-            return Err("--conda is only for the commands of shell.run".to_owned());
-        }
-        let has_own_directory =
-            has_files || options.after.is_some() || options.checkpoint.is_some() || params["setup"].is_object();
-        if !has_own_directory && params["dir"].is_null() {
-            // The bundle alone must not take the job out of the directory of its worker.
-            params["dir"] = ".".into();
-        }
-        params[MEMBER] = json!({"id": self.id});
-        params[SENT] = params[SENT].as_array().into_iter().flatten().cloned().chain([BUNDLE.into()]).collect();
-        submit.params = Json::of(&params);
-
-        let implied = [setup::NEED, setup::NEED_ONCE, datasets::NEED];
-        let named = options.needs.named().iter().filter(|(name, _)| !implied.contains(&name.as_str()));
-        let named = named.map(|(name, count)| count.map_or(name.to_string(), |count| format!("{name}={count}")));
-        let own = options.needs.clone().with_named(named)?;
-        let all = self.needs.iter().try_fold(own, |needs, name| needs.with_name(name));
-        options.needs = all.ok_or("--conda leaves no room for so many --needs")?;
-        match submit.params.as_str().len() {
-            ..=MAX_JSON_BYTES => Ok(()),
-            length => Err(format!("PARAMS with --conda is {length} bytes; expected at most {MAX_JSON_BYTES}")),
-        }
     }
 }
 

@@ -1,15 +1,15 @@
 //! The datasets of jobs. One with a relative path travels among the inputs. One with an absolute path stays in place,
 //! and the job has only its version.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use mutirao_files::local::at;
 use mutirao_files::{Name, listing, refused};
 use mutirao_os::version_of;
-use mutirao_wire::datasets::{IN_PLACE, NEED, SENT, may_be_in};
-use mutirao_wire::{JobOptions, Json, MAX_JSON_BYTES, Submit, is_shell};
-use serde_json::{Map, Value};
+use mutirao_wire::Json;
+use mutirao_wire::command::CommandSpec;
 
 use super::inputs::{Naming, name_of};
 use super::is_dash;
@@ -18,7 +18,7 @@ use super::is_dash;
 #[derive(Clone, Debug, Default)]
 pub struct Datasets {
     sent: Vec<String>,
-    in_place: Map<String, Value>,
+    in_place: BTreeMap<String, String>,
     /// Those of both kinds that all jobs of the run have. Only these count for a setup.
     shared: Vec<String>,
 }
@@ -46,7 +46,7 @@ impl Datasets {
             if typed.is_absolute() {
                 let plain = PathBuf::from_iter(path.components());
                 let text = plain.to_str().ok_or_else(|| wrong("a path in UTF-8"))?;
-                self.in_place.insert(text.to_owned(), version_of(path, &|_| true).map_err(at(path))?.into());
+                self.in_place.insert(text.to_owned(), version_of(path, &|_| true).map_err(at(path))?);
                 continue;
             }
             let name = name_of(typed, path, Naming::AsTyped)?;
@@ -60,48 +60,24 @@ impl Datasets {
 
     /// A text that changes when their names do, or one that stays in place. It is empty if there are none.
     pub fn spelled(&self) -> String {
-        let in_place = self.in_place.iter().map(|(path, version)| format!(" {path}={version}"));
+        let in_place = self.in_place.iter().map(|(path, version)| format!(" {path}={}", Json::string(version)));
         self.sent.iter().map(|name| format!(" {name}")).chain(in_place).collect()
     }
 
-    /// Adds their members to the parameters of a command.
-    pub(crate) fn name_in(&self, params: &mut Value) {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.sent.is_empty() && self.in_place.is_empty()
+    }
+
+    /// Names them in a command, and the shared ones in its setup.
+    pub(crate) fn name_in(&self, spec: &mut CommandSpec) {
         if !self.sent.is_empty() {
-            params[SENT] = self.sent.clone().into();
+            spec.datasets.clone_from(&self.sent);
         }
         if !self.in_place.is_empty() {
-            params[IN_PLACE] = self.in_place.clone().into();
+            spec.datasets_in_place.clone_from(&self.in_place);
+        }
+        if let Some(setup) = &mut spec.setup {
+            setup.datasets = Some(self.shared.clone());
         }
     }
-
-    /// Gives them to a job. Fails if that is no command, or has no room for them.
-    pub fn add_to(&self, submit: &mut Submit, options: &mut JobOptions) -> Result<(), String> {
-        if self.sent.is_empty() && self.in_place.is_empty() {
-            return Ok(());
-        }
-        let mut params = submit.params.value();
-        if !is_shell(&submit.service, &submit.method) || !params.is_object() {
-            return Err("--dataset is only for the commands of shell.run; other jobs take --input".to_owned());
-        }
-        self.name_in(&mut params);
-        if params["setup"].is_object() {
-            params["setup"]["datasets"] = self.shared.clone().into();
-        }
-        options.needs = options.needs.with_name(NEED).ok_or("--dataset leaves no room for so many --needs")?;
-        submit.params = Json::of(&params);
-        match submit.params.as_str().len() {
-            ..=MAX_JSON_BYTES => Ok(()),
-            length => Err(format!("PARAMS with --dataset is {length} bytes; expected at most {MAX_JSON_BYTES}")),
-        }
-    }
-}
-
-/// A job without the versions of its datasets, and these. For an update they are files, and no part of the command.
-pub(crate) fn split_versions(submit: &Submit) -> Option<(Submit, String)> {
-    let mut params = may_be_in(&submit.params).then(|| submit.params.value())?;
-    let members = params.as_object_mut()?;
-    // The files of a bundle are among the inputs, so its digest adds nothing.
-    let bundle = members.remove(mutirao_wire::conda::MEMBER);
-    let versions = members.remove(IN_PLACE).or(bundle.and(Some(Value::Null)))?;
-    Some((Submit { params: Json::of(&params), ..submit.clone() }, versions.to_string()))
 }

@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 
 use mutirao_files::{Name, Node, Object, Tree};
 use mutirao_wire::Json;
-use mutirao_wire::files::{IN_PLACE_FIELD, OUTPUTS_FIELD};
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::possible_paths;
-use serde_json::Value;
 
 use super::inputs::{Exclusions, Inputs};
 use super::saved::{Saved, real};
@@ -125,18 +124,7 @@ fn is_cache(path: &Path) -> bool {
 
 /// The relative paths that any text in the parameters may stand for. `with_overwritten`: also those behind `>`.
 pub fn named_paths(params: &Json, with_overwritten: bool) -> Vec<Name> {
-    let mut values = vec![params.value()];
-    let mut words = Vec::new();
-    while let Some(value) = values.pop() {
-        match value {
-            Value::Array(items) => values.extend(items),
-            Value::Object(mut fields) => {
-                fields.retain(|field, _| field != OUTPUTS_FIELD && field != IN_PLACE_FIELD);
-                values.extend(fields.into_values());
-            }
-            Value::String(text) => words.extend(possible_paths(&text, with_overwritten)),
-            _ => {}
-        }
-    }
-    words.iter().filter_map(|word| Name::of_path(Path::new(word))).filter(|name| !name.is_empty()).collect()
+    let spec = CommandSpec::parse(params);
+    let words = spec.strings_without_outputs().into_iter().flat_map(|text| possible_paths(text, with_overwritten));
+    words.filter_map(|word| Name::of_path(Path::new(&word))).filter(|name| !name.is_empty()).collect()
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::checkpoint::time_to_stop;
+use mutirao_wire::command::Summary;
 use mutirao_wire::time::Time;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobId, JobOptions, JobTask, MAX_JSON_BYTES, ServiceName, Submit};
 
@@ -62,7 +63,7 @@ impl Queue {
         if submit.params.as_str().len() > MAX_PARAMS {
             return Err(wrong(&format!("has at most {MAX_PARAMS} bytes of `PARAMS`")));
         }
-        if options.checkpoint.is_some() && submit.params.member("dir").is_some_and(|dir| dir.as_str() != "null") {
+        if options.checkpoint.is_some() && Summary::of(&submit.params).states_dir {
             let detail = "a job with `CHECKPOINT` runs in a directory of its own; expected no `dir` in `PARAMS`";
             return Err(refusal(JobTask::Submit, ErrorCode::BadField, detail));
         }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_wire::batch::digest;
-use mutirao_wire::datasets::IN_PLACE;
+use mutirao_wire::command::Summary;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Json, ServerId};
 
@@ -19,7 +19,7 @@ pub(super) struct Unseen(VecDeque<(u64, ServerId, Time)>);
 impl Unseen {
     /// Notes that a worker does not see the datasets of the job with these parameters. Returns all that do not.
     pub(super) fn note(&mut self, params: &Json, worker: &ServerId, now: Time) -> Vec<ServerId> {
-        let datasets = digest(params.member(IN_PLACE).iter().map(Json::as_str));
+        let datasets = digest(Summary::of(params).datasets_in_place);
         self.0.retain(|(other, by, time)| now.since(*time) < REMEMBERED_FOR && (*other, by) != (datasets, worker));
         if self.0.len() >= MAX_REMEMBERED {
             self.0.pop_front();

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;
+use mutirao_wire::command::Summary;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::{Time, micros};
 use mutirao_wire::time_left::TimeNeed;
@@ -126,7 +127,7 @@ impl Queue {
 
 /// Fails if the job would run without the inputs in this set.
 fn check_files(set: &str, submit: &Submit) -> Result<(), ErrorAnswer> {
-    let has_dir = submit.params.member("dir").is_some_and(|dir| dir.as_str() != "null");
+    let has_dir = Summary::of(&submit.params).states_dir;
     let detail = if is_optional(set) {
         "`FILES` begins with _; expected a set with inputs"
     } else if has_dir && is_shell(&submit.service, &submit.method) {

@@ -89,9 +89,8 @@ impl Queue {
     pub(super) fn with_one_thread(&self, number: JobNumber) -> Option<Json> {
         let job = self.table.get(number)?;
         job.options().filter(|options| options.needs.states_one_slot())?;
-        let members = job.params.as_ref()?.as_str().trim_start().strip_prefix('{')?;
         let is_command = is_shell(self.names.service(job.pair), self.names.method(job.pair));
-        let params = Json::new(format!("{{\"threads\":1,{members}"))?;
+        let params = mutirao_wire::command::with_one_thread(job.params.as_ref()?)?;
         (is_command && params.as_str().len() <= MAX_JSON_BYTES).then_some(params)
     }
 

@@ -61,7 +61,7 @@ use mutirao_store::{Dir, Seal};
 use mutirao_transport::Certificates;
 use mutirao_wire::checkpoint::DEFAULT_MAX_STOP_WITHIN;
 use mutirao_wire::files::{FileOrder, INPUTS, attempt_of, folder_of};
-use mutirao_wire::setup::Preparation;
+use mutirao_wire::command::{may_have_datasets, may_have_setup};
 use mutirao_wire::slots::{Side, SlotMessage};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Attempt, Body, Durability, JobOrder, JobStatus, Role, ServerId, ServiceName};
@@ -342,7 +342,7 @@ impl Transfers<'_> {
                 .any(|name| options.needs.has_name(name)),
             checkpoint: options.checkpoint.clone(),
             stop_within_ms: time_after_term.map(|time| time.as_millis() as u64),
-            owner: (Preparation::may_be_in(&order.params) || mutirao_wire::datasets::may_be_in(&order.params))
+            owner: (may_have_setup(&order.params) || may_have_datasets(&order.params))
                 .then(|| options.owner.clone().unwrap_or_default()),
             ..FileOrder::default()
         };

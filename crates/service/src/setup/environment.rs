@@ -4,8 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use mutirao_wire::Json;
-use mutirao_wire::conda::{self, Conda};
+use mutirao_wire::conda::Conda;
 use mutirao_wire::setup::Setup;
 use mutirao_wire::spelling::spelled;
 
@@ -42,11 +41,9 @@ impl fmt::Debug for Environment {
 }
 
 impl Environment {
-    /// `None` if the parameters have none, or a wrong one. `owner` is like [`Access::owner`].
-    pub fn of(params: &Json, method: &str, owner: impl FnOnce() -> String) -> Option<Environment> {
-        let member = if conda::may_be_in(params) { params.member(conda::MEMBER) } else { None };
-        let Conda { id } = serde_json::from_str(member?.as_str()).ok()?;
-        Some(Environment { id, owner: owner(), method: method.to_owned(), ..Environment::default() })
+    /// `owner` is like [`Access::owner`].
+    pub fn new(conda: &Conda, method: &str, owner: String) -> Environment {
+        Environment { id: conda.id.clone(), owner, method: method.to_owned(), ..Environment::default() }
     }
 }
 

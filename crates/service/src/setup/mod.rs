@@ -28,9 +28,8 @@ use std::{fs, io};
 pub use environment::Environment;
 pub(crate) use environment::Installed;
 use mutirao_sorted::Order;
-use mutirao_wire::Json;
-use mutirao_wire::datasets::IN_PLACE;
-use mutirao_wire::setup::{Preparation, Setup};
+use mutirao_wire::command::CommandSpec;
+use mutirao_wire::setup::Setup;
 use mutirao_wire::spelling::spelled;
 pub(crate) use products::Made;
 
@@ -135,8 +134,8 @@ pub struct Access {
     pub owner: String,
     /// The run of the job, unless its setup names one.
     pub run: String,
-    /// The parameters of the job.
-    pub params: Json,
+    /// The command of the job.
+    pub spec: Arc<CommandSpec>,
     /// It is set when the inputs have arrived, if the job has any.
     pub given: OnceLock<Given>,
     pub environment: Option<Environment>,
@@ -194,14 +193,16 @@ impl Setups {
 
 impl Access {
     /// The directory of a resident command that needs none of its inputs, because its setup has got them already.
-    pub fn without_inputs(&self, params: &Json) -> Option<Lease> {
-        let Preparation { setup, resident, python } = serde_json::from_str(params.as_str()).ok()?;
-        resident.filter(|resident| !resident.has_inputs)?;
+    pub fn without_inputs(&self) -> Option<Lease> {
+        let CommandSpec { setup: Some(setup), resident: Some(resident), python, .. } = &*self.spec else { return None };
+        if resident.has_inputs {
+            return None;
+        }
         let installed = match &self.environment {
             Some(environment) => Some(self.ready_environment(environment)?),
             None => None,
         };
-        let purpose = self.purpose(&setup?, python.as_deref(), true, installed.as_ref().map(Lease::dir));
+        let purpose = self.purpose(setup, python.as_deref(), true, installed.as_ref().map(Lease::dir));
         let mut table = self.setups.table();
         let entry = table.dirs.iter_mut().find(|entry| entry.purpose == purpose)?;
         let lease = matches!(entry.state, State::Ready(_)).then(|| self.lease(entry, &purpose))?;
@@ -209,11 +210,6 @@ impl Access {
             *locked(&environment.reserved) = installed;
         }
         Some(lease)
-    }
-
-    /// The setup of the job, unless its parameters are wrong.
-    pub fn setup(&self) -> Option<Setup> {
-        serde_json::from_str::<Preparation>(self.params.as_str()).ok()?.setup
     }
 
     pub(crate) fn given(&self) -> &Given {
@@ -271,10 +267,9 @@ impl Access {
         text.extend(environment.map(|dir| spelled(" in %", &[&dir]).0));
         let mut version = String::new();
         if !is_resident {
-            let params = self.params.value();
-            text += &serde_json::json!([params["env"], params["dir"], setup.inputs]).to_string();
+            text += &self.spec.setup_key(setup);
             version.clone_from(&self.given().digest);
-            for in_place in setup.datasets.iter().filter_map(|path| params[IN_PLACE][path].as_str()) {
+            for in_place in setup.datasets.iter().flatten().filter_map(|path| self.spec.datasets_in_place.get(path)) {
                 version = contents::digest_of((version + in_place).as_bytes());
             }
         }
@@ -301,7 +296,7 @@ impl Entry {
             State::Spoiled => false,
             _ if self.purpose == *purpose => true,
             State::Failed(..) => false,
-            _ => is_alike && setup.once && !setup.afresh && !self.is_superseded,
+            _ => is_alike && setup.once && setup.afresh != Some(true) && !self.is_superseded,
         }
     }
 }
@@ -454,7 +449,7 @@ mod tests {
                 setups: Arc::clone(&self.1),
                 owner: owner.to_owned(),
                 run: run.to_owned(),
-                params: Json::null(),
+                spec: Arc::default(),
                 given: OnceLock::new(),
                 environment: None,
             };

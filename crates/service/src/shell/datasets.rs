@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use mutirao_os::version_of;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::conda;
-use mutirao_wire::datasets::{IN_PLACE, SENT};
+use mutirao_wire::command::CommandSpec;
 use serde_json::Value;
 
 use super::Shell;
@@ -63,42 +62,40 @@ impl Shell {
     pub(super) fn with_datasets(
         &self,
         method: &str,
-        params: &Value,
+        spec: &CommandSpec,
         context: &Context,
         work: impl FnOnce() -> Result<Value, Failure>,
     ) -> Result<Value, Failure> {
-        let is_shown = |name: &Value| name != conda::BUNDLE || params[conda::MEMBER].is_null();
-        let names_some = params[SENT].as_array().is_some_and(|names| names.iter().any(is_shown));
-        let has_directory = params["resident"].is_null() || params["resident"]["has_outputs"] == true;
-        if names_some && (sent(context).is_empty() || !has_directory) {
+        let has_directory = spec.resident.as_ref().is_none_or(|resident| resident.has_outputs);
+        if spec.states_visible_datasets() && (sent(context).is_empty() || !has_directory) {
             return Err(Failure::refused(
                 "a command with `datasets` must be a job with FILES, and not resident without `has_outputs`",
             ));
         }
-        if let Some((path, why)) = self.differing_dataset(method, params) {
+        if let Some((path, why)) = self.differing_dataset(method, spec) {
             context.0.fails(Cause::NoDataset);
             return Err(Failure::refused(format!(
                 "the worker does not see the dataset {path} as it was submitted: {why}"
             )));
         }
         let result = work()?;
-        match self.check_datasets_in_place(method, params) {
+        match self.check_datasets_in_place(method, spec) {
             Ok(()) => Ok(result),
             Err(failure) => Err(overrule(Ok(result), failure)),
         }
     }
 
     /// Fails if a dataset that stays in place has changed since the job has started.
-    pub(super) fn check_datasets_in_place(&self, method: &str, params: &Value) -> Result<(), Failure> {
-        let Some((path, _)) = self.differing_dataset(method, params) else { return Ok(()) };
+    pub(super) fn check_datasets_in_place(&self, method: &str, spec: &CommandSpec) -> Result<(), Failure> {
+        let Some((path, _)) = self.differing_dataset(method, spec) else { return Ok(()) };
         Err(Failure::refused(format!("the dataset {path} has changed while the command ran")))
     }
 
     /// The path of a dataset that stays in place and is not as the job expects it, and the reason.
-    fn differing_dataset<'p>(&self, method: &str, params: &'p Value) -> Option<(&'p String, String)> {
+    fn differing_dataset<'p>(&self, method: &str, spec: &'p CommandSpec) -> Option<(&'p String, String)> {
         let terms = self.terms(method);
         let may_see = |real: &Path| terms.is_none_or(|terms| terms.lets_read(real));
-        params[IN_PLACE].as_object()?.iter().find_map(|(path, expected)| {
+        spec.datasets_in_place.iter().find_map(|(path, expected)| {
             let why = match version_of(path.as_ref(), &may_see) {
                 Ok(version) if *expected == version => return None,
                 Ok(_) => "the names, sizes or times of its files differ".to_owned(),

@@ -3,8 +3,6 @@
 
 use std::io::{self, Read};
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use memchr::memmem;
 use mutirao_process::confine::Cell;
 
@@ -57,18 +55,6 @@ impl<R: Read> Read for Searched<'_, R> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         self.0.read(bytes).inspect(|count| self.1.push(&bytes[..*count]))
     }
-}
-
-/// The directory of the caller in a request of the Python package, whose process tries it and can do without. Every
-/// release puts it first, as a string behind the 11 bytes with which a pickle begins.
-pub(super) fn tried_directory(request: &str) -> Option<String> {
-    let bytes = BASE64_STANDARD.decode(request).ok()?;
-    let text = match bytes.get(11..)? {
-        [0x8c, length, rest @ ..] => rest.get(..usize::from(*length))?,
-        [b'X', low, high, 0, 0, rest @ ..] => rest.get(..usize::from(u16::from_le_bytes([*low, *high])))?,
-        _ => return None,
-    };
-    Some(String::from_utf8_lossy(text).into_owned())
 }
 
 /// Why a result is not believed. `None` if no `path` was denied, and the command has said nothing of the kind.

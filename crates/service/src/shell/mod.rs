@@ -21,24 +21,23 @@ use mutirao_process::THREAD_VARIABLES;
 use mutirao_process::confine::{Cell, Confinement};
 use mutirao_process::start_error::explain_start_error;
 use mutirao_process::tree::{self, End, Handle, Rules, Tree};
+use mutirao_wire::command::{CONFINED_VARIABLE, CommandSpec};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::STDIN_FILE;
 use mutirao_wire::slots::{CIRCLE, GUEST, ISOLATED};
 use mutirao_wire::text::bytes_text;
-use mutirao_wire::{ServiceOffer, shell};
-use serde_json::{Map, Value};
+use mutirao_wire::{Json, ServiceOffer, shell};
+use serde_json::Value;
 
 use self::outputs::Outputs;
 use self::residents::Residents;
 use self::stay::Stay;
-use super::{Context, Failure, STOP_GRACE, Service, locale, set_pwd, set_unless_given};
+use super::{Context, Failure, STOP_GRACE, Service, locale, parse_params, set_pwd, set_unless_given};
 
 /// How long the end of a job by SIGTERM is held back. If the signal reaches the worker meanwhile, it hands the job back.
 const SHUTDOWN_SPREADS: Duration = Duration::from_secs(2);
 
-/// `shell.run {"command":["prog","arg",..]}` or `{"line":"a line for the shell"}`. Optional fields: `env` (an object of
-/// strings, added to this node's environment), `dir` (working directory) and `stdin` (a string; default: empty input).
-/// A master adds `"threads":1` for a job that states one slot, and [`locale`] for one that runs at a neighbour.
+/// `shell.run` runs a [`CommandSpec`], such as `{"command":["prog","arg"]}` or `{"line":"a line for the shell"}`.
 ///
 /// All output is reported while the command runs. The result is `{"EXIT":0,"STDOUT":"..","STDERR":".."}`. A job keeps
 /// the last 16 KiB of each output; a call as much as fits into one line. If the exit code is not 0, the run fails with
@@ -114,15 +113,16 @@ impl Service for Shell {
     }
 
     fn call(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
-        let work = || {
-            if !params["setup"].is_null() || !params["resident"].is_null() {
-                return self.run_prepared(method, params, context);
-            }
-            let (command, input) = read_for(params, context)?;
-            let start = self.equip(command, method, params, context)?;
-            run(&start, input.as_deref(), context)
+        self.run_spec(method, &CommandSpec::from(params.clone()), context)
+    }
+
+    fn call_json(&self, method: &str, params: &Json, context: &Context) -> Result<Json, Failure> {
+        let result = match context.0.workspace.as_ref().and_then(|workspace| workspace.command.as_ref()) {
+            // An input of the job may have replaced the parameters of its order.
+            Some((ordered, spec)) if ordered == params && spec.is_object() => self.run_spec(method, spec, context),
+            _ => self.run_spec(method, &CommandSpec::from(parse_params(params)?), context),
         };
-        self.with_datasets(method, params, context, || self.with_conda(method, params, context, work))
+        result.map(|result| Json::of(&result))
     }
 }
 
@@ -142,6 +142,17 @@ pub fn confining_shell(mut terms: Confinement, private: &[PathBuf]) -> Result<Bo
 }
 
 impl Shell {
+    fn run_spec(&self, method: &str, spec: &CommandSpec, context: &Context) -> Result<Value, Failure> {
+        let work = || {
+            if spec.states_preparation() {
+                return self.run_prepared(method, spec, context);
+            }
+            let start = self.equip(process_for(spec, context)?, method, spec, context)?;
+            run(&start, spec.stdin.as_deref(), context)
+        };
+        self.with_datasets(method, spec, context, || self.with_conda(method, spec, context, work))
+    }
+
     /// The terms on which a command of this method is confined, if it is.
     fn terms(&self, method: &str) -> Option<&Confinement> {
         let terms = self.confinement.as_ref()?;
@@ -154,9 +165,9 @@ impl Shell {
     }
 
     /// Gives a command the variables, the directory and the confinement of its job.
-    fn equip(&self, mut command: Command, method: &str, params: &Value, context: &Context) -> Result<Start, Failure> {
+    fn equip(&self, mut command: Command, method: &str, spec: &CommandSpec, context: &Context) -> Result<Start, Failure> {
         self.residents.make_room_for(context);
-        locale::apply(&mut command, params);
+        locale::apply(&mut command, spec);
         if let Some(attempt) = context.attempt() {
             set_unless_given(&mut command, "JOB_ID", attempt.job_id.as_str());
             set_unless_given(&mut command, "ATTEMPT", attempt.attempt.to_string());
@@ -175,7 +186,7 @@ impl Shell {
                 .map_err(|error| Failure::broken(format!("cannot activate the conda environment: {error}")))?;
         }
         let slots = context.0.allotment.as_ref().map(|it| u64::from(it.needs.slots())).filter(|slots| *slots > 1);
-        if let Some(threads) = slots.or_else(|| params["threads"].as_u64()) {
+        if let Some(threads) = slots.or(spec.threads) {
             limit_threads(&mut command, threads);
         }
         if context.0.workspace.as_ref().is_some_and(|workspace| workspace.checkpoint.is_some()) {
@@ -183,74 +194,39 @@ impl Shell {
             set_unless_given(&mut command, "PYTHONUNBUFFERED", "1");
         }
         set_pwd(&mut command);
-        Ok(Start { command, stay, warnings: locale::warnings(params) })
+        // This comes last and overrides, so that neither the job nor its conda environment can claim otherwise.
+        command.env(CONFINED_VARIABLE, if stay.is_some() { "1" } else { "0" });
+        Ok(Start { command, stay, warnings: locale::warnings(spec) })
     }
 }
 
-/// Like [`read`], for the command of a run.
-fn read_for(params: &Value, context: &Context) -> Result<(Command, Option<String>), Failure> {
-    read(params).map_err(|detail| {
-        if params["dir"].as_str().is_some_and(|dir| !Path::new(dir).is_dir()) {
+/// Like [`process_of`], for the command of a run.
+fn process_for(spec: &CommandSpec, context: &Context) -> Result<Command, Failure> {
+    process_of(spec).map_err(|detail| {
+        if spec.dir.as_ref().is_some_and(|dir| !Path::new(dir).is_dir()) {
             context.0.fails(Cause::NoDirectory);
         }
         Failure::refused(detail)
     })
 }
 
-/// Parses PARAMS into the command and its standard input. The error names the field.
-fn read(params: &Value) -> Result<(Command, Option<String>), String> {
-    let Value::Object(fields) = params else {
-        return Err(format!("PARAMS is {}; expected an object with `command` or `line`", kind(params)));
+/// The process that a spec describes, without what its job adds. The error names the wrong member of `PARAMS`.
+fn process_of(spec: &CommandSpec) -> Result<Command, String> {
+    spec.check()?;
+    let line = spec.line.as_deref().unwrap_or_default();
+    let mut command = match spec.command.split_first() {
+        Some((program, arguments)) => command_of(program, arguments),
+        None if cfg!(windows) => command_of("cmd", &["/C", line]),
+        None => command_of("sh", &["-c", line]),
     };
-    let wrong = |field: &str, expected: &str| {
-        let found = fields.get(field).map_or("missing", kind);
-        Err(format!("PARAMS `{field}` is {found}; expected {expected}"))
-    };
-    let mut command = match (fields.get("command"), fields.get("line")) {
-        (Some(words), None) => {
-            let texts: Option<Vec<&str>> = words.as_array().and_then(|words| words.iter().map(Value::as_str).collect());
-            match texts.as_deref() {
-                Some([program, arguments @ ..]) if !program.is_empty() => command_of(program, arguments),
-                _ => return wrong("command", "a list of texts, the program first"),
-            }
+    command.envs(&spec.env);
+    if let Some(dir) = &spec.dir {
+        if !Path::new(dir).is_dir() {
+            return Err(format!("PARAMS `dir` is {dir:?}; expected a directory that exists"));
         }
-        (None, Some(Value::String(line))) if cfg!(windows) => command_of("cmd", &["/C", line]),
-        (None, Some(Value::String(line))) => command_of("sh", &["-c", line]),
-        (Some(_), Some(_)) => return Err("PARAMS has both `command` and `line`; expected one of them".to_owned()),
-        (None, Some(_)) => return wrong("line", "a text"),
-        (None, None) => return Err("PARAMS has neither `command` nor `line`; expected one of them".to_owned()),
-    };
-    match fields.get("env") {
-        None | Some(Value::Null) => {}
-        Some(Value::Object(variables)) => set(&mut command, variables)?,
-        Some(_) => return wrong("env", "an object of texts"),
+        command.current_dir(dir);
     }
-    match fields.get("dir") {
-        None | Some(Value::Null) => {}
-        Some(Value::String(dir)) if Path::new(dir).is_dir() => {
-            command.current_dir(dir);
-        }
-        Some(Value::String(dir)) => return Err(format!("PARAMS `dir` is {dir:?}; expected a directory that exists")),
-        Some(_) => return wrong("dir", "a text"),
-    }
-    let input = match fields.get("stdin") {
-        None | Some(Value::Null) => None,
-        Some(Value::String(text)) => Some(text.clone()),
-        Some(_) => return wrong("stdin", "a text"),
-    };
-    Ok((command, input))
-}
-
-fn set(command: &mut Command, variables: &Map<String, Value>) -> Result<(), String> {
-    for (name, value) in variables {
-        // The operating system does not allow other names and values.
-        let fits = !name.is_empty() && !name.contains(['=', '\0']);
-        match value {
-            Value::String(text) if fits && !text.contains('\0') => command.env(name, text),
-            _ => return Err(format!("PARAMS `env` has {name:?} = {value}; expected a name and a text")),
-        };
-    }
-    Ok(())
+    Ok(command)
 }
 
 /// Keeps numeric libraries from starting a thread for each core. What the job or the worker has set stays.
@@ -275,22 +251,10 @@ fn names_file(command: &Command, file: &Path) -> bool {
     name != STDIN_FILE && texts.any(|text| shell::names_file(&text, &name) || shell::names_variable(&text, "INPUT"))
 }
 
-fn command_of(program: &str, arguments: &[&str]) -> Command {
+fn command_of(program: &str, arguments: &[impl AsRef<OsStr>]) -> Command {
     let mut command = super::child_command(program);
     command.args(arguments);
     command
-}
-
-/// Type of a JSON value, for people.
-fn kind(value: &Value) -> &'static str {
-    match value {
-        Value::Null => "null",
-        Value::Bool(_) => "true or false",
-        Value::Number(_) => "a number",
-        Value::String(_) => "a text",
-        Value::Array(_) => "a list",
-        Value::Object(_) => "an object",
-    }
 }
 
 /// Runs the command of a job, while its directory has the datasets.
@@ -469,31 +433,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wrong_params_are_named() {
-        for (params, part) in [
-            (json!("ls"), "PARAMS is a text; expected an object"),
-            (json!({}), "neither `command` nor `line`"),
-            (json!({"command": ["ls"], "line": "ls"}), "both `command` and `line`"),
-            (json!({"command": "ls"}), "`command` is a text"),
-            (json!({"command": []}), "`command` is a list"),
-            (json!({"command": ["ls", 1]}), "`command` is a list"),
-            (json!({"line": ["ls"]}), "`line` is a list"),
-            (json!({"line": "ls", "env": {"A=B": "c"}}), "`env` has \"A=B\""),
-            (json!({"line": "ls", "env": {"A": 1}}), "`env` has \"A\" = 1"),
-            (json!({"line": "ls", "env": []}), "`env` is a list"),
-            (json!({"line": "ls", "dir": "/nowhere/at/all"}), "expected a directory that exists"),
-            (json!({"line": "ls", "stdin": 1}), "`stdin` is a number"),
-        ] {
-            let error = read(&params).map(drop).unwrap_err();
-            assert!(error.contains(part), "{params}: {error}");
-        }
-        assert!(read(&json!({"command": ["ls", "-l"], "env": {"A": "b"}, "dir": ".", "stdin": "x"})).is_ok());
+    fn a_missing_directory_is_named() {
+        let error = process_of(&json!({"line": "ls", "dir": "/nowhere/at/all"}).into()).unwrap_err();
+        assert!(error.contains("expected a directory that exists"), "{error}");
+        assert!(process_of(&json!({"command": ["ls", "-l"], "env": {"A": "b"}, "dir": "."}).into()).is_ok());
     }
 
     #[test]
     fn a_command_names_its_input_as_a_word_or_by_the_variable() {
         let names = |line: &str, file: &str| {
-            names_file(&read(&json!({"line": line})).unwrap().0, &Path::new("/job").join(file))
+            names_file(&process_of(&json!({"line": line}).into()).unwrap(), &Path::new("/job").join(file))
         };
         for line in ["ffmpeg -i a.mp3 out.ogg", "dd if=./a.mp3", "cat 'a.mp3'", "wc \"$INPUT\""] {
             assert!(names(line, "a.mp3"), "{line}");

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mutirao_wire::cause::Cause;
-use mutirao_wire::setup::{Preparation, SETUP_FAILED, Setup, time_limit};
+use mutirao_wire::setup::{SETUP_FAILED, Setup, time_limit};
 use mutirao_wire::time::spoken;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use mutirao_wire::command::CommandSpec;
+use serde_json::Value;
 
-use super::{Outputs, Shell, Start, execute, read, read_for, run, said};
+use super::{Outputs, Shell, Start, execute, process_for, process_of, run, said};
 use crate::running::Why;
 use crate::setup::{Access, Lease};
 use crate::{Context, Failure, pythons, set_unless_given};
@@ -27,36 +27,31 @@ pub(super) fn unusable(error: io::Error) -> Failure {
 }
 
 impl Shell {
-    pub(super) fn run_prepared(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
-        let preparation = Preparation::deserialize(params);
-        let preparation = preparation.map_err(|error| Failure::refused(format!("PARAMS is wrong: {error}")))?;
-        let Preparation { setup: Some(setup), resident, python } = &preparation else {
-            return Err(Failure::refused("PARAMS has `resident` without `setup`; expected both"));
-        };
-        let python = python.as_deref();
+    pub(super) fn run_prepared(&self, method: &str, spec: &CommandSpec, context: &Context) -> Result<Value, Failure> {
+        let setup = spec.check_preparation().map_err(Failure::refused)?;
         let Some(access) = context.0.workspace.as_ref().and_then(|workspace| workspace.setups.as_ref()) else {
             return Err(Failure::refused("a command with `setup` must be a job with FILES; `_` and any name will do"));
         };
         // A mistake in the command is reported before the setup has taken its time.
-        let (command, input) = read_for(params, context)?;
+        let command = process_for(spec, context)?;
         let blame_setup = |_: &Failure| context.0.fails(Cause::SetupFailed);
-        let prepare = || self.prepare(access, setup, python, method, params, context);
+        let prepare = || self.prepare(access, setup, method, spec, context);
         let lease = context.0.in_time_of_setup(prepare).inspect_err(blame_setup)?;
         let lease = lease.ok_or_else(|| context.0.stopped(context.0.why().unwrap_or(Why::Stopped)))?;
-        if let Some(resident) = resident {
+        if let Some(resident) = &spec.resident {
             context.0.ask_to_start()?;
-            let start = || self.start_resident(read_for(params, context)?.0, python, method, params, &lease, context);
-            let mut work = || self.residents.serve(resident, params, &lease, context, start);
+            let start = || self.start_resident(process_for(spec, context)?, method, spec, &lease, context);
+            let mut work = || self.residents.serve(resident, spec, &lease, context, start);
             return super::datasets::shown_to(context, &mut work);
         }
         let dir = crate::real_dir(&lease.dir()).map_err(unusable).inspect_err(blame_setup)?;
-        let mut command = self.with_python(command, python, method).inspect_err(blame_setup)?;
+        let mut command = self.with_python(command, spec.python.as_deref(), method).inspect_err(blame_setup)?;
         let own_dir = command.get_current_dir().filter(|dir| *dir != Path::new(".")).map(Path::to_owned);
         set_unless_given(&mut command, SETUP_DIR, own_dir.as_ref().unwrap_or(&dir));
-        let mut start = self.equip(command, method, params, context)?;
+        let mut start = self.equip(command, method, spec, context)?;
         start.stay.iter_mut().for_each(|stay| stay.cell.let_read(&dir));
         let (Some(made), None) = (&lease.made, own_dir) else {
-            return run(&start, input.as_deref(), context);
+            return run(&start, spec.stdin.as_deref(), context);
         };
         let scratch;
         let place = match (context.files(), start.cell()) {
@@ -69,7 +64,7 @@ impl Shell {
         };
         start.move_to(&place);
         let _lent = made.lend(&place, access.given()).map_err(unusable).inspect_err(blame_setup)?;
-        let outcome = run(&start, input.as_deref(), context);
+        let outcome = run(&start, spec.stdin.as_deref(), context);
         if lease.is_spoiled(start.stay.is_some()) && lease.stop_sharing() {
             return Err(Failure::broken(
                 "a job has changed an environment or a large file of the setup while several jobs used it; make that \
@@ -84,26 +79,25 @@ impl Shell {
         &self,
         access: &Access,
         setup: &Setup,
-        python: Option<&str>,
         method: &str,
-        params: &Value,
+        spec: &CommandSpec,
         context: &Context,
     ) -> Result<Option<Lease>, Failure> {
-        let is_resident = !params["resident"].is_null();
+        let is_resident = spec.resident.is_some();
         let mut lease = loop {
-            match access.take(setup, python, is_resident, || context.is_stopped())? {
+            match access.take(setup, spec.python.as_deref(), is_resident, || context.is_stopped())? {
                 Some(lease) if lease.made.is_none() => break lease,
                 Some(lease) if !is_resident && lease.is_spoiled(self.terms(method).is_some()) => {}
                 ready => return Ok(ready),
             }
         };
         self.residents.end_those_in(&lease.dir());
-        if setup.afresh {
+        if setup.afresh == Some(true) {
             lease.supersede().map_err(unusable)?;
         }
         let run_line = |is_reused| {
             lease.update(context.files().map(|files| &*files.dir), access.given(), is_reused).map_err(unusable)?;
-            let mut work = || self.set_up(setup, python, method, params, &lease, context).map(|()| Value::Null);
+            let mut work = || self.set_up(setup, method, spec, &lease, context).map(|()| Value::Null);
             super::datasets::shown_in(&lease.dir(), &access.given().datasets, &mut work)?;
             let is_confined = self.terms(method).is_some();
             if access.installed().is_some_and(|installed| !installed.made.is_intact(is_confined)) {
@@ -112,9 +106,9 @@ impl Shell {
                      the package to the file of the environment",
                 ));
             }
-            self.check_datasets_in_place(method, params)
+            self.check_datasets_in_place(method, spec)
         };
-        let is_reused = params["dir"].as_str().is_none_or(|dir| dir == ".") && lease.is_current();
+        let is_reused = spec.dir.as_deref().is_none_or(|dir| dir == ".") && lease.is_current();
         let mut outcome = if is_reused && setup.once { Ok(()) } else { run_line(is_reused) };
         // A line such as `mkdir build` works only once.
         if outcome.is_err() && is_reused && !context.is_stopped() {
@@ -130,21 +124,20 @@ impl Shell {
     fn set_up(
         &self,
         setup: &Setup,
-        python: Option<&str>,
         method: &str,
-        params: &Value,
+        spec: &CommandSpec,
         lease: &Lease,
         context: &Context,
     ) -> Result<(), Failure> {
         let dir = crate::real_dir(&lease.dir()).map_err(unusable)?;
-        let own_dir = params["dir"].as_str().filter(|dir| *dir != ".");
-        let (command, _) = read(&json!({"command": setup.command, "env": params["env"], "dir": own_dir}))
+        let own_dir = spec.dir.as_deref().filter(|dir| *dir != ".");
+        let command = process_of(&spec.for_setup(setup, own_dir))
             .map_err(|why| failed(format!("in `setup`, {why}")))?;
-        let mut command = self.with_python(command, python, method)?;
+        let mut command = self.with_python(command, spec.python.as_deref(), method)?;
         set_unless_given(&mut command, SETUP_DIR, own_dir.map_or(&*dir, Path::new));
-        let mut start = self.equip(command, method, params, context).map_err(|failure| failed(failure.detail))?;
+        let mut start = self.equip(command, method, spec, context).map_err(|failure| failed(failure.detail))?;
         // These belong to one job.
-        for name in ["FILES", "INPUT", "OUTPUT"].into_iter().filter(|name| params["env"].get(name).is_none()) {
+        for name in ["FILES", "INPUT", "OUTPUT"].into_iter().filter(|name| !spec.env.contains_key(*name)) {
             start.command.env_remove(name);
         }
         if own_dir.is_none() {
@@ -183,20 +176,19 @@ impl Shell {
     fn start_resident(
         &self,
         command: Command,
-        python: Option<&str>,
         method: &str,
-        params: &Value,
+        spec: &CommandSpec,
         lease: &Lease,
         context: &Context,
     ) -> Result<Start, Failure> {
         let blame_setup = |_: &Failure| context.0.fails(Cause::SetupFailed);
         let dir = crate::real_dir(&lease.dir()).map_err(unusable).inspect_err(blame_setup)?;
-        let command = self.with_python(command, python, method).inspect_err(blame_setup)?;
-        let mut start = self.equip(command, method, params, context)?;
+        let command = self.with_python(command, spec.python.as_deref(), method).inspect_err(blame_setup)?;
+        let mut start = self.equip(command, method, spec, context)?;
         start.command.env(SETUP_DIR, &dir).env_remove("FILES").env_remove("INPUT").env_remove("OUTPUT");
         start.move_to(&dir);
         if let Some(stay) = &mut start.stay {
-            if params["resident"]["has_outputs"] != true {
+            if !spec.resident.as_ref().is_some_and(|resident| resident.has_outputs) {
                 stay.cell.write_only_at_home();
             }
             stay.cell.let_read(&dir);

@@ -16,7 +16,8 @@ use base64::prelude::BASE64_STANDARD;
 use mutirao_process::tree::{self, End, Tree, small_thread};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::OUTPUT_FILE;
-use mutirao_wire::setup::{ANSWER, ORIGIN_BYTES, RAISED, Resident};
+use mutirao_wire::setup::{ANSWER, ORIGIN_BYTES, RAISED};
+use mutirao_wire::command::{CommandSpec, Resident};
 use mutirao_wire::{Stream, abridge};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -147,13 +148,13 @@ impl Residents {
     pub(super) fn serve(
         &self,
         resident: &Resident,
-        params: &Value,
+        spec: &CommandSpec,
         lease: &Lease,
         context: &Context,
         start: impl FnOnce() -> Result<Start, Failure>,
     ) -> Result<Value, Failure> {
         let setups = (lease.number, super::conda::installed(context).map(|installed| installed.number));
-        let variables = (&params["env"], &params["locale"]);
+        let variables = (&spec.env, &spec.locale);
         let key = format!("{:?}", (setups, &resident.key, resident.has_outputs, variables, &context.0.allotment));
         let mut pool = locked(&self.0);
         let found = pool.idle.iter().rposition(|it| it.key == key && !it.tree.has_ended());
@@ -161,14 +162,15 @@ impl Residents {
         pool.busy += 1;
         pool.most_busy = pool.most_busy.max(pool.busy);
         drop(pool);
+        let caller_dir = spec.caller_dir.as_deref();
         let serve_afresh = || match start().and_then(|start| Process::start(key, start, lease, context)) {
             Ok(mut process) => {
                 process.patience = Patience::of(resident, process.start.stay.is_some());
-                process.serve(resident, context)
+                process.serve(resident, caller_dir, context)
             }
             Err(failure) => (Err(failure), Fate::Ended),
         };
-        let (outcome, fate) = match idle.map(|process| process.serve(resident, context)) {
+        let (outcome, fate) = match idle.map(|process| process.serve(resident, caller_dir, context)) {
             // Earlier jobs may have leaked that memory.
             Some((_, Fate::OutOfMemory)) if resident.may_repeat && !context.is_stopped() => serve_afresh(),
             Some(served) => served,
@@ -285,7 +287,7 @@ impl Process {
     }
 
     /// Returns the outcome of a job, and the process if it can serve another one.
-    fn serve(mut self, resident: &Resident, context: &Context) -> (Result<Value, Failure>, Fate) {
+    fn serve(mut self, resident: &Resident, caller_dir: Option<&str>, context: &Context) -> (Result<Value, Failure>, Fate) {
         if std::mem::take(&mut self.is_suspended) {
             self.tree.suspend(false);
         }
@@ -302,7 +304,7 @@ impl Process {
         let mut outputs = Outputs::new(context);
         outputs.warn(&std::mem::take(&mut self.start.warnings));
         if let Some(cell) = self.start.cell()
-            && let Some(dir) = denial::tried_directory(&resident.request)
+            && let Some(dir) = caller_dir
         {
             cell.may_try(dir.as_ref());
         }

@@ -14,8 +14,7 @@ use crate::{JobId, JobOptions};
 /// The name among the needs of a job with one of these options.
 pub const NEED: &str = "mutirao-checkpoints";
 
-/// The member of `PARAMS` with further paths of the checkpoint, and the name that such a job needs.
-pub const MORE_PATHS: &str = "checkpoints";
+/// The name that a job needs if its checkpoint has several paths.
 pub const NEED_PATHS: &str = "mutirao-checkpoint-paths";
 
 /// The file in a saved checkpoint with what the next worker must know about it. It is no file of the job.

@@ -3,15 +3,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Json;
-
 /// The name that such a job needs. A worker that has it also understands setups and datasets.
 pub const NEED: &str = "mutirao-conda";
 
 /// Begins the name for a version of the C library, such as `glibc-2-28`.
 pub const GLIBC: &str = "glibc-2-";
 
-/// The member of `PARAMS` that holds a [`Conda`].
+/// The member that lists the files of the bundle, in the answer about the inputs of a job.
 pub const MEMBER: &str = "conda";
 
 /// The path of the bundle among the datasets of a job.
@@ -22,9 +20,4 @@ pub const BUNDLE: &str = ".mutirao-conda";
 pub struct Conda {
     /// A digest of the bundle.
     pub id: String,
-}
-
-/// False only if the parameters have no environment. It is much quicker than parsing them.
-pub fn may_be_in(params: &Json) -> bool {
-    params.as_str().contains("\"conda\"")
 }

@@ -40,14 +40,6 @@ pub const RESULT_IN_FILE: &str = r#"{"RESULT_FILE":"result.json"}"#;
 pub const LEFT_BEHIND_FIELD: &str = "FILES_LEFT_BEHIND";
 /// The output with the same text, for a result that cannot have the field.
 pub const LEFT_BEHIND_FILE: &str = "left-behind.txt";
-/// The field in the `PARAMS` of a command that names the outputs without which it has failed.
-pub const OUTPUTS_FIELD: &str = "outputs";
-/// The field beside it that names those of them which may also be inputs that the command leaves as they are.
-pub const IN_PLACE_FIELD: &str = "in_place";
-/// Like [`OUTPUTS_FIELD`], for paths that the command need not write.
-pub const OPTIONAL_OUTPUTS_FIELD: &str = "optional_outputs";
-/// The field that names those of them above which the worker creates no directories.
-pub const WITHOUT_DIRECTORIES_FIELD: &str = "without_directories";
 /// The `RESULT` of a `PROGRESS` with which a worker says that it waits for inputs, and will ask before it starts.
 pub const FETCHING: &str = r#"{"mutirao.fetching":true}"#;
 /// The same while it installs an environment or runs a setup.

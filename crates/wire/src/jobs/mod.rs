@@ -3,6 +3,7 @@
 pub(crate) mod after;
 pub mod batch;
 pub mod checkpoint;
+pub mod command;
 pub mod conda;
 pub(crate) mod copies;
 pub mod datasets;

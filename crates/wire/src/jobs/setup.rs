@@ -13,7 +13,7 @@ pub const NEED: &str = "mutirao-setup";
 /// The same for a setup with [`Setup::once`].
 pub const NEED_ONCE: &str = "mutirao-setup-once";
 
-/// The same for a resident command with [`Resident::has_outputs`].
+/// The same for a resident command with [`crate::command::Resident::has_outputs`].
 pub const NEED_OUTPUTS: &str = "mutirao-resident-outputs";
 
 /// How much time a job may spend on its setup before its own time limit, `of_job`, begins to run.
@@ -40,7 +40,7 @@ pub const ANSWER: &str = "ANSWER";
 pub const ORIGIN_BYTES: usize = 1024;
 
 /// `setup` in the `PARAMS` of a command.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 pub struct Setup {
     /// The program and its arguments.
     pub command: Vec<String>,
@@ -54,8 +54,8 @@ pub struct Setup {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inputs: Option<Vec<String>>,
     /// The datasets that all jobs of its run have, as `PARAMS` names them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub datasets: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub datasets: Option<Vec<String>>,
     /// If `TAKE` differs among the jobs of the run: the patterns that all have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub take: Option<Vec<String>>,
@@ -63,46 +63,8 @@ pub struct Setup {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub once: bool,
     /// Whether this run begins with an empty directory in any case.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub afresh: bool,
-}
-
-/// `resident` in the `PARAMS` of a command.
-#[derive(Clone, Debug, Default, Deserialize)]
-pub struct Resident {
-    /// Jobs with the same key may be served by the same process.
-    pub key: String,
-    /// What the process is asked.
-    pub request: String,
-    /// Whether the job has inputs beside those of its setup.
-    #[serde(default)]
-    pub has_inputs: bool,
-    /// Whether the process may write among these inputs, and finds the datasets there.
-    #[serde(default)]
-    pub has_outputs: bool,
-    /// How long the process then waits for another job, in milliseconds, if not for the usual time.
-    pub idle_ms: Option<u64>,
-    /// If the worker has this path, an unconfined process waits until that is gone instead.
-    pub while_exists: Option<String>,
-    /// Whether the job starts again in a new process if a used one is killed for its memory.
-    #[serde(default)]
-    pub may_repeat: bool,
-}
-
-/// The members of `PARAMS` that this module is about.
-#[derive(Clone, Debug, Default, Deserialize)]
-pub struct Preparation {
-    pub setup: Option<Setup>,
-    pub resident: Option<Resident>,
-    /// A version such as `3.11`. The programs of the command and of its setup are then Pythons of that version.
-    pub python: Option<String>,
-}
-
-impl Preparation {
-    /// False only if the parameters have no setup. It is much quicker than parsing them.
-    pub fn may_be_in(params: &Json) -> bool {
-        params.as_str().contains("\"setup\"")
-    }
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub afresh: Option<bool>,
 }
 
 /// Whether a name of a worker says which Python it has, or for which platform.

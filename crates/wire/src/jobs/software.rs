@@ -1,5 +1,6 @@
 //! The names that say which software a worker can run, and the words for what it lacks.
 
+use super::command::{CommandSpec, may_be_resident};
 use super::conda::GLIBC;
 use super::needs::{INTERNAL, Stock};
 use super::setup::PYTHON;
@@ -98,17 +99,14 @@ pub fn python_of_circles(stock: &Stock) -> Option<String> {
 
 /// Whether a command or its setup names the Python on the worker's `PATH`. Scripts are not read.
 pub fn runs_usual_python(params: &Json) -> bool {
-    let text = params.as_str();
-    if !text.contains("py") || text.contains("\"resident\":") {
+    if !params.as_str().contains("py") || may_be_resident(params) {
         return false;
     }
-    let params = params.value();
-    let runs_it = |command: &serde_json::Value| {
-        let texts = command.as_array().into_iter().flatten().chain([command]).filter_map(|text| text.as_str());
-        shell::runs_python_on_path(texts)
-    };
-    let has_own = !params[super::conda::MEMBER].is_null() || !params["python"].is_null();
-    !has_own && [&params["command"], &params["line"], &params["setup"]["command"]].into_iter().any(runs_it)
+    let spec = CommandSpec::parse(params);
+    let runs_it = |texts: &[String]| shell::runs_python_on_path(texts.iter().map(String::as_str));
+    let of_setup = spec.setup.as_ref().map_or(&[][..], |setup| &setup.command);
+    let has_own = spec.states_conda() || spec.python.is_some();
+    !has_own && [&spec.command, spec.line.as_slice(), of_setup].into_iter().any(runs_it)
 }
 
 #[cfg(test)]

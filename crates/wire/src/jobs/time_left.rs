@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::command::Summary;
 use crate::declaration::declare::declare;
 use crate::{JobOptions, Json, MAX_JOB_TIME};
 
@@ -55,7 +56,7 @@ impl TimeNeed {
             return TimeNeed::default();
         }
         if options.is_some_and(|options| options.needs.has_name(crate::setup::NEED)) {
-            limit = limit_of_python(params).unwrap_or(limit).min(limit);
+            limit = Summary::of(params).time_limit.unwrap_or(limit).min(limit);
         }
         // Each different need takes a lane of the queue.
         let step = match limit.as_secs() {
@@ -84,10 +85,4 @@ impl TimeNeed {
         let is_new = whole.saturating_sub(left) <= (whole / 10).max(Duration::from_secs(2));
         !self.is_endless && self.limit <= left && (is_new || self.lost <= left / 3 * 2)
     }
-}
-
-/// The limit of a call from Python. Its `TIMEOUT_MS` also covers the installation of packages.
-fn limit_of_python(params: &Json) -> Option<Duration> {
-    let seconds = params.member("env")?.member("MUTIRAO_TIME_LIMIT")?.value().as_str()?.parse().ok()?;
-    Duration::try_from_secs_f64(seconds).ok()
 }

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use mutirao_files::{Name, Node, Object};
+use mutirao_wire::command::CommandSpec;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -33,8 +34,9 @@ impl Project {
         let datasets = Datasets::default().with_those_in(&self.base, &work(), &self.dataset)?;
         let exclusions = Exclusions::new(&[], self.output_dir.as_deref())?;
         let inputs = Inputs::find_in(&self.base, &self.input, &self.dataset, Naming::AsTyped, &exclusions)?;
-        let mut about = json!({"DIGEST": inputs.digest() + &datasets.spelled(), "PARAMS": {}});
-        datasets.name_in(&mut about["PARAMS"]);
+        let mut spec = CommandSpec::default();
+        datasets.name_in(&mut spec);
+        let about = json!({"DIGEST": inputs.digest() + &datasets.spelled(), "PARAMS": spec.to_value()});
         Ok((inputs.moved_into(&work())?, about))
     }
 }

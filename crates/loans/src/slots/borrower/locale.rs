@@ -1,5 +1,6 @@
 //! Adds the time zone and the locale of this master to the commands that run at neighbours. The stored job stays as it is.
 
+use mutirao_wire::command::with_locale;
 use mutirao_wire::{JobOrder, Json, MAX_JSON_BYTES, is_shell};
 
 use super::Slots;
@@ -16,8 +17,7 @@ impl Slots {
     pub(super) fn add_locale(&self, order: &mut JobOrder) {
         if is_shell(&order.service, &order.method)
             && let Some(locale) = &self.borrowing.locale
-            && let Some(members) = order.params.as_str().trim_start().strip_prefix('{')
-            && let Some(params) = Json::new(format!("{{\"locale\":{locale},{members}"))
+            && let Some(params) = with_locale(&order.params, locale)
             && params.as_str().len() + ROOM_FOR_FILES <= MAX_JSON_BYTES
         {
             order.params = params;

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::FileOrder;
 use mutirao_wire::guests::{GuestView, NeighbourView};
 use mutirao_wire::shell::{Shell, readable_line};
@@ -91,10 +92,10 @@ pub(super) fn begun(
 }
 
 fn command_text(method: &Method, params: &Json) -> String {
-    let value = if method.service.as_str() == "shell" { params.value() } else { serde_json::Value::Null };
-    let words: Vec<&str> = value["command"].as_array().into_iter().flatten().filter_map(|it| it.as_str()).collect();
+    let spec = if method.service.as_str() == "shell" { CommandSpec::parse(params) } else { CommandSpec::default() };
+    let words = Vec::from_iter(spec.command.iter().map(String::as_str));
     let text = match Shell::of_command(&words) {
-        _ if words.is_empty() => value["line"].as_str().map_or_else(|| format!("{method} {params}"), str::to_owned),
+        _ if words.is_empty() => spec.line.unwrap_or_else(|| format!("{method} {params}")),
         Some((Shell::Sh | Shell::Bash, &[line])) => line.to_owned(),
         _ => readable_line(&words),
     };

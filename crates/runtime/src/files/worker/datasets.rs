@@ -12,15 +12,15 @@ use mutirao_service::Workspace;
 use mutirao_service::setup::{Environment, Given};
 use mutirao_sorted::Order;
 use mutirao_wire::setup::Setup;
-use mutirao_wire::{Json, conda, datasets};
+use mutirao_wire::conda;
+use mutirao_wire::command::CommandSpec;
+
 
 use super::Supply;
 
-/// The inputs that the parameters of a command call datasets, without those that are part of another one.
-pub(super) fn named_in(params: &Json) -> Vec<Name> {
-    let member = if datasets::may_be_in(params) { params.member(datasets::SENT) } else { None };
-    let paths: Vec<String> = member.and_then(|paths| serde_json::from_str(paths.as_str()).ok()).unwrap_or_default();
-    let mut names = Vec::from_iter(paths.iter().filter_map(|path| listing::unescape(path)));
+/// The datasets among the inputs of a command, without those that are part of another one.
+pub(super) fn named_in(spec: &CommandSpec) -> Vec<Name> {
+    let mut names = Vec::from_iter(spec.datasets.iter().filter_map(|path| listing::unescape(path)));
     names.order_by(Name::cmp);
     names.dedup_by(|name, earlier| name == earlier || name.is_below(earlier));
     names
@@ -72,7 +72,8 @@ pub(super) fn give_to_setup(setup: &Setup, wanted: &[Arc<Wanted>], workspace: &W
     let shown = wanted.iter().filter(|wanted| environment_of(wanted, workspace).is_none());
     for (wanted, dataset) in shown.zip(workspace.datasets.get().into_iter().flatten()) {
         let is_named = |paths: &Vec<String>| paths.iter().any(|path| overlaps(&wanted.name, path));
-        if setup.inputs.as_ref().map_or_else(|| setup.datasets.contains(&listing::escape(&wanted.name)), is_named) {
+        let is_shared = || setup.datasets.as_ref().is_some_and(|all| all.contains(&listing::escape(&wanted.name)));
+        if setup.inputs.as_ref().map_or_else(is_shared, is_named) {
             given.digest = Object::of(format!("{}{}", given.digest, wanted.digest).as_bytes()).to_string();
             given.datasets.push(Arc::clone(dataset));
         }

@@ -114,7 +114,7 @@ pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expect
     let root = &workspace.root;
     let nested = expected.iter().filter(|output| output.needs_directories);
     let outputs = &Vec::from_iter(nested.map(|it| it.name.clone()).chain(supply.checkpoints.clone()));
-    let setup = workspace.setups.as_ref().and_then(|access| access.setup());
+    let setup = workspace.setups.as_ref().and_then(|access| access.spec.setup.as_ref());
     let mut for_setup = None;
     let mut waited = Duration::ZERO;
     let (inputs, checkout) = match supply.order.pass {
@@ -125,7 +125,7 @@ pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expect
             let roots = told.map_or_else(|| peer.newest_roots(), |roots| Ok(Answer { roots, ..Answer::default() }))?;
             waited = begun.elapsed();
             let peer = Peer { waits_for_room: false, ..peer };
-            if let Some(setup) = &setup {
+            if let Some(setup) = setup {
                 let after = if setup.take.is_some() { None } else { roots.after };
                 let common = Answer { roots: Vec::from_iter(roots.roots.first().copied()), after, ..roots.clone() };
                 let pin = supply.shared.store.pin()?;
@@ -162,8 +162,8 @@ pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expect
     }
     if let Some((access, setup)) = workspace.setups.as_ref().zip(setup) {
         let (all, common) = for_setup.as_ref().map_or((&inputs, &inputs), |(all, common, _)| (all, common));
-        let mut given = setups::given(supply, workspace, &setup, &all.tree, &common.tree)?;
-        super::datasets::give_to_setup(&setup, &inputs.datasets, workspace, &mut given);
+        let mut given = setups::given(supply, workspace, setup, &all.tree, &common.tree)?;
+        super::datasets::give_to_setup(setup, &inputs.datasets, workspace, &mut given);
         given.outputs = setups::paths_of(outputs);
         given.stdin = inputs.input.as_ref().map(Name::to_path).transpose()?;
         access.given.get_or_init(|| given);

@@ -31,7 +31,7 @@ use mutirao_state_machine::{Input, Outcome, Run, RunId};
 use mutirao_transport::Certificates;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{FOR_ONE_JOB, FileOrder, PARAMS_FILE, shared_set_of};
-use mutirao_wire::setup::Preparation;
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::slots::{CIRCLE, FILES_OUT_OF_REACH, ISOLATED};
 use mutirao_wire::spelling::spelled;
 use mutirao_wire::{Address, Json, ServiceName};
@@ -168,21 +168,21 @@ impl Transfers<'_> {
         // A speculative attempt at home reads the environment that the other jobs of its user have there.
         let is_speculative = run.method.as_str() == ISOLATED && order.master.is_none();
         let installer = if is_speculative { &ServiceName::run() } else { &run.method };
-        let environment = match service.as_str() {
-            "shell" => Environment::of(&params, installer.as_str(), || owner(installer)),
-            _ => None,
-        };
-        workspace.setups = (Preparation::may_be_in(&params) || environment.is_some()).then(|| Access {
+        let spec =
+            Arc::new(if service.as_str() == "shell" { CommandSpec::parse(&params) } else { CommandSpec::default() });
+        workspace.command = Some((params.clone(), Arc::clone(&spec)));
+        let environment = spec.conda.as_ref().map(|conda| Environment::new(conda, installer.as_str(), owner(installer)));
+        workspace.setups = (spec.setup.is_some() || environment.is_some()).then(|| Access {
             setups: Arc::clone(&self.files.setups),
             owner: owner(&run.method),
             run: shared_set_of(&order.set).to_owned(),
-            params: params.clone(),
+            spec: Arc::clone(&spec),
             given: OnceLock::new(),
             environment,
         });
-        let prepared = workspace.setups.as_ref().and_then(|setups| setups.without_inputs(&params));
+        let prepared = workspace.setups.as_ref().and_then(Access::without_inputs);
         let has_directory = order.has_directory() && prepared.is_none();
-        let checkpoints = resuming::paths(&order, &params);
+        let checkpoints = resuming::paths(&order, &spec);
         if let Some(asked) = order.stop_within_ms.map(Duration::from_millis) {
             let checkpoint = Some(setups::paths_of(&checkpoints)).filter(|paths: &Vec<_>| !paths.is_empty());
             // A speculative attempt begins with the checkpoint of the guest, which goes on saving its own.
@@ -198,7 +198,7 @@ impl Transfers<'_> {
         let supply = Arc::new(Supply {
             shared: Arc::clone(&self.files.shared),
             scope: Scope::of(&spelled("% %", &[&master, &order.scope]).0),
-            datasets: if service.as_str() == "shell" { datasets::named_in(&params) } else { Vec::new() },
+            datasets: datasets::named_in(&spec),
             pool: self.files.pool_to(&master),
             tls: self.tls_like(link),
             order,
@@ -212,9 +212,9 @@ impl Transfers<'_> {
             report: (self.scheduler.post.clone(), id),
         });
         let expected =
-            if has_directory && service.as_str() == "shell" { outputs::expected(&params) } else { Vec::new() };
+            if has_directory { outputs::expected(&spec) } else { Vec::new() };
         let asks_later =
-            prepared.is_none() && service.as_str() == "shell" && supply.ask_after_setup(&params, &workspace);
+            prepared.is_none() && service.as_str() == "shell" && supply.ask_after_setup(&spec, &workspace);
         let entry = FileRun {
             supply: Arc::clone(&supply),
             workspace: Arc::clone(&workspace),

@@ -15,10 +15,8 @@ use mutirao_files::worker::{Checkout, Outputs};
 use mutirao_files::{Name, Node, is_passing, listing, refused};
 use mutirao_service::Workspace;
 use mutirao_state_machine::Outcome;
-use mutirao_wire::files::{
-    FILE_NAME, IN_PLACE_FIELD, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OPTIONAL_OUTPUTS_FIELD, OUTPUT_FILE, OUTPUTS_FIELD,
-    RESULT_FILE, RESULT_IN_FILE, WITHOUT_DIRECTORIES_FIELD,
-};
+use mutirao_wire::command::CommandSpec;
+use mutirao_wire::files::{FILE_NAME, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{Json, MAX_JSON_BYTES, Stream};
 use serde_json::Value;
 
@@ -39,23 +37,19 @@ pub(super) struct Expected {
     is_required: bool,
 }
 
-/// The outputs that the parameters of a command name.
-pub(super) fn expected(params: &Json) -> Vec<Expected> {
-    let names = |field: &str| {
-        let member = params.as_str().contains(field).then(|| params.member(field)).flatten();
-        let paths: Vec<String> = member.and_then(|paths| serde_json::from_str(paths.as_str()).ok()).unwrap_or_default();
-        Vec::from_iter(paths.iter().filter_map(|path| listing::unescape(path)))
-    };
-    let in_place = names(IN_PLACE_FIELD);
-    let bare = names(WITHOUT_DIRECTORIES_FIELD);
+/// The outputs that a command names.
+pub(super) fn expected(spec: &CommandSpec) -> Vec<Expected> {
+    let names = |paths: &[String]| Vec::from_iter(paths.iter().filter_map(|path| listing::unescape(path)));
+    let in_place = names(&spec.in_place);
+    let bare = names(&spec.without_directories);
     let expect = |name, is_required| Expected {
         is_in_place: in_place.contains(&name),
         needs_directories: !bare.contains(&name),
         name,
         is_required,
     };
-    let required = names(OUTPUTS_FIELD).into_iter().map(|name| expect(name, true));
-    required.chain(names(OPTIONAL_OUTPUTS_FIELD).into_iter().map(|name| expect(name, false))).collect()
+    let required = names(&spec.outputs).into_iter().map(|name| expect(name, true));
+    required.chain(names(&spec.optional_outputs).into_iter().map(|name| expect(name, false))).collect()
 }
 
 /// Delivers the files that are new or changed, and what is too long for the result. A file that is refused or missing

@@ -6,8 +6,8 @@ use std::sync::LazyLock;
 
 use mutirao_files::link::Peer;
 use mutirao_files::{MAX_ENTRIES, Name, Object, Source, Tree};
-use mutirao_wire::Json;
-use mutirao_wire::checkpoint::{MORE_PATHS, NOTES_FILE, Unkept, parse_path};
+use mutirao_wire::command::CommandSpec;
+use mutirao_wire::checkpoint::{NOTES_FILE, Unkept, parse_path};
 use mutirao_wire::files::FileOrder;
 use serde::{Deserialize, Serialize};
 
@@ -28,12 +28,10 @@ pub(super) struct Notes {
 }
 
 /// The paths of the checkpoint of a job, without those that are within another one.
-pub(super) fn paths(order: &FileOrder, params: &Json) -> Vec<Name> {
+pub(super) fn paths(order: &FileOrder, spec: &CommandSpec) -> Vec<Name> {
     let Some(first) = &order.checkpoint else { return Vec::new() };
-    let more: Option<Vec<String>> =
-        params.member(MORE_PATHS).and_then(|paths| serde_json::from_str(paths.as_str()).ok());
     let mut paths =
-        Vec::from_iter(more.iter().flatten().chain([first]).filter_map(|path| Name::parse(parse_path(path)?)));
+        Vec::from_iter(spec.checkpoints.iter().chain([first]).filter_map(|path| Name::parse(parse_path(path)?)));
     paths.sort();
     paths.dedup_by(|later, earlier| later == earlier || later.is_below(earlier));
     paths

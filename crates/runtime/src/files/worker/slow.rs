@@ -10,7 +10,9 @@ use mutirao_service::{Failure, Workspace};
 use mutirao_state_machine::Outcome;
 use mutirao_wire::files::{FETCHED, FETCHING, PREPARING, attempt_of};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Json, Progress, conda};
+use mutirao_wire::{Json, Progress};
+use mutirao_wire::command::CommandSpec;
+
 
 use super::Supply;
 use crate::event_loop::subjects::Transfers;
@@ -60,10 +62,10 @@ impl Supply {
     }
 
     /// Lets another worker take the job during its setup too. Returns false if this job must stay here.
-    pub(super) fn ask_after_setup(self: &Arc<Supply>, params: &Json, workspace: &Workspace) -> bool {
+    pub(super) fn ask_after_setup(self: &Arc<Supply>, spec: &CommandSpec, workspace: &Workspace) -> bool {
         // At home, a setup that the user has written is not cut short.
-        let installs = || [conda::MEMBER, "resident"].iter().any(|name| params.member(name).is_some());
-        if !self.order.preparing || !(self.is_guest() || installs()) {
+        let installs = spec.conda.is_some() || spec.resident.is_some();
+        if !self.order.preparing || !(self.is_guest() || installs) {
             return false;
         }
         let supply = Arc::clone(self);

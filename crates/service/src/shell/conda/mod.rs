@@ -12,13 +12,13 @@ use std::{env, io, thread};
 
 use mutirao_process::tree::{self, End, Rules, Tree};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::conda::MEMBER;
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::setup::time_limit;
 use mutirao_wire::time::spoken;
 use serde_json::{Value, json};
 
 use super::prepared::{failed, unusable};
-use super::{Shell, Start, Stay, command_of, datasets, denial, guest_limit_passed, read_for, rules_for, said};
+use super::{Shell, Start, Stay, command_of, datasets, denial, guest_limit_passed, process_for, rules_for, said};
 use crate::output::Tail;
 use crate::running::Why;
 use crate::setup::{Access, Environment, Given, Installed, LOOK_AGAIN, Lease};
@@ -71,17 +71,17 @@ impl Shell {
     pub(super) fn with_conda(
         &self,
         method: &str,
-        params: &Value,
+        spec: &CommandSpec,
         context: &Context,
         work: impl FnOnce() -> Result<Value, Failure>,
     ) -> Result<Value, Failure> {
-        if params[MEMBER].is_null() {
+        if !spec.states_conda() {
             return work();
         }
         let Some(access @ Access { environment: Some(environment), .. }) = access_of(context) else {
             return Err(Failure::refused("a command with `conda` must be a job with FILES, and `conda` needs an `id`"));
         };
-        let try_command = || self.equip(read_for(params, context)?.0, method, params, context).map(drop);
+        let try_command = || self.equip(process_for(spec, context)?, method, spec, context).map(drop);
         let lease = context.0.in_time_of_setup(|| self.provide(access, environment, try_command, context))?;
         let lease = lease.ok_or_else(|| context.0.stopped(context.0.why().unwrap_or(Why::Stopped)))?;
         lease.note_use();

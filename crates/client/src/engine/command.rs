@@ -1,0 +1,236 @@
+//! Builds the command of a job from the options of its run, and gives the job the needs that follow from them.
+//!
+//! `PARAMS` to which no option adds anything stay as they were typed. An error is a sentence that names the option;
+//! the job may then be half changed, and must not be sent.
+
+use mutirao_wire::command::CommandSpec;
+use mutirao_wire::conda::{BUNDLE, Conda};
+use mutirao_wire::needs::MAX_NEEDED;
+use mutirao_wire::setup::{self, Setup};
+use mutirao_wire::{JobOptions, MAX_JSON_BYTES, Needs, Submit, checkpoint, datasets, is_shell};
+
+use crate::files::bundle::Bundle;
+use crate::files::datasets::Datasets;
+
+/// The options that become part of a command. The default adds nothing.
+#[derive(Clone, Copy, Default)]
+pub struct CommandOptions<'a> {
+    /// `--env`. Variables that the command already has stay, and otherwise the last of a name counts.
+    pub env: &'a [(String, String)],
+    /// `--setup`. It replaces any other.
+    pub setup: Option<&'a Setup>,
+    /// `--checkpoint`.
+    pub checkpoints: &'a [String],
+    /// `--dataset`.
+    pub datasets: Option<&'a Datasets>,
+    /// `--conda`. Its files must also be [sent](Bundle::send_with).
+    pub conda: Option<&'a Bundle>,
+    /// Whether the job has inputs or outputs of the user, and so runs in a private directory even without `conda`.
+    pub has_files: bool,
+}
+
+impl CommandOptions<'_> {
+    /// Adds these options to a job. Fails if it is not a command, or has no room for them.
+    pub fn apply(&self, submit: &mut Submit, options: &mut JobOptions) -> Result<(), String> {
+        if let Some(first) = self.checkpoints.first() {
+            options.checkpoint = Some(first.clone());
+        }
+        let more_checkpoints = self.checkpoints.get(1..).unwrap_or_default();
+        let datasets = self.datasets.filter(|datasets| !datasets.is_empty());
+        let has_software = self.setup.is_some() || self.conda.is_some();
+        if self.env.is_empty() && more_checkpoints.is_empty() && datasets.is_none() && !has_software {
+            return Ok(());
+        }
+        let mut job = Builder { spec: CommandSpec::parse(&submit.params), submit, options };
+        if !self.env.is_empty() {
+            job.add_env(self.env)?;
+        }
+        if let Some(setup) = self.setup {
+            job.add_setup(setup)?;
+        }
+        if !more_checkpoints.is_empty() {
+            job.add_checkpoints(more_checkpoints)?;
+        }
+        if let Some(datasets) = datasets {
+            job.add_datasets(datasets)?;
+        }
+        if let Some(bundle) = self.conda {
+            job.add_conda(bundle, self.has_files)?;
+        }
+        Ok(())
+    }
+}
+
+/// The needs of a job that has a setup. `once`: see [`Setup::once`].
+pub fn needs_with_setup(needs: &Needs, once: bool) -> Result<Needs, String> {
+    let names: &[&str] = if once { &[setup::NEED, setup::NEED_ONCE] } else { &[setup::NEED] };
+    let too_many = || format!("a job with --setup can need at most {} names", MAX_NEEDED - names.len());
+    names.iter().try_fold(needs.clone(), |needs, name| needs.with_name(name)).ok_or_else(too_many)
+}
+
+/// A job while its command is built.
+struct Builder<'a> {
+    spec: CommandSpec,
+    submit: &'a mut Submit,
+    options: &'a mut JobOptions,
+}
+
+impl Builder<'_> {
+    fn add_env(&mut self, variables: &[(String, String)]) -> Result<(), String> {
+        if !self.is_shell() {
+            let Submit { service, method, .. } = &self.submit;
+            return Err(format!("--env is only for shell.run, not for {service}.{method}; pass the values in PARAMS"));
+        }
+        self.expect_object("--env")?;
+        if !self.spec.can_add_env() {
+            return Err("--env cannot be added, because `env` in PARAMS is not an object".to_owned());
+        }
+        for (name, value) in variables.iter().rev() {
+            self.spec.env.entry(name.clone()).or_insert_with(|| value.clone());
+        }
+        self.write("--env")
+    }
+
+    fn add_setup(&mut self, setup: &Setup) -> Result<(), String> {
+        if !self.is_shell() {
+            let Submit { service, method, .. } = &self.submit;
+            return Err(format!("--setup is only for shell.run, not for {service}.{method}"));
+        }
+        self.expect_object("--setup")?;
+        self.spec.set_setup(setup.clone());
+        self.write("--setup")?;
+        self.options.needs = needs_with_setup(&self.options.needs, setup.once)?;
+        Ok(())
+    }
+
+    fn add_checkpoints(&mut self, paths: &[String]) -> Result<(), String> {
+        self.need(checkpoint::NEED_PATHS, "the job needs too many names for a second --checkpoint")?;
+        self.expect_object("--checkpoint")?;
+        self.spec.checkpoints = paths.to_vec();
+        // The master has a lower limit for jobs with a checkpoint, and reports that.
+        self.submit.params = self.spec.to_params();
+        Ok(())
+    }
+
+    fn add_datasets(&mut self, datasets: &Datasets) -> Result<(), String> {
+        if !self.is_shell() || !self.spec.is_object() {
+            return Err("--dataset is only for the commands of shell.run; other jobs take --input".to_owned());
+        }
+        datasets.name_in(&mut self.spec);
+        self.need(datasets::NEED, "--dataset leaves no room for so many --needs")?;
+        self.write("--dataset")
+    }
+
+    /// It comes last, because it depends on whether the other options give the job a private directory.
+    fn add_conda(&mut self, bundle: &Bundle, has_files: bool) -> Result<(), String> {
+        if !self.is_shell() || !self.spec.is_object() {
+            return Err("--conda is only for the commands of shell.run".to_owned());
+        }
+        let Builder { spec, options, .. } = self;
+        let has_own_directory =
+            has_files || options.after.is_some() || options.checkpoint.is_some() || spec.setup.is_some();
+        if !has_own_directory && !spec.states_dir() {
+            // The bundle alone must not take the job out of the directory of its worker.
+            spec.dir = Some(".".to_owned());
+        }
+        spec.set_conda(Conda { id: bundle.id.clone() });
+        spec.datasets.push(BUNDLE.to_owned());
+
+        // A job can need only a few names, and every worker with conda has these.
+        let implied = [setup::NEED, setup::NEED_ONCE, datasets::NEED];
+        let named = options.needs.named().iter().filter(|(name, _)| !implied.contains(&name.as_str()));
+        let named = named.map(|(name, count)| count.map_or(name.to_string(), |count| format!("{name}={count}")));
+        options.needs = options.needs.clone().with_named(named)?;
+        for name in &bundle.needs {
+            self.need(name, "--conda leaves no room for so many --needs")?;
+        }
+        self.write("--conda")
+    }
+
+    fn is_shell(&self) -> bool {
+        is_shell(&self.submit.service, &self.submit.method)
+    }
+
+    fn expect_object(&self, option: &str) -> Result<(), String> {
+        if self.spec.is_object() { Ok(()) } else { Err(format!("{option} needs a command, after `--` or in PARAMS")) }
+    }
+
+    /// Keeps the job from workers that lack this name. Fails with `too_many` if the job has no room for it.
+    fn need(&mut self, name: &str, too_many: &str) -> Result<(), String> {
+        self.options.needs = self.options.needs.with_name(name).ok_or(too_many)?;
+        Ok(())
+    }
+
+    /// Writes the spec into the job. Fails if this option has made it too long.
+    fn write(&mut self, option: &str) -> Result<(), String> {
+        self.submit.params = self.spec.to_params();
+        match self.submit.params.as_str().len() {
+            ..=MAX_JSON_BYTES => Ok(()),
+            length => Err(format!("PARAMS with {option} is {length} bytes; expected at most {MAX_JSON_BYTES}")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mutirao_wire::{Json, ServiceName};
+
+    use super::*;
+    use crate::files::bundle::INSTALLER;
+
+    /// The parameters and the needs of a job of `service.run`.
+    fn build(service: &str, params: &str, command: CommandOptions<'_>) -> Result<(String, String), String> {
+        let service = ServiceName::new(service).unwrap();
+        let mut submit = Submit::new(service, ServiceName::run(), Json::new(params).unwrap());
+        let mut options = JobOptions::default();
+        command.apply(&mut submit, &mut options)?;
+        let needs = Vec::from_iter(options.needs.named().iter().map(|(name, _)| name.as_str())).join(" ");
+        Ok((submit.params.to_string(), needs))
+    }
+
+    #[test]
+    fn options_extend_the_typed_parameters_and_add_needs() {
+        let typed = r#"{"line": "ls", "future": 1, "env": {"A": "own"}}"#;
+        assert_eq!(build("shell", typed, CommandOptions::default()).unwrap(), (typed.to_owned(), String::new()));
+
+        let env = [("A", "1"), ("B", "1"), ("B", "2")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let setup = Setup { command: vec!["make".into()], ..Setup::default() };
+        let checkpoints = ["a".to_owned(), "b".to_owned()];
+        let all = CommandOptions { env: &env, setup: Some(&setup), checkpoints: &checkpoints, ..Default::default() };
+        let (params, needs) = build("shell", typed, all).unwrap();
+        let expected = concat!(
+            r#"{"checkpoints":["b"],"env":{"A":"own","B":"2"},"future":1,"line":"ls","#,
+            r#""setup":{"command":["make"],"name":""}}"#
+        );
+        assert_eq!((params.as_str(), needs.as_str()), (expected, "mutirao-checkpoint-paths mutirao-setup"));
+    }
+
+    #[test]
+    fn conda_replaces_the_needs_that_it_implies_and_keeps_the_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(BUNDLE);
+        std::fs::create_dir(&path).unwrap();
+        std::fs::write(path.join(INSTALLER), "").unwrap();
+        let mut bundle = Bundle::open(&path, vec!["mutirao-conda".into()]).unwrap();
+        bundle.id = "i".into();
+        let conda = CommandOptions { conda: Some(&bundle), ..Default::default() };
+        let (params, _) = build("shell", r#"{"line":"ls"}"#, conda).unwrap();
+        assert_eq!(params, r#"{"conda":{"id":"i"},"datasets":[".mutirao-conda"],"dir":".","line":"ls"}"#);
+
+        let setup = Setup::default();
+        let (params, needs) = build("shell", "{}", CommandOptions { setup: Some(&setup), ..conda }).unwrap();
+        assert!(!params.contains("dir"), "{params}");
+        assert_eq!(needs, "mutirao-conda");
+    }
+
+    #[test]
+    fn an_option_that_does_not_fit_is_named() {
+        let env = [("A".to_owned(), "x".repeat(MAX_JSON_BYTES))];
+        let error =
+            |service, params| build(service, params, CommandOptions { env: &env, ..Default::default() }).unwrap_err();
+        assert!(error("sleep", "{}").starts_with("--env is only for shell.run, not for sleep.run"));
+        assert!(error("shell", "null").starts_with("--env needs a command"));
+        assert!(error("shell", r#"{"env":null}"#).starts_with("--env cannot be added"));
+        assert!(error("shell", "{}").starts_with("PARAMS with --env is 61456 bytes"));
+    }
+}

@@ -1,0 +1,280 @@
+//! [`CommandSpec`], the typed form of the `PARAMS` of `shell.run`. No other module knows their keys; `tidy` checks that.
+//!
+//! Messages and logs carry `PARAMS` as the text that was submitted. The client builds a spec in `engine/command.rs`, a
+//! worker parses it once for each attempt, and a master reads only a [`Summary`].
+//!
+//! ```text
+//!   check     what a worker refuses, and in which words
+//!   summary   what a master reads from the text, and what it adds to an order
+//!   legacy    facts that have no key of their own, and texts that stored digests depend on
+//! ```
+//!
+//! Parsing never fails. A member of the wrong type leaves its field empty, and [`CommandSpec::check`] reports it.
+//! Writing changes only the members whose fields have changed, so unknown keys survive.
+//!
+//! To add a member, declare its field and read it in `from`. It must not be written while it is empty, because the
+//! identity of a job is a digest of this text. If older workers would ignore it, add a name to the needs of the job.
+//!
+//! Whether a command is confined is not part of its spec. The worker decides that, and sets [`CONFINED_VARIABLE`].
+
+mod check;
+mod legacy;
+mod summary;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::ops::Not;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+pub(crate) use summary::may_be_resident;
+pub use summary::{Summary, may_have_conda, may_have_datasets, may_have_setup, with_locale, with_one_thread};
+
+use super::conda::Conda;
+use super::setup::Setup;
+use crate::Json;
+
+/// The environment variable that tells a command whether it is confined: `1` or `0`. A job cannot override it.
+pub const CONFINED_VARIABLE: &str = "JOB_CONFINED";
+
+/// A command with its files and software. Each field has the name of its key in `PARAMS`.
+///
+/// Paths in the directory of the job are escaped as in a listing, except those of `checkpoints`.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct CommandSpec {
+    /// The program and its arguments. A valid command has either this or `line`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub command: Vec<String>,
+    /// A line for the worker's shell.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub line: Option<String>,
+    /// Environment variables, which are added to those of the worker.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub env: BTreeMap<String, String>,
+    /// The working directory on the worker. By default, a job with files runs in its private directory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dir: Option<String>,
+    /// The standard input.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stdin: Option<String>,
+
+    /// The outputs that the command must write.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub outputs: Vec<String>,
+    /// The outputs that it may write.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub optional_outputs: Vec<String>,
+    /// The outputs that may also be inputs which the command leaves unchanged.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub in_place: Vec<String>,
+    /// The outputs whose parent directories the worker does not create.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub without_directories: Vec<String>,
+    /// The paths of the checkpoint after the first, which is an option of the job.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub checkpoints: Vec<String>,
+    /// The inputs that are datasets.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub datasets: Vec<String>,
+    /// The version of each dataset that is not sent, by its absolute path.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub datasets_in_place: BTreeMap<String, String>,
+
+    /// What runs first, once on each worker.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub setup: Option<Setup>,
+    /// The conda environment of the command and its setup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub conda: Option<Conda>,
+    /// A version such as `3.11`. The programs of the command and of its setup are then Pythons of that version.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub python: Option<String>,
+    /// Keeps the process for further jobs. It requires a `setup`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resident: Option<Resident>,
+
+    /// How many threads numeric libraries start. The master adds it for a job that states one slot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub threads: Option<u64>,
+    /// The variables for the master's time zone and locale. The master adds them for a job that runs at a neighbour.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub locale: Option<BTreeMap<String, String>>,
+
+    /// The limit for the command itself, if the timeout of its job also covers its setup. The command enforces it.
+    /// Read-only: it has no key, and is derived from `env`.
+    #[serde(skip)]
+    pub time_limit: Option<Duration>,
+    /// The working directory of the Python program that has made this call. A confined process may try to enter it.
+    /// Read-only: it has no key, and is derived from `resident`.
+    #[serde(skip)]
+    pub caller_dir: Option<String>,
+
+    /// What was parsed, including unknown keys and members of the wrong type.
+    #[serde(skip)]
+    source: Value,
+}
+
+/// A job for a process that serves one job after the other. `docs/protocol/setup.md` describes its streams.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+pub struct Resident {
+    /// Jobs with the same key may be served by the same process.
+    pub key: String,
+    /// What the process is asked.
+    pub request: String,
+    /// Whether the job has inputs beside those of its setup.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub has_inputs: bool,
+    /// Whether the process may write among these inputs, and finds the datasets there.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub has_outputs: bool,
+    /// How long the process then waits for another job, in milliseconds, if not for the usual time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub idle_ms: Option<u64>,
+    /// If the worker has this path, an unconfined process waits until that is gone instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub while_exists: Option<String>,
+    /// Whether the job starts again in a new process if a used one is killed for its memory.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub may_repeat: bool,
+}
+
+impl From<Value> for CommandSpec {
+    fn from(source: Value) -> CommandSpec {
+        let resident: Option<Resident> = read(&source["resident"]);
+        let text_of = |(name, value): (&String, &Value)| Some((name.clone(), value.as_str()?.to_owned()));
+        CommandSpec {
+            command: read(&source["command"]),
+            line: read(&source["line"]),
+            env: string_map(&source["env"]),
+            dir: read(&source["dir"]),
+            stdin: read(&source["stdin"]),
+            outputs: read(&source["outputs"]),
+            optional_outputs: read(&source["optional_outputs"]),
+            in_place: read(&source["in_place"]),
+            without_directories: read(&source["without_directories"]),
+            checkpoints: read(&source["checkpoints"]),
+            datasets: read(&source["datasets"]),
+            datasets_in_place: string_map(&source["datasets_in_place"]),
+            setup: read(&source["setup"]),
+            conda: read(&source["conda"]),
+            python: read(&source["python"]),
+            threads: read(&source["threads"]),
+            locale: source["locale"].as_object().map(|members| members.iter().filter_map(text_of).collect()),
+            time_limit: source["env"][legacy::TIME_LIMIT_VARIABLE].as_str().and_then(legacy::time_limit),
+            caller_dir: resident.as_ref().and_then(|resident| legacy::caller_dir(&resident.request)),
+            resident,
+            source,
+        }
+    }
+}
+
+impl Default for CommandSpec {
+    fn default() -> CommandSpec {
+        CommandSpec::from(Value::Object(Map::new()))
+    }
+}
+
+impl CommandSpec {
+    /// A spec with only a program and its arguments.
+    pub fn new(command: Vec<String>) -> CommandSpec {
+        CommandSpec { command, ..CommandSpec::default() }
+    }
+
+    /// Reads `PARAMS`. All fields are empty unless they are an object.
+    pub fn parse(params: &Json) -> CommandSpec {
+        CommandSpec::from(params.value())
+    }
+
+    /// The `PARAMS` for this spec: compact, with the keys in ascending order.
+    pub fn to_params(&self) -> Json {
+        Json::of(&self.to_value())
+    }
+
+    /// Like [`CommandSpec::to_params`], as a value.
+    pub fn to_value(&self) -> Value {
+        let fields = |spec: &CommandSpec| serde_json::to_value(spec).expect("all its maps have strings as keys");
+        if self.source.as_object().is_some_and(Map::is_empty) {
+            return fields(self);
+        }
+        let parsed = CommandSpec::from(self.source.clone());
+        let before = fields(&parsed);
+        let mut value = parsed.source;
+        patch(&mut value, &before, fields(self));
+        value
+    }
+
+    /// Replaces the setup, including any unknown keys in it.
+    pub fn set_setup(&mut self, setup: Setup) {
+        self.forget("setup");
+        self.setup = Some(setup);
+    }
+
+    /// Replaces the conda environment, including any unknown keys in it.
+    pub fn set_conda(&mut self, conda: Conda) {
+        self.forget("conda");
+        self.conda = Some(conda);
+    }
+
+    fn forget(&mut self, key: &str) {
+        if let Some(members) = self.source.as_object_mut() {
+            members.remove(key);
+        }
+    }
+
+    /// The arguments and the line, as far as it has them.
+    pub fn texts(&self) -> impl Iterator<Item = &str> {
+        self.command.iter().chain(&self.line).map(String::as_str)
+    }
+
+    /// Every string in the parsed `PARAMS`, also under unknown keys, except for the names of required outputs.
+    pub fn strings_without_outputs(&self) -> Vec<&str> {
+        let mut values = vec![&self.source];
+        let mut strings = Vec::new();
+        while let Some(value) = values.pop() {
+            match value {
+                Value::Array(items) => values.extend(items),
+                Value::Object(members) => {
+                    let others = members.iter().filter(|(key, _)| !matches!(key.as_str(), "outputs" | "in_place"));
+                    values.extend(others.map(|(_, value)| value));
+                }
+                Value::String(text) => strings.push(text.as_str()),
+                _ => {}
+            }
+        }
+        strings
+    }
+}
+
+/// The default if the member is missing, `null` or of another type.
+fn read<T: DeserializeOwned + Default>(member: &Value) -> T {
+    // Most members are missing, and making an error for each would be slow.
+    if member.is_null() { T::default() } else { T::deserialize(member).unwrap_or_default() }
+}
+
+/// The members of an object. A value that is not a string keeps its name, and appears as JSON text.
+fn string_map(member: &Value) -> BTreeMap<String, String> {
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    member.as_object().into_iter().flatten().map(|(name, value)| (name.clone(), text(value))).collect()
+}
+
+/// Applies the differences between `before` and `after` to `target`, and leaves the rest of it alone.
+fn patch(target: &mut Value, before: &Value, after: Value) {
+    if *before == after {
+        return;
+    }
+    match (target, before, after) {
+        (Value::Object(target), Value::Object(before), Value::Object(after)) => {
+            target.retain(|key, _| after.contains_key(key) || !before.contains_key(key));
+            for (key, new) in after {
+                let old = before.get(&key).unwrap_or(&Value::Null);
+                if *old != new {
+                    patch(target.entry(key).or_insert(Value::Null), old, new);
+                }
+            }
+        }
+        (target, _, after) => *target = after,
+    }
+}
