@@ -26,7 +26,7 @@ use mutirao_files::{Name, Node};
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{Body, JobStatus, JobView, Json, Stream};
 
-use crate::cli::conda::step;
+use crate::cli::conda;
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::path;
 
@@ -37,8 +37,8 @@ pub(crate) fn show_transfers() {
             let style = ProgressStyle::with_template("{msg} {wide_bar} {bytes}/{total_bytes}, {eta} left");
             let bar = ProgressBar::new(bytes).with_style(style.expect("the template is valid"));
             let bar = bar.with_message(name.to_owned()).with_finish(ProgressFinish::AndClear);
-            if bar.is_hidden() && step::SENDS_BUNDLE.load(Ordering::Relaxed) {
-                let lines = step::Lines::begin();
+            if bar.is_hidden() && conda::SENDS_BUNDLE.load(Ordering::Relaxed) {
+                let lines = conda::Lines::begin();
                 let total = DecimalBytes(bytes);
                 return Arc::new(move |at| {
                     lines.tell(|| format!("{}: {} of {total}", bar.message(), DecimalBytes(at)))

@@ -172,7 +172,7 @@ impl JobSettings {
         let Some(file) = &self.conda else { return Ok(()) };
         let bundle = conda::prepare(file, None, self.solve_again);
         self.bundle = Some(Box::new(bundle.map_err(|error| format!("--conda {}: {error}", file.display()))?));
-        conda::step::SENDS_BUNDLE.store(true, Ordering::Relaxed);
+        conda::SENDS_BUNDLE.store(true, Ordering::Relaxed);
         Ok(())
     }
 

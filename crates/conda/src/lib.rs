@@ -1,10 +1,12 @@
-//! `--conda` and `node tool conda`: make the bundle of an environment file, which then travels with jobs.
+//! Makes the bundle of a conda environment file, which the engine of `client` then adds to jobs. It prints nothing.
+//!
+//! It may use `client` and what is below that.
 //!
 //! ```text
 //!   file       reads what the user has written      requirements   its `pip:` section
 //!   mamba      solves and downloads                 wheels         collects what pip adds
 //!   list       what was solved, and what it needs   cache          keeps lists and bundles
-//!   step       runs a program, and shows progress
+//!   step       runs a program, and reports its progress
 //! ```
 //!
 //! Only archives, wheels and variables enter a bundle. Addresses of channels do not, because they may have tokens.
@@ -14,57 +16,25 @@ mod file;
 mod list;
 mod mamba;
 mod requirements;
-pub(super) mod step;
+mod step;
 #[cfg(test)]
 mod tests;
 mod wheels;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 
-use clap::Args;
 use mutirao_client::files::bundle::{Bundle, INSTALLER, ORDER, PACKAGES};
 use mutirao_wire::conda::BUNDLE;
-use serde_json::json;
-
-use super::exit;
-use super::output::command_output::CommandOutput;
 use cache::Cache;
 use file::Environment;
 use list::List;
 use mamba::Mamba;
-
-/// Options of `node tool conda`.
-#[derive(Args, Debug)]
-pub(crate) struct CondaArgs {
-    /// An environment.yml, or a list of conda packages
-    #[arg(value_name = "FILE", value_parser = crate::cli::path::parser())]
-    file: PathBuf,
-
-    /// Add this version of Python, such as 3.11
-    #[arg(long, value_name = "VERSION")]
-    python: Option<String>,
-
-    /// Choose the packages anew, although the file is unchanged
-    #[arg(long)]
-    solve_again: bool,
-}
-
-/// Prints where the bundle is, what it holds and what it needs. Returns the exit code.
-pub(crate) fn run(args: &CondaArgs) -> u8 {
-    match prepare(&args.file, args.python.as_deref(), args.solve_again) {
-        Ok(bundle) => {
-            let line = json!({"PATH": bundle.path.to_string_lossy(), "CONDA": {"id": bundle.id},
-                "NEEDS": bundle.needs, "PACKAGES": bundle.packages()});
-            CommandOutput::line(line.to_string(), exit::OK).print()
-        }
-        Err(error) => exit::error(exit::FAILURE, format!("{}: {error}", args.file.display())),
-    }
-}
+pub use step::{Download, Reporter, StepDisplay};
 
 /// The bundle of a file. If it is in the cache, no program is run. Errors do not name the file.
-pub(crate) fn prepare(path: &Path, python: Option<&str>, solve_again: bool) -> io::Result<Bundle> {
+pub fn prepare(path: &Path, python: Option<&str>, solve_again: bool, reporter: Reporter) -> io::Result<Bundle> {
     let environment = Environment::read(path, python)?;
     let cache = Cache::of_user()?;
     let kept = || if solve_again { Ok(None) } else { cache.list(&environment.key) };
@@ -74,12 +44,12 @@ pub(crate) fn prepare(path: &Path, python: Option<&str>, solve_again: bool) -> i
     if let Some(bundle) = ready()? {
         return Ok(bundle);
     }
-    let work = cache.begin_work()?;
+    let work = cache.begin_work(reporter)?;
     // Another command may have made it while this one has waited.
     if let Some(bundle) = ready()? {
         return Ok(bundle);
     }
-    let mamba = Mamba::find(&work.dir)?;
+    let mamba = Mamba::find(&work.dir, reporter)?;
     let made = work.dir.join("new").join(BUNDLE);
     let fill = |list| fill(&made, list, &environment, &mamba, &cache);
     let list = match kept()? {

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs, io};
 
-use indicatif::DecimalBytes;
 use mutirao_client::files::bundle::stem_of_archive;
 use mutirao_files::local::hash_file;
 use serde::Deserialize;
@@ -14,7 +13,7 @@ use serde_json::Value;
 
 use super::file::{EXPLICIT, Environment, read_text, with_variables};
 use super::list::{Package, glibc_in, in_order};
-use super::step;
+use super::{Download, Reporter};
 
 const MISSING: &str = "micromamba is needed on this machine: put it on PATH or name it in MAMBA_EXE. To get it, see \
     https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html";
@@ -23,6 +22,7 @@ const MISSING: &str = "micromamba is needed on this machine: put it on PATH or n
 pub(super) struct Mamba {
     pub(super) program: PathBuf,
     pub(super) scratch: PathBuf,
+    pub(super) reporter: Reporter,
     info: Info,
 }
 
@@ -39,7 +39,7 @@ struct Info {
 
 impl Mamba {
     /// The error says how to get it.
-    pub(super) fn find(scratch: &Path) -> io::Result<Mamba> {
+    pub(super) fn find(scratch: &Path, reporter: Reporter) -> io::Result<Mamba> {
         // Miniforge names its `mamba` there, which cannot travel without its libraries.
         let named = env::var_os("MAMBA_EXE").map(PathBuf::from);
         let named = named.filter(|path| path.file_stem().is_some_and(|stem| stem != "mamba"));
@@ -47,10 +47,10 @@ impl Mamba {
         let on_path = env::split_paths(&dirs).map(|dir| dir.join(format!("micromamba{EXE_SUFFIX}")));
         let program = named.into_iter().chain(on_path).find(|path| path.is_file());
         let program = std::path::absolute(program.ok_or_else(|| io::Error::other(MISSING))?)?;
-        let info = step::run("starting micromamba", Command::new(&program).args(["info", "--json"]))?;
+        let info = reporter.run("starting micromamba", Command::new(&program).args(["info", "--json"]))?;
         let strange = |_| io::Error::other(format!("{} does not answer like micromamba", program.display()));
         let info = serde_json::from_str(&info).map_err(strange)?;
-        Ok(Mamba { program, scratch: scratch.to_owned(), info })
+        Ok(Mamba { program, scratch: scratch.to_owned(), reporter, info })
     }
 
     /// The minor version of the C library of this machine.
@@ -68,7 +68,7 @@ impl Mamba {
             None => "solving the environment".to_owned(),
         };
         let mut command = self.installing("wanted.yml", &environment.for_solver([]))?;
-        let answer: Value = serde_json::from_str(&step::run(&what, command.args(["--dry-run", "--json"]))?)?;
+        let answer: Value = serde_json::from_str(&self.reporter.run(&what, command.args(["--dry-run", "--json"]))?)?;
         let packages = answer["actions"].get("LINK").ok_or_else(|| io::Error::other("the solver chose no package"))?;
         Ok(in_order(Vec::deserialize(packages)?))
     }
@@ -104,7 +104,7 @@ impl Mamba {
         let total: u64 = missing.iter().map(|package| package.size).sum();
         let download = |name: &str, text: &str| {
             let mut command = self.with_own_cache(self.installing(name, text)?)?;
-            step::run_showing(what, command.arg("--download-only"), &|| self.downloaded(total))
+            self.reporter.run_measuring(what, command.arg("--download-only"), &|| Some(Download { bytes: self.downloaded(), total }))
         };
         let settings = self.info.configuration.iter().filter_map(|path| read_text(path).ok());
         let channels = environment.channels.iter().cloned().chain(env::var("CONDA_CHANNELS")).chain(settings);
@@ -129,7 +129,7 @@ impl Mamba {
     pub(super) fn install(&self, archives: impl Iterator<Item = PathBuf>) -> io::Result<()> {
         let list = explicit(archives.map(|path| path.display().to_string()));
         let mut command = self.with_own_cache(self.installing("all.txt", &list)?)?;
-        step::run("installing the environment for pip", command.args(["--offline", "--no-pyc"])).map(drop)
+        self.reporter.run("installing the environment for pip", command.args(["--offline", "--no-pyc"])).map(drop)
     }
 
     /// The pip of the installed environment. It neither sees nor changes the user's own packages.
@@ -185,11 +185,10 @@ impl Mamba {
         Ok(command)
     }
 
-    /// How far the download is. `total` is 0 if the sizes are not known.
-    fn downloaded(&self, total: u64) -> String {
+    /// The bytes that have been downloaded.
+    fn downloaded(&self) -> u64 {
         let archives = archives_in(vec![self.own_cache()]).into_values().flatten();
-        let bytes = DecimalBytes(archives.filter_map(|path| Some(path.metadata().ok()?.len())).sum());
-        if total > 0 { format!(", {bytes} of {}", DecimalBytes(total)) } else { format!(", {bytes}") }
+        archives.filter_map(|path| Some(path.metadata().ok()?.len())).sum()
     }
 }
 

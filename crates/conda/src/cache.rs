@@ -15,6 +15,7 @@ use mutirao_os::{Commit, create_dir, create_scratch_dir, remove_all, replace_pri
 use mutirao_wire::conda::BUNDLE;
 use tempfile::{NamedTempFile, TempDir};
 
+use super::Reporter;
 use super::list::List;
 
 const MAX_LISTS: usize = 1000;
@@ -78,12 +79,12 @@ impl Cache {
     }
 
     /// Waits until no other command makes a bundle.
-    pub(super) fn begin_work(&self) -> io::Result<Work> {
+    pub(super) fn begin_work(&self, reporter: Reporter) -> io::Result<Work> {
         create_scratch_dir(&self.bundles()).map_err(at(&self.dir))?;
         let lock = File::create(self.dir.join("lock")).map_err(at(&self.dir))?;
         // Some network disks have no locks, and must work all the same.
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
-            eprintln!("conda: waiting for another command that prepares an environment");
+            (reporter.line)("conda: waiting for another command that prepares an environment");
             lock.lock()?;
         }
         let work = self.dir.join("work");

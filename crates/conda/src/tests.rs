@@ -1,6 +1,8 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
+use serde_json::json;
+
 use super::list::Package;
 use super::*;
 

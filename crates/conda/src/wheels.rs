@@ -14,7 +14,6 @@ use super::file::{Environment, lines, name_in};
 use super::list::List;
 use super::mamba::Mamba;
 use super::requirements::{Requirements, Sources};
-use super::step;
 
 /// The time of the files in a wheel that is built here, so that the same sources give the same wheel. It is in 1980.
 const BUILT_AT: &str = "315619200";
@@ -74,7 +73,7 @@ impl Pip<'_> {
                 self.allow_replacing(&name, pin)?;
             }
             if pin.contains("@ file:") {
-                let files = step::run("listing a local package", self.mamba.pip().args(["show", "--files", &name]))?;
+                let files = self.mamba.reporter.run("listing a local package", self.mamba.pip().args(["show", "--files", &name]))?;
                 shipped.extend(lines(&files).filter_map(|path| path.rsplit(['/', '\\']).next()).map(str::to_owned));
             }
         }
@@ -90,12 +89,12 @@ impl Pip<'_> {
         if self.environment.names(name) && !self.environment.pip.wanted.iter().any(|line| name_in(line) == name) {
             return Err(io::Error::other(format!("{what}; ask conda for that version, or name it for pip too")));
         }
-        eprintln!("note: {what}");
+        (self.mamba.reporter.line)(&format!("note: {what}"));
         Ok(())
     }
 
     fn installed(&self) -> io::Result<Vec<String>> {
-        let text = step::run("listing Python's packages", self.mamba.pip().args(["freeze", "--all"]))?;
+        let text = self.mamba.reporter.run("listing Python's packages", self.mamba.pip().args(["freeze", "--all"]))?;
         Ok(lines(&text).map(str::to_owned).collect())
     }
 
@@ -103,7 +102,7 @@ impl Pip<'_> {
         let constraints = self.mamba.scratch.join("constraints.txt");
         fs::write(&constraints, [&self.environment.pip.constraints, versions].concat().join("\n"))?;
         let mut command = self.command("install", &self.environment.pip.wanted)?;
-        step::run("solving the pip section", command.args(["--no-compile", "--constraint"]).arg(constraints)).map(drop)
+        self.mamba.reporter.run("solving the pip section", command.args(["--no-compile", "--constraint"]).arg(constraints)).map(drop)
     }
 
     fn make_wheels(&self, pins: &[String], dir: &Path) -> io::Result<()> {
@@ -112,7 +111,7 @@ impl Pip<'_> {
         }
         let pins = Vec::from_iter(pins.iter().map(|pin| for_wheel(pin, &self.environment.pip.wanted)));
         let mut command = self.command("wheel", &pins)?;
-        step::run("collecting wheels", command.args(["--no-deps", "--wheel-dir"]).arg(dir)).map(drop)
+        self.mamba.reporter.run("collecting wheels", command.args(["--no-deps", "--wheel-dir"]).arg(dir)).map(drop)
     }
 
     fn command(&self, action: &str, wanted: &[String]) -> io::Result<Command> {

@@ -1,0 +1,98 @@
+//! `node tool conda`, and the progress of `--conda`. Long steps are shown on standard error: in place on a terminal, and
+//! otherwise as a line now and then.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Instant;
+
+use clap::Args;
+use indicatif::{DecimalBytes, ProgressBar, ProgressFinish};
+use mutirao_client::files::bundle::Bundle;
+use mutirao_conda::{Download, Reporter, StepDisplay};
+use serde_json::json;
+
+use super::exit;
+use super::output::command_output::CommandOutput;
+
+/// Whether this command sends a bundle. Its transfers are then steps too.
+pub(crate) static SENDS_BUNDLE: AtomicBool = AtomicBool::new(false);
+
+/// The seconds before the first line about a step, and between further ones.
+const FIRST_LINE: u64 = 1;
+const NEXT_LINE: u64 = 10;
+
+/// Options of `node tool conda`.
+#[derive(Args, Debug)]
+pub(crate) struct CondaArgs {
+    /// An environment.yml, or a list of conda packages
+    #[arg(value_name = "FILE", value_parser = crate::cli::path::parser())]
+    file: PathBuf,
+
+    /// Add this version of Python, such as 3.11
+    #[arg(long, value_name = "VERSION")]
+    python: Option<String>,
+
+    /// Choose the packages anew, although the file is unchanged
+    #[arg(long)]
+    solve_again: bool,
+}
+
+/// Prints where the bundle is, what it holds and what it needs. Returns the exit code.
+pub(crate) fn run(args: &CondaArgs) -> u8 {
+    match prepare(&args.file, args.python.as_deref(), args.solve_again) {
+        Ok(bundle) => {
+            let line = json!({"PATH": bundle.path.to_string_lossy(), "CONDA": {"id": bundle.id},
+                "NEEDS": bundle.needs, "PACKAGES": bundle.packages()});
+            CommandOutput::line(line.to_string(), exit::OK).print()
+        }
+        Err(error) => exit::error(exit::FAILURE, format!("{}: {error}", args.file.display())),
+    }
+}
+
+/// Like [`mutirao_conda::prepare`], and shows its progress.
+pub(crate) fn prepare(path: &Path, python: Option<&str>, solve_again: bool) -> io::Result<Bundle> {
+    mutirao_conda::prepare(path, python, solve_again, Reporter { line: |line| eprintln!("{line}"), step: show_step })
+}
+
+fn show_step(what: &str) -> StepDisplay<'_> {
+    let lines = Lines::begin();
+    let bar = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
+    Box::new(move |measure| {
+        let text = || match measure() {
+            None => format!("conda: {what}"),
+            Some(Download { bytes, total: 0 }) => format!("conda: {what}, {}", DecimalBytes(bytes)),
+            Some(Download { bytes, total }) => {
+                format!("conda: {what}, {} of {}", DecimalBytes(bytes), DecimalBytes(total))
+            }
+        };
+        if bar.is_hidden() {
+            lines.tell(text);
+        } else {
+            bar.set_message(text());
+            bar.tick();
+        }
+    })
+}
+
+/// The progress of one step where there is no terminal.
+pub(crate) struct Lines {
+    start: Instant,
+    /// In seconds from the start.
+    due: AtomicU64,
+}
+
+impl Lines {
+    pub(crate) fn begin() -> Lines {
+        Lines { start: Instant::now(), due: FIRST_LINE.into() }
+    }
+
+    /// Prints the text if a line is due.
+    pub(crate) fn tell(&self, text: impl FnOnce() -> String) {
+        let seconds = self.start.elapsed().as_secs();
+        if seconds >= self.due.load(Ordering::Relaxed) {
+            self.due.store(seconds + NEXT_LINE, Ordering::Relaxed);
+            eprintln!("{} ({seconds} s)", text());
+        }
+    }
+}
