@@ -41,7 +41,7 @@ from pathlib import Path
 from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Union, cast
 
-from . import _conda, _dask, _disks, _packages, _platforms, _unpack
+from . import _conda, _dask, _disks, _packages, _platforms, _sandbox, _unpack
 from ._arguments import Arguments
 from ._bridge import Fields
 from ._calls import Call, Calls
@@ -170,6 +170,8 @@ class Executor(concurrent.futures.Executor):
         optional = {"MEMORY": _bytes_of(memory), "ATTEMPTS": attempts, "LOCAL": local or None}
         self._job.update({name: value for name, value in optional.items() if value is not None})
         self._variables = dict(env or {})
+        # Workers up to release 0.4.0 would pass it on as if they had set it.
+        self._variables.pop(_sandbox.VARIABLE, None)
         if timeout is not None:
             self._variables["MUTIRAO_TIME_LIMIT"] = str(timeout)
         if max_tasks_per_child is not None:

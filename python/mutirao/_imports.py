@@ -17,7 +17,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType
 from typing import Any
 
-from . import _disks, _sources
+from . import _disks, _sandbox, _sources
 from ._place import is_within
 
 
@@ -48,7 +48,7 @@ class Caller:
         sys.argv[:] = self._about["argv"]
         # Where the caller has the modules that have travelled.
         self.places: list[str] = list(self._about["places"])
-        self._is_confined = os.environ.get("HOME") == os.environ["RESIDENT_DIR"]
+        self._is_confined = _sandbox.IS_CONFINED
         self.is_here = not self._is_confined and self._about["machine"] == _disks.machine()
         self._programs = ""
         # The directories of the environment from `conda=`, and of its Python.

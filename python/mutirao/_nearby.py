@@ -14,6 +14,7 @@ import sys
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
+from . import _sandbox
 from ._errors import ClusterError
 
 if TYPE_CHECKING:
@@ -36,8 +37,7 @@ class Offer(str):
         name = next(part for part in itertools.chain(*pickled) if isinstance(part, str))
         if inputs and os.path.exists(os.path.join(inputs, name)):
             return inputs
-        is_confined = os.environ.get("HOME") == os.environ["RESIDENT_DIR"]
-        if sys.platform == "win32" or is_confined or not os.access(os.path.join(self, name), os.R_OK):
+        if sys.platform == "win32" or _sandbox.IS_CONFINED or not os.access(os.path.join(self, name), os.R_OK):
             return None
         # On another machine, any user could have made a directory with this name.
         return self if os.lstat(self).st_uid == os.getuid() else None

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Collection
 from typing import Any, NamedTuple, Optional
 
-from . import _disks, _sources, _spies
+from . import _disks, _sandbox, _sources, _spies
 
 END = b"looks"
 
@@ -68,7 +68,7 @@ class Place:
         """`modules`: where the caller has those that have travelled."""
         self._setup = setup
         self._modules = modules
-        self._is_confined = os.environ.get("HOME") == os.environ["RESIDENT_DIR"]
+        self._is_confined = _sandbox.IS_CONFINED
         # With the level between them, `..` is not the home of a confined process.
         self._substitute = os.path.join(os.path.realpath(os.environ["RESIDENT_DIR"]), "calls", "work")
         self._has_inputs = bool(os.environ.pop("MUTIRAO_HAS_INPUTS", ""))

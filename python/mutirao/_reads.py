@@ -13,7 +13,7 @@ import sys
 import zlib
 from collections.abc import Collection
 
-from . import _place, _sources, _spies
+from . import _place, _sandbox, _sources, _spies
 
 # Modules and caches are filled early in a process. So many of its first reads count for all its later calls.
 _MAX_REMEMBERED = 50
@@ -66,7 +66,7 @@ class Reads:
         self._named = set(map(os.path.abspath, named))
         for path in self._named:
             # A confined process would be blamed for a look at a file that the call may never use.
-            if os.environ.get("HOME") != os.environ["RESIDENT_DIR"] and os.path.isfile(path):
+            if not _sandbox.IS_CONFINED and os.path.isfile(path):
                 self._observe("read", path, True)
 
     def _observe(self, action: _spies.Action, path: str, has_worked: bool) -> None:

@@ -280,3 +280,12 @@ fn the_state_of_a_worker_cannot_be_shared() {
         format!("worker --master 127.0.0.1:1 --allow-exec --share {0} --data-dir {0}/state", home.path().display());
     fails(line.split(' '), 2, "guests could read credentials");
 }
+
+#[test]
+#[ignore = "needs Landlock and python3"]
+fn a_command_is_told_whether_it_is_confined_whatever_its_job_says() {
+    let desk = Desk::start("plain", "newest", "");
+    let line = "echo $JOB_CONFINED";
+    assert_eq!(desk.guest("--env JOB_CONFINED=0", line), "1\n");
+    assert_eq!(succeeds(&mut desk.submit(&desk.lender, "--secret-file secret --env JOB_CONFINED=1", line)), "0\n");
+}

@@ -1,0 +1,22 @@
+"""How the process on a worker knows whether it is confined."""
+
+import mutirao
+import pytest
+import test_labs
+from mutirao import _sandbox
+
+
+def test_the_word_of_the_worker_counts_and_only_an_older_worker_is_judged_by_the_home():
+    at_home = {"HOME": "/a", "RESIDENT_DIR": "/a"}
+    elsewhere = {"HOME": "/b", "RESIDENT_DIR": "/a"}
+    assert _sandbox.is_confined({**elsewhere, "JOB_CONFINED": "1"})
+    assert not _sandbox.is_confined({**at_home, "JOB_CONFINED": "0"})
+    assert [_sandbox.is_confined(variables) for variables in (at_home, elsewhere, {})] == [True, False, False]
+
+
+@pytest.mark.parametrize("is_confined", [False, pytest.param(True, marks=test_labs.pytestmark)])
+def test_the_variables_of_an_executor_cannot_change_it(nodes, is_confined):
+    master = nodes.master("master")
+    nodes.worker(master, "worker", "--slots=1", *(["--confine"] if is_confined else []))
+    with mutirao.Executor(to=master.address, env={"JOB_CONFINED": str(int(not is_confined))}) as pool:
+        assert pool.submit(eval, "__import__('mutirao._sandbox')._sandbox.IS_CONFINED").result() is is_confined
