@@ -1,9 +1,9 @@
 //! Checks and defaults for the fields of a job, which are the same in a file and on the command line.
 
 use mutirao_cli_support::option_types::Bytes;
+use mutirao_wire::ServiceName;
 use mutirao_wire::needs::MAX_MEMORY;
 use mutirao_wire::text::typographic_quote;
-use mutirao_wire::ServiceName;
 
 /// Longest excerpt on either side of a JSON error, in characters.
 const AROUND: usize = 30;

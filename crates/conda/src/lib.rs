@@ -25,12 +25,12 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 
-use mutirao_client::files::bundle::{Bundle, INSTALLER, ORDER, PACKAGES};
-use mutirao_wire::conda::BUNDLE;
 use cache::Cache;
 use file::Environment;
 use list::List;
 use mamba::Mamba;
+use mutirao_client::files::bundle::{Bundle, INSTALLER, ORDER, PACKAGES};
+use mutirao_wire::conda::BUNDLE;
 pub use step::{Download, Reporter, StepDisplay};
 
 /// The bundle of a file. If it is in the cache, no program is run. Errors do not name the file.

@@ -104,7 +104,9 @@ impl Mamba {
         let total: u64 = missing.iter().map(|package| package.size).sum();
         let download = |name: &str, text: &str| {
             let mut command = self.with_own_cache(self.installing(name, text)?)?;
-            self.reporter.run_measuring(what, command.arg("--download-only"), &|| Some(Download { bytes: self.downloaded(), total }))
+            self.reporter.run_measuring(what, command.arg("--download-only"), &|| {
+                Some(Download { bytes: self.downloaded(), total })
+            })
         };
         let settings = self.info.configuration.iter().filter_map(|path| read_text(path).ok());
         let channels = environment.channels.iter().cloned().chain(env::var("CONDA_CHANNELS")).chain(settings);

@@ -52,14 +52,14 @@ impl Reporter {
                     show(measure);
                 }
             });
-        command.stdin(Stdio::null()).output()
-    });
-    match output {
-        Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        Ok(output) => Err(io::Error::other(format!("{what} has failed:\n{}", complaint(&output)))),
-        Err(error) => Err(io::Error::other(format!("cannot run {}: {error}", command.get_program().display()))),
+            command.stdin(Stdio::null()).output()
+        });
+        match output {
+            Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+            Ok(output) => Err(io::Error::other(format!("{what} has failed:\n{}", complaint(&output)))),
+            Err(error) => Err(io::Error::other(format!("cannot run {}: {error}", command.get_program().display()))),
+        }
     }
-}
 }
 
 /// What a failed program has said. micromamba has that in its JSON, and pip explains conflicts on standard output.

@@ -73,7 +73,10 @@ impl Pip<'_> {
                 self.allow_replacing(&name, pin)?;
             }
             if pin.contains("@ file:") {
-                let files = self.mamba.reporter.run("listing a local package", self.mamba.pip().args(["show", "--files", &name]))?;
+                let files = self
+                    .mamba
+                    .reporter
+                    .run("listing a local package", self.mamba.pip().args(["show", "--files", &name]))?;
                 shipped.extend(lines(&files).filter_map(|path| path.rsplit(['/', '\\']).next()).map(str::to_owned));
             }
         }
@@ -102,7 +105,10 @@ impl Pip<'_> {
         let constraints = self.mamba.scratch.join("constraints.txt");
         fs::write(&constraints, [&self.environment.pip.constraints, versions].concat().join("\n"))?;
         let mut command = self.command("install", &self.environment.pip.wanted)?;
-        self.mamba.reporter.run("solving the pip section", command.args(["--no-compile", "--constraint"]).arg(constraints)).map(drop)
+        self.mamba
+            .reporter
+            .run("solving the pip section", command.args(["--no-compile", "--constraint"]).arg(constraints))
+            .map(drop)
     }
 
     fn make_wheels(&self, pins: &[String], dir: &Path) -> io::Result<()> {

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mutirao_wire::checkpoint::{Unkept, time_to_stop};
 use mutirao_wire::Json;
+use mutirao_wire::checkpoint::{Unkept, time_to_stop};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::OUTPUT_FILE;
 

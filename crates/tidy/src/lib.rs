@@ -4,6 +4,7 @@
 
 #![cfg(test)]
 
+mod commands;
 mod single_implementations;
 
 use std::collections::BTreeSet;

@@ -71,7 +71,9 @@ pub use jobs::records::*;
 pub use jobs::retry::*;
 pub use jobs::stats::*;
 pub use jobs::target::*;
-pub use jobs::{batch, checkpoint, command, conda, datasets, files, needs, people, setup, software, time_left, timeline, usage};
+pub use jobs::{
+    batch, checkpoint, command, conda, datasets, files, needs, people, setup, software, time_left, timeline, usage,
+};
 pub use json::Json;
 pub use message::*;
 pub use mutirao_primitives::limits::*;

@@ -1,7 +1,7 @@
 //! Makes the job of each input of `node each`. An error is a mistake in the command or in that input, and names it.
 
-use mutirao_client::engine::command::CommandOptions;
 use mutirao_batch::inputs::Input;
+use mutirao_client::engine::command::CommandOptions;
 use mutirao_client::engine::twice::WrittenTwice;
 use mutirao_client::engine::{Draft, Plan};
 use mutirao_wire::command::CommandSpec;

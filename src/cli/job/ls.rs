@@ -10,6 +10,7 @@ use mutirao_client::connection::Connection;
 use mutirao_client::failover::is_standby;
 use mutirao_client::question::{Told, each_page, each_page_of_jobs, question};
 use mutirao_sorted::SortedMap;
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{Shell, quoted_line};
 use mutirao_wire::text::{bytes_text, one_line, printable};
 use mutirao_wire::time::age_text;
@@ -17,7 +18,6 @@ use mutirao_wire::{
     BatchName, BatchesAnswer, Body, DEFAULT_QUEUE, ErrorCode, JOBS_PAGE, JobCounts, JobRecord, JobStatus, JobView,
     JobsAnswer, JobsQuery, NamesQuery, QueueName, RecordsAnswer, RecordsQuery, ServiceName, Share, literal, quote,
 };
-use mutirao_wire::command::CommandSpec;
 use serde_json::value::RawValue;
 
 use crate::cli::admin::token::parse_ttl;

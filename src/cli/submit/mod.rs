@@ -17,15 +17,15 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use mutirao_batch::fields::parse_key;
 use mutirao_batch::inputs::{Shell, bash_warning};
-use mutirao_client::engine::command::CommandOptions;
-use mutirao_wire::command::CommandSpec;
 use mutirao_client::advisor::Advisor;
 use mutirao_client::ask::{AskError, Conversation, Reply};
 use mutirao_client::connection::Connection;
+use mutirao_client::engine::command::CommandOptions;
 use mutirao_client::engine::twice::WrittenTwice;
 use mutirao_client::engine::{Draft, Plan, for_long_output, new_key, single};
 use mutirao_client::files::saved::Saved;
 use mutirao_client::waiting::{Waiting, nobody_offers};
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::quoted_line;
 use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch, software};
 

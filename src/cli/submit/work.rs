@@ -146,6 +146,9 @@ mod tests {
     #[test]
     fn a_command_keeps_its_words_apart() {
         let command = ["echo".to_owned(), "a \"b\"".to_owned()];
-        assert_eq!(mutirao_wire::command::CommandSpec::new(command.to_vec()).to_params().as_str(), r#"{"command":["echo","a \"b\""]}"#);
+        assert_eq!(
+            mutirao_wire::command::CommandSpec::new(command.to_vec()).to_params().as_str(),
+            r#"{"command":["echo","a \"b\""]}"#
+        );
     }
 }

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use mutirao_wire::batch::{BatchJob, NewPlace, digest};
+use mutirao_wire::command::{CommandSpec, may_have_datasets};
 use mutirao_wire::spelling::spelled;
 use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit};
-use mutirao_wire::command::{CommandSpec, may_have_datasets};
 
 /// What decides the result of a job, apart from the outputs of its predecessors, which its master compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -66,8 +66,7 @@ impl Forgotten {
                 }
                 continue;
             };
-            let mut in_place =
-                spec.datasets_in_place.keys().map(Path::new);
+            let mut in_place = spec.datasets_in_place.keys().map(Path::new);
             let is_known = written.iter().any(|output| output.starts_with(&typed))
                 || Name::of_path(&typed).is_some_and(|name| is_made_on_worker(&name, draft, spec))
                 || in_place
@@ -114,8 +113,7 @@ fn of_user(path: &Path, may_be_directory: bool) -> Option<PathBuf> {
 /// Whether the job writes this path, or may get it from its setup or its predecessors. If it does not, the job fails.
 fn is_made_on_worker(name: &Name, Draft { options, .. }: &Draft, spec: &CommandSpec) -> bool {
     let outputs = spec.outputs.iter().filter_map(|path| listing::unescape(path));
-    let mut written = outputs
-        .chain(options.checkpoint.iter().chain(&spec.checkpoints).filter_map(Name::parse));
+    let mut written = outputs.chain(options.checkpoint.iter().chain(&spec.checkpoints).filter_map(Name::parse));
     let is_taken = |pattern: &String| {
         Path::new(pattern).starts_with(name.first().to_string())
             || Pattern::new(pattern).is_ok_and(|pattern| pattern.matches(name))

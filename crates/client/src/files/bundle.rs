@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use mutirao_files::{Name, refused};
-use mutirao_wire::conda::{BUNDLE, MEMBER};
 use mutirao_wire::JobId;
+use mutirao_wire::conda::{BUNDLE, MEMBER};
 use serde_json::Value;
 
 use super::inputs::{Exclusions, Inputs, Naming};

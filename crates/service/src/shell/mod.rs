@@ -21,8 +21,8 @@ use mutirao_process::THREAD_VARIABLES;
 use mutirao_process::confine::{Cell, Confinement};
 use mutirao_process::start_error::explain_start_error;
 use mutirao_process::tree::{self, End, Handle, Rules, Tree};
-use mutirao_wire::command::{CONFINED_VARIABLE, CommandSpec};
 use mutirao_wire::cause::Cause;
+use mutirao_wire::command::{CONFINED_VARIABLE, CommandSpec};
 use mutirao_wire::files::STDIN_FILE;
 use mutirao_wire::slots::{CIRCLE, GUEST, ISOLATED};
 use mutirao_wire::text::bytes_text;
@@ -165,7 +165,13 @@ impl Shell {
     }
 
     /// Gives a command the variables, the directory and the confinement of its job.
-    fn equip(&self, mut command: Command, method: &str, spec: &CommandSpec, context: &Context) -> Result<Start, Failure> {
+    fn equip(
+        &self,
+        mut command: Command,
+        method: &str,
+        spec: &CommandSpec,
+        context: &Context,
+    ) -> Result<Start, Failure> {
         self.residents.make_room_for(context);
         locale::apply(&mut command, spec);
         if let Some(attempt) = context.attempt() {

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mutirao_wire::cause::Cause;
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::setup::{SETUP_FAILED, Setup, time_limit};
 use mutirao_wire::time::spoken;
-use mutirao_wire::command::CommandSpec;
 use serde_json::Value;
 
 use super::{Outputs, Shell, Start, execute, process_for, process_of, run, said};
@@ -131,8 +131,8 @@ impl Shell {
     ) -> Result<(), Failure> {
         let dir = crate::real_dir(&lease.dir()).map_err(unusable)?;
         let own_dir = spec.dir.as_deref().filter(|dir| *dir != ".");
-        let command = process_of(&spec.for_setup(setup, own_dir))
-            .map_err(|why| failed(format!("in `setup`, {why}")))?;
+        let command =
+            process_of(&spec.for_setup(setup, own_dir)).map_err(|why| failed(format!("in `setup`, {why}")))?;
         let mut command = self.with_python(command, spec.python.as_deref(), method)?;
         set_unless_given(&mut command, SETUP_DIR, own_dir.map_or(&*dir, Path::new));
         let mut start = self.equip(command, method, spec, context).map_err(|failure| failed(failure.detail))?;

@@ -15,9 +15,9 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mutirao_process::tree::{self, End, Tree, small_thread};
 use mutirao_wire::cause::Cause;
+use mutirao_wire::command::{CommandSpec, Resident};
 use mutirao_wire::files::OUTPUT_FILE;
 use mutirao_wire::setup::{ANSWER, ORIGIN_BYTES, RAISED};
-use mutirao_wire::command::{CommandSpec, Resident};
 use mutirao_wire::{Stream, abridge};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -287,7 +287,12 @@ impl Process {
     }
 
     /// Returns the outcome of a job, and the process if it can serve another one.
-    fn serve(mut self, resident: &Resident, caller_dir: Option<&str>, context: &Context) -> (Result<Value, Failure>, Fate) {
+    fn serve(
+        mut self,
+        resident: &Resident,
+        caller_dir: Option<&str>,
+        context: &Context,
+    ) -> (Result<Value, Failure>, Fate) {
         if std::mem::take(&mut self.is_suspended) {
             self.tree.suspend(false);
         }

@@ -11,10 +11,9 @@ use mutirao_files::{Name, Object, listing, refused};
 use mutirao_service::Workspace;
 use mutirao_service::setup::{Environment, Given};
 use mutirao_sorted::Order;
-use mutirao_wire::setup::Setup;
-use mutirao_wire::conda;
 use mutirao_wire::command::CommandSpec;
-
+use mutirao_wire::conda;
+use mutirao_wire::setup::Setup;
 
 use super::Supply;
 

@@ -30,8 +30,8 @@ use mutirao_state_machine::refusals::DISK_IS_FULL;
 use mutirao_state_machine::{Input, Outcome, Run, RunId};
 use mutirao_transport::Certificates;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::files::{FOR_ONE_JOB, FileOrder, PARAMS_FILE, shared_set_of};
 use mutirao_wire::command::CommandSpec;
+use mutirao_wire::files::{FOR_ONE_JOB, FileOrder, PARAMS_FILE, shared_set_of};
 use mutirao_wire::slots::{CIRCLE, FILES_OUT_OF_REACH, ISOLATED};
 use mutirao_wire::spelling::spelled;
 use mutirao_wire::{Address, Json, ServiceName};
@@ -171,7 +171,8 @@ impl Transfers<'_> {
         let spec =
             Arc::new(if service.as_str() == "shell" { CommandSpec::parse(&params) } else { CommandSpec::default() });
         workspace.command = Some((params.clone(), Arc::clone(&spec)));
-        let environment = spec.conda.as_ref().map(|conda| Environment::new(conda, installer.as_str(), owner(installer)));
+        let environment =
+            spec.conda.as_ref().map(|conda| Environment::new(conda, installer.as_str(), owner(installer)));
         workspace.setups = (spec.setup.is_some() || environment.is_some()).then(|| Access {
             setups: Arc::clone(&self.files.setups),
             owner: owner(&run.method),
@@ -211,10 +212,8 @@ impl Transfers<'_> {
             begun: Instant::now(),
             report: (self.scheduler.post.clone(), id),
         });
-        let expected =
-            if has_directory { outputs::expected(&spec) } else { Vec::new() };
-        let asks_later =
-            prepared.is_none() && service.as_str() == "shell" && supply.ask_after_setup(&spec, &workspace);
+        let expected = if has_directory { outputs::expected(&spec) } else { Vec::new() };
+        let asks_later = prepared.is_none() && service.as_str() == "shell" && supply.ask_after_setup(&spec, &workspace);
         let entry = FileRun {
             supply: Arc::clone(&supply),
             workspace: Arc::clone(&workspace),

@@ -6,8 +6,8 @@ use std::sync::LazyLock;
 
 use mutirao_files::link::Peer;
 use mutirao_files::{MAX_ENTRIES, Name, Object, Source, Tree};
-use mutirao_wire::command::CommandSpec;
 use mutirao_wire::checkpoint::{NOTES_FILE, Unkept, parse_path};
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::FileOrder;
 use serde::{Deserialize, Serialize};
 

@@ -8,11 +8,10 @@ use std::time::Duration;
 use mutirao_core::CoreInput;
 use mutirao_service::{Failure, Workspace};
 use mutirao_state_machine::Outcome;
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::{FETCHED, FETCHING, PREPARING, attempt_of};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Json, Progress};
-use mutirao_wire::command::CommandSpec;
-
 
 use super::Supply;
 use crate::event_loop::subjects::Transfers;

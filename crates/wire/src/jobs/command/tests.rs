@@ -101,7 +101,8 @@ fn the_time_limit_and_the_directory_of_a_python_call_are_fields() {
 
 #[test]
 fn the_versions_of_datasets_and_the_bundle_are_split_from_the_command() {
-    let split = |params| CommandSpec::from(params).split_versions().map(|(rest, versions)| format!("{rest} {versions}"));
+    let split =
+        |params| CommandSpec::from(params).split_versions().map(|(rest, versions)| format!("{rest} {versions}"));
     assert_eq!(split(json!({"datasets": ["d"]})), None);
     assert_eq!(split(json!({"x": 1, "conda": {"id": "i"}})).unwrap(), r#"{"x":1} null"#);
     assert_eq!(split(json!({"x": 1, "datasets_in_place": {"/d": "1"}})).unwrap(), r#"{"x":1} {"/d":"1"}"#);
