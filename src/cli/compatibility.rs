@@ -153,7 +153,7 @@ fn definitions(words: &str) -> Option<Command> {
         Some(first) => Command::new("node").subcommand(DECLARED.find_subcommand(first)?.clone()),
         None => DECLARED.clone(),
     };
-    let tree = super::finished(ProgramName::Node, tree, old);
+    let tree = super::finished(ProgramName::Node, tree, old, super::Scope::All);
     let mut path = words.iter().take_while(|word| !word.to_string_lossy().starts_with("--"));
     let mut command = path.try_fold(&tree, |command, word| command.find_subcommand(word))?.clone();
     // This adds `--help`, and what follows from the types of the values.
@@ -204,7 +204,7 @@ fn declared_lines(command: &Command) -> Vec<String> {
 /// The list of this version. It also has the old spellings, and what the help hides.
 fn declared_list() -> String {
     let mut paths = vec![String::new()];
-    super::each_command("", &mut super::declared(), &mut |path, _| paths.push(path.to_owned()));
+    super::each_command("", &mut super::declared(), super::Scope::All, &mut |path, _| paths.push(path.to_owned()));
     let mut commands: BTreeSet<String> = paths.iter().cloned().collect();
     for row in SPELLINGS {
         let below = paths.iter().filter_map(|path| path.strip_prefix(row.command()));

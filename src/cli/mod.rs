@@ -133,7 +133,28 @@ fn print_parser_message(error: &clap::Error) -> u8 {
 
 /// Definitions of the command line for one of the program names, as the help shows them.
 fn command(name: ProgramName) -> clap::Command {
-    finished(name, declared(), None)
+    finished(name, declared(), None, Scope::All)
+}
+
+/// Which commands get their final options and their help. Doing that for all would be most of the time of a short
+/// command.
+#[derive(Clone, Copy)]
+enum Scope<'a> {
+    All,
+    /// The command with this first word, and those below it.
+    Command(&'a str),
+    /// None: the options are those of a master.
+    Root,
+}
+
+impl Scope<'_> {
+    fn includes(self, command: &clap::Command) -> bool {
+        match self {
+            Scope::All => true,
+            Scope::Command(word) => command.get_name() == word,
+            Scope::Root => false,
+        }
+    }
 }
 
 /// The tree with the options that the commands declare.
@@ -142,13 +163,13 @@ fn declared() -> clap::Command {
 }
 
 /// Adds the texts of the help and the names of the options. `old` is the old spelling that was typed.
-fn finished(name: ProgramName, tree: clap::Command, old: Option<&Spelling>) -> clap::Command {
+fn finished(name: ProgramName, tree: clap::Command, old: Option<&Spelling>, scope: Scope<'_>) -> clap::Command {
     let mut tree = tree
         .name(name.as_str())
         .bin_name(name.as_str())
         .long_about(help::long_about())
         .after_long_help(help::after(name));
-    each_command("", &mut tree, &mut |path, command| {
+    each_command("", &mut tree, scope, &mut |path, command| {
         old_spellings::name_options(path, command, old);
         lab::stored::set_defaults(path, command);
         help::describe(name, path, command);
@@ -156,11 +177,16 @@ fn finished(name: ProgramName, tree: clap::Command, old: Option<&Spelling>) -> c
     tree
 }
 
-/// Visits all commands below this one, each after its own subcommands. `above` is empty or ends with a space.
-fn each_command(above: &str, command: &mut clap::Command, visit: &mut dyn FnMut(&str, &mut clap::Command)) {
-    for subcommand in command.get_subcommands_mut() {
+/// Visits the commands in `scope` below this one, each after its own subcommands. `above` is empty or ends with a space.
+fn each_command(
+    above: &str,
+    command: &mut clap::Command,
+    scope: Scope<'_>,
+    visit: &mut dyn FnMut(&str, &mut clap::Command),
+) {
+    for subcommand in command.get_subcommands_mut().filter(|subcommand| scope.includes(subcommand)) {
         let path = format!("{above}{}", subcommand.get_name());
-        each_command(&format!("{path} "), subcommand, visit);
+        each_command(&format!("{path} "), subcommand, Scope::All, visit);
         visit(&path, subcommand);
     }
 }
@@ -176,14 +202,10 @@ fn without_foreign_variables(command: clap::Command) -> clap::Command {
         Some(theirs) => arg.env(theirs),
         None => arg,
     });
-    let mut command = command.mut_args(|arg| match arg.get_env().map(env::var_os) {
+    command.mut_args(|arg| match arg.get_env().map(env::var_os) {
         Some(Some(value)) if value.is_empty() || is_link(&arg, &value) => arg.env(None::<&'static str>),
         _ => arg,
-    });
-    for subcommand in command.get_subcommands_mut() {
-        *subcommand = without_foreign_variables(mem::take(subcommand));
-    }
-    command
+    })
 }
 
 fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
@@ -196,8 +218,14 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
     args.append(&mut arguments);
     let args = each::inputs::shield_negative_values(submit::job_args::without_statuses(args));
     let typed: Vec<String> = args.iter().map(|word| word.to_string_lossy().into_owned()).collect();
-    let finish = |tree| {
-        let definitions = without_foreign_variables(finished(name, tree, old));
+    let finish = |tree, scope| {
+        let mut definitions = without_foreign_variables(finished(name, tree, old, scope));
+        each_command("", &mut definitions, scope, &mut |_, command| {
+            *command = without_foreign_variables(mem::take(command));
+        });
+        if !matches!(scope, Scope::All) {
+            return definitions;
+        }
         // The parser would list all options of a master. This does not change the help of the commands.
         let overview = typed.iter().find_map(|word| match word.as_str() {
             "-h" => Some(help::short(&definitions)),
@@ -209,11 +237,19 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
             None => definitions,
         }
     };
-    // The definitions are most of the time of a short command, so they are not cloned. Errors make them again.
-    let define = || finish(declared());
-    let mut definitions = finish(tree);
-    let parsed = definitions.try_get_matches_from_mut(args);
-    let explained = |error| {
+    let first_word = typed.get(1).filter(|word| tree.find_subcommand(word).is_some());
+    let mut definitions = finish(tree, first_word.map_or(Scope::Root, |word| Scope::Command(word)));
+    let define = || finish(declared(), Scope::All);
+    let mut parsed = definitions.try_get_matches_from_mut(&args);
+    if parsed.is_err() && first_word.is_none() {
+        // The overview and the suggestions for an unknown word cover all commands.
+        definitions = define();
+        parsed = definitions.try_get_matches_from_mut(&args);
+    }
+    let explained = |error: clap::Error| {
+        if error.kind() == ErrorKind::DisplayHelp {
+            return error;
+        }
         let definitions = define();
         node_args::with_address_tip(option_source::name_variable(error, &definitions, &typed), &definitions, &typed)
     };

@@ -21,7 +21,7 @@ const ASK_A_PROXY: [&str; 4] = ["proxy ls", "proxy add", "proxy drain", "proxy r
 /// Each command that has no subcommands, with its words.
 fn leaves() -> Vec<(String, Command)> {
     let mut leaves = Vec::new();
-    super::each_command("", &mut super::command(ProgramName::Node), &mut |path, command| {
+    super::each_command("", &mut super::command(ProgramName::Node), super::Scope::All, &mut |path, command| {
         if !command.has_subcommands() {
             leaves.push((path.to_owned(), command.clone()));
         }
