@@ -1,9 +1,10 @@
 //! Real nodes, as processes.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io::{BufRead, BufReader, Read};
+use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -160,13 +161,28 @@ pub(crate) fn command<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Com
         command.env_remove(key);
     }
     command.env("NODE_LOG_LEVEL", "debug").envs([IGNORE_LOAD]);
+    command.envs(PATH_BEFORE_SHIMS.as_ref().map(|path| ("PATH", path)));
     command
 }
+
+/// The PATH with the real Python before the shims of pyenv, asdf or mise, if there are any. Each worker asks `python3`
+/// for its version, which through a shim takes more CPU time than most tests.
+static PATH_BEFORE_SHIMS: LazyLock<Option<OsString>> = LazyLock::new(|| {
+    let mut dirs = Vec::from_iter(std::env::split_paths(&std::env::var_os("PATH")?));
+    let first = dirs.iter().position(|dir| dir.join("python3").is_file())?;
+    if !dirs[first].ends_with("shims") {
+        return None;
+    }
+    let answer = Command::new("python3").args(["-c", "import sys; print(sys.executable)"]).output().ok()?;
+    let python = String::from_utf8(answer.stdout).ok()?;
+    dirs.insert(first, Path::new(python.trim_end()).parent()?.to_owned());
+    std::env::join_paths(dirs).ok()
+});
 
 /// A command that runs a program of `examples`.
 pub(crate) fn example(name: &str) -> Command {
     let file = format!("examples/{name}{}", std::env::consts::EXE_SUFFIX);
-    let program = std::path::Path::new(PROGRAM).with_file_name(file);
+    let program = Path::new(PROGRAM).with_file_name(file);
     assert!(program.exists(), "{} is missing; `cargo test` and `cargo build --examples` build it", program.display());
     Command::new(program)
 }

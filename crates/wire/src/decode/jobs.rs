@@ -260,6 +260,11 @@ mod tests {
     /// reader does.
     fn agrees(line: &[u8]) -> Result<bool, String> {
         let Ok(line) = str::from_utf8(line) else { return Ok(false) };
+        if read(&mut { line }, "", |id| ServerId::new(id)).or_else(|| read_at_worker(line)).is_none() {
+            // Only the general reader sees this line, so there is nothing to compare. It must still not panic.
+            let _ = read_from(line.as_bytes(), ServerId::new("w").as_ref());
+            return Ok(read(&mut format!("{line}\n").as_str(), "\n", |id| ServerId::new(id)).is_some());
+        }
         for worker in [None, ServerId::new("w"), ServerId::new("another")] {
             let found = read_from(line.as_bytes(), worker.as_ref());
             let general = read_generally(line, worker.as_ref());
