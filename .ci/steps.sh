@@ -8,7 +8,7 @@ step plain clippy "lints of Rust" clippy
 step plain documentation "rustdoc, and names that became public by accident" documentation
 step plain build "the build of the tests" cargo test --no-run
 step plain test "cargo test" cargo test
-step plain ignored "the tests of tests/it that take long or need small programs" ignored_tests
+step plain ignored "the extended suite of tests/it, and its tests that need small programs" ignored_tests
 step plain conda-local "conda environments, from a tiny local channel" conda_tests
 step plain slow "tests/slow: kills, histories and the commands of the manual" slow_tests
 step plain disks "the logs, with a fault of the disk at every point" cargo test --lib -- --ignored tests::faults
@@ -29,6 +29,7 @@ step plain confined "small real programs, confined and not" confined_programs li
 step plain python "the Python package, from its wheel" python_package
 step plain python-versions "a few of its tests with the oldest and the newest Python and joblib" python_versions
 
+step all plain-linux "cargo test as an ordinary user on a busy Linux without Landlock or IPv6" plain_linux
 step all other-programs "the tests of tests/it with Chromium, Redis, nginx and others" tests_with_other_programs
 step all confined-heavy "R, MPI, PyTorch and other large programs, confined and not" confined_programs heavy
 step all python-oldest "all tests of the Python package with the oldest Python and joblib" other_python --oldest
@@ -172,6 +173,21 @@ ignored_tests() {
     needs_small_programs
     build_programs
     cargo test --test it -- --ignored "${left_out[@]/#/--skip=}"
+}
+
+plain_linux() {
+    local loops=() code=0
+    needs_namespaces
+    needs libseccomp2 python3
+    cargo test --no-run
+    for _ in 1 2; do
+        timeout 1500 sh -c 'while :; do :; done' &
+        loops+=($!)
+    done
+    # rustdoc builds its tests in a directory that only root can enter, so they are left out.
+    cargo --config "target.'cfg(unix)'.runner = '$PWD/.ci/plain-linux'" test --tests --no-fail-fast || code=1
+    kill "${loops[@]}"
+    return "$code"
 }
 
 conda_tests() {

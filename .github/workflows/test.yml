@@ -28,4 +28,5 @@ jobs:
       - if: runner.os == 'Linux'
         run: |
           cargo test --locked
+          .ci/run ignored
           cargo test --locked --test slow -- --test-threads 3 --skip time_limits::

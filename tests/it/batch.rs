@@ -145,6 +145,7 @@ fn long_outputs_are_complete_and_unmixed() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_batch_of_many_pages_is_cancelled_and_others_stay() {
     let desk = Desk::new(&[]);
     let file = "{\"SERVICE\":\"a\"}\n".repeat(1500) + r#"{"SERVICE":"a","BATCH":"other","QUEUE":"q"}"#;
@@ -173,6 +174,7 @@ fn a_failing_command_uses_its_attempts_only_if_asked_to() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn records_are_filtered_and_survive_a_crash() {
     let mut desk = Desk::new(&[]);
     let mut process = worker(&desk.master, "w", &["--allow-exec"]);
@@ -204,6 +206,7 @@ fn records_are_filtered_and_survive_a_crash() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn why_remembers_what_a_finished_job_waited_for() {
     let desk = Desk::new(&[]);
     desk.exits(6, "submit --wait=1.1 shell.run -- true", "");
@@ -241,6 +244,7 @@ fn a_limit_holds_jobs_back_until_it_is_lifted() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn mistakes_are_named() {
     let desk = Desk::new(&[]);
     let _worker = desk.worker("1");

@@ -51,6 +51,7 @@ fn a_member_gets_the_grants_of_an_invited_neighbour_only_while_its_circle_is_tru
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn all_neighbours_together_get_only_the_slots_that_the_machine_lends() {
     let owner = lab("hub");
     owner.ok("node up --has desk --slots 4 --lend-slots 0");

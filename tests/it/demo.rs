@@ -106,6 +106,7 @@ fn processes_with(dir: &Path) -> usize {
 const PHASES: [&str; 7] = ["saturated", "asked", "agreed", "redirected", "working there", "released", "home again"];
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_cluster_lends_slots_by_default_and_no_worker_moves() {
     let mut cluster = Cluster::start(&["--jobs", "60"]);
     let status = cluster.wait_end();
@@ -121,6 +122,7 @@ fn a_cluster_lends_slots_by_default_and_no_worker_moves() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn no_worker_leaves_a_master_that_is_held_up_for_less_than_the_timeout() {
     let mut cluster = Cluster::start(&["--jobs", "200"]);
     cluster.wait_line(&["working there"]);
@@ -169,6 +171,7 @@ fn a_cluster_shows_every_phase_and_ends_with_all_at_home_and_nobody_left() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn ctrl_c_in_the_middle_ends_everything() {
     let mut cluster = Cluster::start(&["--jobs", "600"]);
     cluster.wait_line(&["working there"]);
@@ -189,6 +192,7 @@ fn nodes_die_with_who_started_them_even_if_it_is_killed() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn own_and_borrowed_workers_that_are_killed_cost_no_job() {
     let mut cluster = Cluster::with_default_timeout(&["--jobs", "150", "--kill", "w4@1", "--kill", "w1@2"]);
     let status = cluster.wait_end();
@@ -200,6 +204,7 @@ fn own_and_borrowed_workers_that_are_killed_cost_no_job() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_cluster_whose_jobs_are_done_waits_for_nobody_s_death() {
     let mut cluster = Cluster::start(&["--jobs", "3", "--job-ms", "50", "--kill", "m1@1h"]);
     let status = cluster.wait_end();
@@ -210,11 +215,13 @@ fn a_cluster_whose_jobs_are_done_waits_for_nobody_s_death() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_lender_of_slots_that_is_killed_costs_no_job() {
     kill_the_lender("slots");
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_lender_of_workers_that_is_killed_costs_no_job() {
     kill_the_lender("threshold");
 }
@@ -231,6 +238,7 @@ fn kill_the_lender(rule: &str) {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_node_that_dies_by_itself_is_told_with_the_end_of_its_log() {
     let mut cluster = Cluster::with_default_timeout(&["--jobs", "600", "--for", "4"]);
     cluster.wait_line(&["working there, seen at m1"]);
@@ -275,6 +283,7 @@ fn the_tour_shows_a_loan_of_slots_and_compares_three_times() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_tour_of_the_threshold_rule_has_all_captions_with_their_proofs() {
     let captions = [
         ("0. At home.", "local 3  lent 0  borrowed 0"),
@@ -305,6 +314,7 @@ fn end_of_tour(args: &[&str], captions: &[(&str, &str)]) -> String {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn loans_are_listed_and_followed() {
     let port = free_port();
     let address = format!("127.0.0.1:{port}");
@@ -346,6 +356,7 @@ fn loans_are_listed_and_followed() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn what_cannot_be_is_refused_before_anything_is_started() {
     for (args, code, what) in [
         (&["cluster", "--kill", "m3@1"][..], 2, "expected m1 to m2 or w1 to w6"),

@@ -48,6 +48,7 @@ fn a_healthy_cluster_has_no_findings_until_a_peer_dies_or_is_replaced() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn wrong_addresses_are_named() {
     let site = Site::new();
     let other = site.node("");
@@ -61,6 +62,7 @@ fn wrong_addresses_are_named() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn lost_packets_are_named() {
     let site = Site::new();
     let tap = Tap::start(&site, "");
@@ -75,6 +77,7 @@ fn lost_packets_are_named() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_node_without_udp_says_why() {
     let site = Site::new();
     let held = wait_for("a free port", || UdpSocket::bind(("127.0.0.1", free_port())).ok());
@@ -94,6 +97,7 @@ fn a_node_without_udp_says_why() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn different_secrets_are_named() {
     let site = Site::new();
     site.ok("secret other");
@@ -104,6 +108,7 @@ fn different_secrets_are_named() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_wrong_clock_an_old_version_and_a_peer_that_only_the_doctor_reaches_are_named() {
     let site = Site::new();
     let port = free_port();

@@ -56,6 +56,7 @@ fn the_same_command_continues_an_interrupted_run_and_only_that() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_cancelled_batch_begins_anew() {
     let desk = Desk::new(&[]);
     let (mut first, _input) = start(&desk, "each --batch b echo", "a\n");
@@ -92,6 +93,7 @@ fn the_number_of_jobs_at_a_time_is_limited() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_halt_starts_no_further_job_and_now_also_ends_the_running_ones() {
     let desk = Desk::new(&[]);
     let _worker = desk.worker("2");
@@ -132,6 +134,7 @@ fn variables_reach_commands_and_nothing_else() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_relative_directory_that_exists_here_is_meant_from_here() {
     let desk = Desk::new(&[]);
     let _worker = desk.worker("1");

@@ -10,6 +10,7 @@ fn a_worker_that_has_never_reached_a_master_ends_with_the_reason() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_member_that_has_ended_is_not_absent_and_can_come_back() {
     let alpha = lab("alpha");
     let desk = invited(&alpha, "", "--name desk --has far");
@@ -21,6 +22,7 @@ fn a_member_that_has_ended_is_not_absent_and_can_come_back() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_in_an_allocation_takes_only_what_fits_from_its_own_master_and_from_another() {
     let alpha = lab("alpha");
     let beta = invited(&alpha, "--master", &format!("{LOCAL} --name beta"));

@@ -91,6 +91,7 @@ fn the_last_10000_jobs_are_kept_although_the_queue_keeps_none() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_search_merges_the_masters_and_names_a_frozen_and_a_killed_one() {
     let mut far = Master::start(&[]);
     let near = peer_of(&far.address());

@@ -50,6 +50,7 @@ fn a_lab_keeps_its_jobs_through_new_options_crashes_and_down() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn up_and_down_change_only_their_own_line_of_the_crontab() {
     let ana = Account::new();
     fs::write(ana.path("crontab"), "0 3 * * * backup\n").unwrap();
@@ -96,6 +97,7 @@ fn sweep(batch: &str, word: &str) -> String {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn members_have_their_own_batches_at_all_masters_and_change_others_only_on_purpose() {
     let alpha = lab("alpha");
     let ana = invited(&alpha, "--client ana", "");
@@ -129,6 +131,7 @@ fn members_have_their_own_batches_at_all_masters_and_change_others_only_on_purpo
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn members_share_a_key_only_for_the_same_work() {
     let alpha = lab("alpha");
     let [ana, bob] = ["--client ana", "--client bob"].map(|role| invited(&alpha, role, ""));
@@ -141,6 +144,7 @@ fn members_share_a_key_only_for_the_same_work() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn members_who_begin_one_name_at_once_get_separate_batches() {
     let alpha = lab("alpha");
     let people = ["ana", "bob", "eva"].map(|name| (name, invited(&alpha, &format!("--client {name}"), "")));
@@ -155,6 +159,7 @@ fn members_who_begin_one_name_at_once_get_separate_batches() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn an_invitation_is_not_shown_to_a_master_of_another_lab() {
     let [alpha, beta] = ["alpha", "beta"].map(lab);
     let lines = [alpha.invite("--client ana"), beta.invite("")];
@@ -166,6 +171,7 @@ fn an_invitation_is_not_shown_to_a_master_of_another_lab() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn one_invitation_connects_all_masters_of_two_labs_also_later_ones() {
     let master = |by, name| invited(by, "--master", &format!("{LOCAL} --name {name} --has {name}"));
     let alpha = lab("alpha");
@@ -183,6 +189,7 @@ fn one_invitation_connects_all_masters_of_two_labs_also_later_ones() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn revoking_a_master_gives_everybody_else_a_new_secret() {
     let alpha = lab("alpha");
     let [beta, gamma] = ["beta", "gamma"].map(|name| invited(&alpha, "--master", &format!("{LOCAL} --name {name}")));

@@ -15,6 +15,7 @@ fn forgets(account: &Account, name: &str) {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_member_refuses_another_and_leaves_while_the_founder_is_off() {
     let hub = lab("hub");
     let line = hub.invite(INVITE);

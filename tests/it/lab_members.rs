@@ -19,6 +19,7 @@ fn clone_of(original: &Account) -> Account {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_leaves_with_its_data_and_returns_as_a_neighbour() {
     let alpha = lab("alpha");
     let desk = invited(&alpha, "", "--name desk");
@@ -31,6 +32,7 @@ fn a_worker_leaves_with_its_data_and_returns_as_a_neighbour() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_clone_of_a_worker_works_beside_it_and_is_revoked_with_it() {
     let alpha = lab("alpha");
     let original = invited(&alpha, "", "--name pc");
@@ -44,6 +46,7 @@ fn a_clone_of_a_worker_works_beside_it_and_is_revoked_with_it() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn members_take_a_typed_address_of_their_own_lab_and_keep_the_earlier_one() {
     let [alpha, stranger] = ["alpha", "stranger"].map(lab);
     // No other test takes a port at these addresses while the master is away.
@@ -62,6 +65,7 @@ fn members_take_a_typed_address_of_their_own_lab_and_keep_the_earlier_one() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_master_tells_clients_the_new_address_of_another_one() {
     let alpha = lab("alpha");
     alpha.ok("node up --host 127.0.66.3");
@@ -73,6 +77,7 @@ fn a_master_tells_clients_the_new_address_of_another_one() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_fails_over_to_a_master_that_has_joined_after_it() {
     let alpha = lab("alpha");
     let worker = invited(&alpha, "", "--has far");
@@ -85,6 +90,7 @@ fn a_worker_fails_over_to_a_master_that_has_joined_after_it() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn labs_that_invite_each_other_are_one_pair_until_one_revokes_it() {
     let [east, west] = ["east", "west"].map(lab);
     west.ok(&east.invite("--neighbour rui"));

@@ -12,6 +12,7 @@ fn wait_for_jobs(asker: &Account, person: &str, status: &str, count: usize) {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_terms_of_a_desktop_cover_everybody_but_its_owner() {
     let alpha = lab("alpha");
     let bob = invited(&alpha, "--client bob", "");
@@ -54,6 +55,7 @@ fn people_at_two_masters_share_the_workers_of_one_until_they_are_revoked() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_denied_job_is_explained_by_the_account_of_its_worker() {
     lab("alpha").fails("node each 'echo {}: Permission denied >&2; false' ::: out", "account of their worker");
 }

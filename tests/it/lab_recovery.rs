@@ -6,6 +6,7 @@ use crate::support::account::Account;
 use crate::support::ports::free_port;
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn an_absent_member_is_named_after_a_restart_of_the_master_until_it_is_revoked() {
     let alpha = lab("alpha");
     let worker = invited(&alpha, "", "--name second");
@@ -39,6 +40,7 @@ fn one_restore_brings_jobs_and_members_back_on_a_new_machine() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_restore_on_the_same_machine_brings_jobs_back_and_undoes_no_revocation() {
     let alpha = lab("alpha");
     let _laptop = invited(&alpha, "--client ana", "");

@@ -1,7 +1,7 @@
 //! The program and the library as their users meet them, by command. `cargo test` runs these tests.
 //!
-//! An ignored test says which other program it needs, or that it is a slow variant of its neighbours. Other slow tests
-//! are in `tests/slow`, and those in namespaces or on mounts are in `tests/root`.
+//! An ignored test says what it needs, or that it is slow or part of the extended suite; `.ci/run` runs those. Other
+//! slow tests are in `tests/slow`, and those in namespaces or on mounts are in `tests/root`.
 
 mod admin;
 mod app;

@@ -91,6 +91,7 @@ fn a_cancelled_job_has_its_grace_time_and_keeps_what_it_printed() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_job_whose_time_is_over_keeps_what_it_printed_even_if_it_ignores_term() {
     let farm = Farm::start();
     for line in ["echo before; sleep 1000", "trap '' TERM; echo before; sleep 1000"] {
@@ -111,6 +112,7 @@ fn nothing_of_a_job_outlives_its_killed_worker() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn term_for_a_worker_and_its_job_hands_the_job_back_in_any_order() {
     for line in [
         "kill $WORKER $PPID $$",
@@ -127,6 +129,7 @@ fn term_for_a_worker_and_its_job_hands_the_job_back_in_any_order() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn commands_share_a_guard_and_its_death_ends_only_its_command() {
     let farm = Farm::start();
     let guard = || farm.stdout_of(&farm.submit("printf $PPID")).as_str().unwrap().to_owned();
@@ -188,6 +191,7 @@ fn usage_of(farm: &Farm, job: &str) -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn each_record_has_the_cpu_time_and_peak_memory_of_its_own_command_across_a_restart() {
     let mut farm = Farm::start();
     let large = farm.submit(&holds(60, 0));

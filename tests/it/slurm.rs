@@ -60,6 +60,7 @@ fn a_login_node_runs_jobs_in_allocations_after_a_crash_and_until_it_is_revoked()
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn an_allocation_waits_only_for_jobs_that_fit_and_is_not_doubled_by_a_restart() {
     let login = login_node();
     login.ok(&format!("touch full; node up {LOCAL} --slurm 3 --sbatch '--mem=1G --time=60'"));
@@ -76,6 +77,7 @@ fn an_allocation_waits_only_for_jobs_that_fit_and_is_not_doubled_by_a_restart() 
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn doctor_quotes_a_failed_allocation_and_down_needs_no_supervisor() {
     let alpha = lab("alpha");
     let login = login_node();
@@ -88,6 +90,7 @@ fn doctor_quotes_a_failed_allocation_and_down_needs_no_supervisor() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_machine_becomes_a_login_node_and_an_ordinary_one_again() {
     let login = login_node();
     login.ok(&format!("node up {LOCAL}; node up --slurm 1"));

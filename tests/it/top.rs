@@ -67,6 +67,7 @@ fn it_follows_a_worker_to_its_master_with_a_token_and_tls() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_demo_opens_its_page_and_lends_workers_until_it_is_ended() {
     let site = Site::new();
     fs::write(site.path("browser"), "echo $1 > opened").unwrap();

@@ -23,6 +23,7 @@ fn signal_all(account: &Account, signals: &str) {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn terms_and_limits_apply_at_once_and_the_rest_waits_for_the_running_job() {
     let ana = lab("alpha");
     let job = long_job(&ana);
@@ -38,6 +39,7 @@ fn terms_and_limits_apply_at_once_and_the_rest_waits_for_the_running_job() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn neither_now_nor_a_shutdown_waits_for_jobs() {
     let ana = lab("alpha");
     ana.ok("node up --grace 1h");
@@ -48,6 +50,7 @@ fn neither_now_nor_a_shutdown_waits_for_jobs() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn jobs_have_the_same_variables_and_umask_after_a_reboot_and_no_key_is_stored() {
     let ana = Account::new();
     ana.ok("touch crontab; umask 027; PYTHONPATH=/project OWN=named KEY=hush-hush node up --host 127.0.0.1 --port 0 --env OWN");

@@ -493,6 +493,7 @@ fn a_guest_is_borrowed_its_owner_has_lent_it_and_then_the_loan_is_over() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_job_that_nobody_can_run_keeps_no_guest() {
     let quick = ["--hold", "0", "--cooldown", "0", "--keep", "0"];
     let lender = master(&[&quick[..], &["--name", "lender"]].concat());

@@ -58,6 +58,7 @@ fn submit_copied(masters: &Masters, key: &str) -> Value {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_master_that_is_restored_from_a_plain_copy_takes_its_newer_jobs_back() {
     let mut masters = Masters::started(3, &TIMES);
     masters.kill(0);
@@ -76,6 +77,7 @@ fn a_master_that_is_restored_from_a_plain_copy_takes_its_newer_jobs_back() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_restored_majority_waits_for_the_master_with_the_newest_ledger() {
     let mut masters = Masters::started(3, &["--interval", "0.2", "--expect", "3"]);
     (0..3).for_each(|nth| masters.kill(nth));
@@ -110,6 +112,7 @@ fn a_restored_majority_waits_for_the_master_with_the_newest_ledger() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_copy_from_before_the_group_grew_joins_the_group_and_does_not_lead_beside_it() {
     let mut masters = Masters::new(3, &TIMES[..4]);
     masters.start(0);
@@ -128,6 +131,7 @@ fn a_copy_from_before_the_group_grew_joins_the_group_and_does_not_lead_beside_it
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_restored_master_keeps_the_ledger_when_the_other_one_leaves() {
     let mut masters = Masters::started(2, &["--expect", "2"]);
     assert_eq!(masters.set(0, "capacity", 77)["RESPONSE"], "OK");

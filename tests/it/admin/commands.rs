@@ -28,6 +28,7 @@ fn secrets_and_keys_are_private_and_never_overwritten() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn senseless_options_are_refused_without_showing_secrets() {
     let site = Site::new();
     let token = site.token("client", "--role client");

@@ -72,6 +72,7 @@ fn count(process: &Process, text: &str) -> usize {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_moves_its_connection_to_a_new_token_and_survives_wrong_ones() {
     let site = Site::new();
     let master = site.node(SECRET);
@@ -142,6 +143,7 @@ fn a_neighbour_renews_its_token_on_its_open_connections() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn one_doctor_sees_the_certificate_of_a_worker_at_another_master_until_it_is_renewed() {
     let site = Site::new();
     let tls = |name: &str| format!("--tls-ca certs/ca.pem --tls-cert certs/{name}.pem --tls-key certs/{name}.key");
@@ -205,6 +207,7 @@ fn a_new_token_says_when_it_expires() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn top_tells_of_the_token_of_a_worker_that_expires_soon() {
     let site = Site::new();
     let master = site.node(SECRET);

@@ -137,6 +137,7 @@ fn both_lend_and_stay_separate_clusters() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn each_side_limits_the_slots_of_the_other() {
     let alpha = Lab::alpha(SECRET);
     let beta = alpha.invite("--slots 2", SECRET, ",slots=1");
@@ -151,6 +152,7 @@ fn each_side_limits_the_slots_of_the_other() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_limit_to_methods_holds_for_the_jobs_of_both_clusters() {
     for (token, parts) in [("--method system.*", ""), ("", ",method=system.*")] {
         let alpha = Lab::alpha(SECRET);
@@ -170,6 +172,7 @@ fn a_limit_to_methods_holds_for_the_jobs_of_both_clusters() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 #[cfg(unix)]
 fn commands_run_only_where_they_are_named_and_get_their_files() {
     for (token, parts) in [("--method shell.*", ",method=*"), ("", ",method=shell.run")] {
@@ -208,6 +211,7 @@ fn a_revocation_ends_the_loans_and_a_new_token_needs_no_restart() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn beta_is_told_why_a_token_does_not_work() {
     let alpha = Lab::alpha(SECRET);
     let beta = alpha.invite("--ttl 3", SECRET, "");
@@ -220,6 +224,7 @@ fn beta_is_told_why_a_token_does_not_work() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn lending_goes_on_after_a_restart_of_either_master() {
     let mut alpha = Lab::alpha(SECRET);
     let mut beta = alpha.invite("", SECRET, "");
@@ -235,6 +240,7 @@ fn lending_goes_on_after_a_restart_of_either_master() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn tls_works_between_different_authorities_and_on_one_side_only() {
     let with_tls = format!("{SECRET} {TLS}");
     let alpha = Lab::alpha(&with_tls);
@@ -255,6 +261,7 @@ fn tls_works_between_different_authorities_and_on_one_side_only() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 #[cfg(unix)]
 fn files_and_long_output_pass_the_lender_if_its_workers_cannot_call_the_borrower() {
     let alpha = Lab::alpha(SECRET);
@@ -266,6 +273,7 @@ fn files_and_long_output_pass_the_lender_if_its_workers_cannot_call_the_borrower
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_guest_gets_its_inputs_from_a_borrower_that_restarts_meanwhile() {
     let alpha = Lab::alpha(SECRET);
     let mut beta = alpha.invite_without_files();
@@ -284,6 +292,7 @@ fn a_guest_gets_its_inputs_from_a_borrower_that_restarts_meanwhile() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_job_whose_files_are_out_of_reach_waits_for_a_worker_at_home() {
     let alpha = Lab::alpha(SECRET);
     let beta = alpha.invite_without_files();
@@ -299,6 +308,7 @@ fn a_job_whose_files_are_out_of_reach_waits_for_a_worker_at_home() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_called_cluster_gets_neither_the_token_nor_other_rights_at_the_caller() {
     for access in [SECRET, ""] {
         let alpha = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -344,6 +354,7 @@ fn the_called_cluster_gets_neither_the_token_nor_other_rights_at_the_caller() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 #[cfg(target_os = "linux")]
 fn the_owner_sees_who_runs_what_and_remembers_it_and_a_user_sees_none_of_it() {
     let mut alpha = Lab::alpha(SECRET);

@@ -143,6 +143,7 @@ fn stop(mut node: NodeProcess) {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn no_plain_text_is_stored_after_a_conversion_and_all_data_comes_back() {
     let vault = Vault::new();
     let node = vault.start("");
@@ -179,6 +180,7 @@ fn no_plain_text_is_stored_after_a_conversion_and_all_data_comes_back() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_conversion_survives_kills() {
     let vault = Vault::new();
     let node = vault.start("");
@@ -208,6 +210,7 @@ fn a_conversion_survives_kills() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_wrong_key_differs_from_damage_and_neither_changes_anything() {
     let vault = Vault::new();
     let site = &vault.site;
@@ -318,6 +321,7 @@ fn a_library_node_is_sealed_too() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_proxy_seals_its_key_and_keeps_its_cookies() {
     let site = Site::new();
     let backend = NodeProcess::start(&[]);

@@ -30,6 +30,7 @@ fn start(machine: &Path, unit: &str, words: &[&str]) -> Process {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn three_masters_and_their_workers_run_from_the_written_directories() {
     let site = Site::new();
     let dir = site.path("it's a $cluster");

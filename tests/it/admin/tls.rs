@@ -46,6 +46,7 @@ fn a_cluster_with_mutual_tls_elects_and_runs_jobs() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn each_mismatch_is_explained() {
     let site = Site::new();
     site.ok("cert --dir other");
@@ -67,6 +68,7 @@ fn each_mismatch_is_explained() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn certificates_are_reloaded_once_they_are_complete() {
     let site = Site::new();
     site.ok("cert --dir new");
@@ -86,6 +88,7 @@ fn certificates_are_reloaded_once_they_are_complete() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_slow_reader_gets_all_its_answers_and_a_clean_end() {
     const REQUESTS: usize = 200;
     let site = Site::new();

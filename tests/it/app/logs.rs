@@ -61,6 +61,7 @@ fn every_line_of_a_flood_is_shown_or_counted_and_a_quiet_app_loses_none() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_last_words_of_the_last_app_survive_its_stop_and_a_restart_of_the_master() {
     let mut master = Master::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
@@ -78,6 +79,7 @@ fn the_last_words_of_the_last_app_survive_its_stop_and_a_restart_of_the_master()
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_change_of_leader_repeats_no_line_and_no_crash() {
     let mut masters = Masters::started(3, &PATIENT);
     let leader = masters.wait_leader();
@@ -107,6 +109,7 @@ fn a_change_of_leader_repeats_no_line_and_no_crash() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn crashes_moves_and_rollbacks_are_events_history_entries_and_metrics() {
     let mut master = Master::start(&[]);
     let _first = worker(&master, "a", &EXEC);

@@ -31,6 +31,7 @@ fn shows(site: &Site, line: &str, text: &str) {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_fixed_port_is_used_and_the_server_of_a_stranger_there_is_not() {
     let site = Site::new();
     let master = Master::start(&[]);
@@ -77,6 +78,7 @@ fn a_worker_that_stops_waits_for_a_slow_program_behind_a_script() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_program_that_cannot_run_is_told_why() {
     let site = Site::new();
     let master = Master::start(&[]);
@@ -132,6 +134,7 @@ fn inputs_are_versioned_by_their_content_and_freed_after_their_last_use() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn inputs_outlive_the_master_that_got_them_and_a_restart_in_place_needs_none() {
     let site = Site::new();
     let mut masters = Masters::started(3, &PATIENT);
@@ -155,6 +158,7 @@ fn inputs_outlive_the_master_that_got_them_and_a_restart_in_place_needs_none() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_needs_no_right_to_inputs_and_a_submitter_has_none() {
     let site = Site::new();
     let master = site.node("--secret-file secret");

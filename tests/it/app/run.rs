@@ -257,6 +257,7 @@ fn a_file_is_applied_and_its_secrets_reach_only_the_instances() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_runs_no_instance_for_an_open_master() {
     // It counts as open by the address that it advertises, but listens only on this machine.
     let master = NodeProcess::start(&["--advertise", "192.0.2.1:9101", "--insecure"]);
@@ -270,6 +271,7 @@ fn a_worker_runs_no_instance_for_an_open_master() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_restarted_worker_gets_its_instance_back_without_waiting_for_the_lease() {
     let master = Master::start(&[]);
     let site = Site::new();
@@ -284,6 +286,7 @@ fn a_restarted_worker_gets_its_instance_back_without_waiting_for_the_lease() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn an_instance_that_keeps_running_ends_when_its_master_comes_back_without_the_app() {
     let mut master = Master::start(&[]);
     let (name, script) = sleeper(3);
@@ -322,6 +325,7 @@ fn an_instance_waits_for_the_gpu_of_a_job_and_then_keeps_it_from_jobs() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 #[cfg(target_os = "linux")]
 fn an_instance_with_too_much_memory_is_killed_and_told_why() {
     let master = Master::start(&[]);

@@ -190,6 +190,7 @@ fn a_run_ends_at_its_time_out_and_when_it_is_stopped() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn work_that_hears_nothing_is_given_up_and_does_not_hold_others() {
     let (bench, is_done) = odd(1);
     let deaf = bench.begin("odd.deaf", json!(1), DEADLINE);

@@ -54,6 +54,7 @@ fn errors_strays_and_unknown_ids_break_nothing() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn an_answer_that_cannot_be_read_fails_its_call_at_once_and_is_quoted() {
     let bad = program(
         "case $line in\n*nan*) printf '{\"ID\": \"%s\", \"RESULT\": {\"mean\": NaN}}\\n' \"$id\";;\n\
@@ -118,6 +119,7 @@ fn answers_are_read_in_every_form_that_is_unambiguous_and_every_digit_is_kept() 
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn who_waited_in_vain_is_told_what_was_printed() {
     // The program must start and print within the time limit.
     let plain = program("echo 42");

@@ -216,6 +216,7 @@ fn a_lost_task_counts_as_found_when_the_worker_of_another_case_gets_it() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_failure_after_a_shortened_wait_is_confirmed_with_the_whole_wait() {
     static HAS_IGNORED_ONE: AtomicBool = AtomicBool::new(false);
     let server = Server::start(|mut stream| {
@@ -293,6 +294,7 @@ fn a_master_that_ignores_named_heartbeats_gets_the_framing_cases_without_a_name(
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_master_that_serves_one_connection_at_a_time_fails_only_that_case() {
     static TURN: Mutex<usize> = Mutex::new(0);
     static NEXT: Condvar = Condvar::new();
@@ -388,6 +390,7 @@ fn calling_master(order: fn(&Value) -> Value) -> Server {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_master_may_call_workers_at_the_port_that_they_first_named() {
     let server = calling_master(|asker| json!({"TASK": "REDIRECT", "SERVER_REDIRECT": asker}));
     let report = printed(&format!("{} S2-CT03 S3-CT01 --generation 2025-2 {LIMITS}", server.address()));

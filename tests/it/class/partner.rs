@@ -69,6 +69,7 @@ fn an_unfinished_task_is_given_out_again_and_nonsense_is_ignored() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_seed_repeats_the_rudeness_until_the_planned_death() {
     let story = |seed: u8| {
         let port = free_port();

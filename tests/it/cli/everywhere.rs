@@ -58,6 +58,7 @@ fn jobs_and_queues_of_another_master_are_listed_and_retried() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_of_another_master_is_listed_explained_and_drained() {
     let masters = pair();
     let here = masters.node(0);
@@ -75,6 +76,7 @@ fn a_worker_of_another_master_is_listed_explained_and_drained() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn an_unknown_name_has_one_exit_code_and_no_advice_to_try_again() {
     let master = Master::start(&[]);
     wait_until("a leader", || master.ask(&json!({"TASK": "ELECT"}))["QUORUM"] == true);
@@ -106,6 +108,7 @@ fn a_bare_time_is_in_seconds_except_in_the_old_spelling() {
 
 #[cfg(unix)]
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn commands_find_their_node_by_the_variable_and_print_json() {
     let master = Master::start(&[]);
     let _worker = worker(&master, "w1", &["--allow-exec"]);

@@ -27,6 +27,7 @@ fn what_one_spelling_changes_the_other_one_shows() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn locks_and_schedules_have_lists_of_their_own_and_the_old_list_has_both() {
     let node = NodeProcess::start(&[]);
     let start = |line: &str| {
@@ -52,6 +53,7 @@ fn printed(node: &NodeProcess, line: &str) -> String {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_script_goes_before_a_later_command_but_not_before_one_of_the_first() {
     let directory = tempfile::tempdir().unwrap();
     // A link, because a script that was just written may still be open in a child of another test.

@@ -170,6 +170,7 @@ fn foreign(cpu: u32, requests: usize) -> String {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn registered_servers_get_the_redirects_by_score_while_they_answer() {
     let busy = saturated(&[]);
     let best = foreign(1, 2);

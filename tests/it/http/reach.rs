@@ -27,6 +27,7 @@ fn with_token(node: &NodeProcess, token: &str, what: &str, body: &str) -> Messag
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn each_node_reaches_all_others_also_in_groups_that_it_does_not_call() {
     let site = Site::new();
     let far = site.node(&format!("--name far --group a {CALM}"));
@@ -79,6 +80,7 @@ fn a_worker_names_the_master_that_it_has_lost() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_pages_of_the_list_have_each_worker_of_all_masters_once() {
     let site = Site::new();
     let first = site.node(CALM);
@@ -101,6 +103,7 @@ fn the_pages_of_the_list_have_each_worker_of_all_masters_once() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_caller_has_the_same_rights_at_a_worker_as_at_its_master() {
     let site = Site::new();
     let admin = site.token("admin", "--role admin");

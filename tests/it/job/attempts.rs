@@ -9,6 +9,7 @@ use crate::support::timeouts::EXPIRING;
 use crate::support::wait_until;
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_job_sees_a_new_attempt_after_its_master_and_its_worker_were_killed() {
     let mut pair = Pair::start(1, &EXPIRING);
     let line = "echo $ATTEMPT >> attempts; while [ $ATTEMPT = 1 ] && [ -e attempts ]; do sleep 0.05; done";

@@ -80,6 +80,7 @@ fn worker_for(master: &Master, name: &str) -> crate::support::process::Process {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn without_a_second_master_old_jobs_go_on_and_new_ones_are_refused() {
     let site = Site::new();
     let first = master("a", None, &["--copies", "2"]);
@@ -96,6 +97,7 @@ fn without_a_second_master_old_jobs_go_on_and_new_ones_are_refused() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_master_that_comes_back_learns_what_the_other_one_has_done() {
     let site = Site::new();
     let mut first = master("a", None, &[]);
@@ -120,6 +122,7 @@ fn a_master_that_comes_back_learns_what_the_other_one_has_done() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn files_and_the_longest_parameters_and_results_are_copied() {
     let site = Site::new();
     let first = master("a", None, &["--copies", "2"]);
@@ -151,6 +154,7 @@ fn files_and_the_longest_parameters_and_results_are_copied() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_copy_whose_inputs_an_earlier_release_has_stored_gets_its_outputs() {
     let site = Site::new();
     let first = master("a", None, &["--copies", "2"]);
@@ -197,6 +201,7 @@ fn a_master_without_a_disk_stores_no_copies() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_download_is_told_to_try_again_until_a_restarted_master_has_heard_from_the_other() {
     let site = Site::new();
     let mut first = master("a", None, &["--copies", "2"]);

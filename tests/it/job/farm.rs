@@ -126,6 +126,7 @@ fn the_same_key_twice_is_one_job_across_a_crash() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn what_runs_while_its_master_is_killed_is_not_begun_again_by_another_worker() {
     let mut master = Master::start(&PATIENT);
     let options = [&PATIENT[..], &["--slots", "1", "--allow-exec"]].concat();
@@ -183,6 +184,7 @@ fn a_worker_that_is_killed_loses_nothing_and_its_job_is_done_by_another() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_that_stands_still_beyond_its_deadline_gives_its_job_up() {
     use rustix::process::Signal;
     let master = Master::start(&QUICK);
@@ -258,6 +260,7 @@ fn noise(count: u32) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn what_shell_run_prints_arrives_complete_and_unchanged() {
     let master = Master::start(&[]);
     let _worker = worker(&master, "w1", &["--slots", "1", "--allow-exec"]);
@@ -432,6 +435,7 @@ fn calls_that_arrive_together_are_answered_in_order_however_long_each_takes() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_without_a_master_finds_one_and_another_when_that_dies() {
     let port = crate::support::ports::free_port().to_string();
     let quick = ["--interval", "0.2", "--timeout", "1", "--discovery", &port];
@@ -625,6 +629,7 @@ fn jobs_have_the_limit_of_open_files_that_the_worker_was_started_with() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_keeps_its_dialect_while_a_port_forwarder_closes_its_connections() {
     let master = Master::start(&[]);
     let port = free_port();

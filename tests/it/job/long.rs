@@ -24,6 +24,7 @@ fn client(master: &Master, line: &str) -> std::process::Command {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn who_submits_commands_without_a_time_limit_is_told_that_of_the_master_once() {
     let master = Master::start(&["--job-timeout", "2h"]);
     let _worker = worker(&master, "w", &["--allow-exec"]);

@@ -42,6 +42,7 @@ fn a_batch_gets_a_corrected_script_and_keeps_its_other_inputs_through_a_restart(
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn an_update_keeps_no_job_that_was_retried_with_other_inputs() {
     let desk = Desk::new(&[]);
     let _worker = desk.worker("1");
@@ -55,6 +56,7 @@ fn an_update_keeps_no_job_that_was_retried_with_other_inputs() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_copy_of_a_job_is_changed_too() {
     let options = ["--interval", "0.2", "--timeout", "2", "--lend", "nobody"];
     let mut desk = Desk { master: Master::start(&options), directory: tempfile::tempdir().unwrap() };
@@ -76,6 +78,7 @@ fn the_copy_of_a_job_is_changed_too() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_user_changes_only_its_own_jobs() {
     let keys = Keys::new();
     let master = keys.master(&[]);

@@ -9,6 +9,7 @@ use crate::support::process::Process;
 use crate::support::terminal::Terminal;
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_job_knows_its_directory_and_gets_as_many_threads_as_it_states_slots() {
     let desk = Desk::new(&[]);
     let mut worker = worker_command(&desk.master.address(), "w", &["--allow-exec", "--slots", "2"]);
@@ -46,6 +47,7 @@ fn an_input_is_where_the_command_looks_for_it_and_a_forgotten_one_is_named() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn inputs_without_a_command_are_commands() {
     let desk = Desk::new(&[]);
     let _worker = desk.worker("1");

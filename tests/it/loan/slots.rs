@@ -54,6 +54,7 @@ fn a_guest_job_is_stopped_for_the_owner_and_keeps_its_attempt() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_owner_is_told_that_its_slots_are_lent() {
     let pair = Pair::start(1, &["--grace", "600"]);
     pair.gated(&pair.alpha, "guest");
@@ -65,6 +66,7 @@ fn the_owner_is_told_that_its_slots_are_lent() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_job_whose_program_or_directory_is_only_at_home_does_not_fail_next_door() {
     let pair = Pair::start(1, &[]);
     let home = tempfile::tempdir().unwrap();
@@ -87,6 +89,7 @@ fn a_job_whose_program_or_directory_is_only_at_home_does_not_fail_next_door() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_local_job_waits_for_a_worker_of_its_own_master_across_a_restart() {
     let mut pair = Pair::start(1, &[]);
     let submitted =
@@ -103,6 +106,7 @@ fn a_local_job_waits_for_a_worker_of_its_own_master_across_a_restart() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn files_and_long_output_travel_to_a_borrowed_slot_and_back() {
     let pair = Pair::start(1, &[]);
     let desk = tempfile::tempdir().unwrap();
@@ -133,6 +137,7 @@ fn files_and_long_output_travel_to_a_borrowed_slot_and_back() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn cancelling_a_job_frees_its_borrowed_slot() {
     let pair = Pair::start(1, &[]);
     let first = pair.gated(&pair.alpha, "first");
@@ -143,6 +148,7 @@ fn cancelling_a_job_frees_its_borrowed_slot() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_master_with_a_threshold_borrows_as_before_and_says_so() {
     let pair = Pair::start(1, &["--capacity", "100"]);
     let job = pair.alpha.submit("sleep", json!({"ms": 1}));
@@ -150,6 +156,7 @@ fn a_master_with_a_threshold_borrows_as_before_and_says_so() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_threshold_that_the_group_sets_switches_the_rule_until_it_is_unset() {
     let pair = Pair::start(1, &["--interval", "0.2"]);
     let set = |value: Value| {
@@ -165,6 +172,7 @@ fn a_threshold_that_the_group_sets_switches_the_rule_until_it_is_unset() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn an_owner_whose_worker_is_lent_whole_says_to_whom() {
     let pair = Pair::start(1, &["--capacity", "1", "--hold", "0", "--keep", "0"]);
     (0..3).for_each(|nth| drop(pair.gated(&pair.alpha, &format!("guest{nth}"))));
@@ -174,6 +182,7 @@ fn an_owner_whose_worker_is_lent_whole_says_to_whom() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn guest_jobs_go_on_through_an_orderly_restart_of_either_master() {
     let mut pair = Pair::start(2, &["--timeout", "600"]);
     let names = ["ends-meanwhile", "ends-later"];
@@ -194,6 +203,7 @@ fn guest_jobs_go_on_through_an_orderly_restart_of_either_master() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_job_that_was_recalled_twice_waits_for_its_own_farm_or_else_pauses() {
     for (has_home, reason) in [(true, "it stays on workers of this master"), (false, "it was recalled 2 times")] {
         let pair = Pair::start(1, &["--grace", "0.1"]);
@@ -213,6 +223,7 @@ fn a_job_that_was_recalled_twice_waits_for_its_own_farm_or_else_pauses() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_job_with_which_three_lenders_have_vanished_is_buried_if_it_cannot_run_at_home() {
     let mut pair = Pair::start(1, &[]);
     let guest = pair.gated(&pair.alpha, "guest");

@@ -57,6 +57,7 @@ impl Labs {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn workers_with_other_software_get_no_job_and_are_named_once() {
     let labs = Labs::start();
     let _workers = [labs.worker(&labs.home, "own", 98), labs.worker(&labs.lender, "helper", 99)];
@@ -69,6 +70,7 @@ fn workers_with_other_software_get_no_job_and_are_named_once() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_job_in_the_slow_setup_of_a_helper_goes_to_a_free_worker_and_keeps_its_attempt() {
     let labs = Labs::start();
     let _helper = labs.worker(&labs.lender, "helper", 99);

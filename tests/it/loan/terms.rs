@@ -78,6 +78,7 @@ fn a_pause_sends_a_guest_home_with_its_checkpoint_and_outlasts_a_restart() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_pause_brings_home_a_worker_that_is_lent_whole() {
     let desk = Desk::new(&["--capacity", "2", "--release", "1", "--hold", "0.1", "--keep", "0", "--cooldown", "0"]);
     let _worker = desk.worker("");
@@ -93,6 +94,7 @@ fn a_pause_brings_home_a_worker_that_is_lent_whole() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_pause_needs_no_master() {
     let mut desk = Desk::new(&[]);
     let _worker = desk.worker("");
@@ -103,6 +105,7 @@ fn a_pause_needs_no_master() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn no_guest_starts_outside_the_hours() {
     let desk = Desk::new(&[]);
     let hour = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600;
@@ -113,6 +116,7 @@ fn no_guest_starts_outside_the_hours() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn after_loan_end_a_worker_is_not_lent_until_it_is_resumed() {
     let desk = Desk::new(&["--grace", "0.1"]);
     let _worker = desk.worker("");

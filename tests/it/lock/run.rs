@@ -160,6 +160,7 @@ fn environment_input_outputs_and_exit_codes_pass() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn wrong_command_lines_are_refused_with_what_was_expected() {
     let long = "x".repeat(65);
     for (args, expected) in [
@@ -308,6 +309,7 @@ fn a_stopped_guard_does_not_keep_the_command_alive_when_the_lease_is_lost() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_master_that_is_killed_and_leaders_that_change_restart_nothing() {
     transfers(5);
 }
@@ -363,6 +365,7 @@ fn transfers(count: usize) {
 
 /// `tests/slow/time_limits.rs` checks that this happens before the lease ends.
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn without_a_majority_the_command_is_stopped_and_starts_again_when_it_is_back() {
     let mut masters = Masters::started(3, &PATIENT);
     let journal = Journal::new();
@@ -387,6 +390,7 @@ fn ticks(path: &Path) -> Vec<(u64, u64)> {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_timetable_runs_each_tick_once_whoever_fails() {
     let masters = Masters::started(3, &STEADY);
     let journal = Journal::new();

@@ -30,6 +30,7 @@ fn unix() -> u64 {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_waiter_gives_up_at_its_limit_and_never_gets_the_lock_afterwards() {
     let masters = Masters::started(3, &STEADY);
     let leader = masters.wait_leader();
@@ -106,6 +107,7 @@ fn a_client_token_runs_a_cron_expression_and_a_killed_holder_leaves_the_result_u
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn wrong_schedules_are_refused_with_their_cause() {
     let node = NodeProcess::start(&PATIENT);
     for (options, expected) in [

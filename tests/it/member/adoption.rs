@@ -25,6 +25,7 @@ fn join(masters: &Masters, nth: usize, name: &str, options: &[&str]) -> Process 
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn orphans_spread_over_the_masters_that_adopt_them_and_do_not_move_back() {
     let mut masters = Masters::started(3, &OPTIONS);
     let names = ["w1", "w2", "w3", "w4"];
@@ -60,6 +61,7 @@ fn orphans_spread_over_the_masters_that_adopt_them_and_do_not_move_back() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_that_was_started_anew_at_its_former_owner_is_sent_to_who_adopted_it() {
     let mut masters = Masters::started(3, &OPTIONS);
     let state = tempfile::tempdir().expect("a directory");

@@ -30,6 +30,7 @@ fn another_leads_when_the_leader_dies_and_it_follows_when_it_is_back() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn two_masters_form_a_group_and_one_alone_says_why_it_cannot_decide() {
     let mut masters = Masters::started(2, &PATIENT);
     masters.kill(1);
@@ -56,6 +57,7 @@ fn two_masters_form_a_group_and_one_alone_says_why_it_cannot_decide() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn one_of_two_masters_that_only_watch_each_other_goes_on_alone_later() {
     for alone in 0..2 {
         let mut masters = Masters::started(2, &[&QUICK[..], &["--log-level", "info"]].concat());
@@ -143,6 +145,7 @@ fn a_lease_is_held_by_one_expires_when_nobody_renews_it_and_its_fence_grows() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_lease_outlives_the_leader_that_granted_it() {
     let mut masters = Masters::started(3, &PATIENT);
     let leader = masters.wait_leader();
@@ -157,6 +160,7 @@ fn a_lease_outlives_the_leader_that_granted_it() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_master_joins_later_by_any_member_and_leaves_by_its_own_word() {
     let masters = Masters::started(2, &PATIENT);
     let state = tempfile::tempdir().unwrap();
@@ -173,6 +177,7 @@ fn a_master_joins_later_by_any_member_and_leaves_by_its_own_word() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_goodbye_does_not_remove_a_member_and_an_operator_does() {
     let mut masters = Masters::started(3, &PATIENT);
     let leader = masters.wait_leader();
@@ -193,6 +198,7 @@ fn a_goodbye_does_not_remove_a_member_and_an_operator_does() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_leadership_is_handed_over_on_request() {
     let masters = Masters::started(3, &STEADY);
     let leader = masters.wait_leader();
@@ -203,6 +209,7 @@ fn the_leadership_is_handed_over_on_request() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_master_that_lost_its_state_is_another_member_and_replaces_itself() {
     let mut masters = Masters::started(3, &PATIENT);
     let lost = (masters.wait_leader() + 1) % 3;
@@ -218,6 +225,7 @@ fn a_master_that_lost_its_state_is_another_member_and_replaces_itself() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_last_resort_is_confirmed_and_goes_on_with_the_ledger() {
     let mut masters = Masters::started(3, &PATIENT);
     assert_eq!(masters.set(0, "capacity", 44)["RESPONSE"], "OK");
@@ -250,6 +258,7 @@ fn members_of_other_groups_and_strangers_are_refused() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn one_id_at_two_addresses_has_no_vote_until_one_of_the_two_stops() {
     let mut masters = Masters::started(3, &QUICK);
     masters.kill(2);
@@ -324,6 +333,7 @@ fn three_masters_that_name_only_the_first_have_a_failover_soon() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn fences_grow_though_the_state_is_lost_or_an_older_one_is_restored() {
     let state = tempfile::tempdir().unwrap();
     let data = state.path().join("data");
@@ -357,6 +367,7 @@ fn fences_grow_though_the_state_is_lost_or_an_older_one_is_restored() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_follower_whose_older_state_is_restored_catches_up() {
     let mut masters = Masters::started(3, &PATIENT);
     let leader = masters.wait_leader();
@@ -383,6 +394,7 @@ fn a_follower_whose_older_state_is_restored_catches_up() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn who_gives_up_waiting_for_a_lease_is_not_granted_it_wherever_it_asked() {
     let masters = Masters::started(3, &STEADY);
     let leader = masters.wait_leader();

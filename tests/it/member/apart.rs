@@ -40,6 +40,7 @@ fn cluster_with_dead_member(site: &Site, options: &str, reused: u16) -> NodeProc
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn another_cluster_at_a_remembered_or_configured_address_shares_nothing_until_it_is_joined_on_purpose() {
     for is_configured in [false, true] {
         let site = Site::new();
@@ -80,6 +81,7 @@ fn another_cluster_at_a_remembered_or_configured_address_shares_nothing_until_it
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_lone_master_is_refused_if_it_has_values_of_its_own_and_accepted_when_it_is_fresh() {
     let site = Site::new();
     let reused = free_port();

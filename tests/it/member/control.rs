@@ -61,6 +61,7 @@ fn a_worker_of_the_classroom_stays_drained_after_the_master_has_forgotten_it() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn either_side_ends_a_loan_without_losing_a_job() {
     for (at_owner, action, ms, at_home) in
         [(false, "release w", 500, "IDLE"), (true, "release w", 50_000, "IDLE"), (true, "drain w", 500, "DRAINING")]
@@ -79,6 +80,7 @@ fn either_side_ends_a_loan_without_losing_a_job() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn system_jobs_borrow_a_worker_but_not_a_drained_one() {
     let (owner, borrower, _worker) = neighbours("0");
     owner.node.ok("drain w");

@@ -103,6 +103,7 @@ fn a_drain_waits_for_the_job_of_a_worker_and_outlasts_a_crash_of_the_master() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_lone_master_works_off_its_queue_and_stays_drained_after_a_restart() {
     let mut master = Master::start(&["--retry-pause", "0.3"]);
     let gate = Gate::new();
@@ -138,6 +139,7 @@ fn jobs_that_are_only_in_memory_keep_a_master_from_being_safe() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_drained_leader_hands_everything_over_and_gets_its_worker_back() {
     let mut masters = Masters::started(3, &[&QUICK[..], &["--forget-owner", "1.1"]].concat());
     let gate = Gate::new();
@@ -176,6 +178,7 @@ fn a_drained_leader_hands_everything_over_and_gets_its_worker_back() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_lent_worker_finishes_its_job_at_the_borrower_whoever_is_drained() {
     for drained in ["w", "m0", "m1"] {
         let options = ["--keep", "0", "--capacity", "1", "--hold", "0", "--grace", "0", "--interval", "0.2"];
@@ -216,6 +219,7 @@ fn a_worker_finishes_its_job_on_term_and_then_ends() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_master_with_a_grace_period_finishes_its_jobs_on_term_and_hands_over() {
     let mut masters = Masters::started(3, &["--interval", "0.2", "--grace", "1h"]);
     let gate = Gate::new();
@@ -237,6 +241,7 @@ fn a_master_with_a_grace_period_finishes_its_jobs_on_term_and_hands_over() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_master_ends_without_a_grace_period_after_it_or_at_the_second_signal() {
     for (options, twice) in [(&[][..], false), (&["--grace", "0.4"], false), (&["--grace", "1h"], true)] {
         let mut master = Master::start(options);

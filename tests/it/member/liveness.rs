@@ -202,6 +202,7 @@ fn a_peer_of_2026_1_that_answers_with_server_uuid_is_alive() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_peer_that_closes_after_each_answer_has_not_failed() {
     let answer = r#"{"TASK": "HEARTBEAT", "RESPONSE": "ALIVE", "SERVER_ID": "seed-1"}"#;
     let peer = FakePeer::repeating(free_port(), answer, Closing::AfterAnswer);

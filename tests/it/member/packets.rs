@@ -196,6 +196,7 @@ fn challenged(node: &NodeProcess, secret: &str) -> (Client, String) {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_running_cluster_replaces_its_secret_and_then_refuses_the_old_one() {
     let site = Site::new();
     let new = "a secret may have\nmore than one line of text\n";

@@ -67,6 +67,7 @@ fn a_damaged_identity_is_exit_5_and_fresh_gets_over_it() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn options_that_cannot_be_are_exit_2_and_named() {
     let wrong: [(&[&str], &str); 13] = [
         (&["--peer", "nonsense"], "--peer"),

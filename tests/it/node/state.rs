@@ -166,6 +166,7 @@ fn a_tilde_is_the_home_directory_wherever_it_is_written() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn only_an_unused_group_whose_members_are_not_named_is_set_aside() {
     let keys = Keys::new();
     let secret = keys.file("secret-copy", &keys.text());

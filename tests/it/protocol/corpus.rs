@@ -35,6 +35,7 @@ fn the_corpus_of_message_decoding_holds() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_corpus_of_core_inputs_holds() {
     replay("core", core::run);
 }

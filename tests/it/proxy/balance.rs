@@ -206,6 +206,7 @@ fn instances_come_from_all_pages_of_protected_registries() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn only_a_settled_registry_takes_backends_away() {
     let [a, b] = ["a", "b"].map(Backend::named);
     let state = Arc::new(Mutex::new((a.url.clone(), 100)));
@@ -227,6 +228,7 @@ fn only_a_settled_registry_takes_backends_away() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn only_a_newer_ledger_or_a_leader_takes_instances_away() {
     let [a, b] = ["a", "b"].map(Backend::named);
     let ledger = |group: &str, applied: u64, role: &str, backend: Option<&Backend>| {
@@ -268,6 +270,7 @@ fn only_a_newer_ledger_or_a_leader_takes_instances_away() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_certificate_for_the_registry_is_separate_from_that_of_the_site() {
     let site = Site::new();
     site.ok("cert --dir public");

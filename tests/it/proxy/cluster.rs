@@ -102,6 +102,7 @@ fn dead_and_frozen_processes_are_replaced() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn no_process_is_left_however_the_cluster_ends() {
     let stubborn = "trap '' TERM; (setsid sleep 100 &); \"$NODE_PROGRAM\" webserver; sleep 100";
     for (signal, code) in [(Signal::INT, Some(0)), (Signal::TERM, Some(0)), (Signal::KILL, None)] {
@@ -115,6 +116,7 @@ fn no_process_is_left_however_the_cluster_ends() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn running_requests_finish_and_servers_may_clean_up() {
     let tidy = "(trap 'sleep 0.1; echo cleaned up' TERM; \"$NODE_PROGRAM\" webserver); true";
     let mut cluster = Cluster::start(1, &["--command", tidy]);
@@ -167,6 +169,7 @@ fn a_failed_start_names_its_cause() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_bad_release_costs_at_most_one_server_and_never_the_last() {
     for nodes in [1, 3] {
         let line = "test ! -e broken && \"$NODE_PROGRAM\" webserver";

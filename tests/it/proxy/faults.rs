@@ -228,6 +228,7 @@ fn a_backend_that_closes_during_the_handshake_is_a_502() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn an_invalid_response_is_a_502() {
     let endless = format!("HTTP/1.1 200 OK\r\nA: {}", "x".repeat(100_000));
     let fields = [

@@ -9,6 +9,7 @@ use crate::support::timeouts::PATIENT;
 use crate::support::{wait_until, web};
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_proxy_follows_an_update_without_its_registry_and_serves_without_any_master() {
     let mut masters = Masters::started(3, &PATIENT);
     let registry = masters.wait_leader();

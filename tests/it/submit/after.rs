@@ -100,6 +100,7 @@ fn a_job_gets_long_and_binary_output_and_results_and_its_own_inputs_come_first()
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn waiting_clients_name_a_failed_predecessor_and_end_after_its_retry() {
     let master = Master::start(&[]);
     let desk = Desk::at(&master);
@@ -123,6 +124,7 @@ fn waiting_clients_name_a_failed_predecessor_and_end_after_its_retry() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_batch_is_awaited_until_its_input_has_ended_also_across_a_restart() {
     let mut master = Master::start(&[]);
     let desk = Desk::at(&master);
@@ -141,6 +143,7 @@ fn a_batch_is_awaited_until_its_input_has_ended_also_across_a_restart() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_client_submits_where_the_predecessors_are_and_refuses_what_no_master_has() {
     let pair = Pair::start(1, &[]);
     let [at_alpha, at_beta] = [&pair.alpha, &pair.beta].map(Desk::at);
@@ -155,6 +158,7 @@ fn a_client_submits_where_the_predecessors_are_and_refuses_what_no_master_has() 
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_pipeline_with_copies_goes_on_with_its_files_after_the_loss_of_its_master() {
     let quick = ["--interval", "0.2", "--timeout", "2", "--lend", "nobody"];
     let mut first = Master::start(&quick);
@@ -176,6 +180,7 @@ fn a_pipeline_with_copies_goes_on_with_its_files_after_the_loss_of_its_master() 
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn nobody_gets_outputs_that_its_token_does_not_let_it_read() {
     let keys = Keys::new();
     let master = keys.master(&["--retry-pause", "0.01"]);

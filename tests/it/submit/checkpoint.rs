@@ -58,6 +58,7 @@ fn found_after_stop(options: &str, line: &str) -> String {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_that_stops_and_the_next_attempt_both_wait_for_a_slow_checkpoint() {
     assert_eq!(
         found_after_stop("", &format!("trap 'sleep 4; echo new > state; exit' TERM; echo old > state; {STAY}")),
@@ -66,6 +67,7 @@ fn a_worker_that_stops_and_the_next_attempt_both_wait_for_a_slow_checkpoint() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn sigterm_to_all_processes_keeps_what_a_handler_below_a_shell_writes() {
     let site = Site::new();
     // If the first worker ends before the master is back, its job is held until the timeout.
@@ -92,6 +94,7 @@ fn sigterm_to_all_processes_keeps_what_a_handler_below_a_shell_writes() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn sigterm_from_outside_in_the_middle_of_a_write_leaves_the_version_before() {
     let site = Site::new();
     let master = Master::start(&[]);
@@ -103,18 +106,21 @@ fn sigterm_from_outside_in_the_middle_of_a_write_leaves_the_version_before() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn sigterm_waits_for_the_end_of_a_write() {
     let line = format!("(echo one; touch $SITE/ready; sleep 3; echo two) > state; {STAY}");
     assert_eq!(found_after_stop("", &line), "one\ntwo\n");
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_command_that_is_killed_while_it_writes_leaves_the_checkpoint_from_before_sigterm() {
     let line = format!("trap 'exec > state; echo half; sleep 100' TERM; echo whole > state; {STAY}");
     assert_eq!(found_after_stop("--stop-within 2", &line), "whole\n");
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_failure_saves_a_checkpoint_and_neither_a_crash_nor_a_timeout_saves_half_of_one() {
     let site = Site::new();
     let master = Master::start(&[]);
@@ -129,6 +135,7 @@ fn a_failure_saves_a_checkpoint_and_neither_a_crash_nor_a_timeout_saves_half_of_
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_directory_outlasts_a_timeout_takes_the_place_of_an_input_and_is_an_output() {
     let site = Site::new();
     let master = Master::start(&[]);
@@ -143,6 +150,7 @@ fn a_directory_outlasts_a_timeout_takes_the_place_of_an_input_and_is_an_output()
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_checkpoint_of_a_running_job_can_be_fetched_and_a_cancel_saves_the_last() {
     let site = Site::new();
     let master = Master::start(&[]);
@@ -167,6 +175,7 @@ fn a_recalled_guest_goes_on_at_home() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_checkpoint_is_in_a_backup_and_a_retry_finds_it() {
     let site = Site::new();
     let mut master = Master::start(&[]);
@@ -186,6 +195,7 @@ fn a_checkpoint_is_in_a_backup_and_a_retry_finds_it() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_master_with_the_copy_of_a_job_goes_on_from_its_checkpoint() {
     let quick = ["--interval", "0.2", "--timeout", "2", "--lend", "nobody"];
     let first = Master::start(&quick);
@@ -213,6 +223,7 @@ fn each_job_of_a_batch_has_its_own_checkpoint() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_command_gets_its_time_to_stop_up_to_the_limit_of_the_owner() {
     let site = Site::new();
     let master = Master::start(&[]);
@@ -224,6 +235,7 @@ fn a_command_gets_its_time_to_stop_up_to_the_limit_of_the_owner() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_checkpoint_that_cannot_work_is_refused_or_named() {
     let site = Site::new();
     let master = Master::start(&["--max-file-bytes", "1M"]);
@@ -238,6 +250,7 @@ fn a_checkpoint_that_cannot_work_is_refused_or_named() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn what_a_resumed_job_lacks_is_named_and_a_second_path_keeps_it() {
     let site = Site::new();
     let master = Master::start(&[]);
@@ -272,6 +285,7 @@ fn an_update_of_limits_hands_the_checkpoint_of_a_running_job_on() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_empty_checkpoint_of_a_failed_command_does_not_reach_another_worker() {
     let site = Site::new();
     let master = Master::start(&[]);

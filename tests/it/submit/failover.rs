@@ -43,6 +43,7 @@ fn ends_with_all_output(mut client: Process) {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn output_is_complete_although_the_worker_is_back_before_the_client() {
     let site = Site::new();
     let mut master = Master::start(&[]);
@@ -72,6 +73,7 @@ fn a_wait_goes_on_at_the_copy_when_its_master_falls_silent() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn each_collects_the_jobs_of_a_lost_master_from_their_copies() {
     let site = Site::new();
     let (mut first, second) = pair("2");
@@ -91,6 +93,7 @@ fn each_collects_the_jobs_of_a_lost_master_from_their_copies() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn any_master_serves_a_job_by_its_id_its_key_and_its_batch() {
     let site = Site::new();
     let (first, second) = pair("1");

@@ -136,6 +136,7 @@ fn services_get_paths_and_long_parameters_and_give_long_results() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn plain_http_uploads_resumes_and_downloads_until_the_job_is_forgotten() {
     let master = Master::start(&["--keep-results", "1", "--max-file-bytes", "1000000G", "--max-cache-bytes", "0"]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
@@ -170,6 +171,7 @@ fn plain_http_uploads_resumes_and_downloads_until_the_job_is_forgotten() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_released_set_stays_while_another_master_prepares_a_copy_with_it() {
     let master = Master::start(&[]);
     let port = master.node.port;
@@ -195,6 +197,7 @@ fn a_worker_that_knows_no_files_gets_only_jobs_that_do_without() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn files_pass_tokens_and_tls() {
     let site = Site::new();
     let bytes = noise(&site, "in", 500_000);
@@ -219,6 +222,7 @@ fn files_pass_tokens_and_tls() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_killed_client_continues_its_upload_and_its_download() {
     let site = Site::new();
     let master = Master::start(&[]);
@@ -237,6 +241,7 @@ fn a_killed_client_continues_its_upload_and_its_download() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn killing_the_master_or_the_worker_during_a_transfer_loses_nothing() {
     let site = Site::new();
     let mut master = Master::start(&[]);
@@ -264,6 +269,7 @@ fn killing_the_master_or_the_worker_during_a_transfer_loses_nothing() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_borrowed_worker_uses_the_files_of_its_borrower() {
     let site = Site::new();
     let owner = Master::start(&["--keep", "0", "--interval", "0.2"]);

@@ -54,6 +54,7 @@ fn a_file_of_jobs_is_submitted_in_one_go_and_as_a_whole_each_time() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_full_queue_is_told_and_after_kill_9_only_the_rest_is_submitted() {
     let master = Master::start(&["--max-jobs", "5"]);
     let batch = Batch::new(jobs(9));
@@ -74,6 +75,7 @@ fn a_full_queue_is_told_and_after_kill_9_only_the_rest_is_submitted() {
 
 #[cfg(unix)]
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn ctrl_c_tells_how_many_jobs_were_accepted_and_again_submits_all() {
     let master = Master::start(&["--max-jobs", "5"]);
     let batch = Batch::new(jobs(9));

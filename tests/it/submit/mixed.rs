@@ -11,6 +11,7 @@ fn write(desk: &Desk, name: &str, text: &str) {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_mixed_batch_is_incomplete_and_an_outdated_one_gets_a_warning() {
     let mut desk = Desk::new(&[]);
     let _worker = desk.worker("2");
@@ -39,6 +40,7 @@ fn a_mixed_batch_is_incomplete_and_an_outdated_one_gets_a_warning() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 #[cfg(target_os = "linux")]
 fn a_job_runs_again_only_for_what_it_takes_or_reads() {
     let desk = Desk::new(&[]);
@@ -62,6 +64,7 @@ fn a_job_runs_again_only_for_what_it_takes_or_reads() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_taken_file_beats_an_input_and_a_name_with_two_writers_is_not_overlooked() {
     let desk = Desk::new(&[]);
     let _worker = desk.worker("2");
@@ -76,6 +79,7 @@ fn a_taken_file_beats_an_input_and_a_name_with_two_writers_is_not_overlooked() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn lost_outputs_are_a_gap_until_an_update_makes_them_again() {
     let mut desk = Desk::new(&[]);
     let _worker = desk.worker("2");

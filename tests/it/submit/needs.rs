@@ -27,6 +27,7 @@ fn gpu_worker(master: &Master) -> Process {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn each_gpu_has_one_job_also_across_a_restart_of_the_master() {
     let mut pair = Pair::start(1, &[]);
     let _worker = gpu_worker(&pair.beta);
@@ -84,6 +85,7 @@ fn a_large_guest_is_not_overtaken_by_small_ones_and_yields_to_the_owner() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_next_job_waits_until_a_cancelled_one_has_really_ended() {
     let pair = Pair::start(2, &[]);
     let notes = pair.place.path().join("starts");

@@ -55,6 +55,7 @@ fn each_job_gets_only_its_own_files_and_its_outputs_arrive_in_place() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn an_output_of_an_earlier_run_does_not_count_as_written() {
     let desk = Desk::new();
     desk.ok("echo 1 > a");
@@ -68,6 +69,7 @@ fn an_output_of_an_earlier_run_does_not_count_as_written() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn an_output_that_cannot_arrive_is_named_and_keeps_no_other_back() {
     let desk = Desk::new();
     desk.says("node each --output {} 'mkdir {}; echo 1 > {}/a; mkfifo {}/pipe' ::: d", 1, "\"d/pipe\"");
@@ -77,6 +79,7 @@ fn an_output_that_cannot_arrive_is_named_and_keeps_no_other_back() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_file_of_the_user_is_replaced_only_by_what_was_meant_and_keeps_its_mode() {
     let desk = Desk::new();
     desk.ok("echo good > model; chmod 600 model");
@@ -93,6 +96,7 @@ fn a_file_of_the_user_is_replaced_only_by_what_was_meant_and_keeps_its_mode() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn our_names_and_variables_give_way_to_those_of_the_user() {
     let desk = Desk::new();
     assert_eq!(
@@ -117,6 +121,7 @@ fn times_travel_both_ways_and_what_the_command_writes_is_no_input() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn an_equal_file_stays_and_an_edited_one_is_set_aside() {
     let desk = Desk::new();
     let line = "node each --batch b --update --output {} 'echo 1 > {}' ::: a; ls -i a";
@@ -128,6 +133,7 @@ fn an_equal_file_stays_and_an_edited_one_is_set_aside() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_file_that_jobs_rewrite_stays_the_users_and_an_edit_during_the_job_is_kept() {
     let desk = Desk::new();
     let line = "node each --batch b --update --input {} --output {}";
@@ -137,6 +143,7 @@ fn a_file_that_jobs_rewrite_stays_the_users_and_an_edit_during_the_job_is_kept()
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn an_update_removes_its_own_unchanged_leftovers_and_nothing_else() {
     let desk = Desk::new();
     let split = "node submit --batch split --update --input n --output-dir $to -- split -l 1 n";
@@ -154,6 +161,7 @@ fn an_update_removes_its_own_unchanged_leftovers_and_nothing_else() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn saved_outputs_and_caches_are_no_inputs_unless_they_are_named() {
     let desk = Desk::new();
     let each = "node each --batch b --update --input . --output out/{}";
@@ -170,6 +178,7 @@ fn saved_outputs_and_caches_are_no_inputs_unless_they_are_named() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_retry_that_waits_saves_the_outputs_of_the_failed_jobs() {
     let desk = Desk::new();
     desk.says("node each --batch b --output {} \"cp $PWD/late {}\" ::: a", 1, "--failed --wait");
@@ -188,6 +197,7 @@ fn a_single_job_gets_the_directories_of_its_output_and_can_save_a_directory() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn only_a_wanted_file_fails_a_job_by_its_size() {
     let desk = Desk::new();
     for line in ["node each --output o/r \"$job # {}\" ::: 1", "node submit --output o/r -- sh -c \"$job\""] {

@@ -257,6 +257,7 @@ fn check(seed: u64) {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_same_lines_give_the_result_of_a_run_from_nothing_and_run_only_what_has_changed() {
     check(1);
 }

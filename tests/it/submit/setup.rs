@@ -75,6 +75,7 @@ fn a_setup_runs_once_for_each_run_and_its_directory_is_kept_until_an_input_chang
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn jobs_without_inputs_find_what_their_setup_has_made() {
     let master = Master::start(&[]);
     let _worker = worker(&master, "w");
@@ -89,6 +90,7 @@ fn jobs_without_inputs_find_what_their_setup_has_made() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_on_which_the_setup_fails_runs_none_of_the_jobs() {
     let master = Master::start(&[]);
     let _workers = ["bad", "good"].map(|name| worker(&master, name));
@@ -100,6 +102,7 @@ fn a_worker_on_which_the_setup_fails_runs_none_of_the_jobs() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_setup_that_fails_everywhere_shows_its_output_once() {
     let pair = Pair::start(1, &[]);
     let _workers = [worker(&pair.alpha, "own"), worker(&pair.beta, "borrowed")];
@@ -127,6 +130,7 @@ fn a_setup_with_named_inputs_sees_only_those_and_runs_again_when_they_change() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_job_gets_real_files_and_nothing_of_another_job() {
     let master = Master::start(&[]);
     let _worker = worker(&master, "w");
@@ -142,6 +146,7 @@ fn a_job_gets_real_files_and_nothing_of_another_job() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_time_limit_of_a_job_begins_after_its_setup() {
     let master = Master::start(&[]);
     let _worker = worker(&master, "w");

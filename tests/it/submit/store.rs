@@ -90,6 +90,7 @@ fn sealed_nodes_show_neither_content_nor_hash_after_a_batch() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn outputs_arrive_although_the_secret_was_replaced_during_the_job() {
     let site = Site::new();
     let secret = site.path("secret").display().to_string();

@@ -146,6 +146,7 @@ fn a_shared_set_reaches_a_worker_once_and_no_job_changes_it_for_the_next() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_held_set_outlives_its_jobs_and_one_that_is_made_again_is_not_taken_from_the_cache() {
     let master = Master::start(&["--keep-results", "1"]);
     let _worker = worker(&master, "w", &["--allow-exec"]);

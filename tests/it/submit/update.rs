@@ -47,6 +47,7 @@ fn an_outdated_folder_that_was_saved_without_a_record_is_set_aside() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_kept_job_prints_all_its_output_and_a_file_of_jobs_is_updated_too() {
     let desk = Desk::new(&[]);
     let _worker = desk.worker("2");
@@ -90,6 +91,7 @@ fn outputs_that_a_run_has_saved_among_its_inputs_do_not_keep_it_from_continuing(
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_batch_stays_open_for_each_of_its_submitters_unless_it_is_declared_complete() {
     let desk = Desk::new(&[]);
     let _worker = desk.worker("1");
@@ -114,6 +116,7 @@ fn a_batch_stays_open_for_each_of_its_submitters_unless_it_is_declared_complete(
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_successor_is_told_of_failures_and_gets_no_output_that_is_not_whole() {
     let desk = Desk::new(&[]);
     let _worker = desk.worker("2");
@@ -155,6 +158,7 @@ fn bytes_in(path: &Path) -> u64 {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_removed_batch_frees_its_room_but_not_the_files_of_another() {
     let mut desk = Desk::new(&[]);
     let _worker = desk.worker("1");
@@ -170,6 +174,7 @@ fn a_removed_batch_frees_its_room_but_not_the_files_of_another() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn only_a_batch_with_uncopied_jobs_at_a_lost_master_is_incomplete() {
     let mut first = Desk::new(&["--lend", "nobody"]);
     let master = Master::start(&["--name", "beta", "--lend", "nobody", "--peer", &first.master.address()]);

@@ -116,6 +116,7 @@ fn pieces_are_atomic_and_bad_requests_change_nothing() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_pipeline_reads_its_own_writes_and_a_late_reader_gets_every_key() {
     let master = Master::start(&[]);
     let mut watcher = master.node.client();

@@ -521,6 +521,7 @@ fn serve(seeds: std::ops::Range<u64>) {
 
 /// Takes `MUTIRAO_SIM_SEED`.
 #[test]
+#[ignore = "slow without optimisation"]
 fn dozens_of_generated_partners_are_served() {
     serve(0..42);
 }

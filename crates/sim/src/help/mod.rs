@@ -139,6 +139,7 @@ impl Case {
 
 /// Takes `MUTIRAO_SIM_SEED`.
 #[test]
+#[ignore = "slow without optimisation"]
 fn help_never_hurts() {
     check_cases(8);
 }
@@ -150,6 +151,7 @@ fn help_never_hurts_in_many_mixes() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_batch_does_not_wait_for_a_slow_starved_or_vanished_helper() {
     for flaw in [Flaw::Slow(10), STARVED] {
         Case::with_neighbour(8, flaw).check().unwrap();
@@ -161,6 +163,7 @@ fn a_batch_does_not_wait_for_a_slow_starved_or_vanished_helper() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn among_healthy_machines_speculation_takes_at_most_a_twentieth_of_ten_rounds() {
     let dice = &mut Dice::new(1);
     for spread in [Duration::ZERO, SECOND * 5] {

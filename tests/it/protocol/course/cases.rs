@@ -148,6 +148,7 @@ fn CT_05_a_repeated_result_counts_once() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn CT_05_our_worker_repeats_a_result_whose_ack_is_lost() {
     let [a] = teams();
     let desk = Desk::open(&a);
@@ -181,6 +182,7 @@ fn CT_06_the_task_of_a_dead_worker_goes_to_another_and_its_late_result_is_refuse
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn CT_07_the_state_changes_only_after_three_samples() {
     // From the first sample to the third. A slow machine only makes the measured times longer.
     const SAMPLES: Duration = Duration::from_secs(2);

@@ -200,6 +200,7 @@ pub(crate) fn our_worker(crash_after: u8) {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_loan_completes_when_our_lender_is_killed_after_any_step() {
     together(1..=11, our_lender);
 }
@@ -217,6 +218,7 @@ fn a_loan_completes_when_our_worker_is_killed_after_any_step() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_loan_of_a_native_worker_completes_when_it_or_its_owner_is_killed() {
     let cases = ["owner", "worker"].into_iter().flat_map(|victim| [2, 4, 5, 7, 8].map(|step| (victim, step)));
     together(cases, |(victim, crash_after)| {
@@ -255,6 +257,7 @@ fn the_loan_of_a_native_worker_completes_when_it_or_its_owner_is_killed() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_killed_borrower_recovers_the_task_of_a_guest_that_went_home_meanwhile() {
     let [a, b] = teams();
     let desk = Desk::open(&b);
@@ -274,6 +277,7 @@ fn a_killed_borrower_recovers_the_task_of_a_guest_that_went_home_meanwhile() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_known_id_with_other_content_changes_nothing_even_after_a_restart() {
     let [a, b] = teams();
     let mut master = b.our_master(&[&a], &EAGER);
@@ -348,6 +352,7 @@ fn our_borrower_cancels_an_offer_whose_target_is_the_lender() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn our_borrower_copes_with_the_mistakes_of_a_lender() {
     let [a, b] = teams();
     let desk = Desk::open(&b);
@@ -398,6 +403,7 @@ fn older(kind: &str, payload: Value) -> Value {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn one_worker_is_lent_to_2026_1_and_then_to_2026_2_on_the_same_port() {
     let [a, b] = teams();
     let master = b.our_master(&[], &EAGER);
@@ -435,6 +441,7 @@ fn one_worker_is_lent_to_2026_1_and_then_to_2026_2_on_the_same_port() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn our_master_borrows_from_both_generations_at_once() {
     let [a, b, c] = teams();
     let has_lent = AtomicBool::new(false);

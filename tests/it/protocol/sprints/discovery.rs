@@ -192,6 +192,7 @@ fn s21_ct03_nobody_answers_and_it_asks_again_after_pauses_that_grow() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn s21_ct04_when_the_elected_master_dies_discovery_begins_anew() {
     let udp = free_port();
     let first = Announced::start(udp, "MASTER_1");

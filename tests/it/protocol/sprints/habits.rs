@@ -71,6 +71,7 @@ fn a_worker_that_answers_every_unknown_line_with_nok_is_sent_tasks_alone_and_non
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn an_order_that_was_pushed_to_a_worker_that_did_not_read_on_is_repeated_when_it_asks_again() {
     let master = lender(&[], &[]);
     // It asks once a connection, and sleeps before it closes it.

@@ -187,6 +187,7 @@ fn s3_ct06_when_the_load_falls_the_worker_is_released_and_its_owner_told() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn s3_ct07_a_silent_neighbour_is_given_up_after_five_seconds_and_the_next_is_asked() {
     let silent = foreign_lender("Master_B", false);
     let answers = foreign_lender("Master_C", true);
@@ -265,6 +266,7 @@ fn s3_ct08_when_a_configured_borrower_dies_its_loan_is_over_and_its_workers_serv
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn when_a_configured_borrower_of_2025_2_dies_that_has_named_nobody_its_loan_is_over() {
     let borrower = foreign_lender("SERVER_1", false);
     let peer = format!("{},dialect=2025-2", borrower.address());

@@ -197,6 +197,7 @@ fn a_master_that_pushes_and_says_neither_ack_nor_no_task() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_master_that_pushes_after_a_long_silence() {
     let master = FakePeer::start(free_port(), "SERVER_1", true, move |talk| {
         let Some(first) = talk.hear() else { return };
@@ -344,6 +345,7 @@ fn users_in_a_list_are_looked_up_and_nonsense_is_nok() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_master_that_answers_no_heartbeats_is_served_all_the_same() {
     let queue = ten();
     let serves = queue.clone();
@@ -397,6 +399,7 @@ fn the_second_master_is_served_when_the_first_one_dies() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_master_that_is_silent_is_given_up_for_one_that_answers() {
     let queue = Queue::of([json!("2")]);
     let serves = queue.clone();
@@ -418,6 +421,7 @@ fn port_and_next() -> (u16, u16) {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_master_that_serves_workers_on_the_port_after_its_own_is_served_there_and_found_by_discovery_too() {
     for discovered in [false, true] {
         let queue = ten();

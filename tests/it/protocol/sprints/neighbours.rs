@@ -40,6 +40,7 @@ type Reply = fn(&Value) -> Option<Value>;
 type Knows = fn(&Value) -> bool;
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_neighbour_is_asked_for_workers_whatever_it_replies_to_a_heartbeat() {
     let replies: [(Reply, &str); 5] = [
         (|_| Some(json!({"SERVER_UUID": "B", "TASK": "HEARTBEAT", "RESPONSE": "INVALID_REQUEST"})), "B"),
@@ -77,6 +78,7 @@ fn a_neighbour_is_told_the_name_of_who_asks_as_its_master_id() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_neighbour_that_knows_another_form_is_asked_in_that_one_and_it_is_remembered() {
     let older = |line: &Value| line["TASK"] == "WORKER_REQUEST";
     let upper = |line: &Value| line["TYPE"] == "REQUEST_HELP";

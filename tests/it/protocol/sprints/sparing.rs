@@ -36,6 +36,7 @@ fn the_option_work_sets_the_time_of_a_query() {
 
 /// The tests of the worker's state machine check on virtual time how long it waits.
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_that_is_stopped_while_an_ack_is_owed_does_not_wait_for_a_long_grace() {
     let master = FakePeer::master("MASTER_1", owes_ack);
     let mut worker = start_worker(&[&master], &["--grace", "1h"]);
@@ -130,6 +131,7 @@ fn tasks_behind_heartbeats_are_done_by_a_worker_which_says_so_on_the_same_connec
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_neighbour_that_gives_tasks_behind_heartbeats_gets_the_result_from_a_master_and_stays_alive() {
     let neighbour = FakePeer::start(free_port(), "MASTER_1", true, |talk| {
         while let Some(line) = talk.hear_all() {

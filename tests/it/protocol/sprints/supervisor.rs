@@ -26,6 +26,7 @@ fn farm(port: u16, id: &str) -> Value {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn reports_are_taken_in_any_framing_and_never_answered() {
     let (process, port) = supervisor(&Site::new(), "");
     let [a, b, c, d] = ["a", "b", "ç", "d"].map(report);

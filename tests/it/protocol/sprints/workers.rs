@@ -146,6 +146,7 @@ fn what_two_such_workers_report_is_not_mixed_up() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_that_waits_in_silence_is_pushed_its_tasks() {
     let master = Master::start(&[]);
     let mut student = Student::connect(master.node.port);
@@ -352,6 +353,7 @@ fn two_foreign_workers_and_a_native_one_share_a_queue_and_the_log_says_who_did_w
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_that_does_not_say_who_it_is_stands_in_the_log_and_gets_an_error() {
     let master = Master::start(&[]);
     submit(&master, json!("1"));
