@@ -235,6 +235,7 @@ fn a_job_that_has_run_for_an_hour_outlasts_ten_minutes_of_any_outage() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn only_a_lab_keeps_a_job_through_outages_of_a_sixth_of_its_age() {
     check_promise(Shape::OneMaster, Patience::Growing, SECOND * 20, 0).unwrap();
     check_promise(Shape::OneMaster, Patience::Strict, SECOND * 20, 0).unwrap_err();

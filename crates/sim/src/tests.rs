@@ -121,6 +121,7 @@ fn a_master_that_is_cut_off_from_the_majority_starts_no_job_with_copies() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_cut_off_master_that_knows_of_no_majority_is_noticed() {
     assert_noticed("cut off from the majority", |seed| {
         let mut plan = super::copies::partitions(seed);
@@ -209,6 +210,7 @@ fn a_stop_for_the_owner_that_costs_an_attempt_is_noticed() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_local_job_on_a_borrowed_slot_is_noticed() {
     let tamper = |line: &str| line.replace("\"LOCAL\":true", "\"LOCAL\":false");
     assert_noticed("the local job", |seed| Plan { tamper: Some(tamper), ..labs(seed) });

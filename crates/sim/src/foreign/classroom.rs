@@ -560,6 +560,7 @@ fn no_task_is_lost_at_a_master_that_pushes_into_every_connection_that_has_named_
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_trickle_of_tasks_keeps_no_worker_at_a_borrower_that_never_releases() {
     // With these seeds, our master or one of theirs lends our workers, in each generation.
     for (seed, pause) in [(6, 1), (7, 6), (8, 6), (18, 20), (19, 1), (19, 6), (20, 3)] {

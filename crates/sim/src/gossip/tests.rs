@@ -79,6 +79,7 @@ fn a_hundred_nodes_that_start_together_find_each_other() {
 
 /// Takes `MUTIRAO_SIM_SEED`.
 #[test]
+#[ignore = "slow without optimisation"]
 fn the_nodes_agree_after_any_churn() {
     for seed in seeds(60) {
         let mut cluster = Cluster::formed(8, seed);

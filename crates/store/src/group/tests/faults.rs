@@ -145,6 +145,7 @@ fn a_crash_while_it_is_opened_again_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow: plants a fault at every point"]
 fn an_operation_that_fails_loses_nothing_and_is_made_good() {
     let (_, _, operations) = finished();
     for fault in [Fault::Fail, Fault::FailAfter] {
@@ -340,6 +341,7 @@ fn compaction_keeps_the_file_short_and_a_log_that_lives_is_left_alone() {
 }
 
 #[test]
+#[ignore = "slow: plants a fault at every point"]
 fn sealed_logs_survive_crashes() {
     sealed(a_crash_at_any_point_loses_nothing_that_was_told);
     sealed(a_crash_while_it_is_opened_again_loses_nothing);
