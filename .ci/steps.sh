@@ -168,11 +168,15 @@ documentation() {
 }
 
 ignored_tests() {
-    local left_out=("${with_other_programs[@]}" a_release_writes_its_fixture conda::)
+    local left_out=("${with_other_programs[@]}" a_release_writes_its_fixture conda::) extended code=0
     if [ "$(id -u)" != 0 ]; then left_out+=(becomes_another_user); fi
     needs_small_programs
     build_programs
-    cargo test --test it -- --ignored "${left_out[@]/#/--skip=}"
+    # The extended suite keeps the cores busy, so it runs apart from the others, many of which wait for short leases.
+    mapfile -t extended < <(grep -rhA 2 'ignore = "extended suite' tests/it | sed -nE 's/^ *fn (\w+).*/::\1/p')
+    cargo test --test it -- --ignored "${left_out[@]/#/--skip=}" "${extended[@]}" || code=1
+    cargo test --test it -- --ignored "${left_out[@]/#/--skip=}" "${extended[@]/#/--skip=}" || code=1
+    return "$code"
 }
 
 plain_linux() {
