@@ -10,6 +10,7 @@ step plain build "the build of the tests" cargo test --no-run
 step plain test "cargo test" cargo test
 step plain ignored "the extended suite of tests/it, and its tests that need small programs" ignored_tests
 step plain conda-local "conda environments, from a tiny local channel" conda_tests
+step plain parallel "everyday command lines, with each and with GNU parallel" gnu_parallel
 step plain slow "tests/slow: kills, histories and the commands of the manual" slow_tests
 step plain disks "the logs, with a fault of the disk at every point" cargo test --lib -- --ignored tests::faults
 step plain runtime "the tests of the runtime that need IPv6, multicast or a disk" runtime_tests
@@ -58,8 +59,8 @@ export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_SIM_CODEGEN_UNITS
 export MUTIRAO_SIM_SECONDS=${MUTIRAO_SIM_SECONDS:-8}
 # Both optimised steps name the same packages. Otherwise their features differ, and Cargo builds crates twice.
 optimised=(--profile sim -p mutirao-group -p mutirao-loans -p mutirao-worker -p mutirao-sim)
-# The ignored tests of tests/it with one of these in their name belong to `other-programs`, and the rest to `ignored`
-# or `conda-local`.
+# The ignored tests of tests/it with one of these in their name belong to `other-programs`, and the rest to `ignored`,
+# `conda-local` or `parallel`.
 with_other_programs=(http::attention::the_page http::browser call::cache:: mqtt:: json_suite:: desync_guardian prometheus promtool
     nginx haproxy pyjwt servers_behind_the_proxy other_programs_verify any_version_of_landlock)
 
@@ -85,6 +86,8 @@ has() {
     nftables) command -v nft ;;
     nginx-light) command -v nginx ;;
     nodejs) command -v node ;;
+    # moreutils has another program of this name.
+    parallel) [[ $(parallel --version) == GNU* ]] ;;
     python3-venv) python3 -c 'import ensurepip' ;;
     python3-*) /usr/bin/python3 -c "import ${1#python3-}" ;;
     *) type -P "$1" || [ "$(dpkg-query -W -f '${db:Status-Status}' "$1")" = installed ] ;;
@@ -168,7 +171,7 @@ documentation() {
 }
 
 ignored_tests() {
-    local left_out=("${with_other_programs[@]}" a_release_writes_its_fixture conda::) extended code=0
+    local left_out=("${with_other_programs[@]}" a_release_writes_its_fixture conda:: each_parallel::) extended code=0
     if [ "$(id -u)" != 0 ]; then left_out+=(becomes_another_user); fi
     needs_small_programs
     build_programs
@@ -200,6 +203,11 @@ conda_tests() {
     build_programs
     # A guest installs at idle priority, so other tests would starve it.
     cargo test --test it -- --ignored --test-threads 1 conda::
+}
+
+gnu_parallel() {
+    needs parallel
+    cargo test --test it -- --ignored each_parallel::
 }
 
 slow_tests() {

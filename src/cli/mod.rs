@@ -216,7 +216,7 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
     let old = old_spellings::rewrite(&mut arguments, &tree);
     originals::rewrite(&mut arguments);
     args.append(&mut arguments);
-    let args = each::inputs::shield_negative_values(submit::job_args::without_statuses(args));
+    let mut args = submit::job_args::without_statuses(args);
     let typed: Vec<String> = args.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     let finish = |tree, scope| {
         let mut definitions = without_foreign_variables(finished(name, tree, old, scope));
@@ -240,6 +240,14 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
     let first_word = typed.get(1).filter(|word| tree.find_subcommand(word).is_some());
     let mut definitions = finish(tree, first_word.map_or(Scope::Root, |word| Scope::Command(word)));
     let define = || finish(declared(), Scope::All);
+    if first_word.is_some_and(|word| word == "each")
+        && let Some(each) = definitions.find_subcommand("each")
+    {
+        let words = each::words::Words::sort(&args.split_off(2), each);
+        let words = words.map_err(|what| clap::Error::raw(ErrorKind::UnknownArgument, what + "\n"))?;
+        words.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+        args.extend(words.into_arguments());
+    }
     let mut parsed = definitions.try_get_matches_from_mut(&args);
     if parsed.is_err() && first_word.is_none() {
         // The overview and the suggestions for an unknown word cover all commands.

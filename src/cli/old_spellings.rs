@@ -1,4 +1,5 @@
-//! The spellings of earlier releases. They keep their meaning, and neither the help nor a warning mentions them.
+//! The spellings of earlier releases. They keep their meaning, and neither the help nor a warning mentions them, except
+//! for `each --results`, which means something else in GNU parallel.
 //!
 //! An old command is a row of [`SPELLINGS`]: its words are replaced by those of a command of [`super::tree`], and by
 //! the options that give that command its old meaning. There is no second implementation.

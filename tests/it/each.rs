@@ -173,3 +173,11 @@ fn jobs_with_inputs_run_in_their_own_directories_and_continue_until_an_input_cha
     let job = r#"{"SERVICE":"shell","PARAMS":{"line":"cat data/a"}}"#;
     has(&desk.exits(0, "submit --file - --wait --input data", job).0, "another");
 }
+
+#[test]
+fn an_unquoted_command_gets_its_options_and_tagged_columns() {
+    let desk = Desk::new(&[]);
+    let _worker = desk.worker("2");
+    let line = "each -k --tag --colsep , --header : seq -w {from} {-1}";
+    assert_eq!(desk.exits(0, line, "from,to\n9,10\n1\n").0, "9 10\t09\n9 10\t10\n1\t1\n");
+}

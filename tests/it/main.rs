@@ -20,6 +20,7 @@ pub(crate) mod doctor;
 mod documentation;
 #[cfg(unix)]
 mod each;
+mod each_parallel;
 mod ends;
 mod harness;
 #[cfg(unix)]

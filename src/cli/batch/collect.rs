@@ -25,6 +25,7 @@ use serde_json::json;
 use crate::cli::exit;
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::Form;
+use crate::cli::output::tagged::Tagged;
 use crate::cli::submit::paths::unsent_note;
 use crate::cli::submit::progress::show;
 
@@ -65,6 +66,8 @@ pub(crate) struct Collector<'a> {
     pub(crate) can_retry: bool,
     /// Whether the jobs come from `each --update`, which runs the failed ones again when it is repeated.
     pub(crate) is_update: bool,
+    /// What precedes each line that the next job has printed.
+    pub(crate) tag: Vec<u8>,
     links: Links,
     saved: Arc<Saved>,
     /// Whether a failed job has paths of `--output`.
@@ -100,6 +103,7 @@ impl<'a> Collector<'a> {
             unsent: None,
             can_retry: false,
             is_update: false,
+            tag: Vec::new(),
             links: Links::default(),
             saved,
             has_postponed: false,
@@ -145,7 +149,7 @@ impl<'a> Collector<'a> {
             let written = match self.dir {
                 Some(dir) => save_folder(job, &outputs, dir, &self.saved),
                 None if self.json || is_repeated => Ok(()),
-                None => print(job, &outputs, &mut out),
+                None => print(job, &outputs, &self.tag, &mut out),
             };
             out.0.map_or_else(|| io::stdout().flush(), Err)?;
             if let Err(error) = named.and(written) {
@@ -244,8 +248,9 @@ fn json_line(job: &Outcome<'_, Work>) -> String {
     format!("{},\"RESULT\":{}}}", &fields[..fields.len() - 1], job.result.map_or("null", Json::as_str))
 }
 
-fn print(job: &Outcome<'_, Work>, outputs: &JobOutputs, out: &mut dyn Write) -> io::Result<()> {
-    write(job, outputs, Stream::Out, out).and(write(job, outputs, Stream::Err, &mut io::stderr()))
+fn print(job: &Outcome<'_, Work>, outputs: &JobOutputs, tag: &[u8], out: &mut dyn Write) -> io::Result<()> {
+    let printed = write(job, outputs, Stream::Out, &mut Tagged::new(tag, out));
+    printed.and(write(job, outputs, Stream::Err, &mut Tagged::new(tag, &mut io::stderr())))
 }
 
 /// Standard output with its last error, which tells a closed pipe from a failed download.

@@ -101,8 +101,9 @@ impl<'a> Template<'a> {
             after.take = take;
         }
         draft.input = Some(values_of(&input).to_owned());
+        let tag = self.args.tag(&input);
         draft.options.row = Some(input.row);
-        Ok((draft, mark, (input.number, input.line, outputs)))
+        Ok((draft, mark, (input.number, input.line, outputs, tag)))
     }
 
     fn setup(&self) -> Result<Option<Setup>, String> {

@@ -9,10 +9,12 @@
 mod earlier;
 mod files;
 pub(super) mod halt;
-pub(super) mod inputs;
+mod inputs;
 mod jobs;
 pub(super) mod outputs;
+mod parallel;
 mod supply;
+pub(super) mod words;
 
 use std::env;
 use std::io::{self, Write};
@@ -32,12 +34,14 @@ use super::submit::progress::{Failure, Watch, preview};
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output;
+use crate::cli::output::tagged::Tagged;
 use earlier::Arriving;
 use files::{FileArgs, Paths};
 use halt::{Halt, When};
 use inputs::InputArgs;
 use jobs::Template;
 use outputs::Outputs;
+use parallel::{ParallelArgs, parse_jobs};
 use supply::Jobs;
 
 /// Options of `node each`.
@@ -69,7 +73,7 @@ pub(crate) struct EachArgs {
     keep_order: bool,
 
     /// Run at most this many jobs at a time; 0 is as many as the workers take [default: 0]
-    #[arg(short, long, value_name = "COUNT", value_parser = parse_jobs)]
+    #[arg(short, long, value_name = "COUNT", value_parser = parse_jobs, allow_negative_numbers = true)]
     jobs: Option<usize>,
 
     /// Stop early: now or soon, then fail, success or done with a number or a percentage, as in now,fail=1; or never
@@ -92,6 +96,9 @@ pub(crate) struct EachArgs {
 
     #[command(flatten)]
     files: FileArgs,
+
+    #[command(flatten)]
+    parallel: ParallelArgs,
 }
 
 const EXAMPLES: &str = "\
@@ -126,13 +133,14 @@ type Inputs = Box<dyn Iterator<Item = Result<Input, String>> + Send>;
 
 /// Submits the jobs and collects their outputs. Returns the exit code.
 pub(crate) fn run(mut args: EachArgs) -> Result<u8, Failure> {
+    parallel::translate(&mut args);
     if !args.dry_run {
         args.job.go_to_predecessors(&mut args.request.to).map_err(Failure::Other)?;
     }
     args.job.complete(&mut args.files.input, &args.files.dataset).map_err(Failure::Usage)?;
     let (mut inputs, total, mut paths) = args.open().map_err(Failure::unsent)?;
     if args.dry_run && !args.job.update {
-        return Ok(print_commands(inputs, args.request.json));
+        return Ok(print_commands(inputs, &args));
     }
     args.job.prepare_conda().map_err(Failure::Other)?;
     let mut plan = args.plan(total, &mut paths)?;
@@ -191,6 +199,11 @@ impl EachArgs {
         Ok(exit::OK)
     }
 
+    /// What precedes each line of output for this input.
+    fn tag(&self, input: &Input) -> Vec<u8> {
+        if self.parallel.tag { [input.values.join(&b' '), vec![b'\t']].concat() } else { Vec::new() }
+    }
+
     fn halts(&self) -> bool {
         self.halt.is_some_and(|halt| halt.when != When::Never)
     }
@@ -208,7 +221,7 @@ impl EachArgs {
 
     /// The inputs, and their number if that is known. A percentage of `--halt` needs it, so then all are read first.
     fn open(&self) -> Result<(Inputs, Option<usize>, Paths), String> {
-        let inputs = self.inputs.open(self.shell())?;
+        let inputs = self.inputs.open(self.shell(), &self.parallel)?;
         let mut paths = self.files.paths(self.request.to.open(), &inputs, &self.job, self.results.as_deref())?;
         paths.checkpoints = self.job.checkpoint.iter().map(|path| inputs.path(path.as_bytes())).collect();
         let total = inputs.total().and_then(|total| usize::try_from(total).ok());
@@ -253,17 +266,11 @@ impl EachArgs {
     }
 }
 
-/// GNU parallel also has `+2` and `50%`, which count from the cores of one machine.
-fn parse_jobs(text: &str) -> Result<usize, &'static str> {
-    let number = text.parse().ok().filter(|_| !text.starts_with('+'));
-    number.ok_or("expected a plain number; without -j, the jobs use all slots of the workers")
-}
-
 /// Prints each command on a line, and returns the exit code.
-fn print_commands(inputs: Inputs, json: bool) -> u8 {
-    let line = |input: Input| if json { json!({"COMMAND": input.line}).to_string() } else { input.line };
+fn print_commands(inputs: Inputs, args: &EachArgs) -> u8 {
+    let line = |input: Input| if args.request.json { json!({"COMMAND": input.line}).to_string() } else { input.line };
     for input in inputs {
-        match input.map(|input| writeln!(io::stdout(), "{}", line(input))) {
+        match input.map(|input| writeln!(Tagged::new(&args.tag(&input), &mut io::stdout()), "{}", line(input))) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return command_output::unwritten(&error, exit::OK),
             Err(what) => return exit::error(exit::USAGE, what),

@@ -24,8 +24,8 @@ use crate::cli::exit;
 use crate::cli::job::change::change_many;
 use crate::cli::submit::progress::{Failure, over_bar, progress_bar, show};
 
-/// The number of an input, from 1, its command, and the paths of its outputs.
-pub(super) type Numbered = (u64, String, Vec<Vec<u8>>);
+/// The number of an input, from 1, its command, the paths of its outputs, and its prefix for `--tag`.
+pub(super) type Numbered = (u64, String, Vec<Vec<u8>>, Vec<u8>);
 
 /// What the thread that submits must know.
 pub(super) enum News {
@@ -42,6 +42,7 @@ struct Early {
     id: String,
     command: String,
     outputs: Vec<Vec<u8>>,
+    tag: Vec<u8>,
     status: String,
     result: Option<String>,
     reason: Option<String>,
@@ -132,7 +133,7 @@ impl<'a> Outputs<'a> {
     }
 
     fn take(&mut self, job: &Outcome<'_, Numbered>, course: &mut Course) -> io::Result<()> {
-        let (number, command, outputs) = job.about;
+        let (number, command, outputs, tag) = job.about;
         let is_put_aside = job.cause == Cause::BuriedOnRequest && job.result.is_none();
         if course.halted.is_some() && (is_put_aside || job.status == "CANCELLED") {
             if is_put_aside {
@@ -160,6 +161,7 @@ impl<'a> Outputs<'a> {
             course.printed += 1;
             let Outcome { master, id, status, ended, result, reason, cause, .. } = *job;
             let about = &self.work(command.clone(), outputs.clone());
+            self.collector.tag.clone_from(tag);
             self.collector.show(&Outcome { master, id, about, status, ended, result, reason, cause })?;
             return self.print_early(course, false);
         }
@@ -168,6 +170,7 @@ impl<'a> Outputs<'a> {
             id: job.id.to_string(),
             command: command.clone(),
             outputs: outputs.clone(),
+            tag: tag.clone(),
             status: job.status.to_owned(),
             result: job.result.map(|result| result.as_str().to_owned()),
             reason: job.reason.map(str::to_owned),
@@ -184,7 +187,8 @@ impl<'a> Outputs<'a> {
             match course.early.take(course.printed + 1)? {
                 None if is_at_end => {}
                 None => break,
-                Some(Early { master, id, command, outputs, status, result, reason, cause }) => {
+                Some(Early { master, id, command, outputs, tag, status, result, reason, cause }) => {
+                    self.collector.tag = tag;
                     self.collector.show(&Outcome {
                         master: &master.parse().map_err(io::Error::other)?,
                         id: &JobId::new(id).ok_or(io::ErrorKind::InvalidData)?,

@@ -3,3 +3,4 @@
 pub(super) mod command_output;
 pub(super) mod pretty;
 pub(super) mod table;
+pub(crate) mod tagged;

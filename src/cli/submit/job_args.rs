@@ -38,7 +38,7 @@ pub(crate) struct JobSettings {
 
     /// Start the job after this delay at the earliest
     #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::ZERO, MAX_DELAY, "0 to 30 days"))]
-    delay: Option<Span>,
+    pub(crate) delay: Option<Span>,
 
     /// Time limit of one attempt, or none [default: the master's --job-timeout]
     #[arg(long, value_name = "SECONDS", value_parser = parse_timeout)]
@@ -46,11 +46,11 @@ pub(crate) struct JobSettings {
 
     /// Maximum number of attempts [default: the master's --attempts]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_ATTEMPTS)))]
-    attempts: Option<u32>,
+    pub(crate) attempts: Option<u32>,
 
     /// Also use the attempts when the work itself fails, as with an exit code other than 0
     #[arg(long)]
-    retry_on_exit: bool,
+    pub(crate) retry_on_exit: bool,
 
     /// Save this file or directory of a command when an attempt is stopped, and at least every ten minutes; the next
     /// attempt finds it. The command then runs in a directory of its own. `node each` fills in placeholders; can be

@@ -1,10 +1,17 @@
-//! The lists after `:::`, with their ranges, and all combinations of their values. Nothing is expanded ahead of its
-//! use.
+//! The lists after `:::` and in the files after `::::`, and all combinations of their values. Neither ranges nor
+//! combinations are expanded ahead of their use.
 
-use super::Values;
+use std::ffi::OsString;
 
-/// The word that begins a list.
-pub const LIST: &str = ":::";
+use super::{Layout, Values, records};
+
+/// The word before files that hold a list each.
+pub const FILES: &str = "::::";
+
+/// Whether this word begins a list, or names of files. With `+`, each list is paired with the one before it.
+pub fn is_separator(word: &[u8]) -> bool {
+    matches!(word, b":::" | b":::+" | b"::::" | b"::::+")
+}
 
 #[derive(Debug)]
 enum Item {
@@ -65,58 +72,124 @@ impl Item {
 /// A list, and the place of its next value.
 #[derive(Debug, Default)]
 struct List {
+    /// Empty without a header.
+    name: Vec<u8>,
     items: Vec<Item>,
     item: usize,
     nth: u128,
 }
 
 impl List {
-    /// Goes to the next value. After the last one it begins again, and returns false.
-    fn advance(&mut self) -> bool {
+    fn of_words(mut words: &[OsString], layout: &Layout, warnings: &mut Vec<String>) -> Result<List, String> {
+        let mut list = List::default();
+        if layout.has_header
+            && let Some(name) = words.split_off_first()
+        {
+            list.name = name.as_encoded_bytes().to_vec();
+        }
+        for word in words.iter().map(|word| word.as_encoded_bytes()) {
+            if word.contains(&b'\n') && !layout.null {
+                warnings.push(
+                    "a value with line breaks is one input, unlike in GNU parallel; pipe it in to split it, or add -0"
+                        .to_owned(),
+                );
+            }
+            list.items.push(Item::new(word, warnings)?);
+        }
+        Ok(list)
+    }
+
+    fn of_file(path: &OsString, layout: &Layout) -> Result<List, String> {
+        let mut values = records::open(path.as_ref(), layout.null)?;
+        let name = if layout.has_header { values.next().transpose()? } else { None };
+        let items = values.map(|value| value.map(Item::Word)).collect::<Result<_, _>>()?;
+        Ok(List { name: name.unwrap_or_default(), items, ..List::default() })
+    }
+
+    /// Goes to the next value. After the last one it begins again.
+    fn advance(&mut self) {
         self.nth = (self.nth + 1) % self.items[self.item].count();
         if self.nth == 0 {
             self.item = (self.item + 1) % self.items.len();
         }
-        self.nth > 0 || self.item > 0
+    }
+}
+
+/// Lists that advance together.
+#[derive(Debug)]
+struct Linked {
+    lists: Vec<List>,
+    length: u128,
+    position: u128,
+}
+
+impl Linked {
+    /// Goes to the next values. After the last ones it begins again, and returns false.
+    fn advance(&mut self) -> bool {
+        self.position = (self.position + 1) % self.length;
+        for list in &mut self.lists {
+            if self.position > 0 {
+                list.advance();
+            } else {
+                list.item = 0;
+                list.nth = 0;
+            }
+        }
+        self.position > 0
     }
 }
 
 /// All combinations of one value of each list. The last list changes fastest.
 #[derive(Debug)]
 pub(super) struct Combinations {
-    lists: Vec<List>,
+    groups: Vec<Linked>,
     has_ended: bool,
 }
 
 impl Combinations {
     /// Reads the words behind the command.
-    pub(super) fn new(words: &[Vec<u8>], warnings: &mut Vec<String>) -> Result<Combinations, String> {
-        let mut lists = Vec::<List>::new();
-        for word in words {
-            let shown = String::from_utf8_lossy(word);
-            match (&*shown, lists.last_mut()) {
-                (LIST, _) => lists.push(List::default()),
-                (":::+" | "::::" | "::::+", _) => {
-                    return Err(format!("{shown} is known only to GNU parallel; use --csv FILE, or standard input"));
+    pub(super) fn new(words: &[OsString], layout: &Layout, warnings: &mut Vec<String>) -> Result<Combinations, String> {
+        let mut all = Combinations { groups: Vec::new(), has_ended: false };
+        for part in words.chunk_by(|_, next| !is_separator(next.as_encoded_bytes())) {
+            let separator = part[0].to_string_lossy();
+            let lists = match &part[1..] {
+                _ if !is_separator(separator.as_bytes()) => {
+                    return Err(format!(
+                        "unexpected `{separator}`; put the whole command in quotes, and inputs after :::"
+                    ));
                 }
-                (_, Some(list)) => list.items.push(Item::new(word, warnings)?),
-                (_, None) => {
-                    return Err(format!("unexpected `{shown}`; put the whole command in quotes, and inputs after :::"));
+                values if !separator.starts_with(FILES) => vec![List::of_words(values, layout, warnings)?],
+                [] => return Err(format!("expected a file after {separator}")),
+                paths => paths.iter().map(|path| List::of_file(path, layout)).collect::<Result<_, _>>()?,
+            };
+            for list in lists {
+                let length = list.items.iter().map(Item::count).sum();
+                all.has_ended |= length == 0;
+                match all.groups.last_mut() {
+                    Some(group) if layout.link || separator.ends_with('+') => {
+                        group.length = if layout.link { group.length.max(length) } else { group.length.min(length) };
+                        group.lists.push(list);
+                    }
+                    _ => all.groups.push(Linked { lists: vec![list], length, position: 0 }),
                 }
             }
         }
-        Ok(Combinations { has_ended: lists.iter().any(|list| list.items.is_empty()), lists })
+        Ok(all)
     }
 
-    /// The names of the values, which are the numbers of the lists.
-    pub(super) fn names(&self) -> Vec<String> {
-        (1..=self.lists.len()).map(|number| number.to_string()).collect()
+    fn lists(&self) -> impl Iterator<Item = &List> {
+        self.groups.iter().flat_map(|group| &group.lists)
     }
 
-    /// How many combinations there are. `None` if that is too large a number.
+    /// The name of each list.
+    pub(super) fn header(&self) -> Values {
+        self.lists().map(|list| list.name.clone()).collect()
+    }
+
+    /// How many combinations there are, before the first is taken. `None` if that is too large a number.
     pub(super) fn total(&self) -> Option<u64> {
-        let mut counts = self.lists.iter().map(|list| list.items.iter().map(Item::count).sum());
-        counts.try_fold(1, u128::checked_mul)?.try_into().ok()
+        let mut lengths = self.groups.iter().map(|group| group.length);
+        lengths.try_fold(u128::from(!self.has_ended), u128::checked_mul)?.try_into().ok()
     }
 }
 
@@ -127,8 +200,8 @@ impl Iterator for Combinations {
         if self.has_ended {
             return None;
         }
-        let values = self.lists.iter().map(|list| list.items[list.item].value(list.nth)).collect();
-        self.has_ended = !self.lists.iter_mut().rev().any(List::advance);
+        let values = self.lists().map(|list| list.items[list.item].value(list.nth)).collect();
+        self.has_ended = !self.groups.iter_mut().rev().any(Linked::advance);
         Some(values)
     }
 }
@@ -138,7 +211,11 @@ mod tests {
     use super::*;
 
     fn open(words: &str) -> Result<Combinations, String> {
-        Combinations::new(&words.split(' ').map(Vec::from).collect::<Vec<_>>(), &mut Vec::new())
+        Combinations::new(
+            &words.split(' ').map(OsString::from).collect::<Vec<_>>(),
+            &Layout::default(),
+            &mut Vec::new(),
+        )
     }
 
     fn first(words: &str) -> String {
@@ -151,6 +228,12 @@ mod tests {
         assert_eq!(first("::: a b ::: 1..2 x"), "a,1 a,2 a,x b,1 b,2 b,x");
         assert_eq!(open("::: a b ::: 1..2 x").unwrap().total(), Some(6));
         assert_eq!(first("::: a b :::"), "");
+    }
+
+    #[test]
+    fn paired_lists_end_with_the_shortest() {
+        assert_eq!(first("::: x y ::: 1..3 :::+ a b"), "x,1,a x,2,b y,1,a y,2,b");
+        assert_eq!(open("::: x y ::: 1..3 :::+ a b").unwrap().total(), Some(4));
     }
 
     #[test]
@@ -171,7 +254,8 @@ mod tests {
     fn mistakes_are_named() {
         for (words, cause) in [
             ("{} ::: a", "quotes"),
-            ("::: a :::+ b", "GNU"),
+            ("::: a ::::", "expected a file"),
+            ("::: a :::: missing", "missing: "),
             ("::: 1..5..0", "step"),
             ("::: 1..99999999999999999999", "large"),
         ] {

@@ -5,19 +5,23 @@
 //! error.
 
 mod commands;
+mod layout;
 mod lists;
+mod records;
 mod rows;
 mod template;
 
+use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Seek};
+use std::io::{self, Read, Seek};
 use std::iter;
 use std::path::Path;
 
-pub use lists::LIST;
+pub use layout::{ColumnSeparator, Layout};
+pub use lists::{FILES, is_separator};
+use mutirao_wire::Json;
 pub use mutirao_wire::shell::Shell;
-use mutirao_wire::text::{Decoder, Lines, not_utf8, one_line};
-use mutirao_wire::{Json, MAX_JSON_BYTES};
+use mutirao_wire::text::{not_utf8, one_line};
 pub use template::{Command, PathTemplate, bash_warning};
 
 use self::commands::Commands;
@@ -27,6 +31,9 @@ use self::template::{Origin, Template};
 
 /// The values of one input, one for each list or column.
 type Values = Vec<Vec<u8>>;
+
+/// Items that are read on demand.
+type Source<T> = Box<dyn Iterator<Item = Result<T, String>> + Send>;
 
 /// The work of one job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,11 +50,13 @@ pub struct Input {
 
 /// The inputs in their order. An error says where and why they cannot be read, and is the last item.
 pub struct Inputs {
-    values: Box<dyn Iterator<Item = Result<Values, String>> + Send>,
+    values: Source<Values>,
     names: Vec<String>,
     origin: Origin,
     template: Template,
     commands: Option<Commands>,
+    /// Whether a job with several values is an error: see [`Layout::repeats_words`].
+    takes_one_value: bool,
     count: u64,
     total: Option<u64>,
 }
@@ -66,51 +75,41 @@ impl Inputs {
         if let Some(warning) = bash_warning(command.line).filter(|_| command.shell == Shell::Sh) {
             warn(&warning);
         }
-        let commands = Commands::new(command).filter(|_| names.len() == 1);
-        Ok(Inputs { values: Box::new(values), names, origin, template, commands, count: 0, total: None })
+        let commands = if names.len() == 1 || command.line.is_empty() { Commands::new(command) } else { None };
+        Ok(Inputs {
+            values: Box::new(values),
+            names,
+            origin,
+            template,
+            commands,
+            takes_one_value: false,
+            count: 0,
+            total: None,
+        })
     }
 
-    /// An input for each line that is not blank.
-    pub fn lines(command: Command<'_>, source: impl Read + Send + 'static) -> Result<Inputs, String> {
-        let mut has_warned = false;
-        let lines = Lines::new(Decoder::of_names(source), MAX_JSON_BYTES).map(move |line| {
-            let line = line.map_err(|error| format!("the input cannot be read: {error}"))?;
-            if line.bytes.contains(&0) {
-                return Err("the input has a NUL byte; add -0 if NUL bytes separate the inputs".to_owned());
+    /// An input for each line that is not blank. Unless `skips_quietly`, a blank line before an input gets a warning.
+    pub fn lines(
+        command: Command<'_>,
+        source: impl Read + Send + 'static,
+        skips_quietly: bool,
+    ) -> Result<Inputs, String> {
+        let mut is_quiet = skips_quietly || Commands::new(command).is_some();
+        let mut has_skipped = false;
+        let lines = records::lines(source).filter(move |line| {
+            let is_blank = line.as_ref().is_ok_and(|line| line.trim_ascii().is_empty());
+            has_skipped |= is_blank;
+            if has_skipped && !is_blank && !std::mem::replace(&mut is_quiet, true) {
+                warn("blank lines get no job, unlike in GNU parallel; -r skips them silently, and `-a -` keeps them");
             }
-            match check_encoding(&line.bytes, line.number) {
-                // The list comes from Windows. Any other may name files that only the workers have.
-                Err(error) if line.end == Some(b'\r') => return Err(error),
-                Err(error) if !std::mem::replace(&mut has_warned, true) => {
-                    warn(&format!("{error}, unless it names files; its bytes are passed on as they are"));
-                }
-                _ => {}
-            }
-            Ok(if line.bytes.trim_ascii().is_empty() { Vec::new() } else { line.bytes })
+            !is_blank
         });
         Inputs::of_single_values(command, lines)
     }
 
     /// An input for each name that ends with a NUL byte. Nothing is decoded.
     pub fn names(command: Command<'_>, source: impl Read + Send + 'static) -> Result<Inputs, String> {
-        let mut source = BufReader::new(source);
-        let mut is_first = true;
-        let names = iter::from_fn(move || {
-            let mut name = Vec::new();
-            match source.by_ref().take(MAX_JSON_BYTES as u64 + 1).read_until(0, &mut name) {
-                Ok(0) => return None,
-                Ok(_) => _ = name.pop_if(|last| *last == 0),
-                Err(error) => return Some(Err(format!("the input cannot be read: {error}"))),
-            }
-            if name.len() > MAX_JSON_BYTES {
-                return Some(Err(format!("an input is longer than {MAX_JSON_BYTES} bytes; with -0, NUL ends each")));
-            }
-            // PowerShell puts a byte order mark before whatever it writes into a pipe.
-            let unmarked = name.strip_prefix("\u{feff}".as_bytes()).filter(|_| is_first).map(<[u8]>::to_vec);
-            is_first = false;
-            Some(Ok(unmarked.unwrap_or(name)))
-        });
-        Inputs::of_single_values(command, names)
+        Inputs::of_single_values(command, records::names(source))
     }
 
     fn of_single_values(
@@ -121,15 +120,32 @@ impl Inputs {
         Inputs::new(command, Origin::Lines, vec!["input".to_owned()], values)
     }
 
-    /// An input for each combination. `words` are the lists, each of which begins with [`LIST`].
-    pub fn lists(command: Command<'_>, words: &[Vec<u8>]) -> Result<Inputs, String> {
-        let mut warnings = Vec::new();
-        let combinations = Combinations::new(words, &mut warnings)?;
-        for warning in warnings.iter() {
-            warn(warning);
-        }
-        let total = combinations.total();
-        Ok(Inputs { total, ..Inputs::new(command, Origin::Lists, combinations.names(), combinations.map(Ok))? })
+    /// An input for each combination. `words` are the lists, each of which begins with a [separator](is_separator).
+    /// A file is read to its end first, unless it is the only list.
+    pub fn lists(command: Command<'_>, words: &[OsString], layout: &Layout) -> Result<Inputs, String> {
+        let mut total = None;
+        let header;
+        let values: Source<Values> = match words {
+            [separator, path] if separator == FILES => {
+                let mut values = records::open(path.as_ref(), layout.null)?;
+                let name = if layout.has_header { values.next().transpose()? } else { None };
+                header = vec![name.unwrap_or_default()];
+                Box::new(values.map(|value| Ok(vec![value?])))
+            }
+            _ => {
+                let mut warnings = Vec::new();
+                let combinations = Combinations::new(words, layout, &mut warnings)?;
+                warnings.dedup();
+                warnings.iter().for_each(|warning| warn(warning));
+                total = combinations.total().and_then(|total| layout.jobs(total));
+                header = combinations.header();
+                Box::new(combinations.map(Ok))
+            }
+        };
+        let origin = if layout.reshapes() { Origin::Columns } else { Origin::Lists };
+        let mut inputs = Inputs::new(command, origin, layout.names(header)?, layout.clone().apply(values))?;
+        inputs.takes_one_value = layout.repeats_words && inputs.template.has_values_within_word();
+        Ok(Inputs { total, ..inputs })
     }
 
     /// An input for each row of a table; `-` is standard input. A regular file is checked to its end first.
@@ -172,10 +188,14 @@ impl Inputs {
     fn input(&mut self, values: Values) -> Result<Input, String> {
         let number = self.count;
         let line = match &mut self.commands {
-            Some(commands) => commands.line(&values[0]),
+            Some(commands) => commands.line(&values.join(&b' ')),
+            None if self.takes_one_value && values.len() > 1 => {
+                Err("with -N, {} must be an unquoted word of its own; use {1}, {2} and so on".to_owned())
+            }
             None => self.template.fill(number, &values),
         };
         let line = line.map_err(|what| format!("input {number}: {what}"))?;
+        self.names.extend((self.names.len()..values.len()).map(|index| (index + 1).to_string()));
         let member = |(name, value): (&String, &Vec<u8>)| {
             format!("{}:{}", Json::string(name).as_str(), Json::string(&readable(value)).as_str())
         };
@@ -250,22 +270,22 @@ mod tests {
     #[test]
     fn empty_lines_have_no_number() {
         let text = "\u{feff}a\r\n\r\n \t\r\nb\r\n".as_bytes();
-        assert_eq!(lines(Inputs::lines(sh("echo {#} {}"), text)), ["echo 1 a", "echo 2 b"]);
+        assert_eq!(lines(Inputs::lines(sh("echo {#} {}"), text, true)), ["echo 1 a", "echo 2 b"]);
         assert_eq!(lines(Inputs::names(sh("echo {#} {}"), &b"\xef\xbb\xbfa\0\0b"[..])), ["echo 1 a", "echo 2 b"]);
     }
 
     #[test]
     fn a_name_that_is_not_utf8_passes_but_a_list_in_a_code_page_of_windows_does_not() {
-        let name = Inputs::lines(sh("ls"), &b"S\xe3o\n"[..]).unwrap().next().unwrap().unwrap();
+        let name = Inputs::lines(sh("ls"), &b"S\xe3o\n"[..], true).unwrap().next().unwrap().unwrap();
         assert_eq!(name.line, r#"_in0='S'"$(printf '\343')"'o'; ls "$_in0""#);
         assert_eq!(name.row.as_str(), r#"{"N":1,"INPUTS":{"input":"S\\xe3o"}}"#);
-        let list = lines(Inputs::lines(sh("ls"), &b"a\r\nS\xe3o\r\nb\r\n"[..]));
+        let list = lines(Inputs::lines(sh("ls"), &b"a\r\nS\xe3o\r\nb\r\n"[..], true));
         assert!(matches!(&list[..], [_, error] if error.starts_with("line 2") && error.contains("1252")), "{list:?}");
     }
 
     #[test]
     fn an_endless_line_is_an_error() {
-        assert!(lines(Inputs::lines(sh("ls"), io::repeat(b'a')))[0].contains("longer than"));
+        assert!(lines(Inputs::lines(sh("ls"), io::repeat(b'a'), true))[0].contains("longer than"));
         assert!(lines(Inputs::names(sh("ls"), io::repeat(b'a')))[0].contains("longer than"));
     }
 

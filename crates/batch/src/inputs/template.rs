@@ -36,13 +36,23 @@ pub(super) enum Origin {
     Lines,
     Lists,
     Table,
+    /// Lists whose jobs may have any number of values. A position that a job lacks stands for nothing.
+    Columns,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Placeholder {
     Number,
-    /// An index into [`PARTS`] of the value with this index, or else of all values.
-    Part(usize, Option<usize>),
+    /// An index into [`PARTS`] of the value at this position, or else of all values. A negative position
+    /// counts from the end.
+    Part(usize, Option<isize>),
+}
+
+/// Which of `count` values the index of a [`Placeholder::Part`] selects.
+fn selected(index: Option<isize>, count: usize) -> Range<usize> {
+    let Some(index) = index else { return 0..count };
+    let start = if index < 0 { count } else { 0 };
+    start.checked_add_signed(index).filter(|at| *at < count).map_or(0..0, |at| at..at + 1)
 }
 
 #[derive(Debug)]
@@ -138,7 +148,17 @@ impl Template {
         self.gaps.last_mut().map_or(&mut self.start, |gap| &mut gap.after)
     }
 
-    /// The line for the job with this number. There is a value for each name, with any bytes but NUL. Fails if the
+    /// Whether a placeholder for all values touches other text, such as a quote.
+    pub(super) fn has_values_within_word(&self) -> bool {
+        let texts = [&self.start].into_iter().chain(self.gaps.iter().map(|gap| &gap.after));
+        texts.zip(&self.gaps).enumerate().any(|(nth, (before, gap))| {
+            let is_last = gap.after.is_empty() && nth + 1 == self.gaps.len();
+            let ends_word = is_last || gap.after.starts_with([' ', '\n', ';', '|', ')', '>']);
+            matches!(gap.placeholder, Placeholder::Part(_, None)) && !(before.ends_with(' ') && ends_word)
+        })
+    }
+
+    /// The line for the job with this number. The values may have any bytes but NUL. Fails if the
     /// shell would evaluate a value as an expression.
     pub(super) fn fill(&self, number: u64, values: &[Vec<u8>]) -> Result<String, String> {
         if self.shell == Shell::Cmd {
@@ -151,8 +171,10 @@ impl Template {
             // Each part of each value has a variable of its own, and the number of the job has the last one.
             let (part, first, chosen) = match gap.placeholder {
                 Placeholder::Number => (0, values.len(), &number[..]),
-                Placeholder::Part(part, Some(index)) => (part, index, &values[index..=index]),
-                Placeholder::Part(part, None) => (part, 0, values),
+                Placeholder::Part(part, index) => {
+                    let range = selected(index, values.len());
+                    (part, range.start, &values[range])
+                }
             };
             for (nth, value) in chosen.iter().map(|value| part_of(value, part)).enumerate() {
                 line += if nth > 0 { " " } else { "" };
@@ -228,16 +250,17 @@ fn placeholder(text: &str, origin: Origin, names: &[String]) -> Option<Placehold
         return Some(Placeholder::Part(part, None));
     }
     let by_position = |name: &str| match name.strip_prefix('-') {
-        Some(from_end) if is_number(from_end) => names.len().checked_sub(from_end.parse().ok()?),
-        _ if is_number(name) => name.parse::<usize>().ok()?.checked_sub(1),
+        Some(from_end) if is_number(from_end) => name.parse().ok().filter(|index: &isize| *index < 0),
+        _ if is_number(name) => Some(name.parse::<isize>().ok()? - 1).filter(|index| *index >= 0),
         _ => None,
     };
     PARTS.iter().enumerate().filter(|_| origin != Origin::Lines).find_map(|(part, suffix)| {
         let name = text.strip_suffix(suffix)?;
         let exact = names.iter().position(|known| known == name);
         let by_name = exact.or_else(|| names.iter().position(|known| known.eq_ignore_ascii_case(name)));
-        let index = by_name.or_else(|| by_position(name))?;
-        (index < names.len()).then_some(Placeholder::Part(part, Some(index)))
+        let index = by_name.map(usize::cast_signed).or_else(|| by_position(name))?;
+        let may_exist = origin == Origin::Columns || !selected(Some(index), names.len()).is_empty();
+        may_exist.then_some(Placeholder::Part(part, Some(index)))
     })
 }
 
@@ -260,7 +283,9 @@ fn doubt(
         let may_be_count = name == text && text != "1" && !before.ends_with([' ', '\'', '"', '=', '/']);
         return Ok(match origin {
             _ if may_be_count && (is_quoted || origin == Origin::Lines) => None,
-            Origin::Lines => Some(format!("{shown} stays as it is: it is a placeholder only with ::: or --csv")),
+            Origin::Lines => {
+                Some(format!("{shown} stays as it is: it is a placeholder only with :::, --colsep, -N or --csv"))
+            }
             _ => Some(format!("{shown} stays as it is: the values of a job have the numbers 1 to {}", names.len())),
         });
     }

@@ -5,19 +5,17 @@
 
 use mutirao_wire::quote;
 
-use super::{Placeholder, Template, part_of};
+use super::{Placeholder, Template, part_of, selected};
 
 impl Template {
-    /// The line for the job with this number. There is a value for each name. Fails if `cmd.exe` could read a value
-    /// as code.
+    /// The line for the job with this number. Fails if `cmd.exe` could read a value as code.
     pub(super) fn fill_for_cmd(&self, number: u64, values: &[Vec<u8>]) -> Result<String, String> {
         let mut line = self.start.clone();
         let number = [number.to_string().into_bytes()];
         for gap in &self.gaps {
             let (part, chosen) = match gap.placeholder {
                 Placeholder::Number => (0, &number[..]),
-                Placeholder::Part(part, Some(index)) => (part, &values[index..=index]),
-                Placeholder::Part(part, None) => (part, values),
+                Placeholder::Part(part, index) => (part, &values[selected(index, values.len())]),
             };
             for (nth, value) in chosen.iter().enumerate() {
                 line += if nth > 0 { " " } else { "" };

@@ -1,6 +1,6 @@
 //! Puts the values of an input into a path. No shell reads it, so nothing is quoted.
 
-use super::{Origin, Placeholder, part_of, placeholder};
+use super::{Origin, Placeholder, part_of, placeholder, selected};
 
 /// A path or a pattern with the placeholders of a command.
 #[derive(Clone, Debug)]
@@ -42,7 +42,7 @@ impl PathTemplate {
     }
 
     /// The paths for the input with this number. There is one for each value if a placeholder stands for all values, and
-    /// otherwise one. `add` appends the part of a value.
+    /// otherwise one, or none if the input lacks a value. `add` appends the part of a value.
     pub fn fill(&self, number: u64, values: &[Vec<u8>], add: fn(&mut Vec<u8>, &[u8])) -> Vec<Vec<u8>> {
         let has_all = self.gaps.iter().any(|(_, it)| matches!(it, Placeholder::Part(_, None)));
         let fill = |each: usize| {
@@ -51,12 +51,15 @@ impl PathTemplate {
                 path.extend(before);
                 match *placeholder {
                     Placeholder::Number => path.extend(number.to_string().bytes()),
-                    Placeholder::Part(part, index) => add(&mut path, part_of(&values[index.unwrap_or(each)], part)),
+                    Placeholder::Part(part, index) => {
+                        let at = if index.is_some() { selected(index, values.len()).next()? } else { each };
+                        add(&mut path, part_of(&values[at], part));
+                    }
                 }
             }
-            [path, self.end.clone()].concat()
+            Some([path, self.end.clone()].concat())
         };
-        (0..if has_all { values.len() } else { 1 }).map(fill).collect()
+        (0..if has_all { values.len() } else { 1 }).filter_map(fill).collect()
     }
 }
 

@@ -1,0 +1,65 @@
+//! Reads the values in a file or on standard input, one at a time and including the blank ones.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read};
+use std::iter;
+use std::path::Path;
+
+use mutirao_wire::MAX_JSON_BYTES;
+use mutirao_wire::text::{Decoder, Lines};
+
+use super::{Source, check_encoding, warn};
+
+/// The [`lines`] of a file, or with `null` its [`names`]. `-` is standard input.
+pub(super) fn open(path: &Path, null: bool) -> Result<Source<Vec<u8>>, String> {
+    let read = |source: Box<dyn Read + Send>| -> Source<Vec<u8>> {
+        if null { Box::new(names(source)) } else { Box::new(lines(source)) }
+    };
+    if path == Path::new("-") {
+        return Ok(read(Box::new(io::stdin())));
+    }
+    let place = path.display().to_string();
+    let file = File::open(path).map_err(|error| format!("{place}: {error}"))?;
+    Ok(Box::new(read(Box::new(file)).map(move |value| value.map_err(|what| format!("{place}: {what}")))))
+}
+
+/// The decoded lines, without their line breaks.
+pub(super) fn lines(source: impl Read) -> impl Iterator<Item = Result<Vec<u8>, String>> {
+    let mut has_warned = false;
+    Lines::new(Decoder::of_names(source), MAX_JSON_BYTES).map(move |line| {
+        let line = line.map_err(|error| format!("the input cannot be read: {error}"))?;
+        if line.bytes.contains(&0) {
+            return Err("the input has a NUL byte; add -0 if NUL bytes separate the inputs".to_owned());
+        }
+        match check_encoding(&line.bytes, line.number) {
+            // The list comes from Windows. Any other may name files that only the workers have.
+            Err(error) if line.end == Some(b'\r') => return Err(error),
+            Err(error) if !std::mem::replace(&mut has_warned, true) => {
+                warn(&format!("{error}, unless it names files; its bytes are passed on as they are"));
+            }
+            _ => {}
+        }
+        Ok(line.bytes)
+    })
+}
+
+/// The names that end with a NUL byte. Nothing is decoded.
+pub(super) fn names(source: impl Read) -> impl Iterator<Item = Result<Vec<u8>, String>> {
+    let mut source = BufReader::new(source);
+    let mut is_first = true;
+    iter::from_fn(move || {
+        let mut name = Vec::new();
+        match source.by_ref().take(MAX_JSON_BYTES as u64 + 1).read_until(0, &mut name) {
+            Ok(0) => return None,
+            Ok(_) => _ = name.pop_if(|last| *last == 0),
+            Err(error) => return Some(Err(format!("the input cannot be read: {error}"))),
+        }
+        if name.len() > MAX_JSON_BYTES {
+            return Some(Err(format!("an input is longer than {MAX_JSON_BYTES} bytes; with -0, NUL ends each")));
+        }
+        // PowerShell puts a byte order mark before whatever it writes into a pipe.
+        let unmarked = name.strip_prefix("\u{feff}".as_bytes()).filter(|_| is_first).map(<[u8]>::to_vec);
+        is_first = false;
+        Some(Ok(unmarked.unwrap_or(name)))
+    })
+}

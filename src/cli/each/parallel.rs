@@ -1,0 +1,204 @@
+//! GNU parallel's options in `node each`: those that work as they do there, those that mean something else and get a
+//! warning, and those that are refused with our equivalent. The short help shows none of them.
+
+use std::ffi::OsString;
+use std::num::NonZero;
+use std::thread;
+use std::time::Duration;
+
+use clap::Args;
+use mutirao_batch::inputs::{ColumnSeparator, Layout};
+use mutirao_wire::MAX_ATTEMPTS;
+
+use super::EachArgs;
+
+pub(super) const HEADING: &str = "As in GNU parallel";
+
+/// The supported options.
+#[derive(Args, Debug)]
+#[command(next_help_heading = HEADING)]
+pub(super) struct ParallelArgs {
+    /// Read a list from this file, like :::: FILE; can be repeated
+    #[arg(short, long, value_name = "FILE", conflicts_with = "csv", hide_short_help = true)]
+    pub(super) arg_file: Vec<OsString>,
+
+    /// Pair the values of the lists instead of combining them; shorter lists repeat
+    #[arg(long, alias = "xapply", conflicts_with = "csv", hide_short_help = true)]
+    link: bool,
+
+    /// Split each input into {1}, {2} and so on at this text or character class, such as '\t' or ' +'
+    #[arg(
+        short = 'C',
+        long,
+        alias = "col-sep",
+        value_name = "PATTERN",
+        conflicts_with = "csv",
+        hide_short_help = true
+    )]
+    colsep: Option<ColumnSeparator>,
+
+    /// Take the names for {NAME} from the first value of each list
+    #[arg(long, value_name = "COLON", value_parser = [":"], conflicts_with = "csv", hide_short_help = true)]
+    header: Option<String>,
+
+    /// Give each job this many inputs, as {1}, {2} and so on; 0 runs the command once for each input, without it
+    #[arg(short = 'N', long, value_name = "COUNT", conflicts_with = "csv", hide_short_help = true)]
+    max_replace_args: Option<u16>,
+
+    /// Like -N, but {} may be a part of a longer word
+    #[arg(short = 'n', long, value_name = "COUNT", conflicts_with_all = ["csv", "max_replace_args"], hide_short_help = true)]
+    max_args: Option<u16>,
+
+    /// Skip blank inputs
+    #[arg(short = 'r', long, hide_short_help = true)]
+    no_run_if_empty: bool,
+
+    /// Begin each line of output with the job's input and a tab
+    #[arg(long, conflicts_with_all = ["json", "results", "detach"], hide_short_help = true)]
+    pub(super) tag: bool,
+
+    /// The same as --jobs
+    #[arg(short = 'P', long, value_name = "COUNT", value_parser = parse_jobs, allow_negative_numbers = true)]
+    #[arg(conflicts_with_all = ["jobs", "detach"], hide_short_help = true)]
+    max_procs: Option<usize>,
+
+    /// The same as --attempts COUNT --retry-on-exit
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_ATTEMPTS)))]
+    #[arg(conflicts_with = "attempts", hide_short_help = true)]
+    retries: Option<u32>,
+
+    /// No effect, like --bar, --eta and --will-cite: a terminal always shows the progress
+    #[arg(long, aliases = ["bar", "eta", "will-cite", "no-notice", "gnu", "group"])]
+    #[arg(overrides_with = "progress", hide_short_help = true)]
+    progress: bool,
+}
+
+/// The unsupported options, and what to do instead.
+const UNSUPPORTED: &[(&str, &str)] = &[
+    (
+        "--pipe --pipepart --pipe-part --block --block-size --round-robin --recstart --recend --cat --fifo --tee",
+        "split the input into files with `split`, and run a job for each",
+    ),
+    ("-X -m --xargs -L -l --max-lines -s --max-chars", "-N COUNT gives each job several inputs"),
+    ("-I -i --replace --rpl --plus", "use the placeholders {}, {.}, {/}, {/.}, {//} and {#}"),
+    ("-q --quote", "put the whole command in quotes"),
+    ("-d --delimiter", "convert the delimiter with `tr`, or use -0"),
+    (
+        "-u --ungroup --line-buffer --linebuffer --lb --tmux",
+        "output is printed when a job ends; `node job show --follow` shows it live",
+    ),
+    ("--joblog --jl", "use --batch NAME, and then `node batch results NAME --table`"),
+    ("--resume --resume-failed", "repeat an interrupted command to continue it, or use --batch NAME --update"),
+    ("--retry-failed", "use `node batch retry NAME --failed`"),
+    (
+        "-S --sshlogin --sshloginfile --slf --ssh --onall --nonall",
+        "jobs run on all workers; add a machine with `node invite`",
+    ),
+    (
+        "--transfer --transferfile --tf --basefile --bf --return --trc --cleanup",
+        "--input sends files, and --output fetches them",
+    ),
+    ("--files --result --res", "use --output-dir DIR"),
+    ("--wd --work-dir", "use --workdir DIR"),
+    ("--tagstring --tag-string --ctag", "use --tag"),
+    ("--skip-first-line", "use --header : or --csv FILE"),
+    ("-v -t --verbose", "--dry-run prints the commands"),
+    ("--memfree --memsuspend --noswap", "--memory SIZE reserves memory for each job"),
+    ("--load --limit", "-j COUNT limits the number of jobs"),
+    ("--nice", "put `nice` before the command"),
+    ("--shuf", "pipe the inputs through `shuf`"),
+    ("--bg", "use --detach"),
+    ("--semaphore --fg", "use `node lock run`"),
+    ("--termseq --term-seq", "use --stop-within SECONDS"),
+    ("--tmpdir", "set TMPDIR"),
+    ("-p --interactive --tty --trim --compress --arg-sep --filter --process-slot-var", "there is no equivalent"),
+];
+
+/// Fails if this word is one of the unsupported options, with or without its value.
+pub(super) fn check_supported(word: &str) -> Result<(), String> {
+    let name = if word.starts_with("--") { word.split('=').next() } else { word.get(..2) }.unwrap_or(word);
+    match UNSUPPORTED.iter().find(|(names, _)| names.split(' ').any(|known| known == name)) {
+        Some((_, advice)) => Err(format!("GNU parallel's {name} is not supported; {advice}")),
+        None => Ok(()),
+    }
+}
+
+/// The warning if this word is `--results`, which the parser does not tell from `--output-dir`.
+pub(super) fn results_warning(word: &str) -> Option<String> {
+    let warning = "--results writes DIR/JOB_ID/stdout, not DIR/1/VALUE/stdout as in GNU parallel; --output-dir does \
+                   the same without this warning";
+    (word.split('=').next() == Some("--results")).then(|| warning.to_owned())
+}
+
+/// Sets our equivalents of the options, and warns about what GNU parallel would do differently.
+pub(super) fn translate(args: &mut EachArgs) {
+    args.jobs = args.jobs.or(args.parallel.max_procs);
+    args.job.attempts = args.job.attempts.or(args.parallel.retries);
+    args.job.retry_on_exit |= args.parallel.retries.is_some();
+    // A longer delay is hardly meant as a gap between starts.
+    if !args.detach && args.job.delay.is_some_and(|delay| !delay.0.is_zero() && delay.0 <= Duration::from_secs(60)) {
+        eprintln!(
+            "warning: --delay postpones all jobs alike, whereas GNU parallel staggers them; -j limits how many \
+             start at once"
+        );
+    }
+    let line = args.inputs.command.as_slice();
+    for (variable, advice) in [("PARALLEL_SEQ", "use {#}"), ("PARALLEL_JOBSLOT", "--needs gpu=1 assigns a GPU")] {
+        if mutirao_wire::shell::may_use_variable(line, variable) {
+            eprintln!("warning: only GNU parallel sets ${variable}; {advice}");
+        }
+    }
+}
+
+impl ParallelArgs {
+    /// `null`: whether `-0` is given.
+    pub(super) fn layout(&self, null: bool) -> Layout {
+        Layout {
+            null,
+            link: self.link,
+            columns: self.colsep.clone(),
+            has_header: self.header.is_some(),
+            per_job: self.max_replace_args.or(self.max_args).map(usize::from),
+            repeats_words: self.max_replace_args.is_some(),
+            skips_blank: self.no_run_if_empty,
+        }
+    }
+}
+
+/// Parses `-j`, where 0 is no limit. `+2` and `200%` ask for all there is; `-2` and `50%` refer to this machine's cores.
+pub(super) fn parse_jobs(text: &str) -> Result<usize, &'static str> {
+    let number = |digits: &str| digits.parse::<usize>().map_err(|_| "expected a number such as 4, +0, -1 or 50%");
+    let cores = thread::available_parallelism().map_or(1, NonZero::get);
+    match (text.split_at_checked(1), text.strip_suffix('%')) {
+        (Some(("+", more)), _) => number(more).map(|_| 0),
+        (Some(("-", fewer)), _) => Ok(cores.saturating_sub(number(fewer)?).max(1)),
+        (_, Some(share)) => number(share).map(|share| if share < 100 { (cores * share / 100).max(1) } else { 0 }),
+        _ => number(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::tests::parsed;
+
+    #[test]
+    fn an_unsupported_option_names_its_equivalent() {
+        for (option, advice) in [("--pipe", "`split`"), ("--joblog=log", "--table"), ("-I@", "placeholders")] {
+            let error = parsed(&format!("node each -k {option} wc")).unwrap_err().to_string();
+            assert!(error.contains(advice), "{error}");
+        }
+    }
+
+    #[test]
+    fn only_the_long_help_has_the_options() {
+        let has_them = |line| parsed(line).unwrap_err().to_string().contains("--colsep");
+        assert!(has_them("node each --help") && !has_them("node each -h"));
+    }
+
+    #[test]
+    fn a_relative_number_of_jobs_never_rounds_down_to_no_limit() {
+        assert_eq!(["3", "+0", "200%", "0%", "-9999"].map(parse_jobs), [3, 0, 0, 1, 1].map(Ok));
+        assert!(["", "+", "-5%", "x"].iter().all(|text| parse_jobs(text).is_err()));
+    }
+}

@@ -1,0 +1,106 @@
+//! Runs command lines with GNU parallel and with `node each`, and compares exit codes, output and files.
+//! In each line, `P` stands for either program with `-k`.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs;
+use std::process::Command;
+
+use crate::batch::{Desk, has};
+
+const FILES: [(&str, &str); 5] = [
+    ("a.txt", "2\n1\n"),
+    ("b c.txt", "4\n\n3\n"),
+    ("list", "a.txt\nb c.txt\n"),
+    ("commands", "echo 1\n\necho 2 | tr 2 3\n"),
+    ("table", "x\ty\n 1 \t2\n3\n4\t5\t6\n7\t\n"),
+];
+
+const EQUAL: &str = r#"P sort -k 1 -o {.}.sorted {} ::: *.txt
+P -j 4 wc -l {} '>' {#}.count < list
+P du -h ::: a.txt
+P ls ::: -a -r
+P ::: 'echo a' 'echo b'
+P ::: echo 'ls -d' ::: a.txt list
+P < commands
+P :::: commands
+P echo {2} {1} ::: x y :::: list
+P -a list -a 'b c.txt' echo ::: z
+P -r echo x :::: 'b c.txt'
+seq 2 | P echo :::: - ::::+ list
+P -0 -a <(printf 'a\nb\0c\0') echo x
+P echo ::: x y ::: a b c :::+ 1 2
+P --link echo ::: a b c ::: 1 2
+P --colsep '\t' printf %s, {3} {2} {-1} {} < table
+P -C ' +' printf %s, ::: 'a  b' ' c d '
+P --header : --colsep '\t' echo {y} {x} :::: table
+P --header : printf %s, {x} < table
+P --header : echo {b} {a.} ::: a 1.c 2.c ::: b 3
+seq 5 | P -N2 echo {#} {2} {1} {}
+seq 3 | P -n 2 echo a{}b
+seq 2 | P -N0 echo hello
+P -N2 echo ::: a b c ::: 1
+P --tag 'printf "a\n\n%s"' ::: 'a b' ::: 1 2
+P --tag seq ::: 20000
+P --tag --dry-run gzip -9 ::: a.txt
+P -j+0 --eta --bar --will-cite echo ::: a b
+P -P 50% --timeout 600 echo ::: a b
+P -j -1 --retries 3 'echo >> {}; test $(wc -l < {}) = 3' ::: tries
+P -j1 --halt now,fail=1 exit ::: 0 3"#;
+
+/// Lines that behave differently, each with a part of the message that says so.
+const DIFFERENT: [(&str, &str); 7] = [
+    ("P echo -j 2 ::: a", "takes `-j 2` for itself"),
+    ("P echo x < 'b c.txt'", "blank lines"),
+    (r#"P echo x ::: "$(cat list)""#, "line breaks"),
+    ("P --results out echo ::: a; ls out", "DIR/JOB_ID/stdout"),
+    ("P 'echo $PARALLEL_SEQ' ::: a", "use {#}"),
+    ("P -N2 echo {}.out ::: a b", "use {1}, {2}"),
+    ("P --pipe wc -l < list", "`split`"),
+];
+
+#[derive(Debug, PartialEq)]
+struct Effect {
+    code: Option<i32>,
+    printed: String,
+    /// A directory has no content.
+    files: BTreeMap<OsString, Option<String>>,
+}
+
+/// Runs a line in a new directory. Also returns its standard error.
+fn run(desk: &Desk, program: &str, line: &str) -> (Effect, String) {
+    let directory = tempfile::tempdir().unwrap();
+    for (name, text) in FILES {
+        fs::write(directory.path().join(name), text).unwrap();
+    }
+    let node = desk.command(&["each"]);
+    let output = Command::new("bash")
+        .args(["-c", &format!(r#"P() {{ {program} -k "$@"; }}; {line}"#)])
+        .arg(node.get_program())
+        .envs(node.get_envs().filter_map(|(name, value)| Some((name, value?))))
+        .env("PARALLEL_HOME", desk.directory.path())
+        .current_dir(&directory)
+        .output()
+        .unwrap();
+    let entries = fs::read_dir(&directory).unwrap().map(Result::unwrap);
+    let files = entries.map(|entry| (entry.file_name(), fs::read_to_string(entry.path()).ok())).collect();
+    let effect = Effect { code: output.status.code(), printed: String::from_utf8(output.stdout).unwrap(), files };
+    (effect, String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
+#[test]
+#[ignore = "needs GNU parallel: .ci/run parallel"]
+fn everyday_lines_do_the_same_or_say_why_not() {
+    let desk = Desk::new(&[]);
+    let _worker = desk.worker("2");
+    for line in EQUAL.lines() {
+        let (ours, said) = run(&desk, r#""$0" each"#, line);
+        assert_eq!(ours, run(&desk, "parallel", line).0, "{line}: {said}");
+        assert!(!said.contains("warning"), "{line}: {said}");
+    }
+    for (line, message) in DIFFERENT {
+        let (ours, said) = run(&desk, r#""$0" each"#, line);
+        assert_ne!(ours, run(&desk, "parallel", line).0, "{line}");
+        has(&said, message);
+    }
+}
