@@ -96,7 +96,7 @@ fn everyday_lines_do_the_same_or_say_why_not() {
     for line in EQUAL.lines() {
         let (ours, said) = run(&desk, r#""$0" each"#, line);
         assert_eq!(ours, run(&desk, "parallel", line).0, "{line}: {said}");
-        assert!(!said.contains("warning"), "{line}: {said}");
+        assert!(!said.contains("warning") && !said.contains("--input"), "{line}: {said}");
     }
     for (line, message) in DIFFERENT {
         let (ours, said) = run(&desk, r#""$0" each"#, line);

@@ -81,11 +81,13 @@ fn a_forgotten_file_is_named_once() {
     let project = Project::new();
     project.write("my notes", "");
     for (words, line, forgotten) in [
-        ("each true ::: data/a data/b", "", Some("data/a")),
+        ("each true ::: data/a data/b", "", None),
+        ("submit -- true @/data/a", "", None),
+        ("each --batch a --update true ::: data/a data/b", "", Some("data/a")),
         ("each --input data true ::: data/a LINE", "my notes", Some("my notes")),
         ("submit --input data/a -- true data/a --in=data/b", "", Some("data/b")),
         ("submit -- sh -c LINE", "true data/*", Some("data/")),
-        ("each --dataset @/data true ::: data/a @/data/b /bin/sh /dev/null /tmp .", "", None),
+        ("each --batch b --update --dataset @/data true ::: data/a @/data/b /bin/sh /dev/null /tmp .", "", None),
         ("each --output {} LINE ::: data/a", "touch {} > data/b", None),
     ] {
         let (_, said) = project.run(0, words, line);

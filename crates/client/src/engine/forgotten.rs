@@ -34,12 +34,22 @@ pub struct Forgotten {
 
 impl Forgotten {
     /// The forgotten files of a job. They are empty once an earlier job has had any. `shared`: the inputs of all jobs.
-    pub(super) fn find(&mut self, draft: &Draft, spec: &CommandSpec, shared: Option<&Inputs>) -> Vec<String> {
+    ///
+    /// A job can read absolute paths and its working directory in place, so these matter only to an update, which
+    /// would miss their changes.
+    pub(super) fn find(
+        &mut self,
+        draft: &Draft,
+        spec: &CommandSpec,
+        shared: Option<&Inputs>,
+        is_update: bool,
+    ) -> Vec<String> {
         let Draft { submit, options, files, .. } = draft;
         let inputs = Vec::from_iter(files.iter().chain(shared));
         let has_unknown_inputs =
             inputs.is_empty() && options.files.as_ref().is_some_and(|set| !is_optional(set.as_str()));
-        if self.has_found || has_unknown_inputs || !is_shell(&submit.service, &submit.method) {
+        let reads_in_place = !is_update && spec.dir.is_some();
+        if self.has_found || reads_in_place || has_unknown_inputs || !is_shell(&submit.service, &submit.method) {
             return Vec::new();
         }
         let row = options.row.as_ref().map(|row| row.value()).unwrap_or_default();
@@ -56,6 +66,9 @@ impl Forgotten {
                 continue;
             }
             let typed = with_home(word);
+            if typed.is_absolute() && !is_update {
+                continue;
+            }
             let path = dir.join(&typed);
             // A bare word such as `test` is seldom meant as the directory of that name.
             let may_be_directory =

@@ -257,7 +257,8 @@ impl Run {
     pub(super) fn compare(&mut self, draft: &mut Draft) -> Option<JobId> {
         let shared = self.sharing.as_ref().map(|(sharing, _)| &sharing.shared).or(self.plan.shared.as_ref());
         let spec = draft.spec();
-        let forgotten = self.plan.forgotten.find(draft, &spec, shared);
+        let is_update = self.plan.is_update();
+        let forgotten = self.plan.forgotten.find(draft, &spec, shared, is_update);
         if !forgotten.is_empty() {
             (self.plan.show)(Event::Forgotten(&forgotten));
         }
