@@ -163,7 +163,7 @@ impl<'a> Collector<'a> {
             if job.status != "OK" && !is_repeated {
                 eprintln!("{}", one_line(&format!("{} {} ({})", job.id, status(job), job.about.text)));
                 self.lacks_dir |= job.cause == Cause::NoDirectory;
-                self.unsent = self.unsent.take().or_else(|| unsent_note(job.result, job.reason));
+                self.unsent = self.unsent.take().or_else(|| unsent_note(job.result, job.reason, &[]));
                 self.can_retry |= matches!(job.status, "NOK" | "BURIED");
             }
             Ok(())

@@ -13,10 +13,11 @@ use mutirao_client::ask::{AskError, Reply};
 use mutirao_client::command_result;
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::checkpoints::Warnings;
-use mutirao_client::engine::naming::{name_in_job, naming};
+use mutirao_client::engine::naming::{name_in_job, nested};
 use mutirao_client::engine::saving::{copy_result, copy_stream, left_behind, save_directory};
+use mutirao_client::engine::scripts::Placement;
 use mutirao_client::files::datasets::Datasets;
-use mutirao_client::files::inputs::{Exclusions, Inputs};
+use mutirao_client::files::inputs::{Exclusions, Inputs, Naming};
 use mutirao_client::files::outputs::JobOutputs;
 use mutirao_client::files::saved::Saved;
 use mutirao_client::files::{WATCHER, Watcher, is_dash, max_file_bytes, replace};
@@ -130,7 +131,11 @@ impl FileArgs {
     pub(crate) fn inputs(&self, master: &Connection, params: &Json) -> io::Result<Inputs> {
         let exclusions =
             self.exclude.exclusions(master.another(), self.output_dir.as_deref()).map_err(io::Error::other)?;
-        let mut inputs = Inputs::with_datasets(&self.input, &self.dataset, naming(&self.input, params), &exclusions)?;
+        let Placement { naming, misplaced } = Placement::of(&self.input, params);
+        if let Some(input) = misplaced {
+            eprintln!("warning: {}", super::paths::arrives_at_top(&input));
+        }
+        let mut inputs = Inputs::with_datasets(&self.input, &self.dataset, naming, &exclusions)?;
         // On some disks every file is executable, and `sh job.sh` has always worked on older workers.
         inputs.is_mode_optional = !params.as_str().contains("./");
         self.params_file.as_deref().map_or(Ok(()), |path| inputs.add_params(path))?;
@@ -139,6 +144,11 @@ impl FileArgs {
             inputs.give_params()?;
         }
         Ok(inputs)
+    }
+
+    /// The inputs that this job gets without their directories.
+    pub(super) fn moved(&self, params: &Json) -> Vec<Name> {
+        if Placement::of(&self.input, params).naming == Naming::LastPart { nested(&self.input) } else { Vec::new() }
     }
 
     /// Whether a job with these inputs runs in a directory of its own.

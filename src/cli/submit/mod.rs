@@ -360,7 +360,8 @@ fn conclude(args: &SubmitArgs, outcome: Result<Reply, AskError>, streamed: bool)
     if args.time_limit().is_some() {
         let mut shown = command_output::job(&answer, &line, form, args.is_shell(), streamed);
         if args.is_shell() && shown.code != exit::OK {
-            let note = paths::unsent_note(answer.job.result.as_ref(), answer.job.reason.as_deref());
+            let moved = args.submit().map(|submit| args.files.moved(&submit.params)).unwrap_or_default();
+            let note = paths::unsent_note(answer.job.result.as_ref(), answer.job.reason.as_deref(), &moved);
             shown.err.extend(note.map(|note| note + "\n"));
         }
         return shown;

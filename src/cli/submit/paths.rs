@@ -17,15 +17,26 @@ const OTHER_ACCOUNT: &str = "note: jobs run in the account of their worker, whic
     `--input PATH` sends a file along, and `--output PATH` brings one back";
 
 /// Suggests `--input` if a failed command has missed a file that exists in the current directory, and explains a
-/// refusal.
-pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>) -> Option<String> {
+/// refusal. `moved`: the inputs that have arrived without their directories.
+pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[Name]) -> Option<String> {
     let (errors, _) = result.and_then(|result| command_result::stream(result, Stream::Err)).unwrap_or_default();
     let complaints = format!("{}\n{}", String::from_utf8_lossy(&errors), reason.unwrap_or_default());
     let Some(file) = missed_file(&complaints, Path::is_file) else {
         return complaints.contains(DENIED).then(|| OTHER_ACCOUNT.to_owned());
     };
+    let missed = Name::of_path(Path::new(&file))?;
+    if let Some(input) = moved.iter().find(|input| missed == **input || missed.is_below(input)) {
+        return Some(format!("note: {}", arrives_at_top(input)));
+    }
     let file = quoted(printable(&file).as_bytes());
     Some(format!("note: {file} is here, but a job has not found it; `--input {file}` sends it along"))
+}
+
+/// Says where a job finds an input that has lost its directory, and how to keep that.
+pub(super) fn arrives_at_top(input: &Name) -> String {
+    let [path, last, top] =
+        [input, &input.last(), &input.first()].map(|name| quoted(printable(&name.to_string()).as_bytes()));
+    format!("the job gets {path} as {last}; to keep the path, send its directory with `--input {top}`")
 }
 
 /// Looks for the last "No such file" error in the output. Returns the relative path of that file, if `is_here` says

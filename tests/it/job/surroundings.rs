@@ -31,6 +31,26 @@ fn a_job_knows_its_directory_and_gets_as_many_threads_as_it_states_slots() {
 }
 
 #[test]
+fn a_script_finds_an_input_at_its_path_or_the_user_learns_where_it_is() {
+    let desk = Desk::new(&[]);
+    let _worker = desk.worker("1");
+    fs::create_dir(desk.directory.path().join("runs")).unwrap();
+    fs::write(desk.directory.path().join("runs/a.csv"), "7\n").unwrap();
+    let run = |code, input: &str, script: &str| {
+        fs::write(desk.directory.path().join("job.sh"), script).unwrap();
+        desk.exits(code, &format!("submit --wait --input job.sh --input {input} -- sh job.sh a"), "")
+    };
+    for script in ["cat runs/*.csv | sort", "# Reads runs/a.csv\ncat $1.csv"] {
+        let (printed, said) = run(0, "runs/a.csv", script);
+        assert!(printed == "7\n" && !said.contains("--input"), "{script}: {said}");
+    }
+    for (code, script) in [(0, "cat runs/$1.csv | sort"), (1, "cat $(echo ru)ns/a.csv")] {
+        has(&run(code, "runs/a.csv", script).1, "as a.csv; to keep the path, send its directory with `--input runs`");
+        assert_eq!(run(0, "runs", script).0, "7\n");
+    }
+}
+
+#[test]
 fn an_input_is_where_the_command_looks_for_it_and_a_forgotten_one_is_named() {
     let desk = Desk::new(&[]);
     let _worker = desk.worker("1");

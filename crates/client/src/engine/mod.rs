@@ -11,6 +11,7 @@
 //!   command    builds the command of a job, and its needs, from the options of the run
 //!   run        the steps that all jobs go through;  naming: where inputs arrive;  twice: files with two writers
 //!   changes    names the files that make an update run jobs again
+//!   scripts    the paths at which a script expects its inputs
 //!   forgotten  files that a command names and does not get
 //!   stream     many jobs at once;  submitter: sends each once, also if a master is lost
 //!   single     one job, whose output is passed on while it runs
@@ -34,6 +35,7 @@ pub mod relay;
 pub mod results;
 mod run;
 pub mod saving;
+pub mod scripts;
 pub mod shelf;
 pub mod single;
 mod stream;

@@ -18,7 +18,7 @@ pub fn nested(inputs: &[PathBuf]) -> Vec<Name> {
     inputs.iter().filter_map(|path| Name::of_path(path)).filter(|path| path.depth() > 1).collect()
 }
 
-fn paths_in(words: &[String]) -> Vec<Name> {
+pub(super) fn paths_in(words: &[String]) -> Vec<Name> {
     words.iter().filter_map(|word| Name::of_path(Path::new(word))).collect()
 }
 
@@ -33,7 +33,7 @@ fn uses_variable(words: &[String]) -> bool {
 
 /// Decides where the inputs of a single job arrive. A command that names `runs/a.csv` gets it under that path, unless it
 /// also expects that input as `a.csv` or `$INPUT`.
-pub fn naming(inputs: &[PathBuf], params: &Json) -> Naming {
+pub(super) fn naming(inputs: &[PathBuf], params: &Json) -> Naming {
     let words = words(params);
     let named = paths_in(&words);
     let nested = nested(inputs);
