@@ -181,3 +181,14 @@ fn an_unquoted_command_gets_its_options_and_tagged_columns() {
     let line = "each -k --tag --colsep , --header : seq -w {from} {-1}";
     assert_eq!(desk.exits(0, line, "from,to\n9,10\n1\n").0, "9 10\t09\n9 10\t10\n1\t1\n");
 }
+
+#[test]
+fn a_row_of_totals_gets_one_warning() {
+    let desk = Desk::new(&[]);
+    for table in ["-", "input"] {
+        let line = format!("each --dry-run --csv {table} echo {{name}}");
+        let (printed, said) = desk.exits(0, &line, "Samples\nname,mass\na,1\nb,2\n,3\n");
+        assert_eq!(printed, "echo a\necho b\n_in0=''; echo \"$_in0\"\n");
+        assert_eq!(said.matches("line 5 has no value for `name`").count(), 1, "{said}");
+    }
+}

@@ -7,6 +7,7 @@
 mod commands;
 mod layout;
 mod lists;
+mod preamble;
 mod records;
 mod rows;
 mod template;
@@ -158,12 +159,12 @@ impl Inputs {
         } else {
             let mut file = File::open(path).map_err(|error| fault(error.to_string()))?;
             if file.metadata().is_ok_and(|data| data.is_file()) {
-                total = Some(count_rows(&file).map_err(&fault)?);
+                total = Some(count_rows(&file, command).map_err(&fault)?);
                 file.rewind().map_err(|error| fault(error.to_string()))?;
             }
             Box::new(file)
         };
-        let rows = Rows::new(source).map_err(&fault)?;
+        let mut rows = Rows::new(source, &command.columns()).map_err(&fault)?;
         let names = rows.names.clone();
         // A column without a name has its own number.
         let is_value = |(name, number): (&String, u32)| name.parse().is_ok_and(|it: f64| it != f64::from(number));
@@ -172,7 +173,18 @@ impl Inputs {
         if !is_of_pandas && names.iter().zip(1..).any(is_value) {
             warn(&fault("the first row has numbers, but names the columns, so no job is run for it".to_owned()));
         }
-        Ok(Inputs { total, ..Inputs::new(command, Origin::Table, names, rows.map(move |row| row.map_err(&fault)))? })
+        // A table from a pipe can only be judged at its end.
+        let unchecked = if total.is_none() { Some(Template::new(command, Origin::Table, &names)?) } else { None };
+        let values = iter::from_fn(move || {
+            let row = rows.next();
+            if row.is_none()
+                && let Some(template) = &unchecked
+            {
+                warn_of_odd_ends(&rows, template);
+            }
+            Some(row?.map_err(&fault))
+        });
+        Ok(Inputs { total, ..Inputs::new(command, Origin::Table, names, values.fuse())? })
     }
 
     /// How many inputs there are, if that is known before they are read.
@@ -219,9 +231,18 @@ impl Iterator for Inputs {
     }
 }
 
-fn count_rows(file: &File) -> Result<u64, String> {
-    let mut rows = Rows::new(file)?;
+fn warn_of_odd_ends(rows: &Rows<impl Read>, template: &Template) {
+    for warning in rows.odd_ends(|column| template.uses(column, rows.names.len())) {
+        warn(&format!("--csv: {warning}"));
+    }
+}
+
+fn count_rows(file: &File, command: Command<'_>) -> Result<u64, String> {
+    let mut rows = Rows::new(file, &command.columns())?;
     let count = rows.try_fold(0, |count, row| row.map(|_| count + 1))?;
+    if let Ok(template) = Template::new(command, Origin::Table, &rows.names) {
+        warn_of_odd_ends(&rows, &template);
+    }
     if let Some(number) = rows.decimal_comma {
         warn(&format!("values such as {number} are passed on with their comma; most programs expect a decimal point"));
     }
@@ -281,6 +302,18 @@ mod tests {
         assert_eq!(name.row.as_str(), r#"{"N":1,"INPUTS":{"input":"S\\xe3o"}}"#);
         let list = lines(Inputs::lines(sh("ls"), &b"a\r\nS\xe3o\r\nb\r\n"[..], true));
         assert!(matches!(&list[..], [_, error] if error.starts_with("line 2") && error.contains("1252")), "{list:?}");
+    }
+
+    #[test]
+    fn placeholders_tell_the_header_from_a_title_but_no_data_is_dropped() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for above in ["", "Report\n\n", "Report;;\nDate:;May;\n", "# one, two, three, 5\"\n#four\n", "sep=;\nReport\n"]
+        {
+            std::fs::write(&file, format!("{above}file;Rate;n\na.c;2;3\n")).unwrap();
+            assert_eq!(lines(Inputs::table(sh("echo {file.} {rate} ${x}"), file.path())), ["echo a 2 ${x}"], "{above}");
+        }
+        std::fs::write(&file, "#id,key\n1,name\n").unwrap();
+        assert_eq!(lines(Inputs::table(sh("jq '{name}' {1}"), file.path())), ["jq '{name}' 1"]);
     }
 
     #[test]

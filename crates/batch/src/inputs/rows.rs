@@ -4,18 +4,21 @@
 //! lenient reader of CSV would take the rest of the file for one field after a quote that is never closed.
 
 use std::io::Read;
+use std::vec;
 
-use mutirao_wire::text::{Decoder, Lines};
+use mutirao_wire::text::{Decoder, Line, Lines};
 use mutirao_wire::{MAX_JSON_BYTES, quote};
 
-use super::{Values, check_encoding, is_decimal_comma};
+use super::{Values, check_encoding, is_decimal_comma, preamble};
 
 /// Of separators that are equally frequent in the first row, the last one here is taken.
-const SEPARATORS: [u8; 4] = *b"|,;\t";
+pub(super) const SEPARATORS: [u8; 4] = *b"|,;\t";
 
 /// The rows of a table that are not empty, each with a value for every column.
 #[derive(Debug)]
 pub(super) struct Rows<R> {
+    /// The lines that were read in search of the header.
+    ahead: vec::IntoIter<Line>,
     lines: Lines<R>,
     /// `None` for a single column, in which a decimal comma may stand without quotes.
     separator: Option<u8>,
@@ -24,16 +27,32 @@ pub(super) struct Rows<R> {
     pub(super) names: Vec<String>,
     /// The first value that may be a number with a decimal comma.
     pub(super) decimal_comma: Option<String>,
+    count: u64,
+    /// For each column, the number of rows in which it is empty.
+    empty: Vec<u64>,
+    /// The line numbers of the first and the latest row, each with its empty columns.
+    ends: Vec<(u64, Vec<usize>)>,
 }
 
 impl<R: Read> Rows<R> {
     /// Reads the names of the columns. A column without a name has its number as its name, or one like `column1` if
-    /// that is taken.
-    pub(super) fn new(source: R) -> Result<Rows<R>, String> {
-        let lines = Lines::new(Decoder::new(source), MAX_JSON_BYTES);
-        let mut rows = Rows { lines, separator: None, is_padded: false, names: Vec::new(), decimal_comma: None };
+    /// that is taken. `columns`: those that the command names, which tell the header from a title.
+    pub(super) fn new(source: R, columns: &[String]) -> Result<Rows<R>, String> {
+        let mut lines = Lines::new(Decoder::new(source), MAX_JSON_BYTES);
+        let ahead = preamble::skip(&mut lines, columns).map_err(|error| error.to_string())?.into_iter();
+        let mut rows = Rows {
+            ahead,
+            lines,
+            separator: None,
+            is_padded: false,
+            names: Vec::new(),
+            decimal_comma: None,
+            count: 0,
+            empty: Vec::new(),
+            ends: Vec::new(),
+        };
         let mut stated = None;
-        while let Some(line) = rows.lines.next().transpose().map_err(|error| error.to_string())? {
+        while let Some(line) = rows.next_line()? {
             match line.bytes.trim_ascii_start() {
                 [b's', b'e', b'p', b'=', separator, ..] | [b'"', b's', b'e', b'p', b'=', separator, ..] => {
                     stated = Some(*separator);
@@ -53,6 +72,34 @@ impl<R: Read> Rows<R> {
             }
         }
         Err("the table is empty; expected the names of the columns in its first row".to_owned())
+    }
+
+    fn next_line(&mut self) -> Result<Option<Line>, String> {
+        self.ahead.next().map(Ok).or_else(|| self.lines.next()).transpose().map_err(|error| error.to_string())
+    }
+
+    /// After the last row: a warning for the first and the last one, if only they lack a value in a column that `is_used`.
+    pub(super) fn odd_ends(&self, is_used: impl Fn(usize) -> bool) -> Vec<String> {
+        let is_odd = |column: &&usize| {
+            let at_ends = self.ends.iter().filter(|(_, empty)| empty.contains(column)).count() as u64;
+            is_used(**column) && self.empty[**column] == at_ends && self.count >= at_ends + 2
+        };
+        let warning = |(line, empty): &(u64, Vec<usize>)| {
+            let name = quote(&self.names[*empty.iter().find(is_odd)?], 40);
+            Some(format!(
+                "line {line} has no value for `{name}`, but gets a job; remove it if it holds totals or units"
+            ))
+        };
+        self.ends.iter().filter_map(warning).collect()
+    }
+
+    fn count_empty(&mut self, line: u64, fields: &Values) {
+        let empty = Vec::from_iter((0..fields.len()).filter(|column| fields[*column].trim_ascii().is_empty()));
+        self.count += 1;
+        self.empty.resize(fields.len(), 0);
+        empty.iter().for_each(|column| self.empty[*column] += 1);
+        self.ends.truncate(1);
+        self.ends.push((line, empty));
     }
 
     fn name_columns(&mut self, text: Vec<u8>, line: u64) -> Result<(), String> {
@@ -77,7 +124,7 @@ impl<R: Read> Rows<R> {
 
     /// Adds the next line to a row that has begun on `line` and has an open quote.
     fn extend(&mut self, text: &mut Vec<u8>, line: u64) -> Result<(), String> {
-        let next = self.lines.next().transpose().map_err(|error| error.to_string())?;
+        let next = self.next_line()?;
         let next = next.filter(|_| text.len() <= MAX_JSON_BYTES);
         let next = next.ok_or_else(|| format!("line {line}: a quote is not closed within {MAX_JSON_BYTES} bytes"))?;
         text.push(b'\n');
@@ -125,7 +172,7 @@ impl<R: Read> Rows<R> {
     }
 
     fn read(&mut self) -> Result<Option<Values>, String> {
-        while let Some(line) = self.lines.next().transpose().map_err(|error| error.to_string())? {
+        while let Some(line) = self.next_line()? {
             let is_split = self.separator.is_none() && separator(&line.bytes).is_some_and(|found| found != b'|');
             if is_split && !is_decimal_comma(&line.bytes) {
                 return Err(format!(
@@ -146,6 +193,7 @@ impl<R: Read> Rows<R> {
                 return Err(format!("line {line} has {count} fields, but the first row names {columns}: {names}"));
             }
             fields.truncate(columns);
+            self.count_empty(line.number, &fields);
             if self.decimal_comma.is_none() {
                 let number = fields.iter().find(|field| is_decimal_comma(field));
                 self.decimal_comma = number.map(|number| String::from_utf8_lossy(number).into_owned());
@@ -177,7 +225,7 @@ mod tests {
 
     /// The names and the rows, with a bar between fields.
     fn read(text: &[u8]) -> Result<Vec<String>, String> {
-        let rows = Rows::new(text)?;
+        let rows = Rows::new(text, &[])?;
         let names = rows.names.join("|");
         [Ok(names)].into_iter().chain(rows.map(|row| Ok(String::from_utf8(row?.join(&b'|')).unwrap()))).collect()
     }
@@ -197,6 +245,19 @@ mod tests {
         assert_eq!(read(b",\"a\nb\"\n0, x\n").unwrap(), ["1|a\nb", "0| x"]);
         assert_eq!(read(b",0,1\n0,a,b\n").unwrap(), ["column1|0|1", "0|a|b"]);
         assert_eq!(read(b"rate\n0,5\n").unwrap(), ["rate", "0,5"]);
+    }
+
+    #[test]
+    fn rows_of_units_and_totals_are_noticed() {
+        let odd = |text: &str, used: usize| {
+            let mut rows = Rows::new(text.as_bytes(), &[]).unwrap();
+            assert!(rows.all(|row| row.is_ok()));
+            rows.odd_ends(|column| column == used)
+        };
+        let table = "name,mass\n,kg\na,1\nb,2\n,3\n";
+        assert!(matches!(&odd(table, 0)[..], [units, totals] if units.contains("line 2") && totals.contains("line 5")));
+        assert_eq!(odd(table, 1), [""; 0]);
+        assert_eq!(odd("name,mass\na,1\n,2\nb,2\n,3\n", 0), [""; 0]);
     }
 
     #[test]

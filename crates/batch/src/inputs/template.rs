@@ -148,6 +148,13 @@ impl Template {
         self.gaps.last_mut().map_or(&mut self.start, |gap| &mut gap.after)
     }
 
+    /// Whether the line has the value at this position among `count` values.
+    pub(super) fn uses(&self, position: usize, count: usize) -> bool {
+        self.gaps.iter().any(
+            |gap| matches!(gap.placeholder, Placeholder::Part(_, index) if selected(index, count).contains(&position)),
+        )
+    }
+
     /// Whether a placeholder for all values touches other text, such as a quote.
     pub(super) fn has_values_within_word(&self) -> bool {
         let texts = [&self.start].into_iter().chain(self.gaps.iter().map(|gap| &gap.after));
@@ -211,6 +218,20 @@ impl Template {
             line += &gap.after;
         }
         Ok(assignments.values().map(String::as_str).chain([line.as_str()]).collect())
+    }
+}
+
+impl Command<'_> {
+    /// The names in braces that look like those of columns.
+    pub(super) fn columns(self) -> Vec<String> {
+        let starts = self.line.match_indices('{').map(|(at, _)| self.line.split_at(at));
+        let starts = starts.filter(|(before, _)| !before.ends_with(['%', '@', '^', self.shell.escape()]));
+        let names =
+            starts.filter_map(|(before, rest)| braced(before, rest)).map(|text| text.trim_end_matches(['.', '/']));
+        let is_name = |name: &&str| {
+            name.starts_with(char::is_alphabetic) && name.chars().all(|it| it.is_alphanumeric() || "_-. ".contains(it))
+        };
+        names.filter(is_name).map(str::to_owned).collect()
     }
 }
 

@@ -1,0 +1,42 @@
+//! Skips titles and comments above the header of a table. The header is the row with all columns that the command names.
+
+use std::io;
+
+use mutirao_wire::text::Line;
+
+use super::rows::SEPARATORS;
+
+/// How many lines are searched for the header.
+const MAX_LINES: usize = 200;
+
+/// Reads up to the header, and returns what it has read without the preamble. If no row is clearly the header, nothing
+/// is dropped.
+pub(super) fn skip(lines: &mut impl Iterator<Item = io::Result<Line>>, columns: &[String]) -> io::Result<Vec<Line>> {
+    let mut read = Vec::new();
+    let mut widest = 0;
+    for line in lines.take(if columns.is_empty() { 0 } else { MAX_LINES }) {
+        let line = line?;
+        let text = String::from_utf8_lossy(&line.bytes).into_owned();
+        let fields = text.split(SEPARATORS.map(char::from)).map(|field| field.trim_matches([' ', '"']));
+        let fields = Vec::from_iter(fields.filter(|field| !field.is_empty()));
+        let is_here = |column: &String| fields.iter().any(|field| field.eq_ignore_ascii_case(column));
+        // `#id,name` may be a header.
+        let is_comment =
+            text.starts_with("# ") || text.starts_with("##") || (text.starts_with('#') && fields.len() == 1);
+        // A row that is as wide as this one may be data, which must not be dropped.
+        if columns.iter().all(is_here) && fields.len() > widest {
+            read.retain(|above: &Line| above.bytes.starts_with(b"sep=") || above.bytes.starts_with(b"\"sep="));
+            read.push(line);
+            break;
+        }
+        read.push(line);
+        if !is_comment {
+            widest = widest.max(fields.len());
+            // Stop at what looks like a header, so that rows from a pipe are not held back.
+            if widest > 2 || columns.iter().any(is_here) {
+                break;
+            }
+        }
+    }
+    Ok(read)
+}
