@@ -163,6 +163,13 @@ pub(super) fn releases(run: &Run) -> Outcome {
     });
     let Some(order) = order? else {
         guest.die();
+        // That the guest gets no task does not show that the queue is empty.
+        if let Ok(mut local) = Caller::worker(run, 1)
+            && let Ok(task) = local.task()
+        {
+            let _ = local.finish(&task, "OK");
+            return Err(not_reached("still-loaded"));
+        }
         // A master may keep a guest that it has not asked for, so that does not confirm the failure of the first run.
         let is_other_loan = run.repeat_number() > 0 && !is_asked;
         return Err(if is_other_loan { not_reached("not-loaded") } else { blame("no-release") });
