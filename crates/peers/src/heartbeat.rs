@@ -225,6 +225,11 @@ impl Heartbeat {
         self.failures
     }
 
+    /// Whether some form of the heartbeat has not been rejected yet.
+    pub(crate) fn has_untried_forms(&self) -> bool {
+        self.mute <= MUTE / 2
+    }
+
     /// How long the pending request has waited.
     pub(crate) fn waited(&self, now: Time) -> Option<Duration> {
         match self.channel {

@@ -167,6 +167,12 @@ impl Peer {
         self.is_stranger() && (self.seen.is_some() || self.has_hung_up)
     }
 
+    /// Whether such a heartbeat must omit `SERVER_UUID`. A port that knows no heartbeats would take it for the owner of a
+    /// borrowed worker. A master that needs the key keeps hanging up, and then gets it.
+    pub fn may_mistake_sender(&self) -> bool {
+        self.seen.is_none() && self.beat.has_untried_forms()
+    }
+
     /// Records that the peer is gone, with this status.
     pub(crate) fn lost(&mut self, status: Status, now: Time) {
         debug_assert_ne!(status, Status::Alive);

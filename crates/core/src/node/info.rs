@@ -88,7 +88,8 @@ impl Peers<'_> {
         let listens = (is_named && presence.address.port != 0)
             .then(|| Box::new((presence.server_id.clone(), presence.address.clone().into())));
         let presence = Some(Box::new(presence));
-        let sender = Some(self.own.identity.server_id.clone());
+        let omits_sender = listens.is_some() && self.registry.row_on(link).is_some_and(|row| row.may_mistake_sender());
+        let sender = (!omits_sender).then(|| self.own.identity.server_id.clone());
         let body = Body::Heartbeat(Heartbeat { sender, presence, listens });
         self.comm.send(link, Message { id: RequestId::new(sequence.to_string()), body });
     }

@@ -50,7 +50,7 @@ impl Work<'_> {
     }
 
     /// Handles an order to move that arrives on an accepted link. The worker obeys if the order comes from the host of
-    /// its foreign master. Others get no answer.
+    /// its foreign master. Others get an error, because a person may have typed the order.
     pub(super) fn called_to_go(&mut self, reply: &Reply, order: WorkerMove, now: Time) {
         let from = self.comm.links.get(reply.link).map(|link| link.remote.ip().to_canonical());
         let master = self.worker.as_ref().and_then(|worker| worker.master());
@@ -61,7 +61,8 @@ impl Work<'_> {
                 Host::Name(_) => None,
             },
         });
-        let is_complete = order.target.is_some() || order.native.is_some();
+        let is_native = order.native.is_some();
+        let kind = order.kind;
         let obeyed = from.is_some() && from == known && self.worker.as_mut().is_some_and(|it| it.called(order, now));
         if obeyed {
             let ack = StatusAck { worker: Some(self.own.identity.server_id.clone()), attempt: None };
@@ -71,11 +72,18 @@ impl Work<'_> {
             LogLevel::Debug,
             "ignored an order to move that does not come from the foreign master of this worker".to_owned(),
         );
-        if is_complete {
+        if is_native {
             return self.comm.unanswered(reply);
         }
-        let detail = "only a worker takes the order to return, and only from its master";
-        self.comm.refuse_once(reply, ErrorAnswer::new("RETURN", ErrorCode::NotNative, detail));
+        let (task, detail) = match kind {
+            MoveKind::Return => ("RETURN", "only a worker takes the order to return, and only from its master"),
+            MoveKind::Redirect => (
+                "REDIRECT",
+                "nothing was moved: a worker takes this order only from its own master, which lends it when a peer is \
+                 saturated. To move a worker yourself, restart it with another --master",
+            ),
+        };
+        self.comm.refuse_once(reply, ErrorAnswer::new(task, ErrorCode::NotNative, detail));
     }
 
     /// Handles a discovery datagram.

@@ -71,7 +71,7 @@ pub(crate) fn error_for_ignored(line: &[u8], is_first: bool) -> Option<Message> 
     }
     let task = beginning(fields.text("TASK").unwrap_or_default());
     let detail = if task.eq_ignore_ascii_case("REDIRECT") {
-        "as a question, REDIRECT needs no other field; as an order to a worker, it needs `SERVER_REDIRECT`"
+        "as a question, REDIRECT needs no other field; with `SERVER_REDIRECT` it is an order, which only a worker's own master can give"
     } else if is_task(&kind) {
         "the name of a task belongs under `TASK`"
     } else {

@@ -145,6 +145,21 @@ pub(super) fn render(message: &Message, form: Option<Form>, out: &mut Vec<u8>) {
     }
 }
 
+/// Appends a message with its keys in lower and in upper case, or only in upper case if it would otherwise be longer than
+/// the 1024 bytes that many programs read.
+pub(super) fn render_in_both_cases(message: &Message, out: &mut Vec<u8>) {
+    let start = out.len();
+    // The official keys come last, because a reader that ignores case usually keeps the last value.
+    lower(message, out);
+    let middle = out.len();
+    encode(message, out);
+    if out.len() - start > 1024 {
+        out.drain(start..middle);
+    } else {
+        out.splice(middle - "}\n".len()..=middle, *b",");
+    }
+}
+
 /// Appends an ALIVE that every program reads: official keys, native fields and lower-case keys side by side.
 fn universal_alive(alive: &WorkerAlive, message: &Message, out: &mut Vec<u8>) {
     let line = Object::begin(out).text("WORKER", "ALIVE").id(message.id.as_ref());

@@ -284,6 +284,12 @@ impl Edge {
             Body::NoTask if self.form == Some(Form::Piggyback) => {
                 Piggyback::Ack(None).write(self.usual_id.as_deref(), out)
             }
+            // A guest's registration does not show in which letter case it reads its tasks.
+            Body::Query { .. }
+                if self.form.is_none() && self.loan_form == Some(LoanForm::Envelope) && !self.is_outbound() =>
+            {
+                cycle::render_in_both_cases(&Message::plain(message.body.clone()), out)
+            }
             Body::HeartbeatAnswer(answer) => self.render_alive(answer, message, out),
             body => {
                 if self.side == Side::Opened && cycle::is_of_worker(body) {
@@ -603,6 +609,9 @@ impl Edge {
         match (self.ours.or(self.spoken), &heartbeat.presence, speaker) {
             // Foreign programs do not know `ID`, and some compare whole lines, so leave it out.
             (Some(Dialect::Seed), _, _) => seed::heartbeat(out),
+            (Some(Dialect::Gen2025_2 | Dialect::Gen2026_1), ..) if heartbeat.names_only_worker() => {
+                gen2025_2::worker_heartbeat(heartbeat, out)
+            }
             (Some(Dialect::Gen2025_2), _, Some(speaker)) => gen2025_2::heartbeat(speaker, heartbeat, out),
             (Some(Dialect::Gen2026_1), _, Some(speaker)) => gen2026_1::heartbeat(speaker, heartbeat, out),
             (Some(Dialect::Native), Some(presence), _) => native::heartbeat(presence, id, out),

@@ -9,6 +9,17 @@ pub(super) fn heartbeat(server_id: &ServerId, heartbeat: &Heartbeat, out: &mut V
     line.worker_listens(heartbeat).end();
 }
 
+/// Appends the heartbeat of a worker without `SERVER_UUID`.
+pub(super) fn worker_heartbeat(heartbeat: &Heartbeat, out: &mut Vec<u8>) {
+    Object::begin(out).text("TASK", "HEARTBEAT").worker_listens(heartbeat).end();
+}
+
+impl Heartbeat {
+    pub(super) fn names_only_worker(&self) -> bool {
+        self.sender.is_none() && self.listens.is_some() && self.presence.is_some()
+    }
+}
+
 /// Appends the answer to a heartbeat. It repeats the request ID, if there is one.
 pub(super) fn alive(server_id: &ServerId, id: Option<&RequestId>, out: &mut Vec<u8>) {
     let line = Object::begin(out).text("SERVER_UUID", server_id.as_str()).text("TASK", "HEARTBEAT");

@@ -20,7 +20,8 @@ pub(super) fn first_heartbeat(heartbeat: &Heartbeat, presence: &Presence, id: Op
     let start = out.len();
     let render = |presence: &Presence, out: &mut Vec<u8>| {
         let line = Object::begin(out).text("TASK", "HEARTBEAT").id(id);
-        line.text("SERVER_UUID", presence.server_id.as_str()).all(presence).worker_listens(heartbeat).end();
+        let sender = (!heartbeat.names_only_worker()).then_some(presence.server_id.as_str());
+        line.maybe("SERVER_UUID", sender).all(presence).worker_listens(heartbeat).end();
     };
     render(presence, out);
     if out.len() - start > ONE_READ {

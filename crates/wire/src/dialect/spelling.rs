@@ -101,4 +101,16 @@ mod tests {
         let lower = said_after(r#"{"worker":"alive","worker_uuid":"W"}"#, query());
         assert_eq!(lower.trim_end(), r#"{"task":"query","user":"u","A":[1],"b\"":2}"#);
     }
+
+    #[test]
+    fn a_guest_that_has_only_registered_gets_its_task_in_both_cases() {
+        let mut edge = Edge::inbound();
+        let mut out = Vec::new();
+        let line = b"{\"type\":\"register_temporary_worker\",\"payload\":{\"worker_id\":\"W\"}}\n";
+        edge.poll(&Prepared::new(&ServerId::new("ME").unwrap()), &mut &line[..], Time::ZERO, &mut out);
+        let query = Body::Query { user: Json::new("1").unwrap() };
+        edge.render(&Message::plain(query.clone()), &mut out);
+        assert_eq!(str::from_utf8(&out).unwrap().trim_end(), r#"{"task":"query","user":1,"TASK":"QUERY","USER":1}"#);
+        assert_eq!(decode(&out).unwrap().body, query);
+    }
 }
