@@ -6,7 +6,6 @@
 //!   setup    all settings of a node; opens its state and its stores
 //! ```
 
-pub mod exercise;
 mod member;
 mod node;
 pub mod setup;

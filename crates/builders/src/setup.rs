@@ -298,7 +298,7 @@ impl Setup {
             group::mark_protected(&dir.dir())?;
         }
         // Opened before the jobs, which use the remaining disk space.
-        let group = is_master.then(|| open_group(dir.as_ref(), &identity.server_id, &config.peers)).transpose()?;
+        let group = is_master.then(|| open_group(dir.as_ref(), &identity.server_id)).transpose()?;
         let (group, stored_group) = group.unzip();
         let (jobs, recovered) = match dir.as_ref().filter(|_| is_master) {
             Some(dir) => open_jobs(dir, config.queue.durability, &identity.server_id)?,
@@ -399,26 +399,13 @@ pub fn written(dir: &Path) -> String {
 }
 
 /// Opens the stored group data of a master and logs what was found. Without a directory the data is kept in memory.
-fn open_group(
-    dir: Option<&StateDir>,
-    master: &ServerId,
-    peers: &[Address],
-) -> Result<(GroupStore, StoredGroup), StateError> {
+fn open_group(dir: Option<&StateDir>, master: &ServerId) -> Result<(GroupStore, StoredGroup), StateError> {
     let Some(dir) = dir else { return Ok(GroupStore::in_memory()) };
     let (store, found, rolled_back) = GroupStore::open_in(&dir.dir(), master)?;
     if let Some(text) = rolled_back {
         log::warn!("group: {text}");
     }
     log::debug!("group: {}", group::describe(&found));
-    if crate::exercise::is_left_over(&dir.dir(), &found, peers) {
-        let aside = store.set_aside(&dir.dir())?;
-        log::info!(
-            "group: the stored one had no data and only members on this machine, which --peer does not name; it was \
-             moved to {}",
-            aside.display()
-        );
-        return open_group(Some(dir), master, &[]);
-    }
     Ok((store, found))
 }
 

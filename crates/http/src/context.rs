@@ -123,6 +123,20 @@ impl<'a> Context<'a> {
         self.view.node.config().advertise.clone().unwrap_or_else(|| Address::of(self.caller.local))
     }
 
+    /// The URL of another node for this caller. `None` if the node listens only on loopback, and the caller is remote.
+    pub(super) fn url_of(&self, node: &Address) -> Option<String> {
+        Some(self.caller.url_of(&self.view.node.address_for(node, self.caller.local, self.caller.ip)?))
+    }
+
+    /// Redirects the caller of a worker to this target at its master, or says why that is impossible.
+    pub(super) fn to_master(&self, master: &Address, target: &str) -> Response {
+        let Some(url) = self.url_of(master) else {
+            let detail = "the master of this worker listens only on loopback; ask it on its own machine";
+            return Response::error(mutirao_wire::ErrorCode::NotAMaster, detail);
+        };
+        Response::json(&serde_json::json!({ "redirected_to": url })).status(307).with("Location", &(url + target))
+    }
+
     pub(super) fn own_url(&self) -> String {
         self.caller.url_of(&self.own_address())
     }

@@ -1,7 +1,6 @@
 //! The routes of the dashboard. A worker knows only its master, so it sends viewers there.
 
 use mutirao_wire::{ErrorCode, Role};
-use serde_json::json;
 
 use super::answers::Form;
 use super::context::{Action, Context, Handled, respond};
@@ -32,6 +31,5 @@ fn on_master(context: &Context<'_>) -> Result<(), Response> {
         return Ok(());
     }
     let alone = || Response::error(ErrorCode::NotAMaster, "this worker has no master now, so it knows no cluster");
-    let master = context.caller.url_of(&context.view.node.master_address().ok_or_else(alone)?);
-    Err(Response::json(&json!({ "redirected_to": master })).status(307).with("Location", &(master + context.head.path)))
+    Err(context.to_master(&context.view.node.master_address().ok_or_else(alone)?, context.head.path))
 }

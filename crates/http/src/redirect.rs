@@ -11,7 +11,14 @@ use super::status::percent;
 use crate::dashboard;
 
 /// The score and URL of the best peer that can take clients. Servers of a named service serve something else.
-fn best_of(peers: Vec<Listed>) -> Option<(Score, String)> {
+fn best_of(context: &Context<'_>, mut peers: Vec<Listed>) -> Option<(Score, String)> {
+    // Masters have been translated already. Of a web server on loopback, no other address is known.
+    let is_remote = !context.caller.ip.to_canonical().is_loopback()
+        && context.caller.ip.to_canonical() != context.caller.local.ip().to_canonical();
+    let is_on_loopback = |url: &str| {
+        url.rsplit('/').next().and_then(|at| at.parse().ok()).is_some_and(|at: mutirao_wire::Address| at.is_loopback())
+    };
+    peers.retain(|peer| !(is_remote && is_on_loopback(&peer.url)));
     let candidates = peers.into_iter().filter(|peer| peer.service.is_none() && !peer.saturated);
     candidates.filter_map(|peer| Some((peer.load?.1, peer.url))).min()
 }
@@ -22,7 +29,7 @@ fn redirect(peer: &str, target: &str, hops: u32) -> Handled {
 }
 
 pub(super) fn to_best(context: &mut Context<'_>) -> Handled {
-    match best_of(others(context)) {
+    match best_of(context, others(context)) {
         Some((_, peer)) => redirect(&peer, "/?hops=1", 1),
         None => {
             let message = "no other node can take clients";
@@ -36,8 +43,9 @@ pub(super) fn home(context: &mut Context<'_>) -> Handled {
     let hops = context.hops()?;
     let is_busy = own.hot || own.load.saturated;
     let node = context.view.node;
-    let master = node.better_master().map(|(score, address)| (score, context.caller.url_of(address)));
-    let server = best_of(web_servers(context)).filter(|(score, _)| node.yields_to(*score));
+    let master = node.better_master(|address| context.url_of(address).is_some());
+    let master = master.and_then(|(score, address)| Some((score, context.url_of(address)?)));
+    let server = best_of(context, web_servers(context)).filter(|(score, _)| node.yields_to(*score));
     let better = master.into_iter().chain(server).min().map(|(_, url)| url);
     if accepts(context.head, "accept", "text/html") {
         return dashboard::page(context, better.as_deref());

@@ -169,8 +169,8 @@ pub(super) fn others(context: &Context<'_>) -> Vec<Listed> {
     let peers = context.view.node.registry(context.view.now).into_iter();
     let masters = peers.filter(|peer| peer.status == Status::Alive && peer.role == Some(Role::Master));
     let runs_jobs = |peer: &NodeEntry| peer.group.as_deref() != Some(MEMBERS_GROUP) || peer.group_id.is_some();
-    let masters = masters.map(|peer| Listed {
-        url: context.caller.url_of(&peer.address),
+    let masters = masters.filter_map(|peer| Some((context.url_of(&peer.address)?, peer))).map(|(url, peer)| Listed {
+        url,
         ago: peer.last_seen.unwrap_or_default(),
         service: None,
         load: peer.load.map(|load| load.cpu).zip(peer.score).filter(|_| runs_jobs(&peer)),

@@ -11,7 +11,6 @@ use mutirao_auth::Rights;
 use mutirao_http_framing::Head;
 use mutirao_wire::time::parse_duration;
 use mutirao_wire::{Address, DEFAULT_CALL, MAX_CALL, ServiceName};
-use serde_json::json;
 
 use super::context::Context;
 use super::routes::Route;
@@ -65,9 +64,8 @@ pub(super) fn request(route: &Route, context: &Context<'_>) -> Option<Upward> {
     let target = if head.query.is_empty() { head.path.to_owned() } else { format!("{}?{}", head.path, head.query) };
     let passed = |name| head.field(name).map(|value| format!("{name}: {value}\r\n"));
     let timeout = context.parameter("timeout").and_then(|timeout| parse_duration(&timeout));
-    let url = caller.url_of(&master);
     Some(Upward {
-        redirect: Response::json(&json!({ "redirected_to": url })).status(307).with("Location", &(url + &target)),
+        redirect: context.to_master(&master, &target),
         master,
         method: route.method,
         target,

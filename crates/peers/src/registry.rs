@@ -528,7 +528,7 @@ impl Registry {
             masters: masters.into_values().collect(),
             doubles: doubles.filter_map(|peer| peer.beat.open_link()).collect(),
             unanswered: configured.filter(|peer| peer.seen.is_none()).count(),
-            own_load: (0, 0),
+            ..View::default()
         }
     }
 

@@ -196,6 +196,11 @@ pub trait Watcher {
     fn is_live(&self) -> bool {
         false
     }
+    /// Takes the place of [`Watcher::event`] for a live watcher, except for the ends of jobs. `entry` has the names.
+    #[doc(hidden)]
+    fn named_event(&mut self, event: &Event, _entry: mutirao_wire::HistoryEntry) {
+        self.event(event);
+    }
     /// Reports an event.
     fn event(&mut self, event: &Event);
 }
@@ -228,7 +233,7 @@ pub enum RunError {
     Config(#[from] ConfigError),
     /// The stored state of the group contradicts itself.
     #[error(
-        "the stored state of the group cannot be used: {0}; start with --fresh to discard it and join as a new member"
+        "the stored state of the group cannot be used: {0}; start once with --fresh to discard it and join as a new member"
     )]
     Group(String),
     /// The operating system refused something that the event loop needs.

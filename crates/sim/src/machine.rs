@@ -8,6 +8,7 @@ use mutirao_group::apps::Session;
 use mutirao_loans::course::Book;
 use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::masters::Occupant;
 use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::{Config, Identity, Input, Lineage, QueueConfig, WorkerConfig};
 use mutirao_wire::course::SUM_RANGE;
@@ -79,6 +80,10 @@ pub(super) struct Machine {
     pub(super) next_book: Option<Book>,
     /// The guest jobs that a master has stored at its last stop. `None`: it stores none, and hands them back instead.
     pub(super) guests: Option<Vec<mutirao_wire::slots::KeptGuest>>,
+    /// The masters that have answered at its peers' addresses.
+    pub(super) occupants: Vec<(Address, Occupant)>,
+    /// How often it has set a group aside.
+    pub(super) archives: u64,
     pub(super) executor: Executor,
     /// The processes of apps, by the life in which they were started and their number.
     pub(super) instances: SortedMap<(u64, u64), crate::apps::Instance>,
@@ -106,6 +111,8 @@ impl Machine {
             book: Book::default(),
             next_book: None,
             guests: None,
+            occupants: Vec::new(),
+            archives: 0,
             executor: Executor::default(),
             instances: SortedMap::new(),
             stops_in: 0,
@@ -185,7 +192,7 @@ impl Machine {
         let mut config = Config {
             interval: plan.interval,
             timeout: plan.timeout,
-            forget: plan.timeout * 4,
+            forget: if plan.is_exercise { Config::default().forget } else { plan.timeout * 4 },
             bind: address(host),
             queue: QueueConfig { retry_pause: plan.jobs.retry_pause, ..QueueConfig::default() },
             ..Config::default()
@@ -217,6 +224,7 @@ impl Machine {
         let boot = u32::try_from(self.life).map_err(|error| error.to_string())?;
         let seed = dice.next();
         let mut startup = Startup::new(config, identity, boot, seed).map_err(|error| error.to_string())?;
+        startup.occupants(self.occupants.clone());
         startup.jobs(self.disk.stored_jobs(*now));
         startup.lineage(Lineage { highest: self.disk.highest_job(), ..self.lineage });
         startup.values(if plan.forgets_values { Vec::new() } else { self.disk.stored_values() });
@@ -251,6 +259,7 @@ impl Machine {
             let mut entropy = [0; 32];
             entropy.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&dice.next().to_be_bytes()));
             startup.group(agreement.config(host), self.disk.stored_group().clone(), entropy, dice.next());
+            startup.may_be_exercise();
             startup.snapshot_every(agreement.snapshot_every);
         }
         if plan.kind == super::Kind::Fleet {

@@ -111,6 +111,8 @@ pub struct Plan {
     pub(super) is_measured: bool,
     /// Whether the nodes speak generation 2026/2.
     pub(super) is_course: bool,
+    /// Whether masters remember their peers as real ones do: across restarts, and for ten minutes of silence.
+    pub(super) is_exercise: bool,
     /// Whether masters gossip. Scenarios and the worlds of a [`Planted`] fault do without it.
     pub(super) has_gossip: bool,
     /// Whether gossip has UDP, or must do with TCP.
@@ -164,6 +166,7 @@ impl Plan {
             stocks: SortedMap::new(),
             is_measured: false,
             is_course: false,
+            is_exercise: false,
             has_gossip: true,
             has_udp: dice.chance(80),
             has_wrong_dates: false,

@@ -250,7 +250,12 @@ impl World {
                 machine.lineage.is_catching_up = false;
                 Ok(())
             }
-            // Simulated addresses never pass to another cluster.
+            CoreOutput::ArchiveGroup => self.archive_group(host),
+            CoreOutput::StoreOccupants(occupants) if context.plan.is_exercise => {
+                machine.occupants = occupants;
+                Ok(())
+            }
+            // In other worlds, addresses never pass to another cluster.
             CoreOutput::StoreOccupants(_) => Ok(()),
             other => Err(format!("host {host} requests {other:?}, but simulated jobs have no files")),
         }

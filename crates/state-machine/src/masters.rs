@@ -1,6 +1,6 @@
 //! What the registry knows about other masters, in the forms that the group and the loans read.
 
-use mutirao_wire::{Address, GroupPresence, Presence, ServerId, ServiceName};
+use mutirao_wire::{Address, GroupId, GroupPresence, Presence, ServerId, ServiceName};
 
 use super::LinkId;
 
@@ -38,6 +38,27 @@ impl Occupant {
     }
 }
 
+/// An address that this node calls, whether or not a master of its cluster answers there.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Contact {
+    pub address: Address,
+    /// Whether `--peer` names the address.
+    pub is_named: bool,
+    /// The node that answered there last, in this run or an earlier one.
+    pub server_id: Option<ServerId>,
+    pub responder: Responder,
+}
+
+/// Who answers the heartbeats at an address.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Responder {
+    Nobody,
+    /// A program that does not describe itself, and so takes no part in elections.
+    Foreign,
+    /// A native master, with the id of its group. That is `None` for a master of another cluster, too.
+    Master(Option<GroupId>),
+}
+
 /// The state of the registry at a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct View {
@@ -49,6 +70,8 @@ pub struct View {
     pub unanswered: usize,
     /// Waiting jobs and workers of this node.
     pub own_load: (u64, u64),
+    /// The masters that this node calls on loopback, each with the address that other machines must use.
+    pub external: Vec<(ServerId, Address)>,
 }
 
 impl View {

@@ -39,7 +39,7 @@ pub enum StateError {
     },
     /// A file has content that this program does not write. The operator repairs it, or discards the state with
     /// `--fresh`.
-    #[error("state damaged: {}: {what}; {}repair the file, or start with --fresh to discard all state and get a new id", file.display(), newer(what))]
+    #[error("state damaged: {}: {what}; {}repair the file, or start once with --fresh to discard all state and get a new id", file.display(), newer(what))]
     Damaged {
         /// The file.
         file: PathBuf,

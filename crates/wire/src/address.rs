@@ -1,7 +1,7 @@
 //! Addresses: a host (a name or an IP address) and a port.
 
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 use super::MAX_HOST_BYTES;
@@ -78,6 +78,16 @@ impl Address {
     /// Whether the address is `0.0.0.0` or `::`. A node can listen there, but nobody can connect to it.
     pub fn is_wildcard(&self) -> bool {
         matches!(self.host, Host::Ip(ip) if ip.is_unspecified())
+    }
+
+    /// The address that a user of this machine types: loopback instead of a wildcard.
+    #[doc(hidden)]
+    pub fn for_this_machine(&self) -> Address {
+        match self.host {
+            Host::Ip(IpAddr::V4(Ipv4Addr::UNSPECIFIED)) => Address::of((Ipv4Addr::LOCALHOST, self.port).into()),
+            Host::Ip(IpAddr::V6(Ipv6Addr::UNSPECIFIED)) => Address::of((Ipv6Addr::LOCALHOST, self.port).into()),
+            _ => self.clone(),
+        }
     }
 }
 

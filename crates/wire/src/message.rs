@@ -1,18 +1,16 @@
-//! The messages of the protocol: one enum, and the types that its variants contain.
+//! The messages of the protocol: one enum, and the table of the tasks.
 
 use std::sync::Arc;
-
-use smol_str::SmolStr;
 
 use super::{
     Admission, Agree, AgreeAnswer, Auth, AuthAnswer, AuthProof, Broadcast, BroadcastAnswer, Call, CallAnswer, Control,
     ControlAnswer, Elect, ElectAnswer, ElectVote, ErrorAnswer, Event, Heartbeat, HeartbeatAnswer, HelloAnswer,
     HistoryAnswer, HistoryQuery, Instance, JobAnswer, JobOrder, JobOutput, JobRef, JobStop, JobTask, JobsAnswer,
     JobsQuery, Lease, LeaseRequest, LeasesAnswer, LedgerAnswer, LoadAnswer, LoanAction, LoanAnswer, LoanDone, LoanId,
-    LoanRequest, LoansAnswer, MAX_ID_BYTES, MAX_NAME_BYTES, MembersAction, MembersAnswer, MembersDone, NodesAnswer,
-    NodesQuery, OutputTaken, Proof, Redirect, Registration, Release, ReleaseAnswer, ResultQuery, Returned,
-    SettingsAnswer, SettingsQuery, StatsAnswer, StatusAck, Submit, Token, WhyAnswer, WhyQuery, WorkerAlive, WorkerMove,
-    WorkerStatus, WorkerWelcome, WorkersAnswer,
+    LoanRequest, LoansAnswer, MembersAction, MembersAnswer, MembersDone, NodesAnswer, NodesQuery, OutputTaken, Proof,
+    Redirect, Registration, Release, ReleaseAnswer, RequestId, ResultQuery, Returned, ServerId, SettingsAnswer,
+    SettingsQuery, StatsAnswer, StatusAck, Submit, Token, WhyAnswer, WhyQuery, WorkerAlive, WorkerMove, WorkerStatus,
+    WorkerWelcome, WorkersAnswer,
 };
 use crate::declaration::cloned_once::cloned_once;
 use crate::declaration::codecs::{AfterLease, AtMost, UpTo};
@@ -305,6 +303,13 @@ cloned_once! {
         Proof(Box<Proof>),
         /// `MEMBERS` without `ACTION`: who belongs to the group? The receiver answers [`Body::MembersAnswer`].
         MembersQuestion,
+        /// `MEMBERS` with `EXERCISE`: did you ever have a secret or user data? A master answers
+        /// [`Body::ExerciseAnswer`].
+        #[doc(hidden)]
+        Exercise(Box<crate::exercise::ExerciseQuery>),
+        /// `MEMBERS` / `OK`: whether the master has only been used for exercises. Nobody answers.
+        #[doc(hidden)]
+        ExerciseAnswer(Box<crate::exercise::ExerciseAnswer>),
         /// `MEMBERS` / `OK`: the members of the group. Nobody answers.
         MembersAnswer(Box<MembersAnswer>),
         /// `MEMBERS` with `ACTION`: change the membership of the group. Once the group has agreed, the receiver answers
@@ -602,7 +607,9 @@ tasks! {
     }
     "MEMBERS" Quoted {
         ask Members(action) needs Admin;
+        ask Exercise(query if "EXERCISE") needs Read;
         ask MembersQuestion {} needs Read;
+        tell ExerciseAnswer(answer) if "EXERCISE";
         tell Admission(admission) if "GROUP_KEY";
         tell MembersDone(done) if "ACTION";
         tell MembersAnswer(answer);
@@ -695,123 +702,5 @@ tasks! {
     "BROADCAST" Typed {
         ask Broadcast(broadcast) needs Admin;
         tell BroadcastAnswer(answer);
-    }
-}
-
-/// `ID` of a request: any string of at most 128 bytes, chosen by the asker.
-// A `SmolStr` stores up to 23 bytes without a heap allocation. Request ids, job ids and names are mostly that short,
-// and each job copies them about a dozen times.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct RequestId(SmolStr);
-
-impl RequestId {
-    /// Makes a request id. `None` if `text` is longer than 128 bytes.
-    #[inline]
-    pub fn new(text: impl AsRef<str>) -> Option<RequestId> {
-        let text = text.as_ref();
-        (text.len() <= MAX_ID_BYTES).then(|| RequestId(small(text)))
-    }
-
-    /// The text of the id.
-    #[inline]
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-/// Like [`SmolStr::new`], which cannot be inlined and so copies a short text twice.
-#[inline(always)]
-pub(super) fn small(text: &str) -> SmolStr {
-    if text.len() <= SmolStr::INLINE_CAP { SmolStr::new_inline(text) } else { SmolStr::new(text) }
-}
-
-/// The id of a server. Native nodes have a uuid. Others may have any name of 1 to 128 bytes without control characters
-/// or invisible characters.
-#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct ServerId(Arc<str>);
-
-impl ServerId {
-    /// Makes an id. `None` if `text` is empty, longer than 128 bytes, or has control or invisible characters.
-    pub fn new(text: impl Into<Arc<str>>) -> Option<ServerId> {
-        let text: Arc<str> = text.into();
-        let fits = !text.is_empty() && text.len() <= MAX_ID_BYTES && !is_steering(&text);
-        fits.then_some(ServerId(text))
-    }
-
-    /// The whole id.
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-
-    /// The first eight characters. Logs and the printed registry show this form.
-    pub fn short(&self) -> &str {
-        let end = self.0.char_indices().nth(8).map_or(self.0.len(), |(at, _)| at);
-        &self.0[..end]
-    }
-
-    /// A short form for text that people read: the first eight characters of a uuid, which are enough to recognise it.
-    /// Any other id stays whole.
-    pub fn tag(&self) -> &str {
-        let hyphen = |at: usize| matches!(at, 8 | 13 | 18 | 23);
-        let fits = |(at, byte): (usize, u8)| if hyphen(at) { byte == b'-' } else { byte.is_ascii_hexdigit() };
-        let is_uuid = self.0.len() == 36 && self.0.bytes().enumerate().all(fits);
-        if is_uuid { self.short() } else { &self.0 }
-    }
-}
-
-/// Whether `text` is valid as a `NAME` or a `GROUP`: 1 to 64 bytes without control or invisible characters.
-pub fn is_valid_name(text: &str) -> bool {
-    !text.is_empty() && text.len() <= MAX_NAME_BYTES && !is_steering(text)
-}
-
-/// Whether a text has a character for which [`steers`] is true.
-fn is_steering(text: &str) -> bool {
-    // Fast path: nearly every text is printable ASCII. A loop without an early exit checks that without decoding
-    // characters.
-    let plain = text.bytes().fold(true, |plain, byte| plain & (b' '..0x7f).contains(&byte));
-    !plain && text.chars().any(steers)
-}
-
-/// Whether a character could control a terminal or change how text is displayed. These are control characters and
-/// invisible characters, such as zero-width characters and bidirectional marks.
-fn steers(c: char) -> bool {
-    c.is_control()
-        || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
-}
-
-/// The first `most` characters of a text from outside, without characters that could control a terminal. The result is
-/// one line for people.
-pub fn quote(text: &str, most: usize) -> String {
-    text.chars().filter(|c| !steers(*c)).take(most).collect()
-}
-
-/// Like [`quote`], but leaves out the middle, because an error ends with its cause.
-pub fn abridge(text: &str, most: usize) -> String {
-    let mut letters: Vec<char> = text.chars().filter(|c| !steers(*c)).collect();
-    if letters.len() > most {
-        letters.splice(most.saturating_sub(1) / 2..letters.len() - most / 2, ['…']);
-    }
-    letters.into_iter().collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn short_ids_cut_at_characters_not_bytes() {
-        assert_eq!(ServerId::new("çççççççççç").unwrap().short(), "çççççççç");
-        assert_eq!(ServerId::new("S1").unwrap().short(), "S1");
-        let tag = |text: &str| ServerId::new(text).unwrap().tag().to_owned();
-        assert_eq!(tag("2f1e9b3c-77aa-4c11-9d7e-0123456789ab"), "2f1e9b3c");
-        for whole in ["127.0.0.1:9102", "classroom-master", "2f1e9b3c-77aa-4c11-9d7e-0123456789ax", "çççççççççç"]
-        {
-            assert_eq!(tag(whole), whole, "nothing else of it tells it from others");
-        }
-        assert_eq!(ServerId::new(""), None);
-        assert_eq!(ServerId::new("a\nb"), None);
-        assert!(!is_valid_name("\u{202e}evil"), "what turns text around is no name");
-        assert!(is_valid_name("joão ç 李"));
-        assert_eq!(quote("a\x1b[2J\u{200b}b\r\nc", 5), "a[2Jb");
     }
 }

@@ -139,7 +139,7 @@ fn warning(answer: &ElectAnswer, at: &Address) -> CommandOutput {
          \n\
          Recovery is the last resort. This node continues alone, with a new group id and its own copy of the ledger:\n\
          - Decisions that had not reached this node are lost, including locks and settings.\n\
-         - The missing members must not return with their old state. Start them with --fresh, and they join this node.\n\
+         - The missing members must not return with their old state. Start them once with --fresh and a --peer for this node.\n\
          - If another member is recovered as well, there are two groups, and both grant the same locks.\n\
          If any of the missing members can be started again, do that instead.\n\
          \n\

@@ -4,12 +4,11 @@
 //! [`HeartbeatPort`]. A thread follows the names of the peers and the routes to them, because a laptop may join its
 //! network after the start.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::time::Duration;
 use std::{env, io, thread};
 
 use mutirao_builders::Setup;
-use mutirao_builders::exercise::resolve;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{Address, ServerId};
 
@@ -78,6 +77,9 @@ fn answer_heartbeats(peers: &[Address], port: u16, id: ServerId) -> ! {
             }
             let address = SocketAddr::new(own, port);
             let outcome = heartbeats.listen(address);
+            if outcome.is_ok() {
+                log::info!("listening on {address} for the heartbeats of peers");
+            }
             if let (None, Err(error)) = (is_open.insert(own, outcome.is_ok()), outcome) {
                 log::warn!("cannot answer heartbeats at {address}: {error}; trying again");
             }
@@ -88,11 +90,15 @@ fn answer_heartbeats(peers: &[Address], port: u16, id: ServerId) -> ! {
 
 /// The addresses of these peers that are not on loopback.
 fn remote(peers: &[Address]) -> Vec<IpAddr> {
-    peers.iter().flat_map(resolve).filter(|address| !address.is_loopback() && !address.is_unspecified()).collect()
+    let resolved = peers.iter().flat_map(|peer| peer.to_string().to_socket_addrs()).flatten();
+    resolved
+        .map(|socket| socket.ip().to_canonical())
+        .filter(|address| !address.is_loopback() && !address.is_unspecified())
+        .collect()
 }
 
 /// Asks the table of routes. Nothing is sent.
-fn source_for(peer: IpAddr) -> io::Result<IpAddr> {
+pub(super) fn source_for(peer: IpAddr) -> io::Result<IpAddr> {
     let socket = UdpSocket::bind((wildcard(peer), 0))?;
     socket.connect((peer, 9))?;
     Ok(socket.local_addr()?.ip())

@@ -40,9 +40,10 @@ fn two_masters_form_a_group_and_one_alone_says_why_it_cannot_decide() {
     });
     let detail = refused["DETAIL"].as_str().unwrap();
     assert!(detail.contains("m1") && detail.contains("two cannot decide alone"), "{detail}");
-    let ways_out = ["Start them again", "`node member recover --to 127.0.0.1:", "--fresh"];
+    let ways_out = ["Start them again", "`node member recover --to 127.0.0.1:"];
     assert!(ways_out.iter().all(|way| detail.contains(way)), "{detail}");
-    let told = || masters.node(0).process.stderr.lines().into_iter().filter(|line| line.contains("--fresh")).count();
+    let told =
+        || masters.node(0).process.stderr.lines().into_iter().filter(|line| line.contains("member recover")).count();
     wait_until("the log to explain it", || told() > 0);
     assert_eq!(refused["RETRY"], true);
     let elect = masters.ask(0, &json!({"TASK": "ELECT"}));

@@ -167,31 +167,57 @@ fn a_tilde_is_the_home_directory_wherever_it_is_written() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn only_an_unused_group_whose_members_are_not_named_is_set_aside() {
+fn a_master_is_an_exercise_until_it_has_had_a_secret_or_user_data() {
     let keys = Keys::new();
     let secret = keys.file("secret-copy", &keys.text());
-    let fast = ["--interval", "0.2"];
-    for case in ["submit nobody", "setting set keep 0", "value set a b", "secret"] {
+    for case in ["submit nobody", "setting set keep 0", "value set a b", "lock run a -- true", "secret"] {
         let data = tempfile::tempdir().unwrap();
-        let [port, other, stranger] = [(); 3].map(|()| free_port());
-        let first = start(port, data.path(), &fast);
-        let second = NodeProcess::start_on(other, &["--ephemeral", "--peer", &first.address()]);
-        wait_until("the second member", || first.process.stderr.text().contains("member 2 is"));
+        let port = free_port();
+        let node = start(port, data.path(), &if case == "secret" { vec!["--secret-file", &secret] } else { vec![] });
+        node.server_id();
         if case != "secret" {
-            first.ok(case);
+            assert!(command(case.split(' ')).env("NODE_TO", node.address()).output().unwrap().status.success());
         }
-        stop(first);
-        drop(second);
-        let is_set_aside = |options: &[&str]| {
-            let node = start(port, data.path(), options);
-            node.server_id();
-            stop(node);
-            entries(data.path()).iter().any(|dir| dir.join("group.old1").exists())
-        };
-        assert!(!is_set_aside(&if case == "secret" { vec!["--secret-file", &secret] } else { vec![] }), "{case}");
-        assert!(!is_set_aside(&["--peer", &format!("localhost:{other}")]), "{case}");
-        assert_eq!(is_set_aside(&["--peer", &format!("127.0.0.1:{stranger}")]), case == "submit nobody", "{case}");
+        stop(node);
+        let node = start(port, data.path(), &[]);
+        let answer = node.ask(r#"{"TASK":"MEMBERS","EXERCISE":true}"#);
+        assert_eq!(answer["EXERCISE"], case == "submit nobody", "{case}");
     }
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn an_exercise_group_is_set_aside_only_for_a_partner_without_data_and_can_be_put_back() {
+    let data = tempfile::tempdir().unwrap();
+    let port = free_port();
+    let elect = |node: &NodeProcess| node.ask(r#"{"TASK":"ELECT"}"#);
+    let with = |peer: &NodeProcess| start(port, data.path(), &["--peer", &peer.address()]);
+    let yesterday = NodeProcess::start(&["--peer", &format!("127.0.0.1:{port}")]);
+    let node = with(&yesterday);
+    wait_until("two voters", || elect(&node)["VOTERS"][1].is_object());
+    let old = elect(&node)["GROUP_ID"].clone();
+    node.ok("submit nobody --key kept");
+    stop(node);
+    drop(yesterday);
+
+    let with_data = NodeProcess::start(&[]);
+    with_data.ok("setting set keep 0");
+    let node = with(&with_data);
+    wait_until("the groups to meet", || node.process.stderr.text().contains("they stay separate"));
+    assert_eq!(elect(&node)["GROUP_ID"], old);
+    stop(node);
+    drop(with_data);
+
+    let today = NodeProcess::start(&[]);
+    let node = with(&today);
+    wait_until("one leader", || elect(&node)["LEADER"] == today.server_id());
+    assert!(node.ok("job ls").contains("nobody"));
+    stop(node);
+
+    let dir = entries(data.path()).remove(0);
+    std::fs::remove_dir_all(dir.join("group")).unwrap();
+    std::fs::rename(dir.join("group.old1"), dir.join("group")).unwrap();
+    assert_eq!(elect(&start(port, data.path(), &[]))["GROUP_ID"], old);
 }
 
 #[test]

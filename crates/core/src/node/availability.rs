@@ -1,7 +1,7 @@
 //! Which masters take work: whether this one retires, and which others can stand in for it.
 
 use mutirao_peers::registry::Neighbour;
-use mutirao_wire::Redirect;
+use mutirao_wire::{Address, Redirect};
 
 use super::subjects::Availability;
 use crate::load::Load;
@@ -31,17 +31,14 @@ impl<'a> Availability<'a> {
         self.masters_in_service().filter(move |other| self.directory().is_fellow(&other.presence.server_id))
     }
 
-    /// The master that clients should use instead of this one.
-    pub(super) fn stand_in(self) -> Option<Neighbour<'a>> {
-        self.masters_in_service().find(|other| other.takes_clients()).or_else(|| self.hosts().next())
-    }
-
-    /// The master to which `REDIRECT`, `SUBMIT` and HTTP send a new client. `None`: it stays here.
-    pub(super) fn better_master(self, load: &Load) -> Option<Neighbour<'a>> {
+    /// The master to which `REDIRECT`, `SUBMIT` and HTTP send a new client, among those that it `can_reach`. `None`: it
+    /// stays here.
+    pub(super) fn better_master(self, load: &Load, can_reach: impl Fn(&Address) -> bool) -> Option<Neighbour<'a>> {
+        let mut others = self.masters_in_service().filter(|other| other.takes_clients() && can_reach(other.address));
         if self.is_retiring() {
-            return self.stand_in();
+            return others.next().or_else(|| self.hosts().find(|other| can_reach(other.address)));
         }
-        self.masters_in_service().find(|other| other.takes_clients() && load.yields_to(other.score))
+        others.find(|other| load.yields_to(other.score))
     }
 
     pub(super) fn redirect_to(&self, other: &Neighbour<'_>, task: &str, hops: u32) -> Redirect {

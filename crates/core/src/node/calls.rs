@@ -11,6 +11,7 @@ use mutirao_wire::{
     Place as Where, Redirect, RequestId, Role, ServiceName, ServiceOffer, Status, Watch,
 };
 
+use super::loopback::why_closed;
 use super::subjects::Caller;
 
 /// A hot node redirects clients only to a peer whose score is lower by this much, in thousandths. Below that, the extra
@@ -21,7 +22,7 @@ const WITHHELD: &str = "not called: a master that is open to other machines does
 
 impl Caller<'_> {
     pub(super) fn call(&mut self, reply: Reply, call: Call, now: Time) {
-        if let Some(redirect) = self.redirect_call(&call) {
+        if let Some(redirect) = self.redirect_call(&reply, &call) {
             return self.comm.reply(&reply, Body::Redirect(Box::new(redirect)));
         }
         let candidates = self.candidates(&call);
@@ -71,22 +72,20 @@ impl Caller<'_> {
     }
 
     /// The peer to which a hot node redirects this call instead of serving it.
-    fn redirect_call(&self, call: &Call) -> Option<Redirect> {
+    fn redirect_call(&self, reply: &Reply, call: &Call) -> Option<Redirect> {
         if !(self.load.is_hot() || self.availability().is_retiring()) || call.hops >= MAX_HOPS {
             return None;
         }
+        let mut others = self.availability().masters_in_service().filter(|other| {
+            offers(&other.presence.services, call).is_some() && self.comm.can_reach(reply.link, other.address)
+        });
         if self.availability().is_retiring() {
             // `system` tells about the node that is asked, and peers do not announce it.
-            let other = self
-                .availability()
-                .masters_in_service()
-                .find(|other| offers(&other.presence.services, call).is_some())?;
+            let other = others.next()?;
             return Some(self.availability().redirect_to(&other, "CALL", call.hops));
         }
         let own = self.load.score();
-        let better = self.availability().masters_in_service().find(|neighbour| {
-            neighbour.score.0 + REALLY_BETTER <= own.0 && offers(&neighbour.presence.services, call).is_some()
-        })?;
+        let better = others.find(|other| other.score.0 + REALLY_BETTER <= own.0)?;
         let reason = format!("CPU above {} % here", self.load.config().cpu_threshold.get() / 10);
         Some(Redirect { task: "CALL".to_owned(), target: better.address.clone(), hops: call.hops + 1, reason })
     }
@@ -94,7 +93,8 @@ impl Caller<'_> {
     /// Answers where a new client should connect.
     pub(super) fn where_to(&mut self, reply: &Reply, hops: u32) {
         let busy = self.load.is_hot() || self.load.report().saturated;
-        let better = if hops < MAX_HOPS { self.availability().better_master(self.load) } else { None };
+        let can_reach = |address: &_| self.comm.can_reach(reply.link, address);
+        let better = if hops < MAX_HOPS { self.availability().better_master(self.load, can_reach) } else { None };
         let redirect = match better {
             Some(other) if self.availability().is_retiring() => {
                 self.availability().redirect_to(&other, "REDIRECT", hops)
@@ -106,9 +106,13 @@ impl Caller<'_> {
                 reason: format!("{} is less busy", neighbour.presence.name),
             },
             None => {
-                let reason = if busy { "no neighbour is less busy" } else { "this node is not busy" };
+                let reason = match self.availability().better_master(self.load, |address| !can_reach(address)) {
+                    Some(closed) => why_closed(&closed.presence.name),
+                    None if busy => "no neighbour is less busy".to_owned(),
+                    None => "this node is not busy".to_owned(),
+                };
                 let target = self.directory().address_on(reply.link);
-                Redirect { task: "REDIRECT".to_owned(), target, hops, reason: reason.to_owned() }
+                Redirect { task: "REDIRECT".to_owned(), target, hops, reason }
             }
         };
         self.comm.reply(reply, Body::Redirect(Box::new(redirect)));
@@ -433,7 +437,7 @@ mod tests {
             Body::Redirect(redirect) => (redirect.target.to_string(), redirect.hops),
             other => panic!("{other:?}"),
         };
-        assert_eq!(ask(&mut Pair::new(100)), ("127.0.0.1:9101".to_owned(), 0));
+        assert_eq!(ask(&mut Pair::new(100)), ("10.0.0.1:9101".to_owned(), 0));
         assert_eq!(ask(&mut Pair::new(100).hot()), ("10.0.0.2:9101".to_owned(), 1));
     }
 

@@ -9,7 +9,7 @@ use mutirao_loans::course::Pending;
 use mutirao_queue::history::classify;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::links::{Links, Reply};
-use mutirao_state_machine::{LinkId, LogLevel, Outbox, Output, StateMachine};
+use mutirao_state_machine::{Config, LinkId, LogLevel, Outbox, Output, StateMachine};
 use mutirao_wire::cause::Extra;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -17,6 +17,7 @@ use mutirao_wire::{
 };
 
 use super::flood::Floods;
+use super::loopback::Loopback;
 use super::why::Decisions;
 use crate::events::Events;
 
@@ -26,6 +27,7 @@ pub(super) struct Comm {
     pub(super) outputs: VecDeque<Output>,
     pub(super) follow_ups: VecDeque<FollowUp>,
     pub(super) links: Links,
+    pub(super) loopback: Loopback,
     pub(super) events: Events,
     pub(super) floods: Floods,
     /// The latest decisions, for `WHY`.
@@ -52,6 +54,10 @@ pub(super) enum FollowUp {
 }
 
 impl Comm {
+    pub(super) fn new(config: &Config) -> Comm {
+        Comm { loopback: Loopback::new(config), ..Comm::default() }
+    }
+
     /// Answers a request for which no [`Reply`] was taken. The answer keeps the order of requests on the link.
     pub(super) fn answer(&mut self, link: LinkId, id: Option<RequestId>, body: Body) {
         let reply = self.links.take(link, id);
@@ -60,10 +66,11 @@ impl Comm {
 
     /// Answers a request.
     #[inline]
-    pub(super) fn reply(&mut self, reply: &Reply, body: Body) {
+    pub(super) fn reply(&mut self, reply: &Reply, mut body: Body) {
         let link = reply.link;
         let id = reply.id.clone();
         if let Some(turn) = reply.turn {
+            self.translate(link, &mut body);
             self.outputs.push_back(Output::Answer { link, turn, message: Some(Message { id, body }) });
         } else if let Some(body) = self.resume(reply, Some(body)) {
             self.send(link, Message { id, body });
@@ -102,7 +109,8 @@ impl Comm {
 
     /// Sends a message that is not an answer.
     #[inline]
-    pub(super) fn send(&mut self, link: LinkId, message: Message) {
+    pub(super) fn send(&mut self, link: LinkId, mut message: Message) {
+        self.translate(link, &mut message.body);
         self.outputs.push_back(Output::Send { link, message });
     }
 

@@ -45,13 +45,17 @@ impl Directory<'_> {
     }
 
     /// The address of this node for others, as far as it is known without a link: the advertised one, otherwise the
-    /// bound one. For a wildcard, this end of a link to another master.
+    /// bound one. For a wildcard, this end of a link to another master, on another machine if possible.
     pub(super) fn own_address(&self) -> Address {
         let bound = Address::of(self.own.config.bind);
         if let Some(advertise) = &self.own.config.advertise {
             return advertise.clone();
         }
-        let link = self.registry.native_links().find(|_| bound.is_wildcard());
+        if !bound.is_wildcard() {
+            return bound;
+        }
+        let remote = self.registry.native_links().find(|link| self.comm.host_for_remote(*link).is_some());
+        let link = remote.or_else(|| self.registry.native_links().next());
         link.map_or(bound, |link| self.address_on(link))
     }
 

@@ -15,6 +15,7 @@ use super::subjects::Peers;
 pub(super) enum Purpose {
     Gossip(Address, gossip::Purpose),
     Values(Address),
+    Exercise(Address),
     Copies(mutirao_wire::ServerId),
     /// The event loop, whose request had this id.
     EventLoop(Option<mutirao_wire::RequestId>),
@@ -26,6 +27,10 @@ impl Peers<'_> {
     pub(super) fn join_gossip(&mut self, link: LinkId, answer: &HeartbeatAnswer, now: Time) {
         let is_new = |gossip: &Gossip| gossip.members().get(&answer.server_id).is_none_or(|it| !it.state.is_live());
         let is_master = answer.presence.as_ref().is_some_and(|presence| presence.role == Role::Master);
+        let is_on_loopback = self.gossip.as_ref().is_some_and(|gossip| gossip.own().profile.address.is_loopback());
+        if is_on_loopback && self.comm.host_for_remote(link).is_some() {
+            self.describe(Some(link), now);
+        }
         if !is_master || self.own.stopped || !self.gossip.as_deref().is_some_and(is_new) {
             return;
         }

@@ -3,6 +3,7 @@
 use mutirao_group::election::PeerMessage;
 use mutirao_group::group::is_forwarded;
 use mutirao_state_machine::LinkId;
+use mutirao_wire::exercise::ExerciseAnswer;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, RequestId};
 
@@ -20,9 +21,35 @@ impl Agreement<'_> {
         let address = self.directory().own_address();
         let load = self.load.report();
         view.own_load = (load.pending, load.workers);
-        if let Some(group) = &mut self.group {
-            group.look(view, address, now);
+        for sight in &view.masters {
+            let external = self.comm.loopback.external(&sight.address, &address.host).filter(|it| *it != sight.address);
+            view.external.extend(external.map(|external| (sight.server_id.clone(), external)));
         }
+        let Some(group) = &mut self.group else { return };
+        group.look(view, address, now);
+        let peers = &self.own.config.peers;
+        let needs_review = !peers.is_empty() && group.is_stuck(now) && self.is_exercise();
+        let contacts = needs_review.then(|| self.registry.contacts(peers));
+        if let Some(group) = &mut self.group {
+            group.review_exercise(contacts.as_deref(), now);
+        }
+    }
+
+    /// Whether this master never had a secret or user data. Jobs do not count, because they stay in any group.
+    fn is_exercise(&self) -> bool {
+        let mut values = self.values.iter().flat_map(|values| values.table().all());
+        self.group.as_ref().is_some_and(|group| group.is_exercise())
+            && values.all(|value| value.key.starts_with("mutirao."))
+    }
+
+    pub(super) fn answer_exercise(&mut self, link: LinkId, id: Option<RequestId>) {
+        let answer = ExerciseAnswer {
+            server_id: self.own.identity.server_id.clone(),
+            group: self.own.config.group.clone(),
+            group_id: self.group.as_ref().and_then(|group| group.view_as_member()).map(|view| view.group_id),
+            exercise: self.is_exercise(),
+        };
+        self.comm.answer(link, id, Body::ExerciseAnswer(Box::new(answer)));
     }
 
     /// Handles a message for the group.

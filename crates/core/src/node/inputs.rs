@@ -140,4 +140,13 @@ impl Node {
         self.course.stored(result, now);
         self.settle(now);
     }
+
+    /// Like [`Node::handle`]: the copy of the group is durable, or has failed for this reason.
+    pub(super) fn group_archived(&mut self, result: Result<(), String>, now: Time) {
+        let now = self.begin_input(now);
+        if let Some(group) = &mut self.group {
+            group.archived(result, now);
+        }
+        self.settle(now);
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mutirao_state_machine::LinkId;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
@@ -33,7 +34,13 @@ impl Reception {
 impl Intake<'_> {
     /// The refusal or redirect for a job. `None`: this master takes it.
     #[inline]
-    pub(super) fn check(&mut self, submit: &Submit, options: Option<&JobOptions>, now: Time) -> Option<Body> {
+    pub(super) fn check(
+        &mut self,
+        link: LinkId,
+        submit: &Submit,
+        options: Option<&JobOptions>,
+        now: Time,
+    ) -> Option<Body> {
         let mut error = options.and_then(|options| super::files::refusal(submit, options));
         let is_newer = || options.unwrap_or(&JobOptions::default()).newer_option(submit).is_some();
         if error.is_none() && options.is_some_and(|options| options.copies == Some(2)) {
@@ -48,29 +55,31 @@ impl Intake<'_> {
         // The other master might ignore a newer option.
         let stays = stays || submit.follow && is_newer();
         if self.availability().is_retiring() {
-            return self.turn_away(submit, stays);
+            return self.turn_away(link, submit, stays);
         }
         let long = |since: Time| since + NO_HELP <= now;
         let helpless = self.load.saturated_since().is_some_and(long) && self.reception.helped.is_none_or(long);
         if !helpless || !submit.follow || stays || submit.hops >= MAX_HOPS {
             return None;
         }
-        let better = self.availability().better_master(self.load)?;
+        let better = self.availability().better_master(self.load, |at| self.comm.can_reach(link, at))?;
         let target = better.address.clone();
         let reason = format!("saturated and without borrowed workers for more than {} s", NO_HELP.as_secs());
         Some(Body::Redirect(Box::new(Redirect { task: "SUBMIT".to_owned(), target, hops: submit.hops + 1, reason })))
     }
 
     /// The answer to a new job. `None`: its key is known, so it is no new job. `stays`: it cannot be redirected.
-    fn turn_away(&self, submit: &Submit, stays: bool) -> Option<Body> {
+    fn turn_away(&self, link: LinkId, submit: &Submit, stays: bool) -> Option<Body> {
         if submit.key.as_ref().is_some_and(|key| self.queue.find(&JobRef::Key(key.clone())).is_some()) {
             return None;
         }
-        let advice = match self.availability().better_master(self.load) {
+        let advice = match self.availability().better_master(self.load, |at| self.comm.can_reach(link, at)) {
             Some(other) if submit.follow && !stays && submit.hops < MAX_HOPS => {
                 return Some(Body::Redirect(Box::new(self.availability().redirect_to(&other, "SUBMIT", submit.hops))));
             }
-            Some(other) => format!("submit it to {} at {}", other.presence.name, other.address),
+            Some(other) => {
+                format!("submit it to {} at {}", other.presence.name, self.comm.address_for(link, other.address)?)
+            }
             None => "submit it again later".to_owned(),
         };
         let detail =

@@ -49,6 +49,10 @@ pub enum CoreInput {
     WatcherHasRoom(LinkId),
     /// The book of [`CoreOutput::StoreBook`] is durable, or could not be stored for this reason.
     BookStored(Result<(), String>),
+    /// The copy of [`CoreOutput::ArchiveGroup`] is durable, or has failed for this reason.
+    GroupArchived(Result<(), String>),
+    /// This node calls a peer at this port on loopback. `is_closed`: it is known not to listen for other machines.
+    LocalPeer { port: u16, is_closed: bool },
     /// A request of generation 2026/2 came from somebody who may not send it. The core only words the refusal.
     Forbidden(Box<Forbidden>),
     /// A master of another cluster has shown its token on this accepted link. Pass it before its first message.
@@ -110,6 +114,8 @@ pub enum CoreOutput {
     StoreBook(Box<Book>),
     /// Store the account of favours in the background. Nothing waits for it. Never used without [`Startup::favours`].
     StoreFavours(Vec<Favours>),
+    /// Keep a durable copy of the stored group, then pass [`CoreInput::GroupArchived`].
+    ArchiveGroup,
     /// The restored master has caught up with its group. Its next start need not wait for the group again.
     CaughtUp,
     /// Store in the background which masters have answered at the configured addresses, for [`Startup::occupants`].
@@ -221,6 +227,9 @@ impl Core {
         if std::mem::take(&mut self.node.has_caught_up) {
             self.more.push_back(CoreOutput::CaughtUp);
         }
+        if std::mem::take(&mut self.node.must_archive_group) {
+            self.more.push_back(CoreOutput::ArchiveGroup);
+        }
         if let Some(occupants) = self.node.registry.poll_occupants() {
             self.more.push_back(CoreOutput::StoreOccupants(occupants));
         }
@@ -254,6 +263,8 @@ impl Core {
             }
             CoreInput::WatcherHasRoom(link) => self.send_change(link, now),
             CoreInput::BookStored(result) => self.node.book_stored(result, now),
+            CoreInput::GroupArchived(result) => self.node.group_archived(result, now),
+            CoreInput::LocalPeer { port, is_closed } => self.node.comm.loopback.note_peer(port, is_closed),
             CoreInput::Forbidden(forbidden) => self.refuse(*forbidden),
             CoreInput::Neighbour(link, grant) => {
                 self.node.slots.iter_mut().for_each(|it| it.granted(link, (*grant).clone()))

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mutirao_loans::slots::{Rule, Slots};
-use mutirao_loans::whole::{Asked, Candidate, Loans, Proposal, Unagreed};
+use mutirao_loans::whole::{Asked, Candidate, Loans, Proposal, Unagreed, of_borrower};
 use mutirao_peers::registry::Registry;
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::links::Reply;
@@ -79,8 +79,10 @@ impl Lending<'_> {
                     self.registry.saw(&known.address, "asks for workers");
                 }
                 let candidates = self.candidates(known.as_ref().map(|it| &it.peer));
+                let mut asked = Asked { reply, from, request: *request, known, trusted, candidates };
+                let is_out_of_reach = self.keep_remote_workers(&mut asked);
                 let Some(loans) = &mut self.loans else { return };
-                loans.asked(Asked { reply, from, request: *request, known, trusted, candidates }, now);
+                if is_out_of_reach { loans.refuse_unreachable(asked, now) } else { loans.asked(asked, now) }
             }
             Body::Release(release) => {
                 let Some(loans) = &mut self.loans else { return };
@@ -158,6 +160,28 @@ impl Lending<'_> {
             it.idle &= !gets_slots || !self.farm.lends_slots(&it.worker);
         }
         all
+    }
+
+    /// If the borrower listens only on loopback, withholds the workers that could not connect to it. Returns whether that
+    /// leaves none of the idle ones.
+    fn keep_remote_workers(&self, asked: &mut Asked) -> bool {
+        let Asked { reply, from, request, known, trusted, candidates } = asked;
+        if self.comm.host_for_remote(reply.link).is_some() {
+            let answers = known.as_ref().is_some_and(|peer| peer.native && peer.alive);
+            return request.native.is_some() && !answers && request.address.as_ref().is_some_and(|it| it.is_loopback());
+        }
+        let Some(target) = of_borrower(request, *from, known.as_ref(), trusted, self.own.config.bind.port()) else {
+            return false;
+        };
+        let target = self.directory().address_for_workers(target);
+        let had_idle = candidates.iter().any(|it| it.idle);
+        for it in candidates.iter_mut() {
+            it.idle &= match self.farm.link_of(&it.worker) {
+                Some(link) => self.comm.can_reach(link, &target),
+                None => !self.comm.loopback.is_closed(&target) || it.address.as_ref().is_none_or(|at| at.is_loopback()),
+            };
+        }
+        had_idle && !candidates.iter().any(|it| it.idle)
     }
 
     /// Refuses a request because this node is a worker, is stopping, or lends nothing. Foreign masters get a refusal in

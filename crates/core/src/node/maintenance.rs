@@ -149,7 +149,17 @@ impl Operator<'_> {
             let generation = self.farm.epoch_of(&worker).unwrap_or_default().generation;
             let epoch = self.loans.as_mut().and_then(|loans| loans.next_epoch(generation));
             let Some(epoch) = epoch else { return };
-            let host = hosts[(self.maintenance.sent.len() + tries) % hosts.len()].clone();
+            let link = self.farm.link_of(&worker);
+            let mut in_turn =
+                hosts.iter().cycle().skip((self.maintenance.sent.len() + tries) % hosts.len()).take(hosts.len());
+            let Some(host) = in_turn.find(|(_, at)| link.is_none_or(|link| self.comm.can_reach(link, at))).cloned()
+            else {
+                let why = super::loopback::why_closed("the other master");
+                self.comm
+                    .log(LogLevel::Warn, format!("worker {} is not handed over: {why}", self.farm.name_of(&worker)));
+                self.maintenance.sent.insert(worker, (TRIES, now));
+                continue;
+            };
             let text = format!("{} is handed over to the master at {}", self.farm.name_of(&worker), host.1);
             self.comm.log(LogLevel::Info, format!("worker {text}"));
             self.comm.decisions.note(worker.to_string(), text, now);

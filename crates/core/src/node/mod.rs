@@ -40,6 +40,7 @@ mod intake;
 mod interface;
 mod jobs;
 mod loans;
+mod loopback;
 mod machines;
 mod maintenance;
 mod members;
@@ -126,7 +127,7 @@ machines::node! {
         load: Load = Load::new(config.load.clone()) => nothing,
         /// Comes before the queue, so that a client that goes on waiting is back when its job is settled.
         waiters: Waiters = Waiters::default() => on_wait_over in jobs,
-        comm: Comm = Comm::default() => nothing,
+        comm: Comm = Comm::new(config) => nothing,
         registry: Registry = Registry::new(config, identity.server_id.clone(), seed, now) => on_registry,
         queue: Queue = Queue::new(config.queue.clone(), &identity.server_id, boot) => on_queue in jobs,
         /// `None` until the first job with two copies.
@@ -200,6 +201,8 @@ machines::node! {
         bookkeeping: favours::Bookkeeping,
         /// Whether [`CoreOutput::CaughtUp`] is due.
         has_caught_up: bool,
+        /// Whether [`CoreOutput::ArchiveGroup`] is due.
+        must_archive_group: bool,
     }
 }
 

@@ -12,6 +12,7 @@ use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::Outcome;
 use mutirao_state_machine::{LogLevel, Output, lost_after};
 use mutirao_wire::cause::Extra;
+use mutirao_wire::exercise::ExerciseQuery;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, ErrorAnswer, ErrorCode, EventKind, LoanAction, Message, ServerId, WorkerMove};
 
@@ -178,6 +179,11 @@ impl Node {
                     self.registry.unwatch(&address);
                 }
             }
+            Notice::AskExercise(address) => {
+                let question = Body::Exercise(Box::new(ExerciseQuery { exercise: true }));
+                self.requests.ask(address.clone(), question, Purpose::Exercise(address), now);
+            }
+            Notice::Archive => self.must_archive_group = true,
             Notice::Itself(link) => self.registry.is_self(link, now),
             Notice::CaughtUp => self.has_caught_up = true,
             Notice::Hurry => self.registry.hurry(now),
@@ -339,6 +345,11 @@ impl Node {
             Purpose::Newcomer(newcomer) => {
                 if let Ok(answer) = answer {
                     self.peers().newcomer_answered(newcomer, answer, now);
+                }
+            }
+            Purpose::Exercise(to) => {
+                if let Some(group) = &mut self.group {
+                    group.exercise_answered(&to, answer.ok(), now);
                 }
             }
             Purpose::Values(to) => {

@@ -212,7 +212,13 @@ impl Lending<'_> {
 
     /// Sends a message, and logs it if it is `notify_worker_returned`. That gets no answer, so it leaves no other
     /// trace.
-    fn send_traced(&mut self, link: LinkId, message: Message) {
+    fn send_traced(&mut self, link: LinkId, mut message: Message) {
+        if let Body::LoanRequest(request) = &mut message.body
+            && request.address.as_ref().is_some_and(Address::is_loopback)
+            && self.comm.host_for_remote(link).is_some()
+        {
+            request.address = Some(self.directory().address_on(link));
+        }
         if let Body::Returned(returned) = &message.body
             && let Some(to) = self.comm.links.get(link).map(|link| link.remote)
         {

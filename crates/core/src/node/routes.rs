@@ -86,6 +86,8 @@ impl Node {
             Body::Events => self.comm.subscribe(link, id),
             Body::AuthQuestion | Body::Auth(_) => self.comm.answer(link, id, super::info::without_secret(&body)),
             Body::Usage(task) => self.comm.answer(link, id, Body::UsageAnswer(task)),
+            Body::Exercise(query) if query.exercise => self.agreement().answer_exercise(link, id),
+            Body::Exercise(_) => self.agreement().group_says(link, id, Body::MembersQuestion, now),
             Body::Elect(_)
             | Body::ElectVote(_)
             | Body::Agree(_)
@@ -282,7 +284,7 @@ impl Node {
     fn submit(&mut self, reply: Reply, submit: Submit, options: Option<&JobOptions>, now: Time) {
         let copied = self.reception.with_copies(options);
         let options = copied.as_ref().or(options);
-        match self.intake().check(&submit, options, now) {
+        match self.intake().check(reply.link, &submit, options, now) {
             Some(answer) => self.comm.reply(&reply, answer),
             None => self.jobs().accept(reply, submit, options, now),
         }

@@ -41,6 +41,7 @@ pub struct Startup {
     stop_grace: Duration,
     default_copies: u32,
     is_protected: bool,
+    may_be_exercise: bool,
     gossip: Option<(u64, bool)>,
     instance_session: Option<Session>,
     stock: Option<Stock>,
@@ -76,6 +77,7 @@ impl Startup {
             stop_grace: Duration::ZERO,
             default_copies: 1,
             is_protected: false,
+            may_be_exercise: false,
             gossip: None,
             instance_session: None,
             stock: None,
@@ -131,6 +133,12 @@ impl Startup {
         self.is_protected = is_protected;
     }
 
+    /// Declares that no earlier run had a secret, and that the caller carries out [`super::CoreOutput::ArchiveGroup`].
+    /// Without this call, a master never sets its group aside.
+    pub fn may_be_exercise(&mut self) {
+        self.may_be_exercise = true;
+    }
+
     /// Makes a master take part in gossip, over TCP only unless it `has_udp`. `run` must come from the operating
     /// system, because it keeps strangers from forging packets.
     pub fn gossip(&mut self, run: u64, has_udp: bool) {
@@ -166,6 +174,11 @@ impl Startup {
     /// system, because keys and challenges are derived from it.
     pub fn group(&mut self, settings: AgreementConfig, stored: StoredGroup, entropy: [u8; 32], seed: u64) {
         self.group = Some((settings, stored, entropy, seed));
+    }
+
+    /// Whether the master was in a group in its last run.
+    pub fn has_stored_group(&self) -> bool {
+        self.group.as_ref().is_some_and(|(_, stored, ..)| stored.membership.is_some())
     }
 
     /// Takes a snapshot of the ledger after this many entries, at least 1, so that short simulations include snapshots.
@@ -245,6 +258,9 @@ impl Startup {
         }
         if let Some(group) = node.group.as_mut().filter(|_| self.lineage.is_catching_up) {
             group.restored(now);
+        }
+        if let Some(group) = &mut node.group {
+            group.may_be_exercise = self.may_be_exercise && !self.is_protected;
         }
         if let (Some(group), Some(entries)) = (&mut node.group, self.snapshot_every) {
             group.snapshot_every = entries.max(1);

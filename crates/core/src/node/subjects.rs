@@ -111,7 +111,7 @@ subjects! {
         }
         /// Shows the group its peers, passes it their messages, and applies its settings.
         Agreement as agreement {
-            reads: own, registry, farm, worker;
+            reads: own, registry, farm, worker, values;
             changes: comm, load, group, loans, slots, settings;
             uses: directory;
         }

@@ -121,9 +121,32 @@ impl<'a> CoreView<'a> {
         self.node().masters(now)
     }
 
-    /// The master to which new clients are sent, with its score. `None`: they stay here.
-    pub fn better_master(self) -> Option<(Score, &'a Address)> {
-        self.node().availability().better_master(&self.node().load).map(|other| (other.score, other.address))
+    /// The master to which a new client is sent, among those that it `can_reach`, with its score. `None`: it stays here.
+    pub fn better_master(self, can_reach: impl Fn(&Address) -> bool) -> Option<(Score, &'a Address)> {
+        self.node().availability().better_master(&self.node().load, can_reach).map(|other| (other.score, other.address))
+    }
+
+    /// This address as a client at `remote` must use it, which has connected to `local`. `None` if it cannot connect there.
+    pub fn address_for(
+        self,
+        address: &Address,
+        local: std::net::SocketAddr,
+        remote: std::net::IpAddr,
+    ) -> Option<Address> {
+        let loopback = &self.node().comm.loopback;
+        loopback
+            .host_for_remote(local, remote)
+            .map_or_else(|| Some(address.clone()), |host| loopback.external(address, &host))
+    }
+
+    /// An event of the latest inputs as the history shows it, with names instead of ids.
+    pub fn entry_of(self, event: &mutirao_wire::Event) -> mutirao_wire::HistoryEntry {
+        let node = self.node();
+        let name = event.server_id.as_ref().and_then(|id| {
+            let of_gossip = || Some(node.members().member(id)?.profile.name.as_str());
+            node.registry.name_of(id).or_else(of_gossip).or_else(|| node.history.known_name(id))
+        });
+        node.history.entry_of(event, name, &node.own.identity, &|number| node.queue.id(number), node.own.now)
     }
 
     /// Whether new clients are better off at a web server with this score.

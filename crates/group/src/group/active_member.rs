@@ -63,6 +63,8 @@ pub(super) struct ActiveMember {
     pub(super) strangers: SortedMap<mutirao_wire::GroupId, (Time, Option<bool>)>,
     /// The first leader that this member has known since its start.
     pub(super) first_leader: Option<RaftId>,
+    /// The latest leader that was reported.
+    pub(super) last_leader: Option<RaftId>,
     /// When another one was first seen to lead.
     pub(super) succeeded: Option<Time>,
     /// The voters as the log last named them.
@@ -95,6 +97,7 @@ impl ActiveMember {
             doubts: now,
             strangers: SortedMap::new(),
             first_leader: None,
+            last_leader: None,
             succeeded: None,
             logged_voters: Vec::new(),
         }

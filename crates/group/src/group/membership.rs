@@ -27,7 +27,8 @@ impl Group {
             self.waits_for = "it has left its group; use `node member join` to join one".to_owned();
             return;
         }
-        match self.search.verdict(&self.view, self.given_up.as_ref(), now) {
+        let filtered = self.review.as_ref().map(|review| review.filtered(&self.view));
+        match self.search.verdict(filtered.as_ref().unwrap_or(&self.view), self.given_up.as_ref(), now) {
             Verdict::Wait(why) => {
                 if why != self.waits_for {
                     let level = if self.is_in_use { LogLevel::Info } else { LogLevel::Debug };
@@ -87,6 +88,7 @@ impl Group {
 
     pub(super) fn become_member(&mut self, stored: StoredGroup, now: Time) {
         self.asked = None;
+        self.review = None;
         if let Err(why) = self.resume(stored, now) {
             // The state was created here and must be valid. If it is not, the operator must know.
             self.out.log(LogLevel::Warn, format!("this node cannot start its membership: {why}"));
@@ -128,6 +130,7 @@ impl Group {
     pub(super) fn give_up(&mut self, why: &str, now: Time) {
         let Some(active) = self.active.take() else { return };
         self.writing.clear();
+        self.review = None;
         let group_id = active.membership.group_id.clone();
         self.stays_out |= std::mem::take(&mut self.leaving);
         if let Some(state_id) = GroupId::new(self.entropy.uuid()) {
@@ -153,6 +156,10 @@ impl Group {
 
     /// Leaves the current group, and tries to join the group of the master at `target`.
     pub(super) fn join(&mut self, target: &Address, now: Time) {
+        // Typed again before the admission, the command must not make this node forget which group it has left.
+        if self.active.is_none() && self.watched.contains(target) {
+            return;
+        }
         // The operator's latest command overrides an earlier one to leave that group.
         self.given_up = self.active.as_ref().map(|active| active.membership.group_id.clone());
         self.give_up("the operator has told this node to join another group", now);

@@ -15,6 +15,7 @@
 mod active_member;
 mod answers;
 mod apps;
+mod exercise;
 mod fences;
 mod founding;
 mod loans;
@@ -43,7 +44,6 @@ use mutirao_state_machine::{ConfigError, LinkId};
 use mutirao_wire::{Address, Adoption, Body, GroupId, GroupRole, RaftId, SettingName, VoterSets};
 pub use pending::is_forwarded;
 pub use secret::Entropy;
-pub use separate::others_in_unused;
 pub use state_machine::{Group, LocalNode};
 
 /// Settings for the agreement among the masters of a group.
@@ -115,6 +115,10 @@ pub enum Notice {
     Invite(Address),
     /// No member listens at this address any more. Configured peers are still called.
     Unwatch(Address),
+    /// Ask the master at this address whether it is an exercise, then call [`Group::exercise_answered`].
+    AskExercise(Address),
+    /// Keep a copy of the stored group, then call [`Group::archived`].
+    Archive,
     /// This link leads back to this node.
     Itself(LinkId),
     /// The part of the heartbeats about the group has changed: send one now.

@@ -76,7 +76,7 @@ impl Group {
         self.catch_up.as_ref()?;
         Some(format!(
             "this master was restored from a copy, and waits for {who}, whose ledger may be newer. Restore and start them, or \
-             start them with --fresh. A majority goes on without them after {} s (--forget), and `node member recover` lets this \
+             start them once with --fresh. A majority goes on without them after {} s (--forget), and `node member recover` lets this \
              master go on alone",
             Seconds(self.forget)
         ))

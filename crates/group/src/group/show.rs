@@ -45,7 +45,12 @@ impl Group {
             let status = active.status(raft_id, &self.view, &self.own.server_id);
             let server_id = member.server_id.clone();
             let name = member.name.clone();
-            let member = Member { raft_id, server_id, name, address: member.address.clone(), status };
+            // A loopback address in the ledger may mean the machine of an earlier leader.
+            let address = match self.view.master(&server_id) {
+                Some(sight) if member.address.is_loopback() && !sight.address.is_loopback() => sight.address.clone(),
+                _ => member.address.clone(),
+            };
+            let member = Member { raft_id, server_id, name, address, status };
             (member, if voters.contains(&raft_id) { Votes::Voter } else { Votes::Learner })
         };
         active.ledger.members().map(shown).collect()

@@ -13,10 +13,11 @@ use mutirao_state_machine::{
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Address, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, GroupPresence, GroupRole, LedgerEntry,
-    LedgerItem, Message, Proof, RaftId, Refuses, RequestId, ServerId, SettingName, SnapshotHead, Turn,
+    LedgerItem, Message, Proof, RaftId, Refuses, RequestId, ServerId, SettingName, SnapshotHead, Status, Turn,
 };
 
 use super::active_member::{ActiveMember, SNAPSHOT_EVERY};
+use super::exercise::Review;
 use super::fences::WallClock;
 use super::founding::Search;
 use super::pending::{Closed, PendingRequests};
@@ -79,10 +80,14 @@ pub struct Group {
     pub(super) is_restored_alone: bool,
     /// Set until a restored master has caught up with its group.
     pub(super) catch_up: Option<CatchUp>,
+    /// Set while this master is an exercise that cannot elect a leader.
+    pub(super) review: Option<Review>,
     /// How many peers the operator has configured, if that is known.
     pub(super) peers: Option<usize>,
     /// See [`Group::is_in_use`].
     pub(super) is_in_use: bool,
+    /// Whether this master never had a secret, and its node carries out [`Notice::Archive`].
+    pub may_be_exercise: bool,
     /// A snapshot is taken after this many entries.
     pub snapshot_every: u64,
     pub(super) out: Outbox<Notice>,
@@ -141,6 +146,8 @@ impl Group {
             wall: WallClock::default(),
             is_restored_alone: false,
             catch_up: None,
+            review: None,
+            may_be_exercise: false,
             snapshot_every: SNAPSHOT_EVERY,
             out: Outbox::default(),
         };
@@ -605,7 +612,7 @@ impl Group {
             }
         }
         if standing.leader.is_some() && (old.leader != standing.leader || old.term != standing.term) {
-            self.report_leader(standing);
+            self.report_leader(standing, now);
             self.apps_changed(now);
             self.dispatch_held(now);
             self.answer_transfer(standing.leader);
@@ -614,12 +621,22 @@ impl Group {
         self.say();
     }
 
-    fn report_leader(&mut self, standing: election::Standing) {
-        let Some(active) = &self.active else { return };
+    fn report_leader(&mut self, standing: election::Standing, now: Time) {
         let Some(leader) = standing.leader else { return };
-        let voters = active.voters().len();
+        let before = self.active.as_mut().and_then(|active| active.last_leader.replace(leader));
+        let Some(active) = &self.active else { return };
+        // Heartbeats notice the loss of a leader much later than the election does.
+        let silent = active.silent(self.settings.election, now);
+        let is_lost = |id: &&RaftId| {
+            let is_down = active.status(**id, &self.view, &self.own.server_id) != Status::Alive;
+            silent.contains(id) && (is_down || before == Some(**id))
+        };
+        let all = active.voters();
+        let tolerated = all.len().saturating_sub(1) / 2;
+        let lost = all.iter().filter(is_lost).count().min(tolerated);
+        let voters = all.len() - lost;
         let members = active.ledger.members().count();
-        let spare = voters.saturating_sub(1) / 2;
+        let spare = tolerated - lost;
         let who = if leader == active.membership.raft_id { "this node".to_owned() } else { self.called(leader) };
         let server_id = active.ledger.member(leader).map(|member| member.server_id.clone());
         let detail = match voters {
@@ -660,12 +677,17 @@ impl Group {
                 who.join(", ")
             );
         }
+        let exercise = if self.is_exercise() {
+            ". For an exercise with a new partner, start both masters with a --peer that names the other"
+        } else {
+            ""
+        };
         let two = if voters == 2 { "; two cannot decide alone: either may be the one that is cut off" } else { "" };
-        let here = if self.own.address.is_wildcard() { String::new() } else { format!(" --to {}", self.own.address) };
+        let here = self.own.address.for_this_machine();
         format!(
             "{} of {voters} voters are missing ({}), and {needed} are needed: {} more{two}. Start them again, and the group goes \
-             on. If they never come back: `node member recover{here}` lets this node go on without them, with its settings, leases and \
-             jobs; or start this node with --fresh, and it starts without any of these",
+             on. If they never come back: `node member recover --to {here}` lets this node go on without them, with its settings, leases and \
+             jobs{exercise}",
             missing.len(),
             who.join(", "),
             needed.saturating_sub(there),

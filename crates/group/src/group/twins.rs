@@ -173,7 +173,7 @@ impl Group {
     pub(super) fn twin_text(&self) -> String {
         format!(
             "the id of this node is at two addresses at once, so that neither votes until one of them has stopped for {} s; a copied data \
-             directory is discarded with --fresh",
+             directory is discarded by starting once with --fresh",
             Seconds(self.timeout)
         )
     }

@@ -154,7 +154,8 @@ impl Group {
                 (self.own.name.clone(), self.own.address.clone())
             } else {
                 let sight = self.view.master(&member.server_id).filter(|sight| sight.alive)?;
-                (sight.name.clone(), sight.address.clone())
+                let external = self.view.external.iter().find(|(id, _)| *id == member.server_id);
+                (sight.name.clone(), external.map_or(&sight.address, |(_, address)| address).clone())
             };
             let same = member.name == name && member.address == address;
             (!same && !address.is_wildcard()).then_some(Command::Move { raft_id, name, address })

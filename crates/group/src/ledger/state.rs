@@ -98,16 +98,12 @@ impl Ledger {
 
     /// Whether it has no trace of a setting, a lease, a loan, an adoption or an app.
     pub(crate) fn has_only_members(&self) -> bool {
-        self.has_nothing_lasting() && self.workers == WorkerRecords::default()
+        self.has_no_user_data() && self.workers == WorkerRecords::default()
     }
 
-    /// The same, except for loans, which end by themselves.
-    pub(crate) fn has_nothing_lasting(&self) -> bool {
-        self.settings.is_empty()
-            && self.ahead == 0
-            && self.leases == Leases::default()
-            && self.workers.adopted.is_empty()
-            && self.apps == Apps::default()
+    /// The same, except for loans and adoptions, which masters record by themselves.
+    pub(crate) fn has_no_user_data(&self) -> bool {
+        self.settings.is_empty() && self.ahead == 0 && self.leases == Leases::default() && self.apps == Apps::default()
     }
 
     /// All settings by name, whether the group has set them or not.

@@ -32,7 +32,8 @@ pub fn of_borrower(
             return Some(at(said.port));
         }
         let configured = known.map(|peer| &peer.address).into_iter().chain(trusted).any(|one| one.host == said.host);
-        if configured {
+        // The loopback of another machine is not that of a peer on this one.
+        if configured && (from.is_loopback() || !said.is_loopback()) {
             return Some(said.clone());
         }
     }
@@ -119,6 +120,7 @@ mod tests {
     #[test]
     fn a_worker_is_never_sent_to_a_host_that_is_only_claimed() {
         assert_eq!(found(request(Some("10.6.6.6:21201"), None), None, &[]).unwrap(), "10.0.0.7:21201");
+        assert_eq!(found(request(Some("127.0.0.1:21201"), None), None, &["127.0.0.1:1"]).unwrap(), "10.0.0.7:21201");
         assert_eq!(found(request(Some("localhost:21201"), None), None, &[]).unwrap(), "10.0.0.7:21201");
         assert_eq!(found(request(Some("10.6.6.6:21201"), None), Some("10.0.0.7:9105"), &[]).unwrap(), "10.0.0.7:9105");
     }

@@ -7,12 +7,13 @@
 //!
 //! An address that the operator has named is not remembered until a master has answered there.
 
-use mutirao_state_machine::masters::Occupant;
+use mutirao_state_machine::masters::{Contact, Occupant, Responder};
 use mutirao_state_machine::{LinkId, LogLevel, StateMachine};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Presence, Role, ServerId};
+use mutirao_wire::{Address, Presence, Role, ServerId, Status};
 
 use super::{Key, Registry};
+use crate::peer::Peer;
 
 impl Registry {
     /// Calls this address on the word of the operator, and accepts the first master that answers there.
@@ -49,6 +50,23 @@ impl Registry {
         }
         let named = self.peers.values().filter(|peer| peer.is_named);
         Some(named.filter_map(|peer| Some((peer.address.clone(), peer.occupant.clone()?))).collect())
+    }
+
+    /// Who answers at each address, including refused masters. `named` are the addresses of `--peer`.
+    pub fn contacts(&self, named: &[Address]) -> Vec<Contact> {
+        let contact = |peer: &Peer| Contact {
+            address: peer.address.clone(),
+            is_named: named.contains(&peer.address),
+            server_id: peer.server_id.clone().or_else(|| peer.occupant.as_ref()?.server_id.clone()),
+            responder: match &peer.presence {
+                _ if peer.refusal.is_some() => Responder::Master(None),
+                _ if peer.status != Status::Alive => Responder::Nobody,
+                Some(it) if it.role == Role::Master => Responder::Master(it.group_presence.group_id.clone()),
+                Some(_) => Responder::Nobody,
+                None => Responder::Foreign,
+            },
+        };
+        self.peers.values().filter(|peer| !peer.is_self).map(contact).collect()
     }
 
     /// Whether the master with this id belongs at one of the addresses.

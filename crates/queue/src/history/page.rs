@@ -36,6 +36,24 @@ impl Record {
 }
 
 impl History {
+    /// The entry for an event that has just happened, with its whole detail. `name` is that of its worker or peer.
+    pub fn entry_of(
+        &self,
+        event: &mutirao_wire::Event,
+        name: Option<&str>,
+        master: &Identity,
+        job_id: &dyn Fn(JobNumber) -> JobId,
+        now: Time,
+    ) -> HistoryEntry {
+        let node = event.server_id.clone().or_else(|| mutirao_wire::ServerId::new(event.address.as_ref()?.to_string()));
+        // Only the record knows the loan.
+        let is_it = |it: &&Record| it.node == node && matches!(it.what, What::Event { kind, .. } if kind == event.kind);
+        let recorded = self.rings[1].iter().rev().find(is_it).map(|record| record.what.clone());
+        let what = recorded.unwrap_or(What::Event { kind: event.kind, loan: None });
+        let record = Record { seq: event.seq, at: millis(now), node, what, text: event.detail.as_str().into() };
+        History::entry(&record, name, master, job_id, now)
+    }
+
     /// The answer to a query with `LOCAL`. It fits into a line.
     pub fn page(
         &self,
@@ -60,7 +78,10 @@ impl History {
         }
         let mut answer = HistoryAnswer::default();
         let mut bytes = 0;
-        let entries = found.iter().take(limit).map(|record| self.entry(record, master, job_id, now));
+        let entries = found
+            .iter()
+            .take(limit)
+            .map(|record| History::entry(record, self.name(record).map(|name| &**name), master, job_id, now));
         answer.entries.extend(entries.take_while(|entry| {
             bytes += entry.size();
             bytes <= ROOM
@@ -119,15 +140,14 @@ impl History {
     }
 
     fn entry(
-        &self,
         record: &Record,
+        name: Option<&str>,
         master: &Identity,
         job_id: &dyn Fn(JobNumber) -> JobId,
         now: Time,
     ) -> HistoryEntry {
         let (kind, state, is_worker) = record.class();
         let Record { node, text, .. } = record;
-        let name = self.name(record).map(|name| &**name);
         let named = node.as_ref().map(|id| (id.as_str(), name.unwrap_or(id.tag())));
         let (about, loan, task, detail) = match &record.what {
             What::Job { number, service, method, attempt, took_ms, owner, .. } => {

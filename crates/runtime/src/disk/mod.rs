@@ -81,6 +81,10 @@ impl Disk {
         }
         let (peers, occupants) = master_dir.map(PeersStore::open).unzip();
         startup.occupants(occupants.unwrap_or_default());
+        // A group that was stored without a directory is in a store of the embedding program, which cannot be copied.
+        if master_dir.map_or(!startup.has_stored_group(), |dir| !mutirao_store::group::was_protected(dir)) {
+            startup.may_be_exercise();
+        }
         Ok(Disk {
             dir,
             jobs: None,
@@ -193,6 +197,20 @@ impl Disk {
         scheduler.in_background(
             move || mutirao_store::course::save(&dir, &book),
             |reactor, result| reactor.pass_core_input(CoreInput::BookStored(result.map_err(|error| error.to_string()))),
+        );
+    }
+
+    /// Keeps a copy of the group that the core is about to leave.
+    pub(crate) fn archive_group(&self, scheduler: &Scheduler) {
+        let dir = self.dir.clone();
+        scheduler.in_background(
+            move || dir.as_ref().map(mutirao_store::group::archive).transpose(),
+            |reactor, result| {
+                if let Ok(Some(path)) = &result {
+                    log::info!(target: crate::LOG, "the old group is set aside in {}", path.display());
+                }
+                reactor.pass_core_input(CoreInput::GroupArchived(result.map(drop).map_err(|error| error.to_string())));
+            },
         );
     }
 

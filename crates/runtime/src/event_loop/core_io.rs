@@ -165,6 +165,7 @@ impl Reactor {
                         self.disk.store_guests(self.core.view());
                     }
                 }
+                CoreOutput::ArchiveGroup => self.disk.archive_group(&self.scheduler),
                 CoreOutput::CaughtUp => self.disk.note_caught_up(),
                 CoreOutput::StoreOccupants(occupants) => {
                     if let Some(store) = &mut self.disk.peers {
@@ -217,7 +218,7 @@ impl Reactor {
                     LogLevel::Info => log::Level::Info,
                     LogLevel::Debug => log::Level::Debug,
                 };
-                log::log!(target: crate::LOG, level, "{text}");
+                self.observers.log(level, text);
             }
             Output::Write { ticket, write } => self.disk.write_job(ticket, write, &mut self.core, &mut self.scheduler),
             Output::WriteGroup { ticket, write } => self.disk.write_group(ticket, write, &mut self.core),

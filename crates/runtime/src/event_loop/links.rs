@@ -6,7 +6,11 @@ use mio::net::TcpStream;
 use mutirao_state_machine::{Input, LinkId};
 use mutirao_wire::Address;
 
+use mutirao_core::CoreInput;
+use mutirao_state_machine::links::LinkOwner;
+
 use super::reactor::Reactor;
+use crate::host::open_ports;
 use crate::limits::SETTLE_ROUNDS;
 use crate::sockets::connection::{Connection, Overdue, Phase};
 use crate::sockets::dialer::{Context, Dialer, Dialled};
@@ -63,6 +67,7 @@ impl Reactor {
         match connection.link_opened() {
             Ok(opened) => {
                 connection.in_core = true;
+                self.check_local_peer(&opened);
                 self.pass_input(opened);
                 self.sockets.connections.get(slot).is_some_and(|connection| connection.in_core)
             }
@@ -70,6 +75,20 @@ impl Reactor {
                 self.close(slot, &error.to_string());
                 false
             }
+        }
+    }
+
+    /// Tells the core whether other machines can be sent to a peer that it has reached on loopback.
+    fn check_local_peer(&self, opened: &Input) {
+        let Input::LinkOpened { link, remote, .. } = opened else { return };
+        if LinkOwner::Registry.owns(*link) && remote.ip().is_loopback() && self.core.view().config().is_open() {
+            let port = remote.port();
+            self.scheduler.in_background(
+                move || Ok(open_ports::is_open(port) == Some(false)),
+                move |reactor, found| {
+                    reactor.pass_core_input(CoreInput::LocalPeer { port, is_closed: found.unwrap_or(false) })
+                },
+            );
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mutirao_core::CoreView;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Event, MasterReport};
+use mutirao_wire::{Event, EventKind, MasterReport};
 
 use super::inside::InsideSender;
 use super::scheduler::Scheduler;
@@ -17,8 +17,8 @@ use crate::supervisor::Reporter;
 use crate::{Reporting, Settings, Watcher};
 
 pub(super) struct Observers {
-    /// Events for the watcher at the end of the turn.
-    events: Vec<Event>,
+    /// Events for the watcher at the end of the turn, each with the log lines that have followed it.
+    events: Vec<(Event, Vec<(log::Level, String)>)>,
     pub(super) inside: InsideSender,
     reporter: Option<Reporter>,
     /// Measures the load. It slows down together with the registry.
@@ -62,7 +62,15 @@ impl Observers {
 
     pub(super) fn event(&mut self, event: Event) {
         self.inside.event(&event);
-        self.events.push(event);
+        self.events.push((event, Vec::new()));
+    }
+
+    /// Logs a line of the core, but not before the events that precede it.
+    pub(super) fn log(&mut self, level: log::Level, text: String) {
+        match self.events.last_mut() {
+            Some((_, lines)) => lines.push((level, text)),
+            None => log::log!(target: crate::LOG, level, "{text}"),
+        }
     }
 
     pub(super) fn report(&self, report: Box<MasterReport>, node: CoreView<'_>) {
@@ -76,8 +84,15 @@ impl Observers {
         if node.uses_agreement() {
             watcher.agreement_is_used();
         }
-        for event in self.events.drain(..) {
-            watcher.event(&event);
+        for (event, lines) in self.events.drain(..) {
+            if watcher.is_live() && event.kind != EventKind::JobEnded {
+                watcher.named_event(&event, node.entry_of(&event));
+            } else {
+                watcher.event(&event);
+            }
+            for (level, text) in lines {
+                log::log!(target: crate::LOG, level, "{text}");
+            }
             self.registry_skips = 0;
             if event.kind.is_change() {
                 self.live_left = LIVE_REGISTRIES;

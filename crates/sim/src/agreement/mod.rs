@@ -11,6 +11,7 @@
 //! a read of a setting.
 
 mod client;
+mod exercise;
 mod oracle;
 
 use std::time::Duration;

@@ -115,17 +115,6 @@ impl GroupStore {
         })
     }
 
-    /// Closes the store and renames its directory, so that the master has no group. Returns the new path.
-    #[doc(hidden)]
-    pub fn set_aside(self, dir: &Dir) -> Result<PathBuf, StateError> {
-        drop(self);
-        let mut names = (1..).map(|number| dir.join(&format!("{GROUP}.old{number}")));
-        let aside = names.find(|name| !name.exists()).expect("the numbers are unlimited");
-        let own = dir.join(GROUP);
-        fs::rename(&own, &aside).and_then(|()| mutirao_os::sync_dir(&dir.path)).map_err(io_error("rename", &own))?;
-        Ok(aside)
-    }
-
     /// A store that keeps nothing (`--ephemeral`): every write is reported as written at once.
     pub fn in_memory() -> (GroupStore, StoredGroup) {
         (GroupStore { log: None }, StoredGroup::fresh(new_state_id()))
@@ -135,6 +124,25 @@ impl GroupStore {
     pub fn start(self, tell: impl Fn(GroupNote) + Send + 'static) -> io::Result<GroupWriter> {
         writer::start(self.log, tell)
     }
+}
+
+/// Copies the stored group to the first unused `group.oldN`, and returns that path. The log may be open meanwhile,
+/// because a torn end is cut off when the copy is read. After an error no copy is left.
+pub fn archive(dir: &Dir) -> io::Result<PathBuf> {
+    let mut names = (1..).map(|number| dir.join(&format!("{GROUP}.old{number}")));
+    let archive = names.find(|name| !name.exists()).expect("the numbers are unlimited");
+    let copy = || {
+        mutirao_os::create_dir(&archive)?;
+        for entry in fs::read_dir(dir.join(GROUP))? {
+            let entry = entry?;
+            let target = archive.join(entry.file_name());
+            fs::copy(entry.path(), &target)?;
+            fs::OpenOptions::new().write(true).open(target)?.sync_all()?;
+        }
+        mutirao_os::sync_dir(&archive).and_then(|()| mutirao_os::sync_dir(&dir.path))
+    };
+    copy().inspect_err(|_| drop(fs::remove_dir_all(&archive)))?;
+    Ok(archive)
 }
 
 /// Notes that the master runs with a secret.

@@ -14,7 +14,7 @@ use crate::declaration::parts::{Fault, Parts};
 use crate::declaration::scan::all_bytes;
 use crate::declaration::schema::{Field, Schema, field};
 use crate::encode::Object;
-use crate::message::small;
+use crate::names::small;
 use crate::{
     Address, Attempt, DEFAULT_PRIORITY, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_ID_BYTES, MAX_JOB_TIME, MAX_PRIORITY,
     ServerId, ServiceName,

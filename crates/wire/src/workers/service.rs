@@ -7,7 +7,7 @@ use smol_str::SmolStr;
 use crate::declaration::codecs::{AtMost, Ignored, Method, Offers, Opaque, OrElse, Passed, Service, UpTo, ms};
 use crate::declaration::declare::{Sparse, declare, words};
 use crate::declaration::scan::all_bytes;
-use crate::message::small;
+use crate::names::small;
 use crate::{DEFAULT_CALL, Json, MAX_CALL, MAX_DESCRIPTION, MAX_NAME_BYTES, MAX_VERSION, Role, ServerId, quote};
 
 /// The name of a service or of a method: 1 to 64 ASCII letters, digits, `_` and `-`.

@@ -40,6 +40,15 @@ pub(super) struct Deal {
 impl Loans {
     /// Handles a request for workers.
     pub fn asked(&mut self, asked: Asked, now: Time) {
+        self.answer_request(asked, true, now);
+    }
+
+    /// Refuses the request of a borrower that listens only on a loopback address which no idle worker can reach.
+    pub fn refuse_unreachable(&mut self, asked: Asked, now: Time) {
+        self.answer_request(asked, false, now);
+    }
+
+    fn answer_request(&mut self, asked: Asked, is_in_reach: bool, now: Time) {
         let Asked { reply, from, request, known, trusted, mut candidates } = asked;
         let target = of_borrower(&request, from, known.as_ref(), &trusted, self.ctx.own.address.port);
         // Identify an unknown borrower by its address, because anybody can claim a name.
@@ -63,7 +72,13 @@ impl Loans {
             reachable: target.is_some(),
             ..self.facts(&peer, &name, rivals, now)
         };
-        match decide(&facts, &request, candidates) {
+        let verdict = if is_in_reach {
+            decide(&facts, &request, candidates)
+        } else {
+            let why = format!("workers cannot reach {name}, which needs --host 0.0.0.0");
+            Verdict::Refuse { reason: "refused", policy: false, why }
+        };
+        match verdict {
             Verdict::Refuse { reason, policy, why } => {
                 let cooling = facts.cooling.is_some();
                 if policy {
@@ -79,7 +94,8 @@ impl Loans {
                 self.ctx.record_repeatable(peer.as_str(), text.clone());
                 self.owner.last_asked = Some((text, now));
                 // Other programs compare the reason with the words of the course.
-                let is_native = request.native.is_some() && known.as_ref().is_some_and(|peer| peer.native);
+                let is_native =
+                    request.native.is_some() && (!is_in_reach || known.as_ref().is_some_and(|peer| peer.native));
                 self.reject(reply, &peer, &if is_native { format!("{reason}: {why}") } else { reason.to_owned() });
                 if reason == "no_workers_available" {
                     self.note_waiting(&peer, &name, request.needed, needed_services(&request), now);

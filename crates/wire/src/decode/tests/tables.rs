@@ -68,6 +68,7 @@ const OF_AGREEMENT: &[Table] = &[
     ("## AGREE", 1, &[of::<AgreeKind>(), of::<VoterSets>()], &["KIND"]),
     ("## AGREE", 3, &[of::<AgreeAnswerKind>()], &["KIND", "HINT_TERM"]),
     ("## MEMBERS", 0, &[of::<MembersAction>(), of::<Admit>()], &["ACTION"]),
+    ("## Exercise groups", 0, &[of::<crate::exercise::ExerciseAnswer>()], &[]),
     ("## SETTINGS", 0, &[of::<SettingsQuery>()], &[]),
     ("## LEASE", 0, &[of::<Lease>()], &[]),
     ("## LEASE", 1, &[of::<LeaseAction>()], &["ACTION", "NAME"]),
