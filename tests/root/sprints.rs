@@ -60,7 +60,7 @@ fn the_four_sprints_run_on_two_machines_as_the_examples_say() {
             continue;
         }
         if let Some(option) = example.watched() {
-            shown(&terminals.iter().find(|(line, _)| line.contains(&option)).unwrap().1, &example.expected[0]);
+            shown(&terminals.iter().find(|(line, _)| line.contains(&option)).unwrap().1, &example.expected[1]);
             continue;
         }
         let side = usize::from(example.command.split_once("910").unwrap().1.starts_with('2'));
@@ -104,7 +104,7 @@ fn only_a_node_with_the_first_options_answers_other_machines_and_only_its_peers(
     let ahead = peer.terminal(&format!("node --peer {} --host 0.0.0.0 --insecure --capacity 1", machines[0].address()));
     shown(&plain, "...ALIVE...");
     peer.run("node submit query; node submit query");
-    shown(&ahead, "...LOAN_REFUSED...only...HEARTBEAT...");
+    shown(&ahead, "...only HEARTBEAT...--insecure...");
     assert!(peer.run("node tool send 127.0.0.1:9101 REDIRECT").contains("no neighbour is less busy"));
     end(plain);
 

@@ -4,7 +4,8 @@
 //! it, up to the next command, blank line or comment (`# text`), are what it prints. In them, `...` stands for
 //! anything within a line (alone on a line: for any number of lines), and `<uuid>`, `<hex8>`, `<number>` and
 //! `<string>` for what they say. `[exit N]` as the last line is the exit code, 0 where it is not written.
-//! A comment `# NAME shows: LINE` waits for that line in the log of the node with this `--name`.
+//! A comment `# NAME shows: LINE` waits for that line in the log of the node with this `--name`. It may end with
+//! `(in a pipe: LINE)`, and the first line is then that of a terminal.
 
 use super::pattern::is_uuid;
 use super::transcript::escapes;
@@ -43,7 +44,9 @@ pub(crate) fn parse(text: &str) -> Vec<Example> {
         if let Some(jobs) = line.strip_prefix("$ kill ") {
             examples.extend(jobs.split(' ').map(|job| step(format!("kill {job}"), Vec::new())));
         } else if let Some((name, shown)) = line.split_once(" shows: ") {
-            examples.push(step(name.to_owned(), vec![format!("...{shown}...")]));
+            let both = shown.strip_suffix(')').and_then(|both| both.split_once(" (in a pipe: "));
+            let (terminal, pipe) = both.unwrap_or((shown, shown));
+            examples.push(step(name.to_owned(), vec![format!("...{pipe}..."), format!("...{}...", terminal.trim())]));
         } else if let Some(command) = line.strip_prefix("$ ") {
             let background = command.trim_end().ends_with('&');
             let command = command.trim_end().trim_end_matches('&').trim_end().to_owned();

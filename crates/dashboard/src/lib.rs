@@ -3,6 +3,7 @@
 //! ```text
 //!   answers of masters ──> collector, survey ──> compose, work, attention ──> State
 //!   reports to a supervisor ──> class ──> State
+//!   events of one node ──> Story ──> the lines in its terminal
 //!   State ──> Feed ──> a snapshot, then a patch each second
 //! ```
 
@@ -17,6 +18,7 @@ mod losses;
 mod neighbours;
 mod sentences;
 mod state;
+mod story;
 mod survey;
 #[cfg(test)]
 mod tests;
@@ -28,6 +30,7 @@ pub use collector::Collector;
 pub use compose::Known;
 pub use feed::Feed;
 pub use state::*;
+pub use story::Story;
 
 /// The key of a master or worker in a [`State`]: the beginning of a uuid, or any other id whole.
 fn key_of(id: &str) -> String {

@@ -9,11 +9,13 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use mutirao_dashboard::Story;
 use mutirao_group::GroupStanding;
 use mutirao_runtime::Watcher;
 use mutirao_state_machine::{FarmView, Identity};
 use mutirao_wire::sentences::shown;
-use mutirao_wire::{Event, EventKind, Iso8601, LoadAnswer, NodeEntry, Status};
+use mutirao_wire::text::one_line;
+use mutirao_wire::{Address, Event, EventKind, HistoryEntry, Iso8601, LoadAnswer, NodeEntry, Status};
 
 use super::detail::Detail;
 use super::options::{LogLevel, Output};
@@ -70,7 +72,11 @@ pub(crate) struct Console {
     /// Whether leaders, terms and majorities are shown. They are of no interest until somebody uses agreement.
     shows_group: bool,
     /// The latest event about the leader or the majority that was not shown.
-    withheld: Option<Event>,
+    withheld: Option<(Event, Option<HistoryEntry>)>,
+    /// Set if events are told in short sentences, with the address for the commands that these suggest.
+    story: Option<(Story, Address)>,
+    /// Whether the node serves other machines without authentication.
+    pub(crate) is_open: bool,
     /// The last reason for which nothing is borrowed, without its numbers.
     no_help: Option<String>,
     ended: Receiver<()>,
@@ -91,7 +97,14 @@ impl Console {
         // At log level `debug`, repeated messages are shown, too.
         let screen = if level < LogLevel::Debug { screen.without_repeats() } else { screen };
         let console = Console::over(screen, form, WAITING)?;
-        start_log(level, console.feed.clone());
+        let tells_story =
+            output == Output::Auto && level == LogLevel::Info && matches!(form, Form::Table { shared: true, .. });
+        let story = if tells_story {
+            address.parse().ok().map(|at: Address| (Story::default(), at.for_this_machine()))
+        } else {
+            None
+        };
+        start_log(level, tells_story, console.feed.clone());
         let registry = match form {
             Form::None => false,
             Form::Text => !worker || output == Output::Text,
@@ -101,7 +114,16 @@ impl Console {
         let only_changes = output == Output::Auto && is_logged();
         let adapts = live && output == Output::Auto;
         let detail = if adapts { Detail::Heartbeats } else { Detail::Fixed };
-        Ok(Console { worker, registry, only_changes, adds_line: adapts && !worker, detail, shows_group, ..console })
+        Ok(Console {
+            worker,
+            registry,
+            only_changes,
+            adds_line: adapts && !worker,
+            detail,
+            shows_group,
+            story,
+            ..console
+        })
     }
 
     fn over<O, E>(screen: Screen<O, E>, form: Form, waiting: usize) -> io::Result<Console>
@@ -133,6 +155,8 @@ impl Console {
             farm: None,
             shows_group: false,
             withheld: None,
+            story: None,
+            is_open: false,
             no_help: None,
             ended,
         })
@@ -158,17 +182,54 @@ impl Console {
     }
 
     /// Whether an event about the group is of no interest yet. Keeps one that still tells how the group stands.
-    fn withhold(&mut self, event: &Event) -> bool {
+    fn withhold(&mut self, event: &Event, entry: &Option<HistoryEntry>) -> bool {
         match event.kind {
             // A new member hears of its leader before it knows any name.
             EventKind::Leader if event.server_id.is_none() => {}
-            EventKind::Leader | EventKind::QuorumLost => self.withheld = Some(event.clone()),
-            EventKind::QuorumBack => self.withheld = self.withheld.take().filter(|it| it.kind == EventKind::Leader),
+            EventKind::Leader | EventKind::QuorumLost => self.withheld = Some((event.clone(), entry.clone())),
+            EventKind::QuorumBack => {
+                self.withheld = self.withheld.take().filter(|(it, _)| it.kind == EventKind::Leader)
+            }
             EventKind::GroupLeft | EventKind::MemberAdmitted => self.withheld = None,
             EventKind::GroupJoined | EventKind::MemberRemoved => {}
             _ => return false,
         }
         true
+    }
+
+    fn show_event(&mut self, event: &Event, entry: Option<HistoryEntry>) {
+        if self.form == Form::Json {
+            return self.feed.offer(Item::Out(format!("{}\n", view::event_json(event, view::unix_now()))));
+        }
+        let is_idle = self.detail == Detail::Heartbeats;
+        // Without work the load has no consequences, and a new peer is announced again when it answers.
+        let is_noise = is_idle && matches!(event.kind, EventKind::Hot | EventKind::Cool | EventKind::PeerLearnt);
+        // Groups that meet have a warning of their own.
+        if matches!(event.kind, EventKind::JobEnded | EventKind::GroupsMeet) || is_noise {
+            return log::debug!("{}", view::event_text(event));
+        }
+        if !self.shows_group && self.withhold(event, &entry) {
+            return;
+        }
+        if event.kind.is_change() {
+            // Most log messages of a worker are about reaching its master. After such a change, repeated messages are
+            // shown again.
+            let moves = matches!(event.kind, EventKind::WorkerJoined | EventKind::WorkerLost | EventKind::WorkerLeft);
+            let about = if self.worker && moves { String::new() } else { view::subject(event) };
+            self.feed.offer(Item::Changed(about));
+        }
+        // Without a majority the operator has to act.
+        let level = if event.kind == EventKind::QuorumLost { log::Level::Warn } else { log::Level::Info };
+        if let Some(((story, address), entry)) = self.story.as_mut().zip(entry) {
+            let lines =
+                if self.worker { Vec::from_iter(Story::of_worker(&entry)) } else { story.of_master(&entry, address) };
+            return lines.iter().for_each(|line| self.feed.offer(Item::Story(log_line(level, one_line(line)))));
+        }
+        // Two nodes that greet each other need not explain through which protocol.
+        if is_idle && event.kind == EventKind::PeerAlive && shown::is_from_gossip(event) {
+            return log::info!("{}", view::event_text(&Event { detail: String::new(), ..event.clone() }));
+        }
+        log::log!(level, "{}", view::event_text(event));
     }
 
     /// Writes the remaining items, for at most 0.3 s, and ends the thread.
@@ -196,6 +257,7 @@ impl Watcher for Console {
             taken: Instant::now(),
             unix,
             detail: self.detail,
+            is_open: self.is_open,
         };
         self.detail = self.detail.grown(&view);
         view.detail = self.detail;
@@ -216,6 +278,7 @@ impl Watcher for Console {
         let before = std::mem::replace(&mut self.no_help, why.as_deref().map(without_numbers));
         if let Some(why) = why
             && before != self.no_help
+            && !self.story.as_ref().is_some_and(|(story, _)| story.has_told_refusal())
         {
             log::info!("jobs wait, and nothing is borrowed: {why}");
         }
@@ -227,39 +290,17 @@ impl Watcher for Console {
 
     fn agreement_is_used(&mut self) {
         self.shows_group = true;
-        if let Some(event) = self.withheld.take() {
-            self.event(&event);
+        if let Some((event, entry)) = self.withheld.take() {
+            self.show_event(&event, entry);
         }
     }
 
+    fn named_event(&mut self, event: &Event, entry: HistoryEntry) {
+        self.show_event(event, Some(entry));
+    }
+
     fn event(&mut self, event: &Event) {
-        if self.form == Form::Json {
-            return self.feed.offer(Item::Out(format!("{}\n", view::event_json(event, view::unix_now()))));
-        }
-        let is_idle = self.detail == Detail::Heartbeats;
-        // Without work the load has no consequences, and a new peer is announced again when it answers.
-        let is_noise = is_idle && matches!(event.kind, EventKind::Hot | EventKind::Cool | EventKind::PeerLearnt);
-        // Groups that meet have a warning of their own.
-        if matches!(event.kind, EventKind::JobEnded | EventKind::GroupsMeet) || is_noise {
-            return log::debug!("{}", view::event_text(event));
-        }
-        if !self.shows_group && self.withhold(event) {
-            return;
-        }
-        if event.kind.is_change() {
-            // Most log messages of a worker are about reaching its master. After such a change, repeated messages are
-            // shown again.
-            let moves = matches!(event.kind, EventKind::WorkerJoined | EventKind::WorkerLost | EventKind::WorkerLeft);
-            let about = if self.worker && moves { String::new() } else { view::subject(event) };
-            self.feed.offer(Item::Changed(about));
-        }
-        // Without a majority the operator has to act.
-        let level = if event.kind == EventKind::QuorumLost { log::Level::Warn } else { log::Level::Info };
-        // Two nodes that greet each other need not explain through which protocol.
-        if is_idle && event.kind == EventKind::PeerAlive && shown::is_from_gossip(event) {
-            return log::info!("{}", view::event_text(&Event { detail: String::new(), ..event.clone() }));
-        }
-        log::log!(level, "{}", view::event_text(event));
+        self.show_event(event, None);
     }
 }
 
@@ -314,7 +355,7 @@ fn ansi_works() -> bool {
 }
 
 /// Sends the log to the console. Libraries log only warnings, unless the level is `trace`.
-fn start_log(level: LogLevel, feed: Feed) {
+fn start_log(level: LogLevel, hides_protocol: bool, feed: Feed) {
     let filter = filter_of(level);
     let libraries = if level == LogLevel::Trace { filter } else { filter.min(log::LevelFilter::Warn) };
     // This fails only if a logger is already installed, for example by a test.
@@ -323,20 +364,30 @@ fn start_log(level: LogLevel, feed: Feed) {
         .filter_module(env!("CARGO_PKG_NAME"), filter)
         .target(env_logger::Target::Pipe(Box::new(feed)))
         .write_style(env_logger::WriteStyle::Never)
-        .format(|line, record| {
-            let time = Iso8601(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
-            match SHORT_ID.get() {
-                Some(id) => writeln!(line, "{time:.3} {:<5} [{id}] {}", record.level(), record.args()),
-                None => writeln!(line, "{time:.3} {:<5} {}", record.level(), record.args()),
+        .format(move |line, record| {
+            if hides_protocol && shown::is_protocol_line(&record.args().to_string()) {
+                return Ok(());
             }
+            line.write_all(log_line(record.level(), record.args()).as_bytes())
         })
         .try_init();
+}
+
+/// A line of the log, with its newline.
+fn log_line(level: log::Level, text: impl std::fmt::Display) -> String {
+    let time = Iso8601(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
+    match SHORT_ID.get() {
+        Some(id) => format!("{time:.3} {level:<5} [{id}] {text}\n"),
+        None => format!("{time:.3} {level:<5} {text}\n"),
+    }
 }
 
 /// The target of the logger. Each write is a complete record.
 impl Write for Feed {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.offer(Item::Log(bytes.to_vec()));
+        if !bytes.is_empty() {
+            self.offer(Item::Log(bytes.to_vec()));
+        }
         Ok(bytes.len())
     }
 

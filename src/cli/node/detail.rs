@@ -1,8 +1,9 @@
 //! How much the live table says. On a terminal it begins with what heartbeats need, and grows when work appears.
 
 use mutirao_state_machine::LoadConfig;
-use mutirao_wire::{LoadReport, NodeEntry, Status};
+use mutirao_wire::{Address, Host, LoadReport, NodeEntry, Status};
 
+use super::remote_peers::source_for;
 use super::view::View;
 
 /// Peers whose reasons stand below the table. `node status` has all of them.
@@ -31,19 +32,42 @@ impl Detail {
     }
 }
 
-/// Why the first peers that do not answer are silent, in one or two lines each. That a peer has left needs no reason.
-pub(crate) fn reasons(view: &View, width: u16) -> Vec<String> {
+/// Why the first peers that do not answer are silent, in a few lines each. That a peer has left needs no reason. `own` is
+/// where this node listens.
+pub(crate) fn reasons(view: &View, own: &str, width: u16) -> Vec<String> {
     let is_silent = |entry: &&NodeEntry| matches!(entry.status, Status::Unknown | Status::Timeout);
     let lines = |entry: &NodeEntry| {
         let address = format!("{}: ", entry.address);
         // The error of a connection names the address again.
         let text = format!("{address}{}", entry.reason.replace(&address, ""));
-        match text.split_once("; ").filter(|_| text.chars().count() > usize::from(width)) {
-            Some((what, why)) => vec![format!("{what};"), format!("  {why}")],
-            None => vec![text],
-        }
+        let mut lines = match text.split_once("; ") {
+            Some((what, why)) if text.chars().count() > usize::from(width) => {
+                vec![format!("{what};"), format!("  {why}")]
+            }
+            _ => vec![text],
+        };
+        lines.extend(
+            missing_options(view, entry, own).map(|options| format!("  if it runs, restart it with {options}")),
+        );
+        lines
     };
     view.nodes.iter().filter(is_silent).take(MAX_REASONS).flat_map(lines).collect()
+}
+
+/// The options without which a master on another machine does not answer this one.
+fn missing_options(view: &View, peer: &NodeEntry, own: &str) -> Option<String> {
+    let own: Address = own.parse().ok()?;
+    if peer.status != Status::Unknown || peer.address.is_loopback() || view.farm.is_none() {
+        return None;
+    }
+    if !own.is_loopback() {
+        return view.is_open.then(|| "--host 0.0.0.0 --insecure".to_owned());
+    }
+    let host = match peer.address.host {
+        Host::Ip(ip) => Host::Ip(source_for(ip).ok()?),
+        Host::Name(_) => Host::Name(sysinfo::System::host_name()?),
+    };
+    Some(format!("--peer {}", Address { host, ..own }))
 }
 
 /// Explains each word of the `shown` lines that does not explain itself.

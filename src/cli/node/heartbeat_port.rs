@@ -23,8 +23,8 @@ const MAX_REFUSALS: u32 = 8;
 /// A connection is closed if it neither sends nor reads for this long.
 const IDLE: Duration = Duration::from_secs(600);
 
-const ONLY_HEARTBEATS: &str = "this node answers other machines only {\"TASK\":\"HEARTBEAT\"}; for all tasks, start it \
-                               with --host 0.0.0.0 --insecure";
+/// Short enough to stay whole where another node quotes it.
+const ONLY_HEARTBEATS: &str = "it answers only HEARTBEAT unless started with --host 0.0.0.0 --insecure";
 
 /// What all listening sockets share.
 pub(super) struct HeartbeatPort {

@@ -1,5 +1,5 @@
 //! Suppresses repeated log messages: each is shown once a minute, then the latest one with the number of suppressed
-//! ones.
+//! ones. That summary comes earlier if a new message follows, so that the log stays in order.
 //!
 //! Two messages are equal if they differ only in their time, in numbers, and in ids of jobs, loans and requests.
 //! Messages about a changed state are always shown. After such a change, messages about the same node are shown again.
@@ -22,6 +22,8 @@ const MOST: usize = 1000;
 pub(crate) struct Repeats {
     /// Keyed by the message without its time and numbers.
     shown: SortedMap<String, Repeat>,
+    /// How many messages were suppressed in all.
+    count: u64,
 }
 
 #[derive(Debug)]
@@ -32,6 +34,8 @@ struct Repeat {
     left_out: u64,
     /// The latest suppressed message.
     latest: Vec<u8>,
+    /// Its position among all suppressed messages.
+    number: u64,
 }
 
 impl Repeats {
@@ -40,11 +44,13 @@ impl Repeats {
         let message = without_numbers(&String::from_utf8_lossy(line.get(STAMP..).unwrap_or(line)));
         if let Some(repeat) = self.shown.get_mut(&message).filter(|repeat| now < repeat.until) {
             repeat.left_out += 1;
+            self.count += 1;
+            repeat.number = self.count;
             repeat.latest = line.to_vec();
             return false;
         }
         if self.shown.len() < MOST {
-            self.shown.insert(message, Repeat { until: now + EVERY, left_out: 0, latest: Vec::new() });
+            self.shown.insert(message, Repeat { until: now + EVERY, left_out: 0, latest: Vec::new(), number: 0 });
         }
         true
     }
@@ -53,34 +59,26 @@ impl Repeats {
     /// is an id or address as in the log; an empty text means all messages.
     pub(crate) fn changed(&mut self, about: &str) -> Vec<Vec<u8>> {
         let about = without_numbers(about);
-        let mut lines = Vec::new();
-        self.shown.retain(|message, repeat| {
-            let old = message.contains(&about);
-            if old {
-                lines.extend(repeat.summary());
-            }
-            !old
-        });
-        lines.order();
+        let lines = self.summaries();
+        self.shown.retain(|message, _| !message.contains(&about));
         lines
     }
 
-    /// Summaries of suppressed messages whose minute is over.
+    /// The summaries, if the minute of any of them is over.
     pub(crate) fn due(&mut self, now: Instant) -> Vec<Vec<u8>> {
-        let mut lines = Vec::new();
-        self.shown.retain(|_, repeat| {
-            if now < repeat.until {
-                return true;
-            }
-            let summary = repeat.summary();
-            repeat.until = now + EVERY;
-            let repeats = summary.is_some();
-            lines.extend(summary);
-            repeats
-        });
-        // Each line starts with its time.
+        self.shown.retain(|_, repeat| now < repeat.until || repeat.left_out > 0);
+        if self.deadline().is_none_or(|due| now < due) {
+            return Vec::new();
+        }
+        self.shown.values_mut().filter(|repeat| repeat.left_out > 0).for_each(|repeat| repeat.until = now + EVERY);
+        self.summaries()
+    }
+
+    /// Takes the summaries of all suppressed messages, in the order of their latest occurrences.
+    pub(crate) fn summaries(&mut self) -> Vec<Vec<u8>> {
+        let mut lines: Vec<_> = self.shown.values_mut().filter_map(|it| Some((it.number, it.summary()?))).collect();
         lines.order();
-        lines
+        lines.into_iter().map(|(_, line)| line).collect()
     }
 
     /// When [`Repeats::due`] next has a summary.
@@ -186,7 +184,7 @@ mod tests {
         let other = line(0, "ALIVE a:2 (2f1e9b3c): answered");
         assert!(repeats.admits(&alive, now) && repeats.admits(&other, now));
         assert!(!repeats.admits(&other, now) && !repeats.admits(&alive, now));
-        assert_eq!(repeats.changed("2f1e9b3c"), std::slice::from_ref(&other), "what was left out is not lost");
+        assert_eq!(repeats.changed("2f1e9b3c"), [other.clone(), alive.clone()], "what was left out is not lost");
         assert!(repeats.admits(&other, now) && !repeats.admits(&alive, now));
         repeats.changed("12345678");
         assert!(repeats.admits(&alive, now), "ids of digits only are found too");

@@ -111,6 +111,7 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     let setup = literal!(Setup { tls, ..setup });
     let mut console =
         Console::start(output, log_level, is_worker, &Address::of(bound).to_string()).map_err(Failure::Console)?;
+    console.is_open = open;
     if !manifests.is_empty() {
         log::info!("manifests: {}", manifests.iter().map(|it| it.to_string_lossy()).collect::<Vec<_>>().join(", "));
     }
@@ -162,6 +163,10 @@ fn open_state(
     let state = setup.read_state(dir)?;
     let address = Address::of(listener.local_addr()).to_string();
     console.announce(&state.identity, &address);
+    if setup.config.worker.is_none() {
+        let scheme = if setup.security.certificates.as_ref().is_some_and(|it| it.serves()) { "https" } else { "http" };
+        log::info!("dashboard: {scheme}://{}/", Address::of(listener.local_addr()).for_this_machine());
+    }
     remote_peers::attend(&setup, listener.local_addr(), &state.identity.server_id, is_first_sprint)
         .map_err(|error| StartError::from(RunError::Io(error)))?;
     if open {

@@ -364,9 +364,9 @@ pub(crate) enum LendingRule {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Output {
-    /// A table on a terminal, otherwise text.
+    /// On a terminal, a table and one short line for each event; otherwise text.
     Auto,
-    /// A live table.
+    /// A live table, with detailed events and protocol messages.
     Table,
     /// One line of text for each registry.
     Text,

@@ -32,6 +32,8 @@ pub(crate) enum Item {
     Out(String),
     /// A complete line for standard error.
     Log(Vec<u8>),
+    /// The same, for a line that is shown even if it repeats an earlier one.
+    Story(String),
     /// The state of a node has changed, as the next line tells; see [`Repeats::changed`].
     Changed(String),
     /// The registry.
@@ -86,9 +88,10 @@ impl<O: Write, E: Write> Screen<O, E> {
                 let now = Instant::now();
                 self.log_left_out(now);
                 if self.repeats.as_mut().is_none_or(|repeats| repeats.admits(&line, now)) {
-                    self.log(&line);
+                    self.log_in_order(&line);
                 }
             }
+            Item::Story(line) => self.log_in_order(line.as_bytes()),
             Item::Changed(about) => {
                 let left_out = self.repeats.as_mut().map(|repeats| repeats.changed(&about));
                 left_out.iter().flatten().for_each(|line| self.log(line));
@@ -120,6 +123,13 @@ impl<O: Write, E: Write> Screen<O, E> {
         } else {
             put(&mut self.err, line);
         }
+    }
+
+    /// Shows a line after the suppressed ones that came before it.
+    fn log_in_order(&mut self, line: &[u8]) {
+        let left_out = self.repeats.as_mut().map(Repeats::summaries);
+        left_out.iter().flatten().for_each(|line| self.log(line));
+        self.log(line);
     }
 
     /// Summarises suppressed messages whose minute is over.
@@ -300,5 +310,19 @@ mod tests {
         drop(screen);
         assert_eq!(closed.0, 1);
         assert!(String::from_utf8(err).unwrap().starts_with("7 lines were left out"));
+    }
+
+    #[test]
+    fn suppressed_messages_come_in_their_order_before_a_new_one() {
+        let mut err = Vec::new();
+        let mut screen = Screen::new(Form::None, String::new(), io::sink(), &mut err, || ROOM).without_repeats();
+        let told = ["request", "refusal", "request", "refusal", "request", "acceptance"];
+        for text in told {
+            screen.show(Item::Log(format!("2026-11-21T23:55:09.839Z {text} \n").into_bytes()));
+        }
+        drop(screen);
+        let err = String::from_utf8(err).unwrap();
+        let shown: Vec<_> = err.lines().filter_map(|line| line.split([' ', ';']).nth(1)).collect();
+        assert_eq!(shown, ["request", "refusal", "refusal", "request", "acceptance"]);
     }
 }

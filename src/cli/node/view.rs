@@ -31,6 +31,8 @@ pub(crate) struct View {
     pub(crate) unix: f64,
     /// How much a table says of it.
     pub(crate) detail: Detail,
+    /// Whether the node serves other machines without authentication.
+    pub(crate) is_open: bool,
 }
 
 /// Keeps the displayed "last seen" time of a peer stable. Each view calculates it from an age, with small rounding
@@ -329,6 +331,7 @@ pub(crate) mod tests {
             taken: Instant::now(),
             unix: 1_769_000_001.75,
             detail: Detail::Fixed,
+            is_open: false,
         }
     }
 

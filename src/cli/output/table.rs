@@ -112,10 +112,15 @@ pub(crate) fn rtt_text(rtt: Duration) -> String {
     if millis < 100.0 { format!("{millis:.2} ms") } else { format!("{millis:.0} ms") }
 }
 
+/// Rows that stay free above a growing table. The lines of a whole loan fit there.
+const STORY_ROWS: u16 = 8;
+
 /// The live table of a node, with as much as its [`Detail`] says. At most `room.height - 1` lines.
 pub(crate) fn live(view: &View, address: &str, room: Room) -> Vec<String> {
     let is_fixed = view.detail == Detail::Fixed;
-    let mut notes = if is_fixed { Vec::new() } else { detail::reasons(view, room.width) };
+    let room =
+        if is_fixed || room.height < 2 * STORY_ROWS { room } else { Room { height: room.height - STORY_ROWS, ..room } };
+    let mut notes = if is_fixed { Vec::new() } else { detail::reasons(view, address, room.width) };
     // The reasons and an empty line before them get at most a third of the terminal.
     notes.truncate(usize::from(room.height / 3).saturating_sub(1));
     let taken = if notes.is_empty() { 0 } else { notes.len() as u16 + 1 };
@@ -208,15 +213,21 @@ fn some(columns: &Columns, rows: &[impl AsRef<[String]>], count: usize, space: u
 /// `alpha ab12cd34  127.0.0.1:9101  leads at term 4`.
 fn header(view: &View, address: &str) -> String {
     let who = name_and_id(Some(&view.identity.name), Some(view.identity.server_id.short()));
-    let group = view.group.map(|group| format!("  {}", group_text(group))).unwrap_or_default();
+    // Several peers claim to lead if they are in different groups, or for a moment after an election.
+    let leaders: Vec<&NodeEntry> = view.nodes.iter().filter(|node| node.leads).collect();
+    let leader = if leaders.len() == 1 && view.detail != Detail::Fixed { leaders.first() } else { None };
+    let group = view
+        .group
+        .map(|group| format!("  {}", group_text(group, leader.and_then(|it| it.name.as_deref()))))
+        .unwrap_or_default();
     format!("{who}  {address}{group}")
 }
 
 /// `leads at term 4`.
-fn group_text(group: GroupStanding) -> String {
+fn group_text(group: GroupStanding, leader: Option<&str>) -> String {
     let does = match group.role {
         GroupRole::Leader => "leads",
-        GroupRole::Follower => "follows",
+        GroupRole::Follower => &leader.map_or_else(|| "follows".to_owned(), |name| format!("follows {name}")),
         GroupRole::Candidate => "stands",
         GroupRole::Learner => "learns",
         GroupRole::None => return "no group".to_owned(),
@@ -257,7 +268,7 @@ fn load_text(view: &View, width: u16) -> String {
 /// The peer table, no wider than `room.width`.
 pub(crate) fn peers(rows: &[PeerRow], room: Room) -> Vec<String> {
     if rows.is_empty() {
-        return vec![fit("no peers yet: name one with --peer HOST:PORT, or let one call", room.width)];
+        return vec![fit("no peers yet: name one with --peer HOST:PORT", room.width)];
     }
     grid(&PEERS, rows, room)
 }
@@ -424,7 +435,7 @@ mod tests {
             "lab:9103: has never answered; connection refused",
         ];
         assert_eq!(adapted(view.clone()), expected);
-        assert_eq!(detail::reasons(&view, 40), ["lab:9103: has never answered;", "  connection refused"]);
+        assert_eq!(detail::reasons(&view, "x", 40), ["lab:9103: has never answered;", "  connection refused"]);
     }
 
     #[test]

@@ -94,7 +94,7 @@ fn the_table_is_aligned_and_redrawn_in_place_with_the_log_above() {
     assert_eq!(table.cell(0, "ADDRESS"), shown.peer.address(), "{rows:#?}");
     assert_eq!(table.cell(0, "NAME/ID"), &shown.peer.server_id()[..8], "{rows:#?}");
     assert_eq!(tables(&screen), 1, "{rows:#?}");
-    let event = format!(" ALIVE {}", shown.peer.address());
+    let event = format!(" {} is alive", &shown.peer.server_id()[..8]);
     let log = rows.iter().position(|row| row.contains(&event)).expect("the event is in the log");
     assert!(log < table.at, "the log stands above the table: {rows:#?}");
     assert!(screen.styles > 0, "a status has a colour");
@@ -102,9 +102,9 @@ fn the_table_is_aligned_and_redrawn_in_place_with_the_log_above() {
 }
 
 #[test]
-fn a_killed_peer_is_timeout_in_the_table_and_in_the_log_above() {
+fn a_killed_peer_is_timeout_in_the_table_and_in_the_detailed_log_above() {
     let mut shown = Shown::start(120, |command| {
-        command.args(["--timeout", "2"]);
+        command.args(["--timeout", "2", "--output", "table"]);
     });
     shown.peer.process.kill();
     shown.wait_status("TIMEOUT");
@@ -151,7 +151,7 @@ fn ctrl_c_leaves_the_cursor_on_a_fresh_line_and_ends_with_zero() {
     assert_eq!(rows[row], "", "the line of the cursor is fresh: {rows:#?}");
     assert!(screen.wraps, "the terminal wraps again");
     assert_eq!(tables(&screen), 1, "{rows:#?}");
-    assert!(rows.iter().any(|row| row.contains("STOPPING")), "{rows:#?}");
+    assert!(rows.iter().any(|row| row.contains("has stopped")), "{rows:#?}");
 }
 
 #[test]
@@ -164,6 +164,7 @@ fn the_first_table_and_a_goodbye_do_not_wait_for_the_interval_and_need_no_furthe
     let shows = |text: &str| wait_until(text, || terminal.screen().rows().iter().any(|row| row.contains(text)));
     shows(&format!("{address}: has never answered"));
     shows("] registry: {");
+    shows("dashboard: http://127.0.0.1:");
     let own = terminal.screen().rows().iter().find_map(|row| Some(row.split_once("Listening on ")?.1.to_owned()));
     let peer = NodeProcess::start_on(port, &["--ephemeral", "--peer", &own.expect("it has said where it listens")]);
     let shown = Shown { terminal, peer };

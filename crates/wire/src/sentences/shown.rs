@@ -110,6 +110,46 @@ pub fn worker_of_success(line: &str) -> Option<&str> {
     if fits(line, "JOB_ENDED: job @ @ is OK *") { between(line, " by worker ", ",") } else { None }
 }
 
+/// Whether a line of the log only records a message between masters.
+pub fn is_protocol_line(line: &str) -> bool {
+    line.starts_with("loan message ")
+}
+
+/// Whom a borrower asks, and for how many workers.
+pub fn request(detail: &str) -> Option<(&str, &str)> {
+    before(detail, ": ").split_once(" is asked for ")
+}
+
+/// The borrower, if it is the lender who tells of its request.
+pub fn asker(detail: &str) -> Option<&str> {
+    let granted = || Some(detail.split_once(" lent to ")?.1);
+    before(detail, ": ").split_once(" asked for ").map(|(name, _)| name).or_else(granted)
+}
+
+/// A refusal of a loan without the protocol's code, and without its figures except `keep`.
+pub fn plain_refusal(detail: &str) -> String {
+    let mut text = detail.to_owned();
+    for code in ["no_workers_available", "high_load", "refused"] {
+        text = text.replacen(&format!(": {code}: "), ": ", 1).replacen(&format!(": {code}, "), ": ", 1);
+    }
+    let Some((reason, keep)) = text.rsplit_once(" here idle, ") else { return text };
+    let reason = reason.rsplit_once(" (").map_or(reason, |(reason, _)| reason);
+    match reason.strip_suffix("the idle workers are reserved for this master") {
+        Some(who) => format!("{who}it keeps its last workers ({keep}"),
+        None => reason.to_owned(),
+    }
+}
+
+/// Why a loan has ended, without its worker and its id.
+pub fn why_ended(detail: &str) -> &str {
+    detail.rsplit_once(": ").map_or(detail, |(_, why)| why)
+}
+
+/// The names of the voters whose absence has cost a group its majority.
+pub fn missing_voters(detail: &str) -> Option<Vec<&str>> {
+    Some(between(detail, " voters are missing (", "), and ")?.split(", ").map(|it| before(it, " at ")).collect())
+}
+
 /// Whether an error says that the node serves only over TLS.
 pub fn demands_tls(error: &ErrorAnswer) -> bool {
     error.detail.starts_with("this node serves this only over TLS")
@@ -128,6 +168,11 @@ pub fn is_cancelled(error: &ErrorAnswer) -> bool {
 /// The text up to the first `end`, or all of it.
 pub fn before<'t>(text: &'t str, end: &str) -> &'t str {
     text.split_once(end).map_or(text, |(head, _)| head)
+}
+
+/// The text after the first `start`, or all of it.
+pub fn after<'t>(text: &'t str, start: &str) -> &'t str {
+    text.split_once(start).map_or(text, |(_, rest)| rest)
 }
 
 /// The text from the first `start` to the next `end`.

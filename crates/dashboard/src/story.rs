@@ -1,0 +1,172 @@
+//! Tells the events of one node in its terminal: one short line for each, in the sentences of the dashboard.
+//!
+//! It takes the entries in the order in which they happened. It leaves out the arrivals and departures that a loan
+//! implies, and requests that are refused again for the same reason.
+
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::EventKind::{self, *};
+use mutirao_wire::sentences::shown::{self, after, before, between, without_counts};
+use mutirao_wire::{Address, HistoryEntry};
+
+use super::sentences::{is_of_slots, sentence};
+
+/// The most masters or workers that are remembered. Forgetting them only repeats a line.
+const MAX_REMEMBERED: usize = 1024;
+
+/// What a terminal has been told so far.
+#[derive(Debug, Default)]
+pub struct Story {
+    /// The last refusal of each master, with the request that has followed it and is not told yet.
+    refusals: SortedMap<String, (String, Option<String>)>,
+    /// Whether a lender has promised workers since this master became saturated.
+    expects_guests: bool,
+    /// The workers that come or go because of a loan.
+    on_loan: SortedSet<String>,
+    /// The worker that the previous entry has brought back.
+    returned: Option<String>,
+}
+
+impl Story {
+    /// Whether the last word about some request for workers was a refusal.
+    pub fn has_told_refusal(&self) -> bool {
+        !self.refusals.is_empty()
+    }
+
+    /// The lines for an event of the master that its user reaches at `address`.
+    pub fn of_master(&mut self, entry: &HistoryEntry, address: &Address) -> Vec<String> {
+        if self.refusals.len() + self.on_loan.len() > MAX_REMEMBERED {
+            *self = Story::default();
+        }
+        let detail = without_counts(&entry.detail);
+        let about = entry.about.clone().unwrap_or_default();
+        let has_returned = self.returned.take().as_ref() == Some(&about);
+        let is_guest = self.expects_guests && shown::owner(entry).is_some();
+        let Some(kind) = EventKind::parse(&entry.state) else { return vec![sentence(entry)] };
+        let line = match kind {
+            _ if shown::is_preliminary(entry) => return Vec::new(),
+            PeerLearnt => return Vec::new(),
+            WorkerJoined | WorkerLeft if has_returned || is_guest || self.on_loan.contains(&about) => {
+                return Vec::new();
+            }
+            LoanAsked | LoanRefused | LoanAccepted => return self.negotiation(kind, about, &entry.master_name, detail),
+            WorkerLent | WorkerBorrowed if !is_of_slots(entry) => {
+                self.on_loan.insert(about);
+                sentence(entry)
+            }
+            WorkerReturned | LoanEnded => {
+                self.returned = self.on_loan.remove(&about).then_some(about);
+                if kind == LoanEnded {
+                    format!("{}: {}", sentence(entry), shown::why_ended(detail))
+                } else {
+                    sentence(entry)
+                }
+            }
+            Saturated | Released => {
+                self.refusals.clear();
+                self.expects_guests = false;
+                format!("{}: {}", sentence(entry), before(detail, " for "))
+            }
+            Leader => format!("{} at term {}", sentence(entry), between(detail, " at term ", ";").unwrap_or("?")),
+            QuorumLost => match shown::missing_voters(detail) {
+                Some(names) => format!("no majority without {}; see node status {address}", names.join(", ")),
+                None => detail.to_owned(),
+            },
+            GroupLeft => format!("{}: {}", sentence(entry), after(detail, "`: ")),
+            // These need the user, who must see the cause.
+            StoreFailed | WorkerQuarantined => format!("{}: {detail}", sentence(entry)),
+            _ => sentence(entry),
+        };
+        vec![line]
+    }
+
+    /// The line for an event of a worker. Its log says where it goes and why.
+    pub fn of_worker(entry: &HistoryEntry) -> Option<String> {
+        let own = &entry.master_name;
+        match EventKind::parse(&entry.state)? {
+            WorkerJoined => Some(format!("{own} {}", before(&entry.detail, ", a native "))),
+            WorkerLost => Some(format!("{own} has lost its master: {}", entry.detail)),
+            WorkerLeft | PeerAlive | PeerLearnt => None,
+            _ => Some(sentence(entry)),
+        }
+    }
+
+    fn negotiation(&mut self, kind: EventKind, peer: String, own: &str, detail: &str) -> Vec<String> {
+        if let Some((lender, count)) = shown::request(detail) {
+            let line = format!("{own} asks {lender} for {count}");
+            let Some((_, untold)) = self.refusals.get_mut(&peer) else { return vec![line] };
+            *untold = Some(line);
+            return Vec::new();
+        }
+        let (last, request) = self.refusals.remove(&peer).unwrap_or_default();
+        let asker = shown::asker(detail);
+        let outcome = if kind == LoanRefused {
+            let reason = shown::plain_refusal(detail);
+            let line = match asker {
+                Some(asker) => format!("{own} refuses {asker}: {}", after(&reason, ": ")),
+                None => reason,
+            };
+            self.refusals.insert(peer, (line.clone(), None));
+            line
+        } else {
+            self.expects_guests |= asker.is_none();
+            asker.map_or_else(
+                || before(detail, ", of ").to_owned(),
+                |asker| format!("{asker} asks for help, and {own} agrees"),
+            )
+        };
+        if outcome == last { Vec::new() } else { request.into_iter().chain([outcome]).collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mutirao_wire::{HistoryKind, ServerId};
+
+    use super::*;
+
+    fn told(master: &str, events: &[(&str, &str, &str)]) -> Vec<String> {
+        let entry = |&(state, about, detail): &(&str, &str, &str)| HistoryEntry {
+            kind: HistoryKind::Loan,
+            state: state.into(),
+            age: Default::default(),
+            seq: 1,
+            master: ServerId::new(master).unwrap(),
+            master_name: master.into(),
+            about: Some(about.into()),
+            loan: None,
+            service: None,
+            method: None,
+            worker: None,
+            worker_name: Some(about.into()),
+            detail: detail.into(),
+        };
+        let mut story = Story::default();
+        events.iter().map(entry).flat_map(|entry| story.of_master(&entry, &"h:1".parse().unwrap())).collect()
+    }
+
+    #[test]
+    fn a_borrower_tells_each_new_answer_after_its_request() {
+        let asks = ("LOAN_ASKED", "b", "beta is asked for 1 worker: 8 jobs waiting, capacity=5");
+        let refusal = "beta refuses: no_workers_available: no worker is idle (0 of 0 workers here idle, keep=1)";
+        let refused = ("LOAN_REFUSED", "b", refusal);
+        let accepted = ("LOAN_ACCEPTED", "b", "beta has promised 1 worker, of 1 asked for");
+        let joined = ("WORKER_JOINED", "w2", "w2 from 10.0.0.1: 1 slots; borrowed from b");
+        let borrowed = ("WORKER_BORROWED", "w2", "w2 of beta works here on loan 1");
+        let request = "alpha asks beta for 1 worker";
+        assert_eq!(
+            told("alpha", &[asks, refused, asks, refused, asks, accepted, joined, borrowed]),
+            [request, "beta refuses: no worker is idle", request, "beta has promised 1 worker", "w2 is lent to alpha"]
+        );
+    }
+
+    #[test]
+    fn a_lender_tells_only_the_departures_that_no_loan_explains() {
+        let left = ("WORKER_LEFT", "w2", "w2: it left");
+        let lent = ("WORKER_LENT", "w2", "w2 goes to alpha on loan 1");
+        let back = ("WORKER_RETURNED", "w2", "w2: loan 1 to alpha: it is home");
+        assert_eq!(
+            told("beta", &[lent, left, back, ("WORKER_JOINED", "w2", "w2 from 10.0.0.1"), left]),
+            ["w2 is lent to alpha", "w2 is back from alpha", "w2 has left beta"]
+        );
+    }
+}
