@@ -3,6 +3,7 @@
 
 mod apps;
 mod circles;
+mod course;
 mod cuts;
 mod first_process;
 mod full_disk;

@@ -133,6 +133,13 @@ impl Machine {
         self.ip(&["link", "set", CABLE, "up"]);
     }
 
+    /// Gives it this address instead, as a DHCP server may do overnight.
+    pub(crate) fn renumber(&mut self, ip: String) {
+        self.ip(&["address", "flush", "dev", CABLE]);
+        self.ip = ip;
+        self.plug_in();
+    }
+
     /// `10.77.N.M:9101`.
     pub(crate) fn address(&self) -> String {
         format!("{}:{PORT}", self.ip)
