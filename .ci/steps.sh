@@ -13,6 +13,7 @@ step plain conda-local "conda environments, from a tiny local channel" conda_tes
 step plain parallel "everyday command lines, with each and with GNU parallel" gnu_parallel
 step plain slow "tests/slow: kills, histories and the commands of the manual" slow_tests
 step plain disks "the logs, with a fault of the disk at every point" cargo test --lib -- --ignored tests::faults
+step plain long-units "the unit tests that take many seconds each" long_unit_tests
 step plain runtime "the tests of the runtime that need IPv6, multicast or a disk" runtime_tests
 step plain library "the library of earlier releases" cargo test --test published
 step plain simulations "simulated clusters under faults" simulations
@@ -218,6 +219,12 @@ slow_tests() {
 
 time_limits() {
     cargo test --test slow -- --include-ignored --test-threads 2 time_limits::
+}
+
+long_unit_tests() {
+    local names
+    mapfile -t names < <(grep -rhA 1 'ignore = "slow: .ci/run long-units' crates | sed -nE 's/^ *fn (\w+).*/::\1/p')
+    cargo test --lib -- --ignored "${names[@]}"
 }
 
 runtime_tests() {

@@ -103,6 +103,7 @@ fn age(line: &str, task: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow: .ci/run models"]
 fn without_a_planted_fault_the_small_worlds_keep_all_laws() {
     for seed in 0..2 {
         for plan in [row(seed), farm(seed), labs(seed)] {

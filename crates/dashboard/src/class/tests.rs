@@ -190,6 +190,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(4), ..ProptestConfig::with_cases(128) })]
 
     #[test]
+    #[ignore = "slow: .ci/run long-units"]
     fn no_json_panics_or_leaves_a_worker_without_masters(
         steps in prop::collection::vec((any_json(), "a|b", "in|out", "a|b|c", 0..2u8, 0..40u64), 1..10),
     ) {

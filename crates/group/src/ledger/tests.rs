@@ -184,6 +184,7 @@ impl Seen {
 
 proptest! {
     #[test]
+    #[ignore = "slow: .ci/run models"]
     fn the_laws_hold_over_random_entries(draws in proptest::collection::vec(draw(), 1..120)) {
         let mut log = Log::founded();
         let mut seen = Seen { last_number: 1, ..Seen::default() };

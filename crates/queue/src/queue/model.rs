@@ -550,6 +550,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
 
     #[test]
+    #[ignore = "slow: .ci/run long-units"]
     fn nothing_accepted_is_lost_and_every_job_ends_once(
         durable in prop::bool::weighted(0.8),
         ops in prop::collection::vec(op(), 1..150),

@@ -266,6 +266,7 @@ proptest! {
 
 proptest! {
     #[test]
+    #[ignore = "slow: .ci/run long-units"]
     fn everybody_is_answered_whether_inputs_come_one_by_one_or_many_at_a_time(
         steps in prop::collection::vec((0..5u64, any::<bool>()), 1..80),
     ) {

@@ -192,6 +192,7 @@ fn a_resumed_worker_gets_the_batch_again_at_once() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run long-units"]
 fn a_job_waits_for_room_on_its_only_worker_however_long_that_takes() {
     let mut lab = Lab::new(1, |_, _| End::NoRoom);
     lab.submit("py", 1, 1);

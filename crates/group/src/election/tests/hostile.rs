@@ -286,6 +286,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 600, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow: .ci/run models"]
     fn no_message_brings_an_engine_down(
         begin in 0..3_u64,
         steps in prop::collection::vec(step(), 1..60),

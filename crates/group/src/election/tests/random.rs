@@ -260,6 +260,7 @@ fn three_engines_agree_in_any_weather() {
 
 /// Takes `MUTIRAO_SIM_SEED`.
 #[test]
+#[ignore = "slow: .ci/run models"]
 fn five_engines_agree_in_any_weather() {
     storms(&[1, 2, 3, 4, 5], 30);
 }

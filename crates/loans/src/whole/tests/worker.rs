@@ -145,6 +145,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
+    #[ignore = "slow: .ci/run models"]
     fn the_worker_that_is_checked_and_the_one_that_runs_obey_the_same(steps in proptest::collection::vec(step(), 1..40)) {
         let mut running = Running::new();
         let mut checked = Checked::new();

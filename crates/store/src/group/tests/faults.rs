@@ -370,6 +370,7 @@ fn a_sealed_file_does_not_open_under_another_number() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
     #[test]
+    #[ignore = "slow: .ci/run disks"]
     fn any_history_with_any_faults_is_that_of_the_model(
         lives in proptest::collection::vec((
             proptest::collection::vec(proptest::collection::vec((0..9u8, 0..5u64), 1..5), 1..25),

@@ -315,6 +315,7 @@ fn any_batch() -> impl Strategy<Value = Vec<(u8, u64)>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
     #[test]
+    #[ignore = "slow: .ci/run disks"]
     fn any_history_with_any_faults_is_that_of_the_model(
         lives in proptest::collection::vec((
             proptest::collection::vec(any_batch(), 1..25),
