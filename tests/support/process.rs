@@ -160,6 +160,11 @@ pub(crate) fn command<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Com
     for (key, _) in std::env::vars_os().filter(|(key, _)| key.to_string_lossy().starts_with("NODE_")) {
         command.env_remove(key);
     }
+    // Cargo adds its own directories. In a checkout below /tmp, searching them would count as a denial in the sandbox.
+    if let Some((paths, build)) = std::env::var_os("LD_LIBRARY_PATH").zip(std::path::Path::new(PROGRAM).parent()) {
+        let others = std::env::split_paths(&paths).filter(|path| !path.starts_with(build));
+        command.env("LD_LIBRARY_PATH", std::env::join_paths(others).expect("they were one list"));
+    }
     command.env("NODE_LOG_LEVEL", "debug").envs([IGNORE_LOAD]);
     command.envs(PATH_BEFORE_SHIMS.as_ref().map(|path| ("PATH", path)));
     command
