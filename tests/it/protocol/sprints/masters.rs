@@ -414,7 +414,7 @@ fn a_master_that_is_silent_is_given_up_for_one_that_answers() {
 fn port_and_next() -> (u16, u16) {
     loop {
         let port = free_port();
-        if std::net::TcpListener::bind((std::net::Ipv4Addr::LOCALHOST, port + 1)).is_ok() {
+        if free_port() == port + 1 {
             return (port, port + 1);
         }
     }
