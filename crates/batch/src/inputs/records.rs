@@ -58,7 +58,7 @@ pub(super) fn names(source: impl Read) -> impl Iterator<Item = Result<Vec<u8>, S
             return Some(Err(format!("an input is longer than {MAX_JSON_BYTES} bytes; with -0, NUL ends each")));
         }
         // PowerShell puts a byte order mark before whatever it writes into a pipe.
-        let unmarked = name.strip_prefix("\u{feff}".as_bytes()).filter(|_| is_first).map(<[u8]>::to_vec);
+        let unmarked = if is_first { name.strip_prefix("\u{feff}".as_bytes()).map(<[u8]>::to_vec) } else { None };
         is_first = false;
         Some(Ok(unmarked.unwrap_or(name)))
     })
