@@ -204,7 +204,7 @@ impl Console {
         let is_idle = self.detail == Detail::Heartbeats;
         // Without work the load has no consequences, and a new peer is announced again when it answers.
         let is_noise = is_idle && matches!(event.kind, EventKind::Hot | EventKind::Cool | EventKind::PeerLearnt);
-        // Groups that meet have a warning of their own.
+        // `GroupsMeet` is already logged as a warning, so it would appear twice.
         if matches!(event.kind, EventKind::JobEnded | EventKind::GroupsMeet) || is_noise {
             return log::debug!("{}", view::event_text(event));
         }

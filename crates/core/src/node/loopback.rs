@@ -104,7 +104,7 @@ impl Comm {
         self.address_for(link, address).is_some()
     }
 
-    /// Prepares the addresses in a message for its receiver.
+    /// Rewrites the loopback addresses in a message, because a receiver on another machine cannot reach them.
     #[inline]
     pub(super) fn translate(&self, link: LinkId, body: &mut Body) {
         // The messages of jobs have no addresses, and are too frequent for a look at the link.

@@ -170,7 +170,7 @@ impl Group {
         self.inquire(&mut review, contacts, now);
         let exercises = contacts.iter().filter(|it| review.is_exercise(&it.address, &self.own.group));
         let (partners, others): (Vec<&Contact>, Vec<&Contact>) = exercises.partition(|it| it.is_named);
-        // Somebody's old group may call this address. It must not keep today's partners from founding their own.
+        // Members of an old group may still connect. Ignore them, so that the current peers can form a group.
         let can_found = partners.iter().any(|it| it.responder == Responder::Master(None));
         review.ignored = if can_found { others.iter().map(|it| it.address.clone()).collect() } else { Vec::new() };
         match (self.why_obsolete(&review, contacts), review.archive) {

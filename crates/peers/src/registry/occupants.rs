@@ -52,7 +52,7 @@ impl Registry {
         Some(named.filter_map(|peer| Some((peer.address.clone(), peer.occupant.clone()?))).collect())
     }
 
-    /// Who answers at each address, including refused masters. `named` are the addresses of `--peer`.
+    /// Lists the node that answers at each address, including refused masters. `named` comes from `--peer`.
     pub fn contacts(&self, named: &[Address]) -> Vec<Contact> {
         let contact = |peer: &Peer| Contact {
             address: peer.address.clone(),

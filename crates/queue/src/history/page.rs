@@ -36,7 +36,7 @@ impl Record {
 }
 
 impl History {
-    /// The entry for an event that has just happened, with its whole detail. `name` is that of its worker or peer.
+    /// Builds the history entry for a new event, without truncating its detail. `name` names its worker or peer.
     pub fn entry_of(
         &self,
         event: &mutirao_wire::Event,
