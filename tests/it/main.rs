@@ -20,6 +20,8 @@ pub(crate) mod doctor;
 mod documentation;
 #[cfg(unix)]
 mod each;
+#[cfg(unix)]
+mod each_merge;
 mod each_parallel;
 mod ends;
 mod harness;

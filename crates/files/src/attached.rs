@@ -28,6 +28,9 @@ const MAX_BYTES: u64 = 1024;
 /// The most bytes of `PATHS` in a result, roughly.
 const MAX_PATHS_BYTES: usize = 16 << 10;
 
+/// Among the `outputs` of a command, this says that the client merges the whole directory.
+pub const WHOLE_DIRECTORY: &str = ".";
+
 /// The plain names of our outputs.
 pub const OURS: [&str; 5] = [OUTPUT_FILE, RESULT_FILE, LEFT_BEHIND_FILE, "stdout", "stderr"];
 
@@ -49,6 +52,9 @@ pub struct Attached {
     /// A number for each output that changes with it. The master tells by these which successors are affected.
     #[serde(default, skip_deserializing, skip_serializing_if = "BTreeMap::is_empty")]
     paths: BTreeMap<String, u64>,
+    /// See [`Attached::deleted`]. The paths are escaped as in a listing.
+    #[serde(default, skip_serializing)]
+    deleted: Option<Vec<String>>,
 }
 
 impl Attached {
@@ -64,7 +70,8 @@ impl Attached {
         let room = MAX_PATHS_BYTES.min(MAX_JSON_BYTES.saturating_sub(result.as_str().len() + 4 * MAX_BYTES as usize));
         let copies = tree.without_links().unwrap_or_default();
         let paths = [usize::MAX, 2, 1].into_iter().find_map(|depth| paths_of(&copies, depth, room)).unwrap_or_default();
-        let mut member = Attached { count, digest: tree.digest(), listing: None, contents: Vec::new(), paths };
+        let mut member =
+            Attached { count, digest: tree.digest(), listing: None, contents: Vec::new(), paths, deleted: None };
         if root.size.saturating_add(tree.bytes()) <= MAX_BYTES && local.listings.len() == 1 {
             member.listing = Some(String::from_utf8_lossy(&local.listings[&root]).into_owned());
             for (_, file) in tree.files().filter(|(_, file)| file.content.size > 0) {
@@ -86,9 +93,23 @@ impl Attached {
 
     /// Notes in a result with this member that the command has opened no file in `after`.
     pub fn note_unread(result: &mut Json) {
+        Attached::extend(result, "AFTER_UNREAD", true.into());
+    }
+
+    /// Notes in a result with this member which inputs the command has deleted, if there is room.
+    pub fn note_deleted(result: &mut Json, names: &[Name]) {
+        Attached::extend(result, "DELETED", names.iter().map(listing::escape).collect());
+    }
+
+    /// The inputs that the command has deleted, without what was below them. `None` if the worker has not told.
+    pub fn deleted(self) -> Option<Vec<Name>> {
+        self.deleted?.iter().map(|path| listing::unescape(path)).collect()
+    }
+
+    fn extend(result: &mut Json, key: &str, value: Value) {
         let mut fields = result.value();
         let Some(Value::Object(member)) = fields.get_mut(ATTACHED_FIELD) else { return };
-        member.insert("AFTER_UNREAD".to_owned(), true.into());
+        member.insert(key.to_owned(), value);
         let longer = Json::of(&fields);
         if longer.as_str().len() <= MAX_JSON_BYTES {
             *result = longer;

@@ -13,6 +13,7 @@ use mutirao_client::command_result::{is_cut, printed};
 use mutirao_client::engine::exchange::Exchange;
 use mutirao_client::engine::results::{Outcome, ResultsError, Tally, results};
 use mutirao_client::engine::saving::{Links, Work, left_behind, save_folder, save_named, status, unwritten, write};
+use mutirao_client::files::merge::{Ended, Merge, Report};
 use mutirao_client::files::outputs::JobOutputs;
 use mutirao_client::files::saved::Saved;
 use mutirao_files::attached::Attached;
@@ -38,6 +39,15 @@ pub(crate) fn report(Tally { ok, failed, unfinished }: Tally) -> u8 {
         (0, _) => exit::UNFINISHED,
         _ => exit::FAILURE,
     }
+}
+
+/// Prints how a merge differs from a local loop, and returns the exit code.
+pub(super) fn print_report(merge: &Merge, batch: &BatchName) -> u8 {
+    let Report { notes, errors } = merge.report(batch.as_str());
+    for note in notes {
+        eprintln!("note: {note}");
+    }
+    errors.into_iter().fold(exit::OK, |_, error| exit::error(exit::FAILURE, error))
 }
 
 /// The exit code when results are missing. Jobs whose master is away have not failed.
@@ -68,6 +78,8 @@ pub(crate) struct Collector<'a> {
     pub(crate) is_update: bool,
     /// What precedes each line that the next job has printed.
     pub(crate) tag: Vec<u8>,
+    /// Present with `--output .`.
+    pub(crate) merge: Option<Arc<Merge>>,
     links: Links,
     saved: Arc<Saved>,
     /// Whether a failed job has paths of `--output`.
@@ -104,6 +116,7 @@ impl<'a> Collector<'a> {
             can_retry: false,
             is_update: false,
             tag: Vec::new(),
+            merge: None,
             links: Links::default(),
             saved,
             has_postponed: false,
@@ -129,7 +142,7 @@ impl<'a> Collector<'a> {
         self.unprepared += usize::from(is_unprepared);
         // All jobs have the output of the same setup.
         let is_repeated = is_unprepared && self.unprepared > 1;
-        let is_saved = self.dir.is_some() || !job.about.outputs.is_empty();
+        let is_saved = self.dir.is_some() || self.merge.is_some() || !job.about.outputs.is_empty();
         self.with_files += usize::from(!is_saved && job.result.and_then(Attached::of).is_some_and(|it| it.count > 0));
         if job.status != "OK" && !job.about.outputs.is_empty() {
             self.saved.postpone(job.id, &job.about.outputs);
@@ -144,6 +157,8 @@ impl<'a> Collector<'a> {
         self.bar.suspend(|| {
             let mut out = Printed(None);
             let outputs = self.links.outputs_of(&self.to.open_at(job.master), job.id, job.result);
+            let ended = Ended { id: job.id, is_ok: job.status == "OK", line: &job.about.text, outputs: &outputs };
+            let merged = self.merge.as_ref().map_or(Ok(()), |merge| merge.apply(&ended, &self.saved));
             // What a failed job has written must not replace a good file.
             let named = if job.status == "OK" { save_named(&outputs, &job.about.outputs, &self.saved) } else { Ok(()) };
             let written = match self.dir {
@@ -152,7 +167,7 @@ impl<'a> Collector<'a> {
                 None => print(job, &outputs, &self.tag, &mut out),
             };
             out.0.map_or_else(|| io::stdout().flush(), Err)?;
-            if let Err(error) = named.and(written) {
+            if let Err(error) = merged.and(named).and(written) {
                 eprintln!("error: job {}: {error}", job.id);
                 self.is_incomplete = true;
                 self.is_unsaved |= job.result.is_some_and(|result| result.member(LEFT_BEHIND_FIELD).is_none());
@@ -170,12 +185,20 @@ impl<'a> Collector<'a> {
         })
     }
 
-    /// Warns once. With `--output-dir` it is an error instead.
+    /// Says what could not be merged. Call it after the last job.
+    pub(crate) fn report_merge(&mut self) {
+        if let Some(merge) = &self.merge {
+            self.is_incomplete |= self.bar.suspend(|| print_report(merge, self.batch)) != exit::OK;
+        }
+    }
+
+    /// Warns once. With `--output-dir` or `--output .` it is an error instead.
     fn warn_of_left_behind(&mut self, job: &Outcome<'_, Work>) {
         let has_left = job.result.is_some_and(|result| result.as_str().contains(LEFT_BEHIND_FIELD));
         if has_left
             && !self.has_warned
             && self.dir.is_none()
+            && self.merge.is_none()
             && let Some(text) = left_behind(&self.links.outputs_of(&self.to.open_at(job.master), job.id, job.result))
         {
             self.bar.suspend(|| eprintln!("warning: job {}: {text}", job.id));
@@ -233,7 +256,7 @@ impl<'a> Collector<'a> {
             // `batch retry` would run the old files, also after the user has corrected them.
             eprintln!("to run the failed jobs again, with your files as they are then: repeat this command");
         } else if self.can_retry {
-            let wait = if self.has_postponed { " --wait" } else { "" };
+            let wait = if self.has_postponed || self.merge.is_some() { " --wait" } else { "" };
             eprintln!("to run the failed jobs again: node batch retry {batch} --failed{wait}");
         }
         if self.is_incomplete { exit::FAILURE } else { code }

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use mutirao_client::Client;
 use mutirao_client::engine::saving::{Links, save_named};
+use mutirao_client::files::merge::{Ended, Merge};
 use mutirao_client::files::saved::Saved;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::{JobRecord, JobStatus, Json};
 
+use super::collect::print_report;
 use super::{Batch, Outcome};
 use crate::cli::exit;
 use crate::cli::submit::files::Saving;
@@ -18,7 +20,7 @@ impl Batch {
     /// Returns the exit code.
     pub(super) fn save_retried(&self) -> Outcome<u8> {
         let postponed = Saved::postponed();
-        let mut code = exit::OK;
+        let mut code = self.merge_retried()?;
         if postponed.is_empty() {
             return Ok(code);
         }
@@ -43,6 +45,32 @@ impl Batch {
             if let Err(error) = outcome {
                 code = exit::error(exit::FAILURE, format!("job {}: {error}", view.job_id));
             }
+        }
+        Ok(code)
+    }
+
+    /// The same for `--output .`.
+    fn merge_retried(&self) -> Outcome<u8> {
+        let mut code = exit::OK;
+        let mut merges = Merge::earlier().peekable();
+        if merges.peek().is_none() {
+            return Ok(code);
+        }
+        let mut links = Links::default();
+        let jobs = self.jobs(|status| status == JobStatus::Ok)?;
+        let saved = Saved::new(Some(&self.name), [PathBuf::from(".")], false);
+        for merge in merges {
+            for (master, job) in jobs.iter().filter(|(_, job)| merge.awaits(&job.view.job_id)) {
+                let id = &job.view.job_id;
+                let master = self.request.to.open_at(master);
+                let view = Client::over(master.another()).status(id, Duration::ZERO)?;
+                let outputs = &links.outputs_of(&master, id, view.result.as_ref());
+                let line = &job.params.as_ref().map(CommandSpec::parse).unwrap_or_default().command.join(" ");
+                if let Err(error) = merge.apply(&Ended { id, is_ok: true, line, outputs }, &saved) {
+                    code = exit::error(exit::FAILURE, format!("job {id}: {error}"));
+                }
+            }
+            code = code.max(print_report(&merge, &self.name));
         }
         Ok(code)
     }

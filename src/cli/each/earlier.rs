@@ -73,7 +73,13 @@ pub(super) fn resume(
         plan.resume_by_position(by_position.as_bytes());
         return Ok(());
     }
-    if paths.may_save_into_inputs()
+    if let Some((merge, shared)) = paths.merge.as_ref().zip(plan.shared.as_ref()) {
+        // What the interrupted run has merged is no change of its inputs.
+        let mut originals = merge.original_digests(&work(args, dir, &String::new()), shared).into_iter();
+        if let Some(content) = originals.find(|content| plan.has_record(work(args, dir, content).as_bytes())) {
+            plan.content = content;
+        }
+    } else if paths.may_save_into_inputs()
         && let Some(shared) = &plan.shared
     {
         // What the interrupted run has saved is no change of its inputs.

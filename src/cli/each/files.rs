@@ -13,8 +13,10 @@ use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::files::datasets::Datasets;
 use mutirao_client::files::incidental::Incidental;
 use mutirao_client::files::inputs::{self as files, Exclusions, Naming};
+use mutirao_client::files::merge::Merge;
 use mutirao_client::files::saved::Saved;
 use mutirao_files::after::Pattern;
+use mutirao_files::attached::WHOLE_DIRECTORY;
 use mutirao_files::{Name, Object, listing};
 use mutirao_wire::Json;
 
@@ -39,7 +41,7 @@ pub(super) struct FileArgs {
     pub(super) exclude: ExcludeArgs,
 
     /// Save the file or directory that each job writes at this path, such as {.}.png; a job that has not written it has
-    /// failed; can be repeated
+    /// failed; . merges all changes of the jobs into the current directory; can be repeated
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), conflicts_with_all = ["workdir", "detach"])]
     pub(super) output: Vec<PathBuf>,
 }
@@ -59,8 +61,12 @@ impl FileArgs {
         let places = self.output.iter().map(fixed_start).chain(output_dir.map(Path::to_owned));
         let (shared, own) = shared_and_own(&self.input, inputs);
         let (shared_datasets, own_datasets) = shared_and_own(&self.dataset, inputs);
+        let is_here = |path: &PathBuf| path.components().eq([Component::CurDir]);
+        let mut saved = Saved::new(job.options().batch.as_ref(), places, job.update);
+        saved.is_merge = self.output.iter().any(is_here);
         Ok(Paths {
-            saved: Arc::new(Saved::new(job.options().batch.as_ref(), places, job.update)),
+            merge: saved.is_merge.then(Arc::default),
+            saved: Arc::new(saved),
             incidental: Incidental::default(),
             is_continued: false,
             are_sent: !self.input.is_empty()
@@ -71,7 +77,7 @@ impl FileArgs {
             datasets: Datasets::shared(&shared_datasets).map_err(|error| format!("--dataset {error}"))?,
             shared_datasets,
             own_datasets,
-            outputs: self.output.iter().map(|path| template(path)).collect(),
+            outputs: self.output.iter().filter(|path| !is_here(path)).map(|path| template(path)).collect(),
             take: job.take.iter().map(|pattern| inputs.path(pattern.as_bytes())).collect(),
             exclusions: self.exclude.exclusions(master, output_dir)?,
             checkpoints: Vec::new(),
@@ -100,6 +106,8 @@ fn shared_and_own(paths: &[PathBuf], inputs: &Inputs) -> (Vec<PathBuf>, Vec<Path
 /// The files of a batch.
 pub(super) struct Paths {
     pub(super) saved: Arc<Saved>,
+    /// Present with `--output .`, which is not among `outputs`.
+    pub(super) merge: Option<Arc<Merge>>,
     /// What does not count among the inputs of all jobs.
     incidental: Incidental,
     /// Whether jobs of an interrupted run may be kept, which have not seen the edits since then.
@@ -139,6 +147,9 @@ impl Paths {
     pub(super) fn shared_inputs(&mut self) -> Result<files::Inputs, String> {
         let mut inputs =
             files::Inputs::for_many(&self.shared, &self.shared_datasets, Naming::AsTyped, &self.exclusions)?;
+        if self.merge.is_some() {
+            Merge::leave_out_own(&mut inputs);
+        }
         self.incidental = inputs.leave_out_saved(&self.saved);
         Ok(inputs)
     }
@@ -190,7 +201,8 @@ impl Paths {
             }
             name => Ok(listing::escape(&name)),
         };
-        self.outputs_of(input).into_iter().map(path_of).map(expected).collect()
+        let whole = self.merge.is_some().then(|| Ok(WHOLE_DIRECTORY.to_owned()));
+        self.outputs_of(input).into_iter().map(path_of).map(expected).chain(whole).collect()
     }
 
     /// Those of them that it may find up to date, as a formatter or `make` does: what `--input` names too, and `{}`. Any
@@ -209,7 +221,8 @@ impl Paths {
     pub(super) fn named(&self, input: &Input, params: &Json, own: &Incidental) -> Vec<(Name, PathBuf)> {
         let outputs = self.outputs_of(input).into_iter().map(path_of);
         let outputs = outputs.filter(|path| !(self.is_in_place(input, &name_in_job(path)) && path.is_file()));
-        let outputs = Vec::from_iter(outputs.map(|path| name_in_job(&path)));
+        let outputs =
+            Vec::from_iter(outputs.map(|path| name_in_job(&path)).chain(self.merge.is_some().then(Name::default)));
         [&self.incidental, own].map(|files| files.named(params, &outputs, &self.saved)).concat()
     }
 
@@ -242,7 +255,7 @@ impl Paths {
             let hash = Object::of(parts.as_os_str().as_encoded_bytes()).hash;
             let key = u128::from_le_bytes(*hash.first_chunk().expect("a hash has 32 bytes"));
             if let Some(other) = self.targets.insert(key, *number).filter(|other| other != number) {
-                let advice = "expected a placeholder that differs for each job, such as {#}";
+                let advice = "expected a placeholder that differs for each job, such as {#}, or `--output .`";
                 return Err(format!("--output {} is also that of input {other}; {advice}", path.display()));
             }
         }
@@ -255,6 +268,10 @@ impl Paths {
             .then(|| files::Inputs::for_many(&paths, &datasets, Naming::AsTyped, &self.exclusions))
             .transpose()?;
         let incidental = inputs.as_mut().map(|own| own.leave_out_saved(&self.saved)).unwrap_or_default();
+        if let Some((merge, own)) = self.merge.as_ref().zip(inputs.as_mut()) {
+            Merge::leave_out_own(own);
+            merge.add_inputs(own);
+        }
         let is_in_place =
             inputs.as_ref().is_some_and(|inputs| outputs.iter().any(|path| inputs.has(&path_of(path.clone()))));
         let take = self.take.iter().flat_map(|pattern| pattern.fill(*number, values, as_text));

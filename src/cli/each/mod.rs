@@ -155,7 +155,7 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Failure> {
     earlier::resume(&mut plan, &template, &first_job, &mut inputs)?;
     template.paths.is_continued = plan.is_continued();
     let batch = template.name_batch(&mut plan)?;
-    let (outputs, news) = Outputs::new(&args, &batch, &plan, template.paths.saved.clone())?;
+    let (outputs, news) = Outputs::new(&args, &batch, &plan, &template.paths)?;
     let run = plan.start()?;
     let watch = watch(&run, &batch, &outputs.collector.bar)?;
     let mut jobs = Jobs::new(template, &batch, inputs, news);

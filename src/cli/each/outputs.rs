@@ -12,12 +12,12 @@ use mutirao_client::engine::exchange::Exchange;
 use mutirao_client::engine::results::{Outcome, ResultsError, Tally, results};
 use mutirao_client::engine::saving::Work;
 use mutirao_client::engine::shelf::{Backlog, Shelf};
-use mutirao_client::files::saved::Saved;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::{Address, BatchName, Body, JobId, Json};
 use serde::{Deserialize, Serialize};
 
 use super::EachArgs;
+use super::files::Paths;
 use super::halt::When;
 use crate::cli::batch::collect::Collector;
 use crate::cli::exit;
@@ -90,12 +90,17 @@ impl<'a> Outputs<'a> {
         args: &'a EachArgs,
         batch: &'a BatchName,
         plan: &Plan,
-        saved: Arc<Saved>,
+        paths: &Paths,
     ) -> Result<(Self, Receiver<News>), Failure> {
         let total = plan.total.unwrap_or_default();
         let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total) };
         let mut collector =
-            Collector::new(&args.request, batch, args.results.as_deref(), saved, bar).map_err(Failure::Other)?;
+            Collector::new(&args.request, batch, args.results.as_deref(), Arc::clone(&paths.saved), bar)
+                .map_err(Failure::Other)?;
+        if let Some((merge, shared)) = paths.merge.as_ref().zip(plan.shared.as_ref()) {
+            merge.start(&plan.record.run, shared, &plan.content);
+            collector.merge = Some(Arc::clone(merge));
+        }
         collector.is_update = args.job.update;
         let has_files = plan.shared.is_some() || plan.options.files.is_some() || plan.options.checkpoint.is_some();
         let (news, heard) = unbounded();
@@ -120,6 +125,7 @@ impl<'a> Outputs<'a> {
             Err(ResultsError::Output(error)) => error.kind() == io::ErrorKind::BrokenPipe,
             other => other.is_ok() && !self.collector.is_unsaved && course.halted.is_none_or(|code| code == exit::OK),
         };
+        self.collector.report_merge();
         let is_whole = outcome.is_ok() && !self.collector.is_incomplete;
         // A retry would leave out the inputs that were not started.
         self.collector.can_retry &= course.halted.is_none();

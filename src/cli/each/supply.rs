@@ -68,6 +68,9 @@ impl<'a> Jobs<'a> {
             return Err(Failure::Other(watch.unfinished()));
         } else if is_over {
             sent.submitter.record.finish();
+            if let Some(merge) = &self.template.paths.merge {
+                merge.finish();
+            }
         } else {
             eprintln!("the same command within 20 h does only what is left");
         }

@@ -20,10 +20,11 @@ use mutirao_client::engine::command::CommandOptions;
 use mutirao_client::engine::exchange::Exchange;
 use mutirao_client::engine::pipeline::Pipeline;
 use mutirao_client::engine::results::{ResultsError, Tally, results};
+use mutirao_client::engine::scripts::Placement;
 use mutirao_client::engine::shelf::Backlog;
 use mutirao_client::engine::submitter::{Job, Verdict};
 use mutirao_client::engine::twice::WrittenTwice;
-use mutirao_client::engine::{self, Draft, Next, Plan, Summary, Supply, naming};
+use mutirao_client::engine::{self, Draft, Next, Plan, Summary, Supply};
 use mutirao_client::files::datasets::Datasets;
 use mutirao_client::files::inputs::{Inputs, Naming};
 use mutirao_client::waiting::nobody_offers;
@@ -170,6 +171,7 @@ impl<'a> JobFile<'a> {
         let mut survey = Survey::default();
         let saved = &args.files.saved(&args.job);
         let incidental = inputs.leave_out_saved(saved);
+        let mut misplaced = None;
         plan.batches.clear();
         // A line that is too long may have no end.
         while (args.skip_bad || !reader.is_in_long_line)
@@ -177,6 +179,7 @@ impl<'a> JobFile<'a> {
         {
             if let Ok(draft) = &draft {
                 inputs.add_named(incidental.named(&draft.submit.params, &[], saved), saved)?;
+                misplaced = misplaced.or_else(|| Placement::copies(&args.files.input, &draft.submit.params).1);
             }
             if let Err(what) = draft.and_then(|draft| survey.add(place, draft, plan)) {
                 survey.bad.add(place.line, what);
@@ -190,6 +193,9 @@ impl<'a> JobFile<'a> {
             return Err(Failure::EmptyUpdate);
         } else if survey.total + survey.bad.count == 0 {
             eprintln!("note: there are no jobs in {}", path.display());
+        }
+        if let Some(input) = misplaced {
+            eprintln!("warning: {}", super::paths::arrives_at_top(&input));
         }
         plan.total = Some(survey.total);
         // With `--wait`, standard output is reserved for the results.
@@ -227,7 +233,7 @@ impl<'a> JobFile<'a> {
         let with_times = [&work, inputs.root().to_string().as_bytes()].concat();
         if !inputs.is_empty() {
             plan.share(inputs);
-            plan.nested = naming::nested(&self.args.files.input);
+            plan.flattened.clone_from(&self.args.files.input);
         }
         work.extend(plan.content.bytes());
         plan.resume_same_jobs(if plan.has_record(&with_times) { &with_times } else { &work });

@@ -4,9 +4,9 @@
 
 use std::collections::HashSet;
 use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use mutirao_files::Name;
 use mutirao_os::state_directory;
 use mutirao_wire::{BatchName, Body, ErrorCode, JobOptions, JobRef, JobStatus};
 
@@ -47,8 +47,8 @@ pub struct Plan {
     pub shared: Option<Inputs>,
     /// The digest of those inputs.
     pub content: String,
-    /// The relative paths of shared inputs that arrive at the top. A command that names one finds the input there too.
-    pub nested: Vec<Name>,
+    /// The paths of the shared inputs, if they arrive at the top. A job that looks for one finds the input there too.
+    pub flattened: Vec<PathBuf>,
     /// `None` if nobody waits for the results, and `Some(None)` for a wait without a time limit.
     pub wait: Option<Option<Duration>>,
     /// Whether each answer to a submission becomes an [`Event::Answer`].
@@ -78,7 +78,7 @@ impl Plan {
             newer_option: None,
             shared: None,
             content: String::new(),
-            nested: Vec::new(),
+            flattened: Vec::new(),
             wait: None,
             shows_answers: false,
             again: false,

@@ -1,4 +1,4 @@
-//! Decides where the inputs of a single job arrive when only a script or a wildcard refers to their paths.
+//! Decides where the inputs of a job arrive when only a script or a wildcard refers to their paths.
 //!
 //! `runs/a.csv` normally arrives as `a.csv`, and existing scripts rely on that. It keeps its path only if nothing
 //! suggests such a script. This is a search for words; an unreadable script counts as empty.
@@ -10,7 +10,7 @@ use mutirao_files::Name;
 use mutirao_files::after::Pattern;
 use mutirao_wire::{Json, shell};
 
-use super::naming::{naming, nested, paths_in, words};
+use super::naming::{named_inputs, naming, nested, paths_in, words};
 use crate::files::inputs::Naming;
 
 const EXTENSIONS: [&str; 9] = ["sh", "bash", "py", "r", "pl", "rb", "jl", "js", "m"];
@@ -36,12 +36,37 @@ impl Placement {
         if naming == Naming::AsTyped || nested.is_empty() {
             return Placement { naming, misplaced: None };
         }
-        let mut words = words(params);
+        Placement::by_scripts(inputs, &nested, words(params))
+    }
+
+    /// For a job of `submit --file`, which always has its inputs at the top. Returns those that it also gets under
+    /// their paths, and one that is [misplaced](Placement::misplaced).
+    pub fn copies(inputs: &[PathBuf], params: &Json) -> (Vec<Name>, Option<Name>) {
+        let mut others = nested(inputs);
+        let mut copies = named_inputs(&others, params);
+        others.retain(|path| !copies.contains(path));
+        if others.is_empty() {
+            return (copies, None);
+        }
+        // A command that names `runs/a.csv` is not looking for the other inputs in `runs`.
+        let without_directory = |word: String| match Name::of_path(Path::new(&word)) {
+            Some(name) if copies.iter().any(|copy| name == *copy || name.is_below(copy)) => name.last().to_string(),
+            _ => word,
+        };
+        let words = words(params).into_iter().map(without_directory).collect();
+        let Placement { naming, misplaced } = Placement::by_scripts(inputs, &others, words);
+        if naming == Naming::AsTyped {
+            copies.extend(others);
+        }
+        (copies, misplaced)
+    }
+
+    fn by_scripts(inputs: &[PathBuf], nested: &[Name], mut words: Vec<String>) -> Placement {
         let is_named = |path: &&PathBuf| words.iter().any(|word| Path::new(word).file_name() == path.file_name());
         let scripts = Vec::from_iter(inputs.iter().filter(is_named).filter_map(|path| read_script(path)));
         let lines = scripts.iter().flat_map(|script| script.lines()).filter(|line| !line.trim_start().starts_with('#'));
         words.extend(shell::words(lines.filter_map(|line| line.split(" # ").next())));
-        Placement::by_words(&nested, &words)
+        Placement::by_words(nested, &words)
     }
 
     fn by_words(nested: &[Name], words: &[String]) -> Placement {
@@ -72,6 +97,17 @@ fn read_script(path: &Path) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_job_of_a_file_gets_the_paths_that_it_looks_for_or_a_warning() {
+        for (line, count, warns) in
+            [("cat runs/*.csv", 2, false), ("cat runs/a.csv", 1, false), ("cat *.csv", 0, false), ("ls runs", 0, true)]
+        {
+            let params = Json::of(&serde_json::json!({"line": line}));
+            let (copies, misplaced) = Placement::copies(&["runs/a.csv".into(), "runs/b.csv".into()], &params);
+            assert_eq!((copies.len(), misplaced.is_some()), (count, warns), "{line}");
+        }
+    }
 
     #[test]
     fn an_input_keeps_its_path_unless_the_script_may_look_for_it_at_the_top() {

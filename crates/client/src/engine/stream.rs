@@ -15,8 +15,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::exchange::Exchange;
-use super::naming::named_inputs;
 use super::record::Record;
+use super::scripts::Placement;
 use super::shelf::Backlog;
 use super::submitter::{Job, Progress, Submitter, Verdict};
 use super::{Draft, Error, Event, Mode, Run, new_key};
@@ -203,7 +203,7 @@ impl Run {
         options.tree = self.plan.options.tree;
         let added = match files.take() {
             Some(own) => sharing.add(own, options),
-            None => sharing.add_paths(named_inputs(&self.plan.nested, &submit.params), options),
+            None => sharing.add_paths(Placement::copies(&self.plan.flattened, &submit.params).0, options),
         };
         added.map_err(Error::OwnInputs)
     }

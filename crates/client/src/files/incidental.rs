@@ -26,7 +26,7 @@ pub struct Incidental(HashMap<Name, PathBuf>);
 
 impl Inputs {
     /// The innermost input that has this entry, and the way from there to the entry.
-    fn source_of(&self, name: &Name) -> Option<(&Path, PathBuf)> {
+    pub(super) fn source_of(&self, name: &Name) -> Option<(&Path, PathBuf)> {
         let mut top = name.clone();
         while !top.is_empty() && !self.named.contains_key(&top) {
             top = top.parent();
@@ -93,6 +93,7 @@ impl Inputs {
         for (name, path) in files {
             if !self.named.contains_key(&name) {
                 self.root = None;
+                self.original_digest = None;
                 self.scan.add(name.clone(), Path::new(""), &path, &Exclusions::default())?;
                 saved.spare(&path);
                 self.named.insert(name, path);
@@ -117,7 +118,7 @@ impl Incidental {
     }
 }
 
-fn is_cache(path: &Path) -> bool {
+pub(super) fn is_cache(path: &Path) -> bool {
     let has = |name: &str| path.iter().any(|part| part == name);
     CACHES.into_iter().any(has) || (has(".git") && CACHES_OF_GIT.iter().any(|name| path.ends_with(name)))
 }

@@ -33,6 +33,8 @@ pub struct Inputs {
     pub(super) root: Option<Object>,
     /// The files and directories that the user has named, with their paths here.
     pub(super) named: HashMap<Name, PathBuf>,
+    /// The digest from before the run merged its own changes into these files.
+    pub(super) original_digest: Option<String>,
     /// Whether the job may go to a worker of version 0.1, which drops the executable bit.
     pub is_mode_optional: bool,
 }
@@ -157,7 +159,7 @@ impl Inputs {
 
     /// Like [`Inputs::root`], but the times of files and the caches of tools do not count.
     pub fn digest(&self) -> String {
-        self.compared().digest()
+        self.original_digest.clone().unwrap_or_else(|| self.compared().digest())
     }
 
     /// The digest as if these paths, and the directories that were made for them, did not exist.

@@ -150,7 +150,7 @@ impl Journal {
     }
 }
 
-fn location() -> io::Result<PathBuf> {
+pub(super) fn location() -> io::Result<PathBuf> {
     let base = state_directory().map_err(|variable| io::Error::other(format!("{variable} is not set")))?;
     let here = Object::of(std::env::current_dir()?.as_os_str().as_encoded_bytes());
     Ok(base.join("saved").join(&here.to_string()[..32]))

@@ -4,6 +4,7 @@
 //!   inputs    finds the inputs of jobs;  upload: sends what the master lacks of them
 //!   outputs   lists and fetches the outputs of a job;  saving: writes them without harm to the user's files
 //!   saved     what may be replaced or deleted;  journal: its memory;  incidental: what does not count as an input
+//!   merge     applies all changes of jobs to the current directory
 //!   datasets  large inputs that jobs only read
 //!   bundle    the conda environment of jobs
 //!   amend     newer inputs for jobs that are retried
@@ -17,6 +18,7 @@ pub mod datasets;
 pub mod incidental;
 pub mod inputs;
 mod journal;
+pub mod merge;
 pub mod outputs;
 pub mod saved;
 mod saving;

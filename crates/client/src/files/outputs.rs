@@ -235,7 +235,7 @@ impl JobOutputs {
         self.save_entries(dir, saved, tree.below(name).map(|(below, node)| (below.within(name), node)))
     }
 
-    fn save_entries<'t>(
+    pub(super) fn save_entries<'t>(
         &self,
         dir: &Path,
         saved: &Saved,
@@ -278,7 +278,7 @@ fn relocate(master: &Connection, job: &JobId) -> Option<Address> {
 }
 
 /// Whether the disk finds something under this name although it has no entry with exactly that name.
-fn is_mistaken(dir: &Path, name: &Name) -> bool {
+pub(super) fn is_mistaken(dir: &Path, name: &Name) -> bool {
     let Ok(relative) = name.to_path() else { return false };
     let is_listed = |path: &Path| {
         let entries = fs::read_dir(dir.join(path.parent().unwrap_or(path))).into_iter().flatten().flatten();

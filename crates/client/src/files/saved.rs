@@ -26,6 +26,8 @@ pub struct Saved {
     /// The real paths of its output directories.
     places: Vec<PathBuf>,
     pub(super) is_update: bool,
+    /// Whether it has `--output .`. Its jobs then see earlier outputs as a loop would, unless it is an update.
+    pub is_merge: bool,
     /// In nanoseconds since 1970.
     began: i64,
     state: Mutex<State>,
@@ -58,6 +60,7 @@ impl Saved {
             batch: batch.map(ToString::to_string),
             places: places.into_iter().map(|place| real(&place)).collect(),
             is_update,
+            is_merge: false,
             began: nanoseconds_of(SystemTime::now()),
             state: Mutex::default(),
         }
@@ -108,7 +111,9 @@ impl Saved {
     pub(super) fn is_own(&self, path: &Path, content: Option<Object>) -> bool {
         self.batch.is_some()
             && self.entry(path).is_some_and(|entry| {
-                entry.content == content && self.is_of_batch(&entry) && (self.is_update || self.is_in_places(&entry))
+                entry.content == content
+                    && self.is_of_batch(&entry)
+                    && (self.is_update || (!self.is_merge && self.is_in_places(&entry)))
             })
     }
 
@@ -144,6 +149,26 @@ impl Saved {
             if is_users {
                 self.record(&path, Some(content), Source::Input, Vec::new());
             }
+        }
+    }
+
+    /// Records which content a merge may overwrite at this path: the one that was `sent`, or else an earlier output.
+    pub(super) fn expect_merged(&self, path: &Path, sent: Option<Object>) {
+        let path = &real(path);
+        let is_output = self.entry(path).is_some_and(|entry| match sent {
+            None => entry.source == Source::Written,
+            Some(_) if self.batch.is_none() => entry.source == Source::Written && entry.content == sent,
+            Some(_) => self.is_of_batch(&entry) && (self.is_update || entry.content == sent),
+        });
+        if !is_output {
+            self.record(path, sent, if sent.is_some() { Source::Input } else { Source::Found }, Vec::new());
+        }
+    }
+
+    /// Makes a saved file the user's own, so that an update sends it and never deletes it.
+    pub(super) fn hand_over(&self, path: &Path, content: Object) {
+        if self.batch.is_some() {
+            self.record(&real(path), Some(content), Source::Input, Vec::new());
         }
     }
 
@@ -348,7 +373,7 @@ fn real_parent(path: &Path) -> PathBuf {
 }
 
 /// See [`Entry::content`].
-fn content_of(path: &Path) -> io::Result<Option<Object>> {
+pub(super) fn content_of(path: &Path) -> io::Result<Option<Object>> {
     Ok(match path.symlink_metadata()? {
         found if found.is_file() => Some(hash_file(path)?.0),
         found if found.is_symlink() => Some(Object::of(fs::read_link(path)?.as_os_str().as_encoded_bytes())),

@@ -42,6 +42,12 @@ fn hidden_file(path: &Path, source: &str) -> Option<(PathBuf, PathBuf)> {
     Some((path.with_file_name(format!(".{}.part", &identity.to_string()[..32])), path))
 }
 
+/// Whether this is the name of a [`hidden_file`].
+pub(super) fn is_partial(name: &str) -> bool {
+    let digits = name.strip_prefix('.').and_then(|rest| rest.strip_suffix(".part"));
+    digits.is_some_and(|digits| digits.len() == 32 && digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
 impl Replacement {
     /// Keeps the first `from` bytes that an earlier command has left of the same `source`.
     fn begin(path: &Path, source: &str, from: u64) -> io::Result<Replacement> {

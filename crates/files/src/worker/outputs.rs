@@ -1,5 +1,6 @@
 //! Finds the outputs of a run: everything in its directory that is new, or has another content, time or mode.
 
+use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,6 +23,8 @@ pub struct Outputs {
     pub left_behind: Vec<String>,
     /// Why files at the top cannot be sent. They fail the job.
     pub refusals: Vec<String>,
+    /// The inputs that are gone, without what was below them. Only [`Checkout::changes`] looks for them.
+    pub deleted: Vec<Name>,
     /// The files that are too large or unreadable, each with the sentence that says so.
     lost: Vec<(Name, String)>,
     /// The size of the largest file that the master takes.
@@ -31,13 +34,25 @@ pub struct Outputs {
 impl Checkout {
     /// Looks at everything in the directory.
     pub fn outputs(&mut self, max_bytes: u64) -> io::Result<Outputs> {
+        self.survey(max_bytes, false)
+    }
+
+    /// Like [`Checkout::outputs`], for a client that has the inputs: it lists the deleted ones, and keeps links to them.
+    pub fn changes(&mut self, max_bytes: u64) -> io::Result<Outputs> {
+        self.survey(max_bytes, true)
+    }
+
+    fn survey(&mut self, max_bytes: u64, is_merged: bool) -> io::Result<Outputs> {
         let mut outputs = Outputs { max_bytes, ..Outputs::default() };
         let dir = self.dir();
         if !dir.symlink_metadata().is_ok_and(|it| it.is_dir()) {
             return Ok(outputs);
         }
         let mut changed: Vec<PathBuf> = Vec::new();
+        let mut unseen = if is_merged { self.placed.keys().collect() } else { BTreeSet::new() };
+        unseen.remove(&Name::default());
         walk(&dir, &Name::default(), &mut |name, path, found| {
+            unseen.remove(name);
             let placed = self.placed.get(name);
             let is_doubtful = |it: &Placed| found.is_file() && (it.is_unsettled || !self.shows_changes);
             let is_untouched = placed.is_some_and(|it| it.is_as_placed(found));
@@ -51,7 +66,10 @@ impl Checkout {
             let is_entered = found.is_dir() && (!is_output || outputs.tree.get(name).is_some());
             Ok(is_entered)
         })?;
-        outputs.replace_loose_links(&dir);
+        outputs.deleted = unseen.iter().copied().filter(|name| !unseen.contains(&name.parent())).cloned().collect();
+        if !is_merged {
+            outputs.replace_loose_links(&dir);
+        }
         let beside = fs::read_dir(&self.root)?.flatten().filter(|entry| entry.file_name() != super::FILES);
         changed.extend(beside.map(|entry| entry.path()));
         self.changed = self.is_intact().then_some(changed);

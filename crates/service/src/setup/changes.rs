@@ -1,9 +1,10 @@
 //! Tells whether files have changed, without reading them. The caches of Python and of fonts do not count, because any
 //! import or plot may write them.
 
+use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use mutirao_os::Stamp;
 
@@ -25,12 +26,36 @@ pub(super) fn fingerprint(top: &Path, mut enter: impl FnMut(&Path)) -> io::Resul
         if found.is_dir() {
             enter(&top.join(path));
         }
-        let mut hasher = DefaultHasher::new();
-        (path, Stamp::of(found).digest(false)).hash(&mut hasher);
-        sum = sum.wrapping_add(hasher.finish());
+        sum = sum.wrapping_add(mark(path, Stamp::of(found).digest(false)));
         Ok(true)
     })?;
     Ok(sum)
+}
+
+/// A hash of each entry below `top`, followed by a hash of the number of entries in each directory there.
+pub(super) fn marks(top: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
+    let mut entries = Vec::new();
+    let mut counts = HashMap::new();
+    walk(top, |path, found| {
+        if is_cache(path) {
+            return Ok(false);
+        }
+        if found.is_dir() {
+            counts.insert(path.to_owned(), 0);
+        }
+        if let Some(count) = path.parent().and_then(|dir| counts.get_mut(dir)) {
+            *count += 1;
+        }
+        entries.push((path.to_owned(), Stamp::of(found).digest(false)));
+        Ok(true)
+    })?;
+    Ok(entries.into_iter().chain(counts).map(|(path, value)| (path.clone(), mark(&path, value))).collect())
+}
+
+fn mark(path: &Path, value: u64) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (path, value).hash(&mut hasher);
+    hasher.finish()
 }
 
 /// Saves a look at each file of an environment after each job, as long as the kernel reports no write.

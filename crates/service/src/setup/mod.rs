@@ -124,6 +124,8 @@ pub struct Given {
     pub outputs: Vec<PathBuf>,
     /// The file that is its standard input.
     pub stdin: Option<PathBuf>,
+    /// The paths that were cleared in the directory of the job, because the setup has deleted or replaced them.
+    pub removed: OnceLock<HashSet<PathBuf>>,
 }
 
 /// The directories as one job sees them.
@@ -392,6 +394,11 @@ impl Lease {
         true
     }
 
+    /// What has spoiled the directory, as ` ("PATH")` for a message. Empty if that cannot be told.
+    pub(crate) fn change(&self) -> String {
+        self.made.as_ref().map(|made| made.change()).unwrap_or_default()
+    }
+
     /// Keeps the jobs of this run apart from now on. Returns whether another one has used this directory meanwhile.
     pub(crate) fn stop_sharing(&self) -> bool {
         let mut table = self.setups.table();
@@ -491,6 +498,7 @@ mod tests {
         assert!(!second.is_spoiled(false));
         fs::write(second.dir().join("made"), [1; 5000]).unwrap();
         assert!(second.is_spoiled(false) && !second.is_current());
+        assert_eq!(second.change(), r#" ("made")"#);
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! must be checked after each job: an environment is one symbolic link, and the largest files are hard links.
 //! No link that a command has made is followed.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use std::sync::Mutex;
 
 use mutirao_os::{Stamp, create_scratch_dir, remove_all};
 
-use super::changes::{Watch, fingerprint, is_cache};
+use super::changes::{Watch, fingerprint, is_cache, marks};
 use super::contents::{FILES, copy, link, survey, walk};
 use super::{Given, locked};
 
@@ -34,6 +34,8 @@ pub(crate) struct Made {
     /// The files that are too large to copy, with their stamps.
     large: HashMap<PathBuf, u64>,
     pub(super) fingerprint: u64,
+    /// See [`marks`]. The paths are not kept, because an environment has very many.
+    marks: HashSet<u64>,
     watch: Mutex<Watch>,
     /// By their paths in a job, each with the place where it waits.
     spares: Mutex<HashMap<PathBuf, Vec<(PathBuf, Stamps)>>>,
@@ -95,7 +97,8 @@ impl Made {
             }
         }
         let fingerprint = fingerprint(&dir, |_| {})?;
-        Ok(Made { dir, tops, deleted, environments, large, fingerprint, ..Made::default() })
+        let marks = marks(&dir)?.into_iter().map(|(_, mark)| mark).collect();
+        Ok(Made { dir, tops, deleted, environments, large, fingerprint, marks, ..Made::default() })
     }
 
     /// Whether all is as the setup has left it. A confined job can write only to the hard links.
@@ -104,6 +107,12 @@ impl Made {
             |path: &Path| self.dir.join(path).symlink_metadata().ok().map(|found| Stamp::of(&found).digest(false));
         self.large.iter().all(|(path, before)| stamp_at(path) == Some(*before))
             && (is_confined || locked(&self.watch).confirms(&self.dir, self.fingerprint))
+    }
+
+    /// A new or changed file, or else a directory that has lost one, as ` ("PATH")`. Empty if none is found.
+    pub(crate) fn change(&self) -> String {
+        let changed = marks(&self.dir).into_iter().flatten().find(|(_, mark)| !self.marks.contains(mark));
+        changed.map(|(path, _)| format!(" ({path:?})")).unwrap_or_default()
     }
 
     /// Frees what only makes the next job quicker.
@@ -128,6 +137,8 @@ impl Made {
             let _: io::Result<()> = fs::remove_file(job.join(path)).or_else(|_| fs::remove_dir(job.join(path)));
         }
         let is_dir = |path: &Path| path.symlink_metadata().is_ok_and(|found| found.is_dir());
+        let mut removed =
+            HashSet::from_iter(self.deleted.iter().filter(|path| job.join(path).symlink_metadata().is_err()).cloned());
         let mut open = self.tops.clone();
         while let Some(path) = open.pop() {
             if !is_free(&path) {
@@ -139,6 +150,7 @@ impl Made {
                 continue;
             }
             remove_all(&job.join(&path))?;
+            removed.insert(path.clone());
             if given.outputs.iter().any(|output| path.starts_with(output)) {
                 self.copy_into(&job, &path, false)?;
             } else {
@@ -146,6 +158,7 @@ impl Made {
                 lent.copies.push((path, stamps));
             }
         }
+        given.removed.get_or_init(|| removed);
         Ok(lent)
     }
 

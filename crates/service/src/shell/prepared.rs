@@ -66,10 +66,11 @@ impl Shell {
         let _lent = made.lend(&place, access.given()).map_err(unusable).inspect_err(blame_setup)?;
         let outcome = run(&start, spec.stdin.as_deref(), context);
         if lease.is_spoiled(start.stay.is_some()) && lease.stop_sharing() {
-            return Err(Failure::broken(
-                "a job has changed an environment or a large file of the setup while several jobs used it; make that \
+            return Err(Failure::broken(format!(
+                "a job has changed an environment or a large file of the setup while several jobs used it{}; make that \
                  change in --setup, or on a copy",
-            ));
+                lease.change()
+            )));
         }
         outcome
     }

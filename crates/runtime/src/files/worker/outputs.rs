@@ -28,6 +28,7 @@ const SENT_AT_ONCE: u64 = 64 << 10;
 /// An output that the client waits for.
 #[derive(Clone)]
 pub(super) struct Expected {
+    /// Empty if the client merges the whole directory.
     pub(super) name: Name,
     /// Whether an input of that name will do, although the command has not touched it.
     pub(super) is_in_place: bool,
@@ -42,14 +43,15 @@ pub(super) fn expected(spec: &CommandSpec) -> Vec<Expected> {
     let names = |paths: &[String]| Vec::from_iter(paths.iter().filter_map(|path| listing::unescape(path)));
     let in_place = names(&spec.in_place);
     let bare = names(&spec.without_directories);
-    let expect = |name, is_required| Expected {
-        is_in_place: in_place.contains(&name),
-        needs_directories: !bare.contains(&name),
+    let expect = |name: Name, is_required| Expected {
+        is_in_place: name.is_empty() || in_place.contains(&name),
+        needs_directories: !name.is_empty() && !bare.contains(&name),
         name,
         is_required,
     };
     let required = names(&spec.outputs).into_iter().map(|name| expect(name, true));
-    required.chain(names(&spec.optional_outputs).into_iter().map(|name| expect(name, false))).collect()
+    let whole = spec.outputs.iter().any(|path| path == attached::WHOLE_DIRECTORY).then(Name::default);
+    required.chain(names(&spec.optional_outputs).into_iter().chain(whole).map(|name| expect(name, false))).collect()
 }
 
 /// Delivers the files that are new or changed, and what is too long for the result. A file that is refused or missing
@@ -62,7 +64,9 @@ pub(super) fn deliver(
     outcome: &mut Outcome,
 ) -> io::Result<()> {
     explain_noexec(checkout, outcome);
-    let mut outputs = checkout.outputs(supply.order.max_bytes)?;
+    let is_merged = expected.iter().any(|output| output.name.is_empty());
+    let max_bytes = supply.order.max_bytes;
+    let mut outputs = if is_merged { checkout.changes(max_bytes)? } else { checkout.outputs(max_bytes)? };
     checkout.add_ours(&mut outputs, OUTPUT_FILE);
     let count = outputs.tree.iter().filter(|(_, node)| **node != Node::Directory).count();
     if let Outcome::Ok(result) = outcome {
@@ -86,10 +90,23 @@ pub(super) fn deliver(
     let is_command = supply.order.service == "shell" && workspace.files().is_some() && outputs.refusals.is_empty();
     match (archive_bytes, outcome) {
         (Some(archive_bytes), _) => send_plain(supply, &mut outputs, archive_bytes)?,
-        (None, Outcome::Ok(result)) if is_command => send(supply, &mut outputs, Some((result, count)))?,
+        (None, Outcome::Ok(result)) if is_command => {
+            send(supply, &mut outputs, Some((result, count)))?;
+            if is_merged {
+                report_deleted(workspace, outputs.deleted, result);
+            }
+        }
         (None, _) => send(supply, &mut outputs, None)?,
     }
     if outputs.refusals.is_empty() { Ok(()) } else { Err(refused(some_of(&outputs.refusals, "; "))) }
+}
+
+/// Inputs that the setup has deleted or replaced are gone too, but the command has not deleted them.
+fn report_deleted(workspace: &Workspace, mut deleted: Vec<Name>, result: &mut Json) {
+    if let Some(removed) = workspace.setups.as_ref().and_then(|access| access.given.get()?.removed.get()) {
+        deleted.retain(|name| name.to_path().is_ok_and(|path| !path.ancestors().any(|it| removed.contains(it))));
+    }
+    Attached::note_deleted(result, &deleted);
 }
 
 /// Refuses the outputs if an expected one is missing. If all are there, no other file fails the job.

@@ -90,10 +90,11 @@ impl Shell {
         let outcome = work();
         let is_spoiled = lease.is_spoiled(self.terms(&environment.method).is_some());
         if is_spoiled && lease.stop_sharing() {
-            return Err(Failure::broken(
-                "a job has changed the conda environment while several jobs used it; add what is missing to the file \
+            return Err(Failure::broken(format!(
+                "a job has changed the conda environment while several jobs used it{}; add what is missing to the file \
                  of the environment",
-            ));
+                lease.change()
+            )));
         }
         outcome
     }
