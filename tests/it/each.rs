@@ -188,7 +188,7 @@ fn a_row_of_totals_gets_one_warning() {
     for table in ["-", "input"] {
         let line = format!("each --dry-run --csv {table} echo {{name}}");
         let (printed, said) = desk.exits(0, &line, "Samples\nname,mass\na,1\nb,2\n,3\n");
-        assert_eq!(printed, "echo a\necho b\n_in0=''; echo \"$_in0\"\n");
+        assert_eq!(printed, "echo a\necho b\necho ''\n");
         assert_eq!(said.matches("line 5 has no value for `name`").count(), 1, "{said}");
     }
 }

@@ -42,14 +42,17 @@ seq 2 | P -N0 echo hello
 P -N2 echo ::: a b c ::: 1
 P --tag 'printf "a\n\n%s"' ::: 'a b' ::: 1 2
 P --tag seq ::: 20000
-P --tag --dry-run gzip -9 ::: a.txt
+P --tag --dry-run gzip -9 ::: *.txt
 P -j+0 --eta --bar --will-cite echo ::: a b
 P -P 50% --timeout 600 echo ::: a b
 P -j -1 --retries 3 'echo >> {}; test $(wc -l < {}) = 3' ::: tries
 P -j1 --halt now,fail=1 exit ::: 0 3"#;
 
 /// Lines that behave differently, each with a part of the message that says so.
-const DIFFERENT: [(&str, &str); 7] = [
+const DIFFERENT: [(&str, &str); 10] = [
+    ("P echo {.} ::: .rc", ".profile"),
+    ("touch 1..3; P echo ::: 1..3", "./1..3"),
+    (r#"P 'sh -c "printf %s, {}"' ::: 'a b'"#, "second shell"),
     ("P echo -j 2 ::: a", "takes `-j 2` for itself"),
     ("P echo x < 'b c.txt'", "blank lines"),
     (r#"P echo x ::: "$(cat list)""#, "line breaks"),

@@ -221,7 +221,10 @@ impl EachArgs {
 
     /// The inputs, and their number if that is known. A percentage of `--halt` needs it, so then all are read first.
     fn open(&self) -> Result<(Inputs, Option<usize>, Paths), String> {
-        let inputs = self.inputs.open(self.shell(), &self.parallel)?;
+        let mut inputs = self.inputs.open(self.shell(), &self.parallel)?;
+        if self.dry_run && !self.job.update && !self.request.json {
+            inputs.quote_in_place();
+        }
         let mut paths = self.files.paths(self.request.to.open(), &inputs, &self.job, self.results.as_deref())?;
         paths.checkpoints = self.job.checkpoint.iter().map(|path| inputs.path(path.as_bytes())).collect();
         let total = inputs.total().and_then(|total| usize::try_from(total).ok());

@@ -2,6 +2,7 @@
 //! combinations are expanded ahead of their use.
 
 use std::ffi::OsString;
+use std::path::Path;
 
 use super::{Layout, Values, records};
 
@@ -46,6 +47,9 @@ impl Item {
         let step = numbers.get(2).map_or(Ok(1), |step| parse(step))?.abs();
         if step == 0 {
             return Err(format!("the range {text} has the step 0, so it would never end"));
+        }
+        if Path::new(text).exists() {
+            warnings.push(format!("{text} is a range, unlike in GNU parallel; write ./{text} for the file"));
         }
         let ends = &numbers[..2];
         let is_padded = ends.iter().any(|end| matches!(end.trim_start_matches('-').as_bytes(), [b'0', _, ..]));

@@ -58,6 +58,8 @@ pub struct Inputs {
     commands: Option<Commands>,
     /// Whether a job with several values is an error: see [`Layout::repeats_words`].
     takes_one_value: bool,
+    /// The differences from GNU parallel that the user has been warned of.
+    differences: Vec<&'static str>,
     count: u64,
     total: Option<u64>,
 }
@@ -84,6 +86,7 @@ impl Inputs {
             template,
             commands,
             takes_one_value: false,
+            differences: Vec::new(),
             count: 0,
             total: None,
         })
@@ -187,6 +190,11 @@ impl Inputs {
         Ok(Inputs { total, ..Inputs::new(command, Origin::Table, names, values.fuse())? })
     }
 
+    /// Makes the lines easier to read. Only for printing them: the identity of a job depends on its line.
+    pub fn quote_in_place(&mut self) {
+        self.template.quote_in_place();
+    }
+
     /// How many inputs there are, if that is known before they are read.
     pub fn total(&self) -> Option<u64> {
         self.total
@@ -207,6 +215,10 @@ impl Inputs {
             None => self.template.fill(number, &values),
         };
         let line = line.map_err(|what| format!("input {number}: {what}"))?;
+        if let Some(warning) = self.template.difference(&values).filter(|it| !self.differences.contains(it)) {
+            self.differences.push(warning);
+            warn(&format!("input {number}: {warning}"));
+        }
         self.names.extend((self.names.len()..values.len()).map(|index| (index + 1).to_string()));
         let member = |(name, value): (&String, &Vec<u8>)| {
             format!("{}:{}", Json::string(name).as_str(), Json::string(&readable(value)).as_str())

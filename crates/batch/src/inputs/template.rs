@@ -23,6 +23,9 @@ const FOREIGN: [&str; 12] = ["%", "##", "0#", "0%", "..", "...", "/..", "/...", 
 /// Where bash may evaluate text as an expression, in which `a[$(...)]` runs a command.
 const EVALUATING: [&str; 10] = ["((", "[[", "$[", "${", "]=", "let ", "declare ", "typeset ", "local ", "-v "];
 
+/// What passes its argument to a second shell.
+const SECOND_SHELLS: [&str; 3] = ["sh -c ", "ssh ", "eval "];
+
 /// What the user has typed, with its placeholders. Without a line, each input is one.
 #[derive(Clone, Copy, Debug)]
 pub struct Command<'a> {
@@ -75,6 +78,8 @@ pub(super) struct Template {
     shell: Shell,
     /// Whether the command has any of [`EVALUATING`].
     may_evaluate: bool,
+    /// Whether values are quoted where they stand. See [`Template::quote_in_place`].
+    is_inline: bool,
     start: String,
     gaps: Vec<Gap>,
     /// What looks like a placeholder but is none, each as a sentence.
@@ -126,7 +131,8 @@ impl Template {
             edits.push((place, Edit::Gap(Placeholder::Part(0, None), reader.within())));
         }
         let may_evaluate = shell == Shell::Bash && EVALUATING.iter().any(|text| command.contains(text));
-        let mut template = Template { shell, may_evaluate, start: String::new(), gaps: Vec::new(), warnings };
+        let mut template =
+            Template { shell, may_evaluate, is_inline: false, start: String::new(), gaps: Vec::new(), warnings };
         edits.order_by_key(|(place, _)| place.start);
         let mut done = 0;
         for (place, edit) in edits {
@@ -165,6 +171,37 @@ impl Template {
         })
     }
 
+    /// Does without variables from now on, if the command has nothing that could change the meaning of a quote.
+    pub(super) fn quote_in_place(&mut self) {
+        let is_simple = |text: &str| !text.contains(['\'', '"', '`', '\\', '$', '#', '(', '[', '\n']);
+        self.is_inline = is_simple(&self.start) && self.gaps.iter().all(|gap| is_simple(&gap.after));
+    }
+
+    /// A warning if GNU parallel would insert one of these values differently, in a way that a line may rely on.
+    pub(super) fn difference(&self, values: &[Vec<u8>]) -> Option<&'static str> {
+        let mut is_for_shell = false;
+        let texts = [&self.start].into_iter().chain(self.gaps.iter().map(|gap| &gap.after));
+        for (before, gap) in texts.zip(&self.gaps) {
+            is_for_shell |= SECOND_SHELLS.iter().any(|shell| before.contains(shell));
+            let Placeholder::Part(part, index) = gap.placeholder else { continue };
+            // The quotes of `sh -c '...' _ "{}"` and `sh -c "cat '{}'"` already keep the value whole.
+            let is_code = is_for_shell && gap.within == Within::Double && !before.ends_with(['"', '\'']);
+            for value in &values[selected(index, values.len())] {
+                let name = value.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+                if PARTS[part].ends_with('.') && name.len() > 1 && memchr::memrchr(b'.', name) == Some(0) {
+                    return Some("{.} and {/.} keep a name such as .profile, whereas GNU parallel removes it");
+                }
+                if is_code && part_of(value, part).iter().any(|byte| b" \t\n'\"`\\$&;|<>()*?".contains(byte)) {
+                    return Some(
+                        "a second shell reads the value in double quotes as code, whereas GNU parallel quotes it; pass \
+                         it as an argument, as in: sh -c 'cat \"$1\"' sh {}",
+                    );
+                }
+            }
+        }
+        None
+    }
+
     /// The line for the job with this number. The values may have any bytes but NUL. Fails if the
     /// shell would evaluate a value as an expression.
     pub(super) fn fill(&self, number: u64, values: &[Vec<u8>]) -> Result<String, String> {
@@ -200,7 +237,10 @@ impl Template {
                 // A plain word would become a part of the name in `$NAME{}`, and a file descriptor in `{}>out`.
                 let would_join = line.trim_end_matches(is_in_name).ends_with('$') || gap.after.starts_with(['<', '>']);
                 // In a document it could be the delimiter.
-                if is_plain && !would_join && !matches!(gap.within, Within::Document | Within::LiteralDocument) {
+                if (is_plain || self.is_inline)
+                    && !would_join
+                    && !matches!(gap.within, Within::Document | Within::LiteralDocument)
+                {
                     line += &word;
                     continue;
                 }
@@ -446,6 +486,20 @@ mod tests {
         assert_eq!(line("echo $(($(wc -l <{})+1))", "a b"), "_in0='a b'; echo $(($(wc -l <\"$_in0\")+1))");
         let sum = template("echo $((1+{}))", Origin::Lines).unwrap();
         assert!(sum.fill(1, &["a[$(id)]".into()]).unwrap_err().contains("no number"));
+    }
+
+    #[test]
+    fn only_a_difference_from_parallel_that_may_matter_gets_a_warning() {
+        for (line, value, warns) in [
+            ("echo {.}", "d/.rc", true),
+            ("echo {.} {/}", "./.rc.old", false),
+            (r#"cat "{}" "out/{}""#, "a b", false),
+            (r#"bash -c "cat {}""#, "a b", true),
+            (r#"bash -c "cat {}""#, "é,b", false),
+            (r#"sh -c 'cat "$1"' sh "{}""#, "a b", false),
+        ] {
+            assert_eq!(template(line, Origin::Lines).unwrap().difference(&[value.into()]).is_some(), warns, "{line}");
+        }
     }
 
     #[test]
