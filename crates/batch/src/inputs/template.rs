@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::quote;
-use mutirao_wire::shell::{Document, Reader, Shell, Within, bashisms, is_in_name, quoted};
+use mutirao_wire::shell::{Document, Reader, Shell, Within, bashisms, is_in_name, quoted, shell_word};
 pub use path::PathTemplate;
 
 /// What may follow the name of a value. They stand for all of it; for it without its extension, without its directory,
@@ -191,7 +191,7 @@ impl Template {
                 if PARTS[part].ends_with('.') && name.len() > 1 && memchr::memrchr(b'.', name) == Some(0) {
                     return Some("{.} and {/.} keep a name such as .profile, whereas GNU parallel removes it");
                 }
-                if is_code && part_of(value, part).iter().any(|byte| b" \t\n'\"`\\$&;|<>()*?".contains(byte)) {
+                if is_code && !str::from_utf8(part_of(value, part)).is_ok_and(|text| shell_word(text) == text) {
                     return Some(
                         "a second shell reads the value in double quotes as code, whereas GNU parallel quotes it; pass \
                          it as an argument, as in: sh -c 'cat \"$1\"' sh {}",
