@@ -20,6 +20,8 @@ pub(crate) mod doctor;
 mod documentation;
 #[cfg(unix)]
 mod each;
+#[cfg(target_os = "linux")]
+mod each_memory;
 #[cfg(unix)]
 mod each_merge;
 mod each_parallel;
@@ -49,6 +51,7 @@ mod slurm;
 mod submit;
 #[path = "../support/mod.rs"]
 mod support;
+mod terminal;
 mod tool;
 #[cfg(target_os = "linux")]
 mod top;

@@ -17,5 +17,6 @@ mod nat;
 mod sprints;
 #[path = "../support/mod.rs"]
 mod support;
+mod terminal;
 mod tutorial;
 mod year;

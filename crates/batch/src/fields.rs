@@ -34,6 +34,9 @@ pub fn parse_env(text: &str) -> Result<(String, String), String> {
         (name, value) if name != text => Ok((name.to_owned(), value.to_owned())),
         (name, _) => match std::env::var(name) {
             Ok(value) => Ok((name.to_owned(), value)),
+            Err(_) if std::env::var_os(format!("BASH_FUNC_{name}%%")).is_some() => {
+                Err("this is a shell function; use --inherit-env instead".to_owned())
+            }
             Err(std::env::VarError::NotPresent) => {
                 Err("this variable is not set; export it, or write NAME=VALUE".to_owned())
             }

@@ -344,6 +344,7 @@ pub fn add_abilities(stock: &mut mutirao_wire::needs::Stock, services: &[Box<dyn
     }
     let _: Result<(), String> = stock.named.add(mutirao_wire::datasets::NEED);
     let _: Result<(), String> = stock.named.add(mutirao_wire::setup::NEED_OUTPUTS);
+    let _: Result<(), String> = stock.named.add(mutirao_wire::terminal::NEED);
     if cfg!(unix) {
         let _: Result<(), String> = stock.named.add(mutirao_wire::conda::NEED);
     }

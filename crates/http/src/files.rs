@@ -107,6 +107,12 @@ pub(super) fn of_set(context: &mut Context<'_>) -> Handled {
     if folder(head).is_some() && !caller.rights.has_all_methods() && !has_ticket(head, set, caller, view) {
         return Err(forbidden("File-Folder is for nodes; the outputs of a job are under /results").into());
     }
+    if folder(head) == Some(mutirao_wire::terminal::VARIABLES_FILE)
+        && head.method != "PUT"
+        && !context.argument(1).is_empty()
+    {
+        return Err(forbidden("only the worker that runs a job can read its inherited variables").into());
+    }
     // These files are programs that workers run, so they need the permission that changes services.
     let is_of_service = id.as_str().starts_with(OF_APP);
     if is_of_service && !has_ticket(head, set, caller, view) {

@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
+use mutirao_wire::terminal::Mount;
+
 /// The directory for this user's state: `$XDG_STATE_HOME/mutirao` or `~/.local/state/mutirao` on Unix,
 /// `~/Library/Application Support/mutirao` on macOS, `%LOCALAPPDATA%\mutirao` on Windows. It need not exist.
 ///
@@ -26,21 +28,25 @@ fn base_from(system: &str, var: impl Fn(&'static str) -> Option<PathBuf>) -> Res
     Ok(base.join("mutirao"))
 }
 
-/// Whether other machines may see this path too. It need not exist.
-#[cfg(target_os = "linux")]
+/// Whether other machines may see this path too. It need not exist. Only Linux is asked.
 pub fn is_on_network(path: &Path) -> bool {
-    // NFS, CIFS, SMB2, two kinds of AFS, Ceph, Lustre, GPFS, BeeGFS, and FUSE for GlusterFS and sshfs.
-    const KINDS: [u32; 10] = [
-        0x6969, 0xff534d42, 0xfe534d42, 0x5346414f, 0x6b414653, 0xc36400, 0xbd00bd0, 0x47504653, 0x19830326, 0x65735546,
-    ];
-    let found = path.ancestors().find_map(|dir| rustix::fs::statfs(dir).ok());
-    found.is_some_and(|system| KINDS.contains(&(system.f_type as u32)))
+    mount_of(path) != Mount::Local
 }
 
-/// Only Linux is asked.
+#[cfg(target_os = "linux")]
+pub(crate) fn mount_of(path: &Path) -> Mount {
+    match path.ancestors().find_map(|dir| rustix::fs::statfs(dir).ok()).map_or(0, |system| system.f_type as u32) {
+        // NFS, two kinds of AFS, Ceph, Lustre, GPFS and BeeGFS.
+        0x6969 | 0x5346414f | 0x6b414653 | 0xc36400 | 0xbd00bd0 | 0x47504653 | 0x19830326 => Mount::Network,
+        // CIFS, SMB2, and FUSE for GlusterFS and sshfs.
+        0xff534d42 | 0xfe534d42 | 0x65735546 => Mount::Opaque,
+        _ => Mount::Local,
+    }
+}
+
 #[cfg(not(target_os = "linux"))]
-pub fn is_on_network(_path: &Path) -> bool {
-    false
+pub(crate) fn mount_of(_path: &Path) -> Mount {
+    Mount::Local
 }
 
 /// Makes or finds a directory on a disk of this machine that only this user can enter, and in which programs can run.

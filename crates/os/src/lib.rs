@@ -10,6 +10,7 @@ mod replacement;
 #[cfg(unix)]
 mod signals;
 mod stamp;
+pub mod surroundings;
 mod versions;
 
 pub use clocks::{now, wall_clock};

@@ -10,6 +10,7 @@ mod quoting;
 mod search;
 mod split;
 mod syntax;
+mod variables;
 
 pub use bashisms::bashisms;
 pub use quoting::{quoted, quoted_line, readable_line, shell_word};
@@ -18,6 +19,7 @@ pub use search::{
 };
 pub use split::{between_quotes, possible_paths, words};
 pub use syntax::{Document, Reader, Within, is_in_name};
+pub use variables::{Use, ignores_directory, selects_software, used_variables};
 
 /// The shell that reads the lines on the workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

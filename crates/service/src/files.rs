@@ -12,6 +12,7 @@ use mutirao_wire::Json;
 use mutirao_wire::checkpoint::{Unkept, time_to_stop};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::OUTPUT_FILE;
+use mutirao_wire::terminal::Variables;
 
 use super::STOP_GRACE;
 use super::checkpoint::Checkpoint;
@@ -72,20 +73,20 @@ pub struct Workspace {
     /// For a command with a setup.
     #[doc(hidden)]
     pub setups: Option<super::setup::Access>,
-    pub(super) permit: OnceLock<Permit>,
+    /// Asks whether a command may still begin.
+    pub(super) permit: OnceLock<Request<Result<(), crate::Failure>>>,
+    pub(super) variables: OnceLock<Request<io::Result<Variables>>>,
     /// The time between TERM and KILL, and the time from the request to stop until KILL.
     pub(super) grace: Duration,
     pub(super) time_to_stop: Duration,
 }
 
-type Ask = dyn Fn() -> Result<(), crate::Failure> + Send + Sync;
+/// A request to the master of a run.
+pub(super) struct Request<T>(pub(super) AssertUnwindSafe<Box<dyn Fn() -> T + Send + Sync>>);
 
-/// Asks the master whether a command may still begin.
-pub(super) struct Permit(pub(super) AssertUnwindSafe<Box<Ask>>);
-
-impl std::fmt::Debug for Permit {
+impl<T> std::fmt::Debug for Request<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Permit")
+        f.write_str("Request")
     }
 }
 
@@ -104,6 +105,7 @@ impl Workspace {
             command: None,
             setups: None,
             permit: OnceLock::new(),
+            variables: OnceLock::new(),
             grace: STOP_GRACE,
             time_to_stop: STOP_GRACE,
         }
@@ -129,10 +131,16 @@ impl Workspace {
         self.setups.as_ref()?.environment.as_ref()
     }
 
+    /// Says how the command gets the variables of `--inherit-env`.
+    #[doc(hidden)]
+    pub fn fetch_variables_with(&self, fetch: impl Fn() -> io::Result<Variables> + Send + Sync + 'static) {
+        self.variables.get_or_init(|| Request(AssertUnwindSafe(Box::new(fetch))));
+    }
+
     /// Lets the command begin only if `ask` succeeds after its setup.
     #[doc(hidden)]
     pub fn ask_before_command(&self, ask: impl Fn() -> Result<(), crate::Failure> + Send + Sync + 'static) {
-        self.permit.get_or_init(|| Permit(AssertUnwindSafe(Box::new(ask))));
+        self.permit.get_or_init(|| Request(AssertUnwindSafe(Box::new(ask))));
     }
 
     /// Notes that the inputs have arrived. `input`: the name of [`JobFiles::input`].

@@ -238,6 +238,7 @@ fn child_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env_remove("NODE_TOKEN").env_remove("NODE_REDIS_URL").env_remove("NODE_MQTT_PASSWORD");
     command.env_remove("P2P_REDIS_URL").env_remove("P2P_JWT_SECRET").env_remove("MUTIRAO_SUPERVISED");
+    command.env_remove(locale::NAMED_VARIABLES);
     if let Some(allocation) = Allocation::current() {
         allocation.hide_from(&mut command);
     }

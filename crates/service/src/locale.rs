@@ -1,6 +1,7 @@
-//! Gives a guest the time zone and the locale of its own master. They decide dates, sorting and the decimal mark.
+//! Gives a job the time zone and the locale of its own master. They decide dates, sorting and the decimal mark.
 //!
-//! The master puts the variables from [`of_this_process`] into `locale` in the `PARAMS` of a command for a neighbour.
+//! The master puts the variables from [`of_this_process`] into the `PARAMS` of a command: into `locale` for a neighbour,
+//! and into `default_locale` for the workers of its lab. `--env`, `--inherit-env` and, at home, `up --env` win.
 //! A worker that lacks such a zone or locale keeps its own and warns, because the C library would silently use UTC or
 //! ASCII. It still runs the command: most commands depend on neither.
 
@@ -11,6 +12,7 @@ use std::sync::LazyLock;
 use std::{env, fs};
 
 use mutirao_wire::command::CommandSpec;
+use mutirao_wire::terminal::Variables;
 use mutirao_wire::{Json, MAX_QUOTE, quote};
 use serde_json::json;
 
@@ -18,6 +20,26 @@ use crate::set_unless_given;
 
 const ZONE: &str = "TZ";
 const CATEGORIES: [&str; 6] = ["LANG", "LC_ALL", "LC_COLLATE", "LC_CTYPE", "LC_NUMERIC", "LC_TIME"];
+
+/// A supervisor tells its nodes in this variable which others the owner has set with `up --env`, separated by blanks.
+pub const NAMED_VARIABLES: &str = "MUTIRAO_NAMED_VARIABLES";
+
+/// Whether this node belongs to a lab. Whoever starts any other node chooses all its variables.
+pub fn is_in_lab() -> bool {
+    env::var_os(NAMED_VARIABLES).is_some()
+}
+
+/// Whether the owner of this worker has set a variable with `up --env`.
+pub(crate) fn is_named(name: &str) -> bool {
+    env::var(NAMED_VARIABLES).is_ok_and(|names| names.split(' ').any(|named| named == name))
+}
+
+/// The time zone of this process, as a value of `TZ` for another machine.
+pub fn own_zone() -> Option<&'static str> {
+    static NAME: LazyLock<Option<String>> =
+        LazyLock::new(|| zone_name(&env::var(ZONE).unwrap_or("/etc/localtime".into())));
+    if cfg!(unix) { NAME.as_deref() } else { None }
+}
 
 /// Whether a master sends this variable.
 pub fn is_sent(name: &str) -> bool {
@@ -38,7 +60,7 @@ pub fn of_this_process() -> Option<Json> {
     if !variables.values().all(|value| has_locale(value)) {
         variables.clear();
     }
-    variables.extend(zone_name(&env::var(ZONE).unwrap_or("/etc/localtime".into())).map(|name| (ZONE, name)));
+    variables.extend(own_zone().map(|name| (ZONE, name.to_owned())));
     Some(Json::of(&json!(variables)))
 }
 
@@ -78,56 +100,82 @@ fn normalised(name: &str) -> String {
     }
 }
 
-/// The master's value of a variable, unless the job has its own.
-fn wanted<'p>(spec: &'p CommandSpec, name: &str) -> Option<&'p str> {
-    if spec.env.contains_key(name) { None } else { spec.locale.as_ref()?.get(name).map(String::as_str) }
+/// The time zone and the locale that a command should have, and that this worker has not installed.
+#[derive(Default)]
+pub(crate) struct Missing {
+    pub(crate) zone: Option<String>,
+    pub(crate) locale: Option<String>,
 }
 
-fn missing_locale(spec: &CommandSpec) -> Option<&str> {
-    CATEGORIES.iter().filter_map(|name| wanted(spec, name)).find(|value| !has_locale(value))
+/// The variables that a command should get. `None` if it keeps those of this worker.
+fn wanted(spec: &CommandSpec, inherited: Option<&Variables>) -> Option<BTreeMap<String, String>> {
+    let mut wanted = match (inherited, &spec.locale) {
+        (Some(Variables(all)), _) => {
+            let own = all.iter().filter(|(name, _)| is_sent(name));
+            own.map(|(name, value)| (name.clone(), value.to_string_lossy().into_owned())).collect()
+        }
+        (None, Some(locale)) => locale.clone(),
+        (None, None) if is_in_lab() => spec.default_locale.clone()?,
+        (None, None) => return None,
+    };
+    let follows_owner = |name: &&str| inherited.is_none() && spec.locale.is_none() && is_named(name);
+    // `LC_ALL` would overrule a category that somebody has chosen.
+    if CATEGORIES.iter().any(|name| spec.env.contains_key(*name) || follows_owner(name))
+        && let Some(all) = wanted.remove("LC_ALL").filter(|all| !all.is_empty())
+    {
+        wanted.insert("LANG".to_owned(), all);
+    }
+    let of_owner = CATEGORIES.into_iter().chain([ZONE]).filter(follows_owner);
+    wanted.extend(of_owner.map(|name| (name.to_owned(), env::var(name).unwrap_or_default())));
+    wanted.retain(|name, _| !spec.env.contains_key(name));
+    Some(wanted)
 }
 
-/// Gives a command the time zone and the locale of its spec. Variables that the job has set take precedence.
-pub(crate) fn apply(command: &mut Command, spec: &CommandSpec) {
-    if cfg!(windows) || spec.locale.is_none() {
-        return;
+/// Gives a command the time zone and the locale of its job. Variables that it has already take precedence.
+pub(crate) fn apply(command: &mut Command, spec: &CommandSpec, inherited: Option<&Variables>) -> Missing {
+    let mut missing = Missing::default();
+    let (Some(wanted), false) = (wanted(spec, inherited), cfg!(windows)) else { return missing };
+    // What the worker has itself is as good here as it would be in a terminal.
+    let is_own = |name: &str, value: &str| spec.locale.is_none() && env::var(name).is_ok_and(|own| own == value);
+    match wanted.get(ZONE) {
+        Some(zone) if has_zone(zone) || is_own(ZONE, zone) => set_unless_given(command, ZONE, zone),
+        zone => missing.zone = zone.cloned(),
     }
-    if let Some(zone) = wanted(spec, ZONE).filter(|zone| has_zone(zone)) {
-        set_unless_given(command, ZONE, zone);
+    let lacking = |name: &&str| wanted.get(*name).filter(|value| !is_own(name, value) && !has_locale(value));
+    if let Some(locale) = CATEGORIES.iter().find_map(lacking) {
+        missing.locale = (!spec.env.contains_key("LC_ALL")).then(|| locale.clone());
+        return missing;
     }
-    if missing_locale(spec).is_none() {
-        for name in CATEGORIES {
-            match wanted(spec, name) {
-                Some(value) => set_unless_given(command, name, value),
-                // An empty variable counts as unset.
-                None if env::var_os(name).is_some() => set_unless_given(command, name, ""),
-                None => {}
-            }
+    for name in CATEGORIES {
+        match wanted.get(name) {
+            Some(value) => set_unless_given(command, name, value),
+            // An empty variable counts as unset.
+            None if env::var_os(name).is_some() => set_unless_given(command, name, ""),
+            None => {}
         }
     }
+    missing
 }
 
-/// Lines for the standard error of a command, about what [`apply`] could not give it. Usually there are none.
-pub(crate) fn warnings(spec: &CommandSpec) -> String {
-    let line = |kind: &str, name: &str, effect: &str, remedy: &str| {
-        let name = quote(name, MAX_QUOTE);
-        format!("[this worker lacks the {kind} {name}, so {effect} may differ; try --env {remedy}]\n")
-    };
-    let mut lines = String::new();
-    if let Some(zone) = wanted(spec, ZONE).filter(|zone| !has_zone(zone)) {
-        lines += &line("time zone", zone, "times", "TZ=UTC");
+impl Missing {
+    /// Lines for the standard error of a command. Usually there are none.
+    pub(crate) fn warnings(&self) -> String {
+        let line = |kind: &str, name: &str, effect: &str, remedy: &str| {
+            let name = quote(name, MAX_QUOTE);
+            format!("[this worker lacks the {kind} {name}, so {effect} may differ; try --env {remedy}]\n")
+        };
+        let zone = self.zone.iter().map(|zone| line("time zone", zone, "times", "TZ=UTC"));
+        zone.chain(self.locale.iter().map(|it| line("locale", it, "sorting and numbers", "LC_ALL=C.UTF-8"))).collect()
     }
-    if !spec.env.contains_key("LC_ALL")
-        && let Some(locale) = missing_locale(spec)
-    {
-        lines += &line("locale", locale, "sorting and numbers", "LC_ALL=C.UTF-8");
-    }
-    lines
 }
 
 #[cfg(all(test, unix))]
 mod tests {
     use super::*;
+
+    fn warnings(spec: &CommandSpec) -> String {
+        apply(&mut Command::new("true"), spec, None).warnings()
+    }
 
     #[test]
     fn a_missing_zone_or_locale_is_named_unless_the_job_has_its_own() {
@@ -135,7 +183,7 @@ mod tests {
             let locale = json!({"TZ": zone, "LANG": "C", "LC_NUMERIC": "xx_XX.UTF-8", "PATH": "/a"});
             let mut spec = CommandSpec::from(json!({"locale": locale}));
             let mut command = Command::new("true");
-            apply(&mut command, &spec);
+            apply(&mut command, &spec, None);
             assert_eq!(command.get_envs().count(), 0, "{zone}");
             let text = warnings(&spec);
             assert!(text.contains("lacks the time zone") && text.contains("xx_XX.UTF-8"), "{text}");

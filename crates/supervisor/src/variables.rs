@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use mutirao_process::THREAD_VARIABLES;
+use mutirao_service::locale::NAMED_VARIABLES;
 
 use crate::machine::Machine;
 
@@ -74,7 +75,7 @@ pub(crate) fn give(command: &mut Command, machine: &Machine, inherits: bool) {
         let passes = |name: &str| OF_ACCOUNT.contains(&name) || name.starts_with("MUTIRAO_") || is_of_slurm(name);
         command.env_clear().envs(env::vars_os().filter(|(name, _)| name.to_str().is_some_and(passes)));
     }
-    command.envs(machine.environment.iter());
+    command.envs(machine.environment.iter()).env(NAMED_VARIABLES, machine.named_variables.join(" "));
     // Some systems make one for each login.
     if machine.environment.get("TMPDIR").is_some_and(|dir| !Path::new(dir).is_dir()) {
         command.env_remove("TMPDIR");

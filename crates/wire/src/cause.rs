@@ -39,6 +39,8 @@ words! {
         NoDirectory = "NO_DIRECTORY",
         /// The worker does not see a dataset that stays in place, so the command has not run.
         NoDataset = "NO_DATASET",
+        /// The worker lacks a variable or the active environment of the user's terminal, so the command has not run.
+        NoEnvironment = "NO_ENVIRONMENT",
         /// The command has failed while it ran confined.
         Confined = "CONFINED",
         /// The lender has stopped the job for one of its own.
@@ -99,7 +101,7 @@ words! {
         Detached = "DETACHED",
         /// The worker lacks a script that the command of the instance names.
         NoScript = "NO_SCRIPT",
-        /// The instance has used more than its memory.
+        /// The instance has used more than its memory. Of an attempt: the OOM killer has, or may have, hit it.
         OutOfMemory = "OUT_OF_MEMORY",
     }
 }

@@ -71,6 +71,8 @@ pub(crate) struct Collector<'a> {
     /// Whether each job is printed as a line of JSON, in place of its output.
     json: bool,
     lacks_dir: bool,
+    /// Why the last job that lacked a directory or its environment has not started.
+    refusal: Option<String>,
     /// The note about a file that a failed job has not found.
     unsent: Option<String>,
     pub(crate) can_retry: bool,
@@ -112,6 +114,7 @@ impl<'a> Collector<'a> {
             is_unsaved: false,
             has_failure: false,
             lacks_dir: false,
+            refusal: None,
             unsent: None,
             can_retry: false,
             is_update: false,
@@ -141,7 +144,11 @@ impl<'a> Collector<'a> {
         let is_unprepared = job.cause == Cause::SetupFailed;
         self.unprepared += usize::from(is_unprepared);
         // All jobs have the output of the same setup.
-        let is_repeated = is_unprepared && self.unprepared > 1;
+        let mut is_repeated = is_unprepared && self.unprepared > 1;
+        if matches!(job.cause, Cause::NoEnvironment | Cause::NoDirectory) {
+            is_repeated = self.refusal.as_deref() == job.reason;
+            self.refusal = job.reason.map(str::to_owned);
+        }
         let is_saved = self.dir.is_some() || self.merge.is_some() || !job.about.outputs.is_empty();
         self.with_files += usize::from(!is_saved && job.result.and_then(Attached::of).is_some_and(|it| it.count > 0));
         if job.status != "OK" && !job.about.outputs.is_empty() {
@@ -179,7 +186,7 @@ impl<'a> Collector<'a> {
                 eprintln!("{}", one_line(&format!("{} {} ({})", job.id, status(job), job.about.text)));
                 self.lacks_dir |= job.cause == Cause::NoDirectory;
                 self.unsent = self.unsent.take().or_else(|| unsent_note(job.result, job.reason, &[]));
-                self.can_retry |= matches!(job.status, "NOK" | "BURIED");
+                self.can_retry |= matches!(job.status, "NOK" | "BURIED") && job.cause != Cause::NoEnvironment;
             }
             Ok(())
         })
@@ -249,8 +256,8 @@ impl<'a> Collector<'a> {
         }
         if self.lacks_dir {
             eprintln!(
-                "a worker lacks the directory; with `node each --input FILE` the files travel with the jobs, and with \
-                 `--workdir .` the commands run in the worker's own directory"
+                "a worker lacks the directory; with `node each --input . --output .` the files travel with the jobs, \
+                 and with `--workdir .` the commands run in the worker's own directory"
             );
         } else if self.can_retry && self.is_update {
             // `batch retry` would run the old files, also after the user has corrected them.

@@ -68,6 +68,7 @@ impl<'a> Template<'a> {
         let setup = self.setup().map_err(wrong)?;
         let command = CommandOptions {
             env: &self.args.job.env,
+            inherited: self.args.job.inherited.as_ref(),
             setup: setup.as_ref(),
             checkpoints: &self.paths.checkpoints_of(&input).map_err(wrong)?,
             datasets: Some(&datasets),
@@ -115,6 +116,9 @@ impl<'a> Template<'a> {
         // With `line`, a worker on another system would use a shell that quotes differently.
         let words = self.args.shell().words().iter().copied().chain([input.line.as_str()]);
         let mut spec = CommandSpec::new(words.map(str::to_owned).collect());
+        if let (None, Some(shell)) = (self.args.shell, self.args.job.inherited_shell()) {
+            shell.clone_into(&mut spec.command[0]);
+        }
         spec.dir.clone_from(&self.dir);
         spec.outputs = self.paths.expected(input)?;
         spec.in_place = self.paths.in_place(input);

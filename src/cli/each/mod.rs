@@ -60,7 +60,7 @@ pub(crate) struct EachArgs {
     #[arg(long, value_name = "DIR", conflicts_with_all = ["checkpoint", "setup_input"])]
     workdir: Option<String>,
 
-    /// The shell of the workers [default: sh, but cmd on Windows if the master is on the same machine]
+    /// The shell of the workers [default: sh, or yours with --inherit-env; cmd on Windows if the master is on the same machine]
     #[arg(long, value_parser = super::submit::work::shell_parser())]
     shell: Option<Shell>,
 
@@ -216,7 +216,8 @@ impl EachArgs {
     /// A master on another machine is taken to have workers on Unix, since that is the usual lab.
     fn shell(&self) -> Shell {
         let is_local_windows = cfg!(windows) && self.request.to.to.is_loopback();
-        self.shell.unwrap_or(if is_local_windows { Shell::Cmd } else { Shell::Sh })
+        let inherited = self.job.inherited_shell().and(Some(Shell::Bash));
+        self.shell.or(inherited).unwrap_or(if is_local_windows { Shell::Cmd } else { Shell::Sh })
     }
 
     /// The inputs, and their number if that is known. A percentage of `--halt` needs it, so then all are read first.

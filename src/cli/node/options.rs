@@ -292,6 +292,7 @@ fn slots(args: &RunArgs) -> SlotConfig {
         sets_cooldown: args.cooldown.is_some(),
         neighbours: Vec::new(),
         locale: mutirao_service::locale::of_this_process(),
+        has_common_locale: mutirao_service::locale::is_in_lab(),
     }
 }
 

@@ -194,6 +194,7 @@ impl Saving<'_> {
             }
             _ => return conclude(outcome, streamed),
         };
+        mutirao_client::engine::terminal::Warnings::default().tell(&job, master, super::progress::show);
         Warnings::default().tell(&job.job_id, job.result.as_ref(), super::progress::show);
         let outputs = JobOutputs::new(master, &job.job_id, job.result.as_ref(), Arc::default());
         let result = &outputs.result;

@@ -12,6 +12,7 @@ use mutirao_client::ask::Conversation;
 use mutirao_client::batches::Keep;
 use mutirao_client::engine::command::needs_with_setup;
 use mutirao_client::engine::naming::name_in_job;
+use mutirao_client::engine::terminal::{Inherited, Survey, exported};
 use mutirao_client::engine::{Mode, Plan, for_long_output};
 use mutirao_client::files::bundle::Bundle;
 use mutirao_client::waiting::record_of;
@@ -75,6 +76,15 @@ pub(crate) struct JobSettings {
     /// Give the commands this variable, without =VALUE as it is set here; can be repeated. It is stored with the job
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = parse_env)]
     pub(crate) env: Vec<(String, String)>,
+
+    /// Give the commands the variables, exported functions and shell of this terminal. The values are never listed, and
+    /// the jobs run only on the workers of their own master
+    #[arg(long)]
+    inherit_env: bool,
+
+    /// What [`JobSettings::complete`] has found for `--inherit-env`.
+    #[arg(skip)]
+    pub(crate) inherited: Option<Inherited>,
 
     /// Run this line once on each worker before its first job, in a directory that has the inputs of all jobs and
     /// is kept while these are unchanged. The jobs find what it has made
@@ -145,6 +155,12 @@ impl JobSettings {
 
     /// Adds the files of `--setup-input` to the `inputs`, and notes an option that may not do all that it says.
     pub(crate) fn complete(&mut self, inputs: &mut Vec<PathBuf>, datasets: &[PathBuf]) -> Result<(), String> {
+        if self.inherit_env {
+            let mut variables = exported();
+            variables.0.extend(mutirao_service::locale::own_zone().map(|zone| ("TZ".to_owned(), zone.into())));
+            let inherited = Inherited::new(variables, self.conda.is_some());
+            self.inherited = Some(inherited.map_err(|error| format!("--inherit-env cannot store its key: {error}"))?);
+        }
         self.in_place = datasets.iter().filter(|path| path.is_absolute()).cloned().collect();
         if self.stop_within.is_some_and(|span| span.0 > Duration::from_secs(60)) {
             eprintln!(
@@ -182,12 +198,19 @@ impl JobSettings {
         spelled(if is_newer { ", checkpoints: %, setup_input: %" } else { "" }, &[&self.checkpoint, &self.setup_input])
     }
 
+    /// The shell of this terminal, if the jobs inherit it.
+    pub(crate) fn inherited_shell(&self) -> Option<&'static str> {
+        self.inherited.as_ref()?.shell
+    }
+
     /// The plan of a run with these settings.
     pub(crate) fn plan(&self, to: &ToArgs, again: bool, has_inputs: bool) -> Plan {
         let keep = if again { Keep::Nothing } else { Keep::Good };
         let mode = if self.update { Mode::Update(keep) } else { Mode::Add };
         let mut plan = Plan::new(to.open(), self.options(), mode, super::progress::show);
         plan.again = again;
+        plan.survey = Some(Survey::new(exported(), std::env::current_dir().unwrap_or_default()));
+        plan.inherited.clone_from(&self.inherited);
         plan.misses_edits = self.update && !has_inputs && !again;
         if self.setup.is_some() {
             // Workers tell the runs of a setup apart by their sets, so jobs without inputs share an empty one.

@@ -233,6 +233,7 @@ fn draft(args: &SubmitArgs, submit: Submit, plan: &Plan, saved: &Saved) -> Resul
     // All versions of the only job of a batch have the same input.
     let mut draft = Draft { input: Some(String::new()), ..Draft::new(submit, plan.options.clone()) };
     let command = CommandOptions {
+        inherited: args.job.inherited.as_ref(),
         checkpoints: &args.job.checkpoint,
         datasets: Some(&datasets),
         conda: args.job.bundle.as_deref(),
@@ -312,7 +313,8 @@ impl SubmitArgs {
 
     /// The words that run a command with `--shell`, if that is given.
     fn in_shell(&self, command: &[String]) -> Result<Vec<String>, String> {
-        let Some(shell) = self.shell else { return Ok(command.to_vec()) };
+        let is_function = self.job.inherited.as_ref().is_some_and(|inherited| inherited.has_function(&command[0]));
+        let Some(shell) = self.shell.or(is_function.then_some(Shell::Bash)) else { return Ok(command.to_vec()) };
         let line = match command {
             [line] => line.clone(),
             _ if shell == Shell::Cmd => return Err("--shell cmd takes the command as one argument".to_owned()),

@@ -1,4 +1,4 @@
-//! Names the files whose changes make an update run jobs again.
+//! Names the files and inherited variables whose changes make an update run jobs again.
 //!
 //! A master knows only a digest of the inputs of a job. So a client notes in `inputs/BATCH` in its state directory what the
 //! digests of its last run stand for. That decides nothing: without it, the files are just not named.
@@ -32,6 +32,9 @@ struct Noted {
     shared: Files,
     /// By the digest of all inputs of a job.
     own: BTreeMap<u64, Files>,
+    /// Those of `--inherit-env`, each with `$` before its name.
+    #[serde(default)]
+    variables: Files,
 }
 
 /// See the module.
@@ -58,7 +61,12 @@ impl Changes {
         };
         let path = dir.join("inputs").join(batch.as_str());
         let before: Noted = serde_json::from_slice(&fs::read(&path).unwrap_or_default()).unwrap_or_default();
-        let now = Noted { shared: plan.shared.iter().flat_map(Inputs::fingerprints).collect(), ..Noted::default() };
+        let variables = plan.inherited.iter().flat_map(|inherited| &inherited.fingerprints);
+        let now = Noted {
+            shared: plan.shared.iter().flat_map(Inputs::fingerprints).collect(),
+            variables: variables.map(|(name, number)| (format!("${name}"), *number)).collect(),
+            ..Noted::default()
+        };
         Changes { path: Some(path), shared: differences(&now.shared, &before.shared), before, now, room: MAX_NOTED }
     }
 
@@ -73,6 +81,10 @@ impl Changes {
             if let Some(before) = replaced.and_then(|earlier| self.before.own.get(&earlier.files)) {
                 changed.extend(self.shared.iter().cloned().chain(differences(&own, before)));
             }
+            let both_inherit = !self.now.variables.is_empty() && !self.before.variables.is_empty();
+            if both_inherit && Identity::of_job(earlier).is_some_and(|earlier| earlier.command != job.command) {
+                changed.extend(differences(&self.now.variables, &self.before.variables));
+            }
             comparison.report.changed.extend(changed);
         }
         if self.room > 0 && own.len() + self.now.shared.len() > 0 {
@@ -83,7 +95,9 @@ impl Changes {
 
     /// Stores what was noted, and deletes old notes.
     pub(super) fn store(&self) -> io::Result<()> {
-        let (Some(path), false) = (&self.path, self.now.own.is_empty()) else { return Ok(()) };
+        let (Some(path), false) = (&self.path, self.now.own.is_empty() && self.now.variables.is_empty()) else {
+            return Ok(());
+        };
         let dir = path.parent().unwrap_or(path);
         create_scratch_dir(dir)?;
         fs::write(path, serde_json::to_vec(&self.now)?)?;

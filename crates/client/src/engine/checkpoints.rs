@@ -97,7 +97,7 @@ impl Warnings {
     }
 }
 
-fn member<T: DeserializeOwned>(result: &Json, name: &str) -> Option<T> {
+pub(super) fn member<T: DeserializeOwned>(result: &Json, name: &str) -> Option<T> {
     // Most results are not parsed at all.
     if !result.as_str().contains(name) {
         return None;

@@ -7,8 +7,9 @@ use mutirao_wire::command::CommandSpec;
 use mutirao_wire::conda::{BUNDLE, Conda};
 use mutirao_wire::needs::MAX_NEEDED;
 use mutirao_wire::setup::{self, Setup};
-use mutirao_wire::{JobOptions, MAX_JSON_BYTES, Needs, Submit, checkpoint, datasets, is_shell};
+use mutirao_wire::{JobOptions, MAX_JSON_BYTES, Needs, Submit, checkpoint, datasets, is_shell, terminal};
 
+use super::terminal::Inherited;
 use crate::files::bundle::Bundle;
 use crate::files::datasets::Datasets;
 
@@ -17,6 +18,8 @@ use crate::files::datasets::Datasets;
 pub struct CommandOptions<'a> {
     /// `--env`. Variables that the command already has stay, and otherwise the last of a name counts.
     pub env: &'a [(String, String)],
+    /// `--inherit-env`. The plan of the run must have the same variables.
+    pub inherited: Option<&'a Inherited>,
     /// `--setup`. It replaces any other.
     pub setup: Option<&'a Setup>,
     /// `--checkpoint`.
@@ -37,13 +40,16 @@ impl CommandOptions<'_> {
         }
         let more_checkpoints = self.checkpoints.get(1..).unwrap_or_default();
         let datasets = self.datasets.filter(|datasets| !datasets.is_empty());
-        let has_software = self.setup.is_some() || self.conda.is_some();
+        let has_software = self.setup.is_some() || self.conda.is_some() || self.inherited.is_some();
         if self.env.is_empty() && more_checkpoints.is_empty() && datasets.is_none() && !has_software {
             return Ok(());
         }
         let mut job = Builder { spec: CommandSpec::parse(&submit.params), submit, options };
         if !self.env.is_empty() {
             job.add_env(self.env)?;
+        }
+        if let Some(inherited) = self.inherited {
+            job.add_inherited(inherited)?;
         }
         if let Some(setup) = self.setup {
             job.add_setup(setup)?;
@@ -89,6 +95,16 @@ impl Builder<'_> {
             self.spec.env.entry(name.clone()).or_insert_with(|| value.clone());
         }
         self.write("--env")
+    }
+
+    fn add_inherited(&mut self, inherited: &Inherited) -> Result<(), String> {
+        if !self.is_shell() || !self.spec.is_object() {
+            return Err("--inherit-env is only for the commands of shell.run".to_owned());
+        }
+        self.spec.inherited = Some(inherited.digest.clone());
+        self.options.local = true;
+        self.need(terminal::NEED, "--inherit-env leaves no room for so many --needs")?;
+        self.write("--inherit-env")
     }
 
     fn add_setup(&mut self, setup: &Setup) -> Result<(), String> {

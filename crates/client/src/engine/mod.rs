@@ -13,6 +13,7 @@
 //!   changes    names the files that make an update run jobs again
 //!   scripts    the paths at which a script expects its inputs
 //!   forgotten  files that a command names and does not get
+//!   terminal   what a command takes from the user's terminal
 //!   stream     many jobs at once;  submitter: sends each once, also if a master is lost
 //!   single     one job, whose output is passed on while it runs
 //!   relay      the calls of another program, which arrive as lines and may be cancelled
@@ -40,6 +41,7 @@ pub mod shelf;
 pub mod single;
 mod stream;
 pub mod submitter;
+pub mod terminal;
 pub mod twice;
 
 use std::{fmt, io};

@@ -11,6 +11,7 @@ use mutirao_os::state_directory;
 use mutirao_wire::{BatchName, Body, ErrorCode, JobOptions, JobRef, JobStatus};
 
 use super::record::Record;
+use super::terminal::{Inherited, Survey};
 use super::{Error, Event, Show};
 use crate::batches::Keep;
 use crate::connection::Connection;
@@ -59,6 +60,10 @@ pub struct Plan {
     pub misses_edits: bool,
     /// Looks for files that the jobs name and do not get.
     pub forgotten: super::forgotten::Forgotten,
+    /// Describes the user's terminal to the workers. A library has none.
+    pub survey: Option<Survey>,
+    /// The variables of `--inherit-env`, which the commands must [name](super::command::CommandOptions::inherited).
+    pub inherited: Option<Inherited>,
     /// What the interrupted run has done. It is not stored unless a `resume` method was called.
     pub record: Record,
     /// Whether the interrupted run has submitted every job, so that its masters need not be there.
@@ -84,6 +89,8 @@ impl Plan {
             again: false,
             misses_edits: false,
             forgotten: Default::default(),
+            survey: None,
+            inherited: None,
             record: Record::unkept(),
             is_submitted: false,
         }
@@ -109,9 +116,14 @@ impl Plan {
         !self.record.masters.is_empty()
     }
 
+    /// A run with other inherited variables is other work.
+    fn with_variables(&self, work: &[u8]) -> Vec<u8> {
+        [work, self.inherited.as_ref().map_or("", |inherited| &inherited.digest).as_bytes()].concat()
+    }
+
     /// Whether a run of this work was interrupted.
     pub fn has_record(&self, work: &[u8]) -> bool {
-        state_directory().is_ok_and(|base| Record::exists(&base, self.to.address(), work))
+        state_directory().is_ok_and(|base| Record::exists(&base, self.to.address(), &self.with_variables(work)))
     }
 
     /// Continues a run whose `work` stands for all its jobs, as the digest of a file does. Set `total` first.
@@ -149,7 +161,7 @@ impl Plan {
     /// their old keys.
     fn open_record(&self, work: &[u8], fits: &mut dyn FnMut(&HashSet<u64>) -> bool) -> io::Result<Record> {
         let base = state_directory().map_err(|variable| io::Error::other(format!("{variable} is not set")))?;
-        let mut record = Record::open(&base, self.to.address(), work, fits)?;
+        let mut record = Record::open(&base, self.to.address(), &self.with_variables(work), fits)?;
         let is_cancelled = |body| matches!(body, Body::JobAnswer(answer) if answer.job.status == JobStatus::Cancelled);
         if self.again {
             record.begin_anew()?;

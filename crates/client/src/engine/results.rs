@@ -104,6 +104,7 @@ pub fn results<T>(
     let mut late_failures = 0;
     let mut failing = super::failing::Failing::default();
     let mut warnings = super::checkpoints::Warnings::default();
+    let mut differences = super::terminal::Warnings::default();
     let mut told_away = Vec::new();
     let mut silence = Silence { since: Instant::now(), free: None, told: None };
     loop {
@@ -142,6 +143,7 @@ pub fn results<T>(
                         _ => tally.unfinished += 1,
                     }
                     failing.note(&answer.job);
+                    differences.tell(&answer.job, &exchange.client, exchange.show);
                     ended = answer.job.status.is_ended();
                     (answer.job.status.as_str(), Some(&answer.job), answer.job.reason.as_deref())
                 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mutirao_wire::batch::OPTIONS;
-use mutirao_wire::command::{CommandSpec, may_have_conda, may_have_datasets};
+use mutirao_wire::command::{CommandSpec, has_room_for_files, may_have_conda, may_have_datasets, with_terminal};
+use mutirao_wire::terminal::Terminal;
 use mutirao_wire::{Address, BatchName, JobId, JobOptions, Json, OPEN_PREFIX, ServiceName, Submit, is_shell};
 use uuid::Uuid;
 
@@ -17,6 +18,7 @@ use crate::batches::{Census, Identity, OpenBatches, Update, UpdateReport, has_re
 use crate::connection::Connection;
 use crate::files::amend::Estate;
 use crate::files::inputs::Inputs;
+use crate::files::remote;
 use crate::files::upload::{Hold, Sharing};
 
 /// A job as its supplier describes it.
@@ -93,6 +95,8 @@ pub struct Run {
     pub(super) update: Option<Update>,
     pub(super) sharing: Option<(Sharing, Hold)>,
     pub(super) estate: Option<Arc<Estate>>,
+    /// The set with the inherited variables, once they are uploaded.
+    pub(super) variables: Option<(ServiceName, Option<Hold>)>,
     /// Whether the master stores `IDENTITY`.
     has_records: bool,
     changes: Changes,
@@ -119,7 +123,9 @@ impl Plan {
         let mut run = Run::find_batch(self.to.twin(), self)?;
         run.fetch_earlier_jobs()?;
         for draft in drafts {
-            run.compare(&mut draft?);
+            let mut draft = draft?;
+            let spec = draft.spec();
+            run.compare(&mut draft, &spec);
         }
         run.name_changes();
         Ok(run.update.map(|mut update| update.comparison.end(true)).unwrap_or_default())
@@ -175,6 +181,7 @@ impl Run {
             master,
             update,
             sharing: None,
+            variables: None,
             estate: None,
             has_records,
         })
@@ -246,19 +253,47 @@ impl Run {
 
     /// Compares the next job, and completes it with what is no part of its identity. Returns the job that is kept instead.
     pub(super) fn admit(&mut self, draft: &mut Draft) -> Result<Option<JobId>, Error> {
-        if let Some(kept) = self.compare(draft) {
+        let spec = draft.spec();
+        if let Some(kept) = self.compare(draft, &spec) {
             return Ok(Some(kept));
         }
         draft.complete_setup(&self.plan);
+        self.add_terminal(draft, &spec)?;
         self.inherit_checkpoint(draft)
     }
 
+    /// Tells the worker of a command about the user's terminal, and where to find its inherited variables.
+    fn add_terminal(&mut self, Draft { submit, options, .. }: &mut Draft, spec: &CommandSpec) -> Result<(), Error> {
+        if let Some(inherited) = &self.plan.inherited {
+            if self.variables.is_none() {
+                let set = inherited.upload(&mut self.master)?;
+                let holder = remote(&self.master, format!("/files/{set}"));
+                // The first jobs may expire before the last one is submitted, and would take the set with them.
+                let hold =
+                    (self.plan.total != Some(1)).then(|| holder.hold(true).and_then(|()| Hold::renewing(holder)));
+                self.variables = Some((set, hold.transpose()?));
+            }
+            options.variables = self.variables.as_ref().map(|(set, _)| set.clone());
+            // Only a job with files has a pass, with which its worker fetches them.
+            options.files.get_or_insert_with(for_long_output);
+        }
+        let (Some(survey), true) = (&mut self.plan.survey, is_shell(&submit.service, &submit.method)) else {
+            return Ok(());
+        };
+        let terminal = survey.describe(spec);
+        let essential = Terminal { required: terminal.required.clone(), ..Terminal::default() };
+        let add = |it: Terminal| if it == Terminal::default() { None } else { with_terminal(&submit.params, &it) };
+        if let Some(params) = add(terminal).filter(has_room_for_files).or_else(|| add(essential)) {
+            submit.params = params;
+        }
+        Ok(())
+    }
+
     /// Gives the next job its identity. Returns the earlier job that is kept in its place.
-    pub(super) fn compare(&mut self, draft: &mut Draft) -> Option<JobId> {
+    pub(super) fn compare(&mut self, draft: &mut Draft, spec: &CommandSpec) -> Option<JobId> {
         let shared = self.sharing.as_ref().map(|(sharing, _)| &sharing.shared).or(self.plan.shared.as_ref());
-        let spec = draft.spec();
         let is_update = self.plan.is_update();
-        let forgotten = self.plan.forgotten.find(draft, &spec, shared, is_update);
+        let forgotten = self.plan.forgotten.find(draft, spec, shared, is_update);
         if !forgotten.is_empty() {
             (self.plan.show)(Event::Forgotten(&forgotten));
         }
@@ -267,7 +302,7 @@ impl Run {
             return None;
         }
         let content = format!("{}{content}", self.plan.content);
-        let identity = Identity::of_command(&spec, submit, options, input.as_deref(), &content);
+        let identity = Identity::of_command(spec, submit, options, input.as_deref(), &content);
         options.identity = identity.to_name();
         self.changes.add(identity, files.as_ref(), self.update.as_mut().map(|update| &mut update.comparison));
         self.update.as_mut()?.comparison.find(identity, options.place())

@@ -3,7 +3,8 @@
 //! `runs/a.csv` normally arrives as `a.csv`, and existing scripts rely on that. It keeps its path only if nothing
 //! suggests such a script. This is a search for words; an unreadable script counts as empty.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use mutirao_files::Name;
@@ -86,12 +87,17 @@ impl Placement {
     }
 }
 
-fn read_script(path: &Path) -> Option<String> {
+/// The text of a file, if it is a script.
+pub(super) fn read_script(path: &Path) -> Option<String> {
     // Reading a pipe would consume it.
     path.metadata().ok().filter(|found| found.is_file() && found.len() <= MAX_SCRIPT_BYTES)?;
-    let bytes = fs::read(path).ok()?;
     let has_extension = path.extension().is_some_and(|own| EXTENSIONS.iter().any(|it| own.eq_ignore_ascii_case(it)));
-    (has_extension || bytes.starts_with(b"#!")).then(|| String::from_utf8_lossy(&bytes).into_owned())
+    let mut start = [0; 2];
+    File::open(path).ok()?.read_exact(&mut start).ok()?;
+    if !has_extension && start != *b"#!" {
+        return None;
+    }
+    Some(String::from_utf8_lossy(&fs::read(path).ok()?).into_owned())
 }
 
 #[cfg(test)]

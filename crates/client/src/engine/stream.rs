@@ -103,6 +103,7 @@ impl Run {
             accepted.close();
             // From now on, the accepted jobs keep their inputs at the master.
             self.sharing = None;
+            self.variables = None;
             supply.await_results(&mut submitter.record);
             let collected = collecting.join().expect("collecting does not panic");
             let has_predecessors = self.plan.options.after.is_some() || self.plan.batches.len() > 1;
@@ -135,7 +136,10 @@ impl Run {
         let mut exchange = Exchange::new(0, &self.master, self.plan.show);
         exchange.shows_answers = self.plan.shows_answers;
         let mut submitter = Submitter::new(exchange, mem::replace(&mut self.plan.record, Record::unkept()), GIVE_UP);
-        submitter.is_pinned = self.sharing.is_some() || self.plan.options.after.is_some() || self.plan.is_update();
+        submitter.is_pinned = self.sharing.is_some()
+            || self.plan.inherited.is_some()
+            || self.plan.options.after.is_some()
+            || self.plan.is_update();
         submitter
     }
 

@@ -101,7 +101,7 @@ pub fn remote(master: &Connection, path: String) -> Remote {
     remote
 }
 
-fn open_link(master: &Connection) -> io::Result<Link> {
+pub(crate) fn open_link(master: &Connection) -> io::Result<Link> {
     Link::open(master.address(), master.credentials.certificates.as_ref(), master.patience, &authorization(master)())
 }
 

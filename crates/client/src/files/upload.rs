@@ -44,6 +44,20 @@ pub struct Hold {
     pub(super) _renewing: Option<Sender<()>>,
 }
 
+impl Hold {
+    /// Keeps a set that is on hold from expiring.
+    pub(crate) fn renewing(holder: Remote) -> io::Result<Hold> {
+        let (renewing, ended) = bounded(0);
+        let hold = Hold { remote: holder.clone(), _renewing: Some(renewing) };
+        thread::Builder::new().spawn(move || {
+            while ended.recv_timeout(RENEW_HOLD) == Err(RecvTimeoutError::Timeout) {
+                let _: io::Result<()> = holder.hold(true);
+            }
+        })?;
+        Ok(hold)
+    }
+}
+
 impl Drop for Hold {
     fn drop(&mut self) {
         // A master that is away is not waited for.
@@ -116,13 +130,7 @@ impl Sharing {
         }
         options.files = ServiceName::new(&set);
         options.tree = shared.needs_tree() && older != Some(false);
-        let (renewing, ended) = bounded(0);
-        let hold = Hold { remote: holder.clone(), _renewing: Some(renewing) };
-        thread::Builder::new().spawn(move || {
-            while ended.recv_timeout(RENEW_HOLD) == Err(RecvTimeoutError::Timeout) {
-                let _: io::Result<()> = holder.hold(true);
-            }
-        })?;
+        let hold = Hold::renewing(holder)?;
         Ok((Sharing { way, set, shared, unsent: Vec::new(), older, with_paths: HashMap::new() }, hold))
     }
 

@@ -370,6 +370,9 @@ impl Node {
         let policy = self.settings.slot_policy(&self.settings.loan_options);
         let mut slots = Slots::new(own, policy, &self.settings.slot_options.neighbours);
         slots.set_patience(patience);
+        if self.settings.slot_options.has_common_locale {
+            self.queue.set_locale(self.settings.slot_options.locale.clone());
+        }
         slots.set_locale(self.settings.slot_options.locale.clone());
         if self.queue.held() > 0 {
             slots.search(now + lost_after(config.timeout), now);

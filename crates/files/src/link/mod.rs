@@ -24,6 +24,7 @@ use mutirao_transport::blocking::http::{self, Head};
 use mutirao_wire::Address;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::sentences;
+use mutirao_wire::terminal::Variables;
 use mutirao_wire::text::printable;
 pub use peer::{Dial, Peer, Sink};
 pub use pool::{Lease, MAX_LINKS, Pool};
@@ -64,6 +65,8 @@ pub enum Action {
     Start,
     /// To make a set from the inputs of a job and newer ones.
     Amend,
+    /// To store inherited environment variables or, with a pass, to get those of the attempt.
+    Variables,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -112,6 +115,9 @@ pub struct Request {
     /// With `AMEND`.
     #[serde(skip_serializing_if = "is_default")]
     pub amendment: Option<Amendment>,
+    /// With `VARIABLES` and without a pass: a new set, and what it stores.
+    #[serde(skip_serializing_if = "is_default")]
+    pub variables: Option<(String, Variables)>,
 }
 
 /// Which inputs of a job are replaced by what.
@@ -165,6 +171,9 @@ pub struct Answer {
     /// After `PUT`: what to send next. Without any, the folders are stored.
     #[serde(skip_serializing_if = "is_default")]
     pub missing: Vec<Part>,
+    /// After `VARIABLES` with a pass.
+    #[serde(skip_serializing_if = "is_default")]
+    pub variables: Variables,
 }
 
 /// The errors on the wire. Any other kind is `FAILED`.

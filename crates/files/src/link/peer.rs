@@ -105,6 +105,11 @@ impl<'a> Peer<'a> {
         self.ask(Action::Amend)
     }
 
+    /// Stores or fetches inherited environment variables.
+    pub fn variables(&self) -> io::Result<Answer> {
+        self.ask(Action::Variables)
+    }
+
     fn ask(&self, action: Action) -> io::Result<Answer> {
         let request = Request { action, ..self.about.clone() };
         self.persist(|link, _| {

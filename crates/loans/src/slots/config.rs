@@ -32,6 +32,8 @@ pub struct SlotConfig {
     pub neighbours: Vec<Neighbour>,
     /// The time zone and locale that this master sends to neighbours, as an object of variables. `None`: it sends none.
     pub locale: Option<Json>,
+    /// Whether it sends them to its own workers too, as the master of a lab does.
+    pub has_common_locale: bool,
 }
 
 /// A master of another cluster that this master connects to.

@@ -70,11 +70,19 @@ impl Cell {
     /// Takes the owner's variables from a new guard, whose commands inherit the rest.
     #[cfg(unix)]
     pub(crate) fn clear_variables(&self, guard: &mut std::process::Command) {
-        let harmless = ["LANG", "LC_ALL", "TZ", "LD_LIBRARY_PATH", "MUTIRAO_LANDLOCK_ABI"];
-        let kept = harmless.into_iter().chain(crate::THREAD_VARIABLES);
-        guard.env_clear().envs(kept.filter_map(|name| Some((name, env::var_os(name)?))));
-        guard.envs(["USER", "LOGNAME"].map(|name| (name, &*USER)));
-        guard.envs(self.search_path().map(|path| ("PATH", path)));
+        let names = HARMLESS.into_iter().chain(crate::THREAD_VARIABLES).chain(["USER", "LOGNAME", "PATH"]);
+        guard.env_clear().envs(names.filter_map(|name| Some((name, self.variable(name)?))));
+    }
+
+    /// The value of a variable for a command that does not set it.
+    pub fn variable(&self, name: &str) -> Option<OsString> {
+        match name {
+            "PATH" => self.search_path(),
+            #[cfg(unix)]
+            "USER" | "LOGNAME" => Some(USER.as_str().into()),
+            _ if HARMLESS.contains(&name) || crate::THREAD_VARIABLES.contains(&name) => env::var_os(name),
+            _ => None,
+        }
     }
 
     /// The `PATH` of a command that sets none: those directories of the owner's that it can read.
@@ -86,6 +94,9 @@ impl Cell {
         env::join_paths(dirs).ok()
     }
 }
+
+/// The owner's variables that a confined command may see.
+const HARMLESS: [&str; 5] = ["LANG", "LC_ALL", "TZ", "LD_LIBRARY_PATH", "MUTIRAO_LANDLOCK_ABI"];
 
 /// The name of this account. Services often lack the variable, and only the system's own programs ask LDAP.
 #[cfg(unix)]

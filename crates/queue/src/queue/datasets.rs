@@ -1,4 +1,5 @@
-//! Remembers which workers do not see the datasets that stay in place. A job waits as long as another one may see them.
+//! Remembers which workers lack the environment of a job, or its datasets that stay in place. The job waits as long as
+//! another one may have them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,7 +20,8 @@ pub(super) struct Unseen(VecDeque<(u64, ServerId, Time)>);
 impl Unseen {
     /// Notes that a worker does not see the datasets of the job with these parameters. Returns all that do not.
     pub(super) fn note(&mut self, params: &Json, worker: &ServerId, now: Time) -> Vec<ServerId> {
-        let datasets = digest(Summary::of(params).datasets_in_place);
+        let Summary { datasets_in_place, environment, .. } = Summary::of(params);
+        let datasets = digest(environment.into_iter().flatten().chain(datasets_in_place));
         self.0.retain(|(other, by, time)| now.since(*time) < REMEMBERED_FOR && (*other, by) != (datasets, worker));
         if self.0.len() >= MAX_REMEMBERED {
             self.0.pop_front();

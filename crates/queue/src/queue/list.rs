@@ -1,6 +1,7 @@
 //! Lists jobs, one page at a time.
 
 use mutirao_state_machine::JobNumber;
+use mutirao_wire::command::without_terminal;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     DEFAULT_QUEUE, JOBS_PAGE, JobOptions, JobRecord, JobView, JobsQuery, MAX_LINE_BYTES, RecordsAnswer, RecordsQuery,
@@ -80,12 +81,16 @@ impl Queue {
             let usage = job.usage().filter(|_| view.status.is_ended());
             let mut record = literal!(JobRecord {
                 result_omitted: false,
-                params: job.params.clone(),
+                params: job.params.as_ref().map(without_terminal),
                 key: job.key.as_deref().map(str::to_owned),
                 priority: job.priority.into(),
                 timeout: Some(job.timeout()),
                 // The id of the files gives access to them.
-                options: literal!(JobOptions { files: None, ..job.options().cloned().unwrap_or_default() }),
+                options: literal!(JobOptions {
+                    files: None,
+                    variables: None,
+                    ..job.options().cloned().unwrap_or_default()
+                }),
                 worker_name: view.worker.as_ref().and_then(name_of).map(str::to_owned),
                 started: run.map(|(begun, _)| Moment::at(now).since(begun)),
                 duration: run.map(|(_, took)| took),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use globset::{GlobBuilder, GlobSetBuilder};
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::batch::{digest, sort_by_place};
+use mutirao_wire::command::without_terminal;
 use mutirao_wire::files::{ATTACHED_FIELD, RESULT_IN_FILE, is_optional};
 use mutirao_wire::usage::Usage;
 use mutirao_wire::{Json, ServiceName};
@@ -158,7 +159,12 @@ impl Queue {
             all.add_file("", digest([&outputs]), nth);
         }
         let text = |row: Option<&Json>, outputs: &str| {
-            format!("{}\n{}\n{}\n{outputs}", end.status.as_str(), row.map_or("", Json::as_str), job.params())
+            format!(
+                "{}\n{}\n{}\n{outputs}",
+                end.status.as_str(),
+                row.map_or("", Json::as_str),
+                without_terminal(&job.params())
+            )
         };
         let row = options.and_then(|options| options.row.as_ref());
         let values = row.and_then(|row| row.member("INPUTS"));

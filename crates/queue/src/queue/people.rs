@@ -1,6 +1,7 @@
 //! Whose each batch is. That follows from its jobs, and from the marks of its clients and of other masters.
 
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::command::without_terminal;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::people::{MAX_PEOPLE, Naming, full_name, short_name};
 use mutirao_wire::{BatchName, JobOptions, Submit};
@@ -73,7 +74,9 @@ impl Queue {
         let has_inputs = |options: &JobOptions| {
             options.after.is_some() || options.files.as_ref().is_some_and(|set| !is_optional(set.as_str()))
         };
-        let is_same_work = job.params() == submit.params && !has_inputs(known) && !has_inputs(options);
+        let is_same_work = without_terminal(&job.params()) == without_terminal(&submit.params)
+            && !has_inputs(known)
+            && !has_inputs(options);
         if known.owner == options.owner || is_same_batch || is_same_work { None } else { job.owner() }
     }
 

@@ -47,6 +47,7 @@ pub(super) struct Setbacks {
     /// The attempt that was allowed to start after its files had arrived.
     pub(super) started: u32,
     pub(super) was_taken_over: bool,
+    pub(super) more_room: Option<super::footprint::MoreRoom>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -140,7 +141,7 @@ impl Queue {
         let pair = job.pair;
         let is_borrowed = site.owner.is_some();
         let is_command = self.names.service(pair).as_str() == "shell";
-        if is_command && cause == Cause::NoDataset {
+        if is_command && matches!(cause, Cause::NoDataset | Cause::NoEnvironment) {
             let lacking = self.names.places_mut(pair).unseen.note(&job.params(), site.worker, now);
             if !self.may_work_elsewhere(pair, site, others, Fault::Dataset, &|worker| lacking.contains(worker)) {
                 return self.finish_as(attempt, site.worker, outcome, cause, now);
@@ -161,6 +162,8 @@ impl Queue {
         let is_compared = places.is_batch || places.is_loose && is_borrowed && !*retry && !others.own.is_empty();
         let took = job.last_run(Moment::at(now)).map(|(_, took)| took).unwrap_or_default();
         let may_be_the_worker = match (is_command, *retry) {
+            // A full worker is not a broken one.
+            _ if cause == Cause::OutOfMemory => false,
             _ if is_compared && is_borrowed => true,
             // Its time is over.
             (_, true) if took >= job.timeout() => false,
@@ -245,7 +248,7 @@ impl Queue {
         let fault = match cause {
             Cause::DiskFull => Fault::Full,
             Cause::SetupFailed => Fault::Setup,
-            Cause::NoDataset => Fault::Dataset,
+            Cause::NoDataset | Cause::NoEnvironment => Fault::Dataset,
             _ => Fault::Unfit,
         };
         let error = last_error(detail, None);

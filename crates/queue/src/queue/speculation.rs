@@ -103,7 +103,7 @@ impl Queue {
             call: false,
             service: self.names.service(job.pair).clone(),
             method: isolated_method(),
-            params: self.with_one_thread(number).unwrap_or_else(|| job.params()),
+            params: self.with_defaults(number).unwrap_or_else(|| job.params()),
             timeout: job.timeout(),
             output: Watch::No,
         })

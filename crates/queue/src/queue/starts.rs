@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::attempts::Gate;
 use mutirao_state_machine::{JobNumber, JobWrite, Output};
+use mutirao_wire::command::{has_room_for_files, with_default_locale, with_one_thread};
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, Json, MAX_JSON_BYTES, ServerId, Watch, is_shell};
@@ -54,6 +55,8 @@ pub(super) enum Record {
 /// The rate of starts, and the jobs that were reserved lately.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Starts {
+    /// See [`Queue::set_locale`].
+    locale: Option<Json>,
     /// When the current period ends. Each lasts [`NOTE_AFTER`].
     period_ends: Time,
     current: usize,
@@ -83,15 +86,25 @@ impl Starts {
 }
 
 impl Queue {
-    /// The parameters for the order of a command that states one slot. Its worker is told of no needs, because any
-    /// worker will do.
+    /// Gives all commands this time zone and locale, as an object of variables.
+    pub fn set_locale(&mut self, locale: Option<Json>) {
+        self.starts.locale = locale;
+    }
+
+    /// The parameters for the order of a command, if this master adds anything to them.
     #[inline]
-    pub(super) fn with_one_thread(&self, number: JobNumber) -> Option<Json> {
+    pub(super) fn with_defaults(&self, number: JobNumber) -> Option<Json> {
         let job = self.table.get(number)?;
-        job.options().filter(|options| options.needs.states_one_slot())?;
-        let is_command = is_shell(self.names.service(job.pair), self.names.method(job.pair));
-        let params = mutirao_wire::command::with_one_thread(job.params.as_ref()?)?;
-        (is_command && params.as_str().len() <= MAX_JSON_BYTES).then_some(params)
+        if !is_shell(self.names.service(job.pair), self.names.method(job.pair)) {
+            return None;
+        }
+        let mut params = job.params.clone()?;
+        // The worker of such a job is told of no needs, because any worker will do.
+        if job.options().is_some_and(|options| options.needs.states_one_slot()) {
+            params = with_one_thread(&params).filter(|params| params.as_str().len() <= MAX_JSON_BYTES)?;
+        }
+        let with_locale = self.starts.locale.as_ref().and_then(|locale| with_default_locale(&params, locale));
+        with_locale.filter(has_room_for_files).or(Some(params))
     }
 
     /// Starts the next attempt at this job on `worker`. `None`: the job is not waiting. The order must not be sent
@@ -127,7 +140,7 @@ impl Queue {
         self.note_outputs(number, now);
         self.agenda.insert((due, number));
         self.holds.begins(now);
-        let params = self.with_one_thread(number).unwrap_or(params);
+        let params = self.with_defaults(number).unwrap_or(params);
         if is_durable {
             if record == Record::Missing {
                 self.store_start(number, now);

@@ -376,15 +376,20 @@ impl Queue {
             self.resume(number, nth, worker, now);
             return self.finish_as(attempt, worker, outcome, cause, now);
         }
+        if job.is_run_by(nth, worker) {
+            self.measure(number, worker, &outcome, cause);
+        }
+        let Some(job) = self.table.get(number) else { return Finish::Late };
         // The last attempt ends the job as NOK, which keeps its output.
         let tries_again = job.options().is_some_and(|options| options.retry_on_exit) && nth < job.limit();
         let (status, result, reason) = match outcome {
             Outcome::Ok(result) => (JobStatus::Ok, Some(result), None),
             Outcome::Failed { detail, result, retry: false } if !tries_again => {
                 // The other causes are about the attempt, and mean nothing to a client.
-                let is_kept =
-                    matches!(cause, Cause::SetupFailed | Cause::Raised | Cause::NoDirectory | Cause::NoDataset)
-                        && self.names.service(job.pair).as_str() == "shell";
+                let is_kept = matches!(
+                    cause,
+                    Cause::SetupFailed | Cause::Raised | Cause::NoDirectory | Cause::NoDataset | Cause::NoEnvironment
+                ) && self.names.service(job.pair).as_str() == "shell";
                 (JobStatus::Nok, result, Some((if is_kept { cause } else { Cause::Other }, clipped(detail))))
             }
             Outcome::Failed { detail, result, .. } => {
@@ -668,8 +673,8 @@ impl Queue {
             self.ids.remove_alias(number);
             self.copied.changed.push(number);
         }
-        if let Some(files) = job.options().and_then(|options| options.files.clone()) {
-            self.out.notice(Notice::FilesUnused(files));
+        for set in job.options().into_iter().flat_map(|options| options.files.iter().chain(&options.variables)) {
+            self.out.notice(Notice::FilesUnused(set.clone()));
         }
         Some(job)
     }

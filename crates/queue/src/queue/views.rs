@@ -52,13 +52,13 @@ impl Queue {
         self.names.needs(pair)
     }
 
-    /// The first job of each lane with large needs whose queue may start it, the most urgent first.
+    /// The first job of each lane with large needs or a memory estimate whose queue may start it, the most urgent first.
     pub fn large_heads(&self) -> Vec<JobNumber> {
-        if !self.names.has_large() {
+        if !self.names.has_large() && !self.names.has_estimates {
             return Vec::new();
         }
-        let heads =
-            self.lanes.heads().filter(|(pair, number)| self.needs_of(*pair).is_large() && self.may_start(*number));
+        let is_large = |pair, number| self.needs_of(pair).is_large() || self.memory_estimate(number) > 0;
+        let heads = self.lanes.heads().filter(|(pair, number)| is_large(*pair, *number) && self.may_start(*number));
         heads.map(|(_, number)| number).collect()
     }
 
@@ -194,7 +194,10 @@ impl Queue {
     /// The sets of files of all accepted jobs. Visits every job.
     pub fn file_sets(&self) -> impl Iterator<Item = &ServiceName> {
         let with_options = self.table.after(None, None).filter_map(|(_, job)| job.rare.as_ref());
-        with_options.flat_map(|rare| rare.stored.options.files.iter().chain(rare.replaced.as_deref()))
+        with_options.flat_map(|rare| {
+            let JobOptions { files, variables, .. } = &rare.stored.options;
+            files.iter().chain(variables).chain(rare.replaced.as_deref())
+        })
     }
 
     /// The job with the first key that begins with this text.

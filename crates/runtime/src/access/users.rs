@@ -161,6 +161,7 @@ fn confine_job(
     submit.key = submit.key.as_deref().map(|key| user.stored_key(key));
     options.batch = options.batch.as_ref().map(|batch| user.stored_name(batch.as_str())).transpose()?;
     options.files = options.files.as_ref().map(|set| user.stored_set(set.as_str())).transpose()?;
+    options.variables = options.variables.as_ref().map(|set| user.stored_set(set.as_str())).transpose()?;
     for name in options.after.iter_mut().flat_map(|after| after.names.iter_mut().chain(&mut after.any)) {
         // The job of somebody else is taken for a batch, which does not exist.
         if JobId::new(name.as_str()).is_none_or(|id| node.owner_of(&JobRef::Id(id)) != Some(user.name())) {

@@ -1,5 +1,6 @@
 //! Copies the files of jobs to the master that stores their copies. Only what it lacks travels.
 
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use mutirao_transport::Certificates;
 use mutirao_wire::Address;
 use mutirao_wire::checkpoint::series_of;
 use mutirao_wire::files::{INPUTS, OWNER, folder_of};
+use mutirao_wire::terminal::VARIABLES_FILE;
 
 use super::disk::OBJECTS;
 use super::folders::{Held, Place};
@@ -62,8 +64,10 @@ impl Transfers<'_> {
         let now = self.scheduler.now;
         let mut places = vec![Place::inputs(set), Place { folder: OWNER.to_owned(), ..Place::inputs(set) }];
         let mut series = Vec::new();
+        let mut with_variables = BTreeSet::new();
         // The set of a batch may have the outputs of thousands of other jobs.
         for job in view.jobs_to_push(&push.set, &push.to, now) {
+            with_variables.extend(view.job_options(&job.job_id).and_then(|options| options.variables.clone()));
             series.extend(self.status_with_checkpoint(&job.job_id).map(|_| series_of(&job.job_id)));
             places.push(Place {
                 set: set.to_owned(),
@@ -71,10 +75,17 @@ impl Transfers<'_> {
                 result: view.result_of(&job.job_id, now),
             });
         }
+        let variables = Vec::from_iter(with_variables.iter().map(|set| {
+            let place = Place { folder: VARIABLES_FILE.to_owned(), ..Place::inputs(set.as_str()) };
+            (self.on_master(&push.to, set.as_str(), "*"), place)
+        }));
         let shared = Arc::clone(&self.files.shared);
         self.files.pushing += 1;
         self.on_thread(
-            move || backup.push(&shared, places, &series),
+            move || {
+                variables.into_iter().try_for_each(|(remote, place)| push_plain(&remote, &shared, place))?;
+                backup.push(&shared, places, &series)
+            },
             move |transfers, result| {
                 transfers.files.pushing -= 1;
                 transfers.tell_core(CoreInput::FilesPushed(Box::new(push), result.map_err(|error| error.to_string())));
@@ -96,7 +107,7 @@ impl Backup {
         for place in places {
             match shared.held(&place)? {
                 Held::Plain(listing) if listing.files.is_empty() => {}
-                Held::Plain(_) => self.push_plain(shared, place)?,
+                Held::Plain(_) => push_plain(&self.plain, shared, place)?,
                 Held::Attached(..) => others.push(place),
                 Held::Roots(roots) => {
                     folders.push(Folder { set: place.set.clone(), folder: place.folder.clone(), roots });
@@ -117,26 +128,26 @@ impl Backup {
         };
         match put(folders.clone()) {
             Err(error) if error.kind() == ErrorKind::Unsupported => {
-                others.into_iter().try_for_each(|it| self.push_plain(shared, it))
+                others.into_iter().try_for_each(|it| push_plain(&self.plain, shared, it))
             }
             // That master got the inputs as plain files before its upgrade, and keeps them in that form.
             Err(error) if HasPlainInputs::is(&error) => {
-                self.push_plain(shared, Place::inputs(&set))?;
+                push_plain(&self.plain, shared, Place::inputs(&set))?;
                 folders.retain(|it| it.folder != INPUTS);
                 put(folders)
             }
             pushed => pushed,
         }
     }
+}
 
-    fn push_plain(&self, shared: &Shared, place: Place) -> io::Result<()> {
-        let remote = self.plain.in_folder(&place.folder);
-        let folder = shared.plain(place)?;
-        if folder.listing.files.is_empty() {
-            return Ok(());
-        }
-        let has = remote.list()?;
-        let mut files = folder.listing.files.iter();
-        files.try_for_each(|(name, bytes)| remote.upload_missing(&has, name, *bytes, &mut folder.open(name)?))
+fn push_plain(set: &Remote, shared: &Shared, place: Place) -> io::Result<()> {
+    let remote = set.in_folder(&place.folder);
+    let folder = shared.plain(place)?;
+    if folder.listing.files.is_empty() {
+        return Ok(());
     }
+    let has = remote.list()?;
+    let mut files = folder.listing.files.iter();
+    files.try_for_each(|(name, bytes)| remote.upload_missing(&has, name, *bytes, &mut folder.open(name)?))
 }

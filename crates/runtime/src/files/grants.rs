@@ -33,6 +33,10 @@ pub(super) enum Grant {
     },
     Write(Writing),
     Amend(Amending),
+    /// Store inherited environment variables in this set.
+    StoreVariables(String),
+    /// Read those of this set.
+    FetchVariables(String),
     /// Start its attempt.
     Start,
     /// Have the borrower of a guest decide.
@@ -89,6 +93,9 @@ impl Transfers<'_> {
         }
         if request.action == Action::Amend {
             return self.grant_amending(rights, request).map(Grant::Amend);
+        }
+        if request.action == Action::Variables {
+            return self.grant_storing_variables(rights, request);
         }
         if rights.user().is_none() {
             rights.require(Permission::Read).map_err(as_error)?;
@@ -192,6 +199,9 @@ impl Transfers<'_> {
             let folders = vec![Folder { set: set.to_string(), folder, roots: roots.iter().take(1).copied().collect() }];
             let scope = Scope::of(&spelled("workers %", &[&lender]).0);
             return Ok(Grant::Write(Writing { scope, folders, hold: None, attempt: Some(attempt), is_newest: false }));
+        }
+        if request.action == Action::Variables {
+            return self.grant_fetching_variables(&attempt, lender.is_some());
         }
         if request.action == Action::Start {
             self.tell_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::Starts));

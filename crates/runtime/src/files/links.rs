@@ -46,6 +46,8 @@ pub(super) fn serve(shared: &Shared, mut link: Link, rights: &Rights) -> io::Res
         let mut has_next_round = false;
         match granted {
             Err(error) => link.answer(Err(error))?,
+            Ok((Grant::StoreVariables(set), request)) => link.answer(shared.store_variables(&set, &request))?,
+            Ok((Grant::FetchVariables(set), _)) => link.answer(shared.fetch_variables(&set))?,
             Ok((Grant::Start, _)) => link.answer(Ok(Answer::default()))?,
             Ok((Grant::Relay(upstream), request)) => has_next_round = upstream.serve(shared, &request, &mut link)?,
             Ok((Grant::Nothing { wait }, _)) => link.answer(Ok(Answer { wait, ..Answer::default() }))?,

@@ -11,6 +11,7 @@
 //!   copies    copies files to the master that has the copy of a job
 //!   checkpoints   a master takes them, and lets an attempt wait for that of the one before
 //!   amend     makes the set for a job that is retried with newer inputs
+//!   variables  stores inherited environment variables, and gives them to running attempts
 //!   sweep     deletes files;  claims: keeps a set from that while it is uploaded for a new job
 //!   lost      finds the jobs whose outputs are no longer stored
 //!   worker    fetches the inputs before a run, and delivers the outputs after it
@@ -32,6 +33,7 @@ pub(crate) mod passes;
 mod relay;
 pub(crate) mod server;
 mod sweep;
+mod variables;
 mod worker;
 
 use std::collections::{HashSet, VecDeque};

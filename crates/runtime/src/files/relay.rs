@@ -198,7 +198,9 @@ impl Upstream {
                 let answer = ask(worker, &|peer| peer.roots());
                 worker.answer(answer).map(|()| false)
             }
-            Action::Amend => worker.answer(Err(io::ErrorKind::PermissionDenied.into())).map(|()| false),
+            Action::Amend | Action::Variables => {
+                worker.answer(Err(io::ErrorKind::PermissionDenied.into())).map(|()| false)
+            }
             Action::Start => {
                 let answer = ask(worker, &|peer| peer.start());
                 worker.answer(answer).map(|()| false)

@@ -5,10 +5,12 @@ mod datasets;
 mod denial;
 mod gpus;
 mod outputs;
+mod overuse;
 mod prepared;
 mod residents;
 mod start;
 mod stay;
+mod terminal;
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -177,6 +179,7 @@ fn run_and_judge(start: &Start, input: Option<&str>, context: &Context) -> Resul
     let file = file.map_err(|error| Failure::broken(format!("cannot read the input: {error}")))?;
     let mut outputs = Outputs::new(context);
     outputs.warn(&start.warnings);
+    outputs.differences.clone_from(&start.differences);
     let end = execute(command, file, input, cell, &mut outputs);
     let end = end.map_err(|error| cannot_start(&command.get_program().to_string_lossy(), &error, cell.is_some()))?;
     outputs.finish(&end.left_behind);
@@ -186,6 +189,13 @@ fn run_and_judge(start: &Start, input: Option<&str>, context: &Context) -> Resul
     let lost = outputs.keep_what_is_left_out(&result).filter(|_| context.files().is_some());
     if let Some(why) = limit_passed(&end, cell, context) {
         return Err(Failure::refused(why).with(result));
+    }
+    if let Some(status) = status
+        && let Some(why) = overuse::oom_reason(&end, cell)
+    {
+        // Clients end with the exit code of the command, which must not be 0 now.
+        let result = if status.success() { outputs.result(None, &end) } else { result };
+        return Err(overuse::oom_failure(why, context).with(result));
     }
     // `cat FILE | wc -l` ends with 0 even if it may not read the file.
     if let Some(why) = denial
@@ -205,7 +215,10 @@ fn run_and_judge(start: &Start, input: Option<&str>, context: &Context) -> Resul
             // Clients end with the exit code of the command, which must not be 0 now.
             return Err(failure.with(outputs.result(Some(status).filter(|it| !it.success()), &end)));
         }
-        (Some(status), None) if status.success() => return Ok(result),
+        (Some(status), None) if status.success() => {
+            overuse::report_cores(&end, context);
+            return Ok(result);
+        }
         (Some(status), None) => failure_of(status, context),
     };
     Err(failure.with(result))
@@ -340,7 +353,7 @@ mod tests {
     #[test]
     fn a_missing_directory_is_named() {
         let error = process_of(&json!({"line": "ls", "dir": "/nowhere/at/all"}).into()).unwrap_err();
-        assert!(error.contains("expected a directory that exists"), "{error}");
+        assert!(error.contains("lacks the directory /nowhere/at/all"), "{error}");
         assert!(process_of(&json!({"command": ["ls", "-l"], "env": {"A": "b"}, "dir": "."}).into()).is_ok());
     }
 

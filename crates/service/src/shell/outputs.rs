@@ -9,6 +9,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mutirao_process::tree::End;
 use mutirao_wire::checkpoint::{INCOMPLETE, NEVER_SEEN, Unkept};
+use mutirao_wire::terminal::{DIFFERENCES, Differences};
 use mutirao_wire::{MAX_JSON_BYTES, Stream};
 use serde_json::{Value, json};
 
@@ -36,6 +37,8 @@ pub(super) struct Outputs<'a> {
     pub(super) reserved: usize,
     /// Looks at standard error.
     pub(super) refusals: Search,
+    /// How the surroundings of the command differ from the terminal of its user.
+    pub(super) differences: Differences,
     kept: usize,
     streams: [(Printed, Joiner); 2],
     /// Whether there is output that the master has not been told of.
@@ -55,6 +58,7 @@ impl<'a> Outputs<'a> {
             is_of_setup: false,
             reserved: 0,
             refusals: Search::default(),
+            differences: Differences::default(),
             kept,
             streams,
             has_news: false,
@@ -127,6 +131,9 @@ impl<'a> Outputs<'a> {
                 result["PROCESSES_STOPPED"] = end.left_behind.as_slice().into();
             }
             self.add_gaps(&mut result);
+            if self.differences != Differences::default() {
+                result[DIFFERENCES] = json!(self.differences);
+            }
             if let Some(usage) = end.usage.filter(|_| self.context.attempt().is_some()) {
                 usage.add_to(&mut result);
             }

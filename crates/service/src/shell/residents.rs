@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use mutirao_process::cgroup::oom_kills;
 use mutirao_process::tree::{self, End, Tree, small_thread};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::{CommandSpec, Resident};
@@ -24,6 +25,7 @@ use tempfile::TempDir;
 
 use super::denial::{self, Search, Searched};
 use super::outputs::KEPT;
+use super::overuse::{oom_failure, oom_reason};
 use super::{Outputs, Start, cannot_start, failure_of, limit_passed, rules_for};
 use crate::output::Tail;
 use crate::setup::Lease;
@@ -154,7 +156,7 @@ impl Residents {
         start: impl FnOnce() -> Result<Start, Failure>,
     ) -> Result<Value, Failure> {
         let setups = (lease.number, super::conda::installed(context).map(|installed| installed.number));
-        let variables = (&spec.env, &spec.locale);
+        let variables = (&spec.env, &spec.locale, &spec.default_locale, &spec.inherited);
         let key = format!("{:?}", (setups, &resident.key, resident.has_outputs, variables, &context.0.allotment));
         let mut pool = locked(&self.0);
         let found = pool.idle.iter().rposition(|it| it.key == key && !it.tree.has_ended());
@@ -163,19 +165,24 @@ impl Residents {
         pool.most_busy = pool.most_busy.max(pool.busy);
         drop(pool);
         let caller_dir = spec.caller_dir.as_deref();
+        let kills = oom_kills();
         let serve_afresh = || match start().and_then(|start| Process::start(key, start, lease, context)) {
             Ok(mut process) => {
                 process.patience = Patience::of(resident, process.start.stay.is_some());
-                process.serve(resident, caller_dir, context)
+                process.serve(resident, caller_dir, kills, context)
             }
             Err(failure) => (Err(failure), Fate::Ended),
         };
-        let (outcome, fate) = match idle.map(|process| process.serve(resident, caller_dir, context)) {
+        let (outcome, fate) = match idle.map(|process| process.serve(resident, caller_dir, kills, context)) {
             // Earlier jobs may have leaked that memory.
             Some((_, Fate::OutOfMemory)) if resident.may_repeat && !context.is_stopped() => serve_afresh(),
             Some(served) => served,
             None => serve_afresh(),
         };
+        if !matches!(fate, Fate::Ready(_)) && oom_kills() != kills {
+            // Idle processes may hold the memory that the next attempt needs.
+            self.end_where(|_| true);
+        }
         let mut pool = locked(&self.0);
         pool.busy -= 1;
         let _displaced = if let Fate::Ready(process) = fate { pool.keep(process) } else { None };
@@ -286,11 +293,13 @@ impl Process {
         })
     }
 
-    /// Returns the outcome of a job, and the process if it can serve another one.
+    /// Returns the outcome of a job, and the process if it can serve another one. `kills` is the number of OOM
+    /// kills before the job.
     fn serve(
         mut self,
         resident: &Resident,
         caller_dir: Option<&str>,
+        kills: Option<u64>,
         context: &Context,
     ) -> (Result<Value, Failure>, Fate) {
         if std::mem::take(&mut self.is_suspended) {
@@ -328,6 +337,8 @@ impl Process {
                     // What the process has loaded without that file would spoil its next jobs too.
                     Some(why) => (self.reject(reply, why, denied, outputs), Fate::Ended),
                     None if is_confined && resident.has_outputs => (self.dismiss(reply, outputs), Fate::Ended),
+                    // Only its end shows whether the victim was one of its children.
+                    None if oom_kills() != kills => (self.dismiss(reply, outputs), Fate::Ended),
                     None if was_stopped || reply.is_last => (conclude(reply, outputs), Fate::Ended),
                     None => (conclude(reply, outputs), Fate::Ready(self)),
                 }
@@ -336,15 +347,20 @@ impl Process {
         }
     }
 
-    /// Ends a confined process after its only job. It must not be able to change the outputs while the worker reads them.
-    fn dismiss(mut self, reply: Reply, outputs: Outputs<'_>) -> Result<Value, Failure> {
+    /// Ends a process before its reply is accepted. A confined one must not be able to change the outputs while the
+    /// worker reads them.
+    fn dismiss(mut self, reply: Reply, mut outputs: Outputs<'_>) -> Result<Value, Failure> {
         self.requests = None;
         self.tree.wait(ENDS_WITHIN);
         let end = self.stop().map_err(|error| Failure::broken(format!("cannot end the process: {error}")))?;
-        match limit_passed(&end, self.start.cell(), outputs.context) {
-            Some(why) => Err(Failure::refused(why)),
-            None => conclude(reply, outputs),
+        if let Some(why) = limit_passed(&end, self.start.cell(), outputs.context) {
+            return Err(Failure::refused(why));
         }
+        let Some(why) = oom_reason(&end, self.start.cell()) else { return conclude(reply, outputs) };
+        outputs.finish(&[]);
+        let result = outputs.result(None, &end);
+        outputs.keep_what_is_left_out(&result);
+        Err(oom_failure(why, outputs.context).with(result))
     }
 
     /// Kills the process, and waits for its end.
@@ -468,14 +484,18 @@ impl Process {
         outputs.push(Stream::Err, &locked(&self.errors).end(KEPT).0);
         outputs.finish(&[]);
         let status = end.status.filter(|status| !end.stopped && !status.success());
-        let result = outputs.result(status, &End::default());
+        let oom = oom_reason(&end, self.start.cell());
+        // The usage includes earlier jobs, but after an OOM kill the master needs the peak.
+        let usage = if oom.is_some() { end.usage } else { None };
+        let result = outputs.result(status, &End { usage, ..End::default() });
         outputs.keep_what_is_left_out(&result);
-        let failure = match (limit_passed(&end, self.start.cell(), context), context.0.why(), status) {
+        let failure = match (limit_passed(&end, self.start.cell(), context), context.0.why(), oom, status) {
             (Some(why), ..) => Failure::refused(why),
-            (None, Some(why), _) => context.0.stopped(why),
+            (None, Some(why), ..) => context.0.stopped(why),
+            (None, None, Some(why), _) => oom_failure(why, context),
             _ if !has_ended => Failure::refused(format!("the process was stopped: {error}")),
-            (None, None, Some(status)) => failure_of(status, context),
-            (None, None, None) => Failure::refused("the process has ended without an answer"),
+            (.., Some(status)) => failure_of(status, context),
+            (.., None) => Failure::refused("the process has ended without an answer"),
         };
 
         (Err(failure.with(result)), if end.excess.is_some() { Fate::OutOfMemory } else { Fate::Ended })

@@ -10,8 +10,10 @@ use mutirao_process::THREAD_VARIABLES;
 use mutirao_process::confine::Cell;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::{CONFINED_VARIABLE, CommandSpec};
+use mutirao_wire::quote;
+use mutirao_wire::terminal::{Differences, SEND_DIRECTORY};
 
-use super::{Shell, Stay, command_of, conda};
+use super::{Shell, Stay, command_of, conda, terminal};
 use crate::{Context, Failure, locale, set_pwd, set_unless_given};
 
 /// A command that is ready to start.
@@ -21,6 +23,7 @@ pub(super) struct Start {
     pub(super) stay: Option<Stay>,
     /// The worker writes these lines to the standard error of the job before the command starts.
     pub(super) warnings: String,
+    pub(super) differences: Differences,
 }
 
 impl Start {
@@ -44,7 +47,8 @@ impl Shell {
         context: &Context,
     ) -> Result<Start, Failure> {
         self.residents.make_room_for(context);
-        locale::apply(&mut command, spec);
+        let inherited = terminal::inherit(&mut command, spec, context)?;
+        let missing = locale::apply(&mut command, spec, inherited.as_ref());
         if let Some(attempt) = context.attempt() {
             set_unless_given(&mut command, "JOB_ID", attempt.job_id.as_str());
             set_unless_given(&mut command, "ATTEMPT", attempt.attempt.to_string());
@@ -73,7 +77,20 @@ impl Shell {
         set_pwd(&mut command);
         // This comes last and overrides, so that neither the job nor its conda environment can claim otherwise.
         command.env(CONFINED_VARIABLE, if stay.is_some() { "1" } else { "0" });
-        Ok(Start { command, stay, warnings: locale::warnings(spec) })
+        let mut start = Start { command, stay, warnings: String::new(), differences: Differences::default() };
+        // Python and the clients of older neighbours show only standard error.
+        if spec.locale.is_some() || spec.resident.is_some() {
+            start.warnings = missing.warnings();
+        } else {
+            start.differences.locales = missing.zone.iter().chain(&missing.locale).map(|it| quote(it, 64)).collect();
+        }
+        // A conda environment that is still to be installed may set the missing variables.
+        if let Some(terminal) = &spec.terminal
+            && (spec.conda.is_none() || conda::installed(context).is_some())
+        {
+            start.compare_with(terminal, context)?;
+        }
+        Ok(start)
     }
 }
 
@@ -97,11 +114,12 @@ pub(super) fn process_of(spec: &CommandSpec) -> Result<Command, String> {
         None => command_of("sh", &["-c", line]),
     };
     command.envs(&spec.env);
-    if let Some(dir) = &spec.dir {
-        if !Path::new(dir).is_dir() {
-            return Err(format!("PARAMS `dir` is {dir:?}; expected a directory that exists"));
+    match &spec.dir {
+        Some(dir) if Path::new(dir).is_dir() => _ = command.current_dir(dir),
+        Some(dir) if !spec.terminal.as_ref().is_some_and(|terminal| terminal.runs_anywhere) => {
+            return Err(format!("the worker lacks the directory {}; {SEND_DIRECTORY}", quote(dir, 200)));
         }
-        command.current_dir(dir);
+        _ => {}
     }
     Ok(command)
 }

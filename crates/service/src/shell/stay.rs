@@ -31,7 +31,7 @@ impl Stay {
             Some(dir) if dir.canonicalize().is_ok_and(is_shared) => {}
             // In any other directory, a command such as `ls` would succeed with a wrong result.
             Some(dir) => {
-                let advice = "send its files with --input, or use `--workdir .` if it needs none";
+                let advice = "send it with `--input . --output .`, or use `--workdir .` if it needs none";
                 return Err(io::Error::other(format!("its directory {} is not shared; {advice}", dir.display())));
             }
         }

@@ -136,6 +136,7 @@ fn worker_command(home: &Home, machine: &Machine, site: &Site, id: Id) -> Outcom
     }
     command
         .envs(own.environment.iter())
+        .env(mutirao_service::locale::NAMED_VARIABLES, machine.named_variables.join(" "))
         .current_dir(env::home_dir().filter(|dir| dir.is_dir()).unwrap_or_else(env::temp_dir));
     if let Some(mask) = machine.umask {
         mutirao_os::set_umask(mask);

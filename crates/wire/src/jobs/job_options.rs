@@ -53,6 +53,9 @@ declare! {
         /// `IDENTITY`: a name for all that decides the result of the job. The master only stores and lists it, so that
         /// a client can tell which jobs of a batch need not run again.
         pub identity: Option<ServiceName> = "IDENTITY" as Label,
+        /// `VARIABLES`: the set that stores the inherited environment variables of a command. It is never listed.
+        #[doc(hidden)]
+        pub variables: Option<ServiceName> = "VARIABLES" as Label,
     }
 
     /// `SUBMIT` with options.

@@ -20,6 +20,7 @@ pub mod setup;
 pub mod software;
 pub(crate) mod stats;
 pub(crate) mod target;
+pub mod terminal;
 pub mod time_left;
 pub mod timeline;
 pub mod usage;

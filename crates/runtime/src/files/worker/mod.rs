@@ -212,6 +212,10 @@ impl Transfers<'_> {
             begun: Instant::now(),
             report: (self.scheduler.post.clone(), id),
         });
+        if spec.inherited.is_some() {
+            let supply = Arc::clone(&supply);
+            workspace.fetch_variables_with(move || Ok(supply.with_peer(|peer| peer.variables())?.variables));
+        }
         let expected = if has_directory { outputs::expected(&spec) } else { Vec::new() };
         let asks_later = prepared.is_none() && service.as_str() == "shell" && supply.ask_after_setup(&spec, &workspace);
         let entry = FileRun {

@@ -17,6 +17,7 @@ use mutirao_wire::setup::time_limit;
 use mutirao_wire::time::spoken;
 use serde_json::{Value, json};
 
+use super::overuse::oom_reason;
 use super::prepared::{failed, unusable};
 use super::{Shell, Start, Stay, command_of, datasets, denial, guest_limit_passed, process_for, rules_for, said};
 use crate::output::Tail;
@@ -135,7 +136,12 @@ impl Shell {
             command.env_remove(name);
         }
         let stay = self.terms(method).map(|terms| Stay::apart(terms, method, &mut command, context));
-        let start = Start { stay: stay.transpose().map_err(not_installed)?, command, warnings: String::new() };
+        let start = Start {
+            stay: stay.transpose().map_err(not_installed)?,
+            command,
+            warnings: String::new(),
+            differences: Default::default(),
+        };
         let rules = Rules { memory: start.cell().map(|cell| cell.memory), ..rules_for(start.cell(), context) };
         let wanted = Arc::new(Wanted);
         let time_limit = time_limit(context.0.run.timeout);
@@ -189,7 +195,7 @@ impl Installation {
         self.start.stay.iter_mut().for_each(|stay| stay.cell.write_only_in(dir));
         let mut printed = Tail::new(SHOWN_BYTES);
         let end = self.execute(&mut printed).map_err(|error| not_installed(format!("cannot start bash: {error}")))?;
-        let breach = guest_limit_passed(&end, self.start.cell());
+        let breach = guest_limit_passed(&end, self.start.cell()).or_else(|| oom_reason(&end, self.start.cell()));
         let why = match (breach.or_else(|| denial::explain(end.denied.as_deref(), false)), end.status) {
             (Some(why), _) => why,
             _ if end.stopped => format!("it has not ended within {}", spoken(self.time_limit)),

@@ -52,5 +52,6 @@ impl CommandSpec {
     /// What the name of a setup's directory takes from the parsed `PARAMS`. An empty `env` differs from a missing one.
     pub fn setup_key(&self, setup: &Setup) -> String {
         json!([self.source["env"], self.source["dir"], setup.inputs]).to_string()
+            + self.inherited.as_deref().unwrap_or_default()
     }
 }

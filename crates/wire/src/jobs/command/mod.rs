@@ -31,10 +31,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 pub(crate) use summary::may_be_resident;
-pub use summary::{Summary, may_have_conda, may_have_datasets, may_have_setup, with_locale, with_one_thread};
+pub use summary::{
+    Summary, has_room_for_files, may_have_conda, may_have_datasets, may_have_setup, with_default_locale, with_locale,
+    with_one_thread, with_terminal, without_terminal,
+};
 
 use super::conda::Conda;
 use super::setup::Setup;
+use super::terminal::Terminal;
 use crate::Json;
 
 /// The environment variable that tells a command whether it is confined: `1` or `0`. A job cannot override it.
@@ -54,6 +58,12 @@ pub struct CommandSpec {
     /// Environment variables, which are added to those of the worker.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
+    /// A keyed digest of the variables of `--inherit-env`. The worker must fetch them from its master.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inherited: Option<String>,
+    /// What the command would find in the terminal of its user.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub terminal: Option<Terminal>,
     /// The working directory on the worker. By default, a job with files runs in its private directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dir: Option<String>,
@@ -102,6 +112,9 @@ pub struct CommandSpec {
     /// The variables for the master's time zone and locale. The master adds them for a job that runs at a neighbour.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub locale: Option<BTreeMap<String, String>>,
+    /// The same for the workers of its own lab, where `up --env` takes precedence.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub default_locale: Option<BTreeMap<String, String>>,
 
     /// The limit for the command itself, if the timeout of its job also covers its setup. The command enforces it.
     /// Read-only: it has no key, and is derived from `env`.
@@ -149,6 +162,9 @@ impl From<Value> for CommandSpec {
             command: read(&source["command"]),
             line: read(&source["line"]),
             env: string_map(&source["env"]),
+            inherited: read(&source["inherited"]),
+            terminal: read(&source["terminal"]),
+            default_locale: read(&source["default_locale"]),
             dir: read(&source["dir"]),
             stdin: read(&source["stdin"]),
             outputs: read(&source["outputs"]),
@@ -237,7 +253,8 @@ impl CommandSpec {
             match value {
                 Value::Array(items) => values.extend(items),
                 Value::Object(members) => {
-                    let others = members.iter().filter(|(key, _)| !matches!(key.as_str(), "outputs" | "in_place"));
+                    let others =
+                        members.iter().filter(|(key, _)| !matches!(key.as_str(), "outputs" | "in_place" | "terminal"));
                     values.extend(others.map(|(_, value)| value));
                 }
                 Value::String(text) => strings.push(text.as_str()),

@@ -8,6 +8,7 @@ use serde_json::value::RawValue;
 
 use super::legacy;
 use crate::Json;
+use crate::terminal::Terminal;
 
 /// The members of a [`super::CommandSpec`] that decide where its job may run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -18,6 +19,8 @@ pub struct Summary<'a> {
     pub time_limit: Option<Duration>,
     /// The JSON text of [`super::CommandSpec::datasets_in_place`].
     pub datasets_in_place: Option<&'a str>,
+    /// The JSON texts of the variables that the command requires and inherits.
+    pub environment: [Option<&'a str>; 2],
 }
 
 impl Summary<'_> {
@@ -29,7 +32,9 @@ impl Summary<'_> {
             let seconds: String = serde_json::from_str(variables.get(legacy::TIME_LIMIT_VARIABLE)?.get()).ok()?;
             legacy::time_limit(&seconds)
         };
+        let required = members.get("terminal").and_then(|terminal| members_of(terminal.get()).remove("required"));
         Summary {
+            environment: [required, members.get("inherited").copied()].map(|member| member.map(RawValue::get)),
             states_dir: members.get("dir").is_some_and(|dir| dir.get() != "null"),
             time_limit: time_limit(),
             datasets_in_place: members.get("datasets_in_place").map(|versions| versions.get()),
@@ -69,6 +74,34 @@ pub fn with_one_thread(params: &Json) -> Option<Json> {
 /// The parameters with [`super::CommandSpec::locale`]. `None` unless they are an object with members.
 pub fn with_locale(params: &Json, locale: &Json) -> Option<Json> {
     with_default(params, "locale", locale.as_str())
+}
+
+/// The parameters with [`super::CommandSpec::default_locale`]. `None` unless they are an object with members.
+pub fn with_default_locale(params: &Json, locale: &Json) -> Option<Json> {
+    with_default(params, "default_locale", locale.as_str())
+}
+
+/// Whether masters can still add the description of a job's files to these parameters.
+pub fn has_room_for_files(params: &Json) -> bool {
+    params.as_str().len() + 4096 <= crate::MAX_JSON_BYTES
+}
+
+const BEFORE_TERMINAL: &str = ",\"terminal\":";
+
+/// The parameters with [`super::CommandSpec::terminal`] at their end. `None` unless they are an object with members.
+pub fn with_terminal(params: &Json, terminal: &Terminal) -> Option<Json> {
+    let members = params.as_str().trim_end().strip_suffix('}')?;
+    Json::new(format!("{members}{BEFORE_TERMINAL}{}}}", serde_json::to_string(terminal).ok()?))
+}
+
+/// The inverse of [`with_terminal`]. Any other parameters are unchanged.
+pub fn without_terminal(params: &Json) -> Json {
+    let strip = || {
+        let (before, rest) = params.as_str().rsplit_once(BEFORE_TERMINAL)?;
+        let after = rest.strip_prefix(members_of(params.as_str()).get("terminal")?.get())?;
+        Json::new([before, after].concat())
+    };
+    strip().unwrap_or_else(|| params.clone())
 }
 
 /// The member comes first, so one that the job has itself takes precedence.

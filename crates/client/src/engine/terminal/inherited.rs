@@ -1,0 +1,150 @@
+//! The variables of `--inherit-env`: which are passed on, what stands for them in the identity of a job, and their upload.
+//!
+//! Identities are listed, so every digest here is keyed with a secret of the account. Otherwise it would confirm a guess
+//! of a password.
+
+use std::collections::{BTreeMap, HashSet};
+use std::ffi::OsStr;
+use std::io::{self, ErrorKind, Write};
+use std::path::Path;
+use std::{env, fs};
+
+use mutirao_auth::nonce;
+use mutirao_files::link::{Peer, Pool, Request};
+use mutirao_os::{create_scratch_dir, state_directory};
+use mutirao_wire::ServiceName;
+use mutirao_wire::batch::digest;
+use mutirao_wire::terminal::{ENVIRONMENTS, Variables, function_in, is_inherited, is_listed};
+use ring::hmac;
+
+use crate::connection::Connection;
+use crate::files::open_link;
+
+/// Tools keep their own state in these. Jobs get them, but they differ between terminals without changing a result.
+const BOOKKEEPING: &str = "CONDA_SHLVL CONDA_PREFIX_* CONDA_PROMPT_MODIFIER VIRTUAL_ENV_PROMPT _OLD_VIRTUAL_* _ModuleTable* \
+    __LMOD_* __MODULES_* DIRENV_* __MISE_* FNM_MULTISHELL_PATH LS_COLORS GIT_ASKPASS BROWSER";
+
+/// A conda environment that is sent with the jobs replaces the active one.
+const OF_ACTIVE_ENVIRONMENT: &str = "CONDA_* VIRTUAL_ENV PYTHONHOME";
+
+/// What the jobs of one run inherit.
+#[derive(Clone, Debug)]
+pub struct Inherited {
+    /// The shell of the terminal, if that is bash or reads the same quotes.
+    pub shell: Option<&'static str>,
+    variables: Variables,
+    /// A number for each variable whose change reruns a job.
+    pub(crate) fingerprints: BTreeMap<String, u64>,
+    /// Stands for all of these.
+    pub(crate) digest: String,
+}
+
+impl Inherited {
+    /// Selects among the `exported` variables. `has_conda`: the jobs have a conda environment of their own.
+    /// Fails if the key for the digests can be neither read nor stored.
+    pub fn new(exported: Variables, has_conda: bool) -> io::Result<Inherited> {
+        Ok(Inherited::with_key(exported, has_conda, &account_key()?))
+    }
+
+    fn with_key(mut variables: Variables, has_conda: bool, key: &[u8]) -> Inherited {
+        // GNU screen numbers its windows in a variable whose name users choose too.
+        let is_in_screen = variables.0.contains_key("STY");
+        variables.0.retain(|name, value| {
+            let is_deleted = ENVIRONMENTS.iter().any(|(known, _)| known == name) && !Path::new(value).is_dir();
+            let is_replaced = has_conda && is_listed(OF_ACTIVE_ENVIRONMENT, name);
+            let is_of_screen = is_in_screen && name == "WINDOW" && value.len() == 1;
+            is_inherited(name) && !is_deleted && !is_replaced && !is_of_screen
+        });
+        let key = hmac::Key::new(hmac::HMAC_SHA256, key);
+        let counted = variables.0.iter().filter(|(name, _)| !is_listed(BOOKKEEPING, name));
+        let fingerprints = BTreeMap::from_iter(
+            counted.map(|(name, value)| (name.clone(), digest([hmac::sign(&key, &normalised(name, value))]))),
+        );
+        let digest = format!("{:x}", digest(fingerprints.iter().map(|(name, number)| format!("{name}={number}"))));
+        Inherited { shell: shell_of(&variables), variables, fingerprints, digest }
+    }
+
+    /// Whether the terminal exports a function of this name.
+    pub fn has_function(&self, name: &str) -> bool {
+        self.variables.0.keys().any(|variable| function_in(variable) == Some(name))
+    }
+
+    /// Stores the variables at a master, and returns their set. It is deleted after a day unless a job names it.
+    pub(crate) fn upload(&self, master: &mut Connection) -> io::Result<ServiceName> {
+        master.connect().map_err(io::Error::other)?;
+        let set = nonce()[..24].to_owned();
+        let about = Request { variables: Some((set.clone(), self.variables.clone())), ..Request::default() };
+        let dial = |_| open_link(master);
+        Peer::new(&Pool::default(), Some(&dial), about, &|| Ok(())).variables().map_err(|error| {
+            let why = match error.kind() {
+                ErrorKind::Unsupported | ErrorKind::InvalidInput => {
+                    "it runs an earlier release; upgrade it, or name the variables with --env".to_owned()
+                }
+                _ => error.to_string(),
+            };
+            io::Error::new(
+                error.kind(),
+                format!("--inherit-env: {} cannot store the variables: {why}", master.address()),
+            )
+        })?;
+        Ok(ServiceName::new(set).expect("it has only letters and digits"))
+    }
+}
+
+/// `SHELL` names the login shell, so a shell that has started this process comes first.
+fn shell_of(variables: &Variables) -> Option<&'static str> {
+    let known = |path: &Path| ["bash", "zsh", "ksh"].into_iter().find(|name| path.ends_with(name));
+    #[cfg(unix)]
+    if let Ok(parent) = fs::read_link(format!("/proc/{}/exe", std::os::unix::process::parent_id()))
+        && let Some(shell) = known(&parent)
+    {
+        return Some(shell);
+    }
+    let has_functions = variables.0.keys().any(|name| function_in(name).is_some());
+    if has_functions { Some("bash") } else { known(variables.0.get("SHELL")?.as_ref()) }
+}
+
+/// Each nested shell repeats the entries that a profile adds to a search path, which changes nothing.
+fn normalised(name: &str, value: &OsStr) -> Vec<u8> {
+    if !name.ends_with("PATH") && !name.ends_with("_DIRS") {
+        return value.as_encoded_bytes().to_vec();
+    }
+    let mut seen = HashSet::new();
+    let dirs = env::split_paths(value).filter(|dir| seen.insert(dir.clone()));
+    Vec::from_iter(dirs.map(|dir| dir.into_os_string().into_encoded_bytes())).join(&0)
+}
+
+fn account_key() -> io::Result<Vec<u8>> {
+    let dir = state_directory().map_err(|variable| io::Error::other(format!("{variable} is not set")))?;
+    let path = dir.join("variables.key");
+    if !path.exists() {
+        create_scratch_dir(&dir)?;
+        let mut file = tempfile::NamedTempFile::new_in(&dir)?;
+        file.write_all(nonce().as_bytes())?;
+        file.as_file().sync_all()?;
+        // If another client was quicker, both use its key.
+        let _: Result<_, _> = file.persist_noclobber(&path);
+    }
+    fs::read(path)
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    fn digest_of(variables: &str, key: &[u8]) -> String {
+        let pairs = variables.split(' ').filter_map(|pair| pair.split_once('='));
+        Inherited::with_key(Variables(pairs.map(|(name, value)| (name.into(), value.into())).collect()), false, key)
+            .digest
+    }
+
+    #[test]
+    fn the_digest_depends_on_values_and_the_key_but_not_on_the_session() {
+        let first = digest_of("A=1 PATH=/a:/b SSH_TTY=1", b"key");
+        assert_eq!(first, digest_of("A=1 PATH=/a:/a:/b TMUX_PANE=2 CONDA_SHLVL=2 STY=3 WINDOW=4 SHLVL=5", b"key"));
+        for other in ["A=2 PATH=/a:/b", "A=1 PATH=/b:/a", "PATH=/a:/b", "A=1 PATH=/a:/b WINDOW=4"] {
+            assert_ne!(first, digest_of(other, b"key"), "{other}");
+        }
+        assert_ne!(first, digest_of("A=1 PATH=/a:/b", b"other"));
+    }
+}

@@ -1,0 +1,284 @@
+//! Finds what a command takes from the terminal: variables, functions, programs and the working directory.
+//!
+//! It searches the command, its setup and the scripts that they name. Only the analysis of the command line itself can
+//! keep a job from starting. All else is a search for words, which causes a warning if the worker differs.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use mutirao_os::Stamp;
+use mutirao_os::surroundings::{boot, directory_id, directory_of_program, file_version};
+use mutirao_wire::command::CommandSpec;
+use mutirao_wire::shell::{self, Use, is_in_name};
+use mutirao_wire::terminal::{
+    DirectoryId, ENVIRONMENTS, MAX_NAMES, MODULES, Terminal, Variables, checksum, function_in, is_inherited, is_listed,
+    setting,
+};
+
+use crate::engine::scripts::read_script;
+
+const SHELLS: &str = "sh bash dash zsh ksh";
+
+/// Shells set these themselves.
+const OF_SHELL: &str = "_ PWD OLDPWD SHLVL IFS PS1 PS2 PS4 OPTIND PPID UID RANDOM HOSTNAME OSTYPE HOSTTYPE MACHTYPE";
+
+/// In other languages, the name of an environment variable follows one of these.
+const LOOKUPS: [&str; 8] = ["environ", "environ.get", "getenv", "ENV", "ENVIRON", "env", "printenv", "get(ENV"];
+
+/// Programs that load or start others, so that an active environment matters even if they are the system's.
+const RUNNERS: &str = "python* pip pip3 R Rscript perl ruby julia java make cmake gcc g++ cc gfortran mpirun mpiexec";
+
+/// Variables that change the results of these programs, although no command names them.
+const SETTINGS: [(&str, &str); 7] = [
+    ("python*", "PYTHONPATH PYTHONHOME PYTHONHASHSEED"),
+    ("R Rscript", "R_LIBS R_LIBS_USER"),
+    ("perl", "PERL5LIB"),
+    ("java", "CLASSPATH"),
+    ("julia", "JULIA_PROJECT"),
+    ("sort comm join", "LC_ALL LC_COLLATE"),
+    ("date", "TZ"),
+];
+
+/// How many words of a run are looked for on the `PATH`. The later ones are the values of inputs.
+const MAX_LOOKUPS: usize = 2000;
+
+/// How many scripts and file versions are remembered.
+const MAX_CACHED: usize = 1000;
+
+/// What one line or script mentions.
+#[derive(Default)]
+struct Mentions {
+    variables: BTreeMap<String, Use>,
+    /// Each with its directory, unless that is of no interest.
+    programs: BTreeMap<String, Option<u32>>,
+    files: Vec<String>,
+    /// Whether an active environment may influence it.
+    uses_software: bool,
+    selects_software: bool,
+}
+
+/// The search through the jobs of one run.
+pub struct Survey {
+    exported: Variables,
+    /// The variable of each exported function.
+    functions: HashMap<String, String>,
+    here: PathBuf,
+    directory: Option<(PathBuf, Option<DirectoryId>)>,
+    programs: HashMap<String, Option<PathBuf>>,
+    scripts: HashMap<PathBuf, Arc<Mentions>>,
+    versions: HashMap<PathBuf, Option<u16>>,
+}
+
+impl Survey {
+    /// A survey of a terminal with these variables and this working directory.
+    pub fn new(mut exported: Variables, here: PathBuf) -> Survey {
+        exported.0.retain(|name, value| !value.is_empty() && !is_listed(OF_SHELL, name));
+        let functions = exported.0.keys().filter_map(|name| Some((function_in(name)?.to_owned(), name.clone())));
+        Survey {
+            functions: functions.collect(),
+            exported,
+            here,
+            directory: None,
+            programs: HashMap::new(),
+            scripts: HashMap::new(),
+            versions: HashMap::new(),
+        }
+    }
+
+    /// What the worker of this command should compare.
+    pub(crate) fn describe(&mut self, spec: &CommandSpec) -> Terminal {
+        let dir = self.here.join(spec.dir.as_deref().unwrap_or_default());
+        let line = spec.line.clone().unwrap_or_else(|| line_of(&spec.command));
+        let setup = spec.setup.as_ref().map(|setup| line_of(&setup.command));
+        let mut all =
+            Vec::from_iter([&line].into_iter().chain(&setup).map(|line| Arc::new(self.search(line, true, &dir))));
+        let mut files: Vec<String> = Vec::new();
+        while files.len() < MAX_NAMES
+            && let Some(file) = all.iter().flat_map(|it| &it.files).find(|file| !files.contains(file)).cloned()
+        {
+            all.push(self.search_file(&dir, &file));
+            files.push(file);
+        }
+
+        let mut terminal = Terminal::default();
+        for (name, usage) in all.iter().flat_map(|it| &it.variables) {
+            let is_given = spec.env.contains_key(name) || spec.inherited.is_some() && is_inherited(name);
+            match usage {
+                _ if is_given => {}
+                Use::Certain => _ = terminal.required.insert(name.clone()),
+                Use::Possible => _ = terminal.optional.insert(name.clone()),
+            }
+        }
+        if spec.inherited.is_none() && spec.conda.is_none() {
+            self.add_software(&mut terminal, &all, spec);
+        }
+        // Any other directory is one that the user expects on the worker.
+        if spec.dir.as_ref().is_some_and(|dir| Path::new(dir).starts_with(&self.here)) {
+            terminal.runs_anywhere = setup.is_none() && shell::ignores_directory(&line);
+            if !terminal.runs_anywhere {
+                self.add_directory(&mut terminal, &dir, files);
+            }
+        }
+        terminal
+    }
+
+    fn add_software(&self, terminal: &mut Terminal, all: &[Arc<Mentions>], spec: &CommandSpec) {
+        let programs = || all.iter().flat_map(|it| &it.programs);
+        let concerned = SETTINGS.iter().filter(|(list, _)| programs().any(|(name, _)| is_listed(list, name)));
+        let mut names = BTreeSet::from_iter(concerned.flat_map(|(_, variables)| variables.split(' ')));
+        if spec.setup.is_none() && !spec.env.contains_key("PATH") && !all.iter().any(|it| it.selects_software) {
+            if all.iter().any(|it| it.uses_software) {
+                names.extend(ENVIRONMENTS.map(|(name, _)| name).into_iter().chain([MODULES]));
+            }
+            terminal.programs =
+                programs().filter_map(|(name, dir)| Some((name.clone(), (*dir)?))).take(MAX_NAMES).collect();
+            terminal.boot = (!terminal.programs.is_empty()).then(boot);
+        }
+        names.retain(|name| self.exported.0.contains_key(*name) && !spec.env.contains_key(*name));
+        let value_of = |name: &str| self.exported.0.get(name).cloned();
+        terminal.settings = names.into_iter().map(|name| (name.to_owned(), setting(name, &value_of))).collect();
+    }
+
+    fn add_directory(&mut self, terminal: &mut Terminal, dir: &Path, files: Vec<String>) {
+        self.directory.take_if(|(known, _)| known != dir);
+        terminal.directory = self.directory.get_or_insert_with(|| (dir.to_owned(), directory_id(dir))).1;
+        if self.versions.len() > MAX_CACHED {
+            self.versions.clear();
+        }
+        for file in files.into_iter().filter(|file| dir.join(file).starts_with(dir)) {
+            let version = *self.versions.entry(dir.join(&file)).or_insert_with_key(|path| file_version(path));
+            terminal.files.extend(version.map(|version| (file, version)));
+        }
+    }
+
+    fn search_file(&mut self, dir: &Path, file: &str) -> Arc<Mentions> {
+        let path = dir.join(file);
+        if let Some(known) = self.scripts.get(&path) {
+            return Arc::clone(known);
+        }
+        let mut found = Mentions::default();
+        if let Some(script) = read_script(&path) {
+            let interpreter = script.lines().next().and_then(|line| line.strip_prefix("#!")).unwrap_or_default();
+            let is_shell = file.ends_with("sh") || SHELLS.split(' ').any(|it| shell::names_program(interpreter, it));
+            let lines = script.lines().filter(|line| !line.trim_start().starts_with('#'));
+            found = self.search(&Vec::from_iter(lines).join("\n"), is_shell, dir);
+            interpreter.split(' ').for_each(|word| self.note_program(word, &mut found));
+            // A script may not reach the line, and may expect to run without a session.
+            found.variables.retain(|name, _| is_inherited(name));
+            found.variables.values_mut().for_each(|usage| *usage = Use::Possible);
+        } else {
+            // A program of the user may need the libraries of a module. A Python that is named by its path does not.
+            let is_executable = Stamp::at(&path).is_ok_and(|stamp| stamp.mode & 0o111 != 0);
+            found.uses_software = is_executable && file.starts_with("./") && !file.contains("/bin/python");
+        }
+        if self.scripts.len() > MAX_CACHED {
+            self.scripts.clear();
+        }
+        Arc::clone(self.scripts.entry(path).or_insert(Arc::new(found)))
+    }
+
+    fn search(&mut self, text: &str, is_shell: bool, dir: &Path) -> Mentions {
+        let mut found = Mentions::default();
+        let is_exported = |name: &str| self.exported.0.contains_key(name);
+        for (at, lookup) in LOOKUPS.iter().flat_map(|lookup| text.match_indices(lookup)) {
+            let rest = text[at + lookup.len()..].trim_start_matches(|letter| "([{.,'\"\\ ".contains(letter));
+            let name = rest.split(|letter| !is_in_name(letter)).next().unwrap_or_default();
+            if is_exported(name) && !rest[name.len()..].starts_with('=') {
+                found.variables.insert(name.to_owned(), Use::Possible);
+            }
+        }
+        if is_shell {
+            let used = shell::used_variables(text, &is_exported);
+            found.variables.extend(used.into_iter().map(|(name, usage)| (name.to_owned(), usage)));
+            found.selects_software = shell::selects_software(text);
+            shell::words([text]).iter().for_each(|word| self.note_program(word, &mut found));
+        }
+        let paths = if is_shell { shell::possible_paths(text, false) } else { paths_in_code(text) };
+        let mut seen = BTreeSet::new();
+        let distinct = paths.iter().filter(|path| path.len() < 200 && seen.insert(*path)).take(MAX_LOOKUPS);
+        // Reading `/dev/stdin` could consume the inputs.
+        let is_file = |path: &&String| !is_listed("/dev/* /proc/* /usr/* /bin/*", path) && dir.join(path).is_file();
+        found.files = distinct.filter(is_file).take(MAX_NAMES).cloned().collect();
+        found
+    }
+
+    fn note_program(&mut self, word: &str, found: &mut Mentions) {
+        if word.contains('/') || !word.starts_with(char::is_alphabetic) {
+            return;
+        }
+        found.variables.extend(self.functions.get(word).map(|variable| (variable.clone(), Use::Possible)));
+        if self.programs.len() < MAX_LOOKUPS && !self.programs.contains_key(word) {
+            let dir = self.exported.0.get("PATH").and_then(|path| directory_of_program(word, path));
+            self.programs.insert(word.to_owned(), dir);
+        }
+        let Some(Some(dir)) = self.programs.get(word) else { return };
+        let is_of_system = is_listed("/bin /sbin /usr/bin /usr/sbin", &dir.to_string_lossy());
+        let matters = !is_of_system || is_listed(RUNNERS, word);
+        found.uses_software |= matters;
+        found.programs.insert(word.to_owned(), matters.then(|| checksum(dir)));
+    }
+}
+
+/// The line that a command gives to its shell, or else a line that does what the command does.
+fn line_of(command: &[String]) -> String {
+    let is_shell = |program: &str| is_listed(SHELLS, program.rsplit('/').next().unwrap_or_default());
+    // A login shell may get the variables from the worker's profile.
+    let takes_line = |option: &str| option.trim_matches(['-', 'e', 'u', 'x']) == "c";
+    match command {
+        [program, option, line, arguments @ ..] if is_shell(program) && takes_line(option) => match arguments {
+            [] => line.clone(),
+            _ => format!("{line}\n{}", shell::quoted_line(arguments)),
+        },
+        _ => shell::quoted_line(command),
+    }
+}
+
+/// The string literals of a script, and the modules that Python would import from its directory.
+fn paths_in_code(text: &str) -> Vec<String> {
+    let imports = text.lines().filter_map(|line| line.strip_prefix("import ").or(line.strip_prefix("from ")));
+    let modules = imports.filter_map(|rest| Some(rest.split([' ', ',']).next()?.replace('.', "/") + ".py"));
+    modules.chain(shell::between_quotes(text).filter(|part| !part.contains('\n')).map(str::to_owned)).collect()
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_what_a_command_may_use_is_described_and_no_value() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("bin")).unwrap();
+        for (name, text) in [
+            ("bin/fit", ""),
+            ("run.sh", "# fit\necho $KEY $TERM\n./run.sh"),
+            ("a.py", "#!/usr/bin/env fit\nimport b\n"),
+            ("b.py", "os.environ.get('KEY')"),
+        ] {
+            fs::write(dir.path().join(name), text).unwrap();
+            fs::set_permissions(dir.path().join(name), fs::Permissions::from_mode(0o755)).unwrap();
+        }
+        let names = ["KEY", "TERM", "PWD", "VIRTUAL_ENV", "BASH_FUNC_f%%"];
+        let mut exported = Variables(names.map(|name| (name.into(), "hunter2".into())).into());
+        exported.0.insert("PATH".into(), dir.path().join("bin").into());
+        let mut survey = Survey::new(exported, dir.path().to_owned());
+        for (line, expected) in [
+            ("echo $PWD $OTHER > b.py", "|||"),
+            ("f $KEY", "KEY|BASH_FUNC_f%%||"),
+            ("./run.sh", "|KEY||./run.sh"),
+            ("./a.py", "|KEY|VIRTUAL_ENV fit|./a.py b.py"),
+            (". env/bin/activate; fit", "|||"),
+        ] {
+            let found = survey.describe(&json!({"command": ["sh", "-c", line], "dir": dir.path()}).into());
+            assert!(!json!(found).to_string().contains("hunter2"));
+            let software = found.settings.into_keys().chain(found.programs.into_keys()).collect();
+            let lists = [found.required, found.optional, software, found.files.into_keys().collect()];
+            assert_eq!(lists.map(|names| Vec::from_iter(names).join(" ")).join("|"), expected, "{line}");
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Tells the user how the surroundings of ended jobs differed from the terminal. Each difference is named once.
+
+use std::collections::HashSet;
+
+use mutirao_wire::terminal::{
+    DIFFERENCES, Differences, ENVIRONMENTS, MODULES, SEND_DIRECTORY, function_in, is_inherited,
+};
+use mutirao_wire::text::one_line;
+use mutirao_wire::{JobView, ServerId};
+
+use crate::connection::Connection;
+use crate::engine::checkpoints::member;
+use crate::engine::{Event, Show};
+use crate::question::farm;
+
+/// A stale copy may differ in the input of every job. Only this many files are named.
+const MAX_FILES: usize = 20;
+
+/// The warnings of one run.
+#[derive(Default)]
+pub struct Warnings {
+    /// Each warning, with its worker if that matters.
+    told: HashSet<(Option<ServerId>, String)>,
+    files: HashSet<String>,
+}
+
+impl Warnings {
+    /// Shows what is new about this job. Its `master` is asked only for the name of a worker.
+    pub fn tell(&mut self, job: &JobView, master: &Connection, show: Show) {
+        let Some(found) = job.result.as_ref().and_then(|result| member::<Differences>(result, DIFFERENCES)) else {
+            return;
+        };
+        let mut new = about_environment(&found);
+        new.retain(|text| self.told.insert((None, text.clone())));
+        let copy = format!(
+            "has only a copy of this directory, so the files that jobs write stay on that machine; {SEND_DIRECTORY}"
+        );
+        if found.is_copy && self.told.insert((job.worker.clone(), copy.clone())) {
+            new.push(copy);
+        }
+        let mut files = found.files;
+        files.retain(|file| self.files.len() < MAX_FILES && self.files.insert(file.clone()));
+        if !files.is_empty() {
+            let more = if self.files.len() == MAX_FILES { " and perhaps more" } else { "" };
+            new.push(format!("does not have your version of {}{more}; send it with --input", files.join(", ")));
+        }
+        if new.is_empty() {
+            return;
+        }
+        let (_, workers) = farm(&mut master.another()).unwrap_or_default();
+        let name = workers.into_iter().find(|it| Some(&it.worker) == job.worker.as_ref()).map(|worker| worker.name);
+        let worker = name.map_or_else(|| format!("the worker of job {}", job.job_id), |name| format!("worker {name}"));
+        new.iter().for_each(|text| show(Event::Explained(&one_line(&format!("warning: {worker} {text}")))));
+    }
+}
+
+/// Clauses whose subject is the worker.
+fn about_environment(found: &Differences) -> Vec<String> {
+    let advice = |name: &str| {
+        let inherit = if is_inherited(name) { "--inherit-env, or " } else { "" };
+        format!("add {inherit}--env {name} if others may see the value")
+    };
+    let mut clauses = Vec::from_iter(found.optional.iter().map(|name| match function_in(name) {
+        Some(function) => format!("lacks your shell function `{function}`; add --inherit-env"),
+        None => format!("lacks ${name}, which your terminal exports and the command may use; {}", advice(name)),
+    }));
+    let mut active = Vec::new();
+    for name in &found.settings {
+        match ENVIRONMENTS.iter().chain(&[(MODULES, "environment modules")]).find(|(known, _)| known == name) {
+            Some((_, kind)) => active.push(*kind),
+            None => clauses.push(format!("does not have your terminal's value of ${name}; {}", advice(name))),
+        }
+    }
+    if active.is_empty() {
+        let clause = |name| format!("has another PATH, and does not run your terminal's `{name}`; add --inherit-env");
+        clauses.extend(found.programs.iter().map(clause));
+    } else {
+        let advice = "add --inherit-env, or install the packages with --setup or --conda";
+        clauses.push(format!("does not use your active {}; {advice}", active.join(" and ")));
+    }
+    clauses.extend(found.locales.iter().map(|name| {
+        format!(
+            "lacks the locale or time zone {name}, so its results may differ; install it there, or add \
+             --env LC_ALL=C.UTF-8 --env TZ=UTC"
+        )
+    }));
+    clauses
+}

@@ -1,0 +1,59 @@
+//! Describes directories, files and programs in the same way on a client and on a worker, so that the two can be compared.
+//! Nothing is written. `None` stands for something that is missing or cannot be read.
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+use std::{env, fs};
+
+use mutirao_wire::terminal::{DirectoryId, checksum, short_checksum};
+
+use crate::directories::mount_of;
+use crate::{Stamp, nanoseconds_of};
+
+/// Larger files are compared by size and time, because a client must not read all data of a batch.
+const MAX_COMPARED_BYTES: u64 = 256 << 10;
+
+fn host() -> String {
+    #[cfg(unix)]
+    return rustix::system::uname().nodename().to_string_lossy().into_owned();
+    #[cfg(not(unix))]
+    env::var("COMPUTERNAME").unwrap_or_default()
+}
+
+/// Stands for the running kernel, or for the machine if the system has no id for that.
+pub fn boot() -> u32 {
+    static BOOT: LazyLock<u32> =
+        LazyLock::new(|| checksum(fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| host())));
+    *BOOT
+}
+
+/// The id of a directory. Symbolic links are followed.
+pub fn directory_id(path: &Path) -> Option<DirectoryId> {
+    let metadata = path.metadata().ok()?;
+    let (device, inode) = Stamp::of(&metadata).id;
+    Some(DirectoryId {
+        boot: boot(),
+        device: checksum(device.to_string()),
+        inode: checksum(inode.to_string()),
+        origin: checksum(format!("{} {}", host(), metadata.created().map_or(0, nanoseconds_of))),
+        mount: mount_of(path),
+    })
+}
+
+/// The version of a regular file.
+pub fn file_version(path: &Path) -> Option<u16> {
+    let stamp = Stamp::at(path).ok().filter(|stamp| stamp.kind.is_file())?;
+    if stamp.size <= MAX_COMPARED_BYTES {
+        return fs::read(path).ok().map(|bytes| short_checksum(&bytes));
+    }
+    Some(short_checksum(format!("{} {}", stamp.size, nanoseconds_of(stamp.modified) / 1_000_000_000).as_bytes()))
+}
+
+/// The real directory in which this `PATH` has a program. The program's own link is not followed, because the Python of
+/// a venv is a link to that of the system.
+pub fn directory_of_program(name: &str, search_path: &OsStr) -> Option<PathBuf> {
+    let is_program = |stamp: Stamp| stamp.kind.is_file() && stamp.mode & 0o111 != 0;
+    let mut dirs = env::split_paths(search_path).filter(|dir| dir.is_absolute());
+    dirs.find(|dir| Stamp::at(dir.join(name)).is_ok_and(is_program))?.canonicalize().ok()
+}

@@ -1,0 +1,57 @@
+//! Keeps the environment variables of `--inherit-env` on a master.
+//!
+//! They are one plain file in a set of their own, so they are sealed like other files, never enter a cache, and are
+//! deleted with their last job. Only the running attempt of such a job can fetch them, and only on this master's workers.
+
+use std::io::{self, BufReader, ErrorKind};
+
+use mutirao_auth::Rights;
+use mutirao_files::link::{Answer, Request};
+use mutirao_files::refused;
+use mutirao_wire::Attempt;
+use mutirao_wire::terminal::{MAX_VARIABLES_BYTES, VARIABLES_FILE};
+
+use super::Shared;
+use super::grants::Grant;
+use crate::event_loop::subjects::Transfers;
+
+impl Transfers<'_> {
+    pub(super) fn grant_storing_variables(&self, rights: &Rights, request: &Request) -> io::Result<Grant> {
+        let (set, _) = request.variables.as_ref().ok_or_else(|| refused("expected PASS or VARIABLES"))?;
+        self.stored_set(rights, request, set, false).map(Grant::StoreVariables)
+    }
+
+    pub(super) fn grant_fetching_variables(&self, attempt: &Attempt, is_lent: bool) -> io::Result<Grant> {
+        let view = self.core.view();
+        match view.job_options(&attempt.job_id).and_then(|options| options.variables.as_ref()) {
+            _ if is_lent => Err(io::Error::new(ErrorKind::PermissionDenied, "variables never go to a lender")),
+            // After a restart the attempt may not be claimed yet. If it was taken back, its worker is told to stop.
+            _ if !view.runs(attempt) => {
+                Err(io::Error::new(ErrorKind::ResourceBusy, "the job does not run this attempt"))
+            }
+            Some(set) => Ok(Grant::FetchVariables(set.to_string())),
+            None => Err(io::Error::new(ErrorKind::NotFound, "the master has none for this job")),
+        }
+    }
+}
+
+impl Shared {
+    /// A set that has variables keeps them, so that a request can be repeated but cannot change a job.
+    pub(super) fn store_variables(&self, set: &str, request: &Request) -> io::Result<Answer> {
+        let text = serde_json::to_vec(&request.variables.as_ref().map(|(_, variables)| variables))?;
+        if text.len() > MAX_VARIABLES_BYTES {
+            return Err(io::Error::new(ErrorKind::FileTooLarge, "the variables have more than 3 MiB in Base64"));
+        }
+        if self.sets.read(set, VARIABLES_FILE, VARIABLES_FILE).is_err() {
+            let mut file = self.sets.write(set, VARIABLES_FILE, VARIABLES_FILE, 0, Some(text.len() as u64))?;
+            file.append(&text)?;
+            file.end()?;
+        }
+        Ok(Answer::default())
+    }
+
+    pub(super) fn fetch_variables(&self, set: &str) -> io::Result<Answer> {
+        let file = self.sets.read(set, VARIABLES_FILE, VARIABLES_FILE)?;
+        Ok(Answer { variables: serde_json::from_reader(BufReader::new(file))?, ..Answer::default() })
+    }
+}

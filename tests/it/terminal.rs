@@ -1,0 +1,86 @@
+//! What jobs get from the terminal and from their master. `tests/root/terminal.rs` compares commands with a bash loop.
+#![cfg(target_os = "linux")]
+
+use crate::lab::{LOCAL, invited, lab};
+use crate::support::account::Account;
+
+#[test]
+fn a_command_runs_only_where_its_exported_variables_are() {
+    let ana = lab("alpha");
+    let each = "OUT=mine node each 'echo $OUT/{} | tee -a ran' ::: a b c";
+    let said = ana.ok(&format!("! {each} 2>&1; test ! -e ran"));
+    assert_eq!(said.matches("lacks $OUT, which your terminal exports; add --inherit-env, or --env OUT").count(), 1);
+    ana.fails("DISPLAY=:0 node submit --wait --inherit-env -- sh -c 'echo $DISPLAY'", "add --env DISPLAY");
+    let said = ana.ok("OUT=mine node each 'echo ${OUT:-none}{}' ::: a b 2>&1");
+    assert!(said.contains("nonea") && said.matches("warning").count() == 1, "{said}");
+
+    let _worker = invited(&ana, "", "--slots 1 --env OUT=theirs");
+    assert_eq!(ana.ok(&format!("{each} | sort | xargs")), "theirs/a theirs/b theirs/c");
+}
+
+#[test]
+fn an_update_reruns_jobs_for_a_changed_value_but_not_for_a_new_terminal() {
+    let ana = lab("alpha");
+    let update =
+        |with: &str| ana.ok(&format!("{with} node each --batch b --update --inherit-env 'echo $N' ::: a 2>&1"));
+    assert!(update("N=1 SSH_TTY=1").contains("1 a"));
+    assert!(update("N=1 SSH_TTY=2 TMUX_PANE=3 PATH=$PATH:$PATH").contains("1 kept"));
+    let said = update("N=2");
+    assert!(said.contains("changed: $N\n") && said.contains("2 a"), "{said}");
+    assert_eq!(ana.ok("N=1 node submit --wait --inherit-env --env N=3 -- printenv N"), "3");
+
+    let job =
+        ana.ok("node queue set q --limit 0 >&2; mkdir v; VIRTUAL_ENV=~/v node submit --queue q --inherit-env -- true");
+    let show = format!("node job show --wait {}", job.split(' ').next().unwrap());
+    ana.fails(&format!("rmdir v; node queue set q --limit 1; {show}"), "lacks your active venv");
+}
+
+#[test]
+fn the_workers_of_a_lab_have_the_locale_of_their_master_unless_somebody_chooses() {
+    let ana = Account::new();
+    ana.ok(&format!("TZ=JST-9 LC_ALL=C.UTF-8 node up {LOCAL}"));
+    let other = Account::new();
+    other.ok(&format!("TZ=BRT3 LC_ALL=C {} --slots 1 --has other", ana.invite("")));
+    let _chosen = invited(&ana, "", "--slots 1 --has chosen --env TZ=CET-1 --env LANG=C");
+    let seen = |options: &str| {
+        ana.ok(&format!("TZ=EST5 node submit --wait {options} -- sh -c 'echo $(date +%Z; printf é | wc -m)'"))
+    };
+    assert_eq!(seen("--needs other"), "JST 1");
+    assert_eq!(seen("--needs other --env TZ=UTC0 --env LANG=C"), "UTC 2");
+    assert_eq!(seen("--needs chosen"), "CET 2");
+    assert_eq!(seen("--needs chosen --inherit-env"), "EST 2");
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn a_secret_is_stored_only_on_request_and_only_as_long_as_its_jobs() {
+    let ana = lab("alpha");
+    let neighbour = lab("beta");
+    neighbour.ok(&ana.invite("--neighbour beta"));
+    // The secret in plain text, and in Base64 at each of the three offsets.
+    let grep = "grep -e hunter2hunter2 -e aHVudGVyMmh1bnRl -e dW50ZXIyaHVudGVy -e bnRlcjJodW50ZXIy";
+    let holders = |account: &Account| account.ok(&format!("{grep} -rl .local || true"));
+    let each = "KEY=hunter2hunter2 node each --workdir .";
+    ana.fails(&format!("{each} 'echo $KEY' ::: 1"), "$KEY");
+    ana.ok(&format!("{each} 'env; sleep 0.2; :' ::: 1..6"));
+    assert_eq!(holders(&ana), "");
+
+    let lengths =
+        ana.ok(&format!("{each} --batch b --inherit-env 'sleep 0.2; printenv KEY | wc -c; :' ::: 1..6 | xargs"));
+    assert_eq!(lengths, "15 15 15 15 15 15");
+    let file = holders(&ana);
+    assert!(file.lines().count() == 1 && file.contains("/files/"), "{file}");
+    let set = file.rsplit('/').nth(1).unwrap();
+    ana.ok("{ node job ls --json; node job ls; node batch show b --json; node history --json; } > listed");
+    assert_eq!(ana.ok(&format!("{grep} -e {set} listed || true")), "");
+    assert_eq!(holders(&neighbour), "");
+
+    ana.fails(
+        "KEY=hunter2hunter2 node submit --wait --batch c --inherit-env -- sh -c 'cat fixed && echo ${#KEY}'",
+        "fixed",
+    );
+    ana.ok("node down; touch fixed; node up --port 0; node batch retry c");
+    assert_eq!(ana.ok("node batch results c --wait"), "14");
+    ana.ok("node batch rm b; node batch rm c");
+    ana.until(&format!("! {grep} -r .local"));
+}
