@@ -1,5 +1,5 @@
-//! Tells the user once who cannot help with jobs, and when they wait for an installation. A thread asks the master, so
-//! that no result waits for an answer. For jobs that depend on no software it asks only once.
+//! Tells the user once who cannot help with jobs, when they wait for an installation, and when they need more slots.
+//! A thread asks the master, so that no result waits for an answer. The master says whether to ask again.
 
 use std::thread;
 use std::time::Duration;

@@ -5,11 +5,13 @@
 //! ```text
 //!   tree          a process with its descendants, and the guard that ends them
 //!   confine       keeps a tree from what belongs to the owner of the machine
+//!   cgroup        the memory limit of this program, and the number of OOM kills
 //!   start_error   explains why a program does not start
 //!   arenas        keeps this program within its address space;  loader: starts this program again
 //! ```
 
 pub mod arenas;
+pub mod cgroup;
 pub mod confine;
 #[cfg(unix)]
 mod loader;

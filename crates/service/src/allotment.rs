@@ -1,7 +1,6 @@
 //! What this machine has for jobs, and how a job is told what it has got of that.
 
-use std::path::Path;
-use std::{env, fs};
+use std::env;
 
 use mutirao_wire::ServiceName;
 use mutirao_wire::needs::{Allotment, Stock};
@@ -15,21 +14,7 @@ pub(super) const DEVICES: &str = "CUDA_VISIBLE_DEVICES";
 pub fn usable_memory() -> u64 {
     let mut system = sysinfo::System::new();
     system.refresh_memory_specifics(sysinfo::MemoryRefreshKind::nothing().with_ram());
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    group_limits(&groups, Path::new("/sys/fs/cgroup")).fold(system.total_memory(), u64::min)
-}
-
-/// The limits of these control groups and of those above them, in either version of their files.
-fn group_limits(groups: &str, root: &Path) -> impl Iterator<Item = u64> {
-    let places = groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
-        ("", group) => Some((root.to_owned(), group, "memory.max")),
-        ("memory", group) => Some((root.join("memory"), group, "memory.limit_in_bytes")),
-        _ => None,
-    });
-    let files = places.flat_map(|(root, group, file)| {
-        Path::new(group.trim_start_matches('/')).ancestors().map(move |group| root.join(group).join(file))
-    });
-    files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok())
+    system.total_memory().min(mutirao_process::cgroup::memory_limit().unwrap_or(u64::MAX))
 }
 
 /// The devices to which this process is limited. `None` if it may use all.
@@ -97,18 +82,4 @@ pub(super) fn fields(allotment: &Allotment) -> String {
     let memory = allotment.needs.memory().map(|bytes| format!(",\"MEMORY\":{bytes}")).unwrap_or_default();
     let named: Map<String, Value> = units(allotment).map(|(name, units)| (name.to_string(), units.into())).collect();
     format!(",\"SLOTS\":{}{memory},\"NEEDS\":{}", allotment.needs.slots(), Value::Object(named))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_limit_of_a_group_above_this_one_counts() {
-        let root = tempfile::tempdir().unwrap();
-        fs::create_dir_all(root.path().join("a/b")).unwrap();
-        fs::write(root.path().join("a/b/memory.max"), "max\n").unwrap();
-        fs::write(root.path().join("a/memory.max"), "4096\n").unwrap();
-        assert_eq!(group_limits("3:cpu:/x\n0::/a/b\n", root.path()).collect::<Vec<_>>(), [4096]);
-    }
 }

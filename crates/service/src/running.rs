@@ -101,7 +101,7 @@ pub(super) struct Running {
     tree: Mutex<Option<Weak<Tree>>>,
     /// Set if the result is to be cached.
     ticket: OnceLock<Box<Ticket>>,
-    report: Arc<dyn Report>,
+    pub(super) report: Arc<dyn Report>,
     state: Mutex<State>,
     changed: Condvar,
 }

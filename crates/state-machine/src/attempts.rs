@@ -1,7 +1,9 @@
 //! What the queue, the farm and the slots tell each other about the start and the loss of an attempt.
 
-use mutirao_wire::ServerId;
 use mutirao_wire::cause::Cause;
+use mutirao_wire::{Attempt, ServerId};
+
+use crate::JobNumber;
 
 /// What the order for an attempt waits for before it may go to its worker. The default waits for nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -86,6 +88,21 @@ impl Reach {
 pub trait Admission: std::fmt::Debug {
     /// Whether a job with this reach may start on a worker.
     fn admits(&self, reach: Reach, worker: &ServerId, is_borrowed: bool) -> bool;
+}
+
+/// Knows how much memory jobs use. All amounts are in bytes.
+pub trait Estimates: std::fmt::Debug {
+    /// What the job of an attempt will probably use without having declared it. 0 if that is unknown.
+    fn of_attempt(&self, attempt: &Attempt) -> u64;
+
+    /// The same for a job that waits.
+    fn of_job(&self, job: JobNumber) -> u64;
+
+    /// An amount that such jobs have recently failed to get on a worker.
+    fn ceiling(&self, job: JobNumber, worker: &ServerId) -> Option<u64>;
+
+    /// Whether the job is retried after an OOM kill.
+    fn is_retry(&self, job: JobNumber) -> bool;
 }
 
 /// The workers that may get the jobs of one lane.

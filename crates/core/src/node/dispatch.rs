@@ -17,6 +17,7 @@ use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::cause::{Cause, Facts};
 use mutirao_wire::course::SUM_RANGE;
 use mutirao_wire::sentences;
+use mutirao_wire::text::bytes_text;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Attempt, Body, Message, ServiceName, StatusAck, Watch, WorkerStatus};
 
@@ -44,12 +45,13 @@ pub(super) fn demand_of(queue: &Queue, pair: Pair) -> Demand<'_> {
         is_local: queue.group_of(pair).1,
         filter: queue.filter_of(pair),
         person: Some(queue.owner_of(pair)),
+        estimates: None,
     }
 }
 
 #[inline]
 fn demand_of_job(queue: &Queue, number: JobNumber) -> Option<Demand<'_>> {
-    Some(demand_of(queue, queue.pair_of(number)?.0))
+    Some(Demand { estimates: queue.estimates_for(number), ..demand_of(queue, queue.pair_of(number)?.0) })
 }
 
 impl Jobs<'_> {
@@ -65,7 +67,10 @@ impl Jobs<'_> {
         let mut row: Option<(queue::Pair, WorkerKey, usize)> = None;
         loop {
             let again = row.as_mut().filter(|(.., left)| *left > 0).and_then(|(pair, worker, left)| {
-                let (_, number) = self.queue.most_urgent().filter(|(first, _)| first == pair)?;
+                let (_, number) = self
+                    .queue
+                    .most_urgent()
+                    .filter(|(first, number)| first == pair && self.queue.memory_estimate(*number) == 0)?;
                 *left -= 1;
                 Some((number, *worker))
             });
@@ -100,7 +105,10 @@ impl Jobs<'_> {
             let overdue =
                 self.queue.overdue_before(number, id, now).filter(|_| self.farm.is_borrowed(id) == Some(false));
             overdue.iter().for_each(|held| self.queue.take_back(*held, now));
-            let number = overdue.unwrap_or_else(|| self.files.promises.choose(self.queue, number, id, now));
+            let chosen = overdue.unwrap_or_else(|| self.files.promises.choose(self.queue, number, id, now));
+            // The worker was picked for the memory of the first job.
+            let number =
+                if self.queue.memory_estimate(chosen) == self.queue.memory_estimate(number) { chosen } else { number };
             let Some(gate) = self.start_on(number, worker, now) else { break };
             row.take_if(|_| gate.is_alone);
         }
@@ -265,6 +273,7 @@ impl Waits<'_> {
             .why_no_time(pair)
             .or_else(|| self.why_closed(number))
             .or_else(|| self.why_kept_away(number))
+            .or_else(|| self.why_no_memory(number))
             .or_else(|| self.why_no_room(number));
         let (cause, mut reason) =
             self.with_prospects(pair, special.unwrap_or_else(|| self.why_waits(service, method, ahead)));
@@ -311,6 +320,18 @@ impl Waits<'_> {
         } else {
             (Cause::Other, format!("waits: the desktop {terms}"))
         })
+    }
+
+    /// Why a job waits, if slots are free but its memory would not fit.
+    fn why_no_memory(&self, number: JobNumber) -> Option<(Cause, String)> {
+        if !self.farm.lacks_memory(&demand_of_job(self.queue, number)?) {
+            return None;
+        }
+        let basis = match self.queue.memory_estimate(number) {
+            0 => "the jobs there are expected to use it".to_owned(),
+            bytes => format!("earlier runs suggest that it needs {} (--memory overrides that)", bytes_text(bytes)),
+        };
+        Some((Cause::Busy, format!("waits: the free slots have too little memory, because {basis}")))
     }
 
     /// Why a job waits, if that is because of its needs or those of another job.

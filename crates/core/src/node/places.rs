@@ -147,7 +147,8 @@ impl Jobs<'_> {
             let (pair, ..) = self.queue.pair_of(number)?;
             let takers = Takers(self.queue, number, now);
             let filter = Some(Filter { admission: &takers, reach: pair.reach() });
-            Some((number, self.farm.pick_for(number, &Demand { filter, ..demand_of(self.queue, pair) }, |_| false)?))
+            let demand = Demand { filter, estimates: self.queue.estimates_for(number), ..demand_of(self.queue, pair) };
+            Some((number, self.farm.pick_for(number, &demand, |_| false)?))
         })?;
         self.queue.take_back(number, now);
         Some((number, worker))

@@ -83,9 +83,97 @@ impl Jobs<'_> {
         }
     }
 
-    /// Keeps what a job has printed so far, if a worker of this master says so.
+    /// `is_news`: a text-only client has not been told yet that bytes are replaced.
+    fn send_output(&mut self, number: JobNumber, waiter: &Waiter, output: JobOutput, is_news: bool) {
+        let output = if waiter.output == Watch::Bytes { output } else { output.as_text() };
+        let message = |output| Message { id: waiter.reply.id.clone(), body: Body::JobOutput(Box::new(output)) };
+        if output.altered && is_news {
+            let note = JobOutput { at: None, stream: Stream::Err, data: REPLACED.into(), altered: false, ..output.clone() };
+            self.comm.send(waiter.reply.link, message(note));
+            self.readers.told.insert(number);
+        }
+        self.comm.send(waiter.reply.link, message(output));
+    }
+
+    /// Notes how far a client has read.
+    pub(super) fn bookmark(&mut self, link: LinkId, job: &JobRef, bookmark: Bookmark) {
+        let Some(number) = self.queue.find(job) else { return };
+        let former = self.readers.backlogs.note(number, link, bookmark, self.own.now);
+        // Its dead connection would pass for another reader, and hold up the job.
+        if let Some(former) = former.filter(|former| self.comm.links.get(*former).is_some()) {
+            self.comm.close(former);
+        }
+        self.readers.trim(number);
+    }
+
+    /// Answers a client as soon as it has been sent all output.
+    #[inline]
+    pub(super) fn answer_after_output(&mut self, number: JobNumber, waiter: &Waiter, answer: Body) {
+        let mut behind = self.readers.behind.get_mut(&number).into_iter().flatten();
+        match behind.find(|it| waiter.output.is_wanted() && it.waiter.reply == waiter.reply && it.answer.is_none()) {
+            Some(reader) => reader.answer = Some(answer),
+            None => self.comm.reply(&waiter.reply, answer),
+        }
+    }
+
+    /// Sends a client the next part of the backlog, if its link has room. Returns whether it is still behind.
+    fn replay(&mut self, number: JobNumber, reader: &mut Behind, sent: &mut usize) -> bool {
+        let link = reader.waiter.reply.link;
+        if self.comm.links.get(link).is_none() {
+            return false;
+        }
+        while *sent < REPLAY_BYTES
+            && !self.readers.slow.contains_key(&link)
+            && let Some(output) = self.readers.backlogs.read(number, &mut reader.next).cloned()
+        {
+            *sent += output.data.len();
+            let is_news = !self.readers.told.contains(&number);
+            self.send_output(number, &reader.waiter, output, is_news);
+        }
+        let is_behind = self.readers.backlogs.read(number, &mut { reader.next }).is_some();
+        if !is_behind && let Some(answer) = reader.answer.take() {
+            self.comm.reply(&reader.waiter.reply, answer);
+        }
+        is_behind
+    }
+
+    /// Serves the clients that are behind, if that is due. Returns the jobs of which output was sent.
+    fn replay_all(&mut self) -> SortedSet<JobNumber> {
+        let mut served = SortedSet::new();
+        if self.readers.behind.is_empty() || self.own.now < self.readers.next_replay {
+            return served;
+        }
+        self.readers.next_replay = self.own.now + REPLAY_EVERY;
+        let mut sent = SortedMap::<LinkId, usize>::new();
+        for (number, mut readers) in std::mem::take(&mut self.readers.behind) {
+            readers.retain_mut(|reader| {
+                let before = reader.next;
+                let is_behind = self.replay(number, reader, sent.entry(reader.waiter.reply.link).or_default());
+                if reader.next > before {
+                    served.insert(number);
+                }
+                is_behind
+            });
+            if !readers.is_empty() {
+                self.readers.behind.insert(number, readers);
+            }
+            self.readers.trim(number);
+        }
+        served
+    }
+
+    /// Keeps what a job has printed so far or how many cores it uses, if a worker of this master says so.
     pub(super) fn progress(&mut self, link: LinkId, progress: Progress, now: Time) {
         let Some(worker) = self.farm.worker_on(link) else { return };
+        if let Some(cores) = mutirao_wire::usage::busy_cores(&progress) {
+            if let Some((pair, ..)) =
+                self.queue.number(&progress.attempt.job_id).and_then(|job| self.queue.pair_of(job))
+            {
+                // With more slots than the worker has, the jobs would wait for ever.
+                self.queue.suggest_slots(pair, cores.min(self.farm.slots_of(worker).unwrap_or(0)));
+            }
+            return;
+        }
         if !self.slots.as_deref_mut().is_some_and(|slots| slots.guest_progressed(worker, &progress, now)) {
             let is_borrowed = self.farm.is_borrowed(worker) == Some(true);
             self.note_progress(progress, is_borrowed, now);

@@ -35,7 +35,8 @@ pub(super) fn lane_of(queue: &Queue, pair: Pair) -> Lane {
 
 /// What the jobs of a lane ask of a worker. The lane must have jobs.
 pub(super) fn demand_of_lane<'q>(queue: &'q Queue, lane: &Lane) -> Demand<'q> {
-    demand_of(queue, Pair::new(lane.number))
+    let pair = Pair::new(lane.number);
+    Demand { estimates: queue.estimates_for_lane(pair), ..demand_of(queue, pair) }
 }
 
 pub(super) fn lane_of_job(queue: &Queue, number: JobNumber) -> Option<Lane> {
@@ -46,7 +47,10 @@ pub(super) fn lane_of_job(queue: &Queue, number: JobNumber) -> Option<Lane> {
 fn fits(queue: &Queue, slots: &Slots, offer: &Offer, number: JobNumber) -> bool {
     queue.pair_of(number).is_some_and(|(pair, ..)| {
         let is_admitted = queue.filter_of(pair).is_none_or(|filter| filter.admits(offer.worker(), true));
-        is_admitted && queue.time_of(pair).fits(offer.time()) && slots.fits(offer, &lane_of(queue, pair))
+        is_admitted
+            && !queue.is_crowded(pair, offer.worker())
+            && queue.time_of(pair).fits(offer.time())
+            && slots.fits(offer, &lane_of(queue, pair))
     })
 }
 
@@ -164,6 +168,7 @@ impl Jobs<'_> {
                 };
                 let mut except: Vec<_> = self.queue.filter_of(pair).map(avoided).unwrap_or_default();
                 except.extend(barred.remove(&pair.index()).unwrap_or_default());
+                except.extend(slots.offered_workers().filter(|worker| self.queue.is_crowded(pair, worker)).cloned());
                 except.extend(slots.short_of(self.queue.time_of(pair)).cloned());
                 let has_home = self.farm.could_take(None, &demand_of(self.queue, pair));
                 Waiting { lane, count, since, is_slow, has_home, except, person: self.queue.standing_in(pair) }
@@ -290,6 +295,7 @@ impl Sharing<'_> {
                         is_local: true,
                         time: Default::default(),
                         filter: None,
+                        estimates: None,
                         person: None,
                     },
                 )

@@ -114,14 +114,25 @@ pub(super) fn review(queue: &mut Queue, farm: &Farm, slots: &Slots, now: Time) -
 }
 
 impl Waits<'_> {
-    /// What the user of a job should know about software. `None` if the job depends on none.
+    /// What the user of a job should know about software and slots. `None` if there will never be anything.
     pub(super) fn advice(&self, number: JobNumber, now: Time) -> Option<Advice> {
-        let (pair, ..) = self.queue.pair_of(number)?;
+        let (pair, service, method) = self.queue.pair_of(number)?;
         let needs = self.queue.needs_of(pair);
         let runs_python = pair_with_python(self.queue, number).is_some();
         let mut notes = self.queue.software(pair).notes.clone();
-        if !runs_python && !is_needed(needs) && notes.is_empty() {
-            return None;
+        let depends_on_software = runs_python || is_needed(needs) || !notes.is_empty();
+        let is_command_batch = is_shell(service, method) && self.queue.is_batch(pair);
+        if is_command_batch && let Some(slots) = self.queue.suggested_slots(pair) {
+            notes.insert(format!(
+                "these jobs use far more cores than they have slots; give each its cores with --slots {slots}"
+            ));
+        }
+        if !depends_on_software {
+            return is_command_batch.then(|| Advice {
+                notes: Vec::from_iter(notes),
+                installing: None,
+                ask_again: true,
+            });
         }
         for (has, names) in self.farm.misfits(needs) {
             notes.insert(match names.len() - 1 {

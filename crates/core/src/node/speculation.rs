@@ -29,7 +29,8 @@ impl Jobs<'_> {
             self.farm.settle_loose();
             let Some((pair, ..)) = self.queue.pair_of(number) else { continue };
             let ordinary = demand_of(self.queue, pair);
-            let demand = Demand { method: &isolated_method(), is_local: true, ..ordinary };
+            let estimates = self.queue.estimates_for(number);
+            let demand = Demand { method: &isolated_method(), is_local: true, estimates, ..ordinary };
             let Some(key) = self.farm.pick_for(number, &demand, |_| false) else { continue };
             let Some(worker) = self.farm.id_of(key) else { continue };
             // The farm may pick a worker that does not know the method, and would not confine the command.

@@ -24,6 +24,7 @@ mod foreign;
 mod gates;
 mod guests;
 mod index;
+mod memory;
 mod native;
 mod needs;
 mod ownership;

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use mutirao_sorted::SortedSet;
-use mutirao_state_machine::attempts::{Filter, Loss};
+use mutirao_state_machine::attempts::{Estimates, Filter, Loss};
 use mutirao_state_machine::room::Room;
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::cause::Cause;
@@ -39,14 +39,25 @@ pub struct Demand<'a> {
     pub filter: Option<Filter<'a>>,
     /// Whose jobs they are. With `None`, the terms of desktops are ignored.
     pub person: Option<&'a str>,
+    /// The job that is to start, if estimates of memory may delay it.
+    pub estimates: Option<(JobNumber, &'a dyn Estimates)>,
 }
 
 /// The room that is kept for a job.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Hold {
-    job: JobNumber,
+    pub(super) job: JobNumber,
     worker: WorkerKey,
-    needs: Needs,
+    pub(super) needs: Needs,
+}
+
+impl Hold {
+    /// A job that only waits for its estimated memory keeps no slot, so that small jobs can pass it.
+    fn apply(&self, room: &mut Room<'_>) {
+        if self.needs.is_large() {
+            room.hold(&self.needs);
+        }
+    }
 }
 
 /// Counts the workers that offer a service, to explain why a job with needs waits.
@@ -134,6 +145,7 @@ impl Farm {
             && !demand.is_local
             && demand.time == TimeNeed::default()
             && demand.filter.is_none()
+            && demand.estimates.is_none()
             && self.holds.is_empty()
             && !self.is_desktop(best)
         {
@@ -145,8 +157,12 @@ impl Farm {
             };
             let mut room = worker.room();
             let earlier = self.holds.iter().take_while(|hold| hold.job != job);
-            earlier.filter(|hold| hold.worker == *key && !overtakes(hold.job)).for_each(|hold| room.hold(&hold.needs));
-            room.fits(demand.needs) && worker.is_admitted(demand) && worker.has_time_for(demand)
+            let holds = earlier.filter(|hold| hold.worker == *key && !overtakes(hold.job));
+            holds.clone().for_each(|hold| hold.apply(&mut room));
+            room.fits(demand.needs)
+                && worker.is_admitted(demand)
+                && worker.has_time_for(demand)
+                && self.has_memory_for(worker, demand, holds)
         };
         Some(best).filter(fits).or_else(|| self.index.idle(demand.service, demand.method).find(fits))
     }
@@ -157,7 +173,7 @@ impl Farm {
     }
 
     fn less_holds<'a>(&self, worker: WorkerKey, mut room: Room<'a>) -> Room<'a> {
-        self.holds.iter().filter(|hold| hold.worker == worker).for_each(|hold| room.hold(&hold.needs));
+        self.holds.iter().filter(|hold| hold.worker == worker).for_each(|hold| hold.apply(&mut room));
         room
     }
 
@@ -214,7 +230,9 @@ impl Farm {
         }
         let idle = self.index.idle(demand.service, demand.method).filter_map(|key| self.workers.get(&key));
         let holds_on = |key| self.holds.iter().filter(|hold| hold.worker == key).count();
-        let best = idle.filter(|it| it.could_take(demand)).min_by_key(|it| (holds_on(it.key), it.running.len()));
+        let best = idle
+            .filter(|it| it.could_take(demand) && !self.awaits_larger(it, demand))
+            .min_by_key(|it| (holds_on(it.key), it.running.len()));
         let Some(worker) = best.map(|worker| worker.key) else { return false };
         self.holds.push(Hold { job, worker, needs: demand.needs.clone() });
         true
@@ -232,10 +250,12 @@ impl Farm {
     #[inline]
     pub fn review_holds<'a>(&mut self, waiting: impl Fn(JobNumber) -> Option<Demand<'a>>) {
         let before = self.holds.len();
-        self.holds.retain(|hold| {
+        let mut holds = std::mem::take(&mut self.holds);
+        holds.retain(|hold| {
             let both = self.workers.get(&hold.worker).zip(waiting(hold.job));
-            both.is_some_and(|(worker, demand)| worker.could_take(&demand))
+            both.is_some_and(|(worker, demand)| hold.needs.memory() == demand.needs.memory() && worker.could_take(&demand) && !self.awaits_larger(worker, &demand))
         });
+        self.holds = holds;
         self.changed |= self.holds.len() < before;
     }
 
@@ -263,6 +283,10 @@ impl Farm {
     pub fn is_in_the_way(&self, worker: &ServerId, guest: &Attempt, demand: &Demand<'_>) -> bool {
         let Some(worker) = self.get(worker).filter(|worker| worker.could_take(demand)) else { return false };
         let needs = demand.needs;
+        let frees_memory = worker.needs_of(guest).memory().is_some();
+        if !frees_memory && !self.has_memory_for(worker, demand, std::iter::empty()) {
+            return false;
+        }
         if !needs.is_large() {
             return !self.has_holds() || self.less_holds(worker.key, worker.room_without_guests()).fits(needs);
         }

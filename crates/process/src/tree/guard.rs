@@ -129,6 +129,8 @@ impl Guard {
             survivors,
             usage,
             excess,
+            oom_suspect: meter.as_ref().and_then(Meter::oom_suspect),
+            busy_threads: meter.as_ref().map_or(0, Meter::busy_threads),
             breach,
             denied,
         });
@@ -311,6 +313,9 @@ impl Kept {
                 (None, Some(first)) => waitpid(Some(first), WaitOptions::NOHANG),
                 (None, None) => return self.members.running().is_empty(),
             };
+            if let (Ok(Some(_)), Some(meter)) = (&ended, &mut self.meter) {
+                meter.oom.reaped();
+            }
             match ended {
                 Ok(Some((pid, status))) if Some(pid) == self.members.first => self.first_ended(Some(status.as_raw())),
                 Ok(Some(_)) | Err(Errno::INTR) => {}

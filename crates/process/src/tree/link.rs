@@ -107,6 +107,8 @@ pub(super) enum Report {
         survivors: Vec<String>,
         usage: Option<Usage>,
         excess: Option<u64>,
+        oom_suspect: Option<u64>,
+        busy_threads: u32,
         breach: Option<String>,
         denied: Option<String>,
     },

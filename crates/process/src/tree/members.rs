@@ -11,6 +11,8 @@ use mutirao_sorted::SortedMap;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process, test_kill_process_group};
 
+use super::oom::Vitals;
+
 /// Environment variable that marks the processes of a tree. It contains random words separated by colons, starting with
 /// the outermost tree.
 const MARK: &str = "MUTIRAO_RUN";
@@ -20,6 +22,12 @@ const NAMED: usize = 10;
 
 /// The flag `PF_FORKNOEXEC` in `/proc/ID/stat`.
 const FORKED: u64 = 0x40;
+
+/// The flags `PF_EXITING` and `PF_SIGNALED`.
+const EXITING: u64 = 0x404;
+
+/// The bit of SIGKILL among the pending signals.
+const KILL_PENDING: u64 = 1 << 8;
 
 /// A process according to `/proc`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +43,41 @@ struct Entry {
     resident: u64,
     /// Whether it still runs the program of its parent.
     is_forked: bool,
+    is_dying: bool,
+    /// Whether its main thread runs or waits for a core.
+    is_runnable: bool,
+    threads: u32,
+    child_faults: u64,
+}
+
+/// The processes of a tree at one moment.
+#[derive(Default)]
+pub(super) struct Sample(SortedMap<i32, Entry>);
+
+impl Sample {
+    pub(super) fn ids(&self) -> Vec<i32> {
+        self.0.keys().copied().collect()
+    }
+
+    pub(super) fn vitals(&self) -> Vec<Vitals> {
+        self.0
+            .iter()
+            .map(|(&id, &Entry { child_faults, is_dying, .. })| Vitals { id, child_faults, is_dying })
+            .collect()
+    }
+
+    /// How many of their threads run or wait for a core.
+    pub(super) fn runnable_threads(&self) -> usize {
+        let count = |(id, entry): (&i32, &Entry)| {
+            if entry.threads <= 1 {
+                return usize::from(entry.is_runnable);
+            }
+            let threads = fs::read_dir(format!("/proc/{id}/task")).into_iter().flatten().flatten();
+            let entries = threads.filter_map(|thread| parse(&fs::read(thread.path().join("stat")).ok()?));
+            entries.filter(|thread| thread.is_runnable).count()
+        };
+        self.0.iter().map(count).sum()
+    }
 }
 
 /// What identifies the processes of a tree.
@@ -83,20 +126,20 @@ impl Members {
     }
 
     /// The memory of all processes together, in bytes. Pages that they share count once, and those of files not at all.
-    /// That is slow to find out, so the result is only an upper bound if that is at most `known`. The ids of the
+    /// That is slow to find out, so the result is only an upper bound if that is at most `known`. The
     /// processes come with it.
-    pub(super) fn memory_if_above(&self, known: u64) -> (u64, Vec<i32>) {
+    pub(super) fn memory_if_above(&self, known: u64) -> (u64, Sample) {
         let found = self.find();
         let resident = |entry: &Entry| entry.resident.saturating_mul(rustix::param::page_size() as u64);
         let bound = found.values().map(resident).sum();
         if bound <= known {
-            return (bound, found.into_keys().collect());
+            return (bound, Sample(found));
         }
         let exact = |id: i32| own_share(&fs::read_to_string(format!("/proc/{id}/smaps_rollup")).ok()?);
         let owners = found.iter().filter(|(id, entry)| !(entry.is_forked && uses_memory_of(entry.parent, **id)));
         // A process that has changed its user hides the exact figure.
         let memory = owners.map(|(id, _)| exact(*id).or_else(|| Some(resident(&read(*id)?))).unwrap_or(0)).sum();
-        (memory, found.into_keys().collect())
+        (memory, Sample(found))
     }
 
     /// `counts` gets the system's answer to the question whether a signal could be sent.
@@ -209,6 +252,8 @@ fn parse(stat: &[u8]) -> Option<Entry> {
     let text = String::from_utf8_lossy(stat);
     let (name, fields) = text.split_once('(')?.1.rsplit_once(')')?;
     let fields: Vec<&str> = fields.split_ascii_whitespace().collect();
+    let flags: u64 = fields.get(6)?.parse().ok()?;
+    let pending: u64 = fields.get(28).and_then(|signals| signals.parse().ok()).unwrap_or(0);
     Some(Entry {
         name: name.replace(char::is_control, "?"),
         is_zombie: matches!(*fields.first()?, "Z" | "X"),
@@ -216,7 +261,11 @@ fn parse(stat: &[u8]) -> Option<Entry> {
         group: fields.get(2)?.parse().ok()?,
         started: fields.get(19)?.parse().ok()?,
         resident: fields.get(21)?.parse().ok()?,
-        is_forked: fields.get(6)?.parse::<u64>().ok()? & FORKED != 0,
+        is_forked: flags & FORKED != 0,
+        is_dying: flags & EXITING != 0 || pending & KILL_PENDING != 0,
+        is_runnable: *fields.first()? == "R",
+        threads: fields.get(17)?.parse().ok()?,
+        child_faults: fields.get(8)?.parse().ok()?,
     })
 }
 
@@ -260,6 +309,10 @@ mod tests {
             is_zombie: false,
             resident: 20,
             is_forked: false,
+            is_dying: false,
+            is_runnable: false,
+            threads: 1,
+            child_faults: 2,
         };
         for name in ["sh", "a) Z 1 1", "((", "x y"] {
             assert_eq!(parse(format!("42 ({name}) {tail}").as_bytes()), Some(expected(name)));

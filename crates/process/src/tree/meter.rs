@@ -12,8 +12,10 @@ use mutirao_wire::usage::Usage;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 
-use super::members::Members;
+use super::members::{Members, Sample};
+use super::oom::OomWatch;
 use super::rest::Rest;
+use crate::cgroup::oom_kills;
 
 /// The time until the first look, and the shortest between two. A command that ends earlier costs no look.
 const SOON: Duration = Duration::from_millis(20);
@@ -42,6 +44,9 @@ const CONFIRMATIONS: usize = 2;
 /// guard. Up to this many bytes it is therefore only an upper bound. After a larger peak, the guard is replaced.
 const NEGLIGIBLE: u64 = 32 << 20;
 
+/// A shorter tree has too few samples to tell how many threads it keeps busy.
+const REPRESENTATIVE: Duration = Duration::from_millis(750);
+
 /// The measurements of one tree.
 pub(super) struct Meter {
     /// What the guard's earlier trees have used. `None` if the guard is a thread, whose process has other children too.
@@ -53,6 +58,10 @@ pub(super) struct Meter {
     /// What the last look has found.
     memory: u64,
     rest: Rest,
+    pub(super) oom: OomWatch,
+    /// The time for which threads ran or waited for a core. Unlike CPU time, it does not shrink on an overloaded machine.
+    runnable: Duration,
+    last_look: Time,
     pub(super) next_look: Time,
 }
 
@@ -67,6 +76,9 @@ impl Meter {
             peak: 0,
             memory: 0,
             rest: Rest::default(),
+            oom: OomWatch::new(oom_kills()),
+            runnable: Duration::ZERO,
+            last_look: begun,
             next_look: begun + SOON,
         }
     }
@@ -76,14 +88,20 @@ impl Meter {
         let looked_at = now();
         let cpu_before = own_cpu();
         let mut ids = None;
-        if !self.rest.lasts(looked_at) {
+        let kills = oom_kills();
+        if !self.rest.lasts(looked_at) || self.oom.has_new_kills(kills) {
+            let mut sample = Sample::default();
             self.memory = confirmed(self.limit, || {
                 let (memory, found) = members.memory_if_above(self.peak);
-                ids = Some(found);
+                sample = found;
                 memory
             });
-            self.rest.found(ids.clone().unwrap_or_default(), looked_at);
+            self.oom.sample(kills, sample.vitals(), oom_kills());
+            self.runnable += looked_at.since(self.last_look) * sample.runnable_threads() as u32;
+            self.rest.found(sample.ids(), looked_at);
+            ids = Some(sample.ids());
         }
+        self.last_look = looked_at;
         // On a busy machine most of the time is spent waiting for a core.
         let cost = now().since(looked_at).min(own_cpu().saturating_sub(cpu_before));
         self.peak = self.peak.max(self.memory);
@@ -99,6 +117,23 @@ impl Meter {
     /// The memory that the tree was found with, in bytes, if that is more than its limit.
     pub(super) fn excess(&self) -> Option<u64> {
         self.limit.filter(|limit| self.peak > *limit).map(|_| self.peak)
+    }
+
+    /// The value of [`End::oom_suspect`](super::End::oom_suspect), once all processes are collected.
+    pub(super) fn oom_suspect(&self) -> Option<u64> {
+        if !self.oom.is_suspect(oom_kills()) {
+            return None;
+        }
+        let largest = used_by(UsageWho::RUSAGE_CHILDREN).map_or(u64::MAX, |used| used.peak_memory);
+        // Each process begins as large as the guard, so up to about that size the figure says nothing about the tree.
+        let is_inherited = self.before.is_some() && own_peak().is_some_and(|own| largest <= own + own / 8);
+        Some(if is_inherited { self.peak } else { largest.max(self.peak) })
+    }
+
+    /// The value of [`End::busy_threads`](super::End::busy_threads).
+    pub(super) fn busy_threads(&self) -> u32 {
+        let sampled = self.last_look.since(self.begun);
+        if sampled < REPRESENTATIVE { 0 } else { self.runnable.div_duration_f32(sampled).round() as u32 }
     }
 
     /// What the tree has used, once all its processes are collected.
@@ -125,6 +160,12 @@ fn confirmed(limit: Option<u64>, mut look: impl FnMut() -> u64) -> u64 {
         }
     }
     memory
+}
+
+/// The peak memory of this process in bytes. That of `getrusage` would include the size of its parent.
+fn own_peak() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    Some(status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse::<u64>().ok()? << 10)
 }
 
 fn own_cpu() -> Duration {

@@ -37,6 +37,8 @@ mod members;
 #[cfg(unix)]
 mod meter;
 #[cfg(unix)]
+mod oom;
+#[cfg(unix)]
 mod rest;
 #[cfg(unix)]
 pub(crate) mod this_process;
@@ -158,6 +160,10 @@ pub struct End {
     pub usage: Option<Usage>,
     /// The memory for which the tree was killed, in bytes.
     pub excess: Option<u64>,
+    /// Set if the OOM killer may have hit a measured tree: how many bytes its largest process can have had.
+    pub oom_suspect: Option<u64>,
+    /// How many threads of a measured tree ran or waited for a core, on average. 0 if it was too short to tell.
+    pub busy_threads: u32,
     /// How a confined tree has passed its limit of disk or processes, for which it was killed.
     pub breach: Option<String>,
     /// A path with data of the owner that a confined tree has asked for in vain.

@@ -359,12 +359,35 @@ impl Ending {
                 Report::FirstEnded => self.has_first = false,
                 Report::Failed { code: Some(code), .. } => self.conclude(Err(io::Error::from_raw_os_error(code))),
                 Report::Failed { text, .. } => self.conclude(Err(io::Error::new(io::ErrorKind::InvalidInput, text))),
-                Report::Ended { status, stopped, killed, left_behind, survivors, usage, excess, breach, denied } => {
+                Report::Ended {
+                    status,
+                    stopped,
+                    killed,
+                    left_behind,
+                    survivors,
+                    usage,
+                    excess,
+                    oom_suspect,
+                    busy_threads,
+                    breach,
+                    denied,
+                } => {
                     if !survivors.is_empty() {
                         log::warn!("these processes cannot be stopped and go on: {}", survivors.join(", "));
                     }
                     let status = status.map(ExitStatus::from_raw);
-                    self.conclude(Ok(End { status, stopped, killed, left_behind, usage, excess, breach, denied }));
+                    self.conclude(Ok(End {
+                        status,
+                        stopped,
+                        killed,
+                        left_behind,
+                        usage,
+                        excess,
+                        oom_suspect,
+                        busy_threads,
+                        breach,
+                        denied,
+                    }));
                 }
             }
         }

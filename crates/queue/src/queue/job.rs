@@ -392,9 +392,12 @@ impl Job {
 
     /// Whether the running attempt must have its worker for itself, to show whether this job takes workers down. One
     /// lost worker is no reason for that while further attempts are left, because it would leave many slots idle.
+    /// A job may also need all the memory after an OOM kill.
     #[inline]
     pub(super) fn runs_alone(&self) -> bool {
-        self.losses > 1 || self.losses == 1 && self.attempt >= self.limit()
+        self.losses > 1
+            || self.losses == 1 && self.attempt >= self.limit()
+            || self.more_room().is_some_and(|room| room.is_alone)
     }
 
     /// The running attempt, if any, and its worker.
@@ -595,8 +598,9 @@ impl Job {
                 format!("waits until its start is stored, and then goes to worker {}", run.worker)
             }
             State::Running(run) if self.runs_alone() => format!(
-                "has worker {} for itself once the other jobs there have ended, because a worker went down with it",
-                run.worker
+                "has worker {} for itself once the other jobs there have ended, because {}",
+                run.worker,
+                if self.more_room().is_some() { "memory ran out" } else { "a worker went down with it" }
             ),
             State::Running(run) => format!("on worker {} for {} s", run.worker, Seconds(now.since(run.begun))),
             State::Delayed if self.attempt == 0 => {

@@ -31,6 +31,8 @@ mod counts;
 mod datasets;
 mod disk;
 mod ends;
+mod fetched;
+mod footprint;
 mod forget;
 mod holds;
 mod ids;

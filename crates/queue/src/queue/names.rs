@@ -89,6 +89,8 @@ pub(super) struct Names {
     last: WorkId,
     /// How many of them have large needs.
     large: usize,
+    /// Whether any of them has ever had an estimate of its memory.
+    pub(super) has_estimates: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

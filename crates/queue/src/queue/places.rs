@@ -156,6 +156,7 @@ pub(super) struct Places {
     pub(super) is_batch: bool,
     pub(super) is_loose: bool,
     pub(super) unseen: super::datasets::Unseen,
+    pub(super) footprint: super::footprint::Footprint,
     pub(super) software: super::software::Software,
     /// How many of its jobs have not ended.
     pub(super) open: u64,

@@ -304,7 +304,7 @@ impl Checkpoint {
 
 /// Whether the processes of a command have had the chance to finish what they were writing.
 fn is_orderly(end: &End, handles_term: bool) -> bool {
-    let is_killed = end.killed || cfg!(windows) && end.stopped;
+    let is_killed = end.killed || end.oom_suspect.is_some() || cfg!(windows) && end.stopped;
     let Some(status) = end.status.filter(|_| !is_killed) else { return false };
     // A shell reports the signal that has ended its child by adding 128.
     let of_child = status.code().filter(|code| (129..160).contains(code)).map(|code| code - 128);

@@ -1,5 +1,6 @@
 //! Runs the job of a command that has a setup: first the setup, unless it has run for this run already, then the command.
 
+use std::cell::Cell;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -96,9 +97,10 @@ impl Shell {
         if setup.afresh == Some(true) {
             lease.supersede().map_err(unusable)?;
         }
+        let lacked_memory = Cell::new(false);
         let run_line = |is_reused| {
             lease.update(context.files().map(|files| &*files.dir), access.given(), is_reused).map_err(unusable)?;
-            let mut work = || self.set_up(setup, method, spec, &lease, context).map(|()| Value::Null);
+            let mut work = || self.set_up(setup, method, spec, &lease, &lacked_memory, context).map(|()| Value::Null);
             super::datasets::shown_in(&lease.dir(), &access.given().datasets, &mut work)?;
             let is_confined = self.terms(method).is_some();
             if access.installed().is_some_and(|installed| !installed.made.is_intact(is_confined)) {
@@ -111,8 +113,8 @@ impl Shell {
         };
         let is_reused = spec.dir.as_deref().is_none_or(|dir| dir == ".") && lease.is_current();
         let mut outcome = if is_reused && setup.once { Ok(()) } else { run_line(is_reused) };
-        // A line such as `mkdir build` works only once.
-        if outcome.is_err() && is_reused && !context.is_stopped() {
+        // A line such as `mkdir build` works only once. After an OOM kill, more memory may be free.
+        if outcome.is_err() && (is_reused || lacked_memory.get()) && !context.is_stopped() {
             outcome = run_line(false);
         }
         if outcome.is_err() && context.0.why() == Some(Why::Stopped) {
@@ -122,12 +124,14 @@ impl Shell {
     }
 
     /// Runs the setup with the variables of the job. If the job names a directory, the setup runs there too.
+    /// Sets `lacked_memory` if the OOM killer may have hit it.
     fn set_up(
         &self,
         setup: &Setup,
         method: &str,
         spec: &CommandSpec,
         lease: &Lease,
+        lacked_memory: &Cell<bool>,
         context: &Context,
     ) -> Result<(), Failure> {
         let dir = crate::real_dir(&lease.dir()).map_err(unusable)?;
@@ -150,7 +154,9 @@ impl Shell {
         let end =
             end.map_err(|error| failed(format!("{:?} cannot be started: {error}", start.command.get_program())))?;
         let status = end.status.filter(|_| !end.stopped);
-        let why = match (super::limit_passed(&end, start.cell(), context), status) {
+        let oom = super::overuse::oom_reason(&end, start.cell());
+        lacked_memory.set(oom.is_some());
+        let why = match (super::limit_passed(&end, start.cell(), context).or(oom), status) {
             (Some(why), _) => why,
             (None, Some(status)) if status.success() => {
                 match super::denial::explain(end.denied.as_deref(), outputs.refusals.has_found) {

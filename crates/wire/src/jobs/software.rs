@@ -20,7 +20,7 @@ pub const CIRCLES_PYTHON: &str = "mutirao-circles-python3-";
 pub const TOO_OLD: &str = "too old a release of mutirao";
 
 declare! {
-    /// Further keys of the answer to `WHY`, for a job that depends on the software of its worker.
+    /// Further keys of the answer to `WHY`, for a command in a batch, or a job that depends on its worker's software.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct Advice {
         /// `NOTES`: who cannot help with such jobs, and why. A note keeps its words while it is true.

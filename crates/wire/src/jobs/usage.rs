@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::Json;
+use crate::{Attempt, Json, Progress};
 
 /// The name of the member. It is sorted after all others, which are in capitals.
 const MEMBER: &str = "mutirao.usage";
@@ -38,6 +38,19 @@ impl Usage {
     pub fn removed_from(result: &Json) -> Json {
         split(result).map_or_else(|| result.clone(), |(others, _)| Json::trusted(format!("{others}}}")))
     }
+}
+
+/// The report begins like the measurement of a guest, so earlier releases do not mistake it for output.
+const BUSY_CORES: &str = r#"{"MEASURED":true,"CORES":"#;
+
+/// The message in which a worker says that a command could keep `cores` busy, which is far more than its slots.
+pub fn busy_cores_report(attempt: Attempt, cores: u32) -> Progress {
+    Progress { attempt, result: Json::trusted(format!("{BUSY_CORES}{cores}}}")) }
+}
+
+/// The number of cores in a [`busy_cores_report`]. `None` for any other message.
+pub fn busy_cores(progress: &Progress) -> Option<u32> {
+    progress.result.as_str().strip_prefix(BUSY_CORES)?.strip_suffix('}')?.parse().ok()
 }
 
 /// The text of a result up to its usage, and that usage.

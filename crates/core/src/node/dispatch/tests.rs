@@ -1,8 +1,10 @@
 //! Which jobs with needs start, and when. Each job is known by its `KEY`, which is also its `PARAMS`.
 
+mod memory;
 mod people;
 
 use mutirao_state_machine::{Config, Identity, Input, LinkId, Output, QueueConfig};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, Durability, JobRef, ServerId, decode};
 use serde_json::{Value, json};
@@ -21,7 +23,11 @@ struct Bench {
 impl Bench {
     /// `has` is null for an older worker.
     fn new(slots: u32, has: &Value) -> Bench {
-        let queue = QueueConfig { durability: Durability::Memory, ..QueueConfig::default() };
+        let queue = QueueConfig {
+            durability: Durability::Memory,
+            retry_pause: std::time::Duration::ZERO,
+            ..QueueConfig::default()
+        };
         let identity = Identity { server_id: ServerId::new("master").unwrap(), name: "m".to_owned() };
         let mut node = Node::new(Config { queue, ..Config::default() }, identity, 1, Time::ZERO).unwrap();
         let at = std::net::SocketAddr::from(([127, 0, 0, 1], 9101));
@@ -42,7 +48,11 @@ impl Bench {
 
     /// Returns the jobs that start after this line.
     fn says(&mut self, link: LinkId, line: &Value) -> Vec<String> {
-        let message = decode(line.to_string().as_bytes()).unwrap();
+        let mut message = decode(line.to_string().as_bytes()).unwrap();
+        // The session of a real link adds the cause.
+        if line["CAUSE"] == "OUT_OF_MEMORY" {
+            message.body = message.body.because(Cause::OutOfMemory);
+        }
         self.node.handle(Input::Message { link, message }, Time::ZERO);
         let before = self.running.len();
         while let Some(output) = self.node.poll_output() {

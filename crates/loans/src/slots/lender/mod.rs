@@ -421,7 +421,7 @@ impl Slots {
             || self.lending.borrowers[&guest.borrower].partner.grant.as_ref().is_some_and(|it| it.confined);
         if ended.ending == Ending::Nok && guest.is_command && is_confined() {
             ended.detail.get_or_insert_default().push_str(RAN_CONFINED);
-            if !matches!(cause, Cause::SetupFailed | Cause::Raised) {
+            if !matches!(cause, Cause::SetupFailed | Cause::Raised | Cause::OutOfMemory) {
                 ended.cause = Some(Cause::Confined);
             }
         }

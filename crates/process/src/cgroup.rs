@@ -1,0 +1,77 @@
+//! Reads the memory limit and the number of OOM kills from this process's control groups, version 1 or 2.
+//!
+//! This needs no privileges. On systems other than Linux, both are unknown.
+
+use std::fs::{self, File};
+use std::io::{Read, Seek};
+use std::path::{Path, PathBuf};
+use std::sync::{LazyLock, Mutex};
+
+const LIMIT_FILES: [&str; 2] = ["memory.limit_in_bytes", "memory.max"];
+const EVENT_FILES: [&str; 2] = ["memory.oom_control", "memory.events"];
+
+/// The lowest memory limit of this process's group and its ancestors, in bytes.
+pub fn memory_limit() -> Option<u64> {
+    lowest_limit(own_files(LIMIT_FILES))
+}
+
+/// How many processes the OOM killer has killed in this process's group, or on the machine if there is no group. A
+/// group counts its victims even when it was the whole machine that ran out of memory.
+pub fn oom_kills() -> Option<u64> {
+    // The file stays open, because it is read twice for every command.
+    static COUNTER: LazyLock<Option<Mutex<File>>> =
+        LazyLock::new(|| open_counter(own_files(EVENT_FILES)).map(Mutex::new));
+    read_counter(&*COUNTER.as_ref()?.lock().ok()?)
+}
+
+fn own_files(names: [&str; 2]) -> Vec<PathBuf> {
+    files(&fs::read_to_string("/proc/self/cgroup").unwrap_or_default(), Path::new("/sys/fs/cgroup"), names)
+}
+
+/// The paths of a file in these groups and their ancestors, innermost first. Not all of them exist.
+fn files(groups: &str, root: &Path, [v1_name, v2_name]: [&str; 2]) -> Vec<PathBuf> {
+    let places = groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
+        ("", group) => Some((root.to_owned(), group, v2_name)),
+        ("memory", group) => Some((root.join("memory"), group, v1_name)),
+        _ => None,
+    });
+    let files = places.flat_map(|(root, group, name)| {
+        Path::new(group.trim_start_matches('/')).ancestors().map(move |group| root.join(group).join(name))
+    });
+    files.collect()
+}
+
+fn lowest_limit(files: Vec<PathBuf>) -> Option<u64> {
+    files.into_iter().filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok()).min()
+}
+
+fn open_counter(files: Vec<PathBuf>) -> Option<File> {
+    let paths = files.into_iter().chain(["/proc/vmstat".into()]);
+    paths.filter_map(|path| File::open(path).ok()).find(|file| read_counter(file).is_some())
+}
+
+fn read_counter(mut file: &File) -> Option<u64> {
+    let mut text = String::new();
+    file.rewind().and_then(|()| file.read_to_string(&mut text)).ok()?;
+    text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_and_the_innermost_counter_apply_in_both_versions() {
+        for (version, groups, dir) in [(0, "4:memory:/a/b/c\n0::/\n", "memory/a"), (1, "3:cpu:/x\n0::/a/b/c\n", "a")] {
+            let root = tempfile::tempdir().unwrap();
+            let outer = root.path().join(dir);
+            for (dir, limit, kills) in [(outer.join("b"), "max\n", 2), (outer, "4096\n", 5)] {
+                fs::create_dir_all(&dir).unwrap();
+                fs::write(dir.join(LIMIT_FILES[version]), limit).unwrap();
+                fs::write(dir.join(EVENT_FILES[version]), format!("oom_kill_disable 0\noom_kill {kills}\n")).unwrap();
+            }
+            assert_eq!(lowest_limit(files(groups, root.path(), LIMIT_FILES)), Some(4096));
+            assert_eq!(read_counter(&open_counter(files(groups, root.path(), EVENT_FILES)).unwrap()), Some(2));
+        }
+    }
+}
