@@ -10,6 +10,7 @@
 //!   store                   masters and workers keep objects
 //!   link                    objects travel; whoever sends asks first what is missing
 //!   worker                  a run gets a directory, and its outputs are collected
+//!   live                    reads that directory while the run goes on
 //!   datasets                large inputs of which all runs on a worker share one copy
 //!   after                   what a job gets from its predecessors
 //!   unread                  whether it has opened any of that
@@ -27,6 +28,7 @@ pub mod attached;
 pub mod datasets;
 pub mod link;
 pub mod listing;
+pub mod live;
 pub mod local;
 mod object;
 mod recent;

@@ -65,7 +65,7 @@ use mutirao_wire::{Call, Json, MAX_JSON_BYTES, Progress, ServiceOffer, Stream, j
 pub use program::{PYTHON_MODULE, manifest_help};
 pub use running::READER_GONE;
 use serde_json::Value;
-pub use shell::confining_shell;
+pub use shell::{CONDA_INSTALLER, confining_shell};
 
 /// A service written in Rust.
 pub trait Service: Send + Sync + 'static {

@@ -10,6 +10,9 @@ use std::io::{self, Write};
 
 use mutirao_client::ask::Reply;
 use mutirao_client::command_result;
+use mutirao_client::connection::Connection;
+use mutirao_client::engine::saving::copy_stream;
+use mutirao_client::files::outputs::JobOutputs;
 use mutirao_wire::{Body, JobOutput, Json, Stream};
 
 /// The most output that is held back behind a gap. A result has no more than this.
@@ -105,6 +108,28 @@ pub(crate) struct OutputWriter {
     unwritten: Option<io::Error>,
 }
 
+/// Takes a whole stream, and writes what comes after its first `known` bytes.
+struct Rest<'a> {
+    writer: &'a mut OutputWriter,
+    stream: Stream,
+    known: u64,
+}
+
+impl Write for Rest<'_> {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let known = self.known.min(data.len() as u64);
+        self.known -= known;
+        self.writer.next += data.len() as u64 - known;
+        self.writer.take(self.stream, &data[known as usize..]);
+        self.writer.flush();
+        Ok(data.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 impl OutputWriter {
     /// For a job that may already have printed something.
     pub(crate) fn from_now_on() -> OutputWriter {
@@ -126,6 +151,11 @@ impl OutputWriter {
         self.attempt > 0
     }
 
+    /// Whether any of it was standard output.
+    pub(super) fn has_stdout(&self) -> bool {
+        self.lanes[0].length > 0
+    }
+
     /// Writes a piece of output unchanged to the same stream of this process.
     pub(crate) fn write(&mut self, output: &JobOutput) {
         self.receive(output);
@@ -136,6 +166,28 @@ impl OutputWriter {
     pub(crate) fn write_report(&mut self, attempt: u32, report: &Json) {
         self.catch_up(attempt, report);
         self.flush();
+    }
+
+    /// Fetches the end of the output if it has not arrived and the master has stored it, as it does for a job with files.
+    /// After a restart or a restore of the master, an attempt may have run while this client was away.
+    pub(crate) fn fetch_rest(&mut self, master: &Connection, reply: &Reply) {
+        let (Body::JobAnswer(answer), true) = (&reply.message.body, self.any()) else { return };
+        let Some(result) = &answer.job.result else { return };
+        let Some(printed) = command_result::printed(result) else { return };
+        self.begin(answer.job.attempt);
+        let outputs = JobOutputs::new(master, &answer.job.job_id, Some(result), Default::default());
+        let is_whole = |stream: &Stream| {
+            command_result::dropped(result, *stream) == 0 || matches!(outputs.ours(stream.as_str()), Ok(Some(_)))
+        };
+        if self.next >= printed || self.has_skipped || self.unplaced > 0 || !STREAMS.iter().all(is_whole) {
+            return;
+        }
+        self.held.clear();
+        for (nth, stream) in STREAMS.into_iter().enumerate() {
+            let known = self.lanes[nth].taken + self.lanes[nth].passed;
+            // `finish` reports what is still missing.
+            let _: io::Result<()> = copy_stream(&outputs, stream, &mut Rest { writer: self, stream, known });
+        }
     }
 
     /// Writes what is left, and returns all problems with the output. `reply` is the final answer about the job.

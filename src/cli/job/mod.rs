@@ -1,6 +1,7 @@
 //! `node job`: lists, shows and changes single jobs.
 
 pub(super) mod change;
+mod inspect;
 pub(super) mod job_output;
 pub(super) mod ls;
 pub(super) mod retry;

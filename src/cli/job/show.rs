@@ -12,9 +12,13 @@ use mutirao_client::connection::Connection;
 use mutirao_client::failover::{ask_about, is_standby};
 use mutirao_client::files::bundle::packages_of;
 use mutirao_client::waiting::{Waiting, record_of, status_query};
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::text::printable;
-use mutirao_wire::{Body, JobAnswer, JobId, JobOutput, JobRef, JobStatus, RecordsQuery, Watch, conda, literal};
+use mutirao_wire::{
+    Body, JobAnswer, JobOutput, JobRecord, JobRef, JobStatus, RecordsQuery, Watch, conda, literal, shell,
+};
 
+use super::inspect::{InspectArgs, show_provenance};
 use super::job_output::OutputWriter;
 use crate::cli::exit;
 use crate::cli::node_args::ToArgs;
@@ -56,6 +60,9 @@ pub(crate) struct ResultArgs {
     #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser())]
     save_dir: Option<PathBuf>,
 
+    #[command(flatten)]
+    inspect: InspectArgs,
+
     /// Print the node's answer unchanged
     #[arg(long)]
     json: bool,
@@ -66,6 +73,10 @@ pub(crate) fn run(args: &ResultArgs) -> u8 {
     if args.as_before && args.output && args.wait.is_none() {
         return exit::error(exit::USAGE, "--output needs --wait");
     }
+    if args.inspect.is_given() {
+        let dir = args.save_dir.as_deref();
+        return args.inspect.run(args.to.open(), &args.job.job(), args.output, dir, Form::here(args.json));
+    }
     let printed = Arc::new(Mutex::new(OutputWriter::from_now_on()));
     let mut master = args.to.open();
     if args.output && !args.as_before {
@@ -74,11 +85,17 @@ pub(crate) fn run(args: &ResultArgs) -> u8 {
     let outcome = ask_for(args, &mut master, &mut |output| lock(&printed).write(output), &mut sleep);
     let mut printed = lock(&printed);
     let faults = printed.finish(outcome.as_ref().ok());
+    let short = literal!(RecordsQuery { newest: Some(1), ..RecordsQuery::default() });
     if !args.json
         && let Ok(reply) = &outcome
         && let Body::JobAnswer(answer) = &reply.message.body
+        && let Some(record) = record_of(&mut master, &answer.job.job_id, short)
     {
-        show_packages(&mut master, &answer.job.job_id);
+        let is_plain = !args.as_before && !args.output && args.save.is_empty() && args.save_dir.is_none();
+        if is_plain && record.view.attempt > 0 {
+            show_provenance(&master, &record);
+        }
+        show_packages(&master, &record);
     }
     let saving = Saving { files: &args.save, dir: args.save_dir.as_deref(), inputs: None, saved: &Default::default() };
     let rest = |outcome, streamed| conclude(args, outcome, streamed);
@@ -86,15 +103,28 @@ pub(crate) fn run(args: &ResultArgs) -> u8 {
 }
 
 /// Lists the conda packages of a job that has any. Standard output is reserved for its result.
-fn show_packages(master: &mut Connection, job: &JobId) {
-    let short = literal!(RecordsQuery { newest: Some(1), ..RecordsQuery::default() });
-    let Some(record) = record_of(master, job, short) else { return };
+fn show_packages(master: &Connection, record: &JobRecord) {
     if record.options.needs.named().iter().any(|(name, _)| name.as_str() == conda::NEED) {
-        match packages_of(master, job) {
+        match packages_of(master, &record.view.job_id) {
             Ok(packages) => eprintln!("conda packages: {}", printable(&packages.join(" "))),
             Err(error) => eprintln!("note: the conda packages of the job are not known: {error}"),
         }
     }
+}
+
+/// Explains why a running command has printed nothing, once that is suspicious.
+fn buffering_hint(record: &JobRecord) -> Option<&'static str> {
+    let spec = CommandSpec::parse(record.params.as_ref()?);
+    let words = shell::words(spec.texts());
+    let is_unbuffered = record.options.checkpoint.is_some()
+        || spec.resident.is_some()
+        || words.iter().chain(spec.env.keys()).any(|word| word == "-u" || word.starts_with("PYTHONUNBUFFERED"));
+    let names_python = words.iter().any(|word| word.contains("python") || word.ends_with(".py"));
+    let patience = Duration::from_secs(if names_python { 2 } else { 30 });
+    (!is_unbuffered && record.view.status == JobStatus::Running && record.duration? >= patience).then_some(
+        "the job has printed nothing on standard output so far. Python and many other programs buffer it; for Python, \
+         use `python -u` or submit with `--env PYTHONUNBUFFERED=1`",
+    )
 }
 
 fn lock(printed: &Mutex<OutputWriter>) -> MutexGuard<'_, OutputWriter> {
@@ -127,17 +157,25 @@ fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<Out
     let printed = Arc::downgrade(printed);
     let mut talk = master.another();
     thread::spawn(move || {
+        let mut has_hinted = false;
         while let Some(printed) = printed.upgrade() {
             let record = record_of(&mut talk, &job.job_id, query.clone());
             if record.as_ref().is_none_or(|record| is_standby(&record.facts())) {
                 talk.find(&JobRef::Id(job.job_id.clone()));
             }
+            let hint = record.as_ref().and_then(buffering_hint);
             let Some(view) = record.map(|record| record.view).filter(|view| view.status == JobStatus::Running) else {
                 sleep(LOOK_SELDOM);
                 continue;
             };
             if let Some(report) = &view.result {
                 lock(&printed).write_report(view.attempt, report);
+            }
+            if let Some(hint) = hint
+                && !std::mem::replace(&mut has_hinted, true)
+                && !lock(&printed).has_stdout()
+            {
+                eprintln!("note: {hint}");
             }
             sleep(LOOK_EVERY);
         }

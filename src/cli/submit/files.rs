@@ -242,9 +242,13 @@ impl Saving<'_> {
         let Some(dir) = self.dir else { return Ok(()) };
         let outputs = JobOutputs::new(master, &job.job_id, None, Arc::default());
         match outputs.tree() {
-            Ok(tree) if tree.is_empty() => eprintln!("note: the job has saved no checkpoint yet"),
+            Ok(tree) if tree.is_empty() => {
+                eprintln!("note: the job has saved no checkpoint yet; add --files to save its current files")
+            }
             Ok(_) => self.check().and_then(|()| outputs.save_all(dir, &Name::default(), &[], self.saved))?,
-            Err(error) => eprintln!("note: nothing is saved: {error}"),
+            Err(error) => {
+                eprintln!("note: nothing is saved: {error}; add --files to save the current files of a running job")
+            }
         }
         Ok(())
     }

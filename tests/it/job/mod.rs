@@ -3,6 +3,8 @@
 mod attempts;
 mod copies;
 mod farm;
+#[cfg(target_os = "linux")]
+mod inspect;
 mod long;
 #[cfg(unix)]
 mod retry;

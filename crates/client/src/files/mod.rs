@@ -8,6 +8,8 @@
 //!   datasets  large inputs that jobs only read
 //!   bundle    the conda environment of jobs
 //!   amend     newer inputs for jobs that are retried
+//!   live      the files of a job that may still run
+//!   provenance  what produced a result;  reproduce: recreates the directory of a job
 //!   apps      the inputs of an app
 //! ```
 
@@ -18,8 +20,11 @@ pub mod datasets;
 pub mod incidental;
 pub mod inputs;
 mod journal;
+pub mod live;
 pub mod merge;
 pub mod outputs;
+pub mod provenance;
+pub mod reproduce;
 pub mod saved;
 mod saving;
 pub mod upload;

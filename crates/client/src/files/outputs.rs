@@ -41,6 +41,8 @@ pub struct JobOutputs {
     /// `null` if the job has none.
     pub result: Json,
     pool: Arc<Pool>,
+    /// Whether it stands for the inputs of the job instead.
+    inputs: bool,
     found: OnceCell<io::Result<(Tree, Bytes)>>,
 }
 
@@ -48,7 +50,13 @@ impl JobOutputs {
     /// `master` has just answered about this job. `pool`: the links to it.
     pub fn new(master: &Connection, job: &JobId, result: Option<&Json>, pool: Arc<Pool>) -> JobOutputs {
         let result = result.cloned().unwrap_or_else(Json::null);
-        JobOutputs { master: master.another(), job: job.clone(), result, pool, found: OnceCell::new() }
+        JobOutputs { master: master.another(), job: job.clone(), result, pool, inputs: false, found: OnceCell::new() }
+    }
+
+    /// Saves these inputs of a job as if they were its outputs.
+    pub(super) fn of_inputs(master: &Connection, job: &JobId, tree: Tree) -> JobOutputs {
+        let found = OnceCell::from(Ok((tree, Bytes::InStore)));
+        JobOutputs { inputs: true, found, ..JobOutputs::new(master, job, None, Arc::default()) }
     }
 
     fn with_peer<T>(
@@ -66,10 +74,10 @@ impl JobOutputs {
             link.is_reusable = master.address() == self.master.address();
             Ok(link)
         };
-        let about = Request { job_id: Some(self.job.to_string()), ..about };
+        let about = Request { job_id: Some(self.job.to_string()), inputs: self.inputs, ..about };
         let peer =
             Peer { progress: &|bytes| meter.add(bytes), ..Peer::new(&self.pool, Some(&dial), about, &|| Ok(())) };
-        work(&peer).map_err(failed("the outputs", &self.master))
+        work(&peer).map_err(failed(if self.inputs { "the inputs" } else { "the outputs" }, &self.master))
     }
 
     fn found(&self) -> io::Result<&(Tree, Bytes)> {
@@ -94,7 +102,8 @@ impl JobOutputs {
         if let Some((tree, local)) = Attached::of(&self.result).map_or(Ok(None), Attached::outputs)? {
             return Ok((tree, Bytes::InResult(local)));
         }
-        let in_store = self.with_peer(Request::default(), &Meter::default(), |peer| {
+        let about = Request { stopped: Some(true), ..Request::default() };
+        let in_store = self.with_peer(about, &Meter::default(), |peer| {
             let answer = peer.newest_roots()?;
             let read = |root: &Object| listing::read(*root, MAX_ENTRIES, &mut |level| peer.load(level));
             let mut tree = answer.roots.first().map(read).transpose()?.unwrap_or_default();

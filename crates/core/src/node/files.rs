@@ -30,8 +30,14 @@ pub enum FileNews {
     Starts,
     /// Its worker asks what it gets from its predecessors.
     Inherits,
+    /// Its user asks what it got from them. [`super::CoreView::inspected`] then has the answer.
+    Inspected,
     /// It was OK, but its outputs are no longer stored.
     Lost,
+    /// It has ended, and a client has downloaded its outputs.
+    Fetched,
+    /// Its job is [evictable](super::CoreView::evictable), and the disk needs the space.
+    Evicted,
 }
 
 /// Work that the event loop has not taken yet, and what it has told.
@@ -40,6 +46,7 @@ pub(super) struct FileWork {
     released: Vec<ServiceName>,
     pushes: Vec<(ServiceName, Address)>,
     pub(super) promises: Promises,
+    pub(super) inspected: Option<(u64, bool)>,
     /// Until when the disk of this master counts as too full for files.
     full_until: Time,
 }
@@ -61,7 +68,16 @@ impl Jobs<'_> {
             FileNews::WantsNext => return self.files.promises.make(self.queue, attempt, now),
             FileNews::Starts => return self.queue.has_fetched(attempt),
             FileNews::Inherits => return self.queue.note_supply(&attempt.job_id, now),
+            FileNews::Inspected => {
+                self.files.inspected = self.queue.compare_outputs(&attempt.job_id, now);
+                return;
+            }
             FileNews::Lost => return self.queue.lose_outputs(&attempt.job_id),
+            FileNews::Evicted => return self.queue.evict(&attempt.job_id, now),
+            FileNews::Fetched => {
+                let Some(number) = self.queue.number(&attempt.job_id) else { return };
+                return self.queue.fetched(number, now);
+            }
             FileNews::AwaitsRoom => self.files.full_until = now + FULL_FOR,
             FileNews::AwaitsCheckpoint => {
                 // Another worker would wait just as long, so none takes the job over.

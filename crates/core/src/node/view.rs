@@ -449,6 +449,12 @@ impl<'a> CoreView<'a> {
         numbers.filter_map(|number| self.node().queue.view(number, now, false)).collect()
     }
 
+    /// The sets with the inherited variables of those jobs, including jobs that are accepted only after the push.
+    pub fn variables_to_push(self, set: &SetName, to: &Address) -> mutirao_sorted::SortedSet<ServiceName> {
+        let numbers = self.node().copies.iter().flat_map(|copies| copies.jobs_to_push(set, to));
+        numbers.filter_map(|number| self.node().queue.options_of(number)?.variables.clone()).collect()
+    }
+
     /// What a job waits for, if it has `AFTER` and a service that takes files.
     pub fn after_of(self, job: &JobId) -> Option<&'a After> {
         let queue = &self.node().queue;
@@ -460,6 +466,12 @@ impl<'a> CoreView<'a> {
     /// A text that is the same for two jobs only if their predecessors are. `None` if the job can no longer run.
     pub fn predecessors_tag(self, job: &JobId) -> Option<String> {
         self.node().queue.predecessors_tag(self.node().queue.number(job)?)
+    }
+
+    /// For the job of the last [`super::FileNews::Inspected`]: an id of the current outputs of its predecessors, and
+    /// whether it ran with those. `None` unless they are done.
+    pub fn inspected(self) -> Option<(u64, bool)> {
+        self.node().files.inspected
     }
 
     /// The parameters of a job.
@@ -495,6 +507,16 @@ impl<'a> CoreView<'a> {
     /// How many of the kept jobs have lost their outputs.
     pub fn lost_outputs(self) -> u64 {
         self.node().queue.lost_outputs()
+    }
+
+    /// The displaced results that may be deleted to free space, with their sets of files.
+    pub fn evictable(self) -> impl Iterator<Item = (ServiceName, JobId)> {
+        self.node().queue.evictable()
+    }
+
+    /// Whether a worker hands jobs back because its disk is full.
+    pub fn has_full_worker(self, now: Time) -> bool {
+        self.node().queue.has_full_worker(now)
     }
 
     /// The sets of files that must be kept. A set may appear several times.

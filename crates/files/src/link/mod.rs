@@ -31,6 +31,7 @@ pub use pool::{Lease, MAX_LINKS, Pool};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::live::Look;
 use crate::store::Folder;
 use crate::{BUFFER, Object, Source, pass_on, sets};
 
@@ -67,6 +68,8 @@ pub enum Action {
     Amend,
     /// To store inherited environment variables or, with a pass, to get those of the attempt.
     Variables,
+    /// The files of a running job. With a pass: to keep this link, on which the worker then answers such requests.
+    Look,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -118,6 +121,15 @@ pub struct Request {
     /// With `VARIABLES` and without a pass: a new set, and what it stores.
     #[serde(skip_serializing_if = "is_default")]
     pub variables: Option<(String, Variables)>,
+    /// With `LOOK`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub look: Look,
+    /// With `JOB_ID`: it is about the inputs of the job.
+    #[serde(skip_serializing_if = "is_default")]
+    pub inputs: bool,
+    /// With `PUT`: the attempt was stopped, and this says whether it still has files to send. With `ROOTS`: wait for them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub stopped: Option<bool>,
 }
 
 /// Which inputs of a job are replaced by what.
@@ -174,6 +186,18 @@ pub struct Answer {
     /// After `VARIABLES` with a pass.
     #[serde(skip_serializing_if = "is_default")]
     pub variables: Variables,
+    /// After `LOOK`: escaped paths, each with its size in bytes if it is a regular file.
+    #[serde(skip_serializing_if = "is_default")]
+    pub files: Vec<(String, Option<u64>)>,
+    /// After `LOOK` with a path: a part of the file. It follows the line as an object.
+    #[serde(skip)]
+    pub data: Vec<u8>,
+    /// With that part: the size of the whole file in bytes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub size: u64,
+    /// After `INPUTS`: whether these are the inputs that the job ran with. Earlier releases leave it out, and send outputs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_exact: Option<bool>,
 }
 
 /// The errors on the wire. Any other kind is `FAILED`.
@@ -366,7 +390,7 @@ impl Link {
         self.flush()
     }
 
-    /// Sends an answer that has no objects, after the rest of the request was read.
+    /// Sends an answer that has no objects but its `data`, after the rest of the request was read.
     pub fn answer(&mut self, answer: io::Result<Answer>) -> io::Result<()> {
         let answer = match answer {
             Err(error) if is_cut(&error) => return Err(error),
@@ -374,6 +398,9 @@ impl Link {
         };
         self.skip_rest()?;
         self.send(&answer)?;
+        if !answer.data.is_empty() {
+            self.send_object((Object::of(&answer.data), 0), Ok(&answer.data[..]))??;
+        }
         self.end()
     }
 

@@ -110,11 +110,20 @@ impl<'a> Peer<'a> {
         self.ask(Action::Variables)
     }
 
+    /// Lists or reads the files of a running job.
+    pub fn look(&self) -> io::Result<Answer> {
+        self.ask(Action::Look)
+    }
+
     fn ask(&self, action: Action) -> io::Result<Answer> {
         let request = Request { action, ..self.about.clone() };
         self.persist(|link, _| {
             link.send(&request).and_then(|()| link.end())?;
-            link.read_answer(self.pulse).and_then(|answer| link.skip_rest().map(|()| answer))
+            let mut answer = link.read_answer(self.pulse)?;
+            if action == Action::Look && link.next_object()?.is_some() {
+                Pulsing(&mut *link, self.pulse).take(crate::live::CHUNK).read_to_end(&mut answer.data)?;
+            }
+            link.skip_rest().map(|()| answer)
         })
     }
 

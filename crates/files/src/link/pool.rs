@@ -81,6 +81,11 @@ impl Pool {
         drop(self.state());
     }
 
+    /// Whether a link is waiting for a request.
+    pub fn has_idle(&self) -> bool {
+        !self.state().idle.is_empty()
+    }
+
     /// Takes an idle link, or else opens one. Without `open` it waits for a parked one.
     pub fn take(&self, open: Option<&dyn Fn() -> io::Result<Link>>, pulse: Pulse<'_>) -> io::Result<Lease<'_>> {
         let mut since = Instant::now();

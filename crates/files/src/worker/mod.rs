@@ -18,6 +18,7 @@ use std::time::{Duration, Instant, SystemTime};
 use mutirao_auth::nonce;
 use mutirao_os::{Stamp, create_scratch_dir, nanoseconds_of, shows_changes};
 use mutirao_sorted::Order;
+use mutirao_wire::files::{PARAMS_FILE, STDIN_FILE};
 pub use outputs::Outputs;
 
 use crate::local::{self, at, remove_all};
@@ -34,6 +35,15 @@ const MAX_SPARES: usize = 256;
 
 /// How many files of a tree are looked up to tell how much a spare is like it.
 const SAMPLES: usize = 64;
+
+/// The file that a job finds in `$INPUT`: the input named `stdin`, or else the only one.
+pub fn main_input(tree: &Tree, datasets: &[Name]) -> Option<Name> {
+    let has_dataset = |top: &Name| datasets.iter().any(|dataset| dataset.first() == *top);
+    let mut at_top =
+        tree.iter().filter(|(it, _)| it.depth() == 1 && !has_dataset(it) && it.at_top() != Some(PARAMS_FILE));
+    let only = if let (Some((only, _)), None) = (at_top.next(), at_top.next()) { Some(only.clone()) } else { None };
+    [Name::parse(STDIN_FILE), only].into_iter().flatten().find(|it| matches!(tree.get(it), Some(Node::File(_))))
+}
 
 /// An input in a directory.
 struct Placed {

@@ -12,6 +12,7 @@ use mutirao_wire::{JobId, ServiceName};
 
 use super::after::{Condition, key_of};
 use super::job::{Job, State};
+use super::moment::Moment;
 use super::passed_on::Version;
 use super::state_machine::Queue;
 
@@ -97,6 +98,22 @@ impl Queue {
         let [visible, at_top] = self.seen_by(number, &version)?;
         let job = self.table.get(number)?;
         Some(job.seen(1) == Some(visible) || job.seen(2) == Some(at_top) && job.has_used_only_top())
+    }
+
+    /// The id of the outputs that the predecessors of a job have now, and whether it ran with those. `None` unless its
+    /// predecessors are done.
+    pub fn compare_outputs(&mut self, job: &JobId, now: Time) -> Option<(u64, bool)> {
+        let number = self.number(job)?;
+        let id = self.version_for(number)?.id;
+        let job = self.table.get(number)?;
+        let (None, Some((begun, _))) = (job.version(), job.last_run(Moment::at(now))) else {
+            return Some((id, self.has_current_outputs(number)?));
+        };
+        // A job outside a batch stores no version. The margin covers the rounding of stored times.
+        let after = job.after()?;
+        let members = Vec::from_iter(after.names.iter().flat_map(|name| self.members(name)));
+        let are_older = members.iter().all(|(_, member)| member.since.since(begun).as_millis() < 20);
+        Some((id, are_older && members.len() as u64 >= after.jobs))
     }
 
     /// The last answer is kept, because thousands of jobs may take the same thousands of files.

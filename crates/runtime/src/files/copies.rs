@@ -1,6 +1,5 @@
 //! Copies the files of jobs to the master that stores their copies. Only what it lacks travels.
 
-use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +39,7 @@ impl Transfers<'_> {
         self.access.authority.secret.as_ref().map(|secret| secret.ticket(set, folder, expires))
     }
 
-    fn tls_to(&self, master: &Address) -> Option<Certificates> {
+    pub(super) fn tls_to(&self, master: &Address) -> Option<Certificates> {
         let is_open =
             master.socket().is_some_and(|socket| self.access.basic_rights(socket.ip(), false) == Rights::Open);
         self.access.certificates.clone().filter(|own| own.has_authority() && !is_open)
@@ -64,10 +63,8 @@ impl Transfers<'_> {
         let now = self.scheduler.now;
         let mut places = vec![Place::inputs(set), Place { folder: OWNER.to_owned(), ..Place::inputs(set) }];
         let mut series = Vec::new();
-        let mut with_variables = BTreeSet::new();
         // The set of a batch may have the outputs of thousands of other jobs.
         for job in view.jobs_to_push(&push.set, &push.to, now) {
-            with_variables.extend(view.job_options(&job.job_id).and_then(|options| options.variables.clone()));
             series.extend(self.status_with_checkpoint(&job.job_id).map(|_| series_of(&job.job_id)));
             places.push(Place {
                 set: set.to_owned(),
@@ -75,7 +72,7 @@ impl Transfers<'_> {
                 result: view.result_of(&job.job_id, now),
             });
         }
-        let variables = Vec::from_iter(with_variables.iter().map(|set| {
+        let variables = Vec::from_iter(view.variables_to_push(&push.set, &push.to).iter().map(|set| {
             let place = Place { folder: VARIABLES_FILE.to_owned(), ..Place::inputs(set.as_str()) };
             (self.on_master(&push.to, set.as_str(), "*"), place)
         }));
@@ -83,7 +80,10 @@ impl Transfers<'_> {
         self.files.pushing += 1;
         self.on_thread(
             move || {
-                variables.into_iter().try_for_each(|(remote, place)| push_plain(&remote, &shared, place))?;
+                for (remote, place) in variables {
+                    let _turn = shared.pushing_variables.lock();
+                    push_plain(&remote, &shared, place)?;
+                }
                 backup.push(&shared, places, &series)
             },
             move |transfers, result| {

@@ -2,10 +2,11 @@
 //! and a token with its revocation.
 
 use std::io::{self, ErrorKind};
+use std::sync::Arc;
 
 use mutirao_auth::Rights;
 use mutirao_core::{CoreInput, FileNews};
-use mutirao_files::link::{Action, Request, cut};
+use mutirao_files::link::{Action, Pool, Request, cut};
 use mutirao_files::refused;
 use mutirao_files::store::{Folder, Scope};
 use mutirao_os::wall_clock;
@@ -16,6 +17,7 @@ use mutirao_wire::{Attempt, ErrorAnswer, ErrorCode, JobId, Permission, ServerId,
 
 use super::amend::Amending;
 use super::folders::{Inheritance, Place};
+use super::inspection::Route;
 use super::passes::Pass;
 use super::relay::Upstream;
 use crate::event_loop::subjects::Transfers;
@@ -37,6 +39,16 @@ pub(super) enum Grant {
     StoreVariables(String),
     /// Read those of this set.
     FetchVariables(String),
+    /// Leave the link in this pool, for requests to its worker.
+    Park(Arc<Pool>),
+    /// Read the directory of a running job.
+    Look(Box<Route>),
+    /// Read the inputs of a job, as its user. `is_exact`: its predecessors have not changed since it ran.
+    Inspect {
+        set: String,
+        inheritance: Option<Inheritance>,
+        is_exact: bool,
+    },
     /// Start its attempt.
     Start,
     /// Have the borrower of a guest decide.
@@ -54,7 +66,7 @@ pub(super) struct Writing {
     pub(super) is_newest: bool,
 }
 
-fn forbidden(detail: &str) -> io::Error {
+pub(super) fn forbidden(detail: &str) -> io::Error {
     io::Error::new(ErrorKind::PermissionDenied, detail)
 }
 
@@ -82,6 +94,10 @@ impl Transfers<'_> {
     pub(super) fn grant(&mut self, rights: &Rights, request: &Request) -> io::Result<Grant> {
         if let Some(pass) = request.pass.as_ref().filter(|_| request.action != Action::Amend) {
             return match Pass::read(pass, self.access.passes.as_ref()) {
+                Some(pass) if request.action == Action::Look => self.grant_parking(pass),
+                Some(Pass::Own(folder, lender)) if request.action == Action::Put && request.stopped.is_some() => {
+                    self.grant_to_stopped(&folder, lender, request)
+                }
                 Some(Pass::Own(folder, lender)) => self.grant_to_attempt(folder, lender, request),
                 Some(Pass::Guest(folder, borrower, pass)) => self.grant_to_guest(&folder, &borrower, pass, request),
                 _ => Err(forbidden("the pass is not from this master")),
@@ -97,6 +113,12 @@ impl Transfers<'_> {
         if request.action == Action::Variables {
             return self.grant_storing_variables(rights, request);
         }
+        if request.action == Action::Look {
+            return self.grant_looking(rights, request);
+        }
+        if request.inputs {
+            return self.grant_inspecting(rights, request);
+        }
         if rights.user().is_none() {
             rights.require(Permission::Read).map_err(as_error)?;
         }
@@ -108,6 +130,11 @@ impl Transfers<'_> {
             (Err(error), Some(job)) if error.code == ErrorCode::WrongState => {
                 let (set, _) = view.files_of(job, self.scheduler.now).ok_or_else(|| as_error(error))?;
                 (set.to_string(), "none".to_owned())
+            }
+            (Ok((_, folder)), _)
+                if request.action == Action::Roots && request.stopped.is_some() && self.awaits_files(&folder) =>
+            {
+                return Ok(Grant::Nothing { wait: true });
             }
             (Ok(_), Some(job))
                 if request.action == Action::Roots
@@ -241,8 +268,8 @@ impl Transfers<'_> {
     fn grant_to_guest(&mut self, folder: &str, borrower: &str, pass: String, request: &Request) -> io::Result<Grant> {
         let slots = self.core.view().slots();
         let guest = attempt_of(folder).zip(ServerId::new(borrower));
-        // A guest saves its checkpoint after it was stopped. That is only passed on, and its borrower decides.
-        let is_saving = request.action == Action::Put && request.saving.is_some();
+        // A guest sends its checkpoint and its files after it was stopped. They are only passed on, and its borrower decides.
+        let is_saving = request.action == Action::Put && request.saving.or(request.stopped).is_some();
         let guest =
             guest.filter(|(attempt, id)| is_saving || slots.is_some_and(|slots| slots.is_guest_of(id, attempt)));
         let (_, borrower) = guest.ok_or_else(|| forbidden("the job of this pass does not run here any more"))?;

@@ -16,6 +16,7 @@ use mutirao_wire::files::INPUTS;
 use mutirao_wire::{Attempt, JobId};
 
 use super::Shared;
+use super::fetched::Downloads;
 use super::folders::{Held, Inheritance, Inherited, Place};
 use super::grants::{Grant, Writing};
 
@@ -37,6 +38,7 @@ struct Upload {
 /// Serves a link until it is closed or silent. `rights`: those of whoever has opened it.
 pub(super) fn serve(shared: &Shared, mut link: Link, rights: &Rights) -> io::Result<()> {
     let mut upload = Upload::default();
+    let mut downloads = Downloads::new(shared);
     loop {
         let request = link.read_request().map(Arc::new);
         let granted = request.and_then(|request| {
@@ -48,6 +50,19 @@ pub(super) fn serve(shared: &Shared, mut link: Link, rights: &Rights) -> io::Res
             Err(error) => link.answer(Err(error))?,
             Ok((Grant::StoreVariables(set), request)) => link.answer(shared.store_variables(&set, &request))?,
             Ok((Grant::FetchVariables(set), _)) => link.answer(shared.fetch_variables(&set))?,
+            Ok((Grant::Park(pool), _)) => return link.answer(Ok(Answer::default())).map(|()| pool.park(link)),
+            Ok((Grant::Look(route), _)) => {
+                let answer = with_beats(&mut link, |pulse| route.ask(pulse));
+                link.answer(answer)?;
+            }
+            Ok((Grant::Inspect { set, inheritance, is_exact }, request)) => {
+                let mut found =
+                    with_beats(&mut link, |pulse| Offer::of_inputs(shared, &set, inheritance.as_ref(), pulse));
+                if let Ok(offer) = &mut found {
+                    offer.answer.is_exact = Some(is_exact);
+                }
+                read(shared, found, &request, &mut link).map(drop)?;
+            }
             Ok((Grant::Start, _)) => link.answer(Ok(Answer::default()))?,
             Ok((Grant::Relay(upstream), request)) => has_next_round = upstream.serve(shared, &request, &mut link)?,
             Ok((Grant::Nothing { wait }, _)) => link.answer(Ok(Answer { wait, ..Answer::default() }))?,
@@ -79,6 +94,7 @@ pub(super) fn serve(shared: &Shared, mut link: Link, rights: &Rights) -> io::Res
                 let found = Offer::of_outputs(shared, &place, &request);
                 let found = found.and_then(|it| it.with_checkpoints(shared, &place.set, job.as_ref()));
                 if read(shared, found, &request, &mut link)? {
+                    downloads.sent(&place, &request);
                     // Without it, a result that becomes the input of the next job would be uploaded again.
                     let _: io::Result<()> = adopt_large(shared, scope, &request);
                 }

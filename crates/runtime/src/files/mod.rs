@@ -10,6 +10,7 @@
 //!   folders   what a master has in its sets, in both forms;  disk: where objects are stored
 //!   copies    copies files to the master that has the copy of a job
 //!   checkpoints   a master takes them, and lets an attempt wait for that of the one before
+//!   cancelled  a master takes the files of a cancelled job;  inspection: shows a job's directory and inputs
 //!   amend     makes the set for a job that is retried with newer inputs
 //!   variables  stores inherited environment variables, and gives them to running attempts
 //!   sweep     deletes files;  claims: keeps a set from that while it is uploaded for a new job
@@ -21,12 +22,15 @@
 mod amend;
 pub(crate) mod apps;
 mod batches;
+mod cancelled;
 mod checkpoints;
 mod claims;
 mod copies;
 mod disk;
+mod fetched;
 mod folders;
 mod grants;
+mod inspection;
 mod links;
 mod lost;
 pub(crate) mod passes;
@@ -102,9 +106,13 @@ struct Shared {
     last_search: std::sync::Mutex<Option<lost::Search>>,
     /// Lets one thread at a time put the same plain files into the store.
     imports: Recent<()>,
+    /// Many jobs share their variables, and a master takes only one upload of a file at a time.
+    pushing_variables: std::sync::Mutex<()>,
     /// On a worker.
     trees: Recent<worker::Inputs>,
     spares: Spares,
+    /// How many more stopped guests may keep their directories for an upload.
+    room_for_stopped: AtomicUsize,
     datasets: Datasets,
     /// A sealed worker keeps no spares, because they are plain text.
     is_sealed: bool,
@@ -115,6 +123,7 @@ impl Shared {
         let attempt = attempt.clone();
         self.post.tell_transfers(move |transfers| {
             transfers.files.savers.sends(&attempt, transfers.scheduler.now);
+            transfers.files.stopped.sends(&attempt, transfers.scheduler.now);
             transfers.tell_core(CoreInput::Files(Box::new(attempt), news));
         });
     }
@@ -169,6 +178,11 @@ pub(super) struct Files {
     setups: Arc<Setups>,
     prefetching: usize,
     savers: checkpoints::Savers,
+    stopped: cancelled::Stopped,
+    /// On a master: the links that its workers have parked for `LOOK`.
+    to_workers: SortedMap<ServerId, Arc<Pool>>,
+    /// On a worker: the masters at which a thread parks such a link.
+    showing_to: Vec<Address>,
     /// How long transfers wait for a silent master.
     pub(super) patience: Patience,
     /// On a worker: how many runs may still save a checkpoint.
@@ -214,8 +228,10 @@ impl Files {
         let plain: &Path = if is_kept { scratch.parent().unwrap_or(&scratch) } else { &scratch };
         let setups = plain.join(SETUPS);
         let slots = config.worker.as_ref().map_or(0, |worker| worker.slots as usize);
+        let mut store = Store::new(Box::new(disk), Box::new(needs), storage.max_cache_bytes);
+        store.evict = is_master.then(|| sweep::evictor(post.clone()));
         let shared = Shared {
-            store: Store::new(Box::new(disk), Box::new(needs), storage.max_cache_bytes),
+            store,
             sets,
             post: post.clone(),
             links: AtomicUsize::new(0),
@@ -226,8 +242,10 @@ impl Files {
             input_trees: Recent::default(),
             last_search: Default::default(),
             imports: Recent::default(),
+            pushing_variables: Default::default(),
             trees: Recent::default(),
             spares: Spares::default(),
+            room_for_stopped: AtomicUsize::new(2 * slots.max(8)),
             datasets: Datasets::new(plain.join(DATASETS), scratch.clone(), storage.max_cache_bytes, slots),
             is_sealed: storage.is_sealed,
         };
@@ -255,6 +273,9 @@ impl Files {
             runs: SortedMap::new(),
             prefetching: 0,
             savers: checkpoints::Savers::default(),
+            stopped: cancelled::Stopped::default(),
+            to_workers: SortedMap::new(),
+            showing_to: Vec::new(),
             patience: Patience::Strict,
             saving: 0,
             max_stop_within: max_stop_within.unwrap_or(DEFAULT_MAX_STOP_WITHIN),
@@ -294,7 +315,9 @@ impl Transfers<'_> {
                 None if FileOrder::may_be_in(&order.service, &order.params) => self.pass_guest_on(Arc::make_mut(order)),
                 None => {}
             },
+            Body::JobStop(stop) => self.expect_files_of(&stop.attempt, link),
             Body::Slots(message) => match &mut **message {
+                SlotMessage::Stop { attempt, .. } => self.expect_files_of(attempt, link),
                 SlotMessage::Run { order, .. } => match self.file_order(order, Some(link)) {
                     Some(files) => files.wrap(order),
                     // Only a client can have written that.

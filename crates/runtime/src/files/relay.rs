@@ -117,7 +117,8 @@ impl Transfers<'_> {
         let most = if self.scheduler.now < relays.busy_until { MAX_LINKS } else { 1 };
         let mut wanted = SortedMap::new();
         for route in slots.routes_to_lenders() {
-            let running = route.running.max(self.files.savers.behind(route.partner.as_str()));
+            let running = route.running.max(self.files.savers.behind(route.partner.as_str()))
+                + self.files.stopped.behind(route.link, self.scheduler.now);
             // An invited neighbour always has one, because opening it may take several slow round trips.
             let count = running.min(most).max(route.is_kept_ready.into());
             if let Some((address, pass)) = route.called.zip(route.pass).filter(|_| count > 0) {
@@ -198,7 +199,7 @@ impl Upstream {
                 let answer = ask(worker, &|peer| peer.roots());
                 worker.answer(answer).map(|()| false)
             }
-            Action::Amend | Action::Variables => {
+            Action::Amend | Action::Variables | Action::Look => {
                 worker.answer(Err(io::ErrorKind::PermissionDenied.into())).map(|()| false)
             }
             Action::Start => {

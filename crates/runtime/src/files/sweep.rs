@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, mem};
 
+use mutirao_core::{CoreInput, FileNews};
+use mutirao_files::store::Evict;
 use mutirao_sorted::SortedMap;
 use mutirao_store::files::FileStore;
-use mutirao_wire::ServiceName;
 use mutirao_wire::files::parent_of;
 use mutirao_wire::time::Time;
+use mutirao_wire::{Attempt, ServiceName};
 
 use super::disk::OBJECTS;
 use super::{Files, HOUR};
@@ -24,6 +26,28 @@ const TRIM_PAUSE: Duration = Duration::from_secs(60);
 
 /// How soon that is done after files were released. The store keeps a new record for a little less.
 const TRIM_AFTER_RELEASE: Duration = Duration::from_secs(4);
+
+/// Displaced results give way until the free space is the size of the store divided by this. Running jobs and other
+/// programs may write to the same disk, and cannot ask for room.
+const HEADROOM_DIVISOR: u64 = 10;
+
+/// Lets the store of a master delete displaced results when the disk is full.
+pub(super) fn evictor(post: Post) -> Evict {
+    Box::new(move |most| {
+        post.ask_transfers(move |transfers| {
+            let jobs = Vec::from_iter(transfers.core.view().evictable().take(most));
+            for (_, job) in &jobs {
+                let attempt = Attempt { job_id: job.clone(), attempt: 0 };
+                transfers.tell_core(CoreInput::Files(Box::new(attempt), FileNews::Evicted));
+            }
+            if !jobs.is_empty() {
+                // What was laid out for successors would keep the outputs in the store.
+                transfers.files.shared.forget_older_than(Duration::ZERO);
+            }
+            jobs
+        })
+    })
+}
 
 /// Keeps those of some sets that are on hold, or that a job names.
 pub(super) fn keep_needed(sets: &mut HashSet<String>, plain: &FileStore, post: &Post) -> io::Result<()> {
@@ -101,15 +125,24 @@ impl Transfers<'_> {
         self.files.trim_at = Time::FAR;
         self.files.is_trimming = true;
         self.forget_savers();
+        self.files.stopped.forget_silent(self.scheduler.now);
+        self.files.to_workers.retain(|_, pool| pool.has_idle() || Arc::strong_count(pool) > 1);
         self.files.pools.values().for_each(|pool| pool.tidy());
         let shared = Arc::clone(&self.files.shared);
         let is_master = self.core.view().config().role == mutirao_wire::Role::Master;
+        let has_displaced = self.core.view().evictable().next().is_some();
+        // A full worker may share this disk, and its inputs are no larger than the store.
+        let divisor = if self.core.view().has_full_worker(self.scheduler.now) { 1 } else { HEADROOM_DIVISOR };
         let trim = move || {
             if is_master && let Err(error) = shared.find_lost() {
                 log::warn!(target: crate::LOG, "cannot check the outputs of jobs: {error}");
             }
             let begun = Instant::now();
             shared.forget_older_than(TRIM_AFTER_RELEASE / 2);
+            if has_displaced {
+                // A disk that stays full is reported by the transfers that wait for it.
+                let _: io::Result<()> = shared.store.make_room(shared.store.bytes()? / divisor);
+            }
             shared.store.trim(0).and_then(|()| shared.trim_spares()).map(|()| begun.elapsed())
         };
         self.on_thread(trim, |transfers, took| {

@@ -37,6 +37,9 @@ use self::start::{Start, process_for, process_of};
 use self::stay::Stay;
 use super::{Context, Failure, STOP_GRACE, Service, parse_params};
 
+/// The bash script that installs a conda bundle. Its first lines say how it is used.
+pub const CONDA_INSTALLER: &str = include_str!("conda/install.sh");
+
 /// How long the end of a job by SIGTERM is held back. If the signal reaches the worker meanwhile, it hands the job back.
 const SHUTDOWN_SPREADS: Duration = Duration::from_secs(2);
 
@@ -295,6 +298,7 @@ fn execute(
     let tree = Arc::new(tree);
     let to_stop = Arc::clone(&tree);
     outputs.context.0.follow(&tree);
+    outputs.context.0.allow_raise(&tree);
     let to_spare = checkpoint.clone().inspect(|checkpoint| checkpoint.started(&tree));
     let running = Arc::downgrade(&outputs.context.0);
     outputs.context.0.on_stop(move || {

@@ -26,7 +26,7 @@ pub const MAX_COUNT: u32 = 1024;
 pub const MAX_MEMORY: u64 = MAX_TERM;
 
 /// Begins the names that keep a job from workers of earlier releases. No user has typed them, so they are not shown.
-pub(super) const INTERNAL: &str = "mutirao-";
+pub const INTERNAL: &str = "mutirao-";
 
 /// At most `MOST` names in lower case, sorted, each with or without a count. On the wire it is `["gpu=2","linux"]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -131,6 +131,8 @@ declare! {
         pub free_cores: Option<u32> = "FREE_CORES",
         /// `CHECKPOINTS`: it obeys `CHECKPOINT` and `STOP_WITHIN_MS`.
         pub checkpoints: bool = "CHECKPOINTS" as Sparse,
+        /// `RAISE`: it can raise the limits of a running attempt.
+        pub raises: bool = "RAISE" as Sparse,
         /// `TIME`: how long it still runs jobs, if it has an end.
         pub time: Option<super::time_left::TimeLeft> = "TIME",
         /// `TAG`: a text for people, 1 to 64 bytes.
@@ -148,6 +150,8 @@ declare! {
         pub circle: Option<String> = "CIRCLE",
         /// `USER`: whose job it is. This may also follow the `JOB`.
         pub user: Option<String> = "USER",
+        /// `TIMEOUT_MS`: the attempt is already running, and its limits are raised to this and to `MEMORY`.
+        pub timeout: Option<std::time::Duration> = "TIMEOUT_MS",
         /// What it takes.
         pub needs: Needs = "SLOTS" | "MEMORY" | "NEEDS" as Spread,
     }

@@ -502,6 +502,15 @@ impl Slots {
         }
     }
 
+    /// Tells the lender of an attempt its higher limits. Returns false if there is none, or it is away or too old.
+    pub fn raise(&mut self, limits: &mutirao_wire::schedule::Limits, now: Time) -> bool {
+        let borrowed = self.borrowing.running.get(&limits.attempt);
+        let lender = borrowed.and_then(|it| self.borrowing.lenders.get(&it.lender)).filter(|it| it.partner.takes_raise);
+        let Some(session) = lender.and_then(|lender| lender.session.as_ref()) else { return false };
+        self.links.send(session.link, SlotMessage::Raise(limits.clone()), now);
+        true
+    }
+
     /// Whether any lender that is connected may get the jobs of a lane.
     pub fn has_lender_for(&self, lane: &Lane) -> bool {
         self.borrowing.lenders.keys().any(|id| self.may_go_to(id, lane))
@@ -511,6 +520,11 @@ impl Slots {
     pub fn routes_to_lenders(&self) -> impl Iterator<Item = FileRoute<'_>> {
         let lenders = self.borrowing.lenders.values();
         lenders.filter_map(|it| Some(self.links.file_route(it.session.as_ref()?.link, &it.partner, it.running)))
+    }
+
+    /// The lender on whose slot an attempt runs.
+    pub fn lender_of(&self, attempt: &Attempt) -> Option<&ServerId> {
+        self.borrowing.running.get(attempt).map(|borrowed| &borrowed.lender)
     }
 
     /// Whether any job of this master runs on a borrowed slot.

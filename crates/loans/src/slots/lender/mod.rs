@@ -294,6 +294,15 @@ impl Slots {
                 }
             }
             SlotMessage::Taken(taken) => self.pass_taken(id, taken),
+            SlotMessage::Raise(limits) => {
+                for worker in borrower.shares.keys() {
+                    let guest = self.lending.guests.get_mut(&(limits.attempt.clone(), worker.clone()));
+                    if let Some(guest) = guest.filter(|guest| guest.borrower == *id) {
+                        guest.timeout = guest.timeout.max(limits.timeout.saturating_sub(guest.earlier));
+                        self.links.out.notice(Notice::Raise { worker: worker.clone(), limits: limits.clone() });
+                    }
+                }
+            }
             _ => return false,
         }
         true
@@ -394,9 +403,14 @@ impl Slots {
 
     /// Whether an attempt of this borrower runs on any own worker.
     pub fn is_guest_of(&self, borrower: &ServerId, attempt: &Attempt) -> bool {
-        let Some(known) = self.lending.borrowers.get(borrower) else { return false };
+        self.host_of(borrower, attempt).is_some()
+    }
+
+    /// The own worker that runs an attempt of this borrower.
+    pub fn host_of(&self, borrower: &ServerId, attempt: &Attempt) -> Option<&ServerId> {
+        let known = self.lending.borrowers.get(borrower)?;
         let guest_on = |worker: &ServerId| self.lending.guests.get(&(attempt.clone(), worker.clone()));
-        known.shares.keys().filter_map(guest_on).any(|guest| guest.borrower == *borrower)
+        known.shares.keys().find(|worker| guest_on(worker).is_some_and(|guest| guest.borrower == *borrower))
     }
 
     /// Whether any result of a worker may belong to a guest.

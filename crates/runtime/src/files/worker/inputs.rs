@@ -13,10 +13,10 @@ use mutirao_files::link::{Answer, Peer, Request};
 use mutirao_files::sets::{Holding, Remote, bundle};
 use mutirao_files::store::{Folder, Pin, Scope};
 use mutirao_files::unread::Watch;
-use mutirao_files::worker::Checkout;
+use mutirao_files::worker::{Checkout, main_input};
 use mutirao_files::{MAX_ENTRIES, Name, Node, Object, Pulse, Tree, refused};
 use mutirao_service::Workspace;
-use mutirao_wire::files::{AFTER_FILE, AFTER_VERSION_FILE, Listing, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_optional};
+use mutirao_wire::files::{AFTER_FILE, AFTER_VERSION_FILE, Listing, PARAMS_FILE, PARAMS_MARK, is_optional};
 use mutirao_wire::{Json, MAX_LINE_BYTES};
 
 use super::outputs::Expected;
@@ -49,13 +49,7 @@ impl Inputs {
     fn new(mut tree: Tree, after: Option<&Tree>, datasets: &[Name]) -> io::Result<Inputs> {
         let name = |text| Name::parse(text).expect("our names are valid");
         let gives_params = tree.remove(&name(PARAMS_MARK)).is_some();
-        let has_dataset = |top: &Name| datasets.iter().any(|dataset| dataset.first() == *top);
-        let mut at_top =
-            tree.iter().filter(|(it, _)| it.depth() == 1 && !has_dataset(it) && it.at_top() != Some(PARAMS_FILE));
-        let only = at_top.next().filter(|_| at_top.next().is_none()).map(|(only, _)| only.clone());
-        let input =
-            [Some(name(STDIN_FILE)), only].into_iter().flatten().find(|it| matches!(tree.get(it), Some(Node::File(_))));
-        drop(at_top);
+        let input = main_input(&tree, datasets);
         if let Some(after) = after {
             if tree.get(&name(DIRECTORY)).is_some_and(|node| *node != Node::Directory) {
                 return Err(refused(format!(

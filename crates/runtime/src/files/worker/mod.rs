@@ -7,7 +7,9 @@ mod inputs;
 mod outputs;
 mod resuming;
 mod setups;
+mod showing;
 mod slow;
+mod stopped;
 
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, OnceLock};
@@ -134,6 +136,7 @@ pub(super) struct FileRun {
     expected: Vec<outputs::Expected>,
     /// Dropped to stop the transfers.
     wanted: Option<Sender<()>>,
+    unsent: Arc<stopped::Unsent>,
     saving: Option<checkpoint::Saving>,
     /// Tells whether the run opens a file in `after`.
     watch: Option<Watch>,
@@ -224,11 +227,13 @@ impl Transfers<'_> {
             checkout: None,
             expected: expected.clone(),
             wanted: Some(wanted),
+            unsent: Arc::new(stopped::Unsent),
             saving: None,
             watch: None,
             _prepared: prepared,
         };
         self.files.runs.insert(id, entry);
+        self.show_directory(&supply);
         let run = Run { service, params, ..run };
         if !has_directory {
             if asks_later {
@@ -296,7 +301,13 @@ impl Transfers<'_> {
     }
 
     pub(crate) fn stop_transfers(&mut self, run: RunId) {
-        self.files.runs.entry(run).and_modify(|entry| entry.wanted = None);
+        if let Some(FileRun { wanted, supply, workspace, unsent, .. }) = self.files.runs.get_mut(&run)
+            && wanted.take().is_some()
+            && supply.order.pass.is_some()
+            && (supply.order.has_directory() || workspace.is_used())
+        {
+            stopped::announce(Arc::clone(supply), Arc::downgrade(unsent));
+        }
     }
 
     /// Takes the end of a run that may have outputs. Returns any other input.
@@ -319,6 +330,7 @@ impl Transfers<'_> {
         let delivers = entry.wanted.is_some() && workspace.is_used();
         let saving = entry.saving.take();
         let watch = entry.watch.take();
+        let unsent = Arc::clone(&entry.unsent);
         let step = move || {
             let is_unread = watch.is_some_and(|watch| watch.is_unread());
             if let Some(saving) = saving {
@@ -337,6 +349,10 @@ impl Transfers<'_> {
             }
             if is_unread && let Outcome::Ok(result) = &mut outcome {
                 Attached::note_unread(result);
+            }
+            if supply.go_on().is_err() && supply.order.pass.is_some() && workspace.is_used() {
+                stopped::deliver(supply, workspace, checkout, unsent);
+                return Ok(outcome);
             }
             // Should this fail, the directory is deleted like any that cannot be a spare.
             let _: io::Result<()> = put_away(&supply, checkout);

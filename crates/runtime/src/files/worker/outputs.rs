@@ -101,6 +101,19 @@ pub(super) fn deliver(
     if outputs.refusals.is_empty() { Ok(()) } else { Err(refused(some_of(&outputs.refusals, "; "))) }
 }
 
+/// What a stopped run has written. It has no result, so a file names what cannot be sent.
+pub(super) fn of_stopped(supply: &Supply, workspace: &Workspace, checkout: &mut Checkout) -> io::Result<Outputs> {
+    let mut outputs = checkout.outputs(supply.order.max_bytes)?;
+    outputs.leave_refused_behind();
+    if !outputs.left_behind.is_empty() {
+        name_left_behind(&outputs.left_behind, workspace, &mut Outcome::Ok(Json::null()))?;
+    }
+    for name in attached::OURS {
+        checkout.add_ours(&mut outputs, name);
+    }
+    Ok(outputs)
+}
+
 /// Inputs that the setup has deleted or replaced are gone too, but the command has not deleted them.
 fn report_deleted(workspace: &Workspace, mut deleted: Vec<Name>, result: &mut Json) {
     if let Some(removed) = workspace.setups.as_ref().and_then(|access| access.given.get()?.removed.get()) {

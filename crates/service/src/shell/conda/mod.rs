@@ -131,7 +131,7 @@ impl Shell {
         method: &str,
         context: &Context,
     ) -> Result<Option<Lease>, Failure> {
-        let mut command = command_of("bash", &["-c", include_str!("install.sh")]);
+        let mut command = command_of("bash", &["-c", super::CONDA_INSTALLER]);
         for (name, _) in env::vars_os().filter(|(name, _)| name != "PATH") {
             command.env_remove(name);
         }

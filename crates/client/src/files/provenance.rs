@@ -1,0 +1,118 @@
+//! What produced the result of a job: its command, its software and its inputs, as far as its master still has them.
+
+use std::io;
+use std::time::Duration;
+
+use mutirao_files::after::MAX_SELECTED;
+use mutirao_files::link::{Peer, Pool, Request};
+use mutirao_files::worker::main_input;
+use mutirao_files::{MAX_ENTRIES, Name, Tree, listing};
+use mutirao_wire::command::CommandSpec;
+use mutirao_wire::conda::BUNDLE;
+use mutirao_wire::files::{PARAMS_FILE, PARAMS_MARK};
+use mutirao_wire::needs::INTERNAL;
+use mutirao_wire::shell::quoted_line;
+use mutirao_wire::{JobRecord, is_shell};
+
+use super::open_link;
+use super::outputs::JobOutputs;
+use crate::connection::Connection;
+
+/// See the module.
+#[derive(Default)]
+pub struct Provenance {
+    /// `None` for another service, and if the master has dropped long parameters.
+    pub(super) spec: Option<CommandSpec>,
+    pub(super) is_command: bool,
+    pub(super) has_directory: bool,
+    /// All that the job finds in its directory, and its conda bundle.
+    pub(super) tree: Tree,
+    pub(super) main_input: Option<Name>,
+    /// Whether the files of its predecessors are missing, or differ from those that it ran with.
+    pub is_outdated: bool,
+}
+
+/// Explains [`Provenance::is_outdated`].
+pub const OUTDATED: &str =
+    "the job's predecessors have changed, expired or not ended, so their files may differ or be missing";
+
+pub(super) fn name(text: &str) -> Name {
+    Name::default().child(text.as_ref())
+}
+
+impl Provenance {
+    /// What the record tells. [`Provenance::load_inputs`] adds the rest.
+    pub fn of(JobRecord { view, params, options, .. }: &JobRecord) -> Provenance {
+        let is_command =
+            view.service.as_ref().zip(view.method.as_ref()).is_some_and(|(service, method)| is_shell(service, method));
+        Provenance {
+            spec: if is_command { params.as_ref().map(CommandSpec::parse) } else { None },
+            has_directory: options.after.is_some() || options.checkpoint.is_some(),
+            is_command,
+            ..Provenance::default()
+        }
+    }
+
+    /// Fetches the names and hashes of the inputs. Fails for another user's job, and with an older master.
+    pub fn load_inputs(&mut self, master: &Connection, record: &JobRecord) -> io::Result<()> {
+        let job = &record.view.job_id;
+        let about = Request { job_id: Some(job.to_string()), inputs: true, ..Request::default() };
+        let pool = Pool::default();
+        let dial = |_| open_link(master);
+        let peer = Peer { patience: Duration::ZERO, ..Peer::new(&pool, Some(&dial), about, &|| Ok(())) };
+        let answer = peer.roots()?;
+        self.is_outdated = !answer
+            .is_exact
+            .ok_or_else(|| io::Error::other("the master runs an older version, which does not show inputs"))?;
+        self.has_directory |= !answer.roots.is_empty();
+        let read = |root, most| listing::read(root, most, &mut |level| peer.load(level));
+        for root in answer.roots {
+            self.tree.underlay(&read(root, MAX_ENTRIES)?);
+        }
+        if self.tree.remove(&name(PARAMS_MARK)).is_some()
+            && self.is_command
+            && let Some(file) = self.tree.file(PARAMS_FILE)
+        {
+            let mut text = Vec::new();
+            JobOutputs::of_inputs(master, job, Tree::default()).copy(file, &mut text)?;
+            self.spec = Some(serde_json::from_slice::<serde_json::Value>(&text)?.into());
+        }
+        let datasets = self.spec.iter().flat_map(|spec| &spec.datasets).filter_map(|path| listing::unescape(path));
+        self.main_input = main_input(&self.tree, &Vec::from_iter(datasets));
+        if let Some(root) = answer.after {
+            self.tree.underlay(&read(root, MAX_SELECTED)?);
+        }
+        Ok(())
+    }
+
+    /// The input files, each with its SHA-256 in hexadecimal.
+    pub fn hashes(&self) -> impl Iterator<Item = (&Name, String)> {
+        let bundle = name(BUNDLE);
+        let files = self.tree.files().filter(move |(path, _)| !path.is_below(&bundle));
+        files.map(|(path, file)| (path, file.content.to_string()[..64].to_owned()))
+    }
+
+    /// Labelled facts about the software and the surroundings of a command. Variables appear only by name.
+    pub fn software(&self, record: &JobRecord) -> Vec<(&'static str, String)> {
+        let Some(spec) = &self.spec else { return Vec::new() };
+        let needs = record.options.needs.named().iter().map(|(name, _)| name.as_str());
+        let variables =
+            spec.env.keys().map(String::as_str).chain(spec.inherited.as_ref().map(|_| "those of --inherit-env"));
+        let software = match (&spec.conda, &spec.python) {
+            (Some(conda), _) => format!("conda environment {}", conda.id),
+            (None, Some(version)) => format!("Python {version}"),
+            (None, None) => "as installed on the worker".to_owned(),
+        };
+        let mut facts = vec![
+            ("software", software),
+            ("setup", spec.setup.as_ref().map(|setup| quoted_line(&setup.command)).unwrap_or_default()),
+            ("needs", Vec::from_iter(needs.filter(|name| !name.starts_with(INTERNAL))).join(", ")),
+            ("variables", Vec::from_iter(variables).join(", ")),
+            ("directory", spec.dir.clone().unwrap_or_default()),
+        ];
+        facts.extend(
+            spec.datasets_in_place.iter().map(|(path, version)| ("dataset", format!("{path}, version {version}"))),
+        );
+        facts
+    }
+}

@@ -1,0 +1,207 @@
+//! Recreates the directory of a job, with a script that starts its command as a worker would. Nothing is executed.
+//!
+//! The inputs go into `files/`, so that no input can take the place of the script. Every text of the job is quoted.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::Path;
+
+use mutirao_files::local::{at, set_mode};
+use mutirao_files::{Name, Node, listing};
+use mutirao_wire::JobRecord;
+use mutirao_wire::command::{CONFINED_VARIABLE, CommandSpec};
+use mutirao_wire::conda::BUNDLE;
+use mutirao_wire::files::{OUTPUT_FILE, STDIN_FILE};
+use mutirao_wire::shell::{self, quoted, quoted_line};
+use mutirao_wire::text::one_line;
+use serde_json::{Map, Value};
+
+use super::outputs::JobOutputs;
+use super::provenance::{OUTDATED, Provenance, name};
+use super::saved::Saved;
+use crate::connection::Connection;
+
+/// The name of the script.
+pub const SCRIPT: &str = "run.sh";
+
+/// Installs the bundle unless that is done, and exports what the installer has recorded.
+const ACTIVATE: &str = r#"[ -n "$BASH_VERSION" ] || exec bash "$job_top/run.sh"
+[ -e "$job_top/conda/activation" ] || (cd "$job_top/conda" && rm -rf env home && env -i PATH="$PATH" bash install.sh) >&2
+unset PYTHONPATH PYTHONHOME
+export PYTHONNOUSERSITE=1
+{
+    read -r -d '' job_pair
+    while IFS= read -r -d '' job_pair; do
+        case $job_pair in PATH=*) job_path=${job_pair#PATH=} ;; *) export "$job_pair" ;; esac
+    done
+} <"$job_top/conda/activation""#;
+
+/// A job to reproduce, with what only the crates of a worker know.
+pub struct Reproduction<'a> {
+    pub record: &'a JobRecord,
+    /// With its inputs loaded.
+    pub provenance: &'a Provenance,
+    /// The lines of the script's first comment.
+    pub heading: &'a [String],
+    /// The script that installs a conda bundle.
+    pub conda_installer: &'a str,
+    /// The variables that tell numeric libraries the number of slots.
+    pub thread_variables: &'a [&'a str],
+}
+
+impl Reproduction<'_> {
+    /// Writes everything into `dir`, which must be new or empty. Returns what the copy lacks, one sentence each.
+    pub fn write(&self, master: &Connection, dir: &Path) -> io::Result<Vec<String>> {
+        let spec = match &self.provenance.spec {
+            Some(spec) if spec.resident.is_none() => spec,
+            None if self.provenance.is_command => {
+                return Err(io::Error::other(
+                    "the master does not keep a command of more than 4 KiB after its job is OK",
+                ));
+            }
+            _ => return Err(io::Error::other("only commands can be reproduced, not calls of services or from Python")),
+        };
+        spec.check().map_err(io::Error::other)?;
+        if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
+            return Err(at(dir)(io::Error::other("expected a new or empty directory")));
+        }
+        let files = dir.join("files");
+        fs::create_dir_all(&files).map_err(at(dir))?;
+        let mut tree = self.provenance.tree.clone();
+        let outputs =
+            spec.outputs.iter().chain(&spec.optional_outputs).filter(|it| !spec.without_directories.contains(it));
+        let checkpoints = self.record.options.checkpoint.iter().chain(&spec.checkpoints).filter_map(Name::parse);
+        for output in outputs.filter_map(|path| listing::unescape(path)).chain(checkpoints) {
+            // This fails at the top, and if an input is in the way.
+            let _: io::Result<()> = tree.insert(output.parent(), Node::Directory);
+        }
+        let inputs = JobOutputs::of_inputs(master, &self.record.view.job_id, tree);
+        let saved = Saved::default();
+        let bundle = spec.conda.as_ref().map(|_| name(BUNDLE));
+        inputs.save_all(&files, &Name::default(), bundle.as_slice(), &saved)?;
+        let mut of_conda = Map::new();
+        if let Some(bundle) = bundle {
+            let place = dir.join("conda").join(BUNDLE);
+            inputs.save_below(&bundle, &place, &saved)?;
+            fs::write(place.with_file_name("install.sh"), self.conda_installer)?;
+            if let Ok(text) = fs::read(place.join("variables.json")) {
+                of_conda = serde_json::from_slice(&text)?;
+            }
+        }
+        if let Some(text) = &spec.stdin {
+            fs::write(dir.join(STDIN_FILE), text)?;
+        }
+        fs::write(dir.join("inputs.sha256"), Vec::from_iter(self.provenance.hashes().flat_map(checksum_line)))?;
+        let mut script = File::create_new(dir.join(SCRIPT))?;
+        // The values of `--env` are in it.
+        set_mode(&script, 0o700);
+        script.write_all(self.script(spec, &of_conda).as_bytes())?;
+        Ok(self.gaps(spec))
+    }
+
+    fn gaps(&self, spec: &CommandSpec) -> Vec<String> {
+        let mut gaps = Vec::new();
+        if spec.inherited.is_some() {
+            gaps.push("the variables of --inherit-env are missing; export them before you run the script".to_owned());
+        }
+        if self.provenance.is_outdated {
+            gaps.push(OUTDATED.to_owned());
+        }
+        if let Some(dir) = shared_dir(spec) {
+            gaps.push(format!("the job ran in {dir:?}, whose files were not stored; the script runs there too"));
+        } else if !self.provenance.has_directory {
+            gaps.push("the job ran in the directory of its worker, whose files were not stored".to_owned());
+        }
+        gaps.extend(
+            spec.datasets_in_place
+                .keys()
+                .map(|path| format!("the dataset {path:?} was not stored, and is read in place")),
+        );
+        gaps
+    }
+
+    fn script(&self, spec: &CommandSpec, of_conda: &Map<String, Value>) -> String {
+        let Provenance { tree, main_input, has_directory, .. } = self.provenance;
+        let JobRecord { view, options, .. } = self.record;
+        let word = |text: &str| quoted(text.as_bytes());
+        let mut lines = vec!["#!/bin/sh".to_owned()];
+        lines.extend(self.heading.iter().map(|line| format!("# {}", one_line(line))));
+        lines.push("set -e\njob_top=$(CDPATH= cd -- \"$(dirname -- \"$0\")\" && pwd)".into());
+        lines.extend(spec.conda.as_ref().map(|_| ACTIVATE.to_owned()));
+        lines.extend(self.gaps(spec).iter().map(|gap| format!("printf 'warning: %s\\n' {} >&2", word(gap))));
+        lines.push(format!("cd -- {}", shared_dir(spec).map_or("\"$job_top/files\"".into(), word)));
+        let slots = options.needs.slots();
+        let id = word(view.job_id.as_str());
+        lines.push(format!(
+            "export JOB_ID={id} ATTEMPT={} JOB_SLOTS={slots} {CONFINED_VARIABLE}=0",
+            view.attempt.max(1)
+        ));
+        lines.extend(options.needs.memory().map(|bytes| format!("export JOB_MEMORY={bytes}")));
+        let input = main_input.as_ref().map(|input| format!("\"$job_top/files/\"{}", quoted(&input.to_bytes())));
+        if *has_directory {
+            let within = if tree.get(&name(OUTPUT_FILE)).is_some() { "" } else { "files/" };
+            lines.push(format!("export FILES=\"$job_top/files\" OUTPUT=\"$job_top/{within}{OUTPUT_FILE}\""));
+            lines.extend(input.as_ref().map(|path| format!("export INPUT={path}")));
+        }
+        // A shell cannot export a name such as `a.b`, so `env` sets those.
+        let mut unusual = String::new();
+        let of_conda =
+            of_conda.iter().map(|(key, it)| (key.clone(), it.as_str().map_or_else(|| it.to_string(), str::to_owned)));
+        for (key, value) in of_conda.chain(spec.env.clone()) {
+            if is_identifier(&key) {
+                lines.push(format!("export {key}={}", word(&value)));
+            } else {
+                unusual += &(word(&format!("{key}={value}")) + " ");
+            }
+        }
+        let env = if unusual.is_empty() { unusual } else { format!("env -- {unusual}") };
+        if slots > 1 {
+            let limit = |key| format!("export {key}=\"${{{key}:-${{OMP_NUM_THREADS:-{slots}}}}}\"");
+            lines.extend(self.thread_variables.iter().map(limit));
+        }
+        lines.extend(spec.conda.as_ref().map(|_| "export PATH=\"$job_path:$PATH\"".to_owned()));
+        let required = spec.terminal.iter().flat_map(|terminal| &terminal.required).filter(|key| is_identifier(key));
+        lines.extend(required.map(|key| format!(": \"${{{key}?the job needs this variable}}\"")));
+        if let Some(setup) = &spec.setup {
+            lines.push("export SETUP_DIR=\"$PWD\"".into());
+            lines.push(format!(
+                "[ -e \"$job_top/setup-done\" ] || (exec {env}{}) </dev/null >&2",
+                quoted_line(&setup.command)
+            ));
+            lines.push(": >\"$job_top/setup-done\"".into());
+        }
+        let command =
+            spec.line.as_ref().map_or_else(|| quoted_line(&spec.command), |line| format!("sh -c {}", word(line)));
+        let stdin = match input.zip(main_input.as_ref()) {
+            _ if spec.stdin.is_some() => format!("\"$job_top/{STDIN_FILE}\""),
+            Some((path, input)) if !opens_itself(spec, &input.to_string()) => path,
+            _ => "/dev/null".to_owned(),
+        };
+        lines.push(format!("exec {env}{command} <{stdin}\n"));
+        lines.join("\n")
+    }
+}
+
+fn shared_dir(spec: &CommandSpec) -> Option<&str> {
+    spec.dir.as_deref().filter(|dir| *dir != ".")
+}
+
+fn is_identifier(key: &str) -> bool {
+    key.starts_with(|first: char| !first.is_ascii_digit())
+        && key.chars().all(|it| it.is_ascii_alphanumeric() || it == '_')
+}
+
+/// Whether a command names its only input. A worker then does not make that its standard input.
+fn opens_itself(spec: &CommandSpec, input: &str) -> bool {
+    let is_on_path = spec.command.first().is_some_and(|program| !program.contains('/'));
+    let mut texts = spec.texts().skip(is_on_path.into());
+    input != STDIN_FILE && texts.any(|text| shell::names_file(text, input) || shell::names_variable(text, "INPUT"))
+}
+
+/// A line for `sha256sum --check`, which marks escaped names with a backslash.
+fn checksum_line((path, hash): (&Name, String)) -> Vec<u8> {
+    let escape = |byte: u8| if b"\\\n\r".contains(&byte) { byte.escape_ascii().collect() } else { vec![byte] };
+    let escaped = Vec::from_iter(path.to_bytes().into_iter().flat_map(escape));
+    let mark = if escaped.len() > path.len() { "\\" } else { "" };
+    [format!("{mark}{hash}  files/").as_bytes(), &escaped, b"\n"].concat()
+}

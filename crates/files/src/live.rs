@@ -1,0 +1,132 @@
+//! Reads the directory of a job while its command runs.
+//!
+//! A confined command may replace any entry with a symbolic link at any moment. So each part of a path is opened
+//! relative to the one before, and no link is followed. Windows confines nothing, and uses plain paths.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::link::Answer;
+use crate::listing::{escape, unescape};
+use crate::tree::MAX_DEPTH;
+use crate::{MAX_ENTRIES, Name};
+
+/// The most bytes of a file in one answer.
+pub const CHUNK: u64 = 1 << 20;
+
+/// The most bytes of paths in one answer.
+const MAX_LISTED_BYTES: usize = 16 << 20;
+
+/// What a `LOOK` asks for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
+pub struct Look {
+    /// The file to read, escaped as in a listing. Without it, all files are listed.
+    pub path: Option<String>,
+    /// The first byte that is wanted.
+    pub from: u64,
+    /// The folder of the attempt. The master of the job sets it.
+    pub folder: String,
+    /// The id of that master, if the attempt runs on a lent slot.
+    pub borrower: Option<String>,
+}
+
+impl Look {
+    /// Answers from the directory of the job. Fails with `NotFound` for a missing file, and with `PermissionDenied` for
+    /// anything else that is not a readable regular file.
+    pub fn answer(&self, dir: &Path) -> io::Result<Answer> {
+        let Some(path) = &self.path else { return list(dir) };
+        let name = unescape(path).ok_or(ErrorKind::PermissionDenied)?;
+        let mut file = match open(dir, &name) {
+            Ok(file) if file.metadata()?.is_file() => file,
+            Err(error) if error.kind() == ErrorKind::NotFound => return Err(no_file(&name)),
+            _ => {
+                let detail = format!("{name:?} is not a readable regular file; symbolic links are not followed");
+                return Err(io::Error::new(ErrorKind::PermissionDenied, detail));
+            }
+        };
+        let data = read_chunk(&mut file, self.from)?;
+        Ok(Answer { data, size: file.metadata()?.len(), ..Answer::default() })
+    }
+}
+
+/// The error for a file that a job does not have.
+pub fn no_file(name: &Name) -> io::Error {
+    io::Error::new(ErrorKind::NotFound, format!("the job has no file {name:?}"))
+}
+
+/// Reads at most [`CHUNK`] bytes, starting at byte `from`.
+pub fn read_chunk(file: &mut File, from: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    file.seek(SeekFrom::Start(from))?;
+    file.take(CHUNK).read_to_end(&mut bytes).map(|_| bytes)
+}
+
+fn list(dir: &Path) -> io::Result<Answer> {
+    let mut answer = Answer::default();
+    let mut pending = vec![Name::default()];
+    let mut count = 0;
+    let mut bytes = 0;
+    while let Some(parent) = pending.pop() {
+        let Ok(children) = children(dir, &parent) else {
+            answer.files.push((escape(&parent), None));
+            continue;
+        };
+        for (name, is_dir, size) in children {
+            count += 1;
+            bytes += name.len();
+            if count > MAX_ENTRIES || bytes > MAX_LISTED_BYTES {
+                return Err(io::Error::other("the job has too many files to list"));
+            }
+            if is_dir && name.depth() < MAX_DEPTH {
+                pending.push(name);
+            } else {
+                answer.files.push((escape(&name), size));
+            }
+        }
+    }
+    Ok(answer)
+}
+
+/// A name, whether it is a directory, and its size if it is a regular file.
+type Child = (Name, bool, Option<u64>);
+
+#[cfg(unix)]
+fn open(dir: &Path, name: &Name) -> io::Result<File> {
+    use rustix::fs::{Mode, OFlags};
+    // Without NONBLOCK, opening a named pipe would wait for a writer.
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let mut opened = rustix::fs::open(dir, flags, Mode::empty())?;
+    for part in &name.to_path()? {
+        opened = rustix::fs::openat(&opened, part, flags, Mode::empty())?;
+    }
+    Ok(opened.into())
+}
+
+#[cfg(unix)]
+fn children(dir: &Path, parent: &Name) -> io::Result<impl Iterator<Item = Child>> {
+    use rustix::fs::{AtFlags, Dir, FileType, statat};
+    let opened = open(dir, parent)?;
+    Ok(Dir::read_from(&opened)?.map_while(Result::ok).filter_map(move |entry| {
+        let name = parent.join(&Name::parse(entry.file_name().to_bytes())?);
+        let found = statat(&opened, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW).ok()?;
+        let kind = FileType::from_raw_mode(found.st_mode);
+        Some((name, kind == FileType::Directory, (kind == FileType::RegularFile).then_some(found.st_size as u64)))
+    }))
+}
+
+#[cfg(not(unix))]
+fn open(dir: &Path, name: &Name) -> io::Result<File> {
+    File::open(dir.join(name.to_path()?))
+}
+
+#[cfg(not(unix))]
+fn children(dir: &Path, parent: &Name) -> io::Result<impl Iterator<Item = Child>> {
+    Ok(dir.join(parent.to_path()?).read_dir()?.map_while(Result::ok).filter_map(move |entry| {
+        let found = entry.path().symlink_metadata().ok()?;
+        Some((parent.child(&entry.file_name()), found.is_dir(), found.is_file().then_some(found.len())))
+    }))
+}

@@ -1,0 +1,155 @@
+//! The parts of `node job show` that look into a job: its files, its provenance and its reproduction.
+
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use mutirao_client::ask::job_line;
+use mutirao_client::connection::Connection;
+use mutirao_client::files::live::JobDirectory;
+use mutirao_client::files::provenance::{OUTDATED, Provenance};
+use mutirao_client::files::reproduce::{Reproduction, SCRIPT};
+use mutirao_client::waiting::record_of;
+use mutirao_files::Name;
+use mutirao_wire::shell::shell_word;
+use mutirao_wire::text::one_line;
+use mutirao_wire::time::age_text;
+use mutirao_wire::{JobRecord, JobRef, JobStatus, RecordsQuery, quote};
+use serde_json::json;
+
+use super::ls::work_text;
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::submit::work::runs_command;
+
+/// How many inputs are listed with their hashes.
+const LISTED_INPUTS: usize = 20;
+
+/// The options that show something else than the result.
+#[derive(Args, Debug)]
+#[group(multiple = false)]
+pub(super) struct InspectArgs {
+    /// List the files in the directory of a running job, or the outputs of an ended one; with --output-dir, save them
+    #[arg(long, conflicts_with_all = ["wait", "output", "save"])]
+    files: bool,
+
+    /// Print this file of the job, also while it runs; with --follow, as it grows; with --output-dir, save this file or
+    /// directory
+    #[arg(long, value_name = "PATH", value_parser = crate::cli::path::parser(), conflicts_with_all = ["wait", "save", "json"])]
+    file: Option<PathBuf>,
+
+    /// Write the job's inputs and a script that runs its command into this new directory; nothing is executed
+    #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser(), conflicts_with_all = ["wait", "output", "save", "save_dir"])]
+    reproduce: Option<PathBuf>,
+}
+
+impl InspectArgs {
+    pub(super) fn is_given(&self) -> bool {
+        self.files || self.file.is_some() || self.reproduce.is_some()
+    }
+
+    pub(super) fn run(&self, master: Connection, job: &JobRef, follows: bool, dir: Option<&Path>, form: Form) -> u8 {
+        let shown = JobDirectory::open(master, job).and_then(|mut job| match &self.reproduce {
+            Some(dir) => reproduce(&mut job, dir, form),
+            None => self.show_files(&mut job, follows, dir, form),
+        });
+        match shown {
+            Err(error) if error.kind() != ErrorKind::BrokenPipe => CommandOutput::error(error).print(),
+            shown => shown.unwrap_or_default().print(),
+        }
+    }
+
+    fn show_files(
+        &self,
+        files: &mut JobDirectory,
+        follows: bool,
+        dir: Option<&Path>,
+        form: Form,
+    ) -> io::Result<CommandOutput> {
+        let name = Name::of_path(self.file.as_deref().unwrap_or(Path::new(".")));
+        let name = name.ok_or_else(|| io::Error::other("--file: expected a relative path without `..`"))?;
+        let mut shown = CommandOutput::default();
+        if follows && !name.is_empty() {
+            files.follow(&name, &mut io::stdout())?;
+            shown = shown.with_faults((files.job.status != JobStatus::Ok).then(|| job_line(&files.job)));
+        }
+        if let Some(dir) = dir {
+            files.save(&name, dir)?;
+        } else if form.json {
+            let all = files.list()?.into_iter().map(|(name, size)| json!({"PATH": name.to_string(), "BYTES": size}));
+            shown = form.value(&json!({"FILES": Vec::from_iter(all)}).to_string()).into();
+        } else if name.is_empty() {
+            for (name, size) in files.list()? {
+                let size = size.map_or("-".to_owned(), |size| size.to_string());
+                shown.out += &format!("{size:>12}  {}\n", one_line(&name.to_string()));
+            }
+        } else if !follows {
+            files.copy(&name, &mut io::stdout())?;
+        }
+        Ok(shown)
+    }
+}
+
+fn reproduce(JobDirectory { master, job, .. }: &mut JobDirectory, dir: &Path, form: Form) -> io::Result<CommandOutput> {
+    let record = record_of(master, &job.job_id, RecordsQuery::default());
+    let record = &record.ok_or_else(|| io::Error::other("the master has no record of the job"))?;
+    let mut provenance = Provenance::of(record);
+    provenance.load_inputs(master, record)?;
+    let reproduction = Reproduction {
+        record,
+        provenance: &provenance,
+        heading: &facts(record, &provenance),
+        conda_installer: mutirao_service::CONDA_INSTALLER,
+        thread_variables: &mutirao_process::THREAD_VARIABLES,
+    };
+    let gaps = reproduction.write(master, dir)?;
+    let script = dir.join(SCRIPT).display().to_string();
+    let shown = form.either(format!("to run the job here: sh {}", shell_word(&script)), &json!({"SCRIPT": script}));
+    Ok(CommandOutput { err: gaps.iter().map(|gap| format!("warning: {gap}\n")).collect(), ..shown })
+}
+
+fn row(label: &str, text: &str) -> String {
+    format!("{:<11}{}", format!("{label}:"), one_line(text))
+}
+
+/// What ran, where, when and with which software.
+fn facts(record: &JobRecord, provenance: &Provenance) -> Vec<String> {
+    let job = &record.view;
+    let machine = job.worker.as_ref().map(|id| match &record.worker_name {
+        Some(name) => format!("{name} ({id})"),
+        None => id.to_string(),
+    });
+    let time = record.started.zip(record.duration).and_then(|(ago, duration)| {
+        let start = Timestamp::from_second(mutirao_os::wall_clock().checked_sub(ago)?.as_secs() as i64).ok()?;
+        Some(format!(
+            "{}, for {}",
+            start.to_zoned_datetime(TimeZone::system()).strftime("%F %T %Z"),
+            age_text(duration)
+        ))
+    });
+    let mut facts = vec![
+        ("job", format!("{}, attempt {}", job.job_id, job.attempt)),
+        (if runs_command(job) { "command" } else { "params" }, work_text(record)),
+        ("machine", machine.unwrap_or_default()),
+        ("time", time.unwrap_or_default()),
+    ];
+    facts.extend(provenance.software(record));
+    facts.iter().filter(|(_, text)| !text.is_empty()).map(|(label, text)| row(label, &quote(text, 300))).collect()
+}
+
+/// Lists what produced the result of a job. Standard output is reserved for that result.
+pub(super) fn show_provenance(master: &Connection, record: &JobRecord) {
+    let mut provenance = Provenance::of(record);
+    let loaded = provenance.load_inputs(master, record);
+    let mut lines = facts(record, &provenance);
+    let mut hashes = provenance.hashes();
+    lines.extend(hashes.by_ref().take(LISTED_INPUTS).map(|(name, hash)| row("input", &format!("{hash} {name}"))));
+    if let more @ 1.. = hashes.count() {
+        lines.push(row("inputs", &format!("{more} more; --reproduce lists all")));
+    }
+    lines.extend(provenance.is_outdated.then(|| row("inputs", OUTDATED)));
+    lines.extend(loaded.err().map(|error| row("inputs", &format!("not known: {error}"))));
+    // This may go to a closed pipe.
+    let _: io::Result<()> = writeln!(io::stderr(), "{}", lines.join("\n"));
+}
