@@ -101,6 +101,30 @@ fn a_batch_with_files_waits_for_room_at_each_step_and_no_job_runs_twice() {
 
 #[test]
 #[ignore = "needs root, to mount a tmpfs"]
+fn a_full_disk_evicts_only_displaced_results_and_then_the_client_says_that_jobs_wait() {
+    let site = Site::new();
+    // There is room for three outputs.
+    let disk = Small::mount("size=168m");
+    let master = Master::run(free_port(), disk.0.path(), &[]);
+    let to = master.address();
+    let _worker = site.spawn(&format!("worker --master {to} --allow-exec --slots 1"));
+    let sweep = |batch: &str, values: &str| {
+        let command = "'head -c 10M /dev/urandom > {}.out'";
+        format!("touch seed; node each --to {to} --batch {batch} --update --input seed {command} ::: {values}")
+    };
+    let run = |values: &str| exits(0, &mut site.shell(&sweep("b", values))).1;
+    run("1 2 3");
+    run("3");
+    run("3 4");
+    assert!(run("2 3 4").contains("2 kept, 1 restored, 0 to run"));
+    let mut client = Process::spawn(&mut site.shell(&sweep("other", "5")));
+    says(&client, "the master's disk is full");
+    assert!(run("3 4").contains("2 kept, 0 to run, 1 to remove"));
+    assert!(client.wait().0.success());
+}
+
+#[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn a_worker_without_root_explains_noexec_and_removes_read_only_directories() {
     let site = Site::new();
     let disk = Small::mount("size=140m,noexec");

@@ -11,8 +11,13 @@ use super::masters::Masters;
 use super::question::question;
 use super::waiting::status_query;
 
-/// A line about a job that no worker can run now, unless the user knows its reason already.
+/// A line about a job that no worker can run now or that a full disk holds up, unless the user knows its reason already.
 pub fn news_of_stuck(job: &JobView, cause: Cause, masters: &Masters) -> Option<String> {
+    if cause == Cause::DiskFull {
+        let line =
+            "waiting: the master's disk is full; jobs keep their outputs, and continue when space is freed there";
+        return masters.note_told(line).then(|| line.to_owned());
+    }
     let reason = job.reason.as_deref()?;
     let is_stuck = job.status == JobStatus::Queued && !matches!(cause, Cause::Busy | Cause::Starting);
     (is_stuck && masters.note_told(reason)).then(|| format!("job {} {}", job.job_id, printable(reason)))

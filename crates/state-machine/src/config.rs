@@ -85,7 +85,8 @@ pub struct QueueConfig {
     pub retry_pause: Duration,
     /// The most ended jobs whose results are kept; the oldest go first. Default 100,000, range 0 to 100,000,000.
     pub keep_results: u64,
-    /// How long results are kept. Default 24 h, range 1 s to 365 days. Buried jobs are kept ten times as long.
+    /// How long results are kept. Default 24 h, range 1 s to 365 days. Batches and buried jobs are kept ten times
+    /// as long.
     pub keep_for: Duration,
 }
 

@@ -25,7 +25,7 @@ words! {
         TimeUp = "TIME_UP",
         /// The same, and the job has had at least half of that time. Of a job: that has happened too often.
         Outlasted = "OUTLASTED",
-        /// The disk of the worker has no room for the inputs.
+        /// The disk of the worker has no room for the inputs. Of a job: that of its master is full.
         DiskFull = "DISK_FULL",
         /// The worker cannot exchange files with the master of a guest job.
         FilesOutOfReach = "FILES_OUT_OF_REACH",
@@ -174,6 +174,8 @@ pub enum Extra {
     Job(crate::JobId),
     /// Of `CANCEL`.
     Sender(crate::people::Sender),
+    /// Of `RESULT`.
+    Bookmark(crate::reader::Bookmark),
     /// `LOAN_ID` of an event.
     Loan(crate::LoanId),
     /// `HAS` of each worker of a page, in its order.

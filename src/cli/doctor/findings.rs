@@ -238,6 +238,16 @@ pub(super) fn disks_of_workers(disk: &DiskAnswer) -> Option<Finding> {
     disk.worker_is_full.then(|| problem("a worker hands jobs back, because its disk is full", solution))
 }
 
+/// `None` unless results are about to expire early.
+pub(super) fn retention(disk: &DiskAnswer) -> Option<Finding> {
+    const WARN_FROM_PERCENT: u64 = 80;
+    let (percent, limit) = (disk.kept_bytes_percent, "half of --max-bytes")
+        .max((disk.kept_jobs_percent, "--keep-results, or --max-jobs for batches"));
+    let detail = format!("results use {percent}% of their limit ({limit}); at 100%, fetched and old ones expire early");
+    let solution = "fetch what you need and remove old batches with `node batch rm`, or raise the limit";
+    (percent >= WARN_FROM_PERCENT).then(|| warning(detail, solution))
+}
+
 pub(super) fn lost_outputs(jobs: u64) -> Finding {
     problem(
         format!("the outputs of {jobs} jobs are missing from its store of files"),
@@ -330,8 +340,14 @@ mod tests {
         assert_eq!(told.try_iter().map(|it| it.solution).collect::<Vec<_>>(), [out_of_reach().solution]);
     }
 
-    const ROOMY: DiskAnswer =
-        DiskAnswer { writes: true, free: Some(1 << 40), files_wait: false, worker_is_full: false };
+    const ROOMY: DiskAnswer = DiskAnswer {
+        writes: true,
+        free: Some(1 << 40),
+        files_wait: false,
+        worker_is_full: false,
+        kept_bytes_percent: 0,
+        kept_jobs_percent: 0,
+    };
 
     #[test]
     fn jobs_that_wait_for_room_are_a_problem_on_a_master_and_on_a_worker() {

@@ -149,6 +149,9 @@ impl Doctor {
         for finding in findings::disk(&disk).into_iter().chain(findings::disks_of_workers(&disk)) {
             self.report(at, "disk", finding);
         }
+        if let Some(finding) = findings::retention(&disk) {
+            self.report(at, "results", finding);
+        }
     }
 
     /// Reports the credentials of the node `named` or of its `peer`, and those of their callers. Only a caller with a

@@ -216,7 +216,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "JOBS", help_heading = "Jobs", value_parser = option_types::parse_jobs)]
     pub(crate) keep_results: Option<u64>,
 
-    /// How long results are kept; those of buried jobs ten times as long [default: 24h]
+    /// How long results are kept; those of batches and buried jobs ten times as long [default: 24h]
     #[arg(long, value_name = "SECONDS", help_heading = "Jobs")]
     pub(crate) keep_for: Option<Span>,
 

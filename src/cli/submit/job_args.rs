@@ -209,6 +209,7 @@ impl JobSettings {
         let mode = if self.update { Mode::Update(keep) } else { Mode::Add };
         let mut plan = Plan::new(to.open(), self.options(), mode, super::progress::show);
         plan.again = again;
+        plan.is_attended = std::io::IsTerminal::is_terminal(&std::io::stderr());
         plan.survey = Some(Survey::new(exported(), std::env::current_dir().unwrap_or_default()));
         plan.inherited.clone_from(&self.inherited);
         plan.misses_edits = self.update && !has_inputs && !again;

@@ -82,7 +82,7 @@ pub(crate) fn preview(
 ) -> Result<u8, Failure> {
     let batch = plan.options.batch.as_ref().map(ToString::to_string).unwrap_or_default();
     let report = plan.preview(drafts)?;
-    let fields = json!({"BATCH": batch, "KEPT": report.kept, "RUN": report.run, "REMOVED": report.removed});
+    let fields = json!({"BATCH": batch, "KEPT": report.kept, "RESTORED": report.restored, "RUN": report.run, "REMOVED": report.removed});
     let line = if json { fields.to_string() } else { format!("{batch}: {report}") };
     Ok(writeln!(io::stdout(), "{line}").map_or_else(|error| unwritten(&error, exit::OK), |()| exit::OK))
 }

@@ -22,10 +22,13 @@ mod own_files;
 #[cfg(target_os = "linux")]
 mod pipeline;
 #[cfg(unix)]
+mod running;
 mod setup;
 #[cfg(unix)]
 mod store;
 #[cfg(unix)]
 mod trees;
+#[cfg(unix)]
+mod undo;
 #[cfg(unix)]
 mod update;

@@ -1,5 +1,5 @@
 //! Whatever is edited, interrupted, broken or restarted, the same three lines with `--update` give the result of a plain
-//! shell loop in a fresh directory, and run only the jobs that have changed. Two members of a lab take turns with them.
+//! shell loop in a fresh directory, and never compute a job twice. Two members of a lab take turns with them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -46,6 +46,12 @@ enum Edit {
     /// Replaces the file in this directory of [`SHARED`] with one of another name.
     Shared(usize),
     Inputs(Vec<&'static str>),
+    /// Keeps only the last input.
+    Narrow,
+    /// Adds all inputs that are missing.
+    Widen,
+    /// Goes back to the files and inputs of this many rounds before the last one.
+    Revert(usize),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -63,27 +69,39 @@ enum Trouble {
     Timeout(bool),
     /// The user has written into the saved report.
     Remark,
+    /// The sweep is detached, and its results are fetched later.
+    Detach,
+    /// The sweep is detached with tight limits, which are raised while its jobs run.
+    Limits,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Project {
     scripts: [u8; 3],
     comments: [u8; 3],
     data: BTreeMap<&'static str, u8>,
     shared: [u8; 3],
     inputs: Vec<&'static str>,
-    /// The jobs of the last complete run.
+    /// The jobs of all complete runs.
     done: BTreeSet<(&'static str, String)>,
 }
 
 impl Project {
-    fn edit(&mut self, edit: Edit) {
+    fn edit(&mut self, edit: Edit, history: &[Project]) {
         match edit {
             Edit::Script(step, value) => self.scripts[step] = value,
             Edit::Comment(step, value) => self.comments[step] = value,
             Edit::Data(name, value) => _ = self.data.insert(name, value),
             Edit::Shared(dir) => self.shared[dir] += 1,
             Edit::Inputs(inputs) => self.inputs = inputs,
+            Edit::Narrow => self.inputs = self.inputs.split_off(self.inputs.len() - 1),
+            Edit::Widen => self.inputs.extend(Vec::from_iter(NAMES.iter().filter(|name| !self.inputs.contains(name)))),
+            Edit::Revert(rounds) => {
+                let Some(earlier) = history.iter().rev().take(rounds + 1).next_back() else { return };
+                // A dataset that stays in place is compared by the times of its files, so it cannot go back.
+                let shared = [earlier.shared[0], earlier.shared[1], self.shared[2]];
+                *self = Project { shared, done: std::mem::take(&mut self.done), ..earlier.clone() };
+            }
         }
     }
 
@@ -95,6 +113,7 @@ impl Project {
             "test ! -e {home}broken-$1 || exit 1
             test -s $1.half || echo {home} $1 $(cat base $1 built sent/* {home}placed/*) {model} >$1.half
             test ! -e {home}slow || exec sleep 1000
+            while test -e {home}held; do echo $1 >{home}waiting-$1-$$; sleep 0.05; done
             tee out <$1.half"
         );
         let scripts = [
@@ -143,6 +162,10 @@ fn rounds() -> impl Strategy<Value = Vec<(bool, Vec<Edit>, Trouble)>> {
         (name(), 0..3u8).prop_map(|(name, value)| Edit::Data(name, value)),
         (0..SHARED.len()).prop_map(Edit::Shared),
         prop::collection::vec(name(), 1..6).prop_map(Edit::Inputs),
+        Just(Edit::Narrow),
+        Just(Edit::Widen),
+        Just(Edit::Revert(1)),
+        (2..5usize).prop_map(Edit::Revert),
     ];
     let trouble = prop_oneof![
         Just(Trouble::None),
@@ -152,8 +175,10 @@ fn rounds() -> impl Strategy<Value = Vec<(bool, Vec<Edit>, Trouble)>> {
         name().prop_map(Trouble::Failure),
         any::<bool>().prop_map(Trouble::Timeout),
         Just(Trouble::Remark),
+        Just(Trouble::Detach),
+        Just(Trouble::Limits),
     ];
-    prop::collection::vec((prop::bool::weighted(0.3), prop::collection::vec(edit, 0..3), trouble), 16)
+    prop::collection::vec((prop::bool::weighted(0.3), prop::collection::vec(edit, 0..3), trouble), 24)
 }
 
 /// A sweep that has these inputs, and waits for more.
@@ -177,8 +202,24 @@ fn suffer(trouble: Trouble, lab: &Account, person: &Account, project: &mut Proje
     let sweep = |options: &str, fails: bool| {
         person.ok(&format!("{SWEEP} {options} <list || code=$?; test ${{code-0}} = {}", u8::from(fails)));
     };
+    // A detached update does not wait to see whether its predecessors change.
+    let detached = format!("node batch show prepare --wait; {}", SWEEP.replace("--output-dir saved", "--detach"));
     match trouble {
         Trouble::None | Trouble::Remark => {}
+        Trouble::Detach => {
+            person.ok(&format!("{detached} <list; rm -rf later; node batch results sweep --wait --output-dir later"));
+            person.ok(&format!("cp ran ran.before; ({PLAIN_LOOP}); mv ran.before ran"));
+            assert_eq!(person.ok("sort later/*/files/out"), person.ok("sort fresh/after/sweep/*/out"));
+        }
+        Trouble::Limits => {
+            let count = changed.iter().filter(|name| NAMES.contains(name)).count();
+            person.ok(&format!("touch held; {detached} --job-timeout 500 --memory 100M --priority 3 <list"));
+            person.until(&format!("test $(ls | grep -c ^waiting-) = {}", count.min(3)));
+            let raised = "--job-timeout 900 --memory 200M --priority 6";
+            let report = person.ok(&format!("{detached} {raised} <list 2>&1"));
+            assert!(report.contains(" 0 to run"), "{report}");
+            person.ok("rm held; node batch show sweep --wait; rm -f waiting-*");
+        }
         Trouble::Restart => {
             sweep("", false);
             restart(lab, "master");
@@ -209,7 +250,7 @@ fn suffer(trouble: Trouble, lab: &Account, person: &Account, project: &mut Proje
             sweep("--job-timeout 1 --attempts 1", NAMES.iter().any(|name| changed.contains(name)));
             person.ok("rm slow");
             if is_edited {
-                project.edit(Edit::Shared(1));
+                project.edit(Edit::Shared(1), &[]);
                 project.write(person);
             }
         }
@@ -222,13 +263,13 @@ fn check(seed: u64) {
     lab.ok("node up --slots 3");
     let mut people = ["--client ana", "--client bob"].map(|role| {
         let project = Project { data: NAMES.map(|name| (name, 0)).into(), inputs: NAMES.into(), ..Project::default() };
-        (invited(&lab, role, ""), project)
+        (invited(&lab, role, ""), project, Vec::new())
     });
     let rounds = rounds().new_tree(&mut runner).unwrap().current();
     for (round, (is_second, edits, trouble)) in rounds.into_iter().enumerate() {
         println!("seed {seed}, second person: {is_second}, {edits:?}, {trouble:?}");
-        let (person, project) = &mut people[usize::from(is_second)];
-        edits.into_iter().for_each(|edit| project.edit(edit));
+        let (person, project, history) = &mut people[usize::from(is_second)];
+        edits.into_iter().for_each(|edit| project.edit(edit, history));
         project.write(person);
         person.ok(&format!(": >ran; {PREPARE}"));
         suffer(trouble, &lab, person, project);
@@ -252,7 +293,8 @@ fn check(seed: u64) {
         if has_remark {
             person.ok(&format!("grep -x 'remark {round}' .report.edited-*"));
         }
-        project.done = project.jobs();
+        project.done.extend(project.jobs());
+        history.push(project.clone());
     }
 }
 

@@ -209,11 +209,18 @@ impl Census {
     /// The jobs of the batch, each with a master at which it has come furthest.
     pub fn jobs(&self, query: &BatchQuery) -> Result<Vec<(&Address, BatchJob)>, AskError> {
         let progress = |job: &BatchJob| {
-            (job.status == JobStatus::Ok, job.status != JobStatus::Delayed, job.is_lost, !job.is_outdated)
+            (
+                job.status == JobStatus::Ok,
+                job.status != JobStatus::Delayed,
+                job.is_lost,
+                !job.is_outdated,
+                job.schedule.is_some(),
+            )
         };
         let mut jobs = Vec::<(&Address, BatchJob)>::new();
         let mut places = HashMap::new();
-        for Holding { address, .. } in self.holders() {
+        let is_asked = |answer: &&Holding| answer.batches.iter().any(|batch| has_jobs(batch) || query.with_displaced);
+        for Holding { address, .. } in self.answers.iter().filter(is_asked) {
             let mut talk = self.talk.at(address);
             let page = |after| Body::Batch(Box::new(BatchQuery { after, ..query.clone() }));
             let (_, pages) = all_pages::<BatchAnswer>(&mut talk, Duration::ZERO, page)?;

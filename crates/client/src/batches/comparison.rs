@@ -20,9 +20,20 @@ pub(crate) struct Identity {
     pub command: u64,
     pub files: u64,
     /// Limits and needs. They count only until the job has ended, because it may be waiting for the wrong ones.
-    settings: u32,
+    pub(super) settings: u32,
     /// The conda environment. It only names the reason for a run, because `files` covers it.
     pub conda: Option<u16>,
+}
+
+/// The value of [`Identity::settings`].
+pub(super) fn settings_digest(submit: &Submit, options: &JobOptions) -> u32 {
+    let Submit { priority, delay, timeout, attempts, .. } = submit;
+    let JobOptions { queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, .. } = options;
+    let settings = spelled(
+        "(%, %, %, %, %, %, %, %, %, %, %)",
+        &[priority, delay, timeout, attempts, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within],
+    );
+    digest([settings.0]) as u32
 }
 
 impl Identity {
@@ -31,13 +42,7 @@ impl Identity {
         let names = |names: &[ServiceName]| Vec::from_iter(names.iter().map(ServiceName::as_str)).join(" ");
         let after = options.after.as_ref().map(|it| [names(&it.names), names(&it.any), it.take.join("\0")].join("\n"));
         let command = format!("{}.{} {}\n{}", submit.service, submit.method, submit.params, after.unwrap_or_default());
-        let Submit { priority, delay, timeout, attempts, .. } = submit;
-        let JobOptions { queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, .. } = options;
-        let settings = spelled(
-            "(%, %, %, %, %, %, %, %, %, %, %)",
-            &[priority, delay, timeout, attempts, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within],
-        );
-        let settings = digest([settings.0]) as u32;
+        let settings = settings_digest(submit, options);
         Identity { input: digest([input]), command: digest([command]), files: digest([files]), settings, conda: None }
     }
 
@@ -101,6 +106,10 @@ pub enum Keep {
 pub struct UpdateReport {
     /// How many jobs are unchanged, and stay with their results.
     pub kept: usize,
+    /// How many of these have not ended, and get another priority or other limits.
+    pub rescheduled: usize,
+    /// How many results that an earlier update had displaced return to the batch without running.
+    pub restored: usize,
     /// How many jobs run, for each reason.
     pub run: BTreeMap<&'static str, usize>,
     /// How many jobs leave the batch without a new one in their place.
@@ -111,13 +120,20 @@ pub struct UpdateReport {
 
 impl fmt::Display for UpdateReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} kept, {} to run", self.kept, self.run.values().sum::<usize>())?;
+        write!(f, "{} kept, ", self.kept)?;
+        if self.restored > 0 {
+            write!(f, "{} restored, ", self.restored)?;
+        }
+        write!(f, "{} to run", self.run.values().sum::<usize>())?;
         if !self.run.is_empty() {
             write!(
                 f,
                 " ({})",
                 Vec::from_iter(self.run.iter().map(|(why, count)| format!("{count} {why}"))).join(", ")
             )?;
+        }
+        if self.rescheduled > 0 {
+            write!(f, ", options of {} changed in place", self.rescheduled)?;
         }
         if self.removed > 0 { write!(f, ", {} to remove", self.removed) } else { Ok(()) }
     }
@@ -133,12 +149,15 @@ pub(crate) struct Comparison {
     /// The indexes of those that no new job stands for yet, by their input.
     unclaimed: BTreeSet<(Option<u64>, Reverse<usize>)>,
     pub(super) leaving: Vec<JobId>,
+    /// The displaced jobs that return to the batch.
+    pub(super) returning: Vec<JobId>,
     pub(super) moves: Vec<NewPlace>,
     /// Whether no work of the earlier jobs is to be used.
     starts_afresh: bool,
     /// The job that the last new one has replaced, if its checkpoint is as good for that one.
     unfinished: Option<(usize, BatchJob)>,
     pub(crate) report: UpdateReport,
+    pub(crate) rescheduling: super::reschedule::Rescheduling,
 }
 
 impl Comparison {
@@ -153,9 +172,13 @@ impl Comparison {
                 _ => keep != Keep::Nothing,
             };
             if let Some(identity) = identity.filter(|_| is_keepable && !job.is_outdated) {
-                comparison.keepable.insert((identity.work(), job.place, Reverse(index)));
+                // The jobs that are still in the batch come first.
+                let place = if job.is_displaced { Some(u64::MAX) } else { job.place };
+                comparison.keepable.insert((identity.work(), place, Reverse(index)));
             }
-            comparison.unclaimed.insert((identity.map(|it| it.input), Reverse(index)));
+            if !job.is_displaced {
+                comparison.unclaimed.insert((identity.map(|it| it.input), Reverse(index)));
+            }
             comparison.earlier.push(Some(job));
         }
         comparison
@@ -168,18 +191,42 @@ impl Comparison {
         while let Some(entry) = self.keepable.range(same_work.clone()).next().copied() {
             self.keepable.remove(&entry);
             let (.., Reverse(index)) = entry;
-            let fits = |job: &mut BatchJob| job.status.is_ended() || Identity::of_job(job) == Some(identity);
+            let fits = |job: &mut BatchJob| {
+                job.status.is_ended()
+                    || Identity::of_job(job) == Some(identity)
+                    || self.rescheduling.adopt(job, identity)
+            };
             let Some(job) = self.earlier[index].take_if(fits) else { continue };
             self.unclaimed.remove(&(Some(identity.input), Reverse(index)));
             if let Some(place) = place.filter(|_| job.place != place) {
                 self.moves.push(NewPlace { job_id: job.job_id.clone(), place });
             }
-            self.report.kept += 1;
+            if job.is_displaced {
+                self.replace(identity);
+                self.returning.push(job.job_id.clone());
+                self.report.restored += 1;
+            } else {
+                self.report.kept += 1;
+            }
             return Some(job.job_id);
         }
         let why = self.replace(identity).unwrap_or("new");
         *self.report.run.entry(why).or_default() += 1;
         None
+    }
+
+    /// The jobs that could be kept for a new one if they had its command. Empty if one has that.
+    pub(crate) fn with_other_command(&self, new: Identity) -> Vec<&BatchJob> {
+        let versions = self.keepable.range(([new.input, 0, 0], None, Reverse(usize::MAX))..);
+        let versions = versions.take_while(|([input, ..], ..)| *input == new.input);
+        let mut found = Vec::new();
+        for (work, _, Reverse(index)) in versions.filter(|([.., files], ..)| *files == new.files) {
+            if *work == new.work() {
+                return Vec::new();
+            }
+            found.extend(&self.earlier[*index]);
+        }
+        found
     }
 
     /// The job that a new one with this input would replace.
@@ -238,7 +285,9 @@ impl Comparison {
         } else {
             self.unclaimed.iter().for_each(|(_, Reverse(index))| self.earlier[*index] = None);
         }
-        self.leaving.extend(self.earlier.iter_mut().filter_map(Option::take).map(|job| job.job_id));
+        let rest = self.earlier.iter_mut().filter_map(Option::take);
+        self.leaving.extend(rest.filter(|job| !job.is_displaced).map(|job| job.job_id));
+        self.report.rescheduled = self.rescheduling.count;
         self.report.clone()
     }
 }
@@ -261,6 +310,8 @@ mod tests {
             is_undecided: false,
             changed: None,
             is_lost: false,
+            schedule: None,
+            is_displaced: false,
         };
         Comparison::new(jobs.iter().zip(1..).map(job), Keep::Good)
     }

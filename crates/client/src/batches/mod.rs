@@ -1,18 +1,21 @@
 //! Batches as a whole, for programs and for the command line. A part of a batch never passes for all of it.
 
+mod caution;
 mod census;
 mod comparison;
 mod marks;
 mod people;
+mod reschedule;
 mod update;
 
+pub(crate) use caution::Caution;
 pub use census::{Census, Holding, has_records};
 pub(crate) use comparison::{Comparison, Identity};
 pub use comparison::{Keep, UpdateReport};
 pub use marks::OpenBatches;
 use mutirao_wire::batch::{BatchChange, BatchQuery, OPTIONS, sort_by_place};
 use mutirao_wire::{ErrorCode, JobCounts, JobId, JobOptions, ServiceName, Submit, literal};
-pub(crate) use update::Update;
+pub(crate) use update::{Update, discard_displaced};
 
 use crate::engine::{self, Draft, Mode, Plan};
 use crate::{Client, Error};
@@ -46,7 +49,8 @@ impl Client {
 
     /// Makes a batch consist of these jobs, and returns their ids in the same order. A job that the batch has from an
     /// earlier update is kept unless it has failed, or its parameters, the content of its [upload](Client::upload) or the
-    /// outputs of its predecessors have changed. All other jobs of the batch are stopped and removed.
+    /// outputs of its predecessors have changed. All other jobs of the batch are stopped and removed. A later
+    /// update restores those that have succeeded in a private directory, as long as the master has room for them.
     ///
     /// The keys of the jobs are ignored. A job whose predecessors have not ended runs again, so wait for these first.
     /// After an error the batch may count as incomplete, and the same call does what is left.

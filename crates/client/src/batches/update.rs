@@ -6,17 +6,18 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_wire::batch::{BatchChange, BatchQuery};
+use mutirao_wire::batch::{BatchChange, BatchQuery, Undo};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::{After, BatchName, ErrorCode, JobId};
+use mutirao_wire::{After, BatchName, Body, ErrorCode, JobId};
 
-use super::{Census, Comparison, Keep, OpenBatches, UpdateReport};
+use super::{Caution, Census, Comparison, Keep, OpenBatches, UpdateReport};
 use crate::Error;
 use crate::connection::Connection;
+use crate::engine::Show;
 use crate::masters::AWAY;
 
-/// How many jobs one request removes, and how many it moves. Both together fit into a line.
-const AT_ONCE: usize = 500;
+/// How many jobs one request removes, restores and moves, each. All together fit into a line.
+const AT_ONCE: usize = 350;
 
 /// One update.
 pub(crate) struct Update {
@@ -26,18 +27,29 @@ pub(crate) struct Update {
     pub(crate) comparison: Comparison,
     /// The jobs that have left the batch so far.
     pub(crate) left: Vec<JobId>,
+    pub(crate) caution: Caution,
+    /// Whether the masters keep the results that leave.
+    displaces: bool,
 }
 
 impl Update {
     /// Finds the masters that have the batch, and changes nothing. `run`: only the jobs whose keys begin with this are
     /// compared, and only replaced ones leave.
-    pub(crate) fn new(master: &Connection, name: &BatchName, run: Option<&str>) -> Result<Update, Error> {
+    pub(crate) fn new(master: &Connection, name: &BatchName, run: Option<&str>, show: Show) -> Result<Update, Error> {
         let census = Census::take_own(master, name)?;
         if run.is_none() || census.holders().any(|holder| !holder.has_records) {
             census.check_changeable(name)?;
         }
         let query = BatchQuery { key_prefix: run.map(str::to_owned), ..BatchQuery::of(name) };
-        Ok(Update { talk: master.another(), census, query, comparison: Comparison::default(), left: Vec::new() })
+        Ok(Update {
+            talk: master.another(),
+            census,
+            query,
+            comparison: Comparison::default(),
+            left: Vec::new(),
+            caution: Caution::new(name.clone(), show),
+            displaces: false,
+        })
     }
 
     /// Goes on with a master that has the batch, so that its jobs stay together.
@@ -50,15 +62,36 @@ impl Update {
     /// Lets jobs that have expired run again as new ones. Call it when the batch is marked, before [`Update::compare`].
     pub(crate) fn forget_expired(&self) -> Result<(), Error> {
         let name = self.query.name.clone();
-        self.census.change(BatchChange::Edit { name, remove: Vec::new(), moves: Vec::new(), forgets_expired: true })
+        self.census.change(BatchChange::Edit {
+            name,
+            remove: Vec::new(),
+            moves: Vec::new(),
+            forgets_expired: true,
+            undo: Undo::default(),
+            reschedule: None,
+        })
     }
 
     /// Fetches the jobs of the batch. Returns whether more of them might be kept once their predecessors have ended.
     pub(crate) fn compare(&mut self, keep: Keep) -> Result<bool, Error> {
-        let jobs = self.census.jobs(&self.query)?;
+        self.displaces = keep != Keep::Nothing && self.query.key_prefix.is_none() && self.can_displace()?;
+        let jobs = self.census.jobs(&BatchQuery { with_displaced: self.displaces, ..self.query.clone() })?;
         let is_undecided = keep != Keep::Nothing && jobs.iter().any(|(_, job)| job.is_undecided);
         self.comparison = Comparison::new(jobs.into_iter().map(|(_, job)| job), keep);
         Ok(is_undecided)
+    }
+
+    /// An earlier release would not return its copy of a restored job to the batch. On its own, it ignores the request.
+    fn can_displace(&self) -> Result<bool, Error> {
+        if self.census.holders().count() > 1 {
+            let request = Body::Batch(Box::new(BatchQuery { with_displaced: true, ..self.query.clone() }));
+            for holder in self.census.holders() {
+                if !self.census.ask(&holder.address, &request)?.with_displaced {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
     }
 
     /// Waits while the batches among these predecessors make progress by themselves, at most `until` then.
@@ -77,15 +110,26 @@ impl Update {
         }
     }
 
-    /// Removes and moves the jobs for which that is decided.
+    /// Removes, restores and moves the jobs for which that is decided.
     pub(crate) fn flush(&mut self) -> Result<(), Error> {
-        let Comparison { leaving, moves, .. } = &mut self.comparison;
-        while !leaving.is_empty() || !moves.is_empty() {
+        self.comparison.rescheduling.flush(&self.census, &self.query.name)?;
+        self.caution.before_removing(&self.comparison.leaving);
+        let Comparison { leaving, returning, moves, .. } = &mut self.comparison;
+        while !leaving.is_empty() || !returning.is_empty() || !moves.is_empty() {
             // The newest go first: otherwise each freed slot would start a job that is about to leave.
             let remove = leaving.split_off(leaving.len().saturating_sub(AT_ONCE));
+            let restore = returning.split_off(returning.len().saturating_sub(AT_ONCE));
+            let undo = Undo { displaces: self.displaces, restore, discards: false };
             let moves = moves.split_off(moves.len().saturating_sub(AT_ONCE));
             let name = self.query.name.clone();
-            self.census.change(BatchChange::Edit { name, remove: remove.clone(), moves, forgets_expired: false })?;
+            self.census.change(BatchChange::Edit {
+                name,
+                remove: remove.clone(),
+                moves,
+                forgets_expired: false,
+                undo,
+                reschedule: None,
+            })?;
             self.left.extend(remove);
         }
         Ok(())
@@ -101,7 +145,7 @@ impl Update {
             return open.close().map(|()| report);
         }
         let name = &self.query.name;
-        let meant = (report.kept + report.run.values().sum::<usize>() - unsent) as u64;
+        let meant = (report.kept + report.restored + report.run.values().sum::<usize>() - unsent) as u64;
         let until = Instant::now() + AWAY;
         let found = loop {
             match self.count() {
@@ -129,4 +173,20 @@ impl Update {
             None => 0,
         })
     }
+}
+
+/// Deletes the displaced results of the user's batch at all masters that answer.
+pub(crate) fn discard_displaced(master: &Connection, name: &BatchName) -> Result<(), Error> {
+    let mut census = Census::take_own(master, name)?;
+    census.answers.retain(|answer| answer.has_records);
+    let name = name.clone();
+    let undo = Undo { discards: true, ..Undo::default() };
+    census.change(BatchChange::Edit {
+        name,
+        remove: Vec::new(),
+        moves: Vec::new(),
+        forgets_expired: false,
+        undo,
+        reschedule: None,
+    })
 }

@@ -4,7 +4,7 @@
 //! digests of its last run stand for. That decides nothing: without it, the files are just not named.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -35,6 +35,8 @@ struct Noted {
     /// Those of `--inherit-env`, each with `$` before its name.
     #[serde(default)]
     variables: Files,
+    /// Where the command was typed.
+    directory: Option<String>,
 }
 
 /// See the module.
@@ -65,9 +67,17 @@ impl Changes {
         let now = Noted {
             shared: plan.shared.iter().flat_map(Inputs::fingerprints).collect(),
             variables: variables.map(|(name, number)| (format!("${name}"), *number)).collect(),
+            // A library has no terminal, and its working directory means nothing.
+            directory: plan.survey.as_ref().and_then(|_| std::env::current_dir().ok()?.to_str().map(str::to_owned)),
             ..Noted::default()
         };
         Changes { path: Some(path), shared: differences(&now.shared, &before.shared), before, now, room: MAX_NOTED }
+    }
+
+    /// The directory of the last run, if that was another one and still exists.
+    pub(super) fn other_project(&self) -> Option<PathBuf> {
+        let (before, now) = self.before.directory.as_ref().zip(self.now.directory.as_ref())?;
+        (before != now && Path::new(before).is_dir()).then(|| before.into())
     }
 
     /// Notes the `own` inputs of the next job, and adds what has changed for it to the report of the comparison.
@@ -95,7 +105,7 @@ impl Changes {
 
     /// Stores what was noted, and deletes old notes.
     pub(super) fn store(&self) -> io::Result<()> {
-        let (Some(path), false) = (&self.path, self.now.own.is_empty() && self.now.variables.is_empty()) else {
+        let (Some(path), false) = (&self.path, self.now.own.is_empty() && self.now.directory.is_none()) else {
             return Ok(());
         };
         let dir = path.parent().unwrap_or(path);

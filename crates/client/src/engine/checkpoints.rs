@@ -26,6 +26,10 @@ impl Run {
         if record.options.checkpoint != draft.options.checkpoint {
             return Ok(None);
         }
+        if update.caution.may_pause() && !has_checkpoint(&holder, &id)? {
+            update.caution.before_removing(std::slice::from_ref(&id));
+        }
+        update.caution.exempt(&id);
         if !earlier.status.is_ended()
             && let Err(error) = ask_about(&mut holder, &job, &Body::Cancel(job.clone()))
             && !error.is_code(&ErrorCode::WrongState)

@@ -2,7 +2,6 @@
 //!
 //! Two runs are the same if they have the same first master and the same `work`, which their supplier describes.
 
-use std::collections::HashSet;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -56,6 +55,10 @@ pub struct Plan {
     pub shows_answers: bool,
     /// Whether an interrupted run is discarded instead of continued.
     pub again: bool,
+    /// Whether somebody watches the events, and can interrupt an update that warns of what it cancels.
+    pub is_attended: bool,
+    /// Whether each job runs in a private directory. With a named batch, such a run can be resumed at any age.
+    pub is_private: bool,
     /// Whether it is an update that compares no files.
     pub misses_edits: bool,
     /// Looks for files that the jobs name and do not get.
@@ -87,6 +90,8 @@ impl Plan {
             wait: None,
             shows_answers: false,
             again: false,
+            is_attended: false,
+            is_private: false,
             misses_edits: false,
             forgotten: Default::default(),
             survey: None,
@@ -137,9 +142,9 @@ impl Plan {
         self.resume(work, &mut |_| true);
     }
 
-    /// Continues a run of this work if `fits` accepts the digests of its inputs, and keeps its jobs in any order.
+    /// Continues a run of this work if `fits` accepts its record, and keeps its jobs in any order.
     /// `halts`: a failed job would halt the run again before anything else has started, so it is not kept.
-    pub fn resume_by_input(&mut self, work: &[u8], halts: bool, fits: &mut dyn FnMut(&HashSet<u64>) -> bool) {
+    pub fn resume_by_input(&mut self, work: &[u8], halts: bool, fits: &mut dyn FnMut(&Record) -> bool) {
         self.resume(work, fits);
         self.record.know_jobs_by_input();
         if self.is_continued() {
@@ -148,7 +153,7 @@ impl Plan {
     }
 
     /// An update needs no record, because it finds at the master what is done.
-    fn resume(&mut self, work: &[u8], fits: &mut dyn FnMut(&HashSet<u64>) -> bool) {
+    fn resume(&mut self, work: &[u8], fits: &mut dyn FnMut(&Record) -> bool) {
         if !self.is_update() {
             match self.open_record(work, fits) {
                 Ok(record) => self.record = record,
@@ -159,21 +164,35 @@ impl Plan {
 
     /// A run whose last job was cancelled is not continued. If no master knows that job any more, all jobs are sent with
     /// their old keys.
-    fn open_record(&self, work: &[u8], fits: &mut dyn FnMut(&HashSet<u64>) -> bool) -> io::Result<Record> {
+    fn open_record(&self, work: &[u8], fits: &mut dyn FnMut(&Record) -> bool) -> io::Result<Record> {
         let base = state_directory().map_err(|variable| io::Error::other(format!("{variable} is not set")))?;
         let mut record = Record::open(&base, self.to.address(), &self.with_variables(work), fits)?;
         let is_cancelled = |body| matches!(body, Body::JobAnswer(answer) if answer.job.status == JobStatus::Cancelled);
-        if self.again {
+        if self.again || record.is_old() && record.was_halted {
             record.begin_anew()?;
         } else if let Some(last) = record.last.take().map(JobRef::Id) {
             let reply = ask_about(&mut self.to.twin(), &last, &status_query(last.clone(), None));
             match reply.map(|reply| is_cancelled(reply.message.body)) {
                 Ok(true) if !record.was_halted => record.begin_anew()?,
-                Err(error) if error.is_code(&ErrorCode::NotFound) && !error.retry() => record.forget_jobs()?,
+                Err(error) if error.is_code(&ErrorCode::NotFound) && !error.retry() => {
+                    if record.is_old() {
+                        record.begin_anew()?
+                    } else {
+                        record.forget_jobs()?
+                    }
+                }
                 _ => {}
             }
         }
+        if self.is_lasting() {
+            record.make_lasting();
+        }
         Ok(record)
+    }
+
+    /// Whether this run can be resumed after more than 20 hours.
+    pub fn is_lasting(&self) -> bool {
+        self.is_private && self.options.batch.is_some() && self.named_batches().next().is_some()
     }
 
     /// A master that is there and knows the options of the jobs. An interrupted run goes on at its last one.

@@ -14,7 +14,7 @@ use super::changes::Changes;
 use super::{Error, Event, Mode, Plan};
 use crate::Client;
 use crate::ask::AskError;
-use crate::batches::{Census, Identity, OpenBatches, Update, UpdateReport, has_records};
+use crate::batches::{Census, Identity, OpenBatches, Update, UpdateReport, discard_displaced, has_records};
 use crate::connection::Connection;
 use crate::files::amend::Estate;
 use crate::files::inputs::Inputs;
@@ -100,6 +100,7 @@ pub struct Run {
     /// Whether the master stores `IDENTITY`.
     has_records: bool,
     changes: Changes,
+    other_outputs: super::other_outputs::OtherOutputs,
     /// The batches that other commands may name as soon as this one has ended.
     named: Vec<BatchName>,
 }
@@ -162,19 +163,20 @@ impl Run {
             (Mode::Update(_), Some(batch)) => {
                 master.require(Some(OPTIONS))?;
                 master.look_around();
-                let update = Update::new(&master, batch, None)?;
+                let update = Update::new(&master, batch, None, plan.show)?;
                 update.census.notes_for_update(batch)?.iter().for_each(|note| (plan.show)(Event::People(note)));
                 if plan.options.after.is_none() {
                     update.go_home(&mut master);
                 }
                 Some(update)
             }
-            (Mode::Continue(_), Some(batch)) => Some(Update::new(&master, batch, Some(&plan.record.run))?),
+            (Mode::Continue(_), Some(batch)) => Some(Update::new(&master, batch, Some(&plan.record.run), plan.show)?),
             _ => None,
         };
         let has_records = update.is_some() || plan.options.batch.is_some() && has_records(&mut master);
         Ok(Run {
             changes: Changes::of(&plan),
+            other_outputs: Default::default(),
             named: plan.named_batches().cloned().collect(),
             plan,
             marks: OpenBatches::none(),
@@ -248,6 +250,12 @@ impl Run {
             update.await_predecessors(after, limit.and_then(|limit| Instant::now().checked_add(limit)));
             update.compare(keep)?;
         }
+        if let Some(update) = &mut self.update {
+            update.caution.other_project = self.changes.other_project();
+            if self.plan.is_attended {
+                update.caution.list_running(&update.census)?;
+            }
+        }
         Ok(())
     }
 
@@ -301,9 +309,16 @@ impl Run {
         if !self.has_records {
             return None;
         }
+        if let Some(update) = &mut self.update {
+            update.comparison.rescheduling.wanted = Some((submit.clone(), options.clone()));
+        }
         let content = format!("{}{content}", self.plan.content);
-        let identity = Identity::of_command(spec, submit, options, input.as_deref(), &content);
-        options.identity = identity.to_name();
+        let identify = |submit: &_, spec: &_| Identity::of_command(spec, submit, options, input.as_deref(), &content);
+        let own = identify(submit, spec);
+        let mut versions = self.update.iter().flat_map(|update| update.comparison.with_other_command(own));
+        let as_earlier = |job| self.other_outputs.identity(&mut self.master, job, (submit, spec), &identify);
+        let identity = versions.find_map(as_earlier).unwrap_or(own);
+        options.identity = own.to_name();
         self.changes.add(identity, files.as_ref(), self.update.as_mut().map(|update| &mut update.comparison));
         self.update.as_mut()?.comparison.find(identity, options.place())
     }
@@ -320,8 +335,18 @@ impl Run {
         if let (Some(update), Some(batch)) = (&mut self.update, &self.plan.options.batch) {
             report = update.finish(&self.marks, unsent)?;
             (self.plan.show)(Event::Compared(batch, &report));
+            if let Some(note) = update.comparison.rescheduling.note() {
+                (self.plan.show)(Event::Explained(&note));
+            }
         } else if let Err(error) = self.marks.close() {
             (self.plan.show)(Event::Unclosed(error));
+        }
+        if self.plan.again {
+            match self.named.iter().try_for_each(|batch| discard_displaced(&self.master, batch)) {
+                // Adding jobs to a batch needs fewer rights than editing it.
+                Err(AskError::Refused(..)) if !self.plan.is_update() => {}
+                discarded => discarded?,
+            }
         }
         self.name_changes();
         // If this fails, the next update names no files.

@@ -185,6 +185,7 @@ impl Run {
             let next = supply.next()?;
             if matches!(next, Next::End) {
                 self.plan.total.get_or_insert(submitter.added);
+                submitter.record.note_end_of_inputs();
             }
             let Next::Job(mut draft, mark, about) = next else { break };
             submitter.record.note_input(draft.input.as_deref().unwrap_or_default());
@@ -197,7 +198,12 @@ impl Run {
                 Err(error) => supply.reject(error),
             }
         }
+        let is_cut_short = self.sharing.as_ref().is_some_and(|(sharing, _)| sharing.is_due());
         self.sharing.as_mut().map_or(Ok(()), |(sharing, _)| sharing.flush())?;
+        // Large inputs are sent job by job. Cancelling waits for the rest, so that a warning comes before any of it.
+        if is_cut_short && self.update.as_ref().is_some_and(|update| update.caution.may_pause()) {
+            return Ok(());
+        }
         Ok(self.update.as_mut().map_or(Ok(()), |update| update.flush())?)
     }
 

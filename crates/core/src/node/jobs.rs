@@ -213,15 +213,25 @@ impl Jobs<'_> {
                 job.reason = Some(reason);
             }
         }
+        if asked && job.status == JobStatus::Ok {
+            self.queue.result_sent(number, matches!(waiter.until, Until::Ended(_)), now);
+        }
         if job.reason.is_some() {
             facts.get_or_insert_with(|| self.queue.cause(number).into());
+        }
+        if self.files.awaits_room(now)
+            && let Some((facts, reason)) = facts.as_mut().zip(job.reason.as_mut())
+            && matches!(facts.cause(), Cause::Running | Cause::Busy)
+        {
+            facts.exact = Some(Cause::DiskFull);
+            reason.push_str("; the disk of its master is full");
         }
         if let Some(ignored) = &waiter.ignored {
             job.reason =
                 Some(job.reason.take().map_or_else(|| ignored.clone(), |reason| format!("{reason}; {ignored}")));
         }
         let body = if waiter.is_retry { Body::RetryAnswer(Box::new(answer.job)) } else { Body::JobAnswer(answer) };
-        self.comm.reply(&waiter.reply, if let Some(facts) = facts { body.because(facts) } else { body });
+        self.answer_after_output(number, waiter, if let Some(facts) = facts { body.because(facts) } else { body });
     }
 
     fn refuse(&mut self, waiter: &Waiter, error: ErrorAnswer, cause: Cause) {

@@ -115,8 +115,10 @@ impl Figures<'_> {
         let writes = !ledger_fails && self.queue.disk_trouble(now).is_none();
         let files_wait = self.files.awaits_room(now);
         let worker_is_full = self.queue.has_full_worker(now);
-        self.comm
-            .reply(reply, Body::DiskAnswer(Box::new(DiskAnswer { writes, free: None, files_wait, worker_is_full })));
+        let (kept_bytes_percent, kept_jobs_percent) = self.queue.retention_use();
+        let answer =
+            DiskAnswer { writes, free: None, files_wait, worker_is_full, kept_bytes_percent, kept_jobs_percent };
+        self.comm.reply(reply, Body::DiskAnswer(Box::new(answer)));
     }
 
     pub(super) fn hello(&self, link: LinkId, now: Time) -> HelloAnswer {

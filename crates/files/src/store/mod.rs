@@ -110,6 +110,9 @@ pub struct Folder {
 /// Keeps only those of some sets whose files are needed.
 pub type Needs = Box<dyn Fn(&mut HashSet<String>) -> io::Result<()> + Send + Sync>;
 
+/// Gives up at most this many results that are only kept while there is room. Returns the set and the job of each.
+pub type Evict = Box<dyn Fn(usize) -> io::Result<Vec<(mutirao_wire::SetName, mutirao_wire::JobId)>> + Send + Sync>;
+
 /// Keeps objects in the store as long as it exists, also those that arrive later.
 #[derive(Clone)]
 pub struct Pin(Arc<Mutex<HashSet<Object>>>);
@@ -125,6 +128,8 @@ impl Pin {
 pub struct Store {
     disk: Box<dyn Disk>,
     needs: Needs,
+    /// Called when the disk is full although the cache is empty.
+    pub evict: Option<Evict>,
     /// The limit of the cache in bytes.
     /// The limit of the cache. A new one counts from the next trimming.
     pub max_cache_bytes: AtomicU64,
@@ -159,6 +164,7 @@ impl Store {
         Store {
             disk,
             needs,
+            evict: None,
             max_cache_bytes: max_cache_bytes.into(),
             index: Mutex::default(),
             released: Condvar::new(),

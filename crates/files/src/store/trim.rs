@@ -44,10 +44,25 @@ impl Store {
         Ok(self.max_cache_bytes.load(Ordering::Relaxed).checked_sub(self.index()?.bytes))
     }
 
-    /// Fails with `StorageFull` unless the disk can take this many bytes. The cache gives way if necessary.
+    /// Fails with `StorageFull` unless the disk can take this many bytes. The cache gives way if necessary, and then
+    /// displaced results.
     pub fn make_room(&self, bytes: u64) -> io::Result<()> {
-        if self.disk.room() < bytes {
+        let mut evicted = 0;
+        while self.disk.room() < bytes {
+            let stored = self.bytes()?;
             self.trim(bytes)?;
+            if self.bytes()? < stored || self.disk.room() >= bytes {
+                continue;
+            }
+            // Nothing is given up for a file that would not fit into an empty store either.
+            if self.disk.room().saturating_add(stored) < bytes {
+                break;
+            }
+            // Each round reads all listings, so the rounds grow.
+            match self.evict_results(1 + evicted / 2)? {
+                0 => break,
+                count => evicted += count,
+            }
         }
         match self.disk.room() {
             room if room >= bytes => Ok(()),
@@ -56,6 +71,32 @@ impl Store {
                 Err(io::Error::new(ErrorKind::StorageFull, detail))
             }
         }
+    }
+
+    /// The size of all its files in bytes.
+    pub fn bytes(&self) -> io::Result<u64> {
+        Ok(self.index()?.bytes)
+    }
+
+    /// Turns the files of at most this many displaced results into cache. Returns their number.
+    fn evict_results(&self, most: usize) -> io::Result<usize> {
+        let Some(evict) = &self.evict else { return Ok(0) };
+        let jobs = evict(most)?;
+        let mut index = self.index()?;
+        // The other jobs of a sweep may keep the set alive, so the folders of each job are dropped one by one.
+        for (set, job) in &jobs {
+            let prefix = format!("{job}_");
+            let following = index.records.range((set.to_string(), prefix.clone())..).map(|(key, _)| key.clone());
+            let own = following.take_while(|(other, folder)| other == set.as_str() && folder.starts_with(&prefix));
+            for key in Vec::from_iter(own) {
+                index.records.remove(&key);
+            }
+        }
+        let sets = HashSet::<&str>::from_iter(jobs.iter().map(|(set, _)| set.as_str()));
+        for (_, record) in index.records.iter_mut().filter(|((set, _), _)| sets.contains(set.as_str())) {
+            record.fresh_until = Instant::now();
+        }
+        Ok(jobs.len())
     }
 
     /// Brings the cache within its limits, and makes room for `wanted` more bytes if it can.

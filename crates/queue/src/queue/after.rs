@@ -446,6 +446,11 @@ impl Queue {
         }
     }
 
+    /// Whether a job is a predecessor of one that may still run.
+    pub(super) fn is_awaited(&self, number: JobNumber) -> bool {
+        self.names_for(number).any(|name| self.after.awaited.contains_key(&name))
+    }
+
     /// Takes an ended job out of the retention if it is a predecessor of one that may still run. Returns whether it is.
     #[inline]
     pub(super) fn keep_if_awaited(&mut self, number: JobNumber) -> bool {

@@ -1,6 +1,7 @@
 //! The record of each batch: its jobs, what it lacks, and the changes that BATCH makes.
 //!
-//! A record exists while the batch has a job or a mark. Marks are shared values, which the node passes on. The number of
+//! A record exists while the batch has a job, a displaced result or a mark.
+//! Marks are shared values, which the node passes on. The number of
 //! expired jobs is in the job log: the first of them stays there as a CANCELLED job whose reason has the counts. It is
 //! written before the others are removed, so a crash never hides a loss.
 
@@ -9,7 +10,7 @@ use std::ops::Bound;
 
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::{JobEnd, JobNumber, StoredState};
-use mutirao_wire::batch::{BatchAnswer, BatchChange, BatchJob, BatchQuery, Gaps, NewPlace};
+use mutirao_wire::batch::{BatchAnswer, BatchChange, BatchJob, BatchQuery, Gaps, NewPlace, Undo};
 use mutirao_wire::files::LEFT_BEHIND_FIELD;
 use mutirao_wire::time::Time;
 use mutirao_wire::{BatchName, ErrorAnswer, ErrorCode, JobId, JobOptions, JobStatus, ServiceName, SetName};
@@ -36,6 +37,8 @@ const LEFT: &str = "it has left its batch";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Batch {
     pub(super) jobs: BTreeSet<JobNumber>,
+    /// The results that updates have taken out of it.
+    pub(super) displaced: BTreeSet<JobNumber>,
     pub(super) people: super::people::People,
     /// How many of them are copies of another master's jobs.
     copies: usize,
@@ -76,6 +79,10 @@ impl Batches {
     /// Notes a job that enters the table.
     #[inline]
     pub(super) fn add(&mut self, number: JobNumber, job: &Job) {
+        if let Some(batch) = job.displaced_from().map(|name| self.edit(name)) {
+            batch.displaced.insert(number);
+            batch.people.count_displaced(job, 1);
+        }
         let Some(batch) = job.batch().map(|name| self.edit(name)) else { return };
         batch.jobs.insert(number);
         batch.people.count(job, 1);
@@ -87,6 +94,10 @@ impl Batches {
     #[inline]
     pub(super) fn remove(&mut self, number: JobNumber, job: &Job) {
         let was_lost = self.lost.remove(&number);
+        if let Some(batch) = job.displaced_from().map(|name| self.edit(name)) {
+            batch.displaced.remove(&number);
+            batch.people.count_displaced(job, -1);
+        }
         let Some(batch) = job.batch().map(|name| self.edit(name)) else { return };
         batch.jobs.remove(&number);
         batch.gaps.lost -= u64::from(was_lost);
@@ -136,14 +147,23 @@ impl Queue {
         name: &BatchName,
         after: Option<JobNumber>,
     ) -> impl Iterator<Item = (JobNumber, &'q Job)> + use<'q> {
+        self.jobs_in(self.batches.all.get(name).map(|batch| &batch.jobs), after)
+    }
+
+    pub(super) fn jobs_in<'q>(
+        &'q self,
+        numbers: Option<&'q BTreeSet<JobNumber>>,
+        after: Option<JobNumber>,
+    ) -> impl Iterator<Item = (JobNumber, &'q Job)> + use<'q> {
         let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        let numbers = self.batches.all.get(name).into_iter().flat_map(move |batch| batch.jobs.range(range));
+        let numbers = numbers.into_iter().flat_map(move |numbers| numbers.range(range));
         numbers.filter_map(|number| Some((*number, self.table.get(*number)?)))
     }
 
     /// The services and methods of the jobs of a batch. Visits all its jobs.
     pub fn methods_in(&self, name: &BatchName) -> Vec<(&ServiceName, &ServiceName)> {
-        let pairs = BTreeSet::from_iter(self.jobs_of(name, None).map(|(_, job)| job.pair));
+        let pairs =
+            BTreeSet::from_iter(self.jobs_of(name, None).chain(self.displaced_of(name, None)).map(|(_, job)| job.pair));
         pairs.into_iter().map(|pair| self.method_of(pair)).collect()
     }
 
@@ -230,7 +250,8 @@ impl Queue {
             return BatchAnswer { lost: Some(self.lost_outputs()), ..BatchAnswer::default() };
         }
         if query.wants_size {
-            let jobs = || self.jobs_of(&query.name, None).map(|(_, job)| job);
+            let jobs =
+                || self.jobs_of(&query.name, None).chain(self.displaced_of(&query.name, None)).map(|(_, job)| job);
             return BatchAnswer {
                 bytes: Some(jobs().map(Job::cost).sum()),
                 sets: sets_of(jobs()),
@@ -241,12 +262,15 @@ impl Queue {
         let prefix = query.key_prefix.as_deref().unwrap_or_default();
         let wanted =
             self.jobs_of(&query.name, after).filter(|(_, job)| job.key.as_deref().unwrap_or("").starts_with(prefix));
-        let numbers = Vec::from_iter(wanted.map(|(number, _)| number).take(PAGE + 1));
+        let mut numbers = BTreeSet::from_iter(wanted.map(|(number, _)| number).take(PAGE + 1));
+        if query.with_displaced {
+            numbers.extend(self.displaced_of(&query.name, after).map(|(number, _)| number).take(PAGE + 1));
+        }
         let mut jobs = Vec::from_iter(numbers.iter().take(PAGE).filter_map(|number| self.batch_job(*number)));
-        for job in jobs.iter_mut().filter(|job| job.is_outdated).take(EXPLAINED) {
+        for job in jobs.iter_mut().filter(|job| job.is_outdated && !job.is_displaced).take(EXPLAINED) {
             job.changed = self.number(&job.job_id).and_then(|number| self.changed_file(number));
         }
-        BatchAnswer { jobs, more: numbers.len() > PAGE, ..BatchAnswer::default() }
+        BatchAnswer { jobs, more: numbers.len() > PAGE, with_displaced: query.with_displaced, ..BatchAnswer::default() }
     }
 
     fn batch_job(&mut self, number: JobNumber) -> Option<BatchJob> {
@@ -264,6 +288,8 @@ impl Queue {
             is_undecided: is_current.is_none(),
             changed: None,
             is_lost,
+            schedule: self.scheduled(number, job),
+            is_displaced: job.displaced_from().is_some(),
         })
     }
 
@@ -274,13 +300,14 @@ impl Queue {
             return Err(refusal(ErrorCode::StoreFailed, &self.disk_trouble(now).unwrap_or_default()));
         }
         match change {
-            BatchChange::Edit { name, remove, moves, forgets_expired } => {
-                let removed = self.edit_batch(name, remove, moves, now)?;
+            BatchChange::Edit { name, remove, moves, forgets_expired, undo, .. } => {
+                let removed = self.edit_batch(name, remove, moves, undo, now)?;
                 if *forgets_expired {
                     self.remember_version(name);
                     self.forget_expired(name, now);
                 }
-                Ok(BatchAnswer { removed, ..BatchAnswer::default() })
+                let discarded = if undo.discards { self.discard_displaced(name, now) } else { BatchAnswer::default() };
+                Ok(BatchAnswer { removed, ..discarded })
             }
             BatchChange::Close { name } => {
                 if self.is_mixed(name) {
@@ -305,19 +332,34 @@ impl Queue {
         name: &BatchName,
         remove: &[JobId],
         moves: &[NewPlace],
+        undo: &Undo,
         now: Time,
     ) -> Result<u64, ErrorAnswer> {
         let member = |id| self.number(id).filter(|number| self.table.get(*number).and_then(Job::batch) == Some(name));
+        let displaced =
+            |id| self.number(id).filter(|number| self.table.get(*number).and_then(Job::displaced_from) == Some(name));
+        let returning = Vec::from_iter(undo.restore.iter().filter_map(displaced));
         let leaving = BTreeSet::from_iter(remove.iter().filter_map(member));
-        let moving = Vec::from_iter(moves.iter().filter_map(|it| Some((member(&it.job_id)?, it.place))));
+        let moving = Vec::from_iter(
+            moves.iter().filter_map(|it| Some((member(&it.job_id).or_else(|| displaced(&it.job_id))?, it.place))),
+        );
         self.check_accepted(leaving.iter().chain(moving.iter().map(|(number, _)| number)))?;
         for (number, place) in moving {
             self.move_job(number, place, now);
             self.note_change(number);
         }
+        for number in returning {
+            self.set_displaced(number, None, now);
+            self.note_change(number);
+        }
         for number in &leaving {
-            self.take_out(*number, LEFT);
-            self.send_remove(*number, now);
+            if undo.displaces && self.table.get(*number).is_some_and(Job::is_restorable) {
+                self.set_displaced(*number, Some(name), now);
+                self.note_change(*number);
+            } else {
+                self.take_out(*number, LEFT);
+                self.send_remove(*number, now);
+            }
         }
         if !remove.is_empty() {
             self.expect_fewer(name, now);
@@ -350,8 +392,15 @@ impl Queue {
         if !more {
             self.forget_expired(name, now);
         }
-        let sets = sets_of(jobs.iter().map(|(_, job)| &**job));
-        Ok(BatchAnswer { removed: jobs.len() as u64, sets, more, ..BatchAnswer::default() })
+        let mut answer = self.discard_displaced(name, now);
+        answer.sets.extend(sets_of(jobs.iter().map(|(_, job)| &**job)));
+        Ok(BatchAnswer { removed: jobs.len() as u64, more: more || answer.more, ..answer })
+    }
+
+    fn discard_displaced(&mut self, name: &BatchName, now: Time) -> BatchAnswer {
+        let numbers = Vec::from_iter(self.displaced_of(name, None).map(|(number, _)| number).take(REMOVED_AT_ONCE));
+        let sets = numbers.iter().filter_map(|number| self.discard(*number, now)).collect();
+        BatchAnswer { sets, more: numbers.len() == REMOVED_AT_ONCE, ..BatchAnswer::default() }
     }
 
     fn check_accepted<'n>(&self, mut numbers: impl Iterator<Item = &'n JobNumber>) -> Result<(), ErrorAnswer> {

@@ -303,6 +303,7 @@ impl Queue {
             reason,
             place: job.options().filter(|options| options.identity.is_some()).and_then(JobOptions::place),
             seen: job.after().and_then(|after| after.seen.clone()),
+            displaced_from: job.displaced_from().cloned(),
         }))
     }
 
@@ -335,6 +336,16 @@ impl Queue {
     /// Takes the state of another master if it is ahead. `wins_tie`: also if both have ended the job alike, but with
     /// different results.
     pub(crate) fn merge(&mut self, number: JobNumber, copy: JobCopy, wins_tie: bool, now: Time) -> Merged {
+        let displaced_from = copy.displaced_from.clone();
+        let is_decisive = !copy.from_backup && copy.status == JobStatus::Ok;
+        let merged = self.merge_state(number, copy, wins_tie, now);
+        if is_decisive {
+            self.set_displaced(number, displaced_from.as_ref(), now);
+        }
+        merged
+    }
+
+    fn merge_state(&mut self, number: JobNumber, copy: JobCopy, wins_tie: bool, now: Time) -> Merged {
         if !self.is_accepted(number) && self.is_stored(number) == Ok(true) {
             self.set_uncopied(number, false, now);
         }

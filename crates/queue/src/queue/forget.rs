@@ -31,8 +31,14 @@ impl Queue {
         }
     }
 
+    /// How close the results are to expiring early, in percent: by size, and by number. Displaced ones do not count.
+    pub fn retention_use(&self) -> (u64, u64) {
+        self.retention.usage(&self.config, self.kept_bytes().saturating_sub(self.table.subtotals.displaced_bytes))
+    }
+
     /// Removes ended jobs that are too old or too many.
     pub(super) fn forget_old(&mut self, now: Time) {
+        self.store_fetched(now);
         let mut removed = Vec::new();
         while removed.len() < TICK_BATCH {
             let Some((number, why)) = self.retention.due(&self.config, self.kept_bytes(), now) else { break };

@@ -69,6 +69,12 @@ impl Queue {
                 job.attempt = attempt;
                 let wait = self.restore_absent(number, &mut job, &worker, now.before(state_age), now);
                 self.hold(number, &mut job, &worker, wait, now);
+                if !worker.is_empty() {
+                    self.holds.begun.insert(number, (attempt, now.before(state_age)));
+                }
+                if job.started_with().is_some() {
+                    self.starts.raised.insert(number);
+                }
             }
             StoredState::Ended(end) => {
                 // The disk does not say whether the end has reached the master with the other copy.
@@ -128,8 +134,12 @@ impl Queue {
         mut rare: Option<Box<Rare>>,
         now: Time,
     ) -> Result<Submitted, ErrorAnswer> {
-        if let Some(number) = submit.key.as_deref().and_then(|key| self.keys.get(key)) {
-            return Ok(Submitted::Known(*number));
+        if let Some(number) = submit.key.as_deref().and_then(|key| self.keys.get(key)).copied() {
+            if self.table.get(number).and_then(Job::displaced_from).is_none() {
+                return Ok(Submitted::Known(number));
+            }
+            // A job that has left its batch must not answer for new work with its key.
+            self.discard(number, now);
         }
         // A copy may arrive before those of its predecessors.
         if let Some(rare) = rare.as_mut().filter(|rare| rare.stored.original.is_none()) {

@@ -304,9 +304,13 @@ impl Job {
 
     /// Which rule keeps it after its end.
     pub(super) fn shelf(&self) -> Shelf {
+        let is_fetched = self.rare.as_ref().is_some_and(|rare| rare.stored.is_fetched);
         match self.status() {
             Some(JobStatus::Buried) => Shelf::Buried,
-            _ if self.options().is_some_and(|options| options.batch.is_some()) => Shelf::Batch,
+            _ if self.displaced_from().is_some() => Shelf::Displaced,
+            _ if self.batch().is_some() && is_fetched => Shelf::FetchedBatch,
+            _ if self.batch().is_some() => Shelf::Batch,
+            _ if is_fetched => Shelf::Fetched,
             _ => Shelf::Ended,
         }
     }

@@ -31,8 +31,9 @@ impl Queue {
         }
     }
 
-    /// How many of the kept jobs have lost their outputs.
+    /// How many of the kept jobs have lost their outputs. Nobody misses those of displaced jobs.
     pub fn lost_outputs(&self) -> u64 {
-        self.batches.lost.len() as u64
+        let jobs = self.batches.lost.iter().filter_map(|number| self.table.get(*number));
+        jobs.filter(|job| job.displaced_from().is_none()).count() as u64
     }
 }

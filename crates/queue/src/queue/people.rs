@@ -15,6 +15,17 @@ pub(super) struct People {
     owners: SortedMap<String, u64>,
     /// Those who have put jobs into the batch of somebody else on purpose.
     contributors: SortedMap<String, u64>,
+    /// The owners of its displaced results. An empty batch stays theirs, so that nobody else restores these.
+    former: SortedMap<String, u64>,
+}
+
+fn add(counts: &mut SortedMap<String, u64>, person: Option<&str>, step: i64) {
+    let Some(person) = person else { return };
+    let count = counts.entry(person.to_owned()).or_default();
+    *count = count.saturating_add_signed(step);
+    if *count == 0 {
+        counts.remove(person);
+    }
 }
 
 impl People {
@@ -22,14 +33,13 @@ impl People {
     pub(super) fn count(&mut self, job: &Job, step: i64) {
         let Some(options) = job.options() else { return };
         let contributor = options.batch_owner.as_ref().and(job.owner());
-        for (counts, person) in [(&mut self.owners, options.owner_of_batch()), (&mut self.contributors, contributor)] {
-            let Some(person) = person else { continue };
-            let count = counts.entry(person.to_owned()).or_default();
-            *count = count.saturating_add_signed(step);
-            if *count == 0 {
-                counts.remove(person);
-            }
-        }
+        add(&mut self.owners, options.owner_of_batch(), step);
+        add(&mut self.contributors, contributor, step);
+    }
+
+    /// The same for a displaced job.
+    pub(super) fn count_displaced(&mut self, job: &Job, step: i64) {
+        add(&mut self.former, job.options().and_then(JobOptions::owner_of_batch), step);
     }
 
     pub(super) fn contributors(&self) -> Vec<String> {
@@ -49,7 +59,10 @@ impl Queue {
         let Some(batch) = self.batches.all.get(name) else { return Vec::new() };
         let submitting = batch.gaps.open.iter().filter_map(|mark| mark.owner.as_ref());
         let elsewhere = batch.gaps.elsewhere.iter().flat_map(|part| &part.owners);
-        let all = SortedSet::from_iter(batch.people.owners.keys().chain(submitting).chain(elsewhere));
+        let mut all = SortedSet::from_iter(batch.people.owners.keys().chain(submitting).chain(elsewhere));
+        if all.is_empty() {
+            all.extend(batch.people.former.keys());
+        }
         all.into_iter().take(MAX_PEOPLE).cloned().collect()
     }
 

@@ -65,6 +65,8 @@ pub(super) struct Subtotals {
     pub(super) named: [u64; STATUSES],
     /// The same jobs by their shown status.
     pub(super) named_shown: [u64; STATUSES],
+    /// The size of the displaced jobs.
+    pub(super) displaced_bytes: u64,
     /// `None` outside a lab.
     pub(super) holdings: Option<Holdings>,
 }
@@ -88,6 +90,9 @@ impl Subtotals {
         let column = column(job.status());
         add(&mut self.named[column], options.named_queue().is_some().into());
         add(&mut self.named_shown[shown], options.named_queue().is_some().into());
+        if job.displaced_from().is_some() {
+            self.displaced_bytes = self.displaced_bytes.saturating_add_signed(step * job.cost().cast_signed());
+        }
         let is_cut = options.batch.is_some() && job.is_cut();
         let owner = job.owner().and_then(ServiceName::new);
         for (rows, name) in
@@ -212,7 +217,9 @@ impl Queue {
 
     fn count_batches(&self, query: &NamesQuery, now: Time) -> BatchesAnswer {
         let asked = self.batches.all.iter().filter(|(name, _)| is_asked(query, name));
-        let mut rows = asked.filter(|(_, batch)| !batch.jobs.is_empty() || query.name.is_some() && batch.lacks_jobs());
+        let mut rows = asked.filter(|(_, batch)| {
+            !batch.jobs.is_empty() || query.name.is_some() && (batch.lacks_jobs() || !batch.displaced.is_empty())
+        });
         let running = self.longest_runs(now);
         let empty = Row::new(Moment::at(now));
         let batches = rows.by_ref().take(JOBS_PAGE).map(|(name, batch)| {
@@ -230,7 +237,8 @@ impl Queue {
             let age = Moment::at(now).since(row.first);
             let work = Duration::from_millis(work);
             let (sent_cause, held) = query.name.as_ref().and_then(|name| self.why_batch_is_held(name)).unzip();
-            let is_complete = Some(halves + row.jobs[column(None)] + row.cut == 0 && !batch.lacks_jobs());
+            let is_complete =
+                Some(halves + row.jobs[column(None)] + row.cut == 0 && !batch.lacks_jobs() && !batch.jobs.is_empty());
             literal!(BatchView {
                 name: name.clone(),
                 owners: self.owners_of(name),

@@ -320,7 +320,9 @@ fn begin_upload<'a>(shared: &'a Shared, transfer: &Transfer, from: u64, total: O
     }
     let write = || shared.sets.write(set, folder, name, from, total);
     let upload = write().or_else(|error| match error.kind() {
-        ErrorKind::StorageFull => shared.store.trim(total.unwrap_or(0)).and_then(|()| write()),
+        ErrorKind::StorageFull => {
+            shared.store.make_room(total.unwrap_or(0).saturating_sub(from)).and_then(|()| write())
+        }
         _ => Err(error),
     })?;
     transfer.owner.as_ref().map_or(Ok(()), |owner| record_owner(&shared.sets, set, owner))?;

@@ -85,6 +85,10 @@ declare! {
         pub files_wait: bool = "FILES_WAIT" as Sparse,
         /// `WORKER_IS_FULL`: a worker hands jobs back because its disk has no room for their inputs.
         pub worker_is_full: bool = "WORKER_IS_FULL" as Sparse,
+        /// `KEPT_BYTES_PERCENT`: the size of the results, as a percentage of the size at which they expire early.
+        pub kept_bytes_percent: u64 = "KEPT_BYTES_PERCENT" as Sparse,
+        /// `KEPT_JOBS_PERCENT`: the same for their number.
+        pub kept_jobs_percent: u64 = "KEPT_JOBS_PERCENT" as Sparse,
     }
 
     /// A datagram that tests UDP. A request is padded with spaces.

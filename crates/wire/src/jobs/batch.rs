@@ -4,7 +4,7 @@ use uuid::Uuid;
 
 use super::job_options::Label;
 use crate::declaration::codecs::Id;
-use crate::declaration::declare::{More, Page, Sentence, Sparse, Value, codec, declare};
+use crate::declaration::declare::{Flat, More, Page, Sentence, Sparse, Value, codec, declare};
 use crate::declaration::schema::Schema;
 use crate::{BatchName, JobId, JobOptions, JobStatus, Json, OPEN_PREFIX, ServiceName, SetName, quote};
 
@@ -82,6 +82,8 @@ declare! {
         pub wants_size: bool = "SIZE" as Sparse,
         /// `CHECK`: look for lost outputs, and give `LOST` instead of the jobs.
         pub wants_check: bool = "CHECK" as Sparse,
+        /// `DISPLACED`: also list the results that updates have displaced.
+        pub with_displaced: bool = "DISPLACED" as Sparse,
     }
 
     /// What a client must know of a job to decide whether it stays in its batch.
@@ -103,6 +105,10 @@ declare! {
         pub changed: Option<String> = "CHANGED" as Sentence<200>,
         /// `LOST`: it is `OUTDATED` because its own outputs are no longer stored.
         pub is_lost: bool = "LOST" as Sparse,
+        /// `SCHEDULE`, if that can be changed.
+        pub schedule: Option<super::schedule::Scheduled> = "SCHEDULE",
+        /// `DISPLACED`: an update has taken it out of the batch, and another may restore it.
+        pub is_displaced: bool = "DISPLACED" as Sparse,
     }
 
     /// The new place of a job among the inputs.
@@ -114,6 +120,17 @@ declare! {
         pub place: u64 = "N",
     }
 
+    /// The fields of `EDIT` that make an update reversible.
+    #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+    pub struct Undo {
+        /// `DISPLACE`: the jobs in `REMOVE` whose outputs are stored stay available as displaced results.
+        pub displaces: bool = "DISPLACE" as Sparse,
+        /// `RESTORE`: these displaced results return to the batch.
+        pub restore: Vec<JobId> = "RESTORE" as Sparse,
+        /// `DISCARD`: all displaced results of the batch are deleted.
+        pub discards: bool = "DISCARD" as Sparse,
+    }
+
     /// The answer to `BATCH`.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct BatchAnswer {
@@ -123,6 +140,10 @@ declare! {
         pub lost: Option<u64> = "LOST",
         /// `REMOVED`: how many jobs the request has removed.
         pub removed: u64 = "REMOVED" as Sparse,
+        /// `NOT_RAISED`: how many running jobs cannot get their higher limits now.
+        pub not_raised: u64 = "NOT_RAISED" as Sparse,
+        /// `DISPLACED`: the query has asked for displaced results, and this master supports them.
+        pub with_displaced: bool = "DISPLACED" as Sparse,
         /// The sets of files that the event loop must first add to `BYTES`, or else delete.
         pub sets: Vec<SetName> = "" as Unsent,
         /// `JOBS`, in the order of their acceptance.
@@ -146,6 +167,10 @@ declare! {
             moves: Vec<NewPlace> = "MOVE" as Sparse,
             /// `FORGET_EXPIRED`: the jobs that have expired no longer count as missing.
             forgets_expired: bool = "FORGET_EXPIRED" as Sparse,
+            /// What happens to displaced results. Earlier releases ignore it.
+            undo: Undo = "" as Flat,
+            /// `RESCHEDULE`: these jobs get other scheduling options.
+            reschedule: Option<super::schedule::Reschedule> = "RESCHEDULE",
         } = "EDIT",
         /// Declares the batch complete with the jobs that it has.
         Close {
@@ -172,7 +197,14 @@ codec! {
 impl BatchQuery {
     /// Asks for the first page of all jobs.
     pub fn of(name: &BatchName) -> BatchQuery {
-        BatchQuery { name: name.clone(), after: None, key_prefix: None, wants_size: false, wants_check: false }
+        BatchQuery {
+            name: name.clone(),
+            after: None,
+            key_prefix: None,
+            wants_size: false,
+            wants_check: false,
+            with_displaced: false,
+        }
     }
 }
 

@@ -71,6 +71,9 @@ declare! {
         pub place: Option<u64> = "N",
         /// `AFTER_SEEN`, likewise.
         pub seen: Option<ServiceName> = "AFTER_SEEN",
+        /// `DISPLACED_FROM`: the batch that an update has taken it out of.
+        #[doc(hidden)]
+        pub displaced_from: Option<ServiceName> = "DISPLACED_FROM",
     }
 
     /// The description of a job. Only `RETRY` changes it.

@@ -83,6 +83,18 @@ declare! {
         /// `LIMIT_STATED`: its user has stated its time limit, although that equals the default of the master.
         #[doc(hidden)]
         pub is_limit_stated: bool = "LIMIT_STATED" as Sparse,
+        /// `STARTED_WITH`: the original limits of an attempt during which they were raised.
+        #[doc(hidden)]
+        pub started_with: Option<Box<super::schedule::Limits>> = "STARTED_WITH",
+        /// `SUBMITTED`: the schedule that its `IDENTITY` stands for, if `RETRY` has changed it since.
+        #[doc(hidden)]
+        pub submitted: Option<Box<super::schedule::Schedule>> = "SUBMITTED",
+        /// `DISPLACED_FROM`: the batch that an update has taken it out of. It then has no `BATCH`.
+        #[doc(hidden)]
+        pub displaced_from: Option<BatchName> = "DISPLACED_FROM" as Label,
+        /// `FETCHED`: a client has received its outputs.
+        #[doc(hidden)]
+        pub is_fetched: bool = "FETCHED" as Sparse,
     }
 
     /// The job of which another one is a copy.

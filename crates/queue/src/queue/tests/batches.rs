@@ -13,7 +13,14 @@ impl Harness {
 
     fn remove(&mut self, number: JobNumber) {
         let remove = vec![self.queue.id(number)];
-        self.change(BatchChange::Edit { name: name("b"), remove, moves: Vec::new(), forgets_expired: false });
+        self.change(BatchChange::Edit {
+            name: name("b"),
+            remove,
+            moves: Vec::new(),
+            forgets_expired: false,
+            undo: Default::default(),
+            reschedule: None,
+        });
     }
 
     /// Adds a job with an identity to the batch `next`.
@@ -109,7 +116,14 @@ fn a_successor_is_outdated_by_other_outputs_or_places_but_not_by_other_ids() {
     harness.remove(first);
     assert!(!harness.is_outdated());
     let moves = vec![NewPlace { job_id: harness.queue.id(second), place: 2 }];
-    harness.change(BatchChange::Edit { name: name("b"), remove: Vec::new(), moves, forgets_expired: false });
+    harness.change(BatchChange::Edit {
+        name: name("b"),
+        remove: Vec::new(),
+        moves,
+        forgets_expired: false,
+        undo: Default::default(),
+        reschedule: None,
+    });
     assert!(harness.is_outdated());
 }
 
