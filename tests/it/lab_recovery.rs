@@ -4,6 +4,7 @@
 use crate::lab::{invited, lab};
 use crate::support::account::Account;
 use crate::support::ports::free_port;
+use crate::support::process::Process;
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
@@ -51,4 +52,25 @@ fn a_restore_on_the_same_machine_brings_jobs_back_and_undoes_no_revocation() {
         assert_eq!(alpha.ok("node batch results thesis"), "kept");
         assert!(!alpha.ok("node invite --list").contains("ana"));
     }
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn a_waiting_client_follows_a_restore_to_another_address_and_gets_all_output() {
+    let alpha = lab("alpha");
+    let laptop = invited(&alpha, "--client ana", "");
+    let script = format!("echo first; until test -e {}; do sleep 0.1; done; seq 9999", laptop.path("go").display());
+    std::fs::write(laptop.path("job.sh"), script).unwrap();
+    let mut client = Process::spawn(&mut laptop.shell("exec node submit --wait --input job.sh -- sh job.sh > out"));
+    laptop.until("test -s out");
+    alpha.ok("node admin backup lab.tar; node down");
+    laptop.ok("touch go");
+    let spare = Account::new();
+    let port = free_port();
+    let said = spare.ok(&format!("node admin restore {} --port {port}", alpha.path("lab.tar").display()));
+    assert!(said.contains("will start again"), "{said}");
+    spare.until("node job ls | grep OK");
+    laptop.ok(&format!("node up --master 127.0.0.1:{port}"));
+    assert!(client.wait().0.success(), "{}", client.stderr.text());
+    laptop.ok("sh job.sh | cmp - out");
 }

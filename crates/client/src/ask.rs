@@ -243,6 +243,10 @@ pub trait Conversation {
     fn find(&mut self, _job: &JobRef) -> Search {
         Search::Nowhere
     }
+    /// A second connection to the same node, for another thread.
+    fn second(&self) -> Option<Connection> {
+        None
+    }
     /// Goes on with another master, if the user has named several and one is there.
     fn move_on(&mut self) -> bool {
         false
@@ -288,6 +292,10 @@ impl Conversation for Connection {
 
     fn find(&mut self, job: &JobRef) -> Search {
         Connection::find(self, job)
+    }
+
+    fn second(&self) -> Option<Connection> {
+        Some(self.glance_at(self.address()))
     }
 
     fn move_on(&mut self) -> bool {

@@ -135,6 +135,7 @@ struct Link {
     has_batch_records: bool,
     /// Whether the answer to a probe is still to come.
     is_probed: bool,
+    has_ended_in_line: bool,
     /// Since when the peer answers on new connections, while nothing arrives on this one.
     doubted_since: Option<Instant>,
 }
@@ -280,6 +281,11 @@ impl Connection {
         self.link.as_ref().is_some_and(|link| link.answers > 0)
     }
 
+    /// Whether the peer has closed the connection before the newline of the last line.
+    pub(crate) fn has_ended_in_line(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.has_ended_in_line)
+    }
+
     /// Closes the connection. The next line opens a new one.
     pub fn hang_up(&mut self) {
         self.link = None;
@@ -366,7 +372,10 @@ impl Connection {
             let pause =
                 if begun { Some(left.map_or(SILENCE_ENDS_ANSWER, |left| left.min(SILENCE_ENDS_ANSWER))) } else { left };
             match link.read(pause) {
-                Ok(0) if begun => return text(link.take_line(searched), &address).map(Some),
+                Ok(0) if begun => {
+                    link.has_ended_in_line = true;
+                    return text(link.take_line(searched), &address).map(Some);
+                }
                 Ok(0) => return Ok(None),
                 Ok(_) => {}
                 Err(error) if is_timeout(&error) => {
@@ -394,7 +403,7 @@ impl Connection {
         self.hang_up();
         let address = self.address.clone();
         let wait = self.wait();
-        let stream = connect(&address, wait, self.tells)?;
+        let stream = connect(&address, wait, self.tells).inspect_err(|_| mutirao_transport::routes::reload())?;
         if self.abrupt {
             // If this fails, the node only notices the closed connection later.
             let _: io::Result<()> = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
@@ -415,6 +424,7 @@ impl Connection {
             has_checkpoints: false,
             has_batch_records: false,
             is_probed: false,
+            has_ended_in_line: false,
             doubted_since: None,
         });
         Ok(())

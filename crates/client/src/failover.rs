@@ -147,6 +147,8 @@ impl Connection {
                 false => WATCH_EVERY,
             };
             match self.next_line(Some(deadline.min(Instant::now() + every))) {
+                // A master gives up a sleeping client in the middle of a line, or even of a character.
+                Ok(Some(_)) | Err(ConnectionError::NotText(_)) if self.is_acquainted() && self.has_ended_in_line() => {}
                 Ok(Some(line)) => return decode(&own, line),
                 Err(ConnectionError::NoAnswer(..)) if Instant::now() < deadline => {
                     let state = self.check();

@@ -28,6 +28,7 @@ pub mod files;
 mod lock;
 pub mod masters;
 pub mod question;
+mod reading;
 pub mod retry;
 pub mod scripted;
 pub mod silence;

@@ -3,7 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use mutirao_wire::cause::{Cause, Facts};
+use mutirao_wire::cause::{Cause, Extra, Facts};
+use mutirao_wire::reader::Bookmark;
 use mutirao_wire::text::printable;
 use mutirao_wire::{
     Address, Body, ErrorCode, JobAnswer, JobId, JobOutput, JobRecord, JobRef, JobTask, JobView, MAX_WAIT, Message,
@@ -15,6 +16,7 @@ use super::connection::ConnectionError;
 use super::failover::{Next, Search, Submission};
 use super::masters::AWAY;
 use super::question::{Answer, question};
+use super::reading::Reporter;
 use super::silence::Silence;
 
 /// If the job has not started after this time, the user is told why.
@@ -22,6 +24,9 @@ const TOLD_AFTER: Duration = Duration::from_secs(2);
 
 /// The `ID` of the query for that reason.
 const REASON: &str = "reason";
+
+/// The `ID` of a query that only carries a bookmark.
+const BOOKMARK: &str = "bookmark";
 
 /// Asks the master whether no worker can run an accepted job, and returns a sentence about it. `None` if a worker can,
 /// or if the master does not answer.
@@ -101,6 +106,9 @@ impl Waiting<'_> {
         let mut submission = Submission::new(first.as_submit().and_then(|submit| submit.key.clone()), options);
         let mut question = first;
         let mut seen = Seen { has_connected: talk.is_acquainted(), ..Seen::default() };
+        if self.output.is_wanted() && talk.second().is_some() {
+            seen.reader = Some(crate::engine::new_key());
+        }
         let mut pauses = PAUSES;
         let mut away_since: Option<Instant> = None;
         let mut told_away = false;
@@ -110,6 +118,12 @@ impl Waiting<'_> {
                 Ok(reply) => {
                     let Body::JobAnswer(answer) = &reply.message.body else { return Ok(reply) };
                     if answer.job.status.is_ended() || self.is_over() {
+                        if let Some(bookmark) = seen.bookmark().filter(|bookmark| bookmark.attempt > 0) {
+                            let done = Extra::Bookmark(Bookmark { is_done: true, ..bookmark });
+                            let query = status_query(JobRef::Id(answer.job.job_id.clone()), None).with(done);
+                            // If this fails, the master keeps the output until it expires.
+                            let _: Result<_, _> = ask(talk, query, Duration::ZERO);
+                        }
                         return Ok(reply);
                     }
                     None
@@ -189,7 +203,23 @@ impl Waiting<'_> {
     fn ask(&mut self, talk: &mut dyn Conversation, question: &Body, seen: &mut Seen) -> Result<Reply, AskError> {
         seen.is_back = false;
         seen.refusal = Cause::Other;
+        let (wait, job) = match (question.as_submit(), question) {
+            (Some(submit), _) => (submit.wait, submit.key.clone().map(JobRef::Key)),
+            (_, Body::Result(query)) => (query.wait, Some(query.job.clone())),
+            _ => (None, None),
+        };
+        let bookmark = seen.bookmark().zip(job.clone()).map(|(bookmark, job)| Message {
+            id: RequestId::new(BOOKMARK),
+            body: status_query(job, None).with(Extra::Bookmark(Bookmark { is_here: true, ..bookmark })),
+        });
+        // The master needs the bookmark before the question, but a new job exists only after its SUBMIT.
+        if (seen.has_asked || question.as_submit().is_none())
+            && let Some(bookmark) = &bookmark
+        {
+            talk.send(bookmark)?;
+        }
         talk.send(&Message::plain(question.clone()))?;
+        seen.has_asked = true;
         seen.has_connected = true;
         // The question has left, so a failure of what follows must not look as if nothing was sent.
         let lost = |error: AskError, talk: &dyn Conversation| match error {
@@ -204,11 +234,11 @@ impl Waiting<'_> {
         if let Some(key) = &beside {
             talk.send(&Message::plain(status_query(JobRef::Key(key.clone()), None))).map_err(|it| lost(it, talk))?;
         }
-        let (wait, job) = match (question.as_submit(), question) {
-            (Some(submit), _) => (submit.wait, submit.key.clone().map(JobRef::Key)),
-            (_, Body::Result(query)) => (query.wait, Some(query.job.clone())),
-            _ => (None, None),
-        };
+        if question.as_submit().is_some()
+            && let Some(bookmark) = &bookmark
+        {
+            talk.send(bookmark).map_err(|it| lost(it, talk))?;
+        }
         if let Some(job) = job.clone().filter(|_| wait.is_some_and(|wait| wait > TOLD_AFTER)) {
             talk.send(&Message { id: RequestId::new(REASON), body: status_query(job, Some(TOLD_AFTER)) })
                 .map_err(|it| lost(it, talk))?;
@@ -217,11 +247,15 @@ impl Waiting<'_> {
         let mut told_reason = false;
         let mut last_reason = None;
         let mut silence = Silence::new(self.tell);
+        let mut reporter = Reporter::new(talk.second());
         loop {
             let reply = match &job {
                 Some(job) => talk.attend(job, deadline, &mut silence)?,
                 None => talk.receive(Some(deadline))?,
             };
+            if reply.message.id.as_ref().is_some_and(|id| id.as_str() == BOOKMARK) {
+                continue;
+            }
             if let Body::JobAnswer(answer) = &reply.message.body {
                 // The late answer of an earlier wait must not decide which job is asked for on the next connection.
                 if reply.message.id.is_some() && matches!(&job, Some(JobRef::Id(id)) if *id != answer.job.job_id) {
@@ -263,7 +297,11 @@ impl Waiting<'_> {
                 continue;
             }
             match &reply.message.body {
-                Body::JobOutput(output) => seen.new_part(output).iter().for_each(|new| (self.print)(new)),
+                Body::JobOutput(output) => {
+                    if let Some(new) = seen.new_part(output) {
+                        reporter.pass_on(&new, seen.bookmark().unwrap_or_default(), self.print);
+                    }
+                }
                 Body::JobAnswer(answer) if beside.is_some() && answer.task == JobTask::Result => {
                     if let Some(note) = no_worker_note(&answer.job, &reply.facts()) {
                         told_reason = true;
@@ -298,9 +336,18 @@ struct Seen {
     last: Option<JobView>,
     /// The attempt that has printed last, and the position after its output.
     printed: (u32, u64),
+    /// The id in its bookmarks, if it sends any.
+    reader: Option<String>,
+    /// Whether the question has been sent before.
+    has_asked: bool,
 }
 
 impl Seen {
+    fn bookmark(&self) -> Option<Bookmark> {
+        let (attempt, through) = self.printed;
+        Some(Bookmark { reader: self.reader.clone()?, attempt, through, ..Bookmark::default() })
+    }
+
     /// The part of a piece that was not passed on yet. After a lost connection, some output arrives twice.
     fn new_part(&mut self, output: &JobOutput) -> Option<JobOutput> {
         let (Some(at), Some(end)) = (output.at, output.end()) else { return Some(output.clone()) };

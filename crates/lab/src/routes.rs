@@ -56,6 +56,19 @@ pub fn refresh(home: &Home, role: Role) -> Outcome<()> {
     home.write("asked", &now().to_string())
 }
 
+/// Lets a command follow a master that moves while it runs, as soon as this home has the new route.
+pub fn follow_moves(home: &Home) {
+    let Ok(card) = home.load::<Card>() else { return };
+    let mut aliases = Aliases::default();
+    aliases.follow(&[card]);
+    let home = home.clone();
+    mutirao_transport::routes::on_reload(move || {
+        if let Ok(card) = home.load::<Card>() {
+            mutirao_transport::routes::set(aliases.clone().follow(&[card]));
+        }
+    });
+}
+
 /// The fingerprint of a lab, and the id of one of its masters.
 type MasterId = (String, String);
 

@@ -32,7 +32,7 @@ impl Context {
 
     /// The bytes of memory that the job has asked for. `None` if it has named no amount.
     pub fn memory_limit(&self) -> Option<u64> {
-        self.0.allotment.as_ref()?.needs.memory()
+        self.0.memory_limit()
     }
 
     /// Which ones the job has got of a counted name such as `gpu`, numbered from 0. Empty if it has got none.

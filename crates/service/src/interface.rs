@@ -45,6 +45,10 @@ pub trait Services: Send {
     #[doc(hidden)]
     fn allot(&self, _run: RunId, _allotment: &Arc<Allotment>) {}
 
+    /// Raises the time limit of a run that has begun, and its memory limit in bytes. Never blocks.
+    #[doc(hidden)]
+    fn raise(&self, _run: RunId, _timeout: Duration, _memory: Option<u64>) {}
+
     /// Lets another `shell` run the commands that begin from now on. Returns the runs of `shell.run` that have begun.
     #[doc(hidden)]
     fn replace_shell(&mut self, _shell: Box<dyn Service>) -> Vec<RunId> {
@@ -111,6 +115,10 @@ impl Services for Executor {
 
     fn allot(&self, run: RunId, allotment: &Arc<Allotment>) {
         self.runs.allot(run, allotment);
+    }
+
+    fn raise(&self, run: RunId, timeout: Duration, memory: Option<u64>) {
+        self.runs.raise(run, timeout, memory);
     }
 
     fn replace_shell(&mut self, shell: Box<dyn Service>) -> Vec<RunId> {

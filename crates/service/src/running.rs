@@ -13,7 +13,7 @@ use mutirao_process::tree::Tree;
 use mutirao_state_machine::{Outcome, Run};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::spoken;
-use mutirao_wire::{Call, Json, MAX_OUTPUT_BYTES, Progress, Stream, Watch};
+use mutirao_wire::{Call, Json, MAX_JOB_TIME, MAX_OUTPUT_BYTES, Progress, Stream, Watch};
 use serde_json::Value;
 
 use super::cache::{Cache, Ticket};
@@ -90,6 +90,7 @@ pub(super) struct Running {
     /// Time at which the run must stop, unless it has a setup.
     deadline: Instant,
     setup_time: Mutex<SetupTime>,
+    raised: Mutex<Raised>,
     /// The time limit of its service, if that ends before its own.
     service_limit: Option<Duration>,
     pub(super) counts: Arc<Counts>,
@@ -104,6 +105,20 @@ pub(super) struct Running {
     pub(super) report: Arc<dyn Report>,
     state: Mutex<State>,
     changed: Condvar,
+}
+
+/// How far the limits of a run were raised, and how far they may be.
+#[derive(Default)]
+struct Raised {
+    extra_time: Duration,
+    /// What the time limit of its service leaves, if that has one.
+    max_extra_time: Option<Duration>,
+    /// In bytes, like the next field.
+    memory: Option<u64>,
+    /// What the worker allows a confined command.
+    max_memory: Option<u64>,
+    /// Processes that serve only this run. A resident process would pass a raised limit on to later jobs.
+    tree: Weak<Tree>,
 }
 
 /// How long a run has worked on its setups, or waited for them.
@@ -161,6 +176,10 @@ impl Running {
             workspace,
             deadline,
             setup_time: Mutex::default(),
+            raised: Mutex::new(Raised {
+                max_extra_time: most.map(|most| most.saturating_sub(left)),
+                ..Raised::default()
+            }),
             service_limit,
             counts,
             is_inner: false,
@@ -177,7 +196,41 @@ impl Running {
     pub(super) fn deadline(&self) -> Instant {
         let time = self.setup_time();
         let took = time.of_ended + time.current_since.map_or(Duration::ZERO, |begun| begun.elapsed());
-        self.deadline + took.min(mutirao_wire::setup::time_limit(self.run.timeout))
+        self.deadline + self.raised().extra_time + took.min(mutirao_wire::setup::time_limit(self.run.timeout))
+    }
+
+    fn raised(&self) -> MutexGuard<'_, Raised> {
+        self.raised.lock().expect("no holder of this lock panics")
+    }
+
+    /// Raises the time limit, and the memory limit of a command that has started, as far as this worker allows.
+    pub(super) fn raise(&self, timeout: Duration, memory: Option<u64>) {
+        if self.why().is_some() {
+            return;
+        }
+        let mut raised = self.raised();
+        let wanted = timeout.min(MAX_JOB_TIME).saturating_sub(self.run.timeout);
+        raised.extra_time = raised.extra_time.max(wanted.min(raised.max_extra_time.unwrap_or(wanted)));
+        if let Some((bytes, tree)) = memory.zip(raised.tree.upgrade()) {
+            let bytes = bytes.min(raised.max_memory.unwrap_or(bytes));
+            raised.memory = Some(bytes);
+            tree.raise_memory(bytes);
+        }
+    }
+
+    /// Keeps [`Running::raise`] from granting more than this many bytes.
+    pub(super) fn cap_memory(&self, bytes: u64) {
+        self.raised().max_memory = Some(bytes);
+    }
+
+    /// Lets [`Running::raise`] change the memory limit of these processes.
+    pub(super) fn allow_raise(&self, tree: &Arc<Tree>) {
+        self.raised().tree = Arc::downgrade(tree);
+    }
+
+    /// The current memory limit in bytes, if the job has one.
+    pub(super) fn memory_limit(&self) -> Option<u64> {
+        self.allotment.as_ref()?.needs.memory().max(self.raised().memory)
     }
 
     /// Does `work` in the time that the setups of a run have together.
@@ -262,13 +315,17 @@ impl Running {
 
     /// Waits for `time`, but returns early when the run shall stop. Returns whether all of `time` has passed.
     pub(super) fn wait(&self, time: Duration) -> bool {
-        let now = Instant::now();
-        let until = now.checked_add(time).unwrap_or(self.deadline()).min(self.deadline());
-        let waits = until.saturating_duration_since(now);
-        let state = self.state();
-        let state = self.changed.wait_timeout_while(state, waits, |state| state.stop.is_none());
-        let is_told = state.expect("no holder of this lock panics").0.stop.is_some();
-        !is_told && time <= waits
+        let begun = Instant::now();
+        // The deadline may move during the wait.
+        loop {
+            let rest = time.saturating_sub(begun.elapsed());
+            let left = self.deadline().saturating_duration_since(Instant::now());
+            let state = self.changed.wait_timeout_while(self.state(), rest.min(left), |state| state.stop.is_none());
+            let is_told = state.expect("no holder of this lock panics").0.stop.is_some();
+            if is_told || rest <= left || left.is_zero() {
+                return !is_told && rest <= left;
+            }
+        }
     }
 
     /// Passes a call to the node, unless the run is over.
@@ -469,7 +526,7 @@ impl Running {
     pub(super) fn stopped(&self, why: Why) -> Failure {
         Failure::broken(match why {
             Why::TimedOut => {
-                let limit = spoken(self.service_limit.unwrap_or(self.run.timeout));
+                let limit = spoken(self.service_limit.unwrap_or(self.run.timeout + self.raised().extra_time));
                 let is_of_job = self.service_limit.is_none() && self.run.attempt.is_some();
                 let option = if is_of_job { " (--job-timeout)" } else { "" };
                 format!("no result within {limit}{option}; stopped")

@@ -147,6 +147,14 @@ impl Runs {
         }
     }
 
+    /// Raises the limits of a run that has begun.
+    pub(super) fn raise(&self, run: RunId, timeout: Duration, memory: Option<u64>) {
+        let running = self.state().runs.get(&run).map(|entry| Arc::clone(&entry.running));
+        if let Some(running) = running {
+            running.raise(timeout, memory);
+        }
+    }
+
     /// The processes of a run, if it is a command that has started.
     pub(super) fn tree(&self, run: RunId) -> Option<std::sync::Weak<mutirao_process::tree::Tree>> {
         self.state().runs.get(&run)?.running.tree()
@@ -225,7 +233,7 @@ impl Runs {
                 state = self.changed.wait_timeout(state, alarm - now).expect("no holder of this lock panics").0;
                 continue;
             }
-            // A setup has moved the deadline.
+            // A setup or a raised limit has moved the deadline.
             if let Some(entry) =
                 state.runs.get_mut(&run).filter(|entry| !entry.is_told && entry.running.deadline() > now)
             {

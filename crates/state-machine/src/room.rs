@@ -83,6 +83,11 @@ impl<'a> Room<'a> {
         self.slots = self.slots.saturating_sub(slots);
     }
 
+    /// The free memory, in bytes.
+    pub fn memory(&self) -> u64 {
+        self.memory
+    }
+
     fn take_memory(&mut self, needs: &Needs) {
         self.memory = self.memory.saturating_sub(needs.memory().unwrap_or(0));
     }

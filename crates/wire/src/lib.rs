@@ -74,8 +74,8 @@ pub use jobs::retry::*;
 pub use jobs::stats::*;
 pub use jobs::target::*;
 pub use jobs::{
-    batch, checkpoint, command, conda, datasets, files, needs, people, setup, software, terminal, time_left, timeline,
-    usage,
+    batch, checkpoint, command, conda, datasets, files, needs, people, reader, schedule, setup, software, terminal,
+    time_left, timeline, usage,
 };
 pub use json::Json;
 pub use message::*;

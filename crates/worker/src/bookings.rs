@@ -7,6 +7,7 @@
 //! it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::room::Room;
@@ -38,6 +39,10 @@ pub(super) struct Bookings {
     pub(super) people: SortedMap<RunId, String>,
     /// The runs with the lowest priority, each with what it has got if it has no needs.
     pub(super) yielding: SortedMap<RunId, Arc<Allotment>>,
+    /// The first allotments of runs that have got more memory. The executor has only a weak reference until a run begins.
+    replaced: SortedMap<RunId, Arc<Allotment>>,
+    /// The new time limits that the executor has not been told.
+    raised: SortedMap<RunId, Duration>,
     /// The instances with needs, by their fencing numbers, each with what it has got unless it waits.
     instances: SortedMap<u64, (Needs, Option<Arc<Allotment>>)>,
 }
@@ -171,6 +176,26 @@ impl Bookings {
         }
     }
 
+    /// Raises the time limit of a run, and its memory in bytes if that much is free.
+    pub(super) fn raise(&mut self, run: RunId, timeout: Duration, memory: Option<u64>) {
+        self.raised.insert(run, timeout);
+        let mut room = self.unused(0, 0);
+        for booking in self.runs.values() {
+            if let Booking::Waiting(needs, _) = booking {
+                room.take(needs);
+            }
+        }
+        let free = room.memory();
+        if let Some(Booking::Started(allotment)) = self.runs.get_mut(&run)
+            && let Some((old, new)) = allotment.needs.memory().zip(memory)
+            && (1..=free).contains(&new.saturating_sub(old))
+        {
+            let needs = allotment.needs.clone().with_memory(new);
+            let larger = Arc::new(Allotment { needs, units: allotment.units.clone(), yields: allotment.yields });
+            self.replaced.entry(run).or_insert(std::mem::replace(allotment, larger));
+        }
+    }
+
     /// The run of an attempt is told to stop.
     pub(super) fn stop(&mut self, run: RunId) {
         match self.runs.remove(&run) {
@@ -190,6 +215,8 @@ impl Bookings {
     pub(super) fn end(&mut self, run: RunId) {
         self.runs.remove(&run);
         self.people.remove(&run);
+        self.replaced.remove(&run);
+        self.raised.remove(&run);
         self.yielding.remove(&run);
     }
 }
@@ -208,6 +235,12 @@ impl Worker {
     /// What a run has got, if its job has needs.
     pub fn allotment(&self, run: RunId) -> Option<&Arc<Allotment>> {
         self.jobs.bookings.allotment(run)
+    }
+
+    /// The next run whose limits were raised, with its time limit and its memory in bytes.
+    pub fn poll_raised(&mut self) -> Option<(RunId, Duration, Option<u64>)> {
+        let (run, timeout) = self.jobs.bookings.raised.pop_first()?;
+        Some((run, timeout, self.allotment(run).and_then(|allotment| allotment.needs.memory())))
     }
 
     /// Keeps from jobs what these instances of apps need, by their fencing numbers. Returns those that have got it.

@@ -577,6 +577,7 @@ mod tests {
                 is_guest: false,
                 circle: None,
                 user: None,
+                timeout: None,
                 needs: named("gpu"),
             };
             jobs.bookings.announced = Some(Box::new(needs));

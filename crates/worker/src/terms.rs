@@ -106,6 +106,12 @@ impl Worker {
 
     /// Takes what the master says about the next order, or about a job that runs.
     pub(super) fn announced(&mut self, needs: Box<JobNeeds>) {
+        if let Some(timeout) = needs.timeout {
+            if let Some(run) = self.jobs.run_of(&needs.attempt) {
+                self.jobs.bookings.raise(run, timeout, needs.needs.memory());
+            }
+            return;
+        }
         if let Some((run, person)) = self.jobs.run_of(&needs.attempt).zip(needs.user.as_ref()) {
             self.jobs.bookings.people.insert(run, person.clone());
             self.evict();

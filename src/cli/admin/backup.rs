@@ -210,6 +210,10 @@ fn restore_state(args: &RestoreArgs, base: &Path, owner: Owner<'_>) -> Result<()
     let restored = args.open().and_then(|file| backup::restore(&dir, file, key.as_ref()));
     let Restored { label, replaced } = restored.map_err(|error| args.failed(error))?;
     println!("restored the master of {} to {}", label.address, dir.path().display());
+    println!(
+        "running jobs that have files will start again, from their checkpoint if the backup has one, because the \
+         backup may lack files that they have already delivered"
+    );
     if let Some(replaced) = replaced {
         println!("the state that was there is now in {}; delete it when you are done", replaced.display());
     }

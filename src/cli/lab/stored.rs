@@ -91,6 +91,7 @@ pub(crate) fn set_defaults(path: &str, command: &mut Command) {
 pub(crate) fn credentials_for(asked: &[Address], tries_unknown: bool) -> Option<(PathBuf, PathBuf)> {
     let lab = LAB.get()?;
     let Lab { home, machine, .. } = lab;
+    routes::follow_moves(home);
     if !asked.iter().any(|address| lab.has(address).unwrap_or(false)) {
         if !tries_unknown || lab.to.is_none() {
             return None;

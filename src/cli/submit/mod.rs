@@ -137,7 +137,8 @@ For NOK, BURIED and CANCELLED the exit code is 1 and standard error has the
 reason. If the job has not ended within the time limit, the exit code is 6.
 
 The output of shell.run arrives complete and unchanged, however long it is. If
-it is read too slowly, the command pauses, for at most 5 minutes. If output is
+it is read too slowly, the command pauses, for at most 5 minutes. While this
+machine sleeps, the command goes on, and its last 32 MiB are kept. If output is
 missing, standard error says so and the exit code is not 0.";
 
 /// Submits the job or the file, and returns the exit code.
@@ -170,6 +171,9 @@ fn submit_one(args: &SubmitArgs) -> Result<u8, Failure> {
     let outcome = send(args, &draft, &mut master, &mut printed);
     if let (Ok(_), Some(batch)) = (&outcome, &draft.options.batch) {
         mutirao_client::batches::Census::await_part(&master, batch);
+    }
+    if let Ok(reply) = &outcome {
+        printed.fetch_rest(&master, reply);
     }
     let faults = printed.finish(outcome.as_ref().ok());
     let saving = files::Saving { inputs: Some(&among_inputs), ..args.files.saving(saved) };

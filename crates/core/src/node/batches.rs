@@ -47,7 +47,12 @@ impl Batches<'_> {
                 "too many changes wait for the disk; nothing was changed",
             ));
         }
-        let answer = self.queue.change_batch(change, now)?;
+        let mut answer = self.queue.change_batch(change, now)?;
+        if let BatchChange::Edit { name, reschedule: Some(reschedule), .. } = change {
+            self.assignments.may_assign = true;
+            let jobs = self.queue.reschedule(name, reschedule, now)?;
+            answer.not_raised = self.raiser().raise(&jobs, now);
+        }
         if let Some(values) = self.values.as_mut().filter(|_| !matches!(change, BatchChange::Edit { .. })) {
             // A master that still has jobs marks its part again.
             for key in marks_of(values.table(), change.name()) {

@@ -135,7 +135,8 @@ impl Jobs<'_> {
     fn start_on(&mut self, number: JobNumber, worker: WorkerKey, now: Time) -> Option<Gate> {
         let id = self.farm.id_of(worker)?;
         let mut order = self.queue.start(number, id, now)?;
-        order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
+        order.output =
+            if self.waiters.watch(number) || self.readers.backlogs.has(number) { Watch::Bytes } else { Watch::No };
         let order = Arc::new(order);
         let gate = self.queue.gate(number);
         let (pair, ..) = self.queue.pair_of(number)?;

@@ -126,6 +126,8 @@ pub enum CoreOutput {
     PushFiles(Box<FilePush>),
     /// Delete this set of files, unless [`CoreView::file_sets_in_use`] names it then.
     ReleaseFiles(ServiceName),
+    /// Raise the time limit of this run, and its memory limit in bytes.
+    Raise(mutirao_state_machine::RunId, Duration, Option<u64>),
 }
 
 /// A request that its sender has no right to send.
@@ -235,6 +237,9 @@ impl Core {
         }
         for (set, to) in self.node.files.take_file_pushes() {
             self.more.push_back(CoreOutput::PushFiles(Box::new(FilePush { set, to })));
+        }
+        while let Some((run, timeout, memory)) = self.node.worker.as_mut().and_then(|worker| worker.poll_raised()) {
+            self.more.push_back(CoreOutput::Raise(run, timeout, memory));
         }
         for set in self.node.files.take_released_files() {
             self.more.push_back(CoreOutput::ReleaseFiles(set));

@@ -11,6 +11,7 @@
 mod apps;
 mod arrivals;
 mod availability;
+mod backlog;
 mod batches;
 mod bursts;
 mod calls;
@@ -39,6 +40,7 @@ mod inputs;
 mod intake;
 mod interface;
 mod jobs;
+mod limits;
 mod loans;
 mod loopback;
 mod machines;
@@ -162,6 +164,10 @@ machines::node! {
         load_report: Timer = Timer::default() => nothing,
         /// Runs while the account of favours has changes that are not stored.
         account_write: Timer = Timer::default() => store_account in accountant,
+        /// Runs while attempts have raised limits.
+        raise_timer: Timer = Timer::default() => raise_again in raiser,
+        /// Wakes the node while a job waits for a reader, or a reader catches up.
+        reader_timer: Timer = Timer::default() => nothing,
         /// `None` without a supervisor.
         reports: Option<Box<Reports>> = config.supervisor.as_ref().map(|_| Reports::new(now).into()) => nothing,
     }
@@ -570,6 +576,7 @@ impl Node {
         self.historian().record_jobs();
         self.value_requests().check_value_sources();
         self.jobs().release_output();
+        self.raiser().plan();
         self.end();
     }
 

@@ -78,6 +78,9 @@ impl Jobs<'_> {
         {
             *result = marked;
         }
+        if let Some(finish) = self.queue.repeat_if_raised(attempt, worker, &outcome, now) {
+            return finish;
+        }
         if matches!(outcome, Outcome::Ok(_)) || self.farm.may_quarantine(worker) {
             return self.queue.finish_as(attempt, worker, outcome, cause, now);
         }

@@ -5,6 +5,9 @@
 //!          <── TAKEN ──         (its link has room again)
 //! ```
 //!
+//! A client that stops reading and sends no bookmarks is asleep. Its job goes on, and it later catches up from the
+//! `backlog`. If it has never sent a bookmark, it may be a slow pipe, so the job waits once the backlog is full.
+//!
 //! After a restart, a worker may be back before the client is. Its output is then kept, and not acknowledged, until the
 //! client has returned.
 
@@ -12,10 +15,12 @@ use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{JobNumber, LinkId};
+use mutirao_wire::reader::Bookmark;
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, Body, JobOutput, Message, OutputTaken, Progress, Stream, Watch};
+use mutirao_wire::{Attempt, Body, JobOutput, JobRef, Message, OutputTaken, Progress, Stream, Watch};
 
+use super::backlog::Backlogs;
 use super::subjects::Jobs;
 use super::waiters::Waiter;
 
@@ -28,11 +33,37 @@ const READERS_RETURN: Duration = Duration::from_secs(15);
 /// The most pieces of output that are kept for all of them together, each of at most 10 KiB.
 const MAX_KEPT: usize = 8192;
 
+/// How long a job waits for a client that shows no sign of life.
+const ASLEEP_AFTER: Duration = Duration::from_secs(3);
+
+/// How often that is checked, and how often backlogs expire.
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+
+/// A client that catches up gets this many bytes at a time. Its job may then print half as much, so the gap closes.
+const REPLAY_BYTES: usize = 512 * 1024;
+
+/// The pause after that, in which the event loop reports whether the client keeps up.
+const REPLAY_EVERY: Duration = Duration::from_millis(2);
+
+/// A client that is served from the backlog.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Behind {
+    waiter: Waiter,
+    /// The number of its next piece.
+    next: u64,
+    /// The answer to its request, which must follow the output.
+    answer: Option<Body>,
+}
+
 /// The state of clients that watch jobs.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Readers {
-    /// Links of clients that have fallen behind.
-    slow: SortedSet<LinkId>,
+    /// Links of clients that have fallen behind, and since when.
+    slow: SortedMap<LinkId, Time>,
+    pub(super) backlogs: Backlogs,
+    behind: SortedMap<JobNumber, Vec<Behind>>,
+    next_replay: Time,
+    next_expiry: Time,
     /// Acknowledgements that are held back because a client is slow, with the link of the worker.
     held: SortedMap<JobNumber, (LinkId, OutputTaken)>,
     /// Jobs whose text-only clients were told that some bytes are replaced.
@@ -44,14 +75,31 @@ pub(super) struct Readers {
 /// Shown on standard error by programs of version 0.1, which take text only.
 const REPLACED: &str = "\n[bytes that are not UTF-8 are replaced: this client takes text only]\n";
 
+impl Readers {
+    fn behind(&self, number: JobNumber) -> &[Behind] {
+        self.behind.get(&number).map_or(&[], Vec::as_slice)
+    }
+
+    fn fall_behind(&mut self, number: JobNumber, waiter: &Waiter, next: u64) {
+        self.behind.entry(number).or_default().push(Behind { waiter: waiter.clone(), next, answer: None });
+    }
+
+    fn trim(&mut self, number: JobNumber) {
+        let unsent = self.behind(number).iter().map(|reader| reader.next).min();
+        self.backlogs.trim(number, unsent);
+    }
+
+    fn is_asleep(&self, number: JobNumber, link: LinkId, now: Time) -> bool {
+        let heard = || self.backlogs.mark(number, link).map_or(Time::ZERO, |mark| mark.heard);
+        self.slow.get(&link).is_some_and(|since| now >= heard().max(*since) + ASLEEP_AFTER)
+    }
+}
+
 impl Jobs<'_> {
     /// Forwards the output of a job to the clients that watch it.
     pub(super) fn printed(&mut self, worker: LinkId, output: &JobOutput) {
         let Some(number) = self.queue.number(&output.job_id) else { return };
-        let watchers: Vec<(LinkId, _, Watch)> = (self.waiters.of(number))
-            .filter(|waiter| waiter.output.is_wanted())
-            .map(|waiter| (waiter.reply.link, waiter.reply.id.clone(), waiter.output))
-            .collect();
+        let watchers = Vec::from_iter(self.waiters.of(number).filter(|waiter| waiter.output.is_wanted()).cloned());
         if watchers.is_empty() && self.readers_may_return() && self.queue.is_restored(number) {
             let kept = &mut self.readers.kept;
             if kept.values().map(Vec::len).sum::<usize>() < MAX_KEPT {
@@ -59,24 +107,27 @@ impl Jobs<'_> {
             }
         }
         let is_news = !self.readers.told.contains(&number);
-        for (link, id, watch) in watchers {
-            let output = if watch == Watch::Bytes { output.clone() } else { output.as_text() };
-            if output.altered && is_news {
-                let at = None;
-                let stream = Stream::Err;
-                let data = REPLACED.into();
-                let altered = false;
-                let note = JobOutput { at, stream, data, altered, ..output.clone() };
-                self.comm.send(link, Message { id: id.clone(), body: Body::JobOutput(Box::new(note)) });
-                self.readers.told.insert(number);
+        let mut is_start = false;
+        for waiter in &watchers {
+            if self.readers.behind(number).iter().any(|reader| reader.waiter.reply == waiter.reply) {
+                continue;
             }
-            self.comm.send(link, Message { id, body: Body::JobOutput(Box::new(output)) });
+            if self.readers.is_asleep(number, waiter.reply.link, self.own.now) {
+                let next = self.readers.backlogs.end(number);
+                self.readers.fall_behind(number, waiter, next);
+                is_start = true;
+            } else {
+                self.send_output(number, waiter, output.clone(), is_news);
+            }
+        }
+        if is_start || self.readers.backlogs.has(number) {
+            self.readers.backlogs.push(number, output, is_start);
         }
         // A worker of version 0.1 does not wait for acknowledgements.
         let (Some(at), Some(through)) = (output.at, output.end()) else { return };
         let attempt = Attempt { job_id: output.job_id.clone(), attempt: output.attempt };
         let taken = OutputTaken { attempt, through };
-        if self.has_slow_reader(number) {
+        if self.has_slow_reader(number) || self.has_catching_up(number) {
             self.readers.held.insert(number, (worker, taken));
         } else if self.readers.held.remove(&number).is_some() || at / TELL_EVERY != through / TELL_EVERY {
             self.confirm_output(worker, taken);
@@ -88,7 +139,8 @@ impl Jobs<'_> {
         let output = if waiter.output == Watch::Bytes { output } else { output.as_text() };
         let message = |output| Message { id: waiter.reply.id.clone(), body: Body::JobOutput(Box::new(output)) };
         if output.altered && is_news {
-            let note = JobOutput { at: None, stream: Stream::Err, data: REPLACED.into(), altered: false, ..output.clone() };
+            let note =
+                JobOutput { at: None, stream: Stream::Err, data: REPLACED.into(), altered: false, ..output.clone() };
             self.comm.send(waiter.reply.link, message(note));
             self.readers.told.insert(number);
         }
@@ -186,17 +238,21 @@ impl Jobs<'_> {
 
     /// Sends a client that begins to watch a job what was kept for it.
     pub(super) fn send_kept_output(&mut self, number: JobNumber, waiter: &Waiter) {
-        for output in self.readers.kept.remove(&number).unwrap_or_default() {
-            let output = if waiter.output == Watch::Bytes { output } else { output.as_text() };
-            let message = Message { id: waiter.reply.id.clone(), body: Body::JobOutput(Box::new(output)) };
-            self.comm.send(waiter.reply.link, message);
+        let kept = self.readers.kept.remove(&number).unwrap_or_default();
+        let next = self.readers.backlogs.mark(number, waiter.reply.link).map(|mark| mark.next);
+        let is_served = self.readers.behind(number).iter().any(|reader| reader.waiter.reply.link == waiter.reply.link);
+        if !is_served && let Some(next) = next.filter(|next| *next < self.readers.backlogs.end(number)) {
+            self.readers.fall_behind(number, waiter, next);
+        }
+        for output in kept {
+            self.send_output(number, waiter, output, false);
         }
     }
 
     /// Notes that a client that watches output has fallen behind or caught up.
     pub(super) fn reader(&mut self, link: LinkId, slow: bool) {
         if slow && self.comm.links.get(link).is_some() {
-            self.readers.slow.insert(link);
+            self.readers.slow.insert(link, self.own.now);
         } else {
             self.readers.slow.remove(&link);
         }
@@ -211,10 +267,26 @@ impl Jobs<'_> {
         if !self.readers.kept.is_empty() && !self.readers_may_return() {
             self.readers.kept.clear();
         }
-        if self.readers.held.is_empty() {
+        let now = self.own.now;
+        if !self.readers.backlogs.is_empty() && now >= self.readers.next_expiry {
+            let Readers { backlogs, behind, next_expiry, .. } = &mut *self.readers;
+            let has_ended = |number| match self.queue.pair_of(number) {
+                _ if behind.contains_key(&number) => Some(false),
+                Some(_) => Some(self.queue.settled_end(number) == Some(true)),
+                None => None,
+            };
+            backlogs.expire(has_ended, now);
+            *next_expiry = now + CHECK_EVERY;
+        }
+        if self.readers.held.is_empty() && self.readers.behind.is_empty() {
             return;
         }
-        let free = |number: &JobNumber| !self.has_slow_reader(*number);
+        let served = self.replay_all();
+        let replays = self.readers.behind.keys().any(|number| self.has_catching_up(*number));
+        self.reader_timer.due = Some(if replays { self.readers.next_replay } else { now + CHECK_EVERY });
+        let free = |number: &JobNumber| {
+            !self.has_slow_reader(*number) && (served.contains(number) || !self.has_catching_up(*number))
+        };
         let free: Vec<JobNumber> = self.readers.held.keys().copied().filter(free).collect();
         for number in free {
             if let Some((worker, taken)) = self.readers.held.remove(&number) {
@@ -236,15 +308,27 @@ impl Jobs<'_> {
         if self.readers.kept.contains_key(&number) {
             return true;
         }
-        let slow = &self.readers.slow;
-        !slow.is_empty() && self.waiters.of(number).any(|it| it.output.is_wanted() && slow.contains(&it.reply.link))
+        let Readers { slow, backlogs, .. } = &*self.readers;
+        let holds_up = |link: LinkId| {
+            let may_pass = || backlogs.mark(number, link).is_some() || backlogs.has_room(number);
+            slow.contains_key(&link) && !(self.readers.is_asleep(number, link, self.own.now) && may_pass())
+        };
+        !slow.is_empty() && self.waiters.of(number).any(|it| it.output.is_wanted() && holds_up(it.reply.link))
+    }
+
+    /// Whether a client is behind, and can take more.
+    fn has_catching_up(&self, number: JobNumber) -> bool {
+        self.readers.behind(number).iter().any(|reader| !self.readers.slow.contains_key(&reader.waiter.reply.link))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use mutirao_state_machine::{Config, Identity, Input, Output, QueueConfig};
-    use mutirao_wire::{Durability, JobId, NativeWorker, ServerId, ServiceName, ServiceOffer, Submit, WorkerAlive};
+    use mutirao_wire::cause::Extra;
+    use mutirao_wire::{
+        Durability, JobId, NativeWorker, ResultQuery, ServerId, ServiceName, ServiceOffer, Submit, WorkerAlive,
+    };
 
     use super::*;
     use crate::node::Node;
@@ -253,12 +337,12 @@ mod tests {
     const CLIENT: LinkId = LinkId(2);
     const PERSON: LinkId = LinkId(4);
 
-    struct Bench(Node);
+    struct Bench(Node, Time);
 
     impl Bench {
         /// The messages that the node sends after this input, by link.
         fn tell(&mut self, input: Input) -> Vec<(LinkId, Body)> {
-            self.0.handle(input, Time::ZERO);
+            self.0.handle(input, self.1);
             let outputs = std::iter::from_fn(|| self.0.poll_output());
             let said = outputs.filter_map(|output| match output {
                 Output::Send { link, message } => Some((link, message.body)),
@@ -279,7 +363,7 @@ mod tests {
             ..Config::default()
         };
         let identity = Identity { server_id: ServerId::new("master").unwrap(), name: "m".to_owned() };
-        let mut bench = Bench(Node::new(config, identity, 1, Time::ZERO).unwrap());
+        let mut bench = Bench(Node::new(config, identity, 1, Time::ZERO).unwrap(), Time::ZERO);
         for link in [WORKER, CLIENT, PERSON] {
             let at = std::net::SocketAddr::from(([127, 0, 0, 1], 9101));
             bench.tell(Input::LinkOpened { link, local: at, remote: at });
@@ -355,5 +439,33 @@ mod tests {
         assert_eq!(taken(&bench.tell(gone)), Some(3 * 65_536));
         assert_eq!(print(&mut bench), Some(4 * 65_536));
         assert_eq!(bench.0.readers, Readers::default());
+    }
+
+    #[test]
+    fn a_job_waits_for_a_reader_that_is_awake_and_keeps_its_output_for_one_that_sleeps() {
+        let (mut bench, job) = watched();
+        bench.tell(Input::LinkClosed { link: PERSON, reason: "gone".to_owned() });
+        let query = |wait, output| Body::Result(Box::new(ResultQuery { job: JobRef::Id(job.clone()), wait, output }));
+        let bookmark = |through| {
+            let bookmark = Bookmark { reader: "r".to_owned(), attempt: 1, through, is_here: true, is_done: false };
+            query(None, Watch::No).with(Extra::Bookmark(bookmark))
+        };
+        let piece = |nth: u64| Body::JobOutput(Box::new(output(&job, nth * 65_536, vec![b'x'; 65_536])));
+        bench.says(CLIENT, bookmark(0));
+        bench.tell(Input::Reader { link: CLIENT, slow: true });
+        bench.1 = Time::ZERO + ASLEEP_AFTER;
+        bench.says(CLIENT, bookmark(0));
+        assert_eq!(taken(&bench.says(WORKER, piece(0))), None);
+        bench.1 = Time::ZERO + 2 * ASLEEP_AFTER;
+        for nth in 1..=2 {
+            assert_eq!(taken(&bench.says(WORKER, piece(nth))), Some((nth + 1) * 65_536));
+        }
+
+        let link = LinkId(6);
+        let at = std::net::SocketAddr::from(([127, 0, 0, 1], 9101));
+        bench.tell(Input::LinkOpened { link, local: at, remote: at });
+        bench.says(link, bookmark(2 * 65_536));
+        bench.1 = Time::ZERO + 2 * ASLEEP_AFTER + REPLAY_EVERY;
+        assert_eq!(bench.says(link, query(Some(ASLEEP_AFTER), Watch::Bytes)), [(link, piece(1)), (link, piece(2))]);
     }
 }

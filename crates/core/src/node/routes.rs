@@ -180,6 +180,10 @@ impl Node {
                     self.jobs().status(reply, facts.cause(), *status, now)
                 }
                 (Body::Cancel(job), Extra::Sender(sender)) => self.jobs().cancel_by(reply, &job, &sender.person, now),
+                (Body::Result(query), Extra::Bookmark(bookmark)) => {
+                    self.jobs().bookmark(link, &query.job, bookmark);
+                    self.jobs().result(reply, &query, now);
+                }
                 (body, _) => self.serve(reply, body, now),
             },
             Body::Result(query) => self.jobs().result(reply, &query, now),

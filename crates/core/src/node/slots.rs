@@ -143,7 +143,11 @@ impl Jobs<'_> {
                 job.and_then(|(number, lane)| Some((number, lane, self.queue.start(number, offer.worker(), now)?)));
             match started {
                 Some((number, lane, mut order)) => {
-                    order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
+                    order.output = if self.waiters.watch(number) || self.readers.backlogs.has(number) {
+                        Watch::Bytes
+                    } else {
+                        Watch::No
+                    };
                     self.queue.placed(Pair::new(lane.number), offer.worker(), || true);
                     self.queue.goes_to_lender(number);
                     // Lines that a client has shown cannot be replaced by those of a speculative attempt.
@@ -200,6 +204,7 @@ impl Jobs<'_> {
                 }
             }
             Notice::Stop { worker, attempt, reason } => self.farm.stop_guest(&worker, &attempt, reason, now),
+            Notice::Raise { worker, limits } => _ = self.farm.raise(&worker, &limits),
             Notice::Taken { worker, taken } => {
                 if let Some(link) = self.farm.link_of(&worker) {
                     self.comm.send(link, mutirao_wire::Message::plain(Body::OutputTaken(Box::new(taken))));

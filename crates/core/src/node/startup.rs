@@ -359,6 +359,7 @@ impl Node {
             takes_progress: true,
             is_quiet: false,
             takes_starved: true,
+            takes_raise: true,
             takes_needs: true,
             // The event loop adds it, because the core makes no secrets.
             files: None,

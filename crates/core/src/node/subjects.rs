@@ -165,7 +165,7 @@ subjects! {
         /// Queues, assigns and lists jobs, and passes their output and results to the clients that wait.
         Jobs as jobs {
             reads: own, load, registry, copies, worker, values, drains, maintenance;
-            changes: comm, waiters, queue, farm, loans, slots, history, assignments, readers, files;
+            changes: comm, waiters, queue, farm, loans, slots, history, assignments, readers, reader_timer, files;
             uses: waits;
         }
         /// Connects the loans with other masters and with the ledger.
@@ -207,7 +207,13 @@ subjects! {
         /// Changes batches, and keeps their marks among the shared values.
         Batches as batches {
             reads: own, gossip;
-            changes: comm, queue, values, value_clients, batch_work;
+            changes: comm, queue, values, value_clients, batch_work, assignments, farm, slots, raise_timer;
+            uses: raiser;
+        }
+        /// Passes raised limits on to workers and lenders.
+        Raiser as raiser {
+            reads: own;
+            changes: queue, farm, slots, raise_timer;
         }
         /// Serves the clients of the shared values.
         ValueRequests as value_requests {

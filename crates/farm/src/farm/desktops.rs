@@ -29,6 +29,7 @@ impl Worker {
                 is_guest,
                 circle,
                 user,
+                timeout: None,
                 needs,
             })))
         })

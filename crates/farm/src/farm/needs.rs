@@ -11,7 +11,8 @@ use mutirao_state_machine::attempts::{Estimates, Filter, Loss};
 use mutirao_state_machine::room::Room;
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::needs::Stock;
+use mutirao_wire::needs::{JobNeeds, Stock};
+use mutirao_wire::schedule::Limits;
 use mutirao_wire::setup::{PYTHON, PYTHONS_FOUND, describes_python, needs_python};
 use mutirao_wire::time_left::TimeNeed;
 use mutirao_wire::{Attempt, Body, JobOrder, Message, Needs, ServerId, ServiceName};
@@ -190,6 +191,30 @@ impl Farm {
         self.settle_later(key);
     }
 
+    /// Tells a worker the higher limits of an attempt, and books the memory if that much is free. Returns whether all
+    /// of it was passed on. Repeating it does no harm.
+    pub fn raise(&mut self, id: &ServerId, limits: &Limits) -> bool {
+        let Some(worker) = self.get(id).filter(|worker| worker.stock().is_some_and(|stock| stock.raises)) else {
+            return false;
+        };
+        let Some((link, running)) = worker.link.zip(worker.running.get(&limits.attempt)) else { return false };
+        let room = if running.is_guest { self.spare_room(worker) } else { worker.room() };
+        let key = worker.key;
+        let mut needs = worker.needs_of(&limits.attempt);
+        if let Some((old, new)) = needs.memory().zip(limits.memory)
+            && (1..=room.memory()).contains(&new.saturating_sub(old))
+        {
+            needs = needs.with_memory(new);
+            self.book(key, &limits.attempt, &needs);
+        }
+        let has_memory = needs.memory().unwrap_or(u64::MAX) >= limits.memory.unwrap_or(u64::MAX);
+        let attempt = limits.attempt.clone();
+        let raised =
+            JobNeeds { attempt, is_guest: false, circle: None, user: None, timeout: Some(limits.timeout), needs };
+        self.out.send(link, Message::plain(Body::JobNeeds(Box::new(raised))));
+        has_memory
+    }
+
     /// Sends an order to a native worker, and before it what the job takes.
     pub(super) fn send_job(&mut self, key: WorkerKey, link: LinkId, order: Arc<JobOrder>) {
         if let Some(message) = self.workers.get(&key).and_then(|worker| worker.announcement(&order.attempt)) {
@@ -253,7 +278,11 @@ impl Farm {
         let mut holds = std::mem::take(&mut self.holds);
         holds.retain(|hold| {
             let both = self.workers.get(&hold.worker).zip(waiting(hold.job));
-            both.is_some_and(|(worker, demand)| hold.needs.memory() == demand.needs.memory() && worker.could_take(&demand) && !self.awaits_larger(worker, &demand))
+            both.is_some_and(|(worker, demand)| {
+                hold.needs.memory() == demand.needs.memory()
+                    && worker.could_take(&demand)
+                    && !self.awaits_larger(worker, &demand)
+            })
         });
         self.holds = holds;
         self.changed |= self.holds.len() < before;

@@ -90,6 +90,7 @@ pub(super) struct Partner {
     pub(super) takes_progress: bool,
     /// It wants to know which of its jobs get almost no CPU.
     pub(super) takes_starved: bool,
+    pub(super) takes_raise: bool,
     /// It knows that jobs have needs.
     pub(super) takes_needs: bool,
     /// Both sides have said `QUIET`.
@@ -305,6 +306,7 @@ impl Links {
             address: entry.called.clone().or(known_address).unwrap_or(Address { host: known.host, port }),
             takes_progress: hello.takes_progress,
             takes_starved: hello.takes_starved,
+            takes_raise: hello.takes_raise,
             takes_needs: hello.takes_needs,
             is_quiet: hello.is_quiet && self.is_in_circle(link),
             // It goes into the head of an HTTP request.

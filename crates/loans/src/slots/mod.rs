@@ -107,6 +107,8 @@ pub enum Notice {
     Stop { worker: ServerId, attempt: Attempt, reason: String },
     /// Tell an own worker how much output of a guest was received.
     Taken { worker: ServerId, taken: OutputTaken },
+    /// Tell an own worker the higher limits of a guest.
+    Raise { worker: ServerId, limits: mutirao_wire::schedule::Limits },
     /// A lender runs an attempt that this master does not know. Answer at once with [`Slots::claimed`].
     Claim { lender: ServerId, worker: ServerId, name: String, attempt: Attempt },
     /// An attempt on a borrowed slot has ended. `neighbour`: what this cluster calls the lender, if that is one.

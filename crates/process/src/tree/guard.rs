@@ -211,6 +211,7 @@ impl Guard {
             match order {
                 Order::Stop(kill_at) => tree.deadlines.stop(now, kill_at),
                 Order::Pass(signal) => tree.pass(signal),
+                Order::RaiseMemory(bytes) => tree.meter.iter_mut().for_each(|meter| meter.raise(bytes)),
                 Order::Start(_) => {}
             }
         }

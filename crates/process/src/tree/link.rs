@@ -34,6 +34,8 @@ pub(super) enum Order {
     Start(Box<Start>),
     /// Pass this signal on: TERM to the whole tree, and any other to the first process.
     Pass(i32),
+    /// Raise the memory limit to this many bytes.
+    RaiseMemory(u64),
     /// Send TERM at once, and KILL at this time.
     Stop(#[serde(with = "super::micros")] Time),
 }

@@ -114,6 +114,13 @@ impl Meter {
         ids
     }
 
+    /// Raises the limit to this many bytes, unless the tree is already being killed for exceeding it.
+    pub(super) fn raise(&mut self, bytes: u64) {
+        if self.excess().is_none() {
+            self.limit = self.limit.map(|limit| limit.max(bytes));
+        }
+    }
+
     /// The memory that the tree was found with, in bytes, if that is more than its limit.
     pub(super) fn excess(&self) -> Option<u64> {
         self.limit.filter(|limit| self.peak > *limit).map(|_| self.peak)

@@ -197,6 +197,11 @@ impl Tree {
         self.order(&Order::Pass(signal));
     }
 
+    /// Raises its memory limit, if it has one, to this many bytes.
+    pub fn raise_memory(&self, bytes: u64) {
+        self.order(&Order::RaiseMemory(bytes));
+    }
+
     /// Gives up a guard that hangs. The thread that waits for the end then kills the tree and the guard.
     pub fn abandon_guard(&self) {
         if let Some(socket) = &self.shared.state().socket {

@@ -134,6 +134,9 @@ impl Tree {
     /// Has no effect, because there are no signals.
     pub fn pass(&self, _signal: i32) {}
 
+    /// Does nothing, because memory is not limited here.
+    pub fn raise_memory(&self, _bytes: u64) {}
+
     /// Ends every process at once.
     pub fn abandon_guard(&self) {
         self.0.close();

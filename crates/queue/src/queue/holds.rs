@@ -57,6 +57,8 @@ pub(super) struct Holds {
     by_worker: SortedMap<ServerId, SortedSet<JobNumber>>,
     /// The workers for which more than one job was held.
     crowded: SortedSet<ServerId>,
+    /// The attempts that were running before the restart, each with its start.
+    pub(super) begun: SortedMap<JobNumber, (u32, Moment)>,
     /// When running attempts are checked next. Only meaningful while some are running.
     next_look: Time,
 }

@@ -69,7 +69,7 @@ impl Queue {
         Ok(())
     }
 
-    fn as_submitted(&self, job: &Job, timeout: Duration) -> Submit {
+    pub(super) fn as_submitted(&self, job: &Job, timeout: Duration) -> Submit {
         let service = self.names.service(job.pair).clone();
         let method = self.names.method(job.pair).clone();
         // The master's default keeps a job from no worker, however long it is.
@@ -103,9 +103,13 @@ impl Queue {
         }
         let is_durable = self.is_durable();
         self.table.change(number, |job| {
+            let schedule = job.schedule();
             job.pair = pair;
             job.timeout = micros(revision.timeout);
             let rare = job.rare.get_or_insert_default();
+            if options.identity.is_some() {
+                rare.stored.submitted.get_or_insert(Box::new(schedule));
+            }
             rare.stored.options = options;
             rare.stored.first_attempt = revision.first_attempt;
             rare.is_revision_unstored = is_durable;

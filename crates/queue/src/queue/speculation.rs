@@ -198,6 +198,11 @@ impl Queue {
             .insert(number, Speculative { attempt, worker: worker.clone(), begun, is_promoted: true });
     }
 
+    /// The number by which its worker knows the running attempt of a job, if that began as a speculative one.
+    pub(super) fn promoted_attempt(&self, number: JobNumber) -> Option<u32> {
+        self.speculation.running.get(&number).filter(|it| it.is_promoted).map(|it| it.attempt)
+    }
+
     /// Whether a job has a speculative attempt.
     pub(super) fn is_raced(&self, number: JobNumber) -> bool {
         self.speculation.running.contains_key(&number)

@@ -67,6 +67,8 @@ pub(super) struct Starts {
     young: Vec<JobNumber>,
     /// Those that were reserved before it.
     old: Vec<JobNumber>,
+    /// See [`Queue::raised_jobs`].
+    pub(super) raised: mutirao_sorted::SortedSet<JobNumber>,
 }
 
 impl Starts {

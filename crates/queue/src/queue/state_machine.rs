@@ -325,7 +325,14 @@ impl Queue {
         let Some(job) = self.table.get(number) else { return false };
         match &job.state {
             State::Running(run) => run.worker == *worker && job.attempt == attempt.attempt,
-            _ if self.may_lack_outputs(number, job, attempt.attempt) => false,
+            _ if self.may_lack_outputs(number, job, attempt.attempt) => {
+                if !matches!(job.state, State::Ended(_)) && attempt.attempt < self.first_unused_attempt(number, job) {
+                    let why = "its master was restored from a backup, which may lack its files";
+                    self.out.log(LogLevel::Warn, format!("job {} starts again: {why}", attempt.job_id));
+                    self.table.change(number, |job| job.why = Some(why.into()));
+                }
+                false
+            }
             State::Queued | State::Delayed if job.may_resume(attempt.attempt) => {
                 self.resume(number, attempt.attempt, worker, now);
                 self.note_change(number);
@@ -341,7 +348,16 @@ impl Queue {
         let due = self.table.change(number, |job| {
             job.record = Record::Stored;
             job.wait = super::past::Wait::Resumed;
-            job.run(nth, worker, Moment::at(now))
+            let is_stored = job.doubtful;
+            let due = job.run(nth, worker, Moment::at(now));
+            if let Some((_, begun)) = self.holds.begun.remove(&number).filter(|(attempt, _)| *attempt == nth)
+                && let State::Running(run) = &mut job.state
+            {
+                run.begun = begun;
+                // The time of the stored state tells the next restart how old the attempt is.
+                job.noted = is_stored;
+            }
+            due
         });
         due.map(|due| self.agenda.insert((due, number)));
         self.holds.begins(now);

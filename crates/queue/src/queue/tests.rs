@@ -19,6 +19,7 @@ use super::{Finish, Notice, Queue, Submitted};
 mod after;
 mod batches;
 mod records;
+mod reschedule;
 mod retry;
 mod shown;
 mod spans;

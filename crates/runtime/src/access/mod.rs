@@ -194,9 +194,12 @@ impl Gate<'_> {
         };
         let rights = self.rights(slot);
         let now = wall_clock().as_secs();
-        // The checks below must see a plain CANCEL.
-        let stated_sender =
-            if matches!(message.body.bare(), Body::Cancel(_)) { message.body.take_extra() } else { None };
+        // The checks below must see a plain CANCEL or RESULT.
+        let extra = if matches!(message.body.bare(), Body::Cancel(_) | Body::Result(_)) {
+            message.body.take_extra()
+        } else {
+            None
+        };
         let asker = Asker { link, turn, id: message.id.clone(), task: message.body.task() };
         if let Err(error) = self.access.authority.recheck(&rights, now) {
             self.reply(&asker, Err(error));
@@ -274,13 +277,18 @@ impl Gate<'_> {
             (Ok(()), body @ Body::Cancel(_)) => {
                 let subject = rights.owner().map(|person| Extra::Sender(Sender { person: person.to_owned() }));
                 // Another master passes on the name of its own caller.
-                let sender = if rights == Rights::All { stated_sender } else { subject };
+                let sender = if rights == Rights::All { extra } else { subject };
                 if let Some(sender) = sender {
                     *body = body.clone().with(sender);
                 }
                 return Verdict::Pass;
             }
-            (Ok(()), _) => return Verdict::Pass,
+            (Ok(()), body) => {
+                if let Some(extra) = extra {
+                    *body = body.clone().with(extra);
+                }
+                return Verdict::Pass;
+            }
         };
         self.reply(&asker, answer);
         Verdict::Handled

@@ -173,6 +173,9 @@ impl Reactor {
                     }
                 }
                 CoreOutput::Process(process, order) => self.order_process(process, order),
+                CoreOutput::Raise(run, timeout, memory) => {
+                    self.work.services.iter().for_each(|services| services.raise(run, timeout, memory));
+                }
                 CoreOutput::PushFiles(push) => self.files.pushes.push_back(*push),
                 CoreOutput::ReleaseFiles(set) => self.files.released.push(set),
             }

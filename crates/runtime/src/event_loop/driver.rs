@@ -55,6 +55,7 @@ pub(super) fn startup(
             stock.memory = mutirao_service::usable_memory();
         }
         stock.checkpoints = true;
+        stock.raises = true;
         stock.terms = protocols.terms.is_some();
         stock.owners = protocols.terms.as_ref().and_then(|terms| terms.owners.clone());
         stock.tag = protocols.tag.take().filter(|tag| !tag.is_empty());

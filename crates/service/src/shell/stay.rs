@@ -58,6 +58,7 @@ impl Stay {
             let limit = bytes_text(for_slots(terms.limits.memory));
             return Err(io::Error::other(format!("it asks for more memory than {limit} (--guest-limit)")));
         }
+        run.0.cap_memory(for_slots(terms.limits.memory));
         let home = private_dir_in(&place_of_homes())?;
         command.env("HOME", home.path()).env("TMPDIR", home.path());
         let may_run_unconfined = matches!(method, GUEST | CIRCLE | ISOLATED);

@@ -657,6 +657,19 @@ codec! {
     }
 }
 
+impl<T: Value> Value for Box<T> {
+    const FORM: &'static str = T::FORM;
+    const SCHEMA: Schema = T::SCHEMA;
+
+    fn read_json(json: &str) -> Option<Box<T>> {
+        T::read_json(json).map(Box::new)
+    }
+
+    fn write_json(&self, out: &mut Vec<u8>) {
+        T::write_json(self, out);
+    }
+}
+
 impl<T: Value> Value for Vec<T> {
     const FORM: &'static str = "a list";
     const SCHEMA: Schema = Schema::List(&T::SCHEMA);

@@ -69,7 +69,8 @@ pub struct Edge {
     usual_id: Option<Box<ServerId>>,
     /// A registration that is held back, because an ALIVE may follow it.
     held: Option<Box<Held>>,
-    /// Whether a failed attempt comes as [`Body::Explained`] if it has a `CAUSE`, and `CANCEL` if it has `BY`.
+    /// Whether a failed attempt comes as [`Body::Explained`] if it has a `CAUSE`, `CANCEL` if it has `BY`, and
+    /// `RESULT` if it has `READER`.
     pub(crate) reads_causes: bool,
 }
 
@@ -448,6 +449,12 @@ impl Edge {
                         && let Some(sender) = str::from_utf8(line).ok().and_then(Sender::in_line)
                     {
                         message.body = message.body.with(Extra::Sender(sender));
+                    }
+                    if self.reads_causes
+                        && matches!(message.body, Body::Result(_))
+                        && let Some(bookmark) = str::from_utf8(line).ok().and_then(crate::reader::Bookmark::in_line)
+                    {
+                        message.body = message.body.with(Extra::Bookmark(bookmark));
                     }
                     return Ok(Some(Decoded::Message(message)));
                 }

@@ -125,6 +125,7 @@ fn encode_explained(body: &Body, extra: &Extra, id: Option<&RequestId>, out: &mu
     match extra {
         Extra::Facts(facts) => line.all(facts).end(),
         Extra::Advice(advice) => line.all(advice).end(),
+        Extra::Bookmark(bookmark) => line.all(bookmark).end(),
         Extra::Sender(sender) => line.all(sender).end(),
         Extra::Job(job) => line.text("JOB_ID", job.as_str()).end(),
         Extra::Loan(loan) => line.text("LOAN_ID", loan.as_str()).end(),

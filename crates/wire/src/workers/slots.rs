@@ -202,6 +202,8 @@ declare! {
         } = "STOP",
         /// The borrower confirms output.
         Taken(taken: OutputTaken) = "TAKEN",
+        /// The borrower raises the limits of an attempt, if the lender has offered that in its `HELLO`.
+        Raise(limits: crate::schedule::Limits) = "RAISE",
         /// The lender offers slots. It also sends this as a sign of life.
         Offer {
             /// `WORKERS` with free slots.
@@ -251,6 +253,8 @@ declare! {
         pub takes_progress: bool = "PROGRESS" as Sparse,
         /// `STARVED`: whether the speaker wants to know which of its jobs get almost no CPU.
         pub takes_starved: bool = "STARVED" as Sparse,
+        /// `RAISE`: whether the speaker understands the message of that name.
+        pub takes_raise: bool = "RAISE" as Sparse,
         /// `NEEDS`: whether the speaker understands the fields of that name.
         pub takes_needs: bool = "NEEDS" as Sparse,
         /// `QUIET`: the speaker needs no frequent signs of life from this neighbour while no slot is in use.

@@ -5,6 +5,7 @@ use super::*;
 fn whose(nth: u32, person: &str) -> Body {
     let user = Some(person.to_owned());
     Body::JobNeeds(Box::new(needs::JobNeeds {
+        timeout: None,
         attempt: one(nth, 1),
         is_guest: false,
         circle: None,

@@ -69,6 +69,7 @@ impl Slots {
                 takes_progress: false,
                 is_quiet: false,
                 takes_starved: false,
+                takes_raise: false,
                 takes_needs: false,
                 files: None,
                 timeout: self.links.own.timeout,

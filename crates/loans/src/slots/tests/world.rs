@@ -132,6 +132,7 @@ pub(super) fn hello(master: usize) -> Hello {
         takes_progress: true,
         is_quiet: false,
         takes_starved: true,
+        takes_raise: true,
         takes_needs: true,
         files: None,
     }
@@ -482,7 +483,7 @@ impl Master {
                 });
                 self.slots.claimed(&lender, (worker, &name), attempt, lane.map(|lane| (lane, Duration::ZERO)), now);
             }
-            Notice::Changed { .. } => {}
+            Notice::Changed { .. } | Notice::Raise { .. } => {}
             Notice::Finished { worker, attempt, outcome, .. } => self.end(&attempt, worker, &outcome),
             Notice::Unfit { worker, attempt, detail, .. } => {
                 let lane = self.running(&attempt).lane.clone();

@@ -1,0 +1,51 @@
+//! Tests of scheduling options that change in place, and of what a restart keeps of a running attempt.
+
+use mutirao_wire::schedule::{NewIdentity, Reschedule, Schedule};
+
+use super::*;
+
+impl Harness {
+    fn reschedule(&mut self, number: JobNumber, priority: u32, seconds: u32) {
+        let schedule = Schedule { priority, timeout: Some(SECOND * seconds), memory: None, attempts: Some(1) };
+        let jobs = vec![NewIdentity { job_id: self.queue.id(number), identity: name("new") }];
+        self.queue.reschedule(&name("b"), &Reschedule { schedule, jobs }, self.now).unwrap();
+        self.settle_all();
+    }
+}
+
+#[test]
+fn a_new_priority_reorders_only_jobs_of_the_batch() {
+    let mut harness = Harness::durable();
+    let jobs = ["b", "other", "b"].map(|batch| harness.add(Some(batch), &[]));
+    harness.reschedule(jobs[1], 9, 10);
+    harness.reschedule(jobs[2], 8, 10);
+    assert_eq!(harness.next()[0], jobs[2]);
+}
+
+#[test]
+fn an_attempt_is_repeated_only_if_the_old_limit_has_stopped_it() {
+    for (seconds, is_repeated) in [(2, false), (10, true), (100, false)] {
+        let mut harness = Harness::durable();
+        let number = harness.add(Some("b"), &[]);
+        harness.reschedule(number, 4, 10);
+        let attempt = harness.begin(number, "W1").attempt;
+        harness.reschedule(number, 4, 100);
+        harness.pass(SECOND * seconds);
+        assert_eq!(harness.status(number), JobStatus::Running);
+        harness.queue.repeat_if_raised(&attempt, &worker("W1"), &failed("stopped"), harness.now);
+        assert_eq!(harness.status(number) == JobStatus::Queued, is_repeated, "after {seconds} s");
+    }
+}
+
+#[test]
+fn an_attempt_keeps_its_age_across_restarts() {
+    let mut harness = Harness::durable();
+    let number = JobNumber::first(0);
+    let state = StoredState::Begun { attempt: 1, spared: 0, worker: "W1".into() };
+    harness.queue.restore(stored(number, spec(Duration::ZERO, 4), state, SECOND * 400, SECOND * 360), harness.now);
+    let attempt = Attempt { job_id: harness.queue.id(number), attempt: 1 };
+    assert!(harness.queue.claim(&attempt, &worker("W1"), harness.now));
+    harness.pass(SECOND);
+    assert_eq!(harness.queue.age_of(&attempt, harness.now), SECOND * 361);
+    assert!(writes(&harness.effects()).is_empty(), "a new record would have a new time");
+}
