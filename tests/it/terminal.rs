@@ -84,3 +84,13 @@ fn a_secret_is_stored_only_on_request_and_only_as_long_as_its_jobs() {
     ana.ok("node batch rm b; node batch rm c");
     ana.until(&format!("! {grep} -r .local"));
 }
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn a_copy_of_a_job_has_its_inherited_variables() {
+    let ana = lab("alpha");
+    let beta = invited(&ana, "--master", &format!("{LOCAL} --name beta --has late"));
+    ana.until("node submit --copies 2 -- true");
+    ana.ok("N=7 node each --batch b --detach --copies 2 --needs late --inherit-env 'echo $N' ::: a b c");
+    assert_eq!(beta.ok("find .local -path '*/files/*' -name '*variables*' -type f | wc -l"), "1");
+}

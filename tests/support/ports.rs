@@ -8,8 +8,9 @@ use socket2::{Domain, Socket, Type};
 
 /// Listeners stay below the range from which systems take the ports of outgoing connections (32768 on Linux), so
 /// that no connection of a test takes the port of a node that is about to start.
+/// They also stay below 28000, where `node demo` chooses its ports.
 const FIRST: u16 = 10_000;
-const COUNT: u16 = 22_000;
+const COUNT: u16 = 17_000;
 
 static NEXT: AtomicU16 = AtomicU16::new(0);
 

@@ -31,7 +31,7 @@ const MASTER: [&str; 4] = [
 ];
 
 /// Range for the search for free ports, below the ports that systems use for outgoing connections.
-const PORTS: std::ops::Range<u16> = 10_000..32_000;
+const PORTS: std::ops::Range<u16> = 28_000..32_000;
 
 /// The rule by which the masters lend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -82,6 +82,8 @@ pub(crate) struct Collector<'a> {
     pub(crate) tag: Vec<u8>,
     /// Present with `--output .`.
     pub(crate) merge: Option<Arc<Merge>>,
+    /// Whether the caller merges the files of the jobs afterwards.
+    pub(crate) is_merged_later: bool,
     links: Links,
     saved: Arc<Saved>,
     /// Whether a failed job has paths of `--output`.
@@ -120,6 +122,7 @@ impl<'a> Collector<'a> {
             is_update: false,
             tag: Vec::new(),
             merge: None,
+            is_merged_later: false,
             links: Links::default(),
             saved,
             has_postponed: false,
@@ -244,7 +247,7 @@ impl<'a> Collector<'a> {
         if self.unprepared > 1 {
             eprintln!("{} jobs have not run, because their setup has failed on every worker", self.unprepared);
         }
-        if self.with_files > 0 {
+        if self.with_files > 0 && !self.is_merged_later {
             eprintln!(
                 "note: {} of the jobs wrote files, which stay on the master. To save them: node batch results {batch} \
                  --output-dir DIR; or give `node each` an --output such as '{{.}}.out'",

@@ -4,6 +4,7 @@ pub(super) mod collect;
 pub(super) mod jobs;
 mod lacks;
 mod ls;
+mod results;
 pub(super) mod retried;
 pub(super) mod table;
 
@@ -20,8 +21,6 @@ use mutirao_client::batches::Census;
 pub(super) use mutirao_client::batches::total;
 use mutirao_client::command_result;
 use mutirao_client::connection::WATCH_EVERY;
-use mutirao_client::engine::saving::Work;
-use mutirao_client::files::saved::Saved;
 use mutirao_client::masters::AWAY;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::text::printable;
@@ -30,13 +29,11 @@ use mutirao_wire::{Address, BatchView, Body, JobCounts, JobId, JobRecord, JobSta
 
 use super::job::change::{RETRIED, change_many, ids};
 use super::job::ls::work_text;
-use super::submit::progress::progress_bar;
 use super::submit::work::{WaitLimit, runs_command};
 use crate::cli::everywhere::Gathered;
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::CommandOutput;
-use collect::Collector;
 use lacks::Lacks;
 use ls::list;
 
@@ -91,6 +88,10 @@ pub(crate) enum BatchCommand {
         /// Write the files stdout, stderr, exit, status and command of each job to DIR/JOB_ID
         #[arg(long, value_parser = crate::cli::path::parser())]
         dir: Option<PathBuf>,
+        /// Save the files that --output of `node each` has named, here. That is the default in the directory from which
+        /// the jobs were submitted with --detach
+        #[arg(long, conflicts_with = "table")]
+        save: bool,
         /// Print CSV with a row for each job: its inputs, exit code, duration, worker, and its output or the fields of
         /// that
         #[arg(long, conflicts_with_all = ["dir", "json"])]
@@ -158,28 +159,13 @@ pub(crate) fn run(command: BatchCommand) -> Outcome<u8> {
             let list = || first.take().map_or_else(|| batch.jobs(|_| true), Ok);
             table::print(&batch.request.to, list, until, bom).map(|code| lacks.report(code))
         }
-        BatchCommand::Results { batch, dir, wait, .. } => {
-            let until = wait.until();
-            let (all, lacks) = batch.all_jobs(until)?;
-            let (add, jobs) = crossbeam_channel::unbounded();
-            mutirao_batch::table::in_input_order(all)
-                .into_iter()
-                .try_for_each(move |job| add.send((job.view.job_id.clone(), work(&job))))?;
-            let saved = Saved::new(Some(&batch.name), dir.clone(), false).into();
-            let collector =
-                Collector::new(&batch.request, &batch.name, dir.as_deref(), saved, progress_bar(jobs.len()))?;
-            Ok(lacks.report(collector.run(&jobs, until)))
-        }
+        BatchCommand::Results { batch, dir, save, wait, .. } => batch.results(dir.as_deref(), save, wait.until()),
     }
 }
 
 /// The error about a batch that no master has.
 pub(super) fn unknown(name: &ServiceName) -> String {
     format!("the cluster has no batch `{name}`; `node batch ls` lists its batches")
-}
-
-fn work(job: &JobRecord) -> Work {
-    Work { text: work_text(job), is_shell: runs_command(&job.view), has_files: true, outputs: Vec::new() }
 }
 
 impl Batch {

@@ -50,7 +50,7 @@ impl Batch {
     }
 
     /// The same for `--output .`.
-    fn merge_retried(&self) -> Outcome<u8> {
+    pub(super) fn merge_retried(&self) -> Outcome<u8> {
         let mut code = exit::OK;
         let mut merges = Merge::earlier().peekable();
         if merges.peek().is_none() {

@@ -1,7 +1,7 @@
 //! Finds the interrupted run that `node each` continues: one with the same command, options and shared files that has
 //! had any of its inputs. Their order and the times of files do not count.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 use std::{io, thread};
 
@@ -68,6 +68,7 @@ pub(super) fn resume(
     if args.job.update {
         return Ok(());
     }
+    plan.is_private = dir.is_none();
     let by_position = work_by_position(plan, first);
     if plan.has_record(by_position.as_bytes()) || !has_records(&mut args.request.to.join()?) {
         plan.resume_by_position(by_position.as_bytes());
@@ -86,8 +87,20 @@ pub(super) fn resume(
         plan.content =
             shared.digest_without(inputs.look_ahead().flat_map(|input| paths.outputs_of(&input)).map(path_of));
     }
-    plan.resume_by_input(work(args, dir, &plan.content).as_bytes(), args.halts(), &mut |known| {
-        inputs.look_ahead().any(|input| known.contains(&digest([values_of(&input)])))
+    plan.resume_by_input(work(args, dir, &plan.content).as_bytes(), args.halts(), &mut |record| {
+        let mut ahead = inputs.look_ahead().map(|input| digest([values_of(&input)]));
+        if !record.is_old() {
+            return ahead.any(|input| record.inputs.contains(&input));
+        }
+        // A daily job with other inputs starts anew. Either run may have read only a part of them.
+        let ahead = HashSet::from_iter(ahead);
+        let has_no_new = !record.has_all_inputs || ahead.is_subset(&record.inputs);
+        has_no_new
+            && if ahead.len() < LOOK_AHEAD {
+                record.inputs.is_subset(&ahead)
+            } else {
+                !ahead.is_disjoint(&record.inputs)
+            }
     });
     Ok(())
 }

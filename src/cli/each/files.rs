@@ -42,7 +42,7 @@ pub(super) struct FileArgs {
 
     /// Save the file or directory that each job writes at this path, such as {.}.png; a job that has not written it has
     /// failed; . merges all changes of the jobs into the current directory; can be repeated
-    #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), conflicts_with_all = ["workdir", "detach"])]
+    #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), conflicts_with = "workdir")]
     pub(super) output: Vec<PathBuf>,
 }
 

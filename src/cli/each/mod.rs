@@ -64,7 +64,7 @@ pub(crate) struct EachArgs {
     #[arg(long, value_parser = super::submit::work::shell_parser())]
     shell: Option<Shell>,
 
-    /// Only submit the jobs, and print the name of the batch
+    /// Only submit the jobs, and print the name of the batch; `node batch results` then saves the files of --output
     #[arg(long, conflicts_with_all = ["results", "keep_order", "jobs", "halt"])]
     detach: bool,
 
@@ -126,7 +126,8 @@ output of a job is printed in one piece when it ends. The exit code is 1 if any
 job failed; with --halt it is that of GNU parallel.
 
 After Ctrl-C the accepted jobs continue, and the same command within 20 hours
-submits the others and prints all outputs. node batch cancel ends the jobs.";
+submits the others and prints all outputs; with --batch and --input, it does so
+later too. node batch cancel ends the jobs.";
 
 /// The inputs in their order. An error is the last item.
 type Inputs = Box<dyn Iterator<Item = Result<Input, String>> + Send>;
@@ -170,8 +171,12 @@ fn watch(run: &Run, batch: &BatchName, bar: &ProgressBar) -> Result<Watch, Failu
         eprintln!(
             "continuing a run that was interrupted {age} ago: only what is left is run. To run all again: --again"
         );
+        if run.plan.record.is_old() {
+            eprintln!("note: the results that it has already are up to {} old", age_text(run.plan.record.since_start));
+        }
     }
-    let rest = format!("the same command within 20 h continues the batch; to end its jobs: node batch cancel {batch}");
+    let limit = if run.plan.is_lasting() { "" } else { " within 20 h" };
+    let rest = format!("the same command{limit} continues the batch; to end its jobs: node batch cancel {batch}");
     Watch::start(run, rest, bar)
 }
 

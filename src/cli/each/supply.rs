@@ -17,6 +17,7 @@ use mutirao_wire::{Address, BatchName, Body, JobId};
 use serde_json::json;
 
 use super::earlier::Arriving;
+use super::files::{Paths, path_of};
 use super::halt::When;
 use super::jobs::Template;
 use super::outputs::{Ending, News, Numbered};
@@ -74,7 +75,16 @@ impl<'a> Jobs<'a> {
         } else {
             eprintln!("the same command within 20 h does only what is left");
         }
-        if is_whole && self.course.halted.is_none() {
+        let is_postponed = self.template.args.detach && !self.template.args.files.output.is_empty();
+        if is_postponed {
+            eprintln!(
+                "to save the files of --output, type in this directory: node batch results {} --wait",
+                self.batch
+            );
+        }
+        // The postponed paths are spared. Those of a merge are not known yet.
+        let knows_outputs = is_whole || is_postponed && self.template.paths.merge.is_none();
+        if knows_outputs && self.course.halted.is_none() {
             self.template.paths.saved.remove_leftovers()?;
         }
         Ok(code.max(self.course.announced.unwrap_or(exit::OK)))
@@ -156,9 +166,14 @@ impl Supply for Jobs<'_> {
     }
 
     fn settle(&mut self, verdicts: &[(Numbered, Verdict)], master: &Connection) {
-        for ((number, ..), verdict) in verdicts {
+        for ((number, _, outputs, _), verdict) in verdicts {
             match verdict {
                 Verdict::Accepted(id) => {
+                    if self.template.args.detach {
+                        let Paths { saved, merge, .. } = &self.template.paths;
+                        saved.postpone(id, &Vec::from_iter(outputs.iter().cloned().map(path_of)));
+                        merge.iter().for_each(|merge| merge.postpone(id));
+                    }
                     if self.course.announced.is_none() {
                         self.course.announced = Some(self.announce(id, master));
                     }

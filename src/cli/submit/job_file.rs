@@ -237,6 +237,7 @@ impl<'a> JobFile<'a> {
             plan.flattened.clone_from(&self.args.files.input);
         }
         work.extend(plan.content.bytes());
+        plan.is_private = !self.args.files.input.is_empty();
         plan.resume_same_jobs(if plan.has_record(&with_times) { &with_times } else { &work });
 
         let total = plan.total.unwrap_or_default();

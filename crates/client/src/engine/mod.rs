@@ -11,6 +11,7 @@
 //!   command    builds the command of a job, and its needs, from the options of the run
 //!   run        the steps that all jobs go through;  naming: where inputs arrive;  twice: files with two writers
 //!   changes    names the files that make an update run jobs again
+//!   other_outputs  keeps a job of which only `--output` has changed
 //!   scripts    the paths at which a script expects its inputs
 //!   forgotten  files that a command names and does not get
 //!   terminal   what a command takes from the user's terminal
@@ -29,6 +30,7 @@ pub mod exchange;
 mod failing;
 mod forgotten;
 pub mod naming;
+mod other_outputs;
 pub mod pipeline;
 mod plan;
 pub mod record;

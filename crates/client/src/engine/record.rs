@@ -8,6 +8,8 @@
 //!   0,1,3fa9c1d2-7-41                                      an accepted job: its number in the run, its mark, and its id
 //!   =5be1c07a9d3f2e64                                      the digest of an input that the run has read
 //!   !                                                      `--halt` has stopped the run
+//!   +                                                      it can be resumed after more than 20 hours
+//!   .                                                      the run has read all its inputs
 //! ```
 //!
 //! The record is created before the first job is sent. Jobs that were accepted but not recorded are sent again with the
@@ -31,6 +33,9 @@ use super::shelf::Shelf;
 /// It is shorter than the default time for which a master keeps ended jobs and their keys (24 h).
 const CONTINUED: Duration = Duration::from_secs(20 * 3600);
 
+/// The same limit for a run whose results depend only on what it has sent. A lab keeps batches for this long.
+pub(crate) const LASTING: Duration = Duration::from_secs(300 * 24 * 3600);
+
 /// Maximum number of simultaneous runs of the same file that have records.
 const RUNS: usize = 64;
 
@@ -50,7 +55,9 @@ pub struct Record {
     /// The masters to which jobs were sent. They may have jobs that are not recorded.
     pub masters: Vec<Address>,
     /// The digests of the inputs that the interrupted run has read, if it has noted them.
-    inputs: HashSet<u64>,
+    pub inputs: HashSet<u64>,
+    /// Whether those were all its inputs.
+    pub has_all_inputs: bool,
     /// Whether this run notes its inputs.
     notes_inputs: bool,
     /// Whether `--halt` has stopped it.
@@ -59,6 +66,8 @@ pub struct Record {
     pub former: Option<String>,
     /// Time since that run was interrupted.
     pub age: Duration,
+    /// Time since it was started, which is the greatest age of its results.
+    pub since_start: Duration,
     /// Locked while this process runs. `None` if the record cannot be written.
     file: Option<(PathBuf, BufWriter<File>)>,
     /// It comes after `file`, which must be flushed first.
@@ -85,6 +94,8 @@ impl Record {
             last: None,
             masters: Vec::new(),
             inputs: HashSet::new(),
+            has_all_inputs: false,
+            since_start: Duration::ZERO,
             notes_inputs: false,
             was_halted: false,
             former: None,
@@ -101,11 +112,11 @@ impl Record {
 
     /// Whether there is a record of this work.
     pub fn exists(base: &Path, master: &Address, work: &[u8]) -> bool {
-        paths(base, master, work).any(|path| path.metadata().is_ok_and(|data| age(&data) <= CONTINUED))
+        paths(base, master, work).any(|path| is_expired(&path).is_ok_and(|is_expired| !is_expired))
     }
 
     /// Opens the record of an interrupted run of the same work with the same master, or creates one. Expired records are
-    /// deleted. A run that has noted its inputs is continued only if `fits` accepts their digests.
+    /// deleted. A run that has noted its inputs is continued only if `fits` accepts its record.
     ///
     /// # Errors
     /// If no file can be written under `base`.
@@ -113,7 +124,7 @@ impl Record {
         base: &Path,
         master: &Address,
         work: &[u8],
-        fits: &mut dyn FnMut(&HashSet<u64>) -> bool,
+        fits: &mut dyn FnMut(&Record) -> bool,
     ) -> io::Result<Record> {
         let place = base.join(DIRECTORY);
         fs::create_dir_all(&place)?;
@@ -124,7 +135,7 @@ impl Record {
             match file.try_lock() {
                 Ok(()) => {
                     let record = Record::read(path, file)?;
-                    if record.inputs.is_empty() || fits(&record.inputs) {
+                    if record.inputs.is_empty() || fits(&record) {
                         return Ok(record);
                     }
                 }
@@ -138,6 +149,8 @@ impl Record {
 
     fn read(path: PathBuf, mut file: File) -> io::Result<Record> {
         let mut record = Record { age: age(&file.metadata()?), ..Record::unkept() };
+        let created = file.metadata()?.created().ok().and_then(|time| time.elapsed().ok());
+        record.since_start = record.age.max(created.unwrap_or_default());
         record.lock = Some(Lock(file.try_clone()?));
         let mut lines = BufReader::new(&file);
         let mut bytes = Vec::new();
@@ -151,6 +164,8 @@ impl Record {
                 record.masters.extend(master.parse().ok());
             } else if let Some(input) = line.strip_prefix('=') {
                 record.inputs.extend(u64::from_str_radix(input, 16));
+            } else if line == "." {
+                record.has_all_inputs = true;
             } else if line == "!" {
                 record.was_halted = true;
             } else if let [number, mark, id] = line.splitn(3, ',').collect::<Vec<_>>()[..]
@@ -235,8 +250,27 @@ impl Record {
 
     /// Notes that `--halt` has stopped the run, so that its cancelled jobs do not mean that the user has given it up.
     pub fn note_halt(&mut self) {
+        self.note_mark("!");
+    }
+
+    /// Notes that the run has read all its inputs.
+    pub(super) fn note_end_of_inputs(&mut self) {
+        self.note_mark(".");
+    }
+
+    /// Keeps the record for [`LASTING`].
+    pub(super) fn make_lasting(&mut self) {
+        self.note_mark("+");
+    }
+
+    /// Whether the run was interrupted so long ago that only a lasting one is resumed.
+    pub fn is_old(&self) -> bool {
+        self.age > CONTINUED
+    }
+
+    fn note_mark(&mut self, mark: &str) {
         if let Some((_, file)) = &mut self.file {
-            let _: io::Result<()> = writeln!(file, "!").and_then(|()| file.flush());
+            let _: io::Result<()> = writeln!(file, "{mark}").and_then(|()| file.flush());
         }
     }
 
@@ -278,11 +312,20 @@ fn age(data: &fs::Metadata) -> Duration {
     data.modified().ok().and_then(|written| SystemTime::now().duration_since(written).ok()).unwrap_or_default()
 }
 
+fn is_expired(path: &Path) -> io::Result<bool> {
+    let age = age(&path.metadata()?);
+    if age <= CONTINUED || age > LASTING {
+        return Ok(age > LASTING);
+    }
+    Ok(!BufReader::new(File::open(path)?).split(b'\n').map_while(Result::ok).any(|line| line == b"+"))
+}
+
 /// Deletes expired records.
 fn remove_old(place: &Path) {
     let Ok(entries) = fs::read_dir(place) else { return };
-    for entry in entries.flatten().filter(|entry| entry.metadata().is_ok_and(|data| age(&data) > CONTINUED)) {
-        let unused = File::open(entry.path()).is_ok_and(|file| file.try_lock().is_ok());
+    for entry in entries.flatten().filter(|entry| is_expired(&entry.path()).unwrap_or(false)) {
+        // NFS grants an exclusive lock only on a file that is open for writing.
+        let unused = File::options().write(true).open(entry.path()).is_ok_and(|file| file.try_lock().is_ok());
         if unused {
             let _: io::Result<()> = fs::remove_file(entry.path());
         }

@@ -76,6 +76,7 @@ impl Copies {
             let has_files = |set: &&SetName| {
                 copy.status.is_ended()
                     || queue.has_checkpoint(number)
+                    || shared.lacks_spec && queue.options_of(number).is_some_and(|options| options.variables.is_some())
                     || (shared.lacks_spec || copy.revision.is_some()) && !is_optional(set.as_str())
             };
             let files = queue.options_of(number).and_then(|options| options.files.as_ref()).filter(has_files);

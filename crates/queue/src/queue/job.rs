@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use mutirao_state_machine::{JobEnd, StoredState};
 use mutirao_wire::cause::Cause;
+use mutirao_wire::command::may_be_resident;
+use mutirao_wire::files::ATTACHED_FIELD;
 use mutirao_wire::sentences;
 use mutirao_wire::time::{Backoff, Seconds, Time, micros};
 use mutirao_wire::usage::Usage;
@@ -476,7 +478,10 @@ impl Job {
             self.rare.get_or_insert_default().cause = cause;
         }
         if end.status == JobStatus::Ok {
-            self.params.take_if(|params| params.as_str().len() > KEPT_PARAMS);
+            // Restoring and reproducing a command with files need its parameters.
+            let has_files = || end.result.as_ref().is_some_and(|result| result.member(ATTACHED_FIELD).is_some());
+            self.params
+                .take_if(|params| params.as_str().len() > KEPT_PARAMS && (may_be_resident(params) || !has_files()));
         }
         let progress = self.rare.as_mut().and_then(|rare| rare.progress.take()).map(|(_, result)| result);
         let setbacks = self.rare.as_mut().and_then(|rare| rare.setbacks.take());

@@ -97,7 +97,7 @@ impl Shell {
 /// Like [`process_of`], for the command of a run.
 pub(super) fn process_for(spec: &CommandSpec, context: &Context) -> Result<Command, Failure> {
     process_of(spec).map_err(|detail| {
-        if spec.dir.as_ref().is_some_and(|dir| !Path::new(dir).is_dir()) {
+        if spec.dir.as_ref().is_some_and(|dir| !can_enter(dir)) {
             context.0.fails(Cause::NoDirectory);
         }
         Failure::refused(detail)
@@ -115,13 +115,21 @@ pub(super) fn process_of(spec: &CommandSpec) -> Result<Command, String> {
     };
     command.envs(&spec.env);
     match &spec.dir {
-        Some(dir) if Path::new(dir).is_dir() => _ = command.current_dir(dir),
+        Some(dir) if can_enter(dir) => _ = command.current_dir(dir),
         Some(dir) if !spec.terminal.as_ref().is_some_and(|terminal| terminal.runs_anywhere) => {
-            return Err(format!("the worker lacks the directory {}; {SEND_DIRECTORY}", quote(dir, 200)));
+            return Err(format!(
+                "the worker lacks the directory {}, or access to it; {SEND_DIRECTORY}",
+                quote(dir, 200)
+            ));
         }
         _ => {}
     }
     Ok(command)
+}
+
+/// The home of another account may exist without being accessible.
+fn can_enter(dir: &str) -> bool {
+    !dir.is_empty() && Path::new(dir).join(".").is_dir()
 }
 
 /// Keeps numeric libraries from starting a thread for each core. What the job or the worker has set stays.

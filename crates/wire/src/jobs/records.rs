@@ -54,7 +54,7 @@ declare! {
         /// `RESULT_OMITTED`: the result does not fit beside the parameters, or is too long for `NEWEST`. The task
         /// `RESULT` gives it.
         pub result_omitted: bool = "RESULT_OMITTED" as Sparse,
-        /// `PARAMS`. Above 4 KiB they are not kept once the job is OK.
+        /// `PARAMS`. Above 4 KiB they are not kept once the job is OK, unless it is a command with a private directory.
         pub params: Option<Json> = "PARAMS" as Passed,
         /// `KEY`.
         pub key: Option<String> = "KEY",

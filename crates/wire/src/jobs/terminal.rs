@@ -77,6 +77,12 @@ pub fn short_checksum(bytes: &[u8]) -> u16 {
 
 /// The entry of [`Terminal::settings`] for a variable. Modules are compared by their effect, because a lab stores only that.
 pub fn setting(name: &str, value_of: &dyn Fn(&str) -> Option<OsString>) -> u32 {
+    if name == "LANG" {
+        // It is compared for the sort order, which other variables may decide, and which is the same in all C locales.
+        let locale = ["LC_ALL", "LC_COLLATE", name].into_iter().filter_map(value_of).find(|value| !value.is_empty());
+        let locale = locale.unwrap_or_default().to_string_lossy().into_owned();
+        return checksum(locale.split('.').next().filter(|it| !matches!(*it, "C" | "POSIX")).unwrap_or_default());
+    }
     let names: &[&str] = if name == MODULES { &["PATH", "LD_LIBRARY_PATH"] } else { &[name] };
     checksum(OsString::from_iter(names.iter().filter_map(|name| value_of(name))))
 }

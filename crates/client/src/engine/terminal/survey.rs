@@ -4,6 +4,7 @@
 //! keep a job from starting. All else is a search for words, which causes a warning if the worker differs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -30,13 +31,16 @@ const LOOKUPS: [&str; 8] = ["environ", "environ.get", "getenv", "ENV", "ENVIRON"
 const RUNNERS: &str = "python* pip pip3 R Rscript perl ruby julia java make cmake gcc g++ cc gfortran mpirun mpiexec";
 
 /// Variables that change the results of these programs, although no command names them.
-const SETTINGS: [(&str, &str); 7] = [
+const SETTINGS: [(&str, &str); 10] = [
     ("python*", "PYTHONPATH PYTHONHOME PYTHONHASHSEED"),
     ("R Rscript", "R_LIBS R_LIBS_USER"),
     ("perl", "PERL5LIB"),
     ("java", "CLASSPATH"),
     ("julia", "JULIA_PROJECT"),
-    ("sort comm join", "LC_ALL LC_COLLATE"),
+    ("make cmake", "CC CXX FC CFLAGS CXXFLAGS CPPFLAGS LDFLAGS"),
+    ("sort comm join", "LANG LC_COLLATE"),
+    ("sort awk seq printf", "LC_NUMERIC"),
+    ("sort comm join uniq wc grep sed awk", "LC_ALL"),
     ("date", "TZ"),
 ];
 
@@ -158,9 +162,18 @@ impl Survey {
             return Arc::clone(known);
         }
         let mut found = Mentions::default();
-        if let Some(script) = read_script(&path) {
+        // Read as a shell script, a Makefile shows its variables and the programs of its recipes.
+        let is_makefile = file == "Makefile";
+        let script = if is_makefile {
+            fs::read_to_string(&path).ok().map(|text| text.replace("$(", "${"))
+        } else {
+            read_script(&path)
+        };
+        if let Some(script) = script {
             let interpreter = script.lines().next().and_then(|line| line.strip_prefix("#!")).unwrap_or_default();
-            let is_shell = file.ends_with("sh") || SHELLS.split(' ').any(|it| shell::names_program(interpreter, it));
+            let is_shell = is_makefile
+                || file.ends_with("sh")
+                || SHELLS.split(' ').any(|it| shell::names_program(interpreter, it));
             let lines = script.lines().filter(|line| !line.trim_start().starts_with('#'));
             found = self.search(&Vec::from_iter(lines).join("\n"), is_shell, dir);
             interpreter.split(' ').for_each(|word| self.note_program(word, &mut found));
@@ -194,7 +207,8 @@ impl Survey {
             found.selects_software = shell::selects_software(text);
             shell::words([text]).iter().for_each(|word| self.note_program(word, &mut found));
         }
-        let paths = if is_shell { shell::possible_paths(text, false) } else { paths_in_code(text) };
+        let mut paths = if is_shell { shell::possible_paths(text, false) } else { paths_in_code(text) };
+        paths.extend(found.programs.contains_key("make").then(|| "Makefile".to_owned()));
         let mut seen = BTreeSet::new();
         let distinct = paths.iter().filter(|path| path.len() < 200 && seen.insert(*path)).take(MAX_LOOKUPS);
         // Reading `/dev/stdin` could consume the inputs.
@@ -243,7 +257,6 @@ fn paths_in_code(text: &str) -> Vec<String> {
 
 #[cfg(all(test, unix))]
 mod tests {
-    use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
     use serde_json::json;
@@ -256,6 +269,8 @@ mod tests {
         fs::create_dir(dir.path().join("bin")).unwrap();
         for (name, text) in [
             ("bin/fit", ""),
+            ("bin/make", ""),
+            ("Makefile", "all:\n\techo $(KEY)"),
             ("run.sh", "# fit\necho $KEY $TERM\n./run.sh"),
             ("a.py", "#!/usr/bin/env fit\nimport b\n"),
             ("b.py", "os.environ.get('KEY')"),
@@ -270,6 +285,7 @@ mod tests {
         for (line, expected) in [
             ("echo $PWD $OTHER > b.py", "|||"),
             ("f $KEY", "KEY|BASH_FUNC_f%%||"),
+            ("make", "|KEY|VIRTUAL_ENV make|Makefile"),
             ("./run.sh", "|KEY||./run.sh"),
             ("./a.py", "|KEY|VIRTUAL_ENV fit|./a.py b.py"),
             (". env/bin/activate; fit", "|||"),

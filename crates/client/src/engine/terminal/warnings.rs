@@ -68,6 +68,7 @@ fn about_environment(found: &Differences) -> Vec<String> {
     for name in &found.settings {
         match ENVIRONMENTS.iter().chain(&[(MODULES, "environment modules")]).find(|(known, _)| known == name) {
             Some((_, kind)) => active.push(*kind),
+            None if found.optional.contains(name) => {}
             None => clauses.push(format!("does not have your terminal's value of ${name}; {}", advice(name))),
         }
     }

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use mutirao_files::listing::{escape, unescape};
 use mutirao_files::{Name, Node, Object};
@@ -14,12 +13,10 @@ use mutirao_os::create_scratch_dir;
 use mutirao_wire::batch::digest;
 use serde::{Deserialize, Serialize};
 
+use crate::engine::record::LASTING;
 use crate::files::incidental::is_cache;
 use crate::files::inputs::Inputs;
 use crate::files::journal;
-
-/// A log that has not been written to for this long is deleted.
-const KEPT_FOR: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// What is at a path.
 #[derive(Clone, Copy, Deserialize, PartialEq, Serialize)]
@@ -98,7 +95,7 @@ impl Log {
     pub(super) fn all(prefix: &str) -> impl Iterator<Item = Log> {
         let entries = directory().and_then(fs::read_dir).into_iter().flatten().flatten();
         entries.filter_map(move |entry| {
-            if entry.metadata().ok()?.modified().ok()?.elapsed().is_ok_and(|age| age > KEPT_FOR) {
+            if entry.metadata().ok()?.modified().ok()?.elapsed().is_ok_and(|age| age > LASTING) {
                 let _: io::Result<()> = fs::remove_file(entry.path());
                 return None;
             }

@@ -111,7 +111,12 @@ impl Merge {
         locked(&self.log).note_sent(own, own.digest());
     }
 
-    /// Whether this job has failed in the run, and has not been merged since.
+    /// Leaves a job for a later command to merge.
+    pub fn postpone(&self, job: &JobId) {
+        locked(&self.log).note_end(job.as_str(), false);
+    }
+
+    /// Whether this job has failed in the run or was postponed, and has not been merged since.
     pub fn awaits(&self, job: &JobId) -> bool {
         locked(&self.log).failed.contains(job.as_str())
     }

@@ -30,10 +30,9 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-pub(crate) use summary::may_be_resident;
 pub use summary::{
-    Summary, has_room_for_files, may_have_conda, may_have_datasets, may_have_setup, with_default_locale, with_locale,
-    with_one_thread, with_terminal, without_terminal,
+    Summary, has_room_for_files, may_be_resident, may_have_conda, may_have_datasets, may_have_setup,
+    with_default_locale, with_locale, with_one_thread, with_terminal, without_terminal,
 };
 
 use super::conda::Conda;

@@ -62,7 +62,7 @@ pub fn may_have_conda(params: &Json) -> bool {
 }
 
 /// Whether it may be resident. It assumes that no blank precedes the colon, as in calls from Python.
-pub(crate) fn may_be_resident(params: &Json) -> bool {
+pub fn may_be_resident(params: &Json) -> bool {
     params.as_str().contains("\"resident\":")
 }
 

@@ -1,0 +1,59 @@
+//! `node batch results`: prints the outputs of ended jobs, and saves the files of `--output` that are still to be fetched.
+
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use mutirao_client::engine::saving::Work;
+use mutirao_client::files::merge::Merge;
+use mutirao_client::files::saved::Saved;
+use mutirao_files::listing::unescape;
+use mutirao_wire::JobRecord;
+use mutirao_wire::command::CommandSpec;
+
+use super::collect::Collector;
+use super::{Batch, Outcome, work_text};
+use crate::cli::submit::progress::progress_bar;
+use crate::cli::submit::work::runs_command;
+
+impl Batch {
+    /// Returns the exit code. `saves_all`: also the files that no command in this directory has left unsaved.
+    pub(super) fn results(&self, dir: Option<&Path>, saves_all: bool, until: Option<Instant>) -> Outcome<u8> {
+        let (all, lacks) = self.all_jobs(until)?;
+        let all = mutirao_batch::table::in_input_order(all);
+        // Whoever names a directory expects no files elsewhere.
+        let saves = saves_all || dir.is_none();
+        let merge = Merge::earlier().find(|merge| saves && all.iter().any(|job| merge.awaits(&job.view.job_id)));
+        let mut postponed = Saved::postponed();
+        let mut places = Vec::from_iter(dir.or(merge.is_some().then_some(Path::new("."))).map(Path::to_owned));
+        let (add, jobs) = crossbeam_channel::unbounded();
+        for job in all {
+            let outputs = match postponed.remove(job.view.job_id.as_str()) {
+                // Only the jobs of `each` have a row.
+                Some(unsaved) if saves && job.options.row.is_some() => {
+                    places.extend(unsaved.iter().map(|unsaved| PathBuf::from(&unsaved.place)));
+                    unsaved.into_iter().map(|unsaved| unsaved.path.into()).collect()
+                }
+                _ if saves_all && merge.is_none() => named_outputs(&job)?,
+                _ => Vec::new(),
+            };
+            let work = Work { text: work_text(&job), is_shell: runs_command(&job.view), has_files: true, outputs };
+            add.send((job.view.job_id, work))?;
+        }
+        drop(add);
+        places.sort();
+        places.dedup();
+        let saved = Saved::new(Some(&self.name), places, false).into();
+        let mut collector = Collector::new(&self.request, &self.name, dir, saved, progress_bar(jobs.len()))?;
+        collector.is_merged_later = merge.is_some();
+        let code = collector.run(&jobs, until);
+        Ok(lacks.report(if merge.is_some() { code.max(self.merge_retried()?) } else { code }))
+    }
+}
+
+/// The paths are below the current directory, whatever the master says.
+fn named_outputs(job: &JobRecord) -> Outcome<Vec<PathBuf>> {
+    let spec = job.params.as_ref().map(CommandSpec::parse).unwrap_or_default();
+    let paths: Option<Vec<_>> = spec.outputs.iter().map(|path| unescape(path)?.to_path().ok()).collect();
+    let advice = "names no files with --output, so nothing was saved; --output-dir DIR saves all files";
+    Ok(paths.filter(|paths| !paths.is_empty()).ok_or_else(|| format!("job {} {advice}", job.view.job_id))?)
+}
