@@ -7,12 +7,13 @@ pub(super) const OF_A_NODE: &str = "port peer interval timeout name host insecur
 
 /// The commands with many options, each with its everyday ones in the order of the help. `up` and `join` are not
 /// among them, because they hide all others.
-const EVERYDAY: [(&str, &str); 15] = [
+const EVERYDAY: [(&str, &str); 16] = [
     ("master", OF_A_NODE),
     ("worker", "master allow-exec slots name has services"),
     ("submit", "wait input output batch after job-timeout to"),
     ("each", "input output output-dir csv batch after setup jobs keep-order to"),
     ("job ls", "status batch since summary to"),
+    ("job show", "key wait follow output output-dir files file reproduce to"),
     ("job retry", "all input memory job-timeout to"),
     ("batch retry", "failed input memory job-timeout wait to"),
     ("app run", "instances health input update to"),

@@ -28,13 +28,23 @@ pub(crate) struct Caution {
     /// How long each running job had run at `listed`. It is empty once the user was warned.
     running: HashMap<JobId, Duration>,
     listed: Instant,
+    /// Whether somebody is there to press Ctrl-C.
+    is_attended: bool,
     cancelled: Duration,
 }
 
 impl Caution {
     pub(crate) fn new(batch: BatchName, show: Show) -> Caution {
         let listed = Instant::now();
-        Caution { batch, show, other_project: None, running: HashMap::new(), listed, cancelled: Duration::ZERO }
+        Caution {
+            batch,
+            show,
+            other_project: None,
+            running: HashMap::new(),
+            listed,
+            is_attended: false,
+            cancelled: Duration::ZERO,
+        }
     }
 
     /// Asks the masters which jobs of the batch are running. Without this call, the update never pauses.
@@ -50,6 +60,7 @@ impl Caution {
             self.running.extend(jobs.map(|job| (job.view.job_id, job.duration.unwrap_or_default())));
         }
         self.listed = Instant::now();
+        self.is_attended = true;
         Ok(())
     }
 
@@ -70,9 +81,17 @@ impl Caution {
         {
             (self.show)(Event::Explained(&format!(
                 "warning: this update replaces jobs that batch `{}` got from {directory:?}. If that is another \
-                 project, give this one its own --batch, and repeat the command there to get its results back",
+                 project, give this one its own --batch, and repeat the command there: results with a private \
+                 directory are restored, and the other jobs run again",
                 self.batch
             )));
+            if self.is_attended {
+                (self.show)(Event::Explained(&format!(
+                    "to keep those jobs, press Ctrl-C within {} s",
+                    PAUSE.as_secs()
+                )));
+                sleep(PAUSE);
+            }
         }
         if self.passes_limit(jobs, Instant::now()) {
             (self.show)(Event::Explained(&format!(
