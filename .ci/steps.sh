@@ -204,6 +204,8 @@ conda_tests() {
     build_programs
     # A guest installs at idle priority, so other tests would starve it.
     cargo test --test it -- --ignored --test-threads 1 conda::
+    micromamba create -y -q -p "$work/oldest" -c conda-forge --no-deps micromamba==1.5.0
+    PATH=$work/oldest/bin:$PATH cargo test --test it -- --ignored --test-threads 1 conda::a_confined conda::an_environment
 }
 
 gnu_parallel() {

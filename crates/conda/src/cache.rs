@@ -9,13 +9,14 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mutirao_client::files::bundle::Bundle;
+use mutirao_client::files::bundle::{Bundle, INSTALLER};
 use mutirao_files::local::at;
 use mutirao_os::{Commit, create_dir, create_scratch_dir, remove_all, replace_private, state_directory};
 use mutirao_wire::conda::BUNDLE;
 use tempfile::{NamedTempFile, TempDir};
 
 use super::Reporter;
+use super::installer::is_self_contained;
 use super::list::List;
 
 const MAX_LISTS: usize = 1000;
@@ -97,7 +98,8 @@ impl Cache {
     /// Keeps a list and the bundle that was `made` of it. Call it while you have the [`Work`].
     pub(super) fn store(&self, key: &str, list: &List, made: &Path) -> io::Result<Bundle> {
         let dir = self.bundles().join(&list.id);
-        if self.bundle(list).is_none() {
+        // The id does not cover the installer.
+        if !self.bundle(list).is_some_and(|bundle| is_self_contained(&bundle.path.join(INSTALLER))) {
             remove_all(&dir)?;
             fs::create_dir(&dir)?;
             fs::rename(made, dir.join(BUNDLE))?;

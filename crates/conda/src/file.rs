@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::env::consts::{ARCH, OS};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -16,6 +17,19 @@ use super::requirements::Requirements;
 
 /// The first line of a list of archives.
 pub(super) const EXPLICIT: &str = "@EXPLICIT";
+
+/// The limit for each file that describes an environment. Lists with hashes for all platforms reach about 1 MiB.
+const MAX_FILE_BYTES: u64 = 16 << 20;
+
+/// The limit for `[` and `{` in YAML. The parser's time grows with the square of their nesting.
+const MAX_BRACKETS: usize = 4000;
+
+/// Packages that show on which system an environment was exported.
+const OF_ONE_SYSTEM: [(&str, &str, &[&str]); 3] = [
+    ("windows", "Windows", &["vc", "vs2015-runtime", "vc14-runtime", "ucrt", "pywin32"]),
+    ("macos", "macOS", &["libcxx", "appnope"]),
+    ("linux", "Linux", &["-libgcc-mutex", "ld-impl-linux-64"]),
+];
 
 /// What a file asks for.
 #[derive(Debug, Default)]
@@ -80,6 +94,9 @@ impl Environment {
 
     /// Returns the lines of the `pip:` section.
     fn read_yaml(&mut self, text: &str) -> io::Result<Vec<String>> {
+        if text.matches(['[', '{']).count() > MAX_BRACKETS {
+            return Err(io::Error::other(format!("it has more than {MAX_BRACKETS} opening brackets")));
+        }
         let sections: Sections = yaml_serde::from_str(text).map_err(io::Error::other)?;
         self.variables = sections.variables.unwrap_or_default();
         for channel in sections.channels.unwrap_or_default() {
@@ -108,6 +125,18 @@ impl Environment {
         self.specs.iter().filter_map(|spec| spec.as_str()?.rsplit("::").next()).any(|spec| name_in(spec) == name)
     }
 
+    /// Adds the likely cause to an error of the solver, if the file seems to be from another system.
+    pub(super) fn explain(&self, error: io::Error) -> io::Error {
+        let mut others = OF_ONE_SYSTEM.iter().filter(|(os, ..)| *os != OS);
+        let Some((_, system, _)) = others.find(|(.., names)| names.iter().any(|name| self.names(name))) else {
+            return error;
+        };
+        io::Error::other(format!(
+            "{error}\nThe file seems to have been exported on {system}, with that system's packages and builds; export \
+             it there with `conda env export --from-history`"
+        ))
+    }
+
     /// The file for the solver, with some more specs. JSON is YAML too.
     pub(super) fn for_solver(&self, more: impl IntoIterator<Item = String>) -> String {
         let specs = Vec::from_iter(self.specs.iter().cloned().chain(more.into_iter().map(Value::from)));
@@ -123,7 +152,11 @@ pub(super) fn name_in(spec: &str) -> String {
 
 /// The text of a file in UTF-8 or UTF-16, with the line ends of Unix.
 pub(super) fn read_text(path: &Path) -> io::Result<String> {
-    Ok(String::from_utf8_lossy(&to_utf8(fs::read(path)?)).replace("\r\n", "\n"))
+    let mut bytes = Vec::new();
+    if fs::File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
+        return Err(io::Error::other(format!("it is larger than {} MiB", MAX_FILE_BYTES >> 20)));
+    }
+    Ok(String::from_utf8_lossy(&to_utf8(bytes)).replace("\r\n", "\n"))
 }
 
 /// Fills in each `${NAME}` that is set, as conda and pip do.

@@ -6,6 +6,7 @@
 //!   file       reads what the user has written      requirements   its `pip:` section
 //!   mamba      solves and downloads                 wheels         collects what pip adds
 //!   list       what was solved, and what it needs   cache          keeps lists and bundles
+//!   installer  checks that micromamba runs elsewhere
 //!   step       runs a program, and reports its progress
 //! ```
 //!
@@ -13,6 +14,7 @@
 
 mod cache;
 mod file;
+mod installer;
 mod list;
 mod mamba;
 mod requirements;
@@ -30,16 +32,18 @@ use file::Environment;
 use list::List;
 use mamba::Mamba;
 use mutirao_client::files::bundle::{Bundle, INSTALLER, ORDER, PACKAGES};
+use mutirao_os::Commit;
 use mutirao_wire::conda::BUNDLE;
 pub use step::{Download, Reporter, StepDisplay};
 
-/// The bundle of a file. If it is in the cache, no program is run. Errors do not name the file.
+/// The bundle of a file. If it is in the cache, nothing is solved or downloaded. Errors do not name the file.
 pub fn prepare(path: &Path, python: Option<&str>, solve_again: bool, reporter: Reporter) -> io::Result<Bundle> {
     let environment = Environment::read(path, python)?;
     let cache = Cache::of_user()?;
     let kept = || if solve_again { Ok(None) } else { cache.list(&environment.key) };
     let ready = || -> io::Result<Option<Bundle>> {
-        Ok(kept()?.filter(|list| list.pip.is_current(&environment.pip)).and_then(|list| cache.bundle(&list)))
+        let bundle = kept()?.filter(|list| list.pip.is_current(&environment.pip)).and_then(|list| cache.bundle(&list));
+        bundle.map(|bundle| with_best_installer(bundle, reporter)).transpose()
     };
     if let Some(bundle) = ready()? {
         return Ok(bundle);
@@ -61,14 +65,31 @@ pub fn prepare(path: &Path, python: Option<&str>, solve_again: bool, reporter: R
     cache.store(&environment.key, &list, &made)
 }
 
+/// Replaces a cached installer that needs libraries, once the user has one that does not.
+fn with_best_installer(bundle: Bundle, reporter: Reporter) -> io::Result<Bundle> {
+    let cached = bundle.path.join(INSTALLER);
+    if installer::is_self_contained(&cached) {
+        return Ok(bundle);
+    }
+    let Some(better) = mamba::program().filter(|program| installer::is_self_contained(program)) else {
+        return installer::check(&cached, reporter).map(|()| bundle);
+    };
+    let copy = tempfile::NamedTempFile::new_in(bundle.path.with_file_name(""))?;
+    fs::copy(better, &copy)?;
+    set_fixed_times(copy.path())?;
+    Commit::DURABLE.persist(copy, &cached)?;
+    Bundle::open(&bundle.path, bundle.needs)
+}
+
 /// Writes the bundle of a list into `dir`, and completes the list.
 fn fill(dir: &Path, mut list: List, environment: &Environment, mamba: &Mamba, cache: &Cache) -> io::Result<List> {
     list.check(environment.python.as_deref())?;
     fs::create_dir_all(dir.join(PACKAGES))?;
+    fs::copy(&mamba.program, dir.join(INSTALLER))?;
+    installer::check(&dir.join(INSTALLER), mamba.reporter)?;
     mamba.fetch(&mut list.packages, environment, &cache.bundles(), &dir.join(PACKAGES))?;
     // The platform of an archive in an explicit list is known only now.
     list.check(None)?;
-    fs::copy(&mamba.program, dir.join(INSTALLER))?;
     fs::write(dir.join(ORDER), String::from_iter(list.packages.iter().map(|package| package.file.clone() + "\n")))?;
     if !environment.variables.is_empty() {
         fs::write(dir.join("variables.json"), serde_json::to_vec(&environment.variables)?)?;

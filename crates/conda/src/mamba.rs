@@ -7,8 +7,10 @@ use std::process::{Command, Stdio};
 use std::{env, fs, io};
 
 use mutirao_client::files::bundle::stem_of_archive;
-use mutirao_files::local::hash_file;
+use mutirao_files::local::{at, hash_file};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::file::{EXPLICIT, Environment, read_text, with_variables};
@@ -35,21 +37,59 @@ struct Info {
     configuration: Vec<PathBuf>,
     #[serde(rename = "virtual packages")]
     system: Vec<String>,
+    #[serde(rename = "libmamba version")]
+    version: String,
+}
+
+/// The user's micromamba.
+pub(super) fn program() -> Option<PathBuf> {
+    // Miniforge names its `mamba` there, which cannot travel without its libraries.
+    let named = env::var_os("MAMBA_EXE").map(PathBuf::from);
+    let named = named.filter(|path| path.file_stem().is_some_and(|stem| stem != "mamba"));
+    let dirs = env::var_os("PATH").unwrap_or_default();
+    let on_path = env::split_paths(&dirs).map(|dir| dir.join(format!("micromamba{EXE_SUFFIX}")));
+    named.into_iter().chain(on_path).find(|path| path.is_file())
+}
+
+/// Parses what micromamba has printed. Up to version 2.5, it has `null` for an empty list.
+pub(super) fn parse<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
+    fn drop_nulls(value: &mut Value) {
+        match value {
+            Value::Array(items) => items.iter_mut().for_each(drop_nulls),
+            Value::Object(members) => {
+                members.retain(|_, member| !member.is_null());
+                members.values_mut().for_each(drop_nulls);
+            }
+            _ => {}
+        }
+    }
+    let mut value = serde_json::from_str(text)?;
+    drop_nulls(&mut value);
+    serde_json::from_value(value)
+}
+
+/// micromamba takes whatever follows `/t/` for a token and prints stars, also in `/home/t/name`. This finds the name in
+/// the `known` paths.
+pub(super) fn unmasked(path: &str, known: &[String]) -> String {
+    let Some((before, after)) = path.split_once("/t/*****") else { return path.to_owned() };
+    let dir = format!("{before}/t/");
+    let name = known.iter().find_map(|known| known.strip_prefix(&dir)?.split('/').next());
+    let rest = after.trim_start_matches(|letter| letter != '/');
+    name.map_or_else(|| path.to_owned(), |name| format!("{before}/t/{name}{rest}"))
 }
 
 impl Mamba {
     /// The error says how to get it.
     pub(super) fn find(scratch: &Path, reporter: Reporter) -> io::Result<Mamba> {
-        // Miniforge names its `mamba` there, which cannot travel without its libraries.
-        let named = env::var_os("MAMBA_EXE").map(PathBuf::from);
-        let named = named.filter(|path| path.file_stem().is_some_and(|stem| stem != "mamba"));
-        let dirs = env::var_os("PATH").unwrap_or_default();
-        let on_path = env::split_paths(&dirs).map(|dir| dir.join(format!("micromamba{EXE_SUFFIX}")));
-        let program = named.into_iter().chain(on_path).find(|path| path.is_file());
-        let program = std::path::absolute(program.ok_or_else(|| io::Error::other(MISSING))?)?;
+        let program = std::path::absolute(program().ok_or_else(|| io::Error::other(MISSING))?)?;
         let info = reporter.run("starting micromamba", Command::new(&program).args(["info", "--json"]))?;
         let strange = |_| io::Error::other(format!("{} does not answer like micromamba", program.display()));
-        let info = serde_json::from_str(&info).map_err(strange)?;
+        let mut info: Info = parse(&info).map_err(strange)?;
+        let places = ["HOME", "CONDARC", "MAMBARC", "MAMBA_ROOT_PREFIX", "CONDA_PREFIX", "XDG_CONFIG_HOME"];
+        let known = Vec::from_iter(places.into_iter().filter_map(|name| env::var(name).ok()));
+        for path in info.caches.iter_mut().chain(&mut info.configuration) {
+            *path = unmasked(&path.to_string_lossy(), &known).into();
+        }
         Ok(Mamba { program, scratch: scratch.to_owned(), reporter, info })
     }
 
@@ -68,7 +108,13 @@ impl Mamba {
             None => "solving the environment".to_owned(),
         };
         let mut command = self.installing("wanted.yml", &environment.for_solver([]))?;
-        let answer: Value = serde_json::from_str(&self.reporter.run(&what, command.args(["--dry-run", "--json"]))?)?;
+        let mut answer = self.reporter.run(&what, command.args(["--dry-run", "--json"]));
+        if answer.is_err() && self.is_older_than([2, 6]) {
+            // Its JSON does not explain a conflict.
+            let mut command = self.installing("wanted.yml", &environment.for_solver([]))?;
+            answer = self.reporter.run(&what, command.arg("--dry-run").stdout(Stdio::null())).and(answer);
+        }
+        let answer: Value = parse(&answer.map_err(|error| environment.explain(error))?)?;
         let packages = answer["actions"].get("LINK").ok_or_else(|| io::Error::other("the solver chose no package"))?;
         Ok(in_order(Vec::deserialize(packages)?))
     }
@@ -129,9 +175,31 @@ impl Mamba {
 
     /// Installs these archives for [`Mamba::pip`].
     pub(super) fn install(&self, archives: impl Iterator<Item = PathBuf>) -> io::Result<()> {
-        let list = explicit(archives.map(|path| path.display().to_string()));
+        let lines: io::Result<Vec<_>> = archives.map(|path| self.line_for(&path)).collect();
+        let list = explicit(lines?.into_iter());
         let mut command = self.with_own_cache(self.installing("all.txt", &list)?)?;
         self.reporter.run("installing the environment for pip", command.args(["--offline", "--no-pyc"])).map(drop)
+    }
+
+    /// Version 1 needs a URL that ends with a platform, and takes whatever follows `/t/` for a token.
+    fn line_for(&self, archive: &Path) -> io::Result<String> {
+        const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b':');
+        if !self.is_older_than([2, 0]) {
+            return Ok(archive.display().to_string());
+        }
+        let dir = self.scratch.join("noarch");
+        let name = archive.file_name().unwrap_or_default();
+        fs::create_dir_all(&dir)?;
+        fs::hard_link(archive, dir.join(name)).or_else(|_| fs::copy(archive, dir.join(name)).map(drop))?;
+        let dir = dir.to_string_lossy().replace(std::path::MAIN_SEPARATOR, "/");
+        let url = format!("file:///{}/{}", utf8_percent_encode(dir.trim_start_matches('/'), ESCAPED), name.display());
+        Ok(url.replace("/t/", "/%74/"))
+    }
+
+    /// False if it does not tell its version.
+    fn is_older_than(&self, version: [u32; 2]) -> bool {
+        let own = Vec::from_iter(self.info.version.split('.').map_while(|number| number.parse::<u32>().ok()));
+        !own.is_empty() && own[..] < version[..]
     }
 
     /// The pip of the installed environment. It neither sees nor changes the user's own packages.
@@ -174,7 +242,7 @@ impl Mamba {
         // That variable only adds to the caches that the configuration names.
         command.env_remove("CONDARC").env_remove("MAMBARC");
         for (index, path) in self.info.configuration.iter().enumerate() {
-            let mut text = read_text(path)?;
+            let mut text = read_text(path).map_err(at(path))?;
             if let Ok(mut settings) = yaml_serde::from_str::<serde_json::Map<String, Value>>(&text)
                 && settings.remove("pkgs_dirs").is_some()
             {

@@ -95,3 +95,28 @@ fn the_cache_keeps_what_was_used_last_or_may_be_in_use() {
         assert_eq!(paths.each_ref().map(|path| path.exists()), left);
     }
 }
+
+#[test]
+fn a_huge_or_deeply_nested_file_is_refused_before_it_is_parsed() {
+    let dir = tempfile::tempdir().unwrap();
+    let error = |text: String| read(dir.path(), text).unwrap_err().to_string();
+    assert_eq!(error("a".repeat(17 << 20)), "it is larger than 16 MiB");
+    assert!(error(format!("dependencies: {}", "[".repeat(100_000))).contains("brackets"));
+}
+
+#[test]
+#[cfg(unix)]
+fn an_export_from_windows_is_named_as_the_likely_cause() {
+    let dir = tempfile::tempdir().unwrap();
+    let explained = |text| read(dir.path(), text).unwrap().explain(io::Error::other("no")).to_string();
+    assert!(explained("dependencies: [vs2015_runtime=14.29=h1]").contains("exported on Windows"));
+    assert_eq!(explained("dependencies: [vcftools]"), "no");
+}
+
+#[test]
+fn nulls_and_masked_directories_in_answers_are_repaired() {
+    assert!(mamba::parse::<Vec<Package>>(r#"[{"depends":null}]"#).unwrap()[0].depends.is_empty());
+    for masked in ["/home/t/*****/.condarc", "/home/t/*****.lima/.condarc"] {
+        assert_eq!(mamba::unmasked(masked, &["/a/t/b".into(), "/home/t/tom.lima".into()]), "/home/t/tom.lima/.condarc");
+    }
+}

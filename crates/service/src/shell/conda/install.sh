@@ -15,11 +15,19 @@ mkdir "$HOME"
 
 archives=()
 while read -r archive || [ -n "$archive" ]; do archives+=("$archive"); done <"$bundle/explicit.txt"
-printf '%s\n' @EXPLICIT "${archives[@]/#/./.mutirao-conda/pkgs/}" >"$HOME/list.txt"
+place=./.mutirao-conda/pkgs
+if [[ $("$micromamba" --version) == 1.* ]]; then
+    # It needs a URL that ends with a platform, and takes whatever follows /t/ for a token.
+    ln -s "$bundle/pkgs" "$HOME/noarch"
+    place=file://$(sed 's|%|%25|g; s| |%20|g; s|#|%23|g; s|?|%3F|g; s|@|%40|g; s|&|%26|g; s|/t/|/%74/|g' <<<"$HOME")/noarch
+fi
+printf '%s\n' @EXPLICIT "${archives[@]/#/$place/}" >"$HOME/list.txt"
 
-# micromamba ignores a post-link script that fails, so they run below, unless it is too old to leave them out.
+# micromamba ignores a post-link script that fails, so they run below. An older one cannot leave them out, but starts
+# each with a bash that reads BASH_ENV first.
+echo '[ -z "$PKG_NAME" ] || exit 0' >"$HOME/skip.sh"
 skip_scripts=$("$micromamba" create --help | grep -o -m 1 -e --skip-run-link-scripts || true)
-"$micromamba" create --yes --quiet --log-level error --no-rc --offline --no-pyc $skip_scripts \
+BASH_ENV='$HOME/skip.sh' "$micromamba" create --yes --quiet --log-level error --no-rc --offline --no-pyc $skip_scripts \
     --prefix "$prefix" --file "$HOME/list.txt"
 # It would reorder a real PATH, which then could not be told from what the activation adds.
 activation=$(PATH=/system-path "$micromamba" shell activate --shell bash --prefix "$prefix")
@@ -36,7 +44,7 @@ for archive in "${archives[@]}"; do
     name_and_version=${archive%-*}
     name=${name_and_version%-*}
     script=$prefix/bin/.$name-post-link.sh
-    [ -n "$skip_scripts" ] && [ -e "$script" ] || continue
+    [ -e "$script" ] || continue
     number=$(sed -n 's/.*"build_number": *\([0-9]*\).*/\1/p' "$prefix/conda-meta/$name_and_version"-*.json)
     (
         export PREFIX=$prefix PKG_NAME=$name PKG_VERSION=${name_and_version##*-} PKG_BUILDNUM=$number
