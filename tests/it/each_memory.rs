@@ -1,4 +1,4 @@
-//! Batches that use memory and cores without declaring them. OOM kills happen only in a control group of the test.
+//! Tests batches that do not declare their memory and cores. OOM kills are confined to the test's own cgroup.
 
 use std::fs;
 use std::path::PathBuf;

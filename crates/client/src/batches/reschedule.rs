@@ -80,7 +80,7 @@ impl Rescheduling {
         Ok(())
     }
 
-    /// A note for the user if running jobs have not got their higher limits.
+    /// Returns a note for the user if the higher limits could not be applied to some running jobs.
     pub(crate) fn note(&self) -> Option<String> {
         (self.not_raised > 0).then(|| {
             format!(

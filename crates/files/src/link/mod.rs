@@ -186,7 +186,7 @@ pub struct Answer {
     /// After `VARIABLES` with a pass.
     #[serde(skip_serializing_if = "is_default")]
     pub variables: Variables,
-    /// After `LOOK`: escaped paths, each with its size in bytes if it is a regular file.
+    /// The answer to `LOOK` lists escaped paths here. Regular files also have their size in bytes.
     #[serde(skip_serializing_if = "is_default")]
     pub files: Vec<(String, Option<u64>)>,
     /// After `LOOK` with a path: a part of the file. It follows the line as an object.

@@ -160,7 +160,7 @@ pub struct End {
     pub usage: Option<Usage>,
     /// The memory for which the tree was killed, in bytes.
     pub excess: Option<u64>,
-    /// Set if the OOM killer may have hit a measured tree: how many bytes its largest process can have had.
+    /// If the OOM killer may have hit a measured tree, this is an upper bound on its largest process, in bytes.
     pub oom_suspect: Option<u64>,
     /// How many threads of a measured tree ran or waited for a core, on average. 0 if it was too short to tell.
     pub busy_threads: u32,

@@ -61,7 +61,7 @@ pub struct Merge {
     prefix: OnceLock<String>,
     /// It is not locked during downloads, so that these do not delay submissions.
     log: Mutex<Log>,
-    /// The affected paths, or for [`Difference::DeletionsUnknown`] the jobs.
+    /// Lists the paths that each difference affects. [`Difference::DeletionsUnknown`] lists job ids instead.
     differences: Mutex<SortedMap<Difference, BTreeSet<String>>>,
     /// The merged paths in lower case, because the disk may ignore case.
     folded: Mutex<HashSet<String>>,
