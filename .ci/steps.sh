@@ -34,6 +34,7 @@ step plain python-versions "a few of its tests with the oldest and the newest Py
 step all plain-linux "cargo test as an ordinary user on a busy Linux without Landlock or IPv6" plain_linux
 step all other-programs "the tests of tests/it with Chromium, Redis, nginx and others" tests_with_other_programs
 step all confined-heavy "R, MPI, PyTorch and other large programs, confined and not" confined_programs heavy
+step all confined-further "programs that may go home, but must not differ silently" confined_programs further
 step all python-oldest "all tests of the Python package with the oldest Python and joblib" other_python --oldest
 step all python-newest "the same with the newest" other_python --newest
 step all conda "R and another Python from conda-forge, at a neighbour that has neither" conda_at_a_neighbour
@@ -259,13 +260,13 @@ root_tests() {
     cargo test --test root -- --ignored "$@"
 }
 
-# Runs the `light` or the `heavy` rows of .ci/programs.
+# Runs the `light`, `heavy` or `further` rows of .ci/programs.
 confined_programs() {
     local packages package environments=()
     needs_namespaces
     needs python3
     setpriv --reuid nobody unshare --user --net true || skip "an ordinary account gets no namespaces here"
-    [ "$1" = light ] || has micromamba || skip "needs micromamba"
+    [ "$1" != heavy ] || has micromamba || skip "needs micromamba"
     read -ra packages < <(python3 .ci/programs --packages apt "$1")
     # The ordinary account that runs the rows cannot use programs in root's home.
     local system_path=/usr/sbin:/usr/bin:/sbin:/bin
