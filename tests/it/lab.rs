@@ -68,6 +68,24 @@ fn up_and_down_change_only_their_own_line_of_the_crontab() {
 }
 
 #[test]
+#[ignore = "needs Landlock"]
+fn confinement_is_promised_only_after_a_command_has_run_in_the_sandbox() {
+    let alpha = lab("alpha");
+    for line in ["node up", "node doctor || true"] {
+        assert!(alpha.ok(line).contains("can run neighbours' commands confined"), "{line}");
+    }
+    let invitation = alpha.invite("--neighbour beta");
+    let joined = Account::new().ok(&format!("MUTIRAO_LANDLOCK_ABI=0 {invitation} {LOCAL}"));
+    assert!(joined.contains("with Landlock") && !joined.contains("only confined"), "{joined}");
+    // The kernel has all that is needed, but no command can get a home.
+    let broken = "TMPDIR=/proc timeout 20 node";
+    assert!(alpha.ok(&format!("{broken} doctor || true")).contains("a test command failed"));
+    let node = NodeProcess::start(&[]);
+    let master = node.address();
+    alpha.fails(&format!("{broken} worker --master {master} --allow-exec --confine"), "a test command failed");
+}
+
+#[test]
 fn workers_and_clients_join_once_need_no_options_and_are_revoked_by_name() {
     let alpha = lab("alpha");
     let line = alpha.invite("");

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use mutirao_client::ask::AskError;
 use mutirao_dashboard::Attendance;
-use mutirao_process::confine::{ALLOW_NAMESPACES, missing_namespaces};
+use mutirao_process::confine::{ALLOW_NAMESPACES, Sandbox};
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, FULL_BELOW, LOW_BELOW, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::expiry::{Lifetime, Urgency};
 use mutirao_wire::gossip::Bits;
@@ -46,9 +46,16 @@ pub(crate) fn warning(detail: impl Display, solution: &'static str) -> Finding {
     Finding { level: Level::Warning, solution: Some(solution), ..ok(detail) }
 }
 
-/// What confined commands lack on this machine, if anything.
-pub(super) fn namespaces() -> Option<Finding> {
-    missing_namespaces().map(|missing| warning(missing, ALLOW_NAMESPACES))
+/// What this machine can lend. A system that has no sandbox is not faulty.
+pub(super) fn sandbox(sandbox: &Sandbox) -> Finding {
+    match sandbox {
+        Sandbox::Complete | Sandbox::Unsupported(_) => ok(sandbox),
+        Sandbox::WithoutNamespaces(_) => warning(sandbox, ALLOW_NAMESPACES),
+        Sandbox::Broken(_) => warning(
+            sandbox,
+            "check that TMPDIR or /var/tmp is writable and that no security policy blocks Landlock, then restart the worker",
+        ),
+    }
 }
 
 pub(crate) fn problem(detail: impl Display, solution: &'static str) -> Finding {

@@ -92,7 +92,11 @@ pub(crate) fn run(args: &DoctorArgs) -> u8 {
     if end == RecvTimeoutError::Timeout {
         all.push(Finding { node: named.clone(), check: "time", ..findings::unfinished() });
     }
-    all.extend(findings::namespaces().map(|finding| Finding { node: named.clone(), check: "guests", ..finding }));
+    all.push(Finding {
+        node: named.clone(),
+        check: "guests",
+        ..findings::sandbox(&crate::cli::lab::health::sandbox())
+    });
     let of_machine = crate::cli::lab::health::findings().into_iter();
     all.extend(of_machine.map(|finding| Finding { node: named.clone(), check: "machine", ..finding }));
     all.order_by_key(|it| (it.node != named, it.node.clone(), it.check));

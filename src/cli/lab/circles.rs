@@ -6,6 +6,7 @@ use mutirao_lab::home::Home;
 use mutirao_lab::invitation::Offers;
 use mutirao_lab::roster::Roster;
 use mutirao_lab::{Outcome, now};
+use mutirao_process::confine::Sandbox;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::guests::NeighbourView;
 
@@ -30,9 +31,10 @@ pub(super) fn warn_of_unknown(home: &Home, trusted: &[String]) -> Outcome<()> {
 pub(super) fn welcome(circle: &CircleView) -> String {
     let CircleView { name, founder, own_name, .. } = circle;
     let program = ProgramName::typed();
-    let terms = match cfg!(target_os = "linux") {
-        true => "Their commands run here only confined.".to_owned(),
-        false => {
+    let terms = match super::health::sandbox() {
+        Sandbox::Complete | Sandbox::WithoutNamespaces(_) => "Their commands run here only confined.".to_owned(),
+        Sandbox::Broken(_) => "Their commands do not run here, because the sandbox does not work.".to_owned(),
+        Sandbox::Unsupported(_) => {
             format!("This system cannot confine their commands, so they need --lend-unconfined --trust-circle {name}.")
         }
     };

@@ -3,10 +3,16 @@
 use mutirao_lab::circles::overview;
 use mutirao_lab::home::Home;
 use mutirao_lab::roster::Role;
+use mutirao_process::confine::Sandbox;
 use mutirao_supervisor::machine::Machine;
 use mutirao_supervisor::{SUPERVISOR, lifetime, waiting};
 
 use crate::cli::doctor::findings::{Finding, problem, warning};
+
+/// How well a worker of this account can confine commands.
+pub(crate) fn sandbox() -> Sandbox {
+    Sandbox::probe(Home::find().ok().map(|home| home.0).as_slice())
+}
 
 /// Nothing, unless this machine should be running nodes.
 pub(crate) fn findings() -> Vec<Finding> {

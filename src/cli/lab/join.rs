@@ -16,10 +16,12 @@ use mutirao_lab::home::Home;
 use mutirao_lab::invitation::Invitation;
 use mutirao_lab::roster::{Inviter, Member, Role, Roster};
 use mutirao_lab::{CredentialError, Outcome, circles, neighbours, renewal};
+use mutirao_process::confine::Sandbox;
 use mutirao_supervisor::clones;
 use mutirao_supervisor::machine::Machine;
 use mutirao_wire::Address;
 
+use super::health::sandbox;
 use super::invite::ONLY_IPV6;
 use super::up::{Change, UpArgs};
 use super::usage;
@@ -131,7 +133,7 @@ fn as_member(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &
         news += &set_aside(&change.home)?;
     }
     if role >= Role::Worker {
-        let unless = if cfg!(target_os = "linux") { ", unless you add --confine" } else { "" };
+        let unless = if sandbox().obstacle().is_none() { ", unless you add --confine" } else { "" };
         news += &format!("The lab's users can run any command here as your account{unless}.\n");
     }
     change.machine.own.remove("name");
@@ -196,9 +198,12 @@ fn as_neighbour(change: &mut Change, args: &UpArgs, invitation: &Invitation, own
     roster.part_from(lab);
     let version = roster.inviters.get(lab).map_or(0, |earlier| earlier.version + 1);
     let name = known.unwrap_or_else(|| roster.free_name(&answer.lab));
-    let terms = match cfg!(target_os = "linux") {
-        true => "Its commands run here only confined.",
-        false => "Its commands run here only with --lend-unconfined, because this system cannot confine them.",
+    let terms = match sandbox() {
+        Sandbox::Complete | Sandbox::WithoutNamespaces(_) => "Its commands run here only confined.",
+        Sandbox::Broken(_) => "Its commands do not run here, because the sandbox does not work.",
+        Sandbox::Unsupported(_) => {
+            "Its commands run here only with --lend-unconfined, because this system cannot confine them."
+        }
     };
     let program = ProgramName::typed();
     let news = format!(

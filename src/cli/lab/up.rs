@@ -16,7 +16,7 @@ use mutirao_lab::home::{Home, POLL, host_name};
 use mutirao_lab::hosts::CHOICE;
 use mutirao_lab::roster::Role;
 use mutirao_lab::{CredentialError, Outcome, renewal};
-use mutirao_process::confine::{ALLOW_NAMESPACES, missing_namespaces};
+use mutirao_process::confine::{ALLOW_NAMESPACES, Sandbox};
 use mutirao_supervisor::machine::Machine;
 use mutirao_supervisor::readiness::{self, NotReady};
 use mutirao_supervisor::{SUPERVISOR, autostart, clones, launch, lifetime, local_disk, slurm, variables, waiting};
@@ -301,9 +301,6 @@ impl Change {
 
     fn report(&self, survives: &str, inherits_variables: bool) -> Outcome<String> {
         let Change { home, machine, .. } = self;
-        if let Some(missing) = missing_namespaces() {
-            eprintln!("note: {missing}. To change that, {ALLOW_NAMESPACES}");
-        }
         let differing = variables::differing(machine).join(", ");
         if !differing.is_empty() {
             eprintln!(
@@ -340,6 +337,14 @@ impl Change {
             text += &format!("caches     {} (the home directory is on the network; see --data-dir)\n", dir.display());
         } else if local_disk::is_needed(home, machine) {
             eprintln!("warning: no local disk was found, so caches and jobs are on the network; --data-dir moves them");
+        }
+        match super::health::sandbox() {
+            _ if in_allocations.is_some() => text += "guests     each allocation tests its sandbox when it starts\n",
+            sandbox @ Sandbox::WithoutNamespaces(_) => {
+                eprintln!("note: {sandbox}. To change that, {ALLOW_NAMESPACES}");
+                text += "guests     this machine can run neighbours' commands confined, without namespaces\n";
+            }
+            sandbox => text += &format!("guests     {sandbox}\n"),
         }
         text += &format!("dashboard  https://{master}/ (the browser will not know the lab's certificate)\n");
         text += &format!("password   cat {}\n", word("client.token"));

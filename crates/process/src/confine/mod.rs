@@ -4,14 +4,15 @@
 //! command starts it in there. A command that is to be confined either starts with all restrictions or not at all.
 
 mod cell;
+mod probe;
 #[cfg_attr(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")), path = "linux/mod.rs")]
 mod system;
 
 use std::env;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 
 pub use cell::Cell;
+pub use probe::{ALLOW_NAMESPACES, Sandbox, missing_namespaces};
 #[cfg(unix)]
 pub(crate) use system::{Confined, namespaces};
 
@@ -61,7 +62,7 @@ impl Confinement {
     /// One sentence that names the option, if a shared path is missing or holds a private one, or if all commands are to
     /// be confined and this machine cannot do that.
     pub fn prepare(&mut self, private: &[PathBuf]) -> Result<Option<String>, String> {
-        let private = Vec::from_iter(private.iter().chain([&place_of_homes()]).filter_map(|path| real(path)));
+        let private = private_paths(private);
         let exposed_by = |open: &Path| private.iter().find(|path| path.starts_with(open)).map(|path| path.display());
         for path in &mut self.shared {
             *path = path.canonicalize().map_err(|error| format!("--share {}: {error}", path.display()))?;
@@ -70,12 +71,14 @@ impl Confinement {
                 return Err(format!("--share {path}: guests could read credentials or jobs in {exposed}; share less"));
             }
         }
-        let exposed = PROGRAMS.iter().find_map(|open| exposed_by(open.as_ref()));
-        let exposed = exposed.map(|path| format!("{path} is among the system's files, which every command can read"));
-        let obstacle = exposed.or_else(|| system::check().err().map(|error| error.to_string()));
-        match obstacle {
+        let sandbox = Sandbox::probe(&private);
+        if matches!(sandbox, Sandbox::Broken(_)) {
+            // A temporary fault, which a guest could even cause by filling the disk, must not let guests out.
+            self.lends_unconfined = false;
+        }
+        match sandbox.obstacle() {
             Some(why) if self.is_for_all => Err(format!("--confine: this worker cannot confine commands: {why}")),
-            obstacle => Ok(obstacle),
+            obstacle => Ok(obstacle.map(str::to_owned)),
         }
     }
 
@@ -103,22 +106,9 @@ impl Confinement {
     }
 }
 
-/// What an administrator can do about [`missing_namespaces`].
-pub const ALLOW_NAMESPACES: &str = "an administrator could allow this program unprivileged user namespaces: on Ubuntu \
-    by an AppArmor profile with the rule `userns,`, elsewhere by the settings user.max_user_namespaces and \
-    kernel.unprivileged_userns_clone, or by those of the container";
-
-/// What confined commands lack because this account gets no namespaces, as a sentence. `None` if it gets them, or if this
-/// machine cannot confine at all. The first call starts a guard to find out.
-pub fn missing_namespaces() -> Option<&'static str> {
-    static MISSING: LazyLock<Option<String>> = LazyLock::new(|| {
-        let why = system::check().ok().and_then(|()| system::try_namespaces().err())?;
-        Some(format!(
-            "confined commands have no /tmp, loopback or sessions of their own on this machine, because this account \
-             gets no namespaces ({why}); a neighbour's jobs that need them run at home"
-        ))
-    });
-    MISSING.as_deref()
+/// The real paths of all that guests must not read: the worker's own files, and the homes of other guests.
+fn private_paths(of_worker: &[PathBuf]) -> Vec<PathBuf> {
+    of_worker.iter().chain([&place_of_homes()]).filter_map(|path| real(path)).collect()
 }
 
 /// Where confined commands get their homes. The path is short, because that of a socket in there has at most 108 bytes.
