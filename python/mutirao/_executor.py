@@ -345,10 +345,10 @@ class Executor(concurrent.futures.Executor):
                 if project and project.refresh(is_first=len(self._calls._open) == 1):
                     self._uploads.begin_with(project.uploaded)
                 pickled, files = self._arguments.call((fn, args, kwargs), parts)
-                named: list[str] = []
+                named: object = None
                 if self._identities and isinstance(self._calls, ResumedCalls):
-                    digest, named = self._identities.of((fn, args, kwargs, _directory(), project and project.digest()))
-                    self._calls.claim(call, digest, self._job)
+                    identity = self._identities.of((fn, args, kwargs, _directory(), project and project.digest()))
+                    named = self._calls.claim(call, identity, self._job, _directory()), identity.paths
                 place = None
                 if files and self._calls.shares_directory:
                     # The workers of this program read its files where they are.

@@ -30,6 +30,7 @@ class Files:
         self.has_directory = self.has_inputs or output_dir is not None
         self.need = "mutirao-resident-outputs" if self.has_directory else "mutirao-datasets"
         self.output_dir = output_dir
+        self.datasets = list(map(os.path.abspath, datasets))
         self._bridge = bridge
         self._paths = [os.path.abspath(path) for path in (*inputs, *datasets)]
         self._project = {"BASE": os.getcwd(), "INPUT": inputs, "DATASET": datasets, "OUTPUT_DIR": self.output_dir}

@@ -113,6 +113,8 @@ def find(look: Look) -> Look | None:
         for path in paths:
             if names_a_server(path) or not os.path.exists(path) or _sources.is_installed(path):
                 continue
+            if look.entries is None and _has_no_settings(path):
+                continue
             # On a shared disk, the file was made after the look.
             above, mark = look.above or ("", ())
             if is_within(path, above) and _disks.are_same(tuple(mark), _disks.mark_of(above)):
@@ -120,6 +122,14 @@ def find(look: Look) -> Look | None:
             if look.entries is None or count_entries(path) > look.entries:
                 return look._replace(path=path)
     return None
+
+
+def _has_no_settings(path: str) -> bool:
+    """Libraries look for their hidden directory in order to create it. That matters only if ours has content."""
+    home = os.path.expanduser("~")
+    if not path.startswith(os.path.join(home, ".")) or not os.path.isdir(path):
+        return False
+    return os.path.relpath(path, home) in (".config", ".local", ".local/share", ".local/state") or not os.listdir(path)
 
 
 def _paths_of_module(name: str) -> list[str]:

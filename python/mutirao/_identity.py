@@ -16,13 +16,16 @@ import pickle
 import re
 import sys
 from collections.abc import Iterator
+from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import cloudpickle
 
-from . import _edits, _kit, _packages, _sources
+from . import _edits, _kit, _sources
+from ._place import is_within
+from ._project import stamp_of
 from ._shared import Shared
 
 _OF_CODE = ("name", "code", "consts", "names", "varnames", "freevars", "cellvars", "exceptiontable")
@@ -37,8 +40,20 @@ _BY_CHANCE = {"_cloudpickle_submodules", "__firstlineno__", "__slotnames__", "__
 # Code with one of these names may use any module.
 _LOADERS = {"import_module", "__import__", "spec_from_file_location", "run_path", "run_module"}
 
-# So many texts of a call or a module are tried as paths.
-_MAX_PATHS = 100
+# The most file names in a request. With more, the stamps of those outside the project are part of the digest.
+_MAX_NAMED = 100
+
+# These libraries find files through Python. Any other may do so in compiled code, as may these standard modules.
+_PLAIN_LIBRARIES = {"numpy", "scipy", "pandas", "sklearn", "numba", "matplotlib", "tqdm", "yaml", "__main__"}
+_NATIVE_STANDARD = {"ctypes", "sqlite3", "_sqlite3", "dbm", "shelve"}
+
+
+class Identity(NamedTuple):
+    digest: str
+    # The existing files that the call names.
+    paths: list[str]
+    # Whether its code may use files without Python.
+    is_native: bool
 
 
 def digest_of(value: object) -> str:
@@ -66,12 +81,19 @@ class Digest(cloudpickle.Pickler):  # type: ignore[misc]
         self._sets.clear()
         self.text = digest.hexdigest()[:32]
 
+    @functools.cached_property
+    def files(self) -> set[str]:
+        """A shared value may hold millions of texts, so they are tried only once."""
+        return set(filter(os.path.isfile, self.paths))
+
     def persistent_id(self, value: Any) -> object:
         kind = type(value)
         if kind is str:
             if value.isupper():
                 # It may name a variable.
                 self.words.add(value)
+            if "$" in value or "%" in value:
+                self.words.update(re.findall(r"[$%]\{?(\w+)", value))
             self._note_path(value)
             # A pickle would show which equal texts are the same object.
             return value.encode(errors="surrogatepass")
@@ -85,8 +107,8 @@ class Digest(cloudpickle.Pickler):  # type: ignore[misc]
         return self._sets[id(value)][1]
 
     def _note_path(self, text: str) -> None:
-        """Keeps a text that may name a file of data."""
-        if len(self.paths) < _MAX_PATHS and len(text) < 256 and ("." in text or "/" in text) and text[-3:] != ".py":
+        """Keeps a text that may name a file of data, because compiled code is not observed outside the project."""
+        if len(text) < 4096 and ("." in text or "/" in text) and text[-3:] != ".py":
             self.paths.add(text)
 
     def _rank(self, member: object) -> str:
@@ -120,11 +142,15 @@ class Digest(cloudpickle.Pickler):  # type: ignore[misc]
             if isinstance(value, FunctionType):
                 members["__globals__"] = sorted(members["__globals__"].items())
                 return "function", value.__code__, members
+            if "__dataclass_fields__" in members and str(value.__doc__).startswith(f"{value.__name__}("):
+                # The generated text shows the defaults, and a set among them in any order.
+                members["__doc__"] = None
             choices = dict(value.__members__) if issubclass(value, enum.Enum) else None
             return "class", value.__qualname__, type(value), value.__bases__, sorted(members.items()), choices
         if isinstance(value, Shared) and value._identity:
             self.modules |= value._identity.modules
             self.words |= value._identity.words
+            self.paths |= value._identity.files
             return "shared", value._identity.text
         if isinstance(value, enum.Enum):
             return "choice", type(value), value.name, value.value
@@ -151,6 +177,8 @@ def _describe_for_library(value: Any) -> object:
         return kind, [(function, args, _without_progress(function, kwargs)) for function, args, kwargs in value.items]
     if kind == ("joblib", "MemorizedFunc"):
         return kind, value.func, value.ignore
+    if kind[0] == "numba" and hasattr(type(value), "_reduce_states"):
+        return kind, {name: state for name, state in value._reduce_states().items() if name != "uuid"}
     if kind == ("sklearn", "CallbackContext") and not getattr(value, "_callbacks", True):
         return kind
     if kind == ("sklearn", "_FuncWrapper"):
@@ -191,11 +219,11 @@ class Identities:
         """`settings` count for all calls. `has_variables`: calls see the variables of this program."""
         self._kit = kit
         self._has_variables = has_variables
-        self._settings = Digest((settings, sys.version_info[:2], digest_of(_installed())))
+        self._settings = Digest((settings, sys.version_info[:2]))
         self._modules: dict[str, Digest] = {}
 
-    def of(self, call: object) -> tuple[str, list[str]]:
-        """The digest, and the files that the call names. The kit must have noticed it, and not be written yet."""
+    def of(self, call: object) -> Identity:
+        """The kit must have noticed the call, and not be written yet."""
         if self._kit.has_changed:
             self._modules.clear()
         own = Digest(call)
@@ -216,7 +244,12 @@ class Identities:
         variables = {name: os.environ[name] for name in sorted(words.intersection(os.environ)) if self._has_variables}
         arguments = sys.argv[1:] if words & _kit.READERS_OF_ARGUMENTS else None
         digest = digest_of(repr((own.text, self._settings.text, sorted(reached.items()), variables, arguments)))
-        return digest, sorted(filter(os.path.isfile, paths))[:_MAX_PATHS]
+        is_native = any(map(_is_native, reached)) or any(path.endswith(tuple(EXTENSION_SUFFIXES)) for path in paths)
+        files = sorted(filter(os.path.isfile, paths))
+        if len(files) > _MAX_NAMED:
+            outside = (path for path in files if not is_within(os.path.abspath(path), os.getcwd()))
+            return Identity(digest_of(repr((digest, list(map(stamp_of, outside))))), [], is_native)
+        return Identity(digest, files, is_native)
 
     def _module(self, name: str) -> Digest:
         """The digest of a module at the top, with all below it. Comments do not count."""
@@ -250,15 +283,18 @@ class Identities:
         return self._modules["*"]
 
 
+@functools.cache
+def _is_native(name: str) -> bool:
+    """Whether a top-level module may use files without Python. Own modules count through their imports."""
+    if name in _PLAIN_LIBRARIES or name == "None" or name in _NATIVE_STANDARD:
+        return name in _NATIVE_STANDARD
+    if name in sys.builtin_module_names or name in getattr(sys, "stdlib_module_names", ()):
+        return False
+    spec = PathFinder.find_spec(name)
+    return not spec or "-packages" in str(spec.origin or spec.submodule_search_locations)
+
+
 def _meaning_of(path: str, content: bytes) -> object:
     if path.endswith(".py.code"):
         return marshal.loads(content)
     return (path.endswith(".py") and _edits.compiled(content, path)) or content
-
-
-def _installed() -> list[tuple[str, bytes]]:
-    """All packages, since any library may use any other. `RECORD` also tells two builds of one version apart."""
-    # `_packages.make_importable` adds to the path, in some runs earlier than in others.
-    places = [place for place in map(Path, sys.path) if _packages._cache() not in place.parents]
-    records = {package / "RECORD" for place in places for package in place.glob("*.*-info")}
-    return sorted((record.parent.name, record.read_bytes() if record.is_file() else b"") for record in records)

@@ -16,6 +16,7 @@ from collections.abc import Collection
 from typing import Any, NamedTuple, Optional
 
 from . import _disks, _sandbox, _sources, _spies
+from ._lookups import Lookups
 
 END = b"looks"
 
@@ -23,8 +24,8 @@ END = b"looks"
 # the path for which it must run at home. That is empty if it only needs the directory.
 Terms = tuple[Optional[_disks.Mark], bool, Optional[str]]
 
-# Modules and caches are filled early in a process. So many of its first looks count for all its later calls.
-_MAX_REMEMBERED = 100
+# A process may cache what it has made without a file, so its looks count for its later calls. It ends after this many.
+_MAX_REMEMBERED = 1000
 
 _OF_THE_SYSTEM = re.compile(r"/(etc|proc|sys|dev(?!/shm/)|run(?!/media/)|usr|lib\w*|s?bin|System|Library)(/|$)|/tmp$")
 
@@ -49,9 +50,9 @@ def is_within(path: str, directory: str) -> bool:
     return (path + os.sep).startswith(os.path.join(directory, ""))
 
 
-def is_setting(path: str) -> bool:
-    """Whether it belongs to the system, or is hidden in the home directory."""
-    return path.startswith(os.path.join(os.path.expanduser("~"), ".")) or bool(_OF_THE_SYSTEM.match(path))
+def is_of_machine(path: str) -> bool:
+    """Whether it belongs to the system or to the account's caches, of which each machine has its own."""
+    return is_within(path, os.path.join(os.path.expanduser("~"), ".cache")) or bool(_OF_THE_SYSTEM.match(path))
 
 
 def names_a_server(path: str) -> bool:
@@ -77,15 +78,18 @@ class Place:
             sys.path.append("")
         self._wanted: object = None
         self._callers = self._root = ""
-        self._is_home = self._is_away = self._is_own = self._is_watching = self._has_spies = False
+        self._is_home = self._is_away = self._is_own = self._is_watching = False
+        self._lookups: Lookups | None = None
+        self._pickles: Collection[bytes | str] = ()
         self._seen: dict[tuple[_spies.Action, str, bool], bool] = {}
         self._left: set[str] = set()
         self._remembered: dict[Look, None] = {}
         self._usual_report: bytes | None = None
 
-    def enter(self, directory: str, terms: Terms, files: str) -> None:
+    def enter(self, directory: str, terms: Terms, files: str, pickles: Collection[bytes | str]) -> None:
         """Call it before each call, with the caller's directory. Raises `NotAtHome`."""
         mark, self._is_own, need = terms
+        self._pickles = pickles
         if (directory, mark) != self._wanted:
             self._wanted = directory, mark
             self._choose(directory, mark)
@@ -95,9 +99,9 @@ class Place:
             raise NotAtHome(need or directory)
         if self._is_own:
             self._move_to(os.path.join(files, "work"))
-        if self._is_watching and not self._has_spies:
-            self._has_spies = True
+        if self._is_watching and not self._lookups:
             _spies.install(self._observe)
+            self._lookups = Lookups()
 
     def _choose(self, directory: str, mark: _disks.Mark | None) -> None:
         own = _disks.mark_of(directory)
@@ -152,12 +156,17 @@ class Place:
                     has_some = True
         return has_some
 
+    def remembers_too_much(self) -> bool:
+        return len(self._remembered) > _MAX_REMEMBERED and "L" in os.environ.get("RESIDENT_FRAMES", "")
+
     def leave(self) -> bytes:
         """Call it after each call. Returns what follows its answer."""
         if self._is_away:
             return encode({"is_away": True})
         if not self._is_watching:
             return b""
+        with contextlib.suppress(OSError):
+            self._add_lookups()
         if self._is_own:
             # Windows would not let the worker remove the directory.
             os.chdir(self._setup)
@@ -172,9 +181,17 @@ class Place:
         for (action, path, has_worked), is_relative in list(seen.items()):
             with contextlib.suppress(OSError, ValueError):
                 self._add(report, action, path, has_worked, is_relative)
-        self._remembered.update(dict.fromkeys(report["looks"][: _MAX_REMEMBERED - len(self._remembered)]))
+        self._remembered.update(dict.fromkeys(report["looks"]))
         self._usual_report = encode({"earlier": list(self._remembered)}) if self._remembered else b""
         return encode(report)
+
+    def _add_lookups(self) -> None:
+        pickles = None if self._is_home or self._is_own else self._pickles
+        missing = self._lookups.take(pickles) if self._lookups else []
+        if missing is None:
+            self._observe("read", self._root, False)
+        for path in missing or ():
+            self._observe("read", path, False)
 
     def _find_new_files(self) -> None:
         """What compiled code has made, such as an empty database, may stand in for something of the caller."""
@@ -197,17 +214,20 @@ class Place:
         if is_inside and self._is_home and not self._is_own:
             return
         if action in ("write", "append") and not has_worked:
+            if os.path.lexists(path):
+                # The call has made the missing parent and tried again, as `Path.mkdir(parents=True)` does.
+                return
             path = os.path.dirname(path)
         looks = self._looks_at(path, is_relative)
         if has_worked and action in ("write", "append"):
             if self._is_own and is_inside:
                 if action == "append":
                     report["appended"].append(os.path.relpath(path, self._root).replace(os.sep, "/"))
-            elif looks and (is_inside or looks[0].path != path) and os.path.lexists(path):
+            elif looks and (is_inside or looks[0].path != path) and looks[0].path[0] != "~" and os.path.lexists(path):
                 report["left"].append(looks[0].path)
             return
         is_chosen = self._is_own and is_inside and (path != self._root or self._has_inputs)
-        if is_chosen and action in ("test", "list") and os.path.lexists(path):
+        if is_chosen and action in ("test", "list", "name") and os.path.lexists(path):
             # The call has made it, or lists the inputs that the caller has chosen.
             return
         if action == "list" and has_worked:
@@ -222,6 +242,9 @@ class Place:
             return [Look(_moved(path, self._root, self._callers), is_input=self._is_own)]
         if any(is_within(path, os.path.join(self._setup, name)) for name in ("lib", "site")):
             return []
+        home = os.path.expanduser("~")
+        if self._is_confined and is_within(path, home):
+            return [] if is_of_machine(path) else [Look(_moved(path, home, "~"))]
         if is_within(path, os.path.dirname(os.path.dirname(self._setup))):
             if is_within(path, sys.prefix):
                 # A conda environment is a setup too.
@@ -230,8 +253,7 @@ class Place:
             places = {place: os.path.join(copies, re.split(r"[/\\]", place)[-1]) for place in self._modules}
             meant = [place for place in places if is_within(path, places[place])] or places
             return list({Look(_moved(path, places[place], place)) for place in meant})
-        home = os.path.expanduser("~")
-        if _sources.is_installed(path) or is_setting(path) and not is_within(path, self._callers):
+        if _sources.is_installed(path) or is_of_machine(path) and not is_within(path, self._callers):
             return []
         above = path
         while not self._is_confined and not os.path.isdir(above) and above != os.path.dirname(above):

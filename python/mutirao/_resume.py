@@ -12,28 +12,37 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import functools
 import os
 import sys
 import tempfile
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
-from . import _home, _reads, _results
+from . import _home, _results
 from ._bridge import Fields
 from ._calls import Call, Calls, _has_started, _unfinished
 from ._console import note
 from ._errors import JobError
-from ._identity import digest_of
+from ._freshness import Freshness
+from ._identity import Identity, digest_of
 from ._lasting import LastingCluster
 from ._place import END
+from ._project import Project
 
 # After so many seconds without a call, the program is taken to have submitted all that it wants for now.
 _QUIET_AFTER = 2
 
 _LIMITS = ("SLOTS", "MEMORY", "NEEDS", "TIMEOUT_MS", "ATTEMPTS", "LOCAL")
 _UNFINISHED = ("QUEUED", "DELAYED", "RUNNING")
+
+_NEW = "no stored call has the same code, arguments and inputs"
+_NO_RESULT = "the earlier attempt left no usable result"
+
+# The most reasons that the summary names.
+_MAX_REASONS = 4
 
 
 class ResumedCalls(Calls):
@@ -53,7 +62,12 @@ class ResumedCalls(Calls):
         self._taken: dict[str, str] = {}
         self._has_new_calls = False
         self._has_given_up = False
-        self._has_named_a_change = False
+        # By working directory.
+        self._freshness: dict[str, Freshness] = {}
+        # For each key in `_taken`: the identity of its call, and what tells from a record why it must run again.
+        self._checks: dict[str, tuple[str, Callable[[bytes], str | None]]] = {}
+        # Why each call runs, by its identity. It is `None` for one that is reused.
+        self._reasons: dict[str, str | None] = {}
         self._submitted_at = time.monotonic()
         super().__init__(to, batch, trusted)
         try:
@@ -84,8 +98,17 @@ class ResumedCalls(Calls):
         if job["STATUS"] in _UNFINISHED and not _is_awaited(job["KEY"]):
             self._unclaimed[job["KEY"]] = None
 
-    def claim(self, call: Call, digest: str, options: Fields) -> None:
+    def claim(self, call: Call, identity: Identity, options: Fields, directory: str) -> Project:
         """Gives a call its identity, and its earlier job if that is of use. Call it in the order of the calls."""
+        if directory not in self._freshness:
+            skipped = [*self.files.datasets, self.files.output_dir or ""] if self.files else []
+            self._freshness[directory] = Freshness(directory, [path for path in skipped if path != directory])
+        files = self._freshness[directory]
+        check = functools.partial(files.reason_to_rerun, is_native=identity.is_native, submitted_at=time.monotonic())
+        self._claim(call, identity.digest, options, check)
+        return files.project
+
+    def _claim(self, call: Call, digest: str, options: Fields, check: Callable[[bytes], str | None]) -> None:
         limits = digest_of([options.get(name) for name in _LIMITS])[:8]
         with self._lock:
             self._submitted_at = time.monotonic()
@@ -94,6 +117,7 @@ class ResumedCalls(Calls):
             call.identity = f"{identity}-{limits}"
             job = self._earlier.pop(identity, None)
             self._has_new_calls |= job is None
+            self._reasons[call.identity] = _NO_RESULT if job else _NEW
             if job is None or call.key not in self._open or _is_awaited(job["KEY"]):
                 return
             self._unclaimed.pop(job["KEY"], None)
@@ -101,8 +125,8 @@ class ResumedCalls(Calls):
             is_waiting = job["STATUS"] in _UNFINISHED and job["IDENTITY"] == call.identity
             if not is_waiting and job["STATUS"] not in ("OK", "RUNNING"):
                 return self._remove(job["JOB_ID"])
-            if not self._taken:
-                note(f"batch {self._batch} goes on: unchanged calls do not run again")
+            self._reasons[call.identity] = None
+            self._checks[job["KEY"]] = call.identity, check
             self._taken[job["KEY"]] = job["JOB_ID"]
             self._change_key(call, job["KEY"])
 
@@ -144,19 +168,23 @@ class ResumedCalls(Calls):
             self._stop(key)
 
     def _hear(self, call: Call, job: Fields) -> None:
+        if "STATUS" in job and self._taken.get(call.key) not in (None, job.get("JOB_ID")):
+            # The master had dropped the earlier job, and has made a new one.
+            self._checks.pop(call.key, None)
+            self._reasons[call.identity] = _NO_RESULT
         is_wanted_after_all = job.get("STATUS") == "CANCELLED" and call.key in self._stopped
         if not (is_wanted_after_all and self._replace(call)):
             super()._hear(call, job)
 
     def _outcome(self, job: Fields, pickled: bytes) -> tuple[Any, BaseException | None]:
         """Refuses the result of an earlier run if a file has changed since. The call then gets a new job."""
+        record = b""
         if pickled.endswith(END):
-            pickled, stamps = _home.split(pickled)
-            if job["ID"] in self._taken and (path := _reads.changed_path(stamps)):
-                reason = f"{_home.some_of([path])} has changed"
-                if not self._has_named_a_change:
-                    self._has_named_a_change = True
-                    note(f"some calls run again, because {reason}")
+            pickled, record = _home.split(pickled)
+        if job["ID"] in self._checks:
+            identity, check = self._checks.pop(job["ID"])
+            if reason := check(record):
+                self._reasons[identity] = reason
                 return None, JobError(reason)
         return super()._outcome(job, pickled)
 
@@ -165,6 +193,7 @@ class ResumedCalls(Calls):
         with self._lock:
             if not call.job or call.key not in self._taken:
                 return False
+            self._reasons[call.identity] = self._reasons.get(call.identity) or _NO_RESULT
             self._remove(self._taken[call.key])
             self._change_key(call)
             self._send(call, call.job)
@@ -188,7 +217,28 @@ class ResumedCalls(Calls):
     def _go_on(self) -> None:
         if self._is_closed and not self._open and self._has_new_calls and not self._has_given_up:
             self._stop_unclaimed()
+        with self._lock:
+            if self._is_closed and not self._open and self._reasons:
+                self._summarize()
         super()._go_on()
+
+    def _summarize(self) -> None:
+        reasons = collections.Counter(self._reasons.values())
+        reused = reasons.pop(None, 0)
+        parts = [f"batch {self._batch}: reused {reused} of {len(self._reasons)} calls"]
+        self._reasons.clear()
+        ranked = reasons.most_common()
+        parts += [f"{count} ran because {reason}" for reason, count in ranked[:_MAX_REASONS]]
+        if others := sum(count for _, count in ranked[_MAX_REASONS:]):
+            parts.append(f"{others} for other reasons")
+        if reused:
+            parts.append("not checked: the network")
+            if any(files.has_native_calls for files in self._freshness.values()):
+                parts[-1] += ", and files that compiled code or child processes only stat, or read outside the project"
+        if not self._has_given_up:
+            note("; ".join(parts))
+            for files in () if reasons else self._freshness.values():
+                files.discard_snapshot()
 
     def prepare_exit(self) -> None:
         """The program waits only until the master has all calls, and for those that have callbacks."""

@@ -26,7 +26,6 @@ from ._errors import name_of
 from ._lifetime import Lifetime
 from ._nearby import Offer
 from ._place import NotAtHome, Place
-from ._reads import Reads
 
 # The most bytes of output in one frame.
 _PIECE = 8192
@@ -253,7 +252,11 @@ def main() -> None:
     answers = os.environ.pop("MUTIRAO_ANSWERS", "")
     place = Place(setup, caller.places)
     lifetime = Lifetime()
-    reads = Reads(caller.is_here, caller.conda) if os.environ.pop("MUTIRAO_UPDATE", "") else None
+    reads = None
+    if os.environ.pop("MUTIRAO_UPDATE", ""):
+        from ._reads import Reads
+
+        reads = Reads(caller)
     # Executors see from this that they are inside a call.
     os.environ.setdefault("MUTIRAO_CALL_HAS", "")
     for line in channel.requests:
@@ -269,10 +272,10 @@ def main() -> None:
                 faulthandler.cancel_dump_traceback_later()
                 channel.answer(b"", b"")
                 continue
-            place.enter(wanted, terms, request["FILES"])
+            place.enter(wanted, terms, request["FILES"], pickled[0])
             caller.follow(private)
             if reads:
-                reads.begin(wanted, named, request["FILES"])
+                reads.begin(named[0], named[1], request["FILES"])
             lifetime.begin_call()
             if not is_initialized:
                 _initialize(initializer)
@@ -285,7 +288,7 @@ def main() -> None:
             os._exit(0)
         if time_limit:
             faulthandler.cancel_dump_traceback_later()
-        if place.flush_open_outputs() or lifetime.is_over(reply[1]):
+        if place.flush_open_outputs() or place.remembers_too_much() or lifetime.is_over(reply[1]):
             channel.send(_frame(b"L", b""))
         if report := used.report(caller.provided, has_failed=bool(reply[0])):
             reply = reply[0], reply[1] + report

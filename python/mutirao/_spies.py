@@ -1,6 +1,6 @@
 """Tells an observer what the calls of this process ask of the disk, and which modules they do not find.
 
-Audit hooks would miss `stat`, would not tell the outcome, and would slow down every `id()`.
+An audit hook would miss `stat` and would not tell the outcome, so it covers only what cannot be replaced.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from collections.abc import Callable
 from types import BuiltinFunctionType, FrameType, ModuleType
 from typing import Any, Literal
 
-from . import _sources
+from . import _sandbox, _sources
 
-Action = Literal["test", "read", "list", "write", "append", "import"]
+Action = Literal["test", "read", "list", "write", "append", "remove", "name", "import", "child"]
 
 # It gets the action, the path or the name of the module, and whether that has worked.
 Observer = Callable[[Action, str, bool], None]
@@ -28,7 +28,8 @@ _ACTIONS: dict[Any, Action] = {
     **dict.fromkeys([os.stat, os.lstat, os.access], "test"),
     # These are built in on Windows.
     **dict.fromkeys([os.path.exists, os.path.lexists, os.path.isfile, os.path.isdir], "test"),
-    **dict.fromkeys([open, os.open, os.chdir, os.readlink, os.remove, os.unlink, os.rename, os.replace], "read"),
+    **dict.fromkeys([open, os.open, os.chdir, os.readlink], "read"),
+    **dict.fromkeys([os.remove, os.unlink, os.rename, os.replace], "remove"),
     **dict.fromkeys([os.listdir, os.scandir], "list"),
     os.mkdir: "write",
 }
@@ -45,6 +46,8 @@ _SEARCHES = {"realpath", "resolve", "which", "_path_stat", "_fill_cache"}
 # The files that were opened for writing.
 writers: weakref.WeakSet[Any] = weakref.WeakSet()
 
+# In the sandbox: the paths that Python has not found, whoever has asked. `_lookups` empties it.
+failed: set[str] = set()
 
 _observers: list[Observer] = []
 _observers_of_all_reads: list[Observer] = []
@@ -54,10 +57,32 @@ def install(observer: Observer, with_all_reads: bool = False) -> None:
     """Adds an observer. By default it hears only of those reads and tests that have failed."""
     if not _observers:
         _replace_functions()
+        sys.addaudithook(_audit)
     _observers.append(observer)
     if with_all_reads:
         _observers_of_all_reads.append(observer)
     sys.meta_path.append(_LastFinder(observer))
+
+
+def _audit(event: str, args: tuple[Any, ...]) -> None:
+    if event in ("os.fork", "os.forkpty", "os.posix_spawn", "os.spawn", "subprocess.Popen"):
+        for observer in _observers_of_all_reads:
+            observer("child", "", True)
+    elif event in ("open", "sqlite3.connect"):
+        # This is `io.FileIO` or SQLite, because a spy is no asker. The path may be a descriptor.
+        with contextlib.suppress(TypeError, ValueError, OSError):
+            if _asker(sys._getframe(1)) and (path := os.fsdecode(args[0])):
+                if event == "open":
+                    _announce(_action_of(args[2]), path)
+                else:
+                    _announce("name", re.sub(r"^file:(//)?([^?]*).*", r"\2", path))
+
+
+def _announce(action: Action, path: str) -> None:
+    """For an access that is yet to happen."""
+    exists = os.path.lexists(path)
+    for observer in _observers_of_all_reads if exists else _observers:
+        observer(action, path, exists or action in ("write", "append"))
 
 
 def _replace_functions() -> None:
@@ -101,31 +126,47 @@ class _Spy:
         action = _ACTIONS[self._real]
         if self._real.__name__ == "open":
             action = _action_of(args[1] if len(args) > 1 else kwargs.get("flags", kwargs.get("mode", "r")))
-        observers = _observers_of_all_reads if has_worked and action in ("test", "read") else _observers
+        observers = _observers_of_all_reads if has_worked and action in ("test", "read", "remove") else _observers
         if not observers or kwargs.get("dir_fd") is not None:
             return
         # The path may be a descriptor, and the current directory may be gone.
         with contextlib.suppress(TypeError, ValueError, OSError):
-            path = args[0] if args else kwargs.get("file", kwargs.get("path"))
-            if path != "" and _asker(sys._getframe(2)):
+            path = args[0] if args else kwargs.get("file", kwargs.get("path", kwargs.get("src")))
+            if not has_worked and _sandbox.IS_CONFINED:
+                failed.add(os.path.abspath(os.fsdecode(path or ".")))
+            if path != "" and (asker := _asker(sys._getframe(2))):
+                path = os.fsdecode("." if path is None else path)
                 for observer in observers:
-                    observer(action, os.fsdecode("." if path is None else path), has_worked)
+                    observer(action, path, has_worked)
+                for observer in _observers_of_all_reads if has_worked else ():
+                    if self._real.__name__ in ("rename", "replace"):
+                        observer("write", os.fsdecode(args[1] if len(args) > 1 else kwargs.get("dst", path)), True)
+                    elif self._real.__name__ == "scandir" and asker is sys._getframe(2) and _may_stat(asker):
+                        for name in os.listdir(path):
+                            observer("test", os.path.join(path, name), True)
+
+
+def _may_stat(frame: FrameType) -> bool:
+    """`DirEntry.stat` cannot be replaced, so any code but that of `glob` is taken to call it."""
+    return frame.f_globals.get("__name__") != "glob"
 
 
 class _CommandSpy(_Spy):
-    """What a child process opens is not seen, so each word of its command that looks like a relative path counts."""
+    """Not all that a child process does is observed, so each word of its command that looks like a path counts."""
 
-    def _tell(self, args: tuple[Any, ...], kwargs: dict[str, Any], has_worked: bool) -> None:
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        _audit("os.fork", ())
         with contextlib.suppress(TypeError, ValueError, OSError, IndexError):
             name = self._real.__name__
             command = list(map(os.fsdecode, args if name == "system" else args[1 if name == "posix_spawn" else 0]))
             directory = os.fsdecode(args[4] or "") if name == "fork_exec" else ""
             for word in {*command, *re.split(r"""[\s<>|;&()='"]+""", " ".join(command))}:
                 if re.fullmatch(r"(?!/).{1,200}[./]\w.{0,50}", word):
-                    path = os.path.join(directory, word)
-                    exists = os.path.lexists(path)
-                    for observer in _observers_of_all_reads if exists else _observers:
-                        observer("test", path, exists)
+                    _announce("name", os.path.join(directory, word))
+                elif re.fullmatch(r"[\w/][\w/. -]*", word):
+                    for observer in _observers_of_all_reads:
+                        observer("name", os.path.join(directory, word), True)
+        return self._real(*args, **kwargs)
 
 
 def _action_of(mode: str | int) -> Action:
@@ -156,5 +197,7 @@ class _LastFinder:
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:
         # Libraries try many optional modules.
         asker = _asker(sys._getframe(1))
-        if asker and not _sources.is_installed(file := asker.f_code.co_filename) and not file.startswith(self._sent):
+        file = asker.f_code.co_filename if asker else self._sent
+        is_library = _sources.is_installed(file) or file.startswith(self._sent)
+        if not is_library or self._observer in _observers_of_all_reads:
             self._observer("import", name, False)

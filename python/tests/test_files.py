@@ -79,6 +79,11 @@ def test_calls_that_write_one_name_lose_nothing(cluster):
         assert "several calls append to 'log'" in str(pool.submit(add).exception())
 
 
+def test_a_call_makes_a_folder_whose_parent_only_the_caller_has(cluster):
+    with mutirao.Executor(output_dir=".") as pool:
+        pool.submit(Path("data/new").mkdir, parents=True).result()
+
+
 def test_a_call_that_changes_a_dataset_fails(cluster, tmp_path):
     with mutirao.Executor(dataset=[tmp_path / "genomes"]) as pool, pytest.raises(mutirao.JobError, match="changed"):
         pool.submit(Path("genomes/b").write_text, "other").result()
