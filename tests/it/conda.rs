@@ -60,7 +60,7 @@ fn a_confined_neighbour_installs_once_does_its_share_and_gets_only_new_archives(
     ana.until("test -e busy");
     assert_eq!(each(&ana, jobs), local);
     let write = "'(echo >$WORDS) 2>/dev/null || echo {} $MOOD $(ls -A)' ::: confined";
-    assert_eq!(each(&ana, &format!("--again --env A=b --input job {write}")), "confined glad job");
+    assert_eq!(each(&ana, &format!("--again --attempts 1 --env A=b --input job {write}")), "confined glad job");
     assert_eq!(installations(&rui), "1");
 
     let fetched = || rui.ok("find . -path '*/datasets/*' -type f -size +90k -printf '%i %s\n' | sort");
@@ -105,4 +105,26 @@ fn an_installation_goes_on_without_its_job_and_begins_again_after_a_crash() {
     fs::write(gate, "").unwrap();
     assert_eq!(each(&ana, "echo ::: 2"), "2");
     assert_eq!(installations(&ana), "2");
+}
+
+#[test]
+#[ignore = "needs micromamba"]
+fn an_environment_is_used_only_while_it_is_complete() {
+    for confine in ["", "--confine"] {
+        let ana = Account::new();
+        ana.ok(&format!("node up {LOCAL} {confine}"));
+        equip(&ana, "tuned");
+        let job = "--again --input env.yml 'tuned | sed s,^${TMPDIR:-/tmp},{},' ::: own";
+        assert_eq!(each(&ana, job), "own/user");
+        ana.ok("find .local -path '*/env/bin/tuned' -delete");
+        assert_eq!(each(&ana, job), "own/user");
+
+        ana.ok("sed -i s/tuned/fetch/ env.yml");
+        // Nothing listens at the port of a connection's client.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let proxy = format!("--env http_proxy={}", client.local_addr().unwrap());
+        ana.fails(&format!("node each --input env.yml --conda env.yml {proxy} echo ::: 1"), "fetch needs the network");
+        assert_eq!(ana.ok("find .local -name .fetch-post-link.sh"), "");
+    }
 }

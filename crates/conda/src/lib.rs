@@ -7,12 +7,14 @@
 //!   mamba      solves and downloads                 wheels         collects what pip adds
 //!   list       what was solved, and what it needs   cache          keeps lists and bundles
 //!   installer  checks that micromamba runs elsewhere
+//!   editable   keeps the wheel of a `-e` project up to date
 //!   step       runs a program, and reports its progress
 //! ```
 //!
 //! Only archives, wheels and variables enter a bundle. Addresses of channels do not, because they may have tokens.
 
 mod cache;
+mod editable;
 mod file;
 mod installer;
 mod list;
@@ -31,7 +33,7 @@ use cache::Cache;
 use file::Environment;
 use list::List;
 use mamba::Mamba;
-use mutirao_client::files::bundle::{Bundle, INSTALLER, ORDER, PACKAGES};
+use mutirao_client::files::bundle::{Bundle, INSTALLER, ORDER, PACKAGES, WHEELS};
 use mutirao_os::Commit;
 use mutirao_wire::conda::BUNDLE;
 pub use step::{Download, Reporter, StepDisplay};
@@ -52,6 +54,17 @@ pub fn prepare(path: &Path, python: Option<&str>, solve_again: bool, reporter: R
     // Another command may have made it while this one has waited.
     if let Some(bundle) = ready()? {
         return Ok(bundle);
+    }
+    if let Some(list) = kept()?
+        && let Some(earlier) = cache.bundle(&list)
+    {
+        let made = work.dir.join("edited").join(BUNDLE);
+        link_all(&with_best_installer(earlier, reporter)?.path, &made)?;
+        if let Some(pip) = list.pip.refreshed(&made.join(WHEELS), &environment.pip, reporter)? {
+            set_fixed_times(&made)?;
+            let id = Bundle::open(&made, Vec::new())?.id;
+            return cache.store(&environment.key, &List { id, pip, ..list }, &made);
+        }
     }
     let mamba = Mamba::find(&work.dir, reporter)?;
     let made = work.dir.join("new").join(BUNDLE);
@@ -102,6 +115,15 @@ fn fill(dir: &Path, mut list: List, environment: &Environment, mamba: &Mamba, ca
     list.needs = list::needs(&list.packages, &bundle.paths(), mamba.glibc());
     list.id = bundle.id;
     Ok(list)
+}
+
+/// Copies a tree, with hard links where the disk has them.
+fn link_all(from: &Path, to: &Path) -> io::Result<()> {
+    if !from.is_dir() {
+        return fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop));
+    }
+    fs::create_dir_all(to)?;
+    fs::read_dir(from)?.try_for_each(|entry| entry.and_then(|it| link_all(&it.path(), &to.join(it.file_name()))))
 }
 
 /// A worker keeps one copy of a file for all bundles only if it has the same time in each.

@@ -19,13 +19,17 @@ const SOURCES: &str = ".py .pyx .pxd .pxi .c .cc .cpp .cxx .cu .h .hpp .f .f90 .
 /// The lines for pip, which runs in the directory of the environment file.
 #[derive(Debug, Default)]
 pub(super) struct Requirements {
-    /// What to install. Nothing is editable, because workers do not have the sources.
+    /// What to install. `-e` is left out, because workers do not have the sources.
     pub(super) wanted: Vec<String>,
     pub(super) constraints: Vec<String>,
     /// Where to look, such as `--index-url`.
     pub(super) options: Vec<String>,
     /// The directories and archives among `wanted`.
     pub(super) local: Vec<PathBuf>,
+    /// Those of them that had `-e`.
+    pub(super) editable: Vec<PathBuf>,
+    /// The directory in which pip runs.
+    dir: PathBuf,
     /// All that was read.
     pub(super) text: String,
 }
@@ -36,7 +40,7 @@ pub(super) type Sources = BTreeMap<String, String>;
 impl Requirements {
     /// `dir` is the directory of the environment file. The error names a file that cannot be read.
     pub(super) fn read(section: &str, dir: &Path) -> io::Result<Requirements> {
-        let mut found = Requirements::default();
+        let mut found = Requirements { dir: dir.to_owned(), ..Requirements::default() };
         found.add(section, dir, false, 0)?;
         found.local = found.wanted.iter().filter_map(|line| local_path(line, dir)).collect();
         Ok(found)
@@ -60,7 +64,9 @@ impl Requirements {
             } else if let Some(package) = value_of(line, "-e", "--editable") {
                 // Without a slash, pip would look for that name in the index.
                 let is_bare = !package.contains(['/', '\\', ':']) && !package.starts_with('.');
-                self.wanted.push(if is_bare { format!("./{package}") } else { package.to_owned() });
+                let package = if is_bare { format!("./{package}") } else { package.to_owned() };
+                self.editable.extend(local_path(&package, &self.dir));
+                self.wanted.push(package);
             } else if line.starts_with('-') && included.is_none() && line != "--require-hashes" {
                 self.options.push(line.to_owned());
             } else if constrains {
@@ -94,16 +100,21 @@ impl Requirements {
             for entry in entries.flatten() {
                 let name = entry.file_name().to_string_lossy().into_owned();
                 let is_made = name == "__pycache__" || name.ends_with(".egg-info") || is_top && name == "build";
-                let lower = name.to_lowercase();
                 if shipped.contains(&name) {
                     open.push((entry.path(), is_package || entry.path().is_file()));
                 } else if !is_made && !name.starts_with('.') {
-                    open.push((entry.path(), is_package || SOURCES.split(' ').any(|end| lower.ends_with(end))));
+                    open.push((entry.path(), is_package || is_code(&name)));
                 }
             }
         }
         sources
     }
+}
+
+/// Whether packages are built from files with such a name.
+pub(super) fn is_code(name: &str) -> bool {
+    let lower = name.to_lowercase();
+    SOURCES.split(' ').any(|end| lower.ends_with(end))
 }
 
 /// The value, if the line has this option.
@@ -119,7 +130,7 @@ fn without_scheme(place: &str) -> String {
 }
 
 /// The real path in a requirement such as `./lib[fast]` or `lib @ file:///src/lib`.
-fn local_path(line: &str, dir: &Path) -> Option<PathBuf> {
+pub(super) fn local_path(line: &str, dir: &Path) -> Option<PathBuf> {
     let place = line.find("file:").map_or(line, |start| &line[start..]);
     let place = with_variables(place.split(['[', ';', '#']).next()?.split(" --").next()?.trim());
     if place.contains(['/', '\\', '.']) { dir.join(without_scheme(&place)).canonicalize().ok() } else { None }

@@ -120,3 +120,32 @@ fn nulls_and_masked_directories_in_answers_are_repaired() {
         assert_eq!(mamba::unmasked(masked, &["/a/t/b".into(), "/home/t/tom.lima".into()]), "/home/t/tom.lima/.condarc");
     }
 }
+
+#[test]
+fn an_editable_wheel_follows_its_import_packages_and_keeps_what_was_built() {
+    let dir = tempfile::tempdir().unwrap();
+    let top = dir.path().canonicalize().unwrap();
+    fs::create_dir_all(top.join("src/ns/lib")).unwrap();
+    for name in ["lib/a.py", "lib/gone.py", "table.csv", ".key", "run.log", "../../results.csv", "../../.gitignore"] {
+        fs::write(top.join("src/ns").join(name), "*.log").unwrap();
+    }
+    let wheel = top.join("p-1-py3-none-any.whl");
+    let mut packed = zip::ZipWriter::new(fs::File::create(&wheel).unwrap());
+    for name in ["ns/lib/a.py", "ns/lib/gone.py", "ns/lib/fast.so"] {
+        packed.start_file(name, zip::write::SimpleFileOptions::default()).unwrap();
+        io::Write::write_all(&mut packed, b"*.log").unwrap();
+    }
+    packed.finish().unwrap();
+    let sources = read(&top, "dependencies: [{pip: [-e .]}]").unwrap().pip.sources(&BTreeSet::new());
+    let reporter = Reporter { line: |_| {}, step: |_| Box::new(|_| {}) };
+    let mut project = editable::Editable::trace(&top, &wheel, &sources, reporter).unwrap();
+    fs::remove_file(top.join("src/ns/lib/gone.py")).unwrap();
+    project.repack(&top, &sources, reporter).unwrap();
+    let wheel = zip::ZipArchive::new(fs::File::open(top.join("p-1-0.editable-py3-none-any.whl")).unwrap()).unwrap();
+    let expected = ["ns/lib/fast.so", "ns/lib/a.py", "ns/table.csv"];
+    assert!(wheel.len() == 3 && expected.iter().all(|name| wheel.index_for_name(name).is_some()));
+    assert!(project.absorbs(&top.join("src/ns/lib/a.py")) && !project.absorbs(&top.join("src/ns/lib/fast.pyx")));
+    assert!(project.is_current(&sources));
+    fs::write(top.join("src/ns/table.csv"), "2").unwrap();
+    assert!(!project.is_current(&sources));
+}

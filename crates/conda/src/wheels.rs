@@ -10,10 +10,12 @@ use mutirao_client::files::bundle::{PACKAGES, WHEELS};
 use mutirao_os::remove_all;
 use serde::{Deserialize, Serialize};
 
+use super::Reporter;
+use super::editable::Editable;
 use super::file::{Environment, lines, name_in};
 use super::list::List;
 use super::mamba::Mamba;
-use super::requirements::{Requirements, Sources};
+use super::requirements::{Requirements, Sources, local_path};
 
 /// The time of the files in a wheel that is built here, so that the same sources give the same wheel. It is in 1980.
 const BUILT_AT: &str = "315619200";
@@ -26,12 +28,60 @@ pub(super) struct Collected {
     /// The names of the files that local packages have installed, without their directories.
     shipped: BTreeSet<String>,
     sources: Sources,
+    /// `None` in a list from release 0.4.0, whose wheels are as pip has built them.
+    editables: Option<Vec<Editable>>,
 }
 
 impl Collected {
     /// Whether the local packages are unchanged.
     pub(super) fn is_current(&self, requirements: &Requirements) -> bool {
-        requirements.sources(&self.shipped) == self.sources
+        let sources = requirements.sources(&self.shipped);
+        let is_traced = self.editables.is_some() || requirements.editable.is_empty();
+        is_traced && sources == self.sources && self.editables.iter().flatten().all(|it| it.is_current(&sources))
+    }
+
+    /// Updates the editable wheels in `dir` without pip. `None` if a change needs a new build.
+    pub(super) fn refreshed(
+        &self,
+        dir: &Path,
+        requirements: &Requirements,
+        reporter: Reporter,
+    ) -> io::Result<Option<Collected>> {
+        let sources = requirements.sources(&self.shipped);
+        let is_absorbed = |key: &String| {
+            let path = Path::new(key);
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            // A new file may be a new package, but one that the last build has left out is only a script.
+            let is_script = name.ends_with(".py")
+                && self.sources.contains_key(key)
+                && !self.shipped.contains(&*name)
+                && !["setup", "build", "version"].iter().any(|word| name.contains(word));
+            let project = requirements.local.iter().filter(|dir| path.starts_with(dir)).max();
+            let mut editables = self.editables.iter().flatten();
+            editables.any(|it| Some(&it.project) == project && (is_script || it.absorbs(path)))
+        };
+        let mut all = sources.keys().chain(self.sources.keys());
+        if !all.all(|key| sources.get(key) == self.sources.get(key) || is_absorbed(key)) {
+            return Ok(None);
+        }
+        let mut editables = self.editables.clone().map_or_else(|| self.trace(dir, requirements, reporter), Ok)?;
+        for editable in editables.iter_mut().filter(|it| !it.is_current(&sources)) {
+            editable.repack(dir, &sources, reporter)?;
+        }
+        Ok(Some(Collected { sources, editables: Some(editables), ..self.clone() }))
+    }
+
+    /// Finds the editable projects among the wheels that pip has put into `dir`.
+    fn trace(&self, dir: &Path, requirements: &Requirements, reporter: Reporter) -> io::Result<Vec<Editable>> {
+        let mut found = Vec::new();
+        for wheel in fs::read_dir(dir).into_iter().flatten().flatten() {
+            let name = name_in(wheel.file_name().to_string_lossy().split('-').next().unwrap_or_default());
+            let project = self.pins.iter().find(|pin| name_in(pin) == name).and_then(|pin| local_path(pin, dir));
+            if let Some(project) = project.filter(|path| requirements.editable.contains(path)) {
+                found.push(Editable::trace(&project, &wheel.path(), &self.sources, reporter)?);
+            }
+        }
+        Ok(found)
     }
 }
 
@@ -46,7 +96,13 @@ pub(super) fn collect(bundle: &Path, list: &List, environment: &Environment, mam
     let collected = chosen.and_then(|chosen| pip.make_wheels(&chosen.pins, &bundle.join(WHEELS)).map(|()| chosen));
     // From there, setuptools would put deleted modules into the next wheel.
     new_builds.iter().try_for_each(|dir| remove_all(dir))?;
-    collected
+    let collected = collected?;
+    let mut editables = collected.trace(&bundle.join(WHEELS), &environment.pip, mamba.reporter)?;
+    for editable in &mut editables {
+        editable.reported.extend(list.pip.editables.iter().flatten().flat_map(|earlier| earlier.reported.clone()));
+        editable.repack(&bundle.join(WHEELS), &collected.sources, mamba.reporter)?;
+    }
+    Ok(Collected { editables: Some(editables), ..collected })
 }
 
 struct Pip<'a> {
@@ -83,7 +139,7 @@ impl Pip<'_> {
         // A file that was edited meanwhile must count as changed the next time.
         let mut sources = requirements.sources(&shipped);
         sources.extend(sources_before);
-        Ok(Collected { pins, shipped, sources })
+        Ok(Collected { pins, shipped, sources, editables: None })
     }
 
     /// A package that the file takes from conda does not give way to a mere dependency of the `pip:` section.

@@ -26,7 +26,8 @@ pub const SCRIPT: &str = "run.sh";
 
 /// Installs the bundle unless that is done, and exports what the installer has recorded.
 const ACTIVATE: &str = r#"[ -n "$BASH_VERSION" ] || exec bash "$job_top/run.sh"
-[ -e "$job_top/conda/activation" ] || (cd "$job_top/conda" && rm -rf env home && env -i PATH="$PATH" bash install.sh) >&2
+[ -e "$job_top/conda/activation" ] || (cd "$job_top/conda" && rm -rf env home && env -i PATH="$PATH" \
+    $(env | grep -iE '^[a-z]+_proxy=' | tr -d ' ') bash install.sh) >&2
 unset PYTHONPATH PYTHONHOME
 export PYTHONNOUSERSITE=1
 {

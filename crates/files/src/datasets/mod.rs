@@ -49,7 +49,8 @@ pub struct Wanted {
     pub name: Name,
     /// Its [`Tree::digest`].
     pub digest: String,
-    tree: Tree,
+    /// Its files, by their paths in the directory of the job.
+    pub tree: Tree,
     root: Object,
     /// Its own directories, each before those in it.
     directories: Vec<Name>,

@@ -130,6 +130,8 @@ pub struct Store {
     needs: Needs,
     /// Called when the disk is full although the cache is empty.
     pub evict: Option<Evict>,
+    /// Asks the other caches on the disk to give way until this many bytes are free.
+    pub reclaim: Box<dyn Fn(u64) + Send + Sync>,
     /// The limit of the cache in bytes.
     /// The limit of the cache. A new one counts from the next trimming.
     pub max_cache_bytes: AtomicU64,
@@ -165,6 +167,7 @@ impl Store {
             disk,
             needs,
             evict: None,
+            reclaim: Box::new(drop),
             max_cache_bytes: max_cache_bytes.into(),
             index: Mutex::default(),
             released: Condvar::new(),

@@ -45,7 +45,7 @@ impl Store {
     }
 
     /// Fails with `StorageFull` unless the disk can take this many bytes. The cache gives way if necessary, and then
-    /// displaced results.
+    /// displaced results and other caches.
     pub fn make_room(&self, bytes: u64) -> io::Result<()> {
         let mut evicted = 0;
         while self.disk.room() < bytes {
@@ -63,6 +63,9 @@ impl Store {
                 0 => break,
                 count => evicted += count,
             }
+        }
+        if self.disk.room() < bytes {
+            (self.reclaim)(bytes);
         }
         match self.disk.room() {
             room if room >= bytes => Ok(()),

@@ -14,6 +14,7 @@
 //!   amend     makes the set for a job that is retried with newer inputs
 //!   variables  stores inherited environment variables, and gives them to running attempts
 //!   sweep     deletes files;  claims: keeps a set from that while it is uploaded for a new job
+//!   caches    makes room on a full disk
 //!   lost      finds the jobs whose outputs are no longer stored
 //!   worker    fetches the inputs before a run, and delivers the outputs after it
 //!   apps      keeps the inputs of apps on every master, and gives each instance a copy
@@ -22,6 +23,7 @@
 mod amend;
 pub(crate) mod apps;
 mod batches;
+mod caches;
 mod cancelled;
 mod checkpoints;
 mod claims;
@@ -114,6 +116,7 @@ struct Shared {
     /// How many more stopped guests may keep their directories for an upload.
     room_for_stopped: AtomicUsize,
     datasets: Datasets,
+    setups: Arc<Setups>,
     /// A sealed worker keeps no spares, because they are plain text.
     is_sealed: bool,
 }
@@ -149,6 +152,10 @@ impl Shared {
 
     fn trim_spares(&self) -> io::Result<()> {
         self.datasets.trim(0)?;
+        if self.store.room() == 0 {
+            (self.store.reclaim)(1);
+        }
+        self.setups.leave_headroom();
         self.room_for_spares().map(|bytes| self.spares.trim(bytes))
     }
 }
@@ -175,7 +182,6 @@ pub(super) struct Files {
     trim_at: Time,
     is_trimming: bool,
     runs: SortedMap<RunId, worker::FileRun>,
-    setups: Arc<Setups>,
     prefetching: usize,
     savers: checkpoints::Savers,
     stopped: cancelled::Stopped,
@@ -230,28 +236,39 @@ impl Files {
         let slots = config.worker.as_ref().map_or(0, |worker| worker.slots as usize);
         let mut store = Store::new(Box::new(disk), Box::new(needs), storage.max_cache_bytes);
         store.evict = is_master.then(|| sweep::evictor(post.clone()));
-        let shared = Shared {
-            store,
-            sets,
-            post: post.clone(),
-            links: AtomicUsize::new(0),
-            closures: Recent::default(),
-            parcels: Recent::default(),
-            layouts: Recent::default(),
-            inherited: Recent::default(),
-            input_trees: Recent::default(),
-            last_search: Default::default(),
-            imports: Recent::default(),
-            pushing_variables: Default::default(),
-            trees: Recent::default(),
-            spares: Spares::default(),
-            room_for_stopped: AtomicUsize::new(2 * slots.max(8)),
-            datasets: Datasets::new(plain.join(DATASETS), scratch.clone(), storage.max_cache_bytes, slots),
-            is_sealed: storage.is_sealed,
-        };
+        let shared = Arc::new_cyclic(|shared| {
+            let caches = caches::Caches::of(shared);
+            let state = plain.to_owned();
+            store.reclaim = match is_master {
+                true => Box::new(move |bytes| caches::ask_worker(&state, bytes)),
+                false => Box::new(move |bytes| caches.reclaim(bytes)),
+            };
+            Shared {
+                store,
+                setups: Arc::new(Setups::new(setups, storage.max_cache_bytes, Box::new(caches::Caches::of(shared)))),
+                sets,
+                post: post.clone(),
+                links: AtomicUsize::new(0),
+                closures: Recent::default(),
+                parcels: Recent::default(),
+                layouts: Recent::default(),
+                inherited: Recent::default(),
+                input_trees: Recent::default(),
+                last_search: Default::default(),
+                imports: Recent::default(),
+                pushing_variables: Default::default(),
+                trees: Recent::default(),
+                spares: Spares::default(),
+                room_for_stopped: AtomicUsize::new(2 * slots.max(8)),
+                datasets: Datasets::new(plain.join(DATASETS), scratch.clone(), storage.max_cache_bytes, slots),
+                is_sealed: storage.is_sealed,
+            }
+        });
+        if !is_master {
+            caches::serve_master(plain.to_owned(), Arc::downgrade(&shared));
+        }
         Files {
-            setups: Arc::new(Setups::new(setups, storage.max_cache_bytes)),
-            shared: Arc::new(shared),
+            shared,
             dir: storage.dir.clone(),
             scratch,
             process: nonce(),
@@ -286,7 +303,9 @@ impl Files {
 
     /// Changes the limits of a worker. `None` stands for the default.
     pub(super) fn set_limits(&mut self, max_cache_bytes: Option<u64>, max_stop_within: Option<Duration>) {
-        for limit in [&self.shared.store.max_cache_bytes, &self.shared.datasets.max_bytes, &self.setups.max_bytes] {
+        for limit in
+            [&self.shared.store.max_cache_bytes, &self.shared.datasets.max_bytes, &self.shared.setups.max_bytes]
+        {
             limit.store(max_cache_bytes.unwrap_or(DEFAULT_CACHE_BYTES), std::sync::atomic::Ordering::Relaxed);
         }
         self.trim_at = Time::ZERO;

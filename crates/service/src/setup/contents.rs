@@ -216,7 +216,7 @@ pub(super) fn survey(root: &Path) -> io::Result<Vec<PathBuf>> {
         }
         Ok(true)
     })?;
-    record.bytes = bytes;
+    record.bytes = bytes.max(BLOCK);
     record.write(root).map(|()| made)
 }
 
@@ -225,10 +225,10 @@ pub(super) fn renew(root: &Path) -> io::Result<()> {
     File::options().write(true).open(root.join(RECORD))?.set_modified(SystemTime::now())
 }
 
-/// The time since the last setup in a directory, and its size then. Both are highest if it has no record.
+/// The time since the last setup in a directory, and its size then. The age is highest if no setup has ended there.
 pub(super) fn age_and_bytes(root: &Path) -> (Duration, u64) {
     let age = || Some(root.join(RECORD).metadata().ok()?.modified().ok()?.elapsed().unwrap_or_default());
-    age().zip(Record::read(root).map(|record| record.bytes)).unwrap_or((Duration::MAX, 0))
+    age().zip(Record::read(root).map(|record| record.bytes).filter(|bytes| *bytes > 0)).unwrap_or((Duration::MAX, 0))
 }
 
 #[cfg(all(test, unix))]

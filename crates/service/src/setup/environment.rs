@@ -1,4 +1,5 @@
 //! The conda environment of a job is a setup of its own, which depends only on its bundle and on whose job it is.
+//! Bundles that differ only in their editable wheels are versions of one family, and so take over each other's directories.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -14,12 +15,14 @@ use crate::{Dataset, Failure};
 /// The environment as one job sees it.
 #[derive(Default)]
 pub struct Environment {
-    id: String,
+    pub(super) id: String,
     owner: String,
     /// The installation is confined like a command of this method of `shell`.
     pub(crate) method: String,
     /// It is set when the inputs have arrived.
-    pub bundle: OnceLock<Arc<dyn Dataset>>,
+    pub(crate) bundle: OnceLock<Arc<dyn Dataset>>,
+    /// A digest of the bundle, in which only the name of an editable project counts.
+    base: OnceLock<String>,
     /// Keeps the installation for a job that has fetched no inputs, until that job runs.
     pub(super) reserved: Mutex<Option<Lease>>,
     /// It is set before any command of the job starts.
@@ -45,6 +48,17 @@ impl Environment {
     pub fn new(conda: &Conda, method: &str, owner: String) -> Environment {
         Environment { id: conda.id.clone(), owner, method: method.to_owned(), ..Environment::default() }
     }
+
+    /// Takes the bundle, with the path and the hash of each of its files.
+    pub fn set_bundle(&self, bundle: Arc<dyn Dataset>, files: impl Iterator<Item = (String, String)>) {
+        let packages = files.filter(|(path, _)| !path.ends_with("/micromamba"));
+        let lines = packages.map(|(path, hash)| match path.split_once("-0.editable-") {
+            Some((release, _)) => format!("{}\n", release.rsplit_once('-').unwrap_or_default().0),
+            None => format!("{path} {hash}\n"),
+        });
+        self.base.get_or_init(|| contents::digest_of(String::from_iter(lines).as_bytes()));
+        self.bundle.get_or_init(|| bundle);
+    }
 }
 
 fn once() -> Setup {
@@ -54,14 +68,25 @@ fn once() -> Setup {
 impl Access {
     fn purpose_of(&self, environment: &Environment) -> Purpose {
         // An environment works only at the path at which it was installed.
-        let text = spelled("conda (%, %, %)", &[&environment.owner, &environment.id, &self.setups.place]).0;
-        Purpose { family: contents::digest_of(text.as_bytes()), version: String::new(), run: self.run.clone() }
+        let digest = |id: &String| {
+            contents::digest_of(spelled("conda (%, %, %)", &[&environment.owner, id, &self.setups.place]).0.as_bytes())
+        };
+        let family = digest(environment.base.get().unwrap_or(&environment.id));
+        Purpose { family, version: digest(&environment.id), run: self.run.clone() }
     }
 
     /// Takes the directory of the environment, if it is ready.
     pub(super) fn ready_environment(&self, environment: &Environment) -> Option<Lease> {
-        let purpose = self.purpose_of(environment);
+        let mut purpose = self.purpose_of(environment);
         let mut table = self.setups.table();
+        // The family is not known without the bundle, but the version implies it.
+        purpose.family = table
+            .dirs
+            .iter()
+            .find(|it| it.purpose.version == purpose.version && it.made().is_some())?
+            .purpose
+            .family
+            .clone();
         let at = table.find(&once(), &purpose)?;
         table.dirs[at].made().map(|_| self.lease(&mut table.dirs[at], &purpose))
     }

@@ -16,18 +16,19 @@
 mod changes;
 mod contents;
 mod environment;
+mod eviction;
 mod products;
 
 use std::collections::{HashSet, VecDeque};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
 pub use environment::Environment;
 pub(crate) use environment::Installed;
-use mutirao_sorted::Order;
+pub use eviction::Disk;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::setup::Setup;
 use mutirao_wire::spelling::spelled;
@@ -41,8 +42,7 @@ const FAILURE_LASTS: Duration = Duration::from_secs(30);
 /// How often a job that waits for the setup of another one checks whether it is still wanted.
 pub(crate) const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
-/// A directory is deleted when it has not been prepared for this long, or when so many others are newer.
-const KEPT_FOR: Duration = Duration::from_secs(30 * 24 * 3600);
+/// A directory is deleted when so many others are newer.
 const MAX_KEPT: usize = 64;
 
 const SUCCEEDED: &str = "succeeded";
@@ -60,6 +60,7 @@ pub struct Setups {
     place: PathBuf,
     /// The limit of the cache. A new one counts from the next trimming.
     pub max_bytes: AtomicU64,
+    disk: Box<dyn Disk>,
     table: Mutex<Table>,
     changed: Condvar,
 }
@@ -95,6 +96,8 @@ struct Entry {
     /// Tells this preparation from all others of the worker.
     number: u64,
     users: usize,
+    /// When a job has last used it.
+    released: Option<Instant>,
     state: State,
 }
 
@@ -146,7 +149,7 @@ pub struct Access {
 /// Keeps a directory as it is, until it is dropped.
 #[derive(Debug)]
 pub struct Lease {
-    setups: Arc<Setups>,
+    pub(crate) setups: Arc<Setups>,
     name: String,
     purpose: Purpose,
     pub(crate) number: u64,
@@ -156,40 +159,12 @@ pub struct Lease {
 
 impl Setups {
     /// The directories in `place`, which is created when needed. Those that no job uses have `max_bytes` at most.
-    pub fn new(place: PathBuf, max_bytes: u64) -> Setups {
-        Setups { place, max_bytes: max_bytes.into(), table: Mutex::default(), changed: Condvar::new() }
+    pub fn new(place: PathBuf, max_bytes: u64, disk: Box<dyn Disk>) -> Setups {
+        Setups { place, max_bytes: max_bytes.into(), disk, table: Mutex::default(), changed: Condvar::new() }
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
         locked(&self.table)
-    }
-
-    /// Deletes the directories that are too old or too many.
-    fn trim(&self) {
-        let idle = Vec::from_iter(self.table().dirs.iter().filter(|entry| entry.users == 0).filter_map(Entry::made));
-        idle.iter().for_each(|made| made.rest());
-        let entries = fs::read_dir(&self.place).into_iter().flatten().flatten();
-        let mut kept = Vec::from_iter(entries.map(|entry| (contents::age_and_bytes(&entry.path()), entry)));
-        kept.order_by_key(|((age, _), _)| *age);
-        let mut all_bytes: u64 = 0;
-        for (nth, ((age, bytes), entry)) in kept.into_iter().enumerate() {
-            all_bytes = all_bytes.saturating_add(bytes);
-            if age <= KEPT_FOR && nth < MAX_KEPT && all_bytes <= self.max_bytes.load(Ordering::Relaxed) {
-                continue;
-            }
-            let mut table = self.table();
-            if table.dirs.iter().any(|it| *it.name == entry.file_name() && it.users > 0) {
-                continue;
-            }
-            table.dirs.retain(|it| *it.name != entry.file_name());
-            // Deleting takes time, so the directory only gets out of the way while the table is locked.
-            let gone = self.place.join(format!("deleted-{}", uuid::Uuid::new_v4()));
-            let moved = fs::rename(entry.path(), &gone);
-            drop(table);
-            if let Err(error) = moved.and_then(|()| mutirao_os::remove_all(&gone)) {
-                log::warn!("cannot delete the directory of a setup, {}: {error}", entry.path().display());
-            }
-        }
     }
 }
 
@@ -267,6 +242,7 @@ impl Access {
         let mut text = spelled("(%, %, %, %)", &[&self.owner, &setup.name, &setup.command, &python]).0;
         // What a setup makes may name the path of its conda environment.
         text.extend(environment.map(|dir| spelled(" in %", &[&dir]).0));
+        text.extend(self.environment.as_ref().map(|environment| &*environment.id));
         let mut version = String::new();
         if !is_resident {
             text += &self.spec.setup_key(setup);
@@ -335,7 +311,16 @@ impl Table {
         }
         let purpose = purpose.clone();
         let state = State::Preparing;
-        self.dirs.push(Entry { name, purpose, is_shared: false, is_superseded: false, number: 0, users: 0, state });
+        self.dirs.push(Entry {
+            name,
+            purpose,
+            is_shared: false,
+            is_superseded: false,
+            number: 0,
+            users: 0,
+            released: None,
+            state,
+        });
         self.dirs.len() - 1
     }
 }
@@ -354,6 +339,12 @@ impl Lease {
     pub(crate) fn is_current(&self) -> bool {
         let left = success_in(&self.root(), &self.purpose.version);
         left.is_some() && left == changes::fingerprint(&self.dir(), |_| {}).ok()
+    }
+
+    /// Like [`Lease::is_current`], for any inputs.
+    pub(crate) fn is_untouched(&self) -> bool {
+        let record = fs::read_to_string(self.root().join(SUCCEEDED)).unwrap_or_default();
+        changes::fingerprint(&self.dir(), |_| {}).is_ok_and(|found| record.ends_with(&format!(" {found}")))
     }
 
     /// Makes it the last directory to be deleted.
@@ -434,6 +425,7 @@ impl Drop for Lease {
     fn drop(&mut self) {
         if let Some(entry) = self.setups.table().dirs.iter_mut().find(|it| it.name == self.name) {
             entry.users -= 1;
+            entry.released = Some(Instant::now());
         }
     }
 }
@@ -444,10 +436,23 @@ mod tests {
 
     struct Worker(tempfile::TempDir, Arc<Setups>);
 
+    /// It has room for three directories.
+    #[derive(Debug)]
+    struct SmallDisk(PathBuf);
+
+    impl Disk for SmallDisk {
+        fn room(&self) -> u64 {
+            5000 * (3 - fs::read_dir(&self.0).unwrap().count() as u64)
+        }
+
+        fn clear_other_caches(&self) {}
+    }
+
     impl Worker {
         fn with_limit(max_bytes: u64) -> Worker {
             let place = tempfile::tempdir().unwrap();
-            let setups = Arc::new(Setups::new(place.path().to_owned(), max_bytes));
+            let setups =
+                Arc::new(Setups::new(place.path().to_owned(), max_bytes, Box::new(SmallDisk(place.path().to_owned()))));
             Worker(place, setups)
         }
 
@@ -533,5 +538,16 @@ mod tests {
         assert!(used.dir().exists() && !unused.exists());
         assert_eq!(fs::read_dir(worker.0.path()).unwrap().count(), 2);
         assert!(worker.job("rui", "1").1);
+    }
+
+    #[test]
+    fn a_full_disk_evicts_the_oldest_unused_directory_unless_that_cannot_help() {
+        let worker = Worker::with_limit(u64::MAX);
+        let used = worker.job("ana", "1").0;
+        let dirs = [used.dir(), worker.job("rui", "1").0.dir(), worker.job("eva", "1").0.dir()];
+        for (bytes, left) in [(10_001, [true; 3]), (1, [true, false, true]), (10_000, [true, false, false])] {
+            worker.1.make_room(bytes);
+            assert_eq!(dirs.each_ref().map(|dir| dir.exists()), left);
+        }
     }
 }

@@ -113,8 +113,9 @@ impl Shell {
         };
         let is_reused = spec.dir.as_deref().is_none_or(|dir| dir == ".") && lease.is_current();
         let mut outcome = if is_reused && setup.once { Ok(()) } else { run_line(is_reused) };
+        let lacked_room = outcome.is_err() && lease.setups.is_disk_full() && lease.setups.clear_caches();
         // A line such as `mkdir build` works only once. After an OOM kill, more memory may be free.
-        if outcome.is_err() && (is_reused || lacked_memory.get()) && !context.is_stopped() {
+        if outcome.is_err() && (is_reused || lacked_memory.get() || lacked_room) && !context.is_stopped() {
             outcome = run_line(false);
         }
         if outcome.is_err() && context.0.why() == Some(Why::Stopped) {

@@ -84,6 +84,15 @@ impl Stay {
         };
         Ok(Stay { cell, _dirs: [home, scratch], output: None })
     }
+
+    /// Lets a cell from [`Stay::apart`] run another command, which writes in `dir`. A home lasts only for one command.
+    pub(super) fn renew(&mut self, dir: &Path) -> io::Result<()> {
+        let dirs = [private_dir_in(&place_of_homes())?, private_dir_in(&place_of_homes())?];
+        [self.cell.home, self.cell.scratch] = dirs.each_ref().map(|dir| dir.path().to_owned());
+        self._dirs = dirs;
+        self.cell.write_only_in(dir);
+        Ok(())
+    }
 }
 
 impl Drop for Stay {

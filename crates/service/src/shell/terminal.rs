@@ -69,7 +69,7 @@ fn listed<'a>(names: impl Iterator<Item = &'a String>) -> Vec<String> {
 
 impl Start {
     /// The value that the command sees.
-    fn variable(&self, name: &str) -> Option<OsString> {
+    pub(super) fn variable(&self, name: &str) -> Option<OsString> {
         match (self.command.get_envs().find(|(given, _)| *given == name), self.cell()) {
             (Some((_, value)), _) => value.map(OsStr::to_owned),
             (None, Some(cell)) => cell.variable(name),

@@ -46,17 +46,11 @@ pub(super) fn provide(
     for wanted in wanted {
         let begun = Instant::now();
         let user = scope.record_name(order.owner.as_deref().unwrap_or_default());
-        let attempt = || shared.datasets.provide(&user, wanted, &shared.store, &|sink| peer.get(sink), peer.pulse);
-        let dataset = match attempt() {
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                shared.spares.trim(0);
-                attempt()
-            }
-            provided => provided,
-        };
+        let dataset = shared.datasets.provide(&user, wanted, &shared.store, &|sink| peer.get(sink), peer.pulse);
         let dataset: Arc<dyn mutirao_service::Dataset> = Arc::new(Fetched(dataset?));
         if let Some(environment) = environment_of(wanted, workspace) {
-            environment.bundle.get_or_init(|| dataset);
+            let files = wanted.tree.files().map(|(name, file)| (name.to_string(), file.content.to_string()));
+            environment.set_bundle(dataset, files);
             time_of_bundle = begun.elapsed();
         } else {
             all.push(dataset);

@@ -177,7 +177,7 @@ impl Transfers<'_> {
         let environment =
             spec.conda.as_ref().map(|conda| Environment::new(conda, installer.as_str(), owner(installer)));
         workspace.setups = (spec.setup.is_some() || environment.is_some()).then(|| Access {
-            setups: Arc::clone(&self.files.setups),
+            setups: Arc::clone(&self.files.shared.setups),
             owner: owner(&run.method),
             run: shared_set_of(&order.set).to_owned(),
             spec: Arc::clone(&spec),

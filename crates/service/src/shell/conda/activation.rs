@@ -22,14 +22,18 @@ const OF_OWNER: &str = "PYTHON R_ CONDA_ MAMBA_ VIRTUAL_ENV PERL5 PERLLIB JULIA_
 /// If the job sets one of these too, its directories follow those of the environment. Otherwise its value wins.
 const SEARCH_PATHS: [&str; 6] = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "R_LIBS", "PERL5LIB", "CLASSPATH"];
 
-/// The variables of the environment in the directory of a setup.
-pub(super) fn read(dir: &Path) -> io::Result<BTreeMap<String, String>> {
-    let path = dir.join("activation");
+/// The text of a file that the installation has written.
+pub(super) fn read_record(path: &Path) -> io::Result<String> {
     let found = path.symlink_metadata()?;
     if !found.is_file() || found.len() > MAX_RECORD_BYTES {
         return Err(io::Error::other("its record is too large, or no file"));
     }
-    let record = fs::read_to_string(path)?;
+    fs::read_to_string(path)
+}
+
+/// The variables of the environment in the directory of a setup.
+pub(super) fn read(dir: &Path) -> io::Result<BTreeMap<String, String>> {
+    let record = read_record(&dir.join("activation"))?;
     let mut parts = record.split('\0');
     let of_file: Map<String, Value> = serde_json::from_str(parts.next().unwrap_or_default())?;
     let library = dir.join(PREFIX).join("lib/R/library").display().to_string();
@@ -63,7 +67,9 @@ pub(in crate::shell) fn apply(dir: &Path, command: &mut Command, cell: Option<&m
     set_unless_given(command, "PATH", usual_path.unwrap_or_else(|| "/usr/bin:/bin".into()));
     let home_of_installation = dir.join("home").display().to_string();
     let home = given(command, "HOME").or_else(|| env::var_os("HOME")).unwrap_or_default();
+    let temporary = given(command, "TMPDIR").unwrap_or_else(|| env::temp_dir().into());
     for (name, value) in read(&dir)? {
+        let value = value.replace(&format!("{home_of_installation}/.tmpdir"), &temporary.to_string_lossy());
         let value = OsString::from(value.replace(&home_of_installation, &home.to_string_lossy()));
         match given(command, &name) {
             Some(own) if SEARCH_PATHS.contains(&&*name) => _ = command.env(name, [value, own].join(OsStr::new(":"))),

@@ -1,5 +1,6 @@
 # Installs the bundle in this directory into ./env, and writes ./activation: the bundle's variables as JSON, and then
 # NAME=VALUE for each variable that the activation sets. A null byte ends each of them.
+# A worker runs the steps at the end one by one, and names each in STEP. Without that variable, all of them run.
 set -e
 # The worker watches the time from the first output on.
 echo "installing with micromamba"
@@ -11,76 +12,141 @@ prefix=$top/env
 system_path=/usr/bin:/bin:$PATH
 # Each further thread needs memory, of which a guest has little.
 export PATH=$system_path HOME=$top/home MAMBA_ROOT_PREFIX=$top/home/mamba MAMBA_EXTRACT_THREADS=2 MAMBA_NO_RC=true
-mkdir "$HOME"
+USER=${USER:-$(id -un 2>/dev/null || id -u)}
+export USER LOGNAME=$USER TMPDIR=/tmp
+# In the recorded variables, a worker replaces both directories by those of each job.
+[ -z "$STEP" ] || TMPDIR=$HOME/.tmpdir
+mkdir -p "$HOME" "$TMPDIR"
 
-archives=()
-while read -r archive || [ -n "$archive" ]; do archives+=("$archive"); done <"$bundle/explicit.txt"
-place=./.mutirao-conda/pkgs
-if [[ $("$micromamba" --version) == 1.* ]]; then
-    # It needs a URL that ends with a platform, and takes whatever follows /t/ for a token.
-    ln -s "$bundle/pkgs" "$HOME/noarch"
-    place=file://$(sed 's|%|%25|g; s| |%20|g; s|#|%23|g; s|?|%3F|g; s|@|%40|g; s|&|%26|g; s|/t/|/%74/|g' <<<"$HOME")/noarch
-fi
-printf '%s\n' @EXPLICIT "${archives[@]/#/$place/}" >"$HOME/list.txt"
+fail() {
+    echo "$1" >&2
+    exit 1
+}
 
-# micromamba ignores a post-link script that fails, so they run below. An older one cannot leave them out, but starts
-# each with a bash that reads BASH_ENV first.
-echo '[ -z "$PKG_NAME" ] || exit 0' >"$HOME/skip.sh"
-skip_scripts=$("$micromamba" create --help | grep -o -m 1 -e --skip-run-link-scripts || true)
-BASH_ENV='$HOME/skip.sh' "$micromamba" create --yes --quiet --log-level error --no-rc --offline --no-pyc $skip_scripts \
-    --prefix "$prefix" --file "$HOME/list.txt"
-# It would reorder a real PATH, which then could not be told from what the activation adds.
-activation=$(PATH=/system-path "$micromamba" shell activate --shell bash --prefix "$prefix")
-activation=${activation/":/system-path"/":$system_path"}
+# Installs the archives, and lists those with a post-link script in ./post-link.
+step_link() {
+    archives=()
+    while read -r archive || [ -n "$archive" ]; do archives+=("$archive"); done <"$bundle/explicit.txt"
+    place=./.mutirao-conda/pkgs
+    if [[ $("$micromamba" --version) == 1.* ]]; then
+        # It needs a URL that ends with a platform, and takes whatever follows /t/ for a token.
+        ln -s "$bundle/pkgs" "$HOME/noarch"
+        place=file://$(sed 's|%|%25|g; s| |%20|g; s|#|%23|g; s|?|%3F|g; s|@|%40|g; s|&|%26|g; s|/t/|/%74/|g' <<<"$HOME")/noarch
+    fi
+    printf '%s\n' @EXPLICIT "${archives[@]/#/$place/}" >"$HOME/list.txt"
+
+    # micromamba ignores a post-link script that fails, so they run later. An older one cannot leave them out, but starts
+    # each with a bash that reads BASH_ENV first.
+    echo '[ -z "$PKG_NAME" ] || exit 0' >"$HOME/skip.sh"
+    skip_scripts=$("$micromamba" create --help | grep -o -m 1 -e --skip-run-link-scripts || true)
+    BASH_ENV='$HOME/skip.sh' "$micromamba" create --yes --log-level error --no-rc --offline --no-pyc $skip_scripts \
+        --prefix "$prefix" --file "$HOME/list.txt" >/dev/null
+    # It would reorder a real PATH, which then could not be told from what the activation adds.
+    activation=$(PATH=/system-path "$micromamba" shell activate --shell bash --prefix "$prefix")
+    printf '%s\n' "${activation/":/system-path"/":$system_path"}" >"$HOME/activate.sh"
+
+    for record in "$prefix"/conda-meta/*.json; do
+        # Names with JSON escapes are not checked.
+        sed -n '/^    "files": \[$/,/^    \]/s/^ *"\([^\\]*\)",\{0,1\}$/\1/p' "$record" >"$HOME/files"
+        while IFS= read -r file; do
+            path=$prefix/$file
+            [[ -e $path || -L $path || $file == *.pyc ]] || fail "$(basename "$record" .json) lacks its file $file"
+            if [[ $OSTYPE == linux* && -x $path && -f $path && ! -L $path ]]; then repair_shebang "$path"; fi
+        done <"$HOME/files"
+    done
+    for archive in "${archives[@]}"; do
+        [ ! -e "$prefix/bin/.${archive%-*-*}-post-link.sh" ] || echo "$archive"
+    done >post-link
+}
+
+# Above 127 bytes, micromamba turns `#!PREFIX/bin/perl -w` into `#!/usr/bin/env perl -w`, and Linux looks for `perl -w`.
+repair_shebang() {
+    LC_ALL=C read -r -n 255 start program options <"$1" || true
+    if [[ $start == '#!/usr/bin/env' && $program != -* && -n $options ]] && /usr/bin/env -S true 2>/dev/null; then
+        sed -i '1s|env|env -S|' "$1"
+    fi
+}
 
 # Call it in a subshell. The scripts of packages are written for the default options.
 activate() {
     set +e
     shopt -u nullglob
-    eval "$activation"
+    . "$HOME/activate.sh"
 }
 
-for archive in "${archives[@]}"; do
-    name_and_version=${archive%-*}
-    name=${name_and_version%-*}
-    script=$prefix/bin/.$name-post-link.sh
-    [ -e "$script" ] || continue
-    number=$(sed -n 's/.*"build_number": *\([0-9]*\).*/\1/p' "$prefix/conda-meta/$name_and_version"-*.json)
-    (
-        export PREFIX=$prefix PKG_NAME=$name PKG_VERSION=${name_and_version##*-} PKG_BUILDNUM=$number
-        activate
-        bash "$PREFIX/bin/.$PKG_NAME-post-link.sh"
-    ) || {
-        echo "the post-link script of $name has failed" >&2
-        exit 1
+# Runs the script of ARCHIVE. It may hide a failed download, or try another mirror, so its last download counts.
+step_post_link() (
+    release=${ARCHIVE%-*}
+    number=$(sed -n 's/.*"build_number": *\([0-9]*\).*/\1/p' "$prefix/conda-meta/$release"-*.json)
+    export PREFIX=$prefix PKG_NAME=${release%-*} PKG_VERSION=${release##*-} PKG_BUILDNUM=$number
+    export MUTIRAO_FAILED=$HOME/failed-download
+    activate
+    mkdir -p "$HOME/.wrappers"
+    for tool in curl wget; do
+        real=$(type -P $tool) || continue
+        printf '#!%s\n: >%q\n%q "$@" && rm -f %q\n' "$BASH" "$MUTIRAO_FAILED" "$real" "$MUTIRAO_FAILED" >"$HOME/.wrappers/$tool"
+        chmod +x "$HOME/.wrappers/$tool"
+    done
+    # shellcheck disable=SC2317,SC2329
+    command_not_found_handle() {
+        case $1 in curl | wget) : >"$MUTIRAO_FAILED" ;; esac
+        echo "$1: command not found" >&2
+        return 127
     }
-done
+    export -f command_not_found_handle
+    PATH=$HOME/.wrappers:$PATH bash "$PREFIX/bin/.$PKG_NAME-post-link.sh" </dev/null
+    status=$?
+    [ ! -e "$MUTIRAO_FAILED" ] || fail "$PKG_NAME needs the network to install, and its download has failed"
+    [ $status = 0 ] || fail "the post-link script of $PKG_NAME has ended with $status"
+)
 
-wheels=("$bundle"/wheels/*.whl)
-if [ ${#wheels[@]} -gt 0 ]; then
-    PIP_CONFIG_FILE=/dev/null PIP_ROOT_USER_ACTION=ignore "$prefix/bin/python" -m pip install --quiet --no-index \
-        --no-deps --force-reinstall --no-compile --no-warn-script-location "${wheels[@]}"
+install_wheels() {
+    if [ $# -gt 0 ]; then
+        PIP_CONFIG_FILE=/dev/null PIP_ROOT_USER_ACTION=ignore "$prefix/bin/python" -m pip install --quiet --no-index \
+            --no-deps --force-reinstall --no-compile --no-warn-script-location "$@"
+    fi
+
+    # A confined job cannot save compiled modules, and would compile them at each start. Some packages have invalid files.
+    for library in "$prefix"/lib/python[0-9]*; do
+        [ -L "$library" ] || "$prefix/bin/python" -W ignore -m compileall -qq \
+            -x '/env/lib/(.*/)?(tests?|idlelib|turtledemo)/' "$library" || true
+    done
+}
+
+# Brings an installed environment up to date with a bundle that differs only in its editable wheels.
+step_update() {
+    install_wheels "$bundle"/wheels/*-0.editable-*.whl
+    rm -rf "$HOME"
+}
+
+step_finish() {
+    install_wheels "$bundle"/wheels/*.whl
+    mkdir -p "$prefix/var/cache/fontconfig"
+
+    {
+        if [ -e "$bundle/variables.json" ]; then cat "$bundle/variables.json"; else echo '{}'; fi
+        printf '\0'
+        (
+            names_before=" $(compgen -e | grep -vx -e PATH -e TMPDIR | tr '\n' ' ') OLDPWD "
+            temporary=$TMPDIR
+            activate >&2
+            [ "$TMPDIR" != "$temporary" ] || unset TMPDIR
+            PATH=${PATH/":$MAMBA_ROOT_PREFIX/condabin"/}
+            PATH=${PATH/":$system_path"/}
+            unset IFS
+            for name in $(compgen -e); do
+                [[ $names_before == *" $name "* ]] || printf '%s=%s\0' "$name" "${!name}"
+            done
+        )
+    } >activation
+    rm -rf "$HOME"
+}
+
+export -n STEP ARCHIVE
+if [ -n "$STEP" ]; then
+    "step_$STEP"
+else
+    step_link
+    while read -r ARCHIVE; do step_post_link; done <post-link
+    step_finish
 fi
-
-# A confined job cannot save compiled modules, and would compile them at each start. Some packages have invalid files.
-for library in "$prefix"/lib/python[0-9]*; do
-    [ -L "$library" ] || "$prefix/bin/python" -W ignore -m compileall -qq \
-        -x '/env/lib/(.*/)?(tests?|idlelib|turtledemo)/' "$library" || true
-done
-mkdir -p "$prefix/var/cache/fontconfig"
-
-{
-    if [ -e "$bundle/variables.json" ]; then cat "$bundle/variables.json"; else echo '{}'; fi
-    printf '\0'
-    (
-        names_before=" $(compgen -e | grep -vx PATH | tr '\n' ' ') OLDPWD "
-        activate >&2
-        PATH=${PATH/":$MAMBA_ROOT_PREFIX/condabin"/}
-        PATH=${PATH/":$system_path"/}
-        unset IFS
-        for name in $(compgen -e); do
-            [[ $names_before == *" $name "* ]] || printf '%s=%s\0' "$name" "${!name}"
-        done
-    )
-} >activation
-rm -rf "$HOME"

@@ -1,0 +1,192 @@
+//! Makes the wheel of a `-e` project behave like an editable install.
+//!
+//! pip builds the wheel. It is then repacked with the current files of its import packages, except hidden and ignored
+//! ones. Whatever else the build has put in stays. The same files always give the same bytes.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{MAIN_SEPARATOR, Path, PathBuf};
+
+use ignore::WalkBuilder;
+use mutirao_files::local::{at, hash_file};
+use mutirao_files::scan::IGNORE_FILE;
+use mutirao_os::Stamp;
+use mutirao_wire::text::printable;
+use serde::{Deserialize, Serialize};
+use zip::write::SimpleFileOptions;
+use zip::{ZipArchive, ZipWriter};
+
+use super::Reporter;
+use super::requirements::{Sources, is_code};
+
+/// The most files that a note lists.
+const MAX_LISTED: usize = 10;
+
+/// A project and its wheel. A *name* is a path inside the wheel.
+#[derive(Clone, Default, Deserialize, Serialize)]
+pub(super) struct Editable {
+    pub(super) project: PathBuf,
+    wheel: String,
+    /// The sources of its import packages and top-level modules, by name.
+    roots: BTreeMap<String, PathBuf>,
+    /// The names that only a new build can update.
+    built: BTreeSet<String>,
+    /// The source and hash of each other name.
+    files: BTreeMap<String, (PathBuf, String)>,
+    /// The names that a note has covered.
+    pub(super) reported: BTreeSet<String>,
+}
+
+impl Editable {
+    /// Traces the contents of a wheel that pip has built to its `sources`. Warns about code without a clear origin.
+    pub(super) fn trace(project: &Path, wheel: &Path, sources: &Sources, reporter: Reporter) -> io::Result<Editable> {
+        let mut archive = ZipArchive::new(File::open(wheel)?)?;
+        let mut sums = BTreeMap::new();
+        for index in 0..archive.len() {
+            let entry = archive.by_index_raw(index)?;
+            if !entry.is_dir() {
+                sums.insert(String::from_utf8_lossy(entry.name_raw()).into_owned(), entry.crc32());
+            }
+        }
+        let sum_of = |path: &Path| fs::read(path).ok().map(|bytes| crc32fast::hash(&bytes));
+        // Each identical file is a vote for where the directories above it come from.
+        let mut votes = BTreeMap::<&Path, BTreeMap<&Path, usize>>::new();
+        for source in sources.keys().map(Path::new).filter(|path| path.starts_with(project)) {
+            let sum = sum_of(source);
+            let copies = sums.iter().filter(|(_, other)| Some(**other) == sum).map(|(name, _)| Path::new(name));
+            for copy in copies.filter(|copy| copy.file_name() == source.file_name()) {
+                for (name, place) in copy.ancestors().zip(source.ancestors()).take_while(|(_, it)| *it != project) {
+                    *votes.entry(name).or_default().entry(place).or_default() += 1;
+                    // The build may rename a package, but nothing inside it.
+                    if name.file_name() != place.file_name() {
+                        break;
+                    }
+                }
+            }
+        }
+        let wheel = wheel.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let mut found = Editable { project: project.to_owned(), wheel, ..Editable::default() };
+        let mut unclear = BTreeSet::new();
+        for module in sums.keys().filter(|name| name.ends_with(".py") && !name.contains(".data/")) {
+            let packages = module.match_indices('/').map(|(end, _)| &module[..end]);
+            let mut names = packages.chain((!module.contains('/')).then_some(&**module));
+            match names.find_map(|name| Some((name.to_owned(), origin(name, votes.get(Path::new(name))?)?))) {
+                Some((name, place)) => _ = found.roots.insert(name, place),
+                None => unclear.extend(module.split_once('/').map(|(package, _)| package.to_owned())),
+            }
+        }
+        let what = "gets only the files that its build selects for these packages, whose directories are unclear";
+        found.report(reporter, "warning", what, &unclear);
+        found.files = found.current_files(sources)?;
+        found.files.retain(|name, (path, _)| sums.get(name).is_some_and(|sum| Some(*sum) == sum_of(path)));
+        found.built = sums.into_keys().filter(|name| !found.files.contains_key(name)).collect();
+        Ok(found)
+    }
+
+    /// The files of the import packages, by name, without the hidden and built ones.
+    fn walk(&self, ignores: bool) -> io::Result<BTreeMap<String, PathBuf>> {
+        let mut found = BTreeMap::new();
+        for (name, root) in self.roots.iter().filter(|(_, root)| root.exists()) {
+            let mut walk = WalkBuilder::new(root);
+            walk.standard_filters(ignores).ignore(false).hidden(true).follow_links(true);
+            walk.require_git(root.ancestors().any(|dir| dir.join(".git").exists()));
+            if ignores {
+                walk.add_custom_ignore_filename(IGNORE_FILE);
+            }
+            // Python cannot follow a broken link or enter an unreadable directory either.
+            for entry in walk.filter_entry(|entry| entry.file_name() != "__pycache__").build().flatten() {
+                let within = entry.path().strip_prefix(root).map_err(io::Error::other)?.to_string_lossy();
+                let name = format!("{name}/{}", within.replace(MAIN_SEPARATOR, "/")).trim_end_matches('/').to_owned();
+                if entry.path().is_file() && !self.built.contains(&name) {
+                    found.insert(name, entry.into_path());
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    fn current_files(&self, sources: &Sources) -> io::Result<BTreeMap<String, (PathBuf, String)>> {
+        let hash = |path: &Path| match sources.get(&*path.to_string_lossy()) {
+            Some(hash) => Ok(hash.clone()),
+            None => hash_file(path).map(|(content, _)| content.to_string()).map_err(at(path)),
+        };
+        self.walk(true)?.into_iter().map(|(name, path)| hash(&path).map(|hash| (name, (path, hash)))).collect()
+    }
+
+    /// Whether the wheel has the current files.
+    pub(super) fn is_current(&self, sources: &Sources) -> bool {
+        self.current_files(sources).is_ok_and(|files| files == self.files)
+    }
+
+    /// Whether repacking is enough after a change of this file, because nothing seems to be built from it.
+    pub(super) fn absorbs(&self, path: &Path) -> bool {
+        self.roots.iter().any(|(name, root)| {
+            let Ok(within) = path.strip_prefix(root) else { return false };
+            let stem = Path::new(name).join(within).with_extension("").to_string_lossy().replace(MAIN_SEPARATOR, "/");
+            let is_python = path.extension().is_some_and(|end| end == "py");
+            let may_be_compiled = !self.wheel.ends_with("-any.whl") && !is_python && is_code(&path.to_string_lossy());
+            !may_be_compiled && !self.built.iter().any(|name| name.starts_with(&stem) && !name.contains(".dist-info/"))
+        })
+    }
+
+    /// Replaces its wheel in `dir` by one with the current files, and reports new additions and omissions.
+    pub(super) fn repack(&mut self, dir: &Path, sources: &Sources, reporter: Reporter) -> io::Result<()> {
+        let files = self.current_files(sources)?;
+        let mut archive = ZipArchive::new(File::open(dir.join(&self.wheel))?)?;
+        let mut packed = ZipWriter::new(File::create_new(dir.join("new"))?);
+        for name in &self.built {
+            if name.split_once('/').is_some_and(|(dir, file)| dir.ends_with(".dist-info") && file == "RECORD") {
+                packed.start_file(name, SimpleFileOptions::default())?;
+                for name in self.built.iter().chain(files.keys()) {
+                    writeln!(packed, "\"{}\",,", name.replace('"', "\"\""))?;
+                }
+            } else {
+                let index = archive.index_for_name(name).ok_or(io::ErrorKind::InvalidData)?;
+                packed.raw_copy_file(archive.by_index_raw(index)?)?;
+            }
+        }
+        for (name, (path, _)) in &files {
+            let mut file = File::open(path).map_err(at(path))?;
+            let Stamp { mode, size, .. } = Stamp::of(&file.metadata()?);
+            let options = SimpleFileOptions::default().unix_permissions(if mode & 0o100 == 0 { 0o644 } else { 0o755 });
+            packed.start_file(name, options.large_file(size >= u32::MAX.into()))?;
+            io::copy(&mut file, &mut packed)?;
+        }
+        packed.finish()?;
+        fs::remove_file(dir.join(&self.wheel))?;
+        // setuptools gives editable wheels the same build tag. Workers recognise them by it.
+        if let [name, version, .., python, abi, platform] = Vec::from_iter(self.wheel.split('-'))[..] {
+            self.wheel = format!("{name}-{version}-0.editable-{python}-{abi}-{platform}");
+        }
+        fs::rename(dir.join("new"), dir.join(&self.wheel))?;
+
+        let is_new = |name: &String| !self.reported.contains(name) && !self.files.contains_key(name);
+        let (added, ignored): (BTreeSet<_>, _) =
+            self.walk(false)?.into_keys().filter(is_new).partition(|name| files.contains_key(name));
+        self.report(reporter, "note", "also sends", &added);
+        self.report(reporter, "note", "leaves out these ignored files (!NAME in .mutiraoignore sends one)", &ignored);
+        self.reported.extend(added.into_iter().chain(ignored));
+        self.files = files;
+        Ok(())
+    }
+
+    fn report(&self, reporter: Reporter, level: &str, what: &str, names: &BTreeSet<String>) {
+        let mut list = Vec::from_iter(names.iter().take(MAX_LISTED).cloned()).join(", ");
+        if names.len() > MAX_LISTED {
+            list += &format!(" and {} more", names.len() - MAX_LISTED);
+        }
+        if !names.is_empty() {
+            (reporter.line)(&printable(&format!("{level}: -e {} {what}: {list}", self.project.display())));
+        }
+    }
+}
+
+/// The place with the most votes, and among those the most usual one. `None` for a tie.
+fn origin(name: &str, votes: &BTreeMap<&Path, usize>) -> Option<PathBuf> {
+    let in_src = Path::new("src").join(name);
+    let rank = |it: &Path| (votes[it], it.ends_with(name), Reverse(it.components().count()), it.ends_with(&in_src));
+    let best = votes.keys().max_by_key(|place| rank(place))?;
+    votes.keys().all(|other| other == best || rank(other) != rank(best)).then(|| best.to_path_buf())
+}
