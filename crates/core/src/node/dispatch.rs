@@ -50,7 +50,7 @@ pub(super) fn demand_of(queue: &Queue, pair: Pair) -> Demand<'_> {
 }
 
 #[inline]
-fn demand_of_job(queue: &Queue, number: JobNumber) -> Option<Demand<'_>> {
+pub(super) fn demand_of_job(queue: &Queue, number: JobNumber) -> Option<Demand<'_>> {
     Some(Demand { estimates: queue.estimates_for(number), ..demand_of(queue, queue.pair_of(number)?.0) })
 }
 
@@ -91,6 +91,7 @@ impl Jobs<'_> {
                     if self.queue.is_shared() {
                         self.queue.count_turn(&turn);
                     }
+                    let worker = self.files.installations.worker_for(self.queue, self.farm, number).unwrap_or(worker);
                     // Only for jobs that take one slot each does the number of free slots say how many fit.
                     let is_simple =
                         !self.queue.is_shared() && !self.farm.has_holds() && self.queue.large_heads().is_empty();
@@ -378,7 +379,7 @@ impl Waits<'_> {
         let mut others = offering(self.registry, service);
         let mut clauses = Vec::from_iter(self.why_guests(lane).map(|clause| (Cause::Other, clause)));
         if Pair::new(lane.number).reach() == Reach::Home {
-            let clause = "it stays on workers of this master, because its attempts elsewhere were cut short";
+            let clause = "it stays on workers of this master, because its attempts elsewhere gave no usable result";
             clauses.push((Cause::Other, clause.to_owned()));
             return clauses;
         }

@@ -7,6 +7,7 @@ use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Attempt, ErrorAnswer, ErrorCode, JobOptions, ServiceName, SetName, Submit};
 
+use super::installations::Installations;
 use super::prefetch::Promises;
 use super::subjects::Jobs;
 
@@ -46,6 +47,7 @@ pub(super) struct FileWork {
     released: Vec<ServiceName>,
     pushes: Vec<(ServiceName, Address)>,
     pub(super) promises: Promises,
+    pub(super) installations: Installations,
     pub(super) inspected: Option<(u64, bool)>,
     /// Until when the disk of this master counts as too full for files.
     full_until: Time,
@@ -66,7 +68,10 @@ impl Jobs<'_> {
     pub(super) fn file_news(&mut self, attempt: &Attempt, news: FileNews, now: Time) {
         match news {
             FileNews::WantsNext => return self.files.promises.make(self.queue, attempt, now),
-            FileNews::Starts => return self.queue.has_fetched(attempt),
+            FileNews::Starts => {
+                self.files.installations.note(self.queue, attempt);
+                return self.queue.has_fetched(attempt);
+            }
             FileNews::Inherits => return self.queue.note_supply(&attempt.job_id, now),
             FileNews::Inspected => {
                 self.files.inspected = self.queue.compare_outputs(&attempt.job_id, now);

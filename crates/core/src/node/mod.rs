@@ -37,6 +37,7 @@ mod ignored;
 mod info;
 mod inner_calls;
 mod inputs;
+mod installations;
 mod intake;
 mod interface;
 mod jobs;
