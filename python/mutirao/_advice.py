@@ -6,6 +6,7 @@ import time
 
 from ._bridge import Bridge, Fields
 from ._console import note
+from ._keywords import with_keywords
 
 # The shortest time between two questions, in seconds.
 _PAUSE = 0.1
@@ -43,7 +44,7 @@ class Advisor:
 
     def _hear(self, answer: Fields) -> None:
         for text in answer.get("NOTES", []):
-            _tell_once(text, _told)
+            _tell_once(with_keywords(text), _told)
         if self._installs and "INSTALLING" in answer:
             _tell_once(answer["INSTALLING"], self._installations)
         self._is_asking = False

@@ -15,6 +15,7 @@ from typing import Any
 from . import _local
 from ._console import note
 from ._errors import ClusterError
+from ._keywords import with_keywords
 from ._lasting import LastingCluster
 from ._program import APART, program
 
@@ -54,7 +55,9 @@ class Bridge:
             self.local = LastingCluster(batch) if batch and keeps_jobs else _local.cluster()
             first = self._start([], self.local.variables)
         if first.get("EVENT") != "READY":
-            raise ClusterError(f"{first.get('DETAIL') or self._last_words()}; nothing was submitted")
+            raise ClusterError(f"{with_keywords(first.get('DETAIL') or self._last_words())}; nothing was submitted")
+        # The variables of this program that `--inherit-env` leaves out. An older program does not say.
+        self.not_inherited: list[str] | None = first.get("NOT_INHERITED")
         self._reader = threading.Thread(target=self._read, name="mutirao", daemon=True)
         self._reader.start()
 
@@ -160,6 +163,10 @@ class Bridge:
         # A forked child may have the pipe open too, so an empty line says that nothing follows.
         with self.lock, contextlib.suppress(OSError, ValueError), self._requests:
             self._requests.write(b"\n")
+
+    def has_ended_cleanly(self) -> bool:
+        """Whether the masters have confirmed all requests, including the cancellations."""
+        return self._process.returncode == 0
 
     def join(self) -> None:
         if self.may_wait():

@@ -11,6 +11,7 @@ import collections
 import concurrent.futures
 import contextlib
 import functools
+import json
 import os
 import secrets
 import sys
@@ -20,15 +21,18 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
-from . import _files, _home, _packages, _results, _versions
+from . import _files, _getenv, _home, _packages, _results, _versions
 from ._advice import Advisor
 from ._bridge import Bridge, Fields
 from ._console import note
 from ._errors import ClusterError, JobError, NoWorkerError, SetupError, UntrustedResultError
+from ._exit import Processes
+from ._keywords import with_keywords
 from ._nearby import Nearby
 from ._place import END, Look
 from ._scratch import Scratch
 from ._shared import File
+from ._variables import Variables
 
 # The most calls that wait at the master. The others wait here.
 _MAX_SENT = 20_000
@@ -88,6 +92,8 @@ class Call(Future[Any]):
 
 class Calls:
     outlive_program = False
+    # Whether jobs go on that this program no longer waits for.
+    _has_given_up = False
 
     def __init__(self, to: str | None, batch: str, trusted: Collection[str]) -> None:
         self.bridge = Bridge(to, batch, self.outlive_program)
@@ -104,6 +110,8 @@ class Calls:
         self.wheels: list[Path] = []
         self.home = _home.Home()
         self.files: _files.Files | None = None
+        self.variables = Variables(self.bridge)
+        self.processes: Processes | None = None
         self.nearby = Nearby(self)
         self._advisor = Advisor(self.bridge)
         self._batch = batch
@@ -353,6 +361,9 @@ class Calls:
 
     def _outcome(self, job: Fields, pickled: bytes) -> tuple[Any, BaseException | None]:
         """Loads a result. If it needs a package that this program lacks, it tries again with the workers' wheels."""
+        if pickled.endswith(_getenv.END):
+            pickled, missed = _home.split(pickled)
+            self.variables.name_missed(json.loads(missed))
         if pickled.endswith(END):
             pickled, report = _home.split(pickled)
             job["report"] = self.home.read(report)
@@ -431,8 +442,13 @@ class Calls:
             self._is_over.wait()
         finally:
             self.give_up(self.open_calls())
-            self.bridge.join()
-            self._clean_up()
+            self._wind_down()
+
+    def _wind_down(self) -> None:
+        self.bridge.join()
+        if self.processes and self.bridge.has_ended_cleanly() and not self._has_given_up:
+            self.processes.end()
+        self._clean_up()
 
     def _clean_up(self) -> None:
         self._scratch.delete()
@@ -448,7 +464,7 @@ class Calls:
             oldest = self.open_calls()[:1] if ended == self._ended else []
             ended = self._ended
             job = self.bridge.ask({"TASK": "RESULT", "KEY": oldest[0].key}).result() if oldest else {}
-            reason = job.get("REASON", "") if job.get("STATUS") == "QUEUED" else ""
+            reason = with_keywords(job.get("REASON", "")) if job.get("STATUS") == "QUEUED" else ""
             causes = {job.get("CAUSE"), *job.get("HELP", [])}
             # The first answer may come before the neighbours have answered, or before the workers have reconnected.
             if reason and reason == previous and not causes & _IN_LINE:
@@ -458,8 +474,7 @@ class Calls:
                     told = reason
                     note(f"job {job['JOB_ID']} {reason if reason.isprintable() else ascii(reason)}")
             previous = reason
-        self.bridge.join()
-        self._clean_up()
+        self._wind_down()
 
     def _look_around(self) -> None:
         """Is called every few seconds, and may wait for the master."""

@@ -15,6 +15,7 @@ from ._bridge import Bridge
 from ._console import note
 from ._errors import ClusterError, SetupError
 from ._executor import new_batch
+from ._keywords import with_keywords
 from ._program import program
 
 # The exit code of a command whose time to wait is over.
@@ -89,14 +90,19 @@ class Client:
 
     def _run(self, words: list[str], text: str = "", check: bool = True) -> subprocess.CompletedProcess[str]:
         command = [program(), *words]
+        # `inherit_env=True` means the present variables, not those with which a private cluster has started.
+        variables = self._variables and {
+            **{name: value for name, value in os.environ.items() if not name.startswith("NODE_")},
+            **{name: value for name, value in self._variables.items() if name.startswith("NODE_")},
+        }
         ran = subprocess.run(
-            command, input=text, capture_output=True, encoding="utf-8", errors="surrogateescape", env=self._variables
+            command, input=text, capture_output=True, encoding="utf-8", errors="surrogateescape", env=variables
         )
         if check and ran.returncode != 0:
             raise ClusterError(ran.stderr.strip())
         for line in ran.stderr.splitlines():
             if line.startswith(("warning:", "note:") if check else "warning:"):
-                note(line)
+                note(with_keywords(line, is_for_client=True))
         return ran
 
 

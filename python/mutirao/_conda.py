@@ -13,6 +13,7 @@ from . import _packages
 from ._bridge import Fields
 from ._console import note
 from ._errors import SetupError
+from ._keywords import with_keywords
 from ._program import program
 
 # A worker that takes conda environments understands these too, and a job has room for only a few needs.
@@ -88,12 +89,12 @@ def solve(file: str, again: bool, *options: str) -> Fields:
                 elif line.startswith('{"'):
                     answer = line
                 elif line.strip():
-                    note(line.rstrip().removeprefix("note: "))
+                    note(with_keywords(line.rstrip().removeprefix("note: ")))
         except BaseException:
             solver.terminate()
             raise
     if solver.returncode != 0:
-        words = "".join(error).removeprefix("error: ").strip()
+        words = with_keywords("".join(error).removeprefix("error: ").strip())
         raise SetupError(words or f"solving {file} has ended with status {solver.returncode}; nothing was submitted")
     return dict(json.loads(answer))
 

@@ -41,11 +41,12 @@ from pathlib import Path
 from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Union, cast
 
-from . import _conda, _dask, _disks, _packages, _platforms, _sandbox, _unpack
+from . import _conda, _dask, _disks, _getenv, _packages, _platforms, _sandbox, _unpack
 from ._arguments import Arguments
 from ._bridge import Fields
 from ._calls import Call, Calls
 from ._console import note
+from ._exit import Processes
 from ._files import Files
 from ._identity import Digest, Identities
 from ._kit import Kit
@@ -104,6 +105,7 @@ class Executor(concurrent.futures.Executor):
         attempts: How often a call is begun at most, if its worker is lost or may be at fault.
         local: Whether the calls stay on the master's own workers.
         env: Variables for the processes.
+        inherit_env: Whether calls get this program's variables, as with `--inherit-env`. It implies `local`.
 
     Raises:
         ClusterError: The master cannot be reached, or refuses the credentials.
@@ -138,6 +140,7 @@ class Executor(concurrent.futures.Executor):
         attempts: int | None = None,
         local: bool = False,
         env: Mapping[str, str] | None = None,
+        inherit_env: bool = False,
     ) -> None:
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
@@ -212,6 +215,11 @@ class Executor(concurrent.futures.Executor):
             given = {*self._variables, *(self._conda.own_variables() if self._conda else ())}
             self._private = Private(self._calls.lasting_directory, self._calls.bridge.local, given)
             self._variables.update(self._private.variables_for_start())
+            self._calls.processes = Processes(self._calls.lasting_directory)
+            if not self._calls.is_local:
+                self._variables[_getenv.SWITCH] = "1"
+            if inherit_env:
+                self._calls.variables.inherit(conda is not None, batch if update else None)
             self._kit = Kit(wheels)
             setup = {"command": [self._python, "lib/prepare.py"], "name": _unpack.digest_of(wheels)}
             self._uploads = Uploads(self._calls, self._kit, setup, [self._conda.bundle] if self._conda else [])
@@ -341,6 +349,7 @@ class Executor(concurrent.futures.Executor):
         try:
             with self._lock:
                 self._kit.follow_reloads()
+                inherited = self._calls.variables.refresh()
                 project = self._calls.files
                 if project and project.refresh(is_first=len(self._calls._open) == 1):
                     self._uploads.begin_with(project.uploaded)
@@ -348,6 +357,7 @@ class Executor(concurrent.futures.Executor):
                 named: object = None
                 if self._identities and isinstance(self._calls, ResumedCalls):
                     identity = self._identities.of((fn, args, kwargs, _directory(), project and project.digest()))
+                    identity = identity._replace(digest=self._calls.variables.identity(identity.digest))
                     named = self._calls.claim(call, identity, self._job, _directory()), identity.paths
                 place = None
                 if files and self._calls.shares_directory:
@@ -385,7 +395,7 @@ class Executor(concurrent.futures.Executor):
                 params["python"] = self._version
             if self._has_directory:
                 params["resident"].update(has_inputs=True, has_outputs=True)
-            self._uploads.submit_after(uploaded, call, {**self._job, "PARAMS": params})
+            self._uploads.submit_after(uploaded, call, {**self._job, "PARAMS": params}, inherited)
         except Exception as error:
             self._calls.fail(call, error)
         except BaseException:
@@ -431,7 +441,10 @@ class Executor(concurrent.futures.Executor):
         return results if chunksize == 1 else (value for chunk in results for value in chunk)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Takes no more calls. `cancel_futures` cancels those that have not started."""
+        """Takes no more calls. `cancel_futures` cancels those that have not started.
+
+        `wait` waits for the calls, and then until their processes on this machine have exited.
+        """
         if cancel_futures:
             self._calls.cancel_waiting()
         self._calls.close()

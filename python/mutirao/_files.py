@@ -14,6 +14,7 @@ from ._bridge import Bridge, Fields
 from ._console import note
 from ._errors import ClusterError, JobError, NoWorkerError
 from ._home import some_of
+from ._keywords import with_keywords
 
 # Up to so many files are looked at for each call. More are looked at for a tenth of the time while calls are open.
 _FEW = 200
@@ -42,7 +43,8 @@ class Files:
             os.makedirs(self.output_dir, exist_ok=True)
         self._send(self._look())
         if "DIGEST" not in (answer := self.uploaded.result()):
-            raise ClusterError(f"the files cannot be sent: {answer.get('DETAIL', 'the program mutirao is too old')}")
+            reason = with_keywords(answer.get("DETAIL", "the program mutirao is too old"))
+            raise ClusterError(f"the files cannot be sent: {reason}")
 
     def check(self, workers: list[Fields]) -> None:
         """Raises `NoWorkerError` if all of them that run calls are too old."""

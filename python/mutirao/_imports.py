@@ -55,6 +55,8 @@ class Caller:
         self.conda = [os.environ["CONDA_PREFIX"], sys.prefix] if os.environ.pop("MUTIRAO_IN_CONDA", "") else []
         self._activated = list(filter(self._is_of_conda, os.get_exec_path()))
         self._private: str | None = None
+        # The caller's private directory, if this process can use it.
+        self.directory = ""
         self._unsent: dict[str, tuple[str, bytes, bytes]] = {}
         self._inherited: dict[str, str | None] = {}
         self._adopted: dict[str, str | None] = {}
@@ -93,6 +95,7 @@ class Caller:
             modules, marks = marshal.loads(_read(path))
         except OSError:
             return
+        self.directory = os.path.dirname(private)
         shared = _shared_among(marks)
         self._unsent = {name: module for name, module in modules.items() if os.path.dirname(module[0]) in shared}
         if key:

@@ -20,7 +20,7 @@ from typing import Any
 
 import cloudpickle
 
-from . import _imports, _memmaps, _results, _runner
+from . import _imports, _initializer, _memmaps, _results, _runner
 from ._errors import JobError
 from ._lifetime import Lifetime
 from ._shared import Shared
@@ -170,7 +170,7 @@ def serve() -> None:
         try:
             lifetime.begin_call()
             if initializer:
-                _runner._run_initializer(*pickle.loads(initializer))
+                _initializer.run(*pickle.loads(initializer))
                 initializer = None
             function, args, kwargs = _runner._Loader(io.BytesIO(call)).load()
             reply = b"", _dump(function(*args, **kwargs))

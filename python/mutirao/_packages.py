@@ -108,7 +108,7 @@ def installed_here(wheels: list[Path]) -> Path:
     """Installs the wheels into the cache, once, and returns that directory."""
     # `Kit` sends no module from a directory of this name, so these packages do not travel a second time.
     name = "site-packages"
-    key = (_unpack.digest_of(wheels), sys.executable, VERSION)
+    key = (_unpack.digest_of(wheels), sys.executable, VERSION, *_unpack.LAYOUT)
     return _cached(_cache(), _KEPT, key, lambda place: _unpack.install(wheels, place / name, _pip())) / name
 
 

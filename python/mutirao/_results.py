@@ -14,6 +14,7 @@ from ._arguments import sources
 from ._bridge import Fields
 from ._console import show
 from ._errors import ClusterError, JobError, RemoteTraceback, SetupError, UntrustedResultError, remote_error
+from ._keywords import with_keywords
 
 
 class Output:
@@ -69,8 +70,8 @@ def has_answer(job: Fields) -> bool:
 def failure_of(job: Fields) -> Exception:
     """The exception for a job without an answer."""
     if "ERROR" in job:
-        return ClusterError(job["DETAIL"])
-    reason = job.get("REASON", "it has no answer")
+        return ClusterError(with_keywords(job["DETAIL"]))
+    reason = with_keywords(job.get("REASON", "it has no answer"))
     result = job.get("RESULT") or {}
     if limit := re.search(r"Timeout \(([\d:.]+)\)!\n", result.get("STDERR", "")):
         return JobError(f"job {job['JOB_ID']} had no result within its timeout of {limit[1]}, and was stopped")

@@ -117,7 +117,7 @@ class ResumedCalls(Calls):
             call.identity = f"{identity}-{limits}"
             job = self._earlier.pop(identity, None)
             self._has_new_calls |= job is None
-            self._reasons[call.identity] = _NO_RESULT if job else _NEW
+            self._reasons[call.identity] = _NO_RESULT if job else self.variables.change or _NEW
             if job is None or call.key not in self._open or _is_awaited(job["KEY"]):
                 return
             self._unclaimed.pop(job["KEY"], None)

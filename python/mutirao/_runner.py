@@ -18,10 +18,9 @@ import tempfile
 import threading
 import time
 import traceback
-from collections.abc import Callable
 from typing import IO, Any
 
-from . import _answers, _columns, _data, _imports, _versions
+from . import _answers, _columns, _data, _exit, _getenv, _imports, _initializer, _versions
 from ._errors import name_of
 from ._lifetime import Lifetime
 from ._nearby import Offer
@@ -60,6 +59,7 @@ class _Channel:
         sys.stdout = sys.__stdout__ = _text(_Printer(self, 1))  # type: ignore[misc]
         sys.stderr = sys.__stderr__ = _text(_Printer(self, 2))  # type: ignore[misc]
         self._streams = (sys.stdout, sys.stderr)
+        self._flush_c_stdout = _exit.c_stdout_flusher()
 
     @staticmethod
     def _redirect(descriptor: int) -> IO[bytes]:
@@ -85,6 +85,10 @@ class _Channel:
         """False in a process that a call has forked."""
         return os.getpid() == self._process
 
+    def release(self) -> None:
+        """Lets all further output go to the descriptors, because the worker reads no frames between jobs."""
+        self._process = 0
+
     def _send_output(self, descriptor: int, data: bytes) -> None:
         for start in range(0, len(data), _PIECE):
             self.send(_frame(b"O" if descriptor == 1 else b"E", data[start : start + _PIECE]))
@@ -107,6 +111,7 @@ class _Channel:
         threading.Thread(target=look, name="output", daemon=True).start()
 
     def answer(self, frames: bytes, answer: bytes) -> None:
+        self._flush_c_stdout()
         for stream in self._streams:
             try:
                 stream.flush()
@@ -183,36 +188,13 @@ class _Loader(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
-        return _with_initial_globals(found) if name == "_function_setstate" and _initial_globals else found
-
-
-# What the initializer has left in its globals, if it has travelled by value.
-_initial_globals: dict[str, Any] = {}
-
-
-def _with_initial_globals(restore: Callable[[Any, Any], None]) -> Callable[[Any, Any], None]:
-    """Each function that travels by value has globals of its own, and would not see what the initializer has set."""
-
-    def restore_and_share(function: Any, state: Any) -> None:
-        restore(function, state)
-        if function.__globals__.get("__name__") == _initial_globals["__name__"]:
-            function.__globals__.update(_initial_globals)
-
-    return restore_and_share
+        is_hooked = name == "_function_setstate" and _initializer.changed
+        return functools.partial(_initializer.restore, found) if is_hooked else found
 
 
 def _initialize(path: str) -> None:
     with open(path, "rb") as file:
-        _run_initializer(*pickle.load(file))
-
-
-def _run_initializer(initializer: Callable[..., object], arguments: tuple[Any, ...]) -> None:
-    initializer(*arguments)
-    while isinstance(initializer, functools.partial):
-        initializer = initializer.func
-    names = getattr(initializer, "__globals__", {})
-    if names is not getattr(sys.modules.get(names.get("__name__", "")), "__dict__", None):
-        _initial_globals.update(names)
+        _initializer.run(*pickle.load(file))
 
 
 def _describe(error: BaseException) -> tuple[bytes, bytes]:
@@ -259,7 +241,9 @@ def main() -> None:
         reads = Reads(caller)
     # Executors see from this that they are inside a call.
     os.environ.setdefault("MUTIRAO_CALL_HAS", "")
-    for line in channel.requests:
+    _getenv.watch()
+    requests = _exit.Requests(channel.requests)
+    for line in requests:
         request, _ = _parse(line.decode())
         os.environ["JOB_ID"] = request["JOB_ID"]
         os.environ["ATTEMPT"] = str(request["ATTEMPT"])
@@ -274,6 +258,7 @@ def main() -> None:
                 continue
             place.enter(wanted, terms, request["FILES"], pickled[0])
             caller.follow(private)
+            requests.register(caller.directory)
             if reads:
                 reads.begin(named[0], named[1], request["FILES"])
             lifetime.begin_call()
@@ -292,15 +277,16 @@ def main() -> None:
             channel.send(_frame(b"L", b""))
         if report := used.report(caller.provided, has_failed=bool(reply[0])):
             reply = reply[0], reply[1] + report
-        if report := place.leave() + (reads.end() if reads else b""):
+        if report := place.leave() + _getenv.trailer(setup) + (reads.end() if reads else b""):
             reply = reply[0], reply[1] + report
         channel.answer(reply[0], _answers.hand_over(reply[1], answers, request["JOB_ID"]))
         del reply
+    channel.release()
 
 
 def _call(pickled: tuple[list[bytes | str], list[str]], files: str | None) -> bytes:
     bodies, buffers = pickled
-    if files or _initial_globals or isinstance(bodies[0], str):
+    if files or _initializer.changed or isinstance(bodies[0], str):
         directory = files or ""
         contents = [_buffer(directory, name, nth < _MAX_MAPPED) for nth, name in enumerate(buffers)]
         _loaded_columns.end_call()

@@ -19,12 +19,17 @@ from pathlib import Path
 from ._errors import SetupError
 
 # Without `ssl`, the pip of a Linux distribution does not look for certificates that this machine may lack.
+# With two library directories, as on RHEL 9, `--target` drops one part of a namespace that has packages in both.
 _PIP = """
-import runpy, sys
+import runpy, sys, sysconfig
+sys.platlibdir = sysconfig.get_config_vars()["platlibdir"] = "lib"
 sys.path[0] = sys.argv.pop(1)
 sys.modules["ssl"] = sys.modules["_ssl"] = None
 runpy.run_module("pip", run_name="__main__", alter_sys=True)
 """
+
+# Earlier releases may have left incomplete installations for such a Python, so these must not be reused.
+LAYOUT = () if sys.platlibdir == "lib" else (sys.platlibdir,)
 
 
 def digest_of(wheels: list[Path]) -> str:
@@ -40,7 +45,7 @@ def install(wheels: list[Path], site: Path, pip: Path) -> None:
     """Makes `site` a directory with exactly these packages, and their programs in `bin`. Raises `SetupError`."""
     mark = site / ".complete"
     # Scripts name the Python that has installed them.
-    digest = ascii((digest_of(wheels), sys.executable))
+    digest = ascii((digest_of(wheels), sys.executable, *LAYOUT))
     if mark.exists() and mark.read_text() == digest:
         return
     shutil.rmtree(site, ignore_errors=True)

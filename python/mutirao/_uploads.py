@@ -7,7 +7,7 @@ import itertools
 from concurrent.futures import Future
 from pathlib import Path
 
-from . import _results
+from . import _results, _variables
 from ._bridge import Fields
 from ._calls import Call, Calls
 from ._kit import Kit
@@ -71,7 +71,15 @@ class Uploads:
             self._sets[()].add_done_callback(add_to)
         return self._sets[names]
 
-    def submit_after(self, uploaded: Future[Fields], call: Call, job: Fields) -> None:
+    def submit_after(
+        self, uploaded: Future[Fields], call: Call, job: Fields, variables: Future[Fields] | None = None
+    ) -> None:
+        if variables:
+            if not variables.done():
+                return variables.add_done_callback(functools.partial(self.submit_after, uploaded, call, job))
+            if _has_failed(variables):
+                return self._calls.fail(call, _results.failure_of(variables.result()))
+            _variables.add_to(job, variables.result())
         if uploaded is self._stored or uploaded.done() and not _has_failed(uploaded):
             self._stored = uploaded
             _send(self._calls, [(call, job)], uploaded)

@@ -1,6 +1,7 @@
 """`Executor` and `Client` with one cluster."""
 
 import concurrent.futures
+import contextlib
 import json
 import linecache
 import os
@@ -417,13 +418,14 @@ def test_a_function_needs_the_rights_of_a_command_and_users_share_no_process(nod
         monkeypatch.setenv(
             "NODE_TOKEN", subprocess.run(words, check=True, capture_output=True, text=True).stdout.strip()
         )
-        with mutirao.Executor(to=master.address) as pool:
-            pool._calls.home.process_key = "the same"
-            return pool.submit(lambda: (os.getpid(), Path(os.environ["SETUP_DIR"]))).result()
+        pool = pools.enter_context(mutirao.Executor(to=master.address))
+        pool._calls.home.process_key = "the same"
+        return pool.submit(lambda: (os.getpid(), Path(os.environ["SETUP_DIR"]))).result()
 
-    ana, rui, again = (place_for(f"--subject={name}", "--method=shell.run") for name in ("ana", "rui", "ana"))
+    with contextlib.ExitStack() as pools:
+        ana, rui, again = (place_for(f"--subject={name}", "--method=shell.run") for name in ("ana", "rui", "ana"))
     assert ana == again and ana[0] != rui[0] and ana[1] != rui[1]
-    with pytest.raises(mutirao.ClusterError, match="shell.run"):
+    with pools, pytest.raises(mutirao.ClusterError, match="shell.run"):
         place_for("--subject=eva")
 
 

@@ -105,3 +105,15 @@ def test_compiled_packages_fit_the_workers_and_an_own_build_is_never_replaced() 
 def test_a_free_threaded_caller_prefers_its_like(names: list[str], build: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "version", "3.14.0 free-threading build")
     assert _platforms.build_for("python3-14", lambda: [{"HAS": {"NAMED": names}}]) == build
+
+
+def test_a_namespace_is_complete_if_python_has_two_library_directories(tmp_path: Path, monkeypatch) -> None:
+    wheels = [Path(wheel("index", name)) for name in ("pure", "compiled")]
+    for path in wheels:
+        name = path.name.partition("-")[0]
+        with zipfile.ZipFile(path, "a") as archive:
+            archive.writestr(f"{name}-1.data/{'purelib' if name == 'pure' else 'platlib'}/space/{name}.py", "")
+    # Only Python 3.9 uses this name for pip's `--target`.
+    Path("sitecustomize.py").write_text("import sys\nsys.platlibdir = 'lib64'")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    assert len(list(_packages.installed_here(wheels).glob("space/*.py"))) == 2

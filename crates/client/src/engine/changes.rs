@@ -9,9 +9,11 @@ use std::time::Duration;
 use std::{fs, io};
 
 use mutirao_os::{create_scratch_dir, state_directory};
+use mutirao_wire::BatchName;
 use serde::{Deserialize, Serialize};
 
 use super::Plan;
+use super::terminal::Inherited;
 use crate::batches::{Comparison, Identity};
 use crate::files::inputs::Inputs;
 
@@ -56,17 +58,33 @@ fn differences(one: &Files, other: &Files) -> Vec<String> {
     changed.chain(other.keys().filter(|path| !one.contains_key(*path))).take(MAX_NAMED + 1).cloned().collect()
 }
 
+fn numbers_of(inherited: &Inherited) -> Files {
+    inherited.fingerprints.iter().map(|(name, number)| (format!("${name}"), *number)).collect()
+}
+
+/// The file of a batch, and what its last run has noted there.
+fn load(batch: &BatchName) -> Option<(PathBuf, Noted)> {
+    let path = state_directory().ok()?.join("inputs").join(batch.as_str());
+    let noted = serde_json::from_slice(&fs::read(&path).unwrap_or_default()).unwrap_or_default();
+    Some((path, noted))
+}
+
 impl Changes {
+    /// Notes the variables of a run that has no [`Plan`]. Returns some that differ from those of the last run.
+    pub(super) fn replace_variables(batch: &BatchName, inherited: &Inherited) -> Vec<String> {
+        let Some((path, mut now)) = load(batch) else { return Vec::new() };
+        let before = std::mem::replace(&mut now.variables, numbers_of(inherited));
+        let changed = if before.is_empty() { Vec::new() } else { differences(&now.variables, &before) };
+        // At worst, the next run does not name a variable.
+        let _: io::Result<()> = Changes { path: Some(path), now, ..Changes::default() }.store();
+        changed
+    }
+
     pub(super) fn of(plan: &Plan) -> Changes {
-        let (Some(batch), Ok(dir)) = (plan.named_batches().next(), state_directory()) else {
-            return Changes::default();
-        };
-        let path = dir.join("inputs").join(batch.as_str());
-        let before: Noted = serde_json::from_slice(&fs::read(&path).unwrap_or_default()).unwrap_or_default();
-        let variables = plan.inherited.iter().flat_map(|inherited| &inherited.fingerprints);
+        let Some((path, before)) = plan.named_batches().next().and_then(load) else { return Changes::default() };
         let now = Noted {
             shared: plan.shared.iter().flat_map(Inputs::fingerprints).collect(),
-            variables: variables.map(|(name, number)| (format!("${name}"), *number)).collect(),
+            variables: plan.inherited.as_ref().map(numbers_of).unwrap_or_default(),
             // A library has no terminal, and its working directory means nothing.
             directory: plan.survey.as_ref().and_then(|_| std::env::current_dir().ok()?.to_str().map(str::to_owned)),
             ..Noted::default()
@@ -105,7 +123,8 @@ impl Changes {
 
     /// Stores what was noted, and deletes old notes.
     pub(super) fn store(&self) -> io::Result<()> {
-        let (Some(path), false) = (&self.path, self.now.own.is_empty() && self.now.directory.is_none()) else {
+        let is_empty = self.now.own.is_empty() && self.now.variables.is_empty() && self.now.directory.is_none();
+        let (Some(path), false) = (&self.path, is_empty) else {
             return Ok(());
         };
         let dir = path.parent().unwrap_or(path);

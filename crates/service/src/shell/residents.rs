@@ -49,6 +49,9 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How long a process may take to end by itself, once its input is closed.
 const ENDS_WITHIN: Duration = Duration::from_millis(500);
 
+/// The same for an unconfined process that is retired. Its exit handlers may still write the user's files.
+const RETIRES_WITHIN: Duration = Duration::from_secs(10);
+
 /// The idle processes of a worker.
 #[derive(Default)]
 pub(super) struct Residents(Arc<Mutex<Pool>>);
@@ -505,7 +508,8 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         self.requests = None;
-        self.tree.wait(if self.is_suspended { Duration::ZERO } else { ENDS_WITHIN });
+        let patience = if self.start.stay.is_some() { ENDS_WITHIN } else { RETIRES_WITHIN };
+        self.tree.wait(if self.is_suspended { Duration::ZERO } else { patience });
     }
 }
 

@@ -1,4 +1,4 @@
-//! Serves the requests `UPLOAD`, `DOWNLOAD` and `COLLECT`. Each gets one answer, with `ERROR` if it has failed.
+//! Serves the requests `UPLOAD`, `INHERIT`, `DOWNLOAD` and `COLLECT`. Each gets one answer, with `ERROR` if it has failed.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::lanes::Lane;
 use super::project::{Collector, Project};
+use super::variables::{Inherit, Stored};
 use super::{PAUSE, Shared, locked};
 use crate::connection::Connection;
 use crate::engine::saving::Links;
@@ -27,6 +28,7 @@ const ATTEMPTS: usize = 3;
 #[serde(tag = "TASK", rename_all = "UPPERCASE", rename_all_fields = "SCREAMING_SNAKE_CASE")]
 enum Request {
     Upload(Upload),
+    Inherit(Inherit),
     /// Saves an output that a worker has added, such as `output` or `stdout`.
     Download {
         job_id: String,
@@ -59,6 +61,7 @@ struct Upload {
 pub(super) struct Uploads {
     held: HashMap<String, (Sharing, Hold)>,
     done: Vec<Upload>,
+    pub(super) variables: Stored,
 }
 
 impl Uploads {
@@ -114,6 +117,7 @@ fn persist(shared: &Shared, request: &Request, links: &mut Links, collector: &mu
     loop {
         let outcome = match request {
             Request::Upload(request) => upload(shared, request),
+            Request::Inherit(request) => request.serve(shared),
             Request::Download { job_id, name, path } => download(shared, job_id, None, links, &mut |outputs| {
                 let missing = || io::Error::new(ErrorKind::NotFound, format!("job {job_id} has no output `{name}`"));
                 outputs.copy(&outputs.ours(name)?.ok_or_else(missing)?, &mut File::create(path)?).map(|()| json!({}))

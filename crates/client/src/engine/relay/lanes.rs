@@ -50,6 +50,12 @@ impl Lanes {
         self.all[of_job.or(of_files).unwrap_or(self.home)].requests.add(head, line);
     }
 
+    /// Keeps all further jobs at the present master. Returns a connection to it, unless it is away.
+    pub(super) fn pin(&mut self) -> Option<Connection> {
+        self.is_pinned = true;
+        self.all[self.home].connected_master()
+    }
+
     /// Sends what is due. If that fails, the thread that reads finds the connection closed.
     pub(super) fn send(&mut self) {
         for lane in self.all.iter_mut().filter(|lane| lane.is_connected) {

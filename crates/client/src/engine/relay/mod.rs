@@ -10,6 +10,7 @@ mod files;
 mod lanes;
 mod project;
 mod requests;
+mod variables;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -17,9 +18,11 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Sender, bounded, unbounded};
 use mutirao_wire::BatchName;
+use mutirao_wire::terminal::is_inherited;
 use serde_json::{Value, json};
 
 use super::Error;
+use super::terminal::exported;
 use crate::batches::OpenBatches;
 use crate::connection::Connection;
 use lanes::Lanes;
@@ -37,6 +40,8 @@ struct Shared {
     lanes: Mutex<Lanes>,
     /// Whole lines for the program. Sending fails if that is gone, which the end of its requests shows too.
     output: Sender<Vec<u8>>,
+    /// The name of this machine's time zone, which jobs inherit with the variables.
+    zone: Option<&'static str>,
 }
 
 impl Shared {
@@ -62,13 +67,19 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Marks the batch as open, and says `READY`. `master` must be connected.
-    pub fn start(master: Connection, batch: Option<&BatchName>, output: Sender<Vec<u8>>) -> Result<Relay, Error> {
+    /// Marks the batch as open, and says `READY`. `master` must be connected. `zone` names the local time zone.
+    pub fn start(
+        master: Connection,
+        batch: Option<&BatchName>,
+        zone: Option<&'static str>,
+        output: Sender<Vec<u8>>,
+    ) -> Result<Relay, Error> {
         let marks = OpenBatches::begin(&master, batch, &mutirao_auth::nonce(), None)?;
         // A master that is lost can no longer name the others.
         master.look_around();
-        let shared = Arc::new(Shared { uploads: Mutex::default(), lanes: Mutex::default(), output });
-        shared.say(&json!({"EVENT": "READY", "ADDRESS": master.address().to_string()}));
+        let shared = Arc::new(Shared { uploads: Mutex::default(), lanes: Mutex::default(), output, zone });
+        let omitted = Vec::from_iter(exported().0.into_keys().filter(|name| !is_inherited(name)));
+        shared.say(&json!({"EVENT": "READY", "ADDRESS": master.address().to_string(), "NOT_INHERITED": omitted}));
         shared.lane_to(master)?;
         let mut transfers = Vec::new();
         for _ in 0..2 {
@@ -83,7 +94,7 @@ impl Relay {
     pub fn add(&self, line: Vec<u8>) {
         match Head::of_request(&line) {
             Err(error) => self.shared.tell("FAILED", error),
-            Ok(head) if head.task == "UPLOAD" => _ = self.transfers[0].0.send(line),
+            Ok(head) if head.task == "UPLOAD" || head.task == "INHERIT" => _ = self.transfers[0].0.send(line),
             Ok(head) if head.task == "DOWNLOAD" || head.task == "COLLECT" => _ = self.transfers[1].0.send(line),
             Ok(head) => locked(&self.shared.lanes).add(head, line),
         }

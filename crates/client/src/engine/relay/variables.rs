@@ -1,0 +1,56 @@
+//! Serves the request `INHERIT`, which does for the variables of a program what `--inherit-env` does for a terminal's.
+
+use std::collections::HashMap;
+use std::io;
+
+use mutirao_wire::terminal::Variables;
+use mutirao_wire::{BatchName, ServiceName};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{Shared, locked};
+use crate::engine::changes::Changes;
+use crate::engine::terminal::Inherited;
+use crate::files::remote;
+use crate::files::upload::Hold;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "SCREAMING_SNAKE_CASE")]
+pub(super) struct Inherit {
+    variables: Variables,
+    has_conda: bool,
+    /// Whether the master gets the values. Otherwise only their digest is wanted.
+    store: bool,
+    /// The batch with whose last run they are compared.
+    batch: Option<String>,
+}
+
+/// The sets that the master keeps for a program, by the digests of their variables.
+pub(super) type Stored = HashMap<String, (ServiceName, Hold)>;
+
+impl Inherit {
+    /// Returns the answer, or `None` while the master for new jobs is away.
+    pub(super) fn serve(&self, shared: &Shared) -> io::Result<Option<Value>> {
+        let mut variables = self.variables.clone();
+        if variables.0.get("TZ") == std::env::var_os("TZ").as_ref() {
+            variables.0.extend(shared.zone.map(|zone| ("TZ".to_owned(), zone.into())));
+        }
+        let inherited = Inherited::new(variables, self.has_conda)
+            .map_err(|error| io::Error::other(format!("--inherit-env cannot store its key: {error}")))?;
+        let stored = &mut locked(&shared.uploads).variables;
+        if self.store && !stored.contains_key(&inherited.digest) {
+            let Some(mut master) = locked(&shared.lanes).pin() else { return Ok(None) };
+            let set = match inherited.upload(&mut master) {
+                Err(_) if master.connect().is_err_and(|error| error.is_unreachable()) => return Ok(None),
+                uploaded => uploaded?,
+            };
+            let holder = remote(&master, format!("/files/{set}"));
+            holder.hold(true)?;
+            stored.insert(inherited.digest.clone(), (set, Hold::renewing(holder)?));
+        }
+        let set = stored.get(&inherited.digest).map(|(set, _)| set.as_str());
+        let batch = self.batch.clone().and_then(BatchName::new);
+        let changed = batch.map(|batch| Changes::replace_variables(&batch, &inherited));
+        Ok(Some(json!({"SET": set, "DIGEST": inherited.digest, "CHANGED": changed})))
+    }
+}
