@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::pages::{LESSONS, pages, pages_in, read, root};
 use crate::support::ports::with_free_ports;
-use crate::support::process::{Process, command, library_path};
+use crate::support::process::{Process, command};
 use crate::support::shell::{Example, lines_match, parse};
 use crate::support::wait::wait_within;
 use crate::support::{Client, wait_until};
@@ -189,7 +189,6 @@ impl Session {
         for (name, _) in clean.get_envs().filter(|(_, value)| value.is_none()) {
             shell.env_remove(name);
         }
-        shell.envs(library_path());
         let bin = self.directory.path().join("bin");
         let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
         shell.args(["-c", line]).env("PATH", path).env("HOME", self.directory.path());

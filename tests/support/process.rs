@@ -152,15 +152,6 @@ pub(super) fn heedful(program: &str) -> Command {
 /// With this variable, a worker does not take the other tests for programs of its owner, and lends all its slots.
 pub(crate) const IGNORE_LOAD: (&str, &str) = ("MUTIRAO_CPU_TIMES", "/dev/null");
 
-/// `LD_LIBRARY_PATH` without the directories that Cargo adds. In a checkout below /tmp, searching them would count as a
-/// denial in the sandbox.
-pub(crate) fn library_path() -> Option<(&'static str, OsString)> {
-    let paths = std::env::var_os("LD_LIBRARY_PATH")?;
-    let build = std::path::Path::new(PROGRAM).parent()?;
-    let others = std::env::split_paths(&paths).filter(|path| !path.starts_with(build));
-    Some(("LD_LIBRARY_PATH", std::env::join_paths(others).expect("they were one list")))
-}
-
 /// A command that runs the program under test with a clean environment: no option comes from outside the test. Nodes
 /// log everything, single jobs and messages that repeat included.
 pub(crate) fn command<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Command {
@@ -169,7 +160,6 @@ pub(crate) fn command<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Com
     for (key, _) in std::env::vars_os().filter(|(key, _)| key.to_string_lossy().starts_with("NODE_")) {
         command.env_remove(key);
     }
-    command.envs(library_path());
     command.env("NODE_LOG_LEVEL", "debug").envs([IGNORE_LOAD]);
     command.envs(PATH_BEFORE_SHIMS.as_ref().map(|path| ("PATH", path)));
     command

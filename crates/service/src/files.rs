@@ -70,6 +70,9 @@ pub struct Workspace {
     /// The `PARAMS` of the order, and their parsed form. That is empty for other services than `shell`.
     #[doc(hidden)]
     pub command: Option<(Json, Arc<CommandSpec>)>,
+    /// Whether the job belongs to another master, which has borrowed the slot.
+    #[doc(hidden)]
+    pub is_guest: bool,
     /// For a command with a setup.
     #[doc(hidden)]
     pub setups: Option<super::setup::Access>,
@@ -103,6 +106,7 @@ impl Workspace {
             checkpoint: None,
             unkept: OnceLock::new(),
             command: None,
+            is_guest: false,
             setups: None,
             permit: OnceLock::new(),
             variables: OnceLock::new(),

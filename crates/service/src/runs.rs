@@ -36,6 +36,8 @@ pub(super) struct Runs {
 struct State {
     runs: SortedMap<RunId, Entry>,
     alarms: SortedSet<(Instant, RunId)>,
+    /// When the monitoring thread wakes by itself. `None`: only when it is notified.
+    wakes_at: Option<Instant>,
     ended: bool,
 }
 
@@ -102,7 +104,8 @@ impl Runs {
             return false;
         }
         state.runs.insert(id, Entry { running, alarm, is_told: false });
-        let is_first = state.alarms.first().is_none_or(|first| alarm < first.0);
+        // The thread may still wait for the alarm of a run that has ended, so a series of short runs rarely wakes it.
+        let is_first = state.wakes_at.is_none_or(|wakes_at| alarm < wakes_at);
         state.alarms.insert((alarm, id));
         drop(state);
         if is_first {
@@ -225,6 +228,7 @@ impl Runs {
         let mut state = self.state();
         while !state.ended {
             let now = Instant::now();
+            state.wakes_at = state.alarms.first().map(|(alarm, _)| *alarm);
             let Some(&(alarm, run)) = state.alarms.first() else {
                 state = self.changed.wait(state).expect("no holder of this lock panics");
                 continue;

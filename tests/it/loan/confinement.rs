@@ -1,5 +1,5 @@
 //! What the command of a confined neighbour can do on the machine of an owner, who has an ordinary account. In the mode
-//! `plain` it gets no namespaces.
+//! `plain` it gets no namespaces, and in `docker` no `pidfd_getfd` either.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -108,9 +108,15 @@ fn parsed(text: &str) -> Value {
 #[ignore = "needs Landlock, python3, cc, make and ffmpeg"]
 fn a_guest_can_work_and_reaches_nothing_of_the_owner_with_any_version_of_landlock() {
     let [plain, private] = MODES;
-    for (mode, landlock) in
-        [(plain, "1"), (plain, "2"), (plain, "4"), (plain, "newest"), (private, "1"), (private, "newest")]
-    {
+    for (mode, landlock) in [
+        (plain, "1"),
+        (plain, "2"),
+        (plain, "4"),
+        (plain, "newest"),
+        (private, "1"),
+        (private, "newest"),
+        ("docker", "newest"),
+    ] {
         let desk = Desk::start(mode, landlock, "");
         assert_eq!(desk.reached(&desk.borrower, ""), json!([]), "{mode} {landlock}");
         assert_eq!(desk.guest("", &desk.script("work")), "works\n");
@@ -233,8 +239,8 @@ fn what_confinement_would_spoil_runs_at_home() {
             let job = home.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "BATCH": "b"}));
             job["JOB_ID"].as_str().unwrap().to_owned()
         };
-        fs::write(desk.path(".settings"), "").unwrap();
-        let harmless = json!({"line": "cat /etc/shadow ../.settings 2>&-; wc -l <data", "dir": desk.path("shared")});
+        fs::write(desk.path(".settings"), "a\n").unwrap();
+        let harmless = json!({"line": "cat /etc/shadow 2>&-; wc -l <data", "dir": desk.path("shared")});
         let diary = desk.path("private/diary");
         let jobs = [
             (json!({"line": format!("wc -l <{diary}")}), "it ran confined"),
@@ -243,6 +249,7 @@ fn what_confinement_would_spoil_runs_at_home() {
             (json!({"line": format!("if test -e {diary}; then cat {diary}; fi | wc -l")}), "was denied"),
             (json!({"line": format!("cd /tmp; (test -r ..{diary} && cat {diary}) | wc -l")}), "was denied"),
             (json!({"line": format!("echo {diary}* | grep -v '[*]' | wc -l")}), "was denied"),
+            (json!({"line": format!("cat {} 2>&- | wc -l", desk.path(".settings"))}), ".settings"),
             (json!({"line": "ls | grep diary | wc -l", "dir": desk.path("private")}), "is not shared"),
         ];
         let jobs = jobs.map(|(params, reason)| {
@@ -288,4 +295,86 @@ fn a_command_is_told_whether_it_is_confined_whatever_its_job_says() {
     let line = "echo $JOB_CONFINED";
     assert_eq!(desk.guest("--env JOB_CONFINED=0", line), "1\n");
     assert_eq!(succeeds(&mut desk.submit(&desk.lender, "--secret-file secret --env JOB_CONFINED=1", line)), "0\n");
+}
+
+const WARNING: &str = "mutirao: warning: the sandbox";
+
+#[test]
+#[ignore = "needs Landlock and python3"]
+fn every_hidden_denial_is_named_when_the_job_cannot_be_rerun() {
+    for mode in MODES {
+        let desk = Desk::start(mode, "newest", "");
+        desk.own("cp /bin/sh private/sh");
+        let said = |options, line: &str| {
+            let line = format!("P={}; S={}; ({line}) 2>/dev/null; true", desk.path("private"), desk.path("shared"));
+            exits(0, &mut desk.submit(&desk.borrower, options, &line)).1
+        };
+        let connect = "python3 -c 'import socket; socket.create_connection((\"127.0.0.1\", 5432))'";
+        for (line, named) in [
+            ("cat /proc/cmdline", "/proc/cmdline"),
+            ("ls /etc", "/etc"),
+            ("echo >$S/new", "shared/new"),
+            ("echo >>$S/data", "shared/data"),
+            ("mkdir $S/dir", "shared/dir"),
+            ("rm -f $S/data", "shared/data"),
+            ("chmod 600 $S/data", "shared/data"),
+            ("ln -s x $S/link", "shared/link"),
+            ("$P/sh -c :", "private/sh"),
+            ("echo \"#!$P/sh\" >x; chmod +x x; ./x", "private/sh"),
+            ("ipcmk -Q", "msgget"),
+            ("nsenter --uts=/dev/null true", "setns"),
+            ("python3 -c 'import os; os.setxattr(\".\", \"user.a\", b\"\")'", "setxattr"),
+            (connect, "a connection"),
+        ] {
+            let errors = said("", line);
+            assert!(errors.contains(WARNING) && errors.contains(named), "{mode}: {line}: {errors}");
+        }
+        let errors = said("", &format!("cat /proc/{}/fd/77", desk.worker.id()));
+        assert!(!errors.contains("diary"), "a message reveals the owner's open file: {errors}");
+        let harmless = "cat /etc/shadow /etc/missing; mkdir -p $S a; fallocate -l 9 a/f; cp -a a b; ls -l b; rm -r a";
+        assert!(!said("", harmless).contains(WARNING), "{mode}");
+        // The second job finds the setup done.
+        fs::write(desk.path("line"), "cat /proc/cmdline 2>&- >made; true").unwrap();
+        for _ in 0..2 {
+            assert!(said("--input line --setup sh<line", "cat made").contains("/proc/cmdline"), "{mode}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs Landlock and python3"]
+fn a_guest_in_doubt_is_not_repeated_with_one_attempt_or_with_a_network() {
+    for (terms, options) in [("", "--attempts 1"), ("--guest-network", "")] {
+        let desk = Desk::start("namespaces", "newest", terms);
+        let _worker = worker(&desk.borrower, "own", &["--allow-exec", "--slots", "1"]);
+        succeeds(desk.borrower.node.command("submit --local shell.run").args(["--", "sleep", "1000"]));
+        desk.borrower.wait_worker("own", "BUSY");
+        let (printed, errors) = exits(0, &mut desk.submit(&desk.borrower, options, "cat /proc/cmdline 2>&- | wc -l"));
+        assert!(printed == "0\n" && errors.contains(WARNING), "{printed} {errors}");
+    }
+}
+
+#[test]
+#[ignore = "needs Landlock and python3"]
+fn a_file_operation_that_a_timer_interrupts_is_reported() {
+    let script = |restarts: u8| {
+        format!(
+            "python3 -c '
+import ctypes, itertools, os, signal
+signal.signal(14, lambda *_: None); signal.siginterrupt(14, not {restarts}); signal.setitimer(0, 0.001, 0.001)
+libc = ctypes.CDLL(None)
+for _ in range(2000) if {restarts} else itertools.count():
+    if libc.close(libc.open(b\".\", 0)): break
+signal.pthread_sigmask(signal.SIG_BLOCK, [14]); os.listdir()'"
+        )
+    };
+    for mode in MODES {
+        let desk = Desk::start(mode, "newest", "--confine");
+        let submit = |restarts| desk.submit(&desk.lender, "--secret-file secret", &script(restarts));
+        assert!(!exits(0, &mut submit(1)).1.contains(WARNING));
+        let end = submit(0).output().unwrap();
+        let errors = String::from_utf8_lossy(&end.stderr);
+        // Older kernels can interrupt a call without a trace, which leaves only the warning.
+        assert!(errors.contains("SIGALRM") && end.status.success() != errors.contains("SA_RESTART"), "{errors}");
+    }
 }

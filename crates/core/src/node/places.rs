@@ -13,8 +13,9 @@ use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{PREPARING, is_fetching};
 use mutirao_wire::setup::{Origin, has_answer, with_origin};
+use mutirao_wire::slots::DOUBT;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, BEFORE_FAILING, Progress, ServerId, is_shell, quote};
+use mutirao_wire::{Attempt, BEFORE_FAILING, Json, Progress, ServerId, is_shell, quote};
 
 use super::dispatch::demand_of;
 use super::slots::{lane_of, offering};
@@ -81,12 +82,28 @@ impl Jobs<'_> {
         if let Some(finish) = self.queue.repeat_if_raised(attempt, worker, &outcome, now) {
             return finish;
         }
+        if let Outcome::Ok(result) = &outcome
+            && let Some(finish) = self.rerun_if_in_doubt(attempt, worker, result, now)
+        {
+            return finish;
+        }
         if matches!(outcome, Outcome::Ok(_)) || self.farm.may_quarantine(worker) {
             return self.queue.finish_as(attempt, worker, outcome, cause, now);
         }
         let site = self.site(worker);
         let others = self.others(attempt);
         self.queue.failed(attempt, &site, outcome, cause, &others, now)
+    }
+
+    fn rerun_if_in_doubt(&mut self, attempt: &Attempt, worker: &ServerId, result: &Json, now: Time) -> Option<Finish> {
+        // Searching is much faster than parsing.
+        if !result.as_str().contains(DOUBT) {
+            return None;
+        }
+        let why = result.member(DOUBT)?.value();
+        let site = self.site(worker);
+        let others = self.others(attempt);
+        self.queue.rerun_at_home(attempt, &site, why.as_str()?, &others, now)
     }
 
     /// Records that a worker lacks what an attempt needs.

@@ -45,6 +45,16 @@ impl Cell {
         super::system::denied_path(self).map(|path| path.display().to_string())
     }
 
+    /// The other reasons that have arisen so far to doubt its result.
+    pub fn doubts(&self) -> Vec<super::Doubt> {
+        super::system::doubts(self)
+    }
+
+    /// Whether its job should run again in its own lab if there are doubts. With a network, that could repeat effects.
+    pub fn reruns_in_doubt(&self) -> bool {
+        self.may_run_unconfined && !self.has_network
+    }
+
     /// Says that the command only tries this directory, so that it is no [`Cell::denied_path`]. What is in it still is.
     pub fn may_try(&self, dir: &Path) {
         super::system::excuse(self, dir);

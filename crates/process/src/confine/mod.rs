@@ -4,6 +4,7 @@
 //! command starts it in there. A command that is to be confined either starts with all restrictions or not at all.
 
 mod cell;
+mod doubt;
 mod probe;
 #[cfg_attr(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")), path = "linux/mod.rs")]
 mod system;
@@ -12,6 +13,7 @@ use std::env;
 use std::path::{Path, PathBuf};
 
 pub use cell::Cell;
+pub use doubt::Doubt;
 pub use probe::{ALLOW_NAMESPACES, Sandbox, missing_namespaces};
 #[cfg(unix)]
 pub(crate) use system::{Confined, namespaces};

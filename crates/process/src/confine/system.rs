@@ -16,6 +16,10 @@ pub(super) fn try_namespaces() -> io::Result<()> {
 
 pub(super) fn excuse(_: &super::Cell, _: &std::path::Path) {}
 
+pub(super) fn doubts(_: &super::Cell) -> Vec<super::Doubt> {
+    Vec::new()
+}
+
 pub(super) fn denied_path(_: &super::Cell) -> Option<std::path::PathBuf> {
     None
 }
@@ -45,7 +49,7 @@ impl Confined {
         match *self {}
     }
 
-    pub(crate) fn finish(self) -> Option<String> {
+    pub(crate) fn finish(self) -> (Option<String>, Vec<super::Doubt>) {
         match self {}
     }
 

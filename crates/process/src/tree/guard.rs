@@ -118,7 +118,7 @@ impl Guard {
             }
         }
         let Kept { status, stopped, left_behind, killed_at, meter, confined, breach, .. } = tree;
-        let denied = confined.and_then(Confined::finish);
+        let (denied, doubts) = confined.map(Confined::finish).unwrap_or_default();
         let usage = meter.as_ref().and_then(Meter::usage);
         let excess = meter.as_ref().and_then(Meter::excess);
         self.report(&Report::Ended {
@@ -133,6 +133,7 @@ impl Guard {
             busy_threads: meter.as_ref().map_or(0, Meter::busy_threads),
             breach,
             denied,
+            doubts,
         });
     }
 

@@ -113,6 +113,7 @@ pub(super) enum Report {
         busy_threads: u32,
         breach: Option<String>,
         denied: Option<String>,
+        doubts: Vec<crate::confine::Doubt>,
     },
 }
 

@@ -168,6 +168,8 @@ pub struct End {
     pub breach: Option<String>,
     /// A path with data of the owner that a confined tree has asked for in vain.
     pub denied: Option<String>,
+    /// The other reasons to doubt the result of a confined tree.
+    pub doubts: Vec<crate::confine::Doubt>,
 }
 
 mod micros {

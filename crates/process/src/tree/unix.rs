@@ -376,6 +376,7 @@ impl Ending {
                     busy_threads,
                     breach,
                     denied,
+                    doubts,
                 } => {
                     if !survivors.is_empty() {
                         log::warn!("these processes cannot be stopped and go on: {}", survivors.join(", "));
@@ -392,6 +393,7 @@ impl Ending {
                         busy_threads,
                         breach,
                         denied,
+                        doubts,
                     }));
                 }
             }

@@ -208,6 +208,32 @@ impl Queue {
         finish
     }
 
+    /// Discards a guest's success that the sandbox may have changed, and queues the job for its own lab. The attempt does
+    /// not count. `None`: the job cannot be rerun, and nothing has changed.
+    pub fn rerun_at_home(
+        &mut self,
+        attempt: &Attempt,
+        site: &Site<'_>,
+        why: &str,
+        others: &Others,
+        now: Time,
+    ) -> Option<Finish> {
+        let number = self.number(&attempt.job_id)?;
+        let job = self.table.get(number)?;
+        let pair = job.pair;
+        if job.attempts <= 1 || self.names.service(pair).as_str() != "shell" || !self.has_home(pair, others) {
+            return None;
+        }
+        if !job.is_run_by(attempt.attempt, site.worker) || self.replace_attempt(attempt, now) {
+            return Some(Finish::Late);
+        }
+        let error = last_error(why, None);
+        self.note_failure(pair, site, (Fault::Unclear, &error), self.age_of(attempt, now), now);
+        self.fail(number, attempt.attempt, Failure::OfPlace, format!("on worker {}: {error}", site.label()), now);
+        self.set_reach(number, Reach::Home);
+        Some(Finish::Recorded(number))
+    }
+
     /// Whether a job whose setup has failed on a worker should wait for another one. If not, it ends with that failure.
     fn setup_may_work_elsewhere(&self, pair: Pair, site: &Site<'_>, others: &Others) -> bool {
         let places = self.names.places(pair);

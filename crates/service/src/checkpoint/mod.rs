@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use mutirao_os::Stamp;
+use mutirao_process::confine::Cell;
 use mutirao_process::tree::{End, Tree, small_thread};
 use mutirao_sorted::Order;
 use mutirao_wire::checkpoint::Unkept;
@@ -121,6 +122,7 @@ pub struct Checkpoint {
 struct State {
     /// The processes of the command, until they have ended.
     tree: Weak<Tree>,
+    cell: Option<Cell>,
     is_stopping: bool,
     /// What the command has found.
     first: Version,
@@ -172,8 +174,16 @@ impl Checkpoint {
         self.state().first = first;
     }
 
-    pub(super) fn started(&self, tree: &Arc<Tree>) {
+    pub(super) fn started(&self, tree: &Arc<Tree>, cell: Option<&Cell>) {
         self.state().tree = Arc::downgrade(tree);
+        self.state().cell = cell.cloned();
+    }
+
+    /// Whether the sandbox may have changed what a guest has computed so far. A rerun must not resume from that.
+    pub fn is_in_doubt(&self) -> bool {
+        let state = self.state();
+        let doubts = |cell: &Cell| state.end.as_ref().map_or_else(|| cell.doubts(), |end| end.doubts.clone());
+        state.cell.as_ref().is_some_and(|cell| cell.reruns_in_doubt() && !doubts(cell).is_empty())
     }
 
     pub(super) fn ended(&self, end: &End, is_denied: bool) {

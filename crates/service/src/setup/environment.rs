@@ -34,6 +34,8 @@ pub(crate) struct Installed {
     /// As [`Lease::dir`] has it.
     pub(crate) dir: PathBuf,
     pub(crate) number: u64,
+    /// What the sandbox has denied the post-link scripts.
+    pub(crate) doubts: Vec<mutirao_process::confine::Doubt>,
     pub(crate) made: Arc<super::Made>,
 }
 

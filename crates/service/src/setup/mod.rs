@@ -8,6 +8,7 @@
 //!   setups/FAMILY-N/files          the inputs, and what the setup has made
 //!   setups/FAMILY-N/inputs.json    which of these are inputs; its time is that of the last setup
 //!   setups/FAMILY-N/succeeded      the digest of the inputs, and the fingerprint of `files` after the setup
+//!   setups/FAMILY-N/doubts.json    what the sandbox has denied the setup
 //!   setups/FAMILY-N/spares         copies for the next jobs
 //! ```
 //!
@@ -29,6 +30,7 @@ use std::{fs, io};
 pub use environment::Environment;
 pub(crate) use environment::Installed;
 pub use eviction::Disk;
+use mutirao_process::confine::Doubt;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::setup::Setup;
 use mutirao_wire::spelling::spelled;
@@ -46,6 +48,7 @@ pub(crate) const LOOK_AGAIN: Duration = Duration::from_millis(50);
 const MAX_KEPT: usize = 64;
 
 const SUCCEEDED: &str = "succeeded";
+const DOUBTS: &str = "doubts.json";
 
 /// The clock of a disk moves on within this time, so that a write by the first job shows in the time of a file.
 const CLOCK_STEP: Duration = Duration::from_millis(12);
@@ -326,6 +329,20 @@ impl Table {
 }
 
 impl Lease {
+    /// Stores why the sandbox may have changed what the setup has made. The doubts of an earlier run stay, like its files.
+    pub(crate) fn keep_doubts(&self, doubts: &[Doubt]) -> io::Result<()> {
+        if doubts.is_empty() {
+            Ok(())
+        } else {
+            fs::write(self.dir().with_file_name(DOUBTS), serde_json::to_vec(doubts)?)
+        }
+    }
+
+    pub(crate) fn doubts(&self) -> Vec<Doubt> {
+        let stored = fs::read(self.dir().with_file_name(DOUBTS)).unwrap_or_default();
+        serde_json::from_slice(&stored).unwrap_or_default()
+    }
+
     fn root(&self) -> PathBuf {
         self.setups.place.join(&self.name)
     }

@@ -20,7 +20,7 @@ use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_process::confine::{Cell, Confinement};
+use mutirao_process::confine::{Cell, Confinement, Sandbox};
 use mutirao_process::start_error::explain_start_error;
 use mutirao_process::tree::{self, End, Handle, Rules, Tree};
 use mutirao_wire::cause::Cause;
@@ -75,7 +75,11 @@ pub(super) struct Shell {
 impl Service for Shell {
     fn offer(&self) -> ServiceOffer {
         let takes_guests = self.confinement.as_ref().is_some_and(|it| self.obstacle.is_none() || it.lends_unconfined);
-        if let Some(why) = &self.obstacle {
+        if self.obstacle.is_some()
+            && let broken @ Sandbox::Broken(_) = Sandbox::probe(&[])
+        {
+            log::warn!("{broken}");
+        } else if let Some(why) = &self.obstacle {
             let what = if takes_guests { "run unconfined, because of" } else { "do not run here without" };
             log::info!(
                 "this worker cannot confine commands: {why}; those of confined neighbours {what} --lend-unconfined"
@@ -182,13 +186,16 @@ fn run_and_judge(start: &Start, input: Option<&str>, context: &Context) -> Resul
     let file = file.map_err(|error| Failure::broken(format!("cannot read the input: {error}")))?;
     let mut outputs = Outputs::new(context);
     outputs.warn(&start.warnings);
+    if let Some(cell) = cell.filter(|cell| cell.reruns_in_doubt()) {
+        outputs.held = denial::HeldOutput::new(cell, !start.doubts.is_empty());
+    }
     outputs.differences.clone_from(&start.differences);
     let end = execute(command, file, input, cell, &mut outputs);
     let end = end.map_err(|error| cannot_start(&command.get_program().to_string_lossy(), &error, cell.is_some()))?;
+    let denial = outputs.judge(cell, end.denied.as_deref(), &[&start.doubts[..], &end.doubts].concat());
     outputs.finish(&end.left_behind);
     let status = end.status.filter(|_| !end.stopped && end.excess.is_none() && end.breach.is_none());
     let result = outputs.result(status, &end);
-    let denial = denial::explain(end.denied.as_deref(), outputs.refusals.has_found);
     let lost = outputs.keep_what_is_left_out(&result).filter(|_| context.files().is_some());
     if let Some(why) = limit_passed(&end, cell, context) {
         return Err(Failure::refused(why).with(result));
@@ -299,7 +306,7 @@ fn execute(
     let to_stop = Arc::clone(&tree);
     outputs.context.0.follow(&tree);
     outputs.context.0.allow_raise(&tree);
-    let to_spare = checkpoint.clone().inspect(|checkpoint| checkpoint.started(&tree));
+    let to_spare = checkpoint.clone().inspect(|checkpoint| checkpoint.started(&tree, cell));
     let running = Arc::downgrade(&outputs.context.0);
     outputs.context.0.on_stop(move || {
         let limit = running.upgrade().map_or(Duration::ZERO, |running| running.time_until_kill());
@@ -310,7 +317,8 @@ fn execute(
     });
     let end = ending.follow(input, [stdout, stderr], |printed| outputs.take(printed))?;
     checkpoint.inspect(|checkpoint| {
-        checkpoint.ended(&end, denial::explain(end.denied.as_deref(), outputs.refusals.has_found).is_some())
+        checkpoint
+            .ended(&end, denial::explain(end.denied.as_deref(), &end.doubts, outputs.refusals.has_found).is_some())
     });
     Ok(end)
 }

@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use mutirao_process::confine::{Cell, Doubt};
 use mutirao_process::tree::End;
 use mutirao_wire::checkpoint::{INCOMPLETE, NEVER_SEEN, Unkept};
+use mutirao_wire::slots::{DOUBT, ISOLATED};
 use mutirao_wire::terminal::{DIFFERENCES, Differences};
 use mutirao_wire::{MAX_JSON_BYTES, Stream};
 use serde_json::{Value, json};
 
-use super::denial::Search;
+use super::denial::{self, HeldOutput, Search};
 use super::signal_of;
 use crate::Context;
 use crate::output::Joiner;
@@ -37,8 +39,11 @@ pub(super) struct Outputs<'a> {
     pub(super) reserved: usize,
     /// Looks at standard error.
     pub(super) refusals: Search,
+    pub(super) held: HeldOutput,
     /// How the surroundings of the command differ from the terminal of its user.
     pub(super) differences: Differences,
+    /// Why the master should rerun the job in its own lab.
+    doubt: Option<String>,
     kept: usize,
     streams: [(Printed, Joiner); 2],
     /// Whether there is output that the master has not been told of.
@@ -58,7 +63,9 @@ impl<'a> Outputs<'a> {
             is_of_setup: false,
             reserved: 0,
             refusals: Search::default(),
+            held: HeldOutput::default(),
             differences: Differences::default(),
+            doubt: None,
             kept,
             streams,
             has_news: false,
@@ -100,7 +107,7 @@ impl<'a> Outputs<'a> {
             self.refusals.push(bytes);
         }
         if !self.is_of_setup {
-            self.context.print_bytes(stream, &joiner.whole(bytes));
+            self.held.pass(stream, &joiner.whole(bytes), |stream, bytes| self.context.print_bytes(stream, bytes));
         }
     }
 
@@ -111,6 +118,21 @@ impl<'a> Outputs<'a> {
         }
     }
 
+    /// Takes what the guard has recorded. Returns why the job must fail, or else warns about the doubts.
+    pub(super) fn judge(&mut self, cell: Option<&Cell>, denied: Option<&str>, doubts: &[Doubt]) -> Option<String> {
+        self.held.verdict = Some(!doubts.is_empty());
+        // A speculative attempt is not needed, because the job also runs elsewhere.
+        let is_strict = self.refusals.has_found || self.context.0.run.method.as_str() == ISOLATED;
+        let failure = denial::explain(denied, doubts, is_strict);
+        if denied.is_none()
+            && let Some(why) = denial::describe(doubts)
+        {
+            self.warn(&format!("mutirao: warning: {why}\n"));
+            self.doubt = cell.is_some_and(Cell::reruns_in_doubt).then_some(why);
+        }
+        failure
+    }
+
     /// Ends the output, with a note about the processes that the command has left behind.
     pub(super) fn finish(&mut self, left_behind: &[String]) {
         if !left_behind.is_empty() {
@@ -119,7 +141,7 @@ impl<'a> Outputs<'a> {
             self.push(Stream::Err, note.as_bytes());
         }
         for (stream, (_, joiner)) in [Stream::Out, Stream::Err].into_iter().zip(&mut self.streams) {
-            self.context.print_bytes(stream, &joiner.rest());
+            self.held.pass(stream, &joiner.rest(), |stream, bytes| self.context.print_bytes(stream, bytes));
         }
     }
 
@@ -131,6 +153,9 @@ impl<'a> Outputs<'a> {
                 result["PROCESSES_STOPPED"] = end.left_behind.as_slice().into();
             }
             self.add_gaps(&mut result);
+            if let Some(why) = &self.doubt {
+                result[DOUBT] = why.as_str().into();
+            }
             if self.differences != Differences::default() {
                 result[DIFFERENCES] = json!(self.differences);
             }

@@ -51,6 +51,7 @@ impl Shell {
         set_unless_given(&mut command, SETUP_DIR, own_dir.as_ref().unwrap_or(&dir));
         let mut start = self.equip(command, method, spec, context)?;
         start.stay.iter_mut().for_each(|stay| stay.cell.let_read(&dir));
+        start.doubts.extend(lease.doubts());
         let (Some(made), None) = (&lease.made, own_dir) else {
             return run(&start, spec.stdin.as_deref(), context);
         };
@@ -160,9 +161,9 @@ impl Shell {
         let why = match (super::limit_passed(&end, start.cell(), context).or(oom), status) {
             (Some(why), _) => why,
             (None, Some(status)) if status.success() => {
-                match super::denial::explain(end.denied.as_deref(), outputs.refusals.has_found) {
+                match super::denial::explain(end.denied.as_deref(), &end.doubts, outputs.refusals.has_found) {
                     Some(why) => why,
-                    None => return Ok(()),
+                    None => return lease.keep_doubts(&end.doubts).map_err(unusable),
                 }
             }
             (None, Some(status)) => said(status),

@@ -23,7 +23,7 @@ use mutirao_wire::{Stream, abridge};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::denial::{self, Search, Searched};
+use super::denial::Search;
 use super::outputs::KEPT;
 use super::overuse::{oom_failure, oom_reason};
 use super::{Outputs, Start, cannot_start, failure_of, limit_passed, rules_for};
@@ -64,6 +64,8 @@ struct Pool {
     /// The most that were busy at a time, which is about the number of slots.
     most_busy: usize,
     is_watched: bool,
+    /// How many jobs in a row were in doubt.
+    doubted: u64,
 }
 
 struct Process {
@@ -73,6 +75,8 @@ struct Process {
     /// Whether it may hold memory or devices that were set aside for its jobs.
     has_allotment: bool,
     is_suspended: bool,
+    /// Whether the sandbox has denied a guest something, which puts its later jobs in doubt too.
+    is_in_doubt: bool,
     idle_since: Instant,
     patience: Patience,
     requests: Option<PipeWriter>,
@@ -125,8 +129,6 @@ struct Reply {
     /// `None` if it is in the file `output`.
     answer: Option<Vec<u8>>,
     failure: Option<(Cause, String)>,
-    /// Whether the answer tells of a refusal.
-    has_refusal: bool,
     /// Whether the process wants no further job.
     is_last: bool,
 }
@@ -136,8 +138,14 @@ fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Pool {
-    /// Adds an idle process. If there are too many, it returns the other one that would have ended first.
+    /// Adds an idle process, and returns one that has to end. If there are too many, that is the other one that would
+    /// have ended first.
     fn keep(&mut self, process: Process) -> Option<Process> {
+        // A new process clears a doubt, unless every job causes it again. So that is tried less and less often.
+        self.doubted = if process.is_in_doubt { self.doubted + 1 } else { 0 };
+        if self.doubted.is_power_of_two() {
+            return Some(process);
+        }
         let others = self.idle.len();
         self.idle.push(process);
         if others < 2 * self.most_busy + 2 {
@@ -260,6 +268,9 @@ impl Process {
         let work_dir = start.cell().map_or(scratch.path(), |cell| &cell.home).to_owned();
         start.command.env("RESIDENT_DIR", work_dir).env_remove("JOB_ID").env_remove("ATTEMPT");
         start.command.env("RESIDENT_FRAMES", FRAMES);
+        let is_guest = context.0.workspace.as_ref().is_some_and(|workspace| workspace.is_guest);
+        start.command.env("RESIDENT_GUEST", if is_guest { "1" } else { "0" });
+        start.doubts.extend(lease.doubts());
         let (their_requests, requests) = tree::pipe()?;
         let (frames, their_frames) = tree::pipe()?;
         let (mut error_pipe, their_errors) = tree::pipe()?;
@@ -284,6 +295,7 @@ impl Process {
             setup_dir: lease.dir(),
             has_allotment: has_allotment(context),
             is_suspended: false,
+            is_in_doubt: false,
             idle_since: Instant::now(),
             patience: Patience::For(IDLE_FOR),
             requests: Some(requests),
@@ -333,10 +345,19 @@ impl Process {
         let reply = self.showing(inputs, is_moved, |process, inputs| process.exchange(resident, inputs, &mut outputs));
         let was_stopped = locked(&serving).take().is_none();
         match reply {
-            Ok(reply) => {
+            Ok(mut reply) => {
                 self.idle_since = Instant::now();
                 let denied = self.start.cell().and_then(|cell| cell.denied_path());
-                match denial::explain(denied.as_deref(), outputs.refusals.has_found || reply.has_refusal) {
+                let cell = self.start.cell();
+                let doubts = [self.start.doubts.clone(), cell.map(|cell| cell.doubts()).unwrap_or_default()].concat();
+                self.is_in_doubt = !doubts.is_empty() && cell.is_some_and(|cell| cell.reruns_in_doubt());
+                if self.is_in_doubt
+                    && let Some((cause @ Cause::Raised, _)) = &mut reply.failure
+                {
+                    // The sandbox may have caused the exception, so it is not final.
+                    *cause = Cause::Other;
+                }
+                match outputs.judge(cell, denied.as_deref(), &doubts) {
                     // What the process has loaded without that file would spoil its next jobs too.
                     Some(why) => (self.reject(reply, why, denied, outputs), Fate::Ended),
                     None if is_confined && resident.has_outputs => (self.dismiss(reply, outputs), Fate::Ended),
@@ -426,15 +447,14 @@ impl Process {
         self.requests.as_mut().ok_or(ErrorKind::BrokenPipe)?.write_all(format!("{request}\n").as_bytes())?;
         let mut failure = None;
         let mut is_last = false;
-        let mut search = Search::in_answer(self.start.cell());
         loop {
             let mut head = [0; 9];
             self.frames.read_exact(&mut head)?;
             let [kind, length @ ..] = head;
             let length = u64::from_le_bytes(length);
             if kind == b'A' && length > MAX_INLINE {
-                self.save_answer(length, &mut search, context)?;
-                return Ok(Reply { answer: None, failure, has_refusal: search.has_found, is_last });
+                self.save_answer(length, context)?;
+                return Ok(Reply { answer: None, failure, is_last });
             }
             if length > MAX_INLINE || !FRAMES.as_bytes().contains(&kind) {
                 return Err(io::Error::new(ErrorKind::InvalidData, "it has written something that is no frame"));
@@ -450,14 +470,13 @@ impl Process {
                 b'N' => failure = Some((Cause::NoDataset, format!("the worker does not see {}", text()))),
                 b'F' => failure = Some((Cause::Other, format!("failed with {}", text()))),
                 _ => {
-                    search.push(&bytes);
-                    return Ok(Reply { answer: Some(bytes), failure, has_refusal: search.has_found, is_last });
+                    return Ok(Reply { answer: Some(bytes), failure, is_last });
                 }
             }
         }
     }
 
-    fn save_answer(&mut self, length: u64, search: &mut Search, context: &Context) -> io::Result<()> {
+    fn save_answer(&mut self, length: u64, context: &Context) -> io::Result<()> {
         let workspace = context.0.workspace.as_ref().ok_or(ErrorKind::InvalidInput)?;
         if length > workspace.max_bytes {
             let detail =
@@ -467,8 +486,7 @@ impl Process {
         if self.start.cell().is_some_and(|cell| length > cell.disk) {
             return Err(io::Error::other("its answer is larger than the worker's --guest-limit allows"));
         }
-        let copied =
-            io::copy(&mut Searched(&mut self.frames, search).take(length), &mut workspace.create_beside(OUTPUT_FILE)?)?;
+        let copied = io::copy(&mut (&mut self.frames).take(length), &mut workspace.create_beside(OUTPUT_FILE)?)?;
         if copied == length { Ok(()) } else { Err(ErrorKind::UnexpectedEof.into()) }
     }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use mutirao_process::THREAD_VARIABLES;
-use mutirao_process::confine::Cell;
+use mutirao_process::confine::{Cell, Doubt};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::{CONFINED_VARIABLE, CommandSpec};
 use mutirao_wire::quote;
@@ -24,6 +24,8 @@ pub(super) struct Start {
     /// The worker writes these lines to the standard error of the job before the command starts.
     pub(super) warnings: String,
     pub(super) differences: Differences,
+    /// The doubts about its setup, which apply to every job that uses it.
+    pub(super) doubts: Vec<Doubt>,
 }
 
 impl Start {
@@ -77,7 +79,9 @@ impl Shell {
         set_pwd(&mut command);
         // This comes last and overrides, so that neither the job nor its conda environment can claim otherwise.
         command.env(CONFINED_VARIABLE, if stay.is_some() { "1" } else { "0" });
-        let mut start = Start { command, stay, warnings: String::new(), differences: Differences::default() };
+        let mut start =
+            Start { command, stay, warnings: String::new(), differences: Differences::default(), doubts: Vec::new() };
+        start.doubts.extend(conda::installed(context).into_iter().flat_map(|installed| installed.doubts.clone()));
         // Python and the clients of older neighbours show only standard error.
         if spec.locale.is_some() || spec.resident.is_some() {
             start.warnings = missing.warnings();

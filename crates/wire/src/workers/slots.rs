@@ -59,6 +59,9 @@ pub fn is_open_to_circles(service: &str) -> bool {
 /// How the `DETAIL` of such a command ends if it has failed.
 pub const RAN_CONFINED: &str = "; it ran confined";
 
+/// The member of a guest's result that says why the sandbox may have changed it. Its master reruns the job if it can.
+pub const DOUBT: &str = "SANDBOX_DOUBT";
+
 /// The method of `shell` for speculative attempts: confined, without a network, and at the usual priority. A worker has
 /// it only if its [`GUEST`] commands are confined and have no network either.
 pub const ISOLATED: &str = "isolated";

@@ -6,19 +6,24 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
+use std::io::IoSliceMut;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::{Component, Path, PathBuf};
+use std::sync::{Arc, Mutex};
 
-use rustix::fs::{Mode, OFlags, open};
+use nix::sys::uio::{RemoteIoVec, process_vm_readv};
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, open, openat2};
 use rustix::io::{Errno, Result};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
-use super::namespaces;
+use super::interruptions::Interruptions;
+use super::missing::Missing;
+use super::record::Record;
 use super::usage::field;
-use crate::confine::Cell;
+use super::{locked, namespaces, paths};
+use crate::confine::{Cell, Doubt};
 
 const STREAMS: [&str; 3] = ["/dev/stdin", "/dev/stdout", "/dev/stderr"];
 
@@ -26,10 +31,22 @@ const STREAMS: [&str; 3] = ["/dev/stdin", "/dev/stdout", "/dev/stderr"];
 pub(super) type Entry = (OwnedFd, PathBuf);
 
 /// The command for which the broker works.
+#[derive(Default)]
 pub(super) struct Task {
     pub(super) cell: Arc<Cell>,
     /// The mounts in its private directories on which all files are its own.
     pub(super) own_mounts: Vec<u64>,
+    pub(super) record: Mutex<Record>,
+    pub(super) missing: Mutex<Missing>,
+    pub(super) interruptions: Mutex<Interruptions>,
+    /// Copies of its unconnected sockets, if the system does not let the broker fetch them when it needs them.
+    pub(super) sockets: Mutex<Vec<OwnedFd>>,
+}
+
+impl Task {
+    pub(super) fn doubt(&self, doubt: Doubt) {
+        locked(&self.record).add(&self.cell, doubt);
+    }
 }
 
 /// The thread that has made a call.
@@ -41,7 +58,7 @@ pub(super) struct Caller<'a> {
 }
 
 /// Where an open file is, without links.
-pub(super) fn real_path(file: &OwnedFd) -> Result<PathBuf> {
+fn real_path(file: &OwnedFd) -> Result<PathBuf> {
     fs::read_link(path_of(file)).map_err(|_| Errno::ACCESS)
 }
 
@@ -65,15 +82,35 @@ impl Caller<'_> {
         if matches!(seccompy::check_validity(self.calls, &self.call), Ok(true)) { Ok(opened) } else { Err(Errno::SRCH) }
     }
 
-    fn process(&self) -> Result<Pid> {
+    /// The name of its program.
+    pub(super) fn program(&self) -> String {
+        fs::read_link(self.in_proc("exe")).unwrap_or_default().file_name().unwrap_or_default().display().to_string()
+    }
+
+    /// Records that this call is refused, and returns the error.
+    pub(super) fn refuse(&self, error: Errno) -> Errno {
+        let name = syscalls::Sysno::new(self.call.data.nr as usize).map_or("unknown", |call| call.name());
+        self.task.doubt(Doubt::Call(name.to_owned()));
+        error
+    }
+
+    pub(super) fn process(&self) -> Result<Pid> {
         field(&self.in_proc("status"), "Tgid:").and_then(|id| Pid::from_raw(id.parse().ok()?)).ok_or(Errno::SRCH)
     }
 
     /// Bytes of its memory. Those beyond the end of that are 0.
     pub(super) fn bytes<const COUNT: usize>(&self, address: u64) -> Result<[u8; COUNT]> {
         let mut bytes = [0; COUNT];
-        let memory = File::open(self.in_proc("mem")).map_err(|_| Errno::PERM)?;
-        memory.read_at(&mut bytes, address).map_err(|_| Errno::FAULT)?;
+        let thread = nix::unistd::Pid::from_raw(self.call.pid.cast_signed());
+        let source = RemoteIoVec { base: address as usize, len: COUNT };
+        // Some containers forbid the faster way.
+        if process_vm_readv(thread, &mut [IoSliceMut::new(&mut bytes)], &[source]).is_err() {
+            let Ok(memory) = self.confirmed(File::open(self.in_proc("mem")))? else {
+                self.task.doubt(Doubt::File("unknown files, because it cannot inspect a process".into()));
+                return Err(Errno::PERM);
+            };
+            memory.read_at(&mut bytes, address).map_err(|_| Errno::FAULT)?;
+        }
         self.confirmed(bytes)
     }
 
@@ -116,7 +153,44 @@ impl Caller<'_> {
         self.confirmed(open(full, how, Mode::empty())?)
     }
 
-    /// The same, if that is in the command's own directories. `flags` may have `AT_SYMLINK_NOFOLLOW`.
+    /// Like [`Caller::find`], but also returns the path without links. It serves to predict what Landlock will decide.
+    pub(super) fn resolve(&self, from: u64, path: &Path, stops_at_link: bool) -> Result<(OwnedFd, PathBuf)> {
+        let mut whole =
+            if path.is_absolute() { PathBuf::new() } else { fs::read_link(self.directory(from)).unwrap_or_default() };
+        whole.extend(path.components().filter(|part| *part != Component::CurDir));
+        let locate = |how| openat2(CWD, &whole, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), how);
+        // Most paths have no links, which saves two walks through `/proc`.
+        if whole.is_absolute()
+            && path.file_name().is_some()
+            && !path.components().any(|part| part == Component::ParentDir)
+        {
+            match locate(ResolveFlags::NO_SYMLINKS) {
+                Ok(file) => return Ok((file, whole)),
+                Err(Errno::NOENT) => return Err(Errno::NOENT),
+                Err(_) => {}
+            }
+        }
+        let file = self.find(from, path, stops_at_link)?;
+        let real = real_path(&file).map_err(|_| Errno::NAMETOOLONG)?;
+        // Through `/proc`, the broker can follow links of other processes. The command must not learn where they lead.
+        if !self.may_know(&file, &real) && locate(ResolveFlags::NO_MAGICLINKS).is_err() {
+            self.task.doubt(Doubt::File(path.display().to_string()));
+            return Err(Errno::LOOP);
+        }
+        Ok((file, real))
+    }
+
+    fn may_know(&self, file: &OwnedFd, real: &Path) -> bool {
+        let cell = &self.task.cell;
+        match namespaces::covered(real) {
+            Some(_) if cell.own.iter().chain(&cell.shared).any(|dir| real.starts_with(dir)) => true,
+            Some(_) => namespaces::mount_of(file).is_ok_and(|mount| self.task.own_mounts.contains(&mount)),
+            None => real.starts_with("/proc") || paths::allows(cell, file, real, false),
+        }
+    }
+
+    /// Like [`Caller::find`], if the file is in the command's own directories. `flags` may have
+    /// `AT_SYMLINK_NOFOLLOW`.
     pub(super) fn own_file(&self, from: u64, path: &Path, flags: u64) -> Result<OwnedFd> {
         let file = self.find(from, path, flags as i32 & libc::AT_SYMLINK_NOFOLLOW != 0)?;
         let real = real_path(&file)?;

@@ -1,15 +1,19 @@
 //! Notices when a confined command asks for data of the owner. It may hide the error, and end with a wrong result.
 //!
-//! The broker sees each file that is opened, and notes the first such path in [`Cell::scratch`]. Programs also look for
-//! settings and libraries and do without them, which does not count. Nothing here protects the owner.
+//! The broker sees each file that is opened, and notes the first such path in [`Cell::scratch`]. The job then fails. Any
+//! other denied path is only a [`Doubt`]. Nothing here protects the owner.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Access, access};
+
+use super::caller::Caller;
+use super::harmless;
 use super::namespaces::{self, PRIVATE};
-use crate::confine::{Cell, PROGRAMS};
+use crate::confine::{Cell, Doubt, PROGRAMS};
 
 /// The file with the path that was denied.
 const DENIED: &str = "denied";
@@ -29,11 +33,32 @@ const SYSTEM: [&str; 8] = ["/etc", "/proc", "/sys", "/dev", "/run", "/var", "/bo
 /// The places among them where users keep data.
 const FOR_DATA: [&str; 3] = ["/var/tmp", "/dev/shm", "/run/media"];
 
+fn is_of_system(path: &Path) -> bool {
+    let is_below = |dirs: &[&str]| dirs.iter().any(|dir| path.starts_with(dir));
+    (is_below(&PROGRAMS) || is_below(&SYSTEM)) && !is_below(&FOR_DATA)
+}
+
+fn is_excused(cell: &Cell, path: &Path) -> bool {
+    listed(&namespaces::outside(&cell.scratch).join(EXCUSED)).any(|excused| excused.starts_with(path))
+}
+
+/// Records that the command may not read this path, or not change it. A system file that the account itself may not use
+/// does not count, because that would fail anywhere.
+pub(super) fn doubt(caller: &Caller<'_>, path: &Path, writes: bool) {
+    let real = namespaces::outside(path);
+    let counts = match writes {
+        true if !is_of_system(path) => true,
+        true => real.ancestors().take(2).any(|changed| access(changed, Access::WRITE_OK).is_ok()),
+        false => access(&real, Access::READ_OK).is_ok() && !is_excused(&caller.task.cell, path),
+    };
+    if counts && !harmless::is_optional(caller, path, writes) {
+        caller.task.doubt(Doubt::File(path.display().to_string()));
+    }
+}
+
 /// Whether a command cannot open this path, and probably needs it for its result.
 fn is_data_of_owner(cell: &Cell, path: &Path) -> bool {
-    let is_below = |dirs: &[&str]| dirs.iter().any(|dir| path.starts_with(dir));
-    let is_of_system = (is_below(&PROGRAMS) || is_below(&SYSTEM)) && !is_below(&FOR_DATA)
-        || cell.devices.iter().any(|device| device.parent() == path.parent());
+    let is_of_system = is_of_system(path) || cell.devices.iter().any(|device| device.parent() == path.parent());
     let given = || cell.own.iter().chain(&cell.shared);
     // Many tools search the directories above their own.
     let is_searched =
@@ -49,7 +74,8 @@ fn is_data_of_owner(cell: &Cell, path: &Path) -> bool {
         && !is_searched
         && !given().any(|dir| path.starts_with(dir))
         && !own_part.any(|above| above.file_name().is_some_and(is_optional))
-        && !listed(&namespaces::outside(&cell.scratch).join(EXCUSED)).any(|excused| excused.starts_with(path))
+        && !is_excused(cell, path)
+        && !harmless::is_library_search(cell, path)
 }
 
 /// The command has tried to open this path, which exists or is in a locked directory.
@@ -68,26 +94,24 @@ pub(in crate::confine) fn excuse(cell: &Cell, path: &Path) {
 
 /// The command has looked for this path, as with `test -e`, and a private directory hides it. That counts unless the
 /// command then makes a file of that name.
-pub(super) fn note_missed(cell: &Cell, path: &Path) {
-    add_to(MISSED, cell, path);
-}
-
-fn add_to(list: &str, cell: &Cell, path: &Path) {
-    let list = namespaces::outside(&cell.scratch).join(list);
-    let has_room = list.metadata().map_or(0, |found| found.len()) < MAX_LIST_BYTES;
-    if has_room && is_data_of_owner(cell, path) && !listed(&list).any(|known| known == path) {
-        let list = File::options().append(true).create(true).open(list);
-        // The command's call goes on, whether or not it could be noted.
-        let _: io::Result<()> = list.and_then(|mut list| writeln!(list, "{}", path.display()));
+pub(super) fn note_missed(caller: &Caller<'_>, path: &Path) {
+    if !is_data_of_owner(&caller.task.cell, path) || !add_to(MISSED, &caller.task.cell, path) {
+        doubt(caller, path, false);
     }
 }
 
-/// The command opens this file of the system or of a shared path. If it lists editable packages of the owner, every start
-/// of Python looks into their directories, whatever it imports.
+/// Returns whether the path is in the list now.
+fn add_to(list: &str, cell: &Cell, path: &Path) -> bool {
+    let list = namespaces::outside(&cell.scratch).join(list);
+    let has_room = list.metadata().map_or(0, |found| found.len()) < MAX_LIST_BYTES;
+    let append = || writeln!(File::options().append(true).create(true).open(&list)?, "{}", path.display());
+    path.is_absolute() && (listed(&list).any(|known| known == path) || (has_room && append().is_ok()))
+}
+
+/// The command opens this `.pth` file of the system or of a shared path. If it lists editable packages of the owner,
+/// every start of Python looks into their directories, whatever it imports.
 pub(super) fn excuse_search_path(cell: &Cell, file: &Path) {
-    let is_among_packages =
-        || file.parent().is_some_and(|dir| dir.ends_with("site-packages") || dir.ends_with("dist-packages"));
-    if file.extension() == Some("pth".as_ref()) && is_among_packages() {
+    if file.parent().is_some_and(|dir| dir.ends_with("site-packages") || dir.ends_with("dist-packages")) {
         // In its private `/tmp`, the command could have put anything at that path.
         listed(&namespaces::outside(file)).for_each(|dir| excuse(cell, &dir));
     }

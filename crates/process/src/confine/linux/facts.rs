@@ -28,10 +28,10 @@ fn lists(names: &str, name: &str) -> bool {
 
 /// Opens the file at this path without links, if it is one of those.
 pub(super) fn open_for(cell: &Cell, path: &Path, flags: OFlags) -> Option<OwnedFd> {
-    let names = Vec::from_iter(path.to_str()?.split('/').skip(1));
-    if !matches!(names.first(), Some(&"proc" | &"sys")) {
+    if !path.starts_with("/proc") && !path.starts_with("/sys") {
         return None;
     }
+    let names = Vec::from_iter(path.to_str()?.split('/').skip(1));
     if names == ["proc"] && !namespaces::is_inside() {
         return own_processes(cell);
     }
@@ -113,7 +113,15 @@ pub(super) fn completed_table(cell: &Cell, path: &Path) -> Option<OwnedFd> {
         }
         _ => return None,
     };
-    let mut copy = fs::File::from(memfd_create("table", MemfdFlags::CLOEXEC).ok()?);
-    copy.write_all(text.as_bytes()).and_then(|()| copy.rewind()).ok()?;
+    copy_of(path, text.as_bytes())
+}
+
+/// A file in memory that stands for the one at `path`. Some programs ignore settings that everybody could change.
+pub(super) fn copy_of(path: &Path, bytes: &[u8]) -> Option<OwnedFd> {
+    let mut copy = fs::File::from(memfd_create("copy", MemfdFlags::CLOEXEC).ok()?);
+    copy.write_all(bytes).and_then(|()| copy.rewind()).ok()?;
+    if let Ok(original) = path.metadata() {
+        copy.set_permissions(original.permissions()).and_then(|()| copy.set_modified(original.modified()?)).ok()?;
+    }
     Some(copy.into())
 }

@@ -13,27 +13,27 @@ use seccompiler::{
 };
 use seccompy::{FilterWithListenerFlags, set_filter_with_listener};
 
-use super::{namespaces, paths};
+use super::{namespaces, paths, signals};
 
 /// The last call of Linux 5.16. Later ones may do anything, so they seem not to exist, and programs use older ones.
 const LAST_KNOWN: c_long = 449;
 
-/// These seem not to exist either. They hide their arguments from a filter, or reach what all processes of a user share.
+/// These hide their arguments from a filter. They seem not to exist either, and programs fall back to older calls.
+const REPLACEABLE: &[c_long] = &[SYS_clone3, SYS_openat2, SYS_io_uring_setup];
+
+/// These reach what all processes of a user share. The broker records them, and says that they do not exist.
 #[rustfmt::skip]
-const ABSENT: &[c_long] = &[
-    SYS_clone3, SYS_openat2, SYS_io_uring_setup, SYS_pidfd_send_signal, SYS_inotify_init1, SYS_inotify_add_watch,
+pub(super) const ABSENT: &[c_long] = &[
+    SYS_pidfd_send_signal, SYS_inotify_init1, SYS_inotify_add_watch,
     SYS_fanotify_init, SYS_add_key, SYS_request_key, SYS_keyctl, SYS_mq_open, SYS_mq_unlink,
     SYS_shmget, SYS_shmat, SYS_shmctl, SYS_semget, SYS_semop, SYS_semtimedop, SYS_semctl,
     SYS_msgget, SYS_msgsnd, SYS_msgrcv, SYS_msgctl,
 ];
 
-/// The disk seems not to support these. `fallocate` could fill it between two looks.
-#[rustfmt::skip]
-const UNSUPPORTED: &[c_long] = &[
-    SYS_setxattr, SYS_lsetxattr, SYS_fsetxattr, SYS_removexattr, SYS_lremovexattr, SYS_fremovexattr,
-    SYS_getxattr, SYS_lgetxattr, SYS_listxattr, SYS_llistxattr, SYS_fallocate,
-];
+/// The disk seems not to support these. The command's files have no extended attributes that they could remove.
+const UNSUPPORTED: &[c_long] = &[SYS_removexattr, SYS_lremovexattr, SYS_fremovexattr];
 
+/// The broker records and refuses these.
 #[rustfmt::skip]
 const FORBIDDEN: &[c_long] = &[
     SYS_ptrace, SYS_process_vm_readv, SYS_process_vm_writev, SYS_process_madvise, SYS_pidfd_getfd, SYS_kcmp,
@@ -53,8 +53,28 @@ pub(super) const ON_A_PROCESS: &[c_long] = &[
 #[rustfmt::skip]
 const BROKERED: &[c_long] = &[
     SYS_fchmod, SYS_fchmodat, SYS_fchown, SYS_fchownat, SYS_utimensat, SYS_truncate, SYS_linkat,
-    SYS_socket, SYS_connect, SYS_listen, SYS_setpgid, SYS_setpriority, SYS_setsid,
+    SYS_socket, SYS_connect, SYS_listen, SYS_setpgid, SYS_setpriority, SYS_setsid, SYS_fallocate, SYS_kill,
+    SYS_setxattr, SYS_lsetxattr, SYS_fsetxattr, SYS_getxattr, SYS_lgetxattr, SYS_listxattr, SYS_llistxattr,
+    SYS_unlinkat, RENAMEAT, SYS_renameat2,
 ];
+
+/// The broker only watches these, and lets the kernel decide them.
+#[rustfmt::skip]
+pub(super) const WATCHED: &[c_long] = &[
+    SYS_mkdirat, SYS_mknodat, SYS_symlinkat, SYS_execve, SYS_execveat, SYS_bind, SYS_setitimer, SYS_timer_create,
+    #[cfg(target_arch = "x86_64")]
+    SYS_alarm,
+];
+
+/// The older forms of brokered and watched calls.
+#[cfg(target_arch = "x86_64")]
+#[rustfmt::skip]
+const OLDER: &[c_long] = &[
+    SYS_chmod, SYS_chown, SYS_lchown, SYS_utime, SYS_utimes, SYS_futimesat, SYS_link, SYS_unlink, SYS_rename,
+    SYS_creat, SYS_mkdir, SYS_rmdir, SYS_mknod, SYS_symlink,
+];
+#[cfg(target_arch = "aarch64")]
+const OLDER: &[c_long] = &[];
 
 /// These ask whether a path exists. It is the first argument of the former, and follows a directory in the latter.
 pub(super) const LOOKS: &[c_long] = &[
@@ -69,7 +89,7 @@ pub(super) const LOOKS: &[c_long] = &[
 pub(super) const LOOKS_AT: &[c_long] = &[SYS_newfstatat, SYS_statx, SYS_faccessat, SYS_faccessat2];
 
 /// The kinds of `ioctl` with which file systems change a file that is open only for reading.
-const DISK_IOCTLS: [u8; 7] = [b'f', b'v', b'r', b'X', 0x94, 0xbc, 0xf5];
+pub(super) const DISK_IOCTLS: [u8; 7] = [b'f', b'v', b'r', b'X', 0x94, 0xbc, 0xf5];
 
 /// These have signals sent to a process of the caller's choice.
 const F_SETOWN_EX: c_int = 15;
@@ -99,7 +119,7 @@ fn program() -> Result<Vec<sock_filter>, BackendError> {
     };
     let mut program = vec![step(BPF_LD | BPF_W | BPF_ABS, 0, 0)];
     program.extend(refuse(BPF_JGT, LAST_KNOWN, ENOSYS));
-    for (calls, error) in [(ABSENT, ENOSYS), (UNSUPPORTED, EOPNOTSUPP), (FORBIDDEN, EPERM), (IGNORED, 0)] {
+    for (calls, error) in [(REPLACEABLE, ENOSYS), (UNSUPPORTED, EOPNOTSUPP), (IGNORED, 0)] {
         program.extend(calls.iter().flat_map(|call| refuse(BPF_JEQ, *call, error)));
     }
     let architecture = std::env::consts::ARCH.try_into()?;
@@ -113,15 +133,7 @@ fn program() -> Result<Vec<sock_filter>, BackendError> {
 
 /// The calls for the broker. One that has rules goes there only if any of them fits.
 fn held() -> Result<BTreeMap<c_long, Vec<SeccompRule>>, BackendError> {
-    #[cfg(target_arch = "x86_64")]
-    let [older, renames]: [&[c_long]; 2] = [
-        &[SYS_chmod, SYS_chown, SYS_lchown, SYS_utime, SYS_utimes, SYS_futimesat, SYS_link, SYS_unlink],
-        &[SYS_rename, RENAMEAT, SYS_renameat2],
-    ];
-    #[cfg(target_arch = "aarch64")]
-    let [older, renames]: [&[c_long]; 2] = [&[SYS_unlinkat], &[RENAMEAT, SYS_renameat2]];
-    let always = BROKERED.iter().chain(older).chain(renames.iter().filter(|_| paths::version() == 1));
-    let mut held = BTreeMap::from_iter(always.map(|call| (*call, Vec::new())));
+    let mut held = BTreeMap::<c_long, Vec<SeccompRule>>::new();
     let mut hold = |call: c_long, argument: u8, test: SeccompCmpOp, values: &[c_int]| {
         values.iter().try_for_each(|value| {
             let condition = SeccompCondition::new(argument, SeccompCmpArgLen::Dword, test.clone(), *value as u64)?;
@@ -134,10 +146,11 @@ fn held() -> Result<BTreeMap<c_long, Vec<SeccompRule>>, BackendError> {
     // Even a connected socket for datagrams can send to any address.
     hold(SYS_socketpair, 1, bits(0xf), &[SOCK_DGRAM, SOCK_RAW])?;
     hold(SYS_socketpair, 0, Ne, &[AF_UNIX])?;
-    hold(SYS_rt_sigaction, 0, Eq, &[SIGCHLD])?;
     hold(SYS_prctl, 0, Eq, &[PR_SET_DUMPABLE])?;
     hold(SYS_fcntl, 1, Eq, &[F_SETOWN, F_SETOWN_EX, F_SETLEASE])?;
-    hold(SYS_ioctl, 1, Eq, &[FIOSETOWN, SIOCSPGRP])?;
+    // A line discipline would load a rarely used driver.
+    hold(SYS_ioctl, 1, Eq, &[FIOSETOWN, SIOCSPGRP, TIOCSETD as c_int])?;
+    hold(SYS_sendto, 5, Ne, &[0])?;
     hold(SYS_ioctl, 1, bits(0xff00), &DISK_IOCTLS.map(|kind| c_int::from(kind) << 8))?;
     let opens = [
         (SYS_openat, 2),
@@ -152,5 +165,11 @@ fn held() -> Result<BTreeMap<c_long, Vec<SeccompRule>>, BackendError> {
         LOOKS_AT.iter().try_for_each(|call| hold(*call, 0, Eq, &[AT_FDCWD]))?;
         held.extend(LOOKS.iter().map(|call| (*call, Vec::new())));
     }
+    for signal in signals::WATCHED {
+        let is_watched = SeccompCondition::new(0, SeccompCmpArgLen::Dword, Eq, signal as u64)?;
+        let has_action = SeccompCondition::new(1, SeccompCmpArgLen::Qword, Ne, 0)?;
+        held.entry(SYS_rt_sigaction).or_default().push(SeccompRule::new(vec![is_watched, has_action])?);
+    }
+    held.extend([BROKERED, WATCHED, OLDER, ABSENT, FORBIDDEN].concat().into_iter().map(|call| (call, Vec::new())));
     Ok(held)
 }

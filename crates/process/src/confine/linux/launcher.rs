@@ -1,14 +1,14 @@
 //! The two threads that a guard keeps for its confined commands: the broker, and one that has the filter and passes it
 //! on. Installing the filter for each command would take about as long as starting the command.
 
+use std::sync::Mutex;
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Mutex, PoisonError};
 use std::{io, thread};
 
 use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities};
 use thread_priority::{NormalThreadSchedulePolicy, ThreadPriority, ThreadSchedulePolicy};
 
-use super::{broker, filter, paths};
+use super::{broker, filter, locked, paths};
 use crate::confine::Cell;
 
 type Launch = Box<dyn FnOnce() + Send>;
@@ -22,7 +22,7 @@ pub(super) fn launch<T: Send + 'static>(
     spawn: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let rules = paths::rules(cell).map_err(io::Error::other)?;
-    let mut kept = LAUNCHER.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut kept = locked(&LAUNCHER);
     let launcher = match &mut *kept {
         Some(launcher) => launcher,
         none => none.insert(start(cell.is_guest)?),
@@ -31,6 +31,17 @@ pub(super) fn launch<T: Send + 'static>(
     // A launch that gets no thread is dropped, which closes the channel.
     let _ = launcher.send(Box::new(move || drop(tell.send(paths::enforce(rules).and_then(|()| spawn())))));
     started.recv().map_err(|_| io::Error::other("the system has no thread left for it"))?
+}
+
+/// Makes an intercepted call that has no effect, and waits for its answer.
+pub(super) fn call_broker() {
+    let (tell, answered) = mpsc::channel();
+    let launcher = locked(&LAUNCHER).clone();
+    if launcher
+        .is_some_and(|launcher| launcher.send(Box::new(move || drop(tell.send(std::fs::remove_dir(""))))).is_ok())
+    {
+        drop(answered.recv());
+    }
 }
 
 fn start(is_guest: bool) -> io::Result<Sender<Launch>> {

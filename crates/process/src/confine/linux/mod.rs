@@ -8,21 +8,33 @@
 //! Landlock decides which files can be opened (`paths`). What its first version does not cover goes to the `broker`.
 //! With `namespaces`, every process that the guard sees belongs to the command. Without them, the guard leads a session
 //! that the command cannot leave.
+//!
+//! The broker also watches the calls that Landlock decides, because a command may hide an error. It writes every denial
+//! to the `record`, unless that is known to be `harmless`.
 
 mod broker;
 mod caller;
+mod changing;
 mod denials;
+mod executing;
 mod facts;
 mod filter;
+mod harmless;
+mod interruptions;
 mod launcher;
+mod missing;
 pub(crate) mod namespaces;
 mod opening;
+mod packaged;
 mod paths;
+mod record;
 mod sessions;
+mod signals;
+mod sockets;
 mod usage;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 use std::{fs, io, thread};
 
@@ -31,7 +43,8 @@ use rustix::process::{
 };
 
 pub(super) use self::denials::{denied_path, excuse};
-use super::Cell;
+pub(super) use self::record::doubts;
+use super::{Cell, Doubt};
 pub(super) use crate::tree::this_process::try_namespaces;
 
 /// A command that forks without end is held at this many times its limit of processes, until the next look stops it.
@@ -72,7 +85,8 @@ impl Confined {
         let confined = Confined { cell: Arc::new(cell), next_look_at_disk: Instant::now() };
         confined.let_session_yield();
         let own_mounts = if namespaces::is_inside() { namespaces::mount_all(&confined.cell)? } else { Vec::new() };
-        broker::work_for(Some(Arc::new(caller::Task { cell: Arc::clone(&confined.cell), own_mounts })));
+        let task = caller::Task { cell: Arc::clone(&confined.cell), own_mounts, ..Default::default() };
+        broker::work_for(Some(Arc::new(task)));
         Ok((launcher::launch(&confined.cell, spawn)?, confined))
     }
 
@@ -83,10 +97,16 @@ impl Confined {
         }
     }
 
-    /// Cleans up after the last process has ended. Returns a path of the owner that the command was denied.
-    pub(crate) fn finish(self) -> Option<String> {
+    /// Cleans up after the last process has ended. Returns a path of the owner that the command was denied, and the
+    /// other doubts.
+    pub(crate) fn finish(self) -> (Option<String>, Vec<Doubt>) {
+        let task = broker::task();
+        if task.as_ref().is_some_and(|task| locked(&task.interruptions).expects_signals()) {
+            // An interrupted last call shows only in the number of the next one.
+            launcher::call_broker();
+        }
         detach();
-        self.cell.denied_path()
+        (self.cell.denied_path(), task.map(|task| locked(&task.record).all()).unwrap_or_default())
     }
 
     /// Measures the command's processes and disk use. Returns the reason if it exceeds either limit.
@@ -126,6 +146,10 @@ impl Drop for Confined {
             let _: io::Result<()> = fs::remove_dir_all(dir);
         }
     }
+}
+
+fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
+    value.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Turns the guard away from its command. Paths then mean what they mean to the owner.

@@ -1,4 +1,4 @@
-//! Gives the commands of a guard their own `/tmp`, `/dev/shm`, process ids and loopback.
+//! Gives the commands of a guard their own `/tmp`, `/dev/shm`, pseudo-terminals, process ids and loopback.
 //!
 //! ```text
 //!   owner ──> a process that makes the namespaces, and waits ──> guard, as process 1 in them ──> command
@@ -31,6 +31,8 @@ pub(super) const PRIVATE: [(&str, &str); 2] = [("/tmp", "tmp"), ("/dev/shm", "sh
 
 /// The machine's own directories of [`PRIVATE`], which stay within reach below what is mounted on them.
 static COVERED: OnceLock<Vec<OwnedFd>> = OnceLock::new();
+
+static HAS_TERMINALS: OnceLock<bool> = OnceLock::new();
 
 /// The mode of a directory that can be passed, but neither listed nor changed.
 pub(super) const PASSAGE: u32 = 0o111;
@@ -85,7 +87,20 @@ pub(crate) fn move_in() -> io::Result<()> {
     };
     let covered = PRIVATE.iter().map(cover).collect::<io::Result<_>>()?;
     COVERED.get_or_init(|| covered);
+    HAS_TERMINALS.get_or_init(|| mount_terminals().is_ok());
     Ok(())
+}
+
+/// The limit keeps commands from using up the pseudo-terminals of the machine.
+fn mount_terminals() -> nix::Result<()> {
+    let options = Some("newinstance,ptmxmode=0666,mode=0620,max=64");
+    mount(Some("devpts"), "/dev/pts", Some("devpts"), MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC, options)?;
+    mount(Some("/dev/pts/ptmx"), "/dev/ptmx", NONE, MsFlags::MS_BIND, NONE)
+}
+
+/// The paths of the private pseudo-terminals, if there are any.
+pub(super) fn terminals() -> &'static [&'static str] {
+    if HAS_TERMINALS.get() == Some(&true) { &["/dev/ptmx", "/dev/pts"] } else { &[] }
 }
 
 /// Whether this guard has namespaces.

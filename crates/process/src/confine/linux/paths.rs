@@ -1,5 +1,6 @@
 //! Which files a confined command can open. Landlock enforces it.
 
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::{env, fs, io};
@@ -8,8 +9,9 @@ use landlock::{
     ABI, Access, AccessFs, CompatLevel, Compatible, Ruleset, RulesetAttr, RulesetCreated, RulesetCreatedAttr,
     RulesetError, RulesetStatus, Scope, path_beneath_rules,
 };
+use rustix::fs::fstat;
 
-use super::namespaces::PRIVATE;
+use super::namespaces::{self, PRIVATE};
 use crate::confine::{Cell, PROGRAMS};
 
 /// What programs need to know about the system, by directory. `*` stands for any end of a name. All of `/etc` would
@@ -27,7 +29,8 @@ const FACTS: [(&str, &str); 9] = [
     ("/sys", "devices/system/cpu devices/system/node kernel/mm/transparent_hugepage"),
 ];
 
-const DEVICES: [&str; 5] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom"];
+/// The guard has no controlling terminal, so `/dev/tty` can only be one that the command has made.
+const DEVICES: [&str; 6] = ["/dev/tty", "/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom"];
 
 static READABLE: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
     let mut paths = Vec::from(PROGRAMS.map(PathBuf::from));
@@ -40,9 +43,32 @@ static READABLE: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
             None => paths.push(Path::new(dir).join(name)),
         }
     }
-    paths.retain(|path| path.exists());
-    paths
+    paths.iter().filter_map(|path| path.canonicalize().ok()).collect()
 });
+
+/// Whether every command can read this path, which has no links.
+pub(super) fn is_of_system(real: &Path) -> bool {
+    READABLE.iter().any(|dir| real.starts_with(dir))
+}
+
+fn devices() -> impl Iterator<Item = &'static str> {
+    DEVICES.into_iter().chain(namespaces::terminals().iter().copied())
+}
+
+/// Predicts whether the [`rules`] and the mounts let a command open this file. `real` is its path without links.
+pub(super) fn allows(cell: &Cell, file: &OwnedFd, real: &Path, writes: bool) -> bool {
+    let is_below = |dirs: &[PathBuf]| dirs.iter().any(|dir| real.starts_with(dir));
+    if is_below(&cell.own) || is_below(&cell.devices) || devices().any(|device| real.starts_with(device)) {
+        true
+    } else if is_below(&cell.shared) || is_of_system(real) {
+        !writes
+    } else if namespaces::covered(real).is_some() {
+        !fstat(file).is_ok_and(|found| found.st_mode == libc::S_IFDIR | namespaces::PASSAGE)
+    } else {
+        // Pipes and files in memory have no path.
+        real.is_relative() || real.to_string_lossy().starts_with("/memfd:")
+    }
+}
 
 /// The version of Landlock that is asked for; 0 without Landlock. Of a version above 2, the kernel enforces what it
 /// knows. Tests lower it with `MUTIRAO_LANDLOCK_ABI`.
@@ -51,9 +77,16 @@ pub(super) fn version() -> i32 {
         let has =
             |right| Ruleset::default().set_compatibility(CompatLevel::HardRequirement).handle_access(right).is_ok();
         let found = if has(AccessFs::Refer) { 6 } else { has(AccessFs::ReadFile).into() };
-        env::var("MUTIRAO_LANDLOCK_ABI").ok().and_then(|text| text.parse().ok()).unwrap_or(found).clamp(0, found)
+        let asked = env::var("MUTIRAO_LANDLOCK_ABI").ok().and_then(|text| text.parse().ok()).unwrap_or(found);
+        // Some kernels of RHEL 9 report a version, and reject one of its features.
+        (1..=asked.min(found)).rfind(|version| empty_rules(*version).is_ok()).unwrap_or(0)
     });
     *VERSION
+}
+
+fn empty_rules(version: i32) -> Result<RulesetCreated, RulesetError> {
+    let rules = Ruleset::default().handle_access(AccessFs::from_all(ABI::from(version)))?;
+    if version >= 6 { rules.scope(Scope::Signal)?.create() } else { rules.create() }
 }
 
 /// Paths that do not exist are left out.
@@ -61,16 +94,11 @@ pub(super) fn rules(cell: &Cell) -> Result<RulesetCreated, RulesetError> {
     let abi = ABI::from(version());
     let all = AccessFs::from_all(abi);
     let read = AccessFs::from_read(abi);
-    let mut rules = Ruleset::default().handle_access(all)?;
-    if version() >= 6 {
-        rules = rules.scope(Scope::Signal)?;
-    }
     let private = if cell.has_namespaces { &PRIVATE[..] } else { &[] };
     let own = cell.own.iter().map(PathBuf::as_path).chain(private.iter().map(|(dir, _)| Path::new(dir)));
-    rules
-        .create()?
+    empty_rules(version())?
         .add_rules(path_beneath_rules(READABLE.iter().chain(&cell.shared), read))?
-        .add_rules(path_beneath_rules(DEVICES, all))?
+        .add_rules(path_beneath_rules(devices(), all))?
         .add_rules(path_beneath_rules(&cell.devices, AccessFs::from_file(abi)))?
         .add_rules(path_beneath_rules(own, all & !(AccessFs::MakeChar | AccessFs::MakeBlock)))
 }

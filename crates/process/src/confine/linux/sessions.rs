@@ -8,7 +8,7 @@ use std::{fs, io, thread};
 
 use mutirao_sorted::SortedSet;
 use rustix::io::Errno;
-use rustix::process::{Pid, getpgid, getsid};
+use rustix::process::{Pid, getsid};
 
 /// The most sessions of a guest, with that of its guard. Each weighs 1.5 % of an ordinary one.
 const MAX_SESSIONS: usize = 8;
@@ -50,9 +50,7 @@ fn session_of(id: i32) -> Option<i32> {
 
 /// Has `allow` let this thread start a session, and lowers that as soon as it is there. The guard must have namespaces.
 pub(super) fn start(caller: i32, allow: impl FnOnce()) -> rustix::io::Result<()> {
-    // The kernel refuses the leader of a group, which need not wait for that.
-    let leads_group = getpgid(Pid::from_raw(caller))?.as_raw_pid() == caller;
-    if leads_group || SortedSet::from_iter(all().filter_map(session_of)).len() >= MAX_SESSIONS {
+    if SortedSet::from_iter(all().filter_map(session_of)).len() >= MAX_SESSIONS {
         return Err(Errno::PERM);
     }
     let before = session_of(caller);

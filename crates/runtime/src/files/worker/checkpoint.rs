@@ -225,6 +225,7 @@ impl Saver {
         if version.is_empty() || *version == self.saved && !has_ended {
             return Ok(None);
         }
+        let only_for = if self.checkpoint.is_in_doubt() { Some(THIS_WORKER.clone()) } else { only_for };
         let notes =
             Notes { unkept: self.checkpoint.unkept(self.earlier.clone().unwrap_or_default(), version), only_for };
         let is_new = *version != self.saved || notes != self.notes;

@@ -173,6 +173,7 @@ impl Transfers<'_> {
         let installer = if is_speculative { &ServiceName::run() } else { &run.method };
         let spec =
             Arc::new(if service.as_str() == "shell" { CommandSpec::parse(&params) } else { CommandSpec::default() });
+        workspace.is_guest = order.scope.is_some() || order.master.is_some();
         workspace.command = Some((params.clone(), Arc::clone(&spec)));
         let environment =
             spec.conda.as_ref().map(|conda| Environment::new(conda, installer.as_str(), owner(installer)));

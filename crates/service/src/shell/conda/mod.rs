@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
+use mutirao_process::confine::Doubt;
 use mutirao_process::tree::{self, End, Rules, Tree};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
@@ -93,7 +94,12 @@ impl Shell {
         let lease = lease.ok_or_else(|| context.0.stopped(context.0.why().unwrap_or(Why::Stopped)))?;
         lease.note_use();
         let made = lease.made.clone().expect("the installation has succeeded");
-        environment.installed.get_or_init(|| Installed { dir: lease.dir(), number: lease.number, made });
+        environment.installed.get_or_init(|| Installed {
+            dir: lease.dir(),
+            number: lease.number,
+            made,
+            doubts: lease.doubts(),
+        });
         let outcome = work();
         let is_spoiled = lease.is_spoiled(false);
         if is_spoiled && self.terms(method).is_some() {
@@ -150,6 +156,7 @@ impl Shell {
         }
         let stay = self.terms(method).map(|terms| Stay::apart(terms, method, &mut command, context));
         let start = Start {
+            doubts: Vec::new(),
             stay: stay.transpose().map_err(not_installed)?,
             command,
             warnings: String::new(),
@@ -205,6 +212,7 @@ impl Installation {
         if outcome.is_err() && self.wanted.strong_count() == 0 {
             return Ok(None);
         }
+        let outcome = outcome.and_then(|()| lease.keep_doubts(&self.start.doubts).map_err(unusable));
         lease.conclude(outcome, &Given::default(), unusable).map(|()| Some(lease))
     }
 
@@ -255,7 +263,14 @@ impl Installation {
         let end = self.execute(&mut printed).map_err(|error| not_installed(format!("cannot start bash: {error}")))?;
         let breach = guest_limit_passed(&end, self.start.cell()).or_else(|| oom_reason(&end, self.start.cell()));
         self.lacks_room |= self.setups.is_disk_full();
-        let denial = denial::explain(end.denied.as_deref(), false);
+        // The installers probe many files, and report what they miss. A script may go on without it.
+        if archive.is_some() {
+            self.start.doubts.extend_from_slice(&end.doubts);
+        }
+        let denial = match end.doubts.iter().find(|doubt| matches!(doubt, Doubt::Network(_))) {
+            Some(doubt) if archive.is_some() => Some(format!("it needs the network, and the sandbox {doubt}")),
+            _ => denial::explain(end.denied.as_deref(), &end.doubts, false),
+        };
         let why = match (breach.or(denial), end.status) {
             _ if self.lacks_room => "the disk of the worker has no room for it".to_owned(),
             (Some(why), _) => why,
