@@ -19,12 +19,13 @@ use super::{namespaces, paths, signals};
 const LAST_KNOWN: c_long = 449;
 
 /// These hide their arguments from a filter. They seem not to exist either, and programs fall back to older calls.
-const REPLACEABLE: &[c_long] = &[SYS_clone3, SYS_openat2, SYS_io_uring_setup];
+const REPLACEABLE: &[c_long] = &[SYS_clone3, SYS_openat2];
 
-/// These reach what all processes of a user share. The broker records them, and says that they do not exist.
+/// These bypass the filter, or reach what all processes of a user share. The broker records them, and says that they do
+/// not exist.
 #[rustfmt::skip]
 pub(super) const ABSENT: &[c_long] = &[
-    SYS_pidfd_send_signal, SYS_inotify_init1, SYS_inotify_add_watch,
+    SYS_io_uring_setup, SYS_pidfd_send_signal, SYS_inotify_init1, SYS_inotify_add_watch,
     SYS_fanotify_init, SYS_add_key, SYS_request_key, SYS_keyctl, SYS_mq_open, SYS_mq_unlink,
     SYS_shmget, SYS_shmat, SYS_shmctl, SYS_semget, SYS_semop, SYS_semtimedop, SYS_semctl,
     SYS_msgget, SYS_msgsnd, SYS_msgrcv, SYS_msgctl,

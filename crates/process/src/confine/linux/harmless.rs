@@ -51,6 +51,10 @@ pub(super) fn has_fallback(caller: &Caller<'_>, number: libc::c_long, [first, se
         }
         // These poll instead.
         libc::SYS_inotify_init1 | libc::SYS_inotify_add_watch => matches!(&*caller.program(), "gpg-agent" | "tail"),
+        // libuv falls back to epoll and threads.
+        libc::SYS_io_uring_setup => {
+            ["/libuv.", "/bin/node", "/libjulia", "/uvloop/"].iter().any(|it| has_loaded(caller, it))
+        }
         // Go tests the call with the signal 0.
         libc::SYS_pidfd_send_signal => second == 0,
         _ => false,
