@@ -68,7 +68,8 @@ def _run_pip(wheels: list[Path], site: Path, pip: Path) -> None:
         Path(work, "wheels.txt").write_text("\n".join(wheel.absolute().as_uri() for wheel in wheels))
         # The settings and programs of this machine's owner have no part in it.
         variables = {name: value for name, value in os.environ.items() if not name.startswith("PIP_")}
-        variables.update(PIP_CONFIG_FILE=os.devnull, TMPDIR=work, PATH=work)
+        # Without `UNIXCONFDIR`, pip lists /etc to name the distribution, which a sandbox denies.
+        variables.update(PIP_CONFIG_FILE=os.devnull, TMPDIR=work, PATH=work, UNIXCONFDIR=work)
         ran = subprocess.run(command, cwd=work, env=variables, input="", capture_output=True, errors="replace")
     if ran.returncode != 0:
         raise SetupError(f"pip cannot install the packages:\n{ran.stderr}".strip())
