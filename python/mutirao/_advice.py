@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 
 from ._bridge import Bridge, Fields
@@ -44,13 +45,13 @@ class Advisor:
 
     def _hear(self, answer: Fields) -> None:
         for text in answer.get("NOTES", []):
-            _tell_once(with_keywords(text), _told)
+            _tell_once(with_keywords(text), _told, logging.WARNING)
         if self._installs and "INSTALLING" in answer:
-            _tell_once(answer["INSTALLING"], self._installations)
+            _tell_once(answer["INSTALLING"], self._installations, logging.INFO)
         self._is_asking = False
 
 
-def _tell_once(text: str, told: set[str]) -> None:
+def _tell_once(text: str, told: set[str], level: int) -> None:
     if text not in told:
         told.add(text)
-        note(text if text.isprintable() else ascii(text))
+        note(text if text.isprintable() else ascii(text), level)

@@ -45,8 +45,8 @@ _MAX_KNOWN = 32
 _MAX_KNOWN_BYTES = 2 << 30
 
 # Each function that travels by value brings some of these, as helpers or annotations. They simply go by name.
-_HELPERS = {id(it) for it in (marshal.loads, *vars(cloudpickle.cloudpickle).values()) if inspect.isroutine(it)}
-_HELPERS.update(map(id, (bool, bytes, dict, float, int, list, set, str, tuple)))
+_HELPERS = {id(it) for _, it in inspect.getmembers(inspect.getmodule(cloudpickle.Pickler), inspect.isroutine)}
+_HELPERS.update(map(id, (marshal.loads, bool, bytes, dict, float, int, list, set, str, tuple)))
 
 # The files and the cells of notebooks from which code has travelled.
 sources: set[str] = set()

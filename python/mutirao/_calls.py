@@ -21,15 +21,16 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
-from . import _files, _getenv, _home, _packages, _results, _versions
+from . import _files, _home, _packages, _results, _versions
 from ._advice import Advisor
+from ._answers import Answer, unpack
 from ._bridge import Bridge, Fields
 from ._console import note
 from ._errors import ClusterError, JobError, NoWorkerError, SetupError, UntrustedResultError
 from ._exit import Processes
 from ._keywords import with_keywords
 from ._nearby import Nearby
-from ._place import END, Look
+from ._place import Look
 from ._scratch import Scratch
 from ._shared import File
 from ._variables import Variables
@@ -345,7 +346,7 @@ class Calls:
             # See `_answers`.
             self._end(call, job, lambda: self._load(job, {}, self.directory / job["JOB_ID"]))
         elif answer is not None:
-            self._end(call, job, lambda: self._outcome(job, base64.b64decode(answer)))
+            self._end(call, job, lambda: self._outcome(job, unpack(base64.b64decode(answer))))
         else:
             path = self.directory / call.key
             request = {"TASK": "DOWNLOAD", "JOB_ID": job["JOB_ID"], "NAME": "output", "PATH": str(path)}
@@ -355,22 +356,20 @@ class Calls:
         try:
             if "ERROR" in saved:
                 return None, _results.failure_of(saved)
-            return self._outcome(job, path.read_bytes())
+            return self._outcome(job, unpack(path.read_bytes()))
         finally:
             path.unlink(missing_ok=True)
 
-    def _outcome(self, job: Fields, pickled: bytes) -> tuple[Any, BaseException | None]:
+    def _outcome(self, job: Fields, answer: Answer) -> tuple[Any, BaseException | None]:
         """Loads a result. If it needs a package that this program lacks, it tries again with the workers' wheels."""
-        if pickled.endswith(_getenv.END):
-            pickled, missed = _home.split(pickled)
-            self.variables.name_missed(json.loads(missed))
-        if pickled.endswith(END):
-            pickled, report = _home.split(pickled)
-            job["report"] = self.home.read(report)
-        if differences := _versions.differences(job, pickled):
+        if answer.variables:
+            self.variables.name_missed(json.loads(answer.variables))
+        if answer.place:
+            job["report"] = self.home.read(answer.place)
+        if differences := _versions.differences(job, answer.versions):
             self._name_worker(job, differences)
         try:
-            return _results.outcome_of(job, pickled, self._trusted)
+            return _results.outcome_of(job, answer, self._trusted)
         except ModuleNotFoundError as missing:
             if not _packages.make_importable(self.wheels, str(missing.name)):
                 text = (
@@ -378,7 +377,7 @@ class Calls:
                     "lacks. Install that here too, or return plain values"
                 )
                 return None, ModuleNotFoundError(text, name=missing.name)
-        return self._outcome(job, pickled)
+        return self._outcome(job, answer)
 
     def _name_worker(self, job: Fields, differences: str) -> None:
         def tell(records: Fields) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from . import _packages
 from ._bridge import Fields
-from ._console import note
+from ._console import inform, note
 from ._errors import SetupError
 from ._keywords import with_keywords
 from ._program import program
@@ -89,7 +89,8 @@ def solve(file: str, again: bool, *options: str) -> Fields:
                 elif line.startswith('{"'):
                     answer = line
                 elif line.strip():
-                    note(with_keywords(line.rstrip().removeprefix("note: ")))
+                    tell = note if line.startswith("warning:") else inform
+                    tell(with_keywords(line.rstrip().removeprefix("note: ")))
         except BaseException:
             solver.terminate()
             raise

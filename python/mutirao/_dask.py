@@ -20,19 +20,24 @@ FOR_NEIGHBOURS = 128
 
 
 def runs_chunk(function: object) -> bool:
-    return (
-        type(function) is FunctionType
-        and function.__module__ == "dask.local"
-        and function.__name__ == "batch_execute_tasks"
-    )
+    """Also true if Dask has renamed or moved that private function, whose results must never reach it unchecked."""
+    if type(function) is not FunctionType or not str(function.__module__).startswith("dask."):
+        return False
+    name = function.__name__
+    return "execute_tasks" in name or function.__module__ == "dask.local" and not name.startswith("get")
 
 
-def submit(pool: Executor, chunk: list[tuple[Any, ...]]) -> Future[Any]:
+def submit(pool: Executor, *arguments: Any) -> Future[Any]:
     """The future ends with what Dask expects of the chunk, or with the first exception."""
+    try:
+        (chunk,) = arguments
+        tasks = [(key, dumps, loads(task)) for key, task, dumps, loads, *_ in chunk]
+    except (TypeError, ValueError) as error:
+        raise RuntimeError("cannot read the tasks of this version of Dask; upgrade mutirao") from error
     whole: Future[Any] = Future()
     lock = threading.Lock()
     results = []
-    waiting = {_start(pool, key, *loads(task)): (key, dumps) for key, task, dumps, loads, *_ in chunk}
+    waiting = {_start(pool, key, *task): (key, dumps) for key, dumps, task in tasks}
 
     def collect(call: Future[Any]) -> None:
         with lock:

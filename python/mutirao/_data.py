@@ -8,6 +8,7 @@ need `load`.
 from __future__ import annotations
 
 import collections
+import contextlib
 import datetime
 import importlib
 import io
@@ -41,7 +42,9 @@ def _array(description: Any, shape: tuple[int, ...], order: str, data: bytes) ->
     return importlib.import_module("numpy").ndarray(shape, _dtype(description), writable, order=order)
 
 
-def _zone(offset: datetime.timedelta | None) -> datetime.timezone | None:
+def _zone(offset: datetime.timedelta | tuple[datetime.timedelta, str] | None) -> datetime.timezone | None:
+    if isinstance(offset, tuple):
+        return datetime.timezone(*offset)
     return None if offset is None else datetime.timezone(offset)
 
 
@@ -81,7 +84,8 @@ def _reduce(value: Any) -> tuple[Any, ...] | None:
     if kind in (datetime.time, datetime.datetime) and isinstance(value.tzinfo, (type(None), datetime.timezone)):
         day = (value.year, value.month, value.day) if kind is datetime.datetime else ()
         clock = (value.hour, value.minute, value.second, value.microsecond)
-        return build, (name, value.utcoffset(), value.fold, *day, *clock)
+        zone: Any = value.tzinfo
+        return build, (name, zone and zone.__getinitargs__(), value.fold, *day, *clock)
     if kind in (collections.Counter, collections.OrderedDict) and not vars(value):
         return build, (name,), None, None, iter(value.items())
     if kind is collections.deque:
@@ -106,7 +110,9 @@ def _reduce_numpy(value: Any) -> tuple[Any, ...] | None:
     ):
         return None
     try:
-        description = importlib.import_module("numpy.lib.format").dtype_to_descr(value.dtype)
+        # NumPy would warn about the empty metadata that unpickled times have.
+        dtype = numpy.dtype(value.dtype.str) if value.dtype.kind in "mM" else value.dtype
+        description = importlib.import_module("numpy.lib.format").dtype_to_descr(dtype)
     except ValueError:
         # Its fields overlap or are out of order, as in `table[["y", "x"]]`.
         return None
@@ -132,6 +138,35 @@ def dump(value: Any) -> bytes:
     return file.getvalue()
 
 
+class _DataPickler(pickle.Pickler):
+    def reducer_override(self, value: Any) -> Any:
+        reduced = NotImplemented if value is build else _reduce(value)
+        if reduced is None:
+            raise NotData(type(value).__name__)
+        return reduced
+
+
+def _dump_data(value: Any) -> bytes:
+    file = io.BytesIO()
+    _DataPickler(file, protocol=5).dump(value)
+    return file.getvalue()
+
+
+def dump_as_guest(value: Any) -> tuple[bytes, bool]:
+    """Pickles a result for a caller that may not trust it. The flag says that `_frames` must rebuild it."""
+    if "pandas" in sys.modules:
+        # Whatever goes wrong, the ordinary pickle is right: the caller trusts it or repeats the call at home.
+        with contextlib.suppress(Exception):
+            with contextlib.suppress(NotData):
+                return _dump_data(value), False
+            from . import _frames
+
+            description = _frames.describe(value)
+            _frames.rebuild(description)
+            return _dump_data(description), True
+    return dump(value), False
+
+
 class _Builder:
     """Stands for `build` in one pickle, which could otherwise set attributes of that function."""
 
@@ -153,7 +188,7 @@ class _DataUnpickler(pickle.Unpickler):
         return builder
 
 
-def load_data(pickled: bytes) -> Any:
+def load_data(pickled: bytes | memoryview) -> Any:
     """Loads a pickle from anybody. Raises `NotData`, or another exception if it is damaged."""
     unpickler = _DataUnpickler(io.BytesIO(pickled))
     builders = unpickler.builders = weakref.WeakSet()

@@ -373,7 +373,7 @@ class Executor(concurrent.futures.Executor):
                 uploaded = self._uploads.set_with(files)
                 setup = self._uploads.setup
                 private = self._private.present()
-            # A confined worker finds the directory only at the start of a tuple with at most three members.
+            # A confined worker of 0.4.0 finds the directory only at the start of a tuple with at most three members.
             directory = _directory()
             terms = None if self._calls.is_local else self._mark_of(directory), self._has_directory, None
             request = base64.b64encode(pickle.dumps((directory, place, (pickled, private, named, terms)), 5)).decode()
@@ -385,6 +385,7 @@ class Executor(concurrent.futures.Executor):
                 "resident": {
                     "key": self._calls.home.process_key,
                     "request": request,
+                    "caller_dir": os.fsencode(directory).decode(errors="replace"),
                     "has_inputs": bool(files),
                     **self._lifetime,
                 },

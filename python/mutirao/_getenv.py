@@ -17,9 +17,6 @@ from . import _sources
 # The caller sets this variable if its calls may lack some of its own.
 SWITCH = "MUTIRAO_REPORT_LOOKUPS"
 
-# Ends the trailer of an answer, behind its JSON and the length of that in 4 bytes.
-END = b"names"
-
 # These modules look variables up on behalf of their callers.
 _HELPERS = {__name__, "os", "collections.abc", "_collections_abc", "posixpath", "ntpath", "subprocess"}
 
@@ -70,7 +67,6 @@ def report(setup: str) -> list[tuple[str, bool, int | None]]:
     return found
 
 
-def trailer(setup: str) -> bytes:
-    """The report, as it follows an answer."""
-    text = json.dumps(report(setup)).encode() if _missed else b""
-    return text and text + len(text).to_bytes(4, "little") + END
+def encoded_report(setup: str) -> bytes:
+    """The report for the envelope of an answer."""
+    return json.dumps(report(setup)).encode() if _missed else b""

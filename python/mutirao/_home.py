@@ -21,14 +21,7 @@ from . import _disks, _sources
 from ._bridge import Fields
 from ._console import note
 from ._errors import JobError, RemoteError, name_of, remote_error
-from ._place import END, Look, count_entries, is_within, names_a_server
-
-
-def split(answer: bytes) -> tuple[bytes, bytes]:
-    """The answer itself, and its report. It must end with `END`."""
-    end = len(answer) - len(END) - 4
-    start = end - int.from_bytes(answer[end : end + 4], "little")
-    return answer[:start], answer[start:end]
+from ._place import Look, count_entries, is_within, names_a_server
 
 
 class Home:

@@ -121,7 +121,11 @@ class Digest(cloudpickle.Pickler):  # type: ignore[misc]
             self.modules.add(str(getattr(value if callable(value) else type(value), "__module__", None)))
         if isinstance(value, Path):
             self._note_path(str(value))
-        description = self._describe(value)
+        try:
+            description = self._describe(value)
+        except (AttributeError, LookupError, TypeError, ValueError):
+            # A library has changed its private parts. With the ordinary pickle, the call at worst runs again.
+            return super().reducer_override(value)
         # As the state of an object, a description may refer to the value itself.
         return NotImplemented if description is None else (object, (), description)
 

@@ -11,6 +11,7 @@ import atexit
 import functools
 import gc
 import hashlib
+import io
 import pickle
 import sys
 from collections.abc import Callable
@@ -61,6 +62,15 @@ def run(initializer: Callable[..., object], arguments: tuple[Any, ...]) -> None:
                 continue
             _originals[name] = fingerprint, {key: _fingerprint(members.get(key, _MISSING)) for key in assigned}
         changed.update({name: value, "__name__": names.get("__name__")})
+
+
+@functools.cache
+def state_setter() -> object:
+    """cloudpickle's private function that `restore` replaces. Raises `RuntimeError` if there is none."""
+    try:
+        return cloudpickle.Pickler(io.BytesIO()).reducer_override(lambda: None)[5]
+    except (AttributeError, IndexError, TypeError) as error:
+        raise RuntimeError("an initializer cannot set globals with this cloudpickle; upgrade mutirao") from error
 
 
 def restore(set_state: Callable[[Any, Any], None], function: Any, state: Any) -> None:

@@ -17,9 +17,19 @@ def install() -> None:
 
 
 def _register() -> None:
-    from ._joblib import Backend
+    joblib = sys.modules["joblib"]
+    try:
+        from ._joblib import Backend
+    except ImportError as error:
+        # This runs inside `import joblib`, which must still work for the other backends.
+        reason = f'the backend "mutirao" does not support joblib {joblib.__version__}; upgrade mutirao ({error})'
 
-    sys.modules["joblib"].register_parallel_backend("mutirao", Backend)
+        def refuse(**_: object) -> None:
+            raise ImportError(reason)
+
+        joblib.register_parallel_backend("mutirao", refuse)
+    else:
+        joblib.register_parallel_backend("mutirao", Backend)
 
 
 class _Finder:

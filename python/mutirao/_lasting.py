@@ -18,7 +18,7 @@ import threading
 from pathlib import Path
 
 from . import _keeper
-from ._console import note
+from ._console import inform
 from ._local import Cluster, own_processors
 from ._program import APART, program
 
@@ -47,7 +47,9 @@ class LastingCluster(Cluster):
             self._address = self.variables["NODE_TO"] = re.findall(r"Listening on\D*([\d.]+:\d+)", listening)[0]
             (self._directory / "variables").write_text(json.dumps(self.variables))
         self.provide(own_processors())
-        note(f"no cluster is configured or running, so this program has its own, with its results in {self._directory}")
+        inform(
+            f"no cluster is configured or running, so this program has its own, with its results in {self._directory}"
+        )
 
     def _start_keeper(self) -> None:
         variables = self._prepare()

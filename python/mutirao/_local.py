@@ -18,7 +18,7 @@ import threading
 import time
 from pathlib import Path
 
-from ._console import note
+from ._console import inform
 from ._errors import ClusterError
 from ._program import APART, program
 
@@ -86,7 +86,7 @@ class Cluster:
         except BaseException:
             self.end()
             raise
-        note(f"no cluster is configured or running, so this program has started its own, with {self.slots} slots")
+        inform(f"no cluster is configured or running, so this program has started its own, with {self.slots} slots")
 
     def _prepare(self) -> dict[str, str]:
         """Makes the secret, and returns the variables of the nodes."""

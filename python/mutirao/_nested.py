@@ -21,6 +21,7 @@ from typing import Any
 import cloudpickle
 
 from . import _imports, _initializer, _memmaps, _results, _runner
+from ._answers import Answer
 from ._errors import JobError
 from ._lifetime import Lifetime
 from ._shared import Shared
@@ -105,7 +106,7 @@ class Children:
             raise JobError(f"the process of a nested call has died or passed its timeout (status {child.returncode})")
         status = "NOK" if frames.keys() & {b"R", b"F"} else "OK"
         job = {"ID": "", "JOB_ID": os.getenv("JOB_ID"), "STATUS": status, "RESULT": {"mutirao.origin": {"KEY": ""}}}
-        value, error = _results.outcome_of(job, frames[b"A"], ())
+        value, error = _results.outcome_of(job, Answer(frames[b"A"]), ())
         if error is not None:
             raise error
         return value

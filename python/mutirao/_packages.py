@@ -21,7 +21,7 @@ from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
 from pathlib import Path
 
 from . import _installed, _unpack
-from ._console import note
+from ._console import inform, note
 from ._errors import SetupError
 from ._platforms import HERE, Target
 
@@ -42,9 +42,12 @@ _PIP = """
 import json, runpy, sys
 sys.path[0], platforms, values = json.loads(sys.argv.pop(1))
 if platforms:
-    from pip._vendor.packaging import markers, tags
+    try:
+        from pip._vendor.packaging import markers, tags
+        evaluate, _ = markers.Marker.evaluate, getattr(tags, "platform_tags", None) or tags._platform_tags
+    except (ImportError, AttributeError):
+        sys.exit("mutirao cannot collect packages for another platform with this pip; install another version of pip")
     tags.platform_tags = tags._platform_tags = lambda: iter(platforms)
-    evaluate = markers.Marker.evaluate
     def evaluate_there(self, environment=None, *args, **kwargs):
         return evaluate(self, {**(environment or {}), **values}, *args, **kwargs)
     markers.Marker.evaluate = evaluate_there
@@ -83,7 +86,7 @@ def _wheels_on(
     lines = [*packages, *(requirements.read_text("utf-8-sig", "replace").splitlines() if requirements else [])]
 
     def collect(place: Path) -> None:
-        note(f"collecting {', '.join([*packages, *([str(requirements)] if requirements else [])])} for the workers")
+        inform(f"collecting {', '.join([*packages, *([str(requirements)] if requirements else [])])} for the workers")
         _collect([*packages, *(["-r", str(requirements)] if requirements else [])], lines, target, installed, place)
 
     is_reusable = all(_UNCHANGING.match(line) for line in lines)

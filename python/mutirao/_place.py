@@ -1,7 +1,6 @@
 """The directory in which a call runs on its worker, and the report on what the call has missed or left there.
 
-A worker does not know which files the caller has, so `_home` judges the report. That follows the answer as JSON, with
-its length in 4 bytes and `END`.
+A worker does not know which files the caller has, so `_home` judges the report.
 """
 
 from __future__ import annotations
@@ -17,8 +16,6 @@ from typing import Any, NamedTuple, Optional
 
 from . import _disks, _sandbox, _sources, _spies
 from ._lookups import Lookups
-
-END = b"looks"
 
 # The mark of the caller's directory (`None` in a private cluster), whether the call has a directory of its own, and
 # the path for which it must run at home. That is empty if it only needs the directory.
@@ -160,7 +157,7 @@ class Place:
         return len(self._remembered) > _MAX_REMEMBERED and "L" in os.environ.get("RESIDENT_FRAMES", "")
 
     def leave(self) -> bytes:
-        """Call it after each call. Returns what follows its answer."""
+        """Call it after each call. Returns the report for its answer."""
         if self._is_away:
             return encode({"is_away": True})
         if not self._is_watching:
@@ -268,5 +265,4 @@ def _moved(path: str, here: str, there: str) -> str:
 
 
 def encode(report: dict[str, Any]) -> bytes:
-    text = json.dumps(report).encode()
-    return text + len(text).to_bytes(4, "little") + END
+    return json.dumps(report).encode()

@@ -10,9 +10,10 @@ from collections.abc import Collection
 from typing import Any
 
 from . import _data
+from ._answers import Answer
 from ._arguments import sources
 from ._bridge import Fields
-from ._console import show
+from ._console import note, show
 from ._errors import ClusterError, JobError, RemoteTraceback, SetupError, UntrustedResultError, remote_error
 from ._keywords import with_keywords
 
@@ -49,9 +50,7 @@ class Output:
             end = base64.b64decode(result.get(f"{name}_BASE64", "")) or result.get(name, "").encode()
             missed = result.get(f"{name}_LEFT_OUT", 0) - shown
             if missed > 0:
-                self._show(
-                    "stderr", f"[{missed} bytes are left out; see: mutirao job show {answer['JOB_ID']}]\n".encode()
-                )
+                note(f"{missed} bytes are left out; see: mutirao job show {answer['JOB_ID']}")
             self._show(stream, end[max(-missed, 0) :])
 
     def _show(self, stream: str, data: bytes) -> None:
@@ -80,7 +79,7 @@ def failure_of(job: Fields) -> Exception:
     return JobError(f"job {job['JOB_ID']} is {job['STATUS']}: {reason}")
 
 
-def outcome_of(job: Fields, pickled: bytes, trusted: Collection[str]) -> tuple[Any, BaseException | None]:
+def outcome_of(job: Fields, answer: Answer, trusted: Collection[str]) -> tuple[Any, BaseException | None]:
     """The value or the exception in the answer of a job."""
     origin = job["RESULT"].get("mutirao.origin")
     # Only the master of the job knows its key, so no neighbour can have written this.
@@ -90,15 +89,22 @@ def outcome_of(job: Fields, pickled: bytes, trusted: Collection[str]) -> tuple[A
     names = [neighbour, f"@{circle}"] if circle else [neighbour]
     is_trusted = is_known and (neighbour is None or any(name in trusted for name in names))
     try:
-        value = _data.load(pickled) if is_trusted else _data.load_data(pickled)
+        value = _data.load(answer.pickled) if is_trusted else _data.load_data(answer.pickled)
+        if answer.is_described:
+            from . import _frames
+
+            value = _frames.rebuild(value)
     except _data.NotData as what:
+        if answer.is_described:
+            advice = "pass packages= to send your versions of pandas and pyarrow, or local=True to use no neighbour"
+            return None, UntrustedResultError(f"the result of job {job['JOB_ID']} holds {what}; {advice}")
         if not is_known:
             advice = "its master does not say whose worker has made it; upgrade that master, or return plain data"
             return None, UntrustedResultError(f"the result of job {job['JOB_ID']} holds {what}, and {advice}")
         choices = " or ".join(f"trust=[{name!r}]" for name in names)
         return None, UntrustedResultError(
             f"the result of job {job['JOB_ID']} comes from the neighbour {neighbour} and holds {what}, whose loading "
-            f"could run code here. Return plain data, such as numbers, lists, dictionaries and numeric arrays; or pass "
+            f"could run code here. Return plain data, such as numbers, lists, arrays or data frames of those; or pass "
             f"{choices} to allow that, or local=True to use no neighbour"
         )
     if job["STATUS"] == "OK":

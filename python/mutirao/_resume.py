@@ -21,15 +21,15 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
-from . import _home, _results
+from . import _results
+from ._answers import Answer
 from ._bridge import Fields
 from ._calls import Call, Calls, _has_started, _unfinished
-from ._console import note
+from ._console import inform
 from ._errors import JobError
 from ._freshness import Freshness
 from ._identity import Identity, digest_of
 from ._lasting import LastingCluster
-from ._place import END
 from ._project import Project
 
 # After so many seconds without a call, the program is taken to have submitted all that it wants for now.
@@ -176,17 +176,14 @@ class ResumedCalls(Calls):
         if not (is_wanted_after_all and self._replace(call)):
             super()._hear(call, job)
 
-    def _outcome(self, job: Fields, pickled: bytes) -> tuple[Any, BaseException | None]:
+    def _outcome(self, job: Fields, answer: Answer) -> tuple[Any, BaseException | None]:
         """Refuses the result of an earlier run if a file has changed since. The call then gets a new job."""
-        record = b""
-        if pickled.endswith(END):
-            pickled, record = _home.split(pickled)
         if job["ID"] in self._checks:
             identity, check = self._checks.pop(job["ID"])
-            if reason := check(record):
+            if reason := check(answer.reads):
                 self._reasons[identity] = reason
                 return None, JobError(reason)
-        return super()._outcome(job, pickled)
+        return super()._outcome(job, answer)
 
     def _replace(self, call: Call) -> bool:
         """Gives a call a new job, if an earlier run has made the one that has failed."""
@@ -236,7 +233,7 @@ class ResumedCalls(Calls):
             if any(files.has_native_calls for files in self._freshness.values()):
                 parts[-1] += ", and files that compiled code or child processes only stat, or read outside the project"
         if not self._has_given_up:
-            note("; ".join(parts))
+            inform("; ".join(parts))
             for files in () if reasons else self._freshness.values():
                 files.discard_snapshot()
 
@@ -259,4 +256,4 @@ def _is_awaited(key: str) -> bool:
 
 
 def _needs_program(call: Call) -> bool:
-    return not call.is_sent or bool(vars(call).get("_done_callbacks"))
+    return not call.is_sent or bool(vars(call).get("_done_callbacks", True))

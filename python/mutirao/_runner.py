@@ -20,7 +20,7 @@ import time
 import traceback
 from typing import IO, Any
 
-from . import _answers, _columns, _data, _exit, _getenv, _imports, _initializer, _versions
+from . import _answers, _columns, _data, _exit, _getenv, _imports, _initializer, _sandbox, _versions
 from ._errors import name_of
 from ._lifetime import Lifetime
 from ._nearby import Offer
@@ -67,7 +67,7 @@ class _Channel:
         os.dup2(file.fileno(), descriptor)
         return file
 
-    def send(self, frames: bytes) -> None:
+    def send(self, frames: bytes | memoryview) -> None:
         rest = memoryview(frames)
         with self._lock:
             while rest:
@@ -110,7 +110,7 @@ class _Channel:
 
         threading.Thread(target=look, name="output", daemon=True).start()
 
-    def answer(self, frames: bytes, answer: bytes) -> None:
+    def answer(self, frames: bytes, *pieces: bytes | memoryview) -> None:
         self._flush_c_stdout()
         for stream in self._streams:
             try:
@@ -123,11 +123,10 @@ class _Channel:
             for descriptor in [descriptor for descriptor, read in self._read.items() if read]:
                 self._files[descriptor].truncate(0)
                 self._read[descriptor] = 0
-            if len(answer) > _PIECE:
-                self.send(frames + _head(b"A", answer))
-                self.send(answer)
-            else:
-                self.send(frames + _frame(b"A", answer))
+            length = sum(map(len, pieces))
+            pieces = (frames + _head(b"A", length), *pieces)
+            for piece in pieces if length > _PIECE else [b"".join(pieces)]:
+                self.send(piece)
 
 
 class _Printer(io.RawIOBase):
@@ -150,12 +149,12 @@ def _text(printer: _Printer) -> io.TextIOWrapper:
     return io.TextIOWrapper(io.BufferedWriter(printer), "utf-8", "backslashreplace", line_buffering=True)
 
 
-def _head(kind: bytes, data: bytes) -> bytes:
-    return kind + len(data).to_bytes(8, "little")
+def _head(kind: bytes, length: int) -> bytes:
+    return kind + length.to_bytes(8, "little")
 
 
 def _frame(kind: bytes, data: bytes) -> bytes:
-    return _head(kind, data) + data
+    return _head(kind, len(data)) + data
 
 
 _loaded_columns: _columns.Recent[object] = _columns.Recent()
@@ -188,7 +187,7 @@ class _Loader(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
-        is_hooked = name == "_function_setstate" and _initializer.changed
+        is_hooked = _initializer.changed and found is _initializer.state_setter()
         return functools.partial(_initializer.restore, found) if is_hooked else found
 
 
@@ -234,6 +233,8 @@ def main() -> None:
     answers = os.environ.pop("MUTIRAO_ANSWERS", "")
     place = Place(setup, caller.places)
     lifetime = Lifetime()
+    # Workers up to release 0.4.0 do not set this, but they usually confine their guests.
+    is_guest = os.environ.get("RESIDENT_GUEST", "1" if _sandbox.IS_CONFINED else "0") == "1"
     reads = None
     if os.environ.pop("MUTIRAO_UPDATE", ""):
         from ._reads import Reads
@@ -265,26 +266,32 @@ def main() -> None:
             if not is_initialized:
                 _initialize(initializer)
                 is_initialized = True
-            reply = b"", _call(pickled, files or request["FILES"])
+            result, is_described = _call(pickled, files or request["FILES"], is_guest)
+            failure = b""
         except BaseException as error:
             place.notice(error)
-            reply = _describe(error)
+            failure, result = _describe(error)
+            is_described = False
         if not channel.is_owner():
             os._exit(0)
         if time_limit:
             faulthandler.cancel_dump_traceback_later()
-        if place.flush_open_outputs() or place.remembers_too_much() or lifetime.is_over(reply[1]):
+        if place.flush_open_outputs() or place.remembers_too_much() or lifetime.is_over(result):
             channel.send(_frame(b"L", b""))
-        if report := used.report(caller.provided, has_failed=bool(reply[0])):
-            reply = reply[0], reply[1] + report
-        if report := place.leave() + _getenv.trailer(setup) + (reads.end() if reads else b""):
-            reply = reply[0], reply[1] + report
-        channel.answer(reply[0], _answers.hand_over(reply[1], answers, request["JOB_ID"]))
-        del reply
+        answer = _answers.Answer(
+            result,
+            is_described,
+            versions=used.report(caller.provided, has_failed=bool(failure)),
+            place=place.leave(),
+            variables=_getenv.encoded_report(setup),
+            reads=reads.end() if reads else b"",
+        )
+        channel.answer(failure, *_answers.hand_over(answer, answers, request["JOB_ID"]))
+        del result, answer
     channel.release()
 
 
-def _call(pickled: tuple[list[bytes | str], list[str]], files: str | None) -> bytes:
+def _call(pickled: tuple[list[bytes | str], list[str]], files: str | None, is_guest: bool) -> tuple[bytes, bool]:
     bodies, buffers = pickled
     if files or _initializer.changed or isinstance(bodies[0], str):
         directory = files or ""
@@ -296,4 +303,5 @@ def _call(pickled: tuple[list[bytes | str], list[str]], files: str | None) -> by
         del loader
     else:
         function, args, kwargs = pickle.loads(bodies[0])
-    return _data.dump(function(*args, **kwargs))
+    value = function(*args, **kwargs)
+    return _data.dump_as_guest(value) if is_guest else (_data.dump(value), False)

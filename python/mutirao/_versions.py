@@ -1,6 +1,6 @@
 """Names the workers whose calls use another version of a library than the caller has.
 
-A process tells of each library that it has imported, in JSON behind the pickle of an answer, where no unpickler looks.
+A process tells of each library that it has imported, in the envelope of an answer.
 """
 
 from __future__ import annotations
@@ -16,9 +16,6 @@ from importlib.machinery import PathFinder
 from typing import Any
 
 from . import _sources
-
-# Stands before the JSON. No pickle ends with a brace.
-_MARK = b"\0versions"
 
 # The longest JSON that is read, in bytes.
 _MAX_REPORT = 1 << 16
@@ -44,21 +41,21 @@ class Used:
                 directory = _directory_of(name)
                 if directory and directory not in callers and (version := _version_of(name, directory)):
                     self._untold[name] = version
-        report = _MARK + json.dumps(self._untold).encode() if self._untold else b""
+        report = json.dumps(self._untold).encode() if self._untold else b""
         # The caller may never see the answer of a failed attempt.
         if not has_failed:
             self._untold.clear()
         return report
 
 
-def differences(job: dict[str, Any], answer: bytes) -> str:
+def differences(job: dict[str, Any], report: bytes) -> str:
     """In the caller: what is news in an answer, which may be a neighbour's. Usually it is empty."""
-    if not answer.endswith(b"}"):
+    if not report.startswith(b"{"):
         return ""
     worker = str(job.get("WORKER_UUID"))
     found = []
     with contextlib.suppress(ValueError, TypeError, RecursionError):
-        for name, version in sorted(json.loads(answer[-_MAX_REPORT:].rpartition(_MARK)[2]).items()):
+        for name, version in sorted(json.loads(report[:_MAX_REPORT]).items()):
             directory = _directory_of(name)
             own = directory and _version_of(name, directory)
             if own and own != version and (worker, name) not in _named and re.fullmatch(r"[\w.+!-]{1,64}", version):

@@ -179,5 +179,5 @@ def test_a_worker_with_another_version_of_a_used_library_is_named_once(nodes: No
 def test_a_false_report_of_versions_shows_and_imports_nothing(
     report: object, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert _versions.differences({}, _versions._MARK + json.dumps(report).encode()) == ""
+    assert _versions.differences({}, json.dumps(report).encode()) == ""
     assert capsys.readouterr().out == ""

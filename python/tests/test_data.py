@@ -13,11 +13,11 @@ import urllib.error
 
 import numpy as np
 import pytest
-from mutirao import RemoteError, UntrustedResultError, _data, _results, _runner
+from mutirao import RemoteError, UntrustedResultError, _answers, _data, _results, _runner
 
 PLAIN = [
     [None, True, 1 << 80, 0.5, 1j, "ç", b"\0", bytearray(b"a"), (1,), {2}, frozenset([3]), {"a": range(1, 9, 2)}],
-    datetime.datetime(2026, 1, 2, 3, 4, 5, 6, datetime.timezone(datetime.timedelta(hours=-3))),
+    datetime.datetime(2026, 1, 2, 3, 4, 5, 6, datetime.timezone(datetime.timedelta(hours=-3), "BRT")),
     [datetime.date(2026, 1, 2), datetime.time(3, 4), datetime.timedelta(-1, 2, 3)],
     [decimal.Decimal("0.10"), fractions.Fraction(1, 3)],
     [collections.Counter("aab"), collections.OrderedDict(b=1, a=2), collections.deque([1, 2], 5)],
@@ -82,9 +82,16 @@ def test_an_array_cannot_reach_beyond_its_bytes():
         _data.load_data(pickle.dumps(Calls(_data.build, ("array", "<f8", (9,), "C", bytes(8)))))
 
 
+def test_an_envelope_keeps_its_parts_apart_and_an_answer_of_0_4_0_has_no_record():
+    answer = _answers.Answer(_data.dump(b"MUT\x01"), True, versions=b"{}", reads=b"[1]")
+    assert _answers.unpack(b"".join(_answers.pack(answer))) == answer
+    stored = _answers.unpack(pickle.dumps(7) + b"{}\2\0\0\0looks")
+    assert _data.load_data(stored.pickled) == 7 and not stored.reads
+
+
 def outcome(value, origin, trusted=(), status="OK"):
     job = {"ID": "key-1", "JOB_ID": "j", "STATUS": status, "RESULT": {"mutirao.origin": origin}}
-    return _results.outcome_of(job, _data.dump(value), trusted)
+    return _results.outcome_of(job, _answers.Answer(_data.dump(value)), trusted)
 
 
 @pytest.mark.parametrize("origin", [None, "home", {"NEIGHBOUR": None}, {"KEY": "guessed-1", "NEIGHBOUR": "eva"}])

@@ -186,7 +186,7 @@ def test_calls_go_on_through_a_restart_of_the_master_and_run_once(nodes, tmp_pat
     assert [len(path.read_text().split()) for path in tmp_path.glob("*.started")] == [1] * 7
 
 
-def test_further_calls_go_to_another_master_with_their_code_and_large_arguments(nodes, capfd):
+def test_further_calls_go_to_another_master_with_their_code_and_large_arguments(nodes, caplog):
     first = nodes.master("first", "--lend=nobody")
     second = nodes.master("second", "--lend=nobody", f"--peer={first.address}")
     nodes.worker(first, "one")
@@ -198,7 +198,7 @@ def test_further_calls_go_to_another_master_with_their_code_and_large_arguments(
         first.kill()
         assert pool.submit(len, np.ones(200_000)).result(PATIENCE) == 200_000
         assert (pool.submit(np.negative, array).result(PATIENCE) == -array).all()
-    assert f"new jobs go to {second.address}" in capfd.readouterr().err
+    assert f"new jobs go to {second.address}" in caplog.text
 
 
 def test_a_large_argument_is_stored_once_and_each_call_gets_it_as_it_was_at_its_submit(nodes):

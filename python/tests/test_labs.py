@@ -11,6 +11,7 @@ from pathlib import Path
 import joblib
 import mutirao
 import numpy as np
+import pandas as pd
 import pytest
 from nodes import PATIENCE, until
 from sklearn.datasets import load_digits
@@ -149,6 +150,15 @@ def test_scikit_learn_runs_in_both_labs_with_the_scores_of_one_machine(labs):
         assert np.array_equal(search(), expected)
         labs.add_worker()
         assert np.array_equal(search(), expected)
+
+
+def test_a_neighbour_returns_data_frames_without_trust(labs):
+    frame = pd.DataFrame({"key": ["a", None], "x": [0.5, 1]}, pd.date_range("2026", periods=2, tz="Europe/Lisbon"))
+    with mutirao.Executor(packages=["pandas"]) as pool:
+        result = pool.submit(lambda: {"all": frame, "sums": frame.groupby("key").x.sum()}).result()
+        pd.testing.assert_frame_equal(result["all"], frame)
+        assert result["sums"].to_dict() == {"a": 0.5}
+        assert isinstance(pool.submit(pd.Series, [len]).exception(), mutirao.UntrustedResultError)
 
 
 def test_large_arguments_travel_after_all_if_the_only_worker_cannot_read_them(labs, capsys):
