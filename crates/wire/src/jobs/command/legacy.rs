@@ -1,7 +1,7 @@
 //! Encodings that are fixed because releases mix in one lab, and because stored digests must keep their values.
 //!
-//! The Python package sends a call's time limit and its caller's directory inside other members. Nothing but this
-//! module knows where; everything else reads the fields of [`CommandSpec`].
+//! The Python package sends a call's time limit inside another member, and up to release 0.4.0 also its directory.
+//! Nothing but this module knows where; everything else reads the fields of [`CommandSpec`].
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ pub(super) fn time_limit(seconds: &str) -> Option<Duration> {
     Duration::try_from_secs_f64(seconds.parse().ok()?).ok()
 }
 
-/// The request of a call is a pickle in Base64, whose first value is the directory. Only that part is decoded.
+/// Only for callers up to release 0.4.0, which send no `caller_dir`. Their request is a pickle in Base64, whose first
+/// value is the directory.
 pub(super) fn caller_dir(request: &str) -> Option<String> {
     let first_bytes = |count: usize| {
         let end = request.len().min(count.div_ceil(3) * 4);

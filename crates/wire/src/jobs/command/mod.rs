@@ -136,6 +136,9 @@ pub struct Resident {
     pub key: String,
     /// What the process is asked.
     pub request: String,
+    /// The working directory of the caller, which a confined process may try to enter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub caller_dir: Option<String>,
     /// Whether the job has inputs beside those of its setup.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub has_inputs: bool,
@@ -179,7 +182,9 @@ impl From<Value> for CommandSpec {
             threads: read(&source["threads"]),
             locale: source["locale"].as_object().map(|members| members.iter().filter_map(text_of).collect()),
             time_limit: source["env"][legacy::TIME_LIMIT_VARIABLE].as_str().and_then(legacy::time_limit),
-            caller_dir: resident.as_ref().and_then(|resident| legacy::caller_dir(&resident.request)),
+            caller_dir: resident
+                .as_ref()
+                .and_then(|it| it.caller_dir.clone().or_else(|| legacy::caller_dir(&it.request))),
             resident,
             source,
         }

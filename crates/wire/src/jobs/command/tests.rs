@@ -96,6 +96,8 @@ fn the_time_limit_and_the_directory_of_a_python_call_are_fields() {
             assert_eq!(Summary::of(&params).time_limit, spec.time_limit);
         }
     }
+    let stated = CommandSpec::from(json!({"resident": {"key": "k", "request": "", "caller_dir": "/a"}}));
+    assert_eq!(stated.caller_dir.as_deref(), Some("/a"));
     assert_eq!(["", "é", "not a pickle, and not Base64"].map(legacy::caller_dir), [None, None, None]);
 }
 
