@@ -138,6 +138,9 @@ class ResumedCalls(Calls):
         while self._has_new_calls and self._in_line:
             if (key := self._in_line.pop()) in self._unclaimed:
                 self._stop_unless_started(key)
+        if call.key not in self._taken:
+            # A call also gets a new job when its stored result sends it home.
+            self._reasons[call.identity] = self._reasons.get(call.identity) or _NO_RESULT
         super()._send(call, {**job, "IDENTITY": call.identity})
 
     def _stop_unless_started(self, key: str) -> None:
@@ -190,7 +193,6 @@ class ResumedCalls(Calls):
         with self._lock:
             if not call.job or call.key not in self._taken:
                 return False
-            self._reasons[call.identity] = self._reasons.get(call.identity) or _NO_RESULT
             self._remove(self._taken[call.key])
             self._change_key(call)
             self._send(call, call.job)
