@@ -185,7 +185,7 @@ def time_of(script: str, *arguments: str) -> float:
     return float(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=LONGEST).stdout)
 
 
-def measure(sizes: Sizes, rounds: int) -> dict[tuple[str, str], float]:
+def measure(sizes: Sizes, rounds: int, only_trivial: bool) -> dict[tuple[str, str], float]:
     """The median for each row and system."""
     values = defaultdict(list)
     systems = dict(SYSTEMS)
@@ -202,6 +202,8 @@ def measure(sizes: Sizes, rounds: int) -> dict[tuple[str, str], float]:
                 pool.gather([pool.submit(pick, numpy.zeros(1), 0) for _ in range(4 * WORKERS)])
                 values["rate", name].append(rate(pool, sizes.calls))
                 values["trip", name].append(round_trip(pool, sizes.round_trips))
+                if only_trivial:
+                    continue
                 for title, make in TABLES.items():
                     if pool.share:
                         values[title, name].append(sharing(pool, pool.share, sizes.sharing_calls, make(sizes)))
@@ -209,11 +211,12 @@ def measure(sizes: Sizes, rounds: int) -> dict[tuple[str, str], float]:
                     if system in (ours, own):
                         seconds = sharing(pool, lambda table: table, sizes.sharing_calls, make(sizes))
                         values[f"plain {title}", name].append(seconds)
-    values["first", "mutirao"] = [time_of(RUN_WITH_PACKAGES, sizes.package, "sys")]
-    for _ in range(rounds):
-        values["second", "mutirao"].append(time_of(RUN_WITH_PACKAGES, sizes.package, "sys"))
-        values["import", "mutirao"].append(time_of(RUN_WITH_PACKAGES, sizes.package, sizes.module))
-        values["import", "processes"].append(time_of(IMPORT_HERE, sizes.module))
+    if not only_trivial:
+        values["first", "mutirao"] = [time_of(RUN_WITH_PACKAGES, sizes.package, "sys")]
+        for _ in range(rounds):
+            values["second", "mutirao"].append(time_of(RUN_WITH_PACKAGES, sizes.package, "sys"))
+            values["import", "mutirao"].append(time_of(RUN_WITH_PACKAGES, sizes.package, sizes.module))
+            values["import", "processes"].append(time_of(IMPORT_HERE, sizes.module))
     return {key: median(figures) for key, figures in values.items()}
 
 
@@ -239,6 +242,8 @@ def report(figures: dict[tuple[str, str], float], sizes: Sizes, has_targets: boo
     target("at least 0.33 times that of ProcessPoolExecutor", ratio("rate", "processes"), least=1 / 3)
     row("trip", "round trip of one call, ms", 2)
     target("at most 0.25 times that of Dask", ratio("trip", "Dask"), most=0.25)
+    if ("first", "mutirao") not in figures:
+        return all(verdicts)
     for title in TABLES:
         row(title, f"{sizes.sharing_calls} calls of 50 ms that share {title.format(sizes)}, s", 2)
         target("at most 1 times the time of Dask with scatter", ratio(title, "Dask"), most=1)
@@ -258,6 +263,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--node", metavar="PATH", default=os.environ.get("NODE", "mutirao"), help="the program [default: $NODE]")
     add("--rounds", metavar="COUNT", type=int, help="timed rounds [default: 5, or 1 with --smoke]")
     add("--workers", type=int, choices=(1, 2), default=1, help="with 2, large arguments pass through the master")
+    add("--trivial", action="store_true", help="only trivial calls: no large arguments and no packages")
     add("--smoke", action="store_true", help="tiny sizes and no targets, to see that everything runs")
     arguments = parser.parse_args()
     if arguments.rounds is None:
@@ -294,7 +300,7 @@ def main() -> int:
             try:
                 lab.start(workers=arguments.workers, slots=WORKERS // arguments.workers)
                 os.environ.update(MUTIRAO_PROGRAM=arguments.node, NODE_TO=f"127.0.0.1:{lab.port}")
-                figures = measure(sizes, arguments.rounds)
+                figures = measure(sizes, arguments.rounds, arguments.trivial)
             finally:
                 lab.stop()
     return 0 if report(figures, sizes, has_targets=not arguments.smoke) else 1
