@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import itertools
 import json
 import subprocess
+import sys
 import tempfile
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, cast
 
 from . import _local
 from ._console import note
@@ -27,6 +30,10 @@ _BUFFER = 256 << 10
 # With so many requests open, further ones are gathered for so many seconds. The master then stores them together.
 _GATHER_FROM = 256
 _GATHER_FOR = 0.02
+
+# Answers are then gathered too, for so many seconds, unless the last read may have found the pipe full.
+_READ_PAUSE = 0.01
+_FULL_READ = 4 << 10 if sys.platform == "win32" else 16 << 10
 
 _encode = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 _parse = json.JSONDecoder().raw_decode
@@ -128,9 +135,16 @@ class Bridge:
         """False in a callback, where no answer can arrive."""
         return threading.current_thread() is not self._reader
 
+    def _lines(self) -> Iterator[bytes]:
+        """Waking this thread and the user's for each answer would cost more than handling the answer."""
+        while chunk := cast(io.BufferedReader, self._answers).read1(_BUFFER):
+            yield from io.BytesIO(chunk if chunk.endswith(b"\n") else chunk + self._answers.readline())
+            if len(self._open) >= _GATHER_FROM and len(chunk) < _FULL_READ:
+                time.sleep(_READ_PAUSE)
+
     def _read(self) -> None:
         failure = None
-        for line in self._answers:
+        for line in self._lines():
             fields = _parse(line.decode())[0] if line.endswith(b"\n") else {}
             event = fields.get("EVENT")
             if event == "FAILED" or event == "AWAY" and self.local:
