@@ -87,6 +87,8 @@ pub(super) fn is_optional(caller: &Caller<'_>, path: &Path, writes: bool) -> boo
         || path.iter().filter_map(|name| name.to_str()).any(is_cache)
         || cell.devices.iter().any(|device| is_other_gpu(device))
         || is_library_search(cell, path)
+        // After `os-release`, Python's `distro` looks for older files of that kind. pip does so at each start.
+        || (path == Path::new("/etc") && locked(&caller.task.record).asker_of_release == caller.call.pid && caller.program().starts_with("python"))
         // Julia touches a compiled module to mark it as used.
         || (writes && path.extension() == Some("ji".as_ref()))
         || PROBES.iter().any(|(library, start, end)| path.starts_with(start) && path.ends_with(end) && has_loaded(caller, library))

@@ -7,7 +7,7 @@ use rustix::fs::{self, Mode, OFlags};
 use rustix::io::{Errno, Result};
 
 use super::caller::Caller;
-use super::{changing, denials, facts, missing, namespaces, packaged, paths};
+use super::{changing, denials, facts, locked, missing, namespaces, packaged, paths};
 use crate::confine::{Doubt, PROGRAMS};
 
 /// The file that the command gets for the path at `address`. `None`: the kernel decides.
@@ -24,6 +24,9 @@ pub(super) fn open(caller: &Caller<'_>, from: u64, address: u64, flags: OFlags) 
     }
     if path == Path::new(missing::LIST) {
         return Ok(missing::take(caller));
+    }
+    if path.ends_with("os-release") {
+        locked(&caller.task.record).asker_of_release = caller.call.pid;
     }
     if let Some((dir, name)) = caller.shared_memory(&path) {
         let asked = flags & (OFlags::RWMODE | OFlags::CREATE | OFlags::EXCL | OFlags::TRUNC | OFlags::APPEND);

@@ -20,6 +20,8 @@ pub(super) struct Record {
     served: BTreeSet<u16>,
     /// The other ports there to which it has tried to connect. Outside the sandbox, a server might have answered.
     unserved: BTreeSet<u16>,
+    /// The last thread that has opened `os-release`.
+    pub(super) asker_of_release: u32,
     refused_sockets: HashMap<u32, usize>,
 }
 
