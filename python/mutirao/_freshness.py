@@ -99,6 +99,15 @@ class _Run:
     def has(self, path: str, *kinds: str) -> bool:
         return any((kind, path) in self.accesses for kind in kinds)
 
+    def is_temporary(self, path: str) -> bool:
+        """Whether a call has created it, or a directory above it, and left nothing there."""
+        for place in (path, *map(str, Path(path).parents)):
+            writes = [write for kind in OUTPUTS for write in self.accesses.get((kind, place), ())]
+            is_gone = writes and max(writes, key=lambda write: write.time).stamp == MISSING
+            if is_gone and self.has(place, "call") and not self.has(place, "removed"):
+                return True
+        return False
+
     def last_stamp(self, access: Access) -> str:
         """Several calls may write one file. It must be as the last of them has left it."""
         return max([access, *self.accesses.get(access[:2], ())], key=lambda write: write.time).stamp
@@ -255,6 +264,8 @@ class Freshness:
         if now == stamp:
             return not (kind == "os-write" and run.has(path, "removed") and not run.has(path, "caller"))
         if kind == "append" and " " in now and " " in stamp and int(now.split()[0]) > int(stamp.split()[0]):
+            return True
+        if now == MISSING and kind not in OUTPUTS and run.is_temporary(path):
             return True
         if not is_here:
             # Another machine may have a copy of the file, or files that the caller never had.

@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import marshal
 import os
 import pickletools
 import re
 import sys
+from collections import Counter
 from collections.abc import Iterable
+from types import CodeType
 
 from . import _sandbox, _sources, _spies
 
@@ -31,16 +34,18 @@ class Lookups:
         os.path.exists("mutirao-probe")
         self._is_complete = bool(self._read())
 
-    def _read(self) -> set[str]:
+    def _read(self) -> Counter[str]:
         if self._has_list:
             with contextlib.suppress(OSError), open(_LIST, "rb", buffering=0) as file:
-                return {os.path.normpath(path) for path in os.fsdecode(file.read()).split("\0") if path}
+                return Counter(os.path.normpath(path) for path in os.fsdecode(file.read()).split("\0") if path)
         self._has_list = False
-        return set()
+        return Counter()
 
     def take(self, pickles: Iterable[bytes | str] | None) -> list[str] | None:
         """Those since the last call, or `None` if there were too many. Without `pickles` it guesses nothing."""
-        paths = self._read() - _spies.failed
+        # The spies report those of Python, and know which of them are harmless.
+        of_python = Counter(path for action, path in _spies.failed if self._is_complete or action != "test")
+        paths = set(self._read() - of_python)
         _spies.failed.clear()
         if _OVERFLOW in paths:
             return None
@@ -48,10 +53,22 @@ class Lookups:
             for body in pickles:
                 with contextlib.suppress(ValueError):
                     steps = pickletools.genops(body) if isinstance(body, bytes) else ()
-                    paths |= _paths_in(" ".join(text for _, text, _ in steps if isinstance(text, str)))
+                    paths |= _paths_in(" ".join(_text_in(value) for _, value, _ in steps))
             for source in list(_sources._known.values()):
                 paths |= _paths_in_module(source)
         return [path for path in paths if not _is_code(path) and not os.path.lexists(path)]
+
+
+def _text_in(value: object) -> str:
+    # `_arguments` marshals code. That begins with its type and its number of arguments.
+    if isinstance(value, bytes) and value[:1] in (b"c", b"\xe3") and value[2:5] == bytes(3):
+        with contextlib.suppress(Exception):
+            value = marshal.loads(value)
+    if isinstance(value, CodeType):
+        value = value.co_consts
+    if isinstance(value, tuple):
+        return " ".join(map(_text_in, value))
+    return value if isinstance(value, str) else ""
 
 
 @functools.cache
@@ -61,7 +78,7 @@ def _paths_in_module(source: _sources.Source) -> set[str]:
 
 def _paths_in(text: str) -> set[str]:
     """A computed name or a pattern counts with its directory."""
-    words = re.findall(r"[\w./-]+", text)
+    words = [word for word in re.findall(r"[\w./-]+", text) if not word.endswith(".py")]
     return {word for word in words if re.search(r"\w\.\w|/\w", word)} | set(map(os.path.dirname, words)) - {""}
 
 

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 FORMAT = 2
 OUTPUTS = ("write", "append", "os-write")
+_OF_FILES = ("os-read", "os-write")
 
 # The most accesses in a record. A call with more is not reused.
 _MAX_INLINE = 2000
@@ -102,7 +103,7 @@ class Reads:
         elif kind in OUTPUTS:
             self._seen["test", os.path.dirname(path)] = stamp_of(os.path.dirname(path))
         # A file may be edited during the call, so its first stamp counts. A call may also wait for it to appear.
-        elif self._seen.get((kind, path), MISSING) == MISSING and ("write", path) not in self._seen:
+        elif self._seen.get((kind, path), MISSING) == MISSING and (kind == "list" or ("write", path) not in self._seen):
             self._seen[kind, path] = self._project.stamp_of_names(path) if kind == "list" else stamp_of(path)
 
     def _counts(self, path: str) -> bool:
@@ -147,17 +148,18 @@ class Reads:
             is_outside = not self._project.contains(path)
             if is_outside and now == MISSING != stamp and (kind in OUTPUTS or _is_temporary(path)):
                 continue
+            is_output = ("write", path) in seen or ("append", path) in seen
             if kind in OUTPUTS:
                 found.append(Access(kind, path, now, time.time()))
             elif kind == "name" and is_outside and stamp == MISSING != now:
                 found.append(Access("write", path, now, time.time()))
             # Looking for an output is no dependency, but reading its former content is.
-            elif (kind == "read" and stamp != MISSING) or not (("write", path) in seen or ("append", path) in seen):
+            elif not is_output or (kind == "read" and stamp != MISSING) or (kind == "list" and now != MISSING):
                 found.append(Access(kind, path, stamp, time.time()))
         return found
 
     def end(self) -> bytes:
-        """Returns what follows the answer of the call."""
+        """Returns the record for the answer of the call."""
         found = self._new_modules() + self._of_python()
         explained = {access.path for access in found if access.kind in ("code", "write", "append")}
         named = {access.path for access in found if access.kind == "name"} - explained
@@ -165,7 +167,7 @@ class Reads:
             for access in watcher.report(begins_call=False):
                 if access.kind == "os-write" and access.path in named:
                     found.append(access._replace(kind="write"))
-                elif access.path not in explained or access.kind in ("watched", "made") or access.stamp == UNSTABLE:
+                elif access.path not in explained or access.kind not in _OF_FILES or access.stamp == UNSTABLE:
                     found.append(access)
         outputs = [access for access in found if access.kind in OUTPUTS]
         self._keep([access for access in found if access.kind not in OUTPUTS])

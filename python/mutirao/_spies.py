@@ -47,7 +47,7 @@ _SEARCHES = {"realpath", "resolve", "which", "_path_stat", "_fill_cache"}
 writers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 # In the sandbox: the paths that Python has not found, whoever has asked. `_lookups` empties it.
-failed: set[str] = set()
+failed: list[tuple[Action, str]] = []
 
 _observers: list[Observer] = []
 _observers_of_all_reads: list[Observer] = []
@@ -133,7 +133,7 @@ class _Spy:
         with contextlib.suppress(TypeError, ValueError, OSError):
             path = args[0] if args else kwargs.get("file", kwargs.get("path", kwargs.get("src")))
             if not has_worked and _sandbox.IS_CONFINED:
-                failed.add(os.path.abspath(os.fsdecode(path or ".")))
+                failed.append((action, os.path.abspath(os.fsdecode(path or "."))))
             if path != "" and (asker := _asker(sys._getframe(2))):
                 path = os.fsdecode("." if path is None else path)
                 for observer in observers:

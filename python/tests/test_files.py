@@ -1,7 +1,10 @@
 """The files of calls, and calls on workers that lack the caller's directory."""
 
 import logging
+import marshal
 import os
+import pickle
+import sys
 import time
 from pathlib import Path
 
@@ -9,6 +12,7 @@ import joblib
 import mutirao
 import pytest
 import test_labs
+from mutirao._lookups import Lookups
 from nodes import until
 from test_executor import printed_by
 
@@ -84,6 +88,13 @@ def test_a_call_makes_a_folder_whose_parent_only_the_caller_has(cluster):
         pool.submit(Path("data/new").mkdir, parents=True).result()
 
 
+def test_without_a_sandbox_the_paths_in_the_code_stand_for_the_lookups_of_a_compiled_library(monkeypatch):
+    monkeypatch.setitem(sys.modules, "duckdb", None)
+    monkeypatch.setattr("mutirao._sources._known", {})
+    code = compile("lambda n: ('data/a.csv', f'absent/{n}.h5', '/caller/main.py')", "", "eval")
+    assert Lookups().take([pickle.dumps(marshal.dumps(code))]) == ["absent"]
+
+
 def test_a_call_that_changes_a_dataset_fails(cluster, tmp_path):
     with mutirao.Executor(dataset=[tmp_path / "genomes"]) as pool, pytest.raises(mutirao.JobError, match="changed"):
         pool.submit(Path("genomes/b").write_text, "other").result()
@@ -104,6 +115,9 @@ LOOKS = """
         lambda: sqlite3.connect("unsent.txt") and os.path.getsize("unsent.txt"),
         lambda: os.stat(absolute),
         lambda: os.popen("cat data/a.csv | wc -c").read(),
+        lambda: pathlib.Path("data/a.csv").resolve() and os.popen("d=data; cat $d/$(echo a).csv").read(),
+        lambda: sqlite3.connect("genomes/b"),
+        lambda: (pathlib.Path.home() / ".config" / "rate").read_text(),
         lambda: importlib.import_module("".join(["plug", "in"])),
     ]
     with mutirao.Executor() as pool:
@@ -117,12 +131,15 @@ LOOKS = """
 
 
 @in_labs
-def test_a_call_that_misses_a_file_of_the_caller_has_no_result_without_a_home(confined, tmp_path):
+def test_a_call_that_misses_a_file_of_the_caller_has_no_result_without_a_home(confined, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    Path(".config").mkdir()
+    Path(".config/rate").touch()
     Path("plugin.py").touch()
     Path("beside.py").write_text("import pathlib\nHAS_DATA = pathlib.Path(__file__).with_name('data').exists()")
     out, notes = printed_by(tmp_path, LOOKS)
     *errors, last = out.splitlines()
-    assert len(errors) == 9 and all(str(tmp_path) in error and "input=" in error for error in errors), out
+    assert len(errors) == 12 and all(str(tmp_path) in error and "input=" in error for error in errors), out
     assert last == "1" and notes.count("substitute directory") == notes.count("left 'left.bin'") == 1
 
 

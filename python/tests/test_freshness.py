@@ -129,6 +129,7 @@ def shell(command):
         ("os.popen('cat li*').read()", "ln -sf data/a link"),
         ("os.popen('cat data/?').read()", "echo 3 > b; touch -r data/a b; cp -p b data/a; rm b"),
         ("os.popen('n=fl; test -e ${n}ag && echo set').read()", "touch flag"),
+        ("os.makedirs('inbox', exist_ok=True) or os.listdir('inbox')", "touch inbox/a"),
         ("[entry.stat().st_size for entry in os.scandir('data')]", "echo 22 > data/a"),
         (f"os.popen('{sys.executable} -c \"import module\"').read()", "echo 'print(22)' > module.py"),
     ],
