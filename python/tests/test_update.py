@@ -164,7 +164,7 @@ def test_a_private_cluster_keeps_no_delivered_result():
         places = (pool._calls.directory, pool._calls.bridge.local._directory)
         for path in (Path(top, name) for place in places for top, _, names in os.walk(place) for name in names):
             with contextlib.suppress(OSError):
-                assert result[:64] not in path.read_bytes()
+                assert not path.is_file() or result[:64] not in path.read_bytes()
 
 
 @pytest.mark.usefixtures("cluster")
