@@ -315,7 +315,10 @@ class Freshness:
         for directory in directories:
             stamps = before.get(directory, {})
             names = self._once(self._names, directory)
-            for name in sorted(names ^ stamps.keys() if directory in watched else names | stamps.keys()):
+            # After a listing, programs such as `du` and `find` ask for sizes and times, which causes no event.
+            is_surveyed = run.has(directory, "os-list") and directory not in self.project.roots
+            is_observed = directory in watched and (not is_surveyed or run.has(directory, "list"))
+            for name in sorted(names ^ stamps.keys() if is_observed else names | stamps.keys()):
                 path = os.path.join(directory, name)
                 now = self._once(stamp_of, path)
                 if now == stamps.get(name) or self._is_log(path):

@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 
-from ._project import MISSING, UNSTABLE, Access, Project, append, stamp_of, stamp_of_code
+from ._project import GIT_HEAD, MISSING, UNSTABLE, Access, Project, append, stamp_of, stamp_of_code
 
 # From <sys/inotify.h>.
 _ACCESS, _MODIFY, _CLOSE_WRITE, _CLOSE_NOWRITE, _OPEN = 0x1, 0x2, 0x8, 0x10, 0x20
@@ -100,6 +100,7 @@ class Watcher:
         """Events go to the directory of a link's target, and Python reads a module's bytecode instead of its source."""
         others = [entry.path for entry in entries if entry.is_symlink() and os.path.isfile(entry)]
         others += filter(os.path.isdir, [os.path.join(directory, "__pycache__")])
+        others += filter(os.path.isfile, [directory + GIT_HEAD])
         with contextlib.suppress(OSError):
             self._inodes[directory] = os.stat(directory).st_ino
             if all(map(self._watch, others)):

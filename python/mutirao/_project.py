@@ -31,6 +31,9 @@ MISSING = "missing"
 # The stamp of a file that may have changed after it was read. It equals no real stamp.
 UNSTABLE = "unstable"
 
+# Git reads this file first. The rest of a repository is not observed.
+GIT_HEAD = "/.git/HEAD"
+
 # Editors and other tools change these on their own.
 _OF_TOOLS = re.compile(
     r"\.(git|hg|svn|idea|vscode|DS_Store|ipynb_checkpoints|(mypy|ruff|pytest)_cache|nfs\w+|.*\.sw.)"

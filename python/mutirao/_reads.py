@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING
 
 from . import _disks, _place, _sandbox, _sources, _spies
 from ._imports import Caller
-from ._project import MISSING, UNSTABLE, Access, Project, append, stamp_of, stamp_of_code
+from ._project import GIT_HEAD, MISSING, UNSTABLE, Access, Project, append, stamp_of, stamp_of_code
 
 if TYPE_CHECKING:
     from ._inotify import Watcher
@@ -70,7 +70,7 @@ class Reads:
         if self._run != os.path.basename(project.run_directory):
             self._enter(project)
         for watcher in self._watchers.values():
-            self._keep(watcher.report(begins_call=True))
+            self._keep([access for access in watcher.report(begins_call=True) if not access.path.endswith(GIT_HEAD)])
         for path in named:
             self._observe("name", path, True)
 
@@ -165,7 +165,10 @@ class Reads:
         named = {access.path for access in found if access.kind == "name"} - explained
         for watcher in self._watchers.values():
             for access in watcher.report(begins_call=False):
-                if access.kind == "os-write" and access.path in named:
+                if access.path.endswith(GIT_HEAD):
+                    # Without a child process, it was an editor or a shell prompt.
+                    found += _state_of_git(access.path) if any(it.kind == "child" for it in found) else []
+                elif access.kind == "os-write" and access.path in named:
                     found.append(access._replace(kind="write"))
                 elif access.path not in explained or access.kind not in _OF_FILES or access.stamp == UNSTABLE:
                     found.append(access)
@@ -189,6 +192,11 @@ class Reads:
             "sees_project": self._sees_project,
         }
         return _place.encode(record)
+
+
+def _state_of_git(head: str) -> list[Access]:
+    """A commit or a checkout changes one of these files."""
+    return [Access("read", path, stamp_of(path)) for path in (head, os.path.join(os.path.dirname(head), "logs/HEAD"))]
 
 
 def _is_racy(access: Access) -> bool:

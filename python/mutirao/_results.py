@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import functools
 import contextlib
 import linecache
 import re
@@ -56,7 +57,17 @@ class Output:
     def _show(self, stream: str, data: bytes) -> None:
         if data:
             self._shown[stream] += len(data)
-            show(stream, data.decode(errors="replace"))
+            text = data.decode(errors="replace")
+            if stream == "stderr" and (warning := re.search(r"mutirao: warning: (the sandbox .*)\n\Z", text)):
+                text = text[: warning.start()]
+                _note_once(warning[1])
+            show(stream, text)
+
+
+@functools.lru_cache
+def _note_once(text: str) -> None:
+    """A worker repeats its warning for every later call of a process."""
+    note(text)
 
 
 def has_answer(job: Fields) -> bool:

@@ -129,6 +129,7 @@ def shell(command):
         ("os.popen('cat li*').read()", "ln -sf data/a link"),
         ("os.popen('cat data/?').read()", "echo 3 > b; touch -r data/a b; cp -p b data/a; rm b"),
         ("os.popen('n=fl; test -e ${n}ag && echo set').read()", "touch flag"),
+        ("os.popen('du -sb dat?').read()", "echo 22 > data/a"),
         ("os.makedirs('inbox', exist_ok=True) or os.listdir('inbox')", "touch inbox/a"),
         ("[entry.stat().st_size for entry in os.scandir('data')]", "echo 22 > data/a"),
         (f"os.popen('{sys.executable} -c \"import module\"').read()", "echo 'print(22)' > module.py"),
@@ -179,3 +180,12 @@ def test_a_new_package_counts_only_if_the_call_has_looked_for_it(run, tmp_path, 
 
     monkeypatch.syspath_prepend(tmp_path)
     assert run_with("first") == run_with("unrelated") != run_with("wanted")
+
+
+def test_a_commit_reruns_only_the_calls_that_run_git(run):
+    commit = "git -c user.name=a -c user.email=a@example.org commit -q --allow-empty -m a"
+    shell(f"git init -q; {commit}")
+    calls = ["os.popen('git log').read()", "os.popen('echo').read()"]
+    first = list(map(run, calls))
+    shell(commit)
+    assert [run(call) == first[nth] for nth, call in enumerate(calls)] == [False, True]

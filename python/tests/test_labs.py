@@ -5,7 +5,6 @@ import socket
 import subprocess
 import sys
 import time
-import traceback
 from pathlib import Path
 
 import joblib
@@ -99,18 +98,18 @@ def test_a_stored_result_must_pass_the_present_trust_and_its_repetition_at_home_
     assert "own-room" in str(at_home) and run() == at_home
 
 
-def test_a_call_that_hides_a_denial_has_no_result_but_one_that_does_without_a_setting_has(labs, tmp_path):
-    def size(path, otherwise=lambda: 0):
+def test_a_call_that_hides_a_denial_has_no_result_but_one_that_does_without_a_setting_has(labs, tmp_path, caplog):
+    def size(path):
         try:
             return len(Path(path).read_bytes())
         except OSError:
-            return otherwise()
+            return 0
 
     (tmp_path / "rows").write_text("abc")
     with mutirao.Executor() as pool:
         assert "was denied" in str(pool.submit(size, tmp_path / "rows").exception())
-        assert "was denied" in str(pool.submit(size, "/etc/shadow", traceback.format_exc).exception())
-        assert pool.submit(size, "/etc/shadow").result() == 0
+        assert [pool.submit(size, "/proc/cmdline").result() for _ in range(3)] == [0, 0, 0]
+    assert caplog.text.count("the sandbox denied access to /proc/cmdline") == 1
 
 
 def test_the_caller_is_told_which_pythons_both_labs_have(labs, monkeypatch):
