@@ -32,6 +32,7 @@ mod reading;
 pub mod retry;
 pub mod scripted;
 pub mod silence;
+pub mod traffic;
 mod values;
 pub mod waiting;
 

@@ -96,7 +96,10 @@ pub(super) fn has_ticket(head: &Head<'_>, set: &str, caller: &Caller, view: View
         && head.field("file-ticket").is_some_and(|ticket| {
             let folder = folder(head).unwrap_or(INPUTS);
             let mut keys = view.authority.secret.iter().chain(view.passes);
-            keys.any(|key| key.admits(ticket, set, folder, head.method != "PUT", view.wall.as_secs()))
+            // A delivery may take any time, so the ticket of a running attempt does not expire.
+            let runs = attempt_of(folder).is_some_and(|attempt| view.node.runs(&attempt));
+            let is_renewed = runs && view.passes.is_some_and(|key| key.admits(ticket, set, folder, false, 0));
+            is_renewed || keys.any(|key| key.admits(ticket, set, folder, head.method != "PUT", view.wall.as_secs()))
         })
 }
 

@@ -75,7 +75,7 @@ pub use jobs::stats::*;
 pub use jobs::target::*;
 pub use jobs::{
     batch, checkpoint, command, conda, datasets, files, needs, people, reader, schedule, setup, software, terminal,
-    time_left, timeline, usage,
+    time_left, timeline, traffic, usage,
 };
 pub use json::Json;
 pub use message::*;

@@ -301,7 +301,8 @@ fn progress(batch: &BatchView) -> String {
         groups.filter(|(count, _)| *count > 0).map(|(count, word)| format!("{count} {word}")).collect();
     let left = remaining(batch).map(|time| format!(", about {time} left")).unwrap_or_default();
     let total = total(&batch.counts);
-    format!("{}: {} of {total} ended ({}){left}", batch.name, total - open(&batch.counts), groups.join(", "))
+    let traffic = batch.traffic.suffix();
+    format!("{}: {} of {total} ended ({}){left}{traffic}", batch.name, total - open(&batch.counts), groups.join(", "))
 }
 
 /// The progress of a batch, why its jobs are held, and what it lacks, each on a line.

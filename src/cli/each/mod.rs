@@ -159,7 +159,7 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Failure> {
     let (outputs, news) = Outputs::new(&args, &batch, &plan, &template.paths)?;
     let run = plan.start()?;
     let watch = watch(&run, &batch, &outputs.collector.bar)?;
-    let mut jobs = Jobs::new(template, &batch, inputs, news);
+    let mut jobs = Jobs::new(template, &batch, inputs, news, outputs.collector.bar.clone());
     let (summary, ending) = run.submit_all(&mut jobs, &|progress| watch.update(progress), |jobs| outputs.run(jobs))?;
     jobs.conclude(summary, ending, &watch)
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::{io, thread};
 
 use crossbeam_channel::{Receiver, Select, TryRecvError};
+use indicatif::ProgressBar;
 use mutirao_cli_support::interrupts::is_interrupted;
 use mutirao_client::advisor::Advisor;
 use mutirao_client::connection::Connection;
@@ -33,6 +34,7 @@ pub(super) struct Jobs<'a> {
     inputs: Option<Arriving>,
     news: Receiver<News>,
     course: Course,
+    bar: ProgressBar,
 }
 
 /// What has become of the inputs so far.
@@ -52,8 +54,14 @@ struct Course {
 }
 
 impl<'a> Jobs<'a> {
-    pub(super) fn new(template: Template<'a>, batch: &'a BatchName, inputs: Arriving, news: Receiver<News>) -> Self {
-        Jobs { template, batch, inputs: Some(inputs), news, course: Course::default() }
+    pub(super) fn new(
+        template: Template<'a>,
+        batch: &'a BatchName,
+        inputs: Arriving,
+        news: Receiver<News>,
+        bar: ProgressBar,
+    ) -> Self {
+        Jobs { template, batch, inputs: Some(inputs), news, course: Course::default(), bar }
     }
 
     /// Says what is left to do, and returns the exit code. `ending` comes from the thread that collects.
@@ -103,6 +111,15 @@ impl<'a> Jobs<'a> {
             eprintln!("note: {note}");
         }
         self.course.advisor = Advisor::start(master, job, over_bar);
+        if !self.bar.is_hidden() {
+            let bar = self.bar.clone();
+            mutirao_client::traffic::follow(master, self.batch, move |traffic| {
+                if !bar.is_finished() && bar.message() != traffic.suffix() {
+                    bar.set_message(traffic.suffix());
+                }
+                !bar.is_finished()
+            });
+        }
         if args.job.timeout.is_none() {
             note_time_limit(&mut master.another(), job);
         }

@@ -331,9 +331,9 @@ fn summary(answer: &JobsAnswer, retry: &str) -> String {
     lines.join("\n")
 }
 
-type Cells = [String; 15];
+type Cells = [String; 16];
 
-const TITLES: [&str; 15] = [
+const TITLES: [&str; 16] = [
     "JOB_ID",
     "STATUS",
     "SERVICE.METHOD",
@@ -347,19 +347,20 @@ const TITLES: [&str; 15] = [
     "EXIT",
     "OWNER",
     "MASTER",
+    "TRANSFER",
     "COMMAND",
     "REASON",
 ];
 
 /// Widths of all columns but the last. They are fixed because each page is printed as it arrives. A longer cell shifts
 /// the rest of its line.
-const WIDTHS: [usize; 14] = [16, 9, 14, 7, 6, 8, 10, 8, 6, 11, 4, 8, 8, 24];
+const WIDTHS: [usize; 15] = [16, 9, 14, 7, 6, 8, 10, 8, 6, 11, 4, 8, 8, 33, 24];
 
 /// The columns with names, which are as wide as the first page needs.
 const NAMES: [usize; 3] = [5, 11, 12];
 
 /// The columns that are shown only if a job of the first page has a value for them.
-const OPTIONAL: [usize; 4] = [8, 9, 11, 12];
+const OPTIONAL: [usize; 5] = [8, 9, 11, 12, 13];
 
 /// The columns that a narrow terminal omits, in this order, to leave room for the command.
 const DISPENSABLE: [usize; 7] = [4, 3, 2, 6, 8, 9, 12];
@@ -388,6 +389,7 @@ fn cells(job: &JobView, record: Option<&JobRecord>, master: &str) -> Cells {
         record.and_then(|it| it.exit).map(|code| code.to_string()).unwrap_or_default(),
         record.and_then(|it| it.options.owner.clone()).unwrap_or_default(),
         master.to_owned(),
+        record.and_then(|it| it.traffic.describe()).unwrap_or_default(),
         record.map(|it| quote(&work_text(it), 200)).unwrap_or_default(),
         job.reason.clone().unwrap_or_default(),
     ]
@@ -515,7 +517,7 @@ pub(crate) mod tests {
     fn a_long_name_of_a_worker_shifts_no_column() {
         let mut cells = cells(&job(JobStatus::Ok), None, "");
         cells[5] = "laptop-worker".to_owned();
-        cells[13] = "true".to_owned();
+        cells[14] = "true".to_owned();
         let columns = columns(std::slice::from_ref(&cells));
         let titles = row(&TITLES.map(str::to_owned), 200, &columns);
         assert_eq!(titles.find("COMMAND"), row(&cells, 200, &columns).find("true"));

@@ -141,7 +141,8 @@ fn style() -> Result<ProgressStyle, TemplateError> {
         // Errors when drawing the progress bar are ignored.
         let _ = write!(out, "{:.decimals$}/s", state.per_sec());
     };
-    Ok(ProgressStyle::with_template("{bar:30} {human_pos}/{human_len}  {rate}  {eta} left")?.with_key("rate", rate))
+    Ok(ProgressStyle::with_template("{bar:30} {human_pos}/{human_len}  {rate}  {eta} left{wide_msg}")?
+        .with_key("rate", rate))
 }
 
 /// Reports why the submission waits. On Ctrl-C and SIGTERM it reports the accepted jobs and ends the process.

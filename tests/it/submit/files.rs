@@ -281,3 +281,26 @@ fn a_borrowed_worker_uses_the_files_of_its_borrower() {
         assert!(client.wait().0.success() && read(&site, name) == bytes);
     }
 }
+
+#[test]
+fn an_expired_ticket_is_valid_only_while_its_attempt_runs() {
+    let site = Site::new();
+    noise(&site, "in", 10);
+    let master = Master::start(&["--secret-file", site.path("secret").to_str().unwrap()]);
+    let address = master.node.address();
+    let _worker = site.node(&format!("worker --master {address} --allow-exec --secret-file secret"));
+    let to = format!("--to {address} --secret-file secret");
+    let accepted = site.ok(&format!("submit {to} shell --input in -- sleep 1000"));
+    let job = accepted.split_whitespace().next().unwrap();
+    let key_file = || files(master.directory.path()).into_iter().find(|path| path.ends_with("passes.json"));
+    wait_until("the job to be ordered", || key_file().is_some());
+    let stored: serde_json::Value = serde_json::from_slice(&fs::read(key_file().unwrap()).unwrap()).unwrap();
+    let key = mutirao::Secret::new(stored["key"].as_str().unwrap().to_owned()).unwrap();
+    let is_admitted = |attempt: u32| {
+        let ticket = format!("File-Ticket: {}", key.ticket("s", &format!("{job}_{attempt}_0"), 1));
+        request(master.node.port, "GET /files/s", &[&format!("File-Folder: {job}_1_0"), &ticket], "").status != 401
+    };
+    assert!(is_admitted(1) && !is_admitted(2));
+    site.ok(&format!("cancel {to} {job}"));
+    assert!(!is_admitted(1));
+}

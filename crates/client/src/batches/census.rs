@@ -127,9 +127,11 @@ impl Census {
     fn merge<'c>(&self, views: &[(&'c Holding, &BatchView)]) -> Option<(BatchView, Vec<&'c Holding>)> {
         let holders = Vec::from_iter(views.iter().filter(|(_, view)| has_jobs(view)));
         let mut whole = holders.first().copied().or(views.first())?.1.clone();
+        whole.traffic = Default::default();
         for (_, view) in views {
             whole.age = whole.age.max(view.age);
             whole.remaining = whole.remaining.max(view.remaining);
+            whole.traffic = whole.traffic.plus(view.traffic);
             if whole.held.is_none() {
                 whole.held.clone_from(&view.held);
                 whole.sent_cause = view.sent_cause;

@@ -15,6 +15,7 @@ use mutirao_wire::files::{PREPARING, is_fetching};
 use mutirao_wire::setup::{Origin, has_answer, with_origin};
 use mutirao_wire::slots::DOUBT;
 use mutirao_wire::time::Time;
+use mutirao_wire::traffic::Traffic;
 use mutirao_wire::{Attempt, BEFORE_FAILING, Json, Progress, ServerId, is_shell, quote};
 
 use super::dispatch::demand_of;
@@ -137,6 +138,9 @@ impl Jobs<'_> {
 
     /// Takes what a job has printed so far, or the news that it waits for its files.
     pub(super) fn note_progress(&mut self, progress: Progress, is_borrowed: bool, now: Time) {
+        if let Some(traffic) = Traffic::in_report(&progress) {
+            return self.queue.note_traffic(&progress.attempt, traffic, now);
+        }
         match is_fetching(&progress) {
             Some(true) => {
                 self.queue.fetches(&progress.attempt, is_borrowed, progress.result.as_str() == PREPARING);

@@ -187,7 +187,9 @@ impl Explainer<'_> {
                 Some(why) => format!("{reason}; attempt {attempt} has ended: {why}"),
                 None => reason,
             },
-            JobStatus::Running => format!("attempt {attempt} runs{worker}{past}"),
+            JobStatus::Running => {
+                format!("attempt {attempt} runs{worker}{}{past}", self.queue.traffic_of(number, now).suffix())
+            }
             JobStatus::Ok => format!("it ended OK at attempt {attempt}{worker}{past}"),
             status => format!("{} at attempt {attempt}{worker}: {reason}{past}", status.as_str()),
         };

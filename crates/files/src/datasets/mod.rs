@@ -305,6 +305,10 @@ fn letters(text: &str) -> String {
 struct Missing<'a>(VecDeque<&'a SharedCopy>);
 
 impl Sink for Missing<'_> {
+    fn remaining(&self) -> Option<u64> {
+        Some(self.0.iter().map(|copy| copy.entry.content.size - copy.arrived()).fold(0, u64::saturating_add))
+    }
+
     fn wanted(&mut self) -> io::Result<Vec<Part>> {
         Ok(self.0.iter().take(BATCH_OBJECTS).map(|copy| (copy.entry.content, copy.arrived())).collect())
     }

@@ -6,11 +6,13 @@
 //! ```text
 //!   mod    the messages, and their framing
 //!   pool   keeps links open between requests
+//!   bulk   keeps some of them free for small requests
 //!   peer   the side that asks: fetches and uploads, and goes on after a cut
 //! ```
 //!
 //! Every failure of the connection has the kind `ConnectionAborted`; see [`is_cut`]. The link is useless afterwards.
 
+mod bulk;
 mod peer;
 mod pool;
 #[cfg(test)]
@@ -19,6 +21,7 @@ mod tests;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::time::{Duration, Instant};
 
+pub use bulk::Permit;
 use mutirao_transport::Certificates;
 use mutirao_transport::blocking::http::{self, Head};
 use mutirao_wire::Address;
@@ -130,6 +133,9 @@ pub struct Request {
     /// With `PUT`: the attempt was stopped, and this says whether it still has files to send. With `ROOTS`: wait for them.
     #[serde(skip_serializing_if = "is_default")]
     pub stopped: Option<bool>,
+    /// With `GET` and `PUT`: the bytes of its objects, so that a lender knows a large transfer in advance.
+    #[serde(skip_serializing_if = "is_default")]
+    pub bytes: u64,
 }
 
 /// Which inputs of a job are replaced by what.
@@ -284,6 +290,8 @@ pub struct Link {
     beat_at: Option<Instant>,
     /// Whether it may serve other requests than that for which it was opened.
     pub is_reusable: bool,
+    /// The bytes that a lender has fetched for the current request since the last beat. The next beat states them.
+    pub relayed: u64,
 }
 
 impl Link {
@@ -298,6 +306,7 @@ impl Link {
             is_answered: false,
             beat_at: None,
             is_reusable: true,
+            relayed: 0,
         }
     }
 
@@ -360,6 +369,7 @@ impl Link {
     /// Begins a message. [`Link::end`] must follow.
     pub fn send(&mut self, line: &impl Serialize) -> io::Result<()> {
         self.beat_at = None;
+        self.relayed = 0;
         self.is_answered = false;
         let mut line = serde_json::to_vec(line)?;
         line.push(b'\n');
@@ -421,6 +431,9 @@ impl Link {
             return Ok(());
         }
         self.beat_at = Some(Instant::now() + BEAT);
+        if self.relayed > 0 {
+            write!(self.out, "+{}", std::mem::take(&mut self.relayed))?;
+        }
         self.out.push(b'\n');
         self.flush()
     }
@@ -431,27 +444,34 @@ impl Link {
         if line.ends_with(b"\n") { Ok(line) } else { Err(cut("the connection was closed")) }
     }
 
-    fn first_line<T: DeserializeOwned>(&mut self, on_beat: crate::Pulse<'_>) -> io::Result<T> {
+    fn first_line<T: DeserializeOwned>(&mut self, on_beat: &dyn Fn(u64) -> io::Result<()>) -> io::Result<T> {
         loop {
             let line = self.line()?;
-            if !line.trim_ascii().is_empty() {
+            let relayed: Option<u64> =
+                line.strip_prefix(b"+").and_then(|it| str::from_utf8(it).ok()?.trim().parse().ok());
+            if relayed.is_none() && !line.trim_ascii().is_empty() {
                 self.left = Some(0);
                 return serde_json::from_slice(&line)
                     .map_err(|error| crate::refused(format!("a line is wrong: {error}")));
             }
-            on_beat()?;
+            on_beat(relayed.unwrap_or(0))?;
         }
     }
 
     /// Waits for a request. Its objects follow. After an error that is no cut, the link can still answer.
     pub fn read_request(&mut self) -> io::Result<Request> {
-        let request = self.first_line(&|| Ok(()));
+        let request = self.first_line(&|_| Ok(()));
         self.beat_at = Some(Instant::now() + BEAT);
         request
     }
 
     /// Waits for an answer. Its objects follow, unless it is an error.
     pub fn read_answer(&mut self, on_beat: crate::Pulse<'_>) -> io::Result<Answer> {
+        self.read_relayed_answer(&|_| on_beat())
+    }
+
+    /// The same, and `on_beat` gets the other side's [`Link::relayed`].
+    fn read_relayed_answer(&mut self, on_beat: &dyn Fn(u64) -> io::Result<()>) -> io::Result<Answer> {
         self.confirm()?;
         let answer = self.first_line::<Answer>(on_beat)?;
         self.is_answered = true;

@@ -1,6 +1,7 @@
 //! The side of a link that asks. A request that is cut goes on where it was, on another link.
 //!
-//! It fails when the master refuses it, when the pulse says so, or after some time without progress.
+//! It fails when the master refuses it, when the pulse says so, or after some time without progress. Bytes in
+//! either direction are progress, and so is waiting for a turn, here or at the master.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -9,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use mutirao_wire::time::Backoff;
 
-use super::{Action, Answer, Link, Part, Pool, Request, cut, is_cut};
+use super::{Action, Answer, Link, Part, Permit, Pool, Request, cut, is_cut};
 use crate::listing::{self, Listings};
 use crate::store::{BATCH_OBJECTS, Folder, Intake, Pin, Scope, Store};
-use crate::{Object, Pulse, Pulsing, Source, Tree};
+use crate::{LARGE, Object, Pulse, Pulsing, Source, Tree};
 
 /// Opens a link. Its argument says whether an earlier try has failed.
 pub type Dial<'a> = &'a dyn Fn(bool) -> io::Result<Link>;
@@ -23,6 +24,10 @@ pub trait Sink {
     fn wanted(&mut self) -> io::Result<Vec<Part>>;
     /// Takes one of them. `InvalidData` says that it does not have its hash; it must then be the first that is wanted.
     fn take(&mut self, part: Part, bytes: &mut dyn Read) -> io::Result<()>;
+    /// How many bytes it still wants in all, if it knows that.
+    fn remaining(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// A master, as one thread sees it for one task.
@@ -39,6 +44,12 @@ pub struct Peer<'a> {
     pub pulse: Pulse<'a>,
     /// Gets the number of bytes that have moved since its last call.
     pub progress: &'a dyn Fn(u64),
+    /// Gets the number of bytes that are still to move, whenever they are counted.
+    pub remaining: &'a dyn Fn(u64),
+}
+
+fn bytes_of(parts: &[Part]) -> u64 {
+    parts.iter().map(|(object, from)| object.size.saturating_sub(*from)).fold(0, u64::saturating_add)
 }
 
 /// Counts the bytes that are read.
@@ -53,11 +64,24 @@ impl<R: Read> Read for Counting<'_, R> {
 impl<'a> Peer<'a> {
     /// A peer that waits for [`crate::AWAY`], and reports no progress.
     pub fn new(pool: &'a Pool, dial: Option<Dial<'a>>, about: Request, pulse: Pulse<'a>) -> Peer<'a> {
-        Peer { pool, dial, about, patience: crate::AWAY, waits_for_room: false, pulse, progress: &|_| {} }
+        Peer {
+            pool,
+            dial,
+            about,
+            patience: crate::AWAY,
+            waits_for_room: false,
+            pulse,
+            progress: &|_| {},
+            remaining: &|_| {},
+        }
     }
 
     /// Repeats `exchange` until it succeeds or is given up. It calls its second argument when it has got further.
-    fn persist<T>(&self, mut exchange: impl FnMut(&mut Link, &dyn Fn()) -> io::Result<T>) -> io::Result<T> {
+    fn persist<T>(
+        &self,
+        mut permit: Permit<'_>,
+        mut exchange: impl FnMut(&mut Link, &dyn Fn(), &mut Permit<'_>) -> io::Result<T>,
+    ) -> io::Result<T> {
         let since = Cell::new(Instant::now());
         let patience = Cell::new(self.patience);
         let has_advanced = || {
@@ -67,11 +91,14 @@ impl<'a> Peer<'a> {
         let mut pauses = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
         let mut has_failed = false;
         loop {
+            if permit.wait(self.pulse)? {
+                since.set(Instant::now());
+            }
             let open = self.dial.map(|dial| move || dial(has_failed));
             let mut is_reused = false;
             let outcome = self.pool.take(open.as_ref().map(|open| open as _), self.pulse).and_then(|mut lease| {
                 is_reused = lease.is_reused;
-                let outcome = exchange(&mut lease.link, &has_advanced);
+                let outcome = exchange(&mut lease.link, &has_advanced, &mut permit);
                 if !outcome.as_ref().is_err_and(is_cut) {
                     lease.give_back();
                 }
@@ -117,7 +144,7 @@ impl<'a> Peer<'a> {
 
     fn ask(&self, action: Action) -> io::Result<Answer> {
         let request = Request { action, ..self.about.clone() };
-        self.persist(|link, _| {
+        self.persist(self.pool.permit(action, 0), |link, _, _| {
             link.send(&request).and_then(|()| link.end())?;
             let mut answer = link.read_answer(self.pulse)?;
             if action == Action::Look && link.next_object()?.is_some() {
@@ -147,17 +174,31 @@ impl<'a> Peer<'a> {
         if wanted.as_ref().is_some_and(Vec::is_empty) {
             return Ok(());
         }
-        self.persist(|link, has_advanced| {
+        if let Some(bytes) = sink.remaining() {
+            (self.remaining)(bytes);
+        }
+        let permit = self.pool.permit(Action::Get, wanted.as_deref().map_or(0, bytes_of));
+        self.persist(permit, |link, has_advanced, permit| {
             loop {
                 let objects = wanted.take().map_or_else(|| sink.wanted(), Ok)?;
                 let Some((first, _)) = objects.first() else { return Ok(()) };
                 let verify = doubted == Some(*first);
-                let request = Request { action: Action::Get, objects, verify, ..self.about.clone() };
+                let bytes = bytes_of(&objects);
+                permit.cover(bytes)?;
+                let request = Request { action: Action::Get, objects, verify, bytes, ..self.about.clone() };
                 link.send(&request).and_then(|()| link.end())?;
-                link.read_answer(self.pulse)?;
-                let progress = |bytes| {
+                // Bytes that were counted on their way to a lender do not count again when they arrive here.
+                let counted = Cell::new(0_u64);
+                link.read_relayed_answer(&|relayed| {
                     has_advanced();
-                    (self.progress)(bytes);
+                    counted.set(counted.get().saturating_add(relayed));
+                    (self.progress)(relayed);
+                    (self.pulse)()
+                })?;
+                let progress = |bytes: u64| {
+                    has_advanced();
+                    (self.progress)(bytes.saturating_sub(counted.get()));
+                    counted.set(counted.get().saturating_sub(bytes));
                 };
                 for part in request.objects {
                     if link.next_object()? != Some(part) {
@@ -186,17 +227,29 @@ impl<'a> Peer<'a> {
     /// gets them all.
     pub fn fetch(&self, store: &Store, scope: Scope, objects: &[Object], pin: &Pin) -> io::Result<()> {
         pin.add(objects);
-        let mut wanted = objects.to_vec();
+        // In one claim with a large object, a script that other jobs need too would arrive only with that.
+        let (small, large): (Vec<_>, Vec<_>) = objects.iter().copied().partition(|object| object.size < 4 * LARGE);
+        let mut groups = [small, large].into_iter().filter(|group| !group.is_empty());
+        groups.try_for_each(|group| self.fetch_group(store, scope, group, pin))
+    }
+
+    fn fetch_group(&self, store: &Store, scope: Scope, mut wanted: Vec<Object>, pin: &Pin) -> io::Result<()> {
         loop {
             let claim = store.claim(scope, &mut wanted)?;
+            let arriving = self.pool.arriving().clone();
+            let parts = wanted.iter().map(|object| (*object, arriving.get(&(scope, *object)).copied().unwrap_or(0)));
+            (self.remaining)(bytes_of(&Vec::from_iter(parts)));
             if wanted.is_empty() {
                 return Ok(());
             }
             (self.pulse)()?;
-            let mut sink = IntoStore { store, scope, objects: &claim.objects, intake: store.intake(scope, pin) };
+            let intake = store.intake(scope, pin);
+            let mut sink = IntoStore { pool: self.pool, store, scope, objects: &claim.objects, intake };
             let fetched = self.get(&mut sink);
             // What has arrived is kept for the next attempt.
-            fetched.and(sink.intake.flush())?;
+            let flushed = sink.intake.flush();
+            self.pool.arriving().retain(|(of, object), _| *of != scope || !claim.objects.contains(object));
+            fetched.and(flushed)?;
         }
     }
 
@@ -219,20 +272,31 @@ impl<'a> Peer<'a> {
         source: &mut dyn Source,
         announce: &dyn Fn(u64),
     ) -> io::Result<()> {
-        let request = Request { action: Action::Put, folders, ..self.about.clone() };
-        let bytes_of =
-            |parts: &[Part]| parts.iter().map(|(object, from)| object.size.saturating_sub(*from)).sum::<u64>();
+        let mut request = Request { action: Action::Put, folders, ..self.about.clone() };
         let mut last_missing = 0;
-        self.persist(|link, has_advanced| {
+        self.persist(self.pool.permit(Action::Put, 0), |link, has_advanced, permit| {
             let mut parts = Vec::from_iter(first.iter().filter(|object| object.size > 0).map(|object| (*object, 0)));
             let mut repeats = 0;
+            // Sending the same bytes again is no progress, or a master that always cuts them would never be given up.
+            let mut is_new = false;
             loop {
+                request.bytes = bytes_of(&parts);
+                permit.cover(request.bytes)?;
+                if is_new {
+                    last_missing = request.bytes;
+                }
+                let pulse = move || {
+                    if is_new {
+                        has_advanced();
+                    }
+                    (self.pulse)()
+                };
                 link.send(&request)?;
                 let mut unread = Ok(());
                 for (object, from) in &parts {
                     let bytes = source.read(*object, *from);
                     // Only a cut ends the message at once, without sending the rest of the object.
-                    let go_on = || (self.pulse)().map_err(cut);
+                    let go_on = || pulse().map_err(cut);
                     unread = link
                         .send_object((*object, *from), bytes.map(|it| Counting(Pulsing(it, &go_on), self.progress)))?;
                     if unread.is_err() {
@@ -240,7 +304,7 @@ impl<'a> Peer<'a> {
                     }
                 }
                 link.end()?;
-                let answer = link.read_answer(self.pulse).and_then(|answer| link.skip_rest().map(|()| answer));
+                let answer = link.read_answer(&pulse).and_then(|answer| link.skip_rest().map(|()| answer));
                 let missing = unread.and(answer)?.missing;
                 if missing.is_empty() {
                     return Ok(());
@@ -249,10 +313,12 @@ impl<'a> Peer<'a> {
                 if repeats > 2 {
                     return Err(io::Error::other("the master does not keep the files that it is sent"));
                 }
-                if bytes_of(&missing) != std::mem::replace(&mut last_missing, bytes_of(&missing)) {
+                is_new = bytes_of(&missing) != last_missing;
+                if is_new {
                     has_advanced();
                 }
                 announce(bytes_of(&missing));
+                (self.remaining)(bytes_of(&missing));
                 parts = missing;
             }
         })
@@ -280,6 +346,7 @@ impl Sink for InMemory {
 }
 
 struct IntoStore<'a> {
+    pool: &'a Pool,
     store: &'a Store,
     scope: Scope,
     objects: &'a [Object],
@@ -295,6 +362,15 @@ impl Sink for IntoStore<'_> {
     }
 
     fn take(&mut self, (object, from): Part, bytes: &mut dyn Read) -> io::Result<()> {
-        self.intake.receive(object, from, bytes)
+        let pool = self.pool;
+        let key = (self.scope, object);
+        let arrived = Cell::new(from);
+        let count = |count: u64| {
+            arrived.set(arrived.get() + count);
+            if object.size >= LARGE {
+                pool.arriving().insert(key, arrived.get());
+            }
+        };
+        self.intake.receive(object, from, &mut Counting(bytes, &count))
     }
 }

@@ -2,12 +2,15 @@
 //!
 //! A lender that cannot call its borrower has a pool too. The borrower opens the links, and they are *parked* in it.
 
+use std::collections::HashMap;
 use std::io;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::{Link, cut};
-use crate::{Pulse, STALLED};
+use super::bulk::{Bulk, Permit};
+use super::{Action, Link, cut};
+use crate::store::Scope;
+use crate::{Object, Pulse, STALLED};
 
 /// The most links to one master. Each has a thread there.
 pub const MAX_LINKS: usize = 8;
@@ -16,7 +19,7 @@ pub const MAX_LINKS: usize = 8;
 const PARKED_WITHIN: Duration = Duration::from_secs(5);
 
 /// How long a thread waits for a link before it looks whether it is still wanted.
-const PAUSE: Duration = Duration::from_millis(100);
+pub(super) const PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 struct State {
@@ -30,6 +33,8 @@ struct State {
 pub struct Pool {
     state: Mutex<State>,
     changed: Condvar,
+    bulk: Bulk,
+    arriving: Mutex<HashMap<(Scope, Object), u64>>,
 }
 
 /// A link that is in use. It is closed when this is dropped, unless [`Lease::give_back`] is called.
@@ -64,6 +69,16 @@ impl Pool {
         // The other side has closed these.
         state.idle.retain(|(_, since)| since.elapsed() < STALLED);
         state
+    }
+
+    /// The permit for a transfer of this many bytes. Wait for it before taking a link.
+    pub fn permit(&self, action: Action, bytes: u64) -> Permit<'_> {
+        self.bulk.permit(action, bytes)
+    }
+
+    /// How many bytes have arrived of each large object that some thread is fetching into a store.
+    pub(super) fn arriving(&self) -> MutexGuard<'_, HashMap<(Scope, Object), u64>> {
+        self.arriving.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds a link.

@@ -185,3 +185,39 @@ fn a_file_that_is_damaged_on_the_master_is_refused_and_the_next_upload_repairs_i
     master.upload("set", &mut project("one")).0.unwrap();
     master.download(root, &worker).0.unwrap();
 }
+
+#[test]
+fn large_transfers_leave_links_for_small_ones_and_for_the_other_direction() {
+    let master = Master::new(u64::MAX);
+    let root = master.upload("set", &mut project("one")).0.unwrap();
+    let begin = |bytes| {
+        let mut permit = master.pool.permit(Action::Put, bytes);
+        permit.wait(&|| Err(crate::stopped())).ok().map(|_| permit)
+    };
+    let mut uploads = Vec::from_iter((0..MAX_LINKS).filter_map(|_| begin(100 * LARGE)));
+    assert_eq!(uploads.len(), MAX_LINKS - 2);
+    master.upload("other", &mut project("two")).0.unwrap();
+    master.download(root, &MemoryDisk::default().store(u64::MAX)).0.unwrap();
+    assert!(begin(LARGE).is_some());
+    uploads.pop();
+    assert!(begin(100 * LARGE).is_some());
+}
+
+#[test]
+fn an_upload_that_has_outlasted_its_patience_survives_a_cut() {
+    let (tree, mut local) = project("one");
+    let root = listing::write(&tree, &mut local.listings);
+    let folder = Folder { set: "set".into(), folder: "in".into(), roots: vec![root] };
+    let patience = Duration::from_millis(500);
+    let slow = std::sync::Once::new();
+    let progress = &|bytes: u64| {
+        if bytes > 10_000 {
+            slow.call_once(|| std::thread::sleep(patience));
+        }
+    };
+    let (sent, _) = Master::new(3 * LARGE).ask(|peer| {
+        let peer = Peer { patience, progress, about: Request::default(), ..*peer };
+        peer.put(vec![folder], &[root], &mut &local, &|_| {})
+    });
+    sent.unwrap();
+}

@@ -6,7 +6,7 @@ import { h } from './dom.js';
 import { count, duration, number } from './format.js';
 import { sum } from './model.js';
 import { addAskingView, ago, button, facts, gather, hint, masterName, panel, prose, span, state, table, trail } from './parts.js';
-import { STATUSES, isOriginal, jobsPanel, ownerLink } from './records.js';
+import { STATUSES, isOriginal, jobsPanel, ownerLink, traffic } from './records.js';
 import { resultsPanel } from './results.js';
 import { addressOf } from './views.js';
 
@@ -89,6 +89,7 @@ function progress(batch) {
   return h('div.progress', {},
     h('svg', { viewBox: `0 0 ${left} 1`, preserveAspectRatio: 'none', 'aria-hidden': 'true' }, pieces),
     h('p', {}, states.map(link), remaining(batch) && h('span.muted.end', {}, `${remaining(batch)} left`)),
+    ...traffic(batch.parts),
     flaw(batch));
 }
 

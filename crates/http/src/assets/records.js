@@ -4,7 +4,8 @@ import { changeJobs } from './actions.js';
 import { list } from './api.js';
 import { h } from './dom.js';
 import { count } from './format.js';
-import { ago, button, gather, masterName, panel, prose, span, state, stateWord, table } from './parts.js';
+import { sum } from './model.js';
+import { ago, button, bytes, gather, masterName, panel, prose, span, state, stateWord, table } from './parts.js';
 import { quote } from './shell.js';
 import { addressOf } from './views.js';
 
@@ -78,13 +79,25 @@ export function jobButton(job) {
 }
 
 /**
+ * A line for each direction in which files are being transferred.
+ * @param {Fields[]} parts A job, or the parts of a batch.
+ */
+export function traffic(parts) {
+  return ['FETCHING', 'DELIVERING'].map(field => {
+    const flows = parts.flatMap(part => part[field] ?? []);
+    const total = sum(flows, 'TOTAL_BYTES');
+    return flows.length > 0 && h('p.muted', {}, `${field.toLowerCase()} ${total ? `${bytes(sum(flows, 'BYTES'))} of ${bytes(total)}` : 'files'}`);
+  });
+}
+
+/**
  * The command, and below it why the job waits or has failed.
  * @param {Fields} job
  */
 function summary(job) {
   const lastWords = hasFailed(job) && typeof job.RESULT?.STDERR === 'string' && job.RESULT.STDERR.trimEnd().split('\n').at(-1);
   const reason = hasFailed(job) && job.EXIT ? [`exit code ${job.EXIT}`, lastWords && `: ${lastWords}`] : job.REASON && prose(job.REASON);
-  return [h('code.clipped', {}, work(job)),
+  return [h('code.clipped', {}, work(job)), ...traffic([job]),
     job.STATUS !== 'RUNNING' && reason && h('p.clipped', { class: hasFailed(job) ? 'error' : 'muted' }, reason)];
 }
 

@@ -26,6 +26,9 @@ use super::starts::Record;
 /// takes a moment.
 pub(super) const MARGIN: Duration = Duration::from_secs(1);
 
+/// The same for a job with inputs. Short transfers are not reported, and a saturated link delays the first report.
+const MARGIN_WITH_FILES: Duration = Duration::from_secs(10);
+
 /// The longest pause after a failed attempt.
 const MAX_PAUSE: Duration = Duration::from_secs(300);
 
@@ -447,12 +450,23 @@ impl Job {
     /// Lets the running attempt begin now, with this much time on top of its limit. Returns when it is overdue.
     #[inline]
     pub(super) fn set_clock(&mut self, now: Moment, extra: Duration) -> Moment {
-        let due = now.after(self.timeout()).after(MARGIN + extra + self.time_to_stop() + self.time_for_setup());
+        let due = now.after(self.time_allowed() + extra);
         if let State::Running(run) = &mut self.state {
             run.begun = now;
             run.due = due;
         }
         due
+    }
+
+    /// How long an attempt may take, apart from the transfers that its worker reports.
+    #[inline]
+    pub(super) fn time_allowed(&self) -> Duration {
+        let has_directory = self.options().is_some_and(|options| {
+            let set = options.files.as_ref();
+            set.is_some_and(|set| options.after.is_some() || !mutirao_wire::files::is_optional(set.as_str()))
+        });
+        let margin = if has_directory { MARGIN_WITH_FILES } else { MARGIN };
+        self.timeout() + margin + self.time_to_stop() + self.time_for_setup()
     }
 
     /// The time that its worker allows for a setup.

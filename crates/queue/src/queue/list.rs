@@ -98,6 +98,7 @@ impl Queue {
                 cpu: usage.map(|usage| usage.cpu),
                 peak_memory: usage.map(|usage| usage.peak_memory),
                 past: self.past(number, now),
+                traffic: self.traffic_of(number, now),
                 sent_facts: if view.reason.is_some() { self.cause(number).into() } else { Default::default() },
                 view,
             });

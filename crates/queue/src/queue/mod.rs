@@ -69,6 +69,7 @@ mod takeovers;
 #[cfg(test)]
 mod tests;
 mod time_left;
+mod traffic;
 mod turns;
 mod versions;
 mod views;

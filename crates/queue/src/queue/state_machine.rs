@@ -77,6 +77,7 @@ pub struct Queue {
     pub(super) earlier: super::spans::Earlier,
     pub(super) reviews: super::setbacks::Reviews,
     pub(super) fetching: super::takeovers::Fetching,
+    pub(super) traffic: super::traffic::Reports,
     pub(super) speculation: super::speculation::Speculation,
     pub(super) out: Outbox<Notice>,
     /// How many jobs were removed since the start: those that were OK, and those that were NOK or BURIED.
@@ -111,6 +112,7 @@ impl Queue {
             earlier: Default::default(),
             reviews: Default::default(),
             fetching: Default::default(),
+            traffic: Default::default(),
             speculation: Default::default(),
             out: Outbox::default(),
             forgotten: (0, 0),
@@ -156,6 +158,8 @@ impl Queue {
         if view.status == JobStatus::Delayed {
             self.explain_hold(number, &mut view, now);
             view.reason = self.why_delayed(number).map(|(_, reason)| reason).or(view.reason);
+        } else if let Some(reason) = &mut view.reason {
+            reason.push_str(&self.traffic_of(number, now).suffix());
         }
         Some(view)
     }
@@ -195,11 +199,6 @@ impl Queue {
             State::Ended(end) if end.shown == end.status => job.end_cause(),
             _ => Cause::Other,
         }
-    }
-
-    /// Whether the shown status of a job lags behind its state.
-    pub fn lags(&self, number: JobNumber) -> bool {
-        self.table.get(number).is_some_and(|job| job.shown() != job.status())
     }
 
     /// Whether all writes about this job are done, so that its state may be reported. True if the job is not kept.

@@ -253,6 +253,7 @@ impl Queue {
                 sent_cause,
                 is_complete,
                 is_outdated: None,
+                traffic: self.traffic_of_batch(name, now),
                 gaps: Default::default()
             })
         });

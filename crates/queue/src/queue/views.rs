@@ -20,6 +20,11 @@ impl Queue {
         job.is_settled().then(|| job.status().is_some_and(JobStatus::is_ended))
     }
 
+    /// Whether the shown status of a job lags behind its state.
+    pub fn lags(&self, number: JobNumber) -> bool {
+        self.table.get(number).is_some_and(|job| job.shown() != job.status())
+    }
+
     /// How many jobs of the same service and queue will start before this one. `None`: it is not waiting for a worker.
     pub fn ahead_of(&self, number: JobNumber) -> Option<usize> {
         let job = self.table.get(number).filter(|job| matches!(job.state, State::Queued))?;

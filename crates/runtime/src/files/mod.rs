@@ -384,6 +384,7 @@ impl Transfers<'_> {
             preparing: [mutirao_wire::setup::NEED, mutirao_wire::conda::NEED]
                 .iter()
                 .any(|name| options.needs.has_name(name)),
+            traffic: true,
             checkpoint: options.checkpoint.clone(),
             stop_within_ms: time_after_term.map(|time| time.as_millis() as u64),
             owner: (may_have_setup(&order.params) || may_have_datasets(&order.params))

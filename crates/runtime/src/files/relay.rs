@@ -187,9 +187,12 @@ impl Upstream {
         let about = Request { pass: Some(self.pass.clone()), next: request.next, ..Request::default() };
         let ask = |worker: &mut Link, work: &dyn Fn(&Peer<'_>) -> io::Result<Answer>| {
             let dial = dial.as_ref().map(|dial| dial as _);
-            let done = with_beats(worker, |pulse| {
-                work(&Peer { patience: PATIENCE, ..Peer::new(&self.pool, dial, about.clone(), pulse) })
-            });
+            let worker = RefCell::new(worker);
+            let pulse = &|| worker.borrow_mut().beat();
+            // Workers of earlier releases state no size, and take only empty beats.
+            let progress = &|bytes: u64| worker.borrow_mut().relayed += if request.bytes > 0 { bytes } else { 0 };
+            let done =
+                work(&Peer { patience: PATIENCE, progress, ..Peer::new(&self.pool, dial, about.clone(), pulse) });
             // For the worker, only its own link can be cut.
             done.map_err(|error| if is_cut(&error) { io::Error::other(error.to_string()) } else { error })
         };
@@ -229,6 +232,8 @@ impl Upstream {
 
     /// Passes a request and its answer on, without keeping anything.
     fn forward(&self, request: &Request, worker: &mut Link) -> io::Result<bool> {
+        let mut permit = self.pool.permit(request.action, request.bytes);
+        with_beats(worker, |pulse| permit.wait(pulse))?;
         let (mut lease, answer) = match self.send(request, worker) {
             Ok(sent) => sent,
             // The worker tries again, and goes on where the borrower is.

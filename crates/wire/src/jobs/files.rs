@@ -184,6 +184,9 @@ pub struct FileOrder {
     /// For a command with a setup or an environment: the master understands [`PREPARING`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub preparing: bool,
+    /// The master takes reports of [`crate::traffic::Traffic`], and the time limit starts with the command.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub traffic: bool,
 }
 
 impl FileOrder {

@@ -25,4 +25,5 @@ pub(crate) mod target;
 pub mod terminal;
 pub mod time_left;
 pub mod timeline;
+pub mod traffic;
 pub mod usage;

@@ -81,6 +81,9 @@ declare! {
         /// The codes for its `REASON`.
         #[doc(hidden)]
         pub sent_facts: Facts = "" as Flat,
+        /// Its current transfers.
+        #[doc(hidden)]
+        pub traffic: crate::traffic::Traffic = "" as Flat,
     }
 
     /// The answer to `RECORDS`.
@@ -137,6 +140,9 @@ declare! {
         pub namesakes: Vec<BatchName> = "NAMESAKES" as Sparse,
         /// What it lacks.
         pub gaps: crate::batch::Gaps = "" as Flat,
+        /// Its current transfers.
+        #[doc(hidden)]
+        pub traffic: crate::traffic::Traffic = "" as Flat,
     }
 
     /// The answer to `BATCHES`.

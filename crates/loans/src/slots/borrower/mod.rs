@@ -23,6 +23,7 @@ use mutirao_wire::sentences;
 use mutirao_wire::setup::Origin;
 use mutirao_wire::slots::{Ended, Ending, Method, Offered, Refusal, Side, SlotMessage, Unused, Want};
 use mutirao_wire::time::Time;
+use mutirao_wire::traffic::Traffic;
 use mutirao_wire::{Attempt, JobOrder, Json, MAX_QUOTE, MAX_SLOTS, Needs, ServerId, abridge, quote};
 pub use software::OfferedPython;
 use wants::Asking;
@@ -241,7 +242,9 @@ impl Slots {
                 if let Some(borrowed) = self.borrowing.running.get_mut(&progress.attempt).filter(|it| it.lender == *id)
                 {
                     let waits = is_fetching(&progress) == Some(true);
-                    if std::mem::replace(&mut borrowed.is_fetching, waits) != waits {
+                    if Traffic::in_report(&progress).is_none()
+                        && std::mem::replace(&mut borrowed.is_fetching, waits) != waits
+                    {
                         self.book.count(Side::Borrower, id, borrowed.lane.needs.slots(), !waits, now);
                     }
                     self.links.out.notice(Notice::Progress(progress));

@@ -26,6 +26,7 @@ use mutirao_wire::slots::{
     CIRCLE, Ended, Ending, MAX_WANTS, Method, RAN_CONFINED, RECALLED, Refusal, Side, SlotMessage, Unused, Want,
 };
 use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::traffic::Traffic;
 use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, Needs, OutputTaken, ServerId, ServiceName};
 pub use offers::Spare;
 pub use terms::Sender;
@@ -474,7 +475,7 @@ impl Slots {
             return true;
         }
         let waits = is_fetching(progress) == Some(true);
-        if std::mem::replace(&mut guest.is_fetching, waits) != waits {
+        if Traffic::in_report(progress).is_none() && std::mem::replace(&mut guest.is_fetching, waits) != waits {
             self.book.count(Side::Lender, &guest.borrower, guest.needs.slots(), !waits, now);
         }
         let borrower = self.lending.borrowers.get(&guest.borrower).filter(|it| it.partner.takes_progress);

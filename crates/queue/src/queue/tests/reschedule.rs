@@ -1,6 +1,7 @@
 //! Tests of scheduling options that change in place, and of what a restart keeps of a running attempt.
 
 use mutirao_wire::schedule::{NewIdentity, Reschedule, Schedule};
+use mutirao_wire::traffic::{Flow, Traffic};
 
 use super::*;
 
@@ -48,4 +49,28 @@ fn an_attempt_keeps_its_age_across_restarts() {
     harness.pass(SECOND);
     assert_eq!(harness.queue.age_of(&attempt, harness.now), SECOND * 361);
     assert!(writes(&harness.effects()).is_empty(), "a new record would have a new time");
+}
+
+#[test]
+fn reported_transfers_are_shown_and_do_not_use_up_the_time_limit() {
+    let mut harness = Harness::durable();
+    let number = harness.add(Some("b"), &[]);
+    harness.reschedule(number, 4, 100);
+    let attempt = harness.begin(number, "W1").attempt;
+    let flow = Flow { jobs: 1, bytes: 1, total_bytes: 2 };
+    let none = Traffic::default();
+    for (traffic, verb, afterwards) in [
+        (Traffic { fetching: flow, ..none }, "; fetching 1", JobStatus::Running),
+        (Traffic { delivering: flow, ..none }, "; delivering 1", JobStatus::Buried),
+    ] {
+        for _ in 0..100 {
+            let report = traffic.report(attempt.clone());
+            harness.queue.note_traffic(&attempt, Traffic::in_report(&report).unwrap(), harness.now);
+            harness.pass(SECOND * 5);
+        }
+        assert!(harness.reason(number).contains(verb));
+        assert_eq!(harness.queue.batches(&Default::default(), harness.now).batches[0].traffic, traffic);
+        harness.pass(SECOND * 100);
+        assert_eq!((harness.status(number), harness.queue.traffic_of(number, harness.now)), (afterwards, none));
+    }
 }

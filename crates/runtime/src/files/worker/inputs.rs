@@ -242,7 +242,7 @@ pub(super) fn prefetch(supply: &Supply) -> io::Result<()> {
     supply.with_peer(|peer| {
         // It goes on when the run ends, because that is when the inputs are needed.
         let about = Request { next: true, ..peer.about.clone() };
-        let peer = Peer { about, patience: Duration::ZERO, pulse: &|| Ok(()), ..peer };
+        let peer = Peer { patience: Duration::ZERO, ..Peer::new(peer.pool, peer.dial, about, &|| Ok(())) };
         let mut pause = PREFETCH_AFTER;
         while is_running_after(pause) {
             match peer.roots() {

@@ -4,6 +4,7 @@
 mod checkpoint;
 mod datasets;
 mod inputs;
+mod meter;
 mod outputs;
 mod resuming;
 mod setups;
@@ -17,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
 pub(super) use inputs::{Inputs, provide_plain};
+use meter::{Meter, Phase};
 use mutirao_auth::nonce;
 use mutirao_files::attached::Attached;
 use mutirao_files::link::{Link, Peer, Pool, Request};
@@ -70,6 +72,7 @@ struct Supply {
     /// Is closed when the run is over or not wanted any more.
     stop: Receiver<()>,
     wait: slow::Wait,
+    meter: Meter,
     patience: Patience,
     begun: Instant,
     /// Where the cause of a failure is reported, and for which run.
@@ -77,11 +80,17 @@ struct Supply {
 }
 
 impl Supply {
+    /// Whether the master hears of transfers. If not, it counts fetching towards the time limit.
+    fn reports_traffic(&self) -> bool {
+        self.order.traffic && self.order.pass.is_some()
+    }
+
     fn is_guest(&self) -> bool {
         self.order.master.is_some()
     }
 
     fn go_on(&self) -> io::Result<()> {
+        self.meter.advance(0);
         if self.stop.try_recv() == Err(TryRecvError::Disconnected) { Err(stopped()) } else { Ok(()) }
     }
 
@@ -95,7 +104,9 @@ impl Supply {
             // A young guest had better go back to its master, which does not count.
             patience => patience.before_repeating(self.begun.elapsed()).max(AWAY),
         };
-        work(Peer { patience, ..Peer::new(&self.pool, Some(&dial), about, &|| self.go_on()) })
+        let progress = &|bytes| self.meter.advance(bytes);
+        let remaining = &|bytes| self.meter.set_remaining(bytes);
+        work(Peer { patience, progress, remaining, ..Peer::new(&self.pool, Some(&dial), about, &|| self.go_on()) })
     }
 
     /// The plain files of the set, at a master of an earlier release or behind a lender of one.
@@ -212,6 +223,7 @@ impl Transfers<'_> {
             master,
             stop,
             wait: slow::Wait::default(),
+            meter: Meter::default(),
             patience: self.files.patience,
             begun: Instant::now(),
             report: (self.scheduler.post.clone(), id),
@@ -249,6 +261,7 @@ impl Transfers<'_> {
         let begun = self.scheduler.now;
         self.files.is_used(begun);
         self.watch_inputs();
+        supply.meter.begin(Phase::Fetching);
         let fetch = move || {
             let provided = inputs::provide(&supply, &workspace, &expected);
             let go_on = |provided| {
@@ -270,10 +283,11 @@ impl Transfers<'_> {
             Ok(inputs::Provided { checkout, params, waited, watch }) => {
                 if let Some(entry) = transfers.files.runs.get_mut(&id) {
                     entry.watch = watch;
-                    entry
-                        .workspace
-                        .time_spent
-                        .get_or_init(|| transfers.scheduler.now.since(begun).saturating_sub(waited));
+                    entry.supply.meter.begin(Phase::Running);
+                    if !entry.supply.reports_traffic() {
+                        let spent = transfers.scheduler.now.since(begun).saturating_sub(waited);
+                        entry.workspace.time_spent.get_or_init(|| spent);
+                    }
                 }
                 transfers.run_with_files(Run { params: params.unwrap_or(run.params), ..run }, Some(checkout));
             }
@@ -332,6 +346,10 @@ impl Transfers<'_> {
         let saving = entry.saving.take();
         let watch = entry.watch.take();
         let unsent = Arc::clone(&entry.unsent);
+        if delivers {
+            supply.meter.begin(Phase::Delivering);
+            self.watch_inputs();
+        }
         let step = move || {
             let is_unread = watch.is_some_and(|watch| watch.is_unread());
             if let Some(saving) = saving {

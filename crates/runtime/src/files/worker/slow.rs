@@ -87,7 +87,7 @@ impl Supply {
 }
 
 impl Transfers<'_> {
-    /// Has the runs looked at soon, because one waits for inputs.
+    /// Has the runs looked at soon, because one waits for inputs or delivers outputs.
     pub(super) fn watch_inputs(&mut self) {
         if self.files.look_at == Time::FAR {
             self.files.look_at = self.scheduler.now + LOOK_EVERY;
@@ -95,8 +95,22 @@ impl Transfers<'_> {
         }
     }
 
+    fn report_traffic(&mut self) {
+        let runs = self.files.runs.values().filter(|run| run.wanted.is_some() && run.supply.reports_traffic());
+        for supply in Vec::from_iter(runs.map(|run| Arc::clone(&run.supply))) {
+            let (traffic, goes_on) = supply.meter.look();
+            if goes_on {
+                self.watch_inputs();
+            }
+            if let Some((traffic, attempt)) = traffic.zip(attempt_of(&supply.order.folder)) {
+                self.tell_core(CoreInput::Progress(Box::new(traffic.report(attempt))));
+            }
+        }
+    }
+
     pub(crate) fn report_slow_inputs(&mut self) {
         self.files.look_at = Time::FAR;
+        self.report_traffic();
         // A master of an earlier release gives no pass, and takes no job back.
         let supplies = self.files.runs.values().map(|run| &run.supply).filter(|supply| supply.order.pass.is_some());
         let waiting =
