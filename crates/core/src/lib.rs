@@ -36,6 +36,6 @@ mod tests;
 pub use mutirao_queue::queue::Predecessor;
 pub use mutirao_worker::{Adjustment, Ending, Ends, Withheld};
 pub use node::{
-    Announcement, Backlog, Core, CoreInput, CoreOutput, CoreView, FileNews, FilePush, Forbidden, Node, Prospect,
-    SERVICES_LINK, ServiceCall, Startup, Statistics,
+    Announcement, Backlog, Content, Core, CoreInput, CoreOutput, CoreView, FileNews, FilePush, Forbidden, Node,
+    Prospect, SERVICES_LINK, ServiceCall, Startup, Statistics,
 };

@@ -21,6 +21,7 @@ use mutirao_wire::text::bytes_text;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Attempt, Body, Message, ServiceName, StatusAck, Watch, WorkerStatus};
 
+use super::locality::Choice;
 use super::slots::{demand_of_lane, lane_of_job, offering};
 use super::subjects::{Jobs, Waits};
 
@@ -88,6 +89,15 @@ impl Jobs<'_> {
                     if self.cede(number, worker, now) {
                         continue;
                     }
+                    let local = self.choose_by_locality(number, worker, now);
+                    if let Some(until) = local.and_then(|choice| choice.wait_until)
+                        && self.may_pause()
+                    {
+                        self.locality_timer.due = Some(until);
+                        self.assignments.may_assign = true;
+                        return;
+                    }
+                    let (number, worker) = local.map_or((number, worker), |choice| (choice.job, choice.worker));
                     if self.queue.is_shared() {
                         self.queue.count_turn(&turn);
                     }
@@ -99,6 +109,9 @@ impl Jobs<'_> {
                         self.queue.pair_of(number).filter(|it| is_simple && self.queue.filter_of(it.0).is_none()).map(
                             |(pair, service, method)| (pair, worker, self.farm.in_a_row(worker, service, method) - 1),
                         );
+                    if local.is_some() {
+                        row = None;
+                    }
                     (number, worker)
                 }
             };
@@ -131,6 +144,26 @@ impl Jobs<'_> {
         }
     }
 
+    /// A promise comes first, because its worker is already fetching the inputs.
+    #[inline]
+    fn choose_by_locality(&mut self, first: JobNumber, worker: WorkerKey, now: Time) -> Option<Choice<WorkerKey>> {
+        self.queue.options_of(first)?.files.as_ref()?;
+        let id = self.farm.id_of(worker)?;
+        let job = self.files.promises.choose(self.queue, first, id, now);
+        if self.files.promises.is_promised(job) || self.queue.memory_estimate(job) != self.queue.memory_estimate(first)
+        {
+            return None;
+        }
+        self.files.locality.place((self.queue, self.farm, &self.files.promises), job, worker, now)
+    }
+
+    /// Whether the next job may wait although a slot is free. No other lane or master must want the slot, and no lender
+    /// the job.
+    fn may_pause(&self) -> bool {
+        let is_trading = self.slots.iter().any(|slots| slots.next_offer().is_some() || slots.wanted().next().is_some());
+        !is_trading && !self.queue.wants_review() && self.ready().nth(1).is_none()
+    }
+
     /// Starts a waiting job on a worker that has room for it. Returns what its order waits for.
     #[inline]
     fn start_on(&mut self, number: JobNumber, worker: WorkerKey, now: Time) -> Option<Gate> {
@@ -139,6 +172,7 @@ impl Jobs<'_> {
         order.output =
             if self.waiters.watch(number) || self.readers.backlogs.has(number) { Watch::Bytes } else { Watch::No };
         let order = Arc::new(order);
+        self.files.locality.note_start(self.queue, number, id);
         let gate = self.queue.gate(number);
         let (pair, ..) = self.queue.pair_of(number)?;
         self.queue.placed(pair, id, || self.farm.is_borrowed(id) == Some(true));

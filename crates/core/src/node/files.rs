@@ -8,6 +8,7 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Attempt, ErrorAnswer, ErrorCode, JobOptions, ServiceName, SetName, Submit};
 
 use super::installations::Installations;
+use super::locality::Locality;
 use super::prefetch::Promises;
 use super::subjects::Jobs;
 
@@ -39,6 +40,8 @@ pub enum FileNews {
     Fetched,
     /// Its job is [evictable](super::CoreView::evictable), and the disk needs the space.
     Evicted,
+    /// Its worker has fetched or delivered this many bytes in one large transfer.
+    Moved { is_delivery: bool, bytes: u64, took: Duration },
 }
 
 /// Work that the event loop has not taken yet, and what it has told.
@@ -47,6 +50,7 @@ pub(super) struct FileWork {
     released: Vec<ServiceName>,
     pushes: Vec<(ServiceName, Address)>,
     pub(super) promises: Promises,
+    pub(super) locality: Locality,
     pub(super) installations: Installations,
     pub(super) inspected: Option<(u64, bool)>,
     /// Until when the disk of this master counts as too full for files.
@@ -67,7 +71,12 @@ pub(super) fn refusal(submit: &Submit, options: &JobOptions) -> Option<ErrorAnsw
 impl Jobs<'_> {
     pub(super) fn file_news(&mut self, attempt: &Attempt, news: FileNews, now: Time) {
         match news {
-            FileNews::WantsNext => return self.files.promises.make(self.queue, attempt, now),
+            FileNews::WantsNext => {
+                return self.files.promises.make(self.queue, self.farm, &mut self.files.locality, attempt, now);
+            }
+            FileNews::Moved { is_delivery, bytes, took } => {
+                return self.files.locality.note_transfer(is_delivery, bytes, took);
+            }
             FileNews::Starts => {
                 self.files.installations.note(self.queue, attempt);
                 return self.queue.has_fetched(attempt);

@@ -103,6 +103,22 @@ impl Node {
         self.settle(now);
     }
 
+    /// The workers of lenders are left out, because this master does not choose among them.
+    pub(super) fn cached(&mut self, attempt: &mutirao_wire::Attempt, contents: &[super::Content]) {
+        if let Some((nth, worker)) = self.queue.number(&attempt.job_id).and_then(|job| self.queue.running_at(job))
+            && nth == attempt.attempt
+            && self.farm.is_native(worker)
+        {
+            self.files.locality.note_cached(worker, contents);
+        }
+    }
+
+    pub(super) fn inputs_found(&mut self, found: Vec<Vec<super::Content>>, now: Time) {
+        let now = self.begin_input(now);
+        self.files.locality.answered(found);
+        self.settle(now);
+    }
+
     /// The worker or neighbour on this link will not come back, so no job waits for it.
     pub(super) fn revoked(&mut self, link: mutirao_state_machine::LinkId, now: Time) {
         let now = self.begin_input(now);

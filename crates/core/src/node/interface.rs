@@ -89,6 +89,10 @@ pub enum CoreInput {
     FilesPushed(Box<FilePush>, Result<(), String>),
     /// Something has happened to the files of an attempt of this master.
     Files(Box<mutirao_wire::Attempt>, super::FileNews),
+    /// The worker of a running attempt has these contents in its cache.
+    Cached(Box<(mutirao_wire::Attempt, Vec<super::Content>)>),
+    /// The large inputs of the first jobs of [`CoreOutput::LookUpInputs`]: of at least one.
+    InputsFound(Vec<Vec<super::Content>>),
 }
 
 impl From<Input> for CoreInput {
@@ -126,6 +130,8 @@ pub enum CoreOutput {
     PushFiles(Box<FilePush>),
     /// Delete this set of files, unless [`CoreView::file_sets_in_use`] names it then.
     ReleaseFiles(ServiceName),
+    /// Find the large inputs of these jobs, then pass [`CoreInput::InputsFound`]. Only used after [`CoreInput::Cached`].
+    LookUpInputs(Vec<mutirao_wire::JobId>),
     /// Raise the time limit of this run, and its memory limit in bytes.
     Raise(mutirao_state_machine::RunId, Duration, Option<u64>),
 }
@@ -200,7 +206,7 @@ impl Core {
         if let Some((to, packet)) = self.node.poll_packet() {
             return Some(CoreOutput::Packet(to, Box::new(packet)));
         }
-        self.more.pop_front()
+        self.more.pop_front().or_else(|| self.node.files.locality.take_request().map(CoreOutput::LookUpInputs))
     }
 
     /// When to pass [`Input::Tick`] at the latest. `None` if nothing is due without another input.
@@ -301,6 +307,8 @@ impl Core {
             CoreInput::ServiceCall(call) => self.node.service_calls(*call, now),
             CoreInput::Process(process, news) => self.node.process_news(process, news, now),
             CoreInput::Files(attempt, news) => self.node.file_news(&attempt, news, now),
+            CoreInput::Cached(news) => self.node.cached(&news.0, &news.1),
+            CoreInput::InputsFound(found) => self.node.inputs_found(found, now),
             CoreInput::FilesPushed(push, result) => {
                 self.node.settle(now);
                 self.node.files_pushed(&push.set, &push.to, result, now);

@@ -43,6 +43,7 @@ mod interface;
 mod jobs;
 mod limits;
 mod loans;
+mod locality;
 mod loopback;
 mod machines;
 mod maintenance;
@@ -84,6 +85,7 @@ use comm::Comm;
 pub use files::FileNews;
 pub use inner_calls::{SERVICES_LINK, ServiceCall};
 pub use interface::{Core, CoreInput, CoreOutput, FilePush, Forbidden};
+pub use locality::Content;
 use maintenance::Next;
 use mutirao_farm::calls::{CallKey, Calls};
 use mutirao_farm::farm::Farm;
@@ -169,6 +171,8 @@ machines::node! {
         raise_timer: Timer = Timer::default() => raise_again in raiser,
         /// Wakes the node while a job waits for a reader, or a reader catches up.
         reader_timer: Timer = Timer::default() => nothing,
+        /// Wakes the node when a free slot has waited long enough for a job whose inputs it has.
+        locality_timer: Timer = Timer::default() => nothing,
         /// `None` without a supervisor.
         reports: Option<Box<Reports>> = config.supervisor.as_ref().map(|_| Reports::new(now).into()) => nothing,
     }

@@ -6,11 +6,14 @@
 
 use std::time::Duration;
 
+use mutirao_farm::farm::Farm;
 use mutirao_queue::queue::Queue;
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOptions, ServerId};
+
+use super::locality::Locality;
 
 /// How long a promise outlasts the job during which it was made. The slot may go to another batch first.
 const OUTLASTS: Duration = Duration::from_secs(2);
@@ -52,12 +55,18 @@ impl Promises {
     }
 
     /// Promises a job to the worker of a running attempt, if one waits.
-    pub(super) fn make(&mut self, queue: &Queue, attempt: &Attempt, now: Time) {
+    pub(super) fn make(&mut self, queue: &Queue, farm: &Farm, locality: &mut Locality, attempt: &Attempt, now: Time) {
         self.review(queue, now);
         let Some(during) = queue.number(&attempt.job_id).filter(|during| self.after(*during).is_none()) else { return };
         let Some((_, worker)) = queue.running_at(during).filter(|(nth, _)| *nth == attempt.attempt) else { return };
         let job = self.first_free(queue, during).filter(|job| queue.options_of(*job).is_some_and(has_own_inputs));
         if let Some(job) = job.filter(|_| self.0.len() < MAX_PROMISES) {
+            let job = match locality.next_for((queue, farm, self), job, worker, now) {
+                // The worker asks again.
+                Some(choice) if choice.wait_until.is_some() => return,
+                Some(choice) => choice.job,
+                None => job,
+            };
             self.0.push(Promise { job, worker: worker.clone(), during, until: None });
         }
     }
@@ -77,7 +86,7 @@ impl Promises {
         }
     }
 
-    fn is_promised(&self, job: JobNumber) -> bool {
+    pub(super) fn is_promised(&self, job: JobNumber) -> bool {
         self.0.iter().any(|promise| promise.job == job)
     }
 

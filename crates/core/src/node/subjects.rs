@@ -165,7 +165,8 @@ subjects! {
         /// Queues, assigns and lists jobs, and passes their output and results to the clients that wait.
         Jobs as jobs {
             reads: own, load, registry, copies, worker, values, drains, maintenance;
-            changes: comm, waiters, queue, farm, loans, slots, history, assignments, readers, reader_timer, files;
+            changes: comm, waiters, queue, farm, loans, slots, history, assignments, readers, reader_timer, files,
+                locality_timer;
             uses: waits;
         }
         /// Connects the loans with other masters and with the ledger.

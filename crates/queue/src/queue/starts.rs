@@ -42,6 +42,9 @@ const MAX_WAIT: Duration = Duration::from_secs(24 * 3600);
 /// How long an attempt may go on after the last sign that its files are on their way.
 const PROLONGED_BY: Duration = Duration::from_secs(40);
 
+/// A job gives its turn only to those that were queued within this time after it, so that it cannot starve.
+const OVERTAKEN_FOR: Duration = Duration::from_secs(60);
+
 /// Whether the disk knows of the attempt that a job runs, or of the next one of a job that waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Record {
@@ -235,6 +238,26 @@ impl Queue {
     /// The most urgent jobs that wait together with this one, at most `most` of them.
     pub fn waiting_beside(&self, number: JobNumber, most: usize) -> Vec<JobNumber> {
         self.table.get(number).map(|job| self.lanes.firsts(job.pair, most)).unwrap_or_default()
+    }
+
+    /// The waiting jobs after this one that may start in its place, at most `most`. They have the same batch, priority
+    /// and memory, and pass no job of a higher priority.
+    pub fn substitutes_for(&self, number: JobNumber, most: usize) -> Vec<JobNumber> {
+        let Some(first) = self.table.get(number) else { return Vec::new() };
+        let urgency = |job: &Job| super::lanes::key(job.priority.into(), job.since);
+        let heads = self.lanes.heads().filter_map(|(_, head)| self.table.get(head));
+        let higher = heads.filter(|head| head.priority > first.priority).map(urgency).find(|it| *it >= urgency(first));
+        let is_equal = |other: &JobNumber| {
+            self.table.get(*other).is_some_and(|job| {
+                job.priority == first.priority
+                    && job.options().map(|it| &it.batch) == first.options().map(|it| &it.batch)
+                    && job.since <= first.since.after(OVERTAKEN_FOR)
+                    && higher.is_none_or(|higher| urgency(job) < higher)
+                    && self.memory_estimate(*other) == self.memory_estimate(number)
+            })
+        };
+        let firsts = self.lanes.firsts(first.pair, 2 * most).into_iter();
+        firsts.skip_while(|other| *other != number).skip(1).take(most).take_while(is_equal).collect()
     }
 
     /// Whether a job waits for a worker.

@@ -177,6 +177,7 @@ impl Reactor {
                     self.work.services.iter().for_each(|services| services.raise(run, timeout, memory));
                 }
                 CoreOutput::PushFiles(push) => self.files.pushes.push_back(*push),
+                CoreOutput::LookUpInputs(jobs) => self.transfers().look_up_inputs(&jobs),
                 CoreOutput::ReleaseFiles(set) => self.files.released.push(set),
             }
         }

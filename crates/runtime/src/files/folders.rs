@@ -258,8 +258,11 @@ impl Shared {
 
     fn lay_out(&self, job: JobId, pulse: Pulse<'_>) -> io::Result<(Layout, Pin)> {
         let found = self.post.ask_transfers(move |transfers| {
-            mutirao_http::predecessors_of(transfers.core.view(), &job, transfers.scheduler.now)
+            let view = transfers.core.view();
+            view.after_of(&job).map(|_| mutirao_http::predecessors_of(view, &job, transfers.scheduler.now))
         })?;
+        // A removed job has no predecessors, and the other jobs with its tag must not get that empty layout.
+        let found = found.ok_or_else(|| refused("the job has been removed"))?;
         let predecessors = found.map_err(|error| refused(error.detail))?;
         let pin = self.store.pin()?;
         let mut intake = self.store.intake(Scope::of(OWN), &pin);

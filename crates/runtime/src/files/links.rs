@@ -87,8 +87,15 @@ pub(super) fn serve(shared: &Shared, mut link: Link, rights: &Rights) -> io::Res
                 let found = with_beats(&mut link, |pulse| Offer::of_inputs(shared, &set, inheritance.as_ref(), pulse));
                 let found =
                     found.and_then(|it| it.with_checkpoints(shared, &set, attempt.as_ref().map(|it| &it.job_id)));
+                let begun = Instant::now();
                 shared.note_shortage(found.as_ref().err(), attempt.as_ref());
-                read(shared, found, &request, &mut link).map(drop)?;
+                if read(shared, found, &request, &mut link)?
+                    && let Some(attempt) = &attempt
+                {
+                    let sizes = request.objects.iter().map(|(object, from)| object.size.saturating_sub(*from));
+                    let bytes = sizes.fold(0, u64::saturating_add);
+                    shared.note_fetch(attempt, (&set, inheritance.as_ref()), bytes, begun.elapsed());
+                }
             }
             Ok((Grant::Outputs(place, scope, job), request)) => {
                 let found = Offer::of_outputs(shared, &place, &request);
@@ -144,6 +151,9 @@ impl Upload {
             Ok(())
         };
         let max_bytes = shared.sets.max_bytes;
+        let begun = Instant::now();
+        let mut bytes = 0;
+        let mut large = Vec::new();
         let mut receive = || {
             let mut asked_for = None;
             while let Some((object, from)) = link.next_object()? {
@@ -155,6 +165,8 @@ impl Upload {
                     }
                 }
                 intake.receive(object, from, &mut Pulsing(&mut *link, &pulse))?;
+                bytes += object.size.saturating_sub(from);
+                large.extend((object.size >= LARGE).then_some(object));
             }
             Ok(())
         };
@@ -162,6 +174,9 @@ impl Upload {
             // What has arrived is kept for the next try.
             let _: io::Result<()> = intake.flush();
             return Err(error);
+        }
+        if let Some(attempt) = &writing.attempt {
+            shared.note_delivery(attempt, &large, bytes, begun.elapsed());
         }
         let mut missing = intake.complete(&writing.folders, max_bytes)?;
         if let Some(attempt) = writing.attempt.as_ref().filter(|_| !missing.is_empty()) {

@@ -15,6 +15,7 @@
 //!   variables  stores inherited environment variables, and gives them to running attempts
 //!   sweep     deletes files;  claims: keeps a set from that while it is uploaded for a new job
 //!   caches    makes room on a full disk
+//!   locality  tells the core which large files jobs need and workers have
 //!   lost      finds the jobs whose outputs are no longer stored
 //!   worker    fetches the inputs before a run, and delivers the outputs after it
 //!   apps      keeps the inputs of apps on every master, and gives each instance a copy
@@ -34,6 +35,7 @@ mod folders;
 mod grants;
 mod inspection;
 mod links;
+mod locality;
 mod lost;
 pub(crate) mod passes;
 mod relay;
@@ -100,6 +102,8 @@ struct Shared {
     links: AtomicUsize,
     /// On a master, by root: all objects that it stands for.
     closures: Recent<HashSet<Object>>,
+    /// The same, summarised for the scheduler.
+    contents: Recent<Vec<mutirao_core::Content>>,
     parcels: Recent<Parcel>,
     layouts: Recent<(Layout, Pin)>,
     inherited: Recent<folders::Inherited>,
@@ -115,6 +119,8 @@ struct Shared {
     spares: Spares,
     /// How many more stopped guests may keep their directories for an upload.
     room_for_stopped: AtomicUsize,
+    /// How many threads are copying delivered outputs into the store.
+    caching: AtomicUsize,
     datasets: Datasets,
     setups: Arc<Setups>,
     /// A sealed worker keeps no spares, because they are plain text.
@@ -250,6 +256,7 @@ impl Files {
                 post: post.clone(),
                 links: AtomicUsize::new(0),
                 closures: Recent::default(),
+                contents: Recent::default(),
                 parcels: Recent::default(),
                 layouts: Recent::default(),
                 inherited: Recent::default(),
@@ -259,6 +266,7 @@ impl Files {
                 pushing_variables: Default::default(),
                 trees: Recent::default(),
                 spares: Spares::default(),
+                caching: AtomicUsize::new(0),
                 room_for_stopped: AtomicUsize::new(2 * slots.max(8)),
                 datasets: Datasets::new(plain.join(DATASETS), scratch.clone(), storage.max_cache_bytes, slots),
                 is_sealed: storage.is_sealed,

@@ -1,5 +1,6 @@
 //! Which jobs with needs start, and when. Each job is known by its `KEY`, which is also its `PARAMS`.
 
+mod locality;
 mod memory;
 mod people;
 

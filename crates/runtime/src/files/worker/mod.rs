@@ -1,6 +1,7 @@
 //! A run with files: fetch the inputs, run the service, deliver the outputs. The core learns of the end only after that,
 //! so the files of a job that has ended are durable.
 
+mod cache;
 mod checkpoint;
 mod datasets;
 mod inputs;

@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mutirao_files::attached::{self, Attached};
 use mutirao_files::link::Peer;
@@ -88,6 +88,7 @@ pub(super) fn deliver(
         checkout.add_ours(&mut outputs, name);
     }
     let is_command = supply.order.service == "shell" && workspace.files().is_some() && outputs.refusals.is_empty();
+    let begun = Instant::now();
     match (archive_bytes, outcome) {
         (Some(archive_bytes), _) => send_plain(supply, &mut outputs, archive_bytes)?,
         (None, Outcome::Ok(result)) if is_command => {
@@ -98,6 +99,7 @@ pub(super) fn deliver(
         }
         (None, _) => send(supply, &mut outputs, None)?,
     }
+    super::cache::keep(supply, &outputs.local, begun.elapsed());
     if outputs.refusals.is_empty() { Ok(()) } else { Err(refused(some_of(&outputs.refusals, "; "))) }
 }
 

@@ -1,0 +1,69 @@
+//! Keeps the large outputs of a run in its worker's store, because the next stage may run here.
+//!
+//! A thread copies them after their delivery, so the job does not wait. They are checked like a download, and a file that
+//! has changed or does not fit is simply not cached.
+
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use mutirao_files::local::{Local, Origin};
+use mutirao_files::store::{Scope, Store};
+use mutirao_files::{LARGE, Object};
+use mutirao_sorted::Order;
+
+use super::Supply;
+
+/// These bound the files that are open at a time.
+const MAX_THREADS: usize = 8;
+const MAX_FILES: usize = 16;
+
+/// A loopback address with fewer bytes per second than this is probably a tunnel to another machine.
+const LOCAL_RATE: u64 = 20 << 20;
+
+/// `took`: how long the delivery has taken.
+pub(super) fn keep(supply: &Supply, outputs: &Local, took: Duration) {
+    let mut large = Vec::from_iter(outputs.files.iter().filter(|(object, _)| object.size >= LARGE));
+    let bytes: u64 = large.iter().map(|(object, _)| object.size).sum();
+    // On the master's machine, a second copy costs as much as the transfer that it might save.
+    let is_at_master = supply.master.is_loopback() && took.as_secs() <= bytes / LOCAL_RATE;
+    if large.is_empty() || is_at_master || supply.is_guest() {
+        return;
+    }
+    large.order_by_key(|(object, _)| u64::MAX - object.size);
+    let store = &supply.shared.store;
+    // One job must neither empty the cache nor take the disk from the next job.
+    let mut room = (store.max_cache_bytes.load(Relaxed) / 2).min(store.room() / (2 * MAX_THREADS as u64));
+    // An open file can still be read when the directory of the run is gone.
+    let open = |(object, origin): (&Object, &Origin)| {
+        let Origin::Path(path, _) = origin else { return None };
+        room = room.checked_sub(object.size)?;
+        Some((*object, File::open(path).ok()?))
+    };
+    let files = Vec::from_iter(large.into_iter().filter_map(open).take(MAX_FILES));
+    let shared = Arc::clone(&supply.shared);
+    let scope = supply.scope;
+    let work = move || {
+        if shared.caching.fetch_add(1, Relaxed) < MAX_THREADS {
+            let _: io::Result<()> = copy(&shared.store, scope, files);
+        }
+        shared.caching.fetch_sub(1, Relaxed);
+    };
+    let _: io::Result<_> = std::thread::Builder::new().name("cache".to_owned()).spawn(work);
+}
+
+fn copy(store: &Store, scope: Scope, files: Vec<(Object, File)>) -> io::Result<()> {
+    // A job that needs a claimed file waits for this copy instead of fetching it.
+    let claims = Vec::from_iter(files.iter().map(|(object, _)| store.claim(scope, &mut vec![*object])));
+    for ((object, mut file), claim) in files.into_iter().zip(claims) {
+        let claim = claim?;
+        if !claim.objects.is_empty() {
+            let mut intake = store.intake(scope, &store.pin()?);
+            intake.receive(object, 0, &mut file)?;
+            intake.flush()?;
+        }
+    }
+    if store.left_of_limit()?.is_none() { store.trim(0) } else { Ok(()) }
+}
