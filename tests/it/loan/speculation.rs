@@ -53,16 +53,14 @@ fn a_confined_speculative_attempt_ends_the_batch_with_only_its_own_files_and_lin
         let labs = Labs::start();
         let _helper = labs.helper("helper", &[]);
         fs::write(labs.dir.path().join("data"), "").unwrap();
-        let line = format!(
-            "seq $ATTEMPT | tee state >out; echo $ATTEMPT; test $ATTEMPT = 1 && sleep 1000; cat {}/token 2>&-; : {{}}",
-            labs.dir.path().display()
-        );
+        let line =
+            "seq $ATTEMPT | tee state >out; echo $ATTEMPT; test $ATTEMPT = 1 && sleep 1000; echo $JOB_CONFINED; : {}";
         let mut each = labs.home.node.command("each --input data --output out");
-        each.args([options, &line, ":::", "1"]).current_dir(&labs.dir);
+        each.args([options, line, ":::", "1"]).current_dir(&labs.dir);
         let client = std::thread::spawn(move || succeeds(&mut each));
         labs.wait_running(1);
         let _own = labs.own_worker();
-        assert_eq!(client.join().unwrap(), "1000001\n");
+        assert_eq!(client.join().unwrap(), "1000001\n1\n");
         assert!(fs::read_to_string(labs.dir.path().join("out")).unwrap().ends_with("\n1000001\n"));
     }
 }
