@@ -63,6 +63,7 @@ impl Jobs<'_> {
         if !(std::mem::take(&mut self.assignments.may_assign) | self.farm.changed()) || self.own.stopped {
             return;
         }
+        self.queue.review_links(|queue, pair| super::places::free_slots(queue, pair, self.farm), now);
         // If the next job is of the same kind as the last one and the same worker is still the best choice, the search
         // is skipped.
         let mut row: Option<(queue::Pair, WorkerKey, usize)> = None;

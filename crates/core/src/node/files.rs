@@ -75,6 +75,9 @@ impl Jobs<'_> {
                 return self.files.promises.make(self.queue, self.farm, &mut self.files.locality, attempt, now);
             }
             FileNews::Moved { is_delivery, bytes, took } => {
+                if is_delivery {
+                    self.queue.delivered(attempt, bytes, took, now);
+                }
                 return self.files.locality.note_transfer(is_delivery, bytes, took);
             }
             FileNews::Starts => {

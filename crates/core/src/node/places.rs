@@ -45,6 +45,14 @@ fn others_of(queue: &Queue, pair: Pair, farm: &Farm, slots: Option<&Slots>, regi
     Others { own: own.into_iter().map(|(worker, _)| worker.clone()).collect(), may_borrow }
 }
 
+/// The workers that could run the jobs of a lane, each with its free slots.
+pub(super) fn free_slots(queue: &Queue, pair: Pair, farm: &Farm) -> Vec<(ServerId, u32)> {
+    let demand = demand_of(queue, pair);
+    let free = |id: &ServerId| farm.slots_of(id).unwrap_or(0).saturating_sub(farm.attempts_at(id) as u32);
+    let able = farm.suitable(&demand).filter(|(id, _)| farm.could_take(Some(id), &demand));
+    able.map(|(id, _)| (id.clone(), free(id))).collect()
+}
+
 impl Jobs<'_> {
     /// Who could run the job of an attempt.
     pub(super) fn others(&self, attempt: &Attempt) -> Others {
@@ -189,6 +197,10 @@ impl Waits<'_> {
         }
         let demand = demand_of(self.queue, pair);
         let filter = demand.filter?;
+        if self.farm.suitable(&demand).any(|(worker, _)| self.queue.withheld_from(pair).contains(worker)) {
+            let reason = "waits: the workers on which it would end soonest are busy, and the others have slow links";
+            return Some((Cause::Busy, reason.to_owned()));
+        }
         let is_avoided = |(worker, is_borrowed)| !filter.admits(worker, is_borrowed);
         let mut offered = self.slots.iter().flat_map(|slots| slots.offered_workers()).map(|worker| (worker, true));
         if !self.farm.suitable(&demand).any(is_avoided) && !offered.any(is_avoided) {

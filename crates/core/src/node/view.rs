@@ -400,6 +400,12 @@ impl<'a> CoreView<'a> {
         self.node().queue.all_spared()
     }
 
+    /// How long an attempt at a job may take.
+    pub fn time_limit_of(self, job: &JobId) -> Option<Duration> {
+        let queue = &self.node().queue;
+        queue.time_limit_of(queue.number(job)?)
+    }
+
     /// The set of files and the shown state of a job that has files.
     pub fn files_of(self, job: &JobId, now: Time) -> Option<(&'a ServiceName, JobView)> {
         let queue = &self.node().queue;

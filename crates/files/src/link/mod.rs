@@ -19,6 +19,7 @@ mod pool;
 mod tests;
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 pub use bulk::Permit;
@@ -292,6 +293,10 @@ pub struct Link {
     pub is_reusable: bool,
     /// The bytes that a lender has fetched for the current request since the last beat. The next beat states them.
     pub relayed: u64,
+    /// Whether it is known to lead to another machine.
+    pub is_remote: bool,
+    /// Bytes are not buffered beyond this time, so that a slow source does not look like a dead connection.
+    flush_at: Instant,
 }
 
 impl Link {
@@ -307,12 +312,25 @@ impl Link {
             beat_at: None,
             is_reusable: true,
             relayed: 0,
+            is_remote: false,
+            flush_at: Instant::now(),
         }
     }
 
     /// Connects to a master. Each line of `fields` ends with CR LF. The first request may follow before the master has
     /// accepted the link. If the master is of an earlier release, its answer then fails with `Unsupported`.
     pub fn open(to: &Address, tls: Option<&Certificates>, patience: Duration, fields: &str) -> io::Result<Link> {
+        Link::open_with(to, tls, patience, fields, |_| false)
+    }
+
+    /// Like [`Link::open`]. `prepare` may set options of the socket, and returns [`Link::is_remote`].
+    pub fn open_with(
+        to: &Address,
+        tls: Option<&Certificates>,
+        patience: Duration,
+        fields: &str,
+        prepare: fn(&TcpStream) -> bool,
+    ) -> io::Result<Link> {
         // These are the errors of TLS, which would come again.
         let failed = |error: io::Error| {
             if error.kind() == ErrorKind::InvalidData { io::Error::other(error) } else { cut(error) }
@@ -320,7 +338,7 @@ impl Link {
         let (stream, host) = sets::connect(to, tls, patience).map_err(failed)?;
         let fields = format!("Connection: Upgrade, close\r\nUpgrade: mutirao-files\r\n{fields}");
         let out = http::request("GET", PATH, host, &fields).into_bytes();
-        Ok(Link { out, is_unconfirmed: true, ..Link::new(Box::new(stream)) })
+        Ok(Link { out, is_unconfirmed: true, is_remote: prepare(&stream.socket), ..Link::new(Box::new(stream)) })
     }
 
     /// Waits until the master has accepted the link.
@@ -356,10 +374,11 @@ impl Link {
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self.out.len() + bytes.len() < BUFFER {
+        if self.out.len() + bytes.len() < BUFFER && Instant::now() < self.flush_at {
             self.out.extend_from_slice(bytes);
             return Ok(());
         }
+        self.flush_at = Instant::now() + BEAT / 4;
         // A master that refuses the link reads no further, and its response could get lost.
         self.confirm()?;
         self.flush()?;
@@ -371,6 +390,7 @@ impl Link {
         self.beat_at = None;
         self.relayed = 0;
         self.is_answered = false;
+        self.flush_at = Instant::now() + BEAT / 4;
         let mut line = serde_json::to_vec(line)?;
         line.push(b'\n');
         self.write(&line)

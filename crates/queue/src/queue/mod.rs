@@ -58,6 +58,7 @@ mod retention;
 mod retry;
 mod setbacks;
 mod shares;
+mod slow_links;
 mod software;
 mod spans;
 mod speculation;

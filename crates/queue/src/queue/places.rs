@@ -155,6 +155,7 @@ pub(super) struct Places {
     /// Whether its jobs belong together, so that one says something about the next.
     pub(super) is_batch: bool,
     pub(super) is_loose: bool,
+    pub(super) deliveries: super::slow_links::Deliveries,
     pub(super) unseen: super::datasets::Unseen,
     pub(super) footprint: super::footprint::Footprint,
     pub(super) software: super::software::Software,
@@ -180,7 +181,8 @@ impl Admission for Places {
         let trouble = self.trouble(worker);
         match reach {
             _ if trouble.is_some_and(|it| it.is_avoided) => false,
-            Reach::Anywhere | Reach::Home => true,
+            Reach::Anywhere => !self.deliveries.withheld_from.contains(worker),
+            Reach::Home => true,
             Reach::Unstarted => trouble.is_none_or(|it| it.paused_until.is_none()),
             Reach::Undecided => self.may_decide(worker, is_borrowed),
         }
@@ -197,6 +199,7 @@ impl Places {
     pub(super) fn expect_job(&mut self, now: Time) {
         if self.open == 0 {
             self.done_by_guests = 0;
+            self.deliveries = Default::default();
             self.software = Default::default();
         }
         if self.open == 0 && now.since(self.active_at) >= NEW_RUN_AFTER {
@@ -270,6 +273,7 @@ impl Places {
         }
         self.active_at = now;
         self.is_promising = true;
+        self.deliveries.note_success();
         let place = self.place(worker);
         let was_proved = std::mem::replace(&mut place.is_proved, true);
         place.took = took;

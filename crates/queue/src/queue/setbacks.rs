@@ -25,7 +25,7 @@ use super::places::{Fault, Prospects, Site};
 use super::state_machine::{Failure, Queue};
 
 /// The time between two reviews, while workers pause or jobs are kept from some of them.
-const REVIEW_EVERY: Duration = Duration::from_millis(250);
+pub(super) const REVIEW_EVERY: Duration = Duration::from_millis(250);
 
 /// A job stays at home once this many lenders have vanished with it.
 const MAX_VANISHED: u8 = 3;
@@ -67,6 +67,7 @@ pub(super) struct Reviews {
     works: SortedSet<WorkId>,
     pub(super) due: Option<Time>,
     pub(super) is_wanted: bool,
+    pub(super) links: super::slow_links::SlowLinks,
 }
 
 impl Reviews {
@@ -104,7 +105,8 @@ impl Queue {
     #[inline]
     pub fn filter_of(&self, pair: Pair) -> Option<Filter<'_>> {
         let places = self.names.places(pair);
-        places.has_failures.then(|| Filter { admission: places, reach: pair.reach() })
+        let is_selective = places.has_failures || !places.deliveries.withheld_from.is_empty();
+        is_selective.then(|| Filter { admission: places, reach: pair.reach() })
     }
 
     /// Reports that a job has just been started on this worker.

@@ -15,10 +15,10 @@ use mutirao_files::{LARGE, MAX_ENTRIES, Object, Pulse, Pulsing, Source};
 use mutirao_wire::files::INPUTS;
 use mutirao_wire::{Attempt, JobId};
 
-use super::Shared;
 use super::fetched::Downloads;
 use super::folders::{Held, Inheritance, Inherited, Place};
 use super::grants::{Grant, Writing};
+use super::{Shared, pacing};
 
 /// The links that a master serves at a time. Each has a thread. From half as many on, none is kept open for later.
 pub(super) const MAX_SERVED: usize = 512;
@@ -279,7 +279,7 @@ fn read(shared: &Shared, offer: io::Result<Offer>, request: &Request, link: &mut
         other => return link.answer(other.map(|offer| offer.answer)).map(|()| false),
     };
     match with_beats(link, |pulse| offer.check(shared, request, pulse)) {
-        Ok(()) => link.answer_with(&request.objects, &mut Offered(&offer, shared.store.reader())).map(|()| true),
+        Ok(()) => pacing::answer(shared, request, link, Offered(&offer, shared.store.reader())).map(|()| true),
         Err(error) if is_cut(&error) => Err(error),
         Err(error) => link.answer(Err(error)).map(|()| false),
     }

@@ -6,6 +6,7 @@
 //!   mod       the state, and what orders say about files
 //!   passes    signed rights for workers and partners;  grants: what a request may do
 //!   links     a master serves the requests of a link;  relay: a lender passes them on
+//!   admission  which large transfers run now;  pacing: makes the others wait
 //!   server    a master serves one request for plain files
 //!   folders   what a master has in its sets, in both forms;  disk: where objects are stored
 //!   copies    copies files to the master that has the copy of a job
@@ -21,6 +22,7 @@
 //!   apps      keeps the inputs of apps on every master, and gives each instance a copy
 //! ```
 
+mod admission;
 mod amend;
 pub(crate) mod apps;
 mod batches;
@@ -37,6 +39,7 @@ mod inspection;
 mod links;
 mod locality;
 mod lost;
+mod pacing;
 pub(crate) mod passes;
 mod relay;
 pub(crate) mod server;
@@ -100,6 +103,7 @@ struct Shared {
     post: Post,
     /// How many links are being served.
     links: AtomicUsize,
+    pacer: pacing::Pacer,
     /// On a master, by root: all objects that it stands for.
     closures: Recent<HashSet<Object>>,
     /// The same, summarised for the scheduler.
@@ -255,6 +259,7 @@ impl Files {
                 sets,
                 post: post.clone(),
                 links: AtomicUsize::new(0),
+                pacer: pacing::Pacer::default(),
                 closures: Recent::default(),
                 contents: Recent::default(),
                 parcels: Recent::default(),

@@ -45,7 +45,8 @@ struct Callee {
 
 impl Callee {
     fn open(&self, pass: &str) -> io::Result<Link> {
-        Link::open(&self.address, self.tls.as_ref(), PATIENCE, &format!("File-Pass: {pass}\r\n"))
+        let fields = format!("File-Pass: {pass}\r\n");
+        Link::open_with(&self.address, self.tls.as_ref(), PATIENCE, &fields, |it| super::pacing::prepare(&it.into()))
     }
 }
 

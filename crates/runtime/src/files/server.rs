@@ -164,7 +164,9 @@ impl Transfers<'_> {
         let serve = move || {
             let mut taken = take()?;
             taken.write_all(ACCEPTED).and_then(|()| taken.flush())?;
-            let link = Link::new(Box::new(taken));
+            let is_remote = super::pacing::prepare(&SockRef::from(&*taken.stream.socket()));
+            let mut link = Link::new(Box::new(taken));
+            link.is_remote = is_remote;
             match parking {
                 Some(pool) => pool.park(link),
                 None => links::serve(&shared, link, &rights)?,

@@ -248,3 +248,25 @@ fn a_function_that_raises_is_not_called_again_elsewhere() {
     assert_eq!(lab.run(1), (0, 12));
     assert_eq!((lab.starts.len(), lab.failing().len()), (12, 0));
 }
+
+#[test]
+fn a_worker_with_a_slow_link_gets_only_jobs_that_do_not_delay_the_batch() {
+    // Worker 0 takes 10 s for a delivery. In that time, worker 1 runs 20 jobs.
+    for (jobs, starts) in [(12, 2..3), (60, 18..24)] {
+        let mut lab = Lab::new(2, |_, _| End::Ok);
+        lab.submit("large", jobs, 3);
+        while lab.count(JobStatus::Ok) < jobs {
+            assert!(!lab.reports.is_empty());
+            for (_, link, report) in &lab.reports {
+                let job_id = mutirao_wire::JobId::new(report["JOB_ID"].as_str().unwrap()).unwrap();
+                let took = if link.0 == 0 { STEP * 200 } else { STEP };
+                lab.node.queue.delivered(&mutirao_wire::Attempt { job_id, attempt: 1 }, 5 << 20, took, lab.now);
+            }
+            lab.run(1);
+        }
+        assert!(starts.contains(&lab.starts_on(0)), "{:?}", lab.starts);
+        lab.starts.clear();
+        lab.submit("without_files", 4, 3);
+        assert_eq!(lab.starts_on(0), 2);
+    }
+}
