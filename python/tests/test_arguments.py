@@ -19,7 +19,7 @@ class Caller:
     def __call__(self, function, *args):
         pickled, files = self.arguments.call((function, args, {}), (function, *args))
         self.files.update(files)
-        return _data.load(_runner._call(pickled, str(self.directory)))
+        return _data.load(_runner._call(pickled, str(self.directory), is_guest=False)[0])
 
     def stored(self):
         return sum(file.path.stat().st_size for file in self.files)
