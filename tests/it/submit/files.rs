@@ -295,7 +295,7 @@ fn an_expired_ticket_is_valid_only_while_its_attempt_runs() {
     let key_file = || files(master.directory.path()).into_iter().find(|path| path.ends_with("passes.json"));
     wait_until("the job to be ordered", || key_file().is_some());
     let stored: serde_json::Value = serde_json::from_slice(&fs::read(key_file().unwrap()).unwrap()).unwrap();
-    let key = mutirao::Secret::new(stored["key"].as_str().unwrap().to_owned()).unwrap();
+    let key = mutirao::Secret::new(stored["key"].as_str().unwrap()).unwrap();
     let is_admitted = |attempt: u32| {
         let ticket = format!("File-Ticket: {}", key.ticket("s", &format!("{job}_{attempt}_0"), 1));
         request(master.node.port, "GET /files/s", &[&format!("File-Folder: {job}_1_0"), &ticket], "").status != 401
