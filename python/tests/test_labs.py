@@ -84,7 +84,10 @@ def test_a_call_whose_result_may_not_be_loaded_runs_again_at_home_and_its_kind_s
     assert len(mutirao.Client().rows(pool.batch)) == 5 and len(hints()) == 1
 
 
-def test_a_stored_result_must_pass_the_present_trust_and_its_repetition_at_home_is_kept(labs):
+def test_a_stored_result_must_pass_the_present_trust_and_its_repetition_at_home_is_kept(labs, tmp_path, monkeypatch):
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+
     def run(**options):
         with mutirao.Executor(batch="fit", update=True, **options) as pool:
             return pool.submit(lambda: Path(os.environ["SETUP_DIR"], os.environ["JOB_ID"])).result()

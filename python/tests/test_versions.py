@@ -45,7 +45,9 @@ def test_joblib_gets_results_errors_and_timeouts() -> None:
             joblib.Parallel(timeout=0.1)([joblib.delayed(time.sleep)(600)])
 
 
-def test_a_second_run_finds_its_results() -> None:
+def test_a_second_run_finds_its_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
     def run() -> object:
         with joblib.parallel_backend("mutirao", batch="versions", update=True):
             return joblib.Parallel()([joblib.delayed(lambda: time.time())()])

@@ -262,19 +262,40 @@ def without_chance(params: str) -> str:
     """Masks what differs between two runs of a Python program. The parameters of all other jobs stay as they are."""
     if '"resident":{"key":' not in params:
         return params
-    # Workers of 0.4.0 ignore this later member, and it is no part of an identity.
+    # Workers of 0.4.0 ignore these later members, and they are no part of an identity.
     params = re.sub(r',"caller_dir":"[^"]*"', "", params)
+    params = re.sub(r'"MUTIRAO_REPORT_LOOKUPS":"1",?', "", params)
     params = re.sub(r'"key":"[0-9a-f]{16}"', '"key":"<random>"', params)
     params = re.sub(r'"run":"[0-9a-f]{32}"', '"run":"<digest of the kit>"', params)
     params = re.sub(rf'(?<="while_exists":"{BASE}/tmp/)[^"]+', "<random>", params)
     return re.sub(r'(?<="request":")[^"]+', lambda found: f"<pickle, from {directory_in(found[0])}>", params)
 
 
+def has_calls(case: Case) -> bool:
+    return any('"resident":{"key":' in line for line in case.expected)
+
+
+def finished_calls(case: Case) -> set[str]:
+    """Waits for the stored calls of a case, and returns the ids of those that have succeeded."""
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    while any(job["STATUS"] in ("QUEUED", "RUNNING") for job in jobs_of(case)) and time.monotonic() < deadline:
+        time.sleep(0.1)
+    return {job["JOB_ID"] for job in jobs_of(case) if job["STATUS"] == "OK"}
+
+
+def without_call_digests(lines: list[str]) -> list[str]:
+    """In 0.4.0 they covered all installed packages, including this one, so no upgrade could keep them."""
+    return [re.sub(r'(?<=IDENTITY="\w{8}-)\w{32}(?=-\d)', "<digest of the call>", line) for line in lines]
+
+
 def observe(case: Case) -> list[str]:
     """Runs a case, and returns the lines that cases.txt must have for it."""
+    earlier = finished_calls(case) if has_calls(case) else set()
     printed = run(case)
     jobs = []
     for job in jobs_of(case):
+        if job["JOB_ID"] in earlier:
+            continue
         fields = (f"{name}={json.dumps(job[name], separators=(',', ':'))}" for name in FIELDS.split() if name in job)
         jobs.append((f"PARAMS {without_chance(exact_params(job['JOB_ID']))}", "       " + " ".join(fields)))
     # Jobs with files may overtake each other on their way to the master.
@@ -336,6 +357,8 @@ def make(introduction: str, cases: list[Case]) -> int:
 
 
 def holds(fact: str, expected: list[str], found: list[str]) -> bool:
+    expected = without_call_digests(expected)
+    found = without_call_digests(found)
     print("ok    " if found == expected else "FAILED", fact, flush=True)
     for line in difflib.unified_diff(expected, found, "0.4.0", "now", lineterm=""):
         print("  ", line)
@@ -354,7 +377,8 @@ def check(cases: list[Case]) -> int:
         for case, lines in zip(stored, observe_all(stored), strict=True):
             # A job that was replaced has another id, and one that has run again has another attempt.
             expected = [*case.expected, str(attempts[case.name])]
-            found = [*lines, str(attempts_of(case))]
+            kept = {job: nth for job, nth in attempts_of(case).items() if job in attempts[case.name]}
+            found = [*lines, str(kept)]
             faults += not holds(f"{case.name} keeps its {case.stored} jobs", expected, found)
     print(f"{faults} faults with submissions of 0.4.0")
     return 1 if faults else 0
