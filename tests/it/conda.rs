@@ -2,6 +2,7 @@
 #![cfg(target_os = "linux")]
 
 use std::collections::HashSet;
+use std::io::Write;
 use std::path::PathBuf;
 use std::{env, fs};
 
@@ -127,4 +128,26 @@ fn an_environment_is_used_only_while_it_is_complete() {
         ana.fails(&format!("node each --input env.yml --conda env.yml {proxy} echo ::: 1"), "fetch needs the network");
         assert_eq!(ana.ok("find .local -name .fetch-post-link.sh"), "");
     }
+}
+
+#[test]
+#[ignore = "needs micromamba"]
+fn a_package_that_needs_the_network_is_installed_at_home_instead_of_a_sandbox() {
+    let ana = lab("alpha");
+    let rui = invited(&ana, "--neighbour rui", &format!("{LOCAL} --name beta"));
+    equip(&ana, "fetch");
+    let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let job =
+        format!("--input env.yml --env http_proxy={} 'cat $CONDA_PREFIX/{{}}' ::: data", proxy.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let (mut client, _) = proxy.accept().unwrap();
+        client.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\ngenes").unwrap();
+        std::io::copy(&mut client, &mut std::io::sink())
+    });
+    // Her only slot stays taken until the neighbour has begun to install.
+    let log = rui.path(".local/state/mutirao/lab/log");
+    let wait = format!("touch ~/busy; until grep -q \"installing a conda\" {}; do sleep 0.1; done", log.display());
+    ana.ok(&format!("node submit --local -- sh -c '{wait}'"));
+    ana.until("test -e busy");
+    assert_eq!(each(&ana, &job), "genes");
 }
