@@ -227,7 +227,7 @@ fn the_next_stage_runs_on_the_worker_that_has_written_its_input() {
         let mut buffer = [0; 16384];
         while let Ok(count @ 1..) = source.read(&mut buffer) {
             counter.fetch_add(if way == 1 { count as u64 } else { 0 }, SeqCst);
-            std::thread::sleep(std::time::Duration::from_nanos(2500 * count as u64));
+            crate::support::wait::sleep(std::time::Duration::from_nanos(2500 * count as u64));
             let _ = sink.write_all(&buffer[..count]);
         }
         let _ = sink.shutdown(Shutdown::Write);

@@ -113,8 +113,8 @@ impl Locality {
 
     /// Zero until a transfer was measured.
     fn time_to_fetch(&self, bytes: u64) -> Duration {
-        let seconds = self.fetched.1.as_secs_f64() * bytes as f64 / self.fetched.0 as f64;
-        Duration::try_from_secs_f64(seconds).unwrap_or_default()
+        let micros = self.fetched.1.as_micros().saturating_mul(bytes.into()).checked_div(self.fetched.0.into());
+        Duration::from_micros(micros.unwrap_or(0).try_into().unwrap_or(u64::MAX))
     }
 
     pub(super) fn note_cached(&mut self, worker: &ServerId, contents: &[Content]) {

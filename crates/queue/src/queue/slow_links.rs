@@ -20,7 +20,7 @@ use super::state_machine::Queue;
 const SLOW_FROM: Duration = Duration::from_secs(2);
 
 /// A link is slow if another worker's is this many times as fast.
-const SLOWER_BY: f64 = 4.0;
+const SLOWER_BY: u128 = 4;
 const REMEMBERED_FOR: Duration = Duration::from_secs(1800);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -31,9 +31,9 @@ struct Delivery {
 }
 
 impl Delivery {
-    /// In bytes per second.
-    fn rate(&self) -> f64 {
-        self.bytes as f64 / self.took.as_secs_f64().max(1e-6)
+    /// In bytes per second, and at least 1.
+    fn rate(&self) -> u128 {
+        (u128::from(self.bytes) * 1_000_000 / self.took.as_micros().max(1)).max(1)
     }
 
     fn overlaps(&self, other: &Delivery) -> bool {
@@ -77,7 +77,7 @@ impl Queue {
         let SlowLinks { last, slow, .. } = &mut self.reviews.links;
         last.retain(|_, it| now.since(it.ended) < REMEMBERED_FOR);
         last.insert(worker.clone(), Delivery { bytes, took, ended: now });
-        let best = last.values().map(Delivery::rate).fold(0.0, f64::max);
+        let best = last.values().map(Delivery::rate).max().unwrap_or(0);
         let long = Vec::from_iter(last.iter().filter(|(_, it)| it.took >= SLOW_FROM));
         slow.clear();
         for &(worker, delivery) in &long {
@@ -136,12 +136,12 @@ impl Queue {
         if at_once == 0 {
             return Vec::new();
         }
-        // The others start the last job within this many seconds.
+        // The others start the last job within this many milliseconds.
         let waiting = self.lanes.backlog(pair).map_or(0, |(count, _)| count);
-        let rest = waiting.div_ceil(at_once) as f64 * job_time.as_secs_f64();
+        let rest = u128::from(waiting.div_ceil(at_once)) * job_time.as_millis();
         // Until a job has succeeded, a worker is expected to deliver as much as the last time.
         let bytes = places.deliveries.bytes.checked_div(places.deliveries.successes);
-        let late = slow.iter().filter(|(_, last)| bytes.unwrap_or(last.bytes) as f64 / last.rate() > rest);
+        let late = slow.iter().filter(|(_, last)| u128::from(bytes.unwrap_or(last.bytes)) * 1000 / last.rate() > rest);
         late.map(|(worker, _)| worker.clone()).collect()
     }
 

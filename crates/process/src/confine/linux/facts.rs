@@ -121,7 +121,8 @@ pub(super) fn copy_of(path: &Path, bytes: &[u8]) -> Option<OwnedFd> {
     let mut copy = fs::File::from(memfd_create("copy", MemfdFlags::CLOEXEC).ok()?);
     copy.write_all(bytes).and_then(|()| copy.rewind()).ok()?;
     if let Ok(original) = path.metadata() {
-        copy.set_permissions(original.permissions()).and_then(|()| copy.set_modified(original.modified()?)).ok()?;
+        copy.set_permissions(original.permissions()).ok()?;
+        copy.set_modified(mutirao_os::Stamp::of(&original).modified).ok()?;
     }
     Some(copy.into())
 }
