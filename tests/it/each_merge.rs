@@ -27,7 +27,9 @@ impl Project {
     fn command(&self, script: &str) -> Command {
         let node = self.desk.command(&["each"]);
         let mut shell = Command::new("sh");
-        shell.args(["-c", &format!("M=\"$0 each -k --input . --output .\"; {script}")]).arg(node.get_program());
+        shell
+            .args(["-c", &format!("M=\"$0 each -k --input . --output .\"; {script}")])
+            .arg(crate::support::process::PROGRAM);
         shell.envs(node.get_envs().filter_map(|(name, value)| Some((name, value?))));
         shell.current_dir(self.desk.directory.path().join("project"));
         shell

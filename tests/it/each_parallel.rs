@@ -79,7 +79,7 @@ fn run(desk: &Desk, program: &str, line: &str) -> (Effect, String) {
     let node = desk.command(&["each"]);
     let output = Command::new("bash")
         .args(["-c", &format!(r#"P() {{ {program} -k "$@"; }}; {line}"#)])
-        .arg(node.get_program())
+        .arg(crate::support::process::PROGRAM)
         .envs(node.get_envs().filter_map(|(name, value)| Some((name, value?))))
         .env("PARALLEL_HOME", desk.directory.path())
         .current_dir(&directory)

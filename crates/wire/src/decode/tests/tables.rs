@@ -77,7 +77,12 @@ const OF_AGREEMENT: &[Table] = &[
 const OF_BATCHES: &[Table] = &[
     ("## More fields of SUBMIT", 0, &[of::<JobOptions>()], &[]),
     ("## RECORDS", 0, &[of::<RecordsQuery>()], &[]),
-    ("## RECORDS", 1, &[of::<JobRecord>(), of::<JobOptions>()], &["RESULT", "FILES", "VARIABLES"]),
+    (
+        "## RECORDS",
+        1,
+        &[of::<JobRecord>(), of::<JobOptions>(), of::<traffic::Traffic>()],
+        &["RESULT", "FILES", "VARIABLES"],
+    ),
     ("## BATCHES and QUEUES", 0, &[of::<NamesQuery>()], &[]),
     ("## What a batch lacks", 0, &[of::<crate::batch::Gaps>()], &[]),
     ("## Listing one batch", 0, &[of::<crate::batch::BatchQuery>()], &[]),
