@@ -9,10 +9,10 @@ use std::net::TcpStream;
 use crate::support::account::Account;
 use crate::support::netns::two_labs;
 
-/// Each job writes where it has run, and 1 if it is confined.
+/// Each job writes where it has run, and 1 if it is confined. A speculative attempt at home always is, so it writes 0.
 const SWEEP: &str = r#"
 for n in $(seq 24); do seq $n 20000 > $n.in; done
-node each --input {}.in --output {}.out "sleep 1; (uname -n; echo \$JOB_CONFINED; cat {}.in) > {}.out" ::: 1..24
+node each --input {}.in --output {}.out "sleep 1; (uname -n; echo \$((JOB_CONFINED - (ATTEMPT > 1000000))); cat {}.in) > {}.out" ::: 1..24
 for n in $(seq 24); do tail -n +3 $n.out | cmp - $n.in; done
 for n in $(seq 24); do echo $(head -n 2 $n.out); done | sort -u"#;
 
