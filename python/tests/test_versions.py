@@ -1,6 +1,6 @@
 """A short tour of what depends on the version of Python, pip or joblib. It needs no large package."""
 
-import importlib
+import importlib.util
 import multiprocessing
 import pkgutil
 import subprocess
@@ -17,7 +17,9 @@ pytestmark = pytest.mark.usefixtures("cluster")
 
 def test_all_modules_can_be_imported() -> None:
     for module in pkgutil.iter_modules(mutirao.__path__, "mutirao."):
-        assert importlib.import_module(module.name).__doc__
+        # That module is loaded only for a result with pandas objects.
+        if module.name != "mutirao._frames" or importlib.util.find_spec("pandas"):
+            assert importlib.import_module(module.name).__doc__
 
 
 def test_a_call_has_its_modules_packages_and_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
