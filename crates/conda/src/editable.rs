@@ -33,7 +33,7 @@ pub(super) struct Editable {
     roots: BTreeMap<String, PathBuf>,
     /// The names that only a new build can update.
     built: BTreeSet<String>,
-    /// The source and hash of each other name.
+    /// The source path and hash of each file that is copied from the project.
     files: BTreeMap<String, (PathBuf, String)>,
     /// The names that a note has covered.
     pub(super) reported: BTreeSet<String>,

@@ -150,7 +150,7 @@ impl Locality {
         Some(self.unanswered.iter().take(WINDOW).map(|(_, job)| job.clone()).collect())
     }
 
-    /// Takes the inputs of the first jobs of that request.
+    /// Stores the inputs that the event loop has found, in the order in which the jobs were requested.
     pub(super) fn answered(&mut self, found: Vec<Vec<Content>>) {
         self.is_asking = false;
         for inputs in found {

@@ -42,7 +42,7 @@ const MAX_WAIT: Duration = Duration::from_secs(24 * 3600);
 /// How long an attempt may go on after the last sign that its files are on their way.
 const PROLONGED_BY: Duration = Duration::from_secs(40);
 
-/// A job gives its turn only to those that were queued within this time after it, so that it cannot starve.
+/// Only jobs that were queued at most this much later may overtake a job, so that it cannot starve.
 const OVERTAKEN_FOR: Duration = Duration::from_secs(60);
 
 /// Whether the disk knows of the attempt that a job runs, or of the next one of a job that waits.
