@@ -27,6 +27,7 @@ step plain cuts "networks that are cut" root_tests cuts::
 step plain histories "settings and leases in networks that are cut" root_tests histories::
 step plain labs "labs with guests, and the tutorial" root_tests joining:: tutorial::
 step plain root "the rest of tests/root" root_tests --skip cuts:: --skip histories:: --skip joining:: --skip tutorial::
+step plain forwarding "workers that forward inputs, with firewalls and faults" forwarding
 step plain confined "small real programs, confined and not" confined_programs light
 step plain python "the Python package, from its wheel" python_package
 step plain python-versions "a few of its tests with the oldest and the newest Python and joblib" python_versions
@@ -40,6 +41,7 @@ step all python-newest "the same with the newest" other_python --newest
 step all conda "R and another Python from conda-forge, at a neighbour that has neither" conda_at_a_neighbour
 step all study "examples/study across three labs, beside a plain loop" study
 step all upgrade "a lab of the previous release, upgraded under load" upgrade
+step all forwarding-mixed "forwarding beside machines with 0.4.0" forwarding b9a1b22d
 step all openapi "/openapi.json, with schemathesis" openapi
 step all recipes "the recipes for Snakemake, SSH and batch systems" recipes
 step all slurm "a batch through --slurm, and as an array, with a real Slurm" recipes slurm
@@ -53,7 +55,7 @@ step all bench-lending "a short run of benches/lending" bench_lending
 step all bench-owner "a short run of benches/owner.py" bench_owner
 step all bench-circle "a short run of benches/circle.py" bench_circle
 step all bench-files "a short run of benches/files" bench_files
-step all bench-python "a short run of benches/python" python_package --bench
+step all bench-python "a short run of benches/python and benches/links.py" python_package --bench
 step all fuzz "a short run of each fuzz target" fuzz
 
 # Incremental compilation makes the first build slower. Set CARGO_INCREMENTAL=1 to share the build of plain `cargo test`.
@@ -288,7 +290,7 @@ confined_programs() {
 }
 
 python_package() {
-    needs libpython3.11-testsuite python3 python3-venv
+    needs iproute2 libpython3.11-testsuite python3 python3-venv
     build_programs
     .ci/python target/debug/mutirao "$@"
 }
@@ -343,18 +345,33 @@ study() {
     timeout 1500 python3 .ci/study.py target/debug/mutirao
 }
 
+# Builds the release with this commit in target/releases/COMMIT.
+build_release() {
+    local source=target/releases/$1
+    git cat-file -e "$1" || skip "this clone lacks the commit $1"
+    mkdir -p "$source"
+    git archive "$1" | tar -x -C "$source"
+    share_build "$source/target/debug"
+    (cd "$source" && build_programs)
+}
+
 upgrade() {
     local previous=ed38a5b9
-    local source=target/releases/$previous
     needs_namespaces
     PATH=/usr/sbin:/usr/bin:/sbin:/bin needs git python3 python3-venv
-    git cat-file -e $previous || skip "this clone lacks the commit $previous"
     build_programs
-    mkdir -p $source
-    git archive $previous | tar -x -C $source
-    share_build $source/target/debug
-    (cd $source && build_programs)
-    timeout 1500 .ci/upgrade $source/target/debug/mutirao target/debug/mutirao
+    build_release $previous
+    timeout 1500 .ci/upgrade target/releases/$previous/target/debug/mutirao target/debug/mutirao
+}
+
+# With a commit, it tests labs in which some machines run that release.
+forwarding() {
+    needs_namespaces
+    needs git python3
+    unshare --map-root-user --net tc qdisc add dev lo root tbf rate 1mbit burst 4000 latency 1ms || skip "links cannot be limited here"
+    build_programs
+    [ $# = 0 ] || build_release "$1"
+    timeout 900 python3 -B tests/forwarding.py target/debug/mutirao ${1:+"target/releases/$1/target/debug/mutirao"}
 }
 
 openapi() {

@@ -155,7 +155,10 @@ def test_scikit_learn_runs_in_both_labs_with_the_scores_of_one_machine(labs):
 
 
 def test_a_neighbour_returns_data_frames_without_trust(labs):
-    frame = pd.DataFrame({"key": ["a", None], "x": [0.5, 1]}, pd.date_range("2026", periods=2, tz="Europe/Lisbon"))
+    # With pyarrow installed here, strings would need it at the neighbour too.
+    with pd.option_context("mode.string_storage", "python"):
+        days = pd.date_range("2026", periods=2, tz="Europe/Lisbon")
+        frame = pd.DataFrame({"key": ["a", None], "x": [0.5, 1]}, days)
     with mutirao.Executor(packages=["pandas"]) as pool:
         result = pool.submit(lambda: {"all": frame, "sums": frame.groupby("key").x.sum()}).result()
         pd.testing.assert_frame_equal(result["all"], frame)

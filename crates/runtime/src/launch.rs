@@ -89,6 +89,8 @@ pub struct Protocols {
     pub fallback: Option<Address>,
     /// The longest time that a job may take to stop on a worker. `None` for the default.
     pub max_stop_within: Option<std::time::Duration>,
+    /// The port on which a worker forwards inputs to others, or 0 for any. `None` turns forwarding off.
+    pub forward_port: Option<u16>,
 }
 
 impl Protocols {

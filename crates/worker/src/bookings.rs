@@ -14,7 +14,8 @@ use mutirao_state_machine::room::Room;
 use mutirao_state_machine::{Run, RunId};
 use mutirao_wire::needs::{Allotment, JobNeeds, Stock};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, Needs};
+use mutirao_wire::traffic::SLOTS_RELEASED;
+use mutirao_wire::{Attempt, Json, Needs, Progress};
 
 use super::phases::Worker;
 
@@ -205,6 +206,11 @@ impl Bookings {
         }
     }
 
+    /// The command of a run has ended, so the run needs no resources any more.
+    pub(super) fn release(&mut self, run: RunId) {
+        self.runs.remove(&run);
+    }
+
     /// Whether a run was told to stop, and its end is still to be reported.
     pub(super) fn is_stopping(&self, run: RunId) -> bool {
         matches!(self.runs.get(&run), Some(Booking::Stopped(_)))
@@ -225,6 +231,14 @@ impl Worker {
     /// Sets what this worker has beside its slots. Must be called before the first input.
     pub fn set_stock(&mut self, stock: Stock) {
         self.jobs.bookings.stock = Some(stock);
+    }
+
+    /// Offers the slots of a run that only delivers outputs to its master. Does nothing if too many runs deliver.
+    pub fn release_slots(&mut self, run: RunId) {
+        if let Some(attempt) = self.jobs.release_slots(run) {
+            self.progress(Box::new(Progress { attempt, result: Json::trusted(SLOTS_RELEASED) }));
+            self.start_booked();
+        }
     }
 
     /// Its slots, and what it has beside them.

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::refusals::{NO_ROOM, SLOTS_BUSY, UNACKNOWLEDGED};
 use mutirao_state_machine::unread::Unread;
@@ -123,6 +123,8 @@ pub(super) struct Jobs {
     held: SortedMap<Attempt, Held>,
     /// The running attempts by run.
     runs: SortedMap<RunId, Attempt>,
+    /// Those of them that only deliver outputs, and have released their slots.
+    delivering: SortedSet<RunId>,
     /// The runs that are guests. One that was stopped stays until it has ended.
     pub(super) guests: SortedMap<RunId, Guest>,
     /// Why runs fail whose end is on its way.
@@ -152,6 +154,7 @@ impl Jobs {
             most_slots: slots,
             held: SortedMap::new(),
             runs: SortedMap::new(),
+            delivering: SortedSet::new(),
             guests: SortedMap::new(),
             causes: SortedMap::new(),
             calls: SortedMap::new(),
@@ -184,9 +187,9 @@ impl Jobs {
             Some(why.to_owned())
         } else if call {
             (self.calls.len() >= MAX_CALLS).then(|| format!("{MAX_CALLS} calls run here already"))
-        } else if self.runs.len() >= self.slots as usize {
+        } else if self.computing() >= self.slots as usize {
             Some(format!("all {}{SLOTS_BUSY}", self.slots))
-        } else if !self.bookings.admits(&needs, self.slots, self.runs.len()) {
+        } else if !self.bookings.admits(&needs, self.slots, self.computing()) {
             Some(NO_ROOM.to_owned())
         } else {
             let is_full = self.listed + bytes > MAX_JOBS_BYTES;
@@ -211,15 +214,31 @@ impl Jobs {
         if call { Taken::Start(run) } else { self.bookings.add(needs, run).map_or(Taken::Booked, Taken::Start) }
     }
 
+    /// The number of attempts that take slots.
+    fn computing(&self) -> usize {
+        self.runs.len() - self.delivering.len()
+    }
+
+    /// Frees the resources of a run whose command has ended, unless each slot has such a run already. Returns its
+    /// attempt if that is a change.
+    pub(super) fn release_slots(&mut self, run: RunId) -> Option<Attempt> {
+        let attempt = self.runs.get(&run)?;
+        if self.delivering.len() >= self.slots as usize || !self.delivering.insert(run) {
+            return None;
+        }
+        self.bookings.release(run);
+        Some(attempt.clone())
+    }
+
     /// A booked run for which there is room now.
     #[inline]
     pub(super) fn next_start(&mut self) -> Option<Box<Run>> {
-        self.bookings.next_start(self.slots, self.runs.len())
+        self.bookings.next_start(self.slots, self.computing())
     }
 
     /// What an instance of an app has got, as soon as the jobs have left room for it.
     pub(super) fn allot_instance(&mut self, fence: u64) -> Option<Arc<Allotment>> {
-        self.bookings.allot_instance(fence, self.slots, self.runs.len())
+        self.bookings.allot_instance(fence, self.slots, self.computing())
     }
 
     /// The run of a call that came on this link.
@@ -249,6 +268,7 @@ impl Jobs {
     /// Handles the end of a run.
     pub(super) fn finished(&mut self, run: RunId, outcome: Outcome) -> Ended {
         let cause = self.causes.remove(&run).unwrap_or_default();
+        self.delivering.remove(&run);
         self.bookings.end(run);
         self.guests.remove(&run);
         if let Some(attempt) = self.runs.remove(&run) {
@@ -305,7 +325,9 @@ impl Jobs {
     pub(super) fn drop_attempt(&mut self, attempt: &Attempt) -> Option<RunId> {
         let Held::Running(run) = self.forget(attempt)? else { return None };
         self.runs.remove(&run);
-        self.bookings.stop(run);
+        if !self.delivering.remove(&run) {
+            self.bookings.stop(run);
+        }
         if !self.bookings.is_stopping(run) {
             self.bookings.end(run);
             self.guests.remove(&run);
@@ -442,7 +464,8 @@ impl Jobs {
 
     /// Panics if the tables contradict each other.
     pub(super) fn check_invariants(&self) {
-        assert!(self.runs.len() <= self.most_slots as usize, "more attempts are running than there are slots");
+        assert!(self.delivering.iter().all(|run| self.runs.contains_key(run)));
+        assert!(self.computing() <= self.most_slots as usize, "more attempts are running than there are slots");
         assert!(self.calls.len() <= MAX_CALLS);
         let running = self.held.values().filter(|held| matches!(held, Held::Running(_))).count();
         assert_eq!(running, self.runs.len());
@@ -599,6 +622,20 @@ mod tests {
         assert_eq!(next_gpu(&mut jobs), None);
         jobs.finished(stopped, Outcome::Ok(Json::null()));
         assert_eq!(next_gpu(&mut jobs), Some(vec![1]));
+        jobs.check_invariants();
+    }
+
+    #[test]
+    fn each_slot_takes_one_job_beside_one_delivery() {
+        let mut jobs = jobs(1);
+        let first = run_of(jobs.take(order(attempt(1, 1), false), LINK, None));
+        assert_eq!([jobs.release_slots(first), jobs.release_slots(first)], [Some(attempt(1, 1)), None]);
+        let second = run_of(jobs.take(order(attempt(2, 1), false), LINK, None));
+        assert_eq!(jobs.release_slots(second), None);
+        assert!(matches!(jobs.finished(first, Outcome::Ok(Json::null())), Ended::Job(_)));
+        assert!(matches!(jobs.take(order(attempt(3, 1), false), LINK, None), Taken::Say(_)));
+        assert_eq!(jobs.release_slots(second), Some(attempt(2, 1)));
+        assert_eq!(jobs.stop(&attempt(2, 1), LINK), Some(second));
         jobs.check_invariants();
     }
 

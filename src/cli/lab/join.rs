@@ -125,6 +125,10 @@ fn as_member(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &
     if role == Role::Master {
         change.avoid_taken_port();
     }
+    // A worker that joins again keeps what its owner has allowed.
+    if role == Role::Worker && (starts_anew || !before.exists() || before.role < Role::Worker) {
+        change.machine.worker.entry("forward".to_owned()).or_insert(vec!["true".to_owned()]);
+    }
     change.prepare(&args.given)?;
     let replaces_own = is_same_lab && !may_be_shared(&change.home);
     let (mut card, answer) = redeem(change, invitation, replaces_own.then_some(own))?;
@@ -135,6 +139,9 @@ fn as_member(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &
     if role >= Role::Worker {
         let unless = if sandbox().obstacle().is_none() { ", unless you add --confine" } else { "" };
         news += &format!("The lab's users can run any command here as your account{unless}.\n");
+    }
+    if role == Role::Worker && change.machine.worker.get("forward").is_some_and(|values| *values == ["true"]) {
+        news += "The worker opens a port to forward large inputs within the lab, unless you add --forward=false.\n";
     }
     change.machine.own.remove("name");
     change.machine.name.clone_from(&answer.name);

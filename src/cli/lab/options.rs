@@ -22,7 +22,7 @@ const WITHHELD: &str = "secret-file token-file tls-ca tls-cert tls-key tls-clien
 
 /// The help shows only these.
 const EVERYDAY: &str = "port advertise slots has lend-hours lend-when lend-slots desktop owner share confine guest-network \
-    trust-circle end-when-idle end-after";
+    trust-circle forward end-when-idle end-after";
 
 /// Of the options that both nodes have, these go only to the master if there is one, and the next only to the worker.
 const FOR_MASTER: &str = "port host discovery allow-open http-host http-origin";

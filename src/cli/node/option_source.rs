@@ -252,7 +252,7 @@ mod tests {
              max-stop-within = 60\nend-when-idle = '5m'\nend-after = '2h'\nlend-hours = '19-07'\nlend-when = 'idle'\ndesktop = true\nowner = 'ana'\n\
              name = 'w'\nport = 0\nhost = '::1'\ninsecure = false\ninterval = 1\ntimeout = '3s'\ndata-dir = 'd'\n\
              confine = true\nshare = ['a']\nguest-network = true\nguest-limit = 'disk=1G'\nlend-unconfined = true\n\
-             trust-circle = 'physics'\nlend-slots = 1\n\
+             trust-circle = 'physics'\nlend-slots = 1\nforward = true\nforward-port = 9102\n\
              fresh = false\nephemeral = false\ndiscovery = 6000\nlog-level = 'warn'\noutput = 'text'\n"),
         )
         .unwrap();

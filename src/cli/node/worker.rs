@@ -157,6 +157,15 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "PORT", help_heading = "Network", num_args = 0..=1, default_missing_value = "true")]
     discovery: Option<Discovery>,
 
+    /// Exchange large inputs with the other workers of the same master, on a port that serves only requests which that
+    /// master has signed [default: true after `node join` and with --forward-port]
+    #[arg(long, value_name = "BOOL", help_heading = "Network")]
+    forward: Option<bool>,
+
+    /// TCP port for --forward, for a firewall between the workers [default: any free one]
+    #[arg(long, value_name = "PORT", help_heading = "Network", value_parser = option_types::parse_port)]
+    forward_port: Option<u16>,
+
     /// Time between two heartbeats to the master, in seconds or as 500ms, 2s, 1m; must be below --timeout [default: 2]
     #[arg(long, value_name = "SECONDS", help_heading = "Network")]
     interval: Option<Span>,
@@ -236,7 +245,7 @@ impl WorkerArgs {
             end_when_idle, end_after,
             master, slots, has, services, allow_exec, allow_exec_from_anybody, grace, name, port, host, insecure,
             discovery, interval, timeout, data_dir, fresh, ephemeral, log_level, output, config, token_file, work,
-            max_cache_bytes, max_stop_within, lend_hours, lend_when, desktop, owner
+            max_cache_bytes, max_stop_within, lend_hours, lend_when, desktop, owner, forward, forward_port
         }
     }
 
@@ -303,6 +312,8 @@ impl WorkerArgs {
         options.setup.protocols.terms = Some(terms(self.lend_hours, self.lend_when, owners(self.desktop, self.owner)?));
         options.setup.protocols.fallback = DEFAULT_NODE.parse().ok().filter(|_| is_unguided);
         options.setup.protocols.max_stop_within = self.max_stop_within.map(|span| span.0);
+        let forwards = self.forward.unwrap_or(self.forward_port.is_some());
+        options.setup.protocols.forward_port = forwards.then(|| self.forward_port.unwrap_or(0));
         options.ends = super::ends::of_options(self.end_when_idle, self.end_after, self.max_stop_within)?;
         options.setup.config.commands_for_anybody = exec_from_anybody;
         options.setup.protocols.stock =

@@ -71,6 +71,8 @@ pub enum CoreInput {
     Process(u64, ProcessNews),
     /// The command of a job has printed this so far.
     Progress(Box<mutirao_wire::Progress>),
+    /// The command of this run has ended, and the next job may start while its outputs are delivered.
+    ReleaseSlots(mutirao_state_machine::RunId),
     /// Why a run fails. It comes before [`Input::Finished`], which has no field for that.
     Fails(mutirao_state_machine::RunId, Cause),
     /// The terms of this machine forbid lending this worker, or with `None` allow it again.
@@ -292,6 +294,10 @@ impl Core {
                 if let Some(worker) = &mut self.node.worker {
                     worker.progress(progress.clone());
                 }
+                self.node.settle(now);
+            }
+            CoreInput::ReleaseSlots(run) => {
+                self.node.worker.iter_mut().for_each(|worker| worker.release_slots(run));
                 self.node.settle(now);
             }
             CoreInput::Fails(run, cause) => self.node.worker.iter_mut().for_each(|worker| worker.fails(run, cause)),

@@ -216,6 +216,9 @@ impl Jobs<'_> {
 
     /// Keeps what a job has printed so far or how many cores it uses, if a worker of this master says so.
     pub(super) fn progress(&mut self, link: LinkId, progress: Progress, now: Time) {
+        if progress.result.as_str() == mutirao_wire::traffic::SLOTS_RELEASED {
+            return self.farm.release_slots(link, progress.attempt, now);
+        }
         let Some(worker) = self.farm.worker_on(link) else { return };
         if let Some(cores) = mutirao_wire::usage::busy_cores(&progress) {
             if let Some((pair, ..)) =

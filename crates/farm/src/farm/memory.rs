@@ -16,7 +16,8 @@ impl Farm {
         holds: impl Iterator<Item = &'a Hold>,
     ) -> bool {
         let Some(((job, estimates), stock)) = demand.estimates.zip(worker.stock()) else { return true };
-        let of_running = worker.running.iter().map(|(attempt, _)| estimates.of_attempt(attempt));
+        let computing = worker.running.iter().filter(|(attempt, _)| !worker.is_delivering(attempt));
+        let of_running = computing.map(|(attempt, _)| estimates.of_attempt(attempt));
         let mut estimated = of_running.fold(0, u64::saturating_add);
         let mut declared: u64 = worker.booked().filter_map(|(_, needs)| needs.memory()).sum();
         for hold in holds {

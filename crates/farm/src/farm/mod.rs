@@ -17,6 +17,7 @@
 //!
 //! Each reply that the farm takes comes back in exactly one [`Effect::Answer`] or [`Effect::Unanswered`].
 
+mod deliveries;
 mod desktops;
 mod drain;
 mod enrolled;

@@ -108,6 +108,7 @@ impl Farm {
         let brought = jobs.len();
         let Some(native) = worker.native_mut() else { return };
         native.slots = slots;
+        native.delivering.retain(|attempt| jobs.contains(attempt));
         if let Some(time) = stock.as_ref().and_then(|stock| stock.time) {
             native.ends_at = self.now + time.left;
             self.next_count = self.now;

@@ -103,7 +103,7 @@ impl Worker {
     /// What would be free if the attempts of other masters were stopped.
     fn room_without_guests(&self) -> Room<'_> {
         let mut room = self.whole();
-        let own = self.running.iter().filter(|(_, running)| !running.is_guest);
+        let own = self.running.iter().filter(|(attempt, running)| !running.is_guest && !self.is_delivering(attempt));
         own.for_each(|(attempt, _)| room.take(&self.needs_of(attempt)));
         room
     }

@@ -36,7 +36,7 @@ impl Farm {
 
     /// How many attempts have a slot of this worker, including those whose orders wait.
     pub fn attempts_at(&self, id: &ServerId) -> usize {
-        self.get(id).map_or(0, |worker| worker.running.len())
+        self.get(id).map_or(0, |worker| worker.running.len() - worker.deliveries())
     }
 
     /// Whether this worker is kept for a job that must run alone.

@@ -96,6 +96,8 @@ pub(super) struct Native {
     pub(super) stock: Option<Box<Stock>>,
     /// The needs of its large attempts. An entry counts only while its attempt is in [`Worker::running`].
     pub(super) booked: Vec<(Attempt, Needs)>,
+    /// The attempts that only deliver outputs, and take no slot. An entry counts as long as one of `booked` does.
+    pub(super) delivering: Vec<Attempt>,
     /// For how many jobs of other masters it is offered, and the needs of those that have any.
     pub(super) offered: u32,
     pub(super) offered_for: Vec<Needs>,
@@ -302,7 +304,7 @@ impl Worker {
     #[inline]
     pub(super) fn busy_slots(&self) -> u32 {
         let further: u32 = self.booked().map(|(_, needs)| needs.slots() - 1).sum();
-        u32::try_from(self.running.len()).unwrap_or(u32::MAX).saturating_add(further)
+        u32::try_from(self.running.len() - self.deliveries()).unwrap_or(u32::MAX).saturating_add(further)
     }
 
     /// Whether it gets new jobs when it has room for them.
@@ -372,6 +374,8 @@ impl Worker {
     pub(super) fn view(&self, timeout: Duration, now: Time) -> WorkerView {
         // An attempt whose order waits at its gate takes a slot, but does not run.
         let sent = self.running.values().filter(|running| running.gate.is_none()).count();
+        // Deliveries take no slot either, but their worker must not look idle.
+        let sent = sent.saturating_sub(self.deliveries()).max(sent.min(1));
         let running = u32::try_from(sent).unwrap_or(u32::MAX);
         let (status, mut reason) = self.state(timeout, now);
         if let Some(stock) = self.stock() {

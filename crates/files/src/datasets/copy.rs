@@ -58,7 +58,7 @@ impl SharedCopy {
         if self.path.exists() {
             remove_all(&self.path)?;
         }
-        match write_file(&self.path, &self.entry, 0, bytes) {
+        match write_file(&self.path, &self.entry, None, 0, bytes) {
             Err(error) if error.kind() == ErrorKind::InvalidData => remove_all(&self.path).and(Err(error)),
             written => written.and_then(|()| self.protect()),
         }

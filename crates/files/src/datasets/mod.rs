@@ -11,7 +11,7 @@ mod view;
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -246,6 +246,21 @@ impl Datasets {
         copy.receive(0, &mut Pulsing(File::open(whole.ok_or(io::ErrorKind::NotFound)?)?, pulse))
     }
 
+    /// Reads what has arrived of one of this user's files, from byte `from` on. Those bytes may not be verified yet.
+    pub fn read_arrived(&self, user: &str, content: Object, from: u64) -> io::Result<Box<dyn Read>> {
+        let start = content_name(user, content);
+        let files = self.files();
+        let equal = files.range(start.clone()..).take_while(|(name, _)| name.starts_with(&start));
+        let copies = Vec::from_iter(equal.filter_map(|(_, kept)| kept.copy.clone()));
+        drop(files);
+        let is_usable = |copy: &&Arc<SharedCopy>| {
+            copy.arrived() > from && (copy.is_intact(true) || *locked(&copy.state) != State::Spoiled)
+        };
+        let mut file = File::open(&copies.iter().find(is_usable).ok_or(io::ErrorKind::NotFound)?.path)?;
+        file.seek(SeekFrom::Start(from))?;
+        Ok(Box::new(file.take(content.size - from)))
+    }
+
     fn files(&self) -> MutexGuard<'_, BTreeMap<String, Kept>> {
         let mut files = locked(&self.files);
         if files.is_empty() {
@@ -313,9 +328,12 @@ impl Sink for Missing<'_> {
         Ok(self.0.iter().take(BATCH_OBJECTS).map(|copy| (copy.entry.content, copy.arrived())).collect())
     }
 
-    fn take(&mut self, (_, from): Part, bytes: &mut dyn Read) -> io::Result<()> {
-        self.0.front().map_or(Ok(()), |copy| copy.receive(from, bytes))?;
-        self.0.pop_front();
+    fn take(&mut self, part: Part, bytes: &mut dyn Read) -> io::Result<()> {
+        let is_meant = |copy: &&SharedCopy| copy.entry.content == part.0 && (part.1 == 0 || copy.arrived() == part.1);
+        if let Some(at) = self.0.iter().position(is_meant) {
+            self.0[at].receive(part.1, bytes)?;
+            self.0.remove(at);
+        }
         Ok(())
     }
 }

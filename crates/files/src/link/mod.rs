@@ -4,39 +4,41 @@
 //! is a line of JSON, followed by any number of objects and an empty line. Either end may be the one that asks.
 //!
 //! ```text
-//!   mod    the messages, and their framing
-//!   pool   keeps links open between requests
-//!   bulk   keeps some of them free for small requests
-//!   peer   the side that asks: fetches and uploads, and goes on after a cut
+//!   mod          framing;  messages: their fields;  compression: of objects, on slow links
+//!   pool         keeps links open between requests
+//!   bulk         keeps some of them free for small requests
+//!   peer         the side that asks: fetches and uploads, and resumes after a cut
 //! ```
 //!
 //! Every failure of the connection has the kind `ConnectionAborted`; see [`is_cut`]. The link is useless afterwards.
 
 mod bulk;
+mod compression;
+mod messages;
 mod peer;
 mod pool;
 #[cfg(test)]
 mod tests;
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 pub use bulk::Permit;
+use compression::{Decoder, Encoder};
+pub use messages::{
+    Action, Amendment, Answer, FetchState, HasPlainInputs, Holder, Part, Referral, Request, Route, bytes_of,
+};
 use mutirao_transport::Certificates;
 use mutirao_transport::blocking::http::{self, Head};
 use mutirao_wire::Address;
-use mutirao_wire::cause::Cause;
-use mutirao_wire::sentences;
-use mutirao_wire::terminal::Variables;
 use mutirao_wire::text::printable;
-pub use peer::{Dial, Peer, Sink};
+pub use peer::{Dial, Forwarded, Peer, Sink};
 pub use pool::{Lease, MAX_LINKS, Pool};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use socket2::SockRef;
 
-use crate::live::Look;
-use crate::store::Folder;
 use crate::{BUFFER, Object, Source, pass_on, sets};
 
 /// The route on which a master accepts links.
@@ -51,209 +53,6 @@ const MAX_LINE_BYTES: u64 = 64 << 20;
 
 /// The side that answers sends an empty line this often while it works, so that the other one keeps waiting.
 const BEAT: Duration = Duration::from_secs(1);
-
-/// An object, and the first of its bytes that is wanted.
-pub type Part = (Object, u64);
-
-/// What a request asks for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum Action {
-    /// The roots of the inputs of an attempt, or of the outputs of a job.
-    #[default]
-    Roots,
-    /// Objects below these roots.
-    Get,
-    /// To store the objects that follow, and to record folders once nothing of them is missing.
-    Put,
-    /// Whether an attempt may start whose worker has reported that it waits for inputs.
-    Start,
-    /// To make a set from the inputs of a job and newer ones.
-    Amend,
-    /// To store inherited environment variables or, with a pass, to get those of the attempt.
-    Variables,
-    /// The files of a running job. With a pass: to keep this link, on which the worker then answers such requests.
-    Look,
-}
-
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
-
-/// The first line of a request.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
-pub struct Request {
-    pub action: Action,
-    /// From the order of an attempt. The request is about its inputs or its outputs.
-    #[serde(skip_serializing_if = "is_default")]
-    pub pass: Option<String>,
-    /// With a pass: it is about the inputs of the job that the worker will probably get next.
-    #[serde(skip_serializing_if = "is_default")]
-    pub next: bool,
-    /// Without a pass: the job whose outputs are wanted.
-    #[serde(skip_serializing_if = "is_default")]
-    pub job_id: Option<String>,
-    /// With `JOB_ID`: asks whether the job had an input with this last part of the path.
-    #[serde(skip_serializing_if = "is_default")]
-    pub input: Option<String>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub objects: Vec<Part>,
-    /// The last copy of the first object was wrong, so the sender should check its own.
-    #[serde(skip_serializing_if = "is_default")]
-    pub verify: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    pub folders: Vec<Folder>,
-    /// A set to keep for 24 hours although no job names it.
-    #[serde(skip_serializing_if = "is_default")]
-    pub hold: Option<String>,
-    /// The ticket of a master that copies folders to another one.
-    #[serde(skip_serializing_if = "is_default")]
-    pub ticket: Option<String>,
-    /// With `PUT` and a pass: it is about checkpoints, and says whether the attempt may save any from now on.
-    #[serde(skip_serializing_if = "is_default")]
-    pub saving: Option<bool>,
-    /// With `SAVING`: the folder is the checkpoint with this number.
-    #[serde(skip_serializing_if = "is_default")]
-    pub checkpoint: Option<u32>,
-    /// With `SAVING`: why a checkpoint was not saved.
-    #[serde(skip_serializing_if = "is_default")]
-    pub unsaved: Option<String>,
-    /// With `AMEND`.
-    #[serde(skip_serializing_if = "is_default")]
-    pub amendment: Option<Amendment>,
-    /// With `VARIABLES` and without a pass: a new set, and what it stores.
-    #[serde(skip_serializing_if = "is_default")]
-    pub variables: Option<(String, Variables)>,
-    /// With `LOOK`.
-    #[serde(skip_serializing_if = "is_default")]
-    pub look: Look,
-    /// With `JOB_ID`: it is about the inputs of the job.
-    #[serde(skip_serializing_if = "is_default")]
-    pub inputs: bool,
-    /// With `PUT`: the attempt was stopped, and this says whether it still has files to send. With `ROOTS`: wait for them.
-    #[serde(skip_serializing_if = "is_default")]
-    pub stopped: Option<bool>,
-    /// With `GET` and `PUT`: the bytes of its objects, so that a lender knows a large transfer in advance.
-    #[serde(skip_serializing_if = "is_default")]
-    pub bytes: u64,
-}
-
-/// Which inputs of a job are replaced by what.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub struct Amendment {
-    /// The set with the newer inputs.
-    pub from: String,
-    /// The files and directories of that set that the job gets, escaped as in a listing.
-    pub paths: Vec<String>,
-    /// Whether the set is for a new job that takes the place of this one, and inherits its checkpoint.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub for_heir: bool,
-}
-
-/// The first line of an answer.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
-pub struct Answer {
-    /// A word of [`ERRORS`].
-    #[serde(skip_serializing_if = "is_default")]
-    pub error: Option<String>,
-    /// The code of a [`Cause`], if the error has one.
-    #[serde(skip_serializing_if = "is_default")]
-    pub cause: Option<String>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub detail: Option<String>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub roots: Vec<Object>,
-    /// The root of what the job gets from its predecessors.
-    #[serde(skip_serializing_if = "is_default")]
-    pub after: Option<Object>,
-    /// The root of the newest checkpoint of the job.
-    #[serde(skip_serializing_if = "is_default")]
-    pub checkpoint: Option<Object>,
-    /// A newer checkpoint may be on its way, so ask again.
-    #[serde(skip_serializing_if = "is_default")]
-    pub wait: bool,
-    /// The outputs are plain files, which only `/results` serves.
-    #[serde(skip_serializing_if = "is_default")]
-    pub plain: bool,
-    /// The answer to `INPUT`.
-    #[serde(skip_serializing_if = "is_default")]
-    pub is_input: bool,
-    /// After `AMEND`: the name of the new set.
-    #[serde(skip_serializing_if = "is_default")]
-    pub set: String,
-    /// After `AMEND`: the paths in the new set that have replaced nothing.
-    #[serde(skip_serializing_if = "is_default")]
-    pub added: Vec<String>,
-    /// After `PUT`: what to send next. Without any, the folders are stored.
-    #[serde(skip_serializing_if = "is_default")]
-    pub missing: Vec<Part>,
-    /// After `VARIABLES` with a pass.
-    #[serde(skip_serializing_if = "is_default")]
-    pub variables: Variables,
-    /// The answer to `LOOK` lists escaped paths here. Regular files also have their size in bytes.
-    #[serde(skip_serializing_if = "is_default")]
-    pub files: Vec<(String, Option<u64>)>,
-    /// After `LOOK` with a path: a part of the file. It follows the line as an object.
-    #[serde(skip)]
-    pub data: Vec<u8>,
-    /// With that part: the size of the whole file in bytes.
-    #[serde(skip_serializing_if = "is_default")]
-    pub size: u64,
-    /// After `INPUTS`: whether these are the inputs that the job ran with. Earlier releases leave it out, and send outputs.
-    #[serde(skip_serializing_if = "is_default")]
-    pub is_exact: Option<bool>,
-}
-
-/// The errors on the wire. Any other kind is `FAILED`.
-const ERRORS: [(&str, ErrorKind); 8] = [
-    ("BUSY", ErrorKind::ResourceBusy),
-    ("FULL", ErrorKind::StorageFull),
-    ("TOO_LARGE", ErrorKind::FileTooLarge),
-    ("REFUSED", ErrorKind::InvalidInput),
-    ("FORBIDDEN", ErrorKind::PermissionDenied),
-    ("NOT_FOUND", ErrorKind::NotFound),
-    ("DAMAGED", ErrorKind::InvalidData),
-    ("FAILED", ErrorKind::Other),
-];
-
-/// The refusal of inputs for a set that has plain files.
-#[derive(Debug, thiserror::Error)]
-#[error("the set has plain files already")]
-pub struct HasPlainInputs;
-
-impl HasPlainInputs {
-    /// This refusal as an error.
-    pub fn error() -> io::Error {
-        io::Error::new(ErrorKind::InvalidInput, HasPlainInputs)
-    }
-
-    /// Whether an error is this refusal.
-    pub fn is(error: &io::Error) -> bool {
-        error.get_ref().is_some_and(|inner| inner.is::<HasPlainInputs>())
-    }
-}
-
-impl Answer {
-    /// The answer that reports an error.
-    pub fn of(error: &io::Error) -> Answer {
-        let word = ERRORS.iter().find(|(_, kind)| *kind == error.kind()).map_or("FAILED", |(word, _)| word);
-        let cause = HasPlainInputs::is(error).then(|| Cause::HasPlainInputs.as_str().to_owned());
-        Answer { error: Some(word.to_owned()), cause, detail: Some(error.to_string()), ..Answer::default() }
-    }
-
-    fn checked(self) -> io::Result<Answer> {
-        let Some(error) = &self.error else { return Ok(self) };
-        let kind = ERRORS.iter().find(|(word, _)| word == error).map_or(ErrorKind::Other, |(_, kind)| *kind);
-        let detail = mutirao_wire::quote(self.detail.as_deref().unwrap_or(error), 1000);
-        if sentences::of_transfer(self.cause.as_deref(), &detail) == Cause::HasPlainInputs {
-            return Err(HasPlainInputs::error());
-        }
-        Err(io::Error::new(kind, printable(&detail).to_string()))
-    }
-}
 
 /// Whether an error is that of a connection.
 pub fn is_cut(error: &io::Error) -> bool {
@@ -270,6 +69,30 @@ fn broken(error: io::Error) -> io::Error {
         true => cut("the other side has been silent for too long"),
         false => cut(error),
     }
+}
+
+/// Prepares the socket of a link. Returns whether it leads to another machine.
+pub fn prepare(socket: &SockRef<'_>) -> bool {
+    let [local, peer] = [socket.local_addr(), socket.peer_addr()].map(|it| Some(it.ok()?.as_socket()?.ip()));
+    let is_remote = local != peer && peer.is_some_and(|peer| !peer.to_canonical().is_loopback());
+    #[cfg(target_os = "linux")]
+    if is_remote {
+        // Otherwise the kernel takes megabytes ahead, which look like throughput and cannot be paused.
+        let _: io::Result<()> = socket.set_tcp_notsent_lowat(64 << 10);
+    }
+    is_remote
+}
+
+/// Ends the line of an object that travels in frames.
+const FRAMED: &str = " zstd";
+
+/// The first line of a message, with what the link adds.
+#[derive(Serialize)]
+struct Line<'a, T> {
+    #[serde(flatten)]
+    fields: &'a T,
+    #[serde(rename = "ZSTD", skip_serializing_if = "std::ops::Not::not")]
+    zstd: bool,
 }
 
 /// A connection whose reads and writes block, and give up after [`crate::STALLED`].
@@ -297,6 +120,16 @@ pub struct Link {
     pub is_remote: bool,
     /// Bytes are not buffered beyond this time, so that a slow source does not look like a dead connection.
     flush_at: Instant,
+    /// Whether each piece of an object is sent at once, because the next one may not exist yet.
+    pub is_unbuffered: bool,
+    /// The address of this end, if it has opened the link. It is a loopback address unless the link is remote.
+    local_ip: Option<IpAddr>,
+    /// Whether the other side can decode frames. `None` before its first message.
+    accepts_frames: Option<bool>,
+    /// Whether the object that is being read has frames.
+    is_framed: bool,
+    encoder: Encoder,
+    decoder: Decoder,
 }
 
 impl Link {
@@ -314,23 +147,18 @@ impl Link {
             relayed: 0,
             is_remote: false,
             flush_at: Instant::now(),
+            is_unbuffered: false,
+            local_ip: None,
+            accepts_frames: None,
+            is_framed: false,
+            encoder: Encoder::default(),
+            decoder: Decoder::default(),
         }
     }
 
     /// Connects to a master. Each line of `fields` ends with CR LF. The first request may follow before the master has
     /// accepted the link. If the master is of an earlier release, its answer then fails with `Unsupported`.
     pub fn open(to: &Address, tls: Option<&Certificates>, patience: Duration, fields: &str) -> io::Result<Link> {
-        Link::open_with(to, tls, patience, fields, |_| false)
-    }
-
-    /// Like [`Link::open`]. `prepare` may set options of the socket, and returns [`Link::is_remote`].
-    pub fn open_with(
-        to: &Address,
-        tls: Option<&Certificates>,
-        patience: Duration,
-        fields: &str,
-        prepare: fn(&TcpStream) -> bool,
-    ) -> io::Result<Link> {
         // These are the errors of TLS, which would come again.
         let failed = |error: io::Error| {
             if error.kind() == ErrorKind::InvalidData { io::Error::other(error) } else { cut(error) }
@@ -338,7 +166,10 @@ impl Link {
         let (stream, host) = sets::connect(to, tls, patience).map_err(failed)?;
         let fields = format!("Connection: Upgrade, close\r\nUpgrade: mutirao-files\r\n{fields}");
         let out = http::request("GET", PATH, host, &fields).into_bytes();
-        Ok(Link { out, is_unconfirmed: true, is_remote: prepare(&stream.socket), ..Link::new(Box::new(stream)) })
+        let is_remote = prepare(&SockRef::from(&stream.socket));
+        let local_ip =
+            if is_remote { stream.socket.local_addr().map_err(cut)?.ip() } else { Ipv4Addr::LOCALHOST.into() };
+        Ok(Link { out, is_unconfirmed: true, is_remote, local_ip: Some(local_ip), ..Link::new(Box::new(stream)) })
     }
 
     /// Waits until the master has accepted the link.
@@ -367,8 +198,15 @@ impl Link {
     }
 
     fn flush(&mut self) -> io::Result<()> {
+        self.flush_with(&[])
+    }
+
+    /// Sends the buffer, and then these bytes.
+    fn flush_with(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let begun = Instant::now();
         let stream = self.stream.get_mut();
-        let written = stream.write_all(&self.out).and_then(|()| stream.flush());
+        let written = stream.write_all(&self.out).and_then(|()| stream.write_all(bytes)).and_then(|()| stream.flush());
+        self.encoder.note_write(self.out.len() + bytes.len(), begun.elapsed(), self.is_remote);
         self.out.clear();
         written.map_err(broken)
     }
@@ -381,8 +219,18 @@ impl Link {
         self.flush_at = Instant::now() + BEAT / 4;
         // A master that refuses the link reads no further, and its response could get lost.
         self.confirm()?;
-        self.flush()?;
-        self.stream.get_mut().write_all(bytes).map_err(broken)
+        self.flush_with(bytes)
+    }
+
+    fn write_piece(&mut self, piece: &[u8], is_framed: bool) -> io::Result<()> {
+        if is_framed {
+            let (header, packed) = self.encoder.encode(piece);
+            self.out.extend(header);
+            self.write(packed.as_deref().unwrap_or(piece))?;
+        } else {
+            self.write(piece)?;
+        }
+        if self.is_unbuffered { self.flush() } else { Ok(()) }
     }
 
     /// Begins a message. [`Link::end`] must follow.
@@ -391,7 +239,8 @@ impl Link {
         self.relayed = 0;
         self.is_answered = false;
         self.flush_at = Instant::now() + BEAT / 4;
-        let mut line = serde_json::to_vec(line)?;
+        self.encoder.begin_message(self.is_remote);
+        let mut line = serde_json::to_vec(&Line { fields: line, zstd: self.accepts_frames != Some(false) })?;
         line.push(b'\n');
         self.write(&line)
     }
@@ -399,23 +248,27 @@ impl Link {
     /// Adds an object to the message. If `bytes` fails or ends early, zeroes take the place of the rest, so that the
     /// link stays usable and the receiver refuses the object. That error is the inner one.
     pub fn send_object(&mut self, (object, from): Part, bytes: io::Result<impl Read>) -> io::Result<io::Result<()>> {
-        self.write(format!("{object} {from}\n").as_bytes())?;
         let mut left = object.size.saturating_sub(from);
+        let is_framed = self.accepts_frames == Some(true) && left >= compression::MIN_BYTES as u64;
+        self.write(format!("{object} {from}{}\n", if is_framed { FRAMED } else { "" }).as_bytes())?;
         let passed = bytes.and_then(|bytes| {
             pass_on(bytes.take(left), |piece| {
                 left -= piece.len() as u64;
-                self.write(piece)
+                self.write_piece(piece, is_framed)
             })
         });
         match passed {
             Ok(written) => written.map(Ok),
             Err(error) if is_cut(&error) => Err(error),
-            Err(error) => pass_on(io::repeat(0).take(left), |piece| self.write(piece))?.map(|()| Err(error)),
+            Err(error) => {
+                pass_on(io::repeat(0).take(left), |piece| self.write_piece(piece, is_framed))?.map(|()| Err(error))
+            }
         }
     }
 
     /// Ends a message, and sends it.
     pub fn end(&mut self) -> io::Result<()> {
+        self.encoder.end_message();
         self.out.push(b'\n');
         self.flush()
     }
@@ -480,7 +333,8 @@ impl Link {
 
     /// Waits for a request. Its objects follow. After an error that is no cut, the link can still answer.
     pub fn read_request(&mut self) -> io::Result<Request> {
-        let request = self.first_line(&|_| Ok(()));
+        let request = self.first_line::<Request>(&|_| Ok(()));
+        self.accepts_frames = Some(request.as_ref().is_ok_and(|request| request.zstd));
         self.beat_at = Some(Instant::now() + BEAT);
         request
     }
@@ -495,6 +349,7 @@ impl Link {
         self.confirm()?;
         let answer = self.first_line::<Answer>(on_beat)?;
         self.is_answered = true;
+        self.accepts_frames = Some(answer.zstd);
         answer.checked().or_else(|error| self.skip_rest().and(Err(error)))
     }
 
@@ -505,10 +360,12 @@ impl Link {
         let line = self.line()?;
         if line.trim_ascii().is_empty() {
             self.left = None;
+            self.decoder = Decoder::default();
             return Ok(None);
         }
+        self.is_framed = line.trim_ascii().ends_with(FRAMED.as_bytes());
         let parse = |line: &str| {
-            let (object, from) = line.split_once(' ')?;
+            let (object, from) = line.strip_suffix(FRAMED).unwrap_or(line).split_once(' ')?;
             Object::parse(object).zip(from.parse().ok()).filter(|(object, from)| *from <= object.size)
         };
         let (object, from): Part =
@@ -531,7 +388,11 @@ impl Read for Link {
             return Ok(0);
         }
         self.beat()?;
-        match self.stream.read(&mut buffer[..most]) {
+        let read = match self.left {
+            Some(left) if self.is_framed => self.decoder.read(&mut self.stream, &mut buffer[..most], left),
+            _ => self.stream.read(&mut buffer[..most]),
+        };
+        match read {
             Ok(0) => Err(cut("the connection was closed")),
             Ok(count) => {
                 self.left = self.left.map(|left| left - count as u64);

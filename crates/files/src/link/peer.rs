@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use mutirao_wire::time::Backoff;
 
-use super::{Action, Answer, Link, Part, Permit, Pool, Request, cut, is_cut};
+use super::{Action, Answer, Link, Part, Permit, Pool, Request, bytes_of, cut, is_cut};
 use crate::listing::{self, Listings};
 use crate::store::{BATCH_OBJECTS, Folder, Intake, Pin, Scope, Store};
 use crate::{LARGE, Object, Pulse, Pulsing, Source, Tree};
@@ -18,15 +18,29 @@ use crate::{LARGE, Object, Pulse, Pulsing, Source, Tree};
 /// Opens a link. Its argument says whether an earlier try has failed.
 pub type Dial<'a> = &'a dyn Fn(bool) -> io::Result<Link>;
 
+/// Fetches what a sink wants with the help of other workers. It may leave any part of that to the caller.
+pub type Forwarded<'a> = &'a dyn Fn(&Peer<'_>, &mut dyn Sink) -> io::Result<()>;
+
+/// A thread claims no further objects once it has this many bytes, so that others can share the work.
+const CLAIM_BYTES: u64 = 64 << 20;
+
+/// The same with forwarding, where a fetch must last long enough to reveal a slow source.
+const FORWARDED_CLAIM_BYTES: u64 = 4 << 30;
+
 /// Takes objects that are fetched.
 pub trait Sink {
     /// What is wanted next, in this order. It is asked again until it wants nothing.
     fn wanted(&mut self) -> io::Result<Vec<Part>>;
-    /// Takes one of them. `InvalidData` says that it does not have its hash; it must then be the first that is wanted.
+    /// Takes one of them. `InvalidData` says that it does not have its hash, and is still wanted. They come in order,
+    /// but [`Forwarded`] may skip some.
     fn take(&mut self, part: Part, bytes: &mut dyn Read) -> io::Result<()>;
     /// How many bytes it still wants in all, if it knows that.
     fn remaining(&self) -> Option<u64> {
         None
+    }
+    /// Makes the objects that it has taken readable for other threads.
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -46,10 +60,7 @@ pub struct Peer<'a> {
     pub progress: &'a dyn Fn(u64),
     /// Gets the number of bytes that are still to move, whenever they are counted.
     pub remaining: &'a dyn Fn(u64),
-}
-
-fn bytes_of(parts: &[Part]) -> u64 {
-    parts.iter().map(|(object, from)| object.size.saturating_sub(*from)).fold(0, u64::saturating_add)
+    pub forwarded: Option<Forwarded<'a>>,
 }
 
 /// Counts the bytes that are read.
@@ -73,6 +84,7 @@ impl<'a> Peer<'a> {
             pulse,
             progress: &|_| {},
             remaining: &|_| {},
+            forwarded: None,
         }
     }
 
@@ -142,11 +154,19 @@ impl<'a> Peer<'a> {
         self.ask(Action::Look)
     }
 
+    /// Asks where to fetch objects, or reports on such a fetch. A lender first gets them from its borrower.
+    pub fn source(&self) -> io::Result<Answer> {
+        self.ask(Action::Source)
+    }
+
     fn ask(&self, action: Action) -> io::Result<Answer> {
         let request = Request { action, ..self.about.clone() };
-        self.persist(self.pool.permit(action, 0), |link, _, _| {
+        self.persist(self.pool.permit(action, bytes_of(&request.objects)), |link, _, _| {
             link.send(&request).and_then(|()| link.end())?;
-            let mut answer = link.read_answer(self.pulse)?;
+            let mut answer = link.read_relayed_answer(&|relayed| {
+                (self.progress)(relayed);
+                (self.pulse)()
+            })?;
             if action == Action::Look && link.next_object()?.is_some() {
                 Pulsing(&mut *link, self.pulse).take(crate::live::CHUNK).read_to_end(&mut answer.data)?;
             }
@@ -169,13 +189,18 @@ impl<'a> Peer<'a> {
 
     /// Fetches objects until the sink wants no more.
     pub fn get(&self, sink: &mut dyn Sink) -> io::Result<()> {
+        if let Some(bytes) = sink.remaining() {
+            (self.remaining)(bytes);
+        }
+        self.forwarded.map_or(Ok(()), |forwarded| forwarded(self, sink))?;
+        self.get_from_master(sink)
+    }
+
+    fn get_from_master(&self, sink: &mut dyn Sink) -> io::Result<()> {
         let mut doubted = None;
         let mut wanted = Some(sink.wanted()?);
         if wanted.as_ref().is_some_and(Vec::is_empty) {
             return Ok(());
-        }
-        if let Some(bytes) = sink.remaining() {
-            (self.remaining)(bytes);
         }
         let permit = self.pool.permit(Action::Get, wanted.as_deref().map_or(0, bytes_of));
         self.persist(permit, |link, has_advanced, permit| {
@@ -220,7 +245,7 @@ impl<'a> Peer<'a> {
     /// Fetches listings into memory.
     pub fn load(&self, listings: &[Object]) -> io::Result<Listings> {
         let mut sink = InMemory { wanted: listings.iter().copied().collect(), found: Listings::new() };
-        self.get(&mut sink).map(|()| sink.found)
+        self.get_from_master(&mut sink).map(|()| sink.found)
     }
 
     /// Fetches the objects that a store lacks in this scope. Threads that want the same objects share the work. `pin`
@@ -234,8 +259,9 @@ impl<'a> Peer<'a> {
     }
 
     fn fetch_group(&self, store: &Store, scope: Scope, mut wanted: Vec<Object>, pin: &Pin) -> io::Result<()> {
+        let max_bytes = if self.forwarded.is_some() { FORWARDED_CLAIM_BYTES } else { CLAIM_BYTES };
         loop {
-            let claim = store.claim(scope, &mut wanted)?;
+            let claim = store.claim(scope, &mut wanted, max_bytes)?;
             let arriving = self.pool.arriving().clone();
             let parts = wanted.iter().map(|object| (*object, arriving.get(&(scope, *object)).copied().unwrap_or(0)));
             (self.remaining)(bytes_of(&Vec::from_iter(parts)));
@@ -354,6 +380,10 @@ struct IntoStore<'a> {
 }
 
 impl Sink for IntoStore<'_> {
+    fn flush(&mut self) -> io::Result<()> {
+        self.intake.flush()
+    }
+
     fn wanted(&mut self) -> io::Result<Vec<Part>> {
         self.intake.flush()?;
         let missing = self.store.missing(self.scope, self.objects)?;

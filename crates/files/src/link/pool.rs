@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::net::IpAddr;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -26,6 +27,7 @@ struct State {
     /// The newest is the last.
     idle: Vec<(Link, Instant)>,
     in_use: usize,
+    local_ip: Option<IpAddr>,
 }
 
 /// See the module.
@@ -81,6 +83,11 @@ impl Pool {
         self.arriving.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// This machine's address on the link that was opened last. It is a loopback address if the master is here too.
+    pub fn local_ip(&self) -> Option<IpAddr> {
+        self.state().local_ip
+    }
+
     /// Adds a link.
     pub fn park(&self, link: Link) {
         let mut state = self.state();
@@ -113,6 +120,9 @@ impl Pool {
                 let place = Place(self);
                 let is_reused = idle.is_some();
                 let link = idle.map(Ok).or_else(|| open.map(|open| open())).expect("one of them is there")?;
+                if !is_reused {
+                    self.state().local_ip = link.local_ip;
+                }
                 return Ok(Lease { link, is_reused, place });
             }
             if state.in_use > 0 {

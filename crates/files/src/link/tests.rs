@@ -1,5 +1,6 @@
 //! A peer and a small master over loopback, with a connection that breaks.
 
+use std::io::{Seek, SeekFrom};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
@@ -7,7 +8,7 @@ use std::sync::{Arc, Weak};
 use super::*;
 use crate::local::Local;
 use crate::store::tests::{MemoryDisk, large};
-use crate::store::{Scope, Store};
+use crate::store::{Folder, Scope, Store};
 use crate::{FileEntry, LARGE, MAX_ENTRIES, Name, Node, Tree, listing};
 
 fn serve(store: Weak<Store>, mut link: Link) -> io::Result<()> {
@@ -220,4 +221,26 @@ fn an_upload_that_has_outlasted_its_patience_survives_a_cut() {
         peer.put(vec![folder], &[root], &mut &local, &|_| {})
     });
     sent.unwrap();
+}
+
+#[test]
+fn objects_are_compressed_only_for_a_side_that_has_offered_to_decode_them() {
+    let content = &large(1)[..BUFFER + 9];
+    let part = (Object::of(content), 5);
+    for (request, is_compressed) in [("{}\n\n", false), ("{\"ZSTD\":true}\n\n", true)] {
+        let mut wire = tempfile::tempfile().unwrap();
+        wire.write_all(request.as_bytes()).and_then(|()| wire.rewind()).unwrap();
+        let mut sender = Link { is_remote: true, ..Link::new(Box::new(wire.try_clone().unwrap())) };
+        let local = Local { contents: [(part.0, content.to_vec())].into_iter().collect(), ..Local::default() };
+        sender.read_request().and_then(|_| sender.answer_with(&[part], &mut &local)).unwrap();
+        assert_eq!(wire.stream_position().unwrap() < 2000, is_compressed);
+
+        wire.seek(SeekFrom::Start(request.len() as u64)).unwrap();
+        let mut receiver = Link::new(Box::new(wire));
+        assert_eq!(receiver.read_answer(&|| Ok(())).unwrap().zstd, is_compressed);
+        assert_eq!(receiver.next_object().unwrap(), Some(part));
+        let mut received = Vec::new();
+        receiver.read_to_end(&mut received).unwrap();
+        assert!(received == content[5..] && receiver.next_object().unwrap().is_none());
+    }
 }

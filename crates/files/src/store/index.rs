@@ -40,6 +40,9 @@ pub(super) struct Contents {
     /// Further objects that were sent in its scope. Their bytes are in another file.
     pub(super) known: Vec<Object>,
     pub(super) folders: Vec<Folder>,
+    /// The CRC-32 of its only object.
+    #[serde(skip)]
+    pub(super) checksum: Option<u32>,
 }
 
 impl Contents {

@@ -92,7 +92,9 @@ impl Intake<'_> {
         if from > 0 && earlier(&mut hasher).is_err() {
             return store.disk.remove(&part);
         }
+        let mut checksum = crc32fast::Hasher::new();
         let passed = pass_on(bytes.take(object.size - from), |piece| {
+            checksum.update(piece);
             hasher.update(piece);
             file.append(piece)
         });
@@ -108,13 +110,14 @@ impl Intake<'_> {
             store.disk.remove(&part)?;
             return if from > 0 { Ok(()) } else { Err(error) };
         }
-        self.keep(object, file, part, &[])
+        self.keep(object, (from == 0).then(|| checksum.finalize()), file, part, &[])
     }
 
     /// Completes a file that has one object, unless the store has its bytes already.
     fn keep(
         &mut self,
         object: Object,
+        checksum: Option<u32>,
         mut file: Box<dyn Writing + '_>,
         part: FileName,
         trailer: &[u8],
@@ -126,7 +129,8 @@ impl Intake<'_> {
         file.append(trailer)?;
         file.end()?;
         let bytes = object.size + trailer.len() as u64;
-        self.store.index()?.add(FileName { is_complete: true, ..part }, self.scope, bytes, Contents::of(object));
+        let contents = Contents { checksum, ..Contents::of(object) };
+        self.store.index()?.add(FileName { is_complete: true, ..part }, self.scope, bytes, contents);
         Ok(())
     }
 
@@ -168,7 +172,7 @@ impl Intake<'_> {
         }
         let object = hasher.finish();
         self.pin.add(&[object]);
-        self.keep(object, file, part, &Contents::of(object).trailer()).map(|()| object)
+        self.keep(object, None, file, part, &Contents::of(object).trailer()).map(|()| object)
     }
 
     /// Lets objects that the store has count as sent in this scope. The caller knows that the scope may read them.

@@ -35,9 +35,8 @@ use serde::{Deserialize, Serialize};
 use crate::listing::{self, Listings, Survey};
 use crate::{Object, ReadSeek, Source, Tree};
 
-/// One request asks for at most this many objects, and for no more once they have this many bytes.
+/// One request asks for at most this many objects.
 pub const BATCH_OBJECTS: usize = 8192;
-const BATCH_BYTES: u64 = 64 << 20;
 
 /// The size and the number of the listings that are kept in memory for the orders of jobs.
 const SHORT_LISTING: u64 = 512;
@@ -207,14 +206,14 @@ impl Store {
 
     /// Reserves a batch of the missing objects for the caller to fetch, so that no other thread fetches them too.
     /// Objects that are there are removed from `wanted`. If others fetch all the rest, it waits a moment for them, and
-    /// the claim is empty.
-    pub fn claim(&self, scope: Scope, wanted: &mut Vec<Object>) -> io::Result<Claim<'_>> {
+    /// the claim is empty. It takes no further objects once it has `max_bytes`.
+    pub fn claim(&self, scope: Scope, wanted: &mut Vec<Object>, max_bytes: u64) -> io::Result<Claim<'_>> {
         let mut index = self.index()?;
         wanted.retain(|object| !index.has(scope, *object));
         let mut objects = Vec::new();
         let mut bytes = 0;
         for object in wanted.iter() {
-            if bytes >= BATCH_BYTES || objects.len() >= BATCH_OBJECTS {
+            if bytes >= max_bytes || objects.len() >= BATCH_OBJECTS {
                 break;
             }
             if index.claimed.insert((scope, *object)) {
@@ -263,6 +262,26 @@ impl Store {
     /// Reads objects, whoever has sent them. The caller decides who may have them.
     pub fn reader(&self) -> Reader<'_> {
         Reader { store: self, open: None }
+    }
+
+    /// Reads what has arrived of an object in this scope, from byte `from` on. Those bytes may not be verified yet.
+    pub fn read_arrived(&self, scope: Scope, object: Object, from: u64) -> io::Result<Box<dyn Read>> {
+        let mut index = self.index()?;
+        let (name, start) = match index.has(scope, object) {
+            true => index.place(object).map(|(_, name, start)| (name, start))?,
+            false => (Arc::new(scope.file(object.to_string(), false)), 0),
+        };
+        drop(index);
+        let mut file = self.disk.read(&name)?;
+        file.seek(SeekFrom::Start(start + from))?;
+        Ok(Box::new(file.take(object.size.saturating_sub(from))))
+    }
+
+    /// The CRC-32 of a large object, if this process has computed that while it verified the hash.
+    pub(crate) fn checksum(&self, object: Object) -> Option<u32> {
+        let mut index = self.index().ok()?;
+        let (id, ..) = index.place(object).ok()?;
+        index.files.get(&id)?.contents.checksum
     }
 
     /// Fails with `NotFound` unless the store has all these objects, from whomever.

@@ -76,7 +76,7 @@ pub struct Checkout {
     /// What the run has created or changed, without what is below these names. `None` until that was looked for.
     changed: Option<Vec<PathBuf>>,
     /// The size of the inputs.
-    bytes: u64,
+    pub bytes: u64,
     used: Instant,
 }
 
@@ -277,10 +277,9 @@ impl Checkout {
             let made = match node {
                 Node::Directory => fs::create_dir(&path),
                 Node::Link(text) => local::make_link(text, &path),
-                Node::File(file) => match reader
-                    .read(file.content, 0)
-                    .and_then(|bytes| write_file(&path, file, now, &mut Pulsing(bytes, pulse)))
-                {
+                Node::File(file) => match reader.read(file.content, 0).and_then(|bytes| {
+                    write_file(&path, file, store.checksum(file.content), now, &mut Pulsing(bytes, pulse))
+                }) {
                     Err(error) if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound) => {
                         store.forget(file.content)?;
                         damage = Err(io::Error::new(ErrorKind::InvalidData, format!("the input {name:?}: {error}")));
@@ -328,15 +327,31 @@ impl Checkout {
     }
 }
 
-/// Copies an object to a new file. The store is not synced and jobs can reach it, so the bytes are checked.
-pub(crate) fn write_file(path: &Path, entry: &FileEntry, now: i64, bytes: &mut dyn Read) -> io::Result<()> {
+/// Copies an object to a new file. The store is not synced and jobs can reach it, so the bytes are checked: against the
+/// `checksum` from the verification of their hash, which is much faster, or else against the hash.
+pub(crate) fn write_file(
+    path: &Path,
+    entry: &FileEntry,
+    checksum: Option<u32>,
+    now: i64,
+    bytes: &mut dyn Read,
+) -> io::Result<()> {
     let mut file = File::create_new(path)?;
     let mut hasher = Hasher::new();
+    let mut summer = crc32fast::Hasher::new();
     pass_on(bytes.chain(io::repeat(0)).take(entry.content.size), |piece| {
-        hasher.update(piece);
+        if checksum.is_some() {
+            summer.update(piece);
+        } else {
+            hasher.update(piece);
+        }
         file.write_all(piece)
     })??;
-    entry.content.check(hasher.finish())?;
+    match checksum {
+        None => entry.content.check(hasher.finish())?,
+        Some(checksum) if checksum == summer.finalize() => {}
+        Some(_) => return Err(io::Error::new(ErrorKind::InvalidData, "its cached copy is damaged")),
+    }
     // A job may change its copy of an input that is read-only at the client.
     local::set_mode(&file, entry.mode | 0o600);
     local::set_modified(&file, entry.modified.unwrap_or(now));

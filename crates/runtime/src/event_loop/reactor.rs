@@ -65,7 +65,7 @@ impl Reactor {
         let logins = take(&mut protocols.neighbour_logins);
         let mut access = AccessControl::new(security.clone(), logins, storage.dir.clone(), settings.config.role)?;
         access.people.is_lab = protocols.is_lab;
-        let mut files = Files::new(&storage, &settings.config, protocols.max_stop_within, &scheduler.post);
+        let mut files = Files::new(&storage, &settings.config, &protocols, &scheduler.post);
         if protocols.is_lab {
             files.patience = Patience::Growing;
         }

@@ -31,6 +31,15 @@ const MANY: usize = 4;
 
 const MAX_REMEMBERED: usize = 512;
 
+/// How much the master's link has to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Load {
+    Idle,
+    Sending,
+    /// Transfers to its own workers are waiting.
+    Full,
+}
+
 /// Who wants a transfer.
 #[derive(Clone, Debug)]
 pub(super) struct Recipient {
@@ -123,6 +132,14 @@ impl Admission {
         if self.windows_to_probe == WINDOWS_PER_PROBE {
             self.probe_up_to(running);
             self.tick(now);
+        }
+    }
+
+    pub(super) fn load(&self) -> Load {
+        match self.transfers.iter().any(|it| !it.is_running && !it.to.is_neighbour) {
+            true => Load::Full,
+            false if self.transfers.is_empty() => Load::Idle,
+            false => Load::Sending,
         }
     }
 

@@ -13,7 +13,7 @@ use mutirao_os::wall_clock;
 use mutirao_wire::files::{INPUTS, OF_APP, attempt_of, folder_of, is_optional};
 use mutirao_wire::slots::SPECULATIVE_STEP;
 use mutirao_wire::spelling::spelled;
-use mutirao_wire::{Attempt, ErrorAnswer, ErrorCode, JobId, Permission, ServerId, ServiceName};
+use mutirao_wire::{Attempt, ErrorAnswer, ErrorCode, JobId, Json, Permission, ServerId, ServiceName};
 
 use super::amend::Amending;
 use super::folders::{Inheritance, Place};
@@ -49,6 +49,10 @@ pub(super) enum Grant {
         inheritance: Option<Inheritance>,
         is_exact: bool,
     },
+    /// Read the inputs of the job that its worker will probably get next, which has these parameters.
+    Next(String, Option<Inheritance>, Json),
+    /// Report on a forwarded fetch, which may outlast the job of its pass.
+    Report,
     /// Start its attempt.
     Start,
     /// Have the borrower of a guest decide.
@@ -68,6 +72,10 @@ pub(super) struct Writing {
 
 pub(super) fn forbidden(detail: &str) -> io::Error {
     io::Error::new(ErrorKind::PermissionDenied, detail)
+}
+
+fn only_for_workers() -> io::Error {
+    forbidden("only the workers of this master forward files to each other")
 }
 
 pub(super) fn as_error(error: ErrorAnswer) -> io::Error {
@@ -94,6 +102,12 @@ impl Transfers<'_> {
     pub(super) fn grant(&mut self, rights: &Rights, request: &Request) -> io::Result<Grant> {
         if let Some(pass) = request.pass.as_ref().filter(|_| request.action != Action::Amend) {
             return match Pass::read(pass, self.access.passes.as_ref()) {
+                Some(Pass::Own(_, Some(_))) if request.action == Action::Source => Err(only_for_workers()),
+                Some(Pass::Own(..) | Pass::Guest(..))
+                    if request.action == Action::Source && request.fetch.is_some() =>
+                {
+                    Ok(Grant::Report)
+                }
                 Some(pass) if request.action == Action::Look => self.grant_parking(pass),
                 Some(Pass::Own(folder, lender)) if request.action == Action::Put && request.stopped.is_some() => {
                     self.grant_to_stopped(&folder, lender, request)
@@ -104,6 +118,9 @@ impl Transfers<'_> {
             };
         }
         self.access.authority.recheck(rights, wall_clock().as_secs()).map_err(|error| cut(error.detail))?;
+        if request.action == Action::Source {
+            return Err(only_for_workers());
+        }
         if request.action == Action::Put {
             return self.grant_writing(rights, request).map(Grant::Write);
         }
@@ -248,8 +265,14 @@ impl Transfers<'_> {
         if request.action == Action::Roots {
             self.tell_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::WantsNext));
         }
-        let next = self.core.view().promised_after(&attempt.job_id).and_then(|next| self.inputs_of(&next, None));
-        next.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "no job waits for this worker"))
+        let view = self.core.view();
+        match view
+            .promised_after(&attempt.job_id)
+            .and_then(|next| self.inputs_of(&next, None).zip(view.params_of(&next)))
+        {
+            Some((Grant::Inputs(set, inheritance, _), params)) => Ok(Grant::Next(set, inheritance, params)),
+            _ => Err(io::Error::new(ErrorKind::NotFound, "no job waits for this worker")),
+        }
     }
 
     pub(super) fn inputs_of(&self, job: &JobId, attempt: Option<Attempt>) -> Option<Grant> {

@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 
 use mutirao_auth::Rights;
 use mutirao_core::FileNews;
-use mutirao_files::link::{Action, Answer, Link, Request, is_cut};
+use mutirao_files::link::{Action, Answer, Link, Request, bytes_of, is_cut};
 use mutirao_files::store::{Pin, Reader, Scope};
 use mutirao_files::{LARGE, MAX_ENTRIES, Object, Pulse, Pulsing, Source};
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::INPUTS;
 use mutirao_wire::{Attempt, JobId};
 
@@ -63,6 +64,15 @@ pub(super) fn serve(shared: &Shared, mut link: Link, rights: &Rights) -> io::Res
                 }
                 read(shared, found, &request, &mut link).map(drop)?;
             }
+            Ok((Grant::Next(set, inheritance, params), request)) => {
+                let mut found =
+                    with_beats(&mut link, |pulse| Offer::of_inputs(shared, &set, inheritance.as_ref(), pulse));
+                if let Ok(offer) = &mut found {
+                    offer.answer.datasets = Some(CommandSpec::parse(&params).datasets);
+                }
+                read(shared, found, &request, &mut link).map(drop)?;
+            }
+            Ok((Grant::Report, request)) => link.answer(shared.route(&request))?,
             Ok((Grant::Start, _)) => link.answer(Ok(Answer::default()))?,
             Ok((Grant::Relay(upstream), request)) => has_next_round = upstream.serve(shared, &request, &mut link)?,
             Ok((Grant::Nothing { wait }, _)) => link.answer(Ok(Answer { wait, ..Answer::default() }))?,
@@ -92,9 +102,8 @@ pub(super) fn serve(shared: &Shared, mut link: Link, rights: &Rights) -> io::Res
                 if read(shared, found, &request, &mut link)?
                     && let Some(attempt) = &attempt
                 {
-                    let sizes = request.objects.iter().map(|(object, from)| object.size.saturating_sub(*from));
-                    let bytes = sizes.fold(0, u64::saturating_add);
-                    shared.note_fetch(attempt, (&set, inheritance.as_ref()), bytes, begun.elapsed());
+                    let sent = (request.action == Action::Get).then(|| begun.elapsed());
+                    shared.note_fetch(attempt, (&set, inheritance.as_ref()), bytes_of(&request.objects), sent);
                 }
             }
             Ok((Grant::Outputs(place, scope, job), request)) => {
@@ -272,13 +281,14 @@ impl Source for Offered<'_> {
     }
 }
 
-/// Answers `ROOTS` or `GET`. Returns whether objects were sent.
+/// Answers `ROOTS`, `GET` or `SOURCE`. Returns whether the other side gets objects.
 fn read(shared: &Shared, offer: io::Result<Offer>, request: &Request, link: &mut Link) -> io::Result<bool> {
     let offer = match offer {
-        Ok(offer) if request.action == Action::Get => offer,
+        Ok(offer) if matches!(request.action, Action::Get | Action::Source) => offer,
         other => return link.answer(other.map(|offer| offer.answer)).map(|()| false),
     };
     match with_beats(link, |pulse| offer.check(shared, request, pulse)) {
+        Ok(()) if request.action == Action::Source => link.answer(shared.route(request)).map(|()| true),
         Ok(()) => pacing::answer(shared, request, link, Offered(&offer, shared.store.reader())).map(|()| true),
         Err(error) if is_cut(&error) => Err(error),
         Err(error) => link.answer(Err(error)).map(|()| false),

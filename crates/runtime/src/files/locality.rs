@@ -51,16 +51,19 @@ impl Shared {
         Ok(all)
     }
 
-    /// Reports that an attempt has fetched `bytes` of these inputs. It fetches the others too.
+    /// Reports that an attempt fetches `bytes` of these inputs, and so the others too. `took` is `None` unless this
+    /// master has sent them.
     pub(super) fn note_fetch(
         &self,
         attempt: &Attempt,
         inputs: (&str, Option<&Inheritance>),
         bytes: u64,
-        took: Duration,
+        took: Option<Duration>,
     ) {
         if bytes >= LARGE {
-            self.moved(attempt, false, bytes, took);
+            if let Some(took) = took {
+                self.moved(attempt, false, bytes, took);
+            }
             self.note_cached(attempt, self.contents_of(inputs.0, inputs.1).unwrap_or_default());
         }
     }

@@ -7,6 +7,7 @@
 //!   passes    signed rights for workers and partners;  grants: what a request may do
 //!   links     a master serves the requests of a link;  relay: a lender passes them on
 //!   admission  which large transfers run now;  pacing: makes the others wait
+//!   forwarding  workers pass large inputs on to each other
 //!   server    a master serves one request for plain files
 //!   folders   what a master has in its sets, in both forms;  disk: where objects are stored
 //!   copies    copies files to the master that has the copy of a job
@@ -34,6 +35,7 @@ mod copies;
 mod disk;
 mod fetched;
 mod folders;
+mod forwarding;
 mod grants;
 mod inspection;
 mod links;
@@ -51,7 +53,7 @@ use std::collections::{HashSet, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use mutirao_auth::{Secret, nonce};
@@ -80,7 +82,7 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Attempt, Body, Durability, JobOrder, JobStatus, Role, ServerId, ServiceName};
 use passes::Pass;
 
-use super::Storage;
+use super::{Protocols, Storage};
 use crate::event_loop::mailbox::Post;
 use crate::event_loop::subjects::Transfers;
 
@@ -104,6 +106,7 @@ struct Shared {
     /// How many links are being served.
     links: AtomicUsize,
     pacer: pacing::Pacer,
+    tracker: std::sync::Mutex<forwarding::tracker::Tracker>,
     /// On a master, by root: all objects that it stands for.
     closures: Recent<HashSet<Object>>,
     /// The same, summarised for the scheduler.
@@ -121,6 +124,9 @@ struct Shared {
     /// On a worker.
     trees: Recent<worker::Inputs>,
     spares: Spares,
+    forwarder: Option<worker::Forwarder>,
+    /// The bytes per second of its last large delivery, or 0.
+    delivery_rate: AtomicU64,
     /// How many more stopped guests may keep their directories for an upload.
     room_for_stopped: AtomicUsize,
     /// How many threads are copying delivered outputs into the store.
@@ -210,7 +216,7 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub(super) fn new(storage: &Storage, config: &Config, max_stop_within: Option<Duration>, post: &Post) -> Files {
+    pub(super) fn new(storage: &Storage, config: &Config, protocols: &Protocols, post: &Post) -> Files {
         let temporary = || std::env::temp_dir().join(format!("mutirao-{}", nonce()));
         let scratch = storage.dir.as_ref().map_or_else(temporary, |dir| dir.join(WORK));
         // Commands run in other directories.
@@ -260,6 +266,7 @@ impl Files {
                 post: post.clone(),
                 links: AtomicUsize::new(0),
                 pacer: pacing::Pacer::default(),
+                tracker: Default::default(),
                 closures: Recent::default(),
                 contents: Recent::default(),
                 parcels: Recent::default(),
@@ -271,6 +278,8 @@ impl Files {
                 pushing_variables: Default::default(),
                 trees: Recent::default(),
                 spares: Spares::default(),
+                forwarder: protocols.forward_port.map(worker::Forwarder::new),
+                delivery_rate: AtomicU64::new(0),
                 caching: AtomicUsize::new(0),
                 room_for_stopped: AtomicUsize::new(2 * slots.max(8)),
                 datasets: Datasets::new(plain.join(DATASETS), scratch.clone(), storage.max_cache_bytes, slots),
@@ -308,7 +317,7 @@ impl Files {
             showing_to: Vec::new(),
             patience: Patience::Strict,
             saving: 0,
-            max_stop_within: max_stop_within.unwrap_or(DEFAULT_MAX_STOP_WITHIN),
+            max_stop_within: protocols.max_stop_within.unwrap_or(DEFAULT_MAX_STOP_WITHIN),
             look_at: Time::FAR,
             apps: apps::AppFiles::default(),
         }

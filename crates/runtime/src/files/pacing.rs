@@ -7,15 +7,14 @@ use std::io::{self, Read};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mutirao_files::link::{Link, Request};
+use mutirao_files::link::{Link, Request, bytes_of};
 use mutirao_files::{Object, Source};
 use mutirao_os::now;
 use mutirao_wire::files::attempt_of;
 use mutirao_wire::time::Time;
-use socket2::SockRef;
 
 use super::Shared;
-use super::admission::{Admission, Recipient};
+use super::admission::{Admission, Load, Recipient};
 use super::passes::Pass;
 use crate::event_loop::subjects::Transfers;
 
@@ -39,6 +38,10 @@ pub(super) struct Pacer {
 impl Pacer {
     fn lock(&self) -> MutexGuard<'_, (Admission, Time)> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn load(&self) -> Load {
+        self.lock().0.load()
     }
 
     /// Counts what a transfer has sent, and waits a moment for its turn. Returns whether it has to go on waiting.
@@ -92,21 +95,9 @@ impl<R: Read> Read for Paced<'_, '_, R> {
     }
 }
 
-/// Prepares the socket of a link for pacing. Returns whether it leads to another machine.
-pub(super) fn prepare(socket: &SockRef<'_>) -> bool {
-    let [local, peer] = [socket.local_addr(), socket.peer_addr()].map(|it| Some(it.ok()?.as_socket()?.ip()));
-    let is_remote = local != peer && peer.is_some_and(|peer| !peer.to_canonical().is_loopback());
-    #[cfg(target_os = "linux")]
-    if is_remote {
-        // Otherwise the kernel takes megabytes ahead, which look like throughput and cannot be paused.
-        let _: io::Result<()> = socket.set_tcp_notsent_lowat(64 << 10);
-    }
-    is_remote
-}
-
 /// Answers a `GET` that has been granted and checked.
 pub(super) fn answer(shared: &Shared, request: &Request, link: &mut Link, mut source: impl Source) -> io::Result<()> {
-    let size = request.objects.iter().map(|(object, from)| object.size - from).fold(0, u64::saturating_add);
+    let size = bytes_of(&request.objects);
     if link.is_remote
         && size >= MIN_BYTES
         && let Some(pass) = request.pass.clone()
@@ -118,7 +109,7 @@ pub(super) fn answer(shared: &Shared, request: &Request, link: &mut Link, mut so
         // Only releases after 0.4.0 state the size. A newer lender may still have older workers.
         let is_old = request.bytes == 0;
         if !is_old && !to.is_neighbour {
-            to.max_wait = Duration::MAX;
+            to.max_wait = if shared.is_trial(request) { Duration::ZERO } else { Duration::MAX };
         }
         let trickle_bytes = if is_old && to.is_neighbour { TRICKLE_BYTES_FOR_OLD_LENDERS } else { TRICKLE_BYTES };
         let id = shared.pacer.lock().0.add(to, size, now());

@@ -46,7 +46,7 @@ struct Callee {
 impl Callee {
     fn open(&self, pass: &str) -> io::Result<Link> {
         let fields = format!("File-Pass: {pass}\r\n");
-        Link::open_with(&self.address, self.tls.as_ref(), PATIENCE, &fields, |it| super::pacing::prepare(&it.into()))
+        Link::open(&self.address, self.tls.as_ref(), PATIENCE, &fields)
     }
 }
 
@@ -210,7 +210,7 @@ impl Upstream {
                 let answer = ask(worker, &|peer| peer.start());
                 worker.answer(answer).map(|()| false)
             }
-            Action::Get => {
+            Action::Get | Action::Source => {
                 let objects = Vec::from_iter(request.objects.iter().map(|(object, _)| *object));
                 let pin = shared.store.pin();
                 let fetch = |peer: &Peer<'_>| {
@@ -221,6 +221,9 @@ impl Upstream {
                     peer.fetch(&shared.store, self.scope, &objects, pin).map(|()| Answer::default())
                 };
                 match ask(worker, &fetch) {
+                    fetched if request.action == Action::Source => {
+                        worker.answer(fetched.and_then(|_| shared.route(request))).map(|()| false)
+                    }
                     Ok(_) => worker.answer_with(&request.objects, &mut shared.store.reader()).map(|()| false),
                     Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::FileTooLarge) => {
                         self.forward(request, worker)

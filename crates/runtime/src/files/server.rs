@@ -164,7 +164,7 @@ impl Transfers<'_> {
         let serve = move || {
             let mut taken = take()?;
             taken.write_all(ACCEPTED).and_then(|()| taken.flush())?;
-            let is_remote = super::pacing::prepare(&SockRef::from(&*taken.stream.socket()));
+            let is_remote = mutirao_files::link::prepare(&SockRef::from(&*taken.stream.socket()));
             let mut link = Link::new(Box::new(taken));
             link.is_remote = is_remote;
             match parking {

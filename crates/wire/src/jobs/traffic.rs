@@ -6,6 +6,9 @@ use crate::{Attempt, Json, Progress};
 
 const REPORT: &str = r#"{"mutirao.traffic":"#;
 
+/// The `RESULT` of the [`Progress`] that says that an attempt only delivers outputs, so another job may use its slots.
+pub const SLOTS_RELEASED: &str = r#"{"mutirao.released":true}"#;
+
 declare! {
     /// The transfers in one direction.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

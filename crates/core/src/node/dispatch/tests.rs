@@ -122,6 +122,20 @@ fn jobs_that_wait_for_a_gpu_or_fit_nowhere_keep_no_slot_idle() {
 }
 
 #[test]
+fn a_job_that_only_delivers_frees_its_resources_once() {
+    let mut bench = Bench::with_gpu(1);
+    for name in ["one", "two", "three"] {
+        bench.submit(name, json!({"NEEDS": ["gpu"]}));
+    }
+    let id = bench.running[0].1.job_id.to_string();
+    let released = json!({"TASK": "PROGRESS", "JOB_ID": id, "ATTEMPT": 1, "RESULT": {"mutirao.released": true}});
+    assert!(bench.says(CLIENT, &released).is_empty());
+    assert_eq!(bench.says(WORKER, &released), ["two"]);
+    assert!(bench.says(WORKER, &released).is_empty() && bench.end("one").is_empty());
+    assert_eq!(bench.end("two"), ["three"]);
+}
+
+#[test]
 fn an_older_worker_gets_no_job_with_needs() {
     let mut bench = Bench::new(4, &Value::Null);
     assert!(bench.submit("large", json!({"SLOTS": 2})).is_empty());

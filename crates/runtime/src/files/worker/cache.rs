@@ -56,7 +56,7 @@ pub(super) fn keep(supply: &Supply, outputs: &Local, took: Duration) {
 
 fn copy(store: &Store, scope: Scope, files: Vec<(Object, File)>) -> io::Result<()> {
     // A job that needs a claimed file waits for this copy instead of fetching it.
-    let claims = Vec::from_iter(files.iter().map(|(object, _)| store.claim(scope, &mut vec![*object])));
+    let claims = Vec::from_iter(files.iter().map(|(object, _)| store.claim(scope, &mut vec![*object], u64::MAX)));
     for ((object, mut file), claim) in files.into_iter().zip(claims) {
         let claim = claim?;
         if !claim.objects.is_empty() {

@@ -6,20 +6,19 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use mutirao_files::datasets::{Dataset, Wanted};
-use mutirao_files::link::Peer;
+use mutirao_files::link::{Peer, Sink};
 use mutirao_files::{Name, Object, listing, refused};
 use mutirao_service::Workspace;
 use mutirao_service::setup::{Environment, Given};
 use mutirao_sorted::Order;
-use mutirao_wire::command::CommandSpec;
 use mutirao_wire::conda;
 use mutirao_wire::setup::Setup;
 
 use super::Supply;
 
 /// The datasets among the inputs of a command, without those that are part of another one.
-pub(super) fn named_in(spec: &CommandSpec) -> Vec<Name> {
-    let mut names = Vec::from_iter(spec.datasets.iter().filter_map(|path| listing::unescape(path)));
+pub(super) fn named_in(paths: &[String]) -> Vec<Name> {
+    let mut names = Vec::from_iter(paths.iter().filter_map(|path| listing::unescape(path)));
     names.order_by(Name::cmp);
     names.dedup_by(|name, earlier| name == earlier || name.is_below(earlier));
     names
@@ -30,6 +29,15 @@ fn environment_of<'w>(wanted: &Wanted, workspace: &'w Workspace) -> Option<&'w E
     if wanted.name.at_top() == Some(conda::BUNDLE) { workspace.environment() } else { None }
 }
 
+/// Fetches what is missing of one dataset.
+pub(super) fn fetch(supply: &Supply, peer: &Peer<'_>, wanted: &Arc<Wanted>) -> io::Result<Arc<Dataset>> {
+    let Supply { shared, scope, order, .. } = supply;
+    let user = scope.record_name(order.owner.as_deref().unwrap_or_default());
+    let forward = |peer: &Peer<'_>, sink: &mut dyn Sink| supply.forward(peer, sink, Some(&user));
+    let peer = Peer { forwarded: Some(&forward), about: peer.about.clone(), ..*peer };
+    shared.datasets.provide(&user, wanted, &shared.store, &|sink| peer.get(sink), peer.pulse)
+}
+
 /// Fetches what is missing of these datasets, and gives them to the workspace. Returns the time that a bundle has taken.
 pub(super) fn provide(
     supply: &Supply,
@@ -37,7 +45,6 @@ pub(super) fn provide(
     wanted: &[Arc<Wanted>],
     workspace: &Workspace,
 ) -> io::Result<Duration> {
-    let Supply { shared, scope, order, .. } = supply;
     if wanted.len() < supply.datasets.len() {
         return Err(refused("PARAMS names a dataset that is not among the inputs"));
     }
@@ -45,9 +52,7 @@ pub(super) fn provide(
     let mut time_of_bundle = Duration::ZERO;
     for wanted in wanted {
         let begun = Instant::now();
-        let user = scope.record_name(order.owner.as_deref().unwrap_or_default());
-        let dataset = shared.datasets.provide(&user, wanted, &shared.store, &|sink| peer.get(sink), peer.pulse);
-        let dataset: Arc<dyn mutirao_service::Dataset> = Arc::new(Fetched(dataset?));
+        let dataset: Arc<dyn mutirao_service::Dataset> = Arc::new(Fetched(fetch(supply, peer, wanted)?));
         if let Some(environment) = environment_of(wanted, workspace) {
             let files = wanted.tree.files().map(|(name, file)| (name.to_string(), file.content.to_string()));
             environment.set_bundle(dataset, files);

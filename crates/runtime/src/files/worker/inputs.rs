@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::RecvTimeoutError;
 use mutirao_files::after::{DIRECTORY, MAX_SELECTED};
 use mutirao_files::datasets::Wanted;
-use mutirao_files::link::{Answer, Peer, Request};
+use mutirao_files::link::{Answer, Peer, Request, bytes_of};
 use mutirao_files::sets::{Holding, Remote, bundle};
 use mutirao_files::store::{Folder, Pin, Scope};
 use mutirao_files::unread::Watch;
@@ -203,8 +203,19 @@ fn check_out(
     })
 }
 
-fn fetch(supply: &Supply, peer: &Peer<'_>, Answer { roots, after, .. }: &Answer, pin: &Pin) -> io::Result<Arc<Inputs>> {
-    let Supply { shared, scope, datasets, .. } = supply;
+fn fetch(supply: &Supply, peer: &Peer<'_>, roots: &Answer, pin: &Pin) -> io::Result<Arc<Inputs>> {
+    let inputs = fetch_listings(supply, peer, roots, &supply.datasets, pin)?;
+    peer.fetch(&supply.shared.store, supply.scope, &inputs.objects, pin).map(|()| inputs)
+}
+
+fn fetch_listings(
+    supply: &Supply,
+    peer: &Peer<'_>,
+    Answer { roots, after, .. }: &Answer,
+    datasets: &[Name],
+    pin: &Pin,
+) -> io::Result<Arc<Inputs>> {
+    let Supply { shared, scope, .. } = supply;
     if let Some(listing) = &supply.order.listing {
         let mut intake = shared.store.intake(*scope, pin);
         intake.add(listing.len() as u64, &mut listing.as_bytes())?;
@@ -217,7 +228,7 @@ fn fetch(supply: &Supply, peer: &Peer<'_>, Answer { roots, after, .. }: &Answer,
         };
         shared.trees.get(&format!("{scope:?} {root}"), peer.pulse, read)
     };
-    let inputs = shared.trees.get(&format!("{scope:?} {roots:?} {after:?} {datasets:?}"), peer.pulse, || {
+    shared.trees.get(&format!("{scope:?} {roots:?} {after:?} {datasets:?}"), peer.pulse, || {
         // The first root is usually shared by the jobs of a batch, so it is not read again for each.
         let mut tree = match &roots[..] {
             [] => Tree::default(),
@@ -232,8 +243,7 @@ fn fetch(supply: &Supply, peer: &Peer<'_>, Answer { roots, after, .. }: &Answer,
             after.map(|root| tree_of(root, MAX_SELECTED)).transpose()?.as_ref().map(|it| &it.tree),
             datasets,
         )
-    })?;
-    peer.fetch(&shared.store, *scope, &inputs.objects, pin).map(|()| inputs)
+    })
 }
 
 /// Fetches the inputs of the job that this worker will probably get next, and keeps them until the run is over.
@@ -242,17 +252,41 @@ pub(super) fn prefetch(supply: &Supply) -> io::Result<()> {
     supply.with_peer(|peer| {
         // It goes on when the run ends, because that is when the inputs are needed.
         let about = Request { next: true, ..peer.about.clone() };
-        let peer = Peer { patience: Duration::ZERO, ..Peer::new(peer.pool, peer.dial, about, &|| Ok(())) };
+        let peer = Peer {
+            patience: Duration::ZERO,
+            forwarded: peer.forwarded,
+            ..Peer::new(peer.pool, peer.dial, about, &|| Ok(()))
+        };
         let mut pause = PREFETCH_AFTER;
         while is_running_after(pause) {
             match peer.roots() {
                 // The client may still be submitting.
                 Err(error) if error.kind() == ErrorKind::NotFound => pause = (pause * 3).min(Duration::from_secs(60)),
-                roots => return fetch(supply, &peer, &roots?, &supply.shared.store.pin()?).map(drop),
+                roots => return fetch_next(supply, &peer, &roots?),
             }
         }
         Ok(())
     })
+}
+
+fn fetch_next(supply: &Supply, peer: &Peer<'_>, roots: &Answer) -> io::Result<()> {
+    let datasets = match &roots.datasets {
+        Some(paths) if supply.order.service == "shell" => super::datasets::named_in(paths),
+        // An older master does not say which inputs are datasets, and those must stay out of the store.
+        None if !supply.datasets.is_empty() => return Ok(()),
+        _ => Vec::new(),
+    };
+    let store = &supply.shared.store;
+    let pin = store.pin()?;
+    let inputs = fetch_listings(supply, peer, roots, &datasets, &pin)?;
+    let own = || inputs.datasets.iter().filter(|wanted| !supply.datasets.contains(&wanted.name));
+    let missing = bytes_of(&store.missing(supply.scope, &inputs.objects)?);
+    // The running jobs need the disk for their outputs.
+    if own().map(|wanted| wanted.tree.bytes()).fold(missing, u64::saturating_add) > store.room() / 4 {
+        return Ok(());
+    }
+    peer.fetch(store, supply.scope, &inputs.objects, &pin)?;
+    own().try_for_each(|wanted| super::datasets::fetch(supply, peer, wanted).map(drop))
 }
 
 /// Each run asks for the list of plain files, so the master decides anew whether it may read them.

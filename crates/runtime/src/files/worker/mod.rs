@@ -4,9 +4,11 @@
 mod cache;
 mod checkpoint;
 mod datasets;
+mod forwarder;
 mod inputs;
 mod meter;
 mod outputs;
+mod overlap;
 mod resuming;
 mod setups;
 mod showing;
@@ -18,11 +20,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
+pub(super) use forwarder::Forwarder;
 pub(super) use inputs::{Inputs, provide_plain};
 use meter::{Meter, Phase};
 use mutirao_auth::nonce;
 use mutirao_files::attached::Attached;
-use mutirao_files::link::{Link, Peer, Pool, Request};
+use mutirao_files::link::{Link, Peer, Pool, Request, Sink};
 use mutirao_files::sets::Remote;
 use mutirao_files::store::Scope;
 use mutirao_files::unread::Watch;
@@ -90,9 +93,13 @@ impl Supply {
         self.order.master.is_some()
     }
 
+    fn is_stopped(&self) -> bool {
+        self.stop.try_recv() == Err(TryRecvError::Disconnected)
+    }
+
     fn go_on(&self) -> io::Result<()> {
         self.meter.advance(0);
-        if self.stop.try_recv() == Err(TryRecvError::Disconnected) { Err(stopped()) } else { Ok(()) }
+        if self.is_stopped() { Err(stopped()) } else { Ok(()) }
     }
 
     /// Does some work with the master that has given the pass.
@@ -107,7 +114,15 @@ impl Supply {
         };
         let progress = &|bytes| self.meter.advance(bytes);
         let remaining = &|bytes| self.meter.set_remaining(bytes);
-        work(Peer { patience, progress, remaining, ..Peer::new(&self.pool, Some(&dial), about, &|| self.go_on()) })
+        let forward = |peer: &Peer<'_>, sink: &mut dyn Sink| self.forward(peer, sink, None);
+        let forwarded = self.shared.forwarder.is_some().then_some(&forward as _);
+        work(Peer {
+            patience,
+            progress,
+            remaining,
+            forwarded,
+            ..Peer::new(&self.pool, Some(&dial), about, &|| self.go_on())
+        })
     }
 
     /// The plain files of the set, at a master of an earlier release or behind a lender of one.
@@ -215,7 +230,7 @@ impl Transfers<'_> {
         let supply = Arc::new(Supply {
             shared: Arc::clone(&self.files.shared),
             scope: Scope::of(&spelled("% %", &[&master, &order.scope]).0),
-            datasets: datasets::named_in(&spec),
+            datasets: datasets::named_in(&spec.datasets),
             pool: self.files.pool_to(&master),
             tls: self.tls_like(link),
             order,
@@ -305,8 +320,7 @@ impl Transfers<'_> {
         if !services.is_some_and(|services| services.run_in(run, Arc::clone(&entry.workspace))) {
             return self.end_with_files(id, Failure::broken("this worker cannot give files to its services").into());
         }
-        // Only its order tells which inputs of the next job are datasets, and must stay out of the store.
-        let has_next = entry.supply.order.next && entry.checkout.is_some() && entry.supply.datasets.is_empty();
+        let has_next = entry.supply.order.next && entry.checkout.is_some();
         if has_next && entry.supply.order.pass.is_some() && self.files.prefetching < MAX_PREFETCHING {
             let supply = Arc::clone(&entry.supply);
             self.files.prefetching += 1;

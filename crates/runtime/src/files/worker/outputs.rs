@@ -92,7 +92,7 @@ pub(super) fn deliver(
     match (archive_bytes, outcome) {
         (Some(archive_bytes), _) => send_plain(supply, &mut outputs, archive_bytes)?,
         (None, Outcome::Ok(result)) if is_command => {
-            send(supply, &mut outputs, Some((result, count)))?;
+            send(supply, &mut outputs, Some((result, count, checkout.bytes)))?;
             if is_merged {
                 report_deleted(workspace, outputs.deleted, result);
             }
@@ -167,14 +167,16 @@ fn explain_noexec(checkout: &Checkout, outcome: &mut Outcome) {
     }
 }
 
-/// `command`: the result of a command that has succeeded, and the number of its own files.
+/// `command`: the result of a command that has succeeded, the number of its own files, and the bytes of its inputs.
 fn send(
     supply: &Supply,
     Outputs { tree, local, .. }: &mut Outputs,
-    command: Option<(&mut Json, usize)>,
+    command: Option<(&mut Json, usize, u64)>,
 ) -> io::Result<()> {
     let root = listing::write(tree, &mut local.listings);
-    let is_attached = command.map_or(Ok(false), |(result, count)| Attached::add(result, count, tree, root, local))?;
+    let input_bytes = command.as_ref().map(|(.., bytes)| *bytes);
+    let is_attached =
+        command.map_or(Ok(false), |(result, count, _)| Attached::add(result, count, tree, root, local))?;
     if is_attached || tree.is_empty() {
         return Ok(());
     }
@@ -186,7 +188,11 @@ fn send(
     let put = |peer: Peer<'_>| {
         Peer { patience: Duration::MAX, waits_for_room: true, ..peer }.put(vec![folder], &first, &mut &*local, &|_| {})
     };
-    supply.with_peer(put)
+    // After a failure the batch may halt, so the next job does not start early.
+    supply.with_peer(|peer| match input_bytes {
+        Some(bytes) => super::overlap::deliver(supply, peer, bytes.saturating_add(tree.bytes()), put),
+        None => put(peer),
+    })
 }
 
 /// Removes the outputs that a master of an earlier release cannot take. Returns the size of its largest archive.

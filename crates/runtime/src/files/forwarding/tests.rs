@@ -1,0 +1,133 @@
+//! Workers with real ports on loopback, and a small master with a real tracker.
+
+use std::io::{ErrorKind, Read};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::sync::Arc;
+
+use mutirao_auth::Secret;
+use mutirao_files::link::{Action, Link, Part, Peer, Pool, Referral, Sink, bytes_of};
+use mutirao_files::local::Local;
+use mutirao_wire::time::Time;
+
+use super::feed::Fetcher;
+use super::port::{Cache, Port};
+use super::tracker::Tracker;
+use super::*;
+use crate::files::admission::Load;
+
+fn content() -> Vec<u8> {
+    Vec::from_iter(0..250).repeat(10_000)
+}
+
+#[derive(Default)]
+struct Master {
+    tracker: Mutex<Tracker>,
+    sent: Mutex<u64>,
+}
+
+impl Master {
+    fn route(&self, request: &Request) -> io::Result<Answer> {
+        let route = locked(&self.tracker).answer(request, Load::Sending, Time::ZERO)?;
+        Ok(Answer { route: Some(route), ..Answer::default() })
+    }
+
+    fn serve(&self, mut link: Link) -> io::Result<()> {
+        loop {
+            let request = link.read_request()?;
+            if request.action == Action::Source {
+                link.answer(self.route(&request))?;
+                continue;
+            }
+            *locked(&self.sent) += bytes_of(&request.objects);
+            let local =
+                Local { contents: [(request.objects[0].0, content())].into_iter().collect(), ..Local::default() };
+            link.answer_with(&request.objects, &mut &local)?;
+        }
+    }
+}
+
+/// Its cache has one object.
+struct Worker {
+    port: Arc<Port>,
+    cache: Arc<Cache>,
+    bytes: Arc<Mutex<Vec<u8>>>,
+}
+
+impl Sink for &Worker {
+    fn wanted(&mut self) -> io::Result<Vec<Part>> {
+        Ok(Vec::from_iter(locked(&self.bytes).is_empty().then(|| (Object::of(&content()), 0))))
+    }
+
+    fn take(&mut self, (object, _): Part, bytes: &mut dyn Read) -> io::Result<()> {
+        let mut all = Vec::new();
+        bytes.read_to_end(&mut all)?;
+        object.check(Object::of(&all)).map(|()| *locked(&self.bytes) = all)
+    }
+}
+
+/// A new worker that has fetched the object, and the bytes that the master has sent to it.
+fn fetch(master: &Arc<Master>) -> (Worker, u64) {
+    let bytes = Arc::new(Mutex::new(Vec::new()));
+    let stored = Arc::clone(&bytes);
+    let port = Port::open(Ipv4Addr::LOCALHOST.into(), 0).unwrap();
+    let read = move |_, from| Ok(Box::new(io::Cursor::new(locked(&stored)[from as usize..].to_vec())) as _);
+    let worker = Worker { cache: port.cache(String::new(), Box::new(read)), port, bytes };
+    let dial = |_| {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let near = TcpStream::connect(listener.local_addr()?)?;
+        let master = Arc::clone(master);
+        std::thread::spawn(move || master.serve(Link::new(Box::new(listener.accept()?.0))));
+        Ok(Link::new(Box::new(near)))
+    };
+    let fetcher =
+        Fetcher { port: &worker.port, cache: &worker.cache, report: &|it| master.route(&it), is_stopped: &|| false };
+    fetcher.fetch(&Peer::new(&Pool::default(), Some(&dial), Request::default(), &|| Ok(())), &mut &worker).unwrap();
+    assert!(*locked(&worker.bytes) == content());
+    (worker, std::mem::take(&mut locked(&master.sent)))
+}
+
+#[test]
+fn the_master_sends_only_what_a_worker_fails_to_forward() {
+    let whole = content().len() as u64;
+    for (fault, expected) in [("none", 0), ("ends midway", whole - 1_000_001), ("corrupt", whole), ("gone", whole)] {
+        let master = Arc::default();
+        let (first, sent) = fetch(&master);
+        match fault {
+            "ends midway" => locked(&first.bytes).truncate(1_000_001),
+            "corrupt" => locked(&first.bytes)[9] ^= 1,
+            "gone" => drop(first.port),
+            _ => {}
+        }
+        assert_eq!([sent, fetch(&master).1], [whole, expected], "{fault}");
+    }
+}
+
+#[test]
+fn a_port_serves_only_the_objects_of_a_valid_ticket_and_only_under_its_fingerprint() {
+    let (worker, _) = fetch(&Arc::default());
+    let holder = worker.port.holder(&worker.cache);
+    let object = Object::of(&content());
+    let sign = |key: &str, object, expires| {
+        Some(Secret::new(key).unwrap().ticket(TICKET_KIND, &digest_of(std::iter::once(object)), expires))
+    };
+    let ask = |action, ticket, fingerprint: &str| {
+        let referral = Referral { address: holder.address, fingerprint: fingerprint.into(), ticket: String::new() };
+        let (mut link, _) = port::connect(&referral)?;
+        link.send(&Request { action, ticket, objects: vec![(object, 0)], ..Request::default() })?;
+        link.end()?;
+        link.read_answer(&|| Ok(())).and_then(|_| link.next_object())
+    };
+    let valid = sign(&holder.key, object, u64::MAX);
+    assert_eq!(ask(Action::Get, valid.clone(), &holder.fingerprint).unwrap(), Some((object, 0)));
+    assert!(ask(Action::Get, valid.clone(), &mutirao_auth::fingerprint(b"another worker")).is_err());
+    for (action, ticket) in [
+        (Action::Get, None),
+        (Action::Get, Some(object.to_string())),
+        (Action::Get, sign(&mutirao_auth::nonce(), object, u64::MAX)),
+        (Action::Get, sign(&holder.key, Object::of(b"another"), u64::MAX)),
+        (Action::Get, sign(&holder.key, object, holder.clock)),
+        (Action::Put, valid),
+    ] {
+        assert_eq!(ask(action, ticket, &holder.fingerprint).unwrap_err().kind(), ErrorKind::PermissionDenied);
+    }
+}
