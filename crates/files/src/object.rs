@@ -1,10 +1,18 @@
 //! The name of some bytes: their SHA-256 and their number. As text it is `HASH-SIZE`, with 64 hexadecimal digits.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::{fmt, str};
+use std::{fmt, str, thread};
 
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::BUFFER;
+
+/// From this many bytes on, an arriving object is hashed on its own thread.
+const WORTH_A_THREAD: u64 = 4 << 20;
+
+/// How many buffers may wait for that thread. They keep it busy during a sync of the disk.
+const QUEUED_PIECES: usize = 8;
 
 /// No size may be larger, so that the sum of very many cannot overflow.
 const MAX_SIZE: u64 = 1 << 50;
@@ -111,6 +119,35 @@ impl Hasher {
         self.size += bytes.len() as u64;
     }
 
+    /// Like [`crate::pass_on`], and hashes what passes. Another thread does that for a large object, so that waiting
+    /// for the disk or the network costs no hashing time.
+    pub(crate) fn pass_on(
+        &mut self,
+        from: io::Take<impl Read>,
+        mut take: impl FnMut(&[u8]) -> io::Result<()>,
+    ) -> io::Result<io::Result<()>> {
+        if from.limit() < WORTH_A_THREAD {
+            return crate::pass_on(from, |piece| {
+                self.update(piece);
+                take(piece)
+            });
+        }
+        thread::scope(|scope| {
+            let (queue, pieces) = crossbeam_channel::bounded::<Vec<u8>>(QUEUED_PIECES);
+            let hash = move || pieces.iter().for_each(|piece| self.update(&piece));
+            thread::Builder::new().name("hash".into()).spawn_scoped(scope, hash)?;
+            let mut piece = Vec::with_capacity(BUFFER);
+            let passed = crate::pass_on(from, |bytes| {
+                if piece.len() + bytes.len() > BUFFER {
+                    queue.send(std::mem::replace(&mut piece, Vec::with_capacity(BUFFER))).map_err(io::Error::other)?;
+                }
+                piece.extend_from_slice(bytes);
+                take(bytes)
+            });
+            queue.send(piece).map_err(io::Error::other).and(passed)
+        })
+    }
+
     pub fn finish(self) -> Object {
         Object { hash: self.context.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"), size: self.size }
     }
@@ -141,5 +178,13 @@ mod tests {
         {
             assert_eq!(Object::parse(wrong), None, "{wrong}");
         }
+    }
+
+    #[test]
+    fn a_second_thread_hashes_exactly_the_bytes_that_have_passed() {
+        let bytes = b"seventeen letters".repeat(10_000);
+        let mut hasher = Hasher::new();
+        assert!(hasher.pass_on(bytes.take(WORTH_A_THREAD), |_| Ok(())).is_err());
+        assert_eq!(hasher.finish(), Object::of(&bytes));
     }
 }

@@ -24,7 +24,10 @@ const BIG: u64 = 9 << 20;
 
 /// Writes bytes without a short period, so that a wrong position shows.
 fn noise(site: &Site, name: &str, count: u64) -> Vec<u8> {
-    let bytes: Vec<u8> = (0..count).map(|at| (at.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8).collect();
+    // Tests count these bytes on the wire, so they must not compress.
+    let states =
+        std::iter::successors(Some(1_u64), |state| Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1)));
+    let bytes: Vec<u8> = states.take(count as usize).map(|state| (state >> 56) as u8).collect();
     fs::write(site.path(name), &bytes).unwrap();
     bytes
 }

@@ -93,9 +93,8 @@ impl Intake<'_> {
             return store.disk.remove(&part);
         }
         let mut checksum = crc32fast::Hasher::new();
-        let passed = pass_on(bytes.take(object.size - from), |piece| {
+        let passed = hasher.pass_on(bytes.take(object.size - from), |piece| {
             checksum.update(piece);
-            hasher.update(piece);
             file.append(piece)
         });
         match passed {
@@ -163,10 +162,7 @@ impl Intake<'_> {
         let part = self.scope.file(format!("{PACK}{}", nonce()), false);
         let mut file = self.store.write(&part, 0, size)?;
         let mut hasher = Hasher::new();
-        let passed = pass_on(bytes.take(size), |piece| {
-            hasher.update(piece);
-            file.append(piece)
-        });
+        let passed = hasher.pass_on(bytes.take(size), |piece| file.append(piece));
         if let Err(error) = passed.and_then(|written| written) {
             return self.store.disk.remove(&part).and(Err(error));
         }

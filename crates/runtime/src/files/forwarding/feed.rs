@@ -22,8 +22,8 @@ use super::{MIN_BYTES, locked};
 /// While others are reading, small objects wait in memory for at most this long.
 const FLUSH_EVERY: Duration = Duration::from_millis(50);
 
-/// After this many damaged fetches, the rest comes from the master.
-const MAX_DAMAGED: u32 = 2;
+/// How often a fetch that was cut or damaged is repeated, before the rest comes from the master.
+const MAX_RETRIES: u32 = 2;
 
 /// Whether a sink wants enough bytes for forwarding. Fails if the disk has no room for them.
 pub(in crate::files) fn is_worthwhile(sink: &mut dyn Sink) -> io::Result<bool> {
@@ -43,21 +43,30 @@ impl Fetcher<'_> {
     /// Fetches until little is left or something fails. The caller gets the rest from the master, and thereby also any
     /// lasting error.
     pub(in crate::files) fn fetch(&self, master: &Peer<'_>, sink: &mut dyn Sink) -> io::Result<()> {
-        let mut damaged = 0;
-        loop {
-            *locked(&self.cache.filling) += 1;
-            let state = self.fetch_once(master, sink);
-            *locked(&self.cache.filling) -= 1;
-            self.cache.grown.notify_all();
-            match state? {
-                FetchState::Complete if is_worthwhile(sink)? => {}
-                FetchState::Damaged if damaged + 1 < MAX_DAMAGED => damaged += 1,
-                _ => return (master.pulse)(),
-            }
-        }
+        *locked(&self.cache.filling) += 1;
+        let fetched = self.fetch_repeatedly(master, sink);
+        *locked(&self.cache.filling) -= 1;
+        self.cache.grown.notify_all();
+        fetched
     }
 
-    fn fetch_once(&self, master: &Peer<'_>, sink: &mut dyn Sink) -> io::Result<FetchState> {
+    fn fetch_repeatedly(&self, master: &Peer<'_>, sink: &mut dyn Sink) -> io::Result<()> {
+        let mut failures = 0;
+        while let Some(fed) = self.fetch_once(master, sink)? {
+            match fed {
+                Ok(()) if is_worthwhile(sink)? => {}
+                // The followers keep waiting meanwhile, so the chain survives a restart of the master.
+                Err(error) if failures < MAX_RETRIES && (is_cut(&error) || error.kind() == ErrorKind::InvalidData) => {
+                    failures += 1
+                }
+                _ => break,
+            }
+        }
+        (master.pulse)()
+    }
+
+    /// Returns how the fetch has ended, or `None` if the master has refused it.
+    fn fetch_once(&self, master: &Peer<'_>, sink: &mut dyn Sink) -> io::Result<Option<io::Result<()>>> {
         let mut wanted = sink.wanted()?;
         wanted.retain(|(object, from)| *from < object.size);
         let holder = Some(self.port.holder(self.cache));
@@ -66,7 +75,7 @@ impl Fetcher<'_> {
             Ok(Answer { route: Some(route), .. }) if route.skipped.len() < wanted.len() => route,
             // The master or the borrower has been away for too long, and asking again would double the wait.
             Err(error) if is_cut(&error) || error.kind() == ErrorKind::Other => return Err(error),
-            _ => return Ok(FetchState::Stopped),
+            _ => return Ok(None),
         };
         let covered = wanted.into_iter().enumerate().filter(|(at, _)| skipped.binary_search(at).is_err());
         let parts = &Vec::from_iter(covered.map(|(_, part)| part));
@@ -83,7 +92,7 @@ impl Fetcher<'_> {
             thread::Builder::new().name("files".into()).spawn_scoped(scope, move || steering.keep_reporting(&ended))?;
             Feed { master, steering, parts, index: 0, position: 0, upstream: None, is_in_object: false }.fill(sink)
         });
-        let state = match fed {
+        let state = match &fed {
             Ok(()) => FetchState::Complete,
             Err(error) if error.kind() == ErrorKind::InvalidData => {
                 log::warn!(target: crate::LOG, "an input has arrived damaged, and is fetched again: {error}");
@@ -92,7 +101,7 @@ impl Fetcher<'_> {
             Err(_) => FetchState::Stopped,
         };
         steering.report(state);
-        Ok(state)
+        Ok(Some(fed))
     }
 }
 

@@ -67,11 +67,13 @@ struct Fetch {
     state: FetchState,
     heard: Time,
     origin: Origin,
-    /// When it got that origin.
+    /// When it got that origin, or stopped sharing it. Earlier measurements are void, also those of its followers.
     switched: Time,
     /// The start of the current measurement, and the bytes that had arrived then.
     mark: (Time, u64),
+    /// The better of the last two measurements, so that a short stall changes nothing.
     rate: Option<u64>,
+    last_rate: u64,
     /// During a trial: the origin and the rate before it.
     trial: Option<(Origin, u64)>,
     next_trial: Time,
@@ -161,6 +163,7 @@ impl Tracker {
             switched: now,
             mark: (now, 0),
             rate: None,
+            last_rate: 0,
             trial: None,
             next_trial: now,
             no_faster_at: None,
@@ -208,10 +211,10 @@ impl Tracker {
         (bytes_of(&common) >= MIN_BYTES.min(bytes_of(parts) / 2)).then_some(id)
     }
 
-    /// How many fetches each worker is serving.
+    /// How many fetches each worker is serving, without the shunned ones, which end a chain.
     fn followers(&self, now: Time) -> SortedMap<SocketAddr, usize> {
         let mut counts = SortedMap::new();
-        let active = self.fetches.values().filter(|fetch| fetch.is_active(now));
+        let active = self.fetches.values().filter(|fetch| fetch.is_active(now) && self.may_serve(fetch, now));
         for source in active.filter_map(|fetch| self.get(fetch.trial.map_or(fetch.origin, |(usual, _)| usual))) {
             *counts.entry(source.holder.address).or_default() += 1;
         }
@@ -253,6 +256,7 @@ impl Tracker {
         fetch.mark = (now, received);
         fetch.rate = None;
         fetch.trial = None;
+        fetch.no_faster_at = None;
     }
 
     fn shun(&mut self, origin: Origin, now: Time) {
@@ -290,15 +294,17 @@ impl Tracker {
         if self.get(origin).is_some_and(|source| !source.is_complete() && !source.is_active(now)) {
             return self.replace_source(id, received, now);
         }
-        let above = || self.lineage(origin).map(|(_, fetch)| fetch).filter(|fetch| fetch.is_active(now));
+        let above = || self.lineage(origin).map(|(_, fetch)| fetch).filter(|fetch| !fetch.is_complete());
         let disturbed = above().map(|fetch| fetch.switched).max().unwrap_or(Time::ZERO);
-        let is_steady = above().all(|fetch| fetch.rate.is_some());
+        let is_steady = above().all(|fetch| fetch.rate.is_some() && now.since(fetch.heard) < SILENT_AFTER / 2);
         let fetch = self.fetch_mut(id);
-        if fetch.mark.0 < disturbed {
+        if fetch.mark.0 < disturbed.max(fetch.switched) {
             fetch.rate = None;
             fetch.mark = (now, received);
         } else if now.since(fetch.mark.0) >= WINDOW {
-            fetch.rate = Some(rate_since(fetch.mark, received, now));
+            let before = fetch.rate.map_or(0, |_| fetch.last_rate);
+            fetch.last_rate = rate_since(fetch.mark, received, now);
+            fetch.rate = Some(before.max(fetch.last_rate));
             fetch.mark = (now, received);
         }
         let Some(rate) = fetch.rate else { return };
@@ -308,16 +314,20 @@ impl Tracker {
         if fetch.bytes.saturating_sub(received) <= rate.saturating_mul(NEARLY_DONE) {
             return;
         }
-        if let Some(end) = self.end_of_chain_for(id, now) {
-            self.switch(id, end, received, now);
-        } else if is_steady && let Some(target) = self.worth_trying(id, rate, load, now) {
+        // If the source finds a faster origin, that helps this fetch too.
+        let is_next = self.get(origin).is_none_or(|source| self.worth_trying(source, load, now).is_none());
+        if !self.move_to_end(id, received, now)
+            && is_steady
+            && is_next
+            && let Some(target) = self.worth_trying(&self.fetches[&id], load, now)
+        {
             self.switch(id, target, received, now);
             self.fetch_mut(id).trial = Some((origin, rate));
         }
     }
 
-    fn worth_trying(&self, id: u64, rate: u64, load: Load, now: Time) -> Option<Origin> {
-        let fetch = &self.fetches[&id];
+    fn worth_trying(&self, fetch: &Fetch, load: Load, now: Time) -> Option<Origin> {
+        let rate = fetch.rate?;
         let source = self.get(fetch.origin)?;
         if now < fetch.next_trial && !(rate == 0 && source.is_complete()) {
             return None;
@@ -339,27 +349,31 @@ impl Tracker {
         let can_return = !self.follows(before, id);
         let fetch = self.fetch_mut(id);
         fetch.next_trial = now + TRIAL_PAUSE;
+        fetch.last_rate = old_rate;
         fetch.no_faster_at = (rate >= old_rate / 4 * 3).then_some(fetch.origin);
         if can_return {
             fetch.origin = before;
         }
     }
 
-    /// Where a shunned fetch goes, so that it stops sharing a link with the fetch that has bypassed it.
-    fn end_of_chain_for(&self, id: u64, now: Time) -> Option<Origin> {
+    /// Moves a shunned fetch to the end of the chain if it shares a link with it. Returns whether it has done so.
+    fn move_to_end(&mut self, id: u64, received: u64, now: Time) -> bool {
         let fetch = &self.fetches[&id];
         if self.may_serve(fetch, now) || self.isolated.contains_key(&fetch.holder.address) {
-            return None;
+            return false;
         }
+        let chain = || self.fetches.iter().filter(|(_, it)| it.digest == fetch.digest && self.may_serve(it, now));
+        let rival = chain().find(|(_, it)| it.origin == fetch.origin && it.is_active(now) && it.trial.is_none());
+        let Some((&rival, _)) = rival else { return false };
         let followers = self.followers(now);
-        let mut others =
-            self.fetches.iter().filter(|(_, other)| other.digest == fetch.digest && self.may_serve(other, now));
-        let is_rival = |other: &Fetch| other.origin == fetch.origin && other.is_active(now) && other.trial.is_none();
-        self.fetches.iter().find(|(other, it)| **other != id && it.digest == fetch.digest && is_rival(it))?;
-        let is_free = |other: u64, it: &Fetch| {
-            !followers.contains_key(&it.holder.address) && !self.follows(Origin::Fetch(other), id)
-        };
-        others.find(|(other, it)| is_free(**other, it)).map(|(other, _)| Origin::Fetch(*other))
+        let mut free =
+            chain().filter(|(_, it)| !followers.contains_key(&it.holder.address)).map(|it| Origin::Fetch(*it.0));
+        let Some(end) = free.find(|end| !self.follows(*end, id)) else { return false };
+        self.switch(id, end, received, now);
+        // It may have to wait there until the chain has caught up.
+        self.fetch_mut(id).next_trial = now + TRIAL_PAUSE;
+        self.fetch_mut(rival).switched = now;
+        true
     }
 
     fn referral(&self, id: u64, now: Time) -> Option<Referral> {

@@ -1,5 +1,6 @@
 //! Gets the inputs of a run into the store of its worker, and from there into its directory. Everything blocks.
 
+use std::collections::HashSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -38,6 +39,8 @@ pub(in crate::files) struct Inputs {
     datasets: Vec<Arc<Wanted>>,
     /// The contents of its files.
     objects: Vec<Object>,
+    /// Those of them that are not from the first root, which all jobs of a batch share. Only forwarding needs them.
+    own: HashSet<Object>,
     /// The file that is its standard input.
     input: Option<Name>,
     /// Whether `params.json` takes the place of `PARAMS`.
@@ -63,7 +66,7 @@ impl Inputs {
         let datasets =
             present.iter().map(|name| Wanted::take(name, &mut tree).map(Arc::new)).collect::<io::Result<_>>()?;
         let objects = tree.files().map(|(_, file)| file.content).collect();
-        Ok(Inputs { tree, datasets, objects, input, gives_params })
+        Ok(Inputs { tree, datasets, objects, own: HashSet::new(), input, gives_params })
     }
 
     /// Fetches the files of a checkpoint, and puts them in the place of the inputs at its paths.
@@ -87,6 +90,7 @@ impl Inputs {
             tree,
             datasets: self.datasets.clone(),
             objects,
+            own: HashSet::new(),
             input: self.input.clone(),
             gives_params: self.gives_params,
         }))
@@ -205,6 +209,11 @@ fn check_out(
 
 fn fetch(supply: &Supply, peer: &Peer<'_>, roots: &Answer, pin: &Pin) -> io::Result<Arc<Inputs>> {
     let inputs = fetch_listings(supply, peer, roots, &supply.datasets, pin)?;
+    if !inputs.own.is_empty() {
+        // The workers that follow this one must not wait while it receives the files of its own job.
+        let common = Vec::from_iter(inputs.objects.iter().copied().filter(|object| !inputs.own.contains(object)));
+        peer.fetch(&supply.shared.store, supply.scope, &common, pin)?;
+    }
     peer.fetch(&supply.shared.store, supply.scope, &inputs.objects, pin).map(|()| inputs)
 }
 
@@ -235,14 +244,20 @@ fn fetch_listings(
             [only] if after.is_none() => peer.fetch_tree(&shared.store, *scope, *only, MAX_ENTRIES)?,
             [first, ..] => tree_of(*first, MAX_ENTRIES)?.tree.clone(),
         };
+        let mut own = HashSet::new();
+        let mut note_own = |tree: &Tree| {
+            if shared.forwarder.is_some() {
+                own.extend(tree.files().map(|(_, file)| file.content));
+            }
+        };
         for root in roots.iter().skip(1) {
-            tree.underlay(&peer.fetch_tree(&shared.store, *scope, *root, MAX_ENTRIES)?);
+            let further = peer.fetch_tree(&shared.store, *scope, *root, MAX_ENTRIES)?;
+            note_own(&further);
+            tree.underlay(&further);
         }
-        Inputs::new(
-            tree,
-            after.map(|root| tree_of(root, MAX_SELECTED)).transpose()?.as_ref().map(|it| &it.tree),
-            datasets,
-        )
+        let after = after.map(|root| tree_of(root, MAX_SELECTED)).transpose()?;
+        let inputs = Inputs::new(tree, after.as_ref().map(|it| &it.tree).inspect(|tree| note_own(tree)), datasets)?;
+        Ok(Inputs { own, ..inputs })
     })
 }
 

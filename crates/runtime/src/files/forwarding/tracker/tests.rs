@@ -10,7 +10,7 @@ const STEP: Duration = Duration::from_millis(100);
 /// The bytes that a usual link moves in one step.
 const FAST: u64 = 10_000_000;
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 struct Machine {
     down: u64,
     up: u64,
@@ -32,7 +32,7 @@ fn source_of(route: &Route) -> Option<usize> {
     route.source.as_ref().map(|source| source.address.port().into())
 }
 
-/// The seconds until all living workers with a fast link have the file.
+/// The seconds until all healthy workers have the file, or all workers if none is healthy.
 fn seconds(machines: &[Machine; 12]) -> u32 {
     let mut tracker = Tracker::default();
     let mut routes = Vec::from_iter(
@@ -42,16 +42,18 @@ fn seconds(machines: &[Machine; 12]) -> u32 {
     let mut connecting = [0; 12];
     for step in 1..9000 {
         let active = Vec::from_iter((0..12).filter(|nth| received[*nth] < SIZE && step < machines[*nth].dies));
-        if active.iter().all(|nth| machines[*nth].down < FAST) {
+        if active.iter().all(|nth| machines[*nth] != HEALTHY && machines.contains(&HEALTHY)) {
             return step / 10;
         }
         for &nth in &active {
             let source = source_of(&routes[nth]);
             let (sender, has) = source.map_or((HEALTHY, SIZE), |source| (machines[source], received[source]));
-            let sharing = active.iter().filter(|other| source_of(&routes[**other]) == source).count() as u64;
+            let rivals = Vec::from_iter(active.iter().filter(|it| **it != nth && source_of(&routes[**it]) == source));
+            let fair_share = sender.up / (1 + rivals.len() as u64);
+            let share = sender.up - rivals.iter().map(|it| machines[**it].down.min(fair_share)).sum::<u64>();
             connecting[nth] = if sender.is_reachable { 0 } else { connecting[nth] + 1 };
             if sender.is_reachable && step < sender.dies {
-                received[nth] += has.saturating_sub(received[nth]).min(machines[nth].down).min(sender.up / sharing);
+                received[nth] += has.saturating_sub(received[nth]).min(machines[nth].down).min(share);
             }
             let state = match connecting[nth] % 15 {
                 14 => FetchState::SourceFailed,
@@ -67,7 +69,7 @@ fn seconds(machines: &[Machine; 12]) -> u32 {
 }
 
 #[test]
-fn one_bad_worker_or_two_anywhere_in_the_chain_cost_seconds() {
+fn one_bad_worker_or_two_anywhere_in_the_chain_cost_the_others_seconds() {
     assert!(seconds(&[HEALTHY; 12]) <= 31);
     let faults = [
         ("slow", Machine { down: FAST / 10, up: FAST / 10, ..HEALTHY }),
@@ -81,9 +83,7 @@ fn one_bad_worker_or_two_anywhere_in_the_chain_cost_seconds() {
             machines[place] = faulty;
             assert!(seconds(&machines) <= 38, "{name} at {place}: {} s", seconds(&machines));
             machines[place + 1] = faulty;
-            // Only one worker that cannot send can be the end of the chain, so the second shares a link.
-            let limit = if faulty.down == FAST && faulty.dies == u32::MAX { 68 } else { 45 };
-            assert!(seconds(&machines) <= limit, "two {name} at {place}: {} s", seconds(&machines));
+            assert!(seconds(&machines) <= 45, "two {name} at {place}: {} s", seconds(&machines));
         }
     }
 }
