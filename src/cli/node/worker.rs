@@ -426,7 +426,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 56);
+        assert_eq!(count, 58);
     }
 
     #[test]
