@@ -23,7 +23,7 @@ use crate::support::{wait_until, watch};
 const BIG: u64 = 9 << 20;
 
 /// Writes bytes without a short period, so that a wrong position shows.
-fn noise(site: &Site, name: &str, count: u64) -> Vec<u8> {
+pub(super) fn noise(site: &Site, name: &str, count: u64) -> Vec<u8> {
     // Tests count these bytes on the wire, so they must not compress.
     let states =
         std::iter::successors(Some(1_u64), |state| Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1)));

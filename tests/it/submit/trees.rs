@@ -19,7 +19,7 @@ use crate::support::process::{exits, succeeds};
 use crate::support::server::Server;
 use crate::support::site::Site;
 use crate::support::wait_until;
-use crate::support::web::{get, post, request};
+use crate::support::web::{get, post, request, send};
 
 fn write(site: &Site, name: &str, content: impl AsRef<[u8]>) {
     fs::create_dir_all(site.path(name).parent().unwrap()).unwrap();
@@ -132,8 +132,10 @@ fn a_shared_set_reaches_a_worker_once_and_no_job_changes_it_for_the_next() {
         }
         let _ = sink.shutdown(Shutdown::Write);
     });
-    let content = "x".repeat(500_000);
-    assert_eq!(request(master.node.port, "PUT /files/s/a", &[], &content).status, 200);
+    let mut upload =
+        send(master.node.port, "PUT /files/s/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 500000\r\n\r\n");
+    upload.send(super::files::noise(&site, "a", 500_000));
+    assert_eq!(upload.response().status, 200);
     let params = json!({"line": "[ $(ls) = a ] && wc -c < a && echo $JOB_ID | tee -a a > b"});
     let job = json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "FILES": "s"});
     let jobs = Vec::from_iter((0..12).map(|_| master.ask(&job)));
