@@ -128,7 +128,7 @@ fn a_job_that_only_delivers_frees_its_resources_once() {
         bench.submit(name, json!({"NEEDS": ["gpu"]}));
     }
     let id = bench.running[0].1.job_id.to_string();
-    let released = json!({"TASK": "PROGRESS", "JOB_ID": id, "ATTEMPT": 1, "RESULT": {"mutirao.released": true}});
+    let released = json!({"TASK": "RESULT", "EVENT": "PROGRESS", "JOB_ID": id, "ATTEMPT": 1, "RESULT": {"mutirao.released": true}});
     assert!(bench.says(CLIENT, &released).is_empty());
     assert_eq!(bench.says(WORKER, &released), ["two"]);
     assert!(bench.says(WORKER, &released).is_empty() && bench.end("one").is_empty());
