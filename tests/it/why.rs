@@ -141,6 +141,8 @@ fn a_job_waits_because_the_only_worker_is_draining() {
 fn a_job_waits_because_the_only_worker_is_not_alive() {
     let master = master(&[]);
     drop(ByHand::join(&master, "w1"));
+    // Until the master has noticed the closed connection, it would assign the job.
+    wait_until("the worker to be away", || master.ask(&json!({"TASK": "WORKERS"}))["WORKERS"][0]["STATUS"] == "AWAY");
     let job = render(&master);
     wait_why(&master, "JOB_ID", &job, "waits: the only worker that offers `render` is not ALIVE");
 }
