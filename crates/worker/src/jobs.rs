@@ -123,7 +123,7 @@ pub(super) struct Jobs {
     held: SortedMap<Attempt, Held>,
     /// The running attempts by run.
     runs: SortedMap<RunId, Attempt>,
-    /// Those of them that only deliver outputs, and have released their slots.
+    /// The runs that are still delivering outputs, but have released their slots for the next job.
     delivering: SortedSet<RunId>,
     /// The runs that are guests. One that was stopped stays until it has ended.
     pub(super) guests: SortedMap<RunId, Guest>,

@@ -89,14 +89,14 @@ pub(super) struct Decoder {
     context: Option<zstd::bulk::Decompressor<'static>>,
     /// The bytes of the current frame that are still on the link.
     unread: usize,
-    /// Room for the current frame. It is empty for a plain one, which is passed on as it arrives.
+    /// Buffers the current compressed frame. Plain frames need no buffer, so it is empty for them.
     packed: Vec<u8>,
     decoded: io::Cursor<Vec<u8>>,
 }
 
 impl Decoder {
     /// Reads from an object that has `left` plain bytes to go. It returns `Interrupted` in the middle of a compressed
-    /// frame, so that the caller can show signs of life. After any other error the link is useless.
+    /// frame, so that the caller can send keepalives. After any other error, close the link.
     pub(super) fn read(&mut self, link: &mut impl Read, buffer: &mut [u8], left: u64) -> io::Result<usize> {
         if let count @ 1.. = self.decoded.read(buffer)? {
             return Ok(count);

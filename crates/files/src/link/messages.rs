@@ -127,7 +127,7 @@ pub struct Request {
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub struct Holder {
     pub address: SocketAddr,
-    /// Identifies its certificate.
+    /// The fingerprint of the worker's certificate, which receivers pin.
     pub fingerprint: String,
     /// Signs the tickets for the cache that gets these objects. Only the master learns it.
     pub key: String,
@@ -167,7 +167,7 @@ pub struct Route {
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub struct Referral {
     pub address: SocketAddr,
-    /// Identifies the only certificate that is accepted there.
+    /// The fingerprint of that worker's certificate. The receiver rejects any other certificate.
     pub fingerprint: String,
     pub ticket: String,
 }

@@ -37,7 +37,7 @@ const MAX_CONNECTIONS: usize = 32;
 /// The longest wait before a growing file is read again, and the pause after a failure to accept.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Reads what has arrived of an object, from some byte on.
+/// Opens a possibly incomplete object at a byte offset.
 pub(in crate::files) type ReadArrived = Box<dyn Fn(Object, u64) -> io::Result<Box<dyn Read>> + Send + Sync>;
 
 /// One scope of the store, or the datasets of one user.

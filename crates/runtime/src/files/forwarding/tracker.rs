@@ -60,7 +60,7 @@ enum Origin {
 
 struct Fetch {
     holder: Holder,
-    /// The sorted [`id_of`] its objects.
+    /// The shortened hashes of its objects, sorted for binary search.
     objects: Vec<u64>,
     digest: String,
     bytes: u64,
@@ -96,7 +96,7 @@ impl Fetch {
     }
 }
 
-/// A collision only makes a source fail.
+/// Shortens a hash to save memory. After a collision, the source lacks the object and the receiver fetches it elsewhere.
 fn id_of((object, _): &Part) -> u64 {
     u64::from_be_bytes(*object.hash.first_chunk().expect("a hash has 32 bytes"))
 }

@@ -39,7 +39,7 @@ pub(in crate::files) struct Inputs {
     datasets: Vec<Arc<Wanted>>,
     /// The contents of its files.
     objects: Vec<Object>,
-    /// Those of them that are not from the first root, which all jobs of a batch share. Only forwarding needs them.
+    /// The objects that are not shared by the whole batch. With forwarding, they are fetched after the shared ones.
     own: HashSet<Object>,
     /// The file that is its standard input.
     input: Option<Name>,

@@ -15,7 +15,7 @@ struct Machine {
     down: u64,
     up: u64,
     is_reachable: bool,
-    /// The step at which it falls silent.
+    /// The simulation step at which the machine stops sending and reporting.
     dies: u32,
 }
 
