@@ -44,7 +44,7 @@ step all upgrade "a lab of the previous release, upgraded under load" upgrade
 step all forwarding-mixed "forwarding beside machines with 0.4.0" forwarding b9a1b22d
 step all openapi "/openapi.json, with schemathesis" openapi
 step all recipes "the recipes for Snakemake, SSH and batch systems" recipes
-step all slurm "a batch through --slurm, and as an array, with a real Slurm" recipes slurm
+step all slurm "job scripts with --slurm and with sbatch, on a real Slurm behind a firewall" recipes slurm
 step all windows "types for Windows" other_system x86_64-pc-windows-msvc
 step all macos "types for macOS" other_system aarch64-apple-darwin
 step all oldest-rust "types with the oldest Rust that is promised" .ci/oldest-rust

@@ -40,7 +40,7 @@ fn a_worker_in_an_allocation_takes_only_what_fits_from_its_own_master_and_from_a
     }
     alpha.ok("node submit --wait --needs gpu --job-timeout 1h --checkpoint state -- touch state");
     let seen = "sh -c 'echo $SLURM_CPUS_PER_TASK $CUDA_VISIBLE_DEVICES $SLURM_CPUS_ON_NODE'";
-    assert_eq!(alpha.ok(&format!("node submit --wait --needs gpu --slots 2 --memory 300M -- {seen}")), "2 5");
+    assert_eq!(alpha.ok(&format!("node submit --wait --needs gpu --slots 2 --memory 300M -- {seen}")), "2 5 2");
     node.ok("node up --end-after 2h");
     alpha.ok("node job show --wait=60 $(cat long)");
 }

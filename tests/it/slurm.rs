@@ -86,7 +86,9 @@ fn doctor_quotes_a_failed_allocation_and_down_needs_no_supervisor() {
     alpha.until("node doctor | grep 'has failed: no such module'");
     login.ok("touch full; rm broken; node up");
     login.until("grep PENDING queue/*");
+    login.ok("touch .local/state/mutirao/lab/slurm/1.out");
     login.ok(&format!("kill -9 {}; node down; {NONE_IS_LEFT}", login.process("up").unwrap()));
+    assert_eq!(login.ok("cd .local/state/mutirao/lab/slurm; echo [0-9]*"), "1.out");
 }
 
 #[test]

@@ -37,8 +37,11 @@ impl Home {
     /// That of this account on this machine. It need not exist.
     pub fn find() -> Outcome<Home> {
         let base = mutirao_store::default_base()?;
+        let plain = Home(base.join("lab"));
+        // Release 0.4.0 has set up this directory there, and its nodes may still be running.
+        let is_kept = mutirao_os::is_on_cluster_disk(&base) && plain.path("machine.json").exists();
         // Many labs share home directories between machines. Elsewhere the directory must outlast a new host name.
-        Ok(if mutirao_os::is_on_network(&base) { crate::hosts::find(&base) } else { Home(base.join("lab")) })
+        Ok(if mutirao_os::is_on_network(&base) && !is_kept { crate::hosts::find(&base) } else { plain })
     }
 
     /// Where a master keeps what it has from the lab with this fingerprint.

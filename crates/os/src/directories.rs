@@ -33,20 +33,48 @@ pub fn is_on_network(path: &Path) -> bool {
     mount_of(path) != Mount::Local
 }
 
-#[cfg(target_os = "linux")]
+/// The types of Weka, GFS2, OCFS2, PanFS and OrangeFS.
+const CLUSTER_DISKS: [u32; 5] = [0x18031977, 0x1161970, 0x7461636f, 0xaad7aaea, 0x20030528];
+
+/// The types of OpenAFS and of the kernel's AFS.
+const AFS: [u32; 2] = [0x5346414f, 0x6b414653];
+
+/// Whether this path is on a shared file system that releases up to 0.4.0 take for a local one.
+pub fn is_on_cluster_disk(path: &Path) -> bool {
+    CLUSTER_DISKS.contains(&type_of(path))
+}
+
+/// Whether access to this path needs a Kerberos ticket or an AFS token, which expires.
+pub fn needs_ticket(path: &Path) -> bool {
+    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    AFS.contains(&type_of(path)) || path.canonicalize().is_ok_and(|path| has_kerberos(&mounts, &path))
+}
+
+fn has_kerberos(mounts: &str, path: &Path) -> bool {
+    let mounts = mounts.lines().filter_map(|line| line.split_once(' ')?.1.split_once(' '));
+    let innermost = mounts.filter(|(dir, _)| path.starts_with(dir)).max_by_key(|(dir, _)| dir.len());
+    innermost.is_some_and(|(_, options)| options.contains("sec=krb5"))
+}
+
 pub(crate) fn mount_of(path: &Path) -> Mount {
-    match path.ancestors().find_map(|dir| rustix::fs::statfs(dir).ok()).map_or(0, |system| system.f_type as u32) {
-        // NFS, two kinds of AFS, Ceph, Lustre, GPFS and BeeGFS.
-        0x6969 | 0x5346414f | 0x6b414653 | 0xc36400 | 0xbd00bd0 | 0x47504653 | 0x19830326 => Mount::Network,
+    match type_of(path) {
+        found if CLUSTER_DISKS.contains(&found) || AFS.contains(&found) => Mount::Network,
+        // NFS, Ceph, Lustre, GPFS and BeeGFS.
+        0x6969 | 0xc36400 | 0xbd00bd0 | 0x47504653 | 0x19830326 => Mount::Network,
         // CIFS, SMB2, and FUSE for GlusterFS and sshfs.
         0xff534d42 | 0xfe534d42 | 0x65735546 => Mount::Opaque,
         _ => Mount::Local,
     }
 }
 
+#[cfg(target_os = "linux")]
+fn type_of(path: &Path) -> u32 {
+    path.ancestors().find_map(|dir| rustix::fs::statfs(dir).ok()).map_or(0, |system| system.f_type as u32)
+}
+
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn mount_of(_path: &Path) -> Mount {
-    Mount::Local
+fn type_of(_path: &Path) -> u32 {
+    0
 }
 
 /// Makes or finds a directory on a disk of this machine that only this user can enter, and in which programs can run.
@@ -122,5 +150,12 @@ mod tests {
         let mac = base_from("macos", vars(&[("HOME", "/h")])).unwrap();
         assert_eq!(mac, Path::new("/h/Library/Application Support/mutirao"));
         assert_eq!(base_from("windows", vars(&[])), Err("LOCALAPPDATA"));
+    }
+
+    #[test]
+    fn the_innermost_mount_decides_whether_kerberos_is_needed() {
+        let mounts = "auto /home autofs rw 0 0\nnas:/a /home nfs4 rw,sec=krb5p 0 0\n/dev/sdb /home/local ext4 rw 0 0";
+        let found = ["/home/a", "/home/local/a", "/homes"].map(|path| has_kerberos(mounts, path.as_ref()));
+        assert_eq!(found, [true, false, false]);
     }
 }

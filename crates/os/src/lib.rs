@@ -14,7 +14,10 @@ pub mod surroundings;
 mod versions;
 
 pub use clocks::{now, wall_clock};
-pub use directories::{create_dir, create_scratch_dir, is_on_network, local_directory, state_directory, sync_dir};
+pub use directories::{
+    create_dir, create_scratch_dir, is_on_cluster_disk, is_on_network, local_directory, needs_ticket, state_directory,
+    sync_dir,
+};
 pub use removal::remove_all;
 pub use replacement::{Commit, replace, replace_private};
 #[cfg(unix)]

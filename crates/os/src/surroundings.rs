@@ -2,6 +2,8 @@
 //! Nothing is written. `None` stands for something that is missing or cannot be read.
 
 use std::ffi::OsStr;
+use std::fs::File;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::{env, fs};
@@ -13,6 +15,10 @@ use crate::{Stamp, nanoseconds_of};
 
 /// Larger files are compared by size and time, because a client must not read all data of a batch.
 const MAX_COMPARED_BYTES: u64 = 256 << 10;
+
+const EXTENSIONS: [&str; 11] = ["sh", "bash", "py", "r", "pl", "rb", "jl", "js", "m", "slurm", "sbatch"];
+
+const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 
 fn host() -> String {
     #[cfg(unix)]
@@ -48,6 +54,19 @@ pub fn file_version(path: &Path) -> Option<u16> {
         return fs::read(path).ok().map(|bytes| short_checksum(&bytes));
     }
     Some(short_checksum(format!("{} {}", stamp.size, nanoseconds_of(stamp.modified) / 1_000_000_000).as_bytes()))
+}
+
+/// The text of a file, if it is a script.
+pub fn read_script(path: &Path) -> Option<String> {
+    // Reading a pipe would consume it.
+    path.metadata().ok().filter(|found| found.is_file() && found.len() <= MAX_SCRIPT_BYTES)?;
+    let has_extension = path.extension().is_some_and(|own| EXTENSIONS.iter().any(|it| own.eq_ignore_ascii_case(it)));
+    let mut start = [0; 2];
+    File::open(path).ok()?.read_exact(&mut start).ok()?;
+    if !has_extension && start != *b"#!" {
+        return None;
+    }
+    Some(String::from_utf8_lossy(&fs::read(path).ok()?).into_owned())
 }
 
 /// The real directory in which this `PATH` has a program. The program's own link is not followed, because the Python of

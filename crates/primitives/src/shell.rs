@@ -6,6 +6,7 @@
 //! files they get, so a change can alter the identities of stored jobs.
 
 mod bashisms;
+mod expansion;
 mod quoting;
 mod search;
 mod split;
@@ -13,6 +14,7 @@ mod syntax;
 mod variables;
 
 pub use bashisms::bashisms;
+pub use expansion::{expanded, unexpanded_words};
 pub use quoting::{quoted, quoted_line, readable_line, shell_word};
 pub use search::{
     created_directories, may_use_variable, names_file, names_program, names_variable, runs_python_on_path, words_after,

@@ -5,12 +5,29 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime};
 use std::{env, thread};
 
+use mutirao_wire::terminal::is_listed;
+
 use crate::allotment::DEVICES;
 
-/// A variable with one of these in its name would give each job the size or the rank of its worker.
-const OF_THE_WORKER: [&str; 10] = ["CPU", "GPU", "MEM", "NODE", "TASKS", "PROC", "LOCALID", "GTIDS", "STEP", "PMI"];
+/// The variables that Slurm sets for a worker, including those that tell MPI launchers to use `srun`.
+const OF_SLURM: [&str; 9] = [
+    "SLURM_",
+    "SRUN_",
+    "PMI_",
+    "PMIX_",
+    "HYDRA_BOOTSTRAP",
+    "HYDRA_LAUNCHER_EXTRA_ARGS",
+    "I_MPI_HYDRA_BOOTSTRAP",
+    "OMPI_MCA_plm_slurm",
+    "PRTE_MCA_plm_slurm",
+];
 
-const SQUEUE_WITHIN: Duration = Duration::from_secs(10);
+/// Those that are true of every job too, without `SLURM_`. Any other may describe the size or the rank of the worker.
+const KEPT: &str = "CONF CONF_SERVER CLUSTER_NAME CLUSTERS WORKING_CLUSTER STEPMGR JOB_ID JOBID JOB_NAME JOB_ACCOUNT JOB_QOS \
+    JOB_PARTITION JOB_RESERVATION JOB_LICENSES JOB_USER JOB_UID JOB_GID JOB_START_TIME JOB_END_TIME SUBMIT_HOST TMPDIR \
+    SCRATCH MPI_TYPE NETWORK PRIO_PROCESS TOPOLOGY_ADDR TOPOLOGY_ADDR_PATTERN";
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
 /// The share of one task on its node.
 #[derive(Debug, PartialEq)]
@@ -26,6 +43,9 @@ pub struct Allocation {
 }
 
 impl Allocation {
+    /// The variable that has the end according to `--sbatch`, in seconds since 1970. It counts if Slurm does not answer.
+    pub const REQUESTED_END: &str = "MUTIRAO_ALLOCATION_END";
+
     /// That of this process. `None` outside of Slurm, also in the shell of `salloc` on a login node.
     pub fn current() -> Option<&'static Allocation> {
         static CURRENT: LazyLock<Option<Allocation>> =
@@ -68,7 +88,7 @@ impl Allocation {
         Some(Allocation { job: task.map_or(id, |(array, task)| format!("{array}_{task}")), cores, memory, gpus })
     }
 
-    /// When it ends. `None` if it has no time limit. This may ask Slurm, and take ten seconds.
+    /// When it ends. `None` if it has no time limit. This may ask Slurm, and take 20 seconds.
     ///
     /// # Errors
     /// A sentence, if Slurm does not tell it.
@@ -80,38 +100,42 @@ impl Allocation {
                 return Ok((left < mutirao_wire::MAX_JOB_TIME / 2).then_some(end));
             }
         }
+        let requested = env::var(Allocation::REQUESTED_END).ok().and_then(|text| text.parse::<u32>().ok());
+        self.ask_for_end().or_else(|_| match requested {
+            Some(seconds) => Ok(Some(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.into()))),
+            None => self.ask_for_end(),
+        })
+    }
+
+    fn ask_for_end(&self) -> Result<Option<SystemTime>, String> {
         let asked = SystemTime::now();
-        let answer = self.ask_squeue().map_err(|error| format!("squeue: {error}"))?;
+        let answer = ask("squeue", &["-h", "-j", &self.job, "-o", "%L"]).map_err(|error| format!("squeue: {error}"))?;
         match answer.lines().next().unwrap_or_default().trim() {
             "UNLIMITED" | "NOT_SET" => Ok(None),
             text => parse_time(text).map(|left| Some(asked + left)).ok_or_else(|| format!("squeue answers `{text}`")),
         }
     }
 
-    fn ask_squeue(&self) -> std::io::Result<String> {
-        let mut command = Command::new("squeue");
-        command.args(["-h", "-j", &self.job, "-o", "%L"]);
-        // The user's own filters could hide the job.
-        for name in variables_with(&["SQUEUE_"]) {
-            command.env_remove(name);
-        }
-        let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-        let began = Instant::now();
-        while child.try_wait()?.is_none() {
-            if began.elapsed() > SQUEUE_WITHIN {
-                child.kill().and_then(|()| child.wait())?;
-                return Err(std::io::ErrorKind::TimedOut.into());
+    /// Keeps the jobs within its memory, if Slurm would otherwise cancel all of them. Fails if no thread can start.
+    #[cfg(unix)]
+    pub fn guard_memory(&self) -> std::io::Result<()> {
+        use mutirao_process::tree::budget::{Accounting, enforce};
+
+        enforce(self.memory, || {
+            let config = ask("scontrol", &["show", "config"]).ok()?.to_lowercase();
+            let has = |word: &str| config.split([' ', ',', '\n']).any(|found| found == word);
+            if has("overmemorykill") && !has("usepss") && !has("noshared") {
+                return Some(Accounting::Resident);
             }
-            thread::sleep(Duration::from_millis(10));
-        }
-        let output = child.wait_with_output()?;
-        Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+            let kills_step = env::var("SLURM_OOMKILLSTEP").map_or(has("oomkillstep"), |value| value != "0");
+            (kills_step || has("overmemorykill")).then_some(Accounting::Proportional)
+        })
     }
 
     /// Keeps a command from taking the whole allocation for its own.
     pub(crate) fn hide_from(&self, command: &mut Command) {
-        for name in variables_with(&["SLURM_", "PMI_", "PMIX_"]) {
-            if OF_THE_WORKER.iter().any(|part| name.contains(part)) {
+        for name in variables_with(&OF_SLURM) {
+            if !is_listed(KEPT, name.trim_start_matches("SLURM_")) && !crate::locale::is_named(&name) {
                 command.env_remove(name);
             }
         }
@@ -119,6 +143,27 @@ impl Allocation {
             command.env(DEVICES, self.gpus.join(","));
         }
     }
+}
+
+/// Runs one of Slurm's commands, and returns all that it has printed.
+fn ask(program: &str, arguments: &[&str]) -> std::io::Result<String> {
+    let mut command = Command::new(program);
+    command.args(arguments);
+    // The user's own filters could hide the job.
+    for name in variables_with(&["SQUEUE_"]) {
+        command.env_remove(name);
+    }
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let began = Instant::now();
+    while child.try_wait()?.is_none() {
+        if began.elapsed() > ANSWER_WITHIN {
+            child.kill().and_then(|()| child.wait())?;
+            return Err(std::io::ErrorKind::TimedOut.into());
+        }
+        thread::sleep(Duration::from_millis(10));
+    }
+    let output = child.wait_with_output()?;
+    Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
 fn variables_with(prefixes: &[&str]) -> impl Iterator<Item = String> {

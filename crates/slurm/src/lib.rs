@@ -2,5 +2,6 @@
 //! `docs/slurm.md` is the manual. Errors are sentences for the user.
 
 pub mod commands;
+pub mod directives;
 pub mod options;
 pub mod planner;

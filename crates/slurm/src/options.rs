@@ -48,8 +48,15 @@ impl Options {
         Ok(options)
     }
 
+    /// The options in the `#SBATCH` lines of a script. Like `sbatch`, it stops at the first command.
+    pub fn of_script(script: &str) -> Option<Options> {
+        let header = script.lines().take_while(|line| line.trim().is_empty() || line.trim_start().starts_with('#'));
+        let words = Vec::from_iter(header.filter_map(|line| shlex::split(line.strip_prefix("#SBATCH")?)).flatten());
+        (!words.is_empty()).then_some(Options(words))
+    }
+
     /// The last value of an option. `short` is empty if it has no such name.
-    fn value(&self, long: &str, short: &str) -> Option<&str> {
+    pub fn value(&self, long: &str, short: &str) -> Option<&str> {
         self.0.iter().enumerate().rev().find_map(|(index, word)| {
             let next = self.0.get(index + 1).map_or("", String::as_str);
             if let Some(option) = word.strip_prefix("--") {
@@ -71,8 +78,19 @@ impl Options {
         if self.value("exclusive", "").or(self.value("mincpus", "")).is_some() {
             return None;
         }
-        let tasks = self.value("ntasks", "-n").or(self.value("ntasks-per-node", "")).unwrap_or("1");
-        self.value("cpus-per-task", "-c")?.parse::<u32>().ok()?.checked_mul(tasks.parse().ok()?)
+        self.value("cpus-per-task", "-c")?.parse::<u32>().ok()?.checked_mul(self.tasks().unwrap_or(1))
+    }
+
+    pub(crate) fn tasks(&self) -> Option<u32> {
+        self.value("ntasks", "-n").or(self.value("ntasks-per-node", ""))?.parse().ok()
+    }
+
+    /// How many GPUs it asks for, if the options say so.
+    pub fn gpus(&self) -> Option<u32> {
+        let count = |text: &str| text.rsplit(':').next().and_then(|last| last.parse().ok()).unwrap_or(1u32);
+        let resource = self.value("gres", "").and_then(|list| list.split(',').find(|entry| entry.starts_with("gpu")));
+        let of_node = self.value("gpus", "-G").or(self.value("gpus-per-node", "")).or(resource).map(count);
+        of_node.or_else(|| count(self.value("gpus-per-task", "")?).checked_mul(self.tasks().unwrap_or(1)))
     }
 
     /// Its memory in bytes, if the options settle that.
@@ -95,7 +113,7 @@ impl Options {
 }
 
 /// `None` also for 0, which means all memory of the node.
-fn bytes(size: &str) -> Option<u64> {
+pub(crate) fn bytes(size: &str) -> Option<u64> {
     let digits = size.trim_end_matches(char::is_alphabetic);
     let unit = size[digits.len()..].chars().next().unwrap_or('M').to_ascii_uppercase();
     digits.parse::<u64>().ok()?.checked_mul(1024 << (10 * "KMGT".find(unit)?)).filter(|bytes| *bytes > 0)

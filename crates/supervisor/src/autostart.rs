@@ -50,6 +50,18 @@ const WHEN_MOUNTED: &str = r#"until [ -x "$0" ] && [ -d "${2#*=}" ]; do sleep 5;
 
 /// Starts a supervisor unless one runs. Returns a sentence that says what it survives.
 pub fn start(home: &Home, machine: &Machine, cli: Cli) -> Outcome<String> {
+    let survives = arrange(home, machine, cli)?;
+    if mutirao_os::needs_ticket(&home.0) || mutirao_os::needs_ticket(&machine.program) {
+        return Ok(
+            "It survives crashes, but loses access to its files when your Kerberos ticket or AFS token ends, as at \
+            logout. To avoid that, keep the program and XDG_STATE_HOME on a disk that needs none."
+                .to_owned(),
+        );
+    }
+    Ok(survives)
+}
+
+fn arrange(home: &Home, machine: &Machine, cli: Cli) -> Outcome<String> {
     let name = unit_name(home);
     let words = ["/bin/sh", "-c", WHEN_MOUNTED].map(str::to_owned).into_iter().chain(launch::words(home, machine));
     let command = Vec::from_iter(words.map(|word| shell_word(&word))).join(" ").replace('%', r"\%");

@@ -228,7 +228,7 @@ impl Machine {
 }
 
 /// The IP addresses of this machine that others could call.
-fn interfaces(with_ipv6: bool) -> Vec<IpAddr> {
+pub(crate) fn interfaces(with_ipv6: bool) -> Vec<IpAddr> {
     let mut found = Vec::new();
     // `sysinfo` lists /sys, which may show the interfaces of another network namespace.
     for interface in if_addrs::get_if_addrs().unwrap_or_default() {

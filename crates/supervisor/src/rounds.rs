@@ -1,4 +1,4 @@
-//! The supervisor's periodic work: renewing credentials, greeting the members of circles, and Slurm's agent.
+//! The supervisor's periodic work: renewing credentials, greeting the members of circles, and Slurm's agent and relay.
 //!
 //! Each task has a thread, because it may block on the network. The threads end with the process.
 
@@ -16,6 +16,7 @@ use mutirao_wire::time::Time;
 use crate::log_file::{ErrorFilter, log};
 use crate::machine::Machine;
 use crate::slurm::agent;
+use crate::slurm::relay::Relay;
 use crate::{Cli, clones};
 
 /// Decides when a task runs again, and which of its errors are logged. Pauses count from the end of a run.
@@ -47,6 +48,8 @@ pub(crate) fn start(home: &Home, cli: Cli) {
     // This one has a schedule of its own, and blocks until something is due.
     let mut circles = Rounds::new(home.clone());
     spawn(home, Schedule::new(Duration::ZERO, Duration::ZERO), move |_| circles.step());
+    let mut relay = Relay::default();
+    spawn(home, Schedule::new(agent::STEP, agent::STEP), move |home| relay.step(home));
     let mut kept = None;
     spawn(home, Schedule::new(agent::STEP, agent::STEP_AFTER_ERROR), move |home| agent::step(home, cli, &mut kept));
 }

@@ -363,8 +363,18 @@ fn built_from(name: &str) -> BTreeSet<String> {
 
 #[test]
 fn the_client_is_built_from_nothing_of_a_node() {
-    let allowed =
-        ["auth", "dependency-features", "files", "http-framing", "os", "primitives", "sorted", "transport", "wire"];
+    let allowed = [
+        "auth",
+        "dependency-features",
+        "files",
+        "http-framing",
+        "os",
+        "primitives",
+        "slurm",
+        "sorted",
+        "transport",
+        "wire",
+    ];
     let mut others = built_from("batch");
     others.retain(|name| !allowed.contains(&name.as_str()));
     assert_eq!(Vec::from_iter(others), ["batch", "cli-support", "client"]);

@@ -18,7 +18,7 @@ pub(super) mod words;
 
 use std::env;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 use indicatif::ProgressBar;
@@ -267,8 +267,7 @@ impl EachArgs {
             Some(_) if paths.are_sent => return Err("--workdir goes only with a --dataset whose path is absolute"),
             None if paths.are_sent || self.job.options().after.is_some() => return Ok(None),
             None => env::current_dir(),
-            Some(dir) if dir != "." && Path::new(dir).is_dir() => std::path::absolute(dir),
-            Some(dir) => return Ok(Some(dir.to_owned())),
+            Some(dir) => return super::submit::paths::workdir(dir).map(Some),
         };
         let here = here.ok().and_then(|dir| dir.into_os_string().into_string().ok());
         here.map(Some).ok_or("the current directory has no name in UTF-8; add --workdir with a full path")

@@ -174,6 +174,15 @@ pub(super) fn findings(circle: &CircleView) -> Vec<Finding> {
             "they are probably off; if not, one of each pair needs a reachable port. `node invite --list` names all",
         ));
     }
+    if circle.misses_founder {
+        found.push(ok(format!(
+            "circle {}: its founder {} does not answer, which affects only joining and removing. If it is lost without a \
+             backup, type `node invite --circle NEW-NAME --uses {}` and let the members join that",
+            circle.name,
+            circle.founder,
+            circle.members.len()
+        )));
+    }
     found
 }
 

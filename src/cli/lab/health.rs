@@ -1,13 +1,13 @@
 //! What `node doctor` finds in the files of this machine's lab, without asking a node.
 
-use mutirao_lab::circles::overview;
+use mutirao_lab::circles::{lost, overview};
 use mutirao_lab::home::Home;
 use mutirao_lab::roster::Role;
 use mutirao_process::confine::Sandbox;
 use mutirao_supervisor::machine::Machine;
-use mutirao_supervisor::{SUPERVISOR, lifetime, waiting};
+use mutirao_supervisor::{SUPERVISOR, lifetime, slurm, waiting};
 
-use crate::cli::doctor::findings::{Finding, problem, warning};
+use crate::cli::doctor::findings::{Finding, ok, problem, warning};
 
 /// How well a worker of this account can confine commands.
 pub(crate) fn sandbox() -> Sandbox {
@@ -41,5 +41,16 @@ pub(crate) fn findings() -> Vec<Finding> {
     let waits = waiting::told(&home, &machine, Role::Worker);
     found.extend(waits.map(|text| warning(text, "wait, or stop these jobs with `node up --now`")));
     found.extend(overview(&home).unwrap_or_default().iter().flat_map(super::circles::findings));
+    for (name, why) in lost(&home).unwrap_or_default() {
+        found.push(ok(format!(
+            "circle {name}: {why}, so its members are no longer neighbours; a new invitation undoes that"
+        )));
+    }
+    let relayed = slurm::relay::addresses(&home).join(", ");
+    if !relayed.is_empty() {
+        found.push(ok(format!(
+            "other nodes of the cluster cannot reach the lab, so this one relays for them at {relayed}"
+        )));
+    }
     found
 }

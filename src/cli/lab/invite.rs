@@ -8,7 +8,7 @@ use mutirao_cli_support::{ProgramName, credentials};
 use mutirao_client::question::{AGREEMENT, question};
 use mutirao_lab::admission::{DAY, Request};
 use mutirao_lab::card::Card;
-use mutirao_lab::circles::{CircleView, found, offer_key, overview, parse_circle_name};
+use mutirao_lab::circles::{CircleView, found, lost, offer_key, overview, parse_circle_name};
 use mutirao_lab::home::Home;
 use mutirao_lab::invitation::{Invitation, Offer, Offers};
 use mutirao_lab::roster::{Role, Roster, parse_name};
@@ -69,6 +69,7 @@ pub(crate) struct InviteArgs {
 fn at_master() -> Outcome<(Home, Machine)> {
     let home = Home::find()?;
     let machine: Machine = home.load()?;
+    super::login_node::refuse_elsewhere(&home, "invite")?;
     match machine.role {
         _ if !machine.exists() => Err("this machine has no lab yet; `node up` starts one")?,
         Role::Master => Ok((home, machine)),
@@ -82,7 +83,7 @@ pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
     let roster: Roster = home.load()?;
     let mut offers: Offers = home.load()?;
     if args.list {
-        return Ok(list(&roster.without_circles(), &overview(&home)?, &offers, Form::here(args.json)));
+        return Ok(list(&roster.without_circles(), &overview(&home)?, lost(&home)?, &offers, Form::here(args.json)));
     }
     if !home.is_running("master") {
         Err("the master of this machine is not running, so nobody could join; `node up` starts it")?;
@@ -126,13 +127,20 @@ pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
     Ok(CommandOutput { err, ..Form::here(args.json).either(line, &fields) })
 }
 
-fn list(roster: &Roster, joined: &[CircleView], offers: &Offers, form: Form) -> CommandOutput {
+fn list(
+    roster: &Roster,
+    joined: &[CircleView],
+    lost: Vec<(String, String)>,
+    offers: &Offers,
+    form: Form,
+) -> CommandOutput {
     const COLUMNS: Columns =
         Columns { titles: &["NAME", "ROLE", "STATE"], numbers: &[], dispensable: &[], coloured: None };
     let mut rows: Vec<_> =
         roster.names().map(|(name, role)| [name, role.as_str(), "joined"].map(str::to_owned)).collect();
     rows.order_by(Ord::cmp);
     rows.extend(joined.iter().flat_map(circles::rows));
+    rows.extend(lost.into_iter().map(|(name, why)| [format!("@{name}"), "circle".to_owned(), why]));
     for offer in offers.invitations.values().filter(|offer| offer.check(now()).is_ok()) {
         let circle = joined.iter().find(|circle| offer.is_for(circle));
         let to = circle.map(|circle| format!(" to @{}", circle.name)).unwrap_or_default();

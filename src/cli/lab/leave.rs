@@ -33,6 +33,7 @@ pub(crate) fn run(args: &LeaveArgs) -> Outcome<String> {
     let home = &change.home.clone();
     let role = change.machine.role;
     if !change.machine.exists() {
+        super::login_node::refuse_elsewhere(home, "down --leave")?;
         return Ok("this machine is in no lab".to_owned());
     }
     // A clone must not end the membership of its original.

@@ -6,7 +6,7 @@
 //!   up, invite, join   the commands;  options: those of masters and workers that they take
 //!   leave              undoes them;  routes: new addresses of masters
 //!   circles            what these commands and `doctor` do about circles
-//!   stored             lets all other commands find the lab
+//!   stored             lets all other commands find the lab;  login_node: keeps them from acting on the wrong one
 //!   attendance         who is absent;  backup: what a backup and a restore do for a lab
 //!   health             what `doctor` finds here;  revoked_jobs: the jobs of a revoked member
 //! ```
@@ -20,6 +20,7 @@ pub(super) mod health;
 pub(super) mod invite;
 pub(super) mod join;
 pub(super) mod leave;
+pub(super) mod login_node;
 mod options;
 mod revoked_jobs;
 mod routes;

@@ -55,14 +55,16 @@ fn own() -> [Arg; 5] {
     let autostart = Arg::new("autostart").long("autostart").value_name("BOOL");
     let slurm =
         Arg::new("slurm").long("slurm").value_name("MOST").value_parser(clap::value_parser!(u16).range(1..=1000));
-    let sbatch = Arg::new("sbatch").long("sbatch").value_name("OPTIONS").allow_hyphen_values(true);
+    let sbatch =
+        Arg::new("sbatch").long("sbatch").value_name("OPTIONS").allow_hyphen_values(true).action(ArgAction::Append);
     [
         name.help("Name of this machine [default: its host name]"),
         data_dir
             .help("Directory for jobs and their files [default: that of the credentials; for a worker, a local disk]"),
         autostart.help("Start again after a reboot, by systemd or cron [default: true]"),
         slurm.help("Run no jobs on this login node, but in up to MOST allocations of Slurm while jobs wait"),
-        sbatch.help("Options of sbatch for each allocation, such as '--partition=short --time=2:00:00 -c 16'"),
+        sbatch
+            .help("Options of sbatch for an allocation, such as '-p short -t 2:00:00 -c 16'; repeat it for more kinds"),
     ]
     .map(complete)
 }

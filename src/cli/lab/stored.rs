@@ -15,6 +15,7 @@ use mutirao_lab::roster::Role;
 use mutirao_lab::{Outcome, routes};
 use mutirao_supervisor::SUPERVISOR;
 use mutirao_supervisor::machine::Machine;
+use mutirao_supervisor::slurm::relay;
 use mutirao_wire::Address;
 
 struct Lab {
@@ -22,6 +23,8 @@ struct Lab {
     machine: Machine,
     /// The default of `--to`. `None` while the machine is down, when a master that is started by hand may be meant.
     to: Option<String>,
+    /// Whether it is that of another machine with the same home directory.
+    is_borrowed: bool,
 }
 
 static LAB: OnceLock<Lab> = OnceLock::new();
@@ -34,7 +37,7 @@ pub(crate) fn load() {
         let mut masters = machine.masters(&home)?;
         masters.retain(|_| machine.is_up && runs);
         let to = (!masters.is_empty()).then(|| masters.join(","));
-        LAB.get_or_init(|| Lab { home, machine, to });
+        LAB.get_or_init(|| Lab { home, machine, to, is_borrowed: false });
         Ok(())
     };
     let Ok(home) = Home::find() else { return };
@@ -58,7 +61,7 @@ fn borrow(own: &Home) -> Outcome<()> {
     let card = current_card(&home, machine.role)?;
     let masters = card.masters.get(&card.id()).into_iter().flatten().cloned().chain(card.addresses(&machine.inviter));
     let to = Some(Vec::from_iter(masters).join(",")).filter(|to| !to.is_empty());
-    LAB.get_or_init(|| Lab { home, machine, to });
+    LAB.get_or_init(|| Lab { home, machine, to, is_borrowed: true });
     Ok(())
 }
 
@@ -75,7 +78,7 @@ pub(crate) fn listens_on(port: u16) -> bool {
 
 /// Sets the defaults of the command at `path`.
 pub(crate) fn set_defaults(path: &str, command: &mut Command) {
-    let Some(Lab { home, machine, to: Some(to) }) = LAB.get() else { return };
+    let Some(Lab { home, machine, to: Some(to), .. }) = LAB.get() else { return };
     let complete = |arg: Arg| match arg.get_env().and_then(|name| name.to_str()) {
         Some("NODE_TO") => arg.default_value(to.as_str()),
         Some("NODE_SECRET_FILE") if path == "admin token" && machine.role == Role::Master => {
@@ -91,8 +94,14 @@ pub(crate) fn set_defaults(path: &str, command: &mut Command) {
 pub(crate) fn credentials_for(asked: &[Address], tries_unknown: bool) -> Option<(PathBuf, PathBuf)> {
     let lab = LAB.get()?;
     let Lab { home, machine, .. } = lab;
+    let files = (home.path("ca.pem"), home.path("client.token"));
+    let is_known = asked.iter().any(|address| lab.has(address).unwrap_or(false));
+    // If the other login node does not relay, the command itself reports that it reaches no master.
+    if is_known && lab.is_borrowed && relay::borrow_tunnel(home, machine).unwrap_or(true) {
+        return Some(files);
+    }
     routes::follow_moves(home);
-    if !asked.iter().any(|address| lab.has(address).unwrap_or(false)) {
+    if !is_known {
         if !tries_unknown || lab.to.is_none() {
             return None;
         }
@@ -101,7 +110,7 @@ pub(crate) fn credentials_for(asked: &[Address], tries_unknown: bool) -> Option<
         // If the lab is away or refuses, the command itself reports that.
         let _: Outcome<()> = routes::refresh(home, machine.role);
     }
-    Some((home.path("ca.pem"), home.path("client.token")))
+    Some(files)
 }
 
 impl Lab {

@@ -24,7 +24,7 @@ use mutirao_wire::shell::shell_word;
 use mutirao_wire::spelling::spelled;
 
 use super::options::{self, Given};
-use super::{CLI, usage};
+use super::{CLI, login_node, usage};
 use crate::cli::node::run::Failure;
 use crate::cli::node_args::{Named, with_default_port};
 
@@ -57,6 +57,9 @@ pub(crate) struct UpArgs {
     #[arg(long, hide = true, requires = "allocation")]
     for_master: Option<String>,
 
+    #[arg(long, hide = true, requires = "allocation")]
+    allocation_kind: Option<usize>,
+
     /// A new address of a master of this lab, or of a neighbour; it must show the right fingerprint
     #[arg(long, value_name = "HOST:PORT", value_parser = with_default_port)]
     pub(super) master: Vec<Named>,
@@ -74,9 +77,11 @@ pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
         return slurm::standby::run(&Home(dir.clone()), CLI).map(|()| "stopped".to_owned());
     }
     if let Some(dir) = &args.allocation {
-        return slurm::allocation::run(&Home(dir.clone()), args.for_master.as_deref().unwrap_or_default());
+        let master = args.for_master.as_deref().unwrap_or_default();
+        return slurm::allocation::run(&Home(dir.clone()), master, args.allocation_kind.unwrap_or(0));
     }
     let mut change = Change::begin()?;
+    login_node::refuse_elsewhere(&change.home, "up")?;
     super::routes::learn(&change.home, &change.machine, &args.master)?;
     change.check_clone()?;
     change.mind_other_hosts()?;
@@ -209,7 +214,16 @@ impl Change {
         if !args.now {
             self.mind_busy_workers()?;
         }
-        variables::take(&mut self.machine, &args.env, self.before.is_up && !args.foreground);
+        let keeps_variables = self.before.is_up && !args.foreground;
+        variables::take(&mut self.machine, &args.env, keeps_variables);
+        if let Some(note) = slurm::take_modules(&mut self.machine, !keeps_variables || args.given.concerns_slurm()) {
+            eprintln!("{note}");
+        }
+        if args.given.concerns_slurm() && slurm::asks_for_signal(&self.machine) {
+            eprintln!(
+                "note: jobs do not get the --signal of --sbatch; submit with --stop-within to get an early SIGTERM"
+            );
+        }
         let Change { home, before, machine, .. } = &self;
         if args.foreground && home.is_running(SUPERVISOR) {
             Err(usage("--foreground: this machine is up already; type `node down` first"))?;
@@ -333,6 +347,11 @@ impl Change {
         } else {
             text += &format!("variables  jobs get only {names}; --env NAME adds one\n");
         }
+        if in_allocations.is_some() {
+            let modules = slurm::loaded_modules(machine);
+            text.extend((!modules.is_empty()).then(|| format!("modules    {}\n", modules.join(" "))));
+            text += "relay      if compute nodes cannot reach a master, this machine opens a port for them\n";
+        }
         if let Some(dir) = local_disk::place(home, machine) {
             text += &format!("caches     {} (the home directory is on the network; see --data-dir)\n", dir.display());
         } else if local_disk::is_needed(home, machine) {
@@ -371,6 +390,10 @@ fn hint_at_earlier_name(home: &Home, command: &str) -> Option<String> {
 pub(crate) fn down() -> Outcome<String> {
     let home = Home::find()?;
     if !home.load::<Machine>()?.exists() {
+        if let Some((host, false)) = login_node::elsewhere(&home) {
+            return Ok(format!("your lab on {host} is down already"));
+        }
+        login_node::refuse_elsewhere(&home, "down")?;
         if let Some(hint) = hint_at_earlier_name(&home, "down") {
             return Ok(format!("nothing was stopped: {hint}"));
         }

@@ -44,9 +44,17 @@ pub(crate) fn apply(ends: Ends, used: Duration, controls: &Controls) {
         .set_ends(Ends { after: ends.after.map(|after| after.saturating_sub(used)).or_else(of_allocation), ..ends });
 }
 
-/// Passes on the SIGCONT that Slurm sends before SIGTERM.
+/// Asks Slurm for the end, which may take a while. A worker that connected earlier would get jobs that do not fit.
+pub(super) fn prepare(ends: Option<Ends>) {
+    if ends.is_some_and(|ends| ends.after.is_none()) {
+        LazyLock::force(&END_OF_ALLOCATION);
+    }
+}
+
+/// Guards the memory of the allocation, and passes on the SIGCONT that Slurm sends before SIGTERM.
 #[cfg(unix)]
 pub(super) fn watch_slurm(controls: Controls) -> io::Result<()> {
+    Allocation::current().map(Allocation::guard_memory).transpose()?;
     let mut signals = signal_hook::iterator::Signals::new([signal_hook::consts::SIGCONT])?;
     let watch = move || signals.forever().for_each(|_| controls.expect_signal());
     std::thread::Builder::new().name("allocation".into()).spawn(watch).map(drop)

@@ -115,6 +115,7 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     if !manifests.is_empty() {
         log::info!("manifests: {}", manifests.iter().map(|it| it.to_string_lossy()).collect::<Vec<_>>().join(", "));
     }
+    super::ends::prepare(ends);
     let name_lasts = setup.name.is_some() || setup.state != StatePlace::Memory;
     let outcome = open_state(setup, open, is_first_sprint, listener, &console).and_then(|launch| {
         let launch = if is_worker { launch.launcher(mutirao_locks::launch) } else { launch };

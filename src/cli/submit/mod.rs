@@ -60,6 +60,11 @@ pub(crate) struct SubmitArgs {
     #[arg(long, value_parser = work::shell_parser(), requires = "command", conflicts_with_all = ["params", "params_file", "file"])]
     shell: Option<Shell>,
 
+    /// Directory in which the command runs; workers that lack it are skipped [default: ., the worker's own]
+    #[arg(long, value_name = "DIR", requires = "command",
+          conflicts_with_all = ["input", "output", "output_dir", "dataset", "checkpoint", "setup_input", "params", "file"])]
+    workdir: Option<String>,
+
     #[command(flatten)]
     pub(crate) to: ToArgs,
 
@@ -283,7 +288,11 @@ impl SubmitArgs {
         let params = match (&self.params, self.command.as_slice()) {
             (Some(params), _) => params.clone(),
             (None, []) => Json::null(),
-            (None, command) if target.is_shell() => CommandSpec::new(self.in_shell(command)?).to_params(),
+            (None, command) if target.is_shell() => {
+                let mut spec = CommandSpec::new(self.in_shell(command)?);
+                spec.dir = self.workdir.as_deref().map(paths::workdir).transpose()?;
+                spec.to_params()
+            }
             (None, _) => {
                 return Err("only shell.run takes a command after `--`; expected PARAMS, a JSON value".to_owned());
             }

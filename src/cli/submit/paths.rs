@@ -8,6 +8,15 @@ use mutirao_wire::shell::quoted;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Json, Stream};
 
+/// The directory that `--workdir` means. A relative one counts from here if it exists here.
+pub(crate) fn workdir(typed: &str) -> Result<String, &'static str> {
+    if typed == "." || !std::path::Path::new(typed).is_dir() {
+        return Ok(typed.to_owned());
+    }
+    let whole = std::path::absolute(typed).ok().and_then(|dir| dir.into_os_string().into_string().ok());
+    whole.ok_or("the current directory has no name in UTF-8; give --workdir a full path")
+}
+
 /// The C library reports a missing file with this text, and Python, R and the shells pass it on.
 const NO_SUCH_FILE: &str = "No such file or directory";
 

@@ -52,6 +52,12 @@ pub(crate) fn run(args: &BridgeArgs) -> Result<u8, Box<dyn Error>> {
     let mut master = args.request.to.open();
     if let Err(error) = master.require(Some(OPTIONS)) {
         let is_absent = matches!(error, ConnectionError::NobodyListens(_)) && args.request.to.is_usual();
+        if is_absent && crate::cli::lab::login_node::is_here() {
+            let detail =
+                "the lab of this login node is down; type `node up`, or set MUTIRAO_IGNORE_SLURM=1 to compute here";
+            println!("{}", json!({"EVENT": "FAILED", "DETAIL": detail}));
+            return Ok(exit::FAILURE);
+        }
         println!("{}", json!({"EVENT": if is_absent { "NO_CLUSTER" } else { "FAILED" }, "DETAIL": error.to_string()}));
         return Ok(exit::FAILURE);
     }

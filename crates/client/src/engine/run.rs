@@ -289,6 +289,9 @@ impl Run {
             return Ok(());
         };
         let terminal = survey.describe(spec);
+        for line in survey.sbatch_warning(spec, self.plan.total == Some(1)).iter().flat_map(|text| text.lines()) {
+            (self.plan.show)(Event::Explained(&line.replace(char::is_control, " ")));
+        }
         let essential = Terminal { required: terminal.required.clone(), ..Terminal::default() };
         let add = |it: Terminal| if it == Terminal::default() { None } else { with_terminal(&submit.params, &it) };
         if let Some(params) = add(terminal).filter(has_room_for_files).or_else(|| add(essential)) {

@@ -3,20 +3,15 @@
 //! `runs/a.csv` normally arrives as `a.csv`, and existing scripts rely on that. It keeps its path only if nothing
 //! suggests such a script. This is a search for words; an unreadable script counts as empty.
 
-use std::fs::{self, File};
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use mutirao_files::Name;
 use mutirao_files::after::Pattern;
+use mutirao_os::surroundings::read_script;
 use mutirao_wire::{Json, shell};
 
 use super::naming::{named_inputs, naming, nested, paths_in, words};
 use crate::files::inputs::Naming;
-
-const EXTENSIONS: [&str; 9] = ["sh", "bash", "py", "r", "pl", "rb", "jl", "js", "m"];
-
-const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 
 /// With these, a script can find an input at the top without naming it, or create its directory.
 const SEARCHING: [&str; 10] =
@@ -85,19 +80,6 @@ impl Placement {
         let is_missed = |path: &&Name| is_named(&path.parent()) && !is_named(&path.last());
         Placement { naming: Naming::LastPart, misplaced: nested.iter().find(is_missed).cloned() }
     }
-}
-
-/// The text of a file, if it is a script.
-pub(super) fn read_script(path: &Path) -> Option<String> {
-    // Reading a pipe would consume it.
-    path.metadata().ok().filter(|found| found.is_file() && found.len() <= MAX_SCRIPT_BYTES)?;
-    let has_extension = path.extension().is_some_and(|own| EXTENSIONS.iter().any(|it| own.eq_ignore_ascii_case(it)));
-    let mut start = [0; 2];
-    File::open(path).ok()?.read_exact(&mut start).ok()?;
-    if !has_extension && start != *b"#!" {
-        return None;
-    }
-    Some(String::from_utf8_lossy(&fs::read(path).ok()?).into_owned())
 }
 
 #[cfg(test)]

@@ -52,7 +52,9 @@ pub(super) fn demand_of(queue: &Queue, pair: Pair) -> Demand<'_> {
 
 #[inline]
 pub(super) fn demand_of_job(queue: &Queue, number: JobNumber) -> Option<Demand<'_>> {
-    Some(Demand { estimates: queue.estimates_for(number), ..demand_of(queue, queue.pair_of(number)?.0) })
+    let (pair, ..) = queue.pair_of(number)?;
+    let time = queue.time_of_job(pair, number);
+    Some(Demand { estimates: queue.estimates_for(number), time, ..demand_of(queue, pair) })
 }
 
 impl Jobs<'_> {

@@ -21,6 +21,9 @@ use super::view::CoreView;
 /// A login node may be silent for a minute while it waits for Slurm.
 const VALID_FOR: Duration = Duration::from_secs(75);
 
+/// The limit for [`Prospect::predecessors`].
+const MAX_PREDECESSORS: usize = 32;
+
 /// What a future worker offers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -36,6 +39,8 @@ pub struct Prospect {
     pub seconds: Option<u64>,
     /// Whether a worker has shown this. Until then, it may have any software.
     pub is_known: bool,
+    /// The ids of the latest workers of this kind. Work that has failed on them gets no further one.
+    pub predecessors: Vec<String>,
 }
 
 /// What a login node tells a master.
@@ -43,7 +48,8 @@ pub struct Prospect {
 pub struct Announcement {
     /// Its name in the lab.
     pub member: String,
-    pub prospect: Prospect,
+    /// One for each kind of allocation. A job counts for the first that fits it.
+    pub prospects: Vec<Prospect>,
     /// The rest of a sentence that begins with its name.
     pub news: String,
 }
@@ -52,15 +58,30 @@ pub struct Announcement {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Backlog {
-    /// The jobs that would start on such workers, and how many workers they would fill.
-    pub jobs: u64,
-    pub wanted: usize,
+    /// For the first prospect. Release 0.4.0 knows only that one.
+    #[serde(flatten)]
+    pub first: Share,
+    pub further: Vec<Share>,
     /// Those of the named workers that are connected.
     pub workers: SortedMap<String, Arrived>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+/// The part of the waiting jobs that counts for one prospect.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Share {
+    /// The jobs that would start on such workers, and how many workers they would fill.
+    pub jobs: u64,
+    pub wanted: usize,
+    /// Why some jobs that seem to fit are not counted.
+    pub failing: Option<String>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Arrived {
+    pub id: String,
+    pub is_idle: bool,
     pub has_worked: bool,
     pub offers: Prospect,
 }
@@ -73,11 +94,15 @@ impl Prospect {
     }
 
     /// Replaces guesses by what a worker has shown. If nodes differ, the largest counts.
-    pub fn learn(&mut self, shown: &Prospect) {
+    pub fn learn(&mut self, Arrived { id, offers: shown, .. }: &Arrived) {
+        if !self.predecessors.contains(id) {
+            self.predecessors.insert(0, id.clone());
+            self.predecessors.truncate(MAX_PREDECESSORS);
+        }
         let is_smaller = self.is_known && (shown.slots, shown.memory) < (self.slots, self.memory);
         if shown.is_known && !is_smaller {
             let seconds = if self.is_known { self.seconds.max(shown.seconds) } else { shown.seconds.or(self.seconds) };
-            *self = Prospect { seconds, ..shown.clone() };
+            *self = Prospect { seconds, predecessors: std::mem::take(&mut self.predecessors), ..shown.clone() };
         }
     }
 
@@ -118,7 +143,7 @@ impl Prospect {
 impl Own {
     pub(super) fn hear(&mut self, announcement: Announcement, now: Time) {
         self.announcements.retain(|(other, at)| other.member != announcement.member && now.since(*at) < VALID_FOR);
-        if announcement.prospect.slots > 0 {
+        if announcement.prospects.iter().any(|prospect| prospect.slots > 0) {
             self.announcements.push((announcement, now));
         }
     }
@@ -126,26 +151,32 @@ impl Own {
 
 impl CoreView<'_> {
     /// What waits for such workers, and which of those with these `names` are here.
-    pub fn backlog(self, prospect: &Prospect, names: &[String], now: Time) -> Backlog {
+    pub fn backlog(self, prospects: &[Prospect], names: &[String], now: Time) -> Backlog {
         let queue = &self.node().queue;
-        let mut backlog = Backlog { workers: self.arrived(names, now), ..Backlog::default() };
         let mut room_in_queues = SortedMap::new();
-        // In millionths, because the jobs of several lanes share a worker.
-        let mut workers: u64 = 0;
+        // Workers are counted in millionths, because the jobs of several lanes share one.
+        let mut shares = vec![(Share::default(), 0u64); prospects.len()];
         for (pair, count, _) in queue.startable() {
-            let capacity = prospect.capacity(queue, pair, u64::MAX);
-            if capacity == 0 {
+            let Some(kind) = prospects.iter().position(|it| it.capacity(queue, pair, 1) > 0) else { continue };
+            let (share, workers) = &mut shares[kind];
+            let predecessors =
+                prospects[kind].predecessors.iter().take(MAX_PREDECESSORS).cloned().filter_map(ServerId::new);
+            let has_worker = || self.node().farm.could_take(None, &demand_of(queue, pair));
+            if let Some(why) = queue.why_futile(pair, &Vec::from_iter(predecessors), has_worker) {
+                share.failing = Some(why);
                 continue;
             }
             let (name, _) = queue.group_of(pair);
             let room = room_in_queues.entry(name).or_insert(queue.room_in(name));
             let jobs = count.min(*room);
             *room -= jobs;
-            backlog.jobs += jobs;
-            workers += jobs * 1_000_000 / capacity;
+            share.jobs += jobs;
+            *workers += jobs * 1_000_000 / prospects[kind].capacity(queue, pair, u64::MAX);
+            share.wanted = workers.div_ceil(1_000_000) as usize;
         }
-        backlog.wanted = workers.div_ceil(1_000_000) as usize;
-        backlog
+        let mut shares = shares.into_iter().map(|(share, _)| share);
+        let first = shares.next().unwrap_or_default();
+        Backlog { first, further: shares.collect(), workers: self.arrived(names, now) }
     }
 
     fn arrived(self, names: &[String], now: Time) -> SortedMap<String, Arrived> {
@@ -166,9 +197,11 @@ impl CoreView<'_> {
                     seconds: stock.time.map(|time| time.whole.as_secs()),
                     // A worker that ends has no slots, and a new one tells its names only after its first message.
                     is_known: view.slots > 0 && !stock.named.all().is_empty(),
+                    predecessors: Vec::new(),
                 };
-                let has_worked = view.running > 0 || view.done > 0 || view.failed > 0;
-                arrived.insert(view.name, Arrived { has_worked, offers });
+                let has_worked = view.running > 0 || view.done > 0;
+                let is_idle = view.running == 0 && offers.is_known;
+                arrived.insert(view.name, Arrived { id: view.worker.as_str().to_owned(), is_idle, has_worked, offers });
             }
         }
         arrived
@@ -186,7 +219,8 @@ impl Waits<'_> {
         if self.announcements().next().is_none() || self.farm.could_take(None, &demand_of(self.queue, pair)) {
             return (cause, reason);
         }
-        let fitting = self.announcements().filter(|login| login.prospect.capacity(self.queue, pair, 1) > 0);
+        let fits = |prospect: &Prospect| prospect.capacity(self.queue, pair, 1) > 0;
+        let fitting = self.announcements().filter(|login| login.prospects.iter().any(fits));
         match fitting.min_by_key(|login| &login.member) {
             Some(Announcement { member, news, .. }) => {
                 (Cause::AwaitsAllocation, format!("waits: the login node {member} {}", quote(news, 600)))

@@ -34,7 +34,9 @@ impl Waits<'_> {
         if self.farm.could_take(None, &demand) {
             return Some((Cause::Busy, "waits: the workers on which it would have enough time are busy".to_owned()));
         }
-        let why = if need.limit.is_zero() {
+        let why = if need.usual > need.limit.max(need.lost) {
+            format!("the {} that the jobs of its batch usually take (give it a --checkpoint)", spoken(need.usual))
+        } else if need.limit.is_zero() {
             format!("a job that the end of a worker has already stopped after {}", spoken(need.lost))
         } else {
             let limit = exact_text(need.limit.as_secs() * 1000);

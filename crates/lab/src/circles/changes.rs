@@ -95,7 +95,10 @@ impl Lab {
         let mut list = match self.circles.names.iter().find(|(_, known)| *known == name) {
             Some((id, _)) => self.own_list(id).ok_or_else(|| {
                 let founder = self.view(id).founder;
-                format!("only {founder}, the founder, invites to {name}; a circle of your own needs another name")
+                format!(
+                    "only {founder}, the founder, invites to {name}; a circle of your own needs another name. \
+                    If the founder is lost for good, found such a circle and invite the other members to it"
+                )
             })?,
             None => self.own_list(&new.id()).unwrap_or(new),
         };

@@ -26,7 +26,7 @@ pub use changes::{Ticket, found, join, leave, offer_key, refuse, remove};
 pub use greeting::Greeting;
 pub(crate) use lab::merge;
 pub use list::parse_circle_name;
-pub use overview::{CircleView, MemberView, PairState, overview};
+pub use overview::{CircleView, MemberView, PairState, lost, overview};
 pub use rounds::Rounds;
 pub use stored::Circles;
 pub use visit::learn;

@@ -3,6 +3,7 @@
 use mutirao_sorted::{Order, SortedSet};
 
 use super::lab::Lab;
+use super::list::Status;
 use crate::Outcome;
 use crate::home::Home;
 
@@ -17,6 +18,8 @@ pub struct CircleView {
     /// This lab, as `NAME@CIRCLE`.
     pub own_name: String,
     pub is_founder: bool,
+    /// Whether this master has failed to reach the founder at its last attempt.
+    pub misses_founder: bool,
     /// All members but this lab, ordered by name.
     pub members: Vec<MemberView>,
     /// The pairs of other members that have reported that neither reaches the other.
@@ -69,6 +72,20 @@ pub fn overview(home: &Home) -> Outcome<Vec<CircleView>> {
     Ok(lab.circles.known.keys().filter(|id| lab.is_in(id)).map(|id| lab.view(id)).collect())
 }
 
+/// The local names of the circles that this lab has lost without leaving them, each with what has happened.
+pub fn lost(home: &Home) -> Outcome<Vec<(String, String)>> {
+    let lab = Lab::load(home)?;
+    let lost = lab.circles.known.iter().filter_map(|(id, circle)| {
+        let list = &circle.signed.list;
+        let CircleView { name, founder, is_founder: false, .. } = lab.view(id) else { return None };
+        if list.labs.get(&lab.own)?.status == Status::Removed {
+            return Some((name, format!("this lab was removed by {founder}")));
+        }
+        (circle.has(&lab.own) && !circle.has(&list.founder)).then(|| (name, format!("ended by {founder}")))
+    });
+    Ok(lost.collect())
+}
+
 impl Lab {
     pub(super) fn view(&self, id: &str) -> CircleView {
         let name_of = |lab: &str| self.circles.name_of(id, lab).unwrap_or_default();
@@ -94,6 +111,7 @@ impl Lab {
             founder: name_of(founder),
             own_name: name_of(&self.own),
             is_founder: *founder == self.own,
+            misses_founder: self.circles.notes.get(founder).is_some_and(|note| note.missed_since.is_some()),
             members,
             without_port,
         }

@@ -29,6 +29,14 @@ const EXITING: u64 = 0x404;
 /// The bit of SIGKILL among the pending signals.
 const KILL_PENDING: u64 = 1 << 8;
 
+/// The memory of one process in bytes, or 0 if it has ended. `is_exact`: shared pages count only in part.
+pub(super) fn memory_of(id: i32, is_exact: bool) -> u64 {
+    let exact = || own_share(&fs::read_to_string(format!("/proc/{id}/smaps_rollup")).ok()?);
+    let resident = || Some(read(id)?.resident.saturating_mul(rustix::param::page_size() as u64));
+    // A process that has changed its user hides the exact figure.
+    is_exact.then(exact).flatten().or_else(resident).unwrap_or(0)
+}
+
 /// A process according to `/proc`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Entry {
@@ -135,10 +143,8 @@ impl Members {
         if bound <= known {
             return (bound, Sample(found));
         }
-        let exact = |id: i32| own_share(&fs::read_to_string(format!("/proc/{id}/smaps_rollup")).ok()?);
         let owners = found.iter().filter(|(id, entry)| !(entry.is_forked && uses_memory_of(entry.parent, **id)));
-        // A process that has changed its user hides the exact figure.
-        let memory = owners.map(|(id, _)| exact(*id).or_else(|| Some(resident(&read(*id)?))).unwrap_or(0)).sum();
+        let memory = owners.map(|(id, _)| memory_of(*id, true)).sum();
         (memory, Sample(found))
     }
 
@@ -151,6 +157,18 @@ impl Members {
         let is_meant = |id: i32| Pid::from_raw(id).is_some_and(|pid| counts(test_kill_process(pid)));
         let meant = self.find().into_iter().filter(|(id, entry)| !entry.is_zombie && is_meant(*id));
         meant.take(NAMED).map(|(id, entry)| format!("{id} {}", entry.name)).collect()
+    }
+
+    /// Its processes, and the tasks that it has started with `srun`. Those are children of Slurm, but inherit the mark.
+    pub(super) fn ids_with_tasks(&self) -> Vec<i32> {
+        let found = self.find();
+        let mut ids = Vec::from_iter(found.keys().copied());
+        if found.values().any(|entry| entry.name == "srun") {
+            let all = fs::read_dir("/proc").into_iter().flatten().flatten();
+            let all = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+            ids.extend(all.filter(|id| !found.contains_key(id) && bears(*id, &self.mark)));
+        }
+        ids
     }
 
     pub(super) fn ids(&self) -> Vec<i32> {

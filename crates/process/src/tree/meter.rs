@@ -18,7 +18,7 @@ use super::rest::Rest;
 use crate::cgroup::oom_kills;
 
 /// The time until the first look, and the shortest between two. A command that ends earlier costs no look.
-const SOON: Duration = Duration::from_millis(20);
+pub(super) const SOON: Duration = Duration::from_millis(20);
 
 /// How often processes that are far from their memory limit are measured, unless measuring is slow.
 const USUALLY: Duration = Duration::from_millis(250);
@@ -28,7 +28,7 @@ const SELDOM: Duration = Duration::from_secs(5);
 
 /// How fast a process can fill memory, in bytes a second. The next look comes before the limit can be passed at this
 /// rate.
-const FILL_RATE: u64 = 2 << 30;
+pub(super) const FILL_RATE: u64 = 2 << 30;
 
 /// Looks take at most this part of the time. Those at many processes, or at much memory, are slow.
 const COST_DIVISOR: u32 = 20;

@@ -23,6 +23,8 @@
 //! group and the mark, and it cannot stop anything after the program was killed.
 
 #[cfg(unix)]
+pub mod budget;
+#[cfg(unix)]
 mod children;
 #[cfg(any(windows, test))]
 mod cmd_directory;
@@ -162,6 +164,8 @@ pub struct End {
     pub excess: Option<u64>,
     /// If the OOM killer may have hit a measured tree, this is an upper bound on its largest process, in bytes.
     pub oom_suspect: Option<u64>,
+    /// Whether its owner has killed it to keep all trees within their memory. It is an OOM suspect then.
+    pub is_over_budget: bool,
     /// How many threads of a measured tree ran or waited for a core, on average. 0 if it was too short to tell.
     pub busy_threads: u32,
     /// How a confined tree has passed its limit of disk or processes, for which it was killed.

@@ -88,19 +88,21 @@ impl Drop for Guard {
 }
 
 /// What the two handles of a tree share.
-struct Shared {
+pub(super) struct Shared {
     state: Mutex<State>,
     ended: Condvar,
 }
 
-struct State {
+pub(super) struct State {
     /// `None` after the end, when the guard may have another tree.
-    socket: Option<Arc<UnixStream>>,
-    members: Members,
+    pub(super) socket: Option<Arc<UnixStream>>,
+    pub(super) members: Members,
+    /// The bytes that it had when it was killed for the common budget.
+    pub(super) evicted_at: Option<u64>,
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
         // The data is consistent even after a panic.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -156,8 +158,11 @@ impl Tree {
         let id = guard.process.as_ref().map(|process| process.id().cast_signed());
         let is_nested = cell.is_some_and(|cell| cell.has_namespaces);
         let members = Members { guard: id, is_nested, first: None, group: None, mark };
-        let state = Mutex::new(State { socket: Some(Arc::clone(&guard.link.socket)), members });
+        let state = Mutex::new(State { socket: Some(Arc::clone(&guard.link.socket)), members, evicted_at: None });
         let shared = Arc::new(Shared { state, ended: Condvar::new() });
+        if rules.is_measured {
+            super::budget::register(&shared);
+        }
         // The ids that a guard in namespaces reports mean other processes here.
         let leads_group = rules.group.is_none() && !is_nested;
         let ending = Ending {
@@ -382,6 +387,7 @@ impl Ending {
                         log::warn!("these processes cannot be stopped and go on: {}", survivors.join(", "));
                     }
                     let status = status.map(ExitStatus::from_raw);
+                    let evicted_at = self.shared.state().evicted_at;
                     self.conclude(Ok(End {
                         status,
                         stopped,
@@ -389,7 +395,8 @@ impl Ending {
                         left_behind,
                         usage,
                         excess,
-                        oom_suspect,
+                        oom_suspect: evicted_at.or(oom_suspect),
+                        is_over_budget: evicted_at.is_some(),
                         busy_threads,
                         breach,
                         denied,

@@ -158,6 +158,7 @@ pub(super) struct Places {
     pub(super) deliveries: super::slow_links::Deliveries,
     pub(super) unseen: super::datasets::Unseen,
     pub(super) footprint: super::footprint::Footprint,
+    pub(super) durations: super::time_left::Durations,
     pub(super) software: super::software::Software,
     /// How many of its jobs have not ended.
     pub(super) open: u64,
@@ -230,6 +231,14 @@ impl Places {
         self.table.get(worker).filter(|place| place.is_proved).map(|place| place.took)
     }
 
+    /// The last failure on these workers, if the work has failed on two of them and succeeded on none.
+    pub(super) fn common_trouble(&self, workers: &[ServerId]) -> Option<&Trouble> {
+        let troubles = workers.iter().filter_map(|worker| self.trouble(worker));
+        let failing = troubles.filter(|it| it.streak > 0 && !(it.fault == Fault::Unclear && it.is_excused));
+        let is_common = failing.clone().count() >= 2 && workers.iter().all(|worker| self.proof(worker).is_none());
+        if is_common { failing.max_by_key(|it| it.failed_at) } else { None }
+    }
+
     pub(super) fn has_proof(&self) -> bool {
         self.table.values().any(|place| place.is_proved)
     }
@@ -266,14 +275,18 @@ impl Places {
     }
 
     /// Notes a success. Returns whether it shows that the undecided failures on this worker were the jobs' own.
+    /// `is_whole`: the job cannot have resumed from a checkpoint.
     #[inline]
-    pub(super) fn succeeded(&mut self, worker: &ServerId, took: Duration, now: Time) -> bool {
+    pub(super) fn succeeded(&mut self, worker: &ServerId, took: Duration, is_whole: bool, now: Time) -> bool {
         if !self.is_batch && !self.is_loose && !self.has_failures {
             return false;
         }
         self.active_at = now;
         self.is_promising = true;
         self.deliveries.note_success();
+        if self.is_batch && is_whole {
+            self.durations.add(took);
+        }
         let place = self.place(worker);
         let was_proved = std::mem::replace(&mut place.is_proved, true);
         place.took = took;

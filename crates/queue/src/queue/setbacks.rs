@@ -143,7 +143,9 @@ impl Queue {
         let pair = job.pair;
         let is_borrowed = site.owner.is_some();
         let is_command = self.names.service(pair).as_str() == "shell";
-        if is_command && matches!(cause, Cause::NoDataset | Cause::NoEnvironment) {
+        // A batch finds the workers that have its directory by comparing them, which takes further attempts.
+        let seeks_directory = cause == Cause::NoDirectory && (self.names.places(pair).is_loose || job.attempts == 1);
+        if is_command && (seeks_directory || matches!(cause, Cause::NoDataset | Cause::NoEnvironment)) {
             let lacking = self.names.places_mut(pair).unseen.note(&job.params(), site.worker, now);
             if !self.may_work_elsewhere(pair, site, others, Fault::Dataset, &|worker| lacking.contains(worker)) {
                 return self.finish_as(attempt, site.worker, outcome, cause, now);
@@ -276,7 +278,7 @@ impl Queue {
         let fault = match cause {
             Cause::DiskFull => Fault::Full,
             Cause::SetupFailed => Fault::Setup,
-            Cause::NoDataset | Cause::NoEnvironment => Fault::Dataset,
+            Cause::NoDirectory | Cause::NoDataset | Cause::NoEnvironment => Fault::Dataset,
             _ => Fault::Unfit,
         };
         let error = last_error(detail, None);
@@ -519,6 +521,16 @@ impl Queue {
             let reason = format!("worker {} {verb} {jobs} of {work}{pause}: {}", trouble.label, trouble.error);
             FailingWorker { worker: worker.clone(), name: trouble.name.clone(), reason }
         })
+    }
+
+    /// Why another worker like these would be of no use to the jobs of a pair. A failure that may be the jobs' own
+    /// counts only if a present worker can decide that, because they would otherwise wait for ever.
+    pub fn why_futile(&self, pair: Pair, workers: &[ServerId], has_worker: impl FnOnce() -> bool) -> Option<String> {
+        let places = self.names.places(pair);
+        let trouble = places.common_trouble(workers)?;
+        let applies = places.is_batch || pair.reach() == Reach::Unstarted;
+        (applies && (trouble.fault != Fault::Unclear || has_worker()))
+            .then(|| format!("the jobs of {} fail there: {}", self.names.describe(pair), trouble.error))
     }
 
     /// Whether jobs wait or run for whose files some worker has no room.

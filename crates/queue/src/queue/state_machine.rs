@@ -426,7 +426,8 @@ impl Queue {
         let begun = job.attempt.max(nth);
         let pair = job.pair;
         let took = job.last_run(Moment::at(now)).map(|(_, took)| took).unwrap_or_default();
-        let decides = status == JobStatus::Ok && self.names.places_mut(pair).succeeded(worker, took, now);
+        let is_whole = !job.has_checkpoint();
+        let decides = status == JobStatus::Ok && self.names.places_mut(pair).succeeded(worker, took, is_whole, now);
         if status == JobStatus::Ok && self.end_speculation(number) {
             self.names.places_mut(pair).done_by_guests += 1;
         }

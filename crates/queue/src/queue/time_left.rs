@@ -18,6 +18,33 @@ use super::state_machine::{Failure, Queue};
 pub const AFTER_OUTLASTING: &str = "it has outlasted two allocations, and is not started in a third. Let it save its \
     progress in a --checkpoint, split it, or submit it again when workers have more time";
 
+/// How many successes the usual duration is taken from.
+const RECENT: usize = 5;
+
+/// How long the last successful jobs of one kind of work took, in whole seconds. Nothing is stored.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Durations {
+    recent: Vec<u64>,
+    /// Their median, so that one outlier leaves no worker idle.
+    usual: Duration,
+}
+
+impl Durations {
+    #[inline]
+    pub(super) fn add(&mut self, took: Duration) {
+        if took.as_secs() == 0 && self.recent.is_empty() {
+            return;
+        }
+        self.recent.insert(0, took.as_secs());
+        self.recent.truncate(RECENT);
+        let mut sorted = self.recent.clone();
+        sorted.sort_unstable();
+        let median = sorted[sorted.len() / 2];
+        // The extra second makes up for the rounding. Jobs below a second lose too little to be held back.
+        self.usual = Duration::from_secs(if median == 0 { 0 } else { median + 1 });
+    }
+}
+
 impl Job {
     fn cut_short(&self) -> Option<CutShort> {
         self.rare.as_ref()?.stored.cut_short
@@ -28,7 +55,17 @@ impl Queue {
     /// How much time the jobs of a pair that is in use need.
     #[inline]
     pub fn time_of(&self, pair: Pair) -> TimeNeed {
-        self.names.time(pair)
+        let places = self.names.places(pair);
+        let usual = if places.is_batch { places.durations.usual } else { Duration::ZERO };
+        TimeNeed { usual, ..self.names.time(pair) }
+    }
+
+    /// The same for one job of that pair. With a checkpoint it can use any rest of time.
+    #[inline]
+    pub fn time_of_job(&self, pair: Pair, number: JobNumber) -> TimeNeed {
+        let need = self.time_of(pair);
+        let is_resumable = !need.usual.is_zero() && self.table.get(number).is_some_and(Job::has_checkpoint);
+        if is_resumable { self.names.time(pair) } else { need }
     }
 
     #[inline]
@@ -82,7 +119,7 @@ impl Queue {
         let options = job.options().cloned();
         let (service, method) = self.method_of(old);
         let needs = self.needs_of(old).clone();
-        let time = self.time_of(old).after(cut);
+        let time = self.names.time(old).after(cut);
         let new =
             self.take_pair(service.clone(), method.clone(), options.as_ref(), needs, time).work().pair(old.reach());
         self.withdraw(number);

@@ -12,7 +12,7 @@ impl Controls {
         let (tell, told) = bounded(1);
         self.0.run_on_loop(move |reactor| {
             reactor.end_burst();
-            _ = tell.send(reactor.core.view().backlog(&announcement.prospect, &names, reactor.scheduler.now));
+            _ = tell.send(reactor.core.view().backlog(&announcement.prospects, &names, reactor.scheduler.now));
             reactor.pass_core_input(CoreInput::Announce(Box::new(announcement)));
         });
         told.recv().ok()

@@ -8,6 +8,7 @@ mod outputs;
 mod overuse;
 mod prepared;
 mod residents;
+mod slurm;
 mod start;
 mod stay;
 mod terminal;

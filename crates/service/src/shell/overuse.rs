@@ -17,6 +17,10 @@ const SMALLEST_VICTIM: u64 = 32 << 20;
 /// Why the result of a command cannot be trusted, if the OOM killer has or may have hit it.
 pub(super) fn oom_reason(end: &End, cell: Option<&Cell>) -> Option<String> {
     let largest = end.oom_suspect?;
+    if end.is_over_budget {
+        let peak = bytes_text(largest);
+        return Some(format!("out of memory: the command was killed at {peak}, because its allocation was full"));
+    }
     let memory = usable_memory();
     // A shell reports the signal that has ended its child by adding 128.
     let was_killed = end.status.is_some_and(|status| signal_of(status) == Some(9) || status.code() == Some(137));

@@ -13,8 +13,8 @@ use mutirao_wire::command::{CONFINED_VARIABLE, CommandSpec};
 use mutirao_wire::quote;
 use mutirao_wire::terminal::{Differences, SEND_DIRECTORY};
 
-use super::{Shell, Stay, command_of, conda, terminal};
-use crate::{Context, Failure, locale, set_pwd, set_unless_given};
+use super::{Shell, Stay, command_of, conda, slurm, terminal};
+use crate::{Allocation, Context, Failure, locale, set_pwd, set_unless_given};
 
 /// A command that is ready to start.
 pub(super) struct Start {
@@ -26,15 +26,26 @@ pub(super) struct Start {
     pub(super) differences: Differences,
     /// The doubts about its setup, which apply to every job that uses it.
     pub(super) doubts: Vec<Doubt>,
+    /// Its own parts of the scratch directories of a Slurm allocation.
+    pub(super) scratch: Vec<tempfile::TempDir>,
 }
 
 impl Start {
+    pub(super) fn new(command: Command, stay: Option<Stay>) -> Start {
+        let differences = Differences::default();
+        Start { command, stay, warnings: String::new(), differences, doubts: Vec::new(), scratch: Vec::new() }
+    }
+
     pub(super) fn cell(&self) -> Option<&Cell> {
         self.stay.as_ref().map(|stay| &stay.cell)
     }
 
     /// Lets it start in another directory.
     pub(super) fn move_to(&mut self, dir: &Path) {
+        if Allocation::current().is_some() && self.variable(slurm::SUBMIT_DIR) == self.variable("PWD") {
+            self.command.env(slurm::SUBMIT_DIR, dir);
+            self.export_to_tasks();
+        }
         self.command.current_dir(dir).env("PWD", dir);
     }
 }
@@ -79,8 +90,11 @@ impl Shell {
         set_pwd(&mut command);
         // This comes last and overrides, so that neither the job nor its conda environment can claim otherwise.
         command.env(CONFINED_VARIABLE, if stay.is_some() { "1" } else { "0" });
-        let mut start =
-            Start { command, stay, warnings: String::new(), differences: Differences::default(), doubts: Vec::new() };
+        let mut start = Start::new(command, stay);
+        if let Some(allocation) = Allocation::current() {
+            let entered = start.enter(allocation, spec, context);
+            entered.map_err(|error| Failure::broken(format!("cannot create the job's scratch directory: {error}")))?;
+        }
         start.doubts.extend(conda::installed(context).into_iter().flat_map(|installed| installed.doubts.clone()));
         // Python and the clients of older neighbours show only standard error.
         if spec.locale.is_some() || spec.resident.is_some() {
@@ -113,9 +127,12 @@ pub(super) fn process_of(spec: &CommandSpec) -> Result<Command, String> {
     spec.check()?;
     let line = spec.line.as_deref().unwrap_or_default();
     let mut command = match spec.command.split_first() {
+        Some((program, arguments @ [option, line, ..])) if program == "sh" && option == "-c" => {
+            command_of(slurm::shell_for(line), arguments)
+        }
         Some((program, arguments)) => command_of(program, arguments),
         None if cfg!(windows) => command_of("cmd", &["/C", line]),
-        None => command_of("sh", &["-c", line]),
+        None => command_of(slurm::shell_for(line), &["-c", line]),
     };
     command.envs(&spec.env);
     match &spec.dir {

@@ -100,6 +100,12 @@ impl Start {
             self.differences.programs = listed(terminal.programs.keys().filter(differs));
         }
         self.compare_directory(terminal);
+        if terminal.refuses_copy && self.differences.is_copy {
+            context.0.fails(Cause::NoDirectory);
+            return Err(Failure::refused(
+                "the worker has only a copy of the directory, which must be on a shared disk",
+            ));
+        }
         Ok(())
     }
 

@@ -2,7 +2,9 @@
 //!
 //! Its driver passes a [`Census`] every few seconds, and then carries out [`Planner::next_action`] until there is none.
 //! It stores the [`Holdings`] before each action, and passes the result of an action before it asks for the next.
+//! A *kind* of allocation is one value of `--sbatch`, numbered from 0.
 
+mod kind;
 #[cfg(test)]
 mod tests;
 
@@ -12,13 +14,14 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::time::{Backoff, Time};
 use serde::{Deserialize, Serialize};
 
-/// One allocation may wait, and one more for each worker that has come within `RECENT`, up to this number.
-const MAX_WAITING: usize = 4;
+pub use self::kind::Demand;
+use self::kind::{Kind, MAX_UNUSED, PAUSES, is_obstacle};
+
+/// While allocations start promptly, one may be pending, and one more for each worker that has connected within this time.
 const RECENT: Duration = Duration::from_secs(30);
 
 /// The time between two listings, which grows while nothing happens.
 const LISTINGS: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(60));
-const PAUSES: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_secs(30 * 60));
 
 /// A short gap between two batches does not cost an allocation its place in Slurm's queue.
 const KEEP_UNNEEDED: Duration = Duration::from_secs(5);
@@ -29,9 +32,8 @@ const FRESH: Duration = Duration::from_secs(10);
 /// How long to wait for a silent master, for the worker of a running allocation, and for a lost request to show up.
 const PATIENCE: Duration = Duration::from_secs(5 * 60);
 
-/// After this many allocations that have left the same jobs waiting, no more are requested for them. The first may
-/// have ended just when they came.
-const MAX_UNUSED: usize = 2;
+/// A worker that takes none of the waiting jobs for this long makes room for a new allocation.
+const USELESS_AFTER: Duration = Duration::from_secs(15);
 
 /// The job id of an allocation.
 pub type Id = u64;
@@ -62,14 +64,28 @@ pub struct Listed {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Allocation {
     pub phase: Phase,
-    /// It has earlier options, or is one too many.
+    #[serde(default)]
+    pub kind: usize,
+    /// It has outdated options, exceeds the limit, or is of no use to the waiting jobs.
     pub is_unwanted: bool,
     /// It was cancelled, or told to end after its jobs.
     is_dismissed: bool,
     has_worked: bool,
-    /// When it started, and later when its worker came.
+    /// When it was requested, then when it started, and then when its worker connected.
     #[serde(skip)]
     since: Time,
+    /// Whether a listing has shown it in Slurm's queue.
+    #[serde(skip)]
+    was_queued: bool,
+    /// Since when its worker has been idle although jobs wait for its kind.
+    #[serde(skip)]
+    idle_since: Option<Time>,
+}
+
+impl Allocation {
+    fn stays(&self) -> bool {
+        !self.is_unwanted && !self.is_dismissed && self.phase != Phase::Ending
+    }
 }
 
 /// What must survive a restart.
@@ -78,6 +94,9 @@ pub struct Holdings {
     pub allocations: SortedMap<Id, Allocation>,
     /// Whether Slurm may have one whose id was not heard.
     may_have_more: bool,
+    /// The kind of the last request, which is taken for that of such an allocation.
+    #[serde(default)]
+    last_kind: usize,
 }
 
 impl Holdings {
@@ -90,17 +109,24 @@ impl Holdings {
 /// What the masters say together.
 #[derive(Clone, Debug, Default)]
 pub struct Census {
-    /// The waiting jobs that an allocation could run, and how many allocations they would fill.
-    pub jobs: u64,
-    pub wanted: usize,
-    /// The allocations whose workers are connected, each with whether it has had a job.
-    pub workers: SortedMap<Id, bool>,
+    /// The demand for each kind.
+    pub kinds: Vec<Demand>,
+    /// The allocations whose workers are connected.
+    pub workers: SortedMap<Id, Activity>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Activity {
+    pub has_worked: bool,
+    pub is_idle: bool,
 }
 
 pub enum Input {
     /// The owner allows this many allocations, and may have repaired something.
     Configured {
         most: usize,
+        /// At least 1.
+        kinds: usize,
         has_new_options: bool,
     },
     Census(Census),
@@ -112,7 +138,8 @@ pub enum Input {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Action {
-    Submit,
+    /// Request one of this kind.
+    Submit(usize),
     List,
     /// Find out how it has ended, and remove its files.
     Examine(Id),
@@ -127,10 +154,8 @@ pub enum Action {
 pub struct Planner {
     holdings: Holdings,
     most: usize,
-    census: Census,
+    kinds: Vec<Kind>,
     counted_at: Time,
-    /// When all waiting allocations were last needed.
-    needed_at: Time,
     /// Those that Slurm no longer lists.
     ended: Vec<Id>,
     /// Nothing is requested until a listing has succeeded.
@@ -139,11 +164,6 @@ pub struct Planner {
     quiet_listings: u32,
     /// Until then, a request without an answer may still show up.
     doubt_until: Time,
-    failures: u32,
-    paused_until: Time,
-    /// How many allocations have stayed idle since the number of waiting jobs last changed.
-    unused: usize,
-    failure: Option<String>,
     listing_error: Option<String>,
 }
 
@@ -160,24 +180,36 @@ impl Planner {
 
     /// What has last gone wrong, unless a new allocation has worked since.
     pub fn trouble(&self) -> Option<&str> {
-        self.listing_error.as_deref().or(self.failure.as_deref())
+        let of_kinds = self.kinds.iter().find_map(|kind| kind.obstacle.as_deref().or(kind.failure.as_deref()));
+        self.listing_error.as_deref().or(of_kinds)
     }
 
     pub fn handle(&mut self, input: Input, now: Time) {
         match input {
-            Input::Configured { most, has_new_options } => {
+            Input::Configured { most, kinds, has_new_options } => {
                 self.most = most;
-                self.holdings.allocations.values_mut().for_each(|held| held.is_unwanted |= has_new_options);
-                self.recover();
+                self.kinds.resize_with(kinds, Kind::default);
+                self.kinds.iter_mut().for_each(Kind::recover);
+                self.holdings.last_kind = self.holdings.last_kind.min(kinds - 1);
+                for held in self.holdings.allocations.values_mut() {
+                    held.is_unwanted |= has_new_options;
+                    held.kind = held.kind.min(kinds - 1);
+                }
             }
-            Input::Census(census) => self.count(census, now),
+            Input::Census(census) => self.count(&census, now),
             Input::Submitted(Ok(id)) => {
-                self.holdings.allocations.insert(id, Allocation::default());
+                let kind = self.holdings.last_kind;
+                if self.kinds[kind].is_refused {
+                    self.kinds[kind].recover();
+                }
+                self.holdings.allocations.insert(id, Allocation { kind, since: now, ..Allocation::default() });
                 self.holdings.may_have_more = now < self.doubt_until;
                 self.list_soon(now);
             }
             Input::Submitted(Err(error)) => {
-                self.fail(error, now);
+                let kind = &mut self.kinds[self.holdings.last_kind];
+                kind.fail(error, now);
+                kind.is_refused = true;
                 self.must_list = true;
                 self.doubt_until = now + PATIENCE;
                 self.list_at = now + PAUSES.first;
@@ -192,81 +224,104 @@ impl Planner {
         }
     }
 
-    fn count(&mut self, census: Census, now: Time) {
-        let mut has_new_work = false;
+    fn count(&mut self, census: &Census, now: Time) {
+        for (index, kind) in self.kinds.iter_mut().enumerate() {
+            kind.count(census.kinds.get(index).copied().unwrap_or_default(), now);
+        }
         let mut has_lost_one = false;
         for (id, held) in self.holdings.allocations.iter_mut() {
-            if let Some(has_worked) = census.workers.get(id) {
-                if held.phase != Phase::Serving {
-                    held.phase = Phase::Serving;
-                    held.since = now;
-                    held.is_dismissed = false;
+            let Some(Activity { has_worked, is_idle }) = census.workers.get(id).copied() else {
+                if held.phase == Phase::Serving {
+                    held.phase = Phase::Ending;
+                    has_lost_one = true;
                 }
-                has_new_work |= *has_worked && !held.has_worked;
-                held.has_worked |= has_worked;
-            } else if held.phase == Phase::Serving {
-                held.phase = Phase::Ending;
-                has_lost_one = true;
+                continue;
+            };
+            if held.phase != Phase::Serving {
+                held.phase = Phase::Serving;
+                held.since = now;
+                held.is_dismissed = false;
             }
-        }
-        if has_new_work {
-            self.recover();
+            let kind = &mut self.kinds[held.kind];
+            if has_worked && !held.has_worked {
+                held.has_worked = true;
+                kind.recover();
+            }
+            let leaves_jobs = is_idle && (kind.demand.jobs > 0 || kind.demand.has_failing);
+            held.idle_since = leaves_jobs.then(|| held.idle_since.unwrap_or(now));
+            if !held.is_unwanted && held.idle_since.is_some_and(|since| now.since(since) >= USELESS_AFTER) {
+                held.is_unwanted = true;
+                if !held.has_worked && kind.demand.jobs > 0 && kind.demand_since <= held.since {
+                    kind.count_unused(*id, now);
+                }
+            }
         }
         if has_lost_one {
             self.list_soon(now);
         }
-        if census.jobs != self.census.jobs {
-            self.unused = 0;
-        }
-        self.census = census;
         self.counted_at = now;
+        self.rebalance(now);
+    }
+
+    /// Keeps one kind from holding allocations at the expense of another.
+    fn rebalance(&mut self, now: Time) {
+        for held in self.holdings.allocations.values_mut().filter(|held| held.phase == Phase::Serving) {
+            // Otherwise a backlog of CPU jobs would keep a GPU allocation alive.
+            let kind = &self.kinds[held.kind];
+            held.is_unwanted |= kind.demand.jobs == 0
+                && now.since(kind.demand_since) >= PATIENCE
+                && self.kinds[..held.kind].iter().any(|earlier| earlier.demand.jobs > 0);
+        }
+        let staying = self.holdings.allocations.iter().filter(|(_, held)| held.stays());
+        if staying.count() < self.most {
+            return;
+        }
+        let Some(fewest) = self.neediest(now).map(|kind| self.held_by(kind)) else { return };
+        let counts = Vec::from_iter((0..self.kinds.len()).map(|kind| self.held_by(kind)));
+        let spare = self.holdings.allocations.values_mut().filter(|held| {
+            held.stays() && counts[held.kind] > fewest + 1 && (held.phase == Phase::Waiting || fewest == 0)
+        });
+        if let Some(held) = spare.max_by_key(|held| held.phase == Phase::Waiting) {
+            held.is_unwanted = true;
+        }
     }
 
     fn compare(&mut self, rows: &[Listed], now: Time) {
-        let Holdings { allocations, may_have_more } = &mut self.holdings;
+        let Holdings { allocations, may_have_more, last_kind } = &mut self.holdings;
         *may_have_more = now < self.doubt_until;
         self.ended = allocations.keys().copied().filter(|id| rows.iter().all(|row| row.id != *id)).collect();
-        for row in rows {
-            let held = allocations.entry(row.id).or_default();
+        self.kinds.iter_mut().for_each(|kind| kind.obstacle = None);
+        for Listed { id, phase, reason, .. } in rows {
+            let held = allocations.entry(*id).or_insert(Allocation { kind: *last_kind, ..Allocation::default() });
             // The attempt to end it may have failed, so it is repeated.
-            held.is_dismissed &= row.phase == Phase::Ending;
-            if held.phase == Phase::Waiting || row.phase == Phase::Ending {
-                held.phase = row.phase;
-                held.since = now;
+            held.is_dismissed &= *phase == Phase::Ending;
+            if held.phase == Phase::Waiting {
+                held.was_queued = now.since(held.since) >= LISTINGS.first;
+                if *phase != Phase::Waiting {
+                    held.since = now;
+                } else if is_obstacle(reason) && !held.is_unwanted {
+                    self.kinds[held.kind].obstacle = Some(format!("Slurm will not start allocation {id}: {reason}"));
+                }
+            }
+            if held.phase == Phase::Waiting || *phase == Phase::Ending {
+                held.phase = *phase;
             }
         }
     }
 
     fn forget(&mut self, id: Id, outcome: Result<bool, String>, now: Time) {
         let Some(held) = self.holdings.allocations.remove(&id) else { return };
+        let kind = &mut self.kinds[held.kind];
         match outcome {
             _ if held.is_dismissed || held.is_unwanted => {}
-            Err(words) => self.fail(format!("allocation {id} has failed: {words}"), now),
-            Ok(true) if !held.has_worked => self.recover(),
-            Ok(false) if !held.has_worked && self.census.jobs > 0 => {
-                self.unused += 1;
-                if self.unused >= MAX_UNUSED {
-                    self.fail(format!("allocation {id} has stayed idle, although jobs waited that seemed to fit"), now);
-                }
+            Err(words) => kind.fail(format!("allocation {id} has failed: {words}"), now),
+            Ok(true) if !held.has_worked => kind.recover(),
+            // Jobs that have arrived since its start may have come too late for it.
+            Ok(false) if !held.has_worked && kind.demand.jobs > 0 && kind.demand_since <= held.since => {
+                kind.count_unused(id, now);
             }
             Ok(_) => {}
         }
-    }
-
-    fn fail(&mut self, failure: String, now: Time) {
-        // Allocations that fail together count once.
-        if now >= self.paused_until {
-            self.paused_until = now + PAUSES.pause(self.failures);
-            self.failures = self.failures.saturating_add(1);
-        }
-        self.failure = Some(failure);
-    }
-
-    fn recover(&mut self) {
-        self.failures = 0;
-        self.unused = 0;
-        self.paused_until = Time::ZERO;
-        self.failure = None;
     }
 
     fn list_soon(&mut self, now: Time) {
@@ -281,51 +336,74 @@ impl Planner {
         if let Some(id) = self.ended.pop() {
             return Some(Action::Examine(id));
         }
-        let wants_another = self.wants_another(now);
-        if now >= self.list_at && (!self.holdings.is_empty() || wants_another && self.must_list) {
+        let wanted = if self.holdings.allocations.len() < self.most { self.neediest(now) } else { None };
+        if now >= self.list_at && (!self.holdings.is_empty() || wanted.is_some() && self.must_list) {
             return Some(Action::List);
         }
-        if wants_another && !self.must_list {
+        if let Some(kind) = wanted
+            && !self.must_list
+        {
             self.holdings.may_have_more = true;
-            return Some(Action::Submit);
+            self.holdings.last_kind = kind;
+            return Some(Action::Submit(kind));
         }
         self.dismiss_one(now)
     }
 
-    fn in_phase(&self, phase: Phase) -> impl Iterator<Item = &Allocation> {
-        self.holdings.allocations.values().filter(move |held| held.phase == phase && !held.is_dismissed)
+    fn in_phase(&self, kind: usize, phase: Phase) -> impl Iterator<Item = &Allocation> {
+        let all = self.holdings.allocations.values();
+        all.filter(move |held| held.kind == kind && held.phase == phase && !held.is_dismissed)
+    }
+
+    fn held_by(&self, kind: usize) -> usize {
+        self.holdings.allocations.values().filter(|held| held.kind == kind && held.stays()).count()
     }
 
     /// How many allocations have yet to bring their worker.
-    fn coming(&self) -> usize {
-        self.in_phase(Phase::Waiting).chain(self.in_phase(Phase::Starting)).count()
+    fn coming(&self, kind: usize) -> usize {
+        self.in_phase(kind, Phase::Waiting).chain(self.in_phase(kind, Phase::Starting)).count()
     }
 
-    fn wants_another(&self, now: Time) -> bool {
-        let recent = self.in_phase(Phase::Serving).filter(|held| now.since(held.since) < RECENT).count();
+    /// Of the kinds that want another allocation, the one that has the fewest.
+    fn neediest(&self, now: Time) -> Option<usize> {
+        (0..self.kinds.len()).filter(|kind| self.wants_another(*kind, now)).min_by_key(|kind| self.held_by(*kind))
+    }
+
+    fn wants_another(&self, index: usize, now: Time) -> bool {
+        let kind = &self.kinds[index];
+        let in_phase = |phase| self.in_phase(index, phase);
+        let is_healthy = (kind.failures == 0 || kind.is_refused) && kind.unused == 0 && kind.obstacle.is_none();
+        // Growing step by step would wait in Slurm's queue once for each step.
+        let most_coming = if is_healthy && in_phase(Phase::Waiting).any(|held| held.was_queued) {
+            self.most
+        } else {
+            1 + in_phase(Phase::Serving).filter(|held| now.since(held.since) < RECENT).count()
+        };
         // The next worker would not take the jobs either.
-        let has_unused = self.in_phase(Phase::Serving).any(|held| !held.has_worked);
-        let unexamined = self.in_phase(Phase::Ending).filter(|held| !held.has_worked).count();
-        self.holdings.allocations.len() < self.most
-            && self.coming() < self.census.wanted.min(1 + recent).min(MAX_WAITING)
+        let has_unused = in_phase(Phase::Serving).any(|held| !held.has_worked);
+        let unexamined = in_phase(Phase::Ending).filter(|held| !held.has_worked).count();
+        self.coming(index) < kind.demand.wanted.min(most_coming)
             && now.since(self.counted_at) < FRESH
-            && now >= self.paused_until
+            && now >= kind.paused_until
             && !has_unused
-            && self.unused + unexamined < MAX_UNUSED
+            && kind.unused + unexamined < MAX_UNUSED
     }
 
     fn dismiss_one(&mut self, now: Time) -> Option<Action> {
         let silence = now.since(self.counted_at);
-        if self.coming() <= self.census.wanted && silence < PATIENCE {
-            self.needed_at = now;
+        for index in 0..self.kinds.len() {
+            let coming = self.coming(index);
+            let kind = &mut self.kinds[index];
+            if (coming == 0 || coming <= kind.demand.wanted && kind.unused < MAX_UNUSED) && silence < PATIENCE {
+                kind.needed_at = now;
+            }
         }
-        let has_surplus = now.since(self.needed_at) >= KEEP_UNNEEDED;
+        let has_surplus = |kind: usize| now.since(self.kinds[kind].needed_at) >= KEEP_UNNEEDED;
         let allocations = &mut self.holdings.allocations;
-        let staying = allocations.values_mut().filter(|held| !held.is_unwanted && held.phase != Phase::Ending);
-        staying.skip(self.most).for_each(|held| held.is_unwanted = true);
+        allocations.values_mut().filter(|held| held.stays()).skip(self.most).for_each(|held| held.is_unwanted = true);
         let choices = allocations.iter_mut().filter(|(_, held)| !held.is_dismissed).filter_map(|(id, held)| {
             let action = match held.phase {
-                Phase::Waiting if held.is_unwanted || has_surplus => Action::Withdraw(*id),
+                Phase::Waiting if held.is_unwanted || has_surplus(held.kind) => Action::Withdraw(*id),
                 Phase::Starting if now.since(held.since) >= PATIENCE && silence < FRESH => Action::Cancel(*id),
                 Phase::Starting | Phase::Serving if held.is_unwanted => Action::Retire(*id),
                 _ => return None,
@@ -336,7 +414,9 @@ impl Planner {
         let (_, held, action) = choices.max_by_key(|(id, ..)| *id)?;
         held.is_dismissed = true;
         match action {
-            Action::Cancel(id) => self.fail(format!("allocation {id} has started, but its worker has not come"), now),
+            Action::Cancel(id) => {
+                self.kinds[held.kind].fail(format!("allocation {id} has started, but its worker has not come"), now)
+            }
             Action::Withdraw(_) => self.list_at = self.list_at.min(now + LISTINGS.first),
             _ => {}
         }

@@ -7,6 +7,7 @@ const IDLE_SECONDS: u64 = 20;
 const DAY: u64 = 86_400;
 
 struct Job {
+    kind: usize,
     starts: u64,
     last_work: Option<u64>,
     is_retired: bool,
@@ -24,6 +25,9 @@ struct World {
     workers_fail: bool,
     workers_refuse: bool,
     waiting_jobs: u64,
+    /// The jobs that only the second kind can run.
+    gpu_jobs: u64,
+    reason: &'static str,
     slurm: SortedMap<Id, Job>,
     submitted: u64,
     calls: u64,
@@ -58,7 +62,7 @@ impl World {
         stored.allocations.values_mut().for_each(|held| held.since = Time::ZERO);
         self.planner = Planner::new(stored);
         self.booted = self.second;
-        self.tell(Input::Configured { most: MOST, has_new_options: false });
+        self.tell(Input::Configured { most: MOST, kinds: 2, has_new_options: false });
     }
 
     fn run(&mut self, seconds: u64) {
@@ -66,11 +70,9 @@ impl World {
             self.second += 1;
             let workers = self.work();
             if !self.has_fault() {
-                self.tell(Input::Census(Census {
-                    jobs: self.waiting_jobs,
-                    wanted: self.waiting_jobs as usize,
-                    workers,
-                }));
+                let demand = |jobs| Demand { jobs, wanted: jobs as usize, has_failing: false };
+                let kinds = vec![demand(self.waiting_jobs), demand(self.gpu_jobs)];
+                self.tell(Input::Census(Census { kinds, workers }));
             }
             let calls_before = self.calls;
             while let Some(action) = self.planner.next_action(self.now()) {
@@ -83,7 +85,7 @@ impl World {
         }
     }
 
-    fn work(&mut self) -> SortedMap<Id, bool> {
+    fn work(&mut self) -> SortedMap<Id, Activity> {
         let mut workers = SortedMap::new();
         self.slurm.retain(|id, job| {
             if job.starts > self.second {
@@ -92,11 +94,15 @@ impl World {
             if self.workers_fail || job.is_retired || self.second > job.last_work.unwrap_or(job.starts) + IDLE_SECONDS {
                 return false;
             }
-            if self.waiting_jobs > 0 && !self.workers_refuse {
-                self.waiting_jobs -= 1;
+            let jobs = if job.kind == 1 && self.gpu_jobs > 0 { &mut self.gpu_jobs } else { &mut self.waiting_jobs };
+            if *jobs > 0 && !self.workers_refuse {
+                *jobs -= 1;
                 job.last_work = Some(self.second);
             }
-            workers.insert(*id, job.last_work.is_some());
+            workers.insert(
+                *id,
+                Activity { has_worked: job.last_work.is_some(), is_idle: job.last_work != Some(self.second) },
+            );
             true
         });
         workers
@@ -106,10 +112,10 @@ impl World {
         self.calls += 1;
         let fails = self.has_fault();
         match action {
-            Action::Submit if fails => self.tell(Input::Submitted(Err("refused".into()))),
-            Action::Submit => {
+            Action::Submit(_) if fails => self.tell(Input::Submitted(Err("refused".into()))),
+            Action::Submit(kind) => {
                 self.submitted += 1;
-                let job = Job { starts: self.second + self.queue_seconds, last_work: None, is_retired: false };
+                let job = Job { kind, starts: self.second + self.queue_seconds, last_work: None, is_retired: false };
                 self.slurm.insert(self.submitted, job);
                 if self.has_fault() {
                     self.restart();
@@ -123,7 +129,7 @@ impl World {
             Action::List => {
                 let rows = Vec::from_iter(self.slurm.iter().map(|(id, job)| {
                     let phase = if job.starts > self.second { Phase::Waiting } else { Phase::Starting };
-                    Listed { id: *id, phase, time: None, reason: String::new() }
+                    Listed { id: *id, phase, time: None, reason: self.reason.to_owned() }
                 }));
                 self.tell(Input::Listed(Ok(rows)));
             }
@@ -143,15 +149,16 @@ fn through_faults_and_restarts_all_jobs_run_and_then_slurm_is_left_alone() {
         let mut world = World { random: seed, faults: seed % 30, ..World::with_jobs(0) };
         for _ in 0..10 {
             world.waiting_jobs = world.below(3) * world.below(500);
+            world.gpu_jobs = world.below(2) * world.below(100);
             world.queue_seconds = 1 + world.below(2) * world.below(200);
             let has_new_options = world.has_fault();
-            world.tell(Input::Configured { most: MOST, has_new_options });
+            world.tell(Input::Configured { most: MOST, kinds: 2, has_new_options });
             let seconds = world.below(200);
             world.run(seconds);
         }
         world.faults = 0;
         world.run(3000);
-        assert_eq!((world.waiting_jobs, world.slurm.len()), (0, 0), "seed {seed}");
+        assert_eq!((world.waiting_jobs + world.gpu_jobs, world.slurm.len()), (0, 0), "seed {seed}");
         let calls = world.calls;
         world.restart();
         world.run(100);
@@ -164,19 +171,19 @@ fn a_free_cluster_is_filled_within_seconds_and_a_lower_limit_is_obeyed() {
     let mut world = World::with_jobs(1000);
     world.run(5);
     assert_eq!(world.slurm.len(), MOST);
-    world.tell(Input::Configured { most: 2, has_new_options: false });
+    world.tell(Input::Configured { most: 2, kinds: 2, has_new_options: false });
     world.run(5);
     assert_eq!(world.slurm.len(), 2);
 }
 
 #[test]
-fn in_a_full_cluster_one_allocation_waits_as_long_as_it_is_needed() {
+fn in_a_full_cluster_allocations_stay_queued_as_long_as_they_are_needed() {
     let mut world = World { queue_seconds: DAY, ..World::with_jobs(1000) };
     world.run(3600);
     world.restart();
     world.run(60);
-    assert_eq!((world.submitted, world.slurm.len()), (1, 1));
-    assert!(world.calls < 75, "{}", world.calls);
+    assert_eq!((world.submitted, world.slurm.len()), (MOST as u64, MOST));
+    assert!(world.calls < 90, "{}", world.calls);
     world.waiting_jobs = 0;
     world.run(6);
     assert!(world.slurm.is_empty());
@@ -198,7 +205,40 @@ fn jobs_that_two_workers_have_not_taken_get_no_third() {
     world.run(DAY);
     assert_eq!(world.submitted, 2);
     assert!(world.planner.trouble().unwrap().contains("idle"));
+    world.waiting_jobs -= 1;
+    world.run(60);
+    assert_eq!(world.submitted, 2);
     world.waiting_jobs += 1;
     world.run(5);
     assert_eq!(world.submitted, 3);
+}
+
+#[test]
+fn a_backlog_waits_in_the_queue_only_once() {
+    let mut world = World { queue_seconds: 40, ..World::with_jobs(1000) };
+    world.run(46);
+    assert_eq!(world.slurm.values().filter(|job| job.last_work.is_some()).count(), MOST);
+}
+
+#[test]
+fn a_second_kind_gets_room_and_is_not_kept_for_the_jobs_of_the_first() {
+    let mut world = World::with_jobs(100_000);
+    world.run(60);
+    assert!(world.slurm.values().all(|job| job.kind == 0));
+    world.gpu_jobs = 10;
+    world.run(30);
+    assert_eq!(world.gpu_jobs, 0);
+    world.run(320);
+    assert_eq!(world.slurm.values().filter(|job| job.kind == 0).count(), MOST);
+}
+
+#[test]
+fn trouble_is_reported_only_while_it_lasts() {
+    let mut world = World { queue_seconds: DAY, reason: "PartitionTimeLimit", ..World::with_jobs(50) };
+    world.run(60);
+    assert_eq!(world.planner.trouble(), Some("Slurm will not start allocation 1: PartitionTimeLimit"));
+    world.reason = "QOSMaxJobsPerUserLimit";
+    world.tell(Input::Submitted(Err("QOSMaxSubmitJobPerUserLimit".into())));
+    world.run(120);
+    assert_eq!((world.planner.trouble(), world.slurm.len()), (None, MOST));
 }

@@ -11,17 +11,16 @@ use mutirao_lab::contacts::{About, VERSION};
 use mutirao_lab::home::Home;
 use mutirao_lab::roster::Role;
 use mutirao_slurm::commands::{Slurm, end_of, last_words};
-use mutirao_slurm::options::Options;
-use mutirao_slurm::planner::{Action, Census, Id, Input, Listed, Phase, Planner};
+use mutirao_slurm::planner::{Action, Activity, Census, Demand, Id, Input, Listed, Phase, Planner};
 use mutirao_wire::MAX_SLOTS;
 use mutirao_wire::needs::{MAX_COUNT, MAX_MEMORY};
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::time::Time;
 use mutirao_wire::time_left::time_for_jobs;
 
-use super::allocation::{END, OUTPUT, RETIRE, file_of, worker_name};
+use super::allocation::{END, OUTPUT, RETIRE, file_of, remove_files, worker_name};
 use super::demand::{Backlogs, Masters, Question, Silence};
-use super::{Site, State, TURN, cancel_all, directory, sbatch_text};
+use super::{Site, State, TURN, cancel_all, directory, kinds_of, sbatch_texts};
 use crate::Cli;
 use crate::log_file::log;
 use crate::machine::Machine;
@@ -41,8 +40,10 @@ pub(crate) struct Agent {
     planner: Planner,
     state: State,
     masters: Masters,
-    /// The id of the master with the most waiting jobs. The next worker goes there.
-    busiest: String,
+    /// For each kind, the id of the master with the most waiting jobs. The next worker goes there.
+    busiest: Vec<String>,
+    /// Why some waiting jobs get no allocation, according to the masters.
+    unserved: Option<String>,
     /// Why Slurm lets an allocation wait.
     reason: Option<String>,
 }
@@ -81,7 +82,8 @@ impl Agent {
             planner: Planner::new(state.holdings.clone()),
             state,
             masters: Masters::default(),
-            busiest: String::new(),
+            busiest: Vec::new(),
+            unserved: None,
             reason: None,
         })
     }
@@ -95,14 +97,16 @@ impl Agent {
     }
 
     fn configure(&mut self, machine: &Machine, site: &Site) -> Outcome<()> {
-        let revision = machine.revision(&self.home, Role::Worker)? + sbatch_text(machine);
+        let revision = machine.revision(&self.home, Role::Worker)? + &sbatch_texts(machine).join("\n");
         let has_new_options = revision != self.state.revision;
         if has_new_options || site.edits != self.state.edits {
-            let prospect = guess(&self.home, machine, site, self.cli)?;
-            self.state = State { revision, edits: site.edits, prospect, ..State::default() };
+            let (prospect, further) = guess(&self.home, machine, site, self.cli)?;
+            self.state = State { revision, edits: site.edits, prospect, further, ..State::default() };
         }
         self.machine = machine.clone();
-        self.tell(Input::Configured { most: machine.most_allocations().unwrap_or(0), has_new_options });
+        let kinds = 1 + self.state.further.len();
+        self.busiest.resize(kinds, String::new());
+        self.tell(Input::Configured { most: machine.most_allocations().unwrap_or(0), kinds, has_new_options });
         Ok(())
     }
 
@@ -129,50 +133,69 @@ impl Agent {
         }
         match answers {
             Err(silence @ Silence::TooOld) => publish(&self.home, Some(&silence.to_string())),
-            _ => publish(&self.home, self.planner.trouble()),
+            _ => publish(&self.home, self.trouble()),
         }
+    }
+
+    fn trouble(&self) -> Option<&str> {
+        self.unserved.as_deref().or(self.planner.trouble())
     }
 
     fn question(&self) -> Question {
         let allocations = &self.planner.holdings().allocations;
-        let news = match (self.planner.trouble(), &self.reason) {
+        let news = match (self.trouble(), &self.reason) {
             (Some(trouble), _) => format!("pauses between its requests to Slurm, because {trouble}"),
             (None, Some(reason)) => format!("{WAITS} ({reason})"),
             (None, None) => WAITS.to_owned(),
         };
         let workers = allocations.keys().map(|id| worker_name(&self.machine, *id)).collect();
-        let prospect =
-            if self.machine.most_allocations().is_some() { self.state.prospect.clone() } else { Prospect::default() };
-        Question { prospect, news, workers }
+        if self.machine.most_allocations().is_none() {
+            return Question { news, workers, ..Question::default() };
+        }
+        Question { prospect: self.state.prospect.clone(), further: self.state.further.clone(), news, workers }
     }
 
     fn count(&mut self, backlogs: &Backlogs) {
-        let mut census = Census::default();
-        for backlog in backlogs.values() {
-            census.jobs = census.jobs.saturating_add(backlog.jobs);
-            census.wanted = census.wanted.saturating_add(backlog.wanted);
-            for (id, held) in self.planner.holdings().allocations.iter() {
-                let Some(worker) = backlog.workers.get(&worker_name(&self.machine, *id)) else { continue };
-                census.workers.insert(*id, worker.has_worked);
-                if !held.is_unwanted {
-                    self.state.prospect.learn(&worker.offers);
+        let mut census = Census { kinds: vec![Demand::default(); self.busiest.len()], ..Census::default() };
+        let mut most_jobs = vec![0; self.busiest.len()];
+        self.unserved = None;
+        for (master, backlog) in backlogs.iter() {
+            if backlog.further.len() < self.state.further.len() {
+                self.unserved = Some("a master runs an earlier release, and uses only the first --sbatch".to_owned());
+            }
+            let shares = [&backlog.first].into_iter().chain(&backlog.further);
+            for (kind, (share, demand)) in shares.zip(&mut census.kinds).enumerate() {
+                demand.jobs = demand.jobs.saturating_add(share.jobs);
+                demand.wanted = demand.wanted.saturating_add(share.wanted);
+                if let Some(why) = &share.failing {
+                    demand.has_failing = true;
+                    self.unserved = Some(format!("allocations are of no use, since {why}"));
+                }
+                if share.jobs >= most_jobs[kind] {
+                    most_jobs[kind] = share.jobs;
+                    self.busiest[kind].clone_from(master);
                 }
             }
-        }
-        if let Some((id, _)) = backlogs.iter().max_by_key(|(_, backlog)| backlog.jobs) {
-            self.busiest.clone_from(id);
+            for (id, held) in self.planner.holdings().allocations.iter() {
+                let Some(worker) = backlog.workers.get(&worker_name(&self.machine, *id)) else { continue };
+                census.workers.insert(*id, Activity { has_worked: worker.has_worked, is_idle: worker.is_idle });
+                if !held.is_unwanted {
+                    self.state.prospect_mut(held.kind).learn(worker);
+                }
+            }
         }
         self.tell(Input::Census(census));
     }
 
     fn carry_out(&mut self, action: Action, slurm: &Slurm) -> Outcome<()> {
         match action {
-            Action::Submit => {
+            Action::Submit(kind) => {
                 let [program, home] =
                     [&self.machine.program, &self.home.0].map(|path| shell_word(&path.to_string_lossy()));
-                let line = format!("exec {program} up --allocation={home} --for-master={}", shell_word(&self.busiest));
-                let submitted =
-                    Options::parse(sbatch_text(&self.machine)).and_then(|options| slurm.submit(&options, &line));
+                let master = shell_word(&self.busiest[kind]);
+                let line =
+                    format!("exec {program} up --allocation={home} --for-master={master} --allocation-kind={kind}");
+                let submitted = kinds_of(&self.machine).and_then(|kinds| slurm.submit(&kinds[kind], &line));
                 if let Ok(id) = submitted {
                     log(&self.home, &format!("slurm: allocation {id} is requested"));
                 }
@@ -195,9 +218,10 @@ impl Agent {
         let waiting = rows.iter().find(|row| row.phase == Phase::Waiting && row.reason != "None");
         self.reason = waiting.map(|row| row.reason.clone());
         let allocations = &self.planner.holdings().allocations;
-        let current = rows.iter().filter(|row| allocations.get(&row.id).is_some_and(|held| !held.is_unwanted));
-        if let Some(time) = current.filter_map(|row| row.time).max() {
-            self.state.prospect.seconds.get_or_insert(time_for_jobs(time).as_secs());
+        for row in rows {
+            if let Some((held, time)) = allocations.get(&row.id).filter(|held| !held.is_unwanted).zip(row.time) {
+                self.state.prospect_mut(held.kind).seconds.get_or_insert(time_for_jobs(time).as_secs());
+            }
         }
     }
 
@@ -213,7 +237,7 @@ impl Agent {
         // This fails if the allocation never started, and so has no output.
         let _: std::io::Result<()> =
             std::fs::rename(output, dir.path(if outcome.is_ok() { "last.out" } else { "failed.out" }));
-        [END, RETIRE].into_iter().for_each(|kind| dir.remove(&file_of(id, kind)));
+        remove_files(&dir, id);
         outcome
     }
 }
@@ -232,23 +256,26 @@ pub(super) fn publish(home: &Home, trouble: Option<&str>) -> Outcome<()> {
     home.save(&About { version: VERSION.to_owned(), slurm: true, trouble, ..About::default() })
 }
 
-/// What the options say about an allocation. Where they say nothing, any job may fit, and the first worker settles it.
-pub(super) fn guess(home: &Home, machine: &Machine, site: &Site, cli: Cli) -> Outcome<Prospect> {
-    let sbatch = Options::parse(sbatch_text(machine))?;
+/// What the options say about the first and the further kinds of allocation. Where they say nothing, any job may fit,
+/// and the first worker settles it.
+pub(super) fn guess(home: &Home, machine: &Machine, site: &Site, cli: Cli) -> Outcome<(Prospect, Vec<Prospect>)> {
     let setup = (cli.parse_worker)(machine.arguments(home, Role::Worker)?)?.setup;
     let stock = &setup.protocols.stock;
-    let mut named = Prospect::names_in(stock);
-    if sbatch.may_have_gpus() || site.variables.keys().any(|name| name.starts_with("SBATCH_G")) {
-        named.push(format!("gpu={MAX_COUNT}"));
-    }
-    let built_in = setup.services.services.iter().map(|service| service.offer().name.to_string());
     let end_after = machine.worker_option::<Span>("end-after").map(|span| span.0);
-    Ok(Prospect {
-        slots: machine.worker_option("slots").or(sbatch.cores()).unwrap_or(MAX_SLOTS),
-        memory: if stock.memory > 0 { stock.memory } else { sbatch.memory().unwrap_or(MAX_MEMORY) },
-        named,
-        services: setup.services.directory.is_none().then(|| built_in.collect()),
-        seconds: end_after.into_iter().chain(sbatch.time()).min().map(|time| time_for_jobs(time).as_secs()),
-        is_known: false,
-    })
+    let mut prospects = kinds_of(machine)?.into_iter().map(|sbatch| {
+        let mut named = Prospect::names_in(stock);
+        if sbatch.may_have_gpus() || site.variables.keys().any(|name| name.starts_with("SBATCH_G")) {
+            named.push(format!("gpu={}", sbatch.gpus().unwrap_or(MAX_COUNT)));
+        }
+        let built_in = setup.services.services.iter().map(|service| service.offer().name.to_string());
+        Prospect {
+            slots: machine.worker_option("slots").or(sbatch.cores()).unwrap_or(MAX_SLOTS),
+            memory: if stock.memory > 0 { stock.memory } else { sbatch.memory().unwrap_or(MAX_MEMORY) },
+            named,
+            services: setup.services.directory.is_none().then(|| built_in.collect()),
+            seconds: end_after.into_iter().chain(sbatch.time()).min().map(|time| time_for_jobs(time).as_secs()),
+            ..Prospect::default()
+        }
+    });
+    Ok((prospects.next().unwrap_or_default(), prospects.collect()))
 }

@@ -9,18 +9,16 @@ use std::{env, io, thread};
 
 use crossbeam_channel::Receiver;
 use mutirao_cli_support::interrupts::interrupts;
-use mutirao_lab::admission::Request;
+use mutirao_lab::Outcome;
 use mutirao_lab::card::Card;
-use mutirao_lab::contacts::About;
 use mutirao_lab::home::{Home, POLL, host_name};
 use mutirao_lab::roster::Role;
 use mutirao_lab::routes::Aliases;
-use mutirao_lab::{CredentialError, Outcome};
 use mutirao_runtime::inside::Controls;
+use mutirao_service::Allocation;
 use mutirao_slurm::planner::Id;
 
-use super::demand::card_of;
-use super::{Site, directory};
+use super::{Site, directory, kinds_of, modules, relay};
 use crate::machine::Machine;
 use crate::protection::worker_options;
 
@@ -38,13 +36,13 @@ const STOP: &str = "stop";
 const READY: &str = "ready";
 const WORKED: &str = "worked";
 
+/// The file there that defines the shell function `module`.
+const FUNCTIONS: &str = "functions.sh";
+
 const DEFAULTS: [(&str, &str); 2] = [("end-when-idle", "5m"), ("lend-slots", "0")];
 
 /// The values that these variables have on the login node would be wrong on a compute node.
 const OF_NODE: &[&str] = &["TMPDIR", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"];
-
-/// Long enough for a master to restart.
-const REACH_WITHIN: Duration = Duration::from_secs(10);
 
 /// The time between two looks at the shared disk.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -54,24 +52,41 @@ pub(super) fn file_of(id: Id, kind: &str) -> String {
     format!("{id}.{kind}")
 }
 
+/// Removes the files of an allocation from that directory.
+pub(super) fn remove_files(dir: &Home, id: Id) {
+    [OUTPUT, END, RETIRE, relay::REQUEST].into_iter().for_each(|kind| dir.remove(&file_of(id, kind)));
+}
+
 pub(super) fn worker_name(machine: &Machine, id: Id) -> String {
     format!("{:.40}-slurm-{id}", machine.name)
 }
 
 /// Runs until the worker has ended. `home` is that of the login node, and `master` the id of the preferred one.
-pub fn run(home: &Home, master: &str) -> Outcome<String> {
+/// `kind` is the index of its `--sbatch`.
+pub fn run(home: &Home, master: &str, kind: usize) -> Outcome<String> {
+    ignore_warnings()?;
+    let began = mutirao_os::wall_clock();
     let id: Id = env::var("SLURM_JOB_ID").map_err(|_| "SLURM_JOB_ID is not set")?.parse()?;
     let machine: Machine = home.load()?;
     let site = machine.slurm.as_ref().ok_or_else(|| format!("{} does not see {}", host_name(), home.0.display()))?;
     if !machine.is_up || machine.most_allocations().is_none() {
         return Ok("the login node no longer wants workers".to_owned());
     }
-    let card = find_masters(home, &machine)?;
+    let (card, is_relayed) = relay::find_masters(home, &machine, &id.to_string(), master)?;
     let signals = interrupts(true)?;
     let scratch = Scratch::create(&machine, site)?;
     let local = &scratch.dir;
     local.save(&Card { key: String::new(), ..card.clone() })?;
-    let mut command = worker_command(home, &machine, site, id)?;
+    let mut own = machine.clone();
+    own.worker.insert("name".to_owned(), vec![worker_name(&machine, id)]);
+    if is_relayed {
+        // The master sees only the address of the login node, so it cannot send other workers here.
+        own.worker.remove("forward");
+    }
+    let mut command = worker_command(home, own, site, local)?;
+    if let Some(time) = kinds_of(&machine)?.get(kind).and_then(|options| options.time()) {
+        command.env(Allocation::REQUESTED_END, (began + time).as_secs().to_string());
+    }
     command.args(card.addresses(master).iter().map(|address| format!("--master={address}")));
     command.arg("--data-dir").arg(local.path("state")).env(VARIABLE, &local.0);
     let status = attend(command.spawn()?, &signals, local, || {
@@ -91,38 +106,23 @@ pub fn run(home: &Home, master: &str) -> Outcome<String> {
     Ok("the worker has ended".to_owned())
 }
 
-/// The login node's card, with the routes that work from here.
-fn find_masters(home: &Home, machine: &Machine) -> Outcome<Card> {
-    let began = Instant::now();
-    let request = Request { about: About::of(home), ..Request::default() };
-    loop {
-        let mut card = card_of(home, machine)?;
-        let mut last_error = CredentialError::Unreached("none is known".to_owned());
-        for id in card.masters.clone().keys() {
-            if let Err(error) = card.ask(Some(id), &request) {
-                card.routes.remove(id);
-                last_error = error;
-            }
-        }
-        if !card.routes.is_empty() {
-            return Ok(card);
-        }
-        if began.elapsed() > REACH_WITHIN {
-            Err(format!("{} cannot reach a master: {last_error}", host_name()))?;
-        }
-        thread::sleep(LOOK_EVERY);
+/// The signal of `sbatch --signal=B:...` must not end the allocation. The worker hands back its jobs in time anyway.
+fn ignore_warnings() -> io::Result<()> {
+    #[cfg(unix)]
+    for signal in [signal_hook::consts::SIGUSR1, signal_hook::consts::SIGUSR2, signal_hook::consts::SIGXCPU] {
+        signal_hook::flag::register(signal, std::sync::Arc::default())?;
     }
+    Ok(())
 }
 
-fn worker_command(home: &Home, machine: &Machine, site: &Site, id: Id) -> Outcome<Command> {
-    let mut own = machine.clone();
-    own.worker.insert("name".to_owned(), vec![worker_name(machine, id)]);
+fn worker_command(home: &Home, mut own: Machine, site: &Site, local: &Home) -> Outcome<Command> {
     // Several allocations may share a node.
     own.worker.remove("port");
+    own.worker.remove("forward-port");
     for (option, default) in DEFAULTS {
         own.worker.entry(option.to_owned()).or_insert(vec![default.to_owned()]);
     }
-    own.environment.retain(|name, _| !OF_NODE.contains(&name.as_str()) || machine.named_variables.contains(name));
+    own.environment.retain(|name, _| !OF_NODE.contains(&name.as_str()) || own.named_variables.contains(name));
     // The worker calls `squeue`, which the `PATH` that the first `up` has stored may lack.
     if let Some((path, of_slurm)) = own.environment.get_mut("PATH").zip(site.variables.get("PATH"))
         && path != of_slurm
@@ -134,11 +134,17 @@ fn worker_command(home: &Home, machine: &Machine, site: &Site, id: Id) -> Outcom
     for (option, path) in worker_options(|name| home.path(name).display().to_string()) {
         command.arg(format!("--{option}={path}"));
     }
+    if let Some(modules) = &site.modules {
+        let variables = modules.load(&own.environment)?;
+        local.write(FUNCTIONS, &modules::definitions(&variables))?;
+        // The stored variables follow, because the user may have activated more after the modules.
+        command.envs(variables.iter()).env("BASH_ENV", local.path(FUNCTIONS));
+    }
     command
         .envs(own.environment.iter())
-        .env(mutirao_service::locale::NAMED_VARIABLES, machine.named_variables.join(" "))
+        .env(mutirao_service::locale::NAMED_VARIABLES, own.named_variables.join(" "))
         .current_dir(env::home_dir().filter(|dir| dir.is_dir()).unwrap_or_else(env::temp_dir));
-    if let Some(mask) = machine.umask {
+    if let Some(mask) = own.umask {
         mutirao_os::set_umask(mask);
     }
     Ok(command)

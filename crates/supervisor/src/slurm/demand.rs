@@ -25,7 +25,9 @@ const REST_FACTOR: u32 = 5;
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Question {
+    /// The first kind of allocation, and the others.
     pub(super) prospect: Prospect,
+    pub(super) further: Vec<Prospect>,
     /// How things stand with Slurm, for those whose jobs wait.
     pub(super) news: String,
     /// The names of the workers in its allocations.
@@ -99,8 +101,9 @@ pub(super) fn withdraw(home: &Home, machine: &Machine) {
 
 /// The master's answer to the admitted member with this id. `None` without a question, or if it may add no workers.
 pub(crate) fn answer(home: &Home, id: &str, body: &Value, controls: &Controls) -> Option<Value> {
-    let Question { prospect, news, workers } = Question::deserialize(body.get("slurm")?).ok()?;
+    let Question { prospect, further, news, workers } = Question::deserialize(body.get("slurm")?).ok()?;
     let member = home.load::<Roster>().ok()?.members.remove(id).filter(|member| member.role >= Role::Worker)?;
-    let announcement = Announcement { member: member.name, prospect, news };
+    let prospects = [prospect].into_iter().chain(further).take(super::MAX_KINDS).collect();
+    let announcement = Announcement { member: member.name, prospects, news };
     Some(json!(controls.expect_workers(announcement, workers).unwrap_or_default()))
 }

@@ -6,15 +6,20 @@
 //!   agent        the supervisor's thread, which drives the planner of `mutirao_slurm`
 //!   demand       both ends of its question to the masters
 //!   allocation   what runs on the compute node
+//!   modules      the environment modules of jobs
+//!   relay        the way to the masters through the login node;  port: its sockets
 //!   standby      starts the supervisor again after a crash
 //! ```
 
 pub(crate) mod agent;
 pub mod allocation;
 pub(crate) mod demand;
+mod modules;
+mod port;
+pub mod relay;
 pub mod standby;
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
@@ -28,6 +33,7 @@ use mutirao_slurm::planner::Holdings;
 use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 
+use self::modules::Modules;
 use crate::Cli;
 use crate::machine::Machine;
 
@@ -43,6 +49,9 @@ const CLUSTER: &str = "SLURM_CLUSTERS";
 /// Whoever changes the allocations holds the lock of this name.
 const TURN: &str = "slurm";
 
+/// The limit for the values of `--sbatch`.
+const MAX_KINDS: usize = 8;
+
 /// How long `down` waits for cancelled allocations. Slurm usually kills them after 30 s.
 const END_WITHIN: Duration = Duration::from_secs(40);
 
@@ -55,6 +64,8 @@ pub enum InvalidOptions {
     OnClient,
     #[error("--sbatch: {0}")]
     Unparsable(String),
+    #[error("--sbatch: expected at most {MAX_KINDS} kinds of allocation, all on one cluster")]
+    Kinds,
     #[error("--sbatch: the previous cluster still has allocations; type `node down` first")]
     ClusterInUse,
     /// A trial submission has failed with this message.
@@ -69,6 +80,7 @@ pub struct Site {
     variables: SortedMap<String, String>,
     /// How often `up` was typed. Each time ends a pause.
     edits: u64,
+    modules: Option<Modules>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -76,9 +88,17 @@ struct State {
     holdings: Holdings,
     /// Names the options with which the allocations were requested.
     revision: String,
-    /// What is known about an allocation, and for which [`Site::edits`].
+    /// What is known about the first and the further kinds of allocation, and for which [`Site::edits`].
     prospect: Prospect,
+    #[serde(default)]
+    further: Vec<Prospect>,
     edits: u64,
+}
+
+impl State {
+    fn prospect_mut(&mut self, kind: usize) -> &mut Prospect {
+        kind.checked_sub(1).and_then(|index| self.further.get_mut(index)).unwrap_or(&mut self.prospect)
+    }
 }
 
 impl Stored for State {
@@ -90,8 +110,17 @@ fn directory(home: &Home) -> Home {
     Home(home.path("slurm"))
 }
 
-fn sbatch_text(machine: &Machine) -> &str {
-    machine.own.get("sbatch").and_then(|values| values.last()).map_or("", String::as_str)
+/// The values of `--sbatch`. There is at least one.
+fn sbatch_texts(machine: &Machine) -> Vec<String> {
+    machine.own.get("sbatch").filter(|values| !values.is_empty()).cloned().unwrap_or(vec![String::new()])
+}
+
+fn kinds_of(machine: &Machine) -> Result<Vec<Options>, String> {
+    sbatch_texts(machine).iter().map(|text| Options::parse(text)).collect()
+}
+
+fn variables_of_terminal() -> impl Iterator<Item = (String, String)> {
+    env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
 }
 
 impl Site {
@@ -104,9 +133,9 @@ impl Site {
     /// Takes the variables of this terminal. Those that lead to Slurm stay if it lacks them.
     fn take_variables(&mut self, options: &Options) {
         self.variables.retain(|name, _| PASSED.contains(&name.as_str()) && name != CLUSTER);
-        let all = env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         let is_default = |name: &str| name.starts_with("SBATCH_") && !IGNORED_DEFAULTS.contains(&name);
-        self.variables.extend(all.filter(|(name, _)| PASSED.contains(&name.as_str()) || is_default(name)));
+        self.variables
+            .extend(variables_of_terminal().filter(|(name, _)| PASSED.contains(&name.as_str()) || is_default(name)));
         let default_cluster = self.variables.remove("SBATCH_CLUSTERS");
         if let Some(cluster) = options.cluster().map(str::to_owned).or(default_cluster) {
             self.variables.insert(CLUSTER.to_owned(), cluster);
@@ -128,19 +157,61 @@ pub fn prepare(home: &Home, machine: &mut Machine, is_typed: bool) -> Outcome<()
     if machine.role < Role::Worker {
         Err(InvalidOptions::OnClient)?;
     }
-    let options = Options::parse(sbatch_text(machine)).map_err(InvalidOptions::Unparsable)?;
+    let kinds = kinds_of(machine).map_err(InvalidOptions::Unparsable)?;
+    if kinds.len() > MAX_KINDS || kinds.iter().any(|kind| kind.cluster() != kinds[0].cluster()) {
+        Err(InvalidOptions::Kinds)?;
+    }
     let job_name = format!("mutirao-{}", &mutirao_auth::nonce()[..12]);
     let site = machine.slurm.get_or_insert(Site { job_name, ..Site::default() });
     site.edits += 1;
     if is_typed {
         let cluster = site.variables.get(CLUSTER).cloned();
-        site.take_variables(&options);
+        site.take_variables(&kinds[0]);
         if site.variables.get(CLUSTER) != cluster.as_ref() && !directory(home).load::<State>()?.holdings.is_empty() {
             Err(InvalidOptions::ClusterInUse)?;
         }
-        site.commands(home)?.test(&options).map_err(InvalidOptions::Rejected)?;
+        let slurm = site.commands(home)?;
+        kinds.iter().try_for_each(|kind| slurm.test(kind)).map_err(InvalidOptions::Rejected)?;
     }
     Ok(())
+}
+
+/// Stores the modules of this terminal. `renews`: they replace others, together with the search paths that they have
+/// changed. Returns a note for the user.
+pub fn take_modules(machine: &mut Machine, renews: bool) -> Option<String> {
+    machine.most_allocations()?;
+    let mut found = Modules::of_terminal()?;
+    let is_changed = found.loaded != loaded_modules(machine);
+    if is_changed && !renews {
+        return Some(
+            "note: jobs keep their modules, although this terminal has others; add --slurm to take them".into(),
+        );
+    }
+    if is_changed {
+        crate::variables::take(machine, &[], false);
+        machine.variable_edits += 1;
+    }
+    let error = if is_changed { found.load(&machine.environment).err() } else { None };
+    if error.is_some() {
+        found.loaded.clear();
+    }
+    let stored = &mut machine.slurm.as_mut()?.modules;
+    if renews || stored.is_none() {
+        *stored = Some(found);
+    }
+    error.map(|error| {
+        format!("warning: {error}. Jobs get only their search paths, unless you submit with --inherit-env")
+    })
+}
+
+/// The modules that the allocations of a login node load.
+pub fn loaded_modules(machine: &Machine) -> &[String] {
+    machine.slurm.as_ref().and_then(|site| site.modules.as_ref()).map_or(&[], |modules| &modules.loaded)
+}
+
+/// Whether `--sbatch` asks for a signal before the end, which no job gets.
+pub fn asks_for_signal(machine: &Machine) -> bool {
+    kinds_of(machine).is_ok_and(|kinds| kinds.iter().any(|kind| kind.value("signal", "").is_some()))
 }
 
 /// Returns when no job runs on this login node. Fails if its masters cannot tell it what waits.
@@ -155,8 +226,8 @@ pub fn confirm(home: &Home, machine: &Machine, cli: Cli) -> Outcome<()> {
         thread::sleep(POLL / 4);
     }
     // A job that is submitted right after `up` must already hear what it waits for.
-    let prospect = agent::guess(home, machine, site, cli)?;
-    let question = demand::Question { prospect, news: agent::WAITS.to_owned(), workers: Vec::new() };
+    let (prospect, further) = agent::guess(home, machine, site, cli)?;
+    let question = demand::Question { prospect, further, news: agent::WAITS.to_owned(), workers: Vec::new() };
     agent::publish(home, None)?;
     match demand::Masters::default().ask(home, machine, &question)? {
         Err(silence @ demand::Silence::TooOld) => Err(format!("this machine is up, but {silence}"))?,
@@ -171,12 +242,15 @@ pub(crate) fn release(home: &Home) -> Outcome<Option<File>> {
     let Some(site) = &machine.slurm else { return Ok(None) };
     let turn = home.wait_for(TURN)?;
     cancel_all(home, site)?;
+    relay::forget(&directory(home));
     demand::withdraw(home, &machine);
     Ok(Some(turn))
 }
 
 fn cancel_all(home: &Home, site: &Site) -> Outcome<()> {
-    if directory(home).load::<State>().is_ok_and(|state| state.holdings.is_empty()) {
+    let dir = directory(home);
+    let state = dir.load::<State>();
+    if state.as_ref().is_ok_and(|state| state.holdings.is_empty()) {
         return Ok(());
     }
     let slurm = site.commands(home)?;
@@ -186,8 +260,8 @@ fn cancel_all(home: &Home, site: &Site) -> Outcome<()> {
     while began.elapsed() < END_WITHIN && slurm.list().is_ok_and(|rows| !rows.is_empty()) {
         thread::sleep(POLL * 5 + began.elapsed() / 2);
     }
-    directory(home).remove(State::FILE);
-    // On NFS, this fails while an allocation has its output open.
-    let _: std::io::Result<()> = fs::remove_dir_all(&slurm.dir);
+    // The directory itself stays, because a job may have left its results there.
+    state.unwrap_or_default().holdings.allocations.keys().for_each(|id| allocation::remove_files(&dir, *id));
+    dir.remove(State::FILE);
     Ok(())
 }

@@ -56,6 +56,8 @@ pub struct Supervised {
     /// The neighbours that the master calls, with the name of each and the fingerprint of its authority.
     called: SortedMap<Address, (Grant, String)>,
     routes: Routes,
+    /// The route to each of them, and the addresses of this master, at the last look.
+    ways: SortedMap<Address, (Address, Vec<String>)>,
     /// The tokens for the addresses in `called`.
     tokens: SortedMap<Address, TokenFile>,
     /// Whether it has been ready since its start.
@@ -86,6 +88,7 @@ impl Supervised {
                 revoked: SortedSet::default(),
                 called: SortedMap::new(),
                 routes: Routes::default(),
+                ways: SortedMap::new(),
                 tokens: SortedMap::new(),
                 was_ready: false,
                 watchdog: Watchdog::new(Process::of(node)),
@@ -267,8 +270,15 @@ impl Supervised {
                 }
             }
         }
+        let here = own.get(&self.home.load::<Card>()?.id()).cloned().unwrap_or_default();
+        let ways = wanted.keys().map(|it| (it.clone(), (mutirao_transport::routes::to(it), here.clone()))).collect();
+        let before = std::mem::replace(&mut self.ways, ways);
         self.called.retain(|address, lab| {
-            let stays = wanted.get(address) == Some(lab);
+            // An idle link in a circle has no heartbeats, so it would outlast the address of either end by minutes.
+            let has_moved = before.get(address).is_some_and(|(route, addresses)| {
+                *route != mutirao_transport::routes::to(address) || addresses.iter().any(|it| !here.contains(it))
+            });
+            let stays = wanted.get(address) == Some(lab) && !(has_moved && lab.0.circle.is_some());
             if !stays {
                 controls.set_neighbour(address.clone(), None);
                 self.tokens.remove(address);

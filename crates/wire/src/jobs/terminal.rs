@@ -35,6 +35,10 @@ pub const MODULES: &str = "LOADEDMODULES";
 /// How to run commands in a directory that workers do not share.
 pub const SEND_DIRECTORY: &str = "`node each --input . --output .` sends the directory and brings the changes back";
 
+/// The warning for [`Differences::shares_slurm_id`]. Its subject is the worker.
+pub const SHARED_SLURM_ID: &str = "gives all its jobs the same $SLURM_JOB_ID, because this command needs the real one for \
+    Slurm's commands or directories. Files that are named after it collide; name them after $JOB_ID";
+
 /// Variables that describe the machine, the login session or allocated resources, and those of this program.
 const NOT_INHERITED: &str = "_ PWD OLDPWD SHLVL HOME USER USERNAME LOGNAME MAIL HOST HOSTNAME HOSTTYPE MACHTYPE OSTYPE \
     TMPDIR TMP TEMP TERM TERM_PROGRAM* TERM_SESSION_ID TERM_FEATURES TERMINFO* TERMCAP COLORTERM COLORFGBG COLUMNS LINES \
@@ -115,6 +119,9 @@ pub struct Terminal {
     /// Whether a worker that lacks the directory may run the command in its own.
     #[serde(skip_serializing_if = "Not::not")]
     pub runs_anywhere: bool,
+    /// Whether a worker that has only a copy of the directory must refuse the command.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub refuses_copy: bool,
 }
 
 /// Tells a directory from a copy at the same path, without writing into it. All numbers are checksums.
@@ -174,6 +181,9 @@ pub struct Differences {
     /// The time zone and the locale that the job should have had, and that the worker has not installed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub locales: Vec<String>,
+    /// Whether the command uses `SLURM_JOB_ID`, and got the same value as the other jobs of its allocation.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub shares_slurm_id: bool,
 }
 
 /// The variables of `--inherit-env`. They may hold secrets, so `Debug` does not show them.

@@ -43,6 +43,8 @@ pub struct TimeNeed {
     pub limit: Duration,
     /// [`CutShort::longest`].
     pub lost: Duration,
+    /// How long the jobs of its batch usually take. 0 if that is unknown, or if it has a checkpoint.
+    pub usual: Duration,
     /// Whether no such worker will do.
     pub is_endless: bool,
 }
@@ -78,11 +80,12 @@ impl TimeNeed {
 
     /// Whether the job may start on a worker with this time. `None`: the worker has no end.
     ///
-    /// After a lost run it needs clearly more time, or a new worker, which is the best that it can hope for.
+    /// After a lost run it needs clearly more time, or a new worker, which is the best that it can hope for. A new
+    /// worker also ignores the usual duration, because this job may be a short one.
     #[inline]
     pub fn fits(&self, time: Option<TimeLeft>) -> bool {
         let Some(TimeLeft { left, whole }) = time else { return true };
         let is_new = whole.saturating_sub(left) <= (whole / 10).max(Duration::from_secs(2));
-        !self.is_endless && self.limit <= left && (is_new || self.lost <= left / 3 * 2)
+        !self.is_endless && self.limit <= left && (is_new || self.lost <= left / 3 * 2 && self.usual <= left)
     }
 }

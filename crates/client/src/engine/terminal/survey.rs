@@ -9,15 +9,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mutirao_os::Stamp;
-use mutirao_os::surroundings::{boot, directory_id, directory_of_program, file_version};
+use mutirao_os::surroundings::{boot, directory_id, directory_of_program, file_version, read_script};
+use mutirao_slurm::directives::{Directives, JOB_NAME};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{self, Use, is_in_name};
 use mutirao_wire::terminal::{
     DirectoryId, ENVIRONMENTS, MAX_NAMES, MODULES, Terminal, Variables, checksum, function_in, is_inherited, is_listed,
     setting,
 };
-
-use crate::engine::scripts::read_script;
 
 const SHELLS: &str = "sh bash dash zsh ksh";
 
@@ -60,10 +59,15 @@ struct Mentions {
     /// Whether an active environment may influence it.
     uses_software: bool,
     selects_software: bool,
+    directives: Option<Directives>,
+    /// Whether it may pass a script to `sbatch`, which does read its directives.
+    calls_sbatch: bool,
 }
 
 /// The search through the jobs of one run.
 pub struct Survey {
+    /// The value for [`Terminal::refuses_copy`].
+    pub refuses_copy: bool,
     exported: Variables,
     /// The variable of each exported function.
     functions: HashMap<String, String>,
@@ -72,6 +76,9 @@ pub struct Survey {
     programs: HashMap<String, Option<PathBuf>>,
     scripts: HashMap<PathBuf, Arc<Mentions>>,
     versions: HashMap<PathBuf, Option<u16>>,
+    /// The first script with `#SBATCH` lines that a job runs, and the line of that job.
+    for_sbatch: Option<(Arc<Mentions>, String)>,
+    has_warned: bool,
 }
 
 impl Survey {
@@ -80,6 +87,7 @@ impl Survey {
         exported.0.retain(|name, value| !value.is_empty() && !is_listed(OF_SHELL, name));
         let functions = exported.0.keys().filter_map(|name| Some((function_in(name)?.to_owned(), name.clone())));
         Survey {
+            refuses_copy: false,
             functions: functions.collect(),
             exported,
             here,
@@ -87,6 +95,8 @@ impl Survey {
             programs: HashMap::new(),
             scripts: HashMap::new(),
             versions: HashMap::new(),
+            for_sbatch: None,
+            has_warned: false,
         }
     }
 
@@ -103,6 +113,9 @@ impl Survey {
         {
             all.push(self.search_file(&dir, &file));
             files.push(file);
+        }
+        if !self.has_warned && !all.iter().any(|it| it.calls_sbatch && it.directives.is_none()) {
+            self.for_sbatch = all.iter().find(|it| it.directives.is_some()).map(|it| (Arc::clone(it), line.clone()));
         }
 
         let mut terminal = Terminal::default();
@@ -127,6 +140,19 @@ impl Survey {
         terminal
     }
 
+    /// The lines of a warning about `#SBATCH` in the job that was just described. A run gets only one.
+    pub(crate) fn sbatch_warning(&mut self, spec: &CommandSpec, is_only_job: bool) -> Option<String> {
+        let (script, line) = self.for_sbatch.take()?;
+        let directives = script.directives.as_ref()?;
+        self.has_warned = true;
+        let advice = if spec.env.contains_key(JOB_NAME) {
+            "Only the options of this command apply.".to_owned()
+        } else {
+            directives.advice(is_only_job.then_some(&line))
+        };
+        Some(format!("warning: the #SBATCH lines of {} are ignored. {advice}", directives.file))
+    }
+
     fn add_software(&self, terminal: &mut Terminal, all: &[Arc<Mentions>], spec: &CommandSpec) {
         let programs = || all.iter().flat_map(|it| &it.programs);
         let concerned = SETTINGS.iter().filter(|(list, _)| programs().any(|(name, _)| is_listed(list, name)));
@@ -145,6 +171,7 @@ impl Survey {
     }
 
     fn add_directory(&mut self, terminal: &mut Terminal, dir: &Path, files: Vec<String>) {
+        terminal.refuses_copy = self.refuses_copy;
         self.directory.take_if(|(known, _)| known != dir);
         terminal.directory = self.directory.get_or_insert_with(|| (dir.to_owned(), directory_id(dir))).1;
         if self.versions.len() > MAX_CACHED {
@@ -177,6 +204,7 @@ impl Survey {
             let lines = script.lines().filter(|line| !line.trim_start().starts_with('#'));
             found = self.search(&Vec::from_iter(lines).join("\n"), is_shell, dir);
             interpreter.split(' ').for_each(|word| self.note_program(word, &mut found));
+            found.directives = Directives::of(file, &script);
             // A script may not reach the line, and may expect to run without a session.
             found.variables.retain(|name, _| is_inherited(name));
             found.variables.values_mut().for_each(|usage| *usage = Use::Possible);
@@ -204,6 +232,7 @@ impl Survey {
         if is_shell {
             let used = shell::used_variables(text, &is_exported);
             found.variables.extend(used.into_iter().map(|(name, usage)| (name.to_owned(), usage)));
+            found.calls_sbatch = shell::names_program(text, "sbatch");
             found.selects_software = shell::selects_software(text);
             shell::words([text]).iter().for_each(|word| self.note_program(word, &mut found));
         }

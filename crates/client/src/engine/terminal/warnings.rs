@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use mutirao_wire::terminal::{
-    DIFFERENCES, Differences, ENVIRONMENTS, MODULES, SEND_DIRECTORY, function_in, is_inherited,
+    DIFFERENCES, Differences, ENVIRONMENTS, MODULES, SEND_DIRECTORY, SHARED_SLURM_ID, function_in, is_inherited,
 };
 use mutirao_wire::text::one_line;
 use mutirao_wire::{JobView, ServerId};
@@ -85,5 +85,6 @@ fn about_environment(found: &Differences) -> Vec<String> {
              --env LC_ALL=C.UTF-8 --env TZ=UTC"
         )
     }));
+    clauses.extend(found.shares_slurm_id.then(|| SHARED_SLURM_ID.to_owned()));
     clauses
 }

@@ -82,3 +82,20 @@ fn only_new_checkpoints_let_a_job_go_on() {
     }
     assert!(harness.need(number).is_endless);
 }
+
+#[test]
+fn the_usual_duration_of_a_batch_holds_jobs_back_unless_they_resume_or_the_worker_is_new() {
+    let mut harness = Harness::memory();
+    let jobs = [(); 8].map(|()| harness.submit(job("shell")));
+    for (number, seconds) in jobs.into_iter().zip([20, 500, 20]) {
+        let attempt = harness.begin(number, "W1").attempt;
+        harness.pass(SECOND * seconds);
+        harness.queue.finish(&attempt, &worker("W1"), Outcome::Ok(Json::null()), harness.now);
+    }
+    let last = jobs[7];
+    let fits = |(left, whole)| harness.need(last).fits(Some(TimeLeft { left: SECOND * left, whole: SECOND * whole }));
+    assert_eq!([(19, 100), (25, 100), (19, 20)].map(fits), [false, true, true]);
+    let checkpoint = Some("state".to_owned());
+    harness.queue.table.change(last, |job| job.rare.get_or_insert_default().stored.options.checkpoint = checkpoint);
+    assert_eq!(harness.queue.time_of_job(harness.queue.pair_of(last).unwrap().0, last), TimeNeed::default());
+}

@@ -155,13 +155,7 @@ impl Shell {
             command.env_remove(name);
         }
         let stay = self.terms(method).map(|terms| Stay::apart(terms, method, &mut command, context));
-        let start = Start {
-            doubts: Vec::new(),
-            stay: stay.transpose().map_err(not_installed)?,
-            command,
-            warnings: String::new(),
-            differences: Default::default(),
-        };
+        let start = Start::new(command, stay.transpose().map_err(not_installed)?);
         let rules = Rules { memory: start.cell().map(|cell| cell.memory), ..rules_for(start.cell(), context) };
         let wanted = Arc::new(Wanted);
         let time_limit = time_limit(context.0.run.timeout);

@@ -1,17 +1,15 @@
-"""Runs a batch with files through `--slurm` and as a Slurm array, checks the results, and prints the times.
-
-`.ci/recipes PROGRAM slurm` starts it in an empty home directory, beside a private Slurm.
-"""
+"""Runs a batch with files through `--slurm` and as a Slurm array, checks the results, and prints the times."""
 
 import shutil
-import subprocess
 import time
 from collections import defaultdict
 from datetime import datetime
 from pathlib import Path
 
-JOBS = 200
-MOST = 4
+from slurm_cluster import shell, wait_for_empty_queue, write
+
+JOBS = 300
+MOST = 6
 CORES = 2
 IDLE_SECONDS = 5
 
@@ -20,19 +18,10 @@ number=${2:-$SLURM_ARRAY_TASK_ID}
 began=$(date +%s.%N)
 sleep "$1"
 mkdir -p out
-echo $(($(cat "in/$number") * 2)) "$SLURM_JOB_ID" "$began" "$(date +%s.%N)" >"out/$number"
+echo $(($(cat "in/$number") * 2)) "${MUTIRAO_ALLOCATION:-none}" "$began" "$(date +%s.%N)" >"out/$number"
 """
 
 Span = tuple[float, float]
-
-
-def shell(line: str) -> str:
-    return subprocess.run(line, shell=True, check=True, text=True, stdout=subprocess.PIPE).stdout
-
-
-def wait_for_empty_queue() -> None:
-    while shell("squeue --noheader"):
-        time.sleep(0.5)
 
 
 def take_results() -> dict[str, list[Span]]:
@@ -85,34 +74,26 @@ def run_array(seconds: float) -> None:
     print(f"  array:   {end - start:.1f} s")
 
 
-def check_down() -> None:
-    """`down` ends a busy allocation, and leaves the other jobs of the account alone."""
-    other = shell("sbatch --parsable --hold --wrap true")
-    shell("node submit -- sh -c 'touch ~/started; sleep 100'")
-    while not Path("started").exists():
-        time.sleep(0.2)
-    name = shell("squeue --noheader --states=RUNNING --format=%j").split()[0]
-    directories = list(Path("/tmp").glob(f"{name}-*"))
-    shell("node down")
-    assert shell("squeue --noheader --format=%i") == other
-    assert directories and not any(map(Path.exists, directories)), directories
-
-
-def main() -> None:
-    Path("job").write_text(JOB)
-    Path("in").mkdir()
+def batches() -> None:
+    write("job", JOB)
     for number in range(1, JOBS + 1):
-        Path(f"in/{number}").write_text(str(number * 7))
-    up = f"node up --autostart=false --slurm {MOST} --end-when-idle {IDLE_SECONDS}"
-    assert "invalid partition" in shell(f"! {up} --sbatch --partition=absent 2>&1")
-    shell(f"{up} --sbatch '--cpus-per-task={CORES} --time=1 --export=NONE'")
+        write(f"in/{number}", str(number * 7))
+    shell(f"node up --slurm {MOST} --end-when-idle {IDLE_SECONDS} --sbatch '-c {CORES} --time=1 --export=NONE'")
     for seconds, expires in [(2.5, True), (0.2, False)]:
         print(f"{JOBS} jobs of {seconds} s on {MOST * CORES} cores")
         run_batch(seconds, expires)
         run_array(seconds)
-    shell("node doctor >&2")
-    check_down()
 
 
-if __name__ == "__main__":
-    main()
+def backlog() -> None:
+    """Measures how long it takes until twelve jobs run, if each allocation first waits in Slurm's queue for 40 s."""
+    write("meet", "#!/bin/sh\nmktemp -p $1\nuntil [ $(ls $1 | wc -l) = 12 ]; do sleep 0.5; done\n")
+    shell("mkdir ours array; node up --slurm 12 --end-when-idle 3 --sbatch '-c 1 -t 10 --begin=now+40'")
+    for name, line in [
+        ("ours", "node each './meet ours {}' ::: 1..12"),
+        ("array", "sbatch --begin=now+40 --array=1-12 --output=/dev/null meet array"),
+    ]:
+        start = time.time()
+        shell(line)
+        wait_for_empty_queue()
+        print(f"  {name}: {max(path.stat().st_mtime for path in Path(name).iterdir()) - start:.0f} s")

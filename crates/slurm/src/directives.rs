@@ -1,0 +1,167 @@
+//! Translates the `#SBATCH` lines of a submitted script into a command of this program. The result is only shown.
+
+use mutirao_wire::shell::shell_word;
+
+use crate::options::{Options, bytes};
+
+/// The variable that every translated command sets. A job that has it needs no second translation.
+pub const JOB_NAME: &str = "SLURM_JOB_NAME";
+
+/// The long and short names of the options that choose an allocation, and so belong to `node up --sbatch`.
+const OF_ALLOCATION: [(&str, &str); 5] =
+    [("partition", "-p"), ("account", "-A"), ("qos", "-q"), ("constraint", "-C"), ("reservation", "")];
+
+/// A script that has `#SBATCH` lines.
+pub struct Directives {
+    pub file: String,
+    options: Options,
+    script: String,
+}
+
+impl Directives {
+    /// `None` if the script has no such lines.
+    pub fn of(file: &str, script: &str) -> Option<Directives> {
+        Some(Directives { options: Options::of_script(script)?, file: file.to_owned(), script: script.to_owned() })
+    }
+
+    /// What to type instead. `line` is the shell line that runs the script, or `None` if each job has its own.
+    pub fn advice(&self, line: Option<&str>) -> String {
+        let options = self.job_options().join(" ");
+        let mut advice = match (line, self.options.value("array", "-a")) {
+            (None, _) => format!("The equivalent command is:\n  node each {options} COMMAND ::: INPUTS"),
+            (Some(line), None) => {
+                let line = shell_word(&self.redirected(line, "0"));
+                format!("The equivalent command is:\n  node submit --workdir \"$PWD\" {options} --shell sh -- {line}")
+            }
+            (Some(line), Some(array)) => {
+                let (ranges, at_once) = array.split_once('%').unwrap_or((array, ""));
+                let line = shell_word(&format!("export SLURM_ARRAY_TASK_ID={{}}; {}", self.redirected(line, "{}")));
+                let (more, inputs) = self.array(ranges, at_once).unwrap_or((String::new(), "INDICES".to_owned()));
+                format!("The equivalent command is:\n  node each {options}{more} {line} ::: {inputs}")
+            }
+        };
+        let given = |(long, short): &(&str, &str)| Some(format!("--{long}={}", self.options.value(long, short)?));
+        let of_allocation = Vec::from_iter(OF_ALLOCATION.iter().filter_map(given)).join(" ");
+        if !of_allocation.is_empty() {
+            advice += &format!("\nAdd {of_allocation} to `node up --sbatch`.");
+        }
+        if self.options.value("nodes", "-N").is_some_and(|count| count.split('-').next() != Some("1")) {
+            advice += "\nA job runs on one machine, so --nodes has no equivalent.";
+        }
+        if self.options.value("dependency", "-d").is_some() {
+            advice += "\nUse --after in place of --dependency.";
+        }
+        advice
+    }
+
+    fn name(&self) -> &str {
+        self.options.value("job-name", "-J").or(self.file.rsplit('/').next()).unwrap_or_default()
+    }
+
+    fn job_options(&self) -> Vec<String> {
+        let options = &self.options;
+        let per_task = options.value("cpus-per-task", "-c").and_then(|count| count.parse::<u32>().ok());
+        let slots = per_task.unwrap_or(1).saturating_mul(options.tasks().unwrap_or(1));
+        let memory = options.memory().or_else(|| bytes(options.value("mem-per-cpu", "")?)?.checked_mul(slots.into()));
+        let words = [
+            (options.value("export", "") != Some("NONE")).then(|| "--inherit-env".to_owned()),
+            (slots > 1).then(|| format!("--slots {slots}")),
+            memory.map(|bytes| format!("--memory {}M", bytes.div_ceil(1 << 20))),
+            options.time().map(|time| format!("--job-timeout {}m", time.as_secs() / 60)),
+            options.gpus().filter(|count| *count > 0).map(|count| format!("--needs gpu={count}")),
+            Some(format!("--env {JOB_NAME}={}", shell_word(self.name()))),
+            options.tasks().map(|tasks| format!("--env SLURM_NTASKS={tasks}")),
+            // The job may also run on a worker outside Slurm, which would not set these.
+            per_task.map(|count| format!("--env SLURM_CPUS_PER_TASK={count}")),
+            self.script.contains("SLURM_SUBMIT_DIR").then(|| "--env SLURM_SUBMIT_DIR=\"$PWD\"".to_owned()),
+        ];
+        let exported = options.value("export", "").unwrap_or_default().split(',').filter(|entry| entry.contains('='));
+        words.into_iter().flatten().chain(exported.map(|entry| format!("--env {}", shell_word(entry)))).collect()
+    }
+
+    /// Further options and the inputs for a list such as `1-9:2,20`. `None` if it is malformed.
+    fn array(&self, ranges: &str, at_once: &str) -> Option<(String, String)> {
+        let mut inputs = Vec::new();
+        let mut ends = Vec::new();
+        let mut count = 0;
+        for range in ranges.split(',') {
+            let (range, step) = range.split_once(':').unwrap_or((range, "1"));
+            let (first, last) = range.split_once('-').unwrap_or((range, range));
+            let [Ok(first), Ok(last), Ok(step)] = [first, last, step].map(str::parse::<u32>) else { return None };
+            let steps = last.checked_sub(first)?.checked_div(step)?;
+            count += u64::from(steps) + 1;
+            ends.extend([first, first + steps * step]);
+            inputs.push(match (steps, step) {
+                (0, _) => first.to_string(),
+                (_, 1) => format!("{first}..{last}"),
+                _ => format!("$(seq {first} {step} {last})"),
+            });
+        }
+        let mut more = at_once.parse::<u32>().map(|count| format!(" --jobs {count}")).unwrap_or_default();
+        for (name, value) in [
+            ("SLURM_ARRAY_TASK_COUNT", count.to_string()),
+            ("SLURM_ARRAY_TASK_MIN", ends.iter().min()?.to_string()),
+            ("SLURM_ARRAY_TASK_MAX", ends.iter().max()?.to_string()),
+            ("SLURM_ARRAY_JOB_ID", "$(date +%s)".to_owned()),
+        ] {
+            if self.script.contains(name) {
+                more += &format!(" --env {name}={value}");
+            }
+        }
+        Some((more, inputs.join(" ")))
+    }
+
+    /// The line with the redirections of `--output` and `--error`. `index` stands for the index in the array.
+    fn redirected(&self, line: &str, index: &str) -> String {
+        let literal = |text: &str| if text.is_empty() { String::new() } else { shell_word(text) };
+        let path = |pattern: &str| {
+            let mut parts = pattern.split('%');
+            let mut path = literal(parts.next().unwrap_or_default());
+            for part in parts {
+                let mut letters = part.trim_start_matches(|letter: char| letter.is_ascii_digit()).chars();
+                path += &match letters.next() {
+                    Some('a') => index.to_owned(),
+                    Some('x') => literal(self.name()),
+                    Some('u') => "\"$USER\"".to_owned(),
+                    Some('N') => "$(hostname -s)".to_owned(),
+                    _ => "\"$JOB_ID\"".to_owned(),
+                };
+                path += &literal(letters.as_str());
+            }
+            path
+        };
+        match (self.options.value("output", "-o").map(path), self.options.value("error", "-e").map(path)) {
+            (None, None) => line.to_owned(),
+            (None, Some(errors)) => format!("{line} 2> {errors}"),
+            (Some(output), Some(errors)) if output != errors => format!("{line} > {output} 2> {errors}"),
+            (Some(output), _) => format!("{line} > {output} 2>&1"),
+        }
+    }
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    fn advice(header: &str) -> Option<String> {
+        let script = format!("#!/bin/sh\n\n{header}\necho $SLURM_ARRAY_TASK_COUNT\n#SBATCH --mem=9T");
+        Some(Directives::of("jobs/a.sh", &script)?.advice(Some("sh a.sh")))
+    }
+
+    #[test]
+    fn the_header_of_a_script_becomes_options_and_inputs() {
+        assert_eq!(advice("##SBATCH -c 2"), None);
+        for (header, part) in [
+            ("-n 2 -c3 --mem-per-cpu=1G # it's large", "--slots 6 --memory 6144M --env SLURM_JOB_NAME=a.sh"),
+            ("-t 1-0 --gres=gpu:a100:2\r", "--job-timeout 1440m --needs gpu=2"),
+            ("-a 1-3,7,10-15:2%4", "--jobs 4 --env SLURM_ARRAY_TASK_COUNT=7"),
+            ("-a 1-3,7,10-15:2%4", "={}; sh a.sh' ::: 1..3 7 $(seq 10 2 15)"),
+            ("-a 3-1:0", "::: INDICES"),
+            ("-J fit -a 1 -o log/%x_%A_%a.out", r#"> log/fit_"$JOB_ID"_{}.out 2>&1"#),
+            ("-p short -N 2", "Add --partition=short to `node up --sbatch`.\nA job runs on one machine"),
+        ] {
+            let advice = advice(&format!("#SBATCH {header}")).unwrap();
+            assert!(advice.contains(part), "{advice}");
+        }
+    }
+}
