@@ -30,6 +30,7 @@ step plain root "the rest of tests/root" root_tests --skip cuts:: --skip histori
 step plain forwarding "workers that forward inputs, with firewalls and faults" forwarding
 step plain confined "small real programs, confined and not" confined_programs light
 step plain python "the Python package, from its wheel" python_package
+step plain snakemake "workflows with the Snakemake plugin, and without" snakemake_plugin
 step plain python-versions "a few of its tests with the oldest and the newest Python and joblib" python_versions
 
 step all plain-linux "cargo test as an ordinary user on a busy Linux without Landlock or IPv6" plain_linux
@@ -43,7 +44,7 @@ step all study "examples/study across three labs, beside a plain loop" study
 step all upgrade "a lab of the previous release, upgraded under load" upgrade
 step all forwarding-mixed "forwarding beside machines with 0.4.0" forwarding b9a1b22d
 step all openapi "/openapi.json, with schemathesis" openapi
-step all recipes "the recipes for Snakemake, SSH and batch systems" recipes
+step all recipes "the recipes for SSH and batch systems" recipes
 step all slurm "job scripts with --slurm and with sbatch, on a real Slurm behind a firewall" recipes slurm
 step all windows "types for Windows" other_system x86_64-pc-windows-msvc
 step all macos "types for macOS" other_system aarch64-apple-darwin
@@ -56,6 +57,7 @@ step all bench-owner "a short run of benches/owner.py" bench_owner
 step all bench-circle "a short run of benches/circle.py" bench_circle
 step all bench-files "a short run of benches/files" bench_files
 step all bench-python "a short run of benches/python and benches/links.py" python_package --bench
+step all bench-workflow "a short run of benches/workflow.py" snakemake_plugin --bench
 step all fuzz "a short run of each fuzz target" fuzz
 
 # Incremental compilation makes the first build slower. Set CARGO_INCREMENTAL=1 to share the build of plain `cargo test`.
@@ -293,6 +295,12 @@ python_package() {
     needs iproute2 libpython3.11-testsuite python3 python3-venv
     build_programs
     .ci/python target/debug/mutirao "$@"
+}
+
+snakemake_plugin() {
+    needs_namespaces
+    needs bwa samtools python3 python3-venv
+    other_python --snakemake "$@"
 }
 
 other_python() {

@@ -31,7 +31,7 @@ def relay() -> None:
 
 def memory() -> None:
     """A job that outgrows its allocation fails alone, although Slurm would cancel the whole allocation for that."""
-    write("grow", "#!/usr/bin/python3\nimport time\nkept = [time.sleep(0.02) or b'x' * 5**10 for _ in range(150)]\n")
+    write("grow", "#!/usr/bin/python3\nimport time\nkept = [time.sleep(0.04) or b'x' * 5**10 for _ in range(150)]\n")
     before = allocations()
     shell("node up --slurm 1 --sbatch '-t 10 -c 2 --mem=500M'")
     for launcher in ("", "srun"):

@@ -122,6 +122,15 @@ class Bridge:
         self.send(request, answer.set_result)
         return answer
 
+    def workers(self) -> list[Fields]:
+        """Those of the master. It is empty if the token may not list them."""
+        workers: list[Fields] = []
+        page: Fields = {"MORE": True}
+        while page.get("MORE"):
+            page = self.ask({"TASK": "WORKERS", "AFTER": workers[-1]["WORKER_UUID"] if workers else None}).result()
+            workers += page.get("WORKERS", [])
+        return workers
+
     def forget(self, key: str) -> None:
         """The SUBMIT of this job gets no answer."""
         self._open.pop(key, None)

@@ -141,15 +141,7 @@ class Calls:
             self.bridge.local.provide(limit)
 
     def workers(self) -> list[Fields]:
-        """Those of the master. It is empty if the token may not list them."""
-        workers: list[Fields] = []
-        page: Fields = {"MORE": True}
-        while page.get("MORE"):
-            page = self.bridge.ask(
-                {"TASK": "WORKERS", "AFTER": workers[-1]["WORKER_UUID"] if workers else None}
-            ).result()
-            workers += page.get("WORKERS", [])
-        return workers
+        return self.bridge.workers()
 
     def own_slots(self) -> int:
         return sum(worker["SLOTS"] for worker in self.workers())

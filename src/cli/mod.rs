@@ -33,6 +33,7 @@ mod lab;
 pub mod launcher;
 mod loan;
 mod lock;
+mod make;
 mod member;
 mod node;
 mod node_args;

@@ -12,8 +12,8 @@ use clap::{Args, Subcommand};
 use mutirao_cli_support::ProgramName;
 
 use super::{
-    admin, app, batch, call, class, demo, doctor, each, exit, help, history, job, lab, loan, lock, member, node, path,
-    proxy, queue, setting, status, submit, tool, top, value, why,
+    admin, app, batch, call, class, demo, doctor, each, exit, help, history, job, lab, loan, lock, make, member, node,
+    path, proxy, queue, setting, status, submit, tool, top, value, why,
 };
 
 #[derive(Debug, Subcommand)]
@@ -46,6 +46,8 @@ pub(super) enum Command {
     Submit(submit::SubmitArgs),
     /// Run a command for each line of standard input, on the workers
     Each(each::EachArgs),
+    /// Run make, with the lines of its recipes on the workers
+    Make(make::MakeArgs),
     /// Call a service and print its result, or list the available services
     Call(call::CallArgs),
     /// Work that runs once on a worker
@@ -262,7 +264,7 @@ impl Command {
     /// Whether the command takes the exit status of a child process by itself, so that no other code may reap it.
     #[cfg(target_os = "linux")]
     pub(super) fn waits_for_children(&self) -> bool {
-        matches!(self, Command::Up(_) | Command::Join(_))
+        matches!(self, Command::Up(_) | Command::Join(_) | Command::Make(_))
             || matches!(self, Command::Proxy(proxy) if matches!(proxy.command, Some(ProxyCommand::Export(_))))
     }
 
@@ -284,6 +286,7 @@ impl Command {
             Command::Doctor(args) => doctor::run(&args),
             Command::Submit(args) => submit::run(args).unwrap_or_else(submit::progress::Failure::report),
             Command::Each(args) => each::run(args).unwrap_or_else(submit::progress::Failure::report),
+            Command::Make(args) => make::run(&args).unwrap_or_else(|error| exit::error(exit::FAILURE, error)),
             Command::Call(args) => call::run(&args),
             Command::Job(Job::Ls(args)) => job::ls::run(&args),
             Command::Job(Job::Show(args)) => job::show::run(&args),

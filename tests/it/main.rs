@@ -40,6 +40,7 @@ mod lab_recovery;
 mod library;
 mod loan;
 mod lock;
+mod make;
 mod member;
 #[cfg(unix)]
 mod mqtt;

@@ -1,4 +1,4 @@
-//! `--slurm` with real workers, and small scripts in place of Slurm. `.ci/slurm.py` uses the real one.
+//! `--slurm` with real workers, and small scripts in place of Slurm. `.ci/slurm` uses the real one.
 #![cfg(target_os = "linux")]
 
 use std::fs;

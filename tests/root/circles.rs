@@ -72,12 +72,16 @@ fn a_circle_lends_without_its_founder_and_a_removal_reaches_a_member_that_was_aw
     hub.ok("node up; node admin revoke west");
     east.loses(&west);
     west.loses(&east);
+    for command in ["invite --list", "doctor"] {
+        west.until(&format!("node {command} 2>&1 | grep 'was removed by'"));
+    }
     west.machine.within(|| west.account.fails(&line, "has revoked this lab"));
     hub.ok("node down");
     west.ok("node down");
     assert!(desk.ok("node invite --list").contains("west@physics"));
     desk.ok("node up");
     desk.loses(&west);
+    desk.until("node doctor --json | grep 'circle NEW-NAME'");
     east.borrows_from(&desk);
 }
 

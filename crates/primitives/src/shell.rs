@@ -14,7 +14,7 @@ mod syntax;
 mod variables;
 
 pub use bashisms::bashisms;
-pub use expansion::{expanded, unexpanded_words};
+pub use expansion::{expanded, is_simple, unexpanded_words};
 pub use quoting::{quoted, quoted_line, readable_line, shell_word};
 pub use search::{
     created_directories, may_use_variable, names_file, names_program, names_variable, runs_python_on_path, words_after,

@@ -122,7 +122,7 @@ impl Allocation {
         use mutirao_process::tree::budget::{Accounting, enforce};
 
         enforce(self.memory, || {
-            let config = ask("scontrol", &["show", "config"]).ok()?.to_lowercase();
+            let config = configuration()?;
             let has = |word: &str| config.split([' ', ',', '\n']).any(|found| found == word);
             if has("overmemorykill") && !has("usepss") && !has("noshared") {
                 return Some(Accounting::Resident);
@@ -130,6 +130,12 @@ impl Allocation {
             let kills_step = env::var("SLURM_OOMKILLSTEP").map_or(has("oomkillstep"), |value| value != "0");
             (kills_step || has("overmemorykill")).then_some(Accounting::Proportional)
         })
+    }
+
+    /// False if the cluster cannot bind tasks to cores. `srun` then complains about any wish in that respect.
+    pub(crate) fn may_bind_tasks(&self) -> bool {
+        let plugins = configuration().and_then(|config| config.lines().find(|line| line.starts_with("taskplugin ")));
+        plugins.is_none_or(|line| line.contains("affinity") || line.contains("cgroup"))
     }
 
     /// Keeps a command from taking the whole allocation for its own.
@@ -143,6 +149,13 @@ impl Allocation {
             command.env(DEVICES, self.gpus.join(","));
         }
     }
+}
+
+/// The settings of the cluster in lower case. Slurm is asked once.
+fn configuration() -> Option<&'static str> {
+    static TEXT: LazyLock<Option<String>> =
+        LazyLock::new(|| Some(ask("scontrol", &["show", "config"]).ok()?.to_lowercase()));
+    TEXT.as_deref()
 }
 
 /// Runs one of Slurm's commands, and returns all that it has printed.

@@ -2,6 +2,7 @@
 
 pub(super) mod after;
 pub(super) mod files;
+mod interruption;
 pub(super) mod job_args;
 pub(super) mod job_file;
 pub(super) mod needs_args;
@@ -30,10 +31,10 @@ use mutirao_wire::shell::quoted_line;
 use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch, software};
 
 use super::job::job_output::OutputWriter;
-use crate::cli::exit;
 use crate::cli::node::option_source::{time_after_wait, typed};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, Form};
+use crate::cli::{exit, make};
 use files::FileArgs;
 use job_args::{JobSettings, check_patterns, note_time_limit};
 use progress::{Failure, preview};
@@ -100,6 +101,14 @@ pub(crate) struct SubmitArgs {
           default_missing_value = WaitLimit::FOR_EVER)]
     pub(crate) wait: Option<WaitLimit>,
 
+    /// Cancel the job if the wait is interrupted, as by Ctrl-C
+    #[arg(long, requires = "wait", conflicts_with_all = ["file", "follow"])]
+    cancel_on_interrupt: bool,
+
+    /// The command is a line of a recipe of `node make`.
+    #[arg(long, hide = true, requires = "workdir")]
+    for_make: bool,
+
     /// If this master is overloaded and names another one, submit the job there
     #[arg(long, conflicts_with = "conda")]
     pub(crate) follow: bool,
@@ -148,6 +157,11 @@ missing, standard error says so and the exit code is not 0.";
 
 /// Submits the job or the file, and returns the exit code.
 pub(crate) fn run(mut args: SubmitArgs) -> Result<u8, Failure> {
+    let target = args.for_make.then(|| make::Target::unless_local(&args.command)).transpose();
+    let target = target.map_err(|error| Failure::Other(format!("cannot run the line of the recipe: {error}")))?;
+    if args.for_make {
+        args.job.env.extend(make::further_variables());
+    }
     if !args.dry_run {
         args.job.go_to_predecessors(&mut args.to).map_err(Failure::Other)?;
     }
@@ -156,13 +170,15 @@ pub(crate) fn run(mut args: SubmitArgs) -> Result<u8, Failure> {
     args.job.prepare_conda().map_err(Failure::Other)?;
     match &args.file {
         Some(file) => job_file::submit(&args, file),
-        None => submit_one(&args),
+        None => submit_one(&args, target.as_ref()),
     }
 }
 
-fn submit_one(args: &SubmitArgs) -> Result<u8, Failure> {
+fn submit_one(args: &SubmitArgs, target: Option<&make::Target>) -> Result<u8, Failure> {
     let submit = args.submit().map_err(Failure::Usage)?;
-    warn_of_mistakes(args, &submit);
+    if !args.for_make {
+        warn_of_mistakes(args, &submit);
+    }
     let plan = args.plan();
     let saved = &args.files.saved(&args.job);
     let mut draft = draft(args, submit, &plan, saved)?;
@@ -173,7 +189,22 @@ fn submit_one(args: &SubmitArgs) -> Result<u8, Failure> {
     let mut master = plan.prepare_one(&mut draft, args.key.is_some())?;
     args.files.expect_outputs(&mut draft.submit, saved);
     let mut printed = OutputWriter::of_new_job(draft.options.retry_on_exit);
+    if args.cancel_on_interrupt {
+        let watched =
+            interruption::watch(master.another(), draft.submit.key.clone().unwrap_or_default(), target.cloned());
+        watched.map_err(|error| Failure::Other(format!("cannot handle signals, so nothing was submitted: {error}")))?;
+    }
     let outcome = send(args, &draft, &mut master, &mut printed);
+    interruption::yield_to_watch();
+    if let Some(target) = target {
+        if outcome.as_ref().is_ok_and(has_exited) {
+            target.written();
+        } else {
+            // Make deletes the target of a killed command, but sees only the exit code of this process.
+            sleep(interruption::STOPPED_WITHIN);
+            target.set_aside();
+        }
+    }
     if let (Ok(_), Some(batch)) = (&outcome, &draft.options.batch) {
         mutirao_client::batches::Census::await_part(&master, batch);
     }
@@ -188,6 +219,11 @@ fn submit_one(args: &SubmitArgs) -> Result<u8, Failure> {
         None => rest(outcome, false),
     };
     Ok(shown.with_faults(faults).print())
+}
+
+fn has_exited(reply: &Reply) -> bool {
+    let Body::JobAnswer(answer) = &reply.message.body else { return false };
+    answer.job.result.as_ref().is_some_and(|result| result.member("EXIT").is_some())
 }
 
 fn warn_of_mistakes(args: &SubmitArgs, submit: &Submit) {
@@ -270,6 +306,7 @@ impl SubmitArgs {
         let mut plan =
             self.job.plan(&self.to, self.again, !self.files.input.is_empty() || !self.files.dataset.is_empty());
         plan.forgotten.outputs.clone_from(&self.files.output);
+        plan.survey.iter_mut().for_each(|survey| survey.refuses_copy = self.for_make);
         plan.wait = self.time_limit();
         plan
     }
@@ -363,6 +400,9 @@ fn send(
     };
     let mut advisors = Vec::new();
     let mut told = |id: &JobId, master: &Address| {
+        if args.for_make {
+            return;
+        }
         // Standard output is reserved for the result.
         eprintln!("job {id}");
         note_limit(&mut args.to.open_at(master), id);

@@ -27,3 +27,9 @@ pub fn expanded(word: &str, value_of: &dyn Fn(&str) -> Option<String>) -> String
     }
     result + rest
 }
+
+/// Whether a line has only plain words and single quotes, so that a shell expands and redirects nothing in it.
+pub fn is_simple(line: &str) -> bool {
+    !line.contains("\\'")
+        && line.split('\'').step_by(2).all(|part| !part.contains(|it| "#;\"*?[]&|<>(){}$`^~!\n".contains(it)))
+}

@@ -39,8 +39,8 @@ pub fn enforce(limit: u64, accounting: fn() -> Option<Accounting>) -> io::Result
             drop(listed);
             let used = if known == Some(None) { 0 } else { measure(&running, Accounting::Resident, u64::MAX) };
             let cost = began.elapsed();
-            // The batch system must never see the limit exceeded, so a twentieth stays free.
-            let allowed = limit - limit / 20;
+            // The batch system must never see the limit exceeded, and it counts its own daemon too.
+            let allowed = limit - (64 << 20).clamp(limit / 20, limit / 8);
             if used > limit / 2
                 && let Some(accounting) = *known.get_or_insert_with(accounting)
                 && used > allowed

@@ -239,8 +239,12 @@ impl Places {
         if is_common { failing.max_by_key(|it| it.failed_at) } else { None }
     }
 
-    pub(super) fn has_proof(&self) -> bool {
-        self.table.values().any(|place| place.is_proved)
+    pub(super) fn proved(&self) -> impl Iterator<Item = &ServerId> {
+        self.table.iter().filter(|(_, place)| place.is_proved).map(|(worker, _)| worker)
+    }
+
+    fn has_proof(&self) -> bool {
+        self.proved().next().is_some()
     }
 
     fn is_failing(&self, worker: &ServerId) -> bool {

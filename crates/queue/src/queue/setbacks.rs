@@ -263,7 +263,8 @@ impl Queue {
         };
         // The first pause of a worker gives the lenders time to offer others.
         let is_early = places.trouble(site.worker).is_none_or(|it| it.fault != fault || it.paused_until.is_some());
-        others.own.iter().any(is_hope) || others.may_borrow && (is_early || places.has_proof() || runs_elsewhere())
+        others.own.iter().any(is_hope)
+            || others.may_borrow && (is_early || places.proved().any(is_hope) || runs_elsewhere())
     }
 
     /// Reports that a worker could not start an attempt for want of something. The attempt does not count.

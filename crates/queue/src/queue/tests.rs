@@ -18,6 +18,7 @@ use super::{Finish, Notice, Queue, Submitted};
 
 mod after;
 mod batches;
+mod datasets;
 mod records;
 mod reschedule;
 mod retry;

@@ -90,11 +90,17 @@ impl Start {
             );
             return Err(lacks(context, detail));
         }
+        let path = self.variable("PATH").unwrap_or_default();
+        // A confined job chooses its `PATH`, and could otherwise probe the directories of the owner.
+        if self.cell().is_none()
+            && let Some(name) = terminal.required_programs.iter().find(|it| directory_of_program(it, &path).is_none())
+        {
+            return Err(lacks(context, format!("the worker lacks the program {}", mutirao_wire::quote(name, 64))));
+        }
         self.differences.optional = listed(terminal.optional.iter().filter(is_missing));
         let differs = |name: &&String| setting(name, &|name| self.variable(name)) != terminal.settings[*name];
         self.differences.settings = listed(terminal.settings.keys().filter(differs));
         if terminal.boot == Some(boot()) && self.cell().is_none() {
-            let path = self.variable("PATH").unwrap_or_default();
             let differs =
                 |name: &&String| directory_of_program(name, &path).map(checksum) != Some(terminal.programs[*name]);
             self.differences.programs = listed(terminal.programs.keys().filter(differs));

@@ -98,6 +98,9 @@ pub struct Terminal {
     /// Exported variables that the command expands. It does not start without them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub required: BTreeSet<String>,
+    /// Programs without which it does not start, because a shell might carry on without them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub required_programs: BTreeSet<String>,
     /// Exported variables and functions that it may use.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub optional: BTreeSet<String>,

@@ -72,7 +72,9 @@ impl Head {
         match serde_json::from_slice::<Head>(line)? {
             head if head.id.is_empty() || RequestId::new(head.id.clone()).is_none() => Err(BadRequest::NoId),
             head if head.task == "SUBMIT" && head.key.as_ref() != Some(&head.id) => Err(BadRequest::OtherKey),
-            head if line.len() > MAX_LINE_BYTES && head.task != "INHERIT" => Err(BadRequest::TooLong),
+            head if line.len() > MAX_LINE_BYTES && !matches!(&*head.task, "INHERIT" | "UPLOAD" | "COLLECT") => {
+                Err(BadRequest::TooLong)
+            }
             head => Ok(head),
         }
     }

@@ -1,13 +1,16 @@
 //! Counts the threads and the files of a confined command, and makes its files removable afterwards.
 
 use std::collections::HashSet;
+use std::ffi::OsStr;
 use std::fs::{self, Metadata, Permissions};
 use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mutirao_wire::text::bytes_text;
+use rustix::fs::{Dir, Mode, OFlags};
 
 use crate::confine::Cell;
 
@@ -55,14 +58,23 @@ pub(super) fn check_disk(cell: &Cell, members: &[i32]) -> Result<(), String> {
         cell.workspace.iter().chain([&cell.home, &cell.scratch]).map(|dir| super::namespaces::outside(dir)),
     );
     while let Some(dir) = dirs.pop() {
-        for entry in unless_gone(fs::read_dir(dir))?.into_iter().flatten().flatten() {
-            if let Some(found) = unless_gone(entry.metadata())? {
+        for path in unless_gone(entries_of(&dir))?.into_iter().flatten() {
+            if let Some(found) = unless_gone(path.symlink_metadata())? {
                 count(&found)?;
-                dirs.extend(found.is_dir().then(|| entry.path()));
+                dirs.extend(found.is_dir().then_some(path));
             }
         }
     }
     Ok(())
+}
+
+/// Leaves the access time alone, from which a command may learn what its programs have listed.
+fn entries_of(dir: &Path) -> io::Result<impl Iterator<Item = PathBuf>> {
+    let open = |flags| rustix::fs::open(dir, OFlags::DIRECTORY | OFlags::CLOEXEC | flags, Mode::empty());
+    // Only the owner may use that flag.
+    let entries = Dir::new(open(OFlags::NOATIME).or_else(|_| open(OFlags::empty()))?)?.map_while(Result::ok);
+    let named = entries.filter(|entry| ![c".", c".."].contains(&entry.file_name()));
+    Ok(named.map(|entry| dir.join(OsStr::from_bytes(entry.file_name().to_bytes()))))
 }
 
 /// A directory that is locked or too deep could hold any amount.

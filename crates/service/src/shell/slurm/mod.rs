@@ -22,8 +22,8 @@ pub(super) const SUBMIT_DIR: &str = "SLURM_SUBMIT_DIR";
 /// What is the same for all jobs. Each is the first task on its only node. The worker shares out the cores, so `srun`
 /// must not wait for them. Launchers must not bind tasks either, because all would choose the same cores.
 const FIXED: &str = "SLURM_JOB_NUM_NODES=1 SLURM_NNODES=1 SLURM_NODEID=0 SLURM_PROCID=0 SLURM_LOCALID=0 SLURM_GTIDS=0 \
-    SLURM_OVERLAP=1 SLURM_OVERCOMMIT=1 SLURM_CPU_BIND=none HYDRA_BOOTSTRAP=fork I_MPI_HYDRA_BOOTSTRAP=fork I_MPI_PIN=0 \
-    OMPI_MCA_hwloc_base_binding_policy=none PRTE_MCA_hwloc_default_binding_policy=none";
+    SLURM_OVERLAP=1 SLURM_OVERCOMMIT=1 HYDRA_BOOTSTRAP=fork I_MPI_HYDRA_BOOTSTRAP=fork I_MPI_PIN=0 \
+    OMPI_MCA_hwloc_base_binding_policy=none PRTE_MCA_hwloc_default_binding_policy=none PRTE_MCA_bindto=none";
 
 /// Slurm gives the tasks of `srun` the values of the whole allocation for these, so a task prolog restores the job's.
 const RESTORED: [&str; 5] =
@@ -102,6 +102,9 @@ impl Start {
         let mut variables = of_size(slots, tasks);
         if let Ok(node) = env::var("SLURMD_NODENAME") {
             variables.extend(["SLURM_JOB_NODELIST", "SLURM_NODELIST"].map(|name| (name, node.clone())));
+        }
+        if allocation.may_bind_tasks() {
+            variables.insert("SLURM_CPU_BIND", "none".to_owned());
         }
         if mentions.has("SLURM_NTASKS_PER_NODE") {
             variables.insert("SLURM_NTASKS_PER_NODE", tasks.unwrap_or(1).to_string());

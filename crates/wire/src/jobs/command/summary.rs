@@ -19,8 +19,8 @@ pub struct Summary<'a> {
     pub time_limit: Option<Duration>,
     /// The JSON text of [`super::CommandSpec::datasets_in_place`].
     pub datasets_in_place: Option<&'a str>,
-    /// The JSON texts of the variables that the command requires and inherits.
-    pub environment: [Option<&'a str>; 2],
+    /// The JSON texts of the variables and programs that the command requires, of what it inherits, and of its directory.
+    pub environment: [Option<&'a str>; 4],
 }
 
 impl Summary<'_> {
@@ -32,9 +32,11 @@ impl Summary<'_> {
             let seconds: String = serde_json::from_str(variables.get(legacy::TIME_LIMIT_VARIABLE)?.get()).ok()?;
             legacy::time_limit(&seconds)
         };
-        let required = members.get("terminal").and_then(|terminal| members_of(terminal.get()).remove("required"));
+        let terminal = members.get("terminal").map(|terminal| members_of(terminal.get())).unwrap_or_default();
+        let needed =
+            [terminal.get("required"), terminal.get("required_programs"), members.get("inherited"), members.get("dir")];
         Summary {
-            environment: [required, members.get("inherited").copied()].map(|member| member.map(RawValue::get)),
+            environment: needed.map(|member| member.map(|text| text.get())),
             states_dir: members.get("dir").is_some_and(|dir| dir.get() != "null"),
             time_limit: time_limit(),
             datasets_in_place: members.get("datasets_in_place").map(|versions| versions.get()),

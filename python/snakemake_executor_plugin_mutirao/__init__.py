@@ -1,0 +1,40 @@
+"""`snakemake --executor mutirao`. Snakemake finds this package by its name; `docs/snakemake.md` describes it.
+
+Every start of Snakemake imports this module, so the rest is loaded only when the executor is chosen.
+"""
+
+import os
+from dataclasses import dataclass, field
+from typing import Any, Optional
+
+from snakemake_interface_executor_plugins.executors.base import AbstractExecutor
+from snakemake_interface_executor_plugins.settings import CommonSettings, ExecutorSettingsBase
+
+# Snakemake loads its plugins before the Snakefile, which may change the environment.
+INITIAL_VARIABLES = dict(os.environ)
+
+# Snakemake itself runs only on this machine, and finds all files here, as it would on a shared disk.
+common_settings = CommonSettings(
+    non_local_exec=True,
+    implies_no_shared_fs=False,
+    can_transfer_local_files=True,
+    job_deploy_sources=False,
+    pass_envvar_declarations_to_cmd=False,
+    auto_deploy_default_storage_provider=False,
+)
+
+
+@dataclass
+class ExecutorSettings(ExecutorSettingsBase):  # type: ignore[misc]
+    to: Optional[str] = field(default=None, metadata={"help": "The master as HOST:PORT, if not that of your lab."})
+    local: bool = field(default=False, metadata={"help": "Keep all steps away from neighbouring labs."})
+    trust_inputs: bool = field(
+        default=False, metadata={"help": "Do not check whether steps use files that their rules do not declare."}
+    )
+
+
+class Executor(AbstractExecutor):  # type: ignore[misc]
+    def __new__(cls, workflow: Any, logger: Any) -> Any:
+        from ._dispatch import Dispatcher
+
+        return Dispatcher(workflow, logger)

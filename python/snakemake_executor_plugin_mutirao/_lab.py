@@ -1,0 +1,190 @@
+"""Runs steps as the jobs of one batch. Each step calls from its own thread, and waits there.
+
+Methods raise `RunsHere`, or `ClusterError` once the connection has ended.
+"""
+
+from __future__ import annotations
+
+import base64
+import concurrent.futures
+import os
+import re
+import secrets
+import sys
+import tempfile
+import threading
+from collections.abc import Callable, Hashable
+from pathlib import Path
+from typing import Any
+
+from mutirao import ClusterError, SetupError, _conda
+from mutirao._bridge import Bridge, Fields
+from mutirao._packages import PYTHON
+from mutirao._platforms import PLATFORM
+
+from ._library import library_for
+from ._step import RuleRunsHere, RunsHere, Step
+
+_DAY_MS = 86_400_000
+
+# The time for installing a conda environment, beyond a rule's own run time.
+_SETUP_MS = 3_600_000
+
+# With one of these causes, a queued job will start by itself.
+_IN_LINE = {"BUSY", "STARTING", "AWAITS_ALLOCATION"}
+
+# These change the results of common programs, and are no secrets.
+_SETTINGS = re.compile(r"LANG|LC_[A-Z]+|TZ|PYTHONHASHSEED|SOURCE_DATE_EPOCH|POSIXLY_CORRECT")
+
+
+class Lab:
+    def __init__(self, to: str | None, is_local: bool, scratch: Path, tell: Callable[[Any, str], None]) -> None:
+        project = re.sub("[^A-Za-z0-9]+", "-", Path.cwd().name).strip("-")[:24]
+        self.batch = f"{project or 'snakemake'}-{secrets.token_hex(4)}"
+        self.bridge = Bridge(to, self.batch)
+        self._is_local = is_local
+        self._scratch = scratch.absolute()
+        self._tell = tell
+        self._locks: dict[Hashable, threading.Lock] = {}
+        self._made: dict[Hashable, Fields] = {}
+        # The slots to request instead of a number that no worker has.
+        self._reduced: dict[int, int] = {}
+
+    def _ask(self, request: Fields) -> Fields:
+        return _checked(self.bridge.ask(request).result())
+
+    def _once(self, key: Hashable, make: Callable[[], Fields]) -> Fields:
+        with self._locks.setdefault(key, threading.Lock()):
+            if key not in self._made:
+                self._made[key] = make()
+            return self._made[key]
+
+    def run(self, job: Any, step: Step) -> Fields:
+        """Returns the master's answer about the ended job."""
+        variables = {name: value for name, value in os.environ.items() if _SETTINGS.fullmatch(name)}
+        params: Fields = {
+            "command": ["bash", "rule", job.rule.name, *(f"{name}={value}" for name, value in job.wildcards.items())],
+            "env": {"LANG": "C", **variables, **step.variables, "MUTIRAO_STEP": str(step.directory)},
+            "outputs": ["."],
+            "terminal": {"required_programs": sorted(step.programs)},
+        }
+        request: Fields = {
+            "TASK": "SUBMIT",
+            "SERVICE": "shell",
+            "PARAMS": params,
+            "BATCH": self.batch,
+            "ROW": {"N": job.jobid, "INPUTS": {**job.wildcards_dict, "rule": job.rule.name}},
+            "NEEDS": [PLATFORM, "mutirao-datasets", *([PYTHON] if step.uses_python else [])],
+            "LOCAL": self._is_local or bool(step.in_place),
+            "TIMEOUT_MS": 365 * _DAY_MS,
+            "WAIT_MS": _DAY_MS,
+        }
+        if gpus := next(filter(None, map(job.resources.get, ("gpu", "gpus", "nvidia_gpu"))), None):
+            request["NEEDS"].append(f"gpu={gpus}")
+        if minutes := job.resources.get("runtime"):
+            request["TIMEOUT_MS"] = int(minutes) * 60_000
+            if step.conda_prefix:
+                request["TIMEOUT_MS"] += _SETUP_MS
+                params["env"]["MUTIRAO_TIME_LIMIT"] = str(int(minutes) * 60)
+        self._add_variables(request, frozenset(step.private_variables))
+        self._add_files(request, job, step)
+        return self._submit(request, job)
+
+    def _add_variables(self, request: Fields, names: frozenset[str]) -> None:
+        if withheld := names.intersection(self.bridge.not_inherited or ()):
+            raise RunsHere(f"it uses ${min(withheld)}, which describes this machine")
+        if names:
+            text = base64.b64encode(os.fsencode("".join(f"{name}={os.environ[name]}\0" for name in names))).decode()
+            stored = self._once(text, lambda: self._ask({"TASK": "INHERIT", "VARIABLES": text, "STORE": True}))
+            request.update(VARIABLES=stored["SET"], LOCAL=True, NEEDS=[*request["NEEDS"], "mutirao-inherit-env"])
+            request["PARAMS"]["inherited"] = stored["DIGEST"]
+
+    def _add_files(self, request: Fields, job: Any, step: Step) -> None:
+        params = request["PARAMS"]
+        shared = []
+        if step.conda_prefix:
+            solved = self._once(step.conda_prefix, lambda: self._solve(job.conda_env))
+            if "ERROR" in solved:
+                raise RuleRunsHere(f"its conda environment cannot be sent: {solved['ERROR']}")
+            shared.append(solved["PATH"])
+            params["conda"] = solved["CONDA"]
+            request["NEEDS"] = sorted({*request["NEEDS"], *solved["NEEDS"]})
+        if (step.uses_python or step.conda_prefix) and (entries := library_for(frozenset(step.modules))):
+            shared.append(self._once(entries, lambda: self._link(entries))["PATH"])
+        upload = {"TASK": "UPLOAD", "PATHS": [str(Path(__file__).with_name("rule")), *shared]}
+        base = self._once(tuple(shared), lambda: self._ask(upload))
+        inputs = [f"./{path}" for path in step.inputs if step.inputs.isdisjoint(map(str, Path(path).parents))]
+        project = {"BASE": os.getcwd(), "INPUT": [str(step.directory), *inputs], "DATASET": sorted(step.in_place)}
+        uploaded = self._ask({"TASK": "UPLOAD", "PATHS": [], "WITH": base["SET"], "PROJECT": project})
+        request["FILES"] = uploaded["SET"]
+        params.update(uploaded["PARAMS"], datasets=list(map(os.path.basename, shared)))
+
+    def _link(self, entries: frozenset[Path]) -> Fields:
+        library = Path(tempfile.mkdtemp(dir=self._scratch), "library")
+        library.mkdir()
+        for entry in entries:
+            (library / entry.name).symlink_to(entry)
+        return {"PATH": str(library)}
+
+    def _solve(self, environment: Any) -> Fields:
+        if environment.file is None or environment.post_deploy_file:
+            return {"ERROR": "no file describes it completely"}
+        path = Path(str(environment.pin_file or environment.file))
+        if not path.is_file():
+            path = Path(tempfile.mkdtemp(dir=self._scratch), "pin.txt" if environment.pin_file else "environment.yaml")
+            path.write_bytes(environment.content_pin or environment.content)
+        try:
+            return _conda.solve(str(path), False)
+        except SetupError as error:
+            return {"ERROR": str(error)}
+
+    def _submit(self, request: Fields, job: Any) -> Fields:
+        key = secrets.token_hex(16)
+        slots = self._reduced.get(job.threads, max(job.threads, 1))
+        answer = self.bridge.ask({**request, "ID": key, "KEY": key, "SLOTS": slots})
+        pause = 2.0
+        was_stuck = False
+        while not concurrent.futures.wait([answer], pause).done:
+            state = self.bridge.ask({"TASK": "RESULT", "KEY": key}).result()
+            causes = {state.get("CAUSE"), *state.get("HELP", [])}
+            is_stuck = state.get("STATUS") == "QUEUED" and not causes & _IN_LINE
+            # The first answer may come before the neighbours have answered, or before the workers have reconnected.
+            if is_stuck and was_stuck:
+                self.bridge.withdraw(key)
+                largest = max((worker["SLOTS"] for worker in self.bridge.workers()), default=1)
+                if not 0 < largest < slots:
+                    raise RunsHere(state.get("REASON", "no worker can run it").removeprefix("waits: "))
+                self._tell(job, f"takes {largest} instead of {slots} slots, because no worker has more")
+                self._reduced[job.threads] = largest
+                return self._submit(request, job)
+            was_stuck = is_stuck
+            pause = 3 if is_stuck else min(2 * pause, 30)
+        return _checked(answer.result())
+
+    def collect(self, answer: Fields, directory: Path) -> None:
+        request = {"TASK": "COLLECT", "JOB_ID": answer["JOB_ID"], "RESULT": answer.get("RESULT")}
+        self._ask({**request, "PATH": str(directory.absolute())})
+
+    def show_output(self, answer: Fields, step: Step) -> None:
+        result = answer.get("RESULT") or {}
+        for name, stream in (("STDOUT", sys.stdout), ("STDERR", sys.stderr)):
+            path = step.directory.absolute() / name.lower()
+            request = {"TASK": "DOWNLOAD", "JOB_ID": answer["JOB_ID"], "NAME": path.name, "PATH": str(path)}
+            if f"{name}_LEFT_OUT" in result and "ERROR" not in self.bridge.ask(request).result():
+                with path.open(errors="replace") as whole:
+                    stream.writelines(whole)
+            else:
+                stream.write(result.get(name, ""))
+            stream.flush()
+
+    def peak_mebibytes(self, answer: Fields) -> float | None:
+        records = self.bridge.ask({"TASK": "RECORDS", "JOB_ID": answer["JOB_ID"]}).result().get("JOBS")
+        return records[0]["PEAK_MEMORY"] / 2**20 if records and "PEAK_MEMORY" in records[0] else None
+
+
+def _checked(answer: Fields) -> Fields:
+    if answer.get("ERROR") == "BROKEN":
+        raise ClusterError(answer["DETAIL"])
+    if "ERROR" in answer:
+        raise RunsHere(f"it cannot be transferred: {answer.get('DETAIL')}")
+    return answer

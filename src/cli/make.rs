@@ -1,0 +1,185 @@
+//! `node make`: becomes GNU make, with a hook that turns each line of a recipe into `node submit --wait`.
+//!
+//! Setting `SHELL` on the command line would hide the Makefile's own. The hook instead puts a script before the final
+//! `.SHELLFLAGS`, so the Makefile's shell runs that script with the whole original command as its arguments.
+
+use std::error::Error;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::SystemTime;
+use std::{env, io};
+
+use clap::Args;
+use mutirao_client::engine::terminal::exported;
+use mutirao_os::{Commit, Stamp, replace_private};
+use mutirao_wire::shell;
+use mutirao_wire::terminal::{checksum, is_inherited, is_listed};
+
+/// Make expands `GPATH` once, after it has read all makefiles, and sub-makes inherit it. Jobs inherit no variable that
+/// begins with `MUTIRAO_`, so a make inside a job has no hook.
+const HOOK: &str = "$(if $(filter $(MUTIRAO_MAKE_SCRIPT),$(.SHELLFLAGS)),,\
+    $(eval export MUTIRAO_MAKE_TARGET = $$@)\
+    $(eval override .SHELLFLAGS = $$(if $$(filter sh bash dash ksh zsh,$$(notdir $$(SHELL))),\
+    $(MUTIRAO_MAKE_SCRIPT) $$(SHELL) )$(value .SHELLFLAGS)))";
+
+/// A line is not repeated, because it may have changed the shared directory.
+const SCRIPT: &str = r#"exec "$MUTIRAO_MAKE_PROGRAM" submit --for-make --wait --cancel-on-interrupt --inherit-env \
+    --attempts 1 --job-timeout none --workdir "$PWD" -- "$@"
+"#;
+
+const TARGET: &str = "MUTIRAO_MAKE_TARGET";
+
+/// The directory in which `node make` was typed.
+const TOP: &str = "MUTIRAO_MAKE_TOP";
+
+/// The fingerprints of the terminal's variables that jobs do not inherit.
+const OMITTED: &str = "MUTIRAO_MAKE_OMITTED";
+
+/// Each machine has its own copy of these directories.
+const UNSHARED: [&str; 7] = ["/tmp", "/var", "/run", "/dev/shm", "/etc", "/opt", "/usr"];
+
+/// Options of `node make`.
+#[derive(Args, Debug)]
+#[command(after_long_help = EXAMPLES)]
+pub(crate) struct MakeArgs {
+    /// The options, variables and targets for make
+    #[arg(value_name = "ARGUMENT", trailing_var_arg = true, allow_hyphen_values = true)]
+    words: Vec<OsString>,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  node make -j 32
+  node make -j 8 -C analysis figures
+
+The workers must see the directory on a shared disk; the others are skipped.
+Outside a lab, the variable NODE_TO names the master.";
+
+pub(crate) fn run(args: &MakeArgs) -> Result<u8, Box<dyn Error>> {
+    let mut make = Command::new("make");
+    let version =
+        Command::new("make").arg("--version").output().map_err(|error| format!("cannot run make: {error}"))?;
+    if cfg!(windows) || !version.stdout.starts_with(b"GNU Make") || version.stdout.starts_with(b"GNU Make 3") {
+        Err("expected GNU make 4 or later on the PATH, on Linux or macOS")?;
+    }
+    // Only on macOS is the temporary directory private. The path must have no blank, unlike the state directory there.
+    let dir = mutirao_os::local_directory().or(cfg!(target_os = "macos").then(env::temp_dir));
+    let dir = dir.ok_or("cannot create a private directory in /var/tmp or /tmp")?;
+    let name = format!("mutirao-make-{:08x}", checksum(SCRIPT));
+    replace_private(&dir, &name, SCRIPT.as_bytes(), Commit::UNSYNCED)?;
+    make.args(&args.words)
+        .env("GPATH", env::var("GPATH").unwrap_or_default() + "$(MUTIRAO_MAKE_HOOK)")
+        .env("MUTIRAO_MAKE_HOOK", HOOK)
+        .env("MUTIRAO_MAKE_SCRIPT", dir.join(name))
+        .env("MUTIRAO_MAKE_PROGRAM", env::current_exe()?)
+        .env(TOP, env::current_dir()?)
+        .env(OMITTED, Vec::from_iter(omitted().map(|variable| fingerprint(&variable))).join(" "));
+    Err(format!("cannot run make: {}", become_command(&mut make)))?
+}
+
+/// Replaces this process. It returns only if that fails.
+fn become_command(command: &mut Command) -> io::Error {
+    #[cfg(unix)]
+    return std::os::unix::process::CommandExt::exec(command);
+    #[cfg(not(unix))]
+    io::Error::other(format!("this system cannot replace a process with {:?}", command.get_program()))
+}
+
+fn omitted() -> impl Iterator<Item = (String, String)> {
+    let is_omitted = |name: &str| !is_inherited(name) && !is_listed("_ PWD OLDPWD SHLVL MUTIRAO_* NODE_* P2P_*", name);
+    let variables = exported().0.into_iter().filter(move |(name, _)| is_omitted(name));
+    variables.filter_map(|(name, value)| Some((name, value.into_string().ok()?)))
+}
+
+fn fingerprint((name, value): &(String, String)) -> String {
+    format!("{:08x}", checksum(format!("{name}={value}")))
+}
+
+/// The variables that the Makefile exports although `--inherit-env` leaves them out, such as `TMPDIR`.
+pub(crate) fn further_variables() -> Vec<(String, String)> {
+    let of_terminal = env::var(OMITTED).unwrap_or_default();
+    omitted().filter(|variable| !is_listed(&of_terminal, &fingerprint(variable))).collect()
+}
+
+/// Whether a line must run on this machine. `projects` are the directories that the workers are expected to share.
+fn stays_here(line: &str, projects: &[PathBuf]) -> bool {
+    let is_unshared = |word: &String| {
+        let path = Path::new(word);
+        let is_program = Stamp::at(path).is_ok_and(|stamp| stamp.kind.is_file() && stamp.mode & 0o111 != 0);
+        UNSHARED.iter().any(|dir| path.starts_with(dir))
+            && !projects.iter().any(|dir| path.starts_with(dir))
+            && !(is_program && path.starts_with("/usr") || path.starts_with("/usr/include"))
+            && !mutirao_os::is_on_network(path)
+    };
+    let words = shell::words([line]);
+    // A sub-make needs the jobserver, and would hold a slot while its own lines wait for one.
+    ["make", "gmake", "sudo"].iter().any(|program| shell::names_program(line, program))
+        || words.iter().any(is_unshared)
+        || shell::may_use_variable(&words, "TMPDIR")
+        || line.len() > mutirao_wire::MAX_JSON_BYTES / 2
+}
+
+/// The file that a line of a recipe is to make.
+#[derive(Clone)]
+pub(crate) struct Target {
+    path: PathBuf,
+    before: Option<Stamp>,
+}
+
+impl Target {
+    /// Returns the target if this command becomes a job. Otherwise this process becomes the command.
+    pub(crate) fn unless_local(command: &[String]) -> io::Result<Target> {
+        let [program, flags @ .., line] = command else { return Err(io::Error::other("expected a shell and a line")) };
+        let projects = Vec::from_iter(env::var_os(TOP).map(PathBuf::from).into_iter().chain(env::current_dir()));
+        // Make runs a simple command without its default shell, whose `echo` would read backslashes differently.
+        let is_plain_echo =
+            program == "/bin/sh" && flags.len() == 1 && line.starts_with("echo ") && shell::is_simple(line);
+        // `$(shell ...)` has no target.
+        if let Some(path) = env::var_os(TARGET).filter(|path| !path.is_empty()).map(PathBuf::from)
+            && !is_plain_echo
+            && !stays_here(line, &projects)
+        {
+            return Ok(Target { before: Stamp::at(&path).ok(), path });
+        }
+        let line = if is_plain_echo { format!("exec {line}") } else { line.clone() };
+        Err(become_command(Command::new(program).args(flags).arg(line).env_remove(TARGET)))
+    }
+
+    /// The creation time and the inode of the file, if the line has written it so far. Asking also makes
+    /// NFS drop its cached attributes, without which make could take the target for unchanged.
+    pub(crate) fn written(&self) -> Option<(Option<SystemTime>, (u64, u64))> {
+        let _: io::Result<_> = Path::new(".").join(&self.path).with_file_name("").read_dir();
+        let metadata = self.path.is_file().then(|| File::open(&self.path)?.metadata())?.ok()?;
+        let stamp = Stamp::of(&metadata);
+        (Some(stamp) != self.before).then(|| (metadata.created().ok(), stamp.id))
+    }
+
+    /// Renames a file that a stopped job has written, so that the next make does not take it for complete.
+    pub(crate) fn set_aside(&self) {
+        if self.written().is_none() {
+            return;
+        }
+        let aside =
+            self.path.with_file_name(format!(".{}.incomplete", self.path.file_name().unwrap_or_default().display()));
+        match fs::rename(&self.path, &aside) {
+            Ok(()) => eprintln!("note: {} may be incomplete, and is now {}", self.path.display(), aside.display()),
+            Err(error) => eprintln!("warning: delete {}, which may be incomplete: {error}", self.path.display()),
+        }
+    }
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lines_that_depend_on_this_machine_stay_here() {
+        let stays = |line| stays_here(line, &["/tmp/project".into()]);
+        let local = ["cd a && make all", "sort a >/tmp/sorted", "install a /usr/local/bin", "cat $TMPDIR/a"];
+        assert_eq!(local.map(stays), [true; 4]);
+        let remote = ["/usr/bin/env cc -I/usr/include /tmp/project/a.c", "cat /data/a >/dev/null", "./remake.sh"];
+        assert_eq!(remote.map(stays), [false; 3]);
+    }
+}
