@@ -1,4 +1,4 @@
-"""Checks `--slurm` against a real Slurm. `.ci/recipes PROGRAM slurm [CHECK]...` starts it; the default is all checks."""
+"""Checks `--slurm` against a real Slurm. `.ci/recipes PROGRAM slurm [CHECK]...` starts it; the default is all."""
 
 import sys
 import time

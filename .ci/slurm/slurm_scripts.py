@@ -1,4 +1,4 @@
-"""Runs typical job scripts with plain `sbatch`, then with the command that our warning suggests, and compares the files."""
+"""Runs typical job scripts with `sbatch`, then with the command that our warning suggests, and compares the files."""
 
 import shutil
 from pathlib import Path
@@ -11,7 +11,7 @@ module use ~/modules; module load sim/1"""
 SQUARE = "echo $SLURM_ARRAY_TASK_ID > input; sleep 2; echo $(($(cat input) ** 2))"
 MEET = "touch $SLURM_ARRAY_TASK_ID.began; until [ $(ls *.began | wc -l) = {} ]; do sleep 0.1; done"
 SIZE = "echo $SLURM_{NTASKS,CPUS_PER_TASK,CPUS_ON_NODE,JOB_CPUS_PER_NODE,MEM_PER_NODE,NNODES,PROCID,JOB_NAME}"
-POOL = "import os, multiprocessing as m; n = int(os.environ['SLURM_CPUS_PER_TASK']); print(m.Pool(n).map(abs, range(n)))"
+POOL = "import os, multiprocessing as m; n=int(os.environ['SLURM_CPUS_PER_TASK']); print(m.Pool(n).map(abs, range(n)))"
 
 # The options and the body of each script.
 SCRIPTS = {

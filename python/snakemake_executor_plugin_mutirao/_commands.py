@@ -53,13 +53,12 @@ def step_of(job: Any, arguments: dict[str, Any], directory: Path) -> Step:
             raise RunsHere(f"it updates {path}")
     outputs, logs = (set(map(os.path.normpath, arguments[kind])) for kind in ("output", "log"))
     step = Step(directory, set(), outputs, logs, arguments["conda_env"])
-    survey = Survey(step)
+    made = job.dag.dependencies[job]
+    step.seconds = int(job.resources.get("runtime") or 0) * 60
+    survey = Survey(step, {os.path.normpath(path) for paths in made.values() for path in paths})
     for path in arguments["input"]:
         survey.add_input(path)
-    if job.is_run:
-        command = _run_blocks.command_for(job, arguments, survey)
-    else:
-        command = _intercept(job, arguments, survey)
+    command = (_run_blocks.command_for if job.is_run else _intercept)(job, arguments, survey)
     (directory / "command").write_bytes(os.fsencode(command))
     return step
 
@@ -102,7 +101,7 @@ def _relocate(job: Any, script: str, suffix: str, survey: Survey) -> str:
         found = re.search(r"""\[scriptdir\]=["']?([^"')]*[^"') ])""", script)
     else:
         preamble, source = script.split(_PREAMBLE_END, 1)
-        found = re.search(r"""__file__ = '([^']*)/|scriptdir = ["']([^"']*)|"([^"]*)", #scriptdir""", preamble)
+        found = re.search(r"""__file__ = '([^']*)/|scriptdir = ["'](/[^"']*)|"([^"]*)", #scriptdir""", preamble)
     home = next(filter(None, found.groups())) if found else ""
     relative = os.path.relpath(home) if os.path.isdir(home) else None
     is_in_project = relative is not None and is_inside(relative)

@@ -32,6 +32,9 @@ from ._workspace import Returned, write_settings
 # A step that fails within so many seconds may lack software on its worker, and is cheap to try again here.
 _QUICK_FAILURE = 60
 
+# The exit code of the program `timeout`.
+_TIMED_OUT = 124
+
 
 class _FailedElsewhere(RunsHere):
     """Only a run on this machine shows whether the step or its worker is at fault."""
@@ -72,9 +75,7 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
             self._connection = Lab(self._settings.to, self._settings.local, self._scratch, self._tell)
         except ClusterError as error:
             raise WorkflowError(f"mutirao: {error}") from None
-        if self._lab.bridge.local:
-            self.logger.warning("mutirao: this machine is in no lab, so all steps run on it; see `mutirao up --help`")
-        else:
+        if not self._lab.bridge.local:
             self.logger.info(f"mutirao: the steps are the jobs of batch {self._lab.batch}")
 
     def _tell(self, job: Any, text: str) -> None:
@@ -144,6 +145,8 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
             if has_failed and job.attempt > job.restart_times:
                 self._faulty.add(job.rule.name)
             raise
+        if has_failed:
+            self._pinned.add(job.rule.name)
 
     @contextlib.contextmanager
     def _taking_cores(self, threads: int) -> Iterator[None]:
@@ -197,7 +200,9 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         if returned.has_succeeded != (answer["STATUS"] == "OK") or "FILES_LEFT_BEHIND" in result and returned.times:
             raise RunsHere(f"its files did not return from job {answer['JOB_ID']}: {reason}")
         is_quick = returned.times and returned.times[-1][0] < _QUICK_FAILURE
-        if result.get("EXIT") and is_quick and job.rule.name not in self._faulty:
+        if step.seconds and result.get("EXIT") == _TIMED_OUT:
+            reason = f"it exceeded its runtime of {step.seconds // 60} min"
+        elif result.get("EXIT") and is_quick and job.rule.name not in self._faulty:
             raise _FailedElsewhere(f"it failed on a worker; `mutirao job show {answer['JOB_ID']}` has the details")
         returned.install()
         self._lab.show_output(answer, step)

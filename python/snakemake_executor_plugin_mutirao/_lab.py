@@ -33,6 +33,9 @@ _SETUP_MS = 3_600_000
 # With one of these causes, a queued job will start by itself.
 _IN_LINE = {"BUSY", "STARTING", "AWAITS_ALLOCATION"}
 
+# How long a step waits for workers that have left, in seconds.
+_BACK_WITHIN = 60
+
 # These change the results of common programs, and are no secrets.
 _SETTINGS = re.compile(r"LANG|LC_[A-Z]+|TZ|PYTHONHASHSEED|SOURCE_DATE_EPOCH|POSIXLY_CORRECT")
 
@@ -49,6 +52,8 @@ class Lab:
         self._made: dict[Hashable, Fields] = {}
         # The slots to request instead of a number that no worker has.
         self._reduced: dict[int, int] = {}
+        # The slots and needs for which a worker has been found.
+        self._proven: set[Hashable] = set()
 
     def _ask(self, request: Fields) -> Fields:
         return _checked(self.bridge.ask(request).result())
@@ -81,11 +86,8 @@ class Lab:
         }
         if gpus := next(filter(None, map(job.resources.get, ("gpu", "gpus", "nvidia_gpu"))), None):
             request["NEEDS"].append(f"gpu={gpus}")
-        if minutes := job.resources.get("runtime"):
-            request["TIMEOUT_MS"] = int(minutes) * 60_000
-            if step.conda_prefix:
-                request["TIMEOUT_MS"] += _SETUP_MS
-                params["env"]["MUTIRAO_TIME_LIMIT"] = str(int(minutes) * 60)
+        if step.seconds:
+            request["TIMEOUT_MS"] = step.seconds * 1000 + (_SETUP_MS if step.conda_prefix else 0)
         self._add_variables(request, frozenset(step.private_variables))
         self._add_files(request, job, step)
         return self._submit(request, job)
@@ -143,22 +145,25 @@ class Lab:
         slots = self._reduced.get(job.threads, max(job.threads, 1))
         answer = self.bridge.ask({**request, "ID": key, "KEY": key, "SLOTS": slots})
         pause = 2.0
-        was_stuck = False
+        kind = (slots, *request["NEEDS"])
+        stuck_for = 0.0
         while not concurrent.futures.wait([answer], pause).done:
             state = self.bridge.ask({"TASK": "RESULT", "KEY": key}).result()
             causes = {state.get("CAUSE"), *state.get("HELP", [])}
             is_stuck = state.get("STATUS") == "QUEUED" and not causes & _IN_LINE
-            # The first answer may come before the neighbours have answered, or before the workers have reconnected.
-            if is_stuck and was_stuck:
+            # Neighbours need a moment to answer, and workers that have run such steps may be reconnecting.
+            if is_stuck and stuck_for > (_BACK_WITHIN if kind in self._proven else 0):
                 self.bridge.withdraw(key)
                 largest = max((worker["SLOTS"] for worker in self.bridge.workers()), default=1)
                 if not 0 < largest < slots:
-                    raise RunsHere(state.get("REASON", "no worker can run it").removeprefix("waits: "))
+                    reason = state.get("REASON", "").removeprefix("waits: ").partition(";")[0]
+                    raise (RunsHere if kind in self._proven else RuleRunsHere)(f"it fits no worker: {reason}")
                 self._tell(job, f"takes {largest} instead of {slots} slots, because no worker has more")
                 self._reduced[job.threads] = largest
                 return self._submit(request, job)
-            was_stuck = is_stuck
             pause = 3 if is_stuck else min(2 * pause, 30)
+            stuck_for = stuck_for + pause if is_stuck else 0
+        self._proven.add(kind)
         return _checked(answer.result())
 
     def collect(self, answer: Fields, directory: Path) -> None:

@@ -25,7 +25,7 @@ _packages = functools.cache(packages)
 @functools.cache
 def library_for(modules: frozenset[str]) -> frozenset[Path]:
     """The entries of `site-packages` for these modules and their dependencies. Raises `RunsHere`."""
-    imported = set()
+    imported: set[str] = set()
     for module in modules - sys.stdlib_module_names:
         spec = importlib.util.find_spec(module)
         if spec and module in _providers():

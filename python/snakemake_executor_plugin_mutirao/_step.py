@@ -27,6 +27,8 @@ class Step:
     # Where Snakemake has installed the rule's conda environment on this machine.
     conda_prefix: str | None = None
     shell: str = "bash"
+    # The stated run time, or 0.
+    seconds: int = 0
     # Absolute paths at which the worker must see the same files, or just any file.
     in_place: set[str] = field(default_factory=set)
     system_files: set[str] = field(default_factory=set)

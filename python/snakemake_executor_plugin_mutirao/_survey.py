@@ -26,7 +26,7 @@ _ON_EVERY_MACHINE = re.compile(r"/tmp/?$|/dev/(?!shm/)|/proc/|/sys/")
 # These act on this machine, or with its user's settings and keys.
 _PERSONAL = {"git", "ssh", "scp", "sudo", "docker", "podman", "sbatch", "srun", "conda", "mamba", "pip", "snakemake"}
 
-_ABSOLUTE = re.compile(r"""(?:(?<![\w.}$)/*\]-])|(?<=\s-\w)|(?<=:/{2}))/\w[^\s'"`;|&<>(),:\\]*""")
+_ABSOLUTE = re.compile(r"""/(?:(?<![\w.}$)/*\]-]/)|(?<=\s-\w/)|(?<=:/{3}))\w[^\s'"`;|&<>(),:\\]*""")
 _OUTSIDE = re.compile(r"""(?<![\w./])(?:\.\./|~\w*/)[^\s'";]*|\bcd +(?:\.\.|~)|["']\.\.["']|expanduser|\.home\(\)""")
 _PROGRAM = re.compile(
     r"(?:^|[;|&(`\n]|\{ )\s*(?:(?:if|then|do|else|while|!|time|env|exec|nice|nohup|timeout|xargs|parallel|which|type"
@@ -43,8 +43,10 @@ _MAX_TEXT_BYTES = 256 << 10
 
 
 class Survey:
-    def __init__(self, step: Step) -> None:
+    def __init__(self, step: Step, generated: set[str]) -> None:
+        """A neighbour may have written the `generated` inputs, so the files that these name are never sent."""
         self.step = step
+        self._generated = generated
 
     def add_input(self, path: str) -> None:
         if not os.path.isabs(path) and (not is_inside(path) or os.path.normpath(path) == "."):
@@ -70,14 +72,14 @@ class Survey:
     def _read_file(self, path: Path) -> None:
         text = os.fsdecode(path.read_bytes())
         interpreter = re.match(r"#! *(?:/usr/bin/env +)?(\S+)", text)
-        if interpreter:
+        is_own = str(path) not in self._generated
+        if is_own and interpreter:
             self.read_shell(interpreter[1])
             suffix = ".py" if "python" in interpreter[1] else ".sh" if interpreter[1].endswith("sh") else ""
             self.read_source(text, suffix, str(path.parent))
-        elif path.suffix in (".py", ".sh", ".R", ".r", ".jl", ".pl", ".rb", ".awk"):
+        elif is_own and path.suffix in (".py", ".sh", ".R", ".r", ".jl", ".pl", ".rb", ".awk"):
             self.read_source(text, path.suffix, str(path.parent))
         elif "\0" not in text:
-            # A neighbour may have written this file, so what it names is never sent.
             for named in filter(os.path.exists, set(_ABSOLUTE.findall(text) + re.findall(r"\.\./[\w./-]+", text))):
                 if not named.startswith(_SYSTEM) and not _ON_EVERY_MACHINE.match(named):
                     raise RunsHere(f"its input {path} names {named}")
@@ -89,6 +91,11 @@ class Survey:
                 self.read_values(item)
         elif isinstance(value, (str, os.PathLike)):
             self._read(f'"{value}"')
+        else:
+            # Its class is needed to unpickle it, and a table of pandas may hold paths.
+            self.add_imports([type(value).__module__], [])
+            if hasattr(value, "to_dict"):
+                self.read_values(value.to_dict())
 
     def read_shell(self, text: str) -> None:
         self._read(text)

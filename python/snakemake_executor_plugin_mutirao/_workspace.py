@@ -57,6 +57,7 @@ def write_settings(step: Step, repeats: int, has_tripwires: bool) -> None:
         "python": f"python3.{sys.version_info.minor}" if step.uses_python else "",
         "locale": language if "_" in language else "",
         "skips_links": "yes" if step.skips_links else "",
+        "seconds": str(step.seconds),
         "repeats": str(repeats),
     }
     lines = [f"{name}=({shlex.join(words)})" for name, words in lists.items()]

@@ -1,7 +1,7 @@
 # Each rule would succeed with a wrong result if its undeclared files were just missing.
-# here: computed globbed found
+# here: computed globbed found measured
 rule all:
-    input: "named", "computed", "globbed", "found"
+    input: "named", "computed", "globbed", "found", "measured"
 
 rule named:
     input: "data/a.txt"
@@ -21,3 +21,7 @@ rule found:
     input: "data/a.txt"
     output: "found"
     shell: "find data -type f | sort > {output}"
+
+rule measured:
+    output: "measured"
+    shell: "find scripts -name '*.sh' > {output}"

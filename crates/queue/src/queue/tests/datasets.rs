@@ -19,7 +19,7 @@ fn a_job_does_not_wait_for_a_worker_that_lacks_its_dataset_because_other_jobs_su
         let attempt = harness.begin(lacking, "W1").attempt;
         let outcome = Outcome::Failed { detail: String::new(), result: None, retry: false };
         harness.queue.failed(&attempt, &site, outcome, Cause::NoDataset, &others, harness.now);
-        assert_eq!(harness.queue.table.get(lacking).unwrap().status(), status);
+        assert_eq!(harness.queue.table.get(lacking).unwrap().status(), Some(status));
         harness.queue.review(&|_, _| others.clone(), harness.now + SECOND * 3);
     }
 }
