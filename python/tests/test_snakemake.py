@@ -104,11 +104,11 @@ class TestBase(base_tests.TestWorkflowsLocalStorageBase):
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in WORKFLOWS.glob("*.smk")))
-def test_a_workflow_gives_the_files_of_a_local_run_also_after_an_edit(name, lab, tmp_path):
+def test_a_workflow_gives_the_files_of_a_local_run_also_after_an_edit(name, lab, tmp_path, monkeypatch):
     def start(directory):
         shutil.rmtree(directory, ignore_errors=True)
         shutil.copytree(WORKFLOWS, directory)
-        (directory / "environment.yaml").write_text(f"channels: ['{channel}', nodefaults]\ndependencies: [greet=1]\n")
+        (directory / "environment.yaml").write_text(f"channels: ['{channel}']\ndependencies: [greet=1]\n")
 
     def edit():
         (project / "data/a.txt").write_text("plum\npear\nkiwi\nquince\n")
@@ -122,6 +122,8 @@ def test_a_workflow_gives_the_files_of_a_local_run_also_after_an_edit(name, lab,
     if name == "conda":
         script = Path(__file__).parents[2] / "tests/fixtures/conda_channel.py"
         channel = subprocess.check_output([sys.executable, script, tmp_path / "channel"], text=True).strip()
+        for variable in "CONDA_CHANNELS", "CONDA_DEFAULT_CHANNELS":
+            monkeypatch.setenv(variable, channel)
         options += ["--sdm=conda", f"--conda-prefix={tmp_path}/environments"]
     start(project)
     snakemake(*options, "--cores=2", cwd=project)

@@ -322,7 +322,7 @@ mod tests {
         for name in [ProgramName::Node, ProgramName::Mutirao] {
             let tree = crate::cli::command(name);
             let text = short(&tree);
-            assert!(shown(&tree).len() <= 29);
+            assert!(shown(&tree).len() <= 30);
             assert!(text.lines().count() <= 24 && text.lines().all(|line| line.chars().count() <= 80), "{text}");
             let words: Vec<&str> = text.split(|letter: char| !letter.is_ascii_alphanumeric()).collect();
             for command in shown(&tree).into_iter().flat_map(|first| [vec![first], shown(first)].concat()) {

@@ -108,9 +108,10 @@ fn stays_here(line: &str, projects: &[PathBuf]) -> bool {
     let is_unshared = |word: &String| {
         let path = Path::new(word);
         let is_program = Stamp::at(path).is_ok_and(|stamp| stamp.kind.is_file() && stamp.mode & 0o111 != 0);
+        let is_installed = is_program && path.starts_with("/usr") || path.starts_with("/usr/include");
         UNSHARED.iter().any(|dir| path.starts_with(dir))
             && !projects.iter().any(|dir| path.starts_with(dir))
-            && !(is_program && path.starts_with("/usr") || path.starts_with("/usr/include"))
+            && !is_installed
             && !mutirao_os::is_on_network(path)
     };
     let words = shell::words([line]);

@@ -78,10 +78,10 @@ impl Kind {
     }
 }
 
-/// Whether an allocation that `squeue` lists with this reason stays pending until somebody intervenes.
-pub(super) fn is_obstacle(reason: &str) -> bool {
+/// Whether an allocation that `squeue` lists with this reason code stays pending until somebody intervenes.
+pub(super) fn is_obstacle(code: &str) -> bool {
     const PARTS: &str =
         "Partition Invalid NotAllowed BadConstraints NeverSatisfied JobHeld PerJob PerNode QOSMin GrpWall Deleted";
     // A budget of minutes does not grow back by waiting, but a limit on the minutes of running jobs does.
-    PARTS.split(' ').any(|part| reason.contains(part)) || reason.contains("Minutes") && !reason.contains("RunMinutes")
+    PARTS.split(' ').any(|part| code.contains(part)) || code.contains("Minutes") && !code.contains("RunMinutes")
 }
