@@ -175,7 +175,7 @@ class Lab:
         for name, stream in (("STDOUT", sys.stdout), ("STDERR", sys.stderr)):
             path = step.directory.absolute() / name.lower()
             request = {"TASK": "DOWNLOAD", "JOB_ID": answer["JOB_ID"], "NAME": path.name, "PATH": str(path)}
-            if f"{name}_LEFT_OUT" in result and "ERROR" not in self.bridge.ask(request).result():
+            if f"{name}_LEFT_OUT" in result and "ERROR" not in self.bridge.ask(request | {"RESULT": result}).result():
                 with path.open(errors="replace") as whole:
                     stream.writelines(whole)
             else:

@@ -33,6 +33,8 @@ enum Request {
     Download {
         job_id: String,
         name: String,
+        /// It shows whether `stdout` and `stderr` are the streams, or files of the job.
+        result: Option<Value>,
         path: PathBuf,
     },
     /// Saves what a job has written among the files of a [`Project`]. Tiny files are in its `result`.
@@ -118,10 +120,14 @@ fn persist(shared: &Shared, request: &Request, links: &mut Links, collector: &mu
         let outcome = match request {
             Request::Upload(request) => upload(shared, request),
             Request::Inherit(request) => request.serve(shared),
-            Request::Download { job_id, name, path } => download(shared, job_id, None, links, &mut |outputs| {
+            Request::Download { job_id, name, result, path } => {
                 let missing = || io::Error::new(ErrorKind::NotFound, format!("job {job_id} has no output `{name}`"));
-                outputs.copy(&outputs.ours(name)?.ok_or_else(missing)?, &mut File::create(path)?).map(|()| json!({}))
-            }),
+                download(shared, job_id, result.as_ref().map(Json::of).as_ref(), links, &mut |outputs| {
+                    outputs
+                        .copy(&outputs.ours(name)?.ok_or_else(missing)?, &mut File::create(path)?)
+                        .map(|()| json!({}))
+                })
+            }
             Request::Collect { job_id, result, path } => {
                 download(shared, job_id, Some(&Json::of(result)), links, &mut |outputs| collector.save(outputs, path))
             }
