@@ -138,7 +138,7 @@ def test_a_workflow_gives_the_files_of_a_local_run_also_after_an_edit(name, lab,
     assert (files_in(project), stayed(log)) == (first, here)
     edit()
     # While the lab's own worker is full, only the neighbour can run steps.
-    blocker = None if here else lab.node("submit", "--local", "--slots=2", "--", "sleep", "120").split()[0]
+    blocker = None if here else lab.node("submit", "--local", "--slots=2", "--", "sleep", "600").split()[0]
     try:
         log = snakemake(*options, *PLUGIN, cwd=project)
     finally:
