@@ -13,7 +13,7 @@ pub(super) const MAX_UNUSED: usize = 2;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Demand {
     pub jobs: u64,
-    /// How many allocations they would fill.
+    /// How many allocations the waiting jobs would fill.
     pub wanted: usize,
     /// Whether other jobs are not counted because they fail in such allocations.
     pub has_failing: bool,

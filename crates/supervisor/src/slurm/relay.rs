@@ -32,7 +32,7 @@ const CLIENT_LASTS: Duration = Duration::from_secs(7 * 24 * 3600);
 const MAX_CONNECTIONS: usize = 2048;
 const SPARE_DESCRIPTORS: usize = 256;
 
-/// Long enough for a master to restart, and for a shared disk to show new files.
+/// How long a machine tries to reach a master. This covers a restart, and the delay of a shared disk.
 const REACH_WITHIN: Duration = Duration::from_secs(30);
 
 #[derive(Default, Serialize, Deserialize)]
