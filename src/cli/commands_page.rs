@@ -19,9 +19,9 @@ const BEGIN: &str = "\
 # Commands
 
 Every command, option, default and exit code. `node` and `mutirao` accept the same ones; `node help COMMAND` shows them in a terminal.
-A test generates this page from the definitions in the program. An option that several commands have is described once, and the others link to it.
+This page is generated from the program's source. An option shared by several commands is described once, and the others link to it.
 
-The defaults are those of bare masters and workers. [A lab](labs.md) has some of its own.
+The defaults shown apply to standalone masters and workers. [A lab](labs.md) overrides some of them.
 
 ";
 
@@ -38,8 +38,8 @@ const HEAD: &str = "| argument or option | environment | default | meaning |\n|-
 const SOURCES: &str = "\
 ## Configuration file
 
-Each option of a master, and of `node worker`, is also an environment variable and a key of the TOML file that `--config FILE` or `NODE_CONFIG`
-names. The key is the name of the option without its leading dashes:
+Every master and worker option can also be set with an environment variable, or in the TOML file given by
+`--config FILE` or `NODE_CONFIG`. The key is the option's name without its leading dashes:
 
 ```toml
 port = 9101
@@ -53,9 +53,9 @@ allow-exec = true
 The command line overrides the environment, the environment overrides the file, and the file overrides the defaults. `--peer` and `--master`
 are not merged: the whole list comes from the source with the highest priority. `NODE_PEER` and `NODE_MASTER` separate several values by
 spaces or commas. An empty variable counts as not set. `--ephemeral=false` turns off a flag that the environment or the file has set. An
-unknown key is an error that names its line.
+unknown key is an error, reported with its line number.
 
-Times are in seconds or have a unit: `500ms`, `1.5s`, `5min` or `5m`, `24h`, `7d`. Files of options, manifests, settings and URLs have the same units.
+Times are in seconds or have a unit: `500ms`, `1.5s`, `5min` or `5m`, `24h`, `7d`. Configuration files, manifests, settings and URLs use the same units.
 
 ## JSON output
 
@@ -71,14 +71,14 @@ With `--output json` a master or worker writes one JSON object on each line of s
 `cpu_threshold`. Each of `nodes` has `server_id`, `host`, `port`, `last_seen` (seconds since 1970), `status`, `name`, `role`, `group`, `rtt_ms`,
 `load`, `score`, `learnt` and `reason`.
 
-With `--json`, commands that query a node print its answers unchanged; [protocol.md](../protocol.md) describes them. `node submit --file FILE
---wait` writes an object for each job, in the order in which the jobs end:
+With `--json`, commands that query a node print its raw responses; [protocol.md](../protocol.md) describes them. `node submit --file FILE
+--wait` writes an object for each job, in order of completion:
 
 | field | |
 |---|---|
 | `LINE` | line where the job begins in the file, from 1; the second and later jobs of a line also have `NTH` |
 | `KEY` | only if the file specifies one |
-| `JOB_ID` | missing if the job was refused |
+| `JOB_ID` | missing if the job was rejected |
 | `STATUS` | `OK`, `NOK`, `BURIED`, `CANCELLED`; `REFUSED`; `FORGOTTEN`: the master no longer knows its result; after `--wait=SECONDS` also `QUEUED`, `DELAYED` or `RUNNING` |
 | `REASON` | why the status is not `OK` |
 | `RESULT` | result of the job, byte for byte |
@@ -95,10 +95,10 @@ number. `node lock run` exits with 127 if the command does not exist, and with 1
 const OLD: &str = "
 ## Old spellings
 
-The commands of earlier releases keep their options, their output and their exit codes. The help does not list them, and they print no
-warning. The last column says what their options are called in the new spelling, where the old names also work unless another option has
-taken them. `--patience` is `--timeout`, except in `submit`, `each` and `call`. `--local` asks one master only. An old command also keeps the details
-in which it differs from the new one. `member group`, `member masters` and `member workers` are the tables that `member ls` joins.
+Commands from earlier releases still work, with the same options, output and exit codes. The help does not list them, and they print no
+warning. The last column gives the new option names. The new commands accept the old names too, unless another option now
+uses them. `--patience` is `--timeout`, except in `submit`, `each` and `call`. `--local` asks one master only. An old command also keeps any behaviour
+that differs from the new one. `member group`, `member masters` and `member workers` are the tables that `member ls` joins.
 
 | old | stands for | options in the new spelling |
 |---|---|---|
@@ -124,7 +124,7 @@ fn page() -> String {
         let usage = command.clone().render_usage().to_string();
         let _ = write!(page, "## {path}\n\n{about}.\n\n```text\n{}\n```\n\n", usage.trim_start_matches("Usage: "));
         page += &if path == "master" {
-            "Its options are those of [`node`](#node).\n\n".to_owned()
+            "Accepts the same options as [`node`](#node).\n\n".to_owned()
         } else {
             options(&path, command, &mut described)
         };
@@ -163,8 +163,8 @@ fn shared_options(program: &Command, described: &mut Described) -> String {
     let rows: Vec<String> = typical.get_arguments().filter(is_shared).map(row).collect();
     described.extend(rows.iter().map(|row| (row.clone(), SHARED.to_owned())));
     format!(
-        "\n## {SHARED}\n\n{HEAD}{}\nOn a machine of a lab, commands find its master and their credentials without these options. \
-         A credential that is typed comes first, then `NODE_TOKEN_FILE`, `NODE_TOKEN` and `NODE_SECRET_FILE`.\n\n",
+        "\n## {SHARED}\n\n{HEAD}{}\nOn a machine in a lab, commands find the master and their credentials without these options. \
+         Command-line credentials take precedence, then `NODE_TOKEN_FILE`, `NODE_TOKEN` and `NODE_SECRET_FILE`.\n\n",
         rows.concat()
     )
 }

@@ -29,11 +29,11 @@ const SHORT_TTL: Duration = Duration::from_secs(600);
 #[derive(Args, Debug, Default)]
 #[command(next_help_heading = HEADING, mut_args = complete)]
 pub(crate) struct CredentialArgs {
-    /// File with the token for a protected node [default: the token in NODE_TOKEN]
+    /// Token file for a secured node [default: the token in NODE_TOKEN]
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     token_file: Option<PathBuf>,
 
-    /// Secret of the cluster, to act as an admin without a token
+    /// Cluster secret, to act as an admin without a token
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     secret_file: Option<PathBuf>,
 
@@ -41,7 +41,7 @@ pub(crate) struct CredentialArgs {
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     tls_ca: Option<PathBuf>,
 
-    /// Client certificate (PEM), if the node demands one
+    /// Client certificate (PEM), if the node requires one
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     tls_cert: Option<PathBuf>,
 

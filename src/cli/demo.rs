@@ -69,11 +69,11 @@ pub(super) struct ClusterArgs {
     #[arg(long, value_name = "DIR", value_parser = super::path::parser())]
     keep_dir: Option<PathBuf>,
 
-    /// Stop this long after the jobs are submitted, even if not all have ended
+    /// Stop this long after the jobs are submitted, even if not all have finished
     #[arg(long = "for", value_name = "SECONDS")]
     limit: Option<Span>,
 
-    /// A node that is silent for this long counts as dead; raise it on a busy machine [default: 2]
+    /// A node that is unresponsive for this long counts as dead; raise it on a busy machine [default: 2]
     #[arg(long, value_name = "SECONDS", value_parser = parse_node_timeout)]
     node_timeout: Option<Duration>,
 
@@ -96,13 +96,13 @@ Examples:
 
 Masters are called m1, m2, ..., and workers w1, w2, ...: with --workers 3, m1
 has w1 to w3, and m2 has w4 to w6. The output contains the logs of all nodes,
-without jobs that ended OK. Each line has the seconds since the start and the
+except for successful jobs. Each line has the seconds since the start and the
 node; ids are replaced by names. In between, the state of each master is shown
 when it has changed. With --output-dir, the complete logs are kept, one file for
 each node.
 
-The command ends when all jobs have ended and nothing is lent any more. The exit
-code is 0 if all jobs ended OK, otherwise 1. All nodes end with this command,
+The command exits when all jobs have finished and no loans remain. The exit
+code is 0 if all jobs succeeded, otherwise 1. All nodes stop with this command,
 even if it is killed.
 
 Web servers run until Ctrl-C, and are replaced if they end or freeze. SIGHUP
@@ -185,7 +185,7 @@ pub(super) struct DemoServer {
     #[arg(long, env = "MUTIRAO_HOST", value_name = "IP", default_value = "127.0.0.1")]
     host: std::net::IpAddr,
 
-    /// TCP port; 0 takes any free one
+    /// TCP port; 0 picks a free port
     #[arg(long, env = "PORT", default_value = "5000", value_parser = option_types::parse_port)]
     port: u16,
 

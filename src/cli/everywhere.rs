@@ -21,7 +21,7 @@ use super::output::command_output::{CommandOutput, Form};
 /// Which masters a command looks at.
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub(super) struct Scope {
-    /// Look only at the master that is asked, instead of at the whole cluster
+    /// Query only this master, not the whole cluster
     #[arg(long)]
     pub(super) local: bool,
 

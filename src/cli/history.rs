@@ -41,11 +41,11 @@ pub(crate) struct HistoryArgs {
     #[arg(long, value_parser = parse_kind)]
     kind: Option<HistoryKind>,
 
-    /// The most entries to show
+    /// Maximum number of entries to show
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
 
-    /// Print the node's answers unchanged, one line for each page
+    /// Print the raw JSON responses, one line per page
     #[arg(long)]
     json: bool,
 }

@@ -55,7 +55,7 @@ Examples:
   node make -j 8 -C analysis figures
 
 The workers must see the directory on a shared disk; the others are skipped.
-Outside a lab, the variable NODE_TO names the master.";
+Outside a lab, set the environment variable NODE_TO to the master's address.";
 
 pub(crate) fn run(args: &MakeArgs) -> Result<u8, Box<dyn Error>> {
     let mut make = Command::new("make");

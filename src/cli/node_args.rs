@@ -53,11 +53,12 @@ pub(super) fn with_default_port(text: &str) -> Result<Named, AddressError> {
 
 #[derive(Args, Debug)]
 struct TypedTo {
-    /// The master to ask; repeat it or separate several by commas to name alternatives in the same cluster
+    /// Master to connect to; on a machine in a lab, the default is the lab's master. Repeat it or use commas to list
+    /// fallbacks in the same cluster
     #[arg(long, env = "NODE_TO", value_name = "HOST:PORT", default_value = DEFAULT_NODE, value_parser = with_default_port)]
     to: Vec<Named>,
 
-    /// How long to wait for a connection, and for each answer that is due at once
+    /// Connection timeout; also applies to each reply that is expected immediately
     #[arg(long, value_name = "SECONDS", default_value = "10")]
     patience: Span,
 }
@@ -175,7 +176,7 @@ impl RequestArgs {
 /// Selects the node for a command that has no other arguments.
 #[derive(Args, Clone, Debug)]
 pub(super) struct NodeArgs {
-    /// The master to ask, the same as --to
+    /// Master to connect to; same as --to
     #[arg(value_name = "HOST:PORT")]
     address: Option<Named>,
 

@@ -28,11 +28,11 @@ pub(crate) struct QueueArgs {
     #[arg(value_parser = parse_name)]
     name: Option<ServiceName>,
 
-    /// Set its share of the workers, relative to other queues with waiting jobs; at first it is 1
+    /// The queue's share of the workers; relative to other queues with waiting jobs, initially 1
     #[arg(long, value_name = "1-100", requires = "name", value_parser = clap::value_parser!(u8).range(1..=100))]
     weight: Option<u8>,
 
-    /// Set how many of its jobs may run at a time at each master; 0 pauses it, none removes the limit
+    /// Maximum running jobs per master; 0 pauses the queue, none removes the limit
     #[arg(long, value_name = "COUNT", requires = "name", value_parser = parse_limit)]
     limit: Option<Limit>,
 

@@ -35,7 +35,7 @@ pub(crate) struct StatusArgs {
     #[command(flatten)]
     node: NodeArgs,
 
-    /// Print the unchanged answers in one JSON object
+    /// Print the raw responses as one JSON object
     #[arg(long)]
     json: bool,
 }

@@ -43,7 +43,7 @@ pub(crate) struct WhyArgs {
     #[command(flatten)]
     scope: Scope,
 
-    /// Print the node's answers unchanged, one on each line
+    /// Print the raw JSON responses, one per line
     #[arg(long)]
     json: bool,
 }

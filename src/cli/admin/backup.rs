@@ -30,7 +30,7 @@ pub(crate) struct BackupArgs {
     #[arg(value_name = "FILE", value_parser = path::parser())]
     file: PathBuf,
 
-    /// Leave out the secret, keys and members of a lab, which a backup has if it is made on the master's machine
+    /// Omit the lab's secret, keys and members; a backup made on the master's machine normally includes them
     #[arg(long)]
     without_credentials: bool,
 
@@ -43,7 +43,7 @@ pub(crate) struct BackupArgs {
     after_long_help = "Examples:\n  node admin restore ana.tar\n  node admin restore ana.tar --config /etc/mutirao.toml"
 )]
 pub(crate) struct RestoreArgs {
-    /// A file that the command backup has written
+    /// A file written by `admin backup`
     #[arg(value_name = "FILE", value_parser = path::parser())]
     file: PathBuf,
 
@@ -55,7 +55,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long, env = "NODE_DATA_DIR", value_name = "DIR", value_parser = path::parser())]
     data_dir: Option<PathBuf>,
 
-    /// Check that a sealed backup opens with this key
+    /// Check that an encrypted backup opens with this key
     #[arg(long, env = "NODE_SEAL_KEY_FILE", value_name = "FILE", value_parser = path::parser())]
     seal_key_file: Option<PathBuf>,
 

@@ -47,7 +47,7 @@ impl FromStr for Role {
 /// Options of `node admin token`.
 #[derive(Args, Debug)]
 pub(crate) struct TokenArgs {
-    /// Secret of the cluster, which signs the token
+    /// Cluster secret, which signs the token
     #[arg(long, env = "NODE_SECRET_FILE", value_name = "FILE", required = true, value_parser = path::parser())]
     secret_file: Option<PathBuf>,
 
@@ -61,11 +61,11 @@ pub(crate) struct TokenArgs {
     #[arg(long, value_name = "SECONDS", value_parser = parse_ttl)]
     ttl: Option<Duration>,
 
-    /// Most slots that a neighbour may use at a time, at each master [default: all]
+    /// Maximum slots that a neighbour may use at a time, at each master [default: all]
     #[arg(long, value_name = "COUNT", value_parser = parse_count, allow_negative_numbers = true)]
     slots: Option<u32>,
 
-    /// Confine the commands of a neighbour; without --method, it may then run commands too
+    /// Sandbox a neighbour's commands; without --method, it may then run commands too
     #[arg(long)]
     confined: bool,
 
@@ -74,7 +74,7 @@ pub(crate) struct TokenArgs {
     #[arg(long, value_name = "PATTERN")]
     method: Vec<String>,
 
-    /// Beginning of the value keys and lock names that a user may use; can be repeated [default: SUBJECT/]
+    /// Prefix of the value keys and lock names that a user may use; can be repeated [default: SUBJECT/]
     #[arg(long, value_name = "TEXT")]
     prefix: Vec<String>,
 
@@ -94,7 +94,7 @@ pub(crate) struct RevokeArgs {
     #[arg(long, value_name = "ID", conflicts_with = "file")]
     id: Option<String>,
 
-    /// With NAME: let that member's unfinished jobs go on, instead of cancelling them
+    /// With NAME: let that member's unfinished jobs continue, instead of cancelling them
     #[arg(long, conflicts_with = "id")]
     keep_jobs: bool,
 

@@ -33,7 +33,7 @@ pub(crate) struct LogsArgs {
     #[arg(value_parser = parse_name)]
     name: AppName,
 
-    /// Go on printing new lines until Ctrl-C
+    /// Keep printing new lines until Ctrl-C
     #[arg(long, short)]
     follow: bool,
 

@@ -54,7 +54,7 @@ pub(crate) enum AppCommand {
         #[arg(value_parser = parse_name)]
         name: AppName,
 
-        /// Replace the instances one by one, and roll back if one fails. What is left out stays as it is
+        /// Do a rolling update; rolls back if an instance fails. Omitted options keep their values
         #[arg(long)]
         update: bool,
 
@@ -135,7 +135,7 @@ with --input. It must stay in the foreground. Each instance gets PORT,
 MUTIRAO_INDEX and MUTIRAO_FENCE in its environment.
 
 The command waits until all instances are ready. The exit code is 1 if one fails
-or an update is rolled back, and 6 if no worker takes them. The group goes on
+or an update is rolled back, and 6 if no worker takes them. The group keeps
 trying until `node app rm`.";
 
 const APPLY: &str = "\

@@ -54,13 +54,13 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "SECONDS")]
     start_within: Option<Span>,
 
-    /// How long a worker may be silent before its instances move. A worker that reaches no majority of the masters
-    /// stops them after 70 % of this time [default: 20]
+    /// Time until a lost worker's instances are moved. A worker that cannot reach a majority of the masters stops them
+    /// after 70 % of this time [default: 20]
     #[arg(long, value_name = "SECONDS")]
     lease: Option<Span>,
 
-    /// Let the instances go on while no majority of the masters can be reached. For a while, an instance may then run
-    /// twice. Turn it off with --keep-running=false
+    /// Keep running without a majority of the masters. For a while, an instance may then run twice. Turn it off with
+    /// --keep-running=false
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     keep_running: Option<bool>,
 
@@ -69,21 +69,20 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
 
-    /// How long an instance may take to end after SIGTERM, before it gets SIGKILL [default: 10]
+    /// How long an instance may take to exit after SIGTERM, before it gets SIGKILL [default: 10]
     #[arg(long, value_name = "SECONDS")]
     stop_within: Option<Span>,
 
-    /// Keep this many slots of its worker from jobs for each instance [default: 0]
+    /// Slots to reserve per instance [default: 0]
     #[arg(long, value_name = "COUNT")]
     slots: Option<u32>,
 
-    /// Set this much memory aside for each instance, such as 512M or 8G, or none. One that uses more is restarted
-    /// [default: none]
+    /// Memory to reserve per instance, such as 512M or 8G, or none. One that uses more is restarted [default: none]
     #[arg(long, value_name = "SIZE")]
     memory: Option<String>,
 
-    /// Run only on workers that were started with --has NAME, and take one or COUNT if they count them; repeat it for
-    /// more names [default: none]
+    /// Require a worker started with --has NAME; reserves one unit of a counted resource, or COUNT; can be repeated
+    /// [default: none]
     #[arg(long, value_name = "NAME[=COUNT]", value_delimiter = ',')]
     needs: Vec<String>,
 

@@ -55,7 +55,7 @@ pub(crate) struct ShowArgs {
 pub(crate) enum BatchCommand {
     /// List the batches with their progress and their size
     Ls {
-        /// List only the batches of this person
+        /// List only this user's batches
         #[arg(long, value_name = "NAME", value_parser = parse_key)]
         owner: Option<String>,
         #[command(flatten)]
@@ -67,7 +67,7 @@ pub(crate) enum BatchCommand {
     Retry {
         #[command(flatten)]
         batch: Batch,
-        /// Retry the jobs that are NOK or BURIED, which is also the default
+        /// Retry NOK and BURIED jobs; this is the default
         #[arg(long = "failed")]
         _failed: bool,
         #[command(flatten)]
@@ -85,18 +85,18 @@ pub(crate) enum BatchCommand {
     Results {
         #[command(flatten)]
         batch: Batch,
-        /// Write the files stdout, stderr, exit, status and command of each job to DIR/JOB_ID
+        /// Save each job's results in DIR/JOB_ID; the files are stdout, stderr, exit, status and command
         #[arg(long, value_parser = crate::cli::path::parser())]
         dir: Option<PathBuf>,
-        /// Save the files that --output of `node each` has named, here. That is the default in the directory from which
-        /// the jobs were submitted with --detach
+        /// Download the --output files of `node each` here. This is the default in the directory from which the jobs
+        /// were submitted with --detach
         #[arg(long, conflicts_with = "table")]
         save: bool,
-        /// Print CSV with a row for each job: its inputs, exit code, duration, worker, and its output or the fields of
-        /// that
+        /// Print CSV with one row per job; lists its inputs, exit code, duration, worker, and its output or output
+        /// fields
         #[arg(long, conflicts_with_all = ["dir", "json"])]
         table: bool,
-        /// Begin the table with a byte order mark, without which Excel garbles accents
+        /// Start the CSV with a byte order mark; without it, Excel garbles accents
         #[arg(long, requires = "table")]
         bom: bool,
         #[command(flatten)]
@@ -106,7 +106,7 @@ pub(crate) enum BatchCommand {
 
 #[derive(Args, Debug)]
 pub(crate) struct Batch {
-    /// The name of the batch; in a lab, USER__NAME is that of somebody else
+    /// The name of the batch; in a lab, USER__NAME refers to another user's batch
     #[arg(value_parser = parse_name)]
     name: ServiceName,
     #[command(flatten)]
@@ -115,7 +115,8 @@ pub(crate) struct Batch {
 
 #[derive(Args, Debug)]
 pub(crate) struct Wait {
-    /// Wait until all jobs have ended, or for this long; the exit code is 0 only if all are there and OK
+    /// Wait for all jobs to finish; with a value, at most this long. The exit code is 0 only if the batch is complete
+    /// and every job succeeded
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, requires = "name",
           default_missing_value = WaitLimit::FOR_EVER)]
     wait: Option<WaitLimit>,

@@ -23,7 +23,7 @@ pub(crate) struct PartnerArgs {
     /// Be a worker of this master [default: be a master]
     #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["port", "host", "peer", "tasks"])]
     master: Option<Address>,
-    /// TCP port to listen on; 0 takes any free one
+    /// TCP port to listen on; 0 picks a free port
     #[arg(long, default_value = "9101", value_parser = parse_port)]
     port: u16,
     /// IP address to listen on and to announce
@@ -51,7 +51,7 @@ pub(crate) struct PartnerArgs {
     /// Chooses the messages that --rude affects
     #[arg(long, value_name = "NUMBER", default_value = "1")]
     seed: u64,
-    /// End without a goodbye after sending this many messages
+    /// Exit abruptly after sending this many messages
     #[arg(long, value_name = "COUNT", value_parser = value_parser!(u64).range(1..))]
     die_after: Option<u64>,
 }

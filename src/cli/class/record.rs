@@ -26,13 +26,13 @@ pub(crate) struct ListenArgs {
     /// The server to which connections are passed on
     #[arg(long, value_name = "HOST:PORT", required_unless_present = "read")]
     to: Option<Address>,
-    /// TCP port that clients call instead of the server; 0 takes any free one
+    /// TCP port that clients call instead of the server; 0 picks a free port
     #[arg(long, default_value = "0", value_parser = parse_port)]
     port: u16,
     /// IP address to listen on
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     host: IpAddr,
-    /// Allow an address that other machines can reach. The server takes their calls for calls from this machine
+    /// Allow an address that other machines can reach. The server sees their connections as coming from this machine
     #[arg(long)]
     insecure: bool,
     /// Record to this new file (NDJSON)

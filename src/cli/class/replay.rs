@@ -25,7 +25,7 @@ pub(crate) struct ReplayArgs {
     /// Play the client, against this server
     #[arg(long, value_name = "HOST:PORT")]
     to: Option<Address>,
-    /// Play the server, on this TCP port; 0 takes any free one
+    /// Play the server, on this TCP port; 0 picks a free port
     #[arg(long, value_parser = parse_port)]
     port: Option<u16>,
     /// IP address to listen on

@@ -25,7 +25,7 @@ Examples:
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct SupervisorArgs {
-    /// TCP port for the reports and the page; 0 takes any free one
+    /// TCP port for the reports and the page; 0 picks a free port
     #[arg(long, default_value = "8000", value_parser = parse_port)]
     port: u16,
 
@@ -41,7 +41,7 @@ pub(crate) struct SupervisorArgs {
     #[arg(long, value_name = "DIR", value_parser = path::parser())]
     out: Option<PathBuf>,
 
-    /// Further host name under which browsers may open the page; can be repeated
+    /// Additional host name at which browsers may open the page; can be repeated
     #[arg(long, value_name = "NAME")]
     http_host: Vec<String>,
 

@@ -26,22 +26,21 @@ use crate::cli::submit::job_args::{JobSettings, check_patterns};
 /// The options of `node each` for files.
 #[derive(Args, Debug)]
 pub(super) struct FileArgs {
-    /// Send this file or directory with the jobs, which then run in directories of their own; with a placeholder such as
-    /// {}, each job gets its own; can be repeated
+    /// Send this file or directory with the jobs; each then runs in its own directory. A placeholder such as {} selects
+    /// a different path per job; can be repeated
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), conflicts_with = "workdir")]
     pub(super) input: Vec<PathBuf>,
 
-    /// A large file or directory that commands only read. A relative path is sent, and each worker keeps one copy. An
-    /// absolute path stays in place, and only workers that see the same files get the job; takes placeholders, and
-    /// can be repeated
+    /// Large read-only file or directory. A relative path is transferred and cached once per worker. An absolute path
+    /// is read in place, and only workers that see the same files get the job; takes placeholders, and can be repeated
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), group = "sent")]
     pub(super) dataset: Vec<PathBuf>,
 
     #[command(flatten)]
     pub(super) exclude: ExcludeArgs,
 
-    /// Save the file or directory that each job writes at this path, such as {.}.png; a job that has not written it has
-    /// failed; . merges all changes of the jobs into the current directory; can be repeated
+    /// Download this file or directory from each job; for example {.}.png. A job that does not write it fails; . merges
+    /// all the jobs' changes into the current directory; can be repeated
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), conflicts_with = "workdir")]
     pub(super) output: Vec<PathBuf>,
 }

@@ -13,20 +13,21 @@ use super::parallel::ParallelArgs;
 /// The command and its inputs.
 #[derive(Args, Debug)]
 pub(crate) struct InputArgs {
-    /// A line for the shell, as one argument or several, in which {} stands for the input [default: each input is such a line]
+    /// Shell command line to run; one argument or several, where {} stands for the input [default: each input is
+    /// such a line]
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub(crate) command: Option<String>,
 
-    /// Lists of values and ranges such as 1..100, each after :::, instead of standard input; {1} is a value of the
-    /// first. :::: reads lists from files, and :::+ pairs a list with the one before it
+    /// Input values, instead of standard input; each ::: starts a list of values or ranges such as 1..100, and {1} is a
+    /// value from the first list. :::: reads lists from files, and :::+ pairs a list with the one before it
     #[arg(value_name = "::: VALUES", conflicts_with = "csv")]
     lists: Vec<OsString>,
 
-    /// Inputs end with a NUL byte instead of a line break, as from find -print0
+    /// Inputs are separated by NUL, not newline; as from find -print0
     #[arg(short = '0', long, conflicts_with = "csv")]
     null: bool,
 
-    /// Run a job for each row of this table, with {NAME} for the column of that name; - is standard input
+    /// Run a job for each row of this CSV file; {NAME} is the column of that name; - is standard input
     #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser())]
     csv: Option<PathBuf>,
 }

@@ -47,24 +47,25 @@ use supply::Jobs;
 /// Options of `node each`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
-#[command(mut_arg("json", |arg| arg.help("Print a line of JSON for each job, instead of its output")))]
+#[command(mut_arg("json", |arg| arg.help("Print a JSON line per job instead of its output")))]
 pub(crate) struct EachArgs {
     #[command(flatten)]
     inputs: InputArgs,
 
-    /// Write a folder for each job into this directory, instead of printing the outputs
+    /// Save the outputs here instead of printing them; one subdirectory per job
     #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser())]
     results: Option<PathBuf>,
 
-    /// Directory in which the commands run; . is the worker's own [default: the current directory]
+    /// Working directory on the worker; . is the worker's own [default: the current directory]
     #[arg(long, value_name = "DIR", conflicts_with_all = ["checkpoint", "setup_input"])]
     workdir: Option<String>,
 
-    /// The shell of the workers [default: sh, or yours with --inherit-env; cmd on Windows if the master is on the same machine]
+    /// Shell to run the commands in [default: sh, or yours with --inherit-env; cmd on Windows if the master is on the
+    /// same machine]
     #[arg(long, value_parser = super::submit::work::shell_parser())]
     shell: Option<Shell>,
 
-    /// Only submit the jobs, and print the name of the batch; `node batch results` then saves the files of --output
+    /// Submit the jobs, print the batch name and exit; `node batch results` downloads the --output files later
     #[arg(long, conflicts_with_all = ["results", "keep_order", "jobs", "halt"])]
     detach: bool,
 
@@ -72,19 +73,20 @@ pub(crate) struct EachArgs {
     #[arg(short, long)]
     keep_order: bool,
 
-    /// Run at most this many jobs at a time; 0 is as many as the workers take [default: 0]
+    /// Run at most this many jobs at a time; 0 means no limit [default: 0]
     #[arg(short, long, value_name = "COUNT", value_parser = parse_jobs, allow_negative_numbers = true)]
     jobs: Option<usize>,
 
-    /// Stop early: now or soon, then fail, success or done with a number or a percentage, as in now,fail=1; or never
+    /// When to stop early; now or soon, then fail, success or done with a number or a percentage, as in now,fail=1; or
+    /// never
     #[arg(long, value_name = "WHEN", alias = "halt-on-error", allow_negative_numbers = true)]
     halt: Option<Halt>,
 
-    /// Print the commands instead of running them; with --update, say what would be kept, run and removed
+    /// Print the commands instead of running them; with --update, show what would be kept, run and removed
     #[arg(long, alias = "dryrun")]
     dry_run: bool,
 
-    /// Run every job, including those that an interrupted run has already submitted, or that --update would keep
+    /// Rerun every job; includes those that an interrupted run already submitted or that --update would keep
     #[arg(long)]
     again: bool,
 
@@ -122,12 +124,12 @@ For the input a/b.jpg, {} is a/b.jpg, {.} is a/b, {/} is b.jpg, {/.} is b and
 They need no quotes; \\{} keeps the braces.
 
 Workers need --allow-exec. Without --input they must see the same files. The
-output of a job is printed in one piece when it ends. The exit code is 1 if any
-job failed; with --halt it is that of GNU parallel.
+output of each job is printed in one piece when it finishes. The exit code is 1
+if any job failed; with --halt it follows GNU parallel.
 
-After Ctrl-C the accepted jobs continue, and the same command within 20 hours
-submits the others and prints all outputs; with --batch and --input, it does so
-later too. node batch cancel ends the jobs.";
+After Ctrl-C the accepted jobs keep running. To resume, run the same command
+within 20 hours (or later, with --batch and --input): it submits the remaining
+jobs and prints all outputs. To stop the jobs, use node batch cancel.";
 
 /// The inputs in their order. An error is the last item.
 type Inputs = Box<dyn Iterator<Item = Result<Input, String>> + Send>;

@@ -26,7 +26,8 @@ pub(super) struct ParallelArgs {
     #[arg(long, alias = "xapply", conflicts_with = "csv", hide_short_help = true)]
     link: bool,
 
-    /// Split each input into {1}, {2} and so on at this text or character class, such as '\t' or ' +'
+    /// Column separator; splits each input into {1}, {2} and so on at this string or character class, such as '\t' or
+    /// ' +'
     #[arg(
         short = 'C',
         long,
@@ -53,7 +54,7 @@ pub(super) struct ParallelArgs {
     #[arg(short = 'r', long, hide_short_help = true)]
     no_run_if_empty: bool,
 
-    /// Begin each line of output with the job's input and a tab
+    /// Prefix each output line with the job's input and a tab
     #[arg(long, conflicts_with_all = ["json", "results", "detach"], hide_short_help = true)]
     pub(super) tag: bool,
 
@@ -67,7 +68,7 @@ pub(super) struct ParallelArgs {
     #[arg(conflicts_with = "attempts", hide_short_help = true)]
     retries: Option<u32>,
 
-    /// No effect, like --bar, --eta and --will-cite: a terminal always shows the progress
+    /// Ignored, like --bar, --eta and --will-cite; progress is always shown on a terminal
     #[arg(long, aliases = ["bar", "eta", "will-cite", "no-notice", "gnu", "group"])]
     #[arg(overrides_with = "progress", hide_short_help = true)]
     progress: bool,

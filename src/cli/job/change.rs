@@ -42,13 +42,13 @@ pub(crate) enum ChangeCommand {
     /// Put a waiting job aside until it is retried
     Bury(ChangeArgs),
     /// Queue a buried or failed (NOK) job again, also with other limits or inputs
-    #[command(name = "retry", mut_arg("local", |arg| arg.help("With --all: only those of the master that is asked")))]
+    #[command(name = "retry", mut_arg("local", |arg| arg.help("With --all: only this master's jobs")))]
     Kick {
         /// Id of the job, as printed by `node submit`
         #[arg(value_name = "JOB_ID", required_unless_present_any = ["key", "all"], value_parser = parse_job_id)]
         job_id: Option<JobId>,
 
-        /// Key with which the job was submitted, instead of its id
+        /// Find the job by its idempotency key, not its id
         #[arg(long, value_name = "KEY", conflicts_with = "job_id", value_parser = parse_key)]
         key: Option<String>,
 

@@ -30,16 +30,16 @@ const LISTED_INPUTS: usize = 20;
 #[derive(Args, Debug)]
 #[group(multiple = false)]
 pub(super) struct InspectArgs {
-    /// List the files in the directory of a running job, or the outputs of an ended one; with --output-dir, save them
+    /// List the job's files; its working directory while it runs, its outputs afterwards; with --output-dir, save them
     #[arg(long, conflicts_with_all = ["wait", "output", "save"])]
     files: bool,
 
-    /// Print this file of the job, also while it runs; with --follow, as it grows; with --output-dir, save this file or
-    /// directory
+    /// Print one of the job's files, even while it runs; with --follow, as it grows; with --output-dir, save this file
+    /// or directory
     #[arg(long, value_name = "PATH", value_parser = crate::cli::path::parser(), conflicts_with_all = ["wait", "save", "json"])]
     file: Option<PathBuf>,
 
-    /// Write the job's inputs and a script that runs its command into this new directory; nothing is executed
+    /// Export the job to this new directory; writes its inputs and a script that runs its command, but executes nothing
     #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser(), conflicts_with_all = ["wait", "output", "save", "save_dir"])]
     reproduce: Option<PathBuf>,
 }

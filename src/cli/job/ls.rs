@@ -48,38 +48,38 @@ pub(crate) struct JobsArgs {
     #[arg(long, value_name = "NAME", value_parser = parse_service)]
     service: Option<ServiceName>,
 
-    /// List only jobs of this batch
+    /// List only jobs in this batch
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     batch: Option<BatchName>,
 
-    /// List only jobs that this person has submitted
+    /// List only jobs submitted by this user
     #[arg(long, value_name = "NAME", value_parser = parse_key)]
     owner: Option<String>,
 
-    /// List only jobs of this queue
+    /// List only jobs in this queue
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     queue: Option<QueueName>,
 
-    /// List only jobs that this worker runs or has finished, by name or id
+    /// List only jobs running or finished on this worker, by name or id
     #[arg(long, value_name = "NAME", value_parser = parse_key)]
     worker: Option<String>,
 
-    /// List only jobs that were accepted at most this long ago, such as 10m or 2d
+    /// List only jobs accepted within this time, such as 10m or 2d
     #[arg(long, value_name = "SECONDS", value_parser = parse_ttl)]
     since: Option<Duration>,
 
-    /// List only jobs that were accepted at least this long ago
+    /// List only jobs accepted at least this long ago
     #[arg(long, value_name = "SECONDS", value_parser = parse_ttl)]
     before: Option<Duration>,
 
-    /// Show the number of jobs by status and the limits of each master, instead of the list
+    /// Show a summary instead; job counts by status and each master's limits
     #[arg(long, conflicts_with_all = ["status", "service", "batch", "owner", "queue", "worker", "since", "before"])]
     summary: bool,
 
     #[command(flatten)]
     scope: Scope,
 
-    /// Print JSON with all fields, one line for each page
+    /// Print JSON with all fields, one line per page
     #[arg(long)]
     json: bool,
 }

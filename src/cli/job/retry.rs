@@ -28,19 +28,19 @@ pub(crate) struct RetryArgs {
     #[arg(long)]
     cancelled: bool,
 
-    /// Take this many slots of one worker from now on
+    /// New number of slots per job
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_SLOTS)))]
     slots: Option<u32>,
 
-    /// Set this much memory aside from now on, such as 512M or 8G
+    /// New memory reservation, such as 512M or 8G
     #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
     memory: Option<u64>,
 
-    /// The new time limit of one attempt, or none
+    /// New time limit per attempt, or none
     #[arg(long, value_name = "SECONDS", value_parser = parse_timeout)]
     job_timeout: Option<Span>,
 
-    /// Send this file or directory in place of the one that was sent before; the other inputs stay; can be repeated
+    /// Replace this input file or directory; other inputs are unchanged; can be repeated
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser())]
     input: Vec<PathBuf>,
 

@@ -39,12 +39,12 @@ pub(crate) struct ResultArgs {
     #[command(flatten)]
     to: ToArgs,
 
-    /// Wait until the job has ended, or for this long
+    /// Wait for the job to finish; with a value, at most this long
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true,
           default_missing_value = WaitLimit::FOR_EVER)]
     wait: Option<WaitLimit>,
 
-    /// Print the output of the job until it ends; `job show` begins with what it has printed so far
+    /// Stream the job's output until it finishes; `job show` starts with the output so far
     #[arg(long)]
     output: bool,
 
@@ -52,18 +52,19 @@ pub(crate) struct ResultArgs {
     #[arg(long, hide = true)]
     as_before: bool,
 
-    /// Save the job's file of this name; a new file can also get its only output; - for standard output; can be repeated
+    /// Download this output file; a job's only output can also be saved under a new name; - for standard output; can be
+    /// repeated
     #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser())]
     save: Vec<PathBuf>,
 
-    /// Save all files that the job has written in this directory; before its end, its newest checkpoint
+    /// Download all output files to this directory; for an unfinished job, its latest checkpoint
     #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser())]
     save_dir: Option<PathBuf>,
 
     #[command(flatten)]
     inspect: InspectArgs,
 
-    /// Print the node's answer unchanged
+    /// Print the raw JSON response
     #[arg(long)]
     json: bool,
 }

@@ -32,31 +32,31 @@ pub(super) const ONLY_IPV6: &str = "On a network with only IPv6, the master need
 /// Options of `node invite`.
 #[derive(Args, Debug)]
 pub(crate) struct InviteArgs {
-    /// Invite another lab or somebody's desktop. It stays its owner's, and you lend to each other
+    /// Invite another lab or someone's desktop. Its owner keeps control, and you lend to each other
     #[arg(long, alias = "neighbor", value_name = "NAME", group = "what", value_parser = parse_name)]
     neighbour: Option<String>,
 
-    /// Invite labs or desktops to a circle, whose members all lend to each other. The first invitation founds it
+    /// Invite labs or desktops to a circle; its members all lend to each other. The first invitation creates the circle
     #[arg(long, value_name = "NAME", group = "what", value_parser = parse_circle_name)]
     circle: Option<String>,
 
-    /// Invite a person, whose machine submits jobs and runs none
+    /// Invite a user; their machine submits jobs but does not run any
     #[arg(long, value_name = "NAME", group = "what", value_parser = parse_name)]
     client: Option<String>,
 
-    /// Invite a further master with a worker. It gets the secret and the key of the authority
+    /// Invite an additional master with a worker. It receives the cluster secret and the CA key
     #[arg(long, group = "what")]
     master: bool,
 
-    /// How many machines can join with it
+    /// How many machines can use the invitation
     #[arg(long, value_name = "COUNT", default_value = "1", value_parser = clap::value_parser!(u32).range(1..))]
     uses: u32,
 
-    /// How long it is valid, in seconds or as 15m, 12h, 7d
+    /// How long the invitation is valid; in seconds or as 15m, 12h, 7d
     #[arg(long, value_name = "SECONDS", default_value = "24h", value_parser = parse_ttl)]
     ttl: Duration,
 
-    /// List who has joined and the open invitations, instead of making one
+    /// List members and open invitations instead
     #[arg(long, group = "what")]
     list: bool,
 

@@ -19,11 +19,11 @@ use crate::cli::credentials::CredentialArgs;
 /// Options of `node down`.
 #[derive(Args, Debug)]
 pub(crate) struct LeaveArgs {
-    /// Also take this machine out of its lab, so that it can start or join any other
+    /// Also remove this machine from its lab; it can then start or join another
     #[arg(long)]
     pub(crate) leave: bool,
 
-    /// Leave although the lab still needs this master
+    /// Leave even if the lab still needs this master
     #[arg(long, requires = "leave")]
     force: bool,
 }

@@ -61,17 +61,17 @@ fn own() -> [Arg; 5] {
         name.help("Name of this machine [default: its host name]"),
         data_dir
             .help("Directory for jobs and their files [default: that of the credentials; for a worker, a local disk]"),
-        autostart.help("Start again after a reboot, by systemd or cron [default: true]"),
-        slurm.help("Run no jobs on this login node, but in up to MOST allocations of Slurm while jobs wait"),
+        autostart.help("Start automatically at boot; uses systemd or cron [default: true]"),
+        slurm.help("Run jobs in up to MOST Slurm allocations; requested on demand. No jobs run on this login node"),
         sbatch
-            .help("Options of sbatch for an allocation, such as '-p short -t 2:00:00 -c 16'; repeat it for more kinds"),
+            .help("Options to pass to sbatch; for example '-p short -t 2:00:00 -c 16'. Repeat per allocation type"),
     ]
     .map(complete)
 }
 
 fn add_options(command: Command) -> Command {
     let unset = Arg::new("unset").long("unset").value_name("OPTION").action(ArgAction::Append);
-    let mut command = command.args(own()).arg(unset.help("Give an option, such as lend-hours, its default again"));
+    let mut command = command.args(own()).arg(unset.help("Reset an option, such as lend-hours, to its default"));
     for arg in [Role::Master, Role::Worker].map(definitions).iter().flat_map(Command::get_arguments) {
         let name = arg.get_long().unwrap_or_default();
         if !lists(WITHHELD, name) && !has(&command, name) {

@@ -33,15 +33,15 @@ const WAITING: &str = "waiting for running jobs; those that take longer than --g
 /// Options of `node up`.
 #[derive(Args, Debug, Default)]
 pub(crate) struct UpArgs {
-    /// Stay until Ctrl-C or SIGTERM, as a container or a batch system expects
+    /// Run in the foreground until Ctrl-C or SIGTERM; for containers and batch systems
     #[arg(long)]
     foreground: bool,
 
-    /// Do not let a restart wait for running jobs: stop them, and queue them again
+    /// Restart without waiting for running jobs; they are stopped and requeued
     #[arg(long)]
     now: bool,
 
-    /// Store a further variable for jobs; without a value, that of this terminal. Can be repeated
+    /// Store an environment variable for jobs; without =VALUE, use its current value. Can be repeated
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = parse_env)]
     env: Vec<(String, String)>,
 
@@ -60,7 +60,7 @@ pub(crate) struct UpArgs {
     #[arg(long, hide = true, requires = "allocation")]
     allocation_kind: Option<usize>,
 
-    /// A new address of a master of this lab, or of a neighbour; it must show the right fingerprint
+    /// New address of a lab master or a neighbour; its fingerprint must match
     #[arg(long, value_name = "HOST:PORT", value_parser = with_default_port)]
     pub(super) master: Vec<Named>,
 

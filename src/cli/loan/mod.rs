@@ -36,11 +36,11 @@ pub(crate) struct LoansArgs {
     #[command(flatten)]
     node: NodeArgs,
 
-    /// Continue with a line for each event about loans and workers, until Ctrl-C
+    /// Keep printing loan and worker events until Ctrl-C
     #[arg(long)]
     follow: bool,
 
-    /// Show the slot time that each master has lent to and borrowed from the others, across restarts
+    /// Show the slot time each master lent and borrowed; totals persist across restarts
     #[arg(long, conflicts_with = "follow")]
     totals: bool,
 
@@ -64,7 +64,7 @@ Examples:
   node loan ls --json
 
 OUT: lent by this master; IN: borrowed by this master. LEASE is the remaining
-time. A loan `slots-N` is of slots: it has no lease, it is listed while its jobs
+time. `slots-N` is a slot loan: it has no lease, it is listed while its jobs
 run, and each master gives it a number of its own. With --totals, two slots for
 an hour are 2 h.
 

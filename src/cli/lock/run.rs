@@ -27,8 +27,8 @@ pub(crate) struct HolderArgs {
     #[arg(value_name = "COMMAND", last = true, required = true)]
     command: Vec<OsString>,
 
-    /// Master to ask; repeat it or separate several by commas or spaces to name alternatives. Other members of its
-    /// group are also asked
+    /// Master to connect to; on a machine in a lab, the default is the lab's master. Repeat it or use commas or spaces
+    /// to list fallbacks. Other members of its group are also tried
     #[arg(long, env = "NODE_TO", value_name = "HOST:PORT", default_value = "127.0.0.1:9101", value_parser = crate::cli::node_args::with_default_port)]
     to: Vec<Named>,
 
@@ -93,14 +93,14 @@ that the command does not exist, 126 that it cannot be run. When the command
 ends, its remaining child processes are stopped and the lock is released. The
 next waiting process then runs its command.
   MUTIRAO_LEASE    name of the lock
-  MUTIRAO_FENCE    fencing number of this grant, larger with each grant
+  MUTIRAO_FENCE    fencing token, which increases with each grant
   MUTIRAO_HOLDER   name of the holder: host, process and a random word
 
 If the lease cannot be renewed (this machine is cut off, or the masters have no
 majority), the command and its child processes get TERM when 65 % of the TTL
 have passed since the last renewal was sent, and KILL at 75 %. They are gone at
 80 %. Nobody else gets the lock before 100 %. This process then waits for the
-lock again. A separate guard process stops the command even if this process is
+lock again. A watchdog process stops the command even if this process is
 killed or stopped. An election among the masters does not restart the command,
 unless it is slow and the TTL is below 3 s.
 
@@ -112,8 +112,8 @@ command.
 
 No process can stop itself while its machine is suspended or its clock stands
 still. After waking up it may write although another one already holds the
-lock. Only the fencing number protects against this. Pass it to whatever the
-command changes, and refuse numbers smaller than the largest one seen:
+lock. Only the fencing token protects against this. Pass it to whatever the
+command changes, and reject tokens smaller than the largest one seen:
   UPDATE state SET fence = :fence, value = :value WHERE fence <= :fence
 
 With --within, the exit code is 75 if another process still holds the lock at
@@ -130,7 +130,7 @@ Start this on several machines. One of them holds a lock of this name and runs
 the command, as described for lock run. The command also gets MUTIRAO_TICK: when
 its run was due, in seconds since 1970.
 
-A run is recorded in the masters' ledger before it starts. It
+A run is recorded in the masters' replicated log before it starts. It
 therefore starts once or not at all, whatever fails. If a command fails, this is
 reported and the schedule continues. TERM or INT ends it after the running
 command. --every counts multiples of the interval since 1970.
@@ -142,7 +142,7 @@ machines are in different zones, since each holder would use its own.
 
 Runs are due by the clock of the holder. If that clock is ahead, runs
 start early, and the next holder waits until its own clock has caught up. The
-leading master refuses runs that are more than an hour ahead of its own clock,
+leading master rejects runs that are more than an hour ahead of its own clock,
 and drops such runs if they were recorded before.";
 
 fn parse_every(text: &str) -> Result<Span, String> {

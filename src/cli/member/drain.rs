@@ -47,7 +47,7 @@ pub(crate) enum ControlCommand {
         #[command(flatten)]
         args: ControlArgs,
 
-        /// Wait until its machine can be switched off, or for this long
+        /// Wait until its machine can be switched off; with a value, at most this long
         #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true,
               default_missing_value = WaitLimit::FOR_EVER)]
         wait: Option<WaitLimit>,
@@ -67,8 +67,8 @@ Examples:
   node member resume w1
 
 A drained master also hands over its workers and its leadership. A drain lasts
-until `node member resume`, even across restarts. If the time of --wait is over
-first, the exit code is 6 and the drain goes on.";
+until `node member resume`, even across restarts. If --wait times out, the exit
+code is 6 and the drain continues.";
 
 /// Sends the request, and prints what happens now.
 pub(crate) fn run(command: ControlCommand) -> u8 {

@@ -19,7 +19,7 @@ pub(crate) struct NodeGroupArgs {
     #[command(flatten)]
     node: NodeArgs,
 
-    /// Print the node's answer unchanged
+    /// Print the raw JSON response
     #[arg(long)]
     json: bool,
 }

@@ -22,7 +22,7 @@ pub(crate) struct WorkersArgs {
     #[command(flatten)]
     node: NodeArgs,
 
-    /// Print the node's answers unchanged, one line for each page
+    /// Print the raw JSON responses, one line per page
     #[arg(long)]
     json: bool,
 }

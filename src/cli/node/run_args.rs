@@ -41,7 +41,7 @@ pub(crate) fn complete(option: Arg) -> Arg {
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 #[command(mut_args = complete)]
 pub(crate) struct RunArgs {
-    /// TCP port to listen on; 0 takes any free one [default: 9101]
+    /// TCP port to listen on; 0 picks a free port [default: 9101]
     #[arg(long, value_name = "PORT", help_heading = "Network", value_parser = option_types::parse_port)]
     #[serde(deserialize_with = "option_types::port")]
     pub(crate) port: Option<u16>,
@@ -50,19 +50,18 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "IP", help_heading = "Network")]
     pub(crate) host: Option<BindHost>,
 
-    /// A peer to call for as long as this node runs; can be repeated. The node detects the peer's protocol unless
-    /// dialect names it (native, seed, 2025-2, 2026-1, 2026-2). workers is the port for workers, if the peer has a
-    /// separate one. NODE_PEER separates peers by spaces or commas
+    /// Peer to stay connected to; can be repeated. The node detects the peer's protocol unless dialect names it
+    /// (native, seed, 2025-2, 2026-1, 2026-2). workers is the port for workers, if the peer has a separate one.
+    /// NODE_PEER separates peers by spaces or commas
     #[serde(deserialize_with = "option_types::peers")]
     #[arg(long, value_name = "HOST:PORT[,dialect=NAME][,workers=PORT]", help_heading = "Network")]
     pub(crate) peer: Option<Vec<Peers>>,
 
-    /// Address under which others reach this node, if it differs from --host and --port
+    /// Address at which others reach this node; needed if it differs from --host and --port
     #[arg(long, value_name = "HOST[:PORT]", help_heading = "Network")]
     pub(crate) advertise: Option<Advertise>,
 
-    /// Allow an address that other machines can reach, although the node does not authenticate clients. For trusted
-    /// networks only
+    /// Let an unauthenticated node listen on the network. For trusted networks only
     #[arg(long, value_name = "BOOL", help_heading = "Network")]
     pub(crate) insecure: Option<bool>,
 
@@ -70,20 +69,20 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "BOOL", help_heading = "Network")]
     pub(crate) no_udp: Option<bool>,
 
-    /// Time between two heartbeats to a peer, in seconds or as 500ms, 2s, 1m; must be below --timeout [default: 2]
+    /// Interval between heartbeats to a peer; in seconds or as 500ms, 2s, 1m; must be below --timeout [default: 2]
     #[arg(long, value_name = "SECONDS", help_heading = "Heartbeats")]
     pub(crate) interval: Option<Span>,
 
-    /// A peer that has not answered for this long is shown as TIMEOUT [default: 6]
+    /// Mark an unresponsive peer TIMEOUT after this long [default: 6]
     #[arg(long, value_name = "SECONDS", help_heading = "Heartbeats")]
     pub(crate) timeout: Option<Span>,
 
-    /// A peer that is gone and was not configured is forgotten after this time [default: 600, or twice --timeout if
+    /// Forget a lost peer after this long; configured peers are never forgotten [default: 600, or twice --timeout if
     /// that is longer]
     #[arg(long, value_name = "SECONDS", help_heading = "Heartbeats")]
     pub(crate) forget: Option<Span>,
 
-    /// When a master has been silent for this long, other masters of its group adopt its workers [default: 60, or twice
+    /// Time until a lost master's workers are adopted; other masters in its group take them over [default: 60, or twice
     /// --timeout if that is longer]
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
     pub(crate) forget_owner: Option<Span>,
@@ -93,9 +92,9 @@ pub(crate) struct RunArgs {
     #[arg(long, value_enum, value_name = "RULE", help_heading = "Loans")]
     pub(crate) lending: Option<LendingRule>,
 
-    /// A master of another cluster, with which this one lends and borrows slots; can be repeated. token-file has a
-    /// token from there, with the role neighbour. Further parts: slots=COUNT and method=PATTERN limit that cluster
-    /// here; confined=yes confines its commands; ca=FILE or ca=none, cert=FILE and key=FILE replace the options for TLS
+    /// Master in another cluster to share slots with; can be repeated. token-file holds a token from that cluster with
+    /// the role neighbour. Optional fields: slots=COUNT and method=PATTERN limit what it may use here; confined=yes
+    /// sandboxes its commands; ca=FILE or ca=none, cert=FILE and key=FILE override the TLS options
     #[arg(long, value_name = "HOST:PORT,token-file=FILE", help_heading = "Loans")]
     #[serde(deserialize_with = "super::shared_options::one_or_more")]
     pub(crate) neighbour: Option<Vec<String>>,
@@ -104,7 +103,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_enum, value_name = "WHO", help_heading = "Loans")]
     pub(crate) lend: Option<LendTo>,
 
-    /// Number of own workers that are never lent [default: 1]. The default applies only to whole workers
+    /// Number of workers that are never lent [default: 1]. The default applies only to whole workers
     #[arg(long, value_name = "WORKERS", help_heading = "Loans", value_parser = option_types::parse_count)]
     pub(crate) keep: Option<u32>,
 
@@ -112,7 +111,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "WORKERS", help_heading = "Loans", value_parser = option_types::parse_count)]
     pub(crate) cap: Option<u32>,
 
-    /// Pause between two loans to the same borrower, and after workers were given back [default: 5]. The default
+    /// Delay between loans to the same borrower; also applies after workers are returned [default: 5]. The default
     /// applies only to whole workers
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
     pub(crate) cooldown: Option<Span>,
@@ -121,8 +120,8 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
     pub(crate) lease: Option<Span>,
 
-    /// How long a job of this master waits for a guest job or a recalled worker. If given, also how long this master
-    /// may finish its jobs after it is told to stop [default: 10]
+    /// Grace period before a guest job is preempted; this master's jobs wait equally long for a recalled worker. If
+    /// set, also how long this master may spend finishing its jobs at shutdown [default: 10]
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
     pub(crate) grace: Option<Span>,
 
@@ -134,17 +133,18 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "NAME", help_heading = "Identity and state")]
     pub(crate) group: Option<Label>,
 
-    /// Number of masters that must see each other before they found a group, 1 to 5 [default: none; without peers at
+    /// Number of masters needed to form a group; 1 to 5, and they must see each other [default: none; without peers at
     /// once, otherwise after --timeout]
     #[arg(long, value_name = "COUNT", help_heading = "Identity and state", value_parser = option_types::parse_count)]
     pub(crate) expect: Option<u32>,
 
-    /// Other masters stand for election when the leader has been silent for this long, 20ms to 60s [default: 250ms]
+    /// Election timeout; an election starts when the leader has been unresponsive for this long, 20ms to 60s
+    /// [default: 250ms]
     #[arg(long, value_name = "SECONDS", help_heading = "Identity and state")]
     pub(crate) election: Option<Span>,
 
-    /// Directory that holds a state directory for each port; or one of these state directories itself [default:
-    /// $XDG_STATE_HOME/mutirao, or the equivalent of this system]
+    /// Where to store state; either the parent of the per-port state directories, or one of them
+    /// [default: $XDG_STATE_HOME/mutirao, or the equivalent of this system]
     #[arg(long, value_name = "DIR", help_heading = "Identity and state", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     pub(crate) data_dir: Option<PathBuf>,
@@ -157,62 +157,62 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "BOOL", help_heading = "Identity and state")]
     pub(crate) ephemeral: Option<bool>,
 
-    /// The node is saturated when more jobs than this wait [default: 100]
+    /// Queue length above which the node is saturated [default: 100]
     #[arg(long, value_name = "JOBS", help_heading = "Load", value_parser = option_types::parse_jobs)]
     pub(crate) capacity: Option<u64>,
 
-    /// The node is no longer saturated when fewer jobs than this wait [default: 60 % of --capacity]
+    /// Queue length below which saturation ends [default: 60 % of --capacity]
     #[arg(long, value_name = "JOBS", help_heading = "Load", value_parser = option_types::parse_jobs)]
     pub(crate) release: Option<u64>,
 
-    /// How long the queue must stay above --capacity, or below --release, before this changes the node's state
+    /// Delay before saturation starts or ends; the queue must stay above --capacity, or below --release, for this long
     /// [default: 2]
     #[arg(long, value_name = "SECONDS", help_heading = "Load")]
     pub(crate) hold: Option<Span>,
 
-    /// The node is hot when the CPU load of the machine is above this; 0 turns the check off [default: 70]
+    /// CPU load above which the node counts as hot; 0 turns the check off [default: 70]
     #[arg(long, value_name = "PERCENT", help_heading = "Load")]
     pub(crate) cpu_threshold: Option<Percent>,
 
-    /// When a job counts as accepted: fsync, when it is on disk; os, when the operating system has it; memory, at once,
-    /// but a crash loses it [default: fsync]
+    /// When a job counts as accepted. fsync: once it is on disk; os: once the operating system has it; memory:
+    /// immediately, but a crash loses it [default: fsync]
     #[arg(long, value_name = "WORD", help_heading = "Jobs")]
     pub(crate) durability: Option<Durable>,
 
-    /// How many masters store a job that does not set its own number; with 2, it survives the loss of a disk [default:
-    /// 1]
+    /// Default number of masters that store each job; with 2, a job survives the loss of a disk [default: 1]
     #[arg(long, value_name = "COUNT", help_heading = "Jobs", value_parser = clap::value_parser!(u32).range(1..=2))]
     pub(crate) copies: Option<u32>,
 
-    /// Maximum number of jobs that may wait or run [default: 1000000]
+    /// Maximum number of waiting and running jobs [default: 1000000]
     #[arg(long, value_name = "JOBS", help_heading = "Jobs", value_parser = option_types::parse_jobs)]
     pub(crate) max_jobs: Option<u64>,
 
-    /// Maximum size of all jobs and kept results in bytes, also as 512M or 2G [default: 1G]
+    /// Maximum total size of jobs and stored results; in bytes, or as 512M or 2G [default: 1G]
     #[arg(long, value_name = "BYTES", help_heading = "Jobs")]
     pub(crate) max_bytes: Option<Bytes>,
 
-    /// Maximum size of one input or output file of a job; files do not count for --max-bytes [default: 1G]
+    /// Maximum size of one input or output file; files do not count towards --max-bytes [default: 1G]
     #[arg(long, value_name = "BYTES", help_heading = "Jobs")]
     pub(crate) max_file_bytes: Option<Bytes>,
 
-    /// Maximum size of the files that no job needs, and that are kept so that they need not travel again [default: 10G]
+    /// Maximum size of the file cache; it keeps files that no job needs, to avoid transferring them again
+    /// [default: 10G]
     #[arg(long, value_name = "BYTES", help_heading = "Jobs")]
     pub(crate) max_cache_bytes: Option<Bytes>,
 
-    /// Maximum number of attempts for a job that does not set its own limit [default: 3]
+    /// Default maximum number of attempts per job [default: 3]
     #[arg(long, value_name = "COUNT", help_heading = "Jobs", value_parser = option_types::parse_count)]
     pub(crate) attempts: Option<u32>,
 
-    /// Time limit of one attempt for a job that does not set its own, or none [default: 10m]
+    /// Default time limit per attempt, or none [default: 10m]
     #[arg(long, value_name = "SECONDS", help_heading = "Jobs")]
     pub(crate) job_timeout: Option<option_types::JobTimeout>,
 
-    /// Pause after the first failed attempt; doubled after each further one, up to 5m [default: 1]
+    /// Delay before the first retry; doubles after each failed attempt, up to 5m [default: 1]
     #[arg(long, value_name = "SECONDS", help_heading = "Jobs")]
     pub(crate) retry_pause: Option<Span>,
 
-    /// Maximum number of ended jobs whose results are kept [default: 100000]
+    /// Maximum number of job results to keep [default: 100000]
     #[arg(long, value_name = "JOBS", help_heading = "Jobs", value_parser = option_types::parse_jobs)]
     pub(crate) keep_results: Option<u64>,
 
@@ -220,13 +220,13 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "SECONDS", help_heading = "Jobs")]
     pub(crate) keep_for: Option<Span>,
 
-    /// Directory of programs that this node offers as services, each with a manifest (TOML)
+    /// Directory of programs to offer as services; each needs a manifest (TOML)
     #[arg(long, value_name = "DIR", help_heading = "Services", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     pub(crate) services: Option<PathBuf>,
 
-    /// Offer shell.run to `node call`, which then runs any command here for any client. Jobs never run on a master:
-    /// they need a worker with --allow-exec
+    /// Enable shell.run for `node call`; any client can then run any command here. Jobs never run on a master: they
+    /// need a worker with --allow-exec
     #[arg(long, value_name = "BOOL", help_heading = "Services")]
     pub(crate) allow_exec: Option<bool>,
 
@@ -234,8 +234,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "PORT", help_heading = "Network", num_args = 0..=1, default_missing_value = "true")]
     pub(crate) discovery: Option<Discovery>,
 
-    /// Supervisor that gets a report of this master every 10 s. tls:// or port 443 means TLS, tcp:// plain TCP, http://
-    /// a POST
+    /// Supervisor to report to every 10 s. tls:// or port 443 means TLS, tcp:// plain TCP, http:// a POST
     #[arg(long, value_name = "[tcp://|tls://]HOST:PORT", help_heading = "Supervisor")]
     pub(crate) supervisor: Option<Supervisor>,
 
@@ -248,8 +247,7 @@ pub(crate) struct RunArgs {
     #[serde(deserialize_with = "path::toml")]
     pub(crate) supervisor_ca: Option<PathBuf>,
 
-    /// Broker at which this master appears in Home Assistant and takes jobs, as `mqtt://[USER@]HOST[:PORT]`, or
-    /// `mqtts://` for TLS
+    /// MQTT broker for Home Assistant and job submission; as `mqtt://[USER@]HOST[:PORT]`, or `mqtts://` for TLS
     #[arg(long, value_name = "URL", help_heading = "MQTT", hide_env_values = true)]
     pub(crate) mqtt: Option<String>,
 
@@ -273,7 +271,7 @@ pub(crate) struct RunArgs {
     #[serde(deserialize_with = "path::toml")]
     pub(crate) mqtt_key: Option<PathBuf>,
 
-    /// Beginning of the topics of this master; each master needs its own [default: mutirao/NAME]
+    /// Topic prefix for this master; each master needs its own [default: mutirao/NAME]
     #[arg(long, value_name = "TOPIC", help_heading = "MQTT")]
     pub(crate) mqtt_topic: Option<String>,
 
@@ -287,8 +285,8 @@ pub(crate) struct RunArgs {
     #[serde(deserialize_with = "super::shared_options::one_or_more")]
     pub(crate) mqtt_method: Option<Vec<String>>,
 
-    /// Let whoever can publish at the broker drain and resume workers [default: only if this master does not
-    /// authenticate its clients]
+    /// Allow draining and resuming workers over MQTT; open to anyone who can publish to the broker [default: only if
+    /// this master does not authenticate its clients]
     #[arg(long, value_name = "BOOL", help_heading = "MQTT")]
     pub(crate) mqtt_switches: Option<bool>,
 
@@ -300,7 +298,7 @@ pub(crate) struct RunArgs {
     #[serde(skip)]
     pub(crate) shared: SharedArgs,
 
-    /// Collector that gets a report of this master every 10 s, or none [default: that of the manifests]
+    /// Collector to report to every 10 s, or none [default: that of the manifests]
     #[arg(long, value_name = "HOST:PORT", help_heading = "Class of 2026/2")]
     pub(crate) collector: Option<option_types::Collector>,
 

@@ -22,22 +22,21 @@ use crate::cli::path;
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
 #[serde(default, rename_all = "kebab-case")]
 pub(crate) struct SharedArgs {
-    /// A text of up to 64 bytes, such as a room or a purpose, which `member ls` and the dashboard show
+    /// Free-form label, such as a room or a purpose; up to 64 bytes, shown by `member ls` and the dashboard
     #[arg(long, value_name = "TEXT", help_heading = "Identity and state")]
     pub(crate) tag: Option<Label>,
 
-    /// Secret of the cluster (see `admin secret`). Other nodes must know it, and clients need a token
+    /// Cluster secret (see `admin secret`). Other nodes must know it, and clients need a token
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     secret_file: Option<PathBuf>,
 
-    /// Key (see `admin secret`) that encrypts what the node stores; existing data is converted. Read again when it
-    /// changes
+    /// Key for encryption at rest (see `admin secret`); existing data is converted. Reloaded when it changes
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     seal_key_file: Option<PathBuf>,
 
-    /// Convert the data that --seal-key-file has encrypted back to plain
+    /// Decrypt the data encrypted with --seal-key-file
     #[arg(long, value_name = "BOOL", help_heading = "Security")]
     unseal: Option<bool>,
 
@@ -51,7 +50,7 @@ pub(crate) struct SharedArgs {
     #[serde(deserialize_with = "one_or_more")]
     allow_open: Option<Vec<String>>,
 
-    /// Certificate chain (PEM) with which the port also serves TLS; read again when it changes
+    /// Certificate chain (PEM) with which the port also serves TLS; reloaded when it changes
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     tls_cert: Option<PathBuf>,
@@ -61,17 +60,17 @@ pub(crate) struct SharedArgs {
     #[serde(deserialize_with = "path::toml")]
     tls_key: Option<PathBuf>,
 
-    /// Certificate authorities (PEM) of the cluster. The node then calls others with TLS, and demands TLS from its
-    /// callers
+    /// Certificate authorities (PEM) of the cluster. The node then uses TLS for outgoing connections and requires it
+    /// for incoming ones
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     tls_ca: Option<PathBuf>,
 
-    /// Whether callers need a certificate from --tls-ca [default: required]
+    /// Whether clients need a certificate from --tls-ca [default: required]
     #[arg(long, value_name = "WORD", help_heading = "Security")]
     tls_client_auth: Option<ClientAuth>,
 
-    /// Further host name under which HTTP clients may reach this node; can be repeated
+    /// Additional host name at which HTTP clients may reach this node; can be repeated
     #[arg(long, value_name = "NAME", help_heading = "Security")]
     #[serde(deserialize_with = "one_or_more")]
     http_host: Option<Vec<String>>,

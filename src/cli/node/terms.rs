@@ -43,7 +43,7 @@ impl TryFrom<String> for Hours {
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum When {
-    /// Whatever else the machine does
+    /// Regardless of other activity
     Always,
     /// Not while other programs are busy, or the machine is on battery
     Idle,

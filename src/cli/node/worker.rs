@@ -27,9 +27,8 @@ use crate::cli::path;
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 #[command(after_long_help = EXAMPLES, mut_args = complete)]
 pub(crate) struct WorkerArgs {
-    /// The master to work for; repeat it to name replacements, tried in this order. Without --master, the worker
-    /// searches for a master by UDP, and without --discovery then tries 127.0.0.1:9101. NODE_MASTER separates masters
-    /// by spaces
+    /// The master to work for; repeat it to list fallbacks, tried in this order. Without --master, the worker searches
+    /// for a master by UDP, and without --discovery then tries 127.0.0.1:9101. NODE_MASTER separates masters by spaces
     #[serde(deserialize_with = "option_types::peers")]
     #[arg(long, value_name = "HOST:PORT[,dialect=NAME]", help_heading = "Work")]
     master: Option<Vec<Peers>>,
@@ -38,98 +37,101 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "COUNT", help_heading = "Work", value_parser = option_types::parse_count)]
     slots: Option<u32>,
 
-    /// Something that jobs can ask for with --needs: a count such as gpu=2, or a property such as linux; repeat it, or
+    /// Resource that jobs can request with --needs; a count such as gpu=2, or a property such as linux; repeat it, or
     /// separate by commas. memory=16G sets the memory for jobs [default: all that this process may use]
     #[arg(long, value_name = "NAME[=COUNT]", help_heading = "Work")]
     #[serde(deserialize_with = "one_or_more")]
     has: Option<Vec<String>>,
 
-    /// Directory of programs that this worker offers as services, each with a manifest (TOML)
+    /// Directory of programs to offer as services; each needs a manifest (TOML)
     #[arg(long, value_name = "DIR", help_heading = "Work", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     services: Option<PathBuf>,
 
-    /// Maximum size of the files that no job needs, and that are kept so that they need not travel again [default: 10G]
+    /// Maximum size of the file cache; it keeps files that no job needs, to avoid transferring them again
+    /// [default: 10G]
     #[arg(long, value_name = "BYTES", help_heading = "Work")]
     max_cache_bytes: Option<Bytes>,
 
-    /// Offer shell.run, which runs any command for anybody who can submit jobs to the master. Not available if other
-    /// machines can reach a master that has no secret
+    /// Allow jobs to run commands (shell.run); anyone who can submit jobs to the master can then run anything here. Not
+    /// available if other machines can reach a master that has no secret
     #[arg(long, value_name = "BOOL", help_heading = "Work")]
     allow_exec: Option<bool>,
 
-    /// Run commands even if other machines can reach the master: anybody on its network can then run anything here
+    /// Allow commands from an unauthenticated master; if other machines can reach it, anyone on its network can then
+    /// run anything here
     #[arg(long, value_name = "BOOL", help_heading = "Work")]
     allow_exec_from_anybody: Option<bool>,
 
-    /// How long running jobs may continue after the worker is told to stop; 365d lets every job finish, and a second
-    /// Ctrl-C ends them at once [default: 30]
+    /// Time for running jobs to finish at shutdown; 365d lets every job finish, and a second Ctrl-C stops them
+    /// immediately [default: 30]
     #[arg(long, value_name = "SECONDS", help_heading = "Work")]
     grace: Option<Span>,
 
-    /// End after this long without a job, a call or an app, such as 5m [default: never]
+    /// Exit after being idle this long, such as 5m; idle means no job, call or app [default: never]
     #[arg(long, value_name = "DURATION", help_heading = "Work")]
     end_when_idle: Option<Span>,
 
-    /// Be gone after this time, such as 2h. Jobs whose time limit does not fit are not taken, and running ones are
-    /// handed back in time [default: the rest of a Slurm allocation, or never]
+    /// Walltime of the worker, such as 2h. It accepts only jobs whose time limit fits, and hands back running jobs
+    /// before it exits [default: the rest of a Slurm allocation, or never]
     #[arg(long, value_name = "DURATION", help_heading = "Work")]
     end_after: Option<Span>,
 
-    /// The longest time that a job with --stop-within or --checkpoint gets to stop, whatever it asks for [default: 60]
+    /// Maximum time a job is given to stop; caps what it requests with --stop-within or --checkpoint [default: 60]
     #[arg(long, value_name = "SECONDS", help_heading = "Work")]
     max_stop_within: Option<Span>,
 
-    /// Run jobs of other masters only in these hours of local time, such as 19-07 or 18:30-08:00. At the end they save
-    /// their checkpoints and go home [default: 0-24]
+    /// Lend this machine only during these hours; in local time, such as 19-07 or 18:30-08:00. At the end, guests save
+    /// their checkpoints and are preempted [default: 0-24]
     #[arg(long, value_name = "FROM-TO", help_heading = "Work")]
     lend_hours: Option<Hours>,
 
-    /// When jobs of other masters may start [default: always]
+    /// When guest jobs may start [default: always]
     #[arg(long, value_name = "WHEN", ignore_case = true, help_heading = "Work")]
     lend_when: Option<When>,
 
-    /// The most slots that all neighbours together may use on this machine; 0 lends none. Outside a lab, all other
-    /// masters count [default: all]
+    /// Maximum slots to lend on this machine; shared by all neighbours, and 0 lends none. Outside a lab, it applies to
+    /// all other masters [default: all]
     #[arg(long, value_name = "COUNT", help_heading = "Work")]
     lend_slots: Option<u32>,
 
-    /// Apply --lend-hours, --lend-when and `node loan pause` to the jobs of everybody but this machine's owner, and run
-    /// their commands at the lowest priority [default: true with --owner]
+    /// Give this machine's owner priority; everyone else's jobs obey --lend-hours, --lend-when and `node loan pause`,
+    /// and their commands run at the lowest priority [default: true with --owner]
     #[arg(long, value_name = "BOOL", help_heading = "Work")]
     desktop: Option<bool>,
 
-    /// Whose desktop this is, as `node job ls` names the person; can be repeated. In a lab, the jobs that are submitted
-    /// on this machine are always its owner's
+    /// Owner of this desktop, as shown by `node job ls`; can be repeated. In a lab, jobs submitted from this machine
+    /// always count as the owner's
     #[arg(long, value_name = "NAME", help_heading = "Work")]
     #[serde(deserialize_with = "super::shared_options::one_or_more")]
     owner: Option<Vec<String>>,
 
-    /// Confine all commands of jobs and calls, and not only those of confined neighbours
+    /// Sandbox the commands of all jobs and calls; otherwise only those of confined neighbours are sandboxed
     #[arg(long, value_name = "BOOL", help_heading = "Confinement")]
     confine: Option<bool>,
 
-    /// File or directory that confined commands may read; can be repeated
+    /// Path that sandboxed commands may read; can be repeated
     #[arg(long, value_name = "PATH", help_heading = "Confinement", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml_list")]
     share: Option<Vec<PathBuf>>,
 
-    /// Let confined commands use the network, including the ports of this machine
+    /// Let sandboxed commands use the network; that includes this machine's own ports
     #[arg(long, value_name = "BOOL", help_heading = "Confinement")]
     guest_network: Option<bool>,
 
-    /// What a confined command may use for each slot, as in memory=2G,disk=10G,processes=512. Without memory=, a job
+    /// Per-slot resource limits in the sandbox; for example memory=2G,disk=10G,processes=512. Without memory=, a job
     /// gets its --memory, or else its slots' share of half the memory [default: disk=10G,processes=512]
     #[arg(long, value_name = "NAME=AMOUNT", help_heading = "Confinement")]
     #[serde(deserialize_with = "super::shared_options::one_or_more")]
     guest_limit: Option<Vec<String>>,
 
-    /// If this machine cannot confine commands, run those of confined neighbours with all rights of this account
+    /// Lend even if no sandbox is available; commands from confined neighbours then run with this account's full
+    /// permissions
     #[arg(long, value_name = "BOOL", help_heading = "Confinement")]
     lend_unconfined: Option<bool>,
 
-    /// Give the members of this circle what invited neighbours get on this machine: --share, --guest-network,
-    /// --lend-unconfined, --services and raised limits; can be repeated
+    /// Trust a circle's members like invited neighbours; on this machine they then benefit from --share,
+    /// --guest-network, --lend-unconfined, --services and raised limits; can be repeated
     #[arg(long, value_name = "NAME", help_heading = "Confinement")]
     #[serde(deserialize_with = "super::shared_options::one_or_more")]
     trust_circle: Option<Vec<String>>,
@@ -139,7 +141,7 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "NAME", help_heading = "Identity and state")]
     name: Option<Label>,
 
-    /// TCP port for queries such as LOAD and EVENTS; 0 takes any free one [default: 0]
+    /// TCP port for queries such as LOAD and EVENTS; 0 picks a free port [default: 0]
     #[arg(long, value_name = "PORT", help_heading = "Network", value_parser = option_types::parse_port)]
     #[serde(deserialize_with = "option_types::port")]
     port: Option<u16>,
@@ -148,17 +150,16 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "IP", help_heading = "Network")]
     host: Option<BindHost>,
 
-    /// Allow an address that other machines can reach, although the worker does not authenticate clients. For trusted
-    /// networks only
+    /// Let an unauthenticated node listen on the network. For trusted networks only
     #[arg(long, value_name = "BOOL", help_heading = "Network")]
     insecure: Option<bool>,
 
-    /// UDP port for the search for a master, if --master is not given [default: 5000]
+    /// UDP port for discovering a master; used if --master is not given [default: 5000]
     #[arg(long, value_name = "PORT", help_heading = "Network", num_args = 0..=1, default_missing_value = "true")]
     discovery: Option<Discovery>,
 
-    /// Exchange large inputs with the other workers of the same master, on a port that serves only requests which that
-    /// master has signed [default: true after `node join` and with --forward-port]
+    /// Exchange large inputs directly between workers; uses a port that serves only requests signed by their common
+    /// master [default: true after `node join` and with --forward-port]
     #[arg(long, value_name = "BOOL", help_heading = "Network")]
     forward: Option<bool>,
 
@@ -166,16 +167,16 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "PORT", help_heading = "Network", value_parser = option_types::parse_port)]
     forward_port: Option<u16>,
 
-    /// Time between two heartbeats to the master, in seconds or as 500ms, 2s, 1m; must be below --timeout [default: 2]
+    /// Interval between heartbeats to the master; in seconds or as 500ms, 2s, 1m; must be below --timeout [default: 2]
     #[arg(long, value_name = "SECONDS", help_heading = "Network")]
     interval: Option<Span>,
 
-    /// A master that has not answered for this long counts as gone [default: 6]
+    /// Time until an unresponsive master counts as lost [default: 6]
     #[arg(long, value_name = "SECONDS", help_heading = "Network")]
     timeout: Option<Span>,
 
-    /// Directory that holds a state directory for each worker; or one of these state directories itself [default:
-    /// $XDG_STATE_HOME/mutirao, or the equivalent of this system]
+    /// Where to store state; either the parent of the per-worker state directories, or one of them
+    /// [default: $XDG_STATE_HOME/mutirao, or the equivalent of this system]
     #[arg(long, value_name = "DIR", help_heading = "Identity and state", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     data_dir: Option<PathBuf>,
@@ -188,7 +189,7 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "BOOL", help_heading = "Identity and state")]
     ephemeral: Option<bool>,
 
-    /// File with a token of the role worker, for a worker that shall not know the secret
+    /// File with a worker token; use it to keep the cluster secret off this worker
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     token_file: Option<PathBuf>,
@@ -223,7 +224,7 @@ Examples:
   node worker --master 127.0.0.1:9101 --allow-exec
 
 After Ctrl-C or SIGTERM the worker finishes its running jobs, within --grace; a
-second signal ends them at once. `node member drain` only pauses it.
+second signal kills them. `node member drain` only pauses it.
 
 State: a worker finds its id again by its --name. Without a name, it takes the
 first number that no other worker without a name is using.";

@@ -46,7 +46,7 @@ const REGISTRY_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct ProxyArgs {
-    /// TCP port for clients; 0 takes any free one
+    /// TCP port for clients; 0 picks a free port
     #[arg(short, long, default_value = "8000", value_parser = parse_port)]
     port: u16,
 
@@ -54,7 +54,7 @@ pub(crate) struct ProxyArgs {
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     host: BindHost,
 
-    /// TOML file with routes by host and path; read again when it changes
+    /// TOML file with routes by host and path; reloaded when it changes
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     config: Option<PathBuf>,
 
@@ -100,7 +100,7 @@ pub(crate) struct ProxyArgs {
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     tls_ca: Option<PathBuf>,
 
-    /// Certificate chain (PEM) for a registry that demands one [default: that of --tls-cert]
+    /// Certificate chain (PEM) for a registry that requires one [default: that of --tls-cert]
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     #[arg(requires_all = ["registry_key", "tls_ca"])]
     registry_cert: Option<PathBuf>,
@@ -110,15 +110,15 @@ pub(crate) struct ProxyArgs {
     #[arg(requires = "registry_cert")]
     registry_key: Option<PathBuf>,
 
-    /// File with the token for a protected registry [default: the token in NODE_TOKEN]
+    /// Token file for a secured registry [default: the token in NODE_TOKEN]
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     token_file: Option<PathBuf>,
 
-    /// Secret of the cluster: protects the routes under /proxy, signs sticky cookies and gives access to the registry
+    /// Cluster secret: protects the routes under /proxy, signs sticky cookies and gives access to the registry
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     secret_file: Option<PathBuf>,
 
-    /// Key that encrypts the stored key of sticky cookies. Read again when it changes
+    /// Key that encrypts the stored key of sticky cookies. Reloaded when it changes
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     seal_key_file: Option<PathBuf>,
 

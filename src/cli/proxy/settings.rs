@@ -51,7 +51,7 @@ pub(super) struct RouteArgs {
     #[arg(short, long, action = clap::ArgAction::SetTrue)]
     sticky_sessions: Option<bool>,
 
-    /// Running requests for each backend; further ones wait [default: no limit]
+    /// Maximum concurrent requests per backend; further ones wait [default: no limit]
     #[arg(long, value_name = "N")]
     max_connections: Option<NonZeroU32>,
 
@@ -95,7 +95,7 @@ pub(super) struct ForwardingArgs {
     #[arg(long, value_name = "SECONDS")]
     connect_timeout: Option<Span>,
 
-    /// Longest silence of a backend or a client within a request or a response [default: 30]
+    /// Inactivity timeout during a request or response; applies to backends and clients [default: 30]
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<Span>,
 
@@ -111,7 +111,7 @@ pub(super) struct ForwardingArgs {
     #[arg(long, value_name = "N")]
     retries: Option<u8>,
 
-    /// Address or network whose forwarding headers are believed; can be repeated
+    /// Address or network whose forwarding headers are trusted; can be repeated
     #[arg(long, value_name = "IP|CIDR")]
     #[serde(deserialize_with = "one_or_more")]
     trusted_proxy: Option<Vec<String>>,

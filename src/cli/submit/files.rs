@@ -55,8 +55,7 @@ pub(crate) fn show_transfers() {
 #[derive(Args, Debug, Default)]
 #[command(group = clap::ArgGroup::new("sent").arg("input").multiple(true))]
 pub(crate) struct ExcludeArgs {
-    /// Leave what this matches out of directories that are inputs, like a line of .gitignore or of .mutiraoignore; can be
-    /// repeated
+    /// Exclude matching files from input directories; same syntax as .gitignore and .mutiraoignore; can be repeated
     #[arg(long, value_name = "PATTERN", help_heading = "Files", requires = "sent")]
     pub(crate) exclude: Vec<String>,
 }
@@ -75,30 +74,30 @@ impl ExcludeArgs {
 /// The options of `node submit` for files.
 #[derive(Args, Debug, Default)]
 pub(crate) struct FileArgs {
-    /// Send this file or directory with the job, - for standard input; can be repeated. The input runs/a.csv arrives
-    /// in the job's directory as a.csv, or as runs/a.csv if the command names that path. A service gets the path
-    /// in its request
+    /// Send this file or directory with the job; - for standard input; can be repeated. The input runs/a.csv arrives in
+    /// the job's directory as a.csv, or as runs/a.csv if the command names that path. A service gets the path in its
+    /// request
     #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with = "follow")]
     pub(crate) input: Vec<PathBuf>,
 
-    /// A large file or directory that commands only read. A relative path is sent, and each worker keeps one copy. An
-    /// absolute path stays in place, and only workers that see the same files get the job; can be repeated
+    /// Large read-only file or directory. A relative path is transferred and cached once per worker. An absolute path
+    /// is read in place, and only workers that see the same files get the job; can be repeated
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), group = "sent", conflicts_with = "follow")]
     pub(crate) dataset: Vec<PathBuf>,
 
     #[command(flatten)]
     pub(crate) exclude: ExcludeArgs,
 
-    /// Take PARAMS from this file, which may be longer than 60 KiB
+    /// Read PARAMS from this file; it may exceed 60 KiB
     #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["params", "command", "file", "follow"])]
     params_file: Option<PathBuf>,
 
-    /// Wait, and save the job's file or directory of this name; a new file can also get its only output; - for standard
-    /// output; can be repeated
+    /// Wait, then download this output file or directory; a job's only output can also be saved under a new name; - for
+    /// standard output; can be repeated
     #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["file", "follow"])]
     pub(super) output: Vec<PathBuf>,
 
-    /// Wait, and save all files and directories that the job has written in this directory
+    /// Wait, then download all outputs to this directory
     #[arg(long, value_name = "DIR", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["file", "follow"])]
     pub(super) output_dir: Option<PathBuf>,
 }

@@ -33,15 +33,15 @@ use crate::cli::node_args::ToArgs;
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("predecessors").multiple(true))]
 pub(crate) struct JobSettings {
-    /// 0 to 9, higher first; each step counts as much as ten seconds of waiting [default: 4]
+    /// Priority from 0 to 9, highest first; each step is worth ten seconds of waiting [default: 4]
     #[arg(long, value_name = "0-9", value_parser = clap::value_parser!(u8).range(..=i64::from(MAX_PRIORITY)))]
     priority: Option<u8>,
 
-    /// Start the job after this delay at the earliest
+    /// Delay the job's start by at least this long
     #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::ZERO, MAX_DELAY, "0 to 30 days"))]
     pub(crate) delay: Option<Span>,
 
-    /// Time limit of one attempt, or none [default: the master's --job-timeout]
+    /// Time limit per attempt, or none [default: the master's --job-timeout]
     #[arg(long, value_name = "SECONDS", value_parser = parse_timeout)]
     pub(crate) timeout: Option<Span>,
 
@@ -49,36 +49,36 @@ pub(crate) struct JobSettings {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_ATTEMPTS)))]
     pub(crate) attempts: Option<u32>,
 
-    /// Also use the attempts when the work itself fails, as with an exit code other than 0
+    /// Also retry when the job itself fails; for example on a non-zero exit code
     #[arg(long)]
     pub(crate) retry_on_exit: bool,
 
-    /// Save this file or directory of a command when an attempt is stopped, and at least every ten minutes; the next
-    /// attempt finds it. The command then runs in a directory of its own. `node each` fills in placeholders; can be
+    /// File or directory to checkpoint; saved when an attempt is stopped and at least every ten minutes, and restored
+    /// for the next attempt. The command then runs in its own directory. `node each` fills in placeholders; can be
     /// repeated
     #[arg(long, value_name = "PATH", value_parser = parse_checkpoint_template)]
     pub(crate) checkpoint: Vec<String>,
 
-    /// How long a command may take to end after SIGTERM, up to the worker's --max-stop-within, normally 60
-    /// [default: 2, or 10 with --checkpoint]
+    /// Time a command has to exit after SIGTERM; capped by the worker's --max-stop-within, normally 60 [default: 2, or
+    /// 10 with --checkpoint]
     #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::from_millis(100), Duration::from_secs(3600), "100 ms to 1 h"))]
     stop_within: Option<Span>,
 
-    /// Add the jobs to this batch, to follow, retry and collect them with `node batch`
+    /// Add the jobs to this batch; you can then follow, retry and collect them with `node batch`
     #[arg(long, value_name = "NAME", value_parser = parse_batch)]
     batch: Option<BatchName>,
 
-    /// Make the batch what this command says: keep its unchanged jobs that have not failed, run the others, and remove
-    /// the rest
+    /// Run only the batch's new, changed and failed jobs; other jobs are kept, or removed if this command no longer
+    /// includes them
     #[arg(long, requires = "batch")]
     pub(crate) update: bool,
 
-    /// Give the commands this variable, without =VALUE as it is set here; can be repeated. It is stored with the job
+    /// Set an environment variable; without =VALUE, use its current value; can be repeated. It is stored with the job
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = parse_env)]
     pub(crate) env: Vec<(String, String)>,
 
-    /// Give the commands the variables, exported functions and shell of this terminal. The values are never listed, and
-    /// the jobs run only on the workers of their own master
+    /// Pass your shell environment to the jobs; includes environment variables, exported functions and the choice of
+    /// shell. Values are never listed, and the jobs run only on their own master's workers
     #[arg(long)]
     inherit_env: bool,
 
@@ -86,21 +86,21 @@ pub(crate) struct JobSettings {
     #[arg(skip)]
     pub(crate) inherited: Option<Inherited>,
 
-    /// Run this line once on each worker before its first job, in a directory that has the inputs of all jobs and
-    /// is kept while these are unchanged. The jobs find what it has made
+    /// Run this setup command once per worker; it runs before the first job, in a directory with the inputs shared by
+    /// all jobs, which is cached until they change. Jobs can use the files it creates
     #[arg(long, value_name = "COMMAND")]
     setup: Option<String>,
 
-    /// Give the setup only this file or directory, and do not run it again while that is unchanged; can be repeated
+    /// Limit the setup's inputs to this path; the setup is not rerun while it is unchanged; can be repeated
     #[arg(long, value_name = "PATH", requires = "setup")]
     setup_input: Vec<String>,
 
-    /// Run the commands in this conda environment: an environment.yml, or a list of packages. It is solved and
-    /// downloaded here with micromamba, and each worker installs it once
+    /// Run the commands in this conda environment; an environment.yml, or a package list or lock file. It is solved and
+    /// downloaded locally with micromamba, and each worker installs it once
     #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser())]
     conda: Option<PathBuf>,
 
-    /// Choose the packages of --conda anew, although its file is unchanged
+    /// Solve the conda environment again; applies even if its file is unchanged
     #[arg(long, requires = "conda")]
     solve_again: bool,
 
@@ -112,28 +112,28 @@ pub(crate) struct JobSettings {
     #[arg(skip)]
     in_place: Vec<PathBuf>,
 
-    /// The queue in which the jobs wait; queues share the workers [default: the batch, or else default]
+    /// Queue to submit to; queues share the workers [default: the batch, or else default]
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     queue: Option<QueueName>,
 
-    /// Accept a job only when this many masters have stored it: 1 or 2 [default: as the master is set]
+    /// Number of replicas, 1 or 2; a job is accepted once this many masters have stored it [default: as the master is
+    /// set]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=2))]
     copies: Option<u32>,
 
-    /// Run only on workers that belong to the master that takes the job, never on borrowed ones
+    /// Never run on borrowed workers; use only those of the master that accepts the job
     #[arg(long)]
     local: bool,
 
-    /// Hold the jobs until this job, or all jobs of this batch, have ended OK, and give them their outputs; can be
-    /// repeated
+    /// Start only after this job or batch has succeeded; its outputs become inputs of the new jobs; can be repeated
     #[arg(long, value_name = "JOB|BATCH", value_parser = parse_predecessor, group = "predecessors")]
     after: Vec<ServiceName>,
 
-    /// Like --after, but these jobs may end in any way; after/NAME.failed lists those that are not OK
+    /// Like --after, but the dependencies may fail; after/NAME.failed lists those that did not succeed
     #[arg(long, value_name = "JOB|BATCH", value_parser = parse_predecessor, group = "predecessors")]
     after_any: Vec<ServiceName>,
 
-    /// Give the jobs only these files of those that --after names: a path, or a pattern with * and **; can be repeated
+    /// Use only these outputs of the --after jobs; a path, or a pattern with * and **; can be repeated
     #[arg(long, value_name = "PATTERN", requires = "predecessors")]
     pub(crate) take: Vec<String>,
 

@@ -57,11 +57,11 @@ pub(crate) struct SubmitArgs {
     #[arg(value_name = "COMMAND", last = true, conflicts_with = "params")]
     pub(crate) command: Vec<String>,
 
-    /// Let this shell read the command, which is then one line in quotes
+    /// Shell to run the command in; pass the command as one quoted string
     #[arg(long, value_parser = work::shell_parser(), requires = "command", conflicts_with_all = ["params", "params_file", "file"])]
     shell: Option<Shell>,
 
-    /// Directory in which the command runs; workers that lack it are skipped [default: ., the worker's own]
+    /// Working directory on the worker; workers that lack it are skipped [default: ., the worker's own]
     #[arg(long, value_name = "DIR", requires = "command",
           conflicts_with_all = ["input", "output", "output_dir", "dataset", "checkpoint", "setup_input", "params", "file"])]
     workdir: Option<String>,
@@ -69,19 +69,19 @@ pub(crate) struct SubmitArgs {
     #[command(flatten)]
     pub(crate) to: ToArgs,
 
-    /// Submit one job for each line of this file, - for standard input: {"SERVICE":..,"METHOD":..,"PARAMS":..}, and
-    /// PRIORITY, DELAY_MS, TIMEOUT_MS, ATTEMPTS, KEY, BATCH, QUEUE, RETRY_ON_EXIT, COPIES, LOCAL, SLOTS,
-    /// MEMORY, NEEDS, AFTER, AFTER_ANY, CHECKPOINT and STOP_WITHIN_MS to override the options.
-    /// All lines are checked before the first job is sent
+    /// Submit one job for each line of this file; - for standard input. Format: {"SERVICE":..,"METHOD":..,"PARAMS":..},
+    /// and PRIORITY, DELAY_MS, TIMEOUT_MS, ATTEMPTS, KEY, BATCH, QUEUE, RETRY_ON_EXIT, COPIES, LOCAL, SLOTS, MEMORY,
+    /// NEEDS, AFTER, AFTER_ANY, CHECKPOINT and STOP_WITHIN_MS to override the options. All lines are checked before the
+    /// first job is sent
     #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser(), conflicts_with_all = ["target", "command", "key", "follow"])]
     pub(crate) file: Option<PathBuf>,
 
-    /// Submit every job of the file, including those that an interrupted run has already submitted; with
-    /// --update, keep no job. With --setup, start that in an empty directory
+    /// Resubmit every job in the file; includes those that an interrupted run already submitted or that --update would
+    /// keep. With --setup, the setup starts in an empty directory
     #[arg(long, requires = "repeatable")]
     pub(crate) again: bool,
 
-    /// Only say what --update would keep, run and remove
+    /// Only show what --update would keep, run and remove
     #[arg(long, requires = "update")]
     pub(crate) dry_run: bool,
 
@@ -92,16 +92,16 @@ pub(crate) struct SubmitArgs {
     #[command(flatten)]
     pub(crate) job: JobSettings,
 
-    /// Idempotency key: jobs with the same key are submitted only once [default: a new key]
+    /// Idempotency key; jobs with the same key are submitted only once [default: a new key]
     #[arg(long, value_name = "KEY", value_parser = parse_key, conflicts_with = "update")]
     pub(crate) key: Option<String>,
 
-    /// Wait until the job, or all jobs of the file, have ended, or for this long, and print the results
+    /// Wait for the jobs and print their results; with a value, wait at most this long
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true,
           default_missing_value = WaitLimit::FOR_EVER)]
     pub(crate) wait: Option<WaitLimit>,
 
-    /// Cancel the job if the wait is interrupted, as by Ctrl-C
+    /// Cancel the job if the wait is interrupted, for example by Ctrl-C
     #[arg(long, requires = "wait", conflicts_with_all = ["file", "follow"])]
     cancel_on_interrupt: bool,
 
@@ -109,11 +109,11 @@ pub(crate) struct SubmitArgs {
     #[arg(long, hide = true, requires = "workdir")]
     for_make: bool,
 
-    /// If this master is overloaded and names another one, submit the job there
+    /// Follow a redirect from an overloaded master
     #[arg(long, conflicts_with = "conda")]
     pub(crate) follow: bool,
 
-    /// Print the node's answers unchanged
+    /// Print the raw JSON responses
     #[arg(long)]
     pub(crate) json: bool,
 
@@ -141,18 +141,18 @@ After a complete run, the same command submits all jobs again. Equal lines are
 separate jobs unless they have the same KEY.
 
 With --file and --wait, standard output has one line of JSON for each job, in
-the order in which they end: LINE, KEY if the file has one, JOB_ID, STATUS,
+order of completion: LINE, KEY if the file has one, JOB_ID, STATUS,
 REASON, and RESULT byte for byte. The exit code is 1 if any job failed or
-its result has only a part of its output.
+the output in its result is truncated.
 
 Without --wait, the id and the status of the job are printed. With --wait, its
 RESULT is printed; the id goes to standard error as soon as the job is accepted.
 For NOK, BURIED and CANCELLED the exit code is 1 and standard error has the
-reason. If the job has not ended within the time limit, the exit code is 6.
+reason. If the job has not finished within the time limit, the exit code is 6.
 
 The output of shell.run arrives complete and unchanged, however long it is. If
 it is read too slowly, the command pauses, for at most 5 minutes. While this
-machine sleeps, the command goes on, and its last 32 MiB are kept. If output is
+machine sleeps, the command continues; its last 32 MiB are kept. If output is
 missing, standard error says so and the exit code is not 0.";
 
 /// Submits the job or the file, and returns the exit code.

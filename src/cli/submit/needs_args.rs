@@ -7,16 +7,15 @@ use mutirao_wire::{MAX_SLOTS, Needs};
 
 #[derive(Args, Debug)]
 struct NeedsArgs {
-    /// Take this many slots of one worker; the job finds the number in JOB_SLOTS [default: 1]
+    /// Slots to reserve per job, on one worker; passed to the job as JOB_SLOTS [default: 1]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_SLOTS)))]
     slots: Option<u32>,
 
-    /// Set this much memory aside for the job, such as 512M or 8G; a command that uses more is stopped
+    /// Memory to reserve per job, such as 512M or 8G; a command that uses more is stopped
     #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
     memory: Option<u64>,
 
-    /// Run only on a worker that was started with --has NAME, and take one or COUNT if it counts them; repeat it for
-    /// more names
+    /// Require a worker started with --has NAME; reserves one unit of a counted resource, or COUNT; can be repeated
     #[arg(long, value_name = "NAME[=COUNT]", value_delimiter = ',')]
     needs: Vec<String>,
 }

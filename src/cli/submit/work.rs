@@ -18,7 +18,7 @@ pub(crate) struct JobArgs {
     #[arg(value_name = "JOB_ID", required_unless_present = "key", value_parser = parse_job_id)]
     job_id: Option<JobId>,
 
-    /// Key with which the job was submitted, instead of its id
+    /// Find the job by its idempotency key, not its id
     #[arg(long, value_name = "KEY", conflicts_with = "job_id", value_parser = parse_key)]
     key: Option<String>,
 }

@@ -32,7 +32,7 @@ pub(crate) struct BridgeArgs {
     #[arg(long, value_name = "NAME", value_parser = parse_batch)]
     batch: Option<BatchName>,
 
-    /// When standard input ends, let unfinished jobs go on instead of cancelling them
+    /// When standard input ends, let unfinished jobs continue instead of cancelling them
     #[arg(long)]
     keep_jobs: bool,
 

@@ -13,7 +13,7 @@ const SLOTS: u32 = 20;
 
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
 pub(super) struct LendingArgs {
-    /// Measure lending instead: the time of three workloads beside that of one ideal pool, and the messages per job
+    /// Measure lending instead: the time of three workloads compared with one ideal pool, and the messages per job
     #[arg(long, group = "measurement", conflicts_with_all = ["world", "within", "log", "seeds"])]
     pub(super) lending: bool,
 
