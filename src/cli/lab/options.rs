@@ -63,8 +63,7 @@ fn own() -> [Arg; 5] {
             .help("Directory for jobs and their files [default: that of the credentials; for a worker, a local disk]"),
         autostart.help("Start automatically at boot; uses systemd or cron [default: true]"),
         slurm.help("Run jobs in up to MOST Slurm allocations; requested on demand. No jobs run on this login node"),
-        sbatch
-            .help("Options to pass to sbatch; for example '-p short -t 2:00:00 -c 16'. Repeat per allocation type"),
+        sbatch.help("Options to pass to sbatch; for example '-p short -t 2:00:00 -c 16'. Repeat per allocation type"),
     ]
     .map(complete)
 }
