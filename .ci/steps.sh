@@ -364,7 +364,7 @@ build_release() {
 }
 
 upgrade() {
-    local previous=ed38a5b9
+    local previous=b9a1b22d
     needs_namespaces
     PATH=/usr/sbin:/usr/bin:/sbin:/bin needs git python3 python3-venv
     build_programs

@@ -1,13 +1,13 @@
 """Upgrades a lab under load. .ci/upgrade prepares the directory that is its argument, and starts it in namespaces.
 
 The old `up`, `invite` and `join` make a lab of two masters, two further workers and a laptop. Its neighbour `gamma`
-stays old, lends and borrows. Each machine gets the new program and `node up`, masters first. That waits for a busy
-worker, so two machines are drained, and two get `up --now`. Old and new clients submit all the time.
+stays old, lends and borrows. Each machine gets the new program and `node up`, masters first. Two machines wait for
+their running jobs, two get `up --now`, and the workers enable forwarding. Old and new clients submit all the time.
 
 - Each accepted job is listed once, as OK. Its client exits with 0 and saves exactly the expected bytes, and the other
   release fetches these again at the end.
 - Long jobs go on from every checkpoint that was seen. `up` alone stops no job, and `up --now` keeps a last checkpoint.
-- `--update` keeps the jobs that the other release has submitted, and runs them again after an edit.
+- `--update` keeps the finished jobs of the other release without a second attempt, and reruns them after an edit.
 - Python programs with either package get every result, without an exception.
 - Nodes keep their ids, none crashes, and in the end all but the neighbour's run the new program.
 
@@ -55,6 +55,7 @@ class Trial:
         self.machines = connect(root, ["alpha", *INVITATIONS])
         self.clients = Clients(self.machines)
         self.losses = self.clients.losses
+        self.updated: dict[str, set[tuple[str, int]]] = {}  # each batch's job ids and attempts after its last update
         self.early = [Batch(f"early-{load}", load, "old") for load in LOADS]
         self.long = [Batch(f"long-{load}", load, RELEASES[n % 2], size=1, until="upgraded",
                            options="" if load == "borrowed" else "--needs hurried") for n, load in enumerate(LOADS)]
@@ -78,17 +79,20 @@ class Trial:
         self.clients.finish([Batch(f"{name}-{batch.load}", batch.load, "new", after=batch) for batch in self.early])
 
     def update(self, client: str, size: int, edit: str = "") -> None:
-        """Updates three batches. Each must keep all its jobs, or none after an edit."""
+        """Updates four batches. Each must keep all its jobs, or none after an edit."""
         batches = [Batch(f"update-{load}", load, client, size, options="--update", has_setup=n % 2 == 0, edit=edit)
-                   for n, load in enumerate(["copies2", "borrowed", "lent"])]
+                   for n, load in enumerate(["copies2", "borrowed", "lent", "plain"])]
 
         def runs(batch: Batch) -> set[tuple[str, int]]:
             return {(job["JOB_ID"], job["ATTEMPT"]) for job in self.clients.jobs(batch)}
 
-        before = {batch: runs(batch) for batch in batches}
         self.clients.finish(batches)
-        for batch, had in before.items():
-            if (kept := had & runs(batch)) != (set() if edit else had):
+        for batch in batches:
+            had = self.updated.get(batch.name, set())
+            has = self.updated[batch.name] = runs(batch)
+            if len(has) != size:
+                self.losses.append(f"{batch.name}: the {client} update to {size} jobs left {len(has)}")
+            if (kept := had & has) != (set() if edit else had):
                 self.losses.append(f"{batch.name}: the {client} update to {size} jobs kept {len(kept)} of {len(had)}")
 
     def repeat_pipelines(self, load: str) -> None:
@@ -117,23 +121,19 @@ class Trial:
 
     def upgrade(self, name: str) -> None:
         """Upgrades a machine while a job runs that no other machine can take."""
-        machine, admin = self.machines[name], self.machines["alpha"]
+        machine = self.machines[name]
         pinned = Batch(f"pinned-{name}", "plain", "old", size=1, options=f"--needs {name}", until=name)
         client = self.clients.submit(pinned)
         list(self.clients.pool.map(self.clients.note_checkpoint, [*self.long, pinned]))
         processes = ["master", "up", "worker"] if name in MASTERS else ["up", "worker"]
         self.clients.phase += name in MASTERS
         machine.install("new")
-        if "up --now" not in machine.type_in("up"):
+        if "up --now" not in machine.type_in("up" if name in MASTERS else "up --forward"):
             self.losses.append(f"{name}: `up` does not say that it waits for jobs")
         if name in HURRIED:
             machine.type_in("up --now")
-        else:
-            admin.type_in(f"member drain {WORKERS[name]}")
         (self.signals / name).touch()
         wait_until(f"{name} runs the new program", lambda: machine.running("new") == processes)
-        if name not in HURRIED:
-            wait_until(f"{name} takes jobs", lambda: admin.ask(f"member resume {WORKERS[name]}").returncode == 0)
         self.wait_for_members()
         self.clients.phase += name in MASTERS
         wait_until(f"{pinned.name} has ended", client.done)

@@ -1,7 +1,7 @@
 """A user's program that lives through the upgrade: calls.py RELEASE NEED_OF_SHORT_CALLS NEED_OF_THE_LONG_CALL
 
 One call lasts until the upgrade is over. Short ones follow each other, and the last starts after the upgrade.
-All read a large table, which the new package sends as a shared value. The program prints a line for each right result,
+All read a large table, which is sent as a shared value. The program prints a line for each right result,
 and fails at the first wrong one or exception.
 """
 
@@ -46,7 +46,7 @@ def main(release: str, short_need: str, long_need: str) -> None:
         print("right", flush=True)
 
     with mutirao.Executor(needs=[short_need]) as pool, mutirao.Executor(needs=[long_need]) as long_pool:
-        sent = pool.share(table) if release == "new" else table
+        sent = pool.share(table)
         long = long_pool.submit(long_call, sent)
         for number in itertools.count():
             is_last = is_upgraded()
