@@ -221,8 +221,9 @@ fn row(arg: &Arg) -> String {
     }
     // The possible values of a flag are only words for true and false.
     let is_flag = arg.get_num_args().is_some_and(|count| count.min_values() == 0);
-    let values = arg.get_possible_values().into_iter().filter(|_| !is_flag);
+    let values = if is_flag || arg.is_hide_possible_values_set() { Vec::new() } else { arg.get_possible_values() };
     let values: Vec<String> = values
+        .iter()
         .map(|value| match value.get_help() {
             Some(help) => format!("`{}` ({})", value.get_name(), help.to_string().trim_end_matches('.')),
             None => format!("`{}`", value.get_name()),

@@ -23,7 +23,6 @@ mod credentials;
 mod demo;
 mod doctor;
 mod each;
-mod everyday;
 mod everywhere;
 pub mod exit;
 mod help;
@@ -62,6 +61,7 @@ use std::{env, mem};
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser};
 use credentials::CredentialArgs;
+use help::screens::{self, Detail};
 use mutirao_cli_support::ProgramName;
 use node::{option_source, options};
 use old_spellings::Spelling;
@@ -224,19 +224,7 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
         each_command("", &mut definitions, scope, &mut |_, command| {
             *command = without_foreign_variables(mem::take(command));
         });
-        if !matches!(scope, Scope::All) {
-            return definitions;
-        }
-        // The parser would list all options of a master. This does not change the help of the commands.
-        let overview = typed.iter().find_map(|word| match word.as_str() {
-            "-h" => Some(help::short(&definitions)),
-            "--help" => Some(help::long(&definitions)),
-            _ => None,
-        });
-        match overview {
-            Some(overview) => definitions.override_help(overview),
-            None => definitions,
-        }
+        definitions
     };
     let first_word = typed.get(1).filter(|word| tree.find_subcommand(word).is_some());
     let mut definitions = finish(tree, first_word.map_or(Scope::Root, |word| Scope::Command(word)));
@@ -250,8 +238,12 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
         args.extend(words.into_arguments());
     }
     let mut parsed = definitions.try_get_matches_from_mut(&args);
-    if parsed.is_err() && first_word.is_none() {
-        // The overview and the suggestions for an unknown word cover all commands.
+    if parsed.as_ref().is_err_and(|error| error.kind() == ErrorKind::DisplayHelp) {
+        let flag = args.iter().find(|word| *word == "-h" || *word == "--help");
+        let detail = if flag.is_some_and(|flag| flag == "--help") { Detail::Long } else { Detail::Short };
+        parsed = screens::install(define(), detail).try_get_matches_from(&args);
+    } else if parsed.is_err() && first_word.is_none() {
+        // The suggestions for an unknown word cover all commands.
         definitions = define();
         parsed = definitions.try_get_matches_from_mut(&args);
     }
@@ -260,6 +252,7 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
             return error;
         }
         let definitions = define();
+        let error = submit::hints::with_separator_tip(error, &typed);
         node_args::with_address_tip(option_source::name_variable(error, &definitions, &typed), &definitions, &typed)
     };
     let mut matches = parsed.map_err(explained)?;

@@ -18,77 +18,77 @@ use super::{
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Start a protected master and a worker in the background, or change their options
+    /// Start a lab in the background, or change this machine's options
     Up(lab::up::UpArgs),
-    /// Stop what `up` or `join` has started, and keep its data
+    /// Stop this machine's master and worker, keeping their data
     Down(lab::leave::LeaveArgs),
-    /// Print the line with which a machine, a person or another lab joins this lab
+    /// Create an invitation for a machine, a user or another lab
     Invite(lab::invite::InviteArgs),
     /// Join a lab with an invitation
     Join(lab::join::JoinArgs),
-    /// Start a master, which accepts jobs and gives them to its workers
+    /// Start a master, which accepts jobs and assigns them to its workers
     Master(Box<node::options::RunArgs>),
-    /// Start a worker, which runs the jobs of a master
+    /// Start a worker, which runs a master's jobs
     Worker(Box<node::worker::WorkerArgs>),
-    /// Show a guided tour with a cluster on this machine
+    /// Run a guided tour of a cluster on this machine
     Demo(demo::DemoArgs),
     /// Show a node and its peers
     Status(status::StatusArgs),
-    /// Watch the whole cluster in the terminal
+    /// Monitor the whole cluster in the terminal
     Top(top::TopArgs),
-    /// Explain why a job waits, a worker is not lent or a peer is gone; or list the latest decisions
+    /// Explain the state of a job, worker or peer, or list recent decisions
     Why(why::WhyArgs),
-    /// Search the ended jobs, loans, elections and failures of all masters
+    /// Search finished jobs, loans, elections and failures on all masters
     History(history::HistoryArgs),
-    /// Check the address, UDP, clock and secret of a node and its peers
+    /// Diagnose network, clock and secret problems of a node and its peers
     Doctor(doctor::DoctorArgs),
     /// Submit a job, or a file of jobs
     Submit(submit::SubmitArgs),
-    /// Run a command for each line of standard input, on the workers
+    /// Run a command for each input, in parallel on the workers
     Each(each::EachArgs),
-    /// Run make, with the lines of its recipes on the workers
+    /// Run make, executing its recipes on the workers
     Make(make::MakeArgs),
     /// Call a service and print its result, or list the available services
     Call(call::CallArgs),
-    /// Work that runs once on a worker
+    /// Manage jobs
     #[command(subcommand)]
     Job(Job),
-    /// Jobs that were submitted together
+    /// Manage batches of jobs
     #[command(subcommand)]
     Batch(batch::BatchCommand),
-    /// How waiting jobs share the workers
+    /// Manage queue weights and concurrency limits
     #[command(subcommand)]
     Queue(Queue),
-    /// Programs that the cluster keeps running
+    /// Deploy long-running programs
     #[command(subcommand)]
     App(app::AppCommand),
-    /// A command on one machine at a time
+    /// Run commands under a distributed lock
     #[command(subcommand)]
     Lock(Lock),
-    /// A command at set times, on one machine
+    /// Run commands on a schedule, like cron
     #[command(subcommand)]
     Schedule(Schedule),
-    /// Data that all masters share
+    /// Use the shared key-value store
     #[command(subcommand)]
     Value(value::ValuesCommand),
-    /// Options for all masters of a group
+    /// Manage settings for all masters of a group
     #[command(subcommand)]
     Setting(setting::SettingsCommand),
-    /// The masters and workers of the cluster
+    /// Manage masters and workers
     #[command(subcommand)]
     Member(Member),
-    /// Workers and slots that are lent
+    /// Manage lent and borrowed workers
     #[command(subcommand)]
     Loan(Loan),
-    /// Start a load balancer, or change one
+    /// Start a load balancer, or manage one
     Proxy(Box<Proxy>),
-    /// Install, protect and save a cluster
+    /// Install, secure and back up a cluster
     #[command(subcommand)]
     Admin(Admin),
-    /// Tools for the teams and teachers of a class
+    /// Test and monitor students' programs
     #[command(subcommand)]
     Class(Class),
-    /// Tools to try, measure and describe the program
+    /// Debugging, benchmarking and shell tools
     #[command(subcommand)]
     Tool(Tool),
     /// Show help for a command, or the options of a master
@@ -132,7 +132,7 @@ pub(super) enum Lock {
 pub(super) enum Schedule {
     /// List the schedules with their next run, their last run and its result
     Ls(lock::lease::ListArgs),
-    /// Run a command at set times, on one of the machines on which this is started
+    /// Run a command on a schedule, on one of the machines where this is started
     #[command(mut_group("schedule", |times| times.required(true)), mut_arg("wait", |wait| wait.hide(true)))]
     #[command(after_long_help = lock::run::SCHEDULE_HELP)]
     Run(lock::run::HolderArgs),
@@ -148,7 +148,7 @@ pub(super) enum Member {
     Control(member::drain::ControlCommand),
     #[command(flatten)]
     Group(member::group::GroupCommand),
-    /// Print the healthy addresses of a service or a master, one on each line
+    /// Print the healthy addresses of a service or master, one per line
     Resolve(member::masters::ResolveArgs),
     /// List the masters of the cluster, or those that offer a service
     #[command(hide = true)]
@@ -162,12 +162,12 @@ pub(super) enum Member {
 pub(super) enum Loan {
     /// List the workers and slots that are lent and borrowed
     Ls(loan::LoansArgs),
-    /// End the loan of a worker, so that it goes home
+    /// End a loan, returning the worker to its own master
     #[command(mut_arg("worker", |arg| arg.value_name("WORKER|LOAN").help("Name or id of the worker, or id of the loan")))]
     End(member::drain::ControlArgs),
-    /// Free this machine: jobs of other masters save their checkpoints and go home
+    /// Stop lending this machine: guests are checkpointed and preempted
     Pause(loan::pause::PauseArgs),
-    /// Lend this machine again after a pause
+    /// Resume lending this machine
     Resume,
 }
 
@@ -191,66 +191,66 @@ enum ProxyCommand {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Admin {
-    /// Write all that the machines of a protected cluster need, and print how to install it
+    /// Generate a secured cluster's configuration and installation steps
     Setup(admin::setup::SetupArgs),
-    /// Create the secret that protects a cluster
+    /// Generate a cluster secret
     Secret {
         /// The new file, which only you can read
         #[arg(value_name = "FILE", value_parser = path::parser())]
         file: PathBuf,
     },
-    /// Print a new token for a protected cluster
+    /// Issue an access token
     Token(admin::token::TokenArgs),
-    /// Revoke a member of a lab by its name; or a token, and all that were obtained with it
+    /// Revoke a lab member, or a token and all tokens derived from it
     Revoke(admin::token::RevokeArgs),
     /// Create a certificate authority and the TLS certificates of a cluster
     Cert(admin::cert::CertArgs),
-    /// Save the state of a running master in a file
+    /// Back up a running master to a file
     Backup(admin::backup::BackupArgs),
-    /// Put a backup in place for a master that is stopped
+    /// Restore a stopped master from a backup
     Restore(admin::backup::RestoreArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Class {
-    /// Run the test cases of the course against a master or worker, and explain each failure
+    /// Run the course's tests against a master or worker
     Check(class::check::CheckArgs),
-    /// Play a master or worker to develop your own program against
+    /// Act as a master or worker to develop your own program against
     Partner(class::partner::PartnerArgs),
-    /// Create, check or import the files that teams of 2026/2 exchange
+    /// Manage the team manifests of 2026/2
     #[command(subcommand)]
     Manifest(class::course::manifest::ManifestCommand),
     /// Send tasks at a fixed rate to any master of 2026/2
     Generate(class::course::generate::GenerateArgs),
-    /// Run the same tasks on this machine with and without a borrowed worker, and compare the times
+    /// Time the same tasks locally, with and without a borrowed worker
     Compare(class::course::generate::CompareArgs),
-    /// Show the farms of a class on one page, from the reports of their masters
+    /// Show the reports of a class's masters on one dashboard
     Supervisor(class::supervisor::SupervisorArgs),
     /// Receive, check and show the reports of a class of 2026/2
     #[command(mut_arg("port", |port| port.default_value("9100")))]
     #[command(after_long_help = "Examples:\n  node class collector --host 0.0.0.0 --insecure --output-dir reports")]
     Collector(class::supervisor::SupervisorArgs),
-    /// Record the conversation of two programs, and draw it as a sequence diagram
+    /// Record two programs' messages, and draw a sequence diagram
     Record(class::record::ListenArgs),
-    /// Play one side of a recording against a running program, and report the differences
+    /// Replay a recording against a program, and report differences
     Replay(class::replay::ReplayArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Tool {
-    /// Send lines to a node and print its answers
+    /// Send lines to a node and print its responses
     Send(tool::send::SendArgs),
-    /// Connect a program to a master through standard input and output, as the Python package does
+    /// Connect a program to a master through standard input and output
     Bridge(tool::bridge::BridgeArgs),
-    /// Solve and download a conda environment as --conda does, and print its packages
+    /// Solve and download a conda environment, and list its packages
     Conda(super::conda::CondaArgs),
     /// Measure the rate and latency of any server, over lines or HTTP
     Load(Box<tool::load::LoadArgs>),
     /// Simulate clusters with faults and check their invariants
     Simulate(tool::simulate::SimulateArgs),
-    /// Run a whole cluster on this machine, with jobs for it; or web servers behind a proxy
+    /// Run a local test cluster with jobs, or with proxied web servers
     Cluster(Box<demo::ClusterArgs>),
-    /// Start a demo web server that says who has answered
+    /// Start a demo web server that identifies itself in responses
     Webserver(demo::DemoServer),
     #[command(flatten)]
     Describe(help::HelpCommand),

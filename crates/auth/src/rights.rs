@@ -75,7 +75,9 @@ impl Rights {
     pub fn require(&self, permission: Permission) -> Result<(), ErrorAnswer> {
         Err(match (self, permission) {
             _ if self.has(permission) => return Ok(()),
-            (Rights::Unencrypted, _) => unauthorized("this node serves this only over TLS; connect with TLS"),
+            (Rights::Unencrypted, _) => {
+                unauthorized("this node serves this only over TLS; connect with TLS, or use https://")
+            }
             (Rights::Anonymous, Permission::Node) => {
                 unauthorized("this node is protected; other nodes need its secret")
             }

@@ -26,15 +26,15 @@ pub const INTERRUPTED: u8 = 130;
 
 /// The codes with their meaning, except the one of `node class check`. The length is part of the published type.
 pub const TABLE: [(u8, &str); 9] = [
-    (OK, "all went well"),
-    (FAILURE, "failed at run time: no answer, an error answer or an error of the system"),
-    (USAGE, "wrong command line, environment or configuration file"),
+    (OK, "success"),
+    (FAILURE, "runtime failure: no response, an error response or a system error"),
+    (USAGE, "invalid command line, environment or configuration file"),
     (PORT_TAKEN, "port taken by another process"),
     (STATE_IN_USE, "state in use by another process"),
     (STATE_UNUSABLE, "state unreadable, damaged or ambiguous (see --fresh)"),
-    (UNFINISHED, "the job has not ended yet; it continues"),
+    (UNFINISHED, "the job has not finished yet, and keeps running"),
     (NOT_OBTAINED, "lock run --within: another process holds the lock; nothing was run"),
-    (INTERRUPTED, "stopped at once by Ctrl-C (a node: by the second one)"),
+    (INTERRUPTED, "interrupted by Ctrl-C (for a node, by the second one)"),
 ];
 
 /// All codes with their meaning, in order, for `--help` and the man page.

@@ -51,9 +51,9 @@ pub(crate) struct TokenArgs {
     #[arg(long, env = "NODE_SECRET_FILE", value_name = "FILE", required = true, value_parser = path::parser())]
     secret_file: Option<PathBuf>,
 
-    /// client reads, submits jobs, calls services and holds locks; admin also changes the cluster; worker runs jobs;
-    /// neighbour lets a master of another cluster borrow and lend slots; user is a client that sees and changes only
-    /// its own, and needs --subject
+    /// What the token allows. client reads, submits jobs, calls services and holds locks; admin also changes the
+    /// cluster; worker runs jobs; neighbour lets a master of another cluster borrow and lend slots; user is a client
+    /// that sees and changes only its own data, and needs --subject
     #[arg(long, value_name = "admin|client|worker|neighbour|user", required = true)]
     role: Option<Role>,
 

@@ -47,7 +47,7 @@ pub(crate) struct ChangeArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AppCommand {
-    /// Keep instances of a command running on the workers, or update them one by one
+    /// Keep a command running on the workers, or start a rolling update
     #[command(after_long_help = RUN)]
     Run {
         /// Name of the app
@@ -78,7 +78,7 @@ pub(crate) enum AppCommand {
         #[command(flatten)]
         args: ChangeArgs,
     },
-    /// Stop all instances of an app, and forget it
+    /// Stop all instances of an app, and remove it
     #[command(after_long_help = "Examples:\n  node app rm web")]
     #[command(name = "rm")]
     Stop {
@@ -89,7 +89,7 @@ pub(crate) enum AppCommand {
         #[command(flatten)]
         args: ChangeArgs,
     },
-    /// Show how the apps in a file differ from those that run, and apply the differences
+    /// Make the running apps match a file, and show the changes
     #[command(after_long_help = APPLY)]
     Apply {
         /// The apps (TOML)
@@ -107,7 +107,7 @@ pub(crate) enum AppCommand {
         #[command(flatten)]
         args: ChangeArgs,
     },
-    /// Show the instances of apps, and why they do not run
+    /// List app instances, and why any are not running
     #[command(after_long_help = "Examples:\n  node app ls\n  node app ls web --json")]
     #[command(name = "ls")]
     Ps {
@@ -118,7 +118,7 @@ pub(crate) enum AppCommand {
         #[command(flatten)]
         request: RequestArgs,
     },
-    /// Print the latest output of the instances of an app
+    /// Print the recent output of an app's instances
     #[command(after_long_help = "Examples:\n  node app logs web --follow\n  node app logs web --index 0 --tail 20")]
     Logs(logs::LogsArgs),
 }

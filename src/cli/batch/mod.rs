@@ -63,7 +63,7 @@ pub(crate) enum BatchCommand {
     },
     /// Show the progress of a batch and the remaining time
     Show(ShowArgs),
-    /// Queue the failed jobs of a batch again, also with other limits or inputs
+    /// Retry a batch's failed jobs, optionally with new limits or inputs
     Retry {
         #[command(flatten)]
         batch: Batch,
@@ -75,13 +75,13 @@ pub(crate) enum BatchCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Cancel the jobs of a batch that wait or run
+    /// Cancel a batch's waiting and running jobs
     Cancel(Batch),
-    /// Declare a batch complete with the jobs that it has
+    /// Mark a batch as fully submitted
     Close(Batch),
     /// Remove a batch with its jobs, results and files; running jobs are stopped
     Rm(Batch),
-    /// Print the outputs of the ended jobs of a batch, or save them with their exit codes
+    /// Print or save the results of a batch's finished jobs
     Results {
         #[command(flatten)]
         batch: Batch,

@@ -106,15 +106,15 @@ pub(crate) struct EachArgs {
 const EXAMPLES: &str = "\
 Examples:
   node each 'convert {} -resize 50% small/{/}' < photos.txt
-  node each --output-dir out --workdir . 'ping -c 1 {}' < hosts.txt
-  find . -name '*.log' -print0 | node each -0 gzip
-  node each --input model.py 'python3 model.py {1} {2}' ::: 0.1 0.5 ::: 1..100
-  node each --batch sweep --update --input model.py 'python3 model.py {}' ::: 1..9
+  node each --input model.py 'python3 model.py {1} {2}' ::: 0.1 0.5 ::: 1..9
+  node each --batch fit --update --input fit.py 'python3 fit.py {}' ::: 1..9
   node each --input . --setup 'uv sync' '.venv/bin/python fit.py {}' ::: 1..100
   node each --conda environment.yml --input fit.R 'Rscript fit.R {}' ::: 1..100
   node each --input {} --output {.}.png 'convert {} {.}.png' ::: photos/*.jpg
   node each --after split --take {} 'sort {} > {}.sorted' ::: part-aa part-ab
   node each --csv runs.csv --batch runs 'fit {rate} {seed} > out-{#}'
+  node each --output-dir out --workdir . 'ping -c 1 {}' < hosts.txt
+  find . -name '*.log' -print0 | node each -0 gzip
   node each --shell bash < commands.txt
   node each -k -j 4 --halt now,fail=1 --env CC=clang 'make test-{}' ::: a b c
 

@@ -19,58 +19,51 @@ pub(super) const HEADING: &str = "As in GNU parallel";
 #[command(next_help_heading = HEADING)]
 pub(super) struct ParallelArgs {
     /// Read a list from this file, like :::: FILE; can be repeated
-    #[arg(short, long, value_name = "FILE", conflicts_with = "csv", hide_short_help = true)]
+    #[arg(short, long, value_name = "FILE", conflicts_with = "csv")]
     pub(super) arg_file: Vec<OsString>,
 
     /// Pair the values of the lists instead of combining them; shorter lists repeat
-    #[arg(long, alias = "xapply", conflicts_with = "csv", hide_short_help = true)]
+    #[arg(long, alias = "xapply", conflicts_with = "csv")]
     link: bool,
 
     /// Column separator; splits each input into {1}, {2} and so on at this string or character class, such as '\t' or
     /// ' +'
-    #[arg(
-        short = 'C',
-        long,
-        alias = "col-sep",
-        value_name = "PATTERN",
-        conflicts_with = "csv",
-        hide_short_help = true
-    )]
+    #[arg(short = 'C', long, alias = "col-sep", value_name = "PATTERN", conflicts_with = "csv")]
     colsep: Option<ColumnSeparator>,
 
     /// Take the names for {NAME} from the first value of each list
-    #[arg(long, value_name = "COLON", value_parser = [":"], conflicts_with = "csv", hide_short_help = true)]
+    #[arg(long, value_name = "COLON", value_parser = [":"], conflicts_with = "csv")]
     header: Option<String>,
 
     /// Give each job this many inputs, as {1}, {2} and so on; 0 runs the command once for each input, without it
-    #[arg(short = 'N', long, value_name = "COUNT", conflicts_with = "csv", hide_short_help = true)]
+    #[arg(short = 'N', long, value_name = "COUNT", conflicts_with = "csv")]
     max_replace_args: Option<u16>,
 
     /// Like -N, but {} may be a part of a longer word
-    #[arg(short = 'n', long, value_name = "COUNT", conflicts_with_all = ["csv", "max_replace_args"], hide_short_help = true)]
+    #[arg(short = 'n', long, value_name = "COUNT", conflicts_with_all = ["csv", "max_replace_args"])]
     max_args: Option<u16>,
 
     /// Skip blank inputs
-    #[arg(short = 'r', long, hide_short_help = true)]
+    #[arg(short = 'r', long)]
     no_run_if_empty: bool,
 
     /// Prefix each output line with the job's input and a tab
-    #[arg(long, conflicts_with_all = ["json", "results", "detach"], hide_short_help = true)]
+    #[arg(long, conflicts_with_all = ["json", "results", "detach"])]
     pub(super) tag: bool,
 
     /// The same as --jobs
     #[arg(short = 'P', long, value_name = "COUNT", value_parser = parse_jobs, allow_negative_numbers = true)]
-    #[arg(conflicts_with_all = ["jobs", "detach"], hide_short_help = true)]
+    #[arg(conflicts_with_all = ["jobs", "detach"])]
     max_procs: Option<usize>,
 
     /// The same as --attempts COUNT --retry-on-exit
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_ATTEMPTS)))]
-    #[arg(conflicts_with = "attempts", hide_short_help = true)]
+    #[arg(conflicts_with = "attempts")]
     retries: Option<u32>,
 
     /// Ignored, like --bar, --eta and --will-cite; progress is always shown on a terminal
     #[arg(long, aliases = ["bar", "eta", "will-cite", "no-notice", "gnu", "group"])]
-    #[arg(overrides_with = "progress", hide_short_help = true)]
+    #[arg(overrides_with = "progress")]
     progress: bool,
 }
 

@@ -41,7 +41,7 @@ pub(crate) enum ChangeCommand {
     Cancel(ChangeArgs),
     /// Put a waiting job aside until it is retried
     Bury(ChangeArgs),
-    /// Queue a buried or failed (NOK) job again, also with other limits or inputs
+    /// Retry a failed or buried job, optionally with new limits or inputs
     #[command(name = "retry", mut_arg("local", |arg| arg.help("With --all: only this master's jobs")))]
     Kick {
         /// Id of the job, as printed by `node submit`

@@ -41,7 +41,7 @@ pub(crate) struct ControlArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ControlCommand {
-    /// Take a worker or a master out for maintenance: it finishes its jobs, and gets no more
+    /// Let a worker or master finish its jobs, and give it no new ones
     #[command(after_long_help = EXAMPLES, mut_arg("worker", |arg| arg.value_name("WORKER|MASTER")))]
     Drain {
         #[command(flatten)]
@@ -52,7 +52,7 @@ pub(crate) enum ControlCommand {
               default_missing_value = WaitLimit::FOR_EVER)]
         wait: Option<WaitLimit>,
     },
-    /// Put a drained worker or master back into service, or try a worker again on which jobs have failed
+    /// Return a drained member, or a worker whose jobs failed, to service
     #[command(mut_arg("worker", |arg| arg.value_name("WORKER|MASTER")))]
     Resume(ControlArgs),
     /// `loan end`.

@@ -70,7 +70,7 @@ pub(crate) enum GroupCommand {
         #[command(flatten)]
         request: RequestArgs,
     },
-    /// Continue with one survivor after the majority of a group is lost for good; the last resort
+    /// Last resort: continue with one master after losing quorum for good
     Recover {
         /// Id of the old group, which `node member recover` prints without this option
         #[arg(long, value_name = "GROUP_ID", value_parser = parse_group_id)]

@@ -107,32 +107,32 @@ pub(crate) struct WorkerArgs {
     owner: Option<Vec<String>>,
 
     /// Sandbox the commands of all jobs and calls; otherwise only those of confined neighbours are sandboxed
-    #[arg(long, value_name = "BOOL", help_heading = "Confinement")]
+    #[arg(long, value_name = "BOOL", help_heading = "Sandbox")]
     confine: Option<bool>,
 
     /// Path that sandboxed commands may read; can be repeated
-    #[arg(long, value_name = "PATH", help_heading = "Confinement", value_parser = path::parser())]
+    #[arg(long, value_name = "PATH", help_heading = "Sandbox", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml_list")]
     share: Option<Vec<PathBuf>>,
 
     /// Let sandboxed commands use the network; that includes this machine's own ports
-    #[arg(long, value_name = "BOOL", help_heading = "Confinement")]
+    #[arg(long, value_name = "BOOL", help_heading = "Sandbox")]
     guest_network: Option<bool>,
 
     /// Per-slot resource limits in the sandbox; for example memory=2G,disk=10G,processes=512. Without memory=, a job
     /// gets its --memory, or else its slots' share of half the memory [default: disk=10G,processes=512]
-    #[arg(long, value_name = "NAME=AMOUNT", help_heading = "Confinement")]
+    #[arg(long, value_name = "NAME=AMOUNT", help_heading = "Sandbox")]
     #[serde(deserialize_with = "super::shared_options::one_or_more")]
     guest_limit: Option<Vec<String>>,
 
     /// Lend even if no sandbox is available; commands from confined neighbours then run with this account's full
     /// permissions
-    #[arg(long, value_name = "BOOL", help_heading = "Confinement")]
+    #[arg(long, value_name = "BOOL", help_heading = "Sandbox")]
     lend_unconfined: Option<bool>,
 
     /// Trust a circle's members like invited neighbours; on this machine they then benefit from --share,
     /// --guest-network, --lend-unconfined, --services and raised limits; can be repeated
-    #[arg(long, value_name = "NAME", help_heading = "Confinement")]
+    #[arg(long, value_name = "NAME", help_heading = "Sandbox")]
     #[serde(deserialize_with = "super::shared_options::one_or_more")]
     trust_circle: Option<Vec<String>>,
 

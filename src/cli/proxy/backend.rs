@@ -46,7 +46,7 @@ pub(crate) enum BackendCommand {
         #[arg(long, value_name = "NAME")]
         route: Option<String>,
     },
-    /// Give a backend no new requests, and wait for its last request or WebSocket
+    /// Stop new requests to a backend, and wait for active ones to finish
     Drain {
         #[command(flatten)]
         backend: BackendArgs,
@@ -55,7 +55,7 @@ pub(crate) enum BackendCommand {
         #[arg(long, value_name = "SECONDS")]
         timeout: Option<Span>,
     },
-    /// Remove a backend from all routes, without waiting for its running requests
+    /// Remove a backend from all routes, without waiting for its requests
     #[command(name = "rm")]
     Remove(BackendArgs),
 }

@@ -34,7 +34,7 @@ use crate::cli::{exit, lab, path};
 
 const EXAMPLES: &str = "\
 Examples:
-  node proxy --port 8000 --backends http://127.0.0.1:5000,http://127.0.0.1:5001
+  node proxy --backends http://127.0.0.1:5000,http://127.0.0.1:5001
   node proxy --service shop --registry 127.0.0.1:9101 --algorithm least_score
   node proxy --config routes.toml --host 0.0.0.0";
 

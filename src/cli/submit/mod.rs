@@ -2,6 +2,7 @@
 
 pub(super) mod after;
 pub(super) mod files;
+pub(super) mod hints;
 mod interruption;
 pub(super) mod job_args;
 pub(super) mod job_file;
@@ -123,9 +124,10 @@ pub(crate) struct SubmitArgs {
 
 const EXAMPLES: &str = "\
 Examples:
+  node submit --wait -- make -j4     passes on output and exit code
+  node submit --input fit.py --output model.bin -- python3 fit.py
   node submit sleep.run '{\"ms\":500}'
   node submit --wait primes.count '{\"n\":100000}'
-  node submit --wait -- make -j4     passes on output and exit code
   node submit --wait -- tar cz /srv > srv.tgz
   node submit --shell bash -- 'make test-{1..3} &> log'
   node submit --key report-7 --attempts 5 reports.build '{\"month\":7}'
@@ -243,24 +245,10 @@ fn warn_of_mistakes(args: &SubmitArgs, submit: &Submit) {
         eprintln!("warning: {warning}");
     }
     if args.shell.is_none()
-        && let Some(word) = unexpanded_variable(&args.command)
+        && let Some(note) = hints::missing_shell(&args.command)
     {
-        eprintln!(
-            "note: no shell reads this command, so `{}` is passed as it is; to expand it, use --shell sh -- 'COMMAND'",
-            mutirao_wire::quote(word, 40)
-        );
+        eprintln!("note: {note}");
     }
-}
-
-/// Programs that give `$NAME` a meaning of their own, and options that are followed by code.
-const READERS_OF_VARIABLES: &str =
-    "sh bash zsh awk gawk mawk sed grep rg jq perl php ssh make envsubst pwsh powershell -c -e";
-
-/// An argument that seems to be meant for a shell, because it has `$NAME` or `${NAME}`.
-fn unexpanded_variable(command: &[String]) -> Option<&String> {
-    let is_reader = |word: &str| READERS_OF_VARIABLES.split(' ').any(|name| word.rsplit('/').next() == Some(name));
-    let is_name = |text: &str| text.trim_start_matches('{').starts_with(|first: char| first.is_ascii_uppercase());
-    command.iter().take_while(|word| !is_reader(word)).find(|word| word.split('$').skip(1).any(is_name))
 }
 
 /// Checks the paths of the job, and finds its inputs.
@@ -521,14 +509,6 @@ mod tests {
         let plain = args(&["a"]).submit().unwrap();
         assert_eq!((plain.method.as_str(), plain.params.as_str(), plain.priority), ("run", "null", 4));
         assert_eq!((plain.timeout, plain.attempts, plain.wait), (None, None, None));
-    }
-
-    #[test]
-    fn a_variable_is_noticed_unless_the_program_may_expand_it() {
-        let is_noticed =
-            |line: &str| unexpanded_variable(&Vec::from_iter(line.split(' ').map(str::to_owned))).is_some();
-        assert_eq!(["echo $X", "cp a --to=${OUT}/a"].map(is_noticed), [true; 2]);
-        assert_eq!(["/bin/bash -xc $X", "nice awk $NF", "Rscript -e a$B", "echo $5 a$"].map(is_noticed), [false; 4]);
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub(crate) enum ManifestCommand {
     /// --host
     #[command(after_long_help = "Examples:\n  node class manifest create --group-label 7 --collector 10.0.0.5:9100")]
     Create(CreateArgs),
-    /// Name every problem of some manifests, with its fix
+    /// Validate manifests, and suggest fixes
     #[command(
         after_long_help = "Examples:\n  node class manifest check grupo_08.json\n  node class manifest check --ask"
     )]

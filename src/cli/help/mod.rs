@@ -1,5 +1,8 @@
 //! `node help`, `tool completions` and `tool man`, which are generated from the parser's definitions; the texts that
-//! surround the options in `-h`, `--help` and the man page; and the two names of the program.
+//! surround the options in `--help` and the man page; and the two names of the program.
+
+mod common_options;
+pub(super) mod screens;
 
 use std::ffi::OsString;
 use std::mem;
@@ -11,13 +14,7 @@ use mutirao_sorted::Order;
 
 use super::node::options::RunArgs;
 use super::output::command_output::print;
-use super::{everyday, exit, old_spellings};
-
-/// Columns of the smallest terminal.
-const WIDTH: usize = 80;
-
-/// The verbs with which a line of the overview begins, and the headings of these lines.
-const VERBS: [(&str, &str); 3] = [("up", "Start:"), ("status", "Look:"), ("submit", "Work:")];
+use super::{exit, old_spellings};
 
 /// The layout of a command's help, with its first example before the options.
 const TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n{before-help}{all-args}{after-help}";
@@ -98,66 +95,13 @@ pub(super) fn shown(command: &Command) -> Vec<&Command> {
     shown
 }
 
-/// Output of `-h`: all commands on one screen.
-pub(super) fn short(tree: &Command) -> String {
-    let name = tree.get_name();
-    let mut text = format!("Usage: {name} COMMAND, or {name} [OPTIONS] to start a master\n");
-    for command in shown(tree) {
-        let word = command.get_name();
-        let below: Vec<&str> = shown(command).into_iter().map(Command::get_name).collect();
-        if below.is_empty() {
-            let heading = VERBS.iter().find(|(first, _)| *first == word);
-            text += &heading.map_or_else(|| format!(", {word}"), |(_, heading)| format!("\n{heading:<9}{word}"));
-            continue;
-        }
-        let line = format!("{word:<8} {}", below.join(" "));
-        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        let explained = format!("{line:<39}  {}", about.to_lowercase());
-        let fitting = if explained.len() <= WIDTH { explained } else { line };
-        // The last word of a line that is still too long goes to the next one.
-        let wrapped = fitting.rsplit_once(' ').filter(|_| fitting.len() > WIDTH);
-        text += &wrapped.map_or_else(|| format!("\n{fitting}"), |(head, last)| format!("\n{head}\n{:9}{last}", ""));
-    }
-    text + &format!(
-        "\n\n\
-         Example: {name} --port 9101 --peer 127.0.0.1:9102\n\
-         {name} help COMMAND shows a command; {name} help options, those of a master\n"
-    )
-}
-
-/// Output of `--help`: examples, the commands, and the options that two nodes need to watch each other.
-pub(super) fn long(tree: &Command) -> String {
-    let name = tree.get_name();
-    let examples = format!(
-        "\
-Examples:
-  {name} demo                      a guided tour on this machine
-  {name} up                        a protected master and a worker
-  {name} each 'echo {{}}' ::: 1..9   a job for each value
-  {name} --port 9101 --peer 127.0.0.1:9102 --interval 2 --timeout 6"
-    );
-    let more = format!(
-        "{name} master --help has all options of a master, their variables, and the exit codes.\n\
-         {name} COMMAND --help explains a command."
-    );
-    let first = tree.clone().mut_args(|option| match everyday::place(everyday::OF_A_NODE, &option) {
-        Some(place) => option.help_heading(None).display_order(place).hide_env(true).hide_possible_values(true),
-        None => option.hide(true),
-    });
-    let about = "Runs jobs on the machines of labs that lend each other workers. Without a command, it is a master.";
-    let mut first = first.about(about).help_template(TEMPLATE).before_help(examples).after_help(more);
-    first = first.mut_arg("peer", |peer| peer.value_name("HOST:PORT").help("Another master to watch; can be repeated"));
-    // The text is laid out for 100 columns, so that its length does not depend on the terminal.
-    first.term_width(100).render_help().to_string()
-}
-
 /// Part of the man page before the options.
 pub(super) fn long_about() -> &'static str {
     "A master of mutirão: it accepts jobs, distributes them to its workers, and monitors its peers. It keeps a registry \
      of the state, round-trip time and load of each peer. It listens on one TCP port, and clients can query it with lines \
      of JSON.\n\n\
-     Without a subcommand, a master runs until Ctrl-C or SIGTERM, and tells its peers that it leaves. A second Ctrl-C ends \
-     it at once."
+     Without a subcommand, a master runs until Ctrl-C or SIGTERM, and tells its peers that it is leaving. A second Ctrl-C stops \
+     it immediately."
 }
 
 /// Part of the man page after the options.
@@ -266,23 +210,30 @@ pub(super) fn describe(name: ProgramName, path: &str, command: &mut Command) {
     let of_subcommands = || format!("Examples:{}", shown(command).into_iter().filter_map(first_of).collect::<String>());
     let own = command.get_after_long_help().map(ToString::to_string);
     let text = own.or_else(|| examples(path)).unwrap_or_else(of_subcommands);
-    let mut text = text.replace("  node ", &format!("  {} ", name.as_str()));
+    let mut text =
+        text.replace("  node ", &format!("  {} ", name.as_str())).replace("| node ", &format!("| {} ", name.as_str()));
     if path == "master" {
         text += &format!("\n\n{}", reference(name));
     }
     let example = first_example(&text).map(|example| format!("Example: {example}"));
     let first = ["ls", "show"].iter().position(|word| *word == command.get_name());
     let place = first.unwrap_or(command.get_display_order() + 2);
-    *command = everyday::put_first(path, mem::take(command))
+    *command = common_options::put_first(path, mem::take(command))
         .display_order(place)
         .help_template(TEMPLATE)
         .before_help(example.unwrap_or_default())
         .after_long_help(text);
 }
 
-/// The first command among the examples of a help text, without the remark beside it.
+/// The commands among the examples of a help text, without the remarks beside them.
+fn example_commands(help: &str) -> impl Iterator<Item = &str> {
+    let lines = help.split_once("Examples:\n").unwrap_or_default().1.lines();
+    let commands = lines.map_while(|line| line.strip_prefix("  ")?.split("   ").next());
+    commands.filter(|command| !command.is_empty())
+}
+
 fn first_example(help: &str) -> Option<&str> {
-    help.split_once("Examples:\n  ")?.1.lines().next()?.split("   ").next()
+    example_commands(help).next()
 }
 
 /// The man page of the command with these words, in roff: `node tool man | man -l -`.
@@ -309,29 +260,18 @@ const EXAMPLES: &str = include_str!("examples.txt");
 
 /// The examples of a command, such as `job ls`.
 fn examples(command: &str) -> Option<String> {
-    let mut all = EXAMPLES.split("\n= ").filter_map(|section| section.split_once('\n'));
-    all.find(|(name, _)| name.trim_end() == command).map(|(_, examples)| format!("Examples:\n{}", examples.trim_end()))
+    section(EXAMPLES, command).map(|examples| format!("Examples:\n{examples}"))
+}
+
+/// The text that follows the line `= COMMAND` in a file with such sections.
+fn section(file: &'static str, command: &str) -> Option<&'static str> {
+    let mut sections = file.split("\n= ").filter_map(|section| section.split_once('\n'));
+    sections.find(|(name, _)| name.trim_end() == command).map(|(_, text)| text.trim_end())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_overview_fits_a_terminal_and_has_every_command() {
-        for name in [ProgramName::Node, ProgramName::Mutirao] {
-            let tree = crate::cli::command(name);
-            let text = short(&tree);
-            assert!(shown(&tree).len() <= 30);
-            assert!(text.lines().count() <= 24 && text.lines().all(|line| line.chars().count() <= 80), "{text}");
-            let words: Vec<&str> = text.split(|letter: char| !letter.is_ascii_alphanumeric()).collect();
-            for command in shown(&tree).into_iter().flat_map(|first| [vec![first], shown(first)].concat()) {
-                assert!(words.contains(&command.get_name()), "{} is missing in\n{text}", command.get_name());
-            }
-            let shown = crate::cli::parse(name, ["node", "--port", "1", "-h"].map(OsString::from)).unwrap_err();
-            assert_eq!(shown.to_string(), text);
-        }
-    }
 
     #[test]
     fn the_long_help_fits_in_80_lines_and_the_help_of_master_has_the_rest() {
