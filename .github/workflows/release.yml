@@ -1,4 +1,4 @@
-# Makes a release from a tag such as v0.4.0: an archive and a wheel for each system, and Debian packages for Linux.
+# Makes a release from a tag such as v0.5.0: an archive and a wheel for each system, and Debian packages for Linux.
 name: release
 on:
   push:
