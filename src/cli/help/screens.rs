@@ -159,7 +159,7 @@ fn description(arg: &Arg, summary: Option<&str>, detail: Detail) -> String {
     };
     let clause_end = ["; ", ". "].iter().filter_map(|end| help.find(end)).min().unwrap_or(help.len());
     let mut text = summary.unwrap_or(if detail == Detail::Long { help } else { &help[..clause_end] }).to_owned();
-    if !arg.get_num_args().is_some_and(|count| count.min_values() > 0) {
+    if arg.get_num_args().is_none_or(|count| count.min_values() == 0) {
         return text;
     }
     let values = arg.get_possible_values();
