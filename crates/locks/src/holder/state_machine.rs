@@ -118,6 +118,8 @@ struct Held {
     lease: HeldLease,
     /// Number of the current run.
     run: Option<u64>,
+    /// From this time on, the guard refuses to start the current run.
+    start_by: Option<Time>,
     table: Option<Timetable>,
     /// Whether the user was told that the timetable waits for the clock.
     waits_for_clock: bool,
@@ -338,6 +340,7 @@ impl Candidate {
             return;
         }
         self.runs += 1;
+        held.start_by = Some(limits.term_at);
         held.run = Some(self.runs);
         let run = self.runs;
         let fence = held.fence;
@@ -505,6 +508,7 @@ impl Candidate {
             waits_for_clock: false,
             tick: None,
             foreign: None,
+            start_by: None,
         });
         if !is_table {
             self.start(None, now);
@@ -591,6 +595,11 @@ impl Candidate {
                 let tick = held.tick.take();
                 if let (Some(table), Some(tick)) = (&mut held.table, tick) {
                     table.claimed(tick, now.unix.as_secs());
+                }
+                if matches!(end, End::NotStarted(_)) && held.start_by.is_some_and(|limit| now.at >= limit) {
+                    // A stall of this machine is no fault of the command, so it must not end a schedule.
+                    self.say(format!("lost `{}` (fence {fence}) before the command could start", self.plan.name));
+                    return self.again(Some(fence), now);
                 }
                 self.ended_while_holding(fence, tick, end, now);
             }

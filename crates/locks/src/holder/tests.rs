@@ -171,6 +171,17 @@ fn a_lease_that_is_lost_is_waited_for_anew_and_then_it_is_a_failure() {
 }
 
 #[test]
+fn a_failed_start_is_fatal_unless_the_lease_ran_out_first() {
+    for (now, acquires_again) in [(100, false), (6500, true)] {
+        let mut bench = Bench::running();
+        bench.tell(Input::Ended { run: 1, end: End::NotStarted("refused".to_owned()) }, now);
+        let asked = bench.asked();
+        let acquires = asked.iter().any(|(_, action)| matches!(action, LeaseAction::Acquire { .. }));
+        assert_eq!(acquires, acquires_again, "{asked:?}");
+    }
+}
+
+#[test]
 fn who_waits_says_once_for_whom_and_waits_at_the_node() {
     let mut bench = Bench::new(None, &["a:1"]);
     let (ask, action) = bench.asked_one();
