@@ -83,7 +83,10 @@ fn a_job_whose_program_or_directory_is_only_at_home_does_not_fail_next_door() {
     let _own = worker_in(&home, &pair.alpha, "a1", "1");
     let attempts: Vec<Value> =
         jobs.iter().map(|job| pair.alpha.result(job)).map(|it| json!([it["STATUS"], it["ATTEMPT"]])).collect();
-    assert!(attempts.chunks(2).all(|batch| batch == [json!(["OK", 2]), json!(["OK", 1])]), "{attempts:?}");
+    let (programs, directory) = attempts.split_at(4);
+    assert!(programs.chunks(2).all(|batch| batch == [json!(["OK", 2]), json!(["OK", 1])]), "{attempts:?}");
+    // A missing directory is tried again after 2 s, which can be before the local worker has started.
+    assert!(directory.iter().all(|job| job[0] == "OK") && directory[0][1] != 1, "{attempts:?}");
     let missing = pair.alpha.submit("shell", json!({"line": "./no-such-tool"}));
     assert_eq!(pair.alpha.result(&missing)["RESULT"]["EXIT"], 127, "at home it fails");
 }
