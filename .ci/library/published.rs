@@ -4,6 +4,8 @@
 
 #[path = "1508f714.rs"]
 mod commit_1508f714;
+#[path = "432211c6.rs"]
+mod commit_432211c6;
 #[path = "b9a1b22d.rs"]
 mod commit_b9a1b22d;
 #[path = "d550743.rs"]
