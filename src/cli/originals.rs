@@ -7,6 +7,7 @@ use std::env;
 use std::ffi::{OsStr, OsString};
 
 use mutirao_cli_support::options::OptionError;
+use mutirao_os::PROGRAM;
 
 use super::node::option_source::{is_typed, typed};
 use Original::{Common, Flag, Secret, Valued, Variable};
@@ -117,7 +118,8 @@ pub(super) fn check_variables(is_worker: bool, is_protected: bool) -> Result<(),
             Secret if !is_protected => {
                 return Err(OptionError(format!(
                     "{name} is set, but secrets are read only from files, so this node would be open. Create one with \
-                     `node admin secret FILE`, and give --secret-file FILE to all nodes. To run an open node, unset {name}"
+                     `{PROGRAM} admin secret FILE`, and give --secret-file FILE to all nodes. To run an open node, \
+                     unset {name}"
                 )));
             }
             Secret => eprintln!("warning: ignoring {name}: only --secret-file and --token-file protect this node"),
@@ -132,7 +134,7 @@ pub(super) fn check_variables(is_worker: bool, is_protected: bool) -> Result<(),
     }
     let names = env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
     for name in names.filter(|name| name.starts_with("P2P_") && NAMES.iter().all(|row| row.0 != name)) {
-        eprintln!("warning: ignoring {name}: the variables here begin with NODE_; `node help options` lists them");
+        eprintln!("warning: ignoring {name}: the variables here begin with NODE_; `{PROGRAM} help options` lists them");
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use mutirao_client::Client;
 use mutirao_client::ask::{AskError, Conversation};
 use mutirao_client::failover::is_standby;
 use mutirao_client::question::{Told, all_pages};
+use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{
     Body, JobStatus, NamesQuery, QueueView, QueuesAnswer, RecordsQuery, SHARE_PREFIX, ServiceName, Share, literal,
@@ -80,7 +81,7 @@ pub(crate) fn run(args: &QueueArgs) -> Result<u8, Box<dyn Error>> {
 
 /// The error about a queue that no master has.
 pub(super) fn unknown(name: &ServiceName) -> String {
-    format!("there is no queue `{name}`; `node queue ls` lists those in use")
+    format!("there is no queue `{name}`; `{PROGRAM} queue ls` lists those in use")
 }
 
 /// Each queue once, with the open jobs of all masters. Its weight and limit are those that the first master knows.

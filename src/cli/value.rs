@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 use mutirao_batch::fields::parse_key;
 use mutirao_client::Client;
 use mutirao_client::ask::AskError;
+use mutirao_os::PROGRAM;
 use mutirao_wire::Body;
 use mutirao_wire::shared::{Change, Entry, MAX_TTL, MAX_VALUE_BYTES};
 use mutirao_wire::text::{bytes_text, printable};
@@ -153,7 +154,7 @@ fn publish(client: &mut Client, key: &str, value: Option<&[u8]>, ttl: Option<Dur
 }
 
 fn existing(client: &mut Client, key: &str) -> Result<Entry, Box<dyn Error>> {
-    Ok(client.entry(key)?.ok_or_else(|| format!("`{key}` has no value; `node value ls` lists the keys"))?)
+    Ok(client.entry(key)?.ok_or_else(|| format!("`{key}` has no value; `{PROGRAM} value ls` lists the keys"))?)
 }
 
 fn read(client: &mut Client, key: &str, form: Form) -> Outcome {

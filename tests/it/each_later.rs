@@ -19,6 +19,21 @@ fn each(options: &str, values: &str) -> String {
 const STARTS: &str = "sort starts | xargs; : > starts";
 
 #[test]
+fn suggested_commands_work_without_the_launcher() {
+    let ana = project();
+    ana.ok(&format!("ln -s '{}' bin/mutirao", env!("CARGO_BIN_EXE_mutirao")));
+    let said = ana.ok("cd p; mutirao each --input model --batch a --detach --output r{} 'sh model {}' ::: 7 2>&1");
+    let (_, hint) = said.split_once("in this directory: ").unwrap();
+    assert_eq!(ana.ok(&format!("cd p; node() {{ exit 127; }}; {hint}; cat r7")), "7");
+
+    // The user's own text is left alone.
+    ana.fails("mutirao value show 'node up'", "`node up` has no value; `mutirao value ls`");
+    for name in ["node", "mutirao"] {
+        ana.fails(&format!("{name} each --retry-failed true ::: 1"), &format!("`{name} batch retry"));
+    }
+}
+
+#[test]
 fn the_outputs_of_a_detached_run_are_saved_under_their_names() {
     let ana = project();
     ana.ok(&format!("cd p; {}", each("--batch a --detach --output out/r{}", "1 2")));

@@ -4,6 +4,7 @@
 
 use std::time::{Duration, Instant};
 
+use mutirao_os::PROGRAM;
 use mutirao_wire as wire;
 use mutirao_wire::cause::{Cause, Facts};
 use mutirao_wire::sentences::shown;
@@ -180,12 +181,14 @@ pub fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
         _ if answer.detail.is_empty() => answer.code.as_str(),
         _ => answer.detail.trim_end_matches('.'),
     };
-    let detail = ADVICE.iter().fold(detail.to_owned(), |detail, (protocol, command)| detail.replace(protocol, command));
+    let detail = ADVICE
+        .iter()
+        .fold(detail.to_owned(), |detail, (protocol, command)| detail.replace(protocol, &PROGRAM.substitute(command)));
     let again = match answer.code {
         ErrorCode::Unauthorized if shown::demands_tls(answer) => "; add --tls-ca FILE",
         ErrorCode::Unauthorized if shown::lacks_secret(answer) => "",
         ErrorCode::Unauthorized => "; give a valid token in --token-file or NODE_TOKEN",
-        ErrorCode::Forbidden => "; `node admin token` creates tokens with other rights",
+        ErrorCode::Forbidden => &format!("; `{PROGRAM} admin token` creates tokens with other rights"),
         // These last until somebody corrects a name or starts something, which the detail says.
         ErrorCode::NotFound | ErrorCode::NoService | ErrorCode::NoQuorum => "",
         _ if answer.retry && !detail.contains("try again") => "; trying again may help",

@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use mutirao_os::PROGRAM;
 use mutirao_wire::files::RESULT_IN_FILE;
 use mutirao_wire::{Json, Stream};
 
@@ -81,8 +82,8 @@ pub fn left_out(result: &Json) -> Option<String> {
     let left_out = ran.left_out;
     let kept = ran.out.len() + ran.err.len();
     let text = format!(
-        "the result has only the last {kept} bytes that the command printed; {left_out} bytes before them were dropped. \
-         `node submit --wait shell.run` prints all output"
+        "the result has only the last {kept} bytes that the command printed; {left_out} bytes before them were \
+         dropped. `{PROGRAM} submit --wait shell.run` prints all output"
     );
     (left_out > 0).then_some(text)
 }

@@ -12,6 +12,7 @@ use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::bounded;
+use mutirao_os::PROGRAM;
 use mutirao_transport::blocking::{SHORTEST, Stream, is_timeout};
 use mutirao_wire as wire;
 use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Host};
@@ -43,6 +44,10 @@ pub const WATCH_EVERY: Duration = Duration::from_secs(5);
 /// The `ID` of a request that only tests the connection. Callers never see its answer.
 const PROBE: &str = "probe";
 
+fn start_hint(address: &Address) -> String {
+    if address.is_loopback() { format!(" (`{PROGRAM} up` starts a master)") } else { String::new() }
+}
+
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -51,7 +56,7 @@ pub enum ConnectionError {
     #[error("cannot resolve the host of {0}: {1}")]
     UnknownHost(Address, io::Error),
     /// The connection was refused.
-    #[error("nobody listens at {0}{hint}", hint = if .0.is_loopback() { " (`node up` starts a master)" } else { "" })]
+    #[error("nobody listens at {0}{hint}", hint = start_hint(.0))]
     NobodyListens(Address),
     /// No connection within the time limit.
     #[error("no connection to {0} within {seconds} s", seconds = .1.as_secs_f64())]

@@ -1,10 +1,11 @@
 //! What both clients and nodes need of the operating system: clocks, the directory for state, file stamps, atomic
-//! replacement of files, and inherited signals.
+//! replacement of files, inherited signals, and the program's name.
 //!
 //! It uses `wire`. What only an event loop needs is in `runtime`, and process trees are in `process`.
 
 mod clocks;
 mod directories;
+mod program;
 mod removal;
 mod replacement;
 #[cfg(unix)]
@@ -18,6 +19,7 @@ pub use directories::{
     create_dir, create_scratch_dir, is_on_cluster_disk, is_on_network, local_directory, needs_ticket, state_directory,
     sync_dir,
 };
+pub use program::{PROGRAM, Program};
 pub use removal::remove_all;
 pub use replacement::{Commit, replace, replace_private};
 #[cfg(unix)]

@@ -9,6 +9,7 @@ use mutirao_lab::clones::{self, Standing};
 use mutirao_lab::home::{Home, POLL};
 use mutirao_lab::roster::Role;
 use mutirao_lab::{Outcome, renewal};
+use mutirao_os::PROGRAM;
 
 use crate::machine::Machine;
 
@@ -19,8 +20,8 @@ pub fn check(home: &Home, machine: &mut Machine) -> Outcome<()> {
         && let Some(address) = clones::original_master(home)?
     {
         Err(format!(
-            "this machine is a clone of the master {}, which is running at {address}. Type `node down --leave` here, and then \
-             join with an invitation or start another lab",
+            "this machine is a clone of the master {}, which is running at {address}. Type `{PROGRAM} down --leave` \
+             here, and then join with an invitation or start another lab",
             machine.name
         ))?;
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use mutirao_builders::StartError;
 use mutirao_client::files::remote;
-use mutirao_os::Commit;
+use mutirao_os::{Commit, PROGRAM};
 use mutirao_store::backup::{self, Contents, LabFiles, Label, Restored};
 use mutirao_store::{Owner, StateDir, default_base};
 use serde_json::json;
@@ -90,7 +90,8 @@ pub(crate) fn backup(args: &BackupArgs) -> u8 {
                 }
                 _ => "",
             };
-            let text = format!("saved the master at {master} to {name} ({bytes} bytes){sealed}{lab}");
+            let text =
+                format!("saved the master at {master} to {name} ({bytes} bytes){sealed}{}", PROGRAM.substitute(lab));
             let fields = json!({"ADDRESS": master, "FILE": name.to_string(), "BYTES": bytes, "SEALED": label.sealed, "SECRET": label.has_credentials});
             args.request.form().either(text, &fields).print()
         }
@@ -173,7 +174,7 @@ fn put_in_place(args: &RestoreArgs) -> Result<String, Failure> {
         match own {
             Some(own) if data_dir.is_some() || contents.is_of(&own.dir) || label.is_of_lab && !own.has_state => {
                 restore_state(args, &own.dir, owner(port))?;
-                return Ok("`node up` starts the lab".to_owned());
+                return Ok(format!("`{PROGRAM} up` starts the lab"));
             }
             Some(own) if !contents.is_of_one_in(&base) => {
                 return Err(refusal(format!(
@@ -183,18 +184,19 @@ fn put_in_place(args: &RestoreArgs) -> Result<String, Failure> {
                     base.display()
                 )));
             }
-            None if label.is_of_lab => return Err(refusal(
-                "this backup lacks the credentials of its lab; use one that was made on the master's own machine. To \
-                 get only its jobs into a new lab, type `node up` and `node down`, and restore it again. Nothing was \
-                 changed"
-                    .to_owned(),
-            )),
+            None if label.is_of_lab => {
+                return Err(refusal(format!(
+                    "this backup lacks the credentials of its lab; use one that was made on the master's own machine. \
+                     To get only its jobs into a new lab, type `{PROGRAM} up` and `{PROGRAM} down`, and restore it \
+                     again. Nothing was changed"
+                )));
+            }
             _ => {}
         }
     }
     restore_state(args, &base, owner(port))?;
     let key = if label.sealed { " and its --seal-key-file" } else { "" };
-    Ok(format!("start the master as before, with --port {port}{key}; `node up` does not use this directory"))
+    Ok(format!("start the master as before, with --port {port}{key}; `{PROGRAM} up` does not use this directory"))
 }
 
 /// Puts the state of the master below `base`, and says so.

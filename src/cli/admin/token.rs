@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_auth::{AnyClaims, Secret, TokenRequest, TokenRole};
 use mutirao_cli_support::option_types::{Span, parse_count};
+use mutirao_os::PROGRAM;
 use mutirao_wire::text::Decoder;
 use mutirao_wire::time::parse_duration;
 use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MAX_LINE_BYTES, Token, literal};
@@ -159,7 +160,9 @@ fn revoke(RevokeArgs { file, id, request, .. }: RevokeArgs) -> Outcome {
             let text = io::read_to_string(Decoder::new(io::stdin()).take(MAX_LINE_BYTES as u64))?;
             Some(AnyClaims::inspect(&Token::new(text))?)
         }
-        Some(path) => Some(read_any_token("FILE", &path).map_err(|error| format!("{error}{NAMES}"))?.1),
+        Some(path) => {
+            Some(read_any_token("FILE", &path).map_err(|error| format!("{error}{}", PROGRAM.substitute(NAMES)))?.1)
+        }
         None => None,
     };
     let (claimed, expires) = claims.map(|claims| (claims.id().to_owned(), claims.expires())).unzip();

@@ -16,6 +16,7 @@ use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::files::apps::Archive;
 use mutirao_client::question::{AGREEMENT, question};
+use mutirao_os::PROGRAM;
 use mutirao_wire::apps::{AppChange, AppChanged, AppView, DEFAULT_LEASE, Declaration, InstanceState, MAX_INSTANCES};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Seconds;
@@ -174,7 +175,7 @@ pub(crate) fn run(command: AppCommand) -> Outcome {
             let form = Form::here(request.json);
             let text = |apps: Vec<AppView>| match name {
                 Some(name) if apps.is_empty() => {
-                    CommandOutput::error(format!("there is no app `{name}`; `node app ls` lists them"))
+                    CommandOutput::error(format!("there is no app `{name}`; `{PROGRAM} app ls` lists them"))
                 }
                 _ => show::table(&apps, form).into(),
             };
@@ -271,7 +272,7 @@ fn carry_out(changes: Vec<AppChange>, archives: &[Archive], args: &ChangeArgs) -
             true => args.say(
                 change.name(),
                 "stored",
-                format!("{}: the change is stored; `node app ls` shows how it goes", change.name()),
+                format!("{}: the change is stored; `{PROGRAM} app ls` shows how it goes", change.name()),
             ),
             false => await_result(&mut master, change.name(), revision, args)?,
         });
@@ -308,7 +309,7 @@ fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &C
         // Earlier failures of an app that is only scaled are no news.
         let count: u64 = current().map(|(_, report)| u64::from(report.restarts)).sum();
         let has_failed = count > *restarts.get_or_insert(count) || current().any(|(_, it)| it.failures > 1);
-        let more = format!("`node app logs {name}` shows its output");
+        let more = format!("`{PROGRAM} app logs {name}` shows its output");
         if app.revision < revision {
             return Ok(exit::error(exit::FAILURE, format!("{summary}; {more}; {OWN_PORT}")));
         } else if app.revision > revision {
@@ -318,7 +319,7 @@ fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &C
         } else if let Some(why) = trouble(InstanceState::Backoff).filter(|_| has_failed && !app.updating) {
             return Ok(exit::error(
                 exit::FAILURE,
-                format!("{why}; it is restarted until `node app rm {name}`; {more}"),
+                format!("{why}; it is restarted until `{PROGRAM} app rm {name}`; {more}"),
             ));
         }
         match trouble(InstanceState::Pending) {

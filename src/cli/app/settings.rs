@@ -8,6 +8,7 @@ use clap::Args;
 use mutirao_batch::fields::parse_memory;
 use mutirao_cli_support::option_types::Span;
 use mutirao_client::files::apps::Archive;
+use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{Declaration, Environment, MAX_APP_NAME, MAX_INSTANCES, MAX_SPEC_BYTES};
 use mutirao_wire::{AppName, LEASE_TTL, MAX_SLOTS, Needs, literal, text};
@@ -100,7 +101,7 @@ impl Settings {
     /// Checks the settings, and reads the inputs and the file of variables, whose paths are relative to `base`.
     pub(super) fn declaration(self, name: AppName, update: bool, base: &Path) -> Result<Wish, String> {
         if self.command.is_empty() && !update {
-            return Err(format!("the command is missing, as in `node app run {name} -- ./server`"));
+            return Err(format!("the command is missing, as in `{PROGRAM} app run {name} -- ./server`"));
         }
         if let Some(copies) = self.copies.filter(|copies| *copies > MAX_INSTANCES) {
             return Err(format!("{copies} instances are too many; expected 0 to {MAX_INSTANCES}"));

@@ -3,6 +3,7 @@
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{AGREEMENT, Told, all_pages};
+use mutirao_os::PROGRAM;
 use mutirao_wire::apps::{AppView, AppsAnswer, AppsQuery, InstanceState, InstanceView};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
@@ -43,7 +44,7 @@ const INSTANCES: Columns = Columns {
 /// The summaries, the table of all instances, and their reasons, which are too long for a column.
 pub(super) fn table(apps: &[AppView], form: Form) -> String {
     if apps.is_empty() {
-        return "no apps; `node app run` starts one".to_owned();
+        return format!("no apps; `{PROGRAM} app run` starts one");
     }
     let mut rows = Vec::new();
     let mut reasons = Vec::new();

@@ -5,6 +5,7 @@ use std::time::Duration;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{Told, question};
+use mutirao_os::PROGRAM;
 use mutirao_wire::apps::{InstanceState, InstanceView};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::sentences;
@@ -30,7 +31,9 @@ pub(crate) fn explain(master: &mut Connection, name: &AppName) -> Result<Option<
     let query = HistoryQuery { service: Some(name.clone()), limit: Some(INCIDENTS), ..HistoryQuery::default() };
     let mut lines = match (found.first(), &printed) {
         (Some(app), _) => vec![summary(app)],
-        (None, Some(_)) => vec![format!("{name} was stopped; `node app logs {name}` shows what is left of its output")],
+        (None, Some(_)) => {
+            vec![format!("{name} was stopped; `{PROGRAM} app logs {name}` shows what is left of its output")]
+        }
         (None, None) => return Ok(None),
     };
     lines.extend(found.iter().flat_map(|app| &app.warning).map(|text| format!("Warning: {}.", one_line(text))));
@@ -80,7 +83,7 @@ fn trouble(name: &AppName, InstanceView { index, worker, report, .. }: &Instance
         }
         InstanceState::Ready => format!("is ready on {worker}, but {}.", reason?),
         _ if report.failures > 0 => format!(
-            "has failed {} in a row on {worker}{why}. {remedy}; `node app run {name} --update` starts it anew.",
+            "has failed {} in a row on {worker}{why}. {remedy}; `{PROGRAM} app run {name} --update` starts it anew.",
             times(report.failures)
         ),
         _ => format!("has been starting on {worker} for {}{why}.", age_text(report.age)),

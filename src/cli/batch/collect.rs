@@ -17,6 +17,7 @@ use mutirao_client::files::merge::{Ended, Merge, Report};
 use mutirao_client::files::outputs::JobOutputs;
 use mutirao_client::files::saved::Saved;
 use mutirao_files::attached::Attached;
+use mutirao_os::PROGRAM;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::LEFT_BEHIND_FIELD;
 use mutirao_wire::text::one_line;
@@ -237,11 +238,14 @@ impl<'a> Collector<'a> {
                 report(tally)
             }
             Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe && self.has_failure => {
-                exit::error(exit::FAILURE, format!("a job has failed; for the others, see: node batch show {batch}"))
+                exit::error(
+                    exit::FAILURE,
+                    format!("a job has failed; for the others, see: {PROGRAM} batch show {batch}"),
+                )
             }
             Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => exit::OK,
             Err(error) => {
-                exit::error(code_of(&error), format!("{error}; to try again: node batch results {batch} --wait"))
+                exit::error(code_of(&error), format!("{error}; to try again: {PROGRAM} batch results {batch} --wait"))
             }
         };
         if self.unprepared > 1 {
@@ -249,8 +253,8 @@ impl<'a> Collector<'a> {
         }
         if self.with_files > 0 && !self.is_merged_later {
             eprintln!(
-                "note: {} of the jobs wrote files, which stay on the master. To save them: node batch results {batch} \
-                 --output-dir DIR; or give `node each` an --output such as '{{.}}.out'",
+                "note: {} of the jobs wrote files, which stay on the master. To save them: {PROGRAM} batch results \
+                 {batch} --output-dir DIR; or give `{PROGRAM} each` an --output such as '{{.}}.out'",
                 self.with_files
             );
         }
@@ -259,15 +263,15 @@ impl<'a> Collector<'a> {
         }
         if self.lacks_dir {
             eprintln!(
-                "a worker lacks the directory; with `node each --input . --output .` the files travel with the jobs, \
-                 and with `--workdir .` the commands run in the worker's own directory"
+                "a worker lacks the directory; with `{PROGRAM} each --input . --output .` the files travel with the \
+                 jobs, and with `--workdir .` the commands run in the worker's own directory"
             );
         } else if self.can_retry && self.is_update {
             // `batch retry` would run the old files, also after the user has corrected them.
             eprintln!("to run the failed jobs again, with your files as they are then: repeat this command");
         } else if self.can_retry {
             let wait = if self.has_postponed || self.merge.is_some() { " --wait" } else { "" };
-            eprintln!("to run the failed jobs again: node batch retry {batch} --failed{wait}");
+            eprintln!("to run the failed jobs again: {PROGRAM} batch retry {batch} --failed{wait}");
         }
         if self.is_incomplete { exit::FAILURE } else { code }
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use mutirao_client::ask::AskError;
 use mutirao_client::batches::{Census, Holding};
+use mutirao_os::PROGRAM;
 use mutirao_sorted::Order;
 use mutirao_wire::batch::BatchQuery;
 use mutirao_wire::time::age_text;
@@ -55,7 +56,7 @@ pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> u8 {
             row
         };
         for BatchView { name, .. } in batches.iter().filter(|batch| batch.gaps != Default::default()) {
-            eprintln!("note: `{name}` is incomplete; see: node batch show {name}");
+            eprintln!("note: `{name}` is incomplete; see: {PROGRAM} batch show {name}");
         }
         batches.iter().filter_map(BatchView::warning).for_each(|warning| eprintln!("{warning}"));
         batches.order_by_key(|batch| std::cmp::Reverse(batch.age));

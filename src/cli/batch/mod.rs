@@ -22,6 +22,7 @@ pub(super) use mutirao_client::batches::total;
 use mutirao_client::command_result;
 use mutirao_client::connection::WATCH_EVERY;
 use mutirao_client::masters::AWAY;
+use mutirao_os::PROGRAM;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
@@ -166,7 +167,7 @@ pub(crate) fn run(command: BatchCommand) -> Outcome<u8> {
 
 /// The error about a batch that no master has.
 pub(super) fn unknown(name: &ServiceName) -> String {
-    format!("the cluster has no batch `{name}`; `node batch ls` lists its batches")
+    format!("the cluster has no batch `{name}`; `{PROGRAM} batch ls` lists its batches")
 }
 
 impl Batch {
@@ -313,7 +314,7 @@ fn describe(batch: &BatchView) -> String {
     lines.extend(batch.gaps.describe(batch.name.as_str()).iter().map(|lack| format!("incomplete: {lack}")));
     lines.extend(batch.warning());
     if batch.gaps.cut > 0 {
-        let advice = format!("`node batch results {} --output-dir DIR` names them", batch.name);
+        let advice = format!("`{PROGRAM} batch results {} --output-dir DIR` names them", batch.name);
         lines.push(format!("incomplete: outputs of {} jobs were cut or left behind; {advice}", batch.gaps.cut));
     }
     lines.join("\n")

@@ -8,6 +8,7 @@ use mutirao_client::Client;
 use mutirao_client::engine::saving::{Links, save_named};
 use mutirao_client::files::merge::{Ended, Merge};
 use mutirao_client::files::saved::Saved;
+use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::{JobRecord, JobStatus, Json};
 
@@ -84,10 +85,11 @@ pub(crate) fn note_unsaved<'a>(mut jobs: impl Iterator<Item = &'a JobRecord>) {
     };
     if let Some(job) = jobs.find(|job| job.params.as_ref().is_some_and(has_outputs)) {
         let for_all = job.options.batch.as_ref().map(|batch| {
-            format!("`node batch retry {batch} --wait` in the directory where you saw the jobs fail, or by ")
+            format!("`{PROGRAM} batch retry {batch} --wait` in the directory where you saw the jobs fail, or by ")
         });
         eprintln!(
-            "note: the files of --output stay old until they are saved by {}`node job show {} --wait --output PATH`",
+            "note: the files of --output stay old until they are saved by {}`{PROGRAM} job show {} --wait --output \
+             PATH`",
             for_all.unwrap_or_default(),
             job.view.job_id
         );

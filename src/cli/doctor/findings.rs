@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use mutirao_client::ask::AskError;
 use mutirao_dashboard::Attendance;
+use mutirao_os::PROGRAM;
 use mutirao_process::confine::{ALLOW_NAMESPACES, Sandbox};
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, FULL_BELOW, LOW_BELOW, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::expiry::{Lifetime, Urgency};
@@ -35,7 +36,7 @@ pub(crate) struct Finding {
     pub(super) level: Level,
     pub(super) detail: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) solution: Option<&'static str>,
+    pub(super) solution: Option<String>,
 }
 
 pub(crate) fn ok(detail: impl Display) -> Finding {
@@ -43,7 +44,7 @@ pub(crate) fn ok(detail: impl Display) -> Finding {
 }
 
 pub(crate) fn warning(detail: impl Display, solution: &'static str) -> Finding {
-    Finding { level: Level::Warning, solution: Some(solution), ..ok(detail) }
+    Finding { level: Level::Warning, solution: Some(PROGRAM.substitute(solution)), ..ok(detail) }
 }
 
 /// What this machine can lend. A system that has no sandbox is not faulty.

@@ -122,7 +122,7 @@ fn describe(findings: &[Finding], is_named: bool) -> String {
     for Finding { level, check, detail, solution, .. } in findings.iter().filter(|it| is_named || it.level != Level::Ok)
     {
         lines += &format!("  {:<7}  {check:<7}  {detail}\n", format!("{level:?}").to_uppercase());
-        lines.extend(solution.map(|solution| format!("{:20}solution: {solution}\n", "")));
+        lines.extend(solution.iter().map(|solution| format!("{:20}solution: {solution}\n", "")));
     }
     let kind = if is_named { "node" } else { "peer" };
     let verdict = if lines.is_empty() { ": OK" } else { "" };

@@ -25,6 +25,7 @@ use indicatif::ProgressBar;
 use mutirao_batch::inputs::{Input, Shell};
 use mutirao_client::engine::shelf::Shelf;
 use mutirao_client::engine::{Plan, Run};
+use mutirao_os::PROGRAM;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{BatchName, Json};
 use serde_json::json;
@@ -178,7 +179,7 @@ fn watch(run: &Run, batch: &BatchName, bar: &ProgressBar) -> Result<Watch, Failu
         }
     }
     let limit = if run.plan.is_lasting() { "" } else { " within 20 h" };
-    let rest = format!("the same command{limit} continues the batch; to end its jobs: node batch cancel {batch}");
+    let rest = format!("the same command{limit} continues the batch; to end its jobs: {PROGRAM} batch cancel {batch}");
     Watch::start(run, rest, bar)
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_batch::inputs::{ColumnSeparator, Layout};
+use mutirao_os::PROGRAM;
 use mutirao_wire::MAX_ATTEMPTS;
 
 use super::EachArgs;
@@ -112,7 +113,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
 pub(super) fn check_supported(word: &str) -> Result<(), String> {
     let name = if word.starts_with("--") { word.split('=').next() } else { word.get(..2) }.unwrap_or(word);
     match UNSUPPORTED.iter().find(|(names, _)| names.split(' ').any(|known| known == name)) {
-        Some((_, advice)) => Err(format!("GNU parallel's {name} is not supported; {advice}")),
+        Some((_, advice)) => Err(format!("GNU parallel's {name} is not supported; {}", PROGRAM.substitute(advice))),
         None => Ok(()),
     }
 }

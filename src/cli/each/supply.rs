@@ -14,6 +14,7 @@ use mutirao_client::engine::saving::folder_of;
 use mutirao_client::engine::submitter::Verdict;
 use mutirao_client::engine::{Error, Next, Summary, Supply};
 use mutirao_client::waiting::nobody_offers;
+use mutirao_os::PROGRAM;
 use mutirao_wire::{Address, BatchName, Body, JobId};
 use serde_json::json;
 
@@ -86,7 +87,7 @@ impl<'a> Jobs<'a> {
         let is_postponed = self.template.args.detach && !self.template.args.files.output.is_empty();
         if is_postponed {
             eprintln!(
-                "to save the files of --output, type in this directory: node batch results {} --wait",
+                "to save the files of --output, type in this directory: {PROGRAM} batch results {} --wait",
                 self.batch
             );
         }

@@ -7,6 +7,7 @@ use std::ffi::{OsStr, OsString};
 
 use clap::{Arg, Command};
 use mutirao_batch::inputs::is_separator;
+use mutirao_os::PROGRAM;
 
 use super::parallel;
 
@@ -102,8 +103,8 @@ impl Words {
 
     fn warn(&mut self, option: &[OsString], theirs: &str, fix: &str) {
         self.warnings.push(format!(
-            "`node each` takes `{}` for itself, whereas GNU parallel would {theirs}. If you meant that, {fix}; otherwise \
-             move it before the command",
+            "`{PROGRAM} each` takes `{}` for itself, whereas GNU parallel would {theirs}. If you meant that, {fix}; \
+             otherwise move it before the command",
             option.join(OsStr::new(" ")).display()
         ));
     }

@@ -9,6 +9,7 @@ use mutirao_client::ask::{AskError, Conversation};
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::is_standby;
 use mutirao_client::question::{Told, each_page, each_page_of_jobs, question};
+use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{Shell, quoted_line};
@@ -307,7 +308,7 @@ pub(crate) fn work_text(job: &JobRecord) -> String {
 
 /// Formats the number of jobs by status. `retry` is the spelling of the command that retries jobs.
 fn summary(answer: &JobsAnswer, retry: &str) -> String {
-    let advice = format!("   node {retry} --all queues them again");
+    let advice = format!("   {PROGRAM} {retry} --all queues them again");
     let JobCounts { delayed, queued, running, ok, nok, cancelled, buried } = answer.counts;
     let open = delayed + queued + running;
     let oldest = answer.oldest.map(|age| format!("   oldest {}", age_text(age))).unwrap_or_default();

@@ -13,6 +13,7 @@ use mutirao_lab::card::Card;
 use mutirao_lab::home::{Home, Stored};
 use mutirao_lab::renewal::current_card;
 use mutirao_lab::roster::{Role, Roster};
+use mutirao_os::PROGRAM;
 use mutirao_store::backup::{Contents, LabFiles};
 use mutirao_supervisor::SUPERVISOR;
 use mutirao_supervisor::machine::Machine;
@@ -107,7 +108,7 @@ pub(crate) fn restore(
     home.create()?;
     let turn = home.wait_for("command")?;
     if is_up(&home) {
-        let text = "this machine is up; type `node down` first. Nothing was changed".to_owned();
+        let text = format!("this machine is up; type `{PROGRAM} down` first. Nothing was changed");
         Err(Failure::Place { text, code: exit::STATE_IN_USE })?;
     }
     let scratch = tempfile::tempdir_in(&home.0)?;
@@ -121,7 +122,7 @@ pub(crate) fn restore(
     drop(scratch);
     if card.ask(Some(&card.id()), &Request::default()).is_ok() {
         Err(format!(
-            "{} still runs on another machine; type `node down` there first. Nothing was changed",
+            "{} still runs on another machine; type `{PROGRAM} down` there first. Nothing was changed",
             machine.name
         ))?;
     }
@@ -136,15 +137,16 @@ pub(crate) fn restore(
     home.save(&machine)?;
     drop(turn);
     if !is_new {
-        return Ok("The lab keeps its present members and options. `node up` starts it.".to_owned());
+        return Ok(format!("The lab keeps its present members and options. `{PROGRAM} up` starts it."));
     }
-    let report = up::up(&UpArgs::default())
-        .map_err(|error| format!("the lab is restored, but is not up: {error}. Correct that, and type `node up`"))?;
+    let report = up::up(&UpArgs::default()).map_err(|error| {
+        format!("the lab is restored, but is not up: {error}. Correct that, and type `{PROGRAM} up`")
+    })?;
     let known = card.masters.get(&card.id()).map(|addresses| addresses.join(", ")).unwrap_or_default();
     Ok(format!(
         "{report}\n\nMembers return by themselves if this machine has one of the former addresses: {known}.\n\
-         Otherwise, type this on each of them: node up --master {}\n\
-         Whoever was revoked after the backup must be revoked again. `node member ls` shows who is absent.",
+         Otherwise, type this on each of them: {PROGRAM} up --master {}\n\
+         Whoever was revoked after the backup must be revoked again. `{PROGRAM} member ls` shows who is absent.",
         machine.addresses()[0]
     ))
 }
@@ -159,7 +161,9 @@ fn adapt(machine: &mut Machine, port: Option<u16>, data_dir: Option<&Path>) -> O
     }
     let host = machine.bind().ip();
     if TcpListener::bind((host, 0)).is_err() {
-        eprintln!("note: this machine does not have the address {host}; `node up --host ADDRESS` sets another one");
+        eprintln!(
+            "note: this machine does not have the address {host}; `{PROGRAM} up --host ADDRESS` sets another one"
+        );
     }
     Ok(())
 }

@@ -6,6 +6,7 @@ use mutirao_lab::home::Home;
 use mutirao_lab::invitation::Offers;
 use mutirao_lab::roster::Roster;
 use mutirao_lab::{Outcome, now};
+use mutirao_os::PROGRAM;
 use mutirao_process::confine::Sandbox;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::guests::NeighbourView;
@@ -176,8 +177,8 @@ pub(super) fn findings(circle: &CircleView) -> Vec<Finding> {
     }
     if circle.misses_founder {
         found.push(ok(format!(
-            "circle {}: its founder {} does not answer, which affects only joining and removing. If it is lost without a \
-             backup, type `node invite --circle NEW-NAME --uses {}` and let the members join that",
+            "circle {}: its founder {} does not answer, which affects only joining and removing. If it is lost \
+             without a backup, type `{PROGRAM} invite --circle NEW-NAME --uses {}` and let the members join that",
             circle.name,
             circle.founder,
             circle.members.len()

@@ -13,6 +13,7 @@ use mutirao_lab::home::Home;
 use mutirao_lab::invitation::{Invitation, Offer, Offers};
 use mutirao_lab::roster::{Role, Roster, parse_name};
 use mutirao_lab::{Outcome, now, renewal};
+use mutirao_os::PROGRAM;
 use mutirao_sorted::{Order, SortedSet};
 use mutirao_supervisor::machine::Machine;
 use mutirao_wire::shell::shell_word;
@@ -71,7 +72,7 @@ fn at_master() -> Outcome<(Home, Machine)> {
     let machine: Machine = home.load()?;
     super::login_node::refuse_elsewhere(&home, "invite")?;
     match machine.role {
-        _ if !machine.exists() => Err("this machine has no lab yet; `node up` starts one")?,
+        _ if !machine.exists() => Err(format!("this machine has no lab yet; `{PROGRAM} up` starts one"))?,
         Role::Master => Ok((home, machine)),
         role => Err(format!("this machine is a {}; type this on a master of its lab", role.as_str()))?,
     }
@@ -86,7 +87,7 @@ pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
         return Ok(list(&roster.without_circles(), &overview(&home)?, lost(&home)?, &offers, Form::here(args.json)));
     }
     if !home.is_running("master") {
-        Err("the master of this machine is not running, so nobody could join; `node up` starts it")?;
+        Err(format!("the master of this machine is not running, so nobody could join; `{PROGRAM} up` starts it"))?;
     }
     if !(1..=3650 * DAY).contains(&args.ttl.as_secs()) {
         Err(usage("--ttl: expected 1 s to 3650 days"))?;
@@ -113,7 +114,10 @@ pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
     let mut addresses = machine.addresses();
     let address = addresses.remove(0);
     if address.is_loopback() {
-        eprintln!("warning: the master has only the address {address}, which other machines cannot reach. {ONLY_IPV6}");
+        eprintln!(
+            "warning: the master has only the address {address}, which other machines cannot reach. {}",
+            PROGRAM.substitute(ONLY_IPV6)
+        );
     }
     let ips = addresses.iter().filter(|it| it.port == address.port).filter_map(|it| Some(it.socket()?.ip())).collect();
     let invitation =
@@ -190,7 +194,7 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Out
         report += &format!(", and its {} {other}", if role == Role::Neighbour { "other name" } else { "clone" });
     }
     if ended.members.contains_key(&card.id()) {
-        Err(format!("{name} is this machine; revoke it on another master, or type `node down --leave`"))?;
+        Err(format!("{name} is this machine; revoke it on another master, or type `{PROGRAM} down --leave`"))?;
     }
     for (id, member) in ended.members.iter() {
         if member.role != Role::Master {
@@ -209,8 +213,10 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Out
     report += &circles::keep_revoked(&home, &ended)?;
     let has_new_secret = renewal::revoke(&home, name, &ended)?;
     if has_new_secret {
-        report += ". It knew the secret, so the lab switches to a new one within a minute. Tokens from `node admin \
-                   token` must be made again";
+        report += &format!(
+            ". It knew the secret, so the lab switches to a new one within a minute. Tokens from `{PROGRAM} admin \
+                   token` must be made again"
+        );
     }
     let mut output = request.form().either(report, &json!({"REVOKED": name}));
     let people = ended.members.values().filter(|member| matches!(member.role, Role::Client | Role::Worker));

@@ -16,6 +16,7 @@ use mutirao_lab::home::Home;
 use mutirao_lab::invitation::Invitation;
 use mutirao_lab::roster::{Inviter, Member, Role, Roster};
 use mutirao_lab::{CredentialError, Outcome, circles, neighbours, renewal};
+use mutirao_os::PROGRAM;
 use mutirao_process::confine::Sandbox;
 use mutirao_supervisor::clones;
 use mutirao_supervisor::machine::Machine;
@@ -97,7 +98,8 @@ fn redeem(change: &Change, invitation: &Invitation, previous: Option<&Card>) -> 
         }
         Err(CredentialError::Unreached(why)) => Err(format!(
             "cannot reach the lab: {why}. Nothing was changed, and the invitation can be tried again. If the master has \
-             another address from here, put that before the `/`. {ONLY_IPV6}"
+             another address from here, put that before the `/`. {}",
+            PROGRAM.substitute(ONLY_IPV6)
         ))?,
         Err(refusal) => Err(format!("{refusal}. Nothing was changed"))?,
     }
@@ -111,8 +113,9 @@ fn as_member(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &
     let starts_anew = before.exists() && (!is_same_lab || role < before.role);
     if before.is_up && !is_repeated && (starts_anew || before.role == Role::Master) {
         Err(format!(
-            "this machine is already a {} of {}. To make it a {} instead, type `node down --leave` and join again. To keep \
-             both labs and lend to each other, use `node invite --neighbour NAME`. The invitation was not used",
+            "this machine is already a {} of {}. To make it a {} instead, type `{PROGRAM} down --leave` and join \
+             again. To keep both labs and lend to each other, use `{PROGRAM} invite --neighbour NAME`. The invitation \
+             was not used",
             before.role.as_str(),
             if is_same_lab { "that lab" } else { "another lab" },
             role.as_str(),
@@ -178,12 +181,16 @@ pub(super) fn set_aside(home: &Home) -> Outcome<String> {
 
 fn as_neighbour(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &Card) -> Outcome<String> {
     if own.fingerprint == invitation.fingerprint {
-        Err("this invitation is for another lab, but this machine belongs to the one that has made it. It was not \
-             used. To become a neighbour instead, type `node down --leave` and join again")?;
+        Err(format!(
+            "this invitation is for another lab, but this machine belongs to the one that has made it. It was not \
+             used. To become a neighbour instead, type `{PROGRAM} down --leave` and join again"
+        ))?;
     }
     if change.machine.role != Role::Master {
-        Err("this invitation connects two labs, so type it on a master of yours. It was not used. To lend only \
-             this machine, type `node down --leave` and join again")?;
+        Err(format!(
+            "this invitation connects two labs, so type it on a master of yours. It was not used. To lend only \
+             this machine, type `{PROGRAM} down --leave` and join again"
+        ))?;
     }
     change.avoid_taken_port();
     change.prepare(&args.given)?;

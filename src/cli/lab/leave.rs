@@ -9,6 +9,7 @@ use mutirao_lab::admission::Request;
 use mutirao_lab::home::Home;
 use mutirao_lab::roster::{Role, Roster};
 use mutirao_lab::{CredentialError, Outcome, clones, renewal};
+use mutirao_os::PROGRAM;
 use mutirao_supervisor::machine::Machine;
 use mutirao_wire::{Body, JobsAnswer, MembersAction, MembersDone};
 
@@ -71,11 +72,11 @@ fn retire_master(home: &Home, machine: &Machine, force: bool) -> Outcome<()> {
     let roster: Roster = home.load()?;
     let is_last = roster.masters().len() == 1;
     if is_last && let Some((name, _)) = roster.names().find(|(_, role)| matches!(role, Role::Worker | Role::Client)) {
-        Err(format!("this is the only master of {name}; `node invite --master` adds another"))?;
+        Err(format!("this is the only master of {name}; `{PROGRAM} invite --master` adds another"))?;
     }
     if !home.is_running("master") {
         if !is_last {
-            Err("the other masters count on this one for their majority; type `node up` first")?;
+            Err(format!("the other masters count on this one for their majority; type `{PROGRAM} up` first"))?;
         }
         return Ok(());
     }
@@ -83,7 +84,9 @@ fn retire_master(home: &Home, machine: &Machine, force: bool) -> Outcome<()> {
     let mut talk = credentials::connection(&machine.local_address(), AGREEMENT);
     let counts = question::<JobsAnswer>(&mut talk, Body::Jobs(Box::default()), Duration::ZERO)?.1.counts;
     if counts.delayed + counts.queued + counts.running > 0 && !force {
-        Err("this master has unfinished jobs, which `node job ls --local` lists; wait for them or cancel them")?;
+        Err(format!(
+            "this master has unfinished jobs, which `{PROGRAM} job ls --local` lists; wait for them or cancel them"
+        ))?;
     }
     if !is_last {
         question::<MembersDone>(&mut talk, Body::Members(Box::new(MembersAction::Leave)), AGREEMENT)?;

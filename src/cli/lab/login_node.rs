@@ -3,6 +3,7 @@
 use mutirao_lab::Outcome;
 use mutirao_lab::home::{Home, host_name};
 use mutirao_lab::hosts::CHOICE;
+use mutirao_os::PROGRAM;
 use mutirao_supervisor::machine::Machine;
 
 use super::usage;
@@ -24,8 +25,8 @@ pub(super) fn refuse_elsewhere(home: &Home, command: &str) -> Outcome<()> {
     let Some((host, _)) = elsewhere(home) else { return Ok(()) };
     let own = host_name();
     Err(usage(format!(
-        "your lab is on the login node {host}; type `node {command}` there. If that host is gone for good, type \
-         `{CHOICE}={host} node {command}` here. `{CHOICE}={own} node up` starts a separate lab"
+        "your lab is on the login node {host}; type `{PROGRAM} {command}` there. If that host is gone for good, type \
+         `{CHOICE}={host} {PROGRAM} {command}` here. `{CHOICE}={own} {PROGRAM} up` starts a separate lab"
     )))?
 }
 

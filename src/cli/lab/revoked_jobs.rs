@@ -1,5 +1,6 @@
 //! Cancels the unfinished jobs of a revoked member at all masters, or says that they go on.
 
+use mutirao_os::PROGRAM;
 use mutirao_wire::{Body, RecordsQuery, literal};
 
 use crate::cli::batch::jobs;
@@ -25,6 +26,7 @@ pub(super) fn settle(name: &str, keeps_jobs: bool, to: &ToArgs, mut output: Comm
     } else {
         ("are cancelled", change_many(to, open, Body::Cancel))
     };
-    output.err += &format!("note: the unfinished jobs of {name} {fate} ({count}); see `node job ls --owner {name}`\n");
+    output.err +=
+        &format!("note: the unfinished jobs of {name} {fate} ({count}); see `{PROGRAM} job ls --owner {name}`\n");
     output.with_faults(faults)
 }

@@ -3,6 +3,7 @@
 use mutirao_lab::home::Home;
 use mutirao_lab::roster::{Role, Roster};
 use mutirao_lab::{Outcome, routes};
+use mutirao_os::PROGRAM;
 use mutirao_supervisor::machine::Machine;
 
 use super::usage;
@@ -12,7 +13,9 @@ use crate::cli::node_args::Named;
 pub(super) fn learn(home: &Home, machine: &Machine, typed: &[Named]) -> Outcome<()> {
     for address in typed.iter().flat_map(|named| &named.0) {
         if !machine.exists() {
-            Err(usage("--master: this machine is in no lab; `node invite` on the master prints the line to join it"))?;
+            Err(usage(format!(
+                "--master: this machine is in no lab; `{PROGRAM} invite` on the master prints the line to join it"
+            )))?;
         }
         let roster = home.load::<Roster>()?.without_circles();
         let mut neighbours = roster.inviters.keys().filter(|lab| roster.called(lab).is_some());

@@ -16,6 +16,7 @@ use mutirao_lab::home::{Home, POLL, host_name};
 use mutirao_lab::hosts::CHOICE;
 use mutirao_lab::roster::Role;
 use mutirao_lab::{CredentialError, Outcome, renewal};
+use mutirao_os::PROGRAM;
 use mutirao_process::confine::{ALLOW_NAMESPACES, Sandbox};
 use mutirao_supervisor::machine::Machine;
 use mutirao_supervisor::readiness::{self, NotReady};
@@ -91,10 +92,11 @@ pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
         && let Err(error) = renewal::renew(&change.home, change.machine.role, &Request::default())
     {
         if error == CredentialError::Revoked {
-            Err(format!("{error}. After `node down --leave`, this machine can start a lab of its own"))?;
+            Err(format!("{error}. After `{PROGRAM} down --leave`, this machine can start a lab of its own"))?;
         }
         eprintln!(
-            "warning: no other machine of the lab answers: {error}. `node up --master HOST:PORT` takes a new address"
+            "warning: no other machine of the lab answers: {error}. `{PROGRAM} up --master HOST:PORT` takes a new \
+             address"
         );
     }
     change.commit(args, "")
@@ -139,7 +141,7 @@ impl Change {
         }
         if before.state(home, Role::Master).is_some() && machine.state(home, Role::Master).is_none() {
             let [from, to] = [&*before, &*machine].map(|it| it.data_dir(home, Role::Master).display().to_string());
-            Err(usage(format!("--data-dir: the jobs are in {from}; after `node down`, move that to {to}")))?;
+            Err(usage(format!("--data-dir: the jobs are in {from}; after `{PROGRAM} down`, move that to {to}")))?;
         }
         let keeps_port = before.role == Role::Master && before.bind().port() == machine.bind().port();
         if machine.role == Role::Master && !(keeps_port && (home.is_running(SUPERVISOR) || home.is_running("master"))) {
@@ -170,7 +172,8 @@ impl Change {
         if let Some(hint) = hint_at_earlier_name(&self.home, "up") {
             let own = host_name();
             Err(usage(format!(
-                "{hint}. To add this machine to that lab, use `node invite` there. For a separate lab, type `{CHOICE}={own} node up`"
+                "{hint}. To add this machine to that lab, use `{PROGRAM} invite` there. For a separate lab, type \
+                 `{CHOICE}={own} {PROGRAM} up`"
             )))?;
         }
         if let Some(host) = self.home.of_other_hosts().iter().find_map(Home::host) {
@@ -226,7 +229,7 @@ impl Change {
         }
         let Change { home, before, machine, .. } = &self;
         if args.foreground && home.is_running(SUPERVISOR) {
-            Err(usage("--foreground: this machine is up already; type `node down` first"))?;
+            Err(usage(format!("--foreground: this machine is up already; type `{PROGRAM} down` first")))?;
         }
         if machine.role == Role::Master {
             renewal::renew_own(home, &machine.user, &machine.addresses())?;
@@ -290,7 +293,8 @@ impl Change {
         }
         if before.exists() && before.role == Role::Master && before.bind().port() != machine.bind().port() {
             eprintln!(
-                "warning: the port has changed, so machines that know only this master need `node up --master HOST:PORT`"
+                "warning: the port has changed, so machines that know only this master need `{PROGRAM} up --master \
+                 HOST:PORT`"
             );
         }
         home.remove(waiting::HURRY);
@@ -397,7 +401,7 @@ pub(crate) fn down() -> Outcome<String> {
         if let Some(hint) = hint_at_earlier_name(&home, "down") {
             return Ok(format!("nothing was stopped: {hint}"));
         }
-        return Ok("nothing is running that `node up` or `node join` has started".to_owned());
+        return Ok(format!("nothing is running that `{PROGRAM} up` or `{PROGRAM} join` has started"));
     }
     let change = Change::begin()?;
     thread::spawn(|| {

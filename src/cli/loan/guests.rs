@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mutirao_client::ask::Conversation;
 use mutirao_client::question::{all_pages, question};
+use mutirao_os::PROGRAM;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::guests::{GuestView, GuestsAnswer, GuestsQuery, NeighbourView};
 use mutirao_wire::text::{bytes_text, one_line};
@@ -81,6 +82,6 @@ pub(crate) fn circles(neighbours: &[NeighbourView]) -> Vec<String> {
     }
     connected
         .iter()
-        .map(|(circle, names)| format!("{circle}: {} connected; `node member ls` lists all", names.len()))
+        .map(|(circle, names)| format!("{circle}: {} connected; `{PROGRAM} member ls` lists all", names.len()))
         .collect()
 }

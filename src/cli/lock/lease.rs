@@ -9,6 +9,7 @@ use mutirao_client::Client;
 use mutirao_client::ask::{AskError, Conversation};
 use mutirao_client::question::{AGREEMENT, Told, all_pages, question};
 use mutirao_group::is_reserved;
+use mutirao_os::PROGRAM;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest, LeasesAnswer};
 use serde_json::json;
@@ -93,8 +94,8 @@ pub(crate) fn list(args: &ListArgs, kind: Kind) -> u8 {
     }
     let text = |leases: Vec<Lease>| match kind {
         _ if !leases.is_empty() || args.all => listing(&leases, &timetables, form),
-        Kind::Lock => "no locks: node lock run NAME -- COMMAND takes one".to_owned(),
-        Kind::Schedule => "no schedules: node schedule run NAME --every 1h -- COMMAND starts one".to_owned(),
+        Kind::Lock => format!("no locks: {PROGRAM} lock run NAME -- COMMAND takes one"),
+        Kind::Schedule => format!("no schedules: {PROGRAM} schedule run NAME --every 1h -- COMMAND starts one"),
     };
     CommandOutput::answer(outcome, form, text).print()
 }
@@ -111,7 +112,7 @@ fn with_only(line: &str, kept: &[Lease]) -> String {
 /// Why a timetable was not reset.
 #[derive(Debug, thiserror::Error)]
 enum ResetError {
-    #[error("there is no schedule `{}`; `node schedule ls` lists them", printable(.0))]
+    #[error("there is no schedule `{}`; `{PROGRAM} schedule ls` lists them", printable(.0))]
     Unknown(String),
     #[error(
         "the leader runs version 0.1, which cannot reset a schedule; update it first, or use another name for the schedule"
@@ -186,7 +187,7 @@ const OWNED: Columns = Columns {
 
 fn listing(leases: &[Lease], timetables: &Timetables, form: Form) -> String {
     if leases.is_empty() {
-        return "no locks: node lock run NAME -- COMMAND takes one".to_owned();
+        return format!("no locks: {PROGRAM} lock run NAME -- COMMAND takes one");
     }
     let zone = TimeZone::try_system().unwrap_or(TimeZone::UTC);
     let cells = |lease: &Lease| timetables.get(&lease.name).map(|it| it.cells(&zone)).unwrap_or_default();

@@ -4,6 +4,7 @@
 use clap::{Args, Subcommand};
 use comfy_table::Color;
 use mutirao_client::question::elect;
+use mutirao_os::PROGRAM;
 use mutirao_wire::text::{one_line, printable};
 use mutirao_wire::{Address, Body, ElectAnswer, GroupId, Member, MembersAction, MembersDone, ServerId, Status};
 use serde_json::json;
@@ -106,8 +107,9 @@ pub(crate) fn run(command: GroupCommand) -> u8 {
     request.ask_group(Body::Members(Box::new(action)), |done: MembersDone| one_line(&done.detail))
 }
 
-fn parse_member(text: &str) -> Result<ServerId, &'static str> {
-    ServerId::new(text).ok_or("expected the id or the name of a member, as `node member ls` shows it")
+fn parse_member(text: &str) -> Result<ServerId, String> {
+    ServerId::new(text)
+        .ok_or_else(|| format!("expected the id or the name of a member, as `{PROGRAM} member ls` shows it"))
 }
 
 fn parse_group_id(text: &str) -> Result<GroupId, &'static str> {
@@ -143,7 +145,7 @@ fn warning(answer: &ElectAnswer, at: &Address) -> CommandOutput {
          - If another member is recovered as well, there are two groups, and both grant the same locks.\n\
          If any of the missing members can be started again, do that instead.\n\
          \n\
-         To continue: node member recover --to {at} --confirm {group_id}",
+         To continue: {PROGRAM} member recover --to {at} --confirm {group_id}",
         if missing.is_empty() { "no known member".to_owned() } else { missing.join(", ") },
     );
     CommandOutput::line(printable(&text), exit::FAILURE)

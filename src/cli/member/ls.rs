@@ -10,6 +10,7 @@ use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{all_pages, elect, farm, question};
 use mutirao_dashboard::{ABSENT, Attendance, LabRole};
+use mutirao_os::PROGRAM;
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::favours::Favours;
 use mutirao_wire::guests::{AT_HOST, NOT_LENT, NeighbourView};
@@ -414,7 +415,7 @@ impl Member {
 /// The state of the group, the table, and the reasons, which are too long for a column.
 fn listing(group: Option<&ElectAnswer>, all: &[Member], form: Form) -> String {
     if all.is_empty() {
-        return "no member offers this service; `node member resolve` also finds backends".to_owned();
+        return format!("no member offers this service; `{PROGRAM} member resolve` also finds backends");
     }
     let others = || all.iter().filter(|member| member.in_circle.is_none());
     let rows: Vec<_> = others().map(Member::row).collect();

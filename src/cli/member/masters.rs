@@ -10,6 +10,7 @@ use clap::Args;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{Told, all_pages, question};
+use mutirao_os::PROGRAM;
 use mutirao_proxy::discovery::instances;
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::text::one_line;
@@ -56,7 +57,7 @@ pub(crate) fn list(args: &NodesArgs) -> u8 {
     let form = Form::here(args.json);
     let table = |nodes: Vec<NodeEntry>| match status::peers(&nodes, form.room()).get(1..) {
         Some(lines) => lines.join("\n"),
-        None => "no master offers this service; `node member resolve` also finds backends".to_owned(),
+        None => format!("no master offers this service; `{PROGRAM} member resolve` also finds backends"),
     };
     match entries(&mut node, args.service.as_ref()) {
         Ok(_) if args.watch => {

@@ -7,6 +7,7 @@ use mutirao_auth::{AnyClaims, TokenRequest, TokenRole};
 use mutirao_cli_support::option_types::Peer;
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_loans::slots::{Grant, Neighbour};
+use mutirao_os::PROGRAM;
 use mutirao_runtime::NeighbourLogin;
 use mutirao_transport::{CertificateFiles, Certificates};
 use mutirao_wire::{Address, MAX_NAME_BYTES, Token, literal, quote};
@@ -115,7 +116,7 @@ impl Parts {
     fn login(&self, address: &Address, own: Option<&Certificates>) -> Result<NeighbourLogin, OptionError> {
         let missing =
             "token-file=FILE is missing; the other cluster creates the token with `node admin token --role neighbour`";
-        let file = self.token_file.clone().ok_or_else(|| OptionError(missing.to_owned()))?;
+        let file = self.token_file.clone().ok_or_else(|| OptionError(PROGRAM.substitute(missing)))?;
         let token = follow_token(read_token(&file)?, Some(file))?;
         Ok(NeighbourLogin { address: address.clone(), token, certificates: self.certificates(own)? })
     }
@@ -139,7 +140,7 @@ fn read_token(file: &Path) -> Result<Token, OptionError> {
     let (token, claims) = read_any_token("token-file", file)?;
     check(matches!(claims, AnyClaims::Neighbour(_)), || {
         format!(
-            "token-file {}: this token has another role; expected one from `node admin token --role neighbour`",
+            "token-file {}: this token has another role; expected one from `{PROGRAM} admin token --role neighbour`",
             file.display()
         )
     })?;

@@ -13,6 +13,7 @@ use mutirao_builders::setup::{listen, written};
 use mutirao_builders::{Setup, StartError, StatePlace};
 use mutirao_cli_support::options::OptionError;
 use mutirao_core::Ending;
+use mutirao_os::PROGRAM;
 use mutirao_runtime::inside::run_beside;
 use mutirao_runtime::{Launch, Listener, RunError, Stop, Tls, TlsError};
 use mutirao_sorted::Order;
@@ -41,7 +42,7 @@ pub(crate) enum Failure {
     /// The state cannot be opened; `text` includes the commands that help.
     #[error("{text}")]
     Place { text: String, code: u8 },
-    #[error("port taken: your lab listens on port {0}; pick another --port, or stop the lab with `node down`")]
+    #[error("port taken: your lab listens on port {0}; pick another --port, or stop the lab with `{PROGRAM} down`")]
     PortOfLab(u16),
     #[error("the console cannot be started: {0}")]
     Console(std::io::Error),
@@ -176,7 +177,7 @@ fn open_state(
         match &setup.security.certificates {
             None => {
                 log::warn!(
-                    "tokens and jobs reach {address} unencrypted; `node admin cert` creates certificates for TLS"
+                    "tokens and jobs reach {address} unencrypted; `{PROGRAM} admin cert` creates certificates for TLS"
                 )
             }
             Some(certificates) if !certificates.has_authority() => {

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use mutirao_auth::TokenRole;
 use mutirao_cli_support::option_types::Label;
 use mutirao_cli_support::options::{OptionError, check, list, read_password};
+use mutirao_os::PROGRAM;
 use mutirao_runtime::Security;
 use mutirao_service::Redis;
 use mutirao_wire::{Address, Host, literal};
@@ -166,7 +167,9 @@ impl SharedArgs {
         let (token, claims) =
             self.token_file.as_ref().map(|path| read_token("--token-file", path)).transpose()?.unzip();
         check(claims.is_none_or(|claims| claims.role == TokenRole::Worker), || {
-            "--token-file: this token is not for a worker; create one with `node admin token --role worker`".to_owned()
+            format!(
+                "--token-file: this token is not for a worker; create one with `{PROGRAM} admin token --role worker`"
+            )
         })?;
         let host = |text: &str| text.parse::<Host>().ok().map(|_| text.to_ascii_lowercase());
         let clients_optional = self.tls_client_auth == Some(ClientAuth::Optional);

@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use mutirao_cli_support::credentials;
 use mutirao_cli_support::option_types::Span;
 use mutirao_client::ask::AskError;
+use mutirao_os::PROGRAM;
 use mutirao_wire::Address;
 use mutirao_wire::text::printable;
 use serde_json::{Value, json};
@@ -183,7 +184,7 @@ fn table(status: &Value) -> String {
         reasons.extend(report["reason"].as_str().map(|reason| printable(&format!("{url}: {reason}"))));
     }
     if rows.is_empty() {
-        return "no backends; `node proxy add URL` adds one".to_owned();
+        return format!("no backends; `{PROGRAM} proxy add URL` adds one");
     }
     [grid(&TABLE, &rows, Form::here(false).room()), reasons].concat().join("\n")
 }

@@ -6,6 +6,7 @@ use std::{io, process, thread};
 use mutirao_cli_support::interrupts::{interrupts, is_interrupted};
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::ask_about;
+use mutirao_os::PROGRAM;
 use mutirao_wire::{Body, ErrorCode, JobRef};
 
 use crate::cli::exit;
@@ -35,7 +36,7 @@ pub(super) fn watch(mut master: Connection, key: String, target: Option<Target>)
             }
         }
         if let Err(why) = outcome {
-            eprintln!("warning: the job may still run ({why}); type `node job cancel --key {key}`");
+            eprintln!("warning: the job may still run ({why}); type `{PROGRAM} job cancel --key {key}`");
         }
         process::exit(exit::INTERRUPTED.into());
     };

@@ -12,6 +12,7 @@ use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_client::engine::submitter::Progress;
 use mutirao_client::engine::{self, Draft, Event, GIVE_UP, Plan, Run};
+use mutirao_os::PROGRAM;
 use mutirao_wire::text::printable;
 use serde_json::json;
 
@@ -40,7 +41,7 @@ pub(crate) enum Failure {
     #[error("{0}")]
     Usage(String),
     /// This more likely comes from a mistake than from the wish for an empty batch.
-    #[error("--update has got no input, so the batch is unchanged; `node batch rm` removes a batch")]
+    #[error("--update has got no input, so the batch is unchanged; `{PROGRAM} batch rm` removes a batch")]
     EmptyUpdate,
     #[error(transparent)]
     Engine(#[from] engine::Error),

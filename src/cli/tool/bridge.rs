@@ -13,6 +13,7 @@ use crossbeam_channel::bounded;
 use mutirao_batch::fields::parse_batch;
 use mutirao_client::connection::ConnectionError;
 use mutirao_client::engine::relay::Relay;
+use mutirao_os::PROGRAM;
 use mutirao_wire::BatchName;
 use mutirao_wire::batch::OPTIONS;
 use serde_json::json;
@@ -53,8 +54,10 @@ pub(crate) fn run(args: &BridgeArgs) -> Result<u8, Box<dyn Error>> {
     if let Err(error) = master.require(Some(OPTIONS)) {
         let is_absent = matches!(error, ConnectionError::NobodyListens(_)) && args.request.to.is_usual();
         if is_absent && crate::cli::lab::login_node::is_here() {
-            let detail =
-                "the lab of this login node is down; type `node up`, or set MUTIRAO_IGNORE_SLURM=1 to compute here";
+            let detail = format!(
+                "the lab of this login node is down; type `{PROGRAM} up`, or set MUTIRAO_IGNORE_SLURM=1 to compute \
+                 here"
+            );
             println!("{}", json!({"EVENT": "FAILED", "DETAIL": detail}));
             return Ok(exit::FAILURE);
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mutirao_dashboard::{ABSENT, Concern, Jobs, LOST, Master, State, THROUGHPUT_STEP, Worker, counted};
+use mutirao_os::PROGRAM;
 use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::time::age_text;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -97,7 +98,7 @@ impl Source {
             let to = if to.is_empty() { &self.address } else { to };
             let needs_address = to != DEFAULT_NODE && !command.ends_with("--help");
             let to = if needs_address { format!(" --to {to}") } else { String::new() };
-            let remedy = format!("{remedy}: node {command}{to}");
+            let remedy = format!("{remedy}: {PROGRAM} {command}{to}");
             let row = Row {
                 key: (key.clone(), String::new()),
                 text: format!("{} {text}.", if *urgent { "!!" } else { " !" }),

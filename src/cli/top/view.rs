@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use mutirao_dashboard::{Master, State, Totals};
+use mutirao_os::PROGRAM;
 use mutirao_wire::text::one_line;
 use ratatui::Frame;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
@@ -203,7 +204,7 @@ impl View {
             let why = self.failure.as_deref().unwrap_or("it does not answer");
             let is_other = |(key, it): &(&String, &Master)| **key != state.viewer && it.native && it.is_alive();
             let other = state.masters.iter().find(is_other);
-            let below = other.map_or(why.to_owned(), |(_, it)| format!("try `node top {}`; {why}", it.address));
+            let below = other.map_or(why.to_owned(), |(_, it)| format!("try `{PROGRAM} top {}`; {why}", it.address));
             return [format!("{address} is LOST; this data is {} old; trying again", age(silent)), below];
         }
         // A master of an older version sends no totals.

@@ -50,6 +50,7 @@ use std::{fmt, io};
 
 use mutirao_files::Name;
 use mutirao_files::after::DIRECTORY;
+use mutirao_os::PROGRAM;
 use mutirao_wire::{Address, BatchName, JobId};
 pub use plan::{Mode, Plan};
 pub use run::{Draft, Run, for_long_output, new_key};
@@ -118,7 +119,7 @@ impl fmt::Display for Event<'_> {
                 write!(f, "warning: others may take the batch for complete before all its jobs are there: {why}")
             }
             Event::Unclosed(why) => {
-                write!(f, "warning: the batch counts as incomplete until `node batch close`: {why}")
+                write!(f, "warning: the batch counts as incomplete until `{PROGRAM} batch close`: {why}")
             }
             Event::KeyUnchecked(master) => {
                 write!(f, "note: {master} does not answer, so it is not known whether it has a job with this key")

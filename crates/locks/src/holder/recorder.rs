@@ -8,6 +8,7 @@ use mutirao_cli_support::credentials;
 use mutirao_client::Client;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
+use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;
 use mutirao_wire::time::Time;
@@ -125,7 +126,7 @@ fn publish_all(queue: &Receiver<Write>, own: (String, String)) {
             }
             let retries = Instant::now() + PAUSE * 2 < write.until;
             if !retries && !std::mem::replace(&mut has_warned, true) {
-                say(&format!("warning: `node schedule ls` may not show this schedule correctly: {error}"));
+                say(&format!("warning: `{PROGRAM} schedule ls` may not show this schedule correctly: {error}"));
             }
             retries
         });

@@ -27,6 +27,7 @@ use mutirao_core::Prospect;
 use mutirao_lab::Outcome;
 use mutirao_lab::home::{Home, POLL, Stored};
 use mutirao_lab::roster::Role;
+use mutirao_os::PROGRAM;
 use mutirao_slurm::commands::Slurm;
 use mutirao_slurm::options::Options;
 use mutirao_slurm::planner::Holdings;
@@ -66,7 +67,7 @@ pub enum InvalidOptions {
     Unparsable(String),
     #[error("--sbatch: expected at most {MAX_KINDS} kinds of allocation, all on one cluster")]
     Kinds,
-    #[error("--sbatch: the previous cluster still has allocations; type `node down` first")]
+    #[error("--sbatch: the previous cluster still has allocations; type `{PROGRAM} down` first")]
     ClusterInUse,
     /// A trial submission has failed with this message.
     #[error("--slurm: {0}")]
@@ -254,7 +255,7 @@ fn cancel_all(home: &Home, site: &Site) -> Outcome<()> {
         return Ok(());
     }
     let slurm = site.commands(home)?;
-    let hint = format!("type `node down` again, or `scancel --name={}`", site.job_name);
+    let hint = format!("type `{PROGRAM} down` again, or `scancel --name={}`", site.job_name);
     slurm.cancel(&[]).map_err(|why| format!("allocations may be left, because {why}; {hint}"))?;
     let began = Instant::now();
     while began.elapsed() < END_WITHIN && slurm.list().is_ok_and(|rows| !rows.is_empty()) {

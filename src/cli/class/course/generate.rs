@@ -16,6 +16,7 @@ use mutirao_cli_support::option_types::Span;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{all_pages, question};
 use mutirao_client::waiting::{nobody_offers, status_query};
+use mutirao_os::PROGRAM;
 use mutirao_service::SumRange;
 use mutirao_state_machine::LoadConfig;
 use mutirao_wire::course::{Party, Payload, Range, SUM_RANGE};
@@ -151,7 +152,9 @@ impl Load {
                 workers.push(job.worker);
             } else {
                 let task = task_id(seed, number);
-                return Err(format!("{task} ended without the right sum; see `node job show {}`", job.job_id).into());
+                return Err(
+                    format!("{task} ended without the right sum; see `{PROGRAM} job show {}`", job.job_id).into()
+                );
             }
         }
         let seconds = started.elapsed().as_secs_f64();

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, value_parser};
 use mutirao_cli_support::option_types::{Collector, GroupLabel};
 use mutirao_client::connection::Connection;
+use mutirao_os::PROGRAM;
 use mutirao_wire::course::{Manifest, Master, Party};
 use mutirao_wire::{Address, Host};
 use uuid::Uuid;
@@ -130,7 +131,8 @@ fn reachable_host() -> Option<Host> {
 /// Prints the problems of each file, alone and next to the others and the imported ones. Fails if there are any.
 fn check(args: CheckArgs, force: bool) -> Result<Vec<Manifest>, String> {
     let files = [args.files, imported()].into_iter().find(|files| !files.is_empty());
-    let files = files.ok_or("no manifest is imported; name a file, or run `node class manifest create`")?;
+    let files = files
+        .ok_or_else(|| format!("no manifest is imported; name a file, or run `{PROGRAM} class manifest create`"))?;
     let given = files.iter().map(|file| read_partly(file)).collect::<Result<Vec<_>, _>>()?;
     let mut kept: Vec<Manifest> = imported().iter().flat_map(|file| read(file)).collect();
     // A new edition shares an id with the old one. Otherwise two teams may have chosen one label.

@@ -9,6 +9,7 @@ use clap::Args;
 use mutirao_cli_support::option_types::{Advertise, BindHost, Collector, GroupLabel, Label, Peer, Peers, Span};
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_loans::course::Settings;
+use mutirao_os::PROGRAM;
 use mutirao_wire::Host;
 use mutirao_wire::course::{Manifest, Master, Party, Role};
 use serde::Deserialize;
@@ -94,7 +95,7 @@ impl TeamArgs {
         let listed = own().flat_map(Manifest::parties).filter(|it| it.node_role == role);
         let listed: Vec<String> = listed.map(Party::to_string).collect();
         check(listed.is_empty() || listed.contains(&full), || {
-            let fix = "use one of these, or add it with `node class manifest create`";
+            let fix = format!("use one of these, or add it with `{PROGRAM} class manifest create`");
             format!("{given}: the manifest of {group} has no {full}, only {}; {fix}", listed.join(", "))
         })?;
         let home = own_masters().find(|it| full.split("_worker_").next() == Some(&it.party.node_label)).cloned();
@@ -139,7 +140,7 @@ impl Team {
         let address = own.address();
         let port = *args.port.get_or_insert(own.port);
         let listed = format!("the manifest has {} at {address}, and other programs compare that as text", own.party);
-        let fix = "leave the option out, or change the manifest with `node class manifest create`";
+        let fix = format!("leave the option out, or change the manifest with `{PROGRAM} class manifest create`");
         let told = args.advertise.get_or_insert(Advertise { host: address.host.clone(), port: None });
         check(told.host == address.host && told.port.is_none_or(|port| port == own.port), || {
             format!("--advertise names another address, but {listed}; {fix}")

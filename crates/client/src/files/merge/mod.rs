@@ -15,7 +15,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use mutirao_files::attached::{Attached, all_ours};
 use mutirao_files::local::{at, set_mode};
 use mutirao_files::{FileEntry, Name, Node, Tree};
-use mutirao_os::{Stamp, create_scratch_dir, state_directory};
+use mutirao_os::{PROGRAM, Stamp, create_scratch_dir, state_directory};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::JobId;
 use mutirao_wire::batch::digest;
@@ -286,7 +286,7 @@ impl Merge {
 
     /// How the result differs from that of a local loop. `batch` is the name of the run's batch.
     pub fn report(&self, batch: &str) -> Report {
-        let fetch = format!("`node batch results {batch} --output-dir DIR` saves all files of the jobs");
+        let fetch = format!("`{PROGRAM} batch results {batch} --output-dir DIR` saves all files of the jobs");
         let mut report = Report::default();
         for (difference, all) in locked(&self.differences).iter() {
             let count = if *difference == Difference::Trashed { 1 } else { MAX_NAMED };
@@ -313,7 +313,7 @@ impl Merge {
                 Difference::Conflict => format!(
                     "several jobs made conflicting changes to {names}. The first is applied, and the other versions \
                      are in {CONFLICTS}/JOB_ID. Give each job its own file, such as log.{{#}}, or print the text and \
-                     redirect the output of `node each`"
+                     redirect the output of `{PROGRAM} each`"
                 ),
             });
         }
