@@ -18,7 +18,7 @@ fn an_attempt_that_runs_for_a_while_is_noted_once_and_nobody_waits_for_that() {
     assert!(harness.queue.is_settled(long), "RESULT is answered at once");
     harness.pass(SECOND * 5);
     assert_eq!(writes(&harness.effects()), [] as [&JobWrite; 0], "once");
-    // A failed note does no harm, and none is written while the disk is failing.
+    // Failing to record a start is harmless, and no start is recorded while the disk is failing.
     let last = harness.last.0;
     harness.queue.written(Ticket(last - 1), harness.now);
     harness.write_failed(last, last);
@@ -30,7 +30,7 @@ fn an_attempt_that_runs_for_a_while_is_noted_once_and_nobody_waits_for_that() {
         writes(&effects),
         [&JobWrite::State { number: long, state: StoredState::Open { attempt: 1, spared: 0 } }]
     );
-    // Nothing is due if nothing is running. If jobs are only kept in memory, nothing is noted.
+    // An idle queue has no deadline, and an in-memory queue records no starts.
     let mut harness = Harness::memory();
     let number = harness.submit(job("query"));
     harness.start(number, "W1");
