@@ -80,6 +80,13 @@ fn what_a_job_leaves_behind_gets_its_grace_time_and_is_named() {
 }
 
 #[test]
+fn a_process_that_drains_a_pipe_may_finish() {
+    let farm = Farm::start();
+    let job = farm.submit("bash -c 'echo whole | tee >(sleep 0.5; cat >&3) >/dev/null' 3>&1");
+    assert_eq!(farm.stdout_of(&job), "whole\n");
+}
+
+#[test]
 fn a_cancelled_job_has_its_grace_time_and_keeps_what_it_printed() {
     let farm = Farm::start();
     let job = farm.submit(&farm.wrapper("0.2", "echo before; echo ready > ready; exec sleep 1000"));

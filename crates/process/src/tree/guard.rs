@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -15,15 +16,13 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait, waitpid};
 
 use super::deadlines::{Deadlines, Step};
+use super::draining::{Draining, LINGER};
 use super::link::{Link, Order, Report, Start};
 use super::members::{self, Members};
 use super::meter::Meter;
 use super::this_process::{TIED, myself, take_term};
 use super::{Rules, children};
 use crate::confine::Confined;
-
-/// How long processes may outlive the first one before they count as left behind. The reader of a pipe needs a moment.
-const LINGER: Duration = Duration::from_millis(100);
 
 /// The time between two looks at processes whose end the system does not announce, and between two KILLs.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
@@ -65,6 +64,12 @@ struct Kept {
     /// The raw exit status of the first process.
     status: Option<i32>,
     stopped: bool,
+    /// The inode of its standard input.
+    input: u64,
+    /// Whether its command line has a process substitution that reads.
+    expects_reader: bool,
+    /// Present from the end of a job's first process until the rest is stopped.
+    draining: Option<Draining>,
     /// When the owner last passed TERM on.
     passed_term_at: Option<Time>,
     killed_at: Option<Time>,
@@ -104,8 +109,9 @@ impl Guard {
             tree.measure_if_due(now());
             if had_first && tree.members.first.is_none() {
                 self.report(&Report::FirstEnded);
-                tree.stop_the_rest(now());
+                tree.draining = Some(Draining::new(tree.input, tree.expects_reader, now()));
             }
+            tree.stop_the_rest(now());
             // The worker must not read the outputs of a confined tree while that can turn them into links.
             let is_needed = (tree.rules.lease.is_some() && self.has_owner) || tree.confined.is_some();
             if !is_needed && tree.killed_at.is_some_and(|at| now() >= at + KILL_TAKES) {
@@ -161,6 +167,9 @@ impl Guard {
             lower_priority();
         }
         let mut command = command_of(&start, is_process);
+        let expects_reader = command.get_args().any(|word| word.to_string_lossy().contains(">("));
+        let input = File::from(input);
+        let input_inode = input.metadata().map_or(0, |found| found.ino());
         command.stdin(input).stdout(output).stderr(errors);
         let meter = rules.is_measured.then(|| Meter::new(rules.memory, is_process));
         let mut spawn = move || children::start(&mut command).map(|child| Pid::from_child(&child));
@@ -191,6 +200,9 @@ impl Guard {
             first_ends,
             status: None,
             stopped: false,
+            input: input_inode,
+            expects_reader,
+            draining: None,
             passed_term_at: None,
             killed_at: None,
             left_behind: Vec::new(),
@@ -224,7 +236,7 @@ impl Guard {
         let hears_end = if tree.members.first.is_some() { hears_first } else { tree.members.guard.is_some() };
         let next_look = tree.meter.as_ref().map_or(Time::FAR, |meter| meter.next_look);
         let mut until = tree.deadlines.next().min(next_look);
-        if !hears_end || tree.killed_at.is_some() {
+        if !hears_end || tree.killed_at.is_some() || tree.draining.is_some() {
             until = until.min(now() + LOOK_AGAIN);
         }
         let timeout = self.alarm.set(until).and_then(|timeout| timeout.try_into().ok());
@@ -343,16 +355,24 @@ impl Kept {
         }
     }
 
-    /// Plans the stop of the processes that have outlived the first one, unless the tree is being stopped already.
+    /// Plans the stop of the processes that have outlived the first one, unless they drain a pipe or are being
+    /// stopped already.
     fn stop_the_rest(&mut self, now: Time) {
+        let Some(mut draining) = self.draining.take() else { return };
         if self.deadlines.taken.is_some() {
+            return;
+        }
+        let is_job_done = self.rules.is_measured && self.passed_term_at.is_none();
+        if is_job_done && draining.goes_on(&self.members, now) {
+            self.draining = Some(draining);
             return;
         }
         // Many programs give up their orderly end when they get a second TERM.
         if self.passed_term_at.is_some_and(|at| now < at + self.rules.grace) {
             self.deadlines.taken = Some(Step::Term);
         }
-        self.deadlines.stop(now + LINGER, now + LINGER + self.rules.grace);
+        let term_at = now.max(draining.began + LINGER);
+        self.deadlines.stop(term_at, term_at + self.rules.grace);
     }
 
     fn pass(&mut self, signal: i32) {
@@ -371,7 +391,8 @@ impl Kept {
         let is_first_signal = self.deadlines.taken.is_none();
         let step = self.deadlines.take(now);
         if step.is_some() && is_first_signal {
-            self.stopped = self.members.first.is_some();
+            // A job that is stopped while it drains a pipe has not finished its files.
+            self.stopped = self.members.first.is_some() || self.draining.is_some();
             if !self.stopped {
                 self.left_behind = self.members.running();
             }

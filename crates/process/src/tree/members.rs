@@ -54,6 +54,7 @@ struct Entry {
     is_dying: bool,
     /// Whether its main thread runs or waits for a core.
     is_runnable: bool,
+    awaits_disk: bool,
     threads: u32,
     child_faults: u64,
 }
@@ -175,6 +176,12 @@ impl Members {
         self.find().into_keys().collect()
     }
 
+    /// Whether any of its threads runs, or a process waits for a disk.
+    pub(super) fn is_busy(&self) -> bool {
+        let sample = Sample(self.find());
+        sample.runnable_threads() > 0 || sample.0.values().any(|entry| entry.awaits_disk)
+    }
+
     fn find(&self) -> SortedMap<i32, Entry> {
         let mut found = SortedMap::new();
         // A process whose parent ends during the first search has become a root by the second one.
@@ -282,6 +289,7 @@ fn parse(stat: &[u8]) -> Option<Entry> {
         is_forked: flags & FORKED != 0,
         is_dying: flags & EXITING != 0 || pending & KILL_PENDING != 0,
         is_runnable: *fields.first()? == "R",
+        awaits_disk: *fields.first()? == "D",
         threads: fields.get(17)?.parse().ok()?,
         child_faults: fields.get(8)?.parse().ok()?,
     })
@@ -329,6 +337,7 @@ mod tests {
             is_forked: false,
             is_dying: false,
             is_runnable: false,
+            awaits_disk: false,
             threads: 1,
             child_faults: 2,
         };

@@ -31,6 +31,8 @@ mod cmd_directory;
 #[cfg(unix)]
 mod deadlines;
 #[cfg(unix)]
+mod draining;
+#[cfg(unix)]
 mod guard;
 #[cfg(unix)]
 mod link;
