@@ -101,6 +101,16 @@ pub fn local_directory() -> Option<PathBuf> {
     None
 }
 
+/// The bytes that this user can still write to the disk of `dir`, and the size of that disk. Only Unix is asked.
+pub fn disk_space(_dir: &Path) -> Option<(u64, u64)> {
+    #[cfg(unix)]
+    return rustix::fs::statvfs(_dir)
+        .ok()
+        .map(|disk| (disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)));
+    #[cfg(not(unix))]
+    None
+}
+
 /// Makes renames in `dir` durable.
 #[cfg(unix)]
 pub fn sync_dir(dir: &Path) -> io::Result<()> {

@@ -1,10 +1,11 @@
 //! What both clients and nodes need of the operating system: clocks, the directory for state, file stamps, atomic
-//! replacement of files, inherited signals, and the program's name.
+//! replacement of files, permissions, inherited signals, and the program's name.
 //!
 //! It uses `wire`. What only an event loop needs is in `runtime`, and process trees are in `process`.
 
 mod clocks;
 mod directories;
+mod permissions;
 mod program;
 mod removal;
 mod replacement;
@@ -16,12 +17,13 @@ mod versions;
 
 pub use clocks::{now, wall_clock};
 pub use directories::{
-    create_dir, create_scratch_dir, is_on_cluster_disk, is_on_network, local_directory, needs_ticket, state_directory,
-    sync_dir,
+    create_dir, create_scratch_dir, disk_space, is_on_cluster_disk, is_on_network, local_directory, needs_ticket,
+    state_directory, sync_dir,
 };
+pub use permissions::{copy_extended_attributes, is_write_protected, user_id};
 pub use program::{PROGRAM, Program};
 pub use removal::remove_all;
-pub use replacement::{Commit, replace, replace_private};
+pub use replacement::{Commit, exchange, rename_new, replace, replace_private};
 #[cfg(unix)]
 pub use signals::is_ignored;
 pub use stamp::{Stamp, nanoseconds_of, shows_changes};

@@ -17,7 +17,8 @@ pub use bashisms::bashisms;
 pub use expansion::{expanded, is_simple, unexpanded_words};
 pub use quoting::{quoted, quoted_line, readable_line, shell_word};
 pub use search::{
-    created_directories, may_use_variable, names_file, names_program, names_variable, runs_python_on_path, words_after,
+    appended_paths, created_directories, may_use_variable, names_file, names_program, names_variable,
+    runs_python_on_path, words_after,
 };
 pub use split::{between_quotes, possible_paths, words};
 pub use syntax::{Document, Reader, Within, is_in_name};

@@ -441,7 +441,7 @@ fn check_room(dir: &Path, bytes: u64, promised: u64) -> io::Result<()> {
 
 #[cfg(unix)]
 pub(super) fn free_bytes(dir: &Path) -> Option<u64> {
-    rustix::fs::statvfs(dir).ok().map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+    mutirao_os::disk_space(dir).map(|(free, _)| free)
 }
 
 #[cfg(not(unix))]

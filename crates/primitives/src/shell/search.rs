@@ -54,6 +54,23 @@ pub fn words_after<'a>(words: &'a [String], marker: &'a str) -> impl Iterator<It
     words.windows(2).filter(move |pair| pair[0] == marker).map(|pair| pair[1].as_str())
 }
 
+/// The words that follow `>>` in a line, and the operands of `tee -a`.
+pub fn appended_paths(line: &str) -> Vec<String> {
+    let first_word = |rest: &str| super::split::unquoted_words(rest, true).into_iter().next();
+    let mut paths = Vec::from_iter(line.split(">>").skip(1).filter_map(first_word));
+    for command in line.split(['|', ';', '&', '\n', '>']) {
+        let words = super::split::unquoted_words(command, true);
+        let operands = words.split(|word| word == "tee" || word.ends_with("/tee")).nth(1).unwrap_or_default();
+        let appends = |word: &String| {
+            word.starts_with("--a") || word.strip_prefix('-').is_some_and(|it| !it.starts_with('-') && it.contains('a'))
+        };
+        if operands.iter().any(appends) {
+            paths.extend(operands.iter().filter(|word| !word.starts_with('-')).cloned());
+        }
+    }
+    paths
+}
+
 /// The first operand of each `mkdir` among the [`words`](super::words).
 pub fn created_directories(words: &[String]) -> Vec<String> {
     let after_mkdir = words.split(|word| word == "mkdir").skip(1);
@@ -64,6 +81,12 @@ pub fn created_directories(words: &[String]) -> Vec<String> {
 mod tests {
     use super::*;
     use crate::shell::words;
+
+    #[test]
+    fn only_redirections_and_tee_append() {
+        assert_eq!(appended_paths("a >>log; b 2>> 'my log' | tee -ia one two >c"), ["log", "my log", "one", "two"]);
+        assert_eq!(appended_paths("a > log | tee all; ls -a tee"), [""; 0]);
+    }
 
     #[test]
     fn a_program_is_found_in_any_directory_and_after_any_operator() {

@@ -43,7 +43,7 @@ pub fn possible_paths(line: &str, with_overwritten: bool) -> Vec<String> {
 }
 
 /// Splits a line as a shell does, and removes its quotes.
-fn unquoted_words(line: &str, with_overwritten: bool) -> Vec<String> {
+pub(super) fn unquoted_words(line: &str, with_overwritten: bool) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = String::new();
     let mut quote = None;

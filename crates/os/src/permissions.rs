@@ -1,0 +1,91 @@
+//! What this user may do with a file, and the access control lists and other extended attributes that a file carries.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+/// The number of this user. 0 on Windows, like the owner in a [`Stamp`](crate::Stamp).
+pub fn user_id() -> u32 {
+    #[cfg(unix)]
+    return rustix::process::geteuid().as_raw();
+    #[cfg(not(unix))]
+    0
+}
+
+/// Whether the system denies this user writing to the file, or creating entries in the directory. False if it is missing.
+#[cfg(unix)]
+pub fn is_write_protected(path: &Path) -> bool {
+    use rustix::io::Errno;
+    matches!(rustix::fs::access(path, rustix::fs::Access::WRITE_OK), Err(Errno::ACCESS | Errno::PERM | Errno::ROFS))
+}
+
+/// Whether the file is read-only. That attribute means nothing for a directory on this system.
+#[cfg(not(unix))]
+pub fn is_write_protected(path: &Path) -> bool {
+    path.metadata().is_ok_and(|found| found.is_file() && found.permissions().readonly())
+}
+
+/// Gives `to` the extended attributes of the file at `from`. Fails only if an access control list cannot be copied,
+/// because without it the group bits of the mode would grant what was only their mask.
+#[cfg(any(target_os = "linux", target_os = "macos"))]
+pub fn copy_extended_attributes(from: &Path, to: &File) -> io::Result<()> {
+    use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr, listxattr};
+
+    const ACL: &[u8] = b"system.posix_acl_access";
+    let read = |call: &dyn Fn(&mut [u8]) -> rustix::io::Result<usize>| {
+        let with_room = |size| {
+            let mut bytes = vec![0; size];
+            call(&mut bytes).map(|count| bytes[..count].to_vec())
+        };
+        // Linux allows no longer list or value.
+        with_room(512).or_else(|error| if error == rustix::io::Errno::RANGE { with_room(64 << 10) } else { Err(error) })
+    };
+    let Ok(names) = read(&|buffer| listxattr(from, buffer)) else { return Ok(()) };
+    let names = Vec::from_iter(names.split(|byte| *byte == 0).filter(|name| !name.is_empty()));
+    if !names.contains(&ACL) {
+        // The new file may have inherited a list from its directory.
+        let _ = fremovexattr(to, ACL);
+    }
+    // Writing to a file drops its capabilities.
+    for name in names.into_iter().filter(|name| *name != b"security.capability") {
+        let value = read(&|buffer| getxattr(from, name, buffer));
+        let copied = value.and_then(|value| fsetxattr(to, name, &value, XattrFlags::empty()));
+        if name == ACL {
+            copied?;
+        }
+    }
+    Ok(())
+}
+
+/// Does nothing on this system.
+#[cfg(not(any(target_os = "linux", target_os = "macos")))]
+pub fn copy_extended_attributes(_: &Path, _: &File) -> io::Result<()> {
+    Ok(())
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use rustix::fs::{XattrFlags, getxattr, setxattr};
+
+    use super::*;
+
+    #[test]
+    fn an_access_control_list_is_copied_where_the_disk_has_any() {
+        let dir = tempfile::tempdir().unwrap();
+        let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
+        File::create(&old).unwrap();
+        // The owner, the user 1234, the group, the mask and the others, each with its permissions.
+        let entries = [(1u16, 6u16, u32::MAX), (2, 6, 1234), (4, 4, u32::MAX), (16, 6, u32::MAX), (32, 0, u32::MAX)];
+        let encode = |(tag, bits, id): (u16, u16, u32)| {
+            [&tag.to_le_bytes()[..], &bits.to_le_bytes(), &id.to_le_bytes()].concat()
+        };
+        let list = [2u32.to_le_bytes().to_vec(), entries.map(encode).concat()].concat();
+        let has_lists = setxattr(&old, "system.posix_acl_access", &list, XattrFlags::empty()).is_ok();
+
+        copy_extended_attributes(&old, &File::create(&new).unwrap()).unwrap();
+
+        let mut found = [0; 44];
+        let copied = getxattr(&new, "system.posix_acl_access", &mut found[..]).is_ok() && found[..] == list;
+        assert_eq!(copied, has_lists);
+    }
+}
