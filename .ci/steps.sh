@@ -261,6 +261,7 @@ compatibility() {
 root_tests() {
     needs_namespaces
     needs_small_programs
+    needs exfat-fuse exfatprogs
     cargo test --test root -- --ignored "$@"
 }
 

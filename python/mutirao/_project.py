@@ -37,7 +37,7 @@ GIT_HEAD = "/.git/HEAD"
 # Editors and other tools change these on their own.
 _OF_TOOLS = re.compile(
     r"\.(git|hg|svn|idea|vscode|DS_Store|ipynb_checkpoints|(mypy|ruff|pytest)_cache|nfs\w+|.*\.sw.)"
-    r"|__pycache__|.*\.ipynb|.*~|mutirao-(calls|local)-\w+"
+    r"|__pycache__|.*\.ipynb|.*~|mutirao-(calls|local)-\w+|\.mutirao-trash-\d+"
 )
 
 

@@ -204,7 +204,7 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
             reason = f"it exceeded its runtime of {step.seconds // 60} min"
         elif result.get("EXIT") and is_quick and job.rule.name not in self._faulty:
             raise _FailedElsewhere(f"it failed on a worker; `mutirao job show {answer['JOB_ID']}` has the details")
-        returned.install()
+        returned.install(lambda files: self._lab.install(answer, files))
         self._lab.show_output(answer, step)
         if not returned.has_succeeded:
             raise WorkflowError(f"mutirao: job {answer['JOB_ID']} failed: {reason}", rule=job.rule)

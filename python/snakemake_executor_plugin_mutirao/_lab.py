@@ -170,6 +170,11 @@ class Lab:
         request = {"TASK": "COLLECT", "JOB_ID": answer["JOB_ID"], "RESULT": answer.get("RESULT")}
         self._ask({**request, "PATH": str(directory.absolute())})
 
+    def install(self, answer: Fields, directory: Path) -> None:
+        """Moves collected files into the project. What they replace goes to the trash."""
+        request = {"TASK": "INSTALL", "JOB_ID": answer["JOB_ID"], "FROM": str(directory.absolute())}
+        self._ask({**request, "PATH": os.getcwd()})
+
     def show_output(self, answer: Fields, step: Step) -> None:
         result = answer.get("RESULT") or {}
         for name, stream in (("STDOUT", sys.stdout), ("STDERR", sys.stderr)):

@@ -12,6 +12,7 @@ import shlex
 import shutil
 import sys
 import threading
+from collections.abc import Callable
 from pathlib import Path
 
 from ._step import RuleRunsHere, RunsHere, Step, is_hidden, is_within
@@ -94,7 +95,7 @@ class Returned:
         self._remote_directory = os.fsencode(dict(entries).get("directory", ""))
         self._paths = sorted(str(path.relative_to(directory)) for path in directory.rglob("*"))
 
-    def install(self) -> None:
+    def install(self, move_into_project: Callable[[Path], None]) -> None:
         """After a failure it takes only declared files. Raises `RuleRunsHere` before it changes anything."""
         declared = self._step.outputs | self._step.logs
         paths = [path for path in self._paths if self.has_succeeded or is_within(path, declared)]
@@ -107,10 +108,12 @@ class Returned:
                 is_known = is_within(path, declared) or path not in files and os.path.isdir(path)
                 if not is_known and (os.path.lexists(path) or not self._is_by_product(path)):
                     raise RuleRunsHere(f"it writes {path}, which is not among its outputs")
-            for path in paths:
-                os.makedirs(Path(path).parent if path in files else path, exist_ok=True)
-                if path in files:
-                    shutil.move(self._directory / path, path)
+            wanted = {str(above) for path in paths for above in (path, *Path(path).parents)}
+            for path in reversed(self._paths):
+                if path not in wanted:
+                    (os.rmdir if (self._directory / path).is_dir() else os.unlink)(self._directory / path)
+            if paths:
+                move_into_project(self._directory)
 
     def _is_by_product(self, path: str) -> bool:
         """Whether it lies among the outputs or is named after a declared file, and would not be run as code."""

@@ -12,6 +12,7 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use mutirao_auth::{AnyClaims, Claims, Secret, SecretError, TokenError, TokenRequest, TokenRole, inspect};
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_client::credentials::{Credentials, Login};
+use mutirao_files::scan::CREDENTIALS_IN_USE;
 use mutirao_store::SealKey;
 use mutirao_transport::expiry;
 use mutirao_transport::{CertificateFiles, Certificates, TokenFile};
@@ -109,6 +110,10 @@ impl CredentialArgs {
             .filter_module(expiry::LOG, log::LevelFilter::Warn)
             .format(|out, record| writeln!(out, "warning: {}", record.args()))
             .try_init();
+        let files = [&self.token_file, &self.secret_file, &self.tls_key].into_iter().flatten();
+        // A pipe can be read only once.
+        CREDENTIALS_IN_USE
+            .get_or_init(|| files.filter(|path| path.is_file()).filter_map(|path| fs::read(path).ok()).collect());
         let mut login = self.login()?;
         let tries_unknown = !self.asks_others && login.is_none() && self.tls_ca.is_none();
         if let Some((authority, token)) = lab::stored::credentials_for(&self.asked, tries_unknown) {

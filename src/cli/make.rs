@@ -5,7 +5,7 @@
 
 use std::error::Error;
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
@@ -13,6 +13,7 @@ use std::{env, io};
 
 use clap::Args;
 use mutirao_client::engine::terminal::exported;
+use mutirao_client::user_files::{Retention, UserFiles, real_parent};
 use mutirao_os::{Commit, Stamp, replace_private};
 use mutirao_wire::shell;
 use mutirao_wire::terminal::{checksum, is_inherited, is_listed};
@@ -164,7 +165,8 @@ impl Target {
         }
         let aside =
             self.path.with_file_name(format!(".{}.incomplete", self.path.file_name().unwrap_or_default().display()));
-        match fs::rename(&self.path, &aside) {
+        let [path, real_aside] = [&self.path, &aside].map(|path| real_parent(path));
+        match UserFiles::default().rename(&path, &real_aside, Retention::Output) {
             Ok(()) => eprintln!("note: {} may be incomplete, and is now {}", self.path.display(), aside.display()),
             Err(error) => eprintln!("warning: delete {}, which may be incomplete: {error}", self.path.display()),
         }

@@ -9,6 +9,10 @@
 //! The crates `locks`, `demo`, `mqtt` and `batch` have the logic of the larger commands, and `cli-support` what they
 //! share with this module.
 
+// The macros must come before the modules that use them.
+#[macro_use]
+mod stderr;
+
 mod admin;
 mod app;
 mod batch;
@@ -50,7 +54,9 @@ mod submit;
 mod toml_error;
 mod tool;
 mod top;
+mod trash;
 mod tree;
+mod undo;
 mod value;
 mod why;
 

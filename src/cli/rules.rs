@@ -11,7 +11,7 @@ use super::old_spellings::SPELLINGS;
 
 /// The commands that ask no node of a cluster: they start one, work on files, or test any program. A new command that
 /// is not listed here must follow the rules of those that ask.
-const ASK_NO_NODE: &str = "up, down, invite, join, master, worker, demo, make, help, loan pause, loan resume, \
+const ASK_NO_NODE: &str = "up, down, invite, join, master, worker, demo, make, help, batch undo, job undo, trash, loan pause, loan resume, \
     admin setup, admin secret, admin token, admin cert, admin restore, \
     class, tool conda, tool load, tool simulate, tool cluster, tool webserver, tool completions, tool man, tool python";
 

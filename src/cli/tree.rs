@@ -13,7 +13,7 @@ use mutirao_cli_support::ProgramName;
 
 use super::{
     admin, app, batch, call, class, demo, doctor, each, exit, help, history, job, lab, loan, lock, make, member, node,
-    path, proxy, queue, setting, status, submit, tool, top, value, why,
+    path, proxy, queue, setting, status, submit, tool, top, trash, undo, value, why,
 };
 
 #[derive(Debug, Subcommand)]
@@ -56,6 +56,9 @@ pub(super) enum Command {
     /// Manage batches of jobs
     #[command(subcommand)]
     Batch(batch::BatchCommand),
+    /// List or delete the old versions of replaced files
+    #[command(subcommand)]
+    Trash(trash::TrashCommand),
     /// Manage queue weights and concurrency limits
     #[command(subcommand)]
     Queue(Queue),
@@ -108,6 +111,8 @@ pub(super) enum Job {
     Show(job::show::ResultArgs),
     #[command(flatten)]
     Change(job::change::ChangeCommand),
+    /// Restore the local files that saving a job has changed
+    Undo(undo::JobUndoArgs),
 }
 
 #[derive(Debug, Subcommand)]
@@ -291,6 +296,8 @@ impl Command {
             Command::Job(Job::Ls(args)) => job::ls::run(&args),
             Command::Job(Job::Show(args)) => job::show::run(&args),
             Command::Job(Job::Change(command)) => job::change::run(command),
+            Command::Job(Job::Undo(args)) => args.run(),
+            Command::Trash(command) => trash::run(&command).unwrap_or_else(|error| exit::error(exit::FAILURE, error)),
             Command::Batch(command) => batch::run(command).unwrap_or_else(failed),
             Command::Queue(Queue::Ls(args) | Queue::Set(args)) => queue::run(&args).unwrap_or_else(failed),
             Command::App(command) => app::run(command).unwrap_or_else(failed),

@@ -61,35 +61,182 @@ fn the_project_ends_up_as_after_a_loop() {
         assert_eq!(project.sh(0, list), expected, "{line}");
         assert!(!said.contains("warning") && said.contains("deleted") == line.contains("rm "), "{said}");
     }
-    assert_eq!(project.sh(0, "cat ../*/trash/*/d/c"), "3");
+    assert_eq!(project.sh(0, "cat ../*/trash/runs/*/*-c~"), "3");
 }
 
 #[test]
-fn conflicting_jobs_fail_the_run_and_both_versions_are_kept() {
+fn a_job_that_conflicts_with_another_is_not_merged_at_all() {
     let project = Project::new();
-    has(&project.sh(1, "$M 'cat {} >> log; echo x >> count; rm {}' ::: a b"), r#"changes to "count", "log""#);
+    let said = project.sh(1, "$M 'cat {} >> log; echo x >> count; rm {}' ::: a b");
+    for part in [r#"conflicting changes to "log""#, r#"counted in "count""#, "2 OK (1 not saved), 0 failed"] {
+        has(&said, part);
+    }
     assert_eq!(project.sh(0, "cat log .mutirao-conflicts/*/log b"), "1 2 2");
     has(&project.sh(1, "$M ::: 'echo new > b' 'rm b'"), "conflicting");
     assert_eq!(project.sh(0, "cat b"), "new");
 }
 
 #[test]
-fn what_the_job_has_not_seen_is_never_lost() {
+#[ignore = "extended suite: .ci/run ignored"]
+fn equal_changes_by_several_jobs_are_never_counted_once_in_silence() {
     let project = Project::new();
-    // The absolute paths stand for a user who edits during the run.
-    project.sh(1, r#"$M --exclude c ::: "echo mine | tee $PWD/a $PWD/b; echo job | tee a d/c; rm b""#);
-    assert_eq!(project.sh(0, "cat a .a.edited-1 b d/c d/.c.edited-1"), "job mine mine job 3");
-    project.sh(0, "$M --setup 'rm a; echo setup > b' ::: true && test -e a -a -e b");
+    project.sh(0, "echo 'echo $(($(cat a) + 1)) > a' > count; echo 'echo x >> new' > append");
+    has(&project.sh(1, "$M 'echo x | tee -a log # {}' ::: 1 2"), r#"counted in "log""#);
+    has(&project.sh(1, "$M 'sh count' ::: 1 2"), r#"counted in "a""#);
+    has(&project.sh(0, "$M 'sh append' ::: 1 2"), r#"warning: several jobs wrote the same contents to "new""#);
+    assert!(!project.sh(0, "$M 'echo 7 > b # {}' ::: 1 2").contains("several"));
 }
 
 #[test]
-fn nothing_changes_in_git_in_caches_or_outside_the_project() {
+fn only_the_version_that_the_job_started_from_is_replaced() {
+    let project = Project::new();
+    // The absolute path stands for a user who edits during the run.
+    has(&project.sh(1, r#"$M ::: "echo mine > $PWD/a; echo job | tee a new; rm b""#), "since they were sent");
+    has(&project.sh(1, "$M --exclude c ::: 'echo job | tee d/c new'"), "that they did not get");
+    assert_eq!(project.sh(0, "cat a b d/c; ls; cat .mutirao-conflicts/*/new"), "mine 2 3 a b d job job");
+    project.sh(0, "$M --setup 'rm a; echo setup > b' ::: true && test -e a -a -e b");
+    project.sh(0, "$M --exclude out ::: 'echo 1 > out'");
+    has(&project.sh(0, "$M --exclude out ::: 'echo 2 > out'"), r#""out", which another run had saved"#);
+    has(&project.sh(1, "$M --exclude out ::: 'echo 3 > out; touch -t 200101010000 out'"), "another run");
+    assert_eq!(project.sh(0, "cat out"), "2");
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn permissions_and_the_users_links_apply_as_in_a_terminal() {
+    let project = Project::new();
+    project.sh(0, "chmod 444 a b; mkdir ../disk; ln -s ../disk results; echo 5 > ../e; ln -s ../e e");
+    project.sh(0, "$M ::: 'chmod u+w a' 'mv b moved' 'echo 6 | tee results/new e'");
+    assert_eq!(project.sh(0, "ls -l a moved | cut -c-10; cat ../disk/new ../e"), "-rw-r--r-- -r--r--r-- 6 6");
+    project.sh(0, "$M ::: 'rm -r results' && test ! -e results -a -e ../disk/new");
+    has(&project.sh(0, "$M ::: 'mkdir -m 500 private'"), r#"permissions of the directories "private""#);
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn environments_are_skipped_and_what_is_written_to_the_parent_is_kept() {
+    let project = Project::new();
+    project.sh(0, "mkdir -p env/lib node_modules; echo old | tee env/pyvenv.cfg env/lib/a node_modules/b");
+    let said = project.sh(0, "$M ::: 'echo new | tee env/lib/a out; rm node_modules/b; ln -s /bin/sh env/python'");
+    has(&said, r#"changes to "env", "node_modules" were not merged"#);
+    assert_eq!(project.sh(0, "cat env/lib/a node_modules/b out"), "old old new");
+    has(&project.sh(1, "$M ::: 'mkdir ../results; echo 7 > ../results/r'"), r#"wrote "../results""#);
+    assert_eq!(project.sh(0, "cat .mutirao-conflicts/*/.mutirao-parent/results/r"), "7");
+    has(&project.sh(1, "$M ::: 'mkdir -p ../../far; echo 7 > ../../far/r'"), r#"left behind: "../../far""#);
+    has(&project.sh(0, "$0 submit --wait --input a -- cp a .."), "wrote to `..`");
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn more_deletions_than_fit_into_a_result_are_merged() {
+    let project = Project::new();
+    project.sh(0, "(cd d && seq -f '%0200g' 400 | xargs touch) && $M ::: 'rm d/0*'");
+    assert_eq!(project.sh(0, "LC_ALL=C ls -A . d"), ".: .git a b d d: c");
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn a_repeated_command_edits_each_file_once() {
+    let project = Project::new();
+    let halve = "'n=$(expr $(cat {}) / 2) && echo $n > {}' ::: a b d/c";
+    let own = "$0 each --input {} --output {}";
+    for (options, again) in
+        [("$M", "2"), ("$M -j1 --halt soon,fail=1", "2"), ("$M --batch x --update", "4"), (own, "2")]
+    {
+        project.sh(0, &format!("echo 8 | tee a d/c; echo broken > b; ! {options} {halve}"));
+        has(&project.sh(0, &format!("echo 8 > b; {options} {halve}")), "not run again");
+        assert_eq!(project.sh(0, "cat a b d/c"), "4 4 4", "{options}");
+        project.sh(0, &format!("{options} {halve}"));
+        assert_eq!(project.sh(0, "cat a b d/c"), [again; 3].join(" "), "{options}");
+    }
+    let count = r#"$M "grep -q ok {} && cp {} {}.out && echo {} >> $PWD/../runs" ::: x y"#;
+    project.sh(0, &format!("echo ok > x; echo no > y; ! {count}; echo ok > y; {count}"));
+    assert_eq!(project.sh(0, "cat ../runs"), "x y");
+    // A retry completes the run, so the next one starts from scratch.
+    let line = r#"$M --batch y "test {} = a -o -e $PWD/../go && echo more >> {}" ::: a b"#;
+    project.sh(0, &format!("{line}; touch ../go; $0 batch retry y --wait && {line}"));
+    assert_eq!(project.sh(0, "cat a b"), "2 more more 2 more more");
+    let single = "$0 submit --batch z --update --input d/c --output d/c -- sh -c 'echo more >> d/c'";
+    project.sh(0, &format!("{single} && {single}"));
+    assert_eq!(project.sh(0, "cat d/c"), "2 more");
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn a_result_that_was_only_overwritten_is_not_left_outdated() {
+    let project = Project::new();
+    let update = "$M --batch x --update 'sh fit {}' ::: a b";
+    project.sh(0, &format!("touch a.out b.out; echo 'echo 1 > $1.out' > fit; {update}"));
+    has(&project.sh(0, &format!("echo 'echo 2 > $1.out' > fit; {update}")), "run again on");
+    assert_eq!(project.sh(0, "cat a.out b.out"), "2 2");
+    project.sh(1, &format!("echo 'test $1 = a && echo 3 > $1.out' > fit; {update}"));
+    has(&project.sh(1, &format!("echo 'echo 4 > $1.out' > fit; {update}")), r#""a.out" may be outdated"#);
+}
+
+#[test]
+fn an_undo_restores_what_was_not_edited_since_and_needs_no_master() {
+    let project = Project::new();
+    project.sh(0, "$M --batch x ::: 'echo job | tee a new; mv b moved; chmod 700 moved' 'rm -r d; echo job > edited'");
+    let undo = "NODE_TO=127.0.0.1:1 $0 batch undo x";
+    has(&project.sh(1, &format!("echo mine > edited; {undo}")), r#""edited" was edited since"#);
+    assert_eq!(project.sh(0, "ls; cat a b d/c edited; test ! -x b"), "a b d edited 1 2 3 mine");
+    project.sh(0, &format!("{undo} --redo"));
+    assert_eq!(project.sh(0, "ls; cat a moved; test -x moved"), "a edited moved new job 2");
+    has(&project.sh(0, "$0 trash ls"), "/d/c -> ");
+    has(&project.sh(1, &format!("$0 trash empty; {undo}")), "nothing was changed");
+    has(&project.sh(1, "$0 each --batch y touch ::: z; $0 batch undo y"), "shared directory");
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn one_generation_of_outputs_is_kept_and_the_trash_expires() {
+    let project = Project::new();
+    let trashed = "cat ../*/trash/outputs/* ../*/trash/runs/*/* ../*/trash/old-job/* 2>/dev/null; true";
+    project.sh(0, "for n in 4 5 6; do $0 each --output {} \"echo $n | tee a > {}\" ::: out a; done");
+    assert_eq!(project.sh(0, trashed), "5 5 1");
+    project.sh(0, "echo edit > out; cd ../*/trash; mkdir old-job; echo 0 > old-job/a; touch -t 200101010000 expired logs/*/* old-job");
+    let job = project.sh(0, "$0 submit --output out -- sh -c 'echo 7 > out' 2>&1 | sed -n 's/^job //p'");
+    assert_eq!(project.sh(0, &format!("{trashed}; cat .out.edited-1")), "0 edit");
+    assert_eq!(project.sh(0, &format!("$0 job undo {job} >/dev/null; cat out")), "edit");
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn a_closed_pipe_fails_a_run_that_has_more_to_save() {
+    let project = Project::new();
+    let each = "$M 'echo {}; echo 1 > {}' ::: x y z";
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let status = project.command(each).stdout(writer.try_clone().unwrap()).stderr(writer).status().unwrap();
+    assert_eq!(status.code(), Some(1));
+    has(&project.sh(0, each), "continuing");
+    assert_eq!(project.sh(0, "cat x y z"), "1 1 1");
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn credentials_are_never_sent_and_ignored_secrets_are_named() {
+    let project = Project::new();
+    project.sh(
+        0,
+        "$0 admin secret secret; $0 admin token --role client --secret-file secret > d/token; echo .env | tee .gitignore .env",
+    );
+    let each = "XDG_STATE_HOME=$PWD/d/state $M ::: 'find * -type f > list'";
+    let said = project.sh(0, &format!("{each}; {each}"));
+    has(&said, r#"jobs get ".env""#);
+    has(&said, "credentials of this program are never sent");
+    assert_eq!(project.sh(0, "sort list"), "a b d/c list");
+}
+
+#[test]
+fn nothing_changes_in_git_or_in_caches() {
     let project = Project::new();
     project.sh(0, "$M 'mkdir __pycache__; echo {} | tee __pycache__/m .git/index' ::: a b && test ! -e __pycache__");
-    project.sh(0, "mkdir ../outside; echo 5 > ../outside/e; ln -s ../outside link");
-    let said = project.sh(1, "$M ::: 'touch .git/hook link/new; ln -s .git git' 'rm .git/config link/e'");
+    let said = project.sh(1, "$M ::: 'touch .git/hook; ln -s .git git; echo job > a' 'rm .git/config'");
     has(&said, r#"never merged: ".git/config", ".git/hook", "git""#);
-    assert_eq!(project.sh(0, "ls .git; ls ../outside; ls .mutirao-conflicts/*/link"), "config e new");
+    project.sh(1, "ln -s ../project/.git link; $M --exclude link ::: 'mkdir link; touch link/hook'");
+    project.sh(1, "$0 submit --output-dir . -- sh -c 'mkdir .git; touch .git/hook'");
+    assert_eq!(project.sh(0, "ls .git; cat a"), "config 1");
 }
 
 #[test]
@@ -108,8 +255,17 @@ fn an_update_removes_old_outputs_but_not_the_last_copy_of_an_input() {
     let update = r#"$M --batch x --update "cp {} {}.out; echo ran >> $PWD/../runs" :::"#;
     project.sh(0, &format!("{update} a b && {update} a b && {update} a"));
     assert_eq!(project.sh(0, "ls *.out; cat ../runs"), "a.out ran ran");
+    project.sh(0, "$0 batch undo x && test -e b.out");
+    has(&project.sh(0, &format!("{update} a")), r#"no longer outputs of the batch: "b.out"; `node batch undo x`"#);
     project.sh(0, "$M --batch x ::: 'cat a.out'");
     project.sh(0, "for x in a b; do $M --batch y --update 'mv {} {}.moved' ::: $x; done; cat a.moved b.moved");
+}
+
+/// Takes `MUTIRAO_SIM_SEED`.
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn random_runs_equal_a_loop_and_can_be_undone() {
+    crate::support::file_histories::check(tempfile::tempdir().unwrap().path(), 1..=3);
 }
 
 #[test]

@@ -11,10 +11,10 @@ use crate::support::site::{Site, says};
 use crate::support::wait_until;
 
 /// A file system in memory, mounted for one test.
-struct Small(tempfile::TempDir);
+pub(crate) struct Small(pub(crate) tempfile::TempDir);
 
 impl Small {
-    fn mount(options: &str) -> Small {
+    pub(crate) fn mount(options: &str) -> Small {
         let directory = tempfile::tempdir().unwrap();
         let mounted = std::process::Command::new("mount")
             .args(["-t", "tmpfs", "-o", options, "tmpfs"])

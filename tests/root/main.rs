@@ -19,4 +19,5 @@ mod sprints;
 mod support;
 mod terminal;
 mod tutorial;
+mod user_files;
 mod year;

@@ -10,6 +10,8 @@ pub(crate) mod account;
 pub(crate) mod client;
 pub(crate) mod fake_peer;
 pub(crate) mod farm;
+#[cfg(unix)]
+pub(crate) mod file_histories;
 pub(crate) mod files;
 pub(crate) mod group;
 pub(crate) mod keys;

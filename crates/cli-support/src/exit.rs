@@ -3,6 +3,8 @@
 //! `node submit --wait shell.run -- command` and `node lock run name -- command` instead exit with the code of the
 //! command, or with 128 plus the signal number. If something else failed, they report it on standard error.
 
+use std::io::{self, Write};
+
 /// Success; or the node was told to stop and said goodbye to its peers.
 pub const OK: u8 = 0;
 /// Failed at run time: no answer, an error answer, or an error of the operating system.
@@ -47,6 +49,7 @@ pub fn all() -> Vec<(u8, &'static str)> {
 
 /// Prints an error on standard error, and returns `code`.
 pub fn error(code: u8, error: impl std::fmt::Display) -> u8 {
-    eprintln!("error: {error}");
+    // Standard error may be a closed pipe, and the code must still arrive.
+    let _: io::Result<()> = writeln!(io::stderr(), "error: {error}");
     code
 }

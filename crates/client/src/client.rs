@@ -168,12 +168,14 @@ impl Client {
 
     /// Waits until a job with files has ended, in whatever way, and saves all that it has written in `dir`. The
     /// directory is created if necessary, and files with the same names are replaced. One that was edited since an
-    /// earlier download is kept as `.NAME.edited-1`, and an equal one is not fetched again.
+    /// earlier download is kept as `.NAME.edited-1`, and an equal one is not fetched again. Other old versions go to the
+    /// trash, from which `node job undo` restores them.
     pub fn download(&mut self, job: &JobId, dir: impl AsRef<Path>) -> Result<JobView, Error> {
         let job = self.result(job, None, Watch::No, &mut |_| ())?;
         let outputs = JobOutputs::new(&self.node, &job.job_id, job.result.as_ref(), Default::default());
-        std::fs::create_dir_all(&dir).map_err(Error::Files)?;
-        outputs.save_all(dir.as_ref(), &Default::default(), &[], &Saved::default()).map_err(Error::Files)?;
+        let saved = Saved::default().for_job(&job.job_id);
+        saved.make_dir(dir.as_ref()).map_err(Error::Files)?;
+        outputs.save_all(dir.as_ref(), &Default::default(), &[], &saved).map_err(Error::Files)?;
         Ok(job)
     }
 

@@ -6,6 +6,7 @@
 //!   client         Client: jobs, calls, events;  values: its shared values;  retry: a job, with changes
 //!   engine         runs a batch, however it was submitted;  command_result: reads what a command has returned
 //!   files          uploads the inputs of jobs, and saves their outputs
+//!   user_files     makes every change to the user's files, with a trash and undo;  json_lines: the client's records
 //!   batches        what a batch lacks, and updates of it
 //!   lock           a lease as a lock
 //!   question       requests with one kind of answer, and lists in pages
@@ -25,6 +26,7 @@ pub mod engine;
 pub mod event_stream;
 pub mod failover;
 pub mod files;
+mod json_lines;
 mod lock;
 pub mod masters;
 pub mod question;
@@ -33,6 +35,7 @@ pub mod retry;
 pub mod scripted;
 pub mod silence;
 pub mod traffic;
+pub mod user_files;
 mod values;
 pub mod waiting;
 

@@ -20,6 +20,7 @@ use serde_json::Value;
 
 use crate::listing::{self, Listings};
 use crate::local::Local;
+use crate::project::PARENT;
 use crate::{Name, Node, Object, Tree};
 
 /// The most bytes of outputs and their listing in a result. The master keeps results in memory.
@@ -31,11 +32,15 @@ const MAX_PATHS_BYTES: usize = 16 << 10;
 /// Among the `outputs` of a command, this says that the client merges the whole directory.
 pub const WHOLE_DIRECTORY: &str = ".";
 
+/// A list of deleted inputs that may not fit into the result is an output, named [`aside`] of this. It has one escaped
+/// path on each line.
+pub const DELETED_FILE: &str = "deleted";
+
 /// The plain names of our outputs.
 pub const OURS: [&str; 5] = [OUTPUT_FILE, RESULT_FILE, LEFT_BEHIND_FILE, "stdout", "stderr"];
 
 /// The member of a result.
-#[derive(Deserialize, Serialize)]
+#[derive(Default, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub struct Attached {
     /// The files that the job has written, without ours.
@@ -55,6 +60,15 @@ pub struct Attached {
     /// See [`Attached::deleted`]. The paths are escaped as in a listing.
     #[serde(default, skip_serializing)]
     deleted: Option<Vec<String>>,
+    /// Whether read-only inputs were read-only for the command too. Workers up to 0.5.0 make them writable.
+    #[serde(default, skip_serializing)]
+    pub modes_kept: bool,
+    /// A directory whose permissions the command has set, escaped as in a listing.
+    #[serde(default, skip_serializing)]
+    pub directory_with_mode: Option<String>,
+    /// Whether the command has written to `..`. Those files are among the outputs, in [`PARENT`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wrote_to_parent: bool,
 }
 
 impl Attached {
@@ -70,8 +84,8 @@ impl Attached {
         let room = MAX_PATHS_BYTES.min(MAX_JSON_BYTES.saturating_sub(result.as_str().len() + 4 * MAX_BYTES as usize));
         let copies = tree.without_links().unwrap_or_default();
         let paths = [usize::MAX, 2, 1].into_iter().find_map(|depth| paths_of(&copies, depth, room)).unwrap_or_default();
-        let mut member =
-            Attached { count, digest: tree.digest(), listing: None, contents: Vec::new(), paths, deleted: None };
+        let wrote_to_parent = tree.get(&Name::default().child(PARENT.as_ref())).is_some();
+        let mut member = Attached { count, digest: tree.digest(), paths, wrote_to_parent, ..Attached::default() };
         if root.size.saturating_add(tree.bytes()) <= MAX_BYTES && local.listings.len() == 1 {
             member.listing = Some(String::from_utf8_lossy(&local.listings[&root]).into_owned());
             for (_, file) in tree.files().filter(|(_, file)| file.content.size > 0) {
@@ -96,14 +110,18 @@ impl Attached {
         Attached::extend(result, "AFTER_UNREAD", true.into());
     }
 
-    /// Notes in a result with this member which inputs the command has deleted, if there is room.
-    pub fn note_deleted(result: &mut Json, names: &[Name]) {
-        Attached::extend(result, "DELETED", names.iter().map(listing::escape).collect());
+    /// Notes in a result with this member what a merge must know beside the outputs, as far as there is room.
+    pub fn note_changes(result: &mut Json, deleted: &[Name], directory_with_mode: Option<&Name>) {
+        Attached::extend(result, "MODES_KEPT", true.into());
+        Attached::extend(result, "DELETED", deleted.iter().map(listing::escape).collect());
+        if let Some(name) = directory_with_mode {
+            Attached::extend(result, "DIRECTORY_WITH_MODE", listing::escape(name).into());
+        }
     }
 
     /// The inputs that the command has deleted, without what was below them. `None` if the worker has not told.
-    pub fn deleted(self) -> Option<Vec<Name>> {
-        self.deleted?.iter().map(|path| listing::unescape(path)).collect()
+    pub fn deleted(&self) -> Option<Vec<Name>> {
+        self.deleted.as_ref()?.iter().map(|path| listing::unescape(path)).collect()
     }
 
     fn extend(result: &mut Json, key: &str, value: Value) {

@@ -6,6 +6,7 @@
 //! ```text
 //!   object, tree, listing   the names and formats
 //!   local                   files on the disk of this machine
+//!   project                 what in a user's directory is not data
 //!   scan                    a client finds and hashes its inputs
 //!   store                   masters and workers keep objects
 //!   link                    objects travel; whoever sends asks first what is missing
@@ -31,6 +32,7 @@ pub mod listing;
 pub mod live;
 pub mod local;
 mod object;
+pub mod project;
 mod recent;
 pub mod scan;
 pub mod sets;

@@ -3,6 +3,7 @@
 //! A relative link that stays inside its input stays a link. Any other is followed, because what it points to is not on
 //! the worker. Whatever cannot be sent is an error that names the path.
 
+mod credentials;
 mod hashes;
 mod ignoring;
 
@@ -11,6 +12,8 @@ use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+pub use credentials::CREDENTIALS_IN_USE;
+use credentials::is_credential;
 use hashes::Hashes;
 use ignoring::Ignoring;
 pub use ignoring::{Exclusions, IGNORE_FILE};
@@ -30,6 +33,10 @@ pub struct Scan {
     pub hashes: Option<PathBuf>,
     /// Names that are left out of directories, because they are added on their own.
     pub apart: Vec<Name>,
+    /// This program's credentials that were left out of directories.
+    pub withheld: Vec<PathBuf>,
+    /// What a `.gitignore` lists although it is sent, without what is below these names.
+    pub git_ignored: Vec<Name>,
 }
 
 /// The search through one input.
@@ -51,6 +58,9 @@ impl Scan {
             return File::open(path)
                 .and_then(|pipe| self.add_copy(name, exclusions.limited(pipe), stamp))
                 .map_err(at(path));
+        }
+        if metadata.is_dir() && is_credential(path, &metadata) {
+            return Err(at(path)(refused("this directory has the credentials of your lab, and is never sent")));
         }
         let hashes = Hashes::open(self.hashes.as_deref(), path, &metadata);
         let ignoring = Ignoring::new(exclusions, base, typed, metadata.is_dir())?;
@@ -130,6 +140,13 @@ impl Search<'_> {
         if self.scan.apart.contains(&name) {
             return Ok(());
         }
+        if self.withholds(path, found) {
+            return Ok(());
+        }
+        let is_below_ignored = self.scan.git_ignored.last().is_some_and(|dir| name.is_below(dir));
+        if !is_below_ignored && self.ignoring.is_git_ignored(within, found.is_dir()) {
+            self.scan.git_ignored.push(name.clone());
+        }
         if !found.is_symlink() {
             return self.add(name, path, within, found, depth + 1);
         }
@@ -139,7 +156,7 @@ impl Search<'_> {
         }
         let nowhere = |error| refused(format!("this link leads nowhere: {error}; leave it out with --exclude"));
         let target = path.metadata().map_err(nowhere).map_err(at(path))?;
-        if self.ignoring.leaves_out(within, path, &target) {
+        if self.ignoring.leaves_out(within, path, &target) || self.withholds(path, &target) {
             return Ok(());
         }
         if target.is_dir() {
@@ -149,6 +166,12 @@ impl Search<'_> {
             }
         }
         self.add(name, path, within, &target, 0)
+    }
+
+    fn withholds(&mut self, path: &Path, found: &Metadata) -> bool {
+        let is_withheld = is_credential(path, found);
+        self.scan.withheld.extend(is_withheld.then(|| path.to_owned()));
+        is_withheld
     }
 
     fn hash(&mut self, path: &Path, within: &Name, metadata: &Metadata) -> io::Result<(Object, Stamp)> {

@@ -23,6 +23,8 @@ const READERS_OF_TIMES: &[(&str, &str)] = &[
 /// Who may rename a temporary file.
 const RENAMERS: &[(&str, &str)] = &[
     ("crates/os/src/replacement.rs", ""),
+    // It swaps a user's file with its new version, and keeps the old one.
+    ("crates/client/src/user_files/mod.rs", ""),
     // It creates a key, and must never replace one.
     ("crates/proxy/src/sticky.rs", ""),
     // A directory cannot be replaced atomically.

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use mutirao_builders::StartError;
 use mutirao_client::files::remote;
-use mutirao_os::{Commit, PROGRAM};
+use mutirao_client::user_files::{Retention, UserFiles, real, real_parent};
+use mutirao_os::{PROGRAM, sync_dir};
 use mutirao_store::backup::{self, Contents, LabFiles, Label, Restored};
 use mutirao_store::{Owner, StateDir, default_base};
 use serde_json::json;
@@ -122,7 +123,12 @@ fn download(args: &BackupArgs) -> io::Result<(Label, u64)> {
         label = backup::add_lab(&mut part, label, &files)?;
     }
     let bytes = part.as_file().metadata()?.len();
-    Commit::DURABLE.persist(part, &args.file)?;
+    part.as_file().sync_all()?;
+    // A daily backup to the same file must not fill the trash.
+    let is_backup = fs::File::open(&args.file).is_ok_and(|old| Contents::read(BufReader::new(old)).is_ok());
+    let retention = if is_backup { Retention::Output } else { Retention::Trash };
+    UserFiles::default().rename(&real(part.path()), &real_parent(&args.file), retention)?;
+    sync_dir(folder)?;
     Ok((label, bytes))
 }
 

@@ -12,8 +12,12 @@ use indicatif::ProgressBar;
 use mutirao_client::command_result::{is_cut, printed};
 use mutirao_client::engine::exchange::Exchange;
 use mutirao_client::engine::results::{Outcome, ResultsError, Tally, results};
-use mutirao_client::engine::saving::{Links, Work, left_behind, save_folder, save_named, status, unwritten, write};
-use mutirao_client::files::merge::{Ended, Merge, Report};
+use mutirao_client::engine::saving::{
+    Links, Work, left_behind, parent_warning, save_folder, save_named, status, unwritten, write,
+};
+use mutirao_client::files::Report;
+use mutirao_client::files::edits::Edits;
+use mutirao_client::files::merge::{Ended, Merge};
 use mutirao_client::files::outputs::JobOutputs;
 use mutirao_client::files::saved::Saved;
 use mutirao_files::attached::Attached;
@@ -29,24 +33,32 @@ use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::Form;
 use crate::cli::output::tagged::Tagged;
 use crate::cli::submit::paths::unsent_note;
-use crate::cli::submit::progress::show;
+use crate::cli::submit::progress::{over_bar, show};
 
 /// Prints the numbers on standard error, and returns the exit code.
-pub(crate) fn report(Tally { ok, failed, unfinished }: Tally) -> u8 {
+pub(crate) fn report(tally: Tally) -> u8 {
+    report_with_unsaved(tally, 0)
+}
+
+/// `unsaved`: how many of the successful jobs have outputs that were not saved or merged.
+fn report_with_unsaved(Tally { ok, failed, unfinished }: Tally, unsaved: usize) -> u8 {
     let rest = if unfinished > 0 { format!(", {unfinished} have not ended yet") } else { String::new() };
-    eprintln!("{ok} OK, {failed} failed{rest}");
-    match (failed, unfinished) {
+    let not_saved = if unsaved > 0 { format!(" ({unsaved} not saved)") } else { String::new() };
+    eprintln!("{ok} OK{not_saved}, {failed} failed{rest}");
+    match (failed + unsaved, unfinished) {
         (0, 0) => exit::OK,
         (0, _) => exit::UNFINISHED,
         _ => exit::FAILURE,
     }
 }
 
-/// Prints how a merge differs from a local loop, and returns the exit code.
-pub(super) fn print_report(merge: &Merge, batch: &BatchName) -> u8 {
-    let Report { notes, errors } = merge.report(batch.as_str());
+/// Prints what the user must be told about saved files, and returns the exit code.
+pub(crate) fn print_report(Report { notes, warnings, errors }: Report) -> u8 {
     for note in notes {
         eprintln!("note: {note}");
+    }
+    for warning in warnings {
+        eprintln!("warning: {warning}");
     }
     errors.into_iter().fold(exit::OK, |_, error| exit::error(exit::FAILURE, error))
 }
@@ -81,12 +93,20 @@ pub(crate) struct Collector<'a> {
     pub(crate) is_update: bool,
     /// What precedes each line that the next job has printed.
     pub(crate) tag: Vec<u8>,
-    /// Present with `--output .`.
-    pub(crate) merge: Option<Arc<Merge>>,
-    /// Whether the caller merges the files of the jobs afterwards.
-    pub(crate) is_merged_later: bool,
+    /// With `--output .`, the merge of each run that these jobs may belong to.
+    pub(crate) merges: Vec<Arc<Merge>>,
+    /// Whether it merges only the jobs that an earlier command has left for later.
+    pub(crate) merges_only_awaited: bool,
+    /// The commands whose edits these jobs may be.
+    pub(crate) edits: Vec<Arc<Edits>>,
+    /// Whether any job has files to save.
+    pub(crate) saves_files: bool,
+    /// How many jobs have been shown, and how many of the successful ones are not wholly saved.
+    shown: u64,
+    unsaved: usize,
+    has_warned_of_parent: bool,
     links: Links,
-    saved: Arc<Saved>,
+    saved: Saved,
     /// Whether a failed job has paths of `--output`.
     has_postponed: bool,
     /// Whether the user has been warned of files that have stayed on a worker.
@@ -103,7 +123,7 @@ impl<'a> Collector<'a> {
         RequestArgs { to, json }: &'a RequestArgs,
         batch: &'a BatchName,
         dir: Option<&'a Path>,
-        saved: Arc<Saved>,
+        saved: Saved,
         bar: ProgressBar,
     ) -> Result<Self, String> {
         dir.map_or(Ok(()), |dir| saved.make_dir(dir).map_err(|error| unwritten(dir, &error)))?;
@@ -122,8 +142,13 @@ impl<'a> Collector<'a> {
             can_retry: false,
             is_update: false,
             tag: Vec::new(),
-            merge: None,
-            is_merged_later: false,
+            merges: Vec::new(),
+            merges_only_awaited: false,
+            edits: Vec::new(),
+            saves_files: dir.is_some(),
+            shown: 0,
+            unsaved: 0,
+            has_warned_of_parent: false,
             links: Links::default(),
             saved,
             has_postponed: false,
@@ -135,15 +160,18 @@ impl<'a> Collector<'a> {
 
     /// Waits for the jobs, at most `until` then. Returns the exit code.
     pub(crate) fn run(mut self, jobs: &Receiver<(JobId, Work)>, until: Option<Instant>) -> u8 {
+        let total = jobs.len() as u64;
         let outcome = results(jobs, Exchange::patient(&self.to.open(), show), until, &mut |jobs, _| {
             jobs.iter().filter(|job| job.ended).try_for_each(|job| self.show(job))
         });
-        self.conclude(outcome)
+        self.report_saving();
+        self.conclude(outcome, Some(total))
     }
 
     /// Prints or saves the output of an ended job. Fails only if standard output does.
     pub(crate) fn show(&mut self, job: &Outcome<'_, Work>) -> io::Result<()> {
         self.bar.inc(1);
+        self.shown += 1;
         self.has_failure |= job.status != "OK";
         let is_unprepared = job.cause == Cause::SetupFailed;
         self.unprepared += usize::from(is_unprepared);
@@ -153,35 +181,34 @@ impl<'a> Collector<'a> {
             is_repeated = self.refusal.as_deref() == job.reason;
             self.refusal = job.reason.map(str::to_owned);
         }
-        let is_saved = self.dir.is_some() || self.merge.is_some() || !job.about.outputs.is_empty();
+        let is_saved = self.dir.is_some() || !self.merges.is_empty() || !job.about.outputs.is_empty();
         self.with_files += usize::from(!is_saved && job.result.and_then(Attached::of).is_some_and(|it| it.count > 0));
         if job.status != "OK" && !job.about.outputs.is_empty() {
             self.saved.postpone(job.id, &job.about.outputs);
             self.has_postponed = true;
         }
         self.warn_of_left_behind(job);
+        self.warn_of_parent(job);
+        let outputs = is_saved.then(|| self.links.outputs_of(&self.to.open_at(job.master), job.id, job.result));
+        let saved = outputs.as_ref().map_or(Ok(true), |outputs| self.bar.suspend(|| self.save(job, outputs)));
+        self.unsaved += usize::from(job.status == "OK" && !matches!(saved, Ok(true)));
+        let is_reported = saved.map_err(|error| self.report_error(job, &error)).is_err();
         if self.json {
             self.bar.suspend(|| writeln!(io::stdout(), "{}", Form::here(true).value(&json_line(job))))?;
         } else if !is_saved && job.status == "OK" && job.about.is_shell && job.result.and_then(printed) == Some(0) {
             return Ok(());
         }
-        self.bar.suspend(|| {
+        self.bar.clone().suspend(|| {
             let mut out = Printed(None);
-            let outputs = self.links.outputs_of(&self.to.open_at(job.master), job.id, job.result);
-            let ended = Ended { id: job.id, is_ok: job.status == "OK", line: &job.about.text, outputs: &outputs };
-            let merged = self.merge.as_ref().map_or(Ok(()), |merge| merge.apply(&ended, &self.saved));
-            // What a failed job has written must not replace a good file.
-            let named = if job.status == "OK" { save_named(&outputs, &job.about.outputs, &self.saved) } else { Ok(()) };
-            let written = match self.dir {
-                Some(dir) => save_folder(job, &outputs, dir, &self.saved),
-                None if self.json || is_repeated => Ok(()),
-                None => print(job, &outputs, &self.tag, &mut out),
-            };
+            let outputs =
+                outputs.unwrap_or_else(|| self.links.outputs_of(&self.to.open_at(job.master), job.id, job.result));
+            let is_printed = self.dir.is_none() && !self.json && !is_repeated;
+            let printed = if is_printed { print(job, &outputs, &self.tag, &mut out) } else { Ok(()) };
             out.0.map_or_else(|| io::stdout().flush(), Err)?;
-            if let Err(error) = merged.and(named).and(written) {
-                eprintln!("error: job {}: {error}", job.id);
-                self.is_incomplete = true;
-                self.is_unsaved |= job.result.is_some_and(|result| result.member(LEFT_BEHIND_FIELD).is_none());
+            if let Err(error) = printed {
+                if !is_reported {
+                    self.report_error(job, &error);
+                }
             } else if self.json && self.dir.is_none() && job.result.is_some_and(is_cut) {
                 eprintln!("error: job {}: its RESULT has only a part of its output; --output-dir saves all", job.id);
                 self.is_incomplete = true;
@@ -196,10 +223,64 @@ impl<'a> Collector<'a> {
         })
     }
 
-    /// Says what could not be merged. Call it after the last job.
-    pub(crate) fn report_merge(&mut self) {
-        if let Some(merge) = &self.merge {
-            self.is_incomplete |= self.bar.suspend(|| print_report(merge, self.batch)) != exit::OK;
+    /// Merges or saves the files of an ended job. Returns false if it has failed, or cannot be merged.
+    fn save(&self, job: &Outcome<'_, Work>, outputs: &JobOutputs) -> io::Result<bool> {
+        let saved = &self.saved.for_job(job.id);
+        let is_ok = job.status == "OK";
+        let line = &job.about.text;
+        let in_project = || {
+            let merge = self.merges.iter().find(|merge| !self.merges_only_awaited || merge.awaits(job.id));
+            let ended = Ended { id: job.id, is_ok, line, outputs };
+            // What a failed job has written must not replace a good file.
+            let edited = merge.map_or(Ok(is_ok.then(Vec::new)), |merge| merge.apply(&ended, saved))?;
+            edited.map(|edited| save_named(outputs, &job.about.outputs, saved).map(|()| edited)).transpose()
+        };
+        let is_saved = if self.is_skipped(job.id) {
+            job.about.outputs.iter().for_each(|path| saved.spare(path));
+            Ok(true)
+        } else if job.about.outputs.is_empty() && self.merges.is_empty() {
+            Ok(true)
+        } else {
+            Edits::record(self.edits.iter().map(Arc::as_ref), (job.id, line), saved, in_project)
+                .map(|edited| edited.is_some())
+        };
+        let in_folder = self.dir.map_or(Ok(()), |dir| save_folder(job, outputs, dir, saved));
+        is_saved.and_then(|is_saved| in_folder.map(|()| is_saved))
+    }
+
+    /// Whether this job stands for an input whose edits an earlier run has applied.
+    pub(crate) fn is_skipped(&self, job: &JobId) -> bool {
+        self.edits.iter().any(|edits| edits.is_skipped(job))
+    }
+
+    fn report_error(&mut self, job: &Outcome<'_, Work>, error: &io::Error) {
+        over_bar(&format!("error: job {}: {error}", job.id));
+        self.is_incomplete = true;
+        self.is_unsaved |= job.result.is_some_and(|result| result.member(LEFT_BEHIND_FIELD).is_none());
+    }
+
+    /// Says how the saved files differ from those of a local loop. Call it after the last job.
+    pub(crate) fn report_saving(&mut self) {
+        let batch = self.batch.as_str();
+        let reports =
+            self.merges.iter().map(|merge| merge.report(batch)).chain(self.edits.iter().map(|it| it.report(batch)));
+        let codes = Vec::from_iter(reports.map(|report| self.bar.suspend(|| print_report(report))));
+        self.is_incomplete |= codes.iter().any(|code| *code != exit::OK);
+    }
+
+    /// Whether it has stopped before it has saved the files of all jobs. `total`: their number, if that is known.
+    pub(crate) fn has_left_unsaved(&self, total: Option<u64>) -> bool {
+        self.saves_files && total != Some(self.shown)
+    }
+
+    /// Warns once. A merge fails instead.
+    fn warn_of_parent(&mut self, job: &Outcome<'_, Work>) {
+        if !self.has_warned_of_parent
+            && self.merges.is_empty()
+            && let Some(warning) = job.result.and_then(|result| parent_warning(job.id, result))
+        {
+            over_bar(&format!("warning: {warning}"));
+            self.has_warned_of_parent = true;
         }
     }
 
@@ -209,7 +290,7 @@ impl<'a> Collector<'a> {
         if has_left
             && !self.has_warned
             && self.dir.is_none()
-            && self.merge.is_none()
+            && self.merges.is_empty()
             && let Some(text) = left_behind(&self.links.outputs_of(&self.to.open_at(job.master), job.id, job.result))
         {
             self.bar.suspend(|| eprintln!("warning: job {}: {text}", job.id));
@@ -228,15 +309,22 @@ impl<'a> Collector<'a> {
         }
     }
 
-    /// Says how the jobs have ended, and returns the exit code.
-    pub(crate) fn conclude(&self, outcome: Result<Tally, ResultsError>) -> u8 {
+    /// Says how the jobs have ended, and returns the exit code. `total`: their number, if that is known.
+    pub(crate) fn conclude(&self, outcome: Result<Tally, ResultsError>, total: Option<u64>) -> u8 {
         let batch = self.batch;
         self.bar.finish_and_clear();
         let code = match outcome {
             Ok(tally) => {
                 self.warn_of_other_folders(tally);
-                report(tally)
+                report_with_unsaved(tally, self.unsaved)
             }
+            Err(ResultsError::Output(error)) if self.has_left_unsaved(total) => exit::error(
+                exit::FAILURE,
+                format!(
+                    "standard output: {error}, so the files of only {} jobs were saved; repeat the command to save the rest",
+                    self.shown
+                ),
+            ),
             Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe && self.has_failure => {
                 exit::error(
                     exit::FAILURE,
@@ -251,7 +339,7 @@ impl<'a> Collector<'a> {
         if self.unprepared > 1 {
             eprintln!("{} jobs have not run, because their setup has failed on every worker", self.unprepared);
         }
-        if self.with_files > 0 && !self.is_merged_later {
+        if self.with_files > 0 {
             eprintln!(
                 "note: {} of the jobs wrote files, which stay on the master. To save them: {PROGRAM} batch results \
                  {batch} --output-dir DIR; or give `{PROGRAM} each` an --output such as '{{.}}.out'",
@@ -270,7 +358,7 @@ impl<'a> Collector<'a> {
             // `batch retry` would run the old files, also after the user has corrected them.
             eprintln!("to run the failed jobs again, with your files as they are then: repeat this command");
         } else if self.can_retry {
-            let wait = if self.has_postponed || self.merge.is_some() { " --wait" } else { "" };
+            let wait = if self.has_postponed || !self.merges.is_empty() { " --wait" } else { "" };
             eprintln!("to run the failed jobs again: {PROGRAM} batch retry {batch} --failed{wait}");
         }
         if self.is_incomplete { exit::FAILURE } else { code }

@@ -21,6 +21,8 @@ use mutirao_client::batches::Census;
 pub(super) use mutirao_client::batches::total;
 use mutirao_client::command_result;
 use mutirao_client::connection::WATCH_EVERY;
+use mutirao_client::files::merge::Merge;
+use mutirao_client::files::saved::Saved;
 use mutirao_client::masters::AWAY;
 use mutirao_os::PROGRAM;
 use mutirao_wire::cause::Cause;
@@ -30,6 +32,7 @@ use mutirao_wire::{Address, BatchView, Body, JobCounts, JobId, JobRecord, JobSta
 
 use super::job::change::{RETRIED, change_many, ids};
 use super::job::ls::work_text;
+use super::submit::interruption::tell_of_unsaved;
 use super::submit::work::{WaitLimit, runs_command};
 use crate::cli::everywhere::Gathered;
 use crate::cli::exit;
@@ -82,6 +85,8 @@ pub(crate) enum BatchCommand {
     Close(Batch),
     /// Remove a batch with its jobs, results and files; running jobs are stopped
     Rm(Batch),
+    /// Restore your files to what they were before a batch's latest run
+    Undo(super::undo::BatchUndoArgs),
     /// Print or save the results of a batch's finished jobs
     Results {
         #[command(flatten)]
@@ -142,6 +147,9 @@ pub(crate) fn run(command: BatchCommand) -> Outcome<u8> {
             let failed = batch.jobs(|status| status.is_ended() && status != JobStatus::Ok)?;
             let code = changes.many(&batch.request.to, failed).shown(RETRIED, batch.request.form()).print();
             if code == exit::OK && wait.wait.is_some() {
+                if !Saved::postponed().is_empty() || Merge::earlier().next().is_some() {
+                    tell_of_unsaved("repeat this command".to_owned())?;
+                }
                 Ok(batch.follow(&wait)?.max(batch.save_retried()?))
             } else {
                 Ok(code)
@@ -153,6 +161,7 @@ pub(crate) fn run(command: BatchCommand) -> Outcome<u8> {
             Ok(change_many(&batch.request.to, ids(open), Body::Cancel).shown("cancelled", batch.request.form()).print())
         }
         BatchCommand::Close(batch) => batch.change(Client::close_batch, "closed"),
+        BatchCommand::Undo(args) => Ok(args.run()),
         BatchCommand::Rm(batch) => batch.change(Client::remove_batch, "removed"),
         BatchCommand::Results { batch, table: true, bom, wait, .. } => {
             let until = wait.until();

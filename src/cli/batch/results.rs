@@ -1,9 +1,11 @@
 //! `node batch results`: prints the outputs of ended jobs, and saves the files of `--output` that are still to be fetched.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Instant;
 
 use mutirao_client::engine::saving::Work;
+use mutirao_client::files::edits::Edits;
 use mutirao_client::files::merge::Merge;
 use mutirao_client::files::saved::Saved;
 use mutirao_files::listing::unescape;
@@ -12,6 +14,7 @@ use mutirao_wire::command::CommandSpec;
 
 use super::collect::Collector;
 use super::{Batch, Outcome, work_text};
+use crate::cli::submit::interruption::tell_of_unsaved;
 use crate::cli::submit::progress::progress_bar;
 use crate::cli::submit::work::runs_command;
 
@@ -22,9 +25,10 @@ impl Batch {
         let all = mutirao_batch::table::in_input_order(all);
         // Whoever names a directory expects no files elsewhere.
         let saves = saves_all || dir.is_none();
-        let merge = Merge::earlier().find(|merge| saves && all.iter().any(|job| merge.awaits(&job.view.job_id)));
+        let awaits_any = |merge: &Merge| saves && all.iter().any(|job| merge.awaits(&job.view.job_id));
+        let merges = Vec::from_iter(Merge::earlier().filter(awaits_any).map(Arc::new));
         let mut postponed = Saved::postponed();
-        let mut places = Vec::from_iter(dir.or(merge.is_some().then_some(Path::new("."))).map(Path::to_owned));
+        let mut places = Vec::from_iter(dir.or((!merges.is_empty()).then_some(Path::new("."))).map(Path::to_owned));
         let (add, jobs) = crossbeam_channel::unbounded();
         for job in all {
             let outputs = match postponed.remove(job.view.job_id.as_str()) {
@@ -33,7 +37,7 @@ impl Batch {
                     places.extend(unsaved.iter().map(|unsaved| PathBuf::from(&unsaved.place)));
                     unsaved.into_iter().map(|unsaved| unsaved.path.into()).collect()
                 }
-                _ if saves_all && merge.is_none() => named_outputs(&job)?,
+                _ if saves_all && merges.is_empty() => named_outputs(&job)?,
                 _ => Vec::new(),
             };
             let work = Work { text: work_text(&job), is_shell: runs_command(&job.view), has_files: true, outputs };
@@ -42,11 +46,19 @@ impl Batch {
         drop(add);
         places.sort();
         places.dedup();
-        let saved = Saved::new(Some(&self.name), places, false).into();
-        let mut collector = Collector::new(&self.request, &self.name, dir, saved, progress_bar(jobs.len()))?;
-        collector.is_merged_later = merge.is_some();
+        let saves_files = saves_all || !places.is_empty();
+        if saves_files {
+            tell_of_unsaved("repeat this command".to_owned())?;
+        }
+        let saved = Saved::new(Some(&self.name), places, false);
+        let mut collector = Collector::new(&self.request, &self.name, dir, saved.clone(), progress_bar(jobs.len()))?;
+        collector.saves_files = saves_files;
+        collector.edits = Edits::awaiting().into_iter().map(Arc::new).collect();
+        collector.merges = merges;
+        collector.merges_only_awaited = true;
         let code = collector.run(&jobs, until);
-        Ok(lacks.report(if merge.is_some() { code.max(self.merge_retried()?) } else { code }))
+        saved.report();
+        Ok(lacks.report(code))
     }
 }
 

@@ -1,11 +1,11 @@
 //! Saves the files of `--output` that a command has left unsaved because their jobs had failed, once a retry has succeeded.
 
-use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use mutirao_client::Client;
 use mutirao_client::engine::saving::{Links, save_named};
+use mutirao_client::files::edits::Edits;
 use mutirao_client::files::merge::{Ended, Merge};
 use mutirao_client::files::saved::Saved;
 use mutirao_os::PROGRAM;
@@ -21,59 +21,50 @@ impl Batch {
     /// Returns the exit code.
     pub(super) fn save_retried(&self) -> Outcome<u8> {
         let postponed = Saved::postponed();
-        let mut code = self.merge_retried()?;
-        if postponed.is_empty() {
-            return Ok(code);
+        let merges = Vec::from_iter(Merge::earlier());
+        if postponed.is_empty() && merges.is_empty() {
+            return Ok(exit::OK);
         }
-        let mut links = Links::default();
-        let jobs = self.jobs(|status| status == JobStatus::Ok)?;
-        let of_job = |job: &JobRecord| postponed.get(job.view.job_id.as_str());
+        let merge_of = |job: &JobRecord| merges.iter().find(|merge| merge.awaits(&job.view.job_id));
+        let unsaved_of = |job: &JobRecord| postponed.get(job.view.job_id.as_str()).map_or(&[][..], Vec::as_slice);
+        let mut jobs = self.jobs(|status| status == JobStatus::Ok)?;
+        jobs.retain(|(_, job)| merge_of(job).is_some() || !unsaved_of(job).is_empty());
         let mut places =
-            Vec::from_iter(jobs.iter().filter_map(|(_, job)| of_job(job)).flatten().map(|unsaved| &unsaved.place));
+            Vec::from_iter(jobs.iter().flat_map(|(_, job)| unsaved_of(job)).map(|it| PathBuf::from(&it.place)));
+        places.extend(jobs.iter().any(|(_, job)| merge_of(job).is_some()).then(|| PathBuf::from(".")));
         places.dedup();
-        let saved = &Saved::new(Some(&self.name), places.into_iter().map(PathBuf::from), false);
-        for (master, job) in &jobs {
-            let Some(unsaved) = of_job(job) else { continue };
-            let files = &Vec::from_iter(unsaved.iter().map(|unsaved| PathBuf::from(&unsaved.path)));
-            let master = self.request.to.open_at(master);
-            let view = Client::over(master.another()).status(&job.view.job_id, Duration::ZERO)?;
-            let outputs = links.outputs_of(&master, &view.job_id, view.result.as_ref());
-            // Only the jobs of `each` have a row.
-            let outcome: io::Result<()> = match job.options.row {
-                Some(_) => save_named(&outputs, files, saved),
-                None => Saving { files, dir: None, inputs: None, saved }.save(&outputs, &view).map(drop),
-            };
-            if let Err(error) = outcome {
-                code = exit::error(exit::FAILURE, format!("job {}: {error}", view.job_id));
-            }
-        }
-        Ok(code)
-    }
-
-    /// The same for `--output .`.
-    pub(super) fn merge_retried(&self) -> Outcome<u8> {
-        let mut code = exit::OK;
-        let mut merges = Merge::earlier().peekable();
-        if merges.peek().is_none() {
-            return Ok(code);
-        }
+        let saved = Saved::new(Some(&self.name), places, false);
+        let edits = Edits::awaiting();
         let mut links = Links::default();
-        let jobs = self.jobs(|status| status == JobStatus::Ok)?;
-        let saved = Saved::new(Some(&self.name), [PathBuf::from(".")], false);
-        for merge in merges {
-            for (master, job) in jobs.iter().filter(|(_, job)| merge.awaits(&job.view.job_id)) {
-                let id = &job.view.job_id;
-                let master = self.request.to.open_at(master);
-                let view = Client::over(master.another()).status(id, Duration::ZERO)?;
-                let outputs = &links.outputs_of(&master, id, view.result.as_ref());
-                let line = &job.params.as_ref().map(CommandSpec::parse).unwrap_or_default().command.join(" ");
-                if let Err(error) = merge.apply(&Ended { id, is_ok: true, line, outputs }, &saved) {
-                    code = exit::error(exit::FAILURE, format!("job {id}: {error}"));
+        let mut code = exit::OK;
+        for (master, job) in &jobs {
+            let id = &job.view.job_id;
+            let saved = &saved.for_job(id);
+            let master = self.request.to.open_at(master);
+            let view = Client::over(master.another()).status(id, Duration::ZERO)?;
+            let outputs = &links.outputs_of(&master, id, view.result.as_ref());
+            let command = job.params.as_ref().map(CommandSpec::parse).unwrap_or_default().command;
+            let line = command.last().map_or("", String::as_str);
+            let files = &Vec::from_iter(unsaved_of(job).iter().map(|unsaved| PathBuf::from(&unsaved.path)));
+            let save = || {
+                let ended = Ended { id, is_ok: true, line, outputs };
+                let Some(edited) = merge_of(job).map_or(Ok(Some(Vec::new())), |merge| merge.apply(&ended, saved))?
+                else {
+                    return Ok(None);
+                };
+                // Only the jobs of `each` have a row.
+                match job.options.row {
+                    Some(_) => save_named(outputs, files, saved)?,
+                    None => _ = Saving { files, dir: None, inputs: None, saved, edits: None }.save(outputs, &view)?,
                 }
+                Ok(Some(edited))
+            };
+            if let Err(error) = Edits::record(&edits, (id, line), saved, save) {
+                code = exit::error(exit::FAILURE, format!("job {id}: {error}"));
             }
-            code = code.max(print_report(&merge, &self.name));
         }
-        Ok(code)
+        saved.report();
+        Ok(merges.iter().map(|merge| print_report(merge.report(self.name.as_str()))).fold(code, u8::max))
     }
 }
 

@@ -87,7 +87,8 @@ pub(super) fn resume(
         plan.content =
             shared.digest_without(inputs.look_ahead().flat_map(|input| paths.outputs_of(&input)).map(path_of));
     }
-    plan.resume_by_input(work(args, dir, &plan.content).as_bytes(), args.halts(), &mut |record| {
+    let reruns_failed = args.halts() || paths.edits.as_ref().is_some_and(|edits| edits.is_unfinished());
+    plan.resume_by_input(work(args, dir, &plan.content).as_bytes(), reruns_failed, &mut |record| {
         let mut ahead = inputs.look_ahead().map(|input| digest([values_of(&input)]));
         if !record.is_old() {
             return ahead.any(|input| record.inputs.contains(&input));

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use clap::Args;
 use mutirao_batch::fields::parse_checkpoint;
 use mutirao_batch::inputs::{Input, Inputs, PathTemplate};
-use mutirao_client::connection::Connection;
 use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::files::datasets::Datasets;
+use mutirao_client::files::edits::{Candidate, Edits};
 use mutirao_client::files::incidental::Incidental;
 use mutirao_client::files::inputs::{self as files, Exclusions, Naming};
 use mutirao_client::files::merge::Merge;
@@ -18,10 +18,12 @@ use mutirao_client::files::saved::Saved;
 use mutirao_files::after::Pattern;
 use mutirao_files::attached::WHOLE_DIRECTORY;
 use mutirao_files::{Name, Object, listing};
-use mutirao_wire::Json;
+use mutirao_wire::{JobId, Json};
 
+use super::EachArgs;
+use super::earlier::values_of;
 use crate::cli::submit::files::ExcludeArgs;
-use crate::cli::submit::job_args::{JobSettings, check_patterns};
+use crate::cli::submit::job_args::check_patterns;
 
 /// The options of `node each` for files.
 #[derive(Args, Debug)]
@@ -46,14 +48,10 @@ pub(super) struct FileArgs {
 }
 
 impl FileArgs {
-    /// `output_dir`: that of `--output-dir`.
-    pub(super) fn paths(
-        &self,
-        master: Connection,
-        inputs: &Inputs,
-        job: &JobSettings,
-        output_dir: Option<&Path>,
-    ) -> Result<Paths, String> {
+    /// `args` are all options, which include these.
+    pub(super) fn paths(&self, args: &EachArgs, inputs: &Inputs) -> Result<Paths, String> {
+        let job = &args.job;
+        let output_dir = args.results.as_deref();
         let template = |path: &Path| inputs.path(path.as_os_str().as_encoded_bytes());
         let fixed_start =
             |path: &PathBuf| path.iter().take_while(|part| !part.as_encoded_bytes().contains(&b'{')).collect();
@@ -62,10 +60,15 @@ impl FileArgs {
         let (shared_datasets, own_datasets) = shared_and_own(&self.dataset, inputs);
         let is_here = |path: &PathBuf| path.components().eq([Component::CurDir]);
         let mut saved = Saved::new(job.options().batch.as_ref(), places, job.update);
-        saved.is_merge = self.output.iter().any(is_here);
+        let command = args.command_digest();
+        saved.merging_command = self.output.iter().any(is_here).then_some(command);
+        let updated = job.update.then(|| job.options().batch.map(|batch| batch.to_string())).flatten();
+        // This may roll back the files of a killed command, so it comes before any of them is read.
+        let open_edits = || Arc::new(Edits::open(command, updated, args.again, (!args.dry_run).then_some(&saved)));
         Ok(Paths {
-            merge: saved.is_merge.then(Arc::default),
-            saved: Arc::new(saved),
+            merge: saved.merging_command.map(|_| Arc::default()),
+            edits: (!self.output.is_empty()).then(open_edits),
+            saved,
             incidental: Incidental::default(),
             is_continued: false,
             are_sent: !self.input.is_empty()
@@ -78,7 +81,7 @@ impl FileArgs {
             own_datasets,
             outputs: self.output.iter().filter(|path| !is_here(path)).map(|path| template(path)).collect(),
             take: job.take.iter().map(|pattern| inputs.path(pattern.as_bytes())).collect(),
-            exclusions: self.exclude.exclusions(master, output_dir)?,
+            exclusions: self.exclude.exclusions(args.request.to.open(), output_dir)?,
             checkpoints: Vec::new(),
             targets: HashMap::new(),
             has_warned: false,
@@ -104,7 +107,9 @@ fn shared_and_own(paths: &[PathBuf], inputs: &Inputs) -> (Vec<PathBuf>, Vec<Path
 
 /// The files of a batch.
 pub(super) struct Paths {
-    pub(super) saved: Arc<Saved>,
+    pub(super) saved: Saved,
+    /// Present with any `--output`.
+    pub(super) edits: Option<Arc<Edits>>,
     /// Present with `--output .`, which is not among `outputs`.
     pub(super) merge: Option<Arc<Merge>>,
     /// What does not count among the inputs of all jobs.
@@ -146,9 +151,6 @@ impl Paths {
     pub(super) fn shared_inputs(&mut self) -> Result<files::Inputs, String> {
         let mut inputs =
             files::Inputs::for_many(&self.shared, &self.shared_datasets, Naming::AsTyped, &self.exclusions)?;
-        if self.merge.is_some() {
-            Merge::leave_out_own(&mut inputs);
-        }
         self.incidental = inputs.leave_out_saved(&self.saved);
         Ok(inputs)
     }
@@ -216,6 +218,35 @@ impl Paths {
         self.inputs_of(input).iter().chain(&self.shared).chain(&value).any(|path| name_in_job(path) == *output)
     }
 
+    /// The earlier job that has edited the files of this input already. `own` are the inputs that only its job gets.
+    /// Call it once for each input.
+    pub(super) fn done_by(&self, input: &Input, own: Option<&files::Inputs>, has_dependencies: bool) -> Option<JobId> {
+        let edits = self.edits.as_ref()?;
+        let targets = if self.merge.is_some() {
+            Vec::from_iter(
+                input
+                    .values
+                    .iter()
+                    .cloned()
+                    .map(path_of)
+                    .filter(|path| Name::of_path(path).is_some_and(|it| !it.is_empty())),
+            )
+        } else {
+            let outputs = self.outputs_of(input).into_iter().map(path_of);
+            Vec::from_iter(
+                outputs
+                    .filter(|path| self.is_in_place(input, &name_in_job(path)) || own.is_some_and(|own| own.has(path))),
+            )
+        };
+        if targets.is_empty() && self.merge.is_none() {
+            return None;
+        }
+        let Input { number, line, .. } = input;
+        let values = values_of(input);
+        edits
+            .skips(Candidate { number: *number, values, line, targets, own_inputs: own, has_dependencies }, &self.saved)
+    }
+
     /// The files that count for a job only because it names them. `own` comes from [`Paths::files_of`].
     pub(super) fn named(&self, input: &Input, params: &Json, own: &Incidental) -> Vec<(Name, PathBuf)> {
         let outputs = self.outputs_of(input).into_iter().map(path_of);
@@ -268,7 +299,6 @@ impl Paths {
             .transpose()?;
         let incidental = inputs.as_mut().map(|own| own.leave_out_saved(&self.saved)).unwrap_or_default();
         if let Some((merge, own)) = self.merge.as_ref().zip(inputs.as_mut()) {
-            Merge::leave_out_own(own);
             merge.add_inputs(own);
         }
         let is_in_place =

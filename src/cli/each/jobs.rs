@@ -61,8 +61,18 @@ impl<'a> Template<'a> {
     pub(super) fn job(&mut self, input: Input) -> Result<(Draft, String, Numbered), String> {
         let wrong = |what: String| format!("input {}: {what}", input.number);
         let submit = self.submit(&input).map_err(wrong)?;
+        // An earlier job may have renamed or deleted this input, so an error counts only if it is to run.
+        let files = self.paths.files_of(&input);
+        let own = files.as_ref().ok().and_then(|files| files.inputs.as_ref());
+        let has_dependencies =
+            self.options.after.is_some() || self.args.files.dataset.iter().any(|it| it.is_absolute());
+        if let Some(job) = self.paths.done_by(&input, own, has_dependencies) {
+            let outputs = self.paths.outputs_of(&input);
+            let draft = Draft { done_by: Some(job), ..Draft::new(submit, self.options.clone()) };
+            return Ok(self.complete(draft, input.number.to_string(), input, outputs));
+        }
         let datasets = self.paths.datasets_of(&input).map_err(wrong)?;
-        let JobFiles { inputs, outputs, take, is_in_place, incidental } = self.paths.files_of(&input).map_err(wrong)?;
+        let JobFiles { inputs, outputs, take, is_in_place, incidental } = files.map_err(wrong)?;
         self.twice.check(&submit.params).map_err(|error| wrong(error.to_string()))?;
         let mut draft = Draft { files: inputs, ..Draft::new(submit, self.options.clone()) };
         let setup = self.setup().map_err(wrong)?;
@@ -101,10 +111,20 @@ impl<'a> Template<'a> {
         if let Some(after) = &mut draft.options.after {
             after.take = take;
         }
+        Ok(self.complete(draft, mark, input, outputs))
+    }
+
+    fn complete(
+        &self,
+        mut draft: Draft,
+        mark: String,
+        input: Input,
+        outputs: Vec<Vec<u8>>,
+    ) -> (Draft, String, Numbered) {
         draft.input = Some(values_of(&input).to_owned());
         let tag = self.args.tag(&input);
         draft.options.row = Some(input.row);
-        Ok((draft, mark, (input.number, input.line, outputs, tag)))
+        (draft, mark, (input.number, input.line, outputs, tag))
     }
 
     fn setup(&self) -> Result<Option<Setup>, String> {

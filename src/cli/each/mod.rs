@@ -21,17 +21,18 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use clap::Args;
-use indicatif::ProgressBar;
 use mutirao_batch::inputs::{Input, Shell};
 use mutirao_client::engine::shelf::Shelf;
 use mutirao_client::engine::{Plan, Run};
 use mutirao_os::PROGRAM;
+use mutirao_wire::batch::digest;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{BatchName, Json};
 use serde_json::json;
 
 use super::submit::job_args::JobSettings;
 use super::submit::progress::{Failure, Watch, preview};
+use crate::cli::batch::collect::Collector;
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output;
@@ -159,16 +160,19 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Failure> {
     earlier::resume(&mut plan, &template, &first_job, &mut inputs)?;
     template.paths.is_continued = plan.is_continued();
     let batch = template.name_batch(&mut plan)?;
-    let (outputs, news) = Outputs::new(&args, &batch, &plan, &template.paths)?;
+    let (outputs, news) = Outputs::new(&args, &batch, &plan, &template.paths, template.dir.is_some())?;
     let run = plan.start()?;
-    let watch = watch(&run, &batch, &outputs.collector.bar)?;
+    let watch = watch(&run, &batch, &outputs.collector)?;
+    let saved = template.paths.saved.clone();
     let mut jobs = Jobs::new(template, &batch, inputs, news, outputs.collector.bar.clone());
     let (summary, ending) = run.submit_all(&mut jobs, &|progress| watch.update(progress), |jobs| outputs.run(jobs))?;
-    jobs.conclude(summary, ending, &watch)
+    let code = jobs.conclude(summary, ending, &watch);
+    saved.report();
+    code
 }
 
 /// Says whether the run continues another one, and from now on why it waits.
-fn watch(run: &Run, batch: &BatchName, bar: &ProgressBar) -> Result<Watch, Failure> {
+fn watch(run: &Run, batch: &BatchName, collector: &Collector<'_>) -> Result<Watch, Failure> {
     if run.plan.is_continued() {
         let age = age_text(run.plan.record.age);
         eprintln!(
@@ -179,8 +183,10 @@ fn watch(run: &Run, batch: &BatchName, bar: &ProgressBar) -> Result<Watch, Failu
         }
     }
     let limit = if run.plan.is_lasting() { "" } else { " within 20 h" };
-    let rest = format!("the same command{limit} continues the batch; to end its jobs: {PROGRAM} batch cancel {batch}");
-    Watch::start(run, rest, bar)
+    let saving = if collector.saves_files { ", and saves the outputs that are still missing" } else { "" };
+    let rest =
+        format!("the same command{limit} continues the batch{saving}; to end its jobs: {PROGRAM} batch cancel {batch}");
+    Watch::start(run, rest, &collector.bar)
 }
 
 impl EachArgs {
@@ -194,9 +200,16 @@ impl EachArgs {
             if let Some(bundle) = &self.job.bundle {
                 bundle.send_with(&mut inputs)?;
             }
+            paths.edits.iter().for_each(|edits| edits.share(&inputs));
             plan.share(inputs);
         }
         Ok(plan)
+    }
+
+    /// Stands for what the jobs do to their files. Limits, the batch and the master may change when a run is repeated.
+    fn command_digest(&self) -> u64 {
+        let setup = self.job.setup(self.shell()).ok().flatten().map(|setup| setup.command);
+        digest([json!([self.inputs.command, self.job.env, setup]).to_string()])
     }
 
     fn end_without_inputs(&self) -> Result<u8, Failure> {
@@ -234,7 +247,7 @@ impl EachArgs {
         if self.dry_run && !self.job.update && !self.request.json {
             inputs.quote_in_place();
         }
-        let mut paths = self.files.paths(self.request.to.open(), &inputs, &self.job, self.results.as_deref())?;
+        let mut paths = self.files.paths(self, &inputs)?;
         paths.checkpoints = self.job.checkpoint.iter().map(|path| inputs.path(path.as_bytes())).collect();
         let total = inputs.total().and_then(|total| usize::try_from(total).ok());
         let mut inputs = inputs.peekable();

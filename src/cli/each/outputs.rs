@@ -85,21 +85,29 @@ struct Course {
 }
 
 impl<'a> Outputs<'a> {
-    /// Also returns where its news arrive. Fails if the directory for the outputs cannot be made.
+    /// Also returns where its news arrive. Fails if the directory for the outputs cannot be made. `is_shared`: the jobs
+    /// run in a directory of the user.
     pub(super) fn new(
         args: &'a EachArgs,
         batch: &'a BatchName,
         plan: &Plan,
         paths: &Paths,
+        is_shared: bool,
     ) -> Result<(Self, Receiver<News>), Failure> {
         let total = plan.total.unwrap_or_default();
         let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total) };
-        let mut collector =
-            Collector::new(&args.request, batch, args.results.as_deref(), Arc::clone(&paths.saved), bar)
-                .map_err(Failure::Other)?;
+        // The log must know its run before the first directory is made.
+        paths.saved.files.start_run(batch, &plan.record.run, is_shared);
+        let mut collector = Collector::new(&args.request, batch, args.results.as_deref(), paths.saved.clone(), bar)
+            .map_err(Failure::Other)?;
         if let Some((merge, shared)) = paths.merge.as_ref().zip(plan.shared.as_ref()) {
             merge.start(&plan.record.run, shared, &plan.content);
-            collector.merge = Some(Arc::clone(merge));
+            collector.merges.push(Arc::clone(merge));
+        }
+        if let Some(edits) = &paths.edits {
+            edits.start(&plan.record.run);
+            collector.edits.push(Arc::clone(edits));
+            collector.saves_files = true;
         }
         collector.is_update = args.job.update;
         let has_files = plan.shared.is_some() || plan.options.files.is_some() || plan.options.checkpoint.is_some();
@@ -121,16 +129,21 @@ impl<'a> Outputs<'a> {
         let outcome = outcome.and_then(|_| Ok(self.print_early(&mut course, true)?)).map(|()| course.tally);
         // If this fails they stay BURIED, and do not run either.
         change_many(&self.args.request.to, course.put_aside, Body::Cancel);
+        let total = (self.total > 0).then_some(self.total as u64);
         let is_over = match &outcome {
-            Err(ResultsError::Output(error)) => error.kind() == io::ErrorKind::BrokenPipe,
+            Err(ResultsError::Output(error)) => {
+                error.kind() == io::ErrorKind::BrokenPipe
+                    && !self.collector.has_left_unsaved(total)
+                    && !self.collector.is_unsaved
+            }
             other => other.is_ok() && !self.collector.is_unsaved && course.halted.is_none_or(|code| code == exit::OK),
         };
-        self.collector.report_merge();
+        self.collector.report_saving();
         let is_whole = outcome.is_ok() && !self.collector.is_incomplete;
         // A retry would leave out the inputs that were not started.
         self.collector.can_retry &= course.halted.is_none();
         self.collector.has_failure |= course.tally.failed > 0;
-        let code = self.collector.conclude(outcome);
+        let code = self.collector.conclude(outcome, total);
         let code = match self.args.halt {
             Some(halt) if is_whole => course.halted.unwrap_or_else(|| halt.code(course.tally, self.total)),
             _ => code,
@@ -146,6 +159,13 @@ impl<'a> Outputs<'a> {
                 course.put_aside.push((job.master.clone(), job.id.clone()));
             }
             return Ok(());
+        }
+        let forgotten;
+        let mut job = job;
+        // The edits of a skipped job are in place, also if its master no longer has it.
+        if job.status != "OK" && self.collector.is_skipped(job.id) {
+            forgotten = Outcome { status: "OK", result: None, reason: None, cause: Cause::default(), ..*job };
+            job = &forgotten;
         }
         let is_ok = job.status == "OK";
         *(if is_ok { &mut course.tally.ok } else { &mut course.tally.failed }) += 1;

@@ -81,6 +81,7 @@ impl<'a> Jobs<'a> {
             if let Some(merge) = &self.template.paths.merge {
                 merge.finish();
             }
+            self.template.paths.edits.iter().for_each(|edits| edits.finish());
         } else {
             eprintln!("the same command within 20 h does only what is left");
         }
@@ -187,8 +188,9 @@ impl Supply for Jobs<'_> {
         for ((number, _, outputs, _), verdict) in verdicts {
             match verdict {
                 Verdict::Accepted(id) => {
-                    if self.template.args.detach {
-                        let Paths { saved, merge, .. } = &self.template.paths;
+                    let Paths { saved, merge, edits, .. } = &self.template.paths;
+                    edits.iter().for_each(|edits| edits.accept(*number, id, self.template.args.detach));
+                    if self.template.args.detach && !edits.as_ref().is_some_and(|edits| edits.is_skipped(id)) {
                         saved.postpone(id, &Vec::from_iter(outputs.iter().cloned().map(path_of)));
                         merge.iter().for_each(|merge| merge.postpone(id));
                     }
@@ -235,6 +237,13 @@ impl Supply for Jobs<'_> {
             over_bar("note: outputs are no longer collected, so further inputs were not read");
         }
         true
+    }
+
+    fn keep(&mut self, job: &JobId) {
+        // An update keeps only the jobs that have got the files as they are now.
+        if let (Some(merge), false) = (&self.template.paths.merge, self.template.args.job.update) {
+            merge.keep(job);
+        }
     }
 
     fn forget(&mut self, jobs: &[JobId]) {

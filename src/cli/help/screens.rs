@@ -20,7 +20,7 @@ const MAX_EXAMPLES: usize = 3;
 
 /// The task, the audience and the commands of each group.
 const GROUPS: [(&str, &str, &[&str]); 6] = [
-    ("Run jobs", "lab members", &["each", "submit", "make", "job", "batch", "why"]),
+    ("Run jobs", "lab members", &["each", "submit", "make", "job", "batch", "why", "trash"]),
     ("Set up a lab", "machine owners", &["up", "down", "invite", "join", "loan"]),
     ("Learn and teach", "students and teachers", &["demo", "master", "worker", "class"]),
     ("Build services", "developers", &["call", "app", "proxy", "lock", "schedule", "value", "tool"]),
@@ -225,7 +225,7 @@ mod tests {
         let tree = crate::cli::command(ProgramName::Node);
         let grouped = GROUPS.map(|(_, _, words)| words).concat();
         assert_eq!(grouped.len(), shown(&tree).len());
-        assert!(grouped.len() <= 30);
+        assert!(grouped.len() <= 31);
         let text = help("node --help");
         for command in shown(&tree) {
             assert!(text.contains(&format!("\n  {:8}  ", command.get_name())), "{}: {text}", command.get_name());

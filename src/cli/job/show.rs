@@ -24,6 +24,7 @@ use crate::cli::exit;
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, Form};
 use crate::cli::submit::files::Saving;
+use crate::cli::submit::interruption::tell_of_unsaved;
 use crate::cli::submit::work::{JobArgs, WaitLimit, runs_command};
 
 /// How often a followed job is asked for its report: while it runs, and otherwise.
@@ -74,6 +75,11 @@ pub(crate) fn run(args: &ResultArgs) -> u8 {
     if args.as_before && args.output && args.wait.is_none() {
         return exit::error(exit::USAGE, "--output needs --wait");
     }
+    if (!args.save.is_empty() || args.save_dir.is_some())
+        && let Err(error) = tell_of_unsaved("repeat this command".to_owned())
+    {
+        return exit::error(exit::FAILURE, error);
+    }
     if args.inspect.is_given() {
         let dir = args.save_dir.as_deref();
         return args.inspect.run(args.to.open(), &args.job.job(), args.output, dir, Form::here(args.json));
@@ -98,7 +104,13 @@ pub(crate) fn run(args: &ResultArgs) -> u8 {
         }
         show_packages(&master, &record);
     }
-    let saving = Saving { files: &args.save, dir: args.save_dir.as_deref(), inputs: None, saved: &Default::default() };
+    let saving = Saving {
+        files: &args.save,
+        dir: args.save_dir.as_deref(),
+        inputs: None,
+        saved: &Default::default(),
+        edits: None,
+    };
     let rest = |outcome, streamed| conclude(args, outcome, streamed);
     saving.conclude(&master, outcome, args.json, printed.any(), rest).with_faults(faults).print()
 }

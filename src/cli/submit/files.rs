@@ -14,9 +14,10 @@ use mutirao_client::command_result;
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::checkpoints::Warnings;
 use mutirao_client::engine::naming::{name_in_job, nested};
-use mutirao_client::engine::saving::{copy_result, copy_stream, left_behind, save_directory};
+use mutirao_client::engine::saving::{copy_result, copy_stream, left_behind, parent_warning, save_directory};
 use mutirao_client::engine::scripts::Placement;
 use mutirao_client::files::datasets::Datasets;
+use mutirao_client::files::edits::Edits;
 use mutirao_client::files::inputs::{Exclusions, Inputs, Naming};
 use mutirao_client::files::outputs::JobOutputs;
 use mutirao_client::files::saved::Saved;
@@ -109,11 +110,13 @@ pub(crate) struct Saving<'a> {
     /// Those of `files` that were inputs of the job. `None` if only its master can tell.
     pub(crate) inputs: Option<&'a [PathBuf]>,
     pub(crate) saved: &'a Saved,
+    /// Present for an update whose job edits its inputs, with the job's command line.
+    pub(crate) edits: Option<(&'a Edits, &'a str)>,
 }
 
 impl FileArgs {
     pub(crate) fn saving<'a>(&'a self, saved: &'a Saved) -> Saving<'a> {
-        Saving { files: &self.output, dir: self.output_dir.as_deref(), inputs: None, saved }
+        Saving { files: &self.output, dir: self.output_dir.as_deref(), inputs: None, saved, edits: None }
     }
 
     /// The paths of `--input` and `--output`.
@@ -193,10 +196,14 @@ impl Saving<'_> {
             }
             _ => return conclude(outcome, streamed),
         };
+        let saving = Saving { saved: &self.saved.for_job(&job.job_id), ..*self };
         mutirao_client::engine::terminal::Warnings::default().tell(&job, master, super::progress::show);
         Warnings::default().tell(&job.job_id, job.result.as_ref(), super::progress::show);
         let outputs = JobOutputs::new(master, &job.job_id, job.result.as_ref(), Arc::default());
         let result = &outputs.result;
+        if let Some(warning) = parent_warning(&job.job_id, result) {
+            eprintln!("warning: {warning}");
+        }
         let is_long = result.as_str() == RESULT_IN_FILE;
         let is_cut = !streamed && command_result::left_out(result).is_some();
         let is_stored = || is_long || (is_cut && outputs.tree().is_ok_and(|tree| !tree.is_empty()));
@@ -214,10 +221,14 @@ impl Saving<'_> {
             Some(text) => shown.err += &format!("warning: {text}\n"),
             None => {}
         }
-        let done = self.save(&outputs, &job).and_then(|took_result| {
+        let saved = saving.save_and_record(&outputs, &job).and_then(|took_result| {
             if job.status == JobStatus::Ok {
-                self.saved.remove_leftovers()?;
+                saving.saved.remove_leftovers()?;
             }
+            Ok(took_result)
+        });
+        saving.saved.report();
+        let done = saved.and_then(|took_result| {
             let prints = !took_result && !self.files.iter().any(|path| is_dash(path));
             if json {
                 return Ok(());
@@ -244,12 +255,27 @@ impl Saving<'_> {
             Ok(tree) if tree.is_empty() => {
                 eprintln!("note: the job has saved no checkpoint yet; add --files to save its current files")
             }
-            Ok(_) => self.check().and_then(|()| outputs.save_all(dir, &Name::default(), &[], self.saved))?,
+            Ok(_) => self
+                .check()
+                .and_then(|()| outputs.save_all(dir, &Name::default(), &[], &self.saved.for_job(&job.job_id)))?,
             Err(error) => {
                 eprintln!("note: nothing is saved: {error}; add --files to save the current files of a running job")
             }
         }
         Ok(())
+    }
+
+    /// Like [`Saving::save`], and records what an update has edited.
+    fn save_and_record(&self, outputs: &JobOutputs, job: &JobView) -> io::Result<bool> {
+        let Some((edits, line)) = self.edits else { return self.save(outputs, job) };
+        let mut took_result = false;
+        edits.accept(0, &job.job_id, false);
+        Edits::record([edits], (&job.job_id, line), self.saved, || {
+            took_result = self.save(outputs, job)?;
+            Ok((job.status == JobStatus::Ok).then(Vec::new))
+        })?;
+        edits.finish();
+        Ok(took_result)
     }
 
     /// Returns whether the result, or the standard output of a command, was saved in place of a file.
@@ -314,6 +340,13 @@ impl Saving<'_> {
         }
         if !hint.is_empty() && !is_dash(path) {
             eprintln!("warning: {} gets what the job has printed{hint}", path.display());
+        } else if command_result::stream(&outputs.result, Stream::Out).is_some() && !is_dash(path) {
+            let path = path.display();
+            if is_empty(&outputs.result) {
+                eprintln!("warning: the job wrote no file {path} and printed nothing, so that file is empty");
+            } else {
+                eprintln!("note: the job wrote no file {path}, so that file gets what the job has printed");
+            }
         }
         let printed = match outputs.ours(Stream::Out.as_str())?.or(outputs.ours(RESULT_FILE)?) {
             Some(file) => outputs.save(vec![(path.clone(), file)], self.saved),

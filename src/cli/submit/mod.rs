@@ -3,7 +3,7 @@
 pub(super) mod after;
 pub(super) mod files;
 pub(super) mod hints;
-mod interruption;
+pub(super) mod interruption;
 pub(super) mod job_args;
 pub(super) mod job_file;
 pub(super) mod needs_args;
@@ -25,13 +25,18 @@ use mutirao_client::connection::Connection;
 use mutirao_client::engine::command::CommandOptions;
 use mutirao_client::engine::twice::WrittenTwice;
 use mutirao_client::engine::{Draft, Plan, for_long_output, new_key, single};
+use mutirao_client::files::edits::{Candidate, Edits};
 use mutirao_client::files::saved::Saved;
 use mutirao_client::waiting::{Waiting, nobody_offers};
+use mutirao_os::PROGRAM;
+use mutirao_wire::batch::digest;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::quoted_line;
+use mutirao_wire::shell::shell_word;
 use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch, software};
 
 use super::job::job_output::OutputWriter;
+use crate::cli::batch::collect::print_report;
 use crate::cli::node::option_source::{time_after_wait, typed};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, Form};
@@ -183,11 +188,35 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::Target>) -> Result<u8, Fa
     }
     let plan = args.plan();
     let saved = &args.files.saved(&args.job);
+    let line = &args.command.join(" ");
+    let edits = args.edits(&submit, saved);
     let mut draft = draft(args, submit, &plan, saved)?;
+    let among_inputs = draft.files.as_ref().map(|inputs| args.files.outputs_among(inputs)).unwrap_or_default();
+    if let Some((edits, inputs)) = edits.as_ref().zip(draft.files.as_ref()) {
+        let has_dependencies = draft.options.after.is_some() || args.files.dataset.iter().any(|it| it.is_absolute());
+        let targets = among_inputs.clone();
+        edits.share(inputs);
+        if !args.dry_run {
+            edits.start(&new_key());
+        }
+        draft.done_by =
+            edits.skips(Candidate { number: 0, values: "", line, targets, own_inputs: None, has_dependencies }, saved);
+    }
     if args.dry_run {
         return preview(plan, [Ok(draft)], args.json);
     }
-    let among_inputs = draft.files.as_ref().map(|inputs| args.files.outputs_among(inputs)).unwrap_or_default();
+    if let Some((edits, batch)) = edits.as_ref().zip(draft.options.batch.as_ref()) {
+        let code = print_report(edits.report(batch.as_str()));
+        if draft.done_by.is_some() {
+            edits.finish();
+            return Ok(code);
+        }
+    }
+    if let Some(batch) = &draft.options.batch {
+        saved.files.start_run(batch, &new_key(), draft.files.is_none() && draft.options.after.is_none());
+    }
+    // Only now, so that the new directories are no inputs.
+    args.files.saving(saved).check()?;
     let mut master = plan.prepare_one(&mut draft, args.key.is_some())?;
     args.files.expect_outputs(&mut draft.submit, saved);
     let mut printed = OutputWriter::of_new_job(draft.options.retry_on_exit);
@@ -195,6 +224,13 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::Target>) -> Result<u8, Fa
         let watched =
             interruption::watch(master.another(), draft.submit.key.clone().unwrap_or_default(), target.cloned());
         watched.map_err(|error| Failure::Other(format!("cannot handle signals, so nothing was submitted: {error}")))?;
+    } else if args.files.has_outputs() {
+        let remedy = format!(
+            "{PROGRAM} job show --key {} --wait{}",
+            shell_word(draft.submit.key.as_deref().unwrap_or_default()),
+            args.files.output_options()
+        );
+        interruption::tell_of_unsaved(remedy)?;
     }
     let outcome = send(args, &draft, &mut master, &mut printed);
     interruption::yield_to_watch();
@@ -214,7 +250,8 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::Target>) -> Result<u8, Fa
         printed.fetch_rest(&master, reply);
     }
     let faults = printed.finish(outcome.as_ref().ok());
-    let saving = files::Saving { inputs: Some(&among_inputs), ..args.files.saving(saved) };
+    let edits = if among_inputs.is_empty() { None } else { edits.as_ref().map(|edits| (edits, line.as_str())) };
+    let saving = files::Saving { inputs: Some(&among_inputs), edits, ..args.files.saving(saved) };
     let rest = |outcome, streamed| conclude(args, outcome, streamed);
     let shown = match args.time_limit() {
         Some(_) => saving.conclude(&master, outcome, args.json, printed.any(), rest),
@@ -259,10 +296,6 @@ fn draft(args: &SubmitArgs, submit: Submit, plan: &Plan, saved: &Saved) -> Resul
     let datasets = args.files.datasets().map_err(Failure::Other)?;
     let mut inputs = args.files.inputs(&args.to.open(), &submit.params)?;
     args.files.leave_out_saved(&mut inputs, &submit.params, saved)?;
-    if !args.dry_run {
-        // Only now, so that the new directories are no inputs.
-        args.files.saving(saved).check()?;
-    }
     // All versions of the only job of a batch have the same input.
     let mut draft = Draft { input: Some(String::new()), ..Draft::new(submit, plan.options.clone()) };
     let command = CommandOptions {
@@ -297,6 +330,14 @@ impl SubmitArgs {
         plan.survey.iter_mut().for_each(|survey| survey.refuses_copy = self.for_make);
         plan.wait = self.time_limit();
         plan
+    }
+
+    /// What earlier updates with this command have edited. `None` if it cannot be one that edits its inputs.
+    fn edits(&self, submit: &Submit, saved: &Saved) -> Option<Edits> {
+        let batch = self.job.options().batch?.to_string();
+        let command = digest([submit.params.as_str(), &batch]);
+        let may_edit = self.job.update && !self.files.input.is_empty() && !self.files.output.is_empty();
+        may_edit.then(|| Edits::open(command, Some(batch), self.again, (!self.dry_run).then_some(saved)))
     }
 
     /// How the job is waited for, from now on.

@@ -9,6 +9,7 @@ use mutirao_client::files::is_dash;
 use mutirao_client::files::saved::Saved;
 use mutirao_files::listing::escape;
 use mutirao_wire::command::CommandSpec;
+use mutirao_wire::shell::shell_word;
 use mutirao_wire::{Json, MAX_JSON_BYTES, Submit, is_shell};
 
 use super::files::FileArgs;
@@ -17,6 +18,16 @@ use super::job_args::JobSettings;
 impl FileArgs {
     pub(super) fn has_outputs(&self) -> bool {
         !self.output.is_empty() || self.output_dir.is_some()
+    }
+
+    /// The options with which `node job show` saves the same outputs, each after a space.
+    pub(super) fn output_options(&self) -> String {
+        let options = self
+            .output
+            .iter()
+            .map(|path| ("--output", path))
+            .chain(self.output_dir.iter().map(|dir| ("--output-dir", dir)));
+        options.map(|(option, path)| format!(" {option} {}", shell_word(&path.to_string_lossy()))).collect()
     }
 
     pub(super) fn saved(&self, job: &JobSettings) -> Saved {

@@ -17,8 +17,8 @@ pub(crate) fn workdir(typed: &str) -> Result<String, &'static str> {
     whole.ok_or("the current directory has no name in UTF-8; give --workdir a full path")
 }
 
-/// The C library reports a missing file with this text, and Python, R and the shells pass it on.
-const NO_SUCH_FILE: &str = "No such file or directory";
+/// The C library reports a missing file with the first text, and Python, R and most shells pass it on. Dash has its own.
+const NO_SUCH_FILE: [&str; 2] = ["No such file or directory", "Directory nonexistent"];
 
 const DENIED: &str = "Permission denied";
 
@@ -31,6 +31,13 @@ pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[
     let (errors, _) = result.and_then(|result| command_result::stream(result, Stream::Err)).unwrap_or_default();
     let complaints = format!("{}\n{}", String::from_utf8_lossy(&errors), reason.unwrap_or_default());
     let Some(file) = missed_file(&complaints, Path::is_file) else {
+        if let Some(dir) = missed_directory(&complaints, Path::is_dir) {
+            let dir = quoted(printable(&dir).as_bytes());
+            return Some(format!(
+                "note: a job has not found a path in {dir}. If that directory is ignored or not sent, begin the command \
+                 with `mkdir -p {dir};`"
+            ));
+        }
         return complaints.contains(DENIED).then(|| OTHER_ACCOUNT.to_owned());
     };
     let missed = Name::of_path(Path::new(&file))?;
@@ -51,7 +58,8 @@ pub(super) fn arrives_at_top(input: &Name) -> String {
 /// Looks for the last "No such file" error in the output. Returns the relative path of that file, if `is_here` says
 /// that the user has it.
 fn missed_file(complaints: &str, is_here: impl Fn(&Path) -> bool) -> Option<String> {
-    let (before, after) = complaints.lines().rev().find_map(|line| line.split_once(NO_SUCH_FILE))?;
+    let (before, after) =
+        complaints.lines().rev().find_map(|line| NO_SUCH_FILE.iter().find_map(|it| line.split_once(it)))?;
     let word = match after.strip_prefix(": ") {
         Some(word) => word,
         None => before
@@ -67,9 +75,27 @@ fn missed_file(complaints: &str, is_here: impl Fn(&Path) -> bool) -> Option<Stri
     relative.find(|path| is_here(Path::new(path))).map(str::to_owned)
 }
 
+/// Like [`missed_file`], for the directory of a file that a job could not create.
+fn missed_directory(complaints: &str, is_here: impl Fn(&Path) -> bool) -> Option<String> {
+    let directory_of = |path: &Path| Name::of_path(path).filter(|name| name.depth() > 1)?.parent().to_path().ok();
+    let file = missed_file(complaints, |path| directory_of(path).is_some_and(|dir| is_here(&dir)))?;
+    directory_of(Path::new(&file)).map(|dir| dir.display().to_string())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_directory_that_a_job_cannot_write_to_is_named() {
+        let missed = |text| missed_directory(text, |path| path == Path::new("results"));
+        for text in
+            ["sh: 1: cannot create results/a: Directory nonexistent", "bash: results/a: No such file or directory"]
+        {
+            assert_eq!(missed(text).as_deref(), Some("results"), "{text}");
+        }
+        assert_eq!(missed("sh: 1: cannot create other/a: Directory nonexistent"), None);
+    }
 
     #[test]
     fn only_the_file_that_a_complaint_is_about_is_named() {
@@ -83,7 +109,7 @@ mod tests {
         ] {
             assert_eq!(missed(text).as_deref(), Some("runs/a.csv"), "{text}");
         }
-        for text in ["./run.sh: line 3: b.csv: No such file or directory", "runs/a.csv is empty", NO_SUCH_FILE] {
+        for text in ["./run.sh: line 3: b.csv: No such file or directory", "runs/a.csv is empty", NO_SUCH_FILE[0]] {
             assert_eq!(missed(text), None, "{text}");
         }
     }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
-use std::{fmt, process, thread};
+use std::{fmt, thread};
 
 use crossbeam_channel::RecvTimeoutError;
 use indicatif::style::TemplateError;
@@ -165,10 +165,7 @@ impl Watch {
                 let file = path.as_ref().and_then(|path| File::options().write(true).open(path).ok());
                 let _: Option<io::Result<()>> = file.map(|file| file.set_modified(SystemTime::now()));
             }
-            let line_break = if io::stderr().is_terminal() { "\n" } else { "" };
-            eprintln!("{line_break}interrupted: {}", seen.unfinished());
-            marks.stop();
-            process::exit(exit::INTERRUPTED.into());
+            super::interruption::exit_with(&seen.unfinished(), || marks.stop());
         };
         thread::Builder::new().name("interrupt".to_owned()).spawn(await_interrupt).map_err(unstarted)?;
         let seen = watch.clone();

@@ -50,3 +50,19 @@ fn a_job_ends_while_its_client_sleeps_and_no_output_is_lost() {
     assert!(client.wait().0.success());
     wait_until("all lines are read", || client.stdout.lines().len() == 6000);
 }
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn saving_a_running_job_keeps_the_users_edits() {
+    let desk = Desk::new(&[]);
+    let _worker = desk.worker("1");
+    let dir = desk.directory.path();
+    let write = |name: &str, text: &str| fs::write(dir.join(name), text).unwrap();
+    write("sim.sh", &format!("echo job > log; touch {}/started; sleep 1000", dir.display()));
+    desk.exits(0, "submit --key k --input sim.sh -- sh sim.sh", "");
+    wait_file(&desk, "started");
+    write("sim.sh", "edited");
+    write("log", "mine");
+    has(&desk.exits(0, "job show --key k --files --output-dir .", "").1, r#"not replaced: "sim.sh";"#);
+    assert_eq!(["sim.sh", "log", ".log.edited-1"].map(|name| desk.read(name)), ["edited", "job\n", "mine"]);
+}

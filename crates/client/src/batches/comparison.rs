@@ -148,6 +148,8 @@ pub(crate) struct Comparison {
     keepable: BTreeSet<([u64; 3], Option<u64>, Reverse<usize>)>,
     /// The indexes of those that no new job stands for yet, by their input.
     unclaimed: BTreeSet<(Option<u64>, Reverse<usize>)>,
+    /// The index of each job, once one is asked for by its id.
+    indexes: Option<BTreeMap<JobId, usize>>,
     pub(super) leaving: Vec<JobId>,
     /// The displaced jobs that return to the batch.
     pub(super) returning: Vec<JobId>,
@@ -197,22 +199,42 @@ impl Comparison {
                     || self.rescheduling.adopt(job, identity)
             };
             let Some(job) = self.earlier[index].take_if(fits) else { continue };
-            self.unclaimed.remove(&(Some(identity.input), Reverse(index)));
-            if let Some(place) = place.filter(|_| job.place != place) {
-                self.moves.push(NewPlace { job_id: job.job_id.clone(), place });
-            }
-            if job.is_displaced {
-                self.replace(identity);
-                self.returning.push(job.job_id.clone());
-                self.report.restored += 1;
-            } else {
-                self.report.kept += 1;
-            }
-            return Some(job.job_id);
+            return Some(self.claim(index, job, identity, place));
         }
         let why = self.replace(identity).unwrap_or("new");
         *self.report.run.entry(why).or_default() += 1;
         None
+    }
+
+    /// Keeps this earlier job for the next new one, if the batch still has it.
+    pub(crate) fn keep(&mut self, id: &JobId, place: Option<u64>) {
+        let indexes = || {
+            self.earlier.iter().enumerate().filter_map(|(at, job)| Some((job.as_ref()?.job_id.clone(), at))).collect()
+        };
+        let indexes = self.indexes.take().unwrap_or_else(indexes);
+        let Some(&index) = self.indexes.insert(indexes).get(id) else { return };
+        if let Some(identity) = self.earlier[index].as_ref().and_then(Identity::of_job)
+            && let Some(job) = self.earlier[index].take()
+        {
+            self.claim(index, job, identity, place);
+        }
+    }
+
+    fn claim(&mut self, index: usize, job: BatchJob, identity: Identity, place: Option<u64>) -> JobId {
+        self.unclaimed.remove(&(Some(identity.input), Reverse(index)));
+        if let Some(place) = place
+            && job.place != Some(place)
+        {
+            self.moves.push(NewPlace { job_id: job.job_id.clone(), place });
+        }
+        if job.is_displaced {
+            self.replace(identity);
+            self.returning.push(job.job_id.clone());
+            self.report.restored += 1;
+        } else {
+            self.report.kept += 1;
+        }
+        job.job_id
     }
 
     /// The jobs that could be kept for a new one if they had its command. Empty if one has that.

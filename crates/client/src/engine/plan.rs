@@ -143,12 +143,13 @@ impl Plan {
     }
 
     /// Continues a run of this work if `fits` accepts its record, and keeps its jobs in any order.
-    /// `halts`: a failed job would halt the run again before anything else has started, so it is not kept.
-    pub fn resume_by_input(&mut self, work: &[u8], halts: bool, fits: &mut dyn FnMut(&Record) -> bool) {
+    /// `reruns_failed`: failed jobs are not kept, for example because one would halt the run again at once.
+    pub fn resume_by_input(&mut self, work: &[u8], reruns_failed: bool, fits: &mut dyn FnMut(&Record) -> bool) {
         self.resume(work, fits);
         self.record.know_jobs_by_input();
         if self.is_continued() {
-            self.mode = Mode::Continue(if halts || self.record.was_halted { Keep::Good } else { Keep::Uncancelled });
+            self.mode =
+                Mode::Continue(if reruns_failed || self.record.was_halted { Keep::Good } else { Keep::Uncancelled });
         }
     }
 

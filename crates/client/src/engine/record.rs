@@ -31,7 +31,7 @@ use super::shelf::Shelf;
 
 /// An interrupted run can be continued for this long. The limit lets a file that is submitted every day run completely.
 /// It is shorter than the default time for which a master keeps ended jobs and their keys (24 h).
-const CONTINUED: Duration = Duration::from_secs(20 * 3600);
+pub(crate) const CONTINUED: Duration = Duration::from_secs(20 * 3600);
 
 /// The same limit for a run whose results depend only on what it has sent. A lab keeps batches for this long.
 pub(crate) const LASTING: Duration = Duration::from_secs(300 * 24 * 3600);

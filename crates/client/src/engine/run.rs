@@ -33,12 +33,14 @@ pub struct Draft {
     pub content: String,
     /// Holds its set of files, if it has inherited that with a checkpoint.
     pub estate: Option<Arc<Estate>>,
+    /// The earlier job that stands for it whatever has changed, because its edits are in the user's files already.
+    pub done_by: Option<JobId>,
 }
 
 impl Draft {
     /// A job without inputs of its own.
     pub fn new(submit: Submit, options: JobOptions) -> Draft {
-        Draft { submit, options, input: None, files: None, content: String::new(), estate: None }
+        Draft { submit, options, input: None, files: None, content: String::new(), estate: None, done_by: None }
     }
 
     /// Its command. That of another service is empty, unless its parameters have members that count for an identity.
@@ -302,6 +304,10 @@ impl Run {
 
     /// Gives the next job its identity. Returns the earlier job that is kept in its place.
     pub(super) fn compare(&mut self, draft: &mut Draft, spec: &CommandSpec) -> Option<JobId> {
+        if let Some(job) = draft.done_by.take() {
+            self.update.iter_mut().for_each(|update| update.comparison.keep(&job, draft.options.place()));
+            return Some(job);
+        }
         let shared = self.sharing.as_ref().map(|(sharing, _)| &sharing.shared).or(self.plan.shared.as_ref());
         let is_update = self.plan.is_update();
         let forgotten = self.plan.forgotten.find(draft, spec, shared, is_update);

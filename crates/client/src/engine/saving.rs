@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use mutirao_files::attached::{Attached, all_ours, wanted};
 use mutirao_files::local::at;
+use mutirao_files::project::PARENT;
 use mutirao_files::{MAX_ENTRIES, Name, Node};
+use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{Address, JobId, Json, Stream};
@@ -166,9 +168,19 @@ pub fn left_behind(outputs: &JobOutputs) -> Option<String> {
     }
     let names = mutirao_wire::text::one_line(String::from_utf8_lossy(&names).trim_end());
     Some(format!(
-        "links that lead out, special files and what the master does not take (too large, or more than \
+        "paths and links that lead out, special files and what the master does not take (too large, or more than \
          {MAX_ENTRIES} files) cannot be outputs, so these were left behind: {names}"
     ))
+}
+
+/// Says where the files are that a job has written to `..`, if there are any.
+pub fn parent_warning(job: &JobId, result: &Json) -> Option<String> {
+    Attached::of(result)?.wrote_to_parent.then(|| {
+        format!(
+            "job {job} wrote to `..`, outside its directory. `{PROGRAM} job show {job} --output-dir DIR` saves those \
+             files in DIR/{PARENT}"
+        )
+    })
 }
 
 /// Writes all that a command has printed on a stream. If the master does not have all, it writes the end and fails

@@ -60,6 +60,9 @@ pub trait Supply {
         false
     }
 
+    /// This earlier job stands for the one that it has just supplied.
+    fn keep(&mut self, _job: &JobId) {}
+
     /// These earlier jobs have left the batch.
     fn forget(&mut self, _jobs: &[JobId]) {}
 
@@ -190,6 +193,7 @@ impl Run {
             let Next::Job(mut draft, mark, about) = next else { break };
             submitter.record.note_input(draft.input.as_deref().unwrap_or_default());
             if let Some(kept) = self.admit(&mut draft)? {
+                supply.keep(&kept);
                 submitter.keep(kept, about);
                 continue;
             }

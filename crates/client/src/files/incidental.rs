@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use mutirao_files::{Name, Node, Object, Tree};
 use mutirao_wire::Json;
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::shell::possible_paths;
+use mutirao_wire::shell::{appended_paths, possible_paths};
 
 use super::inputs::{Exclusions, Inputs};
-use super::saved::{Saved, real};
+use super::saved::Saved;
+use crate::user_files::real;
 
 /// Tools write these when they only read or run a project.
 const CACHES: [&str; 6] =
@@ -128,4 +129,37 @@ pub fn named_paths(params: &Json, with_overwritten: bool) -> Vec<Name> {
     let spec = CommandSpec::parse(params);
     let words = spec.strings_without_outputs().into_iter().flat_map(|text| possible_paths(text, with_overwritten));
     words.filter_map(|word| Name::of_path(Path::new(&word))).filter(|name| !name.is_empty()).collect()
+}
+
+/// What a shell line shows of the files that it uses. A program that it starts may use any others.
+pub(super) struct NamedPaths {
+    /// Those that it may read.
+    read: HashSet<Name>,
+    /// Those that it names only behind `>`.
+    overwritten: HashSet<Name>,
+    appended: HashSet<Name>,
+}
+
+impl NamedPaths {
+    pub(super) fn of(line: &str) -> NamedPaths {
+        let names = |words: Vec<String>| HashSet::from_iter(words.iter().filter_map(|it| Name::of_path(Path::new(it))));
+        let read = names(possible_paths(line, false));
+        NamedPaths {
+            overwritten: &names(possible_paths(line, true)) - &read,
+            read,
+            appended: names(appended_paths(line)),
+        }
+    }
+
+    pub(super) fn read(&self) -> impl Iterator<Item = &Name> {
+        self.read.iter()
+    }
+
+    pub(super) fn is_only_overwritten(&self, name: &Name) -> bool {
+        self.overwritten.contains(name)
+    }
+
+    pub(super) fn is_appended(&self, name: &Name) -> bool {
+        self.appended.contains(name)
+    }
 }

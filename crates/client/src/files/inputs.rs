@@ -1,20 +1,26 @@
 //! The files and directories that jobs get: finds them, and gives each the path under which a job sees it. Whatever cannot
 //! be sent is an error before the first byte is.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 
 use mutirao_files::local::{Origin, at, hash_file};
 pub use mutirao_files::scan::Exclusions;
-use mutirao_files::scan::Scan;
+use mutirao_files::scan::{IGNORE_FILE, Scan};
 use mutirao_files::{Name, Node, Object, listing};
 use mutirao_os::{Stamp, state_directory};
 use mutirao_wire::files::{MAX_FILES, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_file_name, is_reserved};
-use mutirao_wire::text::{Decoder, to_utf8};
+use mutirao_wire::shell::shell_word;
+use mutirao_wire::text::{Decoder, bytes_text, printable, to_utf8};
 
-use super::{bundle, is_dash};
+use super::{bundle, is_dash, note, some_of};
+
+/// A file or directory that Git ignores is named to the user from this size.
+const SURPRISING_BYTES: u64 = 10_000_000;
 
 /// Where the job finds an input whose path is relative and has several parts, such as `data/a.csv`.
 #[derive(Clone, Copy, PartialEq)]
@@ -106,6 +112,7 @@ impl Inputs {
 
     /// The same files for an upload, inside this directory.
     pub(crate) fn moved_into(mut self, dir: &Name) -> io::Result<Inputs> {
+        self.tell_of_surprises();
         let former = std::mem::take(&mut self.scan.tree);
         self.scan.tree.insert(dir.clone(), Node::Directory)?;
         former.iter().try_for_each(|(name, node)| self.scan.tree.insert(dir.join(name), node.clone()))?;
@@ -175,6 +182,40 @@ impl Inputs {
         tree.digest()
     }
 
+    /// Names the credentials that are left out, and what is sent although Git ignores it. Each note appears once.
+    pub(super) fn tell_of_surprises(&self) {
+        static TOLD: [Once; 2] = [const { Once::new() }; 2];
+        let Scan { tree, withheld, git_ignored, apart, .. } = &self.scan;
+        if !withheld.is_empty() {
+            TOLD[0].call_once(|| {
+                note(&format!("credentials of this program are never sent, so jobs do not get {}", some_of(withheld)))
+            });
+        }
+        let mut surprises = Vec::new();
+        for top in git_ignored.iter().filter(|top| !apart.iter().any(|it| *top == it || top.is_below(it))) {
+            let entries = || tree.get(top).map(|node| (top, node)).into_iter().chain(tree.below(top));
+            let size = |(_, node): (_, &Node)| if let Node::File(file) = node { file.content.size } else { 0 };
+            let bytes: u64 = entries().map(size).sum();
+            if bytes >= SURPRISING_BYTES || entries().any(|(name, node)| *node != Node::Directory && looks_secret(name))
+            {
+                surprises.push((top, bytes));
+            }
+        }
+        // Secrets are small, and must not be among those that are only counted.
+        surprises.sort_by_key(|(_, bytes)| (*bytes >= SURPRISING_BYTES, Reverse(*bytes)));
+        if let Some((first, _)) = surprises.first() {
+            let names = some_of(surprises.iter().map(|(name, _)| name.to_string()));
+            let size = bytes_text(surprises.iter().map(|(_, bytes)| bytes).sum());
+            let pattern = shell_word(&printable(&first.to_string()));
+            TOLD[1].call_once(|| {
+                note(&format!(
+                    "jobs get {names} ({size}), although .gitignore lists them. To leave one out, add `--exclude \
+                     {pattern}`, or list it in {IGNORE_FILE}"
+                ))
+            });
+        }
+    }
+
     /// The path of each file that an update compares, and a number that changes with the file.
     pub(crate) fn fingerprints(&self) -> impl Iterator<Item = (String, u64)> {
         let mut compared = self.compared();
@@ -235,4 +276,14 @@ pub(super) fn name_of(typed: &Path, path: &Path, naming: Naming) -> io::Result<N
     let real = || last(&fs::canonicalize(path).ok()?);
     let name = typed.or_else(|| last(path)).or_else(real);
     name.ok_or_else(|| at(path)(io::Error::other("expected a path that has a name")))
+}
+
+/// Whether files with this name usually have passwords or keys.
+fn looks_secret(name: &Name) -> bool {
+    let last = name.last().to_string().to_lowercase();
+    [".env", ".renviron", ".netrc", ".npmrc", ".pypirc", "id_rsa", "id_ed25519", "id_ecdsa"]
+        .iter()
+        .any(|it| last.starts_with(it))
+        || [".env", ".pem", ".key", ".p12", ".pfx"].iter().any(|it| last.ends_with(it))
+        || ["secret", "credential", "password", "token."].iter().any(|it| last.contains(it)) && !last.ends_with(".pyc")
 }

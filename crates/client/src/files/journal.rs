@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Seek, Write};
+use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
 
 use mutirao_files::Object;
 use mutirao_os::{create_scratch_dir, state_directory};
 use serde::{Deserialize, Serialize};
+
+use crate::json_lines::{self, StoredPath};
 
 /// From this size in bytes, outdated lines are dropped whenever the size passes a power of two.
 const COMPACTED_FROM: u64 = 1 << 20;
@@ -34,6 +36,9 @@ pub(super) struct Entry {
     pub batches: Vec<String>,
     /// The digest of the path of its output directory.
     pub place: u64,
+    /// The digest of the command that has merged it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub command: Option<u64>,
 }
 
 /// A path of `--output` that was not saved, because its job has failed.
@@ -53,14 +58,6 @@ pub(super) enum Change {
     Unsaved(Unsaved),
 }
 
-/// JSON has no text for a path that is not UTF-8.
-#[derive(Deserialize, Serialize)]
-#[serde(untagged)]
-enum StoredPath {
-    Text(String),
-    Raw(OsString),
-}
-
 /// The sum of all changes, by real paths.
 #[derive(Default)]
 pub(super) struct Known {
@@ -72,12 +69,9 @@ impl Known {
     fn read(mut file: &File) -> io::Result<Known> {
         let mut known = Known::default();
         file.rewind()?;
-        for line in BufReader::new(file).split(b'\n') {
-            match serde_json::from_slice(&line?) {
-                Ok((StoredPath::Text(path), change)) => known.apply(path.into(), change),
-                Ok((StoredPath::Raw(path), change)) => known.apply(path.into(), change),
-                Err(_) => {}
-            }
+        for line in json_lines::read(file) {
+            let (StoredPath(path), change) = line?;
+            known.apply(path, change);
         }
         Ok(known)
     }
@@ -152,16 +146,11 @@ impl Journal {
 
 pub(super) fn location() -> io::Result<PathBuf> {
     let base = state_directory().map_err(|variable| io::Error::other(format!("{variable} is not set")))?;
-    let here = Object::of(std::env::current_dir()?.as_os_str().as_encoded_bytes());
-    Ok(base.join("saved").join(&here.to_string()[..32]))
+    Ok(base.join("saved").join(json_lines::name_for(&std::env::current_dir()?)))
 }
 
-/// The line break comes first, so that a line that was cut does not spoil the next one.
 fn line(path: &Path, change: &Change) -> io::Result<Vec<u8>> {
-    let path = path.to_str().map_or_else(|| StoredPath::Raw(path.into()), |text| StoredPath::Text(text.to_owned()));
-    let mut line = vec![b'\n'];
-    serde_json::to_writer(&mut line, &(path, change))?;
-    Ok(line)
+    json_lines::line(&(StoredPath::from(path), change))
 }
 
 /// Rewrites the file if that drops at least half of it. `newest` is about to be created.

@@ -1,25 +1,29 @@
 //! Lists, reads and follows the files of a job: those in its directory while it runs, and its stored outputs afterwards.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, ErrorKind, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_files::link::{Answer, Peer, Pool, Request};
 use mutirao_files::live::{Look, no_file, read_chunk};
-use mutirao_files::local::{at, make_place};
-use mutirao_files::{Name, Node, listing};
+use mutirao_files::local::at;
+use mutirao_files::project::is_in_git;
+use mutirao_files::{FileEntry, Name, Node, Object, Tree, listing};
 use mutirao_wire::{JobAnswer, JobRef, JobStatus, JobView};
 
-use super::outputs::JobOutputs;
+use super::outputs::{JobOutputs, place};
+use super::provenance::Provenance;
 use super::saved::Saved;
-use super::{note, open_link, replace};
+use super::saving::replace_as_of;
+use super::{note, open_link, some_of};
 use crate::ask::{AskError, job_line};
 use crate::connection::Connection;
 use crate::failover::ask_about;
-use crate::waiting::status_query;
+use crate::user_files::{Version, real};
+use crate::waiting::{record_of, status_query};
 
 const POLL_EVERY: Duration = Duration::from_millis(250);
 
@@ -161,24 +165,53 @@ impl JobDirectory {
         if files.is_empty() && !top.is_empty() {
             return Err(no_file(top));
         }
-        fs::create_dir_all(dir).map_err(at(dir))?;
-        let saved = Saved::default();
+        let saved = Saved::default().for_job(&self.job.job_id);
+        saved.make_dir(dir).map_err(at(dir))?;
         let mut outcome = Ok(());
+        let sent = self.inputs_while_running();
+        let mut inputs = Vec::new();
         for (name, size) in files {
             if size.is_none() {
                 note(&format!("{name:?} is skipped, because it is not a regular file"));
                 continue;
             }
-            match make_place(dir, &name, false)
-                .and_then(|path| replace(&path, "live", &saved, |out| self.copy(&name, out)))
-            {
+            // The user may have edited an input since it was sent, and the job's copy would revert that.
+            let relative = name.to_path()?;
+            let path = real(&dir.join(&relative));
+            let is_users = || path.is_file() && saved.earlier_output(&path, Version::Unknown).is_none();
+            if (sent.get(&name).is_some() || is_in_git(&relative)) && is_users() {
+                inputs.push(relative);
+                continue;
+            }
+            let any_file = Node::File(FileEntry::plain(Object::of(&[])));
+            // Nothing tells when the job wrote it, so any unknown file may be newer.
+            let save =
+                |path: PathBuf| replace_as_of(Some(i64::MIN), &path, "live", &saved, |out| self.copy(&name, out));
+            match place(dir, &name, &any_file, &saved).and_then(save) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
                     note(&format!("{name:?} is skipped, because it is gone"))
                 }
                 copied => outcome = outcome.and(copied),
             }
         }
+        if !inputs.is_empty() {
+            note(&format!(
+                "your own inputs are not replaced: {}; save to a new directory to see the job's copies",
+                some_of(inputs)
+            ));
+        }
         outcome
+    }
+
+    /// The inputs of a job that has not ended. Empty if its master does not tell them.
+    fn inputs_while_running(&mut self) -> Tree {
+        let mut provenance = Provenance::default();
+        if !self.job.status.is_ended()
+            && let Some(record) = record_of(&mut self.master, &self.job.job_id, Default::default())
+        {
+            let _: io::Result<()> = provenance.load_inputs(&self.master, &record);
+        }
+        provenance.tree
     }
 
     /// Writes a file as it grows, like `tail -F`, until the job has ended. It waits through outages and further attempts.

@@ -2,9 +2,10 @@
 //!
 //! ```text
 //!   inputs    finds the inputs of jobs;  upload: sends what the master lacks of them
-//!   outputs   lists and fetches the outputs of a job;  saving: writes them without harm to the user's files
-//!   saved     what may be replaced or deleted;  journal: its memory;  incidental: what does not count as an input
+//!   outputs   lists and fetches the outputs of a job;  saving: writes them to hidden files
+//!   saved     what an output replaces, and how that is kept;  journal: its memory;  incidental: what does not count as an input
 //!   merge     applies all changes of jobs to the current directory
+//!   edits     which jobs have edited their inputs, so that a repeated command does not do that again
 //!   datasets  large inputs that jobs only read
 //!   bundle    the conda environment of jobs
 //!   amend     newer inputs for jobs that are retried
@@ -17,6 +18,7 @@ pub mod amend;
 pub mod apps;
 pub mod bundle;
 pub mod datasets;
+pub mod edits;
 pub mod incidental;
 pub mod inputs;
 mod journal;
@@ -43,6 +45,9 @@ use crate::connection::Connection;
 /// From this size a transfer shows its progress.
 const LARGE: u64 = 8 << 20;
 
+/// How many paths a message names.
+const MAX_NAMED: usize = 5;
+
 /// How a program tells its user about transfers. Like a logger, it is set once. Without it, notes are logged.
 pub static WATCHER: OnceLock<Watcher> = OnceLock::new();
 
@@ -57,7 +62,31 @@ pub struct Watcher {
     pub note: fn(&str),
 }
 
-fn note(text: &str) {
+/// What the user must be told at the end of a run, as sentences.
+#[derive(Default)]
+pub struct Report {
+    pub notes: Vec<String>,
+    pub warnings: Vec<String>,
+    /// Any of these fails the run.
+    pub errors: Vec<String>,
+}
+
+/// The first paths in quotes, from the current directory, and the number of the others.
+pub fn some_of(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> String {
+    let here = crate::user_files::real(Path::new("."));
+    let mut paths = paths.into_iter();
+    let quoted = paths
+        .by_ref()
+        .take(MAX_NAMED)
+        .map(|it| format!("{:?}", it.as_ref().strip_prefix(&here).unwrap_or(it.as_ref())));
+    let named = Vec::from_iter(quoted).join(", ");
+    match paths.count() {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}
+
+pub(crate) fn note(text: &str) {
     WATCHER.get().map_or_else(|| log::warn!("{text}"), |watcher| (watcher.note)(text));
 }
 

@@ -13,17 +13,20 @@ use std::sync::Arc;
 use mutirao_files::attached::{self, Attached};
 pub use mutirao_files::link::Pool;
 use mutirao_files::link::{Peer, Request, Sink, cut};
-use mutirao_files::local::{Local, Origin, at, make_link, make_place, takes_links};
+use mutirao_files::local::{Local, Origin, at, takes_links};
+use mutirao_files::project::{is_in_git, outermost};
 use mutirao_files::sets::{Holding, Remote, Unpacker};
-use mutirao_files::{FileEntry, MAX_ENTRIES, Name, Node, Object, Tree, listing};
+use mutirao_files::{FileEntry, MAX_ENTRIES, Name, Node, Object, Tree, listing, refused};
 use mutirao_wire::files::is_reserved;
 use mutirao_wire::{Address, JobId, JobRef, Json};
 
+use super::incidental::is_cache;
 use super::saved::Saved;
-use super::saving::{Saver, Streaming};
+use super::saving::{Finish, Saver, Streaming, executable};
 use super::{Meter, failed, open_link, remote, showing};
 use crate::connection::Connection;
 use crate::failover::Search;
+use crate::user_files::{Destination, UserFiles};
 
 /// Where the bytes of the outputs are.
 enum Bytes {
@@ -179,7 +182,7 @@ impl JobOutputs {
     }
 
     /// Whether the hashes of the outputs are those of their contents.
-    fn has_hashes(&self) -> io::Result<bool> {
+    pub(super) fn has_hashes(&self) -> io::Result<bool> {
         self.found().map(|(_, bytes)| !matches!(bytes, Bytes::Plain(..)))
     }
 
@@ -217,9 +220,31 @@ impl JobOutputs {
 
     /// Saves some of them under these paths. One that cannot be saved keeps no others back; the error names it.
     pub fn save(&self, files: Vec<(PathBuf, FileEntry)>, saved: &Saved) -> io::Result<()> {
-        let mut saver = Saver::new(files, self.has_hashes()?, saved);
-        let bytes = saver.bytes();
-        self.fetch(&mut saver, bytes).and(saver.end())
+        let has_hashes = self.has_hashes()?;
+        let files = files.into_iter().map(|(path, file)| (Destination::of(&path, &file.content.to_string()), file));
+        let missing = files.filter(|(destination, file)| !has_hashes || !saved.has(destination, file));
+        self.download(missing.collect(), &saved.files, &mut |mut partial, file| {
+            let of_new = |present| if file.is_executable() { executable(present) } else { present };
+            partial.complete(file.modified, |inherited, present| inherited.unwrap_or_else(|| of_new(present)))?;
+            saved.install(partial, file.modified)
+        })
+    }
+
+    /// Writes some of them to hidden files, and passes each to `finish`.
+    pub(super) fn download(
+        &self,
+        files: Vec<(Destination, FileEntry)>,
+        user_files: &UserFiles,
+        finish: Finish<'_>,
+    ) -> io::Result<()> {
+        let mut saver = Saver::new(files, self.has_hashes()?, user_files, finish);
+        loop {
+            let bytes = saver.bytes();
+            let fetched = self.fetch(&mut saver, bytes);
+            if fetched.is_err() || !saver.retry_after_evicting() {
+                return fetched.and(saver.end());
+            }
+        }
     }
 
     /// Saves all but `skipped` in the directory `within` of `dir`, which is created if there are any. Nothing is written
@@ -261,6 +286,10 @@ impl JobOutputs {
             let mut files = Vec::new();
             for (name, node) in round {
                 let placed = match node {
+                    _ if is_in_users_repository(dir, &name, saved) => match name.to_path() {
+                        Ok(path) if *node == Node::Directory || is_cache(&path) => Ok(()),
+                        _ => Err(io::Error::other(format!("{name:?} would change your Git repository"))),
+                    },
                     _ if is_doubtful && is_mistaken(dir, &name) => {
                         Err(io::Error::other(format!("this disk cannot tell {name:?} from a name in another case")))
                     }
@@ -296,28 +325,40 @@ pub(super) fn is_mistaken(dir: &Path, name: &Name) -> bool {
     dir.join(&relative).is_file() && !relative.ancestors().take(name.depth()).all(is_listed)
 }
 
-/// Creates a directory or a link, or makes room for a file. Returns its path.
-fn place(dir: &Path, name: &Name, node: &Node, saved: &Saved) -> io::Result<PathBuf> {
-    let path = make_place(dir, &name.parent(), true)?.join(name.last().to_path()?);
-    let is_right_kind = match node {
-        Node::Directory => fs::Metadata::is_dir,
-        Node::File(_) => fs::Metadata::is_file,
-        Node::Link(_) => fs::Metadata::is_symlink,
-    };
-    saved.make_way(&path, is_right_kind)?;
-    let is_new = path.symlink_metadata().is_err();
-    match node {
-        Node::Directory => make_place(dir, name, true).map(|_| saved.note_placed(&path, None, is_new))?,
-        Node::File(_) => _ = make_place(dir, name, false)?,
-        Node::Link(text) => place_link(&path, text).map(|()| saved.note_placed(&path, Some(text), is_new))?,
-    }
-    Ok(path)
+/// Whether a name leads into a `.git` in `dir` that is not a saved output.
+fn is_in_users_repository(dir: &Path, name: &Name, saved: &Saved) -> bool {
+    let is_in_a_git = |name: &Name| name.to_path().is_ok_and(|path| is_in_git(&path));
+    let git = is_in_a_git(name).then(|| outermost(name, is_in_a_git)?.to_path().ok()).flatten();
+    git.is_some_and(|git| dir.join(&git).is_dir() && !saved.has_made(&dir.join(git)))
 }
 
-/// Creates a link. It replaces only another link.
-fn place_link(path: &Path, text: &[u8]) -> io::Result<()> {
-    if path.is_symlink() {
-        fs::remove_file(path)?;
+/// Creates a directory or a link, or makes room for a file. Returns its path. Fails if a link or a special file is in
+/// the way, because that could lead anywhere.
+pub(super) fn place(dir: &Path, name: &Name, node: &Node, saved: &Saved) -> io::Result<PathBuf> {
+    let relative = name.to_path()?;
+    let mut path = dir.to_owned();
+    let mut parts = relative.iter().peekable();
+    while let Some(part) = parts.next() {
+        path.push(part);
+        let node = if parts.peek().is_some() { &Node::Directory } else { node };
+        let (is_right_kind, expected): (fn(&fs::Metadata) -> bool, _) = match node {
+            Node::Directory => (fs::Metadata::is_dir, "a directory"),
+            Node::File(_) => (fs::Metadata::is_file, "a file"),
+            Node::Link(_) => (fs::Metadata::is_symlink, "a link"),
+        };
+        if parts.peek().is_none() {
+            saved.make_way(&path, is_right_kind)?;
+        }
+        match (path.symlink_metadata(), node) {
+            (Ok(found), _) if !is_right_kind(&found) => {
+                let what = if found.is_symlink() { "a link" } else { "something else" };
+                return Err(refused(format!("{path:?} is {what}; expected {expected}, or nothing")));
+            }
+            (Ok(_), Node::Directory) if parts.peek().is_some() => {}
+            (_, Node::Directory) => saved.make_dir(&path).map_err(at(&path))?,
+            (_, Node::Link(text)) => saved.save_link(&path, text).map_err(at(&path))?,
+            (_, Node::File(_)) => {}
+        }
     }
-    make_link(text, path).map_err(at(path))
+    Ok(path)
 }

@@ -2,11 +2,10 @@
 //!
 //! The inputs go into `files/`, so that no input can take the place of the script. Every text of the job is quoted.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use mutirao_files::local::{at, set_mode};
+use mutirao_files::local::at;
 use mutirao_files::{Name, Node, listing};
 use mutirao_wire::JobRecord;
 use mutirao_wire::command::{CONFINED_VARIABLE, CommandSpec};
@@ -67,7 +66,10 @@ impl Reproduction<'_> {
             return Err(at(dir)(io::Error::other("expected a new or empty directory")));
         }
         let files = dir.join("files");
-        fs::create_dir_all(&files).map_err(at(dir))?;
+        let saved = Saved::default().for_job(&self.record.view.job_id);
+        saved.make_dir(&files).map_err(at(dir))?;
+        let write =
+            |path: PathBuf, mode, mut bytes: &[u8]| saved.files.write(&path, mode, &mut bytes).map_err(at(&path));
         let mut tree = self.provenance.tree.clone();
         let outputs =
             spec.outputs.iter().chain(&spec.optional_outputs).filter(|it| !spec.without_directories.contains(it));
@@ -77,26 +79,23 @@ impl Reproduction<'_> {
             let _: io::Result<()> = tree.insert(output.parent(), Node::Directory);
         }
         let inputs = JobOutputs::of_inputs(master, &self.record.view.job_id, tree);
-        let saved = Saved::default();
         let bundle = spec.conda.as_ref().map(|_| name(BUNDLE));
         inputs.save_all(&files, &Name::default(), bundle.as_slice(), &saved)?;
         let mut of_conda = Map::new();
         if let Some(bundle) = bundle {
             let place = dir.join("conda").join(BUNDLE);
             inputs.save_below(&bundle, &place, &saved)?;
-            fs::write(place.with_file_name("install.sh"), self.conda_installer)?;
+            write(place.with_file_name("install.sh"), 0o666, self.conda_installer.as_bytes())?;
             if let Ok(text) = fs::read(place.join("variables.json")) {
                 of_conda = serde_json::from_slice(&text)?;
             }
         }
         if let Some(text) = &spec.stdin {
-            fs::write(dir.join(STDIN_FILE), text)?;
+            write(dir.join(STDIN_FILE), 0o666, text.as_bytes())?;
         }
-        fs::write(dir.join("inputs.sha256"), Vec::from_iter(self.provenance.hashes().flat_map(checksum_line)))?;
-        let mut script = File::create_new(dir.join(SCRIPT))?;
+        write(dir.join("inputs.sha256"), 0o666, &Vec::from_iter(self.provenance.hashes().flat_map(checksum_line)))?;
         // The values of `--env` are in it.
-        set_mode(&script, 0o700);
-        script.write_all(self.script(spec, &of_conda).as_bytes())?;
+        write(dir.join(SCRIPT), 0o700, self.script(spec, &of_conda).as_bytes())?;
         Ok(self.gaps(spec))
     }
 

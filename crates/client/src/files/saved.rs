@@ -1,36 +1,61 @@
 //! Decides what happens to whatever is at the path of an output, from what earlier commands have saved there.
+//! [`UserFiles`] carries that out, and keeps the old versions.
 //!
-//! An equal file stays, and one that was edited is set aside. A file is deleted only if the client has written it
+//! An equal file stays, and one that was edited is set aside. A file is removed only if the client has written it
 //! itself, for this batch, and its hash is unchanged.
 
-use std::collections::{BTreeMap, HashSet};
-use std::fs::{self, File};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
 
-use mutirao_files::local::{hash_file, set_modified};
 use mutirao_files::{FileEntry, Object};
-use mutirao_os::{Stamp, nanoseconds_of};
+use mutirao_os::{PROGRAM, Stamp, is_write_protected, nanoseconds_of};
 use mutirao_wire::batch::digest;
+use mutirao_wire::text::bytes_text;
 use mutirao_wire::{BatchName, JobId};
 
+pub(super) use super::journal::Source;
 pub use super::journal::Unsaved;
-use super::journal::{Change, Entry, Journal, Source};
-use super::{is_dash, note};
+use super::journal::{Change, Entry, Journal};
+use super::{is_dash, note, some_of};
+use crate::user_files::undo::Report;
+use crate::user_files::{
+    Destination, Partial, Retention, UserFiles, Version, check_writable, delay_exit, locked, real, real_parent, trash,
+};
 
-/// What one command saves, and what it knows of earlier ones.
+/// From this many bytes, the summary of a command gives the size of the trash.
+const LARGE_TRASH: u64 = 100_000_000;
+
+/// A command that has added fewer bytes to the trash does not measure it, because that takes time.
+const WORTH_MEASURING: u64 = 1_000_000;
+
+/// What one command saves, and what it knows of earlier ones. Clones share that.
+#[derive(Clone)]
 pub struct Saved {
+    pub files: UserFiles,
     batch: Option<String>,
     /// The real paths of its output directories.
-    places: Vec<PathBuf>,
+    places: Arc<[PathBuf]>,
     pub(super) is_update: bool,
-    /// Whether it has `--output .`. Its jobs then see earlier outputs as a loop would, unless it is an update.
-    pub is_merge: bool,
+    /// With `--output .`, the digest of the command. Its jobs then see earlier outputs as a loop would, unless it is an
+    /// update.
+    pub merging_command: Option<u64>,
     /// In nanoseconds since 1970.
     began: i64,
-    state: Mutex<State>,
+    state: Arc<Mutex<State>>,
+}
+
+/// A file that an earlier command has saved, and that has never been the user's own.
+#[derive(Clone, Copy)]
+pub(super) struct EarlierOutput {
+    pub is_edited: bool,
+    /// Whether it was saved for this command's batch. Two commands without a batch count as having the same.
+    pub is_of_batch: bool,
+    /// Whether the same command has merged it.
+    pub is_of_command: bool,
 }
 
 /// All paths are real ones.
@@ -44,6 +69,10 @@ struct State {
     /// Nothing at or below these is a leftover.
     spared: HashSet<PathBuf>,
     set_aside: Vec<String>,
+    /// The files and links that an update has removed.
+    removed: BTreeSet<PathBuf>,
+    /// The outputs that were replaced by older ones.
+    reverted: BTreeSet<PathBuf>,
 }
 
 impl Default for Saved {
@@ -57,17 +86,23 @@ impl Saved {
     /// `places`: the paths of `--output` up to any placeholder, and that of `--output-dir`.
     pub fn new(batch: Option<&BatchName>, places: impl IntoIterator<Item = PathBuf>, is_update: bool) -> Saved {
         Saved {
+            files: UserFiles::new(batch),
             batch: batch.map(ToString::to_string),
             places: places.into_iter().map(|place| real(&place)).collect(),
             is_update,
-            is_merge: false,
+            merging_command: None,
             began: nanoseconds_of(SystemTime::now()),
-            state: Mutex::default(),
+            state: Arc::default(),
         }
     }
 
+    /// The same for the files of one job, which can then be undone on their own.
+    pub fn for_job(&self, job: &JobId) -> Saved {
+        Saved { files: self.files.for_job(job), ..self.clone() }
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 
     fn entry(&self, path: &Path) -> Option<Entry> {
@@ -90,12 +125,13 @@ impl Saved {
     /// `batches`: the others that have the same output.
     fn record(&self, path: &Path, content: Option<Object>, source: Source, mut batches: Vec<String>) {
         batches.extend(self.batch.clone().filter(|batch| !batches.contains(batch)));
-        let entry = Entry { content, source, batches, place: digest_of(self.place_of(path)) };
+        let entry =
+            Entry { content, source, batches, place: digest_of(self.place_of(path)), command: self.merging_command };
         self.state().journal.record(path, Change::Is(entry));
         self.note_current(path);
     }
 
-    fn note_current(&self, path: &Path) {
+    pub(super) fn note_current(&self, path: &Path) {
         if self.is_update {
             self.state().current.insert(path.to_owned());
         }
@@ -113,7 +149,7 @@ impl Saved {
             && self.entry(path).is_some_and(|entry| {
                 entry.content == content
                     && self.is_of_batch(&entry)
-                    && (self.is_update || (!self.is_merge && self.is_in_places(&entry)))
+                    && (self.is_update || (self.merging_command.is_none() && self.is_in_places(&entry)))
             })
     }
 
@@ -152,63 +188,88 @@ impl Saved {
         }
     }
 
-    /// Records which content a merge may overwrite at this path: the one that was `sent`, or else an earlier output.
-    pub(super) fn expect_merged(&self, path: &Path, sent: Option<Object>) {
-        let path = &real(path);
-        let is_output = self.entry(path).is_some_and(|entry| match sent {
-            None => entry.source == Source::Written,
-            Some(_) if self.batch.is_none() => entry.source == Source::Written && entry.content == sent,
-            Some(_) => self.is_of_batch(&entry) && (self.is_update || entry.content == sent),
-        });
-        if !is_output {
-            self.record(path, sent, if sent.is_some() { Source::Input } else { Source::Found }, Vec::new());
-        }
+    /// What is known of the file or link that is `found` at this real path. `None` if it is the user's.
+    pub(super) fn earlier_output(&self, path: &Path, found: Version) -> Option<EarlierOutput> {
+        let entry = self.entry(path).filter(|entry| entry.source == Source::Written && entry.content.is_some())?;
+        Some(EarlierOutput {
+            is_edited: entry.content != found.content(),
+            is_of_batch: self.batch.is_none() || self.is_of_batch(&entry),
+            is_of_command: entry.command.is_some() && entry.command == self.merging_command,
+        })
     }
 
-    /// Makes a saved file the user's own, so that an update sends it and never deletes it.
-    pub(super) fn hand_over(&self, path: &Path, content: Object) {
-        if self.batch.is_some() {
-            self.record(&real(path), Some(content), Source::Input, Vec::new());
-        }
+    /// Whether something at this real path has changed since the command began.
+    pub(super) fn is_changed_meanwhile(&self, path: &Path) -> bool {
+        Stamp::at(path).is_ok_and(|stamp| nanoseconds_of(stamp.last_change()) > self.began)
+    }
+
+    /// Records that this real path gets a new content, and lets `change` put it there. The record comes first, so
+    /// that a killed command leaves no output that looks like a file of the user.
+    pub(super) fn put<T>(
+        &self,
+        path: &Path,
+        content: Option<Object>,
+        source: Source,
+        is_new: bool,
+        change: impl FnOnce() -> io::Result<T>,
+    ) -> io::Result<T> {
+        // A command that only saves new files need not read the journal.
+        let before = if is_new { None } else { self.entry(path) };
+        self.record(path, content, source, Vec::new());
+        change().inspect_err(|_| self.state().journal.record(path, before.map_or(Change::Gone, Change::Is)))
     }
 
     /// Creates a directory and those above it.
     pub fn make_dir(&self, dir: &Path) -> io::Result<()> {
-        let missing = Vec::from_iter(dir.ancestors().take_while(|above| !Path::new(".").join(above).exists()));
-        fs::create_dir_all(dir)?;
-        for made in missing {
-            self.record(&real(made), None, Source::Written, Vec::new());
+        for made in self.files.create_dirs(dir)? {
+            self.record(&made, None, Source::Written, Vec::new());
         }
-        self.note_current(&real(dir));
+        if self.is_update {
+            self.note_current(&real(dir));
+        }
         Ok(())
     }
 
-    /// Notes a directory, or a link with this text, that is among the outputs.
-    pub(super) fn note_placed(&self, path: &Path, link: Option<&[u8]>, is_new: bool) {
+    /// Creates a link. It replaces only another link.
+    pub(super) fn save_link(&self, path: &Path, text: &[u8]) -> io::Result<()> {
         let path = &real_parent(path);
-        if is_new || (link.is_some() && self.entry(path).is_some_and(|entry| entry.source == Source::Written)) {
-            self.record(path, link.map(Object::of), Source::Written, Vec::new());
+        let content = Object::of(text);
+        let old = Version::at(path);
+        let is_own = old == Version::Absent || self.earlier_output(path, old).is_some();
+        if old == Version::Link(content) {
+            self.note_equal(path, content);
+            return Ok(());
         }
-        self.note_current(path);
+        let _exit = delay_exit();
+        self.put(
+            path,
+            Some(content),
+            if is_own { Source::Written } else { Source::Found },
+            old == Version::Absent,
+            || {
+                if let Version::Link(_) = old {
+                    self.files.remove(path, old, Retention::Trash)?;
+                }
+                self.files.create_link(text, path)
+            },
+        )
     }
 
     /// Whether this output is there already. It then gets its time, as if it had been written.
-    pub(super) fn has(&self, path: &Path, file: &FileEntry) -> bool {
-        let has_size = path.metadata().is_ok_and(|found| found.len() == file.content.size);
-        let Some(Ok((content, stamp))) = has_size.then(|| hash_file(path)) else { return false };
+    pub(super) fn has(&self, destination: &Destination, file: &FileEntry) -> bool {
+        let path = &destination.path;
+        let has_size = !destination.is_stream() && path.metadata().is_ok_and(|found| found.len() == file.content.size);
+        let Some(found @ Version::File(content, _)) = has_size.then(|| Version::at(path)) else { return false };
         if content != file.content {
             return false;
         }
-        if let Some(modified) = file.modified.filter(|modified| *modified != stamp.modified_nanoseconds())
-            && let Ok(equal) = File::options().read(true).write(cfg!(windows)).open(path)
-        {
-            set_modified(&equal, modified);
-        }
-        self.note_equal(&real(path), content);
+        let _: io::Result<()> = self.files.set_attributes(path, found, None, file.modified);
+        self.note_equal(path, content);
         true
     }
 
-    fn note_equal(&self, path: &Path, content: Object) {
+    /// Notes that this real path has an output already.
+    pub(super) fn note_equal(&self, path: &Path, content: Object) {
         match self.entry(path) {
             Some(entry) if self.batch.is_none() => {
                 self.state().journal.record(path, Change::Is(Entry { content: Some(content), ..entry }));
@@ -218,47 +279,103 @@ impl Saved {
         }
     }
 
-    /// Call it just before a file gets this content. `written`: when the job wrote that, in nanoseconds since 1970.
-    /// Fails if an edited file cannot be set aside.
-    pub(super) fn before_replacing(&self, path: &Path, content: Object, written: Option<i64>) -> io::Result<()> {
-        let path = &real(path);
-        let mut source = Source::Written;
-        if let Ok(found) = path.metadata() {
-            let present = content_of(path).ok().flatten();
-            if present == Some(content) {
-                self.note_equal(path, content);
-                return Ok(());
-            }
-            let entry = self.entry(path);
-            let is_edited = match &entry {
-                Some(entry) => entry.content != present,
-                // It may have been saved from another directory, or by an earlier release.
-                None => {
-                    self.is_update
-                        || Stamp::of(&found).modified_nanoseconds() > self.began.min(written.unwrap_or(i64::MAX))
-                }
-            };
-            if is_edited && found.len() > 0 {
-                let aside = self.set_aside(path, "edited")?;
-                note(&format!("an output replaces {path:?}; your version is set aside as {aside:?}"));
-            }
-            if entry.is_some_and(|entry| entry.source == Source::Input) {
-                source = Source::Input;
-            }
+    /// Puts a complete file in its place, as `> PATH` would. `written`: when the job wrote it, in nanoseconds since
+    /// 1970. A file that the client does not know counts as edited if it is newer.
+    pub(super) fn install(&self, partial: Partial, written: Option<i64>) -> io::Result<()> {
+        if partial.destination().is_stream() {
+            return Ok(());
         }
-        self.record(path, Some(content), source, Vec::new());
+        let path = &partial.destination().path.clone();
+        let content = partial.content();
+        let old = Version::at(path);
+        if old == Version::Absent {
+            let _exit = delay_exit();
+            return self.put(path, Some(content), Source::Written, true, || {
+                self.files.install(partial, old, Retention::Trash).map(drop)
+            });
+        }
+        if old.content() == Some(content) {
+            self.note_equal(path, content);
+            return self.files.install(partial, old, Retention::Trash).map(drop);
+        }
+        check_writable(path)?;
+        let found = Stamp::at(path)?;
+        let is_newer = |than: i64| found.modified_nanoseconds() > than;
+        let entry = self.entry(path);
+        let is_edited = match &entry {
+            Some(entry) => entry.content != old.content(),
+            // It may have been saved from another directory, or by an earlier release.
+            None => self.is_update || is_newer(self.began.min(written.unwrap_or(i64::MAX))),
+        };
+        let source = entry.as_ref().map(|entry| entry.source);
+        let is_output = !is_edited && source == Some(Source::Written);
+        let is_reverted = is_output
+            && written.is_some_and(|written| written > i64::MIN && is_newer(written))
+            && !(self.is_update && entry.is_some_and(|it| self.is_of_batch(&it)));
+        let retention = if is_edited && found.size > 0 {
+            Retention::Beside("edited")
+        } else if is_output && !is_reverted {
+            Retention::Output
+        } else {
+            Retention::Trash
+        };
+        let source = if source == Some(Source::Input) { Source::Input } else { Source::Written };
+        let exit = delay_exit();
+        let kept = self.put(path, Some(content), source, false, || self.files.install(partial, old, retention))?;
+        drop(exit);
+        self.state().reverted.extend(is_reverted.then(|| path.clone()));
+        self.tell_if_set_aside(path, kept, retention);
         Ok(())
     }
 
-    /// Returns the new path of a file. Its name is hidden, so that `cat out/*` does not read both versions.
-    pub(crate) fn set_aside(&self, path: &Path, label: &str) -> io::Result<PathBuf> {
-        // A name has at most 255 bytes, and a character up to 4.
-        let name = String::from_iter(path.file_name().unwrap_or_default().to_string_lossy().chars().take(58));
-        let mut names = (1..u32::MAX).map(|number| path.with_file_name(format!(".{name}.{label}-{number}")));
-        let aside = names.find(|aside| aside.symlink_metadata().is_err()).ok_or(io::ErrorKind::AlreadyExists)?;
-        fs::rename(path, &aside)?;
+    /// Tells the user where an edited file is that an output has replaced.
+    pub(super) fn tell_if_set_aside(&self, path: &Path, kept: Option<PathBuf>, retention: Retention) {
+        if let (Some(aside), Retention::Beside(_)) = (kept, retention) {
+            self.state().set_aside.push(aside.display().to_string());
+            note(&format!("an output replaces {path:?}; your version is set aside as {aside:?}"));
+        }
+    }
+
+    /// Returns the new path of a file or directory.
+    pub(crate) fn set_aside(&self, path: &Path, label: &'static str) -> io::Result<PathBuf> {
+        let path = &real_parent(path);
+        let aside = self.files.remove(path, Version::at(path), Retention::Beside(label))?;
         self.state().set_aside.push(aside.display().to_string());
         Ok(aside)
+    }
+
+    /// Updates the journal after an undo, so that a restored file does not count as an edited output.
+    pub fn note_restored(&self, report: &Report) {
+        for restored in &report.restored {
+            let Some(entry) = self.entry(&restored.path) else { continue };
+            let entry = Entry { content: restored.version.content(), ..entry };
+            self.state()
+                .journal
+                .record(&restored.path, if restored.is_output { Change::Is(entry) } else { Change::Gone });
+        }
+    }
+
+    /// Says what the command has removed or reverted, and how large the trash has become. Call it at its end.
+    pub fn report(&self) {
+        self.files.make_room(false);
+        let undo = self.files.undo_command().map(|command| format!("; `{PROGRAM} {command}` brings them back"));
+        let undo = undo.unwrap_or_else(|| format!("; `{PROGRAM} trash ls` shows where they are"));
+        let removed = std::mem::take(&mut self.state().removed);
+        let reverted = std::mem::take(&mut self.state().reverted);
+        if !removed.is_empty() {
+            note(&format!("removed files that are no longer outputs of the batch: {}{undo}", some_of(&removed)));
+        }
+        if !reverted.is_empty() {
+            note(&format!("older outputs have replaced the newer results in {}{undo}", some_of(&reverted)));
+        }
+        if self.files.trashed_bytes() >= WORTH_MEASURING
+            && let size @ LARGE_TRASH.. = trash::size()
+        {
+            note(&format!(
+                "the trash holds {} of old versions; `{PROGRAM} trash empty` frees that space",
+                bytes_text(size)
+            ));
+        }
     }
 
     /// The new paths of the files that were set aside since the last call.
@@ -293,10 +410,7 @@ impl Saved {
     /// Ends an update that has saved all its outputs. The error names a leftover that cannot be removed.
     pub fn remove_leftovers(&self) -> io::Result<()> {
         if self.is_update {
-            let count = self.remove(Path::new(""), &|entry| self.is_of_batch(entry) && self.is_in_places(entry))?;
-            if count > 0 {
-                note(&format!("removed saved files that are no longer outputs of the batch ({count})"));
-            }
+            self.remove(Path::new(""), &|entry| self.is_of_batch(entry) && self.is_in_places(entry))?;
         }
         Ok(())
     }
@@ -317,39 +431,41 @@ impl Saved {
             note(&format!("{folder:?} is no longer a job of the batch, and is set aside as {aside:?}"));
             return Ok(());
         }
-        self.remove(&real(folder), &|entry| entry.source == Source::Written).map(drop)
+        self.remove(&real(folder), &|entry| entry.source == Source::Written)
     }
 
-    /// Returns the number of removed files and links.
-    fn remove(&self, top: &Path, is_meant: &dyn Fn(&Entry) -> bool) -> io::Result<usize> {
-        let State { journal, inputs, current, spared, .. } = &mut *self.state();
-        let mut count = 0;
+    /// The entry of a removed file stays until the next update, so that an undo makes that file an output again.
+    fn remove(&self, top: &Path, is_meant: &dyn Fn(&Entry) -> bool) -> io::Result<()> {
+        let State { journal, inputs, current, spared, removed, .. } = &mut *self.state();
         for (path, mut entry) in at_or_below(&journal.known().entries, top).into_iter().rev() {
             let is_used = current.contains(&path) || inputs.contains_key(&path);
             if is_used || !is_meant(&entry) || path.ancestors().any(|above| spared.contains(above)) {
                 continue;
             }
             entry.batches.retain(|batch| Some(batch) != self.batch.as_ref());
-            match content_of(&path) {
+            let stays =
+                |why| note(&format!("{path:?} is no longer an output of the batch, but stays because it {why}"));
+            match Version::at(&path) {
                 // Behind a new link is a copy that the user has made or moved.
                 _ if real_parent(&path) != path => {}
-                Err(error) if error.kind() == io::ErrorKind::NotFound => journal.record(&path, Change::Gone),
+                Version::Absent => journal.record(&path, Change::Gone),
                 _ if !entry.batches.is_empty() => journal.record(&path, Change::Is(entry)),
-                Ok(None) if entry.content.is_none() => {
-                    if fs::remove_dir(&path).is_ok() {
+                Version::Directory if entry.content.is_none() => {
+                    let is_empty = fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_none());
+                    if is_empty && self.files.remove_dir(&path).is_ok() {
                         journal.record(&path, Change::Gone);
                     }
                 }
-                Ok(content) if content == entry.content => {
+                found if found.content().is_none() || found.content() != entry.content => stays("was edited"),
+                Version::File(..) if is_write_protected(&path) => stays("is write-protected"),
+                found => {
                     let failed = |error| io::Error::other(format!("cannot remove the old output {path:?}: {error}"));
-                    fs::remove_file(&path).map_err(failed)?;
-                    journal.record(&path, Change::Gone);
-                    count += 1;
+                    self.files.remove(&path, found, Retention::Output).map_err(failed)?;
+                    removed.insert(path);
                 }
-                _ => note(&format!("{path:?} is no longer an output of the batch, but stays because it was edited")),
             }
         }
-        Ok(count)
+        Ok(())
     }
 }
 
@@ -360,23 +476,4 @@ fn at_or_below<T: Clone>(all: &BTreeMap<PathBuf, T>, top: &Path) -> Vec<(PathBuf
 
 fn digest_of(place: &Path) -> u64 {
     digest([place.as_os_str().as_encoded_bytes()])
-}
-
-/// The absolute path without links. It need not exist.
-pub(super) fn real(path: &Path) -> PathBuf {
-    fs::canonicalize(Path::new(".").join(path)).unwrap_or_else(|_| real_parent(path))
-}
-
-/// Like [`real`], but a link at the end is not followed.
-fn real_parent(path: &Path) -> PathBuf {
-    path.parent().zip(path.file_name()).map_or_else(|| path.to_owned(), |(dir, last)| real(dir).join(last))
-}
-
-/// See [`Entry::content`].
-pub(super) fn content_of(path: &Path) -> io::Result<Option<Object>> {
-    Ok(match path.symlink_metadata()? {
-        found if found.is_file() => Some(hash_file(path)?.0),
-        found if found.is_symlink() => Some(Object::of(fs::read_link(path)?.as_os_str().as_encoded_bytes())),
-        _ => None,
-    })
 }

@@ -73,6 +73,7 @@ impl Inputs {
             // Services may count on an input.
             self.add_empty(STDIN_FILE)?;
         }
+        self.tell_of_surprises();
         let root = self.root();
         let way = Way::to(master)?;
         let mut set = new_set();
@@ -118,6 +119,7 @@ impl Sharing {
         master: &mut Connection,
         options: &mut JobOptions,
     ) -> io::Result<(Sharing, Hold)> {
+        shared.tell_of_surprises();
         let root = shared.root();
         let set = letters(&format!("{run} {root}"), SHARED_LETTERS);
         let way = Way::to(master)?;
@@ -151,6 +153,7 @@ impl Sharing {
         if shared.len() + own.scan.tree.len() > MAX_ENTRIES {
             return Err(listing::too_many(MAX_ENTRIES));
         }
+        own.tell_of_surprises();
         let set = format!("{}-{}", self.set, letters(&own.root().to_string(), OWN_LETTERS));
         options.files = ServiceName::new(&set);
         options.tree |= own.needs_tree() && self.older != Some(false);

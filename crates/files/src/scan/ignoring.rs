@@ -1,6 +1,7 @@
 //! Decides what is left out of a directory that is an input: by patterns with the rules of `.gitignore`, and because
-//! the command itself writes there.
+//! the command or the client itself writes there.
 
+use std::ffi::OsStr;
 use std::fs::{self, Metadata};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -12,6 +13,7 @@ use mutirao_os::Stamp;
 use mutirao_wire::text::to_utf8;
 
 use crate::local::at;
+use crate::project::is_bookkeeping;
 use crate::{Name, refused, too_large};
 
 /// The file whose patterns hold for its directory and all below it.
@@ -103,6 +105,30 @@ pub(super) struct Ignoring<'a> {
     typed: Name,
     /// The files of patterns from the outside to the inside, each with the path of its directory.
     files: Vec<(Name, Gitignore)>,
+    /// The same for `.gitignore`, which leaves nothing out.
+    git_files: Vec<(Name, Gitignore)>,
+}
+
+/// Whether the patterns match, or exempt, this path from their directory. `None` if they say nothing about it.
+fn verdict(patterns: &Gitignore, name: &Name, is_dir: bool) -> Option<bool> {
+    match patterns.matched(name.to_path().ok()?, is_dir) {
+        Match::None => None,
+        found => Some(found.is_ignore()),
+    }
+}
+
+/// The [`verdict`] of the innermost file of patterns that has one.
+fn innermost_verdict(files: &[(Name, Gitignore)], name: &Name, is_dir: bool) -> Option<bool> {
+    files.iter().rev().find_map(|(dir, patterns)| verdict(patterns, &name.within(dir), is_dir))
+}
+
+/// `None` if there is no such file.
+fn read_patterns(file: &Path) -> io::Result<Option<Gitignore>> {
+    let text = match fs::read(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        text => to_utf8(text.map_err(at(file))?),
+    };
+    matcher(String::from_utf8_lossy(&text).split(['\r', '\n']).map(str::to_owned)).map(Some).map_err(at(file))
 }
 
 impl<'a> Ignoring<'a> {
@@ -110,7 +136,12 @@ impl<'a> Ignoring<'a> {
     pub(super) fn new(exclusions: &'a Exclusions, base: &Path, typed: &Path, is_dir: bool) -> io::Result<Ignoring<'a>> {
         let inside = Name::of_path(typed);
         let last = || typed.file_name().map(|last| Name::default().child(last)).unwrap_or_default();
-        let mut ignoring = Ignoring { exclusions, typed: inside.clone().unwrap_or_else(last), files: Vec::new() };
+        let mut ignoring = Ignoring {
+            exclusions,
+            typed: inside.clone().unwrap_or_else(last),
+            files: Vec::new(),
+            git_files: Vec::new(),
+        };
         let mut above = Vec::new();
         let mut dir = inside.filter(|_| is_dir).unwrap_or_default();
         while !dir.is_empty() {
@@ -124,25 +155,26 @@ impl<'a> Ignoring<'a> {
     }
 
     fn read(&mut self, path: &Path, dir: Name) -> io::Result<()> {
-        let file = path.join(IGNORE_FILE);
-        let text = match fs::read(&file) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            text => to_utf8(text.map_err(at(&file))?),
-        };
-        let patterns =
-            matcher(String::from_utf8_lossy(&text).split(['\r', '\n']).map(str::to_owned)).map_err(at(&file))?;
-        self.files.push((dir, patterns));
+        self.files.extend(read_patterns(&path.join(IGNORE_FILE))?.map(|patterns| (dir.clone(), patterns)));
+        // A mistake in Git's file must not stop a command.
+        self.git_files.extend(read_patterns(&path.join(".gitignore")).ok().flatten().map(|patterns| (dir, patterns)));
         Ok(())
     }
 
     /// Reads the patterns of a directory. Pass the result to [`Ignoring::leave`] after its last entry.
-    pub(super) fn enter(&mut self, path: &Path, within: &Name) -> io::Result<usize> {
-        let level = self.files.len();
-        self.read(path, self.typed.join(within)).map(|()| level)
+    pub(super) fn enter(&mut self, path: &Path, within: &Name) -> io::Result<(usize, usize)> {
+        let levels = (self.files.len(), self.git_files.len());
+        self.read(path, self.typed.join(within)).map(|()| levels)
     }
 
-    pub(super) fn leave(&mut self, level: usize) {
+    pub(super) fn leave(&mut self, (level, git_level): (usize, usize)) {
         self.files.truncate(level);
+        self.git_files.truncate(git_level);
+    }
+
+    /// Whether a `.gitignore` lists the entry that has the path `within` inside the input.
+    pub(super) fn is_git_ignored(&self, within: &Name, is_dir: bool) -> bool {
+        !self.git_files.is_empty() && innermost_verdict(&self.git_files, &self.typed.join(within), is_dir) == Some(true)
     }
 
     /// Fails if a file of this size would be read for a long time, only to be refused.
@@ -155,20 +187,17 @@ impl<'a> Ignoring<'a> {
         let Exclusions { patterns, directories, files, .. } = self.exclusions;
         let is_dir = metadata.is_dir();
         let is_written = match is_dir {
+            _ if path.file_name().and_then(OsStr::to_str).is_some_and(is_bookkeeping) => true,
             true => !directories.is_empty() && fs::canonicalize(path).is_ok_and(|real| directories.contains(&real)),
             false => files.contains(&Stamp::of(metadata).id),
         };
         if is_written || (patterns.is_none() && self.files.is_empty()) {
             return is_written;
         }
-        let verdict = |patterns: &Gitignore, name: &Name| match patterns.matched(name.to_path().ok()?, is_dir) {
-            Match::None => None,
-            found => Some(found.is_ignore()),
-        };
         let name = self.typed.join(within);
         // A pattern of the command may begin in the current directory, or in the input.
-        let of_command = patterns.as_ref().and_then(|it| verdict(it, &name).or_else(|| verdict(it, within)));
-        let of_files = || self.files.iter().rev().find_map(|(dir, patterns)| verdict(patterns, &name.within(dir)));
-        of_command.or_else(of_files).unwrap_or(false)
+        let of_command =
+            patterns.as_ref().and_then(|it| verdict(it, &name, is_dir).or_else(|| verdict(it, within, is_dir)));
+        of_command.or_else(|| innermost_verdict(&self.files, &name, is_dir)).unwrap_or(false)
     }
 }

@@ -78,6 +78,8 @@ pub struct Checkout {
     /// The size of the inputs.
     pub bytes: u64,
     used: Instant,
+    /// When it was given to the run.
+    provided: SystemTime,
 }
 
 impl Drop for Checkout {
@@ -136,6 +138,7 @@ impl Spares {
             let _: io::Result<()> = checkout.add_directory(output.parent());
         }
         checkout.bytes = tree.bytes();
+        checkout.provided = SystemTime::now();
         Ok(checkout)
     }
 
@@ -192,7 +195,15 @@ impl Checkout {
     /// Takes over a directory that may not exist, and has no inputs.
     pub fn of(root: &Path) -> Checkout {
         let placed = HashMap::new();
-        Checkout { root: root.to_owned(), placed, shows_changes: false, changed: None, bytes: 0, used: Instant::now() }
+        Checkout {
+            root: root.to_owned(),
+            placed,
+            shows_changes: false,
+            changed: None,
+            bytes: 0,
+            used: Instant::now(),
+            provided: SystemTime::now(),
+        }
     }
 
     fn create(root: &Path) -> io::Result<Checkout> {
@@ -212,6 +223,23 @@ impl Checkout {
     /// Lets what is at this path count as written by the run.
     pub fn count_as_output(&mut self, path: &Name) {
         self.placed.retain(|name, _| name != path && !name.is_below(path));
+    }
+
+    /// Gives the inputs that are read-only at the client that mode, or else makes them writable again. A spare keeps
+    /// whichever it had last.
+    pub fn protect_read_only(&mut self, is_protected: bool) -> io::Result<()> {
+        let dir = self.dir();
+        for (name, placed) in &mut self.placed {
+            let Node::File(entry) = placed.node else { continue };
+            let mode = entry.mode | if is_protected { 0o400 } else { 0o600 };
+            if entry.mode & 0o200 == 0 && placed.stamp.mode != mode {
+                let file = File::open(dir.join(name.to_path()?))?;
+                local::set_mode(&file, mode);
+                placed.stamp = Stamp::of(&file.metadata()?);
+                placed.is_unsettled = true;
+            }
+        }
+        Ok(())
     }
 
     fn move_to(mut self, root: &Path) -> io::Result<Checkout> {
@@ -352,7 +380,7 @@ pub(crate) fn write_file(
         Some(checksum) if checksum == summer.finalize() => {}
         Some(_) => return Err(io::Error::new(ErrorKind::InvalidData, "its cached copy is damaged")),
     }
-    // A job may change its copy of an input that is read-only at the client.
+    // A job may change its copy of an input that is read-only at the client, unless its changes are merged.
     local::set_mode(&file, entry.mode | 0o600);
     local::set_modified(&file, entry.modified.unwrap_or(now));
     // A process that another thread is just starting has the file open for writing too, and until it has closed it the

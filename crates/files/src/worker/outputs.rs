@@ -4,13 +4,20 @@ use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::time::Duration;
 
+use mutirao_auth::nonce;
 use mutirao_os::Stamp;
 
 use super::{Checkout, Placed, walk};
-use crate::attached::{OURS, aside};
-use crate::local::{Local, Origin, hash_file};
+use crate::attached::{DELETED_FILE, OURS, aside};
+use crate::local::{Local, Origin, hash_file, make_place};
+use crate::project::{PARENT, is_environment, outermost};
 use crate::{FileEntry, MAX_ENTRIES, Name, Node, Tree, too_large};
+
+/// What the worker itself keeps beside the directory of a run, apart from [`OURS`].
+const BESIDE: [&str; 4] = [super::FILES, "checkpoint", "setup-inputs", "unpacked"];
 
 /// What a run has written.
 #[derive(Default)]
@@ -25,6 +32,8 @@ pub struct Outputs {
     pub refusals: Vec<String>,
     /// The inputs that are gone, without what was below them. Only [`Checkout::changes`] looks for them.
     pub deleted: Vec<Name>,
+    /// The first directory whose permissions the run has set. Only [`Checkout::changes`] looks for it.
+    pub directory_with_mode: Option<Name>,
     /// The files that are too large or unreadable, each with the sentence that says so.
     lost: Vec<(Name, String)>,
     /// The size of the largest file that the master takes.
@@ -51,9 +60,13 @@ impl Checkout {
         let mut changed: Vec<PathBuf> = Vec::new();
         let mut unseen = if is_merged { self.placed.keys().collect() } else { BTreeSet::new() };
         unseen.remove(&Name::default());
+        self.adopt_parent(&mut outputs)?;
         walk(&dir, &Name::default(), &mut |name, path, found| {
             unseen.remove(name);
             let placed = self.placed.get(name);
+            if is_merged && found.is_dir() && self.usual_mode(placed).is_some_and(|it| it != Stamp::of(found).mode) {
+                outputs.directory_with_mode.get_or_insert_with(|| name.clone());
+            }
             let is_doubtful = |it: &Placed| found.is_file() && (it.is_unsettled || !self.shows_changes);
             let is_untouched = placed.is_some_and(|it| it.is_as_placed(found));
             if is_untouched && !placed.is_some_and(is_doubtful) {
@@ -67,13 +80,62 @@ impl Checkout {
             Ok(is_entered)
         })?;
         outputs.deleted = unseen.iter().copied().filter(|name| !unseen.contains(&name.parent())).cloned().collect();
-        if !is_merged {
+        if is_merged {
+            // Environments are never merged, so their links to an interpreter are not missed.
+            let is_installed = |above: &Name| above.to_path().is_ok_and(|path| is_environment(&dir.join(path)));
+            outputs
+                .left_behind
+                .retain(|left| Name::parse(left).is_none_or(|left| outermost(&left, is_installed).is_none()));
+        } else {
             outputs.replace_loose_links(&dir);
         }
         let beside = fs::read_dir(&self.root)?.flatten().filter(|entry| entry.file_name() != super::FILES);
         changed.extend(beside.map(|entry| entry.path()));
         self.changed = self.is_intact().then_some(changed);
         Ok(outputs)
+    }
+
+    /// Moves what the run has written to `..` into [`PARENT`], so that it is delivered.
+    fn adopt_parent(&self, outputs: &mut Outputs) -> io::Result<()> {
+        let entries = Vec::from_iter(fs::read_dir(&self.root)?.flatten());
+        for entry in entries.iter().filter(|it| !BESIDE.iter().chain(&OURS).any(|ours| it.file_name() == *ours)) {
+            let parent = make_place(&self.dir(), &Name::default().child(PARENT.as_ref()), true);
+            if parent.and_then(|parent| fs::rename(entry.path(), parent.join(entry.file_name()))).is_err() {
+                outputs.left_behind.push(format!("../{}", entry.file_name().display()));
+            }
+        }
+        Ok(())
+    }
+
+    /// The paths in `../..` that have changed during the run, apart from those for which `is_ours` holds. All runs share
+    /// that directory, so another one may have written them.
+    pub fn strays(&self, is_ours: fn(&str) -> bool) -> Vec<String> {
+        // The clock of a disk may lag by one tick of the kernel.
+        let began = self.provided - Duration::from_millis(10);
+        let is_new = |found: &Metadata| Stamp::of(found).last_change() >= began;
+        let has_changed = |entry: &fs::DirEntry| {
+            let mut has_new = entry.metadata().is_ok_and(|found| is_new(&found));
+            let _: io::Result<()> = walk(&entry.path(), &Name::default(), &mut |_, _, found| {
+                has_new |= is_new(found);
+                Ok(found.is_dir() && !has_new)
+            });
+            has_new
+        };
+        let entries = self.root.parent().and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten().flatten();
+        let strays = entries.filter(|entry| !is_ours(&entry.file_name().to_string_lossy()) && has_changed(entry));
+        strays.map(|entry| format!("../../{}", entry.file_name().display())).collect()
+    }
+
+    /// The permissions that a directory has unless the run has chosen others.
+    fn usual_mode(&self, placed: Option<&Placed>) -> Option<u32> {
+        // Asking for the umask would change it for a moment, also for other threads.
+        static OF_NEW: OnceLock<Option<u32>> = OnceLock::new();
+        let probe = || {
+            let path = self.root.join(nonce());
+            let mode = fs::create_dir(&path).and_then(|()| Stamp::at(&path)).ok()?.mode;
+            fs::remove_dir(path).ok().and(Some(mode))
+        };
+        placed.filter(|it| it.node == Node::Directory).map(|it| it.stamp.mode).or_else(|| *OF_NEW.get_or_init(probe))
     }
 
     /// Whether an input has this name, and something is still there.
@@ -92,6 +154,15 @@ impl Checkout {
     pub fn is_touched(&self, name: &Name) -> bool {
         let path = name.to_path().map(|path| self.dir().join(path));
         path.is_ok_and(|path| self.changed.iter().flatten().any(|changed| changed.starts_with(&path)))
+    }
+
+    /// Adds the list of deleted inputs to the outputs, for a result that has no room for it.
+    pub fn add_deleted(&mut self, outputs: &mut Outputs, list: &str) -> io::Result<()> {
+        let path = self.root.join(DELETED_FILE);
+        fs::write(&path, list)?;
+        outputs.add_file(&aside(DELETED_FILE), &path, &path.symlink_metadata()?, None);
+        self.changed.iter_mut().for_each(|changed| changed.push(path.clone()));
+        Ok(())
     }
 
     /// Adds one of our outputs that is beside the directory, if it is there.

@@ -1,6 +1,5 @@
 //! `node class manifest`: creates, checks and imports the files that teams exchange.
 
-use std::fs;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, value_parser};
 use mutirao_cli_support::option_types::{Collector, GroupLabel};
 use mutirao_client::connection::Connection;
+use mutirao_client::user_files::UserFiles;
 use mutirao_os::PROGRAM;
 use mutirao_wire::course::{Manifest, Master, Party};
 use mutirao_wire::{Address, Host};
@@ -112,7 +112,9 @@ fn create(args: CreateArgs) -> Result<(), String> {
         new.masters.push(master);
     }
     new.problems(&[], true).pop().map_or(Ok(()), |problem| Err(unwritten(problem)))?;
-    fs::write(&file, new.text()).map_err(|error| format!("cannot write {}: {error}", file.display()))?;
+    UserFiles::default()
+        .write(&file, 0o666, &mut new.text().as_bytes())
+        .map_err(|error| format!("cannot write {}: {error}", file.display()))?;
     say(format!("wrote {} with the address {host}; give it to the other teams", file.display()));
     import(&new)
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_cli_support::option_types::Span;
+use mutirao_client::user_files::UserFiles;
 use mutirao_sim::gossip;
 
 use crate::cli::exit;
@@ -48,7 +49,9 @@ fn report(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> Resu
         sizes.push(size);
     }
     if let Some(file) = plot {
-        std::fs::write(file, gossip::plot(&sizes)).map_err(|error| format!("--plot {}: {error}", file.display()))?;
+        UserFiles::default()
+            .write(file, 0o666, &mut gossip::plot(&sizes).as_bytes())
+            .map_err(|error| format!("--plot {}: {error}", file.display()))?;
     }
     for percent in [0, 5, 10, 20, 30] {
         let (suspicions, timeouts) = gossip::loss(percent, LOSS_TIME, seed);

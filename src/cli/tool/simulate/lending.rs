@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use clap::Args;
+use mutirao_client::user_files::UserFiles;
 use mutirao_sim::scale::{self, Figures, Size, Workload};
 
 use crate::cli::exit;
@@ -48,5 +49,7 @@ fn report(most: usize, plot: Option<&Path>, seed: u64) -> Result<(), String> {
         rows.push((masters, row));
     }
     let Some(file) = plot else { return Ok(()) };
-    std::fs::write(file, scale::plot(&rows)).map_err(|error| format!("--plot {}: {error}", file.display()))
+    UserFiles::default()
+        .write(file, 0o666, &mut scale::plot(&rows).as_bytes())
+        .map_err(|error| format!("--plot {}: {error}", file.display()))
 }

@@ -1,4 +1,5 @@
-//! Serves the requests `UPLOAD`, `INHERIT`, `DOWNLOAD` and `COLLECT`. Each gets one answer, with `ERROR` if it has failed.
+//! Serves the requests `UPLOAD`, `INHERIT`, `DOWNLOAD`, `COLLECT` and `INSTALL`. Each gets one answer, with `ERROR` if it
+//! has failed.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -20,6 +21,7 @@ use crate::engine::saving::Links;
 use crate::files::inputs::{Exclusions, Inputs, Naming};
 use crate::files::outputs::JobOutputs;
 use crate::files::upload::{Hold, Sharing};
+use crate::user_files::UserFiles;
 
 /// How often a transfer is begun. Between two attempts a master must be back.
 const ATTEMPTS: usize = 3;
@@ -41,6 +43,12 @@ enum Request {
     Collect {
         job_id: String,
         result: Value,
+        path: PathBuf,
+    },
+    /// Moves files that the program has collected and checked to their places among the user's.
+    Install {
+        job_id: String,
+        from: PathBuf,
         path: PathBuf,
     },
 }
@@ -101,9 +109,9 @@ impl Uploads {
 }
 
 /// Serves one request after the other, until they end.
-pub(super) fn serve(shared: &Shared, requests: &Receiver<Vec<u8>>) {
+pub(super) fn serve(shared: &Shared, requests: &Receiver<Vec<u8>>, files: UserFiles) {
     let mut links = Links::default();
-    let mut collector = Collector::default();
+    let mut collector = Collector::new(files);
     for line in requests {
         let fields: Value = serde_json::from_slice(&line).unwrap_or_default();
         let request = Request::deserialize(&fields).map_err(io::Error::other);
@@ -129,7 +137,13 @@ fn persist(shared: &Shared, request: &Request, links: &mut Links, collector: &mu
                 })
             }
             Request::Collect { job_id, result, path } => {
-                download(shared, job_id, Some(&Json::of(result)), links, &mut |outputs| collector.save(outputs, path))
+                let job = &job_id_of(job_id)?;
+                download(shared, job_id, Some(&Json::of(result)), links, &mut |outputs| {
+                    collector.save(job, outputs, path)
+                })
+            }
+            Request::Install { job_id, from, path } => {
+                return collector.install(&job_id_of(job_id)?, from, path).map(|()| json!({}));
             }
         };
         match outcome {
@@ -157,6 +171,10 @@ fn upload(shared: &Shared, request: &Upload) -> io::Result<Option<Value>> {
     Ok(Some(answer))
 }
 
+fn job_id_of(text: &str) -> io::Result<JobId> {
+    JobId::new(text).ok_or_else(|| io::Error::other("`JOB_ID` is no id of a job"))
+}
+
 /// Tries each master that is there. `None` while all are away.
 fn download(
     shared: &Shared,
@@ -165,7 +183,7 @@ fn download(
     links: &mut Links,
     save: &mut dyn FnMut(&JobOutputs) -> io::Result<Value>,
 ) -> io::Result<Option<Value>> {
-    let job = JobId::new(job).ok_or_else(|| io::Error::other("`JOB_ID` is no id of a job"))?;
+    let job = job_id_of(job)?;
     let masters = Vec::from_iter(locked(&shared.lanes).all.iter().filter_map(Lane::connected_master));
     let mut failure = None;
     for master in masters.iter().rev() {

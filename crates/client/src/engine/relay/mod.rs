@@ -25,6 +25,7 @@ use super::Error;
 use super::terminal::exported;
 use crate::batches::OpenBatches;
 use crate::connection::Connection;
+use crate::user_files::UserFiles;
 use lanes::Lanes;
 use requests::Head;
 
@@ -85,7 +86,9 @@ impl Relay {
         for _ in 0..2 {
             let (queue, requests) = unbounded();
             let shared = Arc::clone(&shared);
-            transfers.push((queue, thread::Builder::new().spawn(move || files::serve(&shared, &requests))?));
+            let user_files = UserFiles::of_new_run(batch);
+            transfers
+                .push((queue, thread::Builder::new().spawn(move || files::serve(&shared, &requests, user_files))?));
         }
         Ok(Relay { shared, marks, transfers })
     }
@@ -95,7 +98,7 @@ impl Relay {
         match Head::of_request(&line) {
             Err(error) => self.shared.tell("FAILED", error),
             Ok(head) if head.task == "UPLOAD" || head.task == "INHERIT" => _ = self.transfers[0].0.send(line),
-            Ok(head) if head.task == "DOWNLOAD" || head.task == "COLLECT" => _ = self.transfers[1].0.send(line),
+            Ok(head) if ["DOWNLOAD", "COLLECT", "INSTALL"].contains(&&*head.task) => _ = self.transfers[1].0.send(line),
             Ok(head) => locked(&self.shared.lanes).add(head, line),
         }
     }

@@ -1,10 +1,13 @@
 //! The files of a program's user. In a job they are in the directory `work`, apart from those of the program itself.
 
 use std::collections::HashMap;
+use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use mutirao_files::local::at;
 use mutirao_files::{Name, Node, Object};
+use mutirao_wire::JobId;
 use mutirao_wire::command::CommandSpec;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -13,6 +16,7 @@ use crate::files::datasets::Datasets;
 use crate::files::inputs::{Exclusions, Inputs, Naming};
 use crate::files::outputs::JobOutputs;
 use crate::files::saved::Saved;
+use crate::user_files::{Retention, UserFiles, real};
 
 fn work() -> Name {
     Name::default().child("work".as_ref())
@@ -42,15 +46,38 @@ impl Project {
 }
 
 /// Saves the files of many jobs in the same directories.
-#[derive(Default)]
 pub(super) struct Collector {
     saved: Saved,
     written: HashMap<PathBuf, Object>,
 }
 
 impl Collector {
+    /// `files` has the name of the program's batch, if it has one.
+    pub(super) fn new(files: UserFiles) -> Collector {
+        let mut saved = Saved::default();
+        saved.files = files;
+        Collector { saved, written: HashMap::new() }
+    }
+
+    /// Moves all that is in the directory `from` to the same paths below `dir`. Old versions go to the trash.
+    pub(super) fn install(&self, job: &JobId, from: &Path, dir: &Path) -> io::Result<()> {
+        let files = self.saved.files.for_job(job);
+        files.create_dirs(dir).map_err(at(dir))?;
+        for entry in fs::read_dir(from)? {
+            let entry = entry?;
+            let path = &real(&dir.join(entry.file_name()));
+            if entry.file_type()?.is_dir() {
+                self.install(job, &entry.path(), path)?;
+            } else {
+                files.rename(&entry.path(), path, Retention::Trash).map_err(at(path))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the names that an earlier job has written too, as `REPEATED`, and what was `SET_ASIDE`.
-    pub(super) fn save(&mut self, outputs: &JobOutputs, dir: &Path) -> io::Result<Value> {
+    pub(super) fn save(&mut self, job: &JobId, outputs: &JobOutputs, dir: &Path) -> io::Result<Value> {
+        let saved = self.saved.for_job(job);
         let tree = match outputs.tree() {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(json!({})),
             tree => tree?.without_links()?,
@@ -65,12 +92,12 @@ impl Collector {
             if let Some(earlier) = self.written.get(&path) {
                 repeated.push(name.to_string());
                 if *earlier != file.content && path.is_file() {
-                    self.saved.set_aside(&path, "earlier")?;
+                    saved.set_aside(&path, "earlier")?;
                 }
             }
             files.push((path, file.content));
         }
-        outputs.save_below(&work, dir, &self.saved)?;
+        outputs.save_below(&work, dir, &saved)?;
         self.written.extend(files);
         Ok(json!({"REPEATED": repeated, "SET_ASIDE": self.saved.take_set_aside()}))
     }

@@ -4,11 +4,11 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use mutirao_files::Name;
 use mutirao_files::listing::{escape, unescape};
-use mutirao_files::{Name, Node, Object};
 use mutirao_os::create_scratch_dir;
 use mutirao_wire::batch::digest;
 use serde::{Deserialize, Serialize};
@@ -17,40 +17,8 @@ use crate::engine::record::LASTING;
 use crate::files::incidental::is_cache;
 use crate::files::inputs::Inputs;
 use crate::files::journal;
-
-/// What is at a path.
-#[derive(Clone, Copy, Deserialize, PartialEq, Serialize)]
-pub(super) enum Version {
-    Absent,
-    Directory,
-    /// The content and the permission bits.
-    File(Object, u32),
-    /// The hash of the link's target path.
-    Link(Object),
-}
-
-impl Version {
-    pub(super) fn of(node: &Node) -> Version {
-        match node {
-            Node::Directory => Version::Directory,
-            Node::File(file) => Version::File(file.content, file.mode),
-            Node::Link(text) => Version::Link(Object::of(text)),
-        }
-    }
-
-    pub(super) fn content(self) -> Option<Object> {
-        if let Version::File(content, _) | Version::Link(content) = self { Some(content) } else { None }
-    }
-
-    pub(super) fn has_kind_of(self, other: Version) -> bool {
-        std::mem::discriminant(&self) == std::mem::discriminant(&other)
-    }
-
-    /// Whether the two are equal apart from their permissions.
-    pub(super) fn matches(self, other: Version) -> bool {
-        self.has_kind_of(other) && self.content() == other.content()
-    }
-}
+use crate::json_lines;
+use crate::user_files::Version;
 
 /// Paths are escaped as in a listing.
 #[derive(Deserialize, Serialize)]
@@ -67,10 +35,21 @@ enum Line {
         job: String,
         to: Version,
     },
+    /// The job was submitted by an earlier command of the run, and so has not seen what the run has changed.
+    Kept {
+        job: String,
+    },
     Ended {
         job: String,
         is_ok: bool,
     },
+}
+
+struct LastChange {
+    job: String,
+    to: Version,
+    /// Whether it came after the files were last sent.
+    is_unsent: bool,
 }
 
 /// The state of one run.
@@ -79,9 +58,11 @@ pub(super) struct Log {
     file: Option<File>,
     path: PathBuf,
     /// What the jobs got from the project.
-    pub(super) sent: BTreeMap<Name, Version>,
-    /// The job that has changed each path, and what it has put there.
-    pub(super) merged: HashMap<Name, (String, Version)>,
+    sent: BTreeMap<Name, Version>,
+    /// The last change of each path.
+    merged: HashMap<Name, LastChange>,
+    /// See [`Line::Kept`].
+    kept: HashSet<String>,
     /// The jobs that a retry may repair.
     pub(super) failed: HashSet<String>,
     /// For each changed path, the original version and then those of the jobs.
@@ -115,10 +96,8 @@ impl Log {
     fn open(path: &Path) -> io::Result<Log> {
         let file = File::options().create(true).read(true).append(true).open(path)?;
         let mut log = Log { path: path.to_owned(), ..Log::default() };
-        for line in BufReader::new(&file).split(b'\n') {
-            if let Ok(line) = serde_json::from_slice(&line?) {
-                log.apply(line);
-            }
+        for line in json_lines::read(&file) {
+            log.apply(line?);
         }
         Ok(Log { file: Some(file), ..log })
     }
@@ -144,7 +123,13 @@ impl Log {
     }
 
     pub(super) fn note_change(&mut self, name: &Name, job: &str, to: Version) {
-        self.add(Line::Changed { path: escape(name), job: job.to_owned(), to });
+        if self.merged.get(name).is_none_or(|last| last.to != to || !last.is_unsent) {
+            self.add(Line::Changed { path: escape(name), job: job.to_owned(), to });
+        }
+    }
+
+    pub(super) fn note_kept(&mut self, job: &str) {
+        self.add(Line::Kept { job: job.to_owned() });
     }
 
     pub(super) fn note_end(&mut self, job: &str, is_ok: bool) {
@@ -154,9 +139,7 @@ impl Log {
     }
 
     fn add(&mut self, line: Line) {
-        // The line break comes first, so that a truncated line does not spoil the next one.
-        let text = format!("\n{}", serde_json::to_string(&line).expect("a line has no maps"));
-        if let Some(Err(error)) = self.file.as_mut().map(|file| file.write_all(text.as_bytes())) {
+        if let Some(Err(error)) = self.file.as_mut().map(|file| file.write_all(&json_lines::line(&line)?)) {
             warn_unrecorded(&error);
             self.file = None;
         }
@@ -167,7 +150,8 @@ impl Log {
         match line {
             Line::Started => {
                 self.sent.clear();
-                self.merged.clear();
+                self.merged.values_mut().for_each(|change| change.is_unsent = false);
+                self.kept.clear();
                 self.failed.clear();
             }
             Line::Sent { fingerprint, digest, entries } => {
@@ -180,15 +164,44 @@ impl Log {
                 let Some(name) = unescape(&path) else { return };
                 let original = self.sent_at(&name);
                 self.history.entry(name.clone()).or_insert_with(|| vec![original]).push(to);
-                self.merged.insert(name, (job, to));
+                self.merged.insert(name, LastChange { job, to, is_unsent: true });
             }
+            Line::Kept { job } => _ = self.kept.insert(job),
             Line::Ended { job, is_ok: true } => _ = self.failed.remove(&job),
             Line::Ended { job, is_ok: false } => _ = self.failed.insert(job),
         }
     }
 
-    pub(super) fn sent_at(&self, name: &Name) -> Version {
+    fn sent_at(&self, name: &Name) -> Version {
         self.sent.get(name).copied().unwrap_or(Version::Absent)
+    }
+
+    /// The inputs with this name or below it, each directory before its entries.
+    pub(super) fn sent_at_or_below(&self, top: &Name) -> Vec<Name> {
+        self.sent.range(top..).map(|(name, _)| name).take_while(|it| *it == top || it.is_below(top)).cloned().collect()
+    }
+
+    /// The version that a job has started from.
+    pub(super) fn base(&self, name: &Name, job: &str) -> Version {
+        match self.history.get(name) {
+            Some(history) if self.kept.contains(job) => history[0],
+            _ => self.sent_at(name),
+        }
+    }
+
+    /// What another job has put at a path without this one seeing it.
+    pub(super) fn rival(&self, name: &Name, job: &str) -> Option<Version> {
+        let last = self.merged.get(name)?;
+        (last.job != job && (last.is_unsent || self.kept.contains(job))).then_some(last.to)
+    }
+
+    /// Whether the last change of a path was to this version, by an attempt of this job.
+    pub(super) fn has_put(&self, name: &Name, job: &str, version: Version) -> bool {
+        self.merged.get(name).is_some_and(|last| last.job == job && last.to.matches(version))
+    }
+
+    pub(super) fn has_changed(&self, name: &Name) -> bool {
+        self.merged.contains_key(name)
     }
 
     /// The digest that these inputs had when the run sent them, if only its own jobs have changed them since.

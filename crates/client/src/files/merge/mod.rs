@@ -1,58 +1,42 @@
 //! Applies what each job has done in its private directory to the current directory, for `each --output .`.
 //!
-//! The first job to change a path wins, and a different version from another job goes to [`CONFLICTS`]. A file is
-//! overwritten only if the job has seen it or an earlier job has created it, and deleted files go to a trash directory.
-//! Results are untrusted: nothing is changed behind a symbolic link or in `.git`.
+//! A successful job is merged wholly or not at all, and of a failed one only the new files are. The files of a job that
+//! cannot be merged go to [`CONFLICTS`]. Results are untrusted: nothing is changed in `.git`, or behind a link that a job
+//! has made.
+//!
+//! ```text
+//!   plan     what to do to each path, and what is in the way;  commit: does that
+//!   log      what the run has sent and changed
+//!   report   how the result differs from that of a local loop
+//! ```
 
+mod commit;
 mod log;
+mod plan;
+mod report;
 
-use std::collections::{BTreeSet, HashSet};
-use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
-use mutirao_files::attached::{Attached, all_ours};
-use mutirao_files::local::{at, set_mode};
-use mutirao_files::{FileEntry, Name, Node, Tree};
-use mutirao_os::{PROGRAM, Stamp, create_scratch_dir, state_directory};
-use mutirao_sorted::SortedMap;
+use mutirao_files::attached::{Attached, DELETED_FILE, all_ours, aside};
+use mutirao_files::listing::unescape;
+use mutirao_files::project::CONFLICTS;
+use mutirao_files::{Name, Node, Tree};
 use mutirao_wire::JobId;
 use mutirao_wire::batch::digest;
 
-use self::log::{Log, Version};
-use super::incidental::is_cache;
+use self::commit::{Abort, Commit};
+use self::log::Log;
+use self::plan::{Plan, Planner};
+use self::report::{Difference, Differences};
+use super::Report;
+use super::incidental::NamedPaths;
 use super::inputs::Inputs;
-use super::outputs::{JobOutputs, is_mistaken};
-use super::saved::{Saved, content_of};
-use super::saving::is_partial;
+use super::outputs::JobOutputs;
+use super::saved::Saved;
 use crate::engine::saving::{folder_of, left_behind};
-
-/// The directory in the project that has a folder for each job whose files could not be merged.
-pub const CONFLICTS: &str = ".mutirao-conflicts";
-
-/// How many paths a message names.
-const MAX_NAMED: usize = 5;
-
-/// A way in which the result differs from that of a local loop.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Difference {
-    Trashed,
-    OfFailedJob,
-    DeletionsUnknown,
-    NotDeleted,
-    InGit,
-    Blocked,
-    Conflict,
-}
-
-/// What the user must be told at the end, as sentences.
-#[derive(Default)]
-pub struct Report {
-    pub notes: Vec<String>,
-    /// Any of these fails the run.
-    pub errors: Vec<String>,
-}
+use crate::user_files::{Version, locked};
 
 /// The merge of one run. The threads that submit and collect share it.
 #[derive(Default)]
@@ -61,10 +45,7 @@ pub struct Merge {
     prefix: OnceLock<String>,
     /// It is not locked during downloads, so that these do not delay submissions.
     log: Mutex<Log>,
-    /// Lists the paths that each difference affects. [`Difference::DeletionsUnknown`] lists job ids instead.
-    differences: Mutex<SortedMap<Difference, BTreeSet<String>>>,
-    /// The merged paths in lower case, because the disk may ignore case.
-    folded: Mutex<HashSet<String>>,
+    differences: Mutex<Differences>,
 }
 
 /// An ended job.
@@ -80,14 +61,6 @@ impl Merge {
     /// The merges of the interrupted and failed runs in the current directory.
     pub fn earlier() -> impl Iterator<Item = Merge> {
         Log::all("").map(|log| Merge { log: Mutex::new(log), ..Merge::default() })
-    }
-
-    /// Removes conflicting versions and partial downloads from the inputs.
-    pub fn leave_out_own(inputs: &mut Inputs) {
-        let is_own = |name: &&Name| name.at_top() == Some(CONFLICTS) || name.last().at_top().is_some_and(is_partial);
-        for name in Vec::from_iter(inputs.scan.tree.iter().map(|(name, _)| name).filter(is_own).cloned()) {
-            inputs.scan.tree.remove(&name);
-        }
     }
 
     /// The digests that these inputs had in interrupted runs of this `command`, if only the jobs of such a run have
@@ -111,6 +84,11 @@ impl Merge {
         locked(&self.log).note_sent(own, own.digest());
     }
 
+    /// Notes a job that an earlier command of the run has submitted.
+    pub fn keep(&self, job: &JobId) {
+        locked(&self.log).note_kept(job.as_str());
+    }
+
     /// Leaves a job for a later command to merge.
     pub fn postpone(&self, job: &JobId) {
         locked(&self.log).note_end(job.as_str(), false);
@@ -126,268 +104,106 @@ impl Merge {
         locked(&self.log).finish();
     }
 
-    /// Merges a job. Fails if files cannot be fetched or written; conflicts appear in the [report](Merge::report).
-    pub fn apply(&self, job: &Ended<'_>, saved: &Saved) -> io::Result<()> {
+    /// Merges a job through `saved`, which must be [that job's](Saved::for_job). Returns the paths that it has edited in
+    /// place, or `None` if it has failed or cannot be merged; the [report](Merge::report) then says why. After an error,
+    /// the project has none of its changes.
+    pub fn apply(&self, job: &Ended<'_>, saved: &Saved) -> io::Result<Option<Vec<PathBuf>>> {
         let Ended { id, is_ok, outputs, .. } = *job;
-        let here = Path::new(".");
         if !is_ok {
             locked(&self.log).note_end(id.as_str(), false);
             // Any file of an earlier update may be this job's last good output.
-            saved.spare(here);
+            saved.spare(Path::new("."));
         }
         let mut tree = match outputs.tree() {
-            Err(error) if error.kind() == ErrorKind::NotFound && !is_ok => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::NotFound && !is_ok => return Ok(None),
             tree => tree?.clone(),
         };
         for name in all_ours(&tree, &outputs.result) {
             tree.remove(&name);
         }
-        let (accepted, rejected) = self.sort(job, &tree)?;
-        let deleted = if is_ok { self.deleted_by(job) } else { Vec::new() };
-        let mut consumes_input = !deleted.is_empty();
-        for (name, node) in accepted.iter() {
-            let sent = self.sent_at(name);
-            consumes_input |= sent != Version::Absent && !sent.matches(Version::of(node));
-            prepare(&name.to_path()?, sent, Version::of(node), id, saved)?;
-        }
-        let folder = Name::of_path(&folder_of(Path::new(CONFLICTS), id)).ok_or(ErrorKind::InvalidFilename)?;
-        let entries = accepted.iter().map(|(name, node)| (name.clone(), node));
-        outputs.save_entries(here, saved, entries.chain(rejected.iter().map(|(it, node)| (folder.join(it), node))))?;
-        for (name, file) in accepted.files() {
-            let path = name.to_path()?;
-            copy_mode(&path, self.sent_at(name), file);
-            if consumes_input {
-                // After `gzip a`, the output is the only copy of the data, so no update may remove it.
-                saved.hand_over(&path, file.content);
+        let attached = Attached::of(&outputs.result).unwrap_or_default();
+        let deleted = self.deleted_by(job, &attached, &mut tree)?;
+        let named = &NamedPaths::of(job.line);
+        let plan = &Planner::new(self, job, saved, named, attached.modes_kept).plan(&mut tree, deleted)?;
+        let lost = left_behind(outputs);
+        let mut obstacles = Vec::from_iter(plan.differences.iter().filter(|(it, _)| it.is_obstacle()).cloned());
+        let mut edited = None;
+        if obstacles.is_empty() && (lost.is_none() || !is_ok) {
+            match (Commit { plan, saved, named, modes_kept: attached.modes_kept })
+                .run(outputs, || self.note_changes(id, plan))
+            {
+                Ok(paths) => edited = Some(paths),
+                Err(Abort::Obstacle(difference, path)) => obstacles.push((difference, path)),
+                Err(Abort::Failed(error)) => return Err(error),
             }
         }
-        if let Some(text) = left_behind(outputs) {
-            return Err(io::Error::other(text));
+        if edited.is_some() {
+            self.note_merged(plan, &attached);
+        } else if is_ok {
+            obstacles.into_iter().for_each(|(difference, path)| self.note(difference, path));
+            self.reject(job, &tree, saved)?;
         }
-        let contents: HashSet<_> = accepted.files().map(|(_, file)| file.content).collect();
-        for (name, sent) in deleted.iter().rev() {
-            if rejected.is_empty() {
-                self.delete(name, id, sent.content().is_some_and(|it| contents.contains(&it)), saved)?;
-            } else {
-                self.note(Difference::NotDeleted, name);
-            }
-        }
-        if is_ok {
+        if is_ok && edited.is_some() {
             locked(&self.log).note_end(id.as_str(), true);
         }
-        Ok(())
+        lost.map_or(Ok(if is_ok { edited } else { None }), |text| Err(io::Error::other(text)))
     }
 
-    /// Splits the outputs into those for the project and those for [`CONFLICTS`]. Some belong in neither.
-    fn sort(&self, job: &Ended<'_>, tree: &Tree) -> io::Result<(Tree, Tree)> {
-        let mut accepted = Tree::default();
-        let mut rejected = Tree::default();
-        for (name, node) in tree.iter() {
-            let path = name.to_path()?;
-            let version = Version::of(node);
-            let target = if let Node::Link(text) = node { Node::target(name, text) } else { None };
-            let is_parent_merged = name.depth() == 1 || accepted.get(&name.parent()).is_some();
-            if is_cache(&path) {
-                continue;
+    /// The inputs that a job has deleted, without what was below them. A long list is one of its `outputs`.
+    fn deleted_by(&self, job: &Ended<'_>, attached: &Attached, outputs: &mut Tree) -> io::Result<Vec<Name>> {
+        let list = outputs.remove(&aside(DELETED_FILE));
+        match (attached.deleted(), list) {
+            _ if !job.is_ok => Ok(Vec::new()),
+            (Some(names), _) => Ok(names),
+            (None, Some(Node::File(file))) => {
+                let mut text = Vec::new();
+                job.outputs.copy(&file, &mut text)?;
+                let names: Option<_> = String::from_utf8_lossy(&text).lines().map(unescape).collect();
+                names.ok_or_else(|| io::Error::other("its list of deleted files is damaged"))
             }
-            if is_in_git(name) || target.as_ref().is_some_and(is_in_git) {
-                if version != Version::Directory {
-                    self.note(Difference::InGit, name);
-                }
-            } else if !is_parent_merged {
-                rejected.insert(name.clone(), node.clone())?;
-            } else if let Some(difference) = self.obstacle(job, name, &path, version) {
-                self.note(difference, name);
-                if job.is_ok {
-                    rejected.insert(name.clone(), node.clone())?;
-                }
-            } else {
-                let mut log = locked(&self.log);
-                if log.merged.get(name).is_none_or(|(_, merged)| *merged != version) {
-                    log.note_change(name, job.id.as_str(), version);
-                }
-                accepted.insert(name.clone(), node.clone())?;
+            (None, _) => {
+                self.note(Difference::DeletionsUnknown, job.id.as_str().into());
+                Ok(Vec::new())
             }
         }
-        Ok((accepted, rejected))
     }
 
-    /// Why a job's version cannot be put at its path, if there is a reason.
-    fn obstacle(&self, job: &Ended<'_>, name: &Name, path: &Path, version: Version) -> Option<Difference> {
-        let sent = self.sent_at(name);
-        let merged = locked(&self.log).merged.get(name).cloned();
-        let found = path.symlink_metadata().ok();
-        let has_namesake = !locked(&self.folded).insert(name.to_string().to_lowercase()) && merged.is_none();
-        if !job.is_ok && (sent != Version::Absent || found.is_some()) && !is_at(path, version) {
-            return Some(Difference::OfFailedJob);
+    /// Logs the changes before they are made, so that a killed client leaves none unrecorded.
+    fn note_changes(&self, job: &JobId, plan: &Plan) {
+        let mut log = locked(&self.log);
+        for removal in &plan.removals {
+            log.note_change(&removal.name, job.as_str(), Version::Absent);
         }
-        if let Some((other, merged)) = merged
-            && other != job.id.as_str()
-        {
-            // A loop would have appended the same text twice.
-            let has_grown = version.content().map_or(0, |it| it.size) > sent.content().map_or(0, |it| it.size);
-            if !merged.matches(version) || (has_grown && appends_to(job.line, name)) {
-                return Some(if job.is_ok { Difference::Conflict } else { Difference::OfFailedJob });
-            }
+        for write in plan.writes.iter().filter(|write| !write.is_present() || write.node != Node::Directory) {
+            log.note_change(&write.name, job.as_str(), Version::of(&write.node));
         }
-        let is_free = found.is_none_or(|found| {
-            let replaces_file = found.is_file() && matches!(version, Version::File(..));
-            replaces_file || is_at(path, version) || (!found.is_dir() && is_at(path, sent))
-        });
-        (!is_free || (has_namesake && is_mistaken(Path::new("."), name))).then_some(Difference::Blocked)
     }
 
-    /// The inputs from the project that a job has deleted, each directory before its entries.
-    fn deleted_by(&self, job: &Ended<'_>) -> Vec<(Name, Version)> {
-        let Some(tops) = Attached::of(&job.outputs.result).and_then(Attached::deleted) else {
-            self.note(Difference::DeletionsUnknown, job.id);
-            return Vec::new();
-        };
-        let log = locked(&self.log);
-        let below =
-            |top: Name| log.sent.range(top.clone()..).take_while(move |(it, _)| **it == top || it.is_below(&top));
-        tops.into_iter().flat_map(below).map(|(name, version)| (name.clone(), *version)).collect()
+    /// Notes what the user must be told of a job that was merged.
+    fn note_merged(&self, plan: &Plan, attached: &Attached) {
+        let mut is_trashed = Vec::from_iter(plan.removals.iter().map(|it| it.found.mode().is_some() && !it.is_own));
+        plan.writes.iter().filter_map(|write| write.renamed).for_each(|index| is_trashed[index] = false);
+        let trashed = plan.removals.iter().zip(is_trashed).filter(|(_, is_trashed)| *is_trashed);
+        trashed.for_each(|(removal, _)| self.note(Difference::Trashed, removal.path.clone()));
+        plan.differences.iter().for_each(|(difference, path)| self.note(*difference, path.clone()));
+        let with_mode = attached.directory_with_mode.as_deref().and_then(unescape).and_then(|it| it.to_path().ok());
+        let is_skipped = |dir: &PathBuf| plan.differences.iter().any(|(_, skipped)| dir.starts_with(skipped));
+        with_mode.filter(|dir| !is_skipped(dir)).into_iter().for_each(|dir| self.note(Difference::DirectoryMode, dir));
     }
 
-    /// Deletes an input if it is still as it was sent. `is_renamed`: its content has been saved under another name.
-    fn delete(&self, name: &Name, job: &JobId, is_renamed: bool, saved: &Saved) -> io::Result<()> {
-        let path = &name.to_path()?;
-        let sent = self.sent_at(name);
-        if path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-            return Ok(());
-        }
-        let is_written = locked(&self.log).merged.get(name).is_some_and(|(other, _)| other != job.as_str());
-        if is_in_git(name) {
-            self.note(Difference::InGit, name);
-        } else if is_written {
-            self.note(Difference::Conflict, name);
-        } else if path.ancestors().skip(1).any(Path::is_symlink) || !is_at(path, sent) {
-            self.note(Difference::NotDeleted, name);
-        } else {
-            locked(&self.log).note_change(name, job.as_str(), Version::Absent);
-            match sent {
-                Version::Directory => fs::remove_dir(path).unwrap_or_else(|_| self.note(Difference::NotDeleted, name)),
-                Version::File(content, _) if content.size > 0 && !is_renamed => {
-                    self.note(Difference::Trashed, &move_to_trash(path, job, saved)?.display());
-                }
-                _ => fs::remove_file(path).map_err(at(path))?,
-            }
-        }
-        Ok(())
+    /// Saves the files of a job that cannot be merged in its folder of [`CONFLICTS`].
+    fn reject(&self, job: &Ended<'_>, outputs: &Tree, saved: &Saved) -> io::Result<()> {
+        locked(&self.differences).rejected += 1;
+        let folder = Name::of_path(&folder_of(Path::new(CONFLICTS), job.id)).ok_or(ErrorKind::InvalidFilename)?;
+        job.outputs.save_entries(Path::new("."), saved, outputs.iter().map(|(name, node)| (folder.join(name), node)))
     }
 
-    fn sent_at(&self, name: &Name) -> Version {
-        locked(&self.log).sent_at(name)
-    }
-
-    fn note(&self, difference: Difference, what: &dyn ToString) {
-        locked(&self.differences).entry(difference).or_default().insert(what.to_string());
+    fn note(&self, difference: Difference, path: PathBuf) {
+        locked(&self.differences).add(difference, path);
     }
 
     /// How the result differs from that of a local loop. `batch` is the name of the run's batch.
     pub fn report(&self, batch: &str) -> Report {
-        let fetch = format!("`{PROGRAM} batch results {batch} --output-dir DIR` saves all files of the jobs");
-        let mut report = Report::default();
-        for (difference, all) in locked(&self.differences).iter() {
-            let count = if *difference == Difference::Trashed { 1 } else { MAX_NAMED };
-            let mut names = Vec::from_iter(all.iter().take(count).map(|name| format!("{name:?}"))).join(", ");
-            if all.len() > count {
-                names += &format!(" and {} more", all.len() - count);
-            }
-            let list = if *difference < Difference::NotDeleted { &mut report.notes } else { &mut report.errors };
-            list.push(match difference {
-                Difference::Trashed => format!("files that the jobs deleted are kept until you remove them: {names}"),
-                Difference::OfFailedJob => format!("the changes of failed jobs to {names} were not merged; {fetch}"),
-                Difference::DeletionsUnknown => format!(
-                    "any files that the jobs {names} deleted or renamed are still here: their worker is too old to \
-                     report them, or the list was too long"
-                ),
-                Difference::NotDeleted => format!(
-                    "jobs deleted {names}, which you still have: your version differs from theirs or is behind a \
-                     link, or their outputs were not merged"
-                ),
-                Difference::InGit => format!("changes to .git are never merged: {names}; {fetch}"),
-                Difference::Blocked => format!(
-                    "a link, a directory or another file is in the way of {names}; the jobs' versions are in {CONFLICTS}"
-                ),
-                Difference::Conflict => format!(
-                    "several jobs made conflicting changes to {names}. The first is applied, and the other versions \
-                     are in {CONFLICTS}/JOB_ID. Give each job its own file, such as log.{{#}}, or print the text and \
-                     redirect the output of `{PROGRAM} each`"
-                ),
-            });
-        }
-        report
-    }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Git runs hooks and commands from its configuration. Some disks ignore case or invisible characters, or have short names.
-fn is_in_git(name: &Name) -> bool {
-    let is_invisible =
-        |it| matches!(it, '\u{200c}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{206a}'..='\u{206f}' | '\u{feff}');
-    name.to_string().to_lowercase().replace(is_invisible, "").split('/').any(|part| matches!(part, ".git" | "git~1"))
-}
-
-/// Whether a shell line has `>>` before this path.
-fn appends_to(line: &str, name: &Name) -> bool {
-    let mut targets =
-        line.split(">>").skip(1).filter_map(|rest| rest.trim_start().split([' ', '\n', ';', '&', '|', ')']).next());
-    targets.any(|target| Name::of_path(Path::new(target.trim_matches(['"', '\'']))).as_ref() == Some(name))
-}
-
-/// Whether the disk has this version at the path, with any permissions.
-fn is_at(path: &Path, version: Version) -> bool {
-    let has_kind = path.symlink_metadata().is_ok_and(|found| match version {
-        Version::Absent => false,
-        Version::Directory => found.is_dir(),
-        Version::File(..) => found.is_file(),
-        Version::Link(_) => found.is_symlink(),
-    });
-    has_kind && content_of(path).is_ok_and(|content| content == version.content())
-}
-
-/// Makes room for a new version of another kind, or tells `saved` which file it may overwrite.
-fn prepare(path: &Path, sent: Version, new: Version, job: &JobId, saved: &Saved) -> io::Result<()> {
-    if !sent.has_kind_of(new) && is_at(path, sent) {
-        move_to_trash(path, job, saved)?;
-    } else if matches!(new, Version::File(..)) && path.is_file() {
-        saved.expect_merged(path, sent.content());
-    }
-    Ok(())
-}
-
-/// Returns the new path. The job may have moved the file out of its directory, in which case this is the last copy.
-fn move_to_trash(path: &Path, job: &JobId, saved: &Saved) -> io::Result<PathBuf> {
-    if let Ok(state) = state_directory() {
-        let target = folder_of(&state.join("trash"), job).join(path);
-        let is_free = target.symlink_metadata().is_err();
-        if is_free
-            && target.parent().map_or(Ok(()), create_scratch_dir).and_then(|()| fs::rename(path, &target)).is_ok()
-        {
-            return Ok(target);
-        }
-    }
-    // Copying to another file system could fill the home directory.
-    saved.set_aside(path, "deleted").map_err(at(path))
-}
-
-/// Repeats a job's `chmod`. A new file gets no permission that the umask here denies.
-fn copy_mode(path: &Path, sent: Version, file: &FileEntry) {
-    // Plain files from earlier releases have neither a time nor a mode.
-    let (Some(_), Ok(Stamp { mode: present, .. })) = (file.modified, Stamp::at(path)) else { return };
-    let mode = match sent {
-        // Workers make each input writable.
-        Version::File(_, mode) if mode | 0o600 == file.mode => present,
-        Version::File(..) => file.mode,
-        _ => (present | ((present & 0o444) >> 2)) & file.mode,
-    };
-    if mode != present
-        && let Ok(opened) = File::open(path)
-    {
-        set_mode(&opened, mode);
+        locked(&self.differences).report(batch)
     }
 }

@@ -115,7 +115,7 @@ pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expect
     let setup = workspace.setups.as_ref().and_then(|access| access.spec.setup.as_ref());
     let mut for_setup = None;
     let mut waited = Duration::ZERO;
-    let (inputs, checkout) = match supply.order.pass {
+    let (inputs, mut checkout) = match supply.order.pass {
         Some(_) => supply.with_peer(|peer| {
             let told = supply.order.roots.as_ref().and_then(|all| all.iter().map(|root| Object::parse(root)).collect());
             let begun = Instant::now();
@@ -144,6 +144,7 @@ pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expect
         None if !supply.datasets.is_empty() => return Err(io::Error::other("its datasets cannot get here")),
         None => provide_from_older(supply, root, outputs)?,
     };
+    checkout.protect_read_only(super::outputs::is_merged(expected))?;
     if !supply.datasets.is_empty() {
         waited += supply.with_peer(|peer| super::datasets::provide(supply, &peer, &inputs.datasets, workspace))?;
     }

@@ -15,6 +15,7 @@ use mutirao_files::worker::{Checkout, Outputs};
 use mutirao_files::{Name, Node, is_passing, listing, refused};
 use mutirao_service::Workspace;
 use mutirao_state_machine::Outcome;
+use mutirao_store::files::{DATASETS, FILES, SETUPS};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::{FILE_NAME, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{Json, MAX_JSON_BYTES, Stream};
@@ -24,6 +25,9 @@ use super::Supply;
 
 /// Outputs of this many bytes are sent without asking which of them are missing. That saves a round trip.
 const SENT_AT_ONCE: u64 = 64 << 10;
+
+/// What a result may gain from its outputs, before the list of deleted inputs is added.
+const ATTACHED_BYTES: usize = 20 << 10;
 
 /// An output that the client waits for.
 #[derive(Clone)]
@@ -54,6 +58,11 @@ pub(super) fn expected(spec: &CommandSpec) -> Vec<Expected> {
     required.chain(names(&spec.optional_outputs).into_iter().chain(whole).map(|name| expect(name, false))).collect()
 }
 
+/// Whether the client merges the whole directory.
+pub(super) fn is_merged(expected: &[Expected]) -> bool {
+    expected.iter().any(|output| output.name.is_empty())
+}
+
 /// Delivers the files that are new or changed, and what is too long for the result. A file that is refused or missing
 /// does not keep the others back; the error names it.
 pub(super) fn deliver(
@@ -64,9 +73,12 @@ pub(super) fn deliver(
     outcome: &mut Outcome,
 ) -> io::Result<()> {
     explain_noexec(checkout, outcome);
-    let is_merged = expected.iter().any(|output| output.name.is_empty());
+    let is_merged = is_merged(expected);
     let max_bytes = supply.order.max_bytes;
     let mut outputs = if is_merged { checkout.changes(max_bytes)? } else { checkout.outputs(max_bytes)? };
+    if is_merged {
+        outputs.left_behind.extend(checkout.strays(is_workers_own));
+    }
     checkout.add_ours(&mut outputs, OUTPUT_FILE);
     let count = outputs.tree.iter().filter(|(_, node)| **node != Node::Directory).count();
     if let Outcome::Ok(result) = outcome {
@@ -87,6 +99,14 @@ pub(super) fn deliver(
     for name in [RESULT_FILE, LEFT_BEHIND_FILE, Stream::Out.as_str(), Stream::Err.as_str()] {
         checkout.add_ours(&mut outputs, name);
     }
+    let deleted = deleted_by_command(workspace, std::mem::take(&mut outputs.deleted));
+    let list = String::from_iter(deleted.iter().map(|name| listing::escape(name) + "\n"));
+    if let Outcome::Ok(result) = outcome
+        && !deleted.is_empty()
+        && result.as_str().len() + ATTACHED_BYTES + list.len() + 2 * deleted.len() > MAX_JSON_BYTES
+    {
+        checkout.add_deleted(&mut outputs, &list)?;
+    }
     let is_command = supply.order.service == "shell" && workspace.files().is_some() && outputs.refusals.is_empty();
     let begun = Instant::now();
     match (archive_bytes, outcome) {
@@ -94,13 +114,21 @@ pub(super) fn deliver(
         (None, Outcome::Ok(result)) if is_command => {
             send(supply, &mut outputs, Some((result, count, checkout.bytes)))?;
             if is_merged {
-                report_deleted(workspace, outputs.deleted, result);
+                Attached::note_changes(result, &deleted, outputs.directory_with_mode.as_ref());
             }
         }
         (None, _) => send(supply, &mut outputs, None)?,
     }
     super::cache::keep(supply, &outputs.local, begun.elapsed());
     if outputs.refusals.is_empty() { Ok(()) } else { Err(refused(some_of(&outputs.refusals, "; "))) }
+}
+
+/// Whether the worker gives this name to something beside the directories of its runs.
+fn is_workers_own(name: &str) -> bool {
+    let is_nonce = name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_nonce
+        || [FILES, SETUPS, DATASETS].contains(&name)
+        || ["resident-", "room-", "."].iter().any(|it| name.starts_with(it))
 }
 
 /// What a stopped run has written. It has no result, so a file names what cannot be sent.
@@ -117,11 +145,11 @@ pub(super) fn of_stopped(supply: &Supply, workspace: &Workspace, checkout: &mut 
 }
 
 /// Inputs that the setup has deleted or replaced are gone too, but the command has not deleted them.
-fn report_deleted(workspace: &Workspace, mut deleted: Vec<Name>, result: &mut Json) {
+fn deleted_by_command(workspace: &Workspace, mut deleted: Vec<Name>) -> Vec<Name> {
     if let Some(removed) = workspace.setups.as_ref().and_then(|access| access.given.get()?.removed.get()) {
         deleted.retain(|name| name.to_path().is_ok_and(|path| !path.ancestors().any(|it| removed.contains(it))));
     }
-    Attached::note_deleted(result, &deleted);
+    deleted
 }
 
 /// Refuses the outputs if an expected one is missing. If all are there, no other file fails the job.

@@ -1,0 +1,160 @@
+//! The undo log of one command: a file of JSON lines that begins with a [`Header`]. A change is logged before it is
+//! made, so a log may name changes that did not happen, but it misses none.
+//!
+//! Logs are in `logs/DIRECTORY/` of the home trash, where `DIRECTORY` stands for the command's working directory. If
+//! that cannot be written, they are in the trash of the working directory. A running command holds a lock on its log.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use mutirao_os::{create_scratch_dir, nanoseconds_of};
+use serde::{Deserialize, Serialize};
+
+use super::{Version, trash};
+use crate::json_lines::{self, StoredPath};
+
+/// What a command does, as far as it matters for undoing it.
+#[derive(Clone, Default, Deserialize, PartialEq, Serialize)]
+pub(super) enum Action {
+    /// It submits jobs. The commands of an interrupted run have the same id.
+    Run {
+        id: String,
+        is_shared: bool,
+    },
+    /// It saves files of jobs that were submitted earlier.
+    #[default]
+    Save,
+    /// It reverts the changes of its batch, or else of this job.
+    Undo {
+        job: Option<String>,
+    },
+    Redo,
+}
+
+#[derive(Clone, Deserialize, Serialize)]
+pub(super) struct Header {
+    /// The working directory.
+    pub directory: StoredPath,
+    pub batch: Option<String>,
+    pub action: Action,
+}
+
+/// One change to one path, which is absolute and has no links above it.
+#[derive(Clone, Deserialize, Serialize)]
+pub struct Change {
+    pub(crate) path: StoredPath,
+    pub old: Version,
+    pub new: Version,
+    /// The time of the old file, in nanoseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) modified: Option<i64>,
+    /// The permissions of the old directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) mode: Option<u32>,
+    /// Where the old version was moved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) kept: Option<StoredPath>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) job: Option<String>,
+}
+
+impl Change {
+    pub(super) fn new(path: &Path, old: Version, new: Version) -> Change {
+        Change { path: path.into(), old, new, modified: None, mode: None, kept: None, job: None }
+    }
+}
+
+#[derive(Deserialize, Serialize)]
+pub(super) enum Line {
+    Header(Header),
+    /// The command finishes the run with this id.
+    Continues(String),
+    /// Partial downloads may be left in this directory.
+    Downloads(StoredPath),
+    Change(Change),
+}
+
+/// A stored log.
+pub(super) struct Log {
+    pub path: PathBuf,
+    pub header: Header,
+}
+
+impl Log {
+    /// A name for the log of a command that starts now. Names sort by that time.
+    pub(super) fn new_id() -> String {
+        format!("{:020}-{}", nanoseconds_of(SystemTime::now()), &mutirao_auth::nonce()[..8])
+    }
+
+    /// Creates a log, and returns it locked. Fails if no trash can be written.
+    pub(super) fn create(id: &str, header: &Header) -> io::Result<File> {
+        let create_in = |trash: PathBuf| {
+            let dir = directory_in(&trash, &header.directory);
+            trash::prepare(&trash).and_then(|()| create_scratch_dir(&dir))?;
+            let mut file = File::options().append(true).create_new(true).open(dir.join(id))?;
+            // Some network disks have no locks.
+            let _: io::Result<()> = file.lock();
+            let written = file.write_all(&json_lines::line(&Line::Header(header.clone()))?);
+            written.map(|()| file).inspect_err(|_| drop(fs::remove_file(dir.join(id))))
+        };
+        let at_home = trash::home().and_then(create_in);
+        at_home.or_else(|error| create_in(trash::inside(&header.directory)).map_err(|_| error))
+    }
+
+    /// The logs of the commands that ran in this directory, oldest first.
+    pub(super) fn all_of(directory: &Path) -> Vec<Log> {
+        Log::read_all(trash::with_logs(directory).iter().map(|trash| directory_in(trash, directory)))
+    }
+
+    /// The logs of all directories, as far as a command in this one can find them.
+    pub(super) fn all(directory: &Path) -> Vec<Log> {
+        Log::read_all(trash::with_logs(directory).iter().flat_map(|trash| trash::entries(&trash.join(trash::LOGS))))
+    }
+
+    /// `None` if the file is no log.
+    pub(super) fn open(path: PathBuf) -> Option<Log> {
+        match json_lines::read(File::open(&path).ok()?).next()? {
+            Ok(Line::Header(header)) => Some(Log { path, header }),
+            _ => None,
+        }
+    }
+
+    fn read_all(dirs: impl Iterator<Item = PathBuf>) -> Vec<Log> {
+        let mut logs = Vec::from_iter(dirs.flat_map(|dir| trash::entries(&dir)).filter_map(Log::open));
+        logs.sort_by(|one, other| one.id().cmp(other.id()));
+        logs
+    }
+
+    pub(super) fn id(&self) -> &str {
+        self.path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+    }
+
+    /// When its command started.
+    pub(super) fn started(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_nanos(self.id().split('-').next().and_then(|it| it.parse().ok()).unwrap_or(0))
+    }
+
+    /// Opens it for appending. Fails with `WouldBlock` while its command runs.
+    pub(super) fn lock(&self) -> io::Result<File> {
+        let file = File::options().append(true).open(&self.path)?;
+        match file.try_lock() {
+            Err(fs::TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
+            _ => Ok(file),
+        }
+    }
+
+    pub(super) fn lines(&self) -> io::Result<Vec<Line>> {
+        json_lines::read(File::open(&self.path)?).collect()
+    }
+
+    pub(super) fn changes(&self) -> io::Result<Vec<Change>> {
+        let change = |line| if let Line::Change(change) = line { Some(change) } else { None };
+        Ok(self.lines()?.into_iter().filter_map(change).collect())
+    }
+}
+
+fn directory_in(trash: &Path, directory: &Path) -> PathBuf {
+    trash.join(trash::LOGS).join(json_lines::name_for(directory))
+}

@@ -1,0 +1,49 @@
+//! Recognises this program's own credentials, which are never sent as a part of a directory.
+
+use std::fs::{self, Metadata};
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use mutirao_auth::AnyClaims;
+use mutirao_os::{Stamp, state_directory};
+use mutirao_wire::Token;
+
+/// The contents of the files with the token, the secret and the private key that this process was given.
+pub static CREDENTIALS_IN_USE: OnceLock<Vec<Vec<u8>>> = OnceLock::new();
+
+/// No token, secret or key has more bytes.
+const MAX_BYTES: u64 = 8 << 10;
+
+/// Whether this is the state directory, the directory of a lab in it, or a file with a token, a secret or a key.
+pub(super) fn is_credential(path: &Path, found: &Metadata) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    if found.is_dir() {
+        let real = fs::canonicalize(path).unwrap_or_default();
+        let is_lab = |state| {
+            real.parent() == Some(state) && real.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b"lab"))
+        };
+        return real_state_directory().is_some_and(|state| real == state || is_lab(state));
+    }
+    if !found.is_file() || found.len() > MAX_BYTES {
+        return false;
+    }
+    let is_copy_of = |used: &Vec<u8>| used.len() as u64 == found.len() && fs::read(path).is_ok_and(|own| own == *used);
+    if CREDENTIALS_IN_USE.get().into_iter().flatten().any(is_copy_of) {
+        return true;
+    }
+    // Reading every small file would undo the cache of hashes.
+    let is_suspect = Stamp::of(found).mode & 0o077 == 0 || name.contains("token") || name.contains("secret");
+    let Some(Ok(text)) = is_suspect.then(|| fs::read_to_string(path)) else { return false };
+    let text = text.trim();
+    let is_secret = name.contains("secret") && text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_secret || AnyClaims::inspect(&Token::new(text)).is_ok()
+}
+
+fn real_state_directory() -> Option<&'static Path> {
+    static REAL: OnceLock<PathBuf> = OnceLock::new();
+    if REAL.get().is_none() {
+        // It may not exist yet, so a failure is not remembered.
+        let _: Result<(), _> = REAL.set(fs::canonicalize(state_directory().ok()?).ok()?);
+    }
+    REAL.get().map(PathBuf::as_path)
+}

@@ -1,0 +1,43 @@
+//! `node trash`: lists and deletes the old versions of the files that commands have replaced or removed.
+
+use std::io;
+
+use clap::Subcommand;
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use mutirao_client::user_files::trash::{self, Item};
+use mutirao_wire::text::{bytes_text, one_line};
+use serde_json::json;
+
+use crate::cli::output::command_output::Form;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TrashCommand {
+    /// List the old versions, with where they were and where they are
+    Ls {
+        /// Print the list as JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Delete all old versions; what has replaced them can then not be undone
+    Empty,
+}
+
+/// Returns the exit code.
+pub(crate) fn run(command: &TrashCommand) -> io::Result<u8> {
+    let TrashCommand::Ls { json } = *command else {
+        return Ok(Form::here(false).either(format!("freed {}", bytes_text(trash::empty()?)), &json!({})).print());
+    };
+    let mut lines = Vec::new();
+    let mut files = Vec::new();
+    for Item { moved, cause, path, kept, bytes } in trash::list()? {
+        let time = Timestamp::try_from(moved).unwrap_or_default();
+        let local = time.to_zoned_datetime(TimeZone::system()).strftime("%F %R").to_string();
+        let [path, kept] = [path, kept].map(|path| path.display().to_string());
+        lines.push(one_line(&format!("{local}  {cause}  {}  {path} -> {kept}", bytes_text(bytes))));
+        files.push(json!({"TIME": time.as_second(), "CAUSE": cause, "BYTES": bytes, "PATH": path, "KEPT": kept}));
+    }
+    let size = trash::size();
+    lines.push(format!("the trash holds {}", bytes_text(size)));
+    Ok(Form::here(json).either(lines.join("\n"), &json!({"FILES": files, "BYTES": size})).print())
+}

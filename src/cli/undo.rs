@@ -1,0 +1,119 @@
+//! `node batch undo` and `node job undo`: restore the user's files from the trash. Neither asks a master.
+
+use std::num::NonZeroUsize;
+
+use clap::Args;
+use mutirao_batch::fields::parse_name;
+use mutirao_client::files::saved::Saved;
+use mutirao_client::files::some_of;
+use mutirao_client::user_files::Version;
+use mutirao_client::user_files::undo::{Report, Target, UndoError, undo};
+use mutirao_os::PROGRAM;
+use mutirao_wire::{JobId, ServiceName};
+use serde_json::json;
+
+use crate::cli::exit;
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::submit::work::parse_job_id;
+
+const SHARED: &str = "jobs that ran in a shared directory wrote there themselves, and undo cannot cover that";
+
+/// Options of `node batch undo`.
+#[derive(Args, Debug)]
+pub(crate) struct BatchUndoArgs {
+    /// The name of the batch
+    #[arg(value_parser = parse_name)]
+    name: ServiceName,
+
+    /// Undo this many of its latest runs in the current directory
+    #[arg(long, value_name = "COUNT", default_value = "1")]
+    runs: NonZeroUsize,
+
+    #[command(flatten)]
+    common: UndoArgs,
+}
+
+/// Options of `node job undo`.
+#[derive(Args, Debug)]
+pub(crate) struct JobUndoArgs {
+    /// Id of the job, as printed by `node submit`
+    #[arg(value_name = "JOB_ID", value_parser = parse_job_id)]
+    job_id: JobId,
+
+    #[command(flatten)]
+    common: UndoArgs,
+}
+
+#[derive(Args, Debug)]
+struct UndoArgs {
+    /// Revert the undo instead
+    #[arg(long)]
+    redo: bool,
+
+    /// Print the paths as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl BatchUndoArgs {
+    pub(crate) fn run(&self) -> u8 {
+        self.common.run(Target::Batch(self.name.as_str(), self.runs.get()))
+    }
+}
+
+impl JobUndoArgs {
+    pub(crate) fn run(&self) -> u8 {
+        self.common.run(Target::Job(self.job_id.as_str()))
+    }
+}
+
+impl UndoArgs {
+    /// The exit code is 0 only if all files are as they were.
+    fn run(&self, target: Target<'_>) -> u8 {
+        let (noun, name) = match target {
+            Target::Batch(name, _) => ("batch", name),
+            Target::Job(id) => ("job", id),
+        };
+        let why = match undo(target, self.redo) {
+            Ok(mut report) => {
+                report.removed.sort();
+                Saved::default().note_restored(&report);
+                return self.show(&report, target, &format!("{PROGRAM} {noun} undo {name}")).print();
+            }
+            Err(UndoError::NoRecord(Some(dir))) => {
+                format!("its files were saved from {dir:?}; type this command there")
+            }
+            Err(UndoError::NoRecord(None)) => format!(
+                "no command in this directory has saved its files in the last 30 days, or the trash was emptied since; {SHARED}"
+            ),
+            Err(error) => error.to_string(),
+        };
+        exit::error(exit::FAILURE, format!("cannot undo {noun} {name}, so nothing was changed: {why}"))
+    }
+
+    /// `command` is the one that was typed, without options.
+    fn show(&self, report: &Report, target: Target<'_>, command: &str) -> CommandOutput {
+        let Report { removed, edited, lost, failed, .. } = report;
+        let restored = report.restored.iter().filter(|it| it.version != Version::Directory);
+        let restored = Vec::from_iter(restored.map(|it| it.path.clone()));
+        let mut lines = Vec::new();
+        lines.extend((!restored.is_empty()).then(|| format!("restored {}", some_of(&restored))));
+        lines.extend((!removed.is_empty()).then(|| format!("moved to the trash: {}", some_of(removed))));
+        match target {
+            _ if !lines.is_empty() && self.redo => {}
+            _ if !lines.is_empty() => lines.push(format!("to take this back: {command} --redo")),
+            Target::Batch(_, runs) if report.has_earlier_runs && !self.redo => lines
+                .push(format!("no file was changed; to undo the run before that too: {command} --runs {}", runs + 1)),
+            _ => lines.push("no file was changed".to_owned()),
+        }
+        let texts = |paths: &[std::path::PathBuf]| Vec::from_iter(paths.iter().map(|path| path.display().to_string()));
+        let fields = json!({"RESTORED": texts(&restored), "REMOVED": texts(removed), "EDITED": texts(edited), "LOST": texts(lost)});
+        let mut faults = Vec::from_iter(report.ran_in_shared_directory.then(|| SHARED.to_owned()));
+        faults.extend(edited.iter().map(|path| format!("{} was edited since, and stays as it is", some_of([path]))));
+        faults.extend(
+            (!lost.is_empty()).then(|| format!("the earlier versions of {} are no longer kept", some_of(lost))),
+        );
+        faults.extend(failed.iter().map(|(path, error)| format!("cannot restore {}: {error}", some_of([path]))));
+        Form::here(self.json).either(lines.join("\n"), &fields).with_faults(faults)
+    }
+}

@@ -1,0 +1,202 @@
+//! Random histories of a project: commands of `node each` that merge or save files, edits by the user, Ctrl-C and
+//! `kill -9`. A seed chooses them. After each run these laws are checked:
+//!
+//! 1. An undo brings back every file as it was before the run, and a redo those after it.
+//! 2. A run equals a shell loop on the same file system, or fails with a message. That includes one that was
+//!    interrupted and then repeated.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::ops::RangeInclusive;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use mutirao_state_machine::rng::Rng;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::farm::{Master, worker};
+use super::process::{command, succeeds};
+use super::wait_for;
+
+const STEPS: u64 = 6;
+
+/// `{}` is a file at the top of the project, and `TAG` is new in each run.
+const LINES: [&str; 14] = [
+    "echo TAG >> {}",
+    "sed s/^/TAG/ {} > {}.new && mv {}.new {}",
+    "mv {} {}.TAG",
+    "mv {} $(echo {} | tr a-zA-Z A-Za-z)",
+    "cat {} {} > {}.TAG && rm {}",
+    "echo TAG {} > {}.out",
+    "mkdir -p tree/{} && for n in 1 2 3 4 5 6 7 8; do echo TAG $n > tree/{}/$n; done && echo TAG >> {}",
+    "rm -rf tree/{} && echo TAG >> {}",
+    "mv {} {}.tmp && mkdir {} && mv {}.tmp {}/inner",
+    "chmod 700 {} && echo TAG > {}.out",
+    "cat {} >> log && rm {}",
+    "echo TAG >> {} && grep -q edit {}",
+    "echo TAG {} > common && echo TAG >> {}",
+    "echo TAG > common && rm {}",
+];
+
+/// The permissions and the content of each file. Directories have neither.
+type Snapshot = BTreeMap<PathBuf, Option<(u32, String)>>;
+
+struct History<'a> {
+    rng: Rng,
+    project: PathBuf,
+    state: tempfile::TempDir,
+    master: &'a Master,
+}
+
+/// Runs a history for each seed, or only for `MUTIRAO_SIM_SEED`, in a new directory below `place`.
+pub(crate) fn check(place: &Path, seeds: RangeInclusive<u64>) {
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w", &["--allow-exec", "--slots", "2"]);
+    let only = std::env::var("MUTIRAO_SIM_SEED").ok().map(|seed| seed.parse().unwrap());
+    for seed in only.map_or(seeds, |seed| seed..=seed) {
+        println!("MUTIRAO_SIM_SEED={seed}");
+        let project = place.join(seed.to_string());
+        fs::create_dir(&project).unwrap();
+        let mut history =
+            History { rng: Rng::new(seed), project, state: tempfile::tempdir().unwrap(), master: &master };
+        for step in 0..STEPS {
+            history.edit(step);
+            history.run(step);
+        }
+    }
+}
+
+impl History<'_> {
+    fn node(&self, words: &[&str]) -> Command {
+        let mut node = command(words);
+        node.current_dir(&self.project).env("XDG_STATE_HOME", self.state.path()).env("NODE_TO", self.master.address());
+        node
+    }
+
+    fn files(&self) -> Vec<String> {
+        let all = snapshot(&self.project).into_iter().filter(|(path, file)| file.is_some() && path.iter().count() == 1);
+        all.map(|(path, _)| path.display().to_string()).filter(|name| name != "log" && name != "common").collect()
+    }
+
+    /// The user changes one file, and adds others if few are left.
+    fn edit(&mut self, step: u64) {
+        for number in self.files().len()..3 {
+            fs::write(self.project.join(format!("f{step}{number}.Txt")), format!("new {step} {number}\n")).unwrap();
+        }
+        let files = self.files();
+        let name = &files[self.rng.below(files.len() as u64) as usize];
+        fs::write(self.project.join(name), format!("edit {step}\n")).unwrap();
+    }
+
+    fn run(&mut self, step: u64) {
+        let choice = self.rng.below(LINES.len() as u64) as usize;
+        let batch = format!("t{step}");
+        let line = LINES[choice].replace("TAG", &batch);
+        let mut inputs = self.files();
+        // One job must not read what another one writes.
+        inputs.retain(|name| !name.ends_with(".out"));
+        inputs.truncate(3);
+        let mut words = vec!["each", "-k", "--batch", &batch];
+        words.extend(match self.rng.below(3) {
+            0 if choice < 2 => &["--input", "{}", "--output", "{}"][..],
+            1 => &["--input", ".", "--output", ".", "--update"],
+            _ => &["--input", ".", "--output", "."],
+        });
+        words.extend([&line, ":::"].into_iter().chain(inputs.iter().map(String::as_str)));
+        if inputs.is_empty() {
+            return;
+        }
+        let before = snapshot(&self.project);
+        let expected = self.after_loop(&line, &inputs);
+        let signal = [None, Some(Signal::INT), Some(Signal::KILL), Some(Signal::KILL)][self.rng.below(4) as usize];
+        println!("{words:?} {signal:?}");
+        let mut said = self.interrupt(&words, signal);
+        let has_summary = |said: &str| said.lines().any(|line| line.contains(" OK") && line.ends_with(" failed"));
+        if !has_summary(&said) && self.rng.below(4) > 0 {
+            said = self.interrupt(&words, None);
+            assert!(has_summary(&said), "{said}");
+        }
+        let after = snapshot(&self.project);
+        if has_summary(&said) && (expected.is_none() || !said.contains("error: ")) {
+            let has_failed = said.contains("error: ") || !said.contains(" 0 failed");
+            assert!(expected.as_ref().map_or(has_failed, |files| *files == after), "{said}\n{expected:#?}\n{after:#?}");
+        }
+        // Only jobs that write to one file may keep each other from being merged.
+        assert!(!said.contains("error: ") || line.contains("log") || line.contains("common"), "{said}");
+        if before != after {
+            // A command that was killed before its first change may have counted as a run.
+            succeeds(&mut self.node(&["batch", "undo", &batch, "--runs", "2"]));
+            assert_eq!(snapshot(&self.project), before, "after the undo");
+            succeeds(&mut self.node(&["batch", "undo", &batch, "--runs", "2", "--redo"]));
+            assert_eq!(snapshot(&self.project), after, "after the redo");
+        }
+    }
+
+    /// What a loop makes of a copy of the project. `None` if one of its commands fails.
+    fn after_loop(&self, line: &str, inputs: &[String]) -> Option<Snapshot> {
+        let copy = self.project.with_extension("loop");
+        succeeds(Command::new("cp").arg("-R").args([&self.project, &copy]));
+        // exFAT takes the two names for one file, so that `mv` needs a third.
+        let line = line.replace("mv {} $(", "mv {} {}.tmp && mv {}.tmp $(");
+        let run = |input: &String| {
+            Command::new("sh")
+                .args(["-c", &line.replace("{}", input)])
+                .current_dir(&copy)
+                .output()
+                .unwrap()
+                .status
+                .success()
+        };
+        let files = inputs.iter().all(run).then(|| snapshot(&copy));
+        fs::remove_dir_all(copy).unwrap();
+        files
+    }
+
+    /// Runs a command, and sends it the signal once its undo log has a random length. Returns its standard error.
+    fn interrupt(&mut self, words: &[&str], signal: Option<Signal>) -> String {
+        let logs = self.state.path().join("mutirao/trash/logs");
+        let length = size_of(&logs) + 1 + self.rng.below(1500);
+        let said = self.state.path().join("said");
+        #[allow(clippy::zombie_processes, reason = "`try_wait` reaps it")]
+        let mut child = self.node(words).stdin(Stdio::null()).stderr(File::create(&said).unwrap()).spawn().unwrap();
+        if let Some(signal) = signal {
+            // A pause between two looks would miss the moments between two renames.
+            while child.try_wait().unwrap().is_none() {
+                if size_of(&logs) >= length {
+                    kill_process(Pid::from_child(&child), signal).unwrap();
+                    break;
+                }
+                std::thread::yield_now();
+            }
+        }
+        wait_for("the command to end", || child.try_wait().unwrap());
+        fs::read_to_string(said).unwrap()
+    }
+}
+
+fn size_of(path: &Path) -> u64 {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| size_of(&entry.path())).sum(),
+        Err(_) => path.metadata().map_or(0, |found| found.len()),
+    }
+}
+
+/// All but hidden files, which are the program's own.
+fn snapshot(top: &Path) -> Snapshot {
+    let mut all = Snapshot::new();
+    let mut waiting = vec![top.to_owned()];
+    while let Some(dir) = waiting.pop() {
+        for entry in
+            fs::read_dir(dir).unwrap().flatten().filter(|it| !it.file_name().to_string_lossy().starts_with('.'))
+        {
+            let found = entry.metadata().unwrap();
+            let file = found
+                .is_file()
+                .then(|| (found.permissions().mode() & 0o777, fs::read_to_string(entry.path()).unwrap()));
+            all.insert(entry.path().strip_prefix(top).unwrap().to_owned(), file);
+            waiting.extend(found.is_dir().then(|| entry.path()));
+        }
+    }
+    all
+}
