@@ -6,6 +6,7 @@
 
 mod commands;
 mod single_implementations;
+mod user_files;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -38,7 +39,7 @@ const IMPURE: [&str; 17] = [
     "DefaultHasher",
 ];
 
-/// One Rust file of the repository.
+/// One source file of the repository.
 struct Source {
     /// Its path from the repository's root, with `/`.
     path: String,
@@ -68,6 +69,11 @@ impl Source {
 
 /// Every Rust file below these directories of the repository.
 fn sources(directories: &[&str]) -> Vec<Source> {
+    files_with("rs", directories)
+}
+
+/// Every file with this extension below these directories of the repository.
+fn files_with(wanted: &str, directories: &[&str]) -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the crate is in `crates`");
     let mut waiting: Vec<PathBuf> = directories.iter().map(|directory| root.join(directory)).collect();
     let mut found = Vec::new();
@@ -75,7 +81,7 @@ fn sources(directories: &[&str]) -> Vec<Source> {
         if path.is_dir() {
             let entries = fs::read_dir(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
             waiting.extend(entries.flatten().map(|entry| entry.path()));
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
+        } else if path.extension().is_some_and(|extension| extension == wanted) {
             let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
             let name = path.strip_prefix(root).expect("below the root").to_string_lossy().replace('\\', "/");
             found.push(Source { path: name, text });
