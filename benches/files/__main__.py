@@ -32,6 +32,7 @@ def parse_arguments() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--node", metavar="PATH", default=os.environ.get("NODE", "mutirao"), help="the program [default: $NODE]")
+    add("--previous", metavar="PATH", help="an earlier release, for the row `replace` [default: the same program]")
     add("--only", metavar="ROW", action="append", choices=ROWS, help="only this row; can be repeated")
     add("--rounds", metavar="COUNT", type=int, help="pairs of timed rounds [default: 3, or 1 with --smoke]")
     add("--smoke", action="store_true", help="tiny sizes and no targets, to see that everything runs")
@@ -48,6 +49,7 @@ def parse_arguments() -> argparse.Namespace:
     if not shutil.which("rsync"):
         parser.error("rsync is not installed")
     arguments.node = os.path.abspath(node)
+    arguments.previous = os.path.abspath(arguments.previous or node)
     return arguments
 
 
@@ -75,7 +77,8 @@ def measure(name: str, settings: Settings) -> int:
 def measure_apart(name: str, settings: Settings) -> int:
     """Gives a row a process group, a directory and if possible a network, and removes all of them afterwards."""
     command = [sys.executable, os.path.abspath(__file__), f"--only={name}", f"--node={settings.node}"]
-    command += [f"--rounds={settings.rounds}", *(["--smoke"] if settings.smoke else [])]
+    command += [f"--previous={settings.previous}", f"--rounds={settings.rounds}"]
+    command += ["--smoke"] if settings.smoke else []
     command = [*ISOLATE, *command, "--network=own"] if can_isolate() else [*command, "--network=shared"]
     with tempfile.TemporaryDirectory(prefix="files-", ignore_cleanup_errors=True) as directory:
         variables = {**os.environ, "TMPDIR": directory}
@@ -90,7 +93,7 @@ def measure_apart(name: str, settings: Settings) -> int:
 
 def main() -> int:
     arguments = parse_arguments()
-    settings = Settings(arguments.node, arguments.rounds, arguments.smoke)
+    settings = Settings(arguments.node, arguments.rounds, arguments.smoke, arguments.previous)
     if arguments.network == "own":
         set_up_loopback()
     if arguments.network:

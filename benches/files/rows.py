@@ -21,6 +21,8 @@ class Settings:
     node: str
     rounds: int
     smoke: bool
+    # The program of an earlier release, for the row `replace`.
+    previous: str
 
     @property
     def workers(self) -> int:
@@ -259,6 +261,31 @@ def many(settings: Settings) -> Iterator[Figure]:
         yield Figure(f"{most:,} / {fewer:,} {kind}, both with mutirao", "us", growth, Target(1.5))
 
 
+def replacing(settings: Settings, node: str, files: int, *options: str) -> float:
+    """Seconds from the end of a job until its outputs have replaced those of an earlier run."""
+    lab = Lab(node).start(1, 1)
+    job = f"mkdir -p out; head -c {files * 1000} /dev/urandom | split -a 6 -b 1000 - out/; date +%s.%N #"
+    project = Path(f"{lab.name}-project")
+    project.mkdir()
+    for _ in range(3):
+        settle(settings)
+        words = ["each", f"--to=127.0.0.1:{lab.port}", *options, job, ":::", "1"]
+        ended = float(output_of(lab.launch(words, project)))
+        seconds = time.time() - ended
+    lab.stop()
+    expect(len(os.listdir(project / "out")) == files, "all outputs arrive")
+    return seconds
+
+
+def replace(settings: Settings) -> Iterator[Figure]:
+    """time for saving small outputs over earlier ones / the same with the program of --previous"""
+    files = 100 if settings.smoke else 10_000
+    for options in (["--output=out"], ["--input=.", "--output=."]):
+        programs = (settings.node, settings.previous)
+        rounds = [[replacing(settings, node, files, *options) for node in programs] for _ in range(settings.rounds)]
+        yield Figure(f"{files:,} files, {' '.join(options)}", "s", [(ours, old) for ours, old in rounds], Target(1.2))
+
+
 def written_by(pid: int) -> float:
     """The MB that a process has written to disks, including files that it has deleted since."""
     return int(re.findall(r"\bwrite_bytes: (\d+)", Path(f"/proc/{pid}/io").read_text())[0]) / MB
@@ -293,5 +320,5 @@ def settle(settings: Settings) -> None:
 
 
 ROWS: dict[str, Callable[[Settings], Iterator[Figure]]] = {
-    row.__name__: row for row in [edit, start, neighbour, distance, tiny, memory, many, dataset]
+    row.__name__: row for row in [edit, start, neighbour, distance, tiny, memory, many, replace, dataset]
 }
