@@ -54,6 +54,7 @@ fn the_project_ends_up_as_after_a_loop() {
         "mv {} d/{}.moved",
         "rm -rf d; ln -s {} {}.link; chmod +x {}; touch {}.key; chmod 600 {}.key",
         "mv {} {}.tmp; mkdir {}; mv {}.tmp {}/inner",
+        "test {} = b || { mv d/c c; rm -r d a; mv c d; }",
     ] {
         let fresh = format!("rm -rf * .git; {FILES}");
         let expected = project.sh(0, &format!("{fresh}; for x in a b; do {}; done; {list}", line.replace("{}", "$x")));

@@ -41,6 +41,21 @@ fn random_runs_on_a_disk_that_ignores_case_equal_a_loop_and_can_be_undone() {
 }
 
 #[test]
+#[ignore = "needs root, a loop device, exfatprogs and exfat-fuse"]
+fn names_that_differ_only_in_case_lose_no_file() {
+    let card = Card::mount();
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w", &["--allow-exec"]);
+    let lines = "mkdir Dir; echo 1 > Dir/f; echo 2 > A.JPG; M='node each --batch b --input . --output .'
+        $M ::: 'mv Dir dir' 'mv A.JPG A.jpg'; echo *; node batch undo b >&2; echo *
+        $M ::: 'echo 3 > a.jpg' 'echo 4 > n; echo 5 > N' || cat Dir/f A.JPG; echo *";
+    let site = Site::new();
+    let printed =
+        succeeds(site.shell(lines).current_dir(card.dir.path().join("card")).env("NODE_TO", master.address()));
+    assert_eq!(printed, "A.jpg dir\nA.JPG Dir\n1\n2\nA.JPG Dir\n");
+}
+
+#[test]
 #[ignore = "needs root, to mount a tmpfs"]
 fn a_full_disk_costs_old_outputs_but_no_file_of_the_user() {
     let disk = Small::mount("size=4m");

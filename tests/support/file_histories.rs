@@ -22,7 +22,7 @@ use super::wait_for;
 const STEPS: u64 = 6;
 
 /// `{}` is a file at the top of the project, and `TAG` is new in each run.
-const LINES: [&str; 14] = [
+const LINES: [&str; 16] = [
     "echo TAG >> {}",
     "sed s/^/TAG/ {} > {}.new && mv {}.new {}",
     "mv {} {}.TAG",
@@ -33,6 +33,8 @@ const LINES: [&str; 14] = [
     "rm -rf tree/{} && echo TAG >> {}",
     "mv {} {}.tmp && mkdir {} && mv {}.tmp {}/inner",
     "chmod 700 {} && echo TAG > {}.out",
+    "test ! -d tree/{} || { rm -r tree/{} && mv {} tree/{}; }",
+    "mkdir -p tree && rm -rf tree/{} && mkdir tree/{} && cp {} tree/{}/TAG",
     "cat {} >> log && rm {}",
     "echo TAG >> {} && grep -q edit {}",
     "echo TAG {} > common && echo TAG >> {}",

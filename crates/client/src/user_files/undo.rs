@@ -339,7 +339,8 @@ fn restore(files: &UserFiles, path: &Path, reversal: &Reversal<'_>, sources: &mu
         match sources.find(change) {
             Some(kept) => files.move_in(&kept, path, change.old)?,
             None if change.old == Version::Directory => {
-                files.create_dirs(path)?;
+                // FUSE may still find a removed directory under another spelling, so only creating it tells.
+                files.create_dir(path).or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })?;
                 // The files below it come later, so it must stay writable.
                 File::open(path).into_iter().zip(change.mode).for_each(|(dir, mode)| set_mode(&dir, mode | 0o700));
             }

@@ -94,7 +94,9 @@ impl Job {
 impl Ledger {
     /// That of the command with this digest in the current directory.
     pub(super) fn of(command: u64) -> Ledger {
-        directory().map(|dir| Ledger::read(dir.join(format!("{command:016x}")))).unwrap_or_default()
+        // The record of the run has told the user that there is no state directory.
+        let without_state = Ledger { has_failed: true, ..Ledger::default() };
+        directory().map_or(without_state, |dir| Ledger::read(dir.join(format!("{command:016x}"))))
     }
 
     /// Those of all commands in the current directory.

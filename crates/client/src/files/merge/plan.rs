@@ -128,7 +128,6 @@ impl<'a> Planner<'a> {
         for top in deleted {
             self.remove_tree(&top)?;
         }
-        self.check_removed_directories();
         let parent = Name::default().child(PARENT.as_ref());
         for (name, node) in outputs.iter() {
             if name.parent() == parent {
@@ -137,6 +136,9 @@ impl<'a> Planner<'a> {
                 self.write(name, node)?;
             }
         }
+        // A directory that gives way to a file was added after its entries.
+        self.plan.removals.sort_by(|one, other| one.name.cmp(&other.name));
+        self.check_removed_directories();
         self.find_renames();
         // `git status` also rewrites the index, but removes no file.
         if has_new_index && !self.plan.removals.is_empty() {
@@ -370,7 +372,9 @@ impl<'a> Planner<'a> {
     fn obstacle(&self, write: &Write) -> Option<Difference> {
         let Write { name, found, base, .. } = write;
         let new = Version::of(&write.node);
-        if !self.job.is_ok && !write.is_present() && (*base, *found) != (Version::Absent, Version::Absent) {
+        let is_new = *base == Version::Absent && (*found == Version::Absent || write.is_present());
+        let is_passed_through = *found == Version::Directory && write.is_present();
+        if !self.job.is_ok && !is_new && !is_passed_through {
             return Some(Difference::Changed);
         }
         match self.rival(name) {
