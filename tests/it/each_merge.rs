@@ -183,7 +183,9 @@ fn an_undo_restores_what_was_not_edited_since_and_needs_no_master() {
     assert_eq!(project.sh(0, "ls; cat a b d/c edited; test ! -x b"), "a b d edited 1 2 3 mine");
     project.sh(0, &format!("{undo} --redo"));
     assert_eq!(project.sh(0, "ls; cat a moved; test -x moved"), "a edited moved new job 2");
-    has(&project.sh(0, "$0 trash ls"), "/d/c -> ");
+    project.sh(1, &format!("rm edited; chmod a-w new; {undo}"));
+    assert_eq!(project.sh(0, "cat new"), "job");
+    has(&project.sh(0, "$0 trash ls"), "/a -> ");
     has(&project.sh(1, &format!("$0 trash empty; {undo}")), "nothing was changed");
     has(&project.sh(1, "$0 each --batch y touch ::: z; $0 batch undo y"), "shared directory");
 }

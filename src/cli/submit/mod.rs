@@ -31,8 +31,7 @@ use mutirao_client::waiting::{Waiting, nobody_offers};
 use mutirao_os::PROGRAM;
 use mutirao_wire::batch::digest;
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::shell::quoted_line;
-use mutirao_wire::shell::shell_word;
+use mutirao_wire::shell::{quoted_line, shell_word};
 use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch, software};
 
 use super::job::job_output::OutputWriter;

@@ -295,7 +295,11 @@ fn plan<'a>(changes: &'a [Change], sources: &mut Sources, report: &mut Report) -
                 earliest = Some(*change);
             }
         }
+        let is_writable = |version: Version| version.mode().map(|mode| mode & 0o200 != 0);
+        let is_protected_since =
+            (is_writable(history[history.len() - 1].new), is_writable(found)) == (Some(true), Some(false));
         match earliest {
+            Some(change) if is_protected_since && !found.matches(change.old) => report.edited.push(path.to_owned()),
             // The user has deleted a file whose content the command had not changed.
             Some(change) if found == Version::Absent && change.old.matches(history[history.len() - 1].new) => {}
             Some(change) if !is_done(path, found, change) => _ = reversals.insert(path, Reversal { found, change }),
