@@ -68,6 +68,7 @@ pub fn appended_paths(line: &str) -> Vec<String> {
             paths.extend(operands.iter().filter(|word| !word.starts_with('-')).cloned());
         }
     }
+    paths.retain(|path| !path.is_empty());
     paths
 }
 
