@@ -108,7 +108,7 @@ impl Log {
         Log::read_all(trash::with_logs(directory).iter().map(|trash| directory_in(trash, directory)))
     }
 
-    /// The logs of all directories, as far as a command in this one can find them.
+    /// Reads the logs in every trash that can be found from `directory`, including the logs of other directories.
     pub(super) fn all(directory: &Path) -> Vec<Log> {
         Log::read_all(trash::with_logs(directory).iter().flat_map(|trash| trash::entries(&trash.join(trash::LOGS))))
     }

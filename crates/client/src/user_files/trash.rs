@@ -199,7 +199,7 @@ pub(super) fn expire(directory: &Path) {
         if (mark.exists() && !is_older(&mark, EXPIRE_EVERY)) || fs::write(&mark, "\n").is_err() {
             continue;
         }
-        // The log of a run is gone if its disk was not mounted when that expired.
+        // Old runs are also removed by age, because a run's log may have expired while its disk was not mounted.
         let runs = all(directory).into_iter().flat_map(|trash| entries(&trash.join(RUNS)));
         for run in runs.filter(|run| is_older(run, 2 * LIFETIME)) {
             let _: io::Result<()> = remove_all(&run);

@@ -63,7 +63,7 @@ impl Version {
     }
 }
 
-/// The names in directories as they were first listed. A disk that ignores case also finds a file under other names.
+/// Caches the exact names in each directory, because a case-insensitive disk also finds a file under other names.
 #[derive(Default)]
 pub struct Listings(HashMap<PathBuf, Option<HashSet<OsString>>>);
 

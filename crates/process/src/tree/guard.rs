@@ -68,7 +68,7 @@ struct Kept {
     input: u64,
     /// Whether its command line has a process substitution that reads.
     expects_reader: bool,
-    /// Present from the end of a job's first process until the rest is stopped.
+    /// Set when a job's first process exits, and kept until its remaining processes are stopped.
     draining: Option<Draining>,
     /// When the owner last passed TERM on.
     passed_term_at: Option<Time>,

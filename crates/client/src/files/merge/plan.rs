@@ -43,7 +43,7 @@ pub(super) struct Write {
     pub found: Version,
     pub base: Version,
     pub stamp: Option<Stamp>,
-    /// The nearest directory above it that exists and stays.
+    /// The path's nearest ancestor directory that exists and that the merge does not remove.
     pub existing_dir: PathBuf,
     /// What the client knows of the file that is found.
     pub earlier: Option<EarlierOutput>,
