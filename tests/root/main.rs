@@ -6,6 +6,7 @@ mod circles;
 mod course;
 mod cuts;
 mod first_process;
+mod four_tasks;
 mod full_disk;
 mod histories;
 #[path = "../support/history/mod.rs"]

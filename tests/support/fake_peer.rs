@@ -174,7 +174,7 @@ impl FakePeer {
         FakePeer::answering(port, closing, move |_| Some(answer.clone()))
     }
 
-    /// An idle master that offers these `SERVICES`. It answers heartbeats itself, and all else with what `answer`
+    /// An idle master that offers these `SERVICES`. It answers heartbeats and HELLO, and all else with what `answer`
     /// returns and the `ID` of the request.
     pub(crate) fn native(
         services: &Value,
@@ -186,8 +186,17 @@ impl FakePeer {
             "ADDRESS": format!("127.0.0.1:{port}"), "ROLE": "master", "GROUP": "default", "CPU": 0.0, "MEMORY": 0.0,
             "PENDING": 0, "RUNNING": 0, "WORKERS": 0, "SATURATED": false, "SERVICES": services,
         });
+        let hello = json!({
+            "TASK": "HELLO", "RESPONSE": "OK", "VERSION": "0.1.0", "DIALECTS": ["native"], "LINE_BYTES": 65536,
+            "SECRET": false, "UPTIME_MS": 1, "HEARTBEATS": 1, "INTERVAL_MS": 2000, "TIMEOUT_MS": 6000,
+        });
+        let hello = super::with(&presence, hello);
         FakePeer::answering(port, Closing::Never, move |request| {
-            let mut answer = if request["TASK"] == "HEARTBEAT" { presence.clone() } else { answer(request)? };
+            let mut answer = match request["TASK"].as_str() {
+                Some("HEARTBEAT") => presence.clone(),
+                Some("HELLO") => hello.clone(),
+                _ => answer(request)?,
+            };
             if let Some(id) = request.get("ID") {
                 answer["ID"] = id.clone();
             }

@@ -17,6 +17,7 @@ pub(crate) mod group;
 pub(crate) mod keys;
 #[cfg(target_os = "linux")]
 pub(crate) mod lending;
+pub(crate) mod mixed_class;
 #[cfg(target_os = "linux")]
 pub(crate) mod netns;
 pub(crate) mod pages;

@@ -11,14 +11,19 @@
 use std::time::Duration;
 
 use mutirao_state_machine::LinkId;
-use mutirao_state_machine::masters::Occupant;
+use mutirao_state_machine::masters::{Implementation, Occupant};
+use mutirao_wire::third_party::PeerLoad;
 use mutirao_wire::time::{Seconds, Time, micros};
-use mutirao_wire::{Address, Learnt, LoadReport, NodeEntry, Presence, Score, ServerId, Status};
+use mutirao_wire::{Address, Learnt, LoadReport, NodeEntry, Permille, Presence, Score, ServerId, Status};
 
 use super::heartbeat::Heartbeat;
+use super::registry::{LoadError, Probes};
 
 /// A new round-trip time has a weight of one part in this many (RFC 6298, section 2).
 const RTT_WEIGHT: u64 = 8;
+
+/// The assumed CPU use of a peer that does not report it, in thousandths: like a peer that is half busy.
+const UNKNOWN_CPU: u64 = 500;
 
 /// What gossip says about a peer in a large cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -48,6 +53,8 @@ pub struct Peer {
     pub status: Status,
     /// Whether this peer is this node itself. If so, it is neither called nor shown.
     pub is_self: bool,
+    /// Whether the last connection led to this node's port number at an address of this machine.
+    pub(crate) is_own_port: bool,
     /// The time of its last answer.
     pub seen: Option<Time>,
     /// The start of its silence, for the timeout: the last answer, or later if this process was suspended.
@@ -74,6 +81,7 @@ pub struct Peer {
     pub remark: Option<String>,
     pub(crate) beat: Heartbeat,
     pub(crate) hearsay: Option<Hearsay>,
+    pub(crate) probes: Probes,
     /// When the registry checks it next. Always equal to its time in the registry's agenda.
     pub(crate) armed: Time,
 }
@@ -91,6 +99,7 @@ impl Peer {
             presence: None,
             status: Status::Unknown,
             is_self: false,
+            is_own_port: false,
             seen: None,
             silent: now,
             gone: now,
@@ -105,6 +114,7 @@ impl Peer {
             remark: None,
             beat,
             hearsay: None,
+            probes: Probes::default(),
             armed: Time::FAR,
         }
     }
@@ -155,6 +165,49 @@ impl Peer {
         self.presence.is_none()
     }
 
+    /// Whether it does not describe itself, or has shown that it only copies the form of native heartbeats.
+    pub fn is_third_party(&self) -> bool {
+        self.is_stranger() || self.probes.implementation == Implementation::ThirdParty
+    }
+
+    /// Whether it has answered `HELLO` as a native node.
+    pub fn is_native(&self) -> bool {
+        self.probes.implementation == Implementation::Native
+    }
+
+    /// Whether it may serve calls and the other tasks of native masters. A third-party program must offer a service.
+    pub(crate) fn serves_native_tasks(&self) -> bool {
+        self.presence.as_ref().is_some_and(|presence| !self.is_third_party() || !presence.services.is_empty())
+    }
+
+    /// Whether it is a native master of which this node reaches only the port for heartbeats.
+    pub fn serves_only_heartbeats(&self) -> bool {
+        self.probes.load == Some(Err(LoadError::Forbidden))
+    }
+
+    /// Its name, if it has told one.
+    pub fn name(&self) -> Option<&str> {
+        self.presence.as_ref().map(|presence| presence.name.as_str()).or(self.label.as_deref())
+    }
+
+    /// Its load, from its last answer to `LOAD` or else from its heartbeats.
+    pub(crate) fn load(&self) -> Option<PeerLoad> {
+        let in_heartbeat = self.presence.as_ref().map(|presence| presence.load);
+        match &self.probes.load {
+            Some(Ok(load)) if self.is_third_party() => Some(*load),
+            Some(Err(LoadError::Invalid(_))) => None,
+            // Fields that a heartbeat lacks are read as zero.
+            _ if self.is_third_party() && in_heartbeat == Some(LoadReport::default()) => None,
+            _ => in_heartbeat.map(PeerLoad::from),
+        }
+    }
+
+    /// Its score as seen from this node.
+    pub(crate) fn score(&self) -> Score {
+        let cpu = self.load().and_then(|load| load.cpu).unwrap_or(Permille::new(UNKNOWN_CPU));
+        Score::of(cpu, Duration::from_micros(self.rtt_us.unwrap_or_default()))
+    }
+
     /// Whether it is a configured peer that accepts connections but has never answered a heartbeat. It may still
     /// understand other messages.
     pub(crate) fn answers_no_heartbeat(&self) -> bool {
@@ -194,7 +247,7 @@ impl Peer {
 
     /// When the registry must check it next.
     pub(crate) fn due(&self, timeout: Duration, forget: Duration) -> Time {
-        self.timeout_due(timeout).min(self.forget_due(forget)).min(self.beat.deadline())
+        self.timeout_due(timeout).min(self.forget_due(forget)).min(self.beat.deadline()).min(self.probes.deadline())
     }
 
     /// Its key in the registry: its id, or its address if the id is unknown.
@@ -204,14 +257,15 @@ impl Peer {
 
     pub(crate) fn view(&self, timeout: Duration, now: Time) -> NodeEntry {
         let presence = self.presence.as_deref();
-        let load = presence.map(|presence| presence.load);
+        let load = self.load().map(|load| load.report());
         let rtt = self.rtt_us.map(Duration::from_micros);
         NodeEntry {
             key: self.key(),
             server_id: self.server_id.clone(),
-            name: presence.map(|presence| presence.name.clone()).or_else(|| self.label.clone()),
+            name: self.name().map(str::to_owned),
             address: self.address.clone(),
-            role: presence.map(|presence| presence.role),
+            // Clients, the proxy and HTTP send work to the peers that have this role.
+            role: if self.serves_native_tasks() { presence.map(|presence| presence.role) } else { None },
             group: presence.map(|presence| presence.group.clone()),
             group_id: presence.and_then(|presence| presence.group_presence.group_id.clone()),
             leads: self.status == Status::Alive
@@ -220,7 +274,7 @@ impl Peer {
             last_seen: self.seen.map(|seen| now.since(seen)),
             rtt,
             load,
-            score: load.zip(rtt).map(|(load, rtt)| Score::of(load.cpu, rtt)),
+            score: load.and(rtt).map(|_| self.score()),
             learnt: self.learnt,
             reason: self.reason(timeout, now),
         }
@@ -253,9 +307,12 @@ impl Peer {
             (Status::Alive, Some(since)) if self.is_stranger() && self.trouble.is_some() => {
                 format!("answered {since} s ago; {trouble}")
             }
-            (Status::Alive, Some(since)) => match &self.remark {
-                Some(remark) => format!("answered {since} s ago; {remark}"),
-                None => format!("answered {since} s ago"),
+            (Status::Alive, Some(since)) => match (&self.remark, &self.probes.load) {
+                (Some(remark), _) => format!("answered {since} s ago; {remark}"),
+                (None, Some(Err(LoadError::Invalid(mistake)))) => {
+                    format!("answered {since} s ago; its answer to LOAD is invalid: {mistake}")
+                }
+                (None, _) => format!("answered {since} s ago"),
             },
             (Status::Timeout, Some(since)) => {
                 format!("no answer for {since} s, the timeout is {} s; {trouble}", Seconds(timeout))

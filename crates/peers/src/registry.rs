@@ -7,6 +7,7 @@
 
 mod deeds;
 mod occupants;
+mod probes;
 mod sparing;
 
 use std::net::SocketAddr;
@@ -19,9 +20,11 @@ use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::{Config, LinkId, LogLevel, Outbox, Output, StateMachine, masters};
 use mutirao_wire::time::{Seconds, Time, micros};
 use mutirao_wire::{
-    Address, EventKind, HeartbeatAnswer, Host, Learnt, NodeEntry, Permille, Presence, Role, Score, ServerId, Status,
+    Address, EventKind, HeartbeatAnswer, Host, Learnt, NodeEntry, Presence, Role, Score, ServerId, Status, is_error,
 };
 
+pub use self::probes::LoadError;
+pub(crate) use self::probes::Probes;
 use super::heartbeat::{Heartbeat, Step};
 use super::peer::Peer;
 
@@ -39,9 +42,6 @@ const SELF_AGAIN: Duration = Duration::from_secs(60);
 /// The most heartbeat steps for one peer in one tick. Two can follow directly on each other.
 const STEPS: usize = 4;
 
-/// The assumed CPU use of a foreign peer, which does not report it: like a native peer that is half busy.
-const UNKNOWN_CPU: u64 = 500;
-
 type Effect = mutirao_state_machine::Effect<Notice>;
 
 /// What [`Registry`] tells the rest of the node.
@@ -49,6 +49,12 @@ type Effect = mutirao_state_machine::Effect<Notice>;
 pub enum Notice {
     /// Send a heartbeat.
     Ask { link: LinkId, sequence: u64 },
+    /// Send a heartbeat that has no other field than `TASK`.
+    AskPlainly { link: LinkId },
+    /// Send `HELLO`, and pass its answer to [`Registry::hello_answered`].
+    AskHello { link: LinkId },
+    /// Send `LOAD` on a connection of its own, and pass the outcome to [`Registry::load_answered`].
+    AskLoad { address: Address },
     /// A peer has come, gone or changed its status. The node publishes the event.
     Changed { kind: EventKind, server_id: Option<ServerId>, address: Address, detail: String },
 }
@@ -70,13 +76,27 @@ pub struct Neighbour<'a> {
     pub address: &'a Address,
     /// What it said about itself last.
     pub presence: &'a Presence,
+    /// Whether it has answered `HELLO`, and so knows `SUBMIT` and HTTP.
+    pub is_native: bool,
+}
+
+/// An ALIVE third-party peer that has reported that it is not saturated. Only an answer to `REDIRECT` may name it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ThirdPartyTarget<'a> {
+    /// Its score, as seen from this node.
+    pub score: Score,
+    pub address: &'a Address,
+    /// Its name, or else its id.
+    pub name: &'a str,
 }
 
 impl Neighbour<'_> {
     /// Whether clients may be redirected to it.
     pub fn takes_clients(&self) -> bool {
         let Presence { load, group, group_presence, .. } = self.presence;
-        !load.saturated && (group != mutirao_state_machine::MEMBERS_GROUP || group_presence.group_id.is_some())
+        self.is_native
+            && !load.saturated
+            && (group != mutirao_state_machine::MEMBERS_GROUP || group_presence.group_id.is_some())
     }
 }
 
@@ -109,6 +129,7 @@ pub struct Registry {
     /// Only a master remembers occupants. A worker serves the master at the address that it is given.
     is_master: bool,
     has_unstored_occupants: bool,
+    has_probes: bool,
 }
 
 impl Registry {
@@ -131,6 +152,7 @@ impl Registry {
             asks_doubles: false,
             is_master: config.role == Role::Master,
             has_unstored_occupants: false,
+            has_probes: false,
         };
         let once: SortedSet<&Address> = config.peers.iter().collect();
         for address in once {
@@ -147,6 +169,7 @@ impl Registry {
         if peer.timeout_due(timeout) <= now {
             peer.lost(Status::Timeout, now);
             peer.beat.ask_again(now);
+            peer.probes.heartbeat_failed();
             let detail = format!("no answer for {} s", Seconds(now.since(peer.silent)));
             // An answer on the old connection would come too late, and a new connection may work.
             let stale = if peer.beat.is_patient() { None } else { peer.beat.redial(now) };
@@ -158,6 +181,7 @@ impl Registry {
             self.out.notice(Notice::changed(peer, EventKind::PeerForgotten, format!("gone for {} s", Seconds(forget))));
             return self.drop_row(key);
         }
+        self.tick_probes(key, now);
         for _ in 0..STEPS {
             let Some(peer) = self.peers.get_mut(&key) else { return };
             match peer.beat.tick(now, &mut self.rng) {
@@ -168,10 +192,12 @@ impl Registry {
                     if peer.may_push_here(self.is_master) {
                         peer.beat.be_patient();
                     }
-                    self.out.notice(Notice::Ask { link, sequence });
+                    let notice = self.heartbeat_notice(key, link, sequence, now);
+                    self.out.notice(notice);
                 }
                 Some(Step::HangUp { link }) => {
                     peer.mute = true;
+                    peer.probes.heartbeat_failed();
                     peer.trouble.get_or_insert_with(|| "it accepted the connection but did not answer".to_owned());
                     let works_silently = peer.deed.is_some() && peer.seen.is_none();
                     if !self.is_master && works_silently && peer.beat.failures() >= deeds::OTHER_FORMS {
@@ -192,8 +218,12 @@ impl Registry {
     }
 
     /// A requested connection is open.
-    pub fn opened(&mut self, link: LinkId, now: Time) {
-        self.on_link(link, |peer, _| peer.beat.opened(now));
+    pub fn opened(&mut self, link: LinkId, local: SocketAddr, remote: SocketAddr, now: Time) {
+        let is_own_port = local.ip() == remote.ip() && remote.port() == self.own.0.port();
+        self.on_link(link, |peer, _| {
+            peer.is_own_port = is_own_port;
+            peer.beat.opened(now);
+        });
         self.tick(now);
     }
 
@@ -201,6 +231,7 @@ impl Registry {
     pub fn refused(&mut self, link: LinkId, reason: String, now: Time) {
         self.on_link(link, |peer, rng| {
             peer.beat.refused(now, rng);
+            peer.probes.reset();
             peer.mute = false;
             peer.deed = None;
             peer.pushes = false;
@@ -219,15 +250,16 @@ impl Registry {
             if peer.beat.closed(now, rng) {
                 peer.mute = true;
                 peer.has_hung_up = true;
+                peer.probes.heartbeat_failed();
                 peer.trouble.get_or_insert_with(|| format!("it accepted the connection but did not answer: {reason}"));
             }
         });
         self.by_link.remove(&link);
     }
 
-    /// The peer answered the heartbeat with an error. So it is alive, and the next connection tries another form of the
-    /// heartbeat.
-    pub fn rejected(&mut self, link: LinkId, reason: String, now: Time) {
+    /// The peer answered the heartbeat with an error, so it is alive. If the error `may_be_about_form`, the next
+    /// connection tries the plain heartbeat.
+    pub fn rejected(&mut self, link: LinkId, reason: String, may_be_about_form: bool, now: Time) {
         let Some(&key) = self.by_link.get(&link) else { return };
         let waited = self.peers.get(&key).filter(|peer| peer.is_stranger()).and_then(|peer| peer.beat.waited(now));
         if let Some(rtt) = waited {
@@ -235,6 +267,9 @@ impl Registry {
         }
         let stale = self.on_link(link, |peer, rng| {
             peer.trouble = Some(reason);
+            if waited.is_some() && may_be_about_form {
+                peer.probes.heartbeat_rejected();
+            }
             peer.beat.rejected(now, rng)
         });
         self.hang_up(stale.flatten());
@@ -288,6 +323,9 @@ impl Registry {
         let is_prompt = self.is_master || peer.beat.waited(now).is_some_and(|waited| waited <= deeds::PROMPT);
         let waited = if peer.is_stranger() && is_prompt { peer.beat.answered(None, now) } else { None };
         if let Some(rtt) = waited {
+            if is_error(line.as_bytes()) {
+                peer.probes.heartbeat_rejected();
+            }
             self.replied(key, named_in(line), rtt, now);
         }
         if let Some(peer) = self.peers.get_mut(&key) {
@@ -317,11 +355,14 @@ impl Registry {
     pub fn answered(&mut self, link: LinkId, echo: Option<&str>, answer: HeartbeatAnswer, now: Time) {
         let Some(&key) = self.by_link.get(&link) else { return };
         let Some(peer) = self.peers.get_mut(&key) else { return };
+        if answer.presence.is_none() && peer.takes_second_answer() {
+            return;
+        }
         let Some(rtt) = peer.beat.answered(echo, now) else { return };
         let HeartbeatAnswer { server_id, presence } = answer;
         let address = peer.address.clone();
         // Some foreign programs answer with the SERVER_UUID of the sender.
-        let echoes = server_id == self.own_id && presence.is_none() && !is_at(&self.own, &address);
+        let echoes = server_id == self.own_id && presence.is_none() && !peer.is_own_port && !is_at(&self.own, &address);
         let named = peer.server_id.clone().or_else(|| ServerId::new(address.to_string())).filter(|_| echoes);
         let server_id = named.unwrap_or(server_id);
         if server_id == self.own_id {
@@ -358,6 +399,7 @@ impl Registry {
             peer.presence = presence;
         }
         let back = peer.answered(rtt, now);
+        let stale = if replaced.is_some() && peer.probes.replaced() { peer.beat.redial(now) } else { None };
         if let Some(old) = replaced {
             self.out.notice(Notice::changed(peer, EventKind::PeerReplaced, format!("was {old}")));
         }
@@ -365,6 +407,8 @@ impl Registry {
             let detail = format!("answered in {}.{:03} ms", micros(rtt) / 1000, micros(rtt) % 1000);
             self.out.notice(Notice::changed(peer, EventKind::PeerAlive, detail));
         }
+        self.hang_up(stale);
+        self.probe(key, link, now);
         self.rearm(key);
         self.merge(key, &server_id);
         // After a late answer, the next request is due at once.
@@ -401,6 +445,9 @@ impl Registry {
             return;
         }
         let is_hidden = peer.presence.is_none() && peer.cannot_reach(presence);
+        if !is_hidden {
+            peer.probes.heard_native();
+        }
         if peer.server_id.as_ref() == Some(&presence.server_id) && !is_hidden {
             peer.presence = Some(Box::new(presence.clone()));
         }
@@ -488,13 +535,28 @@ impl Registry {
         let found = self.peers.values().filter_map(|peer| {
             let presence = peer.presence.as_deref()?;
             let fits = peer.status == Status::Alive && !peer.is_self && presence.role == Role::Master;
-            let link = peer.link().filter(|_| fits)?;
-            let score = Score::of(presence.load.cpu, Duration::from_micros(peer.rtt_us?));
-            Some(Neighbour { link, score, address: &peer.address, presence })
+            if !fits || !peer.serves_native_tasks() || peer.rtt_us.is_none() {
+                return None;
+            }
+            let is_native = peer.is_native();
+            Some(Neighbour { link: peer.link()?, score: peer.score(), address: &peer.address, presence, is_native })
         });
         let mut found: Vec<Neighbour<'_>> = found.collect();
         found.order_by_key(|neighbour| (neighbour.score, neighbour.link));
         found.dedup_by(|one, other| one.presence.server_id == other.presence.server_id);
+        found
+    }
+
+    /// The third-party peers to which a client may be sent, best score first.
+    pub fn third_party_targets(&self) -> Vec<ThirdPartyTarget<'_>> {
+        let alive = self.peers.values().filter(|peer| peer.status == Status::Alive && peer.is_third_party());
+        let idle = alive.filter(|peer| peer.load().is_some_and(|load| !load.report().saturated));
+        let found = idle.filter_map(|peer| {
+            let name = peer.name().unwrap_or(peer.server_id.as_ref()?.tag());
+            Some(ThirdPartyTarget { score: peer.score(), address: &peer.address, name })
+        });
+        let mut found: Vec<ThirdPartyTarget<'_>> = found.collect();
+        found.order_by_key(|target| target.score);
         found
     }
 
@@ -515,6 +577,7 @@ impl Registry {
                 group: presence.group.clone(),
                 presence: presence.group_presence.clone(),
                 load: (presence.load.pending, presence.load.workers),
+                implementation: peer.probes.implementation,
             };
             // If several rows have the same id, prefer one that is ALIVE and has a link.
             let rank = |sight: &Sight| (sight.alive, sight.link.is_some());
@@ -574,8 +637,6 @@ impl Registry {
             if presence.is_some_and(|presence| presence.role != Role::Master) {
                 continue;
             }
-            let rtt = Duration::from_micros(peer.rtt_us.unwrap_or_default());
-            let cpu = presence.map_or(Permille::new(UNKNOWN_CPU), |presence| presence.load.cpu);
             let neighbour = masters::Neighbour {
                 peer: server_id.clone(),
                 name: presence.map_or_else(|| server_id.as_str().to_owned(), |presence| presence.name.clone()),
@@ -584,7 +645,7 @@ impl Registry {
                 native: presence.is_some(),
                 alive: peer.status == Status::Alive || peer.answers_no_heartbeat(),
                 saturated: presence.is_some_and(|presence| presence.load.saturated),
-                score: Score::of(cpu, rtt).0,
+                score: peer.score().0,
                 member: presence.is_some_and(|presence| presence.group_presence.group_id.is_some()),
                 services: presence.iter().flat_map(|it| &it.services).map(|offer| offer.name.clone()).collect(),
                 asks_back: false,
@@ -771,6 +832,7 @@ impl StateMachine for Registry {
             self.on_row(key, |peer, _| {
                 peer.silent = (peer.silent + lost).min(now);
                 peer.beat.excuse(lost);
+                peer.probes.excuse(lost);
             });
         }
     }

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use mutirao_core::{Core, CoreInput, CoreOutput};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::links::outbound_session;
 use mutirao_state_machine::{Input, JobWrite, LinkId, Output};
 use mutirao_wire::gossip::{MAX_PACKET_BYTES, Packet};
 use mutirao_wire::slots::SlotMessage;
@@ -221,7 +222,7 @@ impl NativeHost {
                 let Some(link) = called(conn) else { return };
                 self.calls.remove(&link);
                 let peer = context.network.peer_of(conn, self.host).expect("the network knows its connections");
-                let session = Session::opened(self.dialects.get(&Address::of(address(peer))));
+                let session = outbound_session(link, self.dialects.get(&Address::of(address(peer))), false);
                 self.wires.insert(link, Wire { conn, session, peer, told: true, held: Vec::new() });
                 let local = address(self.host);
                 let remote = address(peer);

@@ -25,7 +25,7 @@ use super::dice::Dice;
 use super::disk::{Backup, Disk};
 use super::drains::Drainer;
 use super::executor::Executor;
-use super::foreign::{ForeignMaster, ForeignWorker};
+use super::foreign::{ForeignMaster, ForeignWorker, FourTaskPeer};
 use super::host::{NativeHost, address};
 use super::jobs::JobClient;
 use super::network::{Arrival, Host};
@@ -161,6 +161,7 @@ impl Machine {
                 return Ok(Event::Told(if works { offers(host, &context.plan) } else { Input::Tick }.into()));
             }
             Program::ForeignMaster(behaviour) => Box::new(ForeignMaster::new(host, self.life, behaviour, context)),
+            Program::FourTaskPeer(behaviour) => Box::new(FourTaskPeer::new(host, behaviour)),
             Program::ForeignWorker { home } => {
                 Box::new(Caller::new(host, ForeignWorker::new(host, home, context), context.now))
             }

@@ -9,7 +9,7 @@ use mutirao_state_machine::patience::Patience;
 use super::agreement::{self, AgreementPlan};
 use super::dice::Dice;
 use super::disk::Log;
-use super::foreign::Behaviour;
+use super::foreign::{Behaviour, FourTaskBehaviour};
 use super::jobs::{self, JobPlan};
 use super::loans::{self, LoanPlan};
 use super::needs::Amount;
@@ -27,6 +27,8 @@ pub(super) enum Program {
     Worker { home: Host, masters: Vec<Host>, slots: u32, relief: bool },
     /// A master of another author.
     ForeignMaster(Behaviour),
+    /// A student's program that knows at most the four tasks.
+    FourTaskPeer(FourTaskBehaviour),
     /// A worker of another author, which belongs to this master.
     ForeignWorker { home: Host },
     /// A client that submits jobs to this master.
@@ -216,7 +218,10 @@ impl Plan {
 
     /// Whether this machine runs a program of another author.
     pub(super) fn is_foreign(&self, host: Host) -> bool {
-        matches!(self.programs[host], Program::ForeignMaster(_) | Program::ForeignWorker { .. })
+        matches!(
+            self.programs[host],
+            Program::ForeignMaster(_) | Program::FourTaskPeer(_) | Program::ForeignWorker { .. }
+        )
     }
 
     /// Whether this machine runs a client.

@@ -186,9 +186,10 @@ impl Knowledge {
     /// Checks an observation and learns from it. `now` is the node's own clock. Returns whether a peer became TIMEOUT.
     fn note(&mut self, observation: &Observation, now: Time) -> Result<bool, String> {
         match observation {
-            Observation::Sent { link, to, body: Body::Heartbeat(_) } if link.is_outbound() => {
+            Observation::Sent { link, to, body: Body::Heartbeat(heartbeat) } if link.is_outbound() => {
                 let before = self.asked.insert(*link, *to);
-                if before.is_some() {
+                // The plain heartbeat may follow an unanswered one.
+                if before.is_some() && heartbeat.presence.is_some() {
                     return Err(format!("a second heartbeat was sent to {to} before the first was answered"));
                 }
             }

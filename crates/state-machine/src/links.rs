@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::{RequestId, ServerId, Turn};
+use mutirao_wire::{Dialect, Probe, RequestId, ServerId, Session, Turn};
 
 use super::LinkId;
 
@@ -22,6 +22,8 @@ pub enum LinkOwner {
     Slots,
     /// Calls and broadcasts for masters that only gossip knows.
     Calls,
+    /// `LOAD` for third-party peers.
+    LoadPolls,
     /// Gossip, shared values and copies, for their requests.
     Requests,
     /// The services of this node, which call others. This link and the following ones are no connections.
@@ -43,7 +45,8 @@ impl LinkOwner {
             LinkOwner::Worker => (3, 4, (1 << 57) - 1),
             LinkOwner::Course => ((1 << 57) + 3, 4, (3 << 56) - 1),
             LinkOwner::Slots => ((3 << 56) + 3, 4, (7 << 55) - 1),
-            LinkOwner::Calls => ((7 << 55) + 3, 4, (1 << 58) - 1),
+            LinkOwner::Calls => ((7 << 55) + 3, 4, (15 << 54) - 1),
+            LinkOwner::LoadPolls => ((15 << 54) + 3, 4, (1 << 58) - 1),
             LinkOwner::Requests => ((1 << 58) + 3, 4, u64::MAX),
             LinkOwner::Services => (u64::MAX - 7, 2, u64::MAX - 7),
             LinkOwner::Thread => (u64::MAX - 5, 2, u64::MAX - 5),
@@ -65,6 +68,14 @@ impl LinkOwner {
         let (first, step, last) = self.ids();
         first <= id && id <= last && (id - first).is_multiple_of(step)
     }
+}
+
+/// The session for a link that the core has opened. `is_told_course`: the operator has named the peer's generation.
+pub fn outbound_session(link: LinkId, dialect: Option<Dialect>, is_told_course: bool) -> Session {
+    let heartbeats = if is_told_course { Probe::CourseHeartbeats } else { Probe::Heartbeats };
+    let probes = [(LinkOwner::Registry, heartbeats), (LinkOwner::LoadPolls, Probe::Load)];
+    let probe = probes.into_iter().find(|(owner, _)| owner.owns(link)).map(|(_, probe)| probe);
+    Session::opened(dialect).with_probe(probe)
 }
 
 /// The right to answer one request. Its owner must use it exactly once, to answer or to give it back without an answer.

@@ -20,6 +20,40 @@ pub struct Sight {
     pub presence: GroupPresence,
     /// Its waiting jobs and its workers, from its last heartbeat.
     pub load: (u64, u64),
+    pub implementation: Implementation,
+}
+
+/// Which program a peer runs that describes itself as a master. Any program can copy the form of a native heartbeat.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Implementation {
+    /// It has not answered `HELLO` yet.
+    #[default]
+    Unknown,
+    Native,
+    /// It has rejected or skipped `HELLO`.
+    ThirdParty,
+}
+
+/// What a master's heartbeats say about its part in elections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Participation {
+    /// It has a group, or looks for one.
+    Active,
+    /// It has left its group on its operator's command, and founds none.
+    Left,
+    /// They say nothing.
+    None,
+}
+
+impl Participation {
+    pub fn of(server_id: &ServerId, said: &GroupPresence) -> Participation {
+        match (&said.group_id, &said.founder) {
+            (None, None) if said.sees == 0 => Participation::None,
+            // A master that looks for a group names the smallest id, which is at most its own.
+            (None, Some(founder)) if founder > server_id => Participation::Left,
+            _ => Participation::Active,
+        }
+    }
 }
 
 /// The master that belongs at an address.
@@ -53,7 +87,7 @@ pub struct Contact {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Responder {
     Nobody,
-    /// A program that does not describe itself, and so takes no part in elections.
+    /// A third-party program.
     Foreign,
     /// A native master, with the id of its group. That is `None` for a master of another cluster, too.
     Master(Option<GroupId>),

@@ -182,6 +182,10 @@ pub enum Extra {
     Stocks(Vec<Option<Stock>>),
     /// Of the explanation of a job.
     Advice(crate::software::Advice),
+    /// Of the answer to `ELECT`.
+    NonVoters(crate::non_voters::NonVoters),
+    /// Of the answer to a heartbeat: it has `SERVER_UUID` and no `SERVER_ID`, as in the course's generations.
+    CourseForm,
 }
 
 #[doc(hidden)]

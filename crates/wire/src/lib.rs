@@ -36,11 +36,11 @@ pub mod spelling;
 mod workers;
 
 pub use address::{Address, AddressError, Host};
-pub use agreement::exercise;
 pub use agreement::group::*;
 pub use agreement::ledger::*;
 pub use agreement::ledger_json::{group_id, raft_ids};
 pub use agreement::settings::SettingName;
+pub use agreement::{exercise, non_voters};
 pub use classroom::piggyback::Piggyback;
 pub use classroom::report::{
     BorrowedWorker, Iso8601, MachineReport, MasterReport, NeighbourReport, Report, TasksReport, ThresholdsReport,
@@ -51,12 +51,14 @@ pub use cluster::access::*;
 pub use cluster::event::*;
 pub use cluster::nodes::*;
 pub use cluster::why::*;
-pub use cluster::{doctor, expiry, gossip, incident, shared};
+pub use cluster::{doctor, expiry, gossip, incident, shared, third_party};
 pub use declaration::json_object::{JsonReader, push_object};
 pub use declaration::literal::{HasTwin, Twin};
 pub use declaration::schema;
 pub use declaration::schema::{http_task, is_text_field};
+pub use decode::guess::is_error;
 pub use decode::{Undecoded, decode};
+pub use dialect::Probe;
 pub use dialect::opening::judge;
 pub use dialect::{CloseReason, Decoded, Dialect, DialectMemory, Edge, ErrorCounts, Opening, Prepared};
 pub use encode::{Object, ReportNames, encode, encode_named_report, encode_report, push_number};

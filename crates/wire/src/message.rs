@@ -492,6 +492,9 @@ cloned_once! {
         /// `RESPONSE` `ERROR`: the answer to any request that failed. [`ErrorAnswer::retry`] tells the asker whether to
         /// try again. Nobody answers.
         Error(Box<ErrorAnswer>),
+        /// A third-party program's answer to `LOAD`, or the mistake in it. Only a session that polls the load reads it.
+        #[doc(hidden)]
+        PeerLoad(Box<Result<crate::third_party::PeerLoad, String>>),
         /// Another message, with keys for which its published type has no field.
         #[doc(hidden)]
         Explained(Box<(Body, crate::cause::Extra)>),

@@ -10,6 +10,7 @@ use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, FULL_BELOW, LOW_BELOW, MAX_
 use mutirao_wire::expiry::{Lifetime, Urgency};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::guests::NeighbourView;
+use mutirao_wire::non_voters::{NonVoter, NonVoterCause};
 use mutirao_wire::{Address, ErrorCode, NodeEntry, ServerId, Status};
 use serde::Serialize;
 
@@ -119,6 +120,21 @@ fn slurm(name: &str, trouble: &str) -> Finding {
         format!("Slurm on {name}: {trouble}"),
         "correct that, and type `node up` on the login node to end its pause",
     )
+}
+
+/// A peer that does not vote is a concern only if it elects a leader of its own under the same group name.
+pub(super) fn non_voter(NonVoter { name, address, cause, reason }: &NonVoter) -> Finding {
+    let detail = format!("{name} at {address} does not vote: {reason}");
+    match cause {
+        NonVoterCause::HeartbeatsOnly => warning(
+            detail,
+            "start both nodes with --host 0.0.0.0, and with the same --secret-file or, on a trusted network, --insecure",
+        ),
+        NonVoterCause::SeparateGroup => {
+            warning(detail, "run `node member join ADDRESS` on the master that is to give up its group")
+        }
+        _ => ok(detail),
+    }
 }
 
 pub(super) fn unfinished() -> Finding {

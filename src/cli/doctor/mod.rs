@@ -23,6 +23,7 @@ use mutirao_os::wall_clock;
 use mutirao_sorted::Order;
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery, DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::Bits;
+use mutirao_wire::non_voters::NonVoters;
 use mutirao_wire::{Address, Body, Message, NodeEntry, NodesAnswer, NodesQuery, Role, Status, decode, quote};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
@@ -215,6 +216,13 @@ impl Doctor {
         }
     }
 
+    /// Reports the ALIVE peers of the master `named` that do not vote with it.
+    fn check_voters(&self, named: &Address) {
+        for peer in NonVoters::in_line(&self.ask_through(named, None, "elect").unwrap_or_default()) {
+            self.report(named, "voters", findings::non_voter(&peer));
+        }
+    }
+
     fn visit(&self, at: &Address) -> Result<Visit, AskError> {
         let mut talk = self.connect_without_token(at);
         let before = wall_clock().as_secs_f64();
@@ -259,6 +267,8 @@ impl Doctor {
                 doctor.report(&named, check, finding);
             }
         });
+        let named = at.clone();
+        self.spawn(move |doctor| doctor.check_voters(&named));
         self.check_disk(at);
         self.check_network(&node, has_remote_peers);
     }

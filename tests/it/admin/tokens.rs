@@ -77,7 +77,8 @@ fn a_false_master_gets_no_token_and_a_classroom_peer_no_challenge() {
     let student = FakePeer::repeating(free_port(), alive, Closing::Never);
     let node = keys.master(&["--allow-open", "127.0.0.1", "--peer", &student.address()]);
     node.wait_status(&student.address(), "ALIVE");
-    assert_eq!(student.lines(), [Value::Null; 0]);
+    wait_until("LOAD", || !student.lines().is_empty());
+    assert!(student.lines().iter().all(|line| *line == json!({"TASK": "LOAD"})));
 }
 
 #[test]

@@ -3,6 +3,8 @@
 mod corpus;
 mod course;
 #[cfg(unix)]
+mod four_tasks;
+#[cfg(unix)]
 mod hostile;
 mod json_suite;
 mod netcat;

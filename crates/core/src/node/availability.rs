@@ -31,12 +31,12 @@ impl<'a> Availability<'a> {
         self.masters_in_service().filter(move |other| self.directory().is_fellow(&other.presence.server_id))
     }
 
-    /// The master to which `REDIRECT`, `SUBMIT` and HTTP send a new client, among those that it `can_reach`. `None`: it
+    /// The native master to which `REDIRECT`, `SUBMIT` and HTTP send a new client, among those that it `can_reach`. `None`: it
     /// stays here.
     pub(super) fn better_master(self, load: &Load, can_reach: impl Fn(&Address) -> bool) -> Option<Neighbour<'a>> {
         let mut others = self.masters_in_service().filter(|other| other.takes_clients() && can_reach(other.address));
         if self.is_retiring() {
-            return others.next().or_else(|| self.hosts().find(|other| can_reach(other.address)));
+            return others.next().or_else(|| self.hosts().find(|other| other.is_native && can_reach(other.address)));
         }
         others.find(|other| load.yields_to(other.score))
     }

@@ -1,9 +1,10 @@
 //! CALL, BROADCAST and REDIRECT: finds nodes and workers that can serve a call, and asks them.
 
 use mutirao_farm::calls::{CallKey, Candidate, Notice, Place};
+use mutirao_peers::registry::ThirdPartyTarget;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::requests::Request;
-use mutirao_state_machine::{Outcome, Output, Run};
+use mutirao_state_machine::{LinkId, Outcome, Output, Run};
 use mutirao_wire::inner_call::Withdrawal;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -95,16 +96,17 @@ impl Caller<'_> {
         let busy = self.load.is_hot() || self.load.report().saturated;
         let can_reach = |address: &_| self.comm.can_reach(reply.link, address);
         let better = if hops < MAX_HOPS { self.availability().better_master(self.load, can_reach) } else { None };
-        let redirect = match better {
-            Some(other) if self.availability().is_retiring() => {
-                self.availability().redirect_to(&other, "REDIRECT", hops)
+        let native = better.map(|other| (other.score, other.address, other.presence.name.as_str()));
+        let third_party = if hops < MAX_HOPS { self.better_third_party(reply.link) } else { None };
+        let best = native.into_iter().chain(third_party.map(|other| (other.score, other.address, other.name))).min();
+        let redirect = match best {
+            Some((_, address, name)) => {
+                let reason = match self.availability().is_retiring() {
+                    true => format!("this master is {}", self.availability().state_word()),
+                    false => format!("{name} is less busy"),
+                };
+                Redirect { task: "REDIRECT".to_owned(), target: address.clone(), hops: hops + 1, reason }
             }
-            Some(neighbour) => Redirect {
-                task: "REDIRECT".to_owned(),
-                target: neighbour.address.clone(),
-                hops: hops + 1,
-                reason: format!("{} is less busy", neighbour.presence.name),
-            },
             None => {
                 let reason = match self.availability().better_master(self.load, |address| !can_reach(address)) {
                     Some(closed) => why_closed(&closed.presence.name),
@@ -116,6 +118,20 @@ impl Caller<'_> {
             }
         };
         self.comm.reply(reply, Body::Redirect(Box::new(redirect)));
+    }
+
+    /// The third-party peer to which the client on this link should go. Anybody may run one, so a master with a secret
+    /// names none: its clients would show their tokens there.
+    fn better_third_party(&self, link: LinkId) -> Option<ThirdPartyTarget<'_>> {
+        if self.own.protected {
+            return None;
+        }
+        let is_remote = self.comm.host_for_remote(link).is_some();
+        self.registry.third_party_targets().into_iter().find(|other| {
+            // Nothing tells whether a program that is called on loopback also listens on the network.
+            let is_reachable = !is_remote || !other.address.is_loopback();
+            is_reachable && (self.availability().is_retiring() || self.load.yields_to(other.score))
+        })
     }
 
     /// Everybody who can serve a call: first this node, then its workers, then its peers by score. If none of them can,

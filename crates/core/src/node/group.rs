@@ -8,6 +8,7 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, RequestId};
 
 use super::comm::stopping;
+use super::non_voters::with_non_voters;
 use super::subjects::Agreement;
 use super::work::not_a_master;
 
@@ -72,7 +73,7 @@ impl Agreement<'_> {
                 let answer = match other {
                     Body::ElectQuestion => {
                         group.note_interest();
-                        Body::ElectAnswer(Box::new(group.elect_answer(now)))
+                        with_non_voters(group.elect_answer(now), self.registry)
                     }
                     Body::LedgerQuestion => Body::LedgerAnswer(Box::new(group.ledger_answer())),
                     Body::MembersQuestion => match group.members_answer() {

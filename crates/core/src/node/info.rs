@@ -44,9 +44,12 @@ impl Peers<'_> {
         &mut self,
         link: LinkId,
         id: Option<&RequestId>,
-        answer: HeartbeatAnswer,
+        mut answer: HeartbeatAnswer,
         now: Time,
     ) {
+        if let Some(presence) = &mut answer.presence {
+            self.discard_mirrored_fields(link, presence);
+        }
         if answer.presence.as_ref().is_some_and(|presence| self.checks_newcomer(link, presence, now)) {
             return;
         }

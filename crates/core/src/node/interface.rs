@@ -182,6 +182,7 @@ impl Core {
     pub fn start(startup: Startup, wall: Duration, now: Time) -> Result<Core, String> {
         let mut node = startup.into_node(wall, now)?;
         node.comm.has_causes = true;
+        node.registry.enable_probes();
         Ok(Core { node, more: VecDeque::new(), accepted_packets: 0, rejected_packets: 0 })
     }
 

@@ -48,6 +48,7 @@ mod loopback;
 mod machines;
 mod maintenance;
 mod members;
+mod non_voters;
 mod notices;
 mod outgoing;
 mod overview;
@@ -72,6 +73,7 @@ mod startup;
 mod statistics;
 mod strangers;
 mod subjects;
+mod third_parties;
 mod time_left;
 mod values;
 mod view;
@@ -110,7 +112,7 @@ use mutirao_state_machine::{
 use mutirao_wire::cause::Cause;
 use mutirao_wire::sentences;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, EventKind, LoadAnswer, Message};
+use mutirao_wire::{Address, Body, EventKind, LoadAnswer, Message};
 use mutirao_worker::Worker;
 use own::Own;
 use progress::Progress;
@@ -159,6 +161,7 @@ machines::node! {
         /// `None` until a worker of version 1.0 registers.
         version1: Option<Box<small_dialects::Registrations>> = None => on_offline in classroom,
         requests: Requests<gossip::Purpose> = Requests::new(Policy::SHARED) => on_outcome,
+        load_polls: Requests<Address> = Requests::new(third_parties::LOAD_POLICY) => on_load_polled in peers,
         orphan_check: Timer = Timer::default() => check_orphans in ownership,
         /// Runs while this master is drained or about to stop.
         handover: Timer = Timer::default() => hand_over,
@@ -336,6 +339,15 @@ impl Node {
             Input::Message { link, message } if LinkOwner::Calls.owns(link) => {
                 self.distant_calls.answered(link, message, now);
             }
+            Input::LinkOpened { link, .. } if LinkOwner::LoadPolls.owns(link) => self.load_polls.opened(link),
+            Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason }
+                if LinkOwner::LoadPolls.owns(link) =>
+            {
+                self.load_polls.ended(link, &reason, now)
+            }
+            Input::Message { link, message } if LinkOwner::LoadPolls.owns(link) => {
+                self.load_polls.answered(link, message, now);
+            }
             Input::LinkOpened { link, local, remote } if LinkOwner::Slots.owns(link) => {
                 self.comm.links.opened(link, local, remote);
                 if let Some(slots) = &mut self.slots {
@@ -355,7 +367,7 @@ impl Node {
                         worker.opened(link, now);
                     }
                     _ if outgoing => self.lending().outgoing_opened(link, now),
-                    _ if link.is_outbound() => self.registry.opened(link, now),
+                    _ if link.is_outbound() => self.registry.opened(link, local, remote, now),
                     _ => {}
                 }
             }

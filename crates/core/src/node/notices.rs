@@ -9,7 +9,7 @@ use mutirao_peers::{gossip, registry, values};
 use mutirao_queue::copies;
 use mutirao_state_machine::attempts::{Loss, Process};
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::requests::Outcome;
+use mutirao_state_machine::requests::{Outcome, Request};
 use mutirao_state_machine::{LogLevel, Output, lost_after};
 use mutirao_wire::cause::Extra;
 use mutirao_wire::exercise::ExerciseQuery;
@@ -29,6 +29,12 @@ impl Node {
         match notice {
             Notice::Ask { link, sequence } if self.classroom().beat_in_course(link, sequence, now) => {}
             Notice::Ask { link, sequence } => self.peers().send_heartbeat(link, sequence),
+            Notice::AskPlainly { link } if self.classroom().is_course_peer(link) => {}
+            Notice::AskPlainly { link } => self.peers().send_plain_heartbeat(link),
+            Notice::AskHello { link } => self.peers().send_hello(link),
+            Notice::AskLoad { address } => {
+                self.load_polls.send(address.clone(), Request::new(Message::plain(Body::Load), address), now)
+            }
             Notice::Changed { kind, server_id, address, detail } => {
                 self.work().master_news(kind, server_id.as_ref(), &address, now);
                 if let (EventKind::PeerTimeout | EventKind::PeerLeft, Some(peer), Some(loans)) =

@@ -16,17 +16,25 @@ use super::Node;
 use super::comm::stopping;
 use super::inner_calls::answers_inner_call;
 use super::intake::query_job;
+use super::third_parties::is_native_refusal;
 use super::work::{as_order, not_a_master};
 
 impl Node {
     pub(super) fn message(&mut self, link: LinkId, message: Message, now: Time) {
-        let Message { id, body } = message;
+        let Message { id, mut body } = message;
+        if let Body::HeartbeatAnswer(_) = body.bare() {
+            let is_course = body.take_extra() == Some(Extra::CourseForm);
+            self.registry.set_course_form(link, is_course);
+        }
         if let Body::Course(envelope) = body {
             return self.course_message(link, *envelope, now);
         }
         let body = if self.worker.is_some() { as_order(body, &self.own.identity.server_id) } else { body };
         if self.is_session(link) && !matches!(body, Body::Heartbeat(_)) {
             return self.master_says(link, id, body, now);
+        }
+        if link.is_outbound() && self.peers().hello_answered(link, id.as_ref(), &body, now) {
+            return;
         }
         if link.is_outbound() && self.lending().outgoing_answered(link, id.as_ref(), &body, now) {
             return;
@@ -59,7 +67,7 @@ impl Node {
                 let code = quote(error.code.as_str(), 40);
                 let detail = quote(&error.detail, MAX_QUOTE);
                 let reason = format!("it answered the heartbeat with {code}: {detail}");
-                self.registry.rejected(link, reason, now);
+                self.registry.rejected(link, reason, !is_native_refusal(&error.code), now);
             }
             Body::CallAnswer(_) | Body::BroadcastAnswer(_) | Body::Redirect(_) if link.is_outbound() => {
                 self.caller().call_answered(id.as_ref(), body, now);

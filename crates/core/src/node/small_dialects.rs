@@ -173,6 +173,7 @@ impl Classroom<'_> {
     /// A peer has answered its heartbeat without an id, so its address stands for one.
     fn nameless_peer_answered(&mut self, link: LinkId, now: Time) {
         if let Some(server_id) = self.registry.row_on(link).and_then(|row| ServerId::new(row.address.to_string())) {
+            self.registry.set_course_form(link, true);
             self.registry.answered(link, None, HeartbeatAnswer { server_id, presence: None }, now);
         }
     }

@@ -4,12 +4,16 @@
 //! found the group: the smallest id that it sees. A master founds the group only if every master that it sees names it.
 //! A master that names another does not found a group as long as it sees that other one. If the network is split at the
 //! very first start, both sides may still found a group. `--expect` prevents that.
+//!
+//! A peer that takes no part must not prevent the founding. One whose heartbeats say nothing about a group is ignored.
+//! A third-party program that does say something gets one timeout to found a group or to admit this node. After that
+//! it only counts if it agrees with the choice of the others. A native master is waited for as long as it is ALIVE.
 
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
-use mutirao_state_machine::masters::{Sight, View};
+use mutirao_state_machine::masters::{Implementation, Participation, Sight, View};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{GroupId, GroupPresence, ServerId};
 
@@ -41,23 +45,55 @@ pub(super) struct Search {
     timeout: Duration,
     /// The master that may found the group, and since when. `None` if there is a group to join.
     lets: (Option<ServerId>, Time),
+    /// The third-party masters, each with the time until which the search waits for it. `None`: that time is over.
+    third_parties: SortedMap<ServerId, Option<Time>>,
 }
 
 impl Search {
     /// Starts a search. `timeout` is how long to wait for silent peers.
     pub(super) fn new(own_id: ServerId, group: String, expect: Option<u32>, timeout: Duration, now: Time) -> Search {
         let lets = (Some(own_id.clone()), now);
-        Search { own_id, group, expect, patience: now + timeout, timeout, lets }
+        Search { own_id, group, expect, patience: now + timeout, timeout, lets, third_parties: SortedMap::new() }
     }
 
-    /// ALIVE masters whose group has the same name.
+    /// ALIVE masters whose group has the same name, and that have a group or look for one.
+    fn participants<'a>(&'a self, view: &'a View) -> impl Iterator<Item = &'a Sight> {
+        let is_active = |sight: &Sight| Participation::of(&sight.server_id, &sight.presence) == Participation::Active;
+        view.masters.iter().filter(move |sight| sight.alive && sight.group == self.group && is_active(sight))
+    }
+
+    /// The participants that the search waits for.
     fn seen<'a>(&'a self, view: &'a View) -> impl Iterator<Item = &'a Sight> {
-        view.masters.iter().filter(|sight| sight.alive && sight.group == self.group)
+        self.participants(view).filter(|sight| !self.is_overdue(sight))
+    }
+
+    /// The third-party programs that nobody waits for any more, but that have chosen the same founder as this node.
+    fn supporters<'a>(&'a self, view: &'a View) -> impl Iterator<Item = &'a Sight> {
+        let agrees = |Sight { presence, .. }: &Sight| {
+            presence.founder.is_some()
+                && presence.founder == self.lets.0
+                && presence.sees >= self.expect.unwrap_or(0).into()
+        };
+        self.participants(view).filter(move |sight| self.is_overdue(sight) && agrees(sight))
+    }
+
+    fn is_overdue(&self, sight: &Sight) -> bool {
+        self.third_parties.get(&sight.server_id) == Some(&None)
+    }
+
+    /// Starts and ends the time of each third-party master. A restart does not give it a new one.
+    fn time_third_parties(&mut self, view: &View, now: Time) {
+        self.third_parties
+            .retain(|id, _| view.master(id).is_some_and(|it| it.implementation != Implementation::Native));
+        for sight in view.masters.iter().filter(|sight| sight.implementation == Implementation::ThirdParty) {
+            let until = self.third_parties.entry(sight.server_id.clone()).or_insert(Some(now + self.timeout));
+            until.take_if(|until| *until <= now);
+        }
     }
 
     /// What heartbeats contain during the search. A node that stays without a group lets the others found one.
     pub(super) fn presence(&self, view: &View, stays_out: bool) -> GroupPresence {
-        let sees = 1 + self.seen(view).count() as u64;
+        let sees = 1 + self.seen(view).chain(self.supporters(view)).count() as u64;
         let others = self.seen(view).filter(|sight| sight.presence.group_id.is_none()).map(|sight| &sight.server_id);
         let founder = if stays_out { others.min().cloned() } else { self.lets.0.clone() };
         GroupPresence { group_id: None, term: 0, leader: None, founder, sees }
@@ -85,13 +121,14 @@ impl Search {
 
     /// Decides what to do next. The group `given_up` is not joined again.
     pub(super) fn verdict(&mut self, view: &View, given_up: Option<&GroupId>, now: Time) -> Verdict {
+        self.time_third_parties(view, now);
         if let Some(join) = self.join(view, given_up) {
             self.lets = (None, now);
             return join;
         }
         self.choose_founder(view, now);
         let seen: Vec<&Sight> = self.seen(view).filter(|sight| sight.presence.group_id.is_none()).collect();
-        let sees = 1 + seen.len();
+        let sees = 1 + seen.len() + self.supporters(view).count();
         if let Some(expect) = self.expect {
             let waits = format!("waits for {expect} masters to see each other, as set by --expect");
             let remedy = "each of them must name the others with --peer, or be named by them";
@@ -117,7 +154,9 @@ impl Search {
             let timeout = Seconds(self.timeout);
             return Verdict::Wait(format!("waits {timeout} s for {unanswered} peers that have not answered"));
         }
-        Verdict::Found { with: seen.into_iter().map(|sight| sight.server_id.clone()).collect() }
+        Verdict::Found {
+            with: seen.into_iter().chain(self.supporters(view)).map(|sight| sight.server_id.clone()).collect(),
+        }
     }
 
     /// Chooses the group with the most members, and among equals the smallest id.
@@ -166,6 +205,7 @@ mod tests {
             group: "default".to_owned(),
             presence,
             load: (0, 0),
+            implementation: Implementation::Native,
         }
     }
 
@@ -200,7 +240,7 @@ mod tests {
             View { masters: vec![sight(2, lets(1, 3)), sight(3, lets(1, 3))], unanswered: 0, ..View::default() };
         assert_eq!(search(1, None).verdict(&willing, None, Time::ZERO), Verdict::Found { with: vec![id(2), id(3)] });
         // A master with a larger id never founds a group while it sees a smaller one, however long it waits.
-        let small = View { masters: vec![sight(1, lets(2, 2))], unanswered: 0, ..View::default() };
+        let small = View { masters: vec![sight(1, lets(1, 2))], unanswered: 0, ..View::default() };
         assert!(matches!(search(2, None).verdict(&small, None, later), Verdict::Wait(_)));
     }
 
@@ -252,6 +292,46 @@ mod tests {
         other.group = "lab".to_owned();
         let view = View { masters: vec![other], unanswered: 0, ..View::default() };
         assert_eq!(search(2, None).verdict(&view, None, Time::ZERO), Verdict::Found { with: vec![] });
+    }
+
+    fn view_of(masters: Vec<Sight>) -> View {
+        View { masters, ..View::default() }
+    }
+
+    fn third_party(nth: usize, presence: GroupPresence) -> Sight {
+        Sight { implementation: Implementation::ThirdParty, ..sight(nth, presence) }
+    }
+
+    #[test]
+    fn nobody_waits_for_a_master_that_says_nothing_about_a_group_or_has_left_one() {
+        for presence in [GroupPresence::default(), lets(2, 3)] {
+            let view = view_of(vec![sight(1, presence), sight(3, lets(2, 2))]);
+            assert_eq!(search(2, None).verdict(&view, None, Time::ZERO), Verdict::Found { with: vec![id(3)] });
+        }
+    }
+
+    #[test]
+    fn a_third_party_gets_one_timeout_to_found_or_admit_and_a_native_master_any_time() {
+        for claim in [lets(1, 1), of_group("00000000-aaaa", Some(1))] {
+            for implementation in [Implementation::ThirdParty, Implementation::Unknown, Implementation::Native] {
+                let view = view_of(vec![Sight { implementation, ..sight(1, claim.clone()) }, sight(3, lets(2, 2))]);
+                let mut search = search(2, None);
+                let mut founds = |now| matches!(search.verdict(&view, None, now), Verdict::Found { .. });
+                assert!(!founds(Time::ZERO));
+                assert_eq!(founds(Time::ZERO + TIMEOUT), implementation == Implementation::ThirdParty);
+            }
+        }
+    }
+
+    #[test]
+    fn a_third_party_counts_towards_expect_only_while_it_agrees() {
+        let mut search = search(1, Some(2));
+        let mut verdict = |presence, now| search.verdict(&view_of(vec![third_party(2, presence)]), None, now);
+        for now in [Time::ZERO, Time::ZERO + TIMEOUT] {
+            assert!(matches!(verdict(lets(2, 2), now), Verdict::Wait(_)));
+            assert!(matches!(verdict(lets(1, 1), now), Verdict::Wait(_)));
+            assert_eq!(verdict(lets(1, 2), now), Verdict::Found { with: vec![id(2)] });
+        }
     }
 
     proptest! {

@@ -158,6 +158,7 @@ mod tests {
 
     fn sight(nth: u64, alive: bool, load: (u64, u64)) -> Sight {
         Sight {
+            implementation: mutirao_state_machine::masters::Implementation::Native,
             server_id: server(nth),
             name: format!("m{nth}"),
             address: format!("10.0.0.{nth}:9101").parse().unwrap(),

@@ -4,7 +4,7 @@
 //! next command. No master gives up its group for one that has no leader, because nobody could admit it there.
 
 use mutirao_state_machine::LogLevel;
-use mutirao_state_machine::masters::{Sight, View};
+use mutirao_state_machine::masters::{Implementation, Sight, View};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorCode, EventKind};
 
@@ -24,7 +24,8 @@ impl Group {
         let others = self.view.masters.iter().filter_map(|sight| {
             let id = sight.presence.group_id.as_ref()?;
             let meets = sight.alive && sight.group == self.own.group && id != own && Some(id) != self.given_up.as_ref();
-            meets.then_some((sight, id))
+            // A third-party program may only claim to have a group.
+            (meets && sight.implementation == Implementation::Native).then_some((sight, id))
         });
         let Some((sight, other)) = others.min_by_key(|(sight, _)| !can_admit(&self.view, sight)) else { return };
         let (met, reported) = *active.strangers.entry(other.clone()).or_insert((now, None));

@@ -154,6 +154,8 @@ impl Group {
         if stored.membership.is_some() {
             new.resume(stored, now)?;
         }
+        // Peers ignore a master whose heartbeats say nothing about a group, so even the first one must.
+        new.said = new.current_presence();
         Ok(new)
     }
 
@@ -322,9 +324,8 @@ impl Group {
         self.say();
     }
 
-    /// Updates what heartbeats say about the group. Requests an immediate heartbeat if others wait for the change.
-    fn say(&mut self) {
-        let now_said = match &self.active {
+    fn current_presence(&self) -> GroupPresence {
+        match &self.active {
             Some(active) => GroupPresence {
                 group_id: Some(active.membership.group_id.clone()),
                 term: active.standing.term,
@@ -333,7 +334,12 @@ impl Group {
                 sees: active.ledger.members().count() as u64,
             },
             None => self.search.presence(&self.view, self.stays_out),
-        };
+        }
+    }
+
+    /// Updates what heartbeats say about the group. Requests an immediate heartbeat if others wait for the change.
+    fn say(&mut self) {
+        let now_said = self.current_presence();
         let news = now_said.group_id != self.said.group_id
             || now_said.founder != self.said.founder
             // Nobody waits for a larger number, and each new member would cost heartbeats between all pairs.

@@ -66,6 +66,7 @@ fn view(group_id: &str, sees: u64) -> View {
         group: "default".to_owned(),
         presence,
         load: (0, 0),
+        implementation: mutirao_state_machine::masters::Implementation::Native,
     };
     View { masters: vec![sight], unanswered: 0, ..View::default() }
 }

@@ -74,7 +74,7 @@ mod tests {
             while let Some(effect) = registry.poll_effect() {
                 if let Effect::Output(Output::Open { link, .. }) = effect {
                     connections += 1;
-                    registry.opened(link, now);
+                    registry.opened(link, "10.0.0.2:40000".parse().unwrap(), master().socket().unwrap(), now);
                     assert!(!registry.row_on(link).unwrap().may_hear_worker());
                 }
             }

@@ -61,6 +61,8 @@ impl Registry {
             responder: match &peer.presence {
                 _ if peer.refusal.is_some() => Responder::Master(None),
                 _ if peer.status != Status::Alive => Responder::Nobody,
+                // A third-party voter may be a member of the group.
+                Some(it) if peer.is_third_party() && it.group_presence.group_id.is_none() => Responder::Foreign,
                 Some(it) if it.role == Role::Master => Responder::Master(it.group_presence.group_id.clone()),
                 Some(_) => Responder::Nobody,
                 None => Responder::Foreign,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mio::net::TcpStream;
 use mio::{Interest, Registry};
-use mutirao_state_machine::links::LinkOwner;
+use mutirao_state_machine::links::{LinkOwner, outbound_session};
 use mutirao_state_machine::{Input, LinkId};
 use mutirao_transport::Certificates;
 use mutirao_transport::stream::Stream;
@@ -81,7 +81,8 @@ impl Sockets {
         } else {
             self.dialects.confirmed(&address)
         };
-        let mut connection = Connection::new(stream, link, Session::opened(dialect), now);
+        let session = outbound_session(link, dialect, self.dialects.is_told_course(&address));
+        let mut connection = Connection::new(stream, link, session, now);
         connection.outbound = Some(Box::new(Outbound { address, spoken: None, asked: false, heard: false }));
         let full = || io::Error::other("this node has no room for another connection");
         let slot = self.connections.vacant().ok_or_else(full)?;

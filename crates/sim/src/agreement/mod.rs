@@ -21,6 +21,7 @@ use mutirao_group::AgreementConfig;
 pub(super) use oracle::Agreement;
 
 use super::dice::Dice;
+use super::foreign::FourTaskBehaviour;
 use super::network::Host;
 use super::plan::{Plan, Program, draw_timeout, masters};
 
@@ -83,6 +84,21 @@ impl AgreementPlan {
     }
 }
 
+/// Adds up to two programs that take no part in elections. Most masters call them.
+fn add_four_task_peers(programs: &mut Vec<Program>, timeout: Duration, dice: &mut Dice) {
+    for _ in 0..dice.pick(3) {
+        let host = programs.len();
+        for program in programs.iter_mut() {
+            if let Program::Master { peers } = program
+                && dice.chance(75)
+            {
+                peers.push(host);
+            }
+        }
+        programs.push(Program::FourTaskPeer(FourTaskBehaviour::draw(timeout, dice)));
+    }
+}
+
 /// Draws a group of 1 to 5 masters with 1 to 4 clients.
 pub(super) fn plan(seed: u64) -> Plan {
     let mut dice = Dice::new(seed ^ 0x6709_6709_6709_6709);
@@ -100,6 +116,7 @@ pub(super) fn plan(seed: u64) -> Plan {
         *program = Program::Master { peers: peers.collect() };
     }
     programs.extend((0..1 + dice.pick(4)).map(|_| Program::GroupClient));
+    add_four_task_peers(&mut programs, timeout, &mut Dice::new(seed ^ 0x4a5c));
     let loses_state = count >= 3 && dice.chance(40);
     // Forced removals may leave a group without a majority. Do not combine them with members that are lost for good.
     let removes = !loses_state && dice.chance(50);

@@ -1,4 +1,4 @@
-//! Checks the invariants of a group, based on what clients, disks and members show. All but the last hold within one
+//! Checks the invariants of a group, based on what clients, disks and members show. The first five hold within one
 //! group id.
 //!
 //! 1. **One leader per term.**
@@ -9,7 +9,8 @@
 //!    grant.
 //! 5. **Exclusive leases.** A holder that stops at 80 % of its term, counted from sending the request, has stopped
 //!    before the next grant, even if clocks are wrong by up to a tenth.
-//! 6. **One founding**, if all masters are expected, or as long as there are no faults.
+//! 6. **One founding**, if all masters are expected, or as long as there are no faults. Peers that take no part in
+//!    elections neither cause a second one nor prevent the first, whatever their heartbeats claim.
 //! 7. **Fences grow across groups.** If a group is founded anew after a loss of state, its fences are larger than all
 //!    that clients received before.
 

@@ -4,6 +4,7 @@ mod behaviour;
 #[cfg(test)]
 mod classroom;
 mod flood;
+mod four_tasks;
 mod master;
 #[cfg(test)]
 mod partner;
@@ -11,5 +12,6 @@ mod worker;
 
 pub(super) use behaviour::Behaviour;
 pub(super) use flood::Flood;
+pub(super) use four_tasks::{FourTaskBehaviour, FourTaskPeer};
 pub(super) use master::ForeignMaster;
 pub(super) use worker::ForeignWorker;

@@ -4,4 +4,5 @@ pub mod exercise;
 pub(crate) mod group;
 pub(crate) mod ledger;
 pub(crate) mod ledger_json;
+pub mod non_voters;
 pub(crate) mod settings;

@@ -8,4 +8,5 @@ pub mod gossip;
 pub mod incident;
 pub(crate) mod nodes;
 pub mod shared;
+pub mod third_party;
 pub(crate) mod why;

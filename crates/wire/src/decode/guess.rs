@@ -19,7 +19,7 @@ pub(super) const ADVICE: &str = "try the TASK HEARTBEAT, LOAD, REDIRECT or ELECT
 const MAX_RESPELLED: usize = 64;
 
 /// The text under `key` in any letter case. The exact key comes first.
-pub(super) fn text_of(fields: &Fields, key: &str) -> Option<String> {
+pub(crate) fn text_of(fields: &Fields, key: &str) -> Option<String> {
     Some(string(fields.parts.by(Manner::Typed).value(key).ok()??)?.into_owned())
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn is_task(name: &str) -> bool {
 
 /// Whether the line is another program's error, in English or Portuguese: `{"erro":"..."}`, `{"STATUS":"ERROR"}`, or
 /// plain text such as `Error: ...`.
-pub(crate) fn is_error(line: &[u8]) -> bool {
+pub fn is_error(line: &[u8]) -> bool {
     let Some(at) = line.windows(4).position(|word| word.eq_ignore_ascii_case(b"erro")) else { return false };
     let Some((_, fields)) = fields_of(line) else { return at == 0 };
     let has = |key| matches!(fields.parts.any_case(key), Ok(Some(json)) if !["false", "0", "\"\""].contains(&json));

@@ -69,7 +69,7 @@ pub(crate) fn wrong_answer(line: &[u8]) -> Option<&'static str> {
     fields_of(line).is_none_or(|(_, fields)| is_answer(&fields)).then(|| why_ignored(line))
 }
 
-pub(super) fn fields_of(line: &[u8]) -> Option<(&str, Fields<'_>)> {
+pub(crate) fn fields_of(line: &[u8]) -> Option<(&str, Fields<'_>)> {
     let text = str::from_utf8(line).ok()?;
     Some((text, Fields::read(text).ok()?))
 }

@@ -24,7 +24,7 @@ mod request;
 #[cfg(test)]
 mod tests;
 
-pub(super) use ignored::{refusal, why_ignored, wrong_answer};
+pub(super) use ignored::{fields_of, refusal, why_ignored, wrong_answer};
 
 use super::course::Envelope;
 use super::dialect::gen2026_1::is_answer_type;

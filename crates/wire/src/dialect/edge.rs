@@ -9,9 +9,10 @@ use super::{CloseReason, Decoded, Dialect, ErrorCounts, Prepared, gen2025_2, gen
 use crate::cause::{Extra, Facts};
 use crate::classroom::version1;
 use crate::course::{Envelope, Payload, VERSION};
-use crate::decode::{Shape, Undecoded, guess, jobs, read_from, refusal, why_ignored, wrong_answer};
+use crate::decode::{Shape, Undecoded, fields_of, guess, jobs, read_from, refusal, why_ignored, wrong_answer};
 use crate::encode::{encode, query};
 use crate::people::Sender;
+use crate::third_party::PeerLoad;
 use crate::time::Time;
 use crate::{
     Body, ErrorAnswer, ErrorCode, HEAD_DEADLINE, Heartbeat, HeartbeatAnswer, LINE_DEADLINE, LoanForm, MAX_LINE_BYTES,
@@ -72,6 +73,19 @@ pub struct Edge {
     /// Whether a failed attempt comes as [`Body::Explained`] if it has a `CAUSE`, `CANCEL` if it has `BY`, and
     /// `RESULT` if it has `READER`.
     pub(crate) reads_causes: bool,
+    pub(crate) probe: Option<Probe>,
+}
+
+/// What a node wants to find out on a link to a peer that may be a third-party program.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Probe {
+    /// Answers to heartbeats in the course's form come with [`Extra::CourseForm`].
+    Heartbeats,
+    /// The operator has named the peer's generation, so all answers to heartbeats come with [`Extra::CourseForm`].
+    CourseHeartbeats,
+    /// The answer to `LOAD` comes as [`Body::PeerLoad`].
+    Load,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,6 +144,7 @@ impl Edge {
             usual_id: None,
             held: None,
             reads_causes: false,
+            probe: None,
         }
     }
 
@@ -407,6 +422,11 @@ impl Edge {
             self.answer_bare(prepared, 1, out);
             return Ok(None);
         }
+        if self.probe == Some(Probe::Load)
+            && let Some(load) = PeerLoad::read_line(line)
+        {
+            return Ok(Some(Decoded::Message(Message::plain(Body::PeerLoad(Box::new(load))))));
+        }
         let read = read_from(line, self.usual_id.as_deref());
         if let Err(Undecoded::Refused(answer)) = &read
             && is_no_json(answer)
@@ -438,6 +458,9 @@ impl Edge {
                         self.usual_id = prepared.server_id().map(Box::new);
                     }
                     loans::name_form(&mut message.body, shape);
+                    if matches!(message.body, Body::HeartbeatAnswer(_)) && self.shows_course(line, shape) {
+                        message.body = message.body.with(Extra::CourseForm);
+                    }
                     if self.reads_causes
                         && matches!(&message.body, Body::WorkerStatus(status) if !status.ok && status.attempt.is_some())
                         && let Some(facts) = str::from_utf8(line).ok().and_then(Facts::in_line)
@@ -504,6 +527,16 @@ impl Edge {
         })
     }
 
+    /// Whether this answer to a heartbeat comes with [`Extra::CourseForm`].
+    fn shows_course(&self, line: &[u8], shape: Shape) -> bool {
+        let lacks_id = || fields_of(line).is_some_and(|(_, fields)| fields.text("SERVER_ID").is_none());
+        match self.probe {
+            Some(Probe::Heartbeats) => shape == Shape::Uuid && lacks_id(),
+            Some(Probe::CourseHeartbeats) => shape != Shape::Native,
+            Some(Probe::Load) | None => false,
+        }
+    }
+
     /// Counts the unusable lines in a row, and says why this line must get no answer: the sender might answer that in
     /// turn, and so on for ever.
     fn reason_for_silence(&mut self, line: &[u8], read: &Result<(Message, Shape), Undecoded>) -> Option<&'static str> {
@@ -566,6 +599,8 @@ impl Edge {
     fn note(&mut self, message: &Message, shape: Shape) {
         match &message.body {
             Body::Heartbeat(_) => self.asked = shape,
+            // A slow native peer also answers the plain heartbeat that has followed the first one.
+            Body::HeartbeatAnswer(_) if self.probe.is_some() && self.spoken == Some(Dialect::Native) => return,
             Body::HeartbeatAnswer(_) => {}
             // Native masters acknowledge a registration in the same words, and need the native fields of the ALIVE.
             Body::StatusAck(_) if self.is_outbound() && self.loan_form.is_some() && self.form.is_none() => {}

@@ -54,6 +54,12 @@ impl DialectMemory {
         self.entries.entry(address.clone()).or_default().told = Some(dialect);
     }
 
+    /// Whether the operator has said that the peer speaks one of the course's generations.
+    #[doc(hidden)]
+    pub fn is_told_course(&self, address: &Address) -> bool {
+        self.entries.get(address).and_then(|entry| entry.told).is_some_and(|told| told != Dialect::Native)
+    }
+
     /// Notes which dialect the peer has shown to speak. Returns whether this is new, and so worth storing.
     pub fn learn(&mut self, address: &Address, dialect: Dialect) -> bool {
         let Some(entry) = self.entry(address) else { return false };

@@ -16,7 +16,7 @@ pub(super) mod opening;
 mod seed;
 mod spelling;
 
-pub use edge::Edge;
+pub use edge::{Edge, Probe};
 pub use error_counts::ErrorCounts;
 pub use memory::DialectMemory;
 pub use opening::Opening;

@@ -25,6 +25,9 @@ use crate::cause::Extra;
 use crate::declaration::declare::{Choice, Codec, Declared, PAGE_END, Plain};
 use crate::needs::Stock;
 
+/// The most bytes of `NON_VOTERS` with one entry.
+const NON_VOTER_ROOM: usize = 4096;
+
 /// Appends `message` as a line in native form, newline included.
 ///
 /// If the line would be longer than [`super::MAX_LINE_BYTES`], a page is cut after the last entry that fits, and the
@@ -104,6 +107,7 @@ fn encode_body(body: &Body, id: Option<&RequestId>, out: &mut Vec<u8>) {
         Body::Course(envelope) => out.extend((envelope.line() + "\n").bytes()),
         Body::Version1(line) => out.extend(line.as_str().bytes().chain(*b"\n")),
         Body::Piggyback(line) => line.write(None, out),
+        Body::PeerLoad(load) => response("LOAD", "OK", id, out).all(&(**load).clone().unwrap_or_default()).end(),
         body => write_declared(body, id, out),
     }
 }
@@ -121,6 +125,8 @@ fn encode_explained(body: &Body, extra: &Extra, id: Option<&RequestId>, out: &mu
     encode_body(body, id, out);
     // A sentence that is cut leaves room for a code.
     out.truncate(out.len() - "}\n".len());
+    // A list is written with at least one entry, and the members of a huge group may have filled the line.
+    let is_full = matches!(extra, Extra::NonVoters(_)) && out.len() - start > crate::MAX_LINE_BYTES - NON_VOTER_ROOM;
     let line = Object { out, start, page: None };
     match extra {
         Extra::Facts(facts) => line.all(facts).end(),
@@ -129,7 +135,9 @@ fn encode_explained(body: &Body, extra: &Extra, id: Option<&RequestId>, out: &mu
         Extra::Sender(sender) => line.all(sender).end(),
         Extra::Job(job) => line.text("JOB_ID", job.as_str()).end(),
         Extra::Loan(loan) => line.text("LOAN_ID", loan.as_str()).end(),
-        Extra::Stocks(_) => line.end(),
+        Extra::NonVoters(_) if is_full => line.end(),
+        Extra::NonVoters(peers) => line.all(peers).end(),
+        Extra::Stocks(_) | Extra::CourseForm => line.end(),
     }
 }
 

@@ -87,6 +87,13 @@ impl Session {
         self
     }
 
+    /// Passes on what a probe is to find out. Programs that use the library would not recognise such messages.
+    #[doc(hidden)]
+    pub fn with_probe(mut self, probe: Option<crate::Probe>) -> Session {
+        self.edge.probe = probe;
+        self
+    }
+
     fn new(edge: Edge) -> Session {
         Session { edge, turns: None }
     }

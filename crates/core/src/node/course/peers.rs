@@ -28,9 +28,7 @@ impl Classroom<'_> {
         } else {
             self.course.trials.end(&row.address);
         }
-        let speaks = self.course.neighbours.contains_key(&row.address)
-            || self.course.settings.speaks(&row.address)
-            || self.course.trials.begins(&row.address, sequence);
+        let speaks = self.is_course_peer(link) || self.course.trials.begins(&row.address, sequence);
         if speaks {
             self.send_probe(link, &row.address.clone());
         } else if let Some(probes) = self.course.probes.as_mut().filter(|_| row.status != Status::Alive) {
@@ -38,6 +36,12 @@ impl Classroom<'_> {
             self.course.check_later(now);
         }
         speaks
+    }
+
+    /// Whether the peer on this link is known to speak this generation.
+    pub(in crate::node) fn is_course_peer(&self, link: LinkId) -> bool {
+        let speaks = |address| self.course.neighbours.contains_key(address) || self.course.settings.speaks(address);
+        self.registry.address_of(link).is_some_and(speaks)
     }
 
     /// The other side has closed this link, perhaps in place of an answer to the first heartbeat.
@@ -72,7 +76,7 @@ impl Classroom<'_> {
         let Some(row) = self.registry.row_on(link).filter(|_| answer.source != Party::unknown()) else { return };
         let address = row.address.clone();
         let party = answer.source.clone();
-        let was_known = self.course.neighbours.contains_key(&address) || self.course.settings.speaks(&address);
+        let was_known = self.is_course_peer(link);
         // A slow native peer answers the heartbeat first, and then the probe.
         if row.status == Status::Alive && !row.is_stranger() && !was_known || row.is_self {
             return;
@@ -105,6 +109,7 @@ impl Classroom<'_> {
         if let Some(loans) = self.loans.as_mut() {
             loans.peer_alive(&server_id, now);
         }
+        self.registry.set_course_form(link, true);
         self.registry.answered(link, None, HeartbeatAnswer { server_id, presence: None }, now);
         self.registry.describe(link, party.node_label.clone(), trouble);
         self.course.neighbours.insert(address, Neighbour { party, own });

@@ -61,7 +61,12 @@ const OF_AGREEMENT: &[Table] = &[
     ("## In HEARTBEAT and HELLO", 0, &[of::<GroupPresence>()], &[]),
     ("## The proof of the key", 0, &[of::<Proof>()], &["PROVED"]),
     ("## The head of messages between members", 0, &[of::<Envelope>()], &[]),
-    ("## ELECT", 0, &[of::<ElectAnswer>()], &["LEADER_RAFT_ID", "LEADER_NAME", "LEADER_ADDRESS", "LEADER_STATUS"]),
+    (
+        "## ELECT",
+        0,
+        &[of::<ElectAnswer>(), of::<crate::non_voters::NonVoters>()],
+        &["LEADER_RAFT_ID", "LEADER_NAME", "LEADER_ADDRESS", "LEADER_STATUS"],
+    ),
     ("## ELECT", 1, &[of::<ElectKind>()], &["KIND"]),
     ("## ELECT", 2, &[of::<ElectVote>()], &["KIND"]),
     ("## AGREE", 0, &[of::<LedgerAnswer>()], &[]),

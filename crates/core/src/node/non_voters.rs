@@ -1,0 +1,73 @@
+//! Explains in the answer to `ELECT` which ALIVE peers are not members of the group, and why.
+
+use mutirao_peers::peer::Peer;
+use mutirao_peers::registry::Registry;
+use mutirao_sorted::{Order, SortedSet};
+use mutirao_state_machine::masters::Participation;
+use mutirao_wire::cause::Extra;
+use mutirao_wire::non_voters::{MAX_NON_VOTERS, NonVoter, NonVoterCause, NonVoters};
+use mutirao_wire::{Body, ElectAnswer, Role, ServerId, Status};
+
+/// The answer with `NON_VOTERS`, if there are any. Unless it has a more urgent `REASON`, that names the first of them.
+pub(super) fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> Body {
+    let members = answer.voters.iter().chain(&answer.learners);
+    let mut listed: SortedSet<&ServerId> = members.map(|member| &member.server_id).collect();
+    let mut peers = Vec::new();
+    for peer in registry.rows().filter(|peer| peer.status == Status::Alive) {
+        if let Some(server_id) = &peer.server_id
+            && listed.insert(server_id)
+            && let Some((cause, reason)) = why_not_voting(peer, &answer)
+        {
+            let name = peer.name().unwrap_or(server_id.tag()).to_owned();
+            peers.push(NonVoter { name, address: peer.address.clone(), cause, reason });
+        }
+    }
+    peers.order_by_key(|peer| peer.cause);
+    let count = peers.len();
+    peers.truncate(MAX_NON_VOTERS);
+    let Some(NonVoter { name, address, cause, reason }) = peers.first() else {
+        return Body::ElectAnswer(Box::new(answer));
+    };
+    // The other causes are temporary, or what the operator has configured.
+    if *cause <= NonVoterCause::LeftGroup {
+        let more = if count > 1 { format!("; NON_VOTERS lists {} more", count - 1) } else { String::new() };
+        answer.reason.get_or_insert(format!("{name} at {address} takes no part in this election: {reason}{more}"));
+    }
+    Body::ElectAnswer(Box::new(answer)).with(Extra::NonVoters(NonVoters { peers }))
+}
+
+/// `None` for a master that is founding or joining the group together with this one.
+fn why_not_voting(peer: &Peer, own: &ElectAnswer) -> Option<(NonVoterCause, String)> {
+    let third_party = |reason: &str| Some((NonVoterCause::ThirdParty, reason.to_owned()));
+    let Some(presence) = &peer.presence else {
+        if peer.serves_only_heartbeats() {
+            let reason = "it answers only heartbeats from other machines, until it has --host 0.0.0.0 with --insecure or a secret";
+            return Some((NonVoterCause::HeartbeatsOnly, reason.to_owned()));
+        }
+        return match &peer.trouble {
+            Some(trouble) => third_party(trouble),
+            None => third_party("its heartbeats name no group"),
+        };
+    };
+    if presence.role == Role::Worker {
+        return Some((NonVoterCause::Worker, "it is a worker".to_owned()));
+    }
+    if presence.group != own.group {
+        let reason = format!("its group is named `{}`, and this one `{}`", presence.group, own.group);
+        return Some((NonVoterCause::OtherGroup, reason));
+    }
+    let group_id = presence.group_presence.group_id.as_ref();
+    match Participation::of(&presence.server_id, &presence.group_presence) {
+        Participation::None => third_party("its heartbeats have neither FOUNDER nor GROUP_ID"),
+        _ if peer.is_third_party() => third_party("it is a third-party program that has not joined the group"),
+        Participation::Left => Some((NonVoterCause::LeftGroup, "it has left the group".to_owned())),
+        Participation::Active if own.voters.is_empty() => None,
+        Participation::Active if group_id.is_none() || group_id == own.group_id.as_ref() => {
+            Some((NonVoterCause::Joining, "it has not joined the group yet".to_owned()))
+        }
+        Participation::Active => {
+            let reason = "it is in another group of the same name";
+            Some((NonVoterCause::SeparateGroup, reason.to_owned()))
+        }
+    }
+}

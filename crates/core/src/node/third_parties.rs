@@ -1,0 +1,68 @@
+//! Sends the probes of the registry to peers that may be third-party programs, and passes their answers back.
+
+use mutirao_peers::registry::LoadError;
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::links::LinkOwner;
+use mutirao_state_machine::masters::Implementation;
+use mutirao_state_machine::requests::{Outcome, PATIENCE, Policy};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Body, ErrorCode, GroupPresence, Heartbeat, LoadReport, Message, Presence, RequestId};
+
+use super::subjects::Peers;
+
+pub(super) const LOAD_POLICY: Policy = Policy { owner: LinkOwner::LoadPolls, shares: false, patience: Some(PATIENCE) };
+
+/// The `ID` of `HELLO`, which tells its errors from those about heartbeats.
+const HELLO_ID: &str = "hello";
+
+/// Whether a native node may refuse a well-formed question with this code.
+pub(super) fn is_native_refusal(code: &ErrorCode) -> bool {
+    matches!(code, ErrorCode::Unauthorized | ErrorCode::Forbidden | ErrorCode::Busy | ErrorCode::Stopping)
+}
+
+impl Peers<'_> {
+    pub(super) fn send_plain_heartbeat(&mut self, link: LinkId) {
+        self.comm.send(link, Message::plain(Body::Heartbeat(Heartbeat::default())));
+    }
+
+    pub(super) fn send_hello(&mut self, link: LinkId) {
+        self.comm.send(link, Message { id: RequestId::new(HELLO_ID), body: Body::Hello });
+    }
+
+    /// Some programs answer a heartbeat by returning it with their own id. The name, group, load and services in such an
+    /// answer are those of this node.
+    pub(super) fn discard_mirrored_fields(&self, link: LinkId, presence: &mut Presence) {
+        let own = &self.own.identity;
+        if presence.name == own.name
+            && presence.server_id != own.server_id
+            && presence.address == self.directory().address_on(link)
+            && self.registry.row_on(link).is_some_and(|row| !row.is_native())
+        {
+            presence.name = presence.server_id.short().to_owned();
+            presence.group_presence = GroupPresence::default();
+            presence.load = LoadReport::default();
+            presence.services.clear();
+        }
+    }
+
+    /// Whether this message answers the probe `HELLO`. If so, it is handled here.
+    pub(super) fn hello_answered(&mut self, link: LinkId, id: Option<&RequestId>, body: &Body, now: Time) -> bool {
+        let is_ours = |task: &str| id.map_or(task == "HELLO", |id| id.as_str() == HELLO_ID);
+        let implementation = match body {
+            Body::HelloAnswer(_) => Implementation::Native,
+            Body::Error(error) if is_ours(&error.task) && is_native_refusal(&error.code) => Implementation::Native,
+            Body::Error(error) if is_ours(&error.task) => Implementation::ThirdParty,
+            _ => return false,
+        };
+        self.registry.hello_answered(link, implementation, now)
+    }
+
+    pub(super) fn on_load_polled(&mut self, Outcome { request, answer }: Outcome<Address>, now: Time) {
+        let outcome = match answer {
+            Ok(Body::PeerLoad(load)) => load.map_err(LoadError::Invalid),
+            Ok(Body::Error(error)) if error.code == ErrorCode::Forbidden => Err(LoadError::Forbidden),
+            _ => Err(LoadError::Unanswered),
+        };
+        self.registry.load_answered(&request.purpose, outcome, now);
+    }
+}

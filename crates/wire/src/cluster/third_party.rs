@@ -1,0 +1,87 @@
+//! The answer to `LOAD` of a third-party program, which may leave out most fields.
+
+use crate::declaration::declare::{Declared, OrDefault, declare};
+use crate::declaration::parts::Manner;
+use crate::decode::{fields_of, guess};
+use crate::{LoadReport, Permille};
+
+declare! {
+    /// The load that a third-party program reports. It has at least one of `CPU`, `PENDING` and `SATURATED`.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+    pub struct PeerLoad {
+        /// `CPU`, as in [`LoadReport`].
+        pub cpu: Option<Permille> = "CPU",
+        /// `MEMORY`.
+        pub memory: Permille = "MEMORY" as OrDefault,
+        /// `PENDING`.
+        pub pending: Option<u64> = "PENDING",
+        /// `RUNNING`.
+        pub running: u64 = "RUNNING" as OrDefault,
+        /// `WORKERS`.
+        pub workers: u64 = "WORKERS" as OrDefault,
+        /// `SATURATED`.
+        pub saturated: Option<bool> = "SATURATED",
+    }
+}
+
+impl PeerLoad {
+    /// Reads the line that follows `LOAD`. `None` if it reports no load. The error names an invalid field, because a
+    /// peer with `"SATURATED":"yes"` must not pass for an idle one.
+    pub(crate) fn read_line(line: &[u8]) -> Option<Result<PeerLoad, String>> {
+        let (_, fields) = fields_of(line)?;
+        if !guess::text_of(&fields, "RESPONSE").is_some_and(|response| response.eq_ignore_ascii_case("OK")) {
+            return None;
+        }
+        match PeerLoad::read(fields.parts.by(Manner::Quoted)) {
+            Ok(PeerLoad { cpu: None, pending: None, saturated: None, .. }) => None,
+            Ok(load) => Some(Ok(load)),
+            Err(fault) => Some(Err(fault.detail)),
+        }
+    }
+
+    /// The load with zero for each missing figure.
+    pub fn report(&self) -> LoadReport {
+        LoadReport {
+            cpu: self.cpu.unwrap_or_default(),
+            memory: self.memory,
+            pending: self.pending.unwrap_or_default(),
+            running: self.running,
+            workers: self.workers,
+            saturated: self.saturated.unwrap_or_default(),
+        }
+    }
+}
+
+impl From<LoadReport> for PeerLoad {
+    fn from(LoadReport { cpu, memory, pending, running, workers, saturated }: LoadReport) -> PeerLoad {
+        PeerLoad { cpu: Some(cpu), memory, pending: Some(pending), running, workers, saturated: Some(saturated) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(fields: &str) -> Option<Result<LoadReport, String>> {
+        let line = format!(r#"{{"TASK":"LOAD",{fields}}}"#);
+        PeerLoad::read_line(line.as_bytes()).map(|load| load.map(|load| load.report()))
+    }
+
+    #[test]
+    fn one_figure_is_enough_in_any_letter_case() {
+        let busy = LoadReport { cpu: Permille::new(123), ..LoadReport::default() };
+        assert_eq!(read(r#""RESPONSE":"OK","CPU":12.3456"#), Some(Ok(busy)));
+        let saturated = LoadReport { saturated: true, ..LoadReport::default() };
+        assert_eq!(read(r#""response":"ok","saturated":true"#), Some(Ok(saturated)));
+    }
+
+    #[test]
+    fn an_answer_without_a_load_or_with_an_invalid_one_is_not_taken_for_an_idle_peer() {
+        assert_eq!(read(r#""RESPONSE":"OK""#), None);
+        assert_eq!(read(r#""RESPONSE":"ERROR","CPU":1"#), None);
+        for (key, value) in [("SATURATED", r#""yes""#), ("CPU", "-1"), ("PENDING", "[]")] {
+            let error = read(&format!(r#""RESPONSE":"OK","{key}":{value}"#)).unwrap().unwrap_err();
+            assert!(error.contains(key), "{error}");
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! Peers that know only HEARTBEAT, LOAD, REDIRECT and ELECT.
+
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::doctor::finds;
+use crate::support::fake_peer::Closing;
+use crate::support::mixed_class::{self, Network};
+use crate::support::ports::free_port;
+use crate::support::process::Process;
+use crate::support::site::Site;
+use crate::support::{Client, FakePeer, NodeProcess, wait_until};
+
+struct OneMachine;
+
+impl Network for OneMachine {
+    fn ip(&self, _: usize) -> String {
+        "127.0.0.1".to_owned()
+    }
+
+    fn spawn(&self, _: usize, command: &mut Command) -> Process {
+        Process::spawn(command)
+    }
+
+    fn ask(&self, _: usize, port: u16, request: &Value) -> Option<Value> {
+        Client::try_ask(port, request)
+    }
+}
+
+#[test]
+fn masters_elect_and_redirect_among_idle_busy_slow_silent_and_wrong_peers() {
+    mixed_class::run(&OneMachine, "", 0);
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn the_order_in_which_masters_and_peers_start_does_not_matter() {
+    (1..6).for_each(|seed| mixed_class::run(&OneMachine, "", seed));
+}
+
+#[test]
+fn a_master_of_the_course_gets_only_heartbeats_and_the_doctor_says_that_it_does_not_vote() {
+    let alive = r#"{"SERVER_UUID":"Master_B","TASK":"HEARTBEAT","RESPONSE":"ALIVE"}"#;
+    let peer = FakePeer::repeating(free_port(), alive, Closing::Never);
+    let node = NodeProcess::start(&["--peer", &peer.address(), "--interval", "0.1"]);
+    finds(&Site::new(), &node.address(), "voters OK", &format!("Master_B at {} does not vote", peer.address()));
+    wait_until("five heartbeats", || peer.noted().len() >= 5);
+    assert!(peer.noted().iter().all(|it| it.line["TASK"] != "LOAD" && it.line["TASK"] != "HELLO"));
+}
