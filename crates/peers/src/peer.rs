@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use mutirao_state_machine::LinkId;
-use mutirao_state_machine::masters::{Implementation, Occupant};
+use mutirao_state_machine::masters::{Implementation, Occupant, Participation};
 use mutirao_wire::third_party::PeerLoad;
 use mutirao_wire::time::{Seconds, Time, micros};
 use mutirao_wire::{Address, Learnt, LoadReport, NodeEntry, Permille, Presence, Score, ServerId, Status};
@@ -177,7 +177,10 @@ impl Peer {
 
     /// Whether it may serve calls and the other tasks of native masters. A third-party program must offer a service.
     pub(crate) fn serves_native_tasks(&self) -> bool {
-        self.presence.as_ref().is_some_and(|presence| !self.is_third_party() || !presence.services.is_empty())
+        let Some(presence) = &self.presence else { return false };
+        let says_no_group = Participation::of(&presence.server_id, &presence.group_presence) == Participation::None;
+        let is_doubtful = says_no_group && self.probes.awaits_hello() && !self.is_native();
+        !(self.is_third_party() || is_doubtful) || !presence.services.is_empty()
     }
 
     /// Whether it is a native master of which this node reaches only the port for heartbeats.
@@ -195,7 +198,7 @@ impl Peer {
         let in_heartbeat = self.presence.as_ref().map(|presence| presence.load);
         match &self.probes.load {
             Some(Ok(load)) if self.is_third_party() => Some(*load),
-            Some(Err(LoadError::Invalid(_))) => None,
+            Some(Err(LoadError::Invalid(_) | LoadError::Unreachable)) if self.is_third_party() => None,
             // Fields that a heartbeat lacks are read as zero.
             _ if self.is_third_party() && in_heartbeat == Some(LoadReport::default()) => None,
             _ => in_heartbeat.map(PeerLoad::from),

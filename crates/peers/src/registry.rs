@@ -231,7 +231,7 @@ impl Registry {
     pub fn refused(&mut self, link: LinkId, reason: String, now: Time) {
         self.on_link(link, |peer, rng| {
             peer.beat.refused(now, rng);
-            peer.probes.reset();
+            peer.probes.refused();
             peer.mute = false;
             peer.deed = None;
             peer.pushes = false;

@@ -29,7 +29,7 @@ pub(super) fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> B
         return Body::ElectAnswer(Box::new(answer));
     };
     // The other causes are temporary, or what the operator has configured.
-    if *cause <= NonVoterCause::LeftGroup {
+    if *cause <= NonVoterCause::ThirdParty {
         let more = if count > 1 { format!("; NON_VOTERS lists {} more", count - 1) } else { String::new() };
         answer.reason.get_or_insert(format!("{name} at {address} takes no part in this election: {reason}{more}"));
     }
@@ -60,14 +60,10 @@ fn why_not_voting(peer: &Peer, own: &ElectAnswer) -> Option<(NonVoterCause, Stri
     match Participation::of(&presence.server_id, &presence.group_presence) {
         Participation::None => third_party("its heartbeats have neither FOUNDER nor GROUP_ID"),
         _ if peer.is_third_party() => third_party("it is a third-party program that has not joined the group"),
-        Participation::Left => Some((NonVoterCause::LeftGroup, "it has left the group".to_owned())),
         Participation::Active if own.voters.is_empty() => None,
-        Participation::Active if group_id.is_none() || group_id == own.group_id.as_ref() => {
-            Some((NonVoterCause::Joining, "it has not joined the group yet".to_owned()))
+        _ if group_id.is_none() || group_id == own.group_id.as_ref() => {
+            Some((NonVoterCause::NoGroup, "it is still joining, or was told to leave the group".to_owned()))
         }
-        Participation::Active => {
-            let reason = "it is in another group of the same name";
-            Some((NonVoterCause::SeparateGroup, reason.to_owned()))
-        }
+        _ => Some((NonVoterCause::SeparateGroup, "it is in another group of the same name".to_owned())),
     }
 }

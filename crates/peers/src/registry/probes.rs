@@ -59,6 +59,8 @@ pub enum LoadError {
     Forbidden,
     /// It does not know the task, or has not answered in time.
     Unanswered,
+    /// It has refused the connection for heartbeats.
+    Unreachable,
     /// Its answer has this mistake.
     Invalid(String),
 }
@@ -117,9 +119,16 @@ impl Probes {
         }
     }
 
-    /// Forgets everything, because another program may be at the address. A pending `LOAD` is then ignored.
-    pub(super) fn reset(&mut self) {
-        *self = Probes::default();
+    /// Nothing listens at the address. The program may come back changed, so it is probed again, and a pending `LOAD`
+    /// is ignored.
+    pub(super) fn refused(&mut self) {
+        let implementation = self.implementation;
+        *self = Probes { implementation, load: Some(Err(LoadError::Unreachable)), ..Probes::default() };
+    }
+
+    /// Whether `HELLO` is pending.
+    pub(crate) fn awaits_hello(&self) -> bool {
+        self.hello_link.is_some()
     }
 
     /// Another id has answered, so only the form of that answer is still known. Returns whether a new connection must
@@ -218,6 +227,7 @@ impl Registry {
             probes.hello_link = Some(link);
             self.out.notice(Notice::AskHello { link });
         }
+        probes.load.take_if(|load| *load == Err(LoadError::Unreachable));
         let lacks_load =
             if role.is_some() { probes.implementation == Implementation::ThirdParty } else { !probes.is_course };
         if lacks_load && probes.load_due <= now {

@@ -17,10 +17,8 @@ words! {
         SeparateGroup = "SEPARATE_GROUP",
         /// It is a program that takes no part in elections.
         ThirdParty = "THIRD_PARTY",
-        /// Its operator has made it leave the group.
-        LeftGroup = "LEFT_GROUP",
-        /// It has no group yet.
-        Joining = "JOINING",
+        /// It is still joining, or has left its group.
+        NoGroup = "NO_GROUP",
         /// Its group has another name.
         OtherGroup = "OTHER_GROUP",
         /// It is a worker.

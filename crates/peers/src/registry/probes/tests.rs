@@ -195,7 +195,7 @@ fn a_killed_peer_is_no_target_although_it_is_still_alive_in_the_registry() {
 fn a_master_that_skips_hello_is_a_third_party_and_gets_no_jobs() {
     let mut bench = Bench::new();
     assert_eq!(bench.answer_as_master(), ["HELLO"]);
-    assert!(!bench.registry.masters()[0].takes_clients(), "not before it has answered");
+    assert!(bench.registry.masters().is_empty(), "not before it has answered");
     bench.next();
     assert_eq!(bench.answer_as_master(), ["LOAD"]);
     assert!(bench.registry.masters().is_empty());
