@@ -213,15 +213,21 @@ impl Backend {
         }
     }
 
-    /// A draining backend counts as down.
-    pub(super) fn standing(&self, now: Instant) -> Standing {
+    /// Whether it has active health checks.
+    pub(crate) fn is_checked(&self) -> bool {
+        lock(&self.state).health.checks.path.is_some()
+    }
+
+    /// A draining backend counts as down. `has_session`: for a client that is tied to it.
+    pub(super) fn standing(&self, has_session: bool, now: Instant) -> Standing {
         if self.live.draining.load(Relaxed) {
             return Standing::Down;
         }
         if self.live.steady.load(Relaxed) {
             return Standing::Up(1.0);
         }
-        lock(&self.state).health.standing(now)
+        let health = &lock(&self.state).health;
+        if has_session { health.standing_for_session(now) } else { health.standing(now) }
     }
 
     pub(super) fn candidate(&self, index: usize, weight: f64) -> Candidate {

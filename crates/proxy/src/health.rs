@@ -1,7 +1,7 @@
 //! The health of one backend, as a state machine without I/O.
 //!
 //! Active checks decide between up and down. Failed requests eject a backend that is up, for a time that doubles while
-//! it goes on failing. A backend that comes back starts slowly.
+//! it goes on failing. A backend that comes back starts slowly. An ejection moves no session, unless there are no checks.
 
 use std::time::{Duration, Instant};
 
@@ -57,6 +57,8 @@ pub(super) struct Health {
     starts_slowly: bool,
     /// When the slow start begins. Until then the backend is ejected, if requests have failed.
     returns: Option<Instant>,
+    /// Whether `returns` is the end of an ejection.
+    was_ejected: bool,
 }
 
 impl Health {
@@ -81,6 +83,7 @@ impl Health {
                 self.failures += 1;
                 if let Some(repeats) = self.failures.checked_sub(FAILURES_TO_EJECT) {
                     self.returns = Some(now + EJECTIONS.pause(repeats));
+                    self.was_ejected = true;
                     self.ejections += 1;
                 }
             }
@@ -96,6 +99,7 @@ impl Health {
             self.streak = 0;
             self.failures = 0;
             self.returns = self.starts_slowly.then_some(now);
+            self.was_ejected = false;
             self.was_up |= passed;
             self.starts_slowly |= passed;
         }
@@ -111,6 +115,13 @@ impl Health {
             }
             _ => Standing::Up(1.0),
         }
+    }
+
+    /// The standing for a client whose session is on this backend. Requests may fail because of a single page, so only
+    /// the checks decide, if there are any.
+    pub(super) fn standing_for_session(&self, now: Instant) -> Standing {
+        let is_only_ejected = self.was_ejected && self.is_up == Some(true) && self.checks.path.is_some();
+        if is_only_ejected { Standing::Up(1.0) } else { self.standing(now) }
     }
 
     /// Whether it is fully up, and neither time nor a successful request would change anything.

@@ -122,7 +122,7 @@ impl Shared {
         let backend = self.backend(url)?;
         let now = Instant::now();
         backend.set_draining(false);
-        if matches!(backend.standing(now), Standing::Down | Standing::Ejected) {
+        if matches!(backend.standing(false, now), Standing::Down | Standing::Ejected) {
             backend.handle(Input::Readmitted, now);
         }
         Ok(backend)

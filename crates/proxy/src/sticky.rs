@@ -75,15 +75,13 @@ impl Route {
         member.map(|it| it.backend.id)
     }
 
-    /// Appends a whole `Set-Cookie` line, or nothing without sticky sessions. `secure`: the client uses TLS.
-    pub(crate) fn write_cookie(&self, backend: &Backend, secure: bool, out: &mut Vec<u8>) {
-        if self.sticky_sessions
-            && let Some(member) = self.members.iter().find(|it| it.backend.id == backend.id)
-        {
-            let value = &member.cookie;
-            let path = &self.path;
-            let secure = if secure { "; Secure" } else { "" };
-            write!(out, "Set-Cookie: SERVERID={value}; Path={path}; HttpOnly{secure}\r\n").expect("a Vec takes all");
+    /// The value of `Set-Cookie`, or `None` without sticky sessions. `secure`: the client uses TLS.
+    pub(crate) fn cookie(&self, backend: &Backend, secure: bool) -> Option<String> {
+        if !self.sticky_sessions {
+            return None;
         }
+        let member = self.members.iter().find(|it| it.backend.id == backend.id)?;
+        let secure = if secure { "; Secure" } else { "" };
+        Some(format!("SERVERID={}; Path={}; HttpOnly{secure}", member.cookie, self.path))
     }
 }

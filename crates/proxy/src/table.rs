@@ -141,7 +141,7 @@ impl Route {
     }
 
     /// Chooses a backend whose id is not in `tried`. A client that is tied to a backend, by `pinned` or by `ip_hash`,
-    /// waits while that one is busy, and moves only if it is out.
+    /// waits while that one is busy, and moves only if it is down; see [`Backend::standing`].
     pub(crate) fn pick(
         &self,
         client: IpAddr,
@@ -157,7 +157,7 @@ impl Route {
             for (index, Member { backend, weight, .. }) in self.members.iter().enumerate() {
                 let is_pinned = pinned == Some(backend.id);
                 let is_tied = is_pinned || self.algorithm == Algorithm::IpHash;
-                let share = match backend.standing(now) {
+                let share = match backend.standing(is_tied, now) {
                     _ if tried.contains(&backend.id) => continue,
                     Standing::Up(share) => share,
                     Standing::Ejected if as_last_resort => 1.0,
@@ -189,7 +189,7 @@ impl Route {
     }
 
     fn lease(&self, index: usize, now: Instant) -> Result<Lease, NoBackend> {
-        let checked = Some(&self.members[index].backend).filter(|it| it.standing(now) != Standing::Unchecked);
+        let checked = Some(&self.members[index].backend).filter(|it| it.standing(false, now) != Standing::Unchecked);
         checked.and_then(|it| it.lease(self.limit)).ok_or(NoBackend::Busy)
     }
 }

@@ -139,6 +139,28 @@ fn ejections_double_until_a_request_succeeds() {
 }
 
 #[test]
+fn only_checks_move_a_session_unless_there_are_none() {
+    let now = Instant::now();
+    let ejected = |checks| {
+        let mut health = Health::new(checks, false);
+        health.handle(Input::CheckPassed, now);
+        (0..3).for_each(|_| health.handle(Input::RequestFailed("503"), now));
+        health
+    };
+    assert_eq!(ejected(Checks { path: None, ..Checks::default() }).standing_for_session(now), Standing::Ejected);
+
+    let mut health = ejected(Checks::default());
+    for (at, for_others) in [(now, Standing::Ejected), (now + Duration::from_secs(1), Standing::Up(0.1))] {
+        assert_eq!((health.standing(at), health.standing_for_session(at)), (for_others, Standing::Up(1.0)));
+    }
+    for (input, standing) in [(Input::CheckFailed("refused"), Standing::Down), (Input::CheckPassed, Standing::Up(0.1))]
+    {
+        (0..2).for_each(|_| health.handle(input, now));
+        assert_eq!(health.standing_for_session(now), standing);
+    }
+}
+
+#[test]
 fn room_is_made_at_a_limited_pace_and_only_while_somebody_may_wait() {
     let mut room = Room::default();
     let began = Instant::now();
@@ -229,9 +251,8 @@ fn a_reload_keeps_counters_and_the_changes_of_the_operator() {
 fn a_cookie_is_valid_for_one_key_and_one_route() {
     let sticky = |name, key| shared(&[RouteConfig { sticky: Secret::new([key; 32]).ok(), ..route(name) }]).table();
     let table = sticky("/a", b'k');
-    let mut line = Vec::new();
-    table.routes[0].write_cookie(&table.backends[1], true, &mut line);
-    let cookie = line.strip_prefix(b"Set-Cookie: ").unwrap().strip_suffix(b"; Path=/a; HttpOnly; Secure\r\n").unwrap();
+    let value = table.routes[0].cookie(&table.backends[1], true).unwrap();
+    let cookie = value.strip_suffix("; Path=/a; HttpOnly; Secure").unwrap().as_bytes();
     let request = [b"GET / HTTP/1.0\r\nCookie: a=\xff; SERVERID=; SERVERID=a_b_c; ", cookie, b"\r\n\r\n"].concat();
     let mut space = field_space();
     let head = Head::parse(&request, &mut space).unwrap().unwrap();

@@ -158,6 +158,34 @@ fn the_last_backend_serves_although_it_is_ejected() {
 }
 
 #[test]
+fn a_session_stays_while_one_page_fails_and_the_checks_pass() {
+    let [a, b] = ["a", "b"].map(|name| {
+        Backend::scripted(move |wire| {
+            loop {
+                let request = wire.try_message()?;
+                match &*request.values("x-fault") {
+                    "close" if name == "a" => return Ok(()),
+                    "503" => wire.try_send(empty(503))?,
+                    _ => wire.try_send(ok(name))?,
+                }
+            }
+        })
+    });
+    let proxy = Proxy::start(&format!("-b {},{} -s -a round_robin", a.url, b.url));
+    [&a, &b].iter().for_each(|backend| wait_state(&proxy, &backend.url, "healthy"));
+    let at_a = (0..2).map(|_| web::get(proxy.port, "/")).find(|reply| reply.text() == "a").unwrap();
+    assert_eq!(at_a.field("cache-control"), Some("private"));
+    let cookie = format!("Cookie: {}", at_a.field("set-cookie").unwrap().split(';').next().unwrap());
+    let visit = |fault: &str| {
+        let reply = web::request(proxy.port, "GET /", &[&cookie, &format!("X-Fault: {fault}")], "");
+        assert_eq!((reply.field("set-cookie"), reply.field("cache-control")), (None, None), "{fault}");
+        reply.text().to_owned()
+    };
+    assert_eq!(["close", "none", "503", "503", "503", "none"].map(visit), ["b", "a", "", "", "", "a"]);
+    assert_eq!(proxy.total("ejections"), 1);
+}
+
+#[test]
 fn a_session_survives_a_restart_and_moves_when_its_backend_dies() {
     let visit = |proxy: &Proxy, cookie: &str| {
         let reply = web::request(proxy.port, "GET /", &[&format!("Cookie: theme=dark; {cookie}")], "");

@@ -4,6 +4,7 @@
 
 use mutirao_http_framing::{BodyCopier, Head, Length, ResponseHead, field_space};
 
+use super::caching::write_as_private;
 use super::failure::Failure;
 use super::headers::{self, HopByHop, Origin, Peer, put};
 
@@ -100,18 +101,18 @@ impl Exchange {
     }
 
     /// Moves bytes of the response to `out`. An incomplete head stays in `input`, and so does what follows the
-    /// response. `add_fields` is called for the final head, with its status. After an error, nothing of this input was
-    /// forwarded.
+    /// response. `cookie_for` gets the status of the final head, and may return a cookie to set. After an error,
+    /// nothing of this input was forwarded.
     pub(super) fn response_bytes(
         &mut self,
         input: &mut &[u8],
         out: &mut Vec<u8>,
-        add_fields: impl Fn(u16, &mut Vec<u8>),
+        cookie_for: impl Fn(u16) -> Option<String>,
     ) -> Result<(), Failure> {
         let length = out.len();
         let status = self.status;
         let had_response = self.has_response();
-        self.copy_response(input, out, add_fields).map_err(|detail| {
+        self.copy_response(input, out, cookie_for).map_err(|detail| {
             out.truncate(length);
             self.status = status;
             self.response.take_if(|_| !had_response);
@@ -140,7 +141,7 @@ impl Exchange {
         &mut self,
         input: &mut &[u8],
         out: &mut Vec<u8>,
-        add_fields: impl Fn(u16, &mut Vec<u8>),
+        cookie_for: impl Fn(u16) -> Option<String>,
     ) -> Result<(), &'static str> {
         loop {
             if let Some(Body { copier, hop }) = &mut self.response {
@@ -162,11 +163,14 @@ impl Exchange {
             let digits = [100, 10, 1].map(|place| b'0' + (head.status / place % 10) as u8);
             put!(out, "HTTP/1.1 ", digits, " ", head.reason, "\r\n");
             let hop = HopByHop::of(head.fields);
-            for field in head.fields.iter().filter(|field| !hop.contains(field.name.as_bytes())) {
-                put!(out, field.name, ": ", field.value, "\r\n");
+            let fields = head.fields.iter().filter(|field| !hop.contains(field.name.as_bytes()));
+            if !is_interim && let Some(cookie) = cookie_for(head.status) {
+                write_as_private(fields, out);
+                put!(out, "Set-Cookie: ", cookie, "\r\n");
+            } else {
+                fields.for_each(|field| put!(out, field.name, ": ", field.value, "\r\n"));
             }
             if !is_interim {
-                add_fields(head.status, out);
                 self.response = Some(Body { copier: self.frame_response(&head, out), hop });
             }
             put!(out, "\r\n");

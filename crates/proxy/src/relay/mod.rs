@@ -15,6 +15,7 @@
 //! ```
 
 mod access_log;
+mod caching;
 mod client;
 mod event_loop;
 mod exchange;

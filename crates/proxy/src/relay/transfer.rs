@@ -39,6 +39,9 @@ pub(super) struct Transfer {
     is_replayable: bool,
     /// Whether a pooled connection has failed, so that only new ones are used.
     avoids_pool: bool,
+    /// Whether the backend of the sticky cookie has accepted this request and failed. The fault may be that of one page,
+    /// so the session stays there until the health checks fail.
+    keeps_cookie: bool,
     /// Why the previous attempt failed.
     previous: Option<Failure>,
     /// The backend that failed last.
@@ -96,6 +99,7 @@ impl Transfer {
             outgoing,
             is_replayable: true,
             avoids_pool: false,
+            keeps_cookie: false,
             previous: None,
             failed: None,
             retries: 0,
@@ -186,6 +190,8 @@ impl Transfer {
             self.outgoing.sent = 0;
             return self.attempt(Ok(attempt.lease), cx);
         }
+        self.keeps_cookie |=
+            attempt.is_established && self.demand.pinned == Some(attempt.lease.id) && attempt.lease.is_checked();
         self.try_another(attempt.lease, failure, cx)
     }
 
@@ -269,10 +275,9 @@ impl Transfer {
         let before = out.len();
         let had_response = self.exchange.has_response();
         let secure = self.exchange.origin.secure;
-        self.exchange.response_bytes(&mut rest, out, |status, out| {
-            if status < 500 && self.demand.pinned != Some(attempt.lease.id) {
-                self.demand.route.write_cookie(&attempt.lease, secure, out);
-            }
+        self.exchange.response_bytes(&mut rest, out, |status| {
+            let is_new_session = status < 500 && !self.keeps_cookie && self.demand.pinned != Some(attempt.lease.id);
+            if is_new_session { self.demand.route.cookie(&attempt.lease, secure) } else { None }
         })?;
         socket.keep(rest, true);
         self.bytes += (out.len() - before) as u64;
