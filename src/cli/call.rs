@@ -79,7 +79,7 @@ impl CallArgs {
     /// The node to ask, and the call. The parser cannot read the arguments, because the first one may be left out.
     fn read(&self) -> Result<(ToArgs, Option<Call>), String> {
         let mut words = &self.words[..];
-        let to = self.request.to.or_first_of(&mut words)?;
+        let to = self.request.to.or_first_of(&mut words, true)?;
         let (target, params) = match words {
             [] if self.all => return Err("--all needs SERVICE.METHOD".to_owned()),
             [] => return Ok((to, None)),

@@ -17,6 +17,7 @@ use mutirao_client::credentials::Credentials;
 use mutirao_client::masters::{Masters, parse_addresses};
 use mutirao_client::question::{AGREEMENT, Answer, question};
 use mutirao_wire::{Address, AddressError, Body};
+use serde_json::Value;
 
 use super::output::command_output::{CommandOutput, Form};
 
@@ -44,7 +45,7 @@ impl FromStr for Named {
 pub(super) fn with_default_port(text: &str) -> Result<Named, AddressError> {
     let (_, port) = DEFAULT_NODE.rsplit_once(':').expect("it has a port");
     let complete = |word: &str| {
-        // A number alone is more likely a port than a host.
+        // A number alone is a port of this machine.
         let is_host = word.ends_with(']') || !(word.contains(':') || word.bytes().all(|byte| byte.is_ascii_digit()));
         if is_host { format!("{word}:{port}") } else { word.to_owned() }
     };
@@ -114,8 +115,9 @@ impl ToArgs {
     }
 
     /// For a command whose arguments may begin with the address: removes that, and returns the node to ask.
-    pub(super) fn or_first_of(&self, words: &mut &[String]) -> Result<ToArgs, &'static str> {
-        let Some(named) = words.first().and_then(|word| word.parse().ok()) else { return Ok(self.clone()) };
+    /// `is_call`: see [`leading_address`].
+    pub(super) fn or_first_of(&self, words: &mut &[String], is_call: bool) -> Result<ToArgs, &'static str> {
+        let Some(named) = leading_address(words, is_call, self.is_typed) else { return Ok(self.clone()) };
         *words = &words[1..];
         if self.is_typed { Err(TWO_NODES) } else { Ok(ToArgs::of(named, self.patience)) }
     }
@@ -191,11 +193,23 @@ impl NodeArgs {
     }
 }
 
+/// The address with which the words of `call` or the lines of `tool send` begin. A number is a port, unless `--to` names
+/// the node. In a call it can also be a service, which is followed by JSON or by nothing.
+fn leading_address(words: &[String], is_call: bool, has_to: bool) -> Option<Named> {
+    let first = words.first()?;
+    let is_service = || is_call && words.get(1).is_none_or(|next| serde_json::from_str::<Value>(next).is_ok());
+    if !first.contains(':') && (has_to || is_service()) { None } else { first.parse().ok() }
+}
+
 /// The masters that a command asks, wherever its line names them.
 pub(super) fn asked(matches: &ArgMatches) -> Vec<Address> {
-    let first = |id| matches.try_get_raw(id).ok()??.next()?.to_str()?.parse::<Named>().ok();
+    let leading = |id, is_call| {
+        let words: Vec<String> = matches.try_get_many::<String>(id).ok()??.cloned().collect();
+        leading_address(&words, is_call, false)
+    };
+    let address = matches.try_get_raw("address").ok().flatten().and_then(|mut raw| raw.next()?.to_str()?.parse().ok());
     let to = matches.try_get_many::<Named>("to").ok().flatten().into_iter().flatten();
-    match ["address", "words", "lines"].into_iter().find_map(first) {
+    match address.or_else(|| leading("words", true)).or_else(|| leading("lines", false)) {
         Some(named) if !is_typed(matches, "to") => named.0,
         _ => to.flat_map(|named| named.0.clone()).collect(),
     }
@@ -277,6 +291,33 @@ mod tests {
     fn a_host_alone_has_the_default_port() {
         let named = super::with_default_port("lab-1, b:7,10.0.0.2,[::1]").unwrap();
         assert_eq!(named, "lab-1:9101,b:7,10.0.0.2:9101,[::1]:9101".parse().unwrap());
-        assert!(super::with_default_port("9102").is_err() && super::with_default_port("").is_err());
+        assert_eq!(super::with_default_port("9102,lab"), "127.0.0.1:9102,lab:9101".parse());
+        assert!(super::with_default_port("65536").is_err() && super::with_default_port("").is_err());
+    }
+
+    #[test]
+    fn a_port_alone_is_accepted_as_an_address() {
+        for command in [
+            "--peer",
+            "worker --master",
+            "status",
+            "job ls --to",
+            "member join",
+            "proxy --service web --registry",
+            "class partner --generation seed --peer",
+            "class record --port 0 --to",
+        ] {
+            parsed(&format!("node {command} 9102")).unwrap_or_else(|error| panic!("{command}: {error}"));
+        }
+    }
+
+    #[test]
+    fn a_leading_number_is_a_port_unless_it_can_be_meant_otherwise() {
+        let is_port = |line: &str, is_call, has_to| {
+            super::leading_address(&Vec::from_iter(line.split(' ').map(str::to_owned)), is_call, has_to).is_some()
+        };
+        assert!(is_port("9102 primes.count {}", true, false) && is_port("9102 {}", false, false));
+        assert!(!is_port("42", true, false) && !is_port("42 {}", true, false), "a service");
+        assert!(!is_port("42", false, true), "a line");
     }
 }

@@ -97,7 +97,7 @@ impl Member {
 
     /// Adds the `host:port` of a master or member, before or after the start. One is enough to find all others.
     pub fn set(&mut self, peer: impl Display) -> Result<(), Error> {
-        let peer: Address = peer.to_string().parse()?;
+        let peer = Address::typed(&peer.to_string())?;
         if !self.config.peers.contains(&peer) {
             self.config.peers.push(peer.clone());
         }

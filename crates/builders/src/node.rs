@@ -216,7 +216,7 @@ impl Master {
 
     /// Another master to call, as `host:port`. Repeat it for more.
     pub fn peer(mut self, address: impl Display) -> Master {
-        let peer = self.0.read(address.to_string().parse::<Address>());
+        let peer = self.0.read(Address::typed(&address.to_string()));
         self.0.setup.config.peers.extend(peer);
         self
     }
@@ -268,7 +268,7 @@ impl Worker {
 
     /// The master to work for, as `host:port`. Repeat it to name replacements, which are tried in this order.
     pub fn master(mut self, address: impl Display) -> Worker {
-        let master = self.0.read(address.to_string().parse::<Address>());
+        let master = self.0.read(Address::typed(&address.to_string()));
         self.0.setup.discovery = None;
         self.settings().masters.extend(master);
         self

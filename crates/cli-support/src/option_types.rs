@@ -99,14 +99,14 @@ impl Percent {
 
 /// Parses an address that this node is to call.
 fn callable(text: &str) -> Result<Address, String> {
-    let address = text.parse::<Address>().map_err(|error| error.to_string())?;
+    let address = Address::typed(text).map_err(|error| error.to_string())?;
     if address.is_wildcard() {
         return Err(format!("`{address}` is only for listening and cannot be called; expected the address of a host"));
     }
     Ok(address)
 }
 
-/// A peer of `--peer`: `HOST:PORT`, optionally followed by `,dialect=NAME` and `,workers=PORT`.
+/// A peer of `--peer`: `HOST:PORT` or `PORT`, optionally followed by `,dialect=NAME` and `,workers=PORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     /// Address to call.
@@ -170,7 +170,7 @@ impl FromStr for Peers {
             for (at, part) in word.split(',').enumerate() {
                 // A part that is an address starts another peer. Any other part is a hint for the peer before it.
                 match peers.last_mut() {
-                    Some(peer) if at > 0 && part.parse::<Address>().is_err() => *peer += &format!(",{part}"),
+                    Some(peer) if at > 0 && Address::typed(part).is_err() => *peer += &format!(",{part}"),
                     _ => peers.push(part.to_owned()),
                 }
             }
@@ -535,6 +535,7 @@ mod tests {
         let expected =
             [peer("a:1", false, None), peer("b:2", true, None), peer("c:3", false, Some(4)), peer("d:5", false, None)];
         assert!(shown.eq(expected));
+        assert_eq!("9102,workers=1,9103".parse::<Peers>(), "127.0.0.1:9102,workers=1 127.0.0.1:9103".parse());
         assert!("a:1,b".parse::<Peers>().unwrap_err().contains("`,b` is unknown"));
     }
 

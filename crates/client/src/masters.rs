@@ -30,10 +30,11 @@ const MAX_MASTERS: usize = 64;
 /// The most reasons for a wait that are remembered.
 const MAX_TOLD: usize = 32;
 
-/// Parses one or more addresses, separated by commas or spaces. The result is never empty.
+/// Parses one or more addresses, separated by commas or spaces. A port alone means this machine. The result is never
+/// empty.
 pub fn parse_addresses(text: &str) -> Result<Vec<Address>, AddressError> {
     let words: Vec<&str> = text.split([',', ' ']).filter(|word| !word.is_empty()).collect();
-    if words.is_empty() { Ok(vec![text.parse()?]) } else { words.into_iter().map(str::parse).collect() }
+    if words.is_empty() { Ok(vec![text.parse()?]) } else { words.into_iter().map(Address::typed).collect() }
 }
 
 /// See the documentation of the module. Clones share what they know.

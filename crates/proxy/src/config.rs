@@ -99,7 +99,8 @@ impl Default for Checks {
     }
 }
 
-/// A backend as people write it: `URL` or `URL=WEIGHT`. Without a scheme, it is `http://`.
+/// A backend as people write it: `URL` or `URL=WEIGHT`. Without a scheme, it is `http://`, and a port alone is on
+/// this machine.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Target {
     /// `SCHEME://HOST:PORT` in lower case, so that a backend has one name.
@@ -122,7 +123,8 @@ impl Target {
         let (scheme, rest) = url.split_once("://").unwrap_or(("http", &url));
         let (_, port) = [("http", 80), ("https", 443)].into_iter().find(|it| it.0 == scheme).ok_or_else(invalid)?;
         let rest = rest.trim_end_matches('/');
-        let address: Address = rest.parse().or_else(|_| format!("{rest}:{port}").parse()).map_err(|_| invalid())?;
+        let address = if url.contains("://") { rest.parse() } else { Address::typed(rest) };
+        let address: Address = address.or_else(|_| format!("{rest}:{port}").parse()).map_err(|_| invalid())?;
         if !(1..=1000).contains(&weight) {
             return Err(format!("the weight of {url} is invalid; expected a whole number from 1 to 1000"));
         }

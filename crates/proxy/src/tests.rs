@@ -248,6 +248,12 @@ fn a_reload_keeps_counters_and_the_changes_of_the_operator() {
 }
 
 #[test]
+fn a_port_alone_is_a_backend_on_this_machine() {
+    assert_eq!("5000=2".parse(), "http://127.0.0.1:5000=2".parse::<super::Target>());
+    assert!("http://5000".parse::<super::Target>().is_err());
+}
+
+#[test]
 fn a_cookie_is_valid_for_one_key_and_one_route() {
     let sticky = |name, key| shared(&[RouteConfig { sticky: Secret::new([key; 32]).ok(), ..route(name) }]).table();
     let table = sticky("/a", b'k');

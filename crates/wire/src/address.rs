@@ -39,9 +39,17 @@ pub enum AddressError {
 }
 
 fn no_port(text: &str) -> String {
+    if is_number(text) {
+        let port = text.parse().map_or(9102, std::num::NonZeroU16::get);
+        return format!("has no host; expected host:port, such as 127.0.0.1:{port}");
+    }
     let example = if text.parse::<Host>().is_ok() && !text.contains(':') { text } else { "127.0.0.1" };
     like_a_link(text)
         .unwrap_or_else(|| format!("has no port; expected host:port, such as {example}:9102 or [::1]:9102"))
+}
+
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// The error text for a URL, such as `http://lab:9102/`, where an address is expected. `None` if the text is no URL.
@@ -57,6 +65,15 @@ impl Address {
     /// The address of a socket.
     pub fn of(socket: SocketAddr) -> Address {
         Address { host: Host::Ip(socket.ip().to_canonical()), port: socket.port() }
+    }
+
+    /// Parses an address that a user has typed, where a port alone means 127.0.0.1. Messages always name the host.
+    #[doc(hidden)]
+    pub fn typed(text: &str) -> Result<Address, AddressError> {
+        if !is_number(text) {
+            return text.parse();
+        }
+        format!("127.0.0.1:{text}").parse().map_err(|_| AddressError::BadPort(text.to_owned()))
     }
 
     /// The socket address. `None` if the host is a name.
@@ -100,8 +117,7 @@ impl FromStr for Address {
         if host.contains(':') && !(host.starts_with('[') && host.ends_with(']')) {
             return Err(AddressError::NoPort(text.to_owned()));
         }
-        let digits = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
-        let port = port.parse().ok().filter(|port| digits && *port != 0);
+        let port = port.parse().ok().filter(|number| is_number(port) && *number != 0);
         let port = port.ok_or_else(|| AddressError::BadPort(text.to_owned()))?;
         let host = host.parse().map_err(|_| AddressError::BadHost(text.to_owned()))?;
         Ok(Address { host, port })
@@ -170,6 +186,17 @@ mod tests {
             assert_eq!(text.parse::<Address>().unwrap().to_string(), text);
         }
         assert_eq!("LocalHost:1".parse::<Address>().unwrap().to_string(), "localhost:1");
+    }
+
+    #[test]
+    fn a_port_alone_is_this_machine_only_where_it_is_typed() {
+        assert_eq!(Address::typed("9102"), "127.0.0.1:9102".parse());
+        assert_eq!(Address::typed("lab:1"), "lab:1".parse());
+        for text in ["0", "65536"] {
+            assert_eq!(Address::typed(text), Err(AddressError::BadPort(text.to_owned())));
+        }
+        let error = "9103".parse::<Address>().unwrap_err().to_string();
+        assert_eq!(error, "`9103` has no host; expected host:port, such as 127.0.0.1:9103");
     }
 
     #[test]

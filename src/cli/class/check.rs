@@ -1,7 +1,7 @@
 //! `node class check`: the arguments of the conformance checker, the choice of cases, and the exit code.
 
 use std::io::Write;
-use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use mutirao_classroom::check::course::catalogue::manifest;
@@ -86,10 +86,7 @@ fn limit(text: &str) -> Result<Duration, String> {
 
 /// A bare port means loopback. IPv4 is preferred, because few classroom programs listen on IPv6.
 fn socket(text: &str) -> Result<SocketAddr, String> {
-    if let Ok(port @ 1..) = text.parse::<u16>() {
-        return Ok((Ipv4Addr::LOCALHOST, port).into());
-    }
-    let address = text.parse::<Address>().map_err(|error| error.to_string())?;
+    let address = Address::typed(text).map_err(|error| error.to_string())?;
     let found = address.to_string().to_socket_addrs().map_err(|error| error.to_string())?;
     found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| "the name has no address".to_owned())
 }

@@ -570,7 +570,7 @@ mod tests {
             (&["--delay", "721h", "a"], "0 to 30 days"),
             (&["--timeout", "0", "a"], "1 ms to 365 days"),
             (&["--key", "", "a"], "1 to 128 bytes"),
-            (&["--to", "9101", "a"], "port"),
+            (&["--to", "91010", "a"], "port"),
             (&[], "SERVICE.METHOD"),
             (&["--file", "f", "a"], "cannot be used with"),
             (&["--file", "f", "--follow"], "cannot be used with"),

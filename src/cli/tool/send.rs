@@ -60,7 +60,7 @@ pub(crate) fn run(args: &SendArgs) -> u8 {
     let style = Style { pretty: args.pretty || (terminal && !args.json), terminal, colour };
     let mut out = io::stdout().lock();
     let mut lines = &args.lines[..];
-    let to = match args.to.or_first_of(&mut lines) {
+    let to = match args.to.or_first_of(&mut lines, false) {
         Ok(to) => to,
         Err(why) => return exit::error(exit::USAGE, why),
     };

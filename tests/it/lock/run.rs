@@ -168,7 +168,7 @@ fn wrong_command_lines_are_refused_with_what_was_expected() {
         (&["elect", "job", "--ttl", "0.5", "--", "true"], "expected 1 s to 1 h"),
         (&["elect", "job", "--ttl", "2h", "--", "true"], "expected 1 s to 1 h"),
         (&["elect", &long, "--", "true"], "1 to 64 bytes"),
-        (&["elect", "job", "--to", "9101", "--", "true"], "port"),
+        (&["elect", "job", "--to", "91010", "--", "true"], "port"),
         (&["elect", "job", "--every", "1.5", "--", "true"], "whole seconds"),
         (&["elect", "job", "--grace", "5", "--", "true"], "a quarter of --ttl"),
         (&["elect", "job", "--missed", "skip", "--", "true"], "--every"),

@@ -77,7 +77,7 @@ impl Url {
             _ => return Err("expected HOST:PORT, tls://HOST:PORT, or a URL with http:// or https://".into()),
         };
         let port = if authority.contains(':') && !authority.ends_with(']') { "" } else { port };
-        let address = format!("{authority}{port}").parse::<Address>().map_err(|error| error.to_string())?;
+        let address = Address::typed(&format!("{authority}{port}")).map_err(|error| error.to_string())?;
         let path = if http && !path.starts_with('/') { format!("/{path}") } else { path.to_owned() };
         Ok(Url { origin: Origin { http, tls, address }, authority: authority.to_owned(), path })
     }
