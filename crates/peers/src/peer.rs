@@ -75,8 +75,8 @@ pub struct Peer {
     pub(crate) pushes: bool,
     /// What it has done that shows that it works, such as "gives this worker tasks".
     pub(crate) deed: Option<&'static str>,
-    /// The label of a master of generation 2026/2.
-    pub(crate) label: Option<String>,
+    /// The name that a peer without a presence has given, and its id at that time. It is only shown.
+    pub(crate) label: Option<(ServerId, String)>,
     /// Why loans with such a master will fail, although it answers.
     pub remark: Option<String>,
     pub(crate) beat: Heartbeat,
@@ -140,7 +140,6 @@ impl Peer {
         self.silent = now;
         self.trouble = None;
         self.mute = false;
-        self.label = None;
         self.remark = None;
         std::mem::replace(&mut self.status, Status::Alive) != Status::Alive
     }
@@ -256,6 +255,12 @@ impl Peer {
     /// Its key in the registry: its id, or its address if the id is unknown.
     pub(crate) fn key(&self) -> String {
         self.server_id.as_ref().map_or_else(|| self.address.to_string(), |id| id.as_str().to_owned())
+    }
+
+    /// Its name, if the node that now answers has given one.
+    pub(crate) fn name(&self) -> Option<&str> {
+        let label = self.label.as_ref().filter(|(id, _)| self.server_id.as_ref() == Some(id));
+        self.presence.as_ref().map(|presence| &*presence.name).or(label.map(|(_, name)| &**name))
     }
 
     pub(crate) fn view(&self, timeout: Duration, now: Time) -> NodeEntry {

@@ -492,9 +492,9 @@ impl Registry {
         self.peers.get(self.by_link.get(&link)?)
     }
 
-    /// Sets what users see about a master of generation 2026/2, until its next answer.
+    /// Sets what users see about a peer without a presence. The remark lasts until its next answer.
     pub fn describe(&mut self, link: LinkId, label: String, remark: Option<String>) {
-        self.on_link(link, |peer, _| (peer.label, peer.remark) = (Some(label), remark));
+        self.on_link(link, |peer, _| (peer.label, peer.remark) = (peer.server_id.clone().zip(Some(label)), remark));
     }
 
     /// Whether the registry opened this link.
@@ -604,9 +604,9 @@ impl Registry {
         Some((best.status, silent, best.address.clone()))
     }
 
-    /// The name of a native peer.
+    /// The name of a peer.
     pub fn name_of(&self, server_id: &ServerId) -> Option<&str> {
-        self.peers.values().flat_map(|peer| &peer.presence).find(|it| it.server_id == *server_id).map(|it| &*it.name)
+        self.peers.values().filter(|peer| peer.server_id.as_ref() == Some(server_id)).find_map(Peer::name)
     }
 
     /// The open link to this native peer, if any.
