@@ -97,12 +97,13 @@ fn only_a_node_with_the_first_options_answers_other_machines_and_only_its_peers(
     let call = |side: usize| machines[side].within(|| TcpStream::connect(machines[0].address()));
     let load = format!("echo '{{\"TASK\":\"LOAD\"}}' | nc -w 1 {} 9101", machines[0].ip);
 
-    let plain = own.terminal(&line);
+    let plain = own.terminal(&format!("{line} --name ana --output table"));
     wait_until("the port for heartbeats", || call(1).is_ok());
     assert!(peer.run(&load).contains("FORBIDDEN"));
     assert_eq!(call(2).unwrap().read(&mut [0]).unwrap(), 0);
     let ahead = peer.terminal(&format!("node --peer {} --host 0.0.0.0 --insecure --capacity 1", machines[0].address()));
     shown(&plain, "...ALIVE...");
+    shown(&ahead, "...ana is alive");
     peer.run("node submit query; node submit query");
     shown(&ahead, "...only HEARTBEAT...--insecure...");
     assert!(peer.run("node tool send 127.0.0.1:9101 REDIRECT").contains("no neighbour is less busy"));

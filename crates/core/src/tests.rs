@@ -477,6 +477,24 @@ fn one_node_that_is_not_there_is_an_error() {
 }
 
 #[test]
+fn a_name_without_a_presence_is_shown_while_the_same_peer_answers() {
+    let mut driver = Driver::new(config(&["127.0.0.1:9102"]));
+    driver.until(0);
+    let link = driver.open();
+    let shown = |driver: &Driver| driver.node.registry(driver.now).pop().map(|entry| (entry.name, entry.role));
+    let answer = Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("b"), presence: None });
+    let details = mutirao_wire::third_party::HeartbeatDetails { name: Some("beta".to_owned()), is_course: false };
+    driver.says(link, answer.with(mutirao_wire::cause::Extra::Heartbeat(details)));
+    assert_eq!(shown(&driver), Some((Some("beta".to_owned()), None)));
+    driver.until(2500);
+    driver.answers(link, "b");
+    assert_eq!(shown(&driver), Some((Some("beta".to_owned()), None)));
+    driver.until(5000);
+    driver.answers(link, "c");
+    assert_eq!(shown(&driver), Some((None, None)));
+}
+
+#[test]
 fn stopping_says_goodbye_to_native_peers_only() {
     let mut driver = Driver::new(config(&["127.0.0.1:9102", "127.0.0.1:9103"]));
     driver.until(0);

@@ -187,11 +187,6 @@ impl Peer {
         self.probes.load == Some(Err(LoadError::Forbidden))
     }
 
-    /// Its name, if it has told one.
-    pub fn name(&self) -> Option<&str> {
-        self.presence.as_ref().map(|presence| presence.name.as_str()).or(self.label.as_deref())
-    }
-
     /// Its load, from its last answer to `LOAD` or else from its heartbeats.
     pub(crate) fn load(&self) -> Option<PeerLoad> {
         let in_heartbeat = self.presence.as_ref().map(|presence| presence.load);
@@ -258,7 +253,7 @@ impl Peer {
     }
 
     /// Its name, if the node that now answers has given one.
-    pub(crate) fn name(&self) -> Option<&str> {
+    pub fn name(&self) -> Option<&str> {
         let label = self.label.as_ref().filter(|(id, _)| self.server_id.as_ref() == Some(id));
         self.presence.as_ref().map(|presence| &*presence.name).or(label.map(|(_, name)| &**name))
     }

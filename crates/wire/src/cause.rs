@@ -184,8 +184,8 @@ pub enum Extra {
     Advice(crate::software::Advice),
     /// Of the answer to `ELECT`.
     NonVoters(crate::non_voters::NonVoters),
-    /// Of the answer to a heartbeat: it has `SERVER_UUID` and no `SERVER_ID`, as in the course's generations.
-    CourseForm,
+    /// Of an answer to a heartbeat that has no presence.
+    Heartbeat(crate::third_party::HeartbeatDetails),
 }
 
 #[doc(hidden)]

@@ -1,8 +1,8 @@
 //! Answers the heartbeats of peers on other machines, for a node that itself listens on loopback only.
 //!
-//! It gets the node's id and the addresses of the peers, and nothing else. It has sockets and threads of its own, so no
-//! line that arrives here can reach the node. Connections from other addresses are closed unread, and every task but
-//! `HEARTBEAT` is refused.
+//! It gets the node's id and name and the addresses of the peers, and nothing else. It has sockets and threads of its
+//! own, so no line that arrives here can reach the node. Connections from other addresses are closed unread, and every
+//! task but `HEARTBEAT` is refused.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -11,8 +11,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::Identity;
+use mutirao_wire::cause::Extra;
+use mutirao_wire::third_party::HeartbeatDetails;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, Decoded, Edge, ErrorAnswer, ErrorCode, HeartbeatAnswer, Message, Prepared, ServerId};
+use mutirao_wire::{Body, Decoded, Edge, ErrorAnswer, ErrorCode, HeartbeatAnswer, Message, Prepared};
 
 /// The most connections of one peer. A further one replaces the oldest, because many programs never close theirs.
 const MAX_CONNECTIONS: usize = 16;
@@ -28,14 +31,14 @@ const ONLY_HEARTBEATS: &str = "it answers only HEARTBEAT unless started with --h
 
 /// What all listening sockets share.
 pub(super) struct HeartbeatPort {
-    id: ServerId,
+    identity: Identity,
     /// The addresses that may call, each with its open connections, oldest first.
     peers: Mutex<SortedMap<IpAddr, Vec<Arc<TcpStream>>>>,
 }
 
 impl HeartbeatPort {
-    pub(super) fn new(id: ServerId) -> Arc<HeartbeatPort> {
-        Arc::new(HeartbeatPort { id, peers: Mutex::default() })
+    pub(super) fn new(identity: Identity) -> Arc<HeartbeatPort> {
+        Arc::new(HeartbeatPort { identity, peers: Mutex::default() })
     }
 
     /// Accepts new connections from these addresses only.
@@ -73,10 +76,10 @@ impl HeartbeatPort {
         }
         let stream = Arc::new(stream);
         open.push(Arc::clone(&stream));
-        let id = self.id.clone();
+        let identity = self.identity.clone();
         thread::Builder::new().name("heartbeats".to_owned()).spawn(move || {
             // Whatever has failed, the peer calls again.
-            let _: io::Result<()> = serve(&stream, &id);
+            let _: io::Result<()> = serve(&stream, &identity);
             hang_up(&stream);
         })?;
         Ok(())
@@ -88,9 +91,9 @@ fn hang_up(stream: &TcpStream) {
     let _: io::Result<()> = stream.shutdown(std::net::Shutdown::Both);
 }
 
-fn serve(mut stream: &TcpStream, id: &ServerId) -> io::Result<()> {
+fn serve(mut stream: &TcpStream, identity: &Identity) -> io::Result<()> {
     stream.set_write_timeout(Some(IDLE))?;
-    let prepared = Prepared::new(id);
+    let prepared = Prepared::new(&identity.server_id);
     let opened = Instant::now();
     let now = || Time::ZERO + opened.elapsed();
     let mut edge = Edge::inbound();
@@ -119,7 +122,7 @@ fn serve(mut stream: &TcpStream, id: &ServerId) -> io::Result<()> {
                 Some(Decoded::Close(_)) => is_open = false,
                 Some(Decoded::Message(request)) => {
                     refusals += u32::from(!matches!(request.body, Body::Heartbeat(_)));
-                    if let Some(body) = answer(&request.body, id) {
+                    if let Some(body) = answer(&request.body, identity) {
                         edge.render(&Message { id: request.id, body }, &mut out);
                     }
                 }
@@ -135,10 +138,16 @@ fn serve(mut stream: &TcpStream, id: &ServerId) -> io::Result<()> {
     Ok(())
 }
 
-fn answer(request: &Body, id: &ServerId) -> Option<Body> {
+fn answer(request: &Body, identity: &Identity) -> Option<Body> {
     match request {
-        // With a presence, the caller would expect this node to take part in elections and loans.
-        Body::Heartbeat(_) => Some(Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id.clone(), presence: None })),
+        Body::Heartbeat(heartbeat) => {
+            // With a presence, the caller would expect this node to take part in elections and loans.
+            let alive =
+                Body::HeartbeatAnswer(HeartbeatAnswer { server_id: identity.server_id.clone(), presence: None });
+            let details = HeartbeatDetails { name: Some(identity.name.clone()), is_course: false };
+            // Foreign programs may compare the whole line.
+            Some(if heartbeat.presence.is_some() { alive.with(Extra::Heartbeat(details)) } else { alive })
+        }
         Body::Error(_) | Body::HeartbeatAnswer(_) | Body::StatusAck(_) | Body::LoanAnswer(_) => None,
         _ => Some(Body::Error(Box::new(ErrorAnswer::new(request.task(), ErrorCode::Forbidden, ONLY_HEARTBEATS)))),
     }
@@ -148,10 +157,12 @@ fn answer(request: &Body, id: &ServerId) -> Option<Body> {
 mod tests {
     use std::io::{BufRead, BufReader};
 
+    use mutirao_wire::ServerId;
+
     use super::*;
 
     fn port_for(peer: &str) -> SocketAddr {
-        let port = HeartbeatPort::new(ServerId::new("me").unwrap());
+        let port = HeartbeatPort::new(Identity { server_id: ServerId::new("me").unwrap(), name: "beta".to_owned() });
         port.allow(&[peer.parse().unwrap()]);
         port.listen("127.0.0.1:0".parse().unwrap()).unwrap()
     }
@@ -174,6 +185,14 @@ mod tests {
             assert!(answer.contains("FORBIDDEN") && answer.contains("--insecure"), "{answer}");
         }
         assert!((0..MAX_REFUSALS).any(|_| ask(&stream, "{\"TASK\":\"LOAD\"}\n").is_empty()));
+    }
+
+    #[test]
+    fn a_native_peer_gets_the_name_but_no_presence() {
+        let stream = TcpStream::connect(port_for("127.0.0.1")).unwrap();
+        let heartbeat = r#"{"TASK":"HEARTBEAT","ID":"1","SERVER_ID":"a","NAME":"alpha","ADDRESS":"127.0.0.1:1","ROLE":"master","GROUP":"g","CPU":0,"MEMORY":0,"PENDING":0,"RUNNING":0,"WORKERS":0,"SATURATED":false}"#;
+        let alive = r#"{"TASK":"HEARTBEAT","RESPONSE":"ALIVE","ID":"1","SERVER_ID":"me","NAME":"beta"}"#;
+        assert_eq!(ask(&stream, &format!("{heartbeat}\n")).trim_end(), alive);
     }
 
     #[test]

@@ -10,7 +10,8 @@ use std::{env, io, thread};
 
 use mutirao_builders::Setup;
 use mutirao_sorted::SortedMap;
-use mutirao_wire::{Address, ServerId};
+use mutirao_state_machine::Identity;
+use mutirao_wire::Address;
 
 use super::heartbeat_port::HeartbeatPort;
 use super::options::RunArgs;
@@ -19,13 +20,15 @@ use super::run::command_without;
 /// Time between two looks at names and routes.
 const LOOK_AGAIN: Duration = Duration::from_secs(3);
 
-/// Whether nothing is set but `--port`, `--peer`, `--interval`, `--timeout` and `--name`, in any source.
+/// Whether nothing is set but `--port`, `--peer`, `--interval`, `--timeout` and `--name`, in any source. The options
+/// that only choose what is printed do not count.
 pub(super) fn is_first_sprint(args: &RunArgs) -> bool {
-    RunArgs { port: None, peer: None, interval: None, timeout: None, name: None, ..args.clone() } == RunArgs::default()
+    let args = RunArgs { output: None, log_level: None, ..args.clone() };
+    RunArgs { port: None, peer: None, interval: None, timeout: None, name: None, ..args } == RunArgs::default()
 }
 
 /// Starts the thread, if the node has a peer that may be on another machine and listens on loopback at `bound`.
-pub(super) fn attend(setup: &Setup, bound: SocketAddr, id: &ServerId, is_first_sprint: bool) -> io::Result<()> {
+pub(super) fn attend(setup: &Setup, bound: SocketAddr, identity: &Identity, is_first_sprint: bool) -> io::Result<()> {
     let peers: Vec<Address> = setup.config.peers.iter().filter(|peer| !peer.is_loopback()).cloned().collect();
     if peers.is_empty() || !Address::of(bound).is_loopback() {
         return Ok(());
@@ -36,7 +39,7 @@ pub(super) fn attend(setup: &Setup, bound: SocketAddr, id: &ServerId, is_first_s
         // An open node refuses to run commands.
         (false, true) => " --insecure --allow-exec=false",
     };
-    let id = id.clone();
+    let identity = identity.clone();
     thread::Builder::new().name("remote-peers".to_owned()).spawn(move || {
         let first = loop {
             match remote(&peers).first() {
@@ -59,14 +62,14 @@ pub(super) fn attend(setup: &Setup, bound: SocketAddr, id: &ServerId, is_first_s
             "peers on other machines get answers to HEARTBEAT only. For load, elections and workers, and if you trust \
              everybody on this network, start each node like this: {command}"
         );
-        answer_heartbeats(&peers, bound.port(), id)
+        answer_heartbeats(&peers, bound.port(), identity)
     })?;
     Ok(())
 }
 
 /// Listens at each address from which this machine calls a peer.
-fn answer_heartbeats(peers: &[Address], port: u16, id: ServerId) -> ! {
-    let heartbeats = HeartbeatPort::new(id);
+fn answer_heartbeats(peers: &[Address], port: u16, identity: Identity) -> ! {
+    let heartbeats = HeartbeatPort::new(identity);
     let mut is_open = SortedMap::new();
     loop {
         let remote = remote(peers);
@@ -106,4 +109,17 @@ pub(super) fn source_for(peer: IpAddr) -> io::Result<IpAddr> {
 
 fn wildcard(like: IpAddr) -> IpAddr {
     if like.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::node::options::{LogLevel, Output};
+
+    #[test]
+    fn what_is_printed_does_not_decide_whether_heartbeats_are_answered() {
+        let args = RunArgs { output: Some(Output::Table), log_level: Some(LogLevel::Debug), ..RunArgs::default() };
+        assert!(is_first_sprint(&args));
+        assert!(!is_first_sprint(&RunArgs { allow_exec: Some(true), ..args }));
+    }
 }

@@ -169,7 +169,7 @@ fn open_state(
         let scheme = if setup.security.certificates.as_ref().is_some_and(|it| it.serves()) { "https" } else { "http" };
         log::info!("dashboard: {scheme}://{}/", Address::of(listener.local_addr()).for_this_machine());
     }
-    remote_peers::attend(&setup, listener.local_addr(), &state.identity.server_id, is_first_sprint)
+    remote_peers::attend(&setup, listener.local_addr(), &state.identity, is_first_sprint)
         .map_err(|error| StartError::from(RunError::Io(error)))?;
     if open {
         log::warn!("--insecure: other machines can reach {address}, and the node does not authenticate them");

@@ -1,6 +1,7 @@
 //! Heartbeats and LEAVE, and what this node says about itself in them.
 
 use mutirao_state_machine::LinkId;
+use mutirao_wire::third_party::HeartbeatDetails;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, AuthAnswer, Body, ErrorAnswer, ErrorCode, Heartbeat, HeartbeatAnswer, Listens, Message, Permission,
@@ -45,6 +46,7 @@ impl Peers<'_> {
         link: LinkId,
         id: Option<&RequestId>,
         mut answer: HeartbeatAnswer,
+        details: HeartbeatDetails,
         now: Time,
     ) {
         if let Some(presence) = &mut answer.presence {
@@ -63,7 +65,11 @@ impl Peers<'_> {
             group.look_soon(now);
         }
         let peer = answer.server_id.clone();
+        self.registry.set_course_form(link, details.is_course);
         self.registry.answered(link, id.map(RequestId::as_str), answer, now);
+        if let Some(name) = details.name {
+            self.registry.describe(link, name, None);
+        }
         self.pass_hearsay(&peer, now);
     }
 

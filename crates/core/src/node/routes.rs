@@ -22,10 +22,7 @@ use super::work::{as_order, not_a_master};
 impl Node {
     pub(super) fn message(&mut self, link: LinkId, message: Message, now: Time) {
         let Message { id, mut body } = message;
-        if let Body::HeartbeatAnswer(_) = body.bare() {
-            let is_course = body.take_extra() == Some(Extra::CourseForm);
-            self.registry.set_course_form(link, is_course);
-        }
+        let details = if let Body::HeartbeatAnswer(_) = body.bare() { body.take_extra() } else { None };
         if let Body::Course(envelope) = body {
             return self.course_message(link, *envelope, now);
         }
@@ -47,7 +44,10 @@ impl Node {
         }
         match body {
             Body::Heartbeat(heartbeat) => self.peers().heartbeat(link, id, heartbeat, now),
-            Body::HeartbeatAnswer(answer) => self.peers().heartbeat_answered(link, id.as_ref(), answer, now),
+            Body::HeartbeatAnswer(answer) => {
+                let details = if let Some(Extra::Heartbeat(details)) = details { details } else { Default::default() };
+                self.peers().heartbeat_answered(link, id.as_ref(), answer, details, now)
+            }
             Body::Leave { server_id } => self.peers().leave(link, id, &server_id, now),
             Body::HistoryAnswer(_) | Body::Error(_) if id.as_ref().is_some_and(Searches::has_sent) => {
                 self.searches.answered(link, id, body, now);

@@ -194,8 +194,8 @@ impl Gate<'_> {
         };
         let rights = self.rights(slot);
         let now = wall_clock().as_secs();
-        // The checks below must see a plain CANCEL or RESULT.
-        let extra = if matches!(message.body.bare(), Body::Cancel(_) | Body::Result(_)) {
+        // The checks below must see these messages without their further keys.
+        let extra = if matches!(message.body.bare(), Body::Cancel(_) | Body::Result(_) | Body::HeartbeatAnswer(_)) {
             message.body.take_extra()
         } else {
             None

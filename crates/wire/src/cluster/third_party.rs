@@ -1,9 +1,27 @@
-//! The answer to `LOAD` of a third-party program, which may leave out most fields.
+//! What the answers of third-party programs say beyond the published types. Their answers may leave out most fields.
 
 use crate::declaration::declare::{Declared, OrDefault, declare};
 use crate::declaration::parts::Manner;
 use crate::decode::{fields_of, guess};
-use crate::{LoadReport, Permille};
+use crate::{LoadReport, Permille, is_valid_name};
+
+/// What an answer to a heartbeat shows although it has no presence.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct HeartbeatDetails {
+    /// `NAME`. It is only shown.
+    pub name: Option<String>,
+    /// Whether the peer speaks one of the course's generations: the operator says so, or the answer has `SERVER_UUID`
+    /// and no `SERVER_ID`.
+    pub is_course: bool,
+}
+
+impl HeartbeatDetails {
+    pub(crate) fn in_line(line: &[u8]) -> Option<HeartbeatDetails> {
+        let (_, fields) = fields_of(line)?;
+        let name = fields.text("NAME").filter(|name| is_valid_name(name)).map(str::to_owned);
+        Some(HeartbeatDetails { name, is_course: fields.text("SERVER_ID").is_none() })
+    }
+}
 
 declare! {
     /// The load that a third-party program reports. It has at least one of `CPU`, `PENDING` and `SATURATED`.

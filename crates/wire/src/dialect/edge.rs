@@ -9,10 +9,10 @@ use super::{CloseReason, Decoded, Dialect, ErrorCounts, Prepared, gen2025_2, gen
 use crate::cause::{Extra, Facts};
 use crate::classroom::version1;
 use crate::course::{Envelope, Payload, VERSION};
-use crate::decode::{Shape, Undecoded, fields_of, guess, jobs, read_from, refusal, why_ignored, wrong_answer};
+use crate::decode::{Shape, Undecoded, guess, jobs, read_from, refusal, why_ignored, wrong_answer};
 use crate::encode::{encode, query};
 use crate::people::Sender;
-use crate::third_party::PeerLoad;
+use crate::third_party::{HeartbeatDetails, PeerLoad};
 use crate::time::Time;
 use crate::{
     Body, ErrorAnswer, ErrorCode, HEAD_DEADLINE, Heartbeat, HeartbeatAnswer, LINE_DEADLINE, LoanForm, MAX_LINE_BYTES,
@@ -80,9 +80,9 @@ pub struct Edge {
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// Answers to heartbeats in the course's form come with [`Extra::CourseForm`].
+    /// Answers to heartbeats that have no presence come with [`Extra::Heartbeat`].
     Heartbeats,
-    /// The operator has named the peer's generation, so all answers to heartbeats come with [`Extra::CourseForm`].
+    /// The same, for a peer whose generation the operator has named.
     CourseHeartbeats,
     /// The answer to `LOAD` comes as [`Body::PeerLoad`].
     Load,
@@ -458,8 +458,12 @@ impl Edge {
                         self.usual_id = prepared.server_id().map(Box::new);
                     }
                     loans::name_form(&mut message.body, shape);
-                    if matches!(message.body, Body::HeartbeatAnswer(_)) && self.shows_course(line, shape) {
-                        message.body = message.body.with(Extra::CourseForm);
+                    if matches!(self.probe, Some(Probe::Heartbeats | Probe::CourseHeartbeats))
+                        && matches!(message.body, Body::HeartbeatAnswer(HeartbeatAnswer { presence: None, .. }))
+                        && let Some(mut details) = HeartbeatDetails::in_line(line)
+                    {
+                        details.is_course |= self.probe == Some(Probe::CourseHeartbeats);
+                        message.body = message.body.with(Extra::Heartbeat(details));
                     }
                     if self.reads_causes
                         && matches!(&message.body, Body::WorkerStatus(status) if !status.ok && status.attempt.is_some())
@@ -525,16 +529,6 @@ impl Edge {
                 None
             }
         })
-    }
-
-    /// Whether this answer to a heartbeat comes with [`Extra::CourseForm`].
-    fn shows_course(&self, line: &[u8], shape: Shape) -> bool {
-        let lacks_id = || fields_of(line).is_some_and(|(_, fields)| fields.text("SERVER_ID").is_none());
-        match self.probe {
-            Some(Probe::Heartbeats) => shape == Shape::Uuid && lacks_id(),
-            Some(Probe::CourseHeartbeats) => shape != Shape::Native,
-            Some(Probe::Load) | None => false,
-        }
     }
 
     /// Counts the unusable lines in a row, and says why this line must get no answer: the sender might answer that in

@@ -137,7 +137,8 @@ fn encode_explained(body: &Body, extra: &Extra, id: Option<&RequestId>, out: &mu
         Extra::Loan(loan) => line.text("LOAN_ID", loan.as_str()).end(),
         Extra::NonVoters(_) if is_full => line.end(),
         Extra::NonVoters(peers) => line.all(peers).end(),
-        Extra::Stocks(_) | Extra::CourseForm => line.end(),
+        Extra::Heartbeat(details) => line.maybe("NAME", details.name.as_deref()).end(),
+        Extra::Stocks(_) => line.end(),
     }
 }
 
