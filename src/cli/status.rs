@@ -9,7 +9,7 @@ use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_client::question::{Told, each_page, question};
 use mutirao_wire as wire;
 use mutirao_wire::sentences::shown;
-use mutirao_wire::text::printable;
+use mutirao_wire::text::{counted, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
     Address, Body, ElectAnswer, GroupRole, HelloAnswer, LoadAnswer, LoadReport, Message, NodeEntry, NodesAnswer,
@@ -212,9 +212,10 @@ fn native_text(address: &Address, hello: &HelloAnswer, own: &LoadAnswer, rtt: Du
         format!("  speaks     {}", dialects.join(", ")),
         format!("  up         {}, {heartbeats} heartbeats answered, round trip {}", age_text(*uptime), rtt_text(rtt)),
         format!(
-            "  load       CPU {}, memory {}, {pending} waiting, {running} running, {workers} workers, score {:?}",
+            "  load       CPU {}, memory {}, {pending} waiting, {running} running, {}, score {:?}",
             percent(cpu),
             percent(memory),
+            counted(workers, "worker"),
             own.score.0 as f64 / 1000.0
         ),
         format!(

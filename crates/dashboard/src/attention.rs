@@ -8,7 +8,7 @@ use mutirao_wire::doctor::{FULL_BELOW, LOW_BELOW};
 use mutirao_wire::expiry::{CredentialKind, Lifetime, Urgency};
 use mutirao_wire::guests::NeighbourView;
 use mutirao_wire::sentences::shown;
-use mutirao_wire::text::bytes_text;
+use mutirao_wire::text::{bytes_text, counted};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{ElectAnswer, FailingWorker, JobRecord, quote};
 
@@ -262,11 +262,6 @@ fn about(noun: &str, verb: &str, name: &str) -> String {
 
 fn link(view: &str, name: &str) -> String {
     if is_plain(name) { format!("#/{view}/{name}") } else { format!("#/{view}") }
-}
-
-/// A number with its noun, such as `1 job` or `2 jobs`.
-pub fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn listed(names: &[&str]) -> String {

@@ -25,7 +25,6 @@ mod tests;
 mod work;
 
 pub use attendance::{Attendance, LabMember, LabRole};
-pub use attention::counted;
 pub use collector::Collector;
 pub use compose::Known;
 pub use feed::Feed;

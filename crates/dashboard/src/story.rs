@@ -84,7 +84,7 @@ impl Story {
         let own = &entry.master_name;
         match EventKind::parse(&entry.state)? {
             WorkerJoined => Some(format!("{own} {}", before(&entry.detail, ", a native "))),
-            WorkerLost => Some(format!("{own} has lost its master: {}", entry.detail)),
+            WorkerLost => Some(format!("{own} has lost its master, which {}", entry.detail)),
             WorkerLeft | PeerAlive | PeerLearnt => None,
             _ => Some(sentence(entry)),
         }
@@ -150,7 +150,7 @@ mod tests {
         let refusal = "beta refuses: no_workers_available: no worker is idle (0 of 0 workers here idle, keep=1)";
         let refused = ("LOAN_REFUSED", "b", refusal);
         let accepted = ("LOAN_ACCEPTED", "b", "beta has promised 1 worker, of 1 asked for");
-        let joined = ("WORKER_JOINED", "w2", "w2 from 10.0.0.1: 1 slots; borrowed from b");
+        let joined = ("WORKER_JOINED", "w2", "w2 from 10.0.0.1: 1 slot; borrowed from b");
         let borrowed = ("WORKER_BORROWED", "w2", "w2 of beta works here on loan 1");
         let request = "alpha asks beta for 1 worker";
         assert_eq!(

@@ -15,6 +15,7 @@ use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::worker_timing::{AGAIN, DIAL, lost_after};
 use mutirao_state_machine::{LinkId, LogLevel, Outbox, Outcome, Output, RunId, StateMachine, WorkerConfig};
 use mutirao_wire::cause::Cause;
+use mutirao_wire::text::counted;
 use mutirao_wire::time::{Backoff, Seconds, Time};
 use mutirao_wire::{
     Address, Attempt, Body, Datagram, EventKind, JobOutput, MAX_NAME_BYTES, MAX_QUOTE, Message, ServerId, ServiceOffer,
@@ -397,10 +398,10 @@ impl Worker {
             if !self.jobs.is_idle() {
                 let running = self.jobs.running();
                 let within = Seconds(self.grace);
-                let hint = if self.is_ending() { "" } else { "; a second signal ends them at once" };
+                let hint = if self.is_ending() { "" } else { "; a second signal ends the wait" };
                 self.out.log(
                     LogLevel::Info,
-                    format!("draining: {running} jobs are still running and have {within} s to finish{hint}"),
+                    format!("draining: waits up to {within} s for {}{hint}", counted(running as u64, "running job")),
                 );
                 self.refresh(now);
             }

@@ -24,6 +24,7 @@ use mutirao_state_machine::refusals::{DRAINING, MOVING, NO_GUESTS};
 use mutirao_state_machine::worker_timing::refresh_within;
 use mutirao_state_machine::{LinkId, LogLevel, Output, StateMachine};
 use mutirao_wire::cause::Cause;
+use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, Json, MAX_METHODS, MAX_NAME_BYTES, MAX_QUOTE,
@@ -667,7 +668,7 @@ impl Worker {
         if self.owner.as_ref() != Some(&owner) {
             let running = self.jobs.running();
             if running > 0 {
-                let text = format!("stops {running} jobs of its former master, which will run them again");
+                let text = format!("stops {}, which its former master will run again", counted(running as u64, "job"));
                 self.out.log(LogLevel::Warn, text);
             }
             if let Some(Owner::Native(former)) = &self.owner {

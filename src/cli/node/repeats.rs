@@ -94,7 +94,8 @@ impl Repeat {
         let mut line = std::mem::take(&mut self.latest);
         if before > 0 {
             line.truncate(line.trim_ascii_end().len());
-            line.extend_from_slice(format!("; {before} similar messages were suppressed\n").as_bytes());
+            let what = if before == 1 { "message was" } else { "messages were" };
+            line.extend_from_slice(format!("; {before} similar {what} suppressed\n").as_bytes());
         }
         Some(line)
     }

@@ -240,7 +240,7 @@ fn tell_unused(dir: &StateDir) {
             "nothing is stored for this port yet, so this node starts with empty state; there is state of other ports"
         }
     };
-    let more = if others.len() > 1 { format!(" and {} others", others.len() - 1) } else { String::new() };
+    let more = if others.len() > 1 { format!(" and {} more", others.len() - 1) } else { String::new() };
     log::warn!(
         "state: {what}: {}, {}{more}. To start with it instead: {}",
         newest.display(),

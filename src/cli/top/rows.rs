@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use mutirao_dashboard::{ABSENT, Concern, Jobs, LOST, Master, State, THROUGHPUT_STEP, Worker, counted};
+use mutirao_dashboard::{ABSENT, Concern, Jobs, LOST, Master, State, THROUGHPUT_STEP, Worker};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::{Order, SortedSet};
+use mutirao_wire::text::counted;
 use mutirao_wire::time::age_text;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ratatui::style::Color;

@@ -4,12 +4,12 @@
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{LinkId, LogLevel};
+use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Control, ControlAction, ControlAnswer, DrainMark, ErrorAnswer, ErrorCode, MAX_QUOTE, ServerId, quote,
 };
 
-use super::maintenance::counted_as;
 use super::subjects::Operator;
 
 const TASK: &str = "CONTROL";
@@ -179,8 +179,8 @@ impl Operator<'_> {
         let may_resume = now < self.maintenance.workers_back_by;
         let instances = self.group.as_ref().map_or(0, |group| group.instances_of(worker)) as u64;
         let waits = match (self.farm.runs_of(worker), borrower) {
-            (Some(runs @ 1..), _) => format!("waits for {}", counted_as(runs as u64, "running job")),
-            _ if instances > 0 => format!("waits for {} to move to another worker", counted_as(instances, "instance")),
+            (Some(runs @ 1..), _) => format!("waits for {}", counted(runs as u64, "running job")),
+            _ if instances > 0 => format!("waits for {} to move to another worker", counted(instances, "instance")),
             (_, Some((_, borrower))) => {
                 format!("is still lent to {}", self.registry.name_of(borrower).unwrap_or(borrower.as_str()))
             }

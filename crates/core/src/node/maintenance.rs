@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_state_machine::LogLevel;
+use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Durability, ServerId, Status};
 
@@ -207,7 +208,7 @@ impl Duties<'_> {
         let has_host = self.availability().hosts().next().is_some();
         let moving = self.farm.movable().filter(|(worker, goes)| *goes || (has_host && may_go(*worker))).count();
         let guests = self.loans.iter().flat_map(|loans| loans.guests()).count();
-        let counted = [
+        let all = [
             (running, "running job", ""),
             (runnable, "queued job", ""),
             (lost, "job", " that cannot run now and would be lost, because this master keeps jobs in memory"),
@@ -215,8 +216,8 @@ impl Duties<'_> {
             (guests as u64, "borrowed worker", " to go home"),
             (moving as u64, "worker", " to move to another master"),
         ];
-        let counted = counted.into_iter().filter(|(count, ..)| *count > 0);
-        let mut duties: Vec<String> = counted.map(|(count, what, rest)| counted_as(count, what) + rest).collect();
+        let present = all.into_iter().filter(|(count, ..)| *count > 0);
+        let mut duties: Vec<String> = present.map(|(count, what, rest)| counted(count, what) + rest).collect();
         let unserved = self.queue.held() > 0 || self.queue.pending() > runnable;
         if unserved && self.own.now < self.maintenance.workers_back_by {
             duties.push("its workers to reconnect after its restart".to_owned());
@@ -263,10 +264,10 @@ impl Duties<'_> {
         }
         let mut text = "can be switched off".to_owned();
         if let left @ 1.. = self.jobs_left() {
-            text += &format!("; it keeps {} on its disk, delayed or without a worker", counted_as(left, "job"));
+            text += &format!("; it keeps {} on its disk, delayed or without a worker", counted(left, "job"));
         }
         if let staying @ 1.. = self.farm.workers() {
-            text += &format!("; it keeps {} that cannot move to another master", counted_as(staying, "worker"));
+            text += &format!("; it keeps {} that cannot move to another master", counted(staying, "worker"));
         }
         if self.absent_voters().is_some() {
             text += "; its group of two has no majority while it is off";
@@ -280,9 +281,4 @@ impl Duties<'_> {
             .is_retiring()
             .then(|| format!("it is {}, accepts no jobs, and {}", self.availability().state_word(), self.verdict().1))
     }
-}
-
-/// For example "1 job" or "2 jobs".
-pub(super) fn counted_as(count: u64, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }

@@ -253,7 +253,7 @@ impl Node {
                 self.farm.send_off(&worker, WorkerMove { target, ..order }, now);
             }
             Notice::TakeBack { worker, epoch, reason } => {
-                self.comm.log(LogLevel::Info, format!("worker {worker} is not lent: {reason}"));
+                self.comm.log(LogLevel::Info, format!("worker {} is not lent: {reason}", self.farm.name_of(&worker)));
                 self.farm.take_back(&worker, epoch, now);
             }
             Notice::Stop { worker, reason } => self.farm.cut_off(&worker, &reason, now),

@@ -20,6 +20,7 @@ use mutirao_state_machine::LogLevel;
 use mutirao_state_machine::attempts::{Loss, Process};
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::cause::Cause;
+use mutirao_wire::text::counted;
 use mutirao_wire::{
     Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, JobStop, Message, MoveKind, NativeWorker, ServerId,
     Terms, WorkerWelcome, quote,
@@ -28,6 +29,10 @@ use mutirao_wire::{
 use super::state_machine::{Ended, Farm, ending, told};
 use super::worker::{Kind, Native, Running, Welcome};
 use super::{Effect, MAX_CALLS, MAX_WORKERS, Notice, WorkerKey};
+
+/// Resumptions of a worker within this time are logged as one. A master that was suspended finds every connection that
+/// the worker has opened meanwhile.
+const ONE_RESUMPTION: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// The `ID` with which a worker of an older version resumes. It does not name the master.
 const OLDER_RESUME: &str = "alive";
@@ -105,7 +110,7 @@ impl Farm {
             worker.running.get(attempt).is_none() && !self.ended.contains_key(*attempt)
         };
         let claims: SortedSet<Attempt> = jobs.iter().filter(unknown).cloned().collect();
-        let brought = jobs.len();
+        let brought = counted(jobs.len() as u64, "job");
         let Some(native) = worker.native_mut() else { return };
         native.slots = slots;
         native.delivering.retain(|attempt| jobs.contains(attempt));
@@ -140,18 +145,22 @@ impl Farm {
             None => Process::New,
         };
         let resumed = before.as_ref().and_then(|before| before.resumed).or(resumes.then_some(process));
+        let is_repeated = native.resumed_at.is_some_and(|at| self.now.since(at) < ONE_RESUMPTION);
+        if resumes && !joined {
+            native.resumed_at = Some(self.now);
+        }
         let terms = terms.map(Box::new);
         native.welcome = Some(Welcome { reply, jobs, resumed, claims: claims.clone(), drop: Vec::new(), terms });
         if joined {
             let borrowed = worker.owner.as_ref().map_or(String::new(), |o| format!("; borrowed from {}", quote(o, 64)));
             let names: Vec<&str> = worker.services.iter().take(8).map(|offer| offer.name.as_str()).collect();
             let names = if worker.services.len() > 8 { names.join(", ") + ", ..." } else { names.join(", ") };
-            let detail =
-                format!("{} from {host}: {slots} slots for {names}; brings {brought} jobs{borrowed}", worker.name);
+            let slots = counted(slots.into(), "slot");
+            let detail = format!("{} from {host}: {slots} for {names}; brings {brought}{borrowed}", worker.name);
             self.out.event(EventKind::WorkerJoined, Some(id), detail);
         } else if resumed.is_some() {
-            let text = format!("worker {} resumes; it has {brought} jobs", worker.called());
-            self.out.log(LogLevel::Info, text);
+            let text = format!("worker {} resumes; it has {brought}", worker.called());
+            self.out.log(if is_repeated { LogLevel::Debug } else { LogLevel::Info }, text);
         }
         if let Some(before) = before {
             self.out.push(Effect::Unanswered { reply: before.reply });

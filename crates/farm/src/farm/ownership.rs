@@ -54,7 +54,7 @@ impl Farm {
     pub fn send_to_owner(&mut self, worker: &ServerId, owner: &ServerId, epoch: Epoch, address: Address, now: Time) {
         // A worker returns to the owner that it knows. A new owner needs a redirect, with the epoch of the adoption.
         let kind = if self.epoch_of(worker) < Some(epoch) { MoveKind::Redirect } else { MoveKind::Return };
-        self.out.log(LogLevel::Info, format!("worker {worker} is sent to its owner {owner}"));
+        self.out.log(LogLevel::Info, format!("{} is sent to its owner at {address}", self.name_of(worker)));
         self.send_off(worker, owner_order(kind, Some(address), owner, epoch), now);
     }
 

@@ -106,6 +106,8 @@ pub(super) struct Native {
     pub(super) called: u64,
     /// The welcome that waits until all claims are answered. The worker gets no jobs until then.
     pub(super) welcome: Option<Welcome>,
+    /// When it last came back on a new link.
+    pub(super) resumed_at: Option<Time>,
     /// The epoch that it was last told.
     pub(super) epoch: Epoch,
     /// The attempt that needs this worker for itself. The worker gets no other until it has ended.
@@ -243,9 +245,14 @@ impl Worker {
 
     /// The worker for display, such as `W-B1, borrowed from SERVER_2`.
     pub(super) fn called(&self) -> String {
+        let tag = self.id.tag();
+        let worker = match self.native() {
+            Some(_) if self.name != tag => format!("{} ({tag})", self.name),
+            _ => self.id.to_string(),
+        };
         match &self.owner {
-            Some(owner) => format!("{}, borrowed from {}", self.id, quote(owner, 64)),
-            None => self.id.to_string(),
+            Some(owner) => format!("{worker}, borrowed from {}", quote(owner, 64)),
+            None => worker,
         }
     }
 

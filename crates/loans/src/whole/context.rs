@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::{LogLevel, Outbox};
+use mutirao_wire::text::counted;
 use mutirao_wire::time::Seconds;
 use mutirao_wire::{Address, Epoch, EventKind, LoanId, RequestId, ServerId};
 
@@ -138,7 +139,7 @@ pub(super) fn span(duration: Duration) -> String {
 
 /// Formats a number of workers: `1 worker`, `2 workers`.
 pub(super) fn workers(count: usize) -> String {
-    if count == 1 { "1 worker".to_owned() } else { format!("{count} workers") }
+    counted(count as u64, "worker")
 }
 
 /// The id for a master that has none: its address.

@@ -6,6 +6,7 @@ use mutirao_sorted::SortedSet;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Effect, JobNumber, LogLevel};
 use mutirao_wire::files::is_optional;
+use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, COPY_JOBS, COPY_ROOM, CopyAnswer, CopyRequest, JobCopy, JobId, JobStatus, MAX_MEMBERS, MAX_QUOTE,
@@ -233,7 +234,10 @@ impl Copies {
             self.unreviewed.extend(partner.jobs.keys());
         }
         if was_lost && !partner.jobs.is_empty() {
-            self.out.log(LogLevel::Info, format!("master {id} is back; comparing {} jobs with it", partner.jobs.len()));
+            self.out.log(
+                LogLevel::Info,
+                format!("master {id} is back; comparing {} with it", counted(partner.jobs.len() as u64, "job")),
+            );
         }
     }
 

@@ -184,6 +184,34 @@ fn a_late_alive_on_an_older_link_does_not_take_the_session_back() {
 }
 
 #[test]
+fn a_burst_of_resumptions_is_logged_once_and_by_name() {
+    let mut world = World::new();
+    world.native(0, "W", 1, &["sleep"], &[]);
+    let logged = |world: &mut World, link| -> Vec<String> {
+        let text = |effect| match effect {
+            Effect::Output(Output::Log { level: mutirao_state_machine::LogLevel::Info, text }) => Some(text),
+            _ => None,
+        };
+        let said = NativeWorker {
+            name: "w1".to_owned(),
+            slots: 1,
+            services: vec![],
+            jobs: vec![attempt("j", 1)],
+            epoch: None,
+            loan_id: None,
+        };
+        let alive = WorkerAlive { worker: id("W"), owner: None, listens: None, native: Some(Box::new(said)) };
+        let reply = world.reply(link);
+        world.farm.alive(reply, here(), alive, world.now);
+        world.all_effects().into_iter().filter_map(text).collect()
+    };
+    let line = "worker w1 (W) resumes; it has 1 job";
+    assert_eq!([1, 2, 3].map(|link| logged(&mut world, link)).concat(), [line]);
+    world.wait(Duration::from_secs(2));
+    assert_eq!(logged(&mut world, 4), [line]);
+}
+
+#[test]
 fn a_newer_link_closes_the_older_one() {
     let mut world = World::new();
     world.native(0, "N", 2, &["primes"], &[]);

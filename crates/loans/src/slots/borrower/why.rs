@@ -1,6 +1,7 @@
 //! Explains what the lenders mean for jobs that wait.
 
 use mutirao_wire::cause::Cause;
+use mutirao_wire::text::counted;
 use mutirao_wire::{Attempt, ServerId, ServiceName, quote};
 
 use super::Lender;
@@ -52,11 +53,11 @@ impl Slots {
         let asks = match (jobs, asked.is_empty()) {
             (0, _) => "asks nobody: no job waits that could run elsewhere".to_owned(),
             (_, true) => "asks nobody: no other master that lends slots is reached".to_owned(),
-            (_, false) => format!("asks {} for slots, to run {} more", listed(&asked), counted(jobs)),
+            (_, false) => format!("asks {} for slots, to run {} more", listed(&asked), counted(jobs, "job")),
         };
         match self.borrowing.running.len() {
             0 => asks,
-            slots => format!("runs {} on slots of {}, and {asks}", counted(slots as u64), listed(&using)),
+            slots => format!("runs {} on slots of {}, and {asks}", counted(slots as u64, "job"), listed(&using)),
         }
     }
 
@@ -89,9 +90,6 @@ impl Slots {
 }
 
 /// `1 job`, `2 jobs`.
-fn counted(jobs: u64) -> String {
-    if jobs == 1 { "1 job".to_owned() } else { format!("{jobs} jobs") }
-}
 
 /// `alpha`, `alpha and beta`, `alpha, beta, gamma and 2 more`.
 fn listed(names: &[&str]) -> String {

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedSet};
 use mutirao_state_machine::LogLevel;
+use mutirao_wire::text::counted;
 use mutirao_wire::time::{Backoff, Time};
 use mutirao_wire::{
     Epoch, EventKind, LoanAnswer, LoanForm, LoanId, LoanRequest, LoanState, LoanView, MAX_QUOTE, MAX_WORKERS_NEEDED,
@@ -275,7 +276,7 @@ impl Loans {
         let capacity = self.borrower.load.capacity;
         let name = &whom.name;
         let count = workers(needed as usize);
-        let detail = format!("{name} is asked for {count}: {pending} jobs waiting, capacity={capacity}");
+        let detail = format!("{name} is asked for {count}: {} waiting, capacity={capacity}", counted(pending, "job"));
         self.ctx.record_decision(whom.peer.as_str(), detail.clone());
         self.ctx.event(EventKind::LoanAsked, None, Some(&whom.peer), detail);
         self.ask(whom, needed, now);
@@ -500,7 +501,9 @@ impl Loans {
                 true => format!(
                     "asks nobody yet: {pending} jobs waiting are above capacity={capacity}, but not yet for {hold}"
                 ),
-                false => format!("asks nobody: {pending} jobs waiting, saturated above capacity={capacity}"),
+                false => {
+                    format!("asks nobody: {} waiting, saturated above capacity={capacity}", counted(pending, "job"))
+                }
             };
         }
         if let Some(promise) = self.borrower.promises.values().next() {
@@ -515,8 +518,9 @@ impl Loans {
             let here = workers(self.borrower.helping().filter(|visit| visit.is_useful()).count());
             let recalled = workers(self.borrower.recalled as usize);
             return format!(
-                "asks nobody: {here} borrowed and {recalled} called back from loans are enough for {} jobs, capacity={}",
-                load.pending, load.capacity
+                "asks nobody: {here} borrowed and {recalled} called back from loans are enough for {}, capacity={}",
+                counted(load.pending, "job"),
+                load.capacity
             );
         }
         if self.borrower.again > now {

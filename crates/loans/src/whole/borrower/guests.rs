@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedSet};
+use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Epoch, EventKind, LoanAction, LoanDone, LoanId, LoanState, LoanView, MAX_NAME_BYTES, MAX_WORKERS_NEEDED,
@@ -425,7 +426,7 @@ impl Loans {
         let name = &visit.name;
         let id = &visit.shown;
         let done = visit.done;
-        let detail = format!("{worker} of {name}, loan {id}: {reason}, after {stay} and {done} jobs here");
+        let detail = format!("{worker} of {name}, loan {id}: {reason}, after {stay} and {} here", counted(done, "job"));
         self.ctx.record_decision(worker.as_str(), detail.clone());
         self.ctx.loan_event(kind, worker, id, detail);
         self.borrower.over.add(visit.view(worker, now), reason, now);

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap};
+use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{ServerId, ServiceName};
 
@@ -91,7 +92,7 @@ impl Loans {
             }
         }
         let pending = self.borrower.load.pending;
-        let why = format!("no job has needed this worker for {}: {pending} jobs waiting", span(patience));
+        let why = format!("no job has needed this worker for {}: {} waiting", span(patience), counted(pending, "job"));
         self.let_go(going, &why, now);
     }
 
@@ -116,7 +117,11 @@ impl Loans {
         };
         all.retain(|(_, visit)| kept(visit).is_none());
         let going = all.into_iter().rev().map(|(worker, _)| worker.clone()).collect();
-        let why = format!("{} jobs waiting, below release={}", self.borrower.load.pending, self.borrower.load.release);
+        let why = format!(
+            "{} waiting, below release={}",
+            counted(self.borrower.load.pending, "job"),
+            self.borrower.load.release
+        );
         self.let_go(going, &why, now);
     }
 }

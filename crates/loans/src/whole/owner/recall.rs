@@ -1,6 +1,7 @@
 //! Recalls workers: when their owner is saturated itself, when it is another borrower's turn, or for an operator.
 
 use mutirao_sorted::{Order, SortedSet};
+use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, LoanAction, ServerId, ServiceName};
 
@@ -26,7 +27,8 @@ impl Loans {
             if wanted == 0 {
                 break;
             }
-            let why = format!("its owner is saturated itself: {pending} jobs waiting, capacity={capacity}");
+            let why =
+                format!("its owner is saturated itself: {} waiting, capacity={capacity}", counted(pending, "job"));
             wanted -= u32::from(self.want_back(&worker, &why, now));
         }
     }
