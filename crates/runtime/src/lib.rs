@@ -191,6 +191,9 @@ pub trait Watcher {
     /// Says, before each registry, why jobs wait without help from other masters. `None` if none does.
     #[doc(hidden)]
     fn no_help(&mut self, _why: Option<String>) {}
+    /// Says, before each empty registry, which peers it omits because they answer with this node's id.
+    #[doc(hidden)]
+    fn doubles(&mut self, _addresses: Vec<mutirao_wire::Address>) {}
     /// Whether it shows the present state, and so also wants the registry right after the start and after each change.
     #[doc(hidden)]
     fn is_live(&self) -> bool {

@@ -9,7 +9,7 @@ use mutirao_client::question::farm;
 use mutirao_wire::sentences::shown::reason_and_stock;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{ServerId, WorkerState, WorkerView};
+use mutirao_wire::{NodeEntry, ServerId, WorkerState, WorkerView};
 
 use crate::cli::loan;
 use crate::cli::node_args::NodeArgs;
@@ -63,11 +63,12 @@ pub(crate) const LIVE: Columns = Columns {
     ..FARM
 };
 
-/// Row of a worker in the live table. `since` is added to its ages.
-pub(crate) fn live_row(worker: &WorkerView, since: Duration) -> [String; 8] {
+/// Row of a worker in the live table. Its owner is shown by name if it is among `peers`. `since` is added to its ages.
+pub(crate) fn live_row(worker: &WorkerView, peers: &[NodeEntry], since: Duration) -> [String; 8] {
     let mut cells = row(worker, since);
     if let Some(owner) = worker.owner.as_deref().and_then(ServerId::new) {
-        cells[7] = owner.tag().to_owned();
+        let name = peers.iter().find(|peer| peer.server_id.as_ref() == Some(&owner)).and_then(|it| it.name.as_deref());
+        cells[7] = name.unwrap_or(owner.tag()).to_owned();
     }
     cells
 }

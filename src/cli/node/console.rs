@@ -21,7 +21,7 @@ use super::detail::Detail;
 use super::options::{LogLevel, Output};
 use super::repeats::without_numbers;
 use super::screen::{Form, Item, Screen};
-use super::view::{self, Sightings, View};
+use super::view::{self, Sightings, Situation, View};
 use crate::cli::output::table::{Room, terminal_size};
 
 /// Capacity of the queue for the console thread. It holds a burst of a thousand peers that time out at once.
@@ -30,7 +30,7 @@ const WAITING: usize = 4096;
 /// Time limit for writing the remaining lines at the end.
 const FLUSH_WITHIN: Duration = Duration::from_millis(300);
 
-/// The most peers for which a terminal shows the line `registry: {...}`. With more, that line would fill the screen.
+/// The most peers for which a terminal shows the line `registry: {...}`. With more, it would tell too little.
 const MAX_PEERS_IN_A_LINE: usize = 8;
 
 /// Short id of the node for log lines, once it is known. A process runs one node.
@@ -61,7 +61,7 @@ pub(crate) struct Console {
     registry: bool,
     /// Whether it is shown only when a peer or its status has changed, so that it does not fill a log file.
     only_changes: bool,
-    /// Whether the line of text stands above the live table after each such change.
+    /// Whether a short line of text stands above the live table after each such change.
     adds_line: bool,
     detail: Detail,
     /// The peers as they were last shown in one of these ways.
@@ -79,6 +79,7 @@ pub(crate) struct Console {
     pub(crate) is_open: bool,
     /// The last reason for which nothing is borrowed, without its numbers.
     no_help: Option<String>,
+    situation: Situation,
     ended: Receiver<()>,
 }
 
@@ -158,6 +159,7 @@ impl Console {
             story: None,
             is_open: false,
             no_help: None,
+            situation: Situation::default(),
             ended,
         })
     }
@@ -198,6 +200,7 @@ impl Console {
     }
 
     fn show_event(&mut self, event: &Event, entry: Option<HistoryEntry>) {
+        self.situation.note(event);
         if self.form == Form::Json {
             return self.feed.offer(Item::Out(format!("{}\n", view::event_json(event, view::unix_now()))));
         }
@@ -258,20 +261,25 @@ impl Watcher for Console {
             unix,
             detail: self.detail,
             is_open: self.is_open,
+            situation: self.situation.clone(),
         };
         self.detail = self.detail.grown(&view);
         view.detail = self.detail;
         let has_line = self.adds_line && nodes.len() <= MAX_PEERS_IN_A_LINE && self.have_changed(nodes);
-        let line = has_line.then(|| format!("{}\n", view::text_line(&view)));
+        let line = has_line.then(|| view::short_line(&view));
         self.feed.offer(Item::Registry(Box::new(view)));
         // The line comes second, so that the previous table is never drawn below it.
         if let Some(line) = line {
-            self.feed.offer(Item::Out(line));
+            self.feed.offer(Item::Row(line));
         }
     }
 
     fn farm(&mut self, farm: FarmView) {
         self.farm = Some(farm);
+    }
+
+    fn doubles(&mut self, addresses: Vec<Address>) {
+        self.situation.doubles = addresses;
     }
 
     fn no_help(&mut self, why: Option<String>) {
@@ -488,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn above_a_live_table_the_line_of_the_registry_comes_once_for_each_change() {
+    fn above_a_live_table_the_line_of_the_registry_takes_one_row_for_each_change() {
         let gate = Gate::default();
         gate.open();
         let room = || Room { width: 80, height: 24, colour: false };
@@ -499,9 +507,16 @@ mod tests {
             let view = view(vec![entry("S1", "a:1", status)]);
             console.registry(&view.identity, &view.load, view.group, &view.nodes);
         }
+        let many = view(vec![entry("lab:9102", "lab:9102", Status::Unknown); 8]);
+        console.registry(&many.identity, &many.load, many.group, &many.nodes);
         console.feed.items.send(None).unwrap();
         assert!(console.ended.recv().is_err());
-        assert_eq!(gate.text().matches("[ab12cd34] registry: {").count(), 2, "{}", gate.text());
+        let text = gate.text();
+        let lines: Vec<&str> = text.lines().filter_map(|line| line.find("[ab12cd34] ").map(|at| &line[at..])).collect();
+        let [alive, left, cut] = lines[..] else { panic!("{text}") };
+        assert_eq!(alive, r#"[ab12cd34] registry: {"beta":"ALIVE"}"#);
+        assert_eq!(left, r#"[ab12cd34] registry: {"beta":"LEFT"}"#);
+        assert_eq!(cut.chars().count(), 80, "{cut}");
     }
 
     #[test]

@@ -79,6 +79,7 @@ pub(crate) fn legend(view: &View, shown: &[String]) -> Vec<String> {
         ("  HOT", format!("HOT: the CPU has passed {threshold} %{result}")),
         ("  SCORE", "SCORE: from CPU and round trip (RTT); the lowest gets redirected clients".to_owned()),
         ("  LEARNT", "LEARNT: whether a peer was named with --peer, or found by its heartbeat".to_owned()),
+        ("no majority", "no majority: elections, locks and settings wait for more than half of the voters".to_owned()),
         (" leads", "leads: it is the master that the others have elected for locks and settings".to_owned()),
     ];
     let is_shown = |word: &str| shown.iter().any(|line| line.contains(word));

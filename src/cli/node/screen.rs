@@ -30,6 +30,8 @@ pub(crate) enum Form {
 pub(crate) enum Item {
     /// A complete line for standard output, with its newline.
     Out(String),
+    /// A line for standard output, without its newline, that is cut to one row of the terminal.
+    Row(String),
     /// A complete line for standard error.
     Log(Vec<u8>),
     /// The same, for a line that is shown even if it repeats an earlier one.
@@ -84,6 +86,7 @@ impl<O: Write, E: Write> Screen<O, E> {
     pub(crate) fn show(&mut self, item: Item) {
         match item {
             Item::Out(line) => self.above(|screen| put(&mut screen.out, line.as_bytes())),
+            Item::Row(line) => self.show(Item::Out(table::fit(&line, (self.room)().width) + "\n")),
             Item::Log(line) => {
                 let now = Instant::now();
                 self.log_left_out(now);

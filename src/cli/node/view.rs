@@ -5,7 +5,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use mutirao_group::GroupStanding;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{FarmView, Identity};
-use mutirao_wire::{Event, LoadAnswer, LoadReport, NodeEntry, Permille, Score};
+use mutirao_wire::sentences::shown;
+use mutirao_wire::{Address, Event, EventKind, LoadAnswer, LoadReport, NodeEntry, Permille, Score};
 use serde::ser::{Serialize, Serializer};
 
 use super::detail::Detail;
@@ -33,6 +34,33 @@ pub(crate) struct View {
     pub(crate) detail: Detail,
     /// Whether the node serves other machines without authentication.
     pub(crate) is_open: bool,
+    /// What the entries do not tell.
+    pub(crate) situation: Situation,
+}
+
+/// What a table says about a node besides its registry and its load.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Situation {
+    /// Set while the group has no majority, with the names of the missing voters if they are known.
+    pub(crate) missing_voters: Option<Vec<String>>,
+    /// If the registry is empty: the peers that it omits because they answer with this node's id.
+    pub(crate) doubles: Vec<Address>,
+    pub(crate) has_stopped: bool,
+}
+
+impl Situation {
+    /// Follows an event of the node.
+    pub(crate) fn note(&mut self, event: &Event) {
+        match event.kind {
+            EventKind::QuorumLost => {
+                let names = shown::missing_voters(&event.detail).unwrap_or_default();
+                self.missing_voters = Some(names.into_iter().map(str::to_owned).collect());
+            }
+            EventKind::QuorumBack | EventKind::GroupLeft | EventKind::GroupJoined => self.missing_voters = None,
+            EventKind::Stopping => self.has_stopped = true,
+            _ => {}
+        }
+    }
 }
 
 /// Keeps the displayed "last seen" time of a peer stable. Each view calculates it from an age, with small rounding
@@ -118,6 +146,16 @@ impl Serialize for Registry<'_> {
 /// The registry as text: `[ab12cd34] registry: {...}`, with JSON in the braces.
 pub(crate) fn text_line(view: &View) -> String {
     format!("[{}] registry: {}", view.identity.server_id.short(), json(&Registry(view)))
+}
+
+/// The same line for a terminal, with only the status of each peer: `[ab12cd34] registry: {"beta":"ALIVE"}`.
+pub(crate) fn short_line(view: &View) -> String {
+    let pair = |entry: &NodeEntry| {
+        let name = entry.name.clone().unwrap_or_else(|| entry.address.to_string());
+        format!("{}:{}", json(&name), json(&entry.status.as_str()))
+    };
+    let pairs: Vec<String> = view.nodes.iter().map(pair).collect();
+    format!("[{}] registry: {{{}}}", view.identity.server_id.short(), pairs.join(","))
 }
 
 #[derive(serde::Serialize)]
@@ -283,7 +321,7 @@ pub(crate) fn json(value: &impl Serialize) -> String {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use mutirao_wire::{EventKind, GroupRole, Learnt, Role, ServerId, Status};
+    use mutirao_wire::{GroupRole, Learnt, Role, ServerId, Status};
     use serde_json::Value;
 
     use super::*;
@@ -332,6 +370,7 @@ pub(crate) mod tests {
             unix: 1_769_000_001.75,
             detail: Detail::Fixed,
             is_open: false,
+            situation: Situation::default(),
         }
     }
 

@@ -154,7 +154,7 @@ fn heartbeats(view: &View, address: &str, room: Room) -> Vec<String> {
     let rows: Vec<[String; 4]> = view.nodes.iter().map(row).collect();
     // Reserve rows for the header, the titles and the cursor.
     let space = usize::from(room.height).saturating_sub(3);
-    let table = if rows.is_empty() { peers(&[], room) } else { some(&HEARTBEATS, &rows, rows.len(), space, room) };
+    let table = if rows.is_empty() { no_peers(view, room) } else { some(&HEARTBEATS, &rows, rows.len(), space, room) };
     [fit(&header(view, address), room.width)].into_iter().chain(table).collect()
 }
 
@@ -169,7 +169,8 @@ fn everything(view: &View, address: &str, room: Room) -> Vec<String> {
     let nodes: Vec<PeerRow> = view.nodes.iter().map(row).collect();
     let Some(farm) = &view.farm else {
         if nodes.is_empty() {
-            lines.push(fit("no master yet: name one with --master HOST:PORT", room.width));
+            let text = if view.situation.has_stopped { "stopped" } else { "looking for a master" };
+            lines.push(fit(text, room.width));
             return lines;
         }
         // Reserve a row for the titles and one for the cursor.
@@ -177,14 +178,15 @@ fn everything(view: &View, address: &str, room: Room) -> Vec<String> {
         lines.extend(some(&PEERS, &nodes, nodes.len(), space, room));
         return lines;
     };
-    let workers: Vec<_> = farm.workers.iter().map(|worker| workers::live_row(worker, since)).collect();
+    let owners = if is_fixed { &[] } else { &view.nodes[..] };
+    let workers: Vec<_> = farm.workers.iter().map(|worker| workers::live_row(worker, owners, since)).collect();
     let count = workers.len().max(usize::try_from(farm.local + farm.borrowed).unwrap_or(usize::MAX));
     // Also reserve rows for the titles of the workers and an empty line before them. If not everything fits, each list
     // gets at least half.
     let space = usize::from(room.height).saturating_sub(lines.len() + 4);
     let for_workers = count.max(1).min((space / 2).max(space.saturating_sub(nodes.len().max(1))));
     if nodes.is_empty() {
-        lines.extend(peers(&[], room));
+        lines.extend(no_peers(view, room));
     } else {
         lines.extend(some(&PEERS, &nodes, nodes.len(), space - for_workers, room));
     }
@@ -216,11 +218,21 @@ fn header(view: &View, address: &str) -> String {
     // Several peers claim to lead if they are in different groups, or for a moment after an election.
     let leaders: Vec<&NodeEntry> = view.nodes.iter().filter(|node| node.leads).collect();
     let leader = if leaders.len() == 1 && view.detail != Detail::Fixed { leaders.first() } else { None };
-    let group = view
-        .group
-        .map(|group| format!("  {}", group_text(group, leader.and_then(|it| it.name.as_deref()))))
-        .unwrap_or_default();
-    format!("{who}  {address}{group}")
+    let Some(group) = view.group else { return format!("{who}  {address}") };
+    let standing = group_text(group, leader.and_then(|it| it.name.as_deref()));
+    let lost = view.situation.missing_voters.as_ref().map(|names| match names.is_empty() {
+        true => "no majority".to_owned(),
+        false => format!("no majority without {}", names.join(", ")),
+    });
+    let group = match (lost, view.detail) {
+        (Some(lost), Detail::Fixed) => format!("{standing}; {lost}"),
+        (Some(lost), _) => lost,
+        (None, Detail::Heartbeats | Detail::Work) if group.role == GroupRole::Candidate => {
+            format!("no leader: asks for votes at term {}", group.term)
+        }
+        (None, _) => standing,
+    };
+    format!("{who}  {address}  {group}")
 }
 
 /// `leads at term 4`.
@@ -265,11 +277,17 @@ fn load_text(view: &View, width: u16) -> String {
     fit(&parts.join("  "), width)
 }
 
+/// What takes the place of an empty peer table.
+fn no_peers(view: &View, room: Room) -> Vec<String> {
+    let text = match view.situation.doubles.first() {
+        Some(address) => format!("no peers: {address} is this node itself, or runs on a copy of its state"),
+        None => "no peers: name one with --peer HOST:PORT".to_owned(),
+    };
+    vec![fit(&text, room.width)]
+}
+
 /// The peer table, no wider than `room.width`.
 pub(crate) fn peers(rows: &[PeerRow], room: Room) -> Vec<String> {
-    if rows.is_empty() {
-        return vec![fit("no peers yet: name one with --peer HOST:PORT", room.width)];
-    }
     grid(&PEERS, rows, room)
 }
 
@@ -356,7 +374,7 @@ pub(crate) fn fit(text: &str, width: u16) -> String {
 #[cfg(test)]
 mod tests {
     use mutirao_state_machine::FarmView;
-    use mutirao_wire::{ServerId, ServiceName, WorkerState, WorkerView};
+    use mutirao_wire::{Event, EventKind, ServerId, ServiceName, WorkerState, WorkerView};
 
     use super::*;
     use crate::cli::node::view::tests::{entry, view};
@@ -539,6 +557,42 @@ mod tests {
     #[test]
     fn without_peers_the_table_says_how_to_get_one() {
         assert!(live(&many(0), "x", ROOM)[2].contains("--peer HOST:PORT"));
+    }
+
+    #[test]
+    fn an_empty_table_asks_for_no_option_that_was_given() {
+        let mut clone = many(0);
+        clone.situation.doubles = vec!["127.0.0.1:9102".parse().unwrap()];
+        assert!(
+            live(&clone, "x", ROOM)[2].starts_with("no peers: 127.0.0.1:9102 is this node itself, or runs on a copy")
+        );
+        let mut worker = View { farm: None, ..many(0) };
+        assert_eq!(live(&worker, "x", ROOM)[2], "looking for a master");
+        worker.situation.note(&event(EventKind::Stopping, ""));
+        assert_eq!(live(&worker, "x", ROOM)[2], "stopped");
+    }
+
+    fn event(kind: EventKind, detail: &str) -> Event {
+        Event { seq: 1, kind, server_id: None, address: None, detail: detail.to_owned() }
+    }
+
+    #[test]
+    fn the_header_names_the_missing_voters_until_the_majority_is_back() {
+        let mut view = View { group: Some(GroupStanding { role: GroupRole::Candidate, term: 5 }), ..idle() };
+        view.situation.note(&event(EventKind::QuorumLost, "1 of 2 voters are missing (beta at b:1), and 2 are needed"));
+        let lines = adapted(view.clone());
+        assert_eq!(lines[0], "alpha ab12cd34 h:1 no majority without beta");
+        assert!(lines.iter().any(|line| line.starts_with("no majority: ")), "{lines:#?}");
+        assert!(live(&view, "x", ROOM)[0].ends_with("stands at term 5; no majority without beta"));
+        view.situation.note(&event(EventKind::QuorumBack, ""));
+        assert_eq!(adapted(view)[0], "alpha ab12cd34 h:1 no leader: asks for votes at term 5");
+    }
+
+    #[test]
+    fn the_owner_of_a_borrowed_worker_is_shown_by_name() {
+        let mut view = with_workers(idle(), 1);
+        view.farm.as_mut().unwrap().workers[0].owner = Some(view.nodes[0].key.clone());
+        assert!(adapted(view).iter().any(|line| line.starts_with("w0 ") && line.ends_with(" beta")));
     }
 
     #[test]

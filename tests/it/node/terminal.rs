@@ -172,7 +172,7 @@ fn the_first_table_and_a_goodbye_do_not_wait_for_the_interval_and_need_no_furthe
     shown.peer.process.signal(Signal::INT);
     shown.wait_status("LEFT");
     let text = wait_for("the line of the registry", || {
-        Some(shown.terminal.screen().rows().join("\n")).filter(|text| text.contains(r#""status":"LEFT""#))
+        Some(shown.terminal.screen().rows().join("\n")).filter(|text| text.contains(r#"":"LEFT"}"#))
     });
     for word in
         ["SCORE", "LEARNT", "HOT", "leads", "workers", "gossip", "at term", "QUORUM", "GROUP_", "MEMBER_", "no group"]

@@ -170,6 +170,11 @@ impl<'a> CoreView<'a> {
         clauses.or_else(|| Some(format!("this master {}", super::loans::why_asks(loans.as_ref()?, Some(slots), now))))
     }
 
+    /// The addresses of the peers that answer with this node's id. The registry does not list them.
+    pub fn doubles(self) -> Vec<mutirao_wire::Address> {
+        self.node().registry.rows().filter(|row| row.is_self).map(|row| row.address.clone()).collect()
+    }
+
     /// The open link to a native master that is ALIVE.
     pub fn link_to(self, master: &ServerId) -> Option<LinkId> {
         self.node().registry.native_link_to(master)

@@ -137,6 +137,9 @@ impl Observers {
             watcher.no_help(node.why_nothing_is_borrowed(HELP_WITHIN, now));
         }
         let nodes = node.registry(now);
+        if nodes.is_empty() {
+            watcher.doubles(node.doubles());
+        }
         watcher.registry(node.identity(), &node.load(), node.group_standing(), &nodes);
         // So an idle node shows as many rows a second in a large cluster as in a small one.
         self.registry_skips =
