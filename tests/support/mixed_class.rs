@@ -77,7 +77,8 @@ pub(crate) fn run(network: &impl Network, options: &str, seed: usize) {
         if is_right { Ok(()) } else { Err(format!("{nodes:#?}")) }
     });
     let process_of = |kind: &str| running.iter().position(|(it, _)| *it >= 3 && PEERS[it - 3] == kind).unwrap();
-    let (idle, silent) = (process_of("idle"), process_of("silent"));
+    let idle = process_of("idle");
+    let silent = process_of("silent");
     wait_until("the plain heartbeat", || running[silent].1.stdout.text().contains("{\"TASK\":\"HEARTBEAT\"}"));
 
     for master in [0, 0, 1, 1, 2, 2] {

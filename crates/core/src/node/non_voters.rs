@@ -41,7 +41,8 @@ fn why_not_voting(peer: &Peer, own: &ElectAnswer) -> Option<(NonVoterCause, Stri
     let third_party = |reason: &str| Some((NonVoterCause::ThirdParty, reason.to_owned()));
     let Some(presence) = &peer.presence else {
         if peer.serves_only_heartbeats() {
-            let reason = "it answers only heartbeats from other machines, until it has --host 0.0.0.0 with --insecure or a secret";
+            let reason = "it answers only heartbeats from other machines, until it has --host 0.0.0.0 with \
+                          --insecure or a secret";
             return Some((NonVoterCause::HeartbeatsOnly, reason.to_owned()));
         }
         return match &peer.trouble {

@@ -14,6 +14,7 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::masters::{Implementation, Participation, Sight, View};
+use mutirao_wire::text::counted;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{GroupId, GroupPresence, ServerId};
 
@@ -150,9 +151,9 @@ impl Search {
             return Verdict::Wait(format!("waits for {} to agree that this node founds the group", sight.name));
         }
         if view.unanswered > 0 && now < self.patience && self.expect.is_none() {
-            let unanswered = view.unanswered;
+            let unanswered = counted(view.unanswered as u64, "peer");
             let timeout = Seconds(self.timeout);
-            return Verdict::Wait(format!("waits {timeout} s for {unanswered} peers that have not answered"));
+            return Verdict::Wait(format!("waits {timeout} s for a first answer from {unanswered}"));
         }
         Verdict::Found {
             with: seen.into_iter().chain(self.supporters(view)).map(|sight| sight.server_id.clone()).collect(),
