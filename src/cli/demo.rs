@@ -27,7 +27,7 @@ pub(super) struct DemoArgs {
     #[arg(long, conflicts_with_all = ["page", "web", "lending"])]
     compare: bool,
 
-    /// When the masters borrow, and what they lend
+    /// Lending rule for the final measurement, or for --page
     #[arg(long, value_enum, value_name = "RULE", default_value = "slots")]
     lending: LendingRule,
 }

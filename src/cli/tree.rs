@@ -30,7 +30,7 @@ pub(super) enum Command {
     Master(Box<node::options::RunArgs>),
     /// Start a worker, which runs a master's jobs
     Worker(Box<node::worker::WorkerArgs>),
-    /// Run a guided tour of a cluster on this machine
+    /// Show heartbeats, an election and lending on this machine
     Demo(demo::DemoArgs),
     /// Show a node and its peers
     Status(status::StatusArgs),

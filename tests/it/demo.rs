@@ -6,7 +6,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::ExitStatus;
+use std::process::{Command, ExitStatus};
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use tempfile::TempDir;
 use crate::support::farm::{Master, worker};
 use crate::support::ports::free_port;
 use crate::support::process::{Output, Process, command, exits, fails, run, succeeds};
+use crate::support::terminal::Terminal;
 use crate::support::wait::{sleep, wait_within};
 
 /// How long anything may take: eight processes and their parent on two cores that others use as well.
@@ -264,9 +265,8 @@ fn process_of(cluster: &Cluster, name: &str) -> rustix::process::Pid {
 }
 
 #[test]
-fn the_tour_shows_a_loan_of_slots_and_compares_three_times() {
+fn the_demo_shows_the_sprints_and_a_loan_of_slots_and_compares_three_times() {
     let captions = [
-        ("0. At home.", "local 3  lent 0  borrowed 0"),
         ("First without help", "Now with help"),
         ("1. Lent.", "m2      WORKER_LENT"),
         ("2. Working there.", "m1      JOB_ENDED: "),
@@ -286,7 +286,6 @@ fn the_tour_shows_a_loan_of_slots_and_compares_three_times() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn the_tour_of_the_threshold_rule_has_all_captions_with_their_proofs() {
     let captions = [
-        ("0. At home.", "local 3  lent 0  borrowed 0"),
         ("1. Saturated.", "m1      SATURATED: "),
         ("2. Asked.", "m1      LOAN_ASKED (m2): m2 is asked for "),
         ("3. Agreed.", "LOAN_ACCEPTED"),
@@ -299,10 +298,68 @@ fn the_tour_of_the_threshold_rule_has_all_captions_with_their_proofs() {
     assert!(end.contains("120 jobs: 120 OK, 0 failed"), "{end}");
 }
 
-/// Runs a tour, and checks that each caption is followed by its proof. Returns what it prints after the last one.
+/// The heading of each step of the sprints, and parts of the lines that it must show, in their order.
+const SPRINTS: [(&str, &[&str]); 6] = [
+    ("Sprint 1: heartbeats", &[r#"m2 -> m1   {"TASK":"HEARTBEAT","RESPONSE":"ALIVE""#, r#""STATUS":"ALIVE""#]),
+    ("Sprint 1: a killed", &[r#""NAME":"m3",...,"STATUS":"TIMEOUT""#, r#""NAME":"m3",...,"STATUS":"ALIVE""#]),
+    ("Sprint 2", &[r#""PENDING":8,...,"SATURATED":true"#, r#""RESPONSE":"REDIRECT","TARGET":"127.0.0.1:"#]),
+    ("Sprint 3", &[r#""LEADER_NAME":"m1""#, r#""VOTE_GRANTED":true"#, r#""QUORUM":true"#]),
+    ("Sprint 4: a worker", &[r#"m3 -> w1   {"type":"command_redirect""#, r#"w1 -> m2   {"WORKER":"ALIVE""#]),
+    ("Sprint 4: the worker", &[r#"m2 -> w1   {"type":"command_release""#, r#""LOCAL":1,"LENT":0"#]),
+];
+
+/// Checks that each step shows its lines, and fits a screen of 80x24.
+fn assert_sprints(text: &str) {
+    assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
+    let steps: Vec<&str> = text.split("\n\n").collect();
+    assert!(steps.len() > SPRINTS.len() && steps.iter().all(|step| step.lines().count() < 24), "{text}");
+    for (step, (heading, parts)) in steps[1..].iter().zip(SPRINTS) {
+        let unwrapped = step.replace(",\n              ", ",");
+        let rest = parts.iter().try_fold(unwrapped.as_str(), |rest, part| Some(rest.split_once(part)?.1));
+        assert!(step.starts_with(heading) && rest.is_some(), "{heading} with {parts:?}: {text}");
+    }
+}
+
+/// Starts the demo with its temporary files in `dir`.
+fn demo_in(dir: &TempDir) -> Command {
+    let mut demo = command(["demo"]);
+    demo.env("TMPDIR", dir.path());
+    demo
+}
+
+fn assert_nothing_is_left(dir: &TempDir) {
+    wait_within(LONG, "all nodes to be gone", || (processes_with(dir.path()) == 0).then_some(()));
+    assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 0);
+}
+
+#[test]
+fn ctrl_c_on_a_terminal_ends_the_demo_with_all_its_nodes() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let _turn = Turn::wait();
+    let mut terminal = Terminal::start(&demo_in(&dir), 80, 24);
+    wait_within(LONG, "three masters", || (processes_with(dir.path()) >= 3).then_some(()));
+    terminal.press(b"\x03");
+    assert_eq!(terminal.wait().code(), Some(1));
+    let rows = terminal.screen().rows();
+    assert!(rows.iter().any(|row| row.contains("interrupted; all nodes were ended")), "{rows:#?}");
+    assert_nothing_is_left(&dir);
+}
+
+#[test]
+fn a_closed_pipe_ends_the_demo_with_all_its_nodes() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (reader, writer) = std::io::pipe().expect("a pipe");
+    drop(reader);
+    let _turn = Turn::wait();
+    assert_eq!(exits(1, demo_in(&dir).stdout(writer)).1, "");
+    assert_nothing_is_left(&dir);
+}
+
+/// Runs the demo, and checks that each caption is followed by its proof. Returns what it prints after the last one.
 fn end_of_tour(args: &[&str], captions: &[(&str, &str)]) -> String {
     let _turn = Turn::wait();
     let text = succeeds(&mut command(args));
+    assert_sprints(&text);
     let mut rest = text.as_str();
     for (caption, proof) in captions {
         rest = rest.split_once(caption).unwrap_or_else(|| panic!("{caption}: {text}")).1;

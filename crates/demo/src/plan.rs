@@ -161,7 +161,7 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Creates the plan of `node demo`, which normally takes about five seconds.
+    /// Creates the plan of the measurement in `node demo`, which normally takes about five seconds.
     pub(super) fn of_the_tour(rule: Rule) -> Plan {
         // The threshold rule needs a long queue before anything happens.
         let (jobs, job_ms) = if rule == Rule::Slots { (24, 200) } else { (120, 100) };

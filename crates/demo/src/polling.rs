@@ -55,6 +55,8 @@ pub(super) struct MasterState {
     pub(super) id: ServerId,
     /// Number of its workers and jobs.
     pub(super) counts: Counts,
+    /// Its answer to LOANS, as it was sent.
+    pub(super) loans: String,
     /// Registered workers.
     pub(super) workers: Vec<WorkerView>,
     /// Number of group members including this master; 0 without a group or majority.
@@ -76,7 +78,7 @@ pub(super) fn watch(who: NodeIndex, address: Address, tell: Sender<Note>) -> io:
 
 /// Requests all parts of the state.
 fn look(talk: &mut dyn Conversation) -> Result<MasterState, AskError> {
-    let (_, loans): Told<LoansAnswer> = question(talk, Body::Loans { after: None }, Duration::ZERO)?;
+    let (lines, loans): Told<LoansAnswer> = question(talk, Body::Loans { after: None }, Duration::ZERO)?;
     let (_, jobs): Told<JobsAnswer> = question(talk, Body::Jobs(Box::default()), Duration::ZERO)?;
     let (_, workers) = farm(talk)?;
     let (_, group) = elect(talk)?;
@@ -95,6 +97,7 @@ fn look(talk: &mut dyn Conversation) -> Result<MasterState, AskError> {
     Ok(MasterState {
         id: loans.server_id,
         counts,
+        loans: lines.concat(),
         workers,
         members: if group.quorum { group.voters.len() + group.learners.len() } else { 0 },
         alive: nodes.nodes.iter().filter(is_master).count(),

@@ -24,6 +24,9 @@ const PLAIN: &str = "\x1b[0m";
 /// Width of the column for the name of a node.
 const NAME: usize = 7;
 
+/// Width of the time and the name before the text of a line.
+pub(super) const STAMP: usize = 9 + NAME;
+
 /// Writes to standard output, with colours on a terminal.
 pub(super) struct Printer {
     out: Box<dyn Write>,
@@ -37,16 +40,20 @@ impl Printer {
     }
 
     /// Prints a line of a node with time and name.
-    pub(super) fn of_node(&mut self, plan: &Plan, at: Duration, who: NodeIndex, text: &str) -> io::Result<()> {
+    fn of_node(&mut self, plan: &Plan, at: Duration, who: NodeIndex, text: &str) -> io::Result<()> {
         self.named(at, who.0, &plan.name(who), text)
     }
 
     /// Prints a line of the process with this number and name.
     pub(super) fn named(&mut self, at: Duration, number: usize, name: &str, text: &str) -> io::Result<()> {
-        let line = stamped(at, name, text);
+        self.coloured(number, &stamped(at, name, text))
+    }
+
+    /// Prints a line in the colour of the process with this number.
+    pub(super) fn coloured(&mut self, number: usize, line: &str) -> io::Result<()> {
         match self.colour {
             true => self.line(&format!("\x1b[38;5;{}m{line}{PLAIN}", COLOURS[number % COLOURS.len()])),
-            false => self.line(&line),
+            false => self.line(line),
         }
     }
 
@@ -72,7 +79,7 @@ pub(super) fn stamped(at: Duration, name: &str, text: &str) -> String {
 }
 
 /// Formats the counts of a master.
-pub(super) fn counts_text(counts: Counts) -> String {
+fn counts_text(counts: Counts) -> String {
     let Counts { local, lent, borrowed, pending, running, done, failed } = counts;
     let failed = if failed > 0 { format!("  failed {failed}") } else { String::new() };
     format!(
@@ -99,7 +106,7 @@ impl Presenter for Printer {
                 self.of_cluster(at, &format!("state and logs in {}", dir.display()))
             }
             Item::Ready => self.of_cluster(at, "all masters see each other, and all workers have registered"),
-            Item::LocalJobsCome => Ok(()),
+            Item::LocalJobsCome | Item::Borrows(_) => Ok(()),
             Item::JobsCome => {
                 let rule = match plan.rule {
                     Rule::Slots => "it borrows free slots as soon as a job waits".to_owned(),

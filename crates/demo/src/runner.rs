@@ -16,7 +16,6 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crossbeam_channel::{Receiver, Sender, select, unbounded};
 use mutirao_cli_support::exit;
-use mutirao_cli_support::interrupts::interrupts;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::WorkerState;
 use mutirao_wire::sentences::shown::without_counts;
@@ -80,6 +79,8 @@ pub(super) enum Item {
     Log { who: NodeIndex, level: String, text: String },
     /// Current counts of a master.
     Counts { who: NodeIndex, counts: Counts },
+    /// An answer of the first master to LOANS that shows a new number of borrowed workers.
+    Borrows(String),
     /// First sign of a phase: the event and the node that reported it.
     Phase { phase: Phase, who: NodeIndex, text: String },
     /// An action on the cluster, or a problem.
@@ -129,21 +130,17 @@ enum Trouble {
     Failed(String),
 }
 
-/// Runs a cluster until its end. The exit code is 0 if everything succeeded.
-pub(super) fn run(mut plan: Plan, show: &mut dyn Presenter) -> u8 {
+/// Runs a cluster until its end. The exit code is 0 if everything succeeded. A message in `signals` ends it early.
+pub(super) fn run(mut plan: Plan, show: &mut dyn Presenter, signals: &Receiver<()>) -> u8 {
     // Stored jobs of an earlier cluster would be mixed with the new ones.
     let is_used = |dir: &&Path| fs::read_dir(dir).is_ok_and(|mut all| all.next().is_some());
     if let Some(dir) = plan.keep_dir.as_deref().filter(is_used).map(Path::display) {
         return exit::error(exit::USAGE, format!("{dir}: the directory is not empty; expected a new or empty one"));
     }
-    let signals = match interrupts(true) {
-        Ok(signals) => signals,
-        Err(error) => return exit::error(exit::FAILURE, format!("cannot handle signals: {error}")),
-    };
     for tries in 1.. {
         let outcome = plan.choose_ports().map_err(Trouble::Failed).and_then(|()| {
-            let dir = Directory::new(plan.keep_dir.as_deref())?;
-            Runner::new(&plan, dir.path.clone(), &mut *show).play(&signals)
+            let dir = Directory::new(plan.keep_dir.as_deref()).map_err(Trouble::Failed)?;
+            Runner::new(&plan, dir.path.clone(), &mut *show).play(signals)
         });
         return match outcome {
             Ok(true) => exit::OK,
@@ -157,13 +154,14 @@ pub(super) fn run(mut plan: Plan, show: &mut dyn Presenter) -> u8 {
 }
 
 /// Directory for the state and the logs. A temporary one is deleted on drop.
-struct Directory {
-    path: PathBuf,
+pub(super) struct Directory {
+    pub(super) path: PathBuf,
     kept: bool,
 }
 
 impl Directory {
-    fn new(keep: Option<&Path>) -> Result<Directory, Trouble> {
+    /// Creates `keep`, or else a temporary directory. The error is a sentence.
+    pub(super) fn new(keep: Option<&Path>) -> Result<Directory, String> {
         let (path, made) = match keep {
             Some(path) => (path.to_owned(), fs::create_dir_all(path)),
             None => {
@@ -176,7 +174,7 @@ impl Directory {
         };
         made.and_then(|()| path.canonicalize())
             .map(|path| Directory { path, kept: keep.is_some() })
-            .map_err(|error| Trouble::Failed(format!("{}: {error}", path.display())))
+            .map_err(|error| format!("{}: {error}", path.display()))
     }
 }
 
@@ -418,8 +416,11 @@ impl<'a> Runner<'a> {
             }
         }
         let counts = look.counts;
-        self.looks.insert(who, look);
         let moved = self.told.get(&who).is_none_or(|(before, _)| before.places() != counts.places());
+        if who == NodeIndex(0) && moved && counts.borrowed > 0 {
+            self.push(Item::Borrows(look.loans.clone()));
+        }
+        self.looks.insert(who, look);
         let waited = self.told.get(&who).is_some_and(|(_, when)| when.elapsed() >= COUNTS_EVERY);
         if self.came.is_some() && (moved || waited) {
             self.print_counts(who);

@@ -423,9 +423,9 @@ const READERS: &[(&str, &str)] = &[
     ("crates/supervisor/src/autostart.rs", "no crontab"),
     ("src/cli/launcher.rs", "bad option"),
     ("src/cli/toml_error.rs", ""),
-    // The demo chooses its captions by the logs of nodes that it has started and named itself.
+    // The demo reads the logs of nodes that it has started and named itself.
     ("crates/demo/src/phases.rs", ""),
-    ("crates/demo/src/tour.rs", ""),
+    ("crates/demo/src/testbed.rs", "dashboard: "),
     // These only word a message, from a published type that has nothing but the text.
     ("crates/client/src/ask.rs", "try again"),
     ("crates/core/src/node/statistics.rs", "HAS"),
