@@ -18,6 +18,9 @@ const QUICK: [&str; 4] = ["--interval", "0.5", "--log-level", "debug"];
 /// The default timeout of the nodes. It shows the reaction to a death within seconds.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A timeout that even a busy machine does not exceed.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// How much longer than the timeout a loan lasts without a renewal, and workers wait for their adoption.
 const AFTER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -167,7 +170,7 @@ impl Plan {
         let (jobs, job_ms) = if rule == Rule::Slots { (24, 200) } else { (120, 100) };
         let limit = Some(Duration::from_secs(30));
         // No node dies in the tour, so a silent one is only held up by a busy machine.
-        let timeout = limit;
+        let timeout = Some(BUSY_TIMEOUT);
         let options = Options { masters: 2, workers: 3, jobs, job_ms, rule, limit, timeout, ..Options::default() };
         Plan { measures_alone: rule == Rule::Slots, ..Plan::new(&options).expect("no option is invalid") }
     }
@@ -256,6 +259,10 @@ impl Plan {
             add(&MASTER);
             let lease = (self.timeout + AFTER_TIMEOUT).as_secs_f64().to_string();
             add(&["--lease", &lease, "--forget-owner", &lease]);
+            // A long timeout is meant for a busy machine, on which short elections would never settle.
+            if self.timeout >= BUSY_TIMEOUT {
+                add(&["--election", "1"]);
+            }
             if self.rule == Rule::Threshold {
                 add(&["--capacity", &self.capacity.to_string(), "--hold", "0.3", "--cooldown", "1"]);
                 // A master with a single worker must be able to lend it.
@@ -363,6 +370,7 @@ pub(super) mod tests {
             let line = |who| plan.options(who, Path::new("state")).join(" ");
             assert!(plan.all().all(|who| line(who).contains(&format!("--timeout {timeout} "))));
             assert!(plan.masters().all(|who| line(who).contains(&format!("--lease {lease} --forget-owner {lease} "))));
+            assert_eq!(line(NodeIndex(0)).contains("--election 1 "), timeout == 30);
         }
     }
 

@@ -68,7 +68,7 @@ pub(super) struct MasterState {
 /// Sends the state of a master until the receiver is gone.
 pub(super) fn watch(who: NodeIndex, address: Address, tell: Sender<Note>) -> io::Result<()> {
     let poll = move || {
-        let mut node = Connection::telling(address, PATIENCE);
+        let mut node = Connection::new(address, PATIENCE);
         while tell.send(Note::MasterState { who, look: look(&mut node).ok() }).is_ok() {
             sleep(EVERY);
         }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   start ── masters connected, workers registered ──> submit jobs ── all jobs ended, workers back ──> summary, end
-//!      └ fails after 25 s                                └ also ends on --for, Ctrl-C, or death of the first master
+//!      └ fails after 60 s                                └ also ends on --for, Ctrl-C, or death of the first master
 //! ```
 //!
 //! The tour submits the jobs in two rounds. The first is `LOCAL`, and measures the time without help.
@@ -28,7 +28,7 @@ use crate::plan::{NodeIndex, Plan, Rule};
 use crate::polling::{self, Counts, MasterState};
 
 /// Time limit until all masters see each other and all workers have registered with their own master.
-const READY: Duration = Duration::from_secs(25);
+const READY: Duration = Duration::from_secs(60);
 
 /// Time limit for nodes to end after they are told to.
 pub(super) const END: Duration = Duration::from_secs(3);
