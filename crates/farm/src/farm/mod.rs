@@ -30,6 +30,7 @@ mod native;
 mod needs;
 mod ownership;
 mod quarantine;
+mod silence;
 mod software;
 mod state_machine;
 mod tables;

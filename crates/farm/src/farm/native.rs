@@ -90,6 +90,7 @@ impl Farm {
         worker.name = name;
         worker.owner = owner;
         worker.host = host;
+        let pause = self.now.since(worker.seen);
         worker.seen = self.now;
         worker.has_seen(epoch, loan_id.as_ref(), terms.as_ref().map(|terms| terms.epoch));
         if let Some(terms) = &terms {
@@ -112,6 +113,7 @@ impl Farm {
         let claims: SortedSet<Attempt> = jobs.iter().filter(unknown).cloned().collect();
         let brought = counted(jobs.len() as u64, "job");
         let Some(native) = worker.native_mut() else { return };
+        let is_repeated = !resumes && native.slots == slots && pause <= self.timeout / 2;
         native.slots = slots;
         native.delivering.retain(|attempt| jobs.contains(attempt));
         if let Some(time) = stock.as_ref().and_then(|stock| stock.time) {
@@ -144,6 +146,7 @@ impl Farm {
             Some(_) => Process::Moved,
             None => Process::New,
         };
+        native.sends_heartbeats |= is_repeated || process == Process::Same || native.stock.is_some();
         let resumed = before.as_ref().and_then(|before| before.resumed).or(resumes.then_some(process));
         let is_repeated = native.resumed_at.is_some_and(|at| self.now.since(at) < ONE_RESUMPTION);
         if resumes && !joined {

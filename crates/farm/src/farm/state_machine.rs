@@ -541,13 +541,10 @@ impl StateMachine for Farm {
             }
             let Some(worker) = self.workers.get_mut(&key) else { continue };
             let silent = self.now.since(worker.seen);
-            let reason = format!("no message for {} s", Seconds(silent));
             if worker.native().is_some() && silent >= lost_after(self.timeout) {
-                if let Some(link) = worker.link {
-                    self.close(link);
-                }
-                self.remove(key, Some(EventKind::WorkerLost), &reason);
+                self.native_timed_out(key);
             } else if worker.is_left_behind() && silent >= self.timeout * FORGET_AFTER {
+                let reason = format!("no message for {} s", Seconds(silent));
                 self.remove(key, Some(EventKind::WorkerLost), &reason);
             } else {
                 self.settle(key);

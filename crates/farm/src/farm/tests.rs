@@ -5,6 +5,7 @@ mod classroom;
 mod losses;
 mod native;
 mod random;
+mod silence;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;

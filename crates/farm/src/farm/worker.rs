@@ -112,6 +112,10 @@ pub(super) struct Native {
     pub(super) epoch: Epoch,
     /// The attempt that needs this worker for itself. The worker gets no other until it has ended.
     pub(super) alone: Option<Attempt>,
+    /// It has shown that it repeats its ALIVE, so it is no person who types.
+    pub(super) sends_heartbeats: bool,
+    /// Its silence is not checked again before this time. See [`super::silence`].
+    pub(super) stays_until: Time,
 }
 
 /// The answer to a native ALIVE that is being prepared.
@@ -363,7 +367,7 @@ impl Worker {
     /// When the next deadline passes: the worker is lost or forgotten, may be pushed a job, or leaves quarantine.
     pub(super) fn due(&self, timeout: Duration, now: Time) -> Option<Time> {
         let own = match &self.kind {
-            Kind::Native(_) => Some(self.seen + lost_after(timeout)),
+            Kind::Native(native) => Some(native.stays_until.max(self.seen + lost_after(timeout))),
             Kind::Foreign(Foreign { call: Call::UnderWay { until }, .. }) => Some(*until),
             Kind::Foreign(Foreign { call: Call::Unanswered { until }, .. }) => Some(*until),
             Kind::Foreign(_) if self.is_left_behind() => Some(self.seen + timeout * FORGET_AFTER),
