@@ -163,7 +163,8 @@ pub(crate) fn run(args: CheckArgs) -> u8 {
         progress(format!("\n{}\n", lang.heading(&run)));
     }
     print(&lang.report(format, &run, &results, verbose));
-    let count = |verdict| results.iter().filter(|result| result.verdict == verdict).count();
+    let count =
+        |verdict| results.iter().filter(|result| result.verdict == verdict && !result.case.is_optional()).count();
     if count(Verdict::Failed) > 0 {
         exit::FAILURE
     } else if count(Verdict::NotReached) + count(Verdict::Undecided) > count(Verdict::Passed) + count(Verdict::Differs)

@@ -474,6 +474,104 @@ fn a_netcat_line_plays_the_master_of_a_worker() {
     });
 }
 
+const SEED_ALIVE: &str = "{\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\",\"SERVER_ID\":\"A\"}\n";
+
+#[test]
+fn a_program_without_the_optional_tasks_keeps_its_exit_code() {
+    let ignores = Server::start(|mut stream| {
+        for _ in BufReader::new(stream).lines().map_while(Result::ok).filter(|line| line.contains("HEARTBEAT")) {
+            let _ = stream.write_all(SEED_ALIVE.as_bytes());
+        }
+    });
+    let hangs_up = answering(|line| if line.contains("HEARTBEAT") { SEED_ALIVE } else { "" });
+    let rejects = answering(|line| if line.contains("HEARTBEAT") { SEED_ALIVE } else { "{\"RESPONSE\":\"ERROR\"}\n" });
+    try_all(&[ignores, hangs_up, rejects, answering(|_| SEED_ALIVE)].each_ref().map(Server::address), |address| {
+        let output = check(&format!("{address} S1 LOAD REDIRECT ELECT --generation seed {LIMITS} --format json"));
+        let expected = ["LOAD", "REDIRECT", "ELECT"].map(|id| format!("{id} not_applicable optional-missing"));
+        if findings(&output) == expected && output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
+    });
+}
+
+#[test]
+fn a_program_that_an_optional_task_ends_keeps_its_exit_code() {
+    let listener = TcpListener::bind(("127.0.0.1", free_port())).unwrap();
+    let address = listener.local_addr().unwrap();
+    let program = thread::spawn(move || {
+        loop {
+            let (mut stream, _) = listener.accept().unwrap();
+            if BufReader::new(&stream).lines().next().is_some_and(|line| line.is_ok_and(|it| it.contains("LOAD"))) {
+                return drop(listener);
+            }
+            let _ = stream.write_all(SEED_ALIVE.as_bytes());
+        }
+    });
+    let output = check(&format!("{address} S1 LOAD REDIRECT ELECT --generation seed {LIMITS} --format json"));
+    let verdicts: Vec<_> = cases(&output).iter().map(|case| case["verdict"].clone()).collect();
+    assert_eq!(verdicts, ["passed", "not_applicable", "not_applicable", "not_applicable"]);
+    assert!(output.status.success());
+    program.join().unwrap();
+}
+
+#[test]
+fn the_optional_cases_pass_for_a_node_and_explain_unusable_answers() {
+    let node = NodeProcess::start(&[]);
+    let run =
+        |address: String| check(&format!("{address} LOAD REDIRECT ELECT --generation seed --timeout 30 --format json"));
+    assert!(cases(&run(node.address())).iter().map(|case| &case["verdict"]).eq(["passed"; 3]));
+    let server = answering(|line| match line {
+        _ if line.contains("LOAD") => "{\"TASK\":\"LOAD\",\"RESPONSE\":\"OK\",\"CPU\":\"5%\"}\n",
+        _ if line.contains("REDIRECT") => "{\"TASK\":\"REDIRECT\",\"RESPONSE\":\"REDIRECT\",\"TARGET\":9102}\n",
+        _ => "{\"TASK\":\"ELECT\",\"RESPONSE\":\"OK\"}\n",
+    });
+    let output = run(server.address());
+    assert_eq!(findings(&output), ["LOAD", "REDIRECT", "ELECT"].map(|id| format!("{id} differs optional-unusable")));
+    assert!(output.status.success());
+}
+
+#[test]
+fn a_request_for_help_has_the_address_unless_the_master_ignores_such_requests() {
+    for wants_address in [true, false] {
+        let server = Server::start(move |mut stream| {
+            let line = BufReader::new(stream).lines().next().and_then(Result::ok).unwrap_or_default();
+            let heard: Value = line.parse().unwrap_or_default();
+            let payload = &heard["payload"];
+            let is_plain = payload["master_host"].is_null() && heard["type"] == "request_help";
+            if heard["TASK"] == "HEARTBEAT" {
+                let _ = stream.write_all(ALIVE.as_bytes());
+            } else if is_plain && payload["master_address"].is_string() == wants_address {
+                let refusal = json!({"type": "response_rejected", "request_id": heard["request_id"],
+                    "payload": {"reason": "high_load"}});
+                let _ = stream.write_all(format!("{refusal}\n").as_bytes());
+            }
+        });
+        let output = check(&format!("{} S3-CT02 --generation 2026-1 {LIMITS} --format json", server.address()));
+        assert_eq!(cases(&output)[0]["verdict"], "passed", "{:?}", findings(&output));
+    }
+}
+
+#[test]
+fn the_checker_acknowledges_the_return_of_a_worker() {
+    let node = NodeProcess::start(&[]);
+    let neighbour = free_port();
+    let args = format!("check {} S3-CT07 --neighbour {neighbour} --generation 2026-1 --wait 600", node.port);
+    let _checker = Process::spawn(&mut command(args.split(' ')));
+    wait_until("the checker's port", || Client::connect(neighbour).is_ok());
+    let notice = r#"{"type":"notify_worker_returned","request_id":"9a07","payload":{"worker_id":"W"}}"#;
+    assert_eq!(Client::connect(neighbour).unwrap().ask(notice), json!({"STATUS": "ACK", "request_id": "9a07"}));
+}
+
+#[test]
+fn a_native_worker_is_told_that_the_checker_tests_classroom_workers() {
+    let home = free_port();
+    let args = format!("check {home} --as worker --timeout 0.5 --wait 600");
+    let mut checker = Process::spawn(&mut command(args.split(' ')));
+    wait_until("the checker's port", || Client::connect(home).is_ok());
+    let mut worker = Client::connect(home).unwrap();
+    worker.send_line(r#"{"WORKER":"ALIVE","WORKER_UUID":"w-1","SLOTS":1,"SERVICES":["greet"]}"#);
+    wait_until("the explanation", || checker.stderr.text().contains("only classroom workers"));
+    assert_eq!(checker.wait().0.code(), Some(1));
+}
+
 #[test]
 fn cases_and_findings_have_texts_in_both_languages() {
     let english = printed("--list");
@@ -482,7 +580,7 @@ fn cases_and_findings_have_texts_in_both_languages() {
     english.lines().zip(portuguese.lines()).for_each(|(a, b)| assert_ne!(a, b));
     let read = |name: &str| fs::read_to_string(format!("{ROOT}/crates/classroom/src/check/{name}")).unwrap();
     let texts: Value = toml::from_str(&read("texts.toml")).unwrap();
-    let code = "mod caller crew detect dialect doubt guest health master peer stage worker"
+    let code = "mod caller crew detect dialect doubt guest health master optional peer stage worker"
         .split(' ')
         .map(|name| read(&format!("{name}.rs")))
         .collect::<String>();

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::caller::Caller;
-use super::dialect::{Keys, Style, field, kind};
-use super::{Generation, MOMENT, Outcome, Role, Run, course, failed, master, object, peer, stage, within};
+use super::dialect::{Keys, Style, field, kind, without_address};
+use super::{Generation, MOMENT, Outcome, Role, Run, course, failed, master, object, peer, stage, within, worker};
 use crate::socket::{Link, TICK};
 
 /// Sends each line on a connection of its own: the first at once, and the others if that has no quick answer. Returns
@@ -84,8 +84,15 @@ pub(super) fn loans(run: &Run) -> Outcome<usize> {
         if run.guessed.get() {
             tries.extend([Keys::OfPlan, Keys::OfTeams].map(|keys| (own.older(), 1, keys)));
         }
-        let lines: Vec<_> =
-            tries.iter().map(|(style, count, keys)| style.help(*keys, run.uuid(), from, *count, 150)).collect();
+        let help = |(style, count, keys): &(Style, usize, Keys)| style.help(*keys, run.uuid(), from, *count, 150);
+        let mut lines: Vec<_> = tries.iter().map(help).collect();
+        // The plan's example has no address, and a strict master may ignore a request that has one.
+        let bare = if own.is_older() { 0..0 } else { 2..4 };
+        for at in bare.clone() {
+            let plain = tries[at - bare.start];
+            tries.insert(at, plain);
+            lines.insert(at, without_address(help(&plain)));
+        }
         // A refusal in another form is how some programs answer every line that they do not know.
         let keys = |at: usize| if tries[at].0.is_older() { "response task" } else { "type" };
         let counts =
@@ -96,6 +103,7 @@ pub(super) fn loans(run: &Run) -> Outcome<usize> {
                 peer::desk(run)?.next("alive", "", run.options.timeout);
             }
             run.style.set(tries[at].0);
+            run.wants_no_address.set(bare.contains(&at));
             if tries[at].2 == Keys::OfTeams {
                 run.keys.set(Keys::OfTeams);
             }
@@ -147,6 +155,9 @@ pub(super) fn generation(run: &Run) -> Outcome<Generation> {
     run.style.set(if given == Some(Generation::G2025_2) { Style::Older } else { Style::Official });
     if run.options.role == Some(Role::Worker) {
         let strict = given == Some(Generation::G2026_2) || stage::stage(run)?.opens_strictly(run)? && given.is_none();
+        if !strict && given != Some(Generation::Seed) {
+            worker::rule_out_native(run)?;
+        }
         // The cases of 2026/2 listen for themselves.
         run.kept.borrow_mut().retain(|_| !strict);
         return Ok(given.unwrap_or(if strict { Generation::G2026_2 } else { Generation::G2026_1 }));

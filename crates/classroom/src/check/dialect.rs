@@ -123,7 +123,7 @@ pub(super) fn usable(run: &Run, own: &Address) -> Outcome {
 /// Which keys the checker's messages have.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(super) enum Keys {
-    /// Only those of the plan's examples.
+    /// Only those of the plan's examples, and `master_address`, which protocol.md asks of a request for help.
     #[default]
     OfPlan,
     /// The plan's keys and those that some teams add, for a program that has failed without them.
@@ -212,8 +212,9 @@ impl Style {
 
     pub(super) fn help(self, keys: Keys, id: String, from: SocketAddr, workers: usize, load: u32) -> Value {
         let payload = keys.payload(
-            json!({"master_id": NAME, "current_load": load, "capacity": 100, "workers_needed": workers}),
-            json!({"master_address": from, "master_host": from.ip(), "master_port": from.port(), "master_uuid": NAME,
+            json!({"master_id": NAME, "current_load": load, "capacity": 100, "workers_needed": workers,
+                "master_address": from}),
+            json!({"master_host": from.ip(), "master_port": from.port(), "master_uuid": NAME,
                 "master_name": NAME, "saturation_threshold": 100, "release_threshold": 60}),
         );
         let asker = keys.join(json!({"ip": from.ip(), "port": from.port()}), json!({"needed": workers}));
@@ -247,6 +248,14 @@ impl Style {
     }
 }
 
+/// A request for help exactly as in the plan's example, for a master that accepts no further key.
+pub(super) fn without_address(mut request: Value) -> Value {
+    if let Some(Value::Object(payload)) = request.get_mut("payload") {
+        payload.remove("master_address");
+    }
+    request
+}
+
 /// Where a redirect sends a worker.
 pub(super) fn destination(redirect: &Value) -> Option<Address> {
     address(redirect, "new_master server_redirect target_master")
@@ -272,6 +281,9 @@ pub(super) fn routine(link: &Link, message: &Value) {
         "elected" => json!({"TYPE": "ELECTION_ACK", "STATUS": "ACCEPTED", "MASTER_NAME": name}),
         "returned" if workers.is_array() => {
             json!({"SERVER_UUID": NAME, "RESPONSE": "RELEASE_ACK", "WORKERS_UUID": workers})
+        }
+        "returned" if !field(message, "request_id").is_null() => {
+            json!({"STATUS": "ACK", "request_id": field(message, "request_id")})
         }
         _ => return,
     }));

@@ -15,6 +15,7 @@ mod guest;
 mod health;
 mod master;
 mod netcat;
+mod optional;
 mod peer;
 pub mod report;
 mod schedule;
@@ -36,7 +37,7 @@ use uuid::Uuid;
 use super::socket::{Event, Heard, Link, Log, Server, Step, Way};
 
 /// The tables of cases.
-const TABLES: &[&[Case]] = &[master::CASES, worker::CASES, course::CASES];
+const TABLES: &[&[Case]] = &[master::CASES, optional::CASES, worker::CASES, course::CASES];
 
 /// The titles of the cases and the explanations of the findings.
 const TEXTS: &[&str] = &[include_str!("texts.toml"), include_str!("course/texts.toml")];
@@ -170,6 +171,11 @@ impl Case {
         let plain = |text: &str| text.to_uppercase().replace('_', "-") + "-";
         plain(self.id).starts_with(&plain(name))
     }
+
+    /// Whether the course does not require what this case tests. Its verdict must not affect the exit code.
+    pub fn is_optional(&self) -> bool {
+        optional::CASES.iter().any(|case| case.id == self.id)
+    }
 }
 
 /// All cases.
@@ -231,6 +237,8 @@ pub struct Run {
     serves_many: Cell<Option<bool>>,
     /// Whether the master answers only heartbeats without a name.
     wants_no_name: Cell<bool>,
+    /// Whether the master answers only requests for help without `master_address`.
+    wants_no_address: Cell<bool>,
     /// The key of the finding for a dialect of 2026/2 without cases, if the first line has shown one.
     small_dialect: Cell<Option<&'static str>>,
     notes: RefCell<Vec<Finding>>,
@@ -241,7 +249,7 @@ pub struct Run {
 
 /// A case that has run.
 pub struct Checked {
-    case: &'static Case,
+    pub case: &'static Case,
     pub verdict: Verdict,
     findings: Vec<Finding>,
     ended_by: Option<Finding>,
@@ -287,6 +295,7 @@ impl Run {
             empty_since: Cell::default(),
             serves_many: Cell::default(),
             wants_no_name: Cell::default(),
+            wants_no_address: Cell::default(),
             small_dialect: Cell::default(),
             notes: RefCell::default(),
             kept: RefCell::default(),
@@ -352,7 +361,7 @@ impl Run {
     /// `end`, or the failure of a program that has stopped. No further case runs then.
     fn cause_of(&self, case: &Case, end: Finding, steps: &[Step]) -> Finding {
         let is_known = self.blocked.borrow().as_ref().is_some_and(|cause| cause.key == "crashed");
-        if is_known || end.verdict < Verdict::NotReached {
+        if is_known || case.is_optional() || end.verdict < Verdict::NotReached {
             return end;
         }
         let notes = self.notes.take();

@@ -179,7 +179,9 @@ pub(super) fn stays_quiet(run: &Run) -> Outcome {
 fn request(run: &Run, workers: usize, load: u32, keys: Keys) -> Outcome<(Caller<'_>, String)> {
     let asker = Caller::client(run, run.connect()?);
     let id = run.uuid();
-    asker.seat.link.send(&run.style.get().help(keys, id.clone(), desk(run)?.address(run), workers, load));
+    let help = run.style.get().help(keys, id.clone(), desk(run)?.address(run), workers, load);
+    let is_bare = keys == Keys::OfPlan && run.wants_no_address.get();
+    asker.seat.link.send(&if is_bare { dialect::without_address(help) } else { help });
     Ok((asker, id))
 }
 
@@ -254,8 +256,8 @@ fn offered(answer: &Value) -> Vec<String> {
     ids.map(str::to_owned).collect()
 }
 
-/// The keys of a request that is meant to move workers. The plan has no address in it, since a master knows its
-/// neighbours. One that does not know the checker has to be told.
+/// The keys of a request that is meant to move workers. A master that does not know the checker as a neighbour gets its
+/// address in every spelling.
 fn keys_to_borrow(run: &Run) -> Keys {
     let is_unknown = run.options.neighbours.is_empty() && !run.style.get().is_older();
     let keys = run.keys();

@@ -43,6 +43,23 @@ pub(super) const CASES: &[Case] = &[
 const FIRST: (&str, Option<usize>) = ONE_MASTER[0];
 const SECOND: (&str, Option<usize>) = ("MASTER_2", Some(AWAY));
 
+/// Fails if the worker's first line is that of a native worker, and it does not do a classroom task. Some workers speak
+/// both protocols, so `SLOTS` alone proves nothing.
+pub(super) fn rule_out_native(run: &Run) -> Outcome {
+    let stage = stage(run)?;
+    let first = stage.unread.borrow().as_ref().map(|(.., first)| first.clone()).unwrap_or_default();
+    if kind(&first) != "alive" || field(&first, "slots").is_null() {
+        return Ok(());
+    }
+    let mut services = field(&first, "services").as_array().into_iter().flatten();
+    let offers_query = services.any(|service| service == "query" || service["NAME"] == "query");
+    let limit = if offers_query { run.options.wait } else { run.options.timeout };
+    let Ok(Some((link, result))) = unconfirmed(run, HOME, TASK, limit) else { return Err(failed("native-worker")) };
+    stage.reply(run, &link, ack(&result));
+    run.log.take();
+    Ok(())
+}
+
 fn heartbeats(run: &Run) -> Outcome {
     let missing = match run.generation() {
         Generation::Seed => failed("no-heartbeat"),
