@@ -277,7 +277,7 @@ mod tests {
              supervisor-ca = 'ca.pem'\nsupervisor-name = 'f'\ncollector = 'lab:9100'\nmqtt = 'mqtts://h'\nmqtt-password-file = 'p'\n\
              mqtt-ca = 'a'\nmqtt-cert = 'c'\nmqtt-key = 'k'\nmqtt-topic = 't'\nmqtt-discovery = 'd'\nmqtt-method = 'a.*'\n\
              mqtt-switches = true\nmqtt-forget = '1h'\ncopies = 2\nmax-file-bytes = '1M'\nneighbour = 'a:1,token-file=t'\n\
-             max-cache-bytes = 0\n"),
+             max-cache-bytes = 0\nmatch-timeout = 20\n"),
         )
         .unwrap();
         assert_eq!((args.port, args.insecure, args.ephemeral), (Some(9102), Some(true), Some(true)));

@@ -274,6 +274,7 @@ fn loans(args: &RunArgs) -> Result<LoanConfig, OptionError> {
         cooldown: span(args.cooldown, default.cooldown),
         lease: span(args.lease, default.lease),
         grace: span(args.grace, default.grace),
+        match_timeout: span(args.match_timeout, default.match_timeout),
         ..default
     };
     loans.check().map_err(|error| OptionError(format!("--{error}")))?;
@@ -390,6 +391,7 @@ mod tests {
             "cap",
             "cooldown",
             "lease",
+            "match-timeout",
             "grace",
             "expect",
             "election",

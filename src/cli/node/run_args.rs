@@ -120,6 +120,11 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
     pub(crate) lease: Option<Span>,
 
+    /// How long a lent worker may take to arrive at its borrower, and how long a borrower keeps one that has no work
+    /// [default: 10]
+    #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
+    pub(crate) match_timeout: Option<Span>,
+
     /// Grace period before a guest job is preempted; this master's jobs wait equally long for a recalled worker. If
     /// set, also how long this master may spend finishing its jobs at shutdown [default: 10]
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
@@ -392,7 +397,7 @@ impl RunArgs {
             cpu_threshold, durability, copies, max_jobs, max_bytes, max_file_bytes, attempts, job_timeout, retry_pause, keep_results,
             keep_for, services, allow_exec, discovery, supervisor, supervisor_ca, supervisor_name, log_level, output, config, no_udp,
             collector, mqtt, mqtt_password_file, mqtt_ca, mqtt_cert, mqtt_key, mqtt_topic, mqtt_discovery, mqtt_method,
-            mqtt_switches, mqtt_forget, neighbour, max_cache_bytes
+            mqtt_switches, mqtt_forget, neighbour, max_cache_bytes, match_timeout
         }
     }
 }
