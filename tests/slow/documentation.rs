@@ -38,7 +38,8 @@ const AGAIN: Duration = Duration::from_millis(200);
 const ENDS_WITHIN: Duration = Duration::from_secs(120);
 
 /// The lessons, in the order in which their first page lists them.
-const COURSE: [&str; 8] = ["README", "sprint-1", "sprint-2", "sprint-2.1", "sprint-3", "sprint-4", "failures", "demo"];
+const COURSE: [&str; 10] =
+    ["README", "sprint-1", "sprint-2", "sprint-2.1", "sprint-3", "sprint-4", "peer", "voter", "failures", "demo"];
 
 /// Takes the place of Cargo: runs this program, and leaves out what would build anything.
 const CARGO: &str = r#"#!/bin/sh
@@ -139,7 +140,9 @@ fn goes_on(command: &str) -> bool {
     let arguments = match words[..] {
         ["node" | "mutirao", ref arguments @ ..] => arguments,
         ["cargo", "run", ..] => words.split(|word| *word == "--").nth(1).unwrap_or_default(),
-        ["python3", program, ..] => return program.ends_with("/master.py") || program.ends_with("/worker.py"),
+        ["python3", program, ..] => {
+            return ["/master.py", "/worker.py", "/peer.py", "/voter.py"].iter().any(|name| program.ends_with(name));
+        }
         _ => return false,
     };
     let first = arguments.first().copied().unwrap_or_default();

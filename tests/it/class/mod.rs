@@ -3,6 +3,7 @@
 mod check;
 mod course;
 mod generated;
+mod lessons;
 mod partner;
 #[cfg(unix)]
 mod record;

@@ -1,0 +1,78 @@
+//! The peer and the voter of the lessons, with real nodes.
+
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::support::group::Masters;
+use crate::support::process::{Process, command};
+use crate::support::timeouts::PATIENT;
+use crate::support::{NodeProcess, wait_until};
+
+/// Starts a program of examples/classroom on a port that the system chooses.
+fn example(name: &str, argument: &str) -> NodeProcess {
+    let file = format!("{}/examples/classroom/{name}", env!("CARGO_MANIFEST_DIR"));
+    let mut process = Process::spawn(Command::new("python3").args([&file, "0", argument]));
+    let port = process.logged_port("listening on");
+    NodeProcess { process, port }
+}
+
+#[test]
+#[ignore = "needs python3"]
+fn the_peer_passes_the_checker_and_is_alive_until_it_ends() {
+    let mut peer = example("peer.py", "7");
+    let output = command(["check", &peer.address(), "--timeout=20", "--format=json"]).output().unwrap();
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let others = report["cases"].as_array().unwrap().iter().filter(|case| case["verdict"] != "passed");
+    // The peer sends no heartbeats of its own.
+    assert!(others.map(|case| &case["id"]).eq(["R-HEARTBEAT"]) && output.status.success(), "{report:#}");
+
+    let node = NodeProcess::start(&["--peer", &peer.address(), "--interval", "0.2", "--timeout", "1"]);
+    node.wait_status(&peer.address(), "ALIVE");
+    peer.process.kill();
+    node.wait_status(&peer.address(), "TIMEOUT");
+}
+
+#[test]
+#[ignore = "needs python3"]
+fn a_saturated_master_reads_the_load_of_the_peer_and_redirects_to_it() {
+    let peer = example("peer.py", "7");
+    let address = peer.address();
+    let node = NodeProcess::start(&[&["--peer", &address, "--capacity", "1", "--hold", "0"], &PATIENT[..]].concat());
+    wait_until("the peer's load", || node.entry_of(&address).is_some_and(|entry| entry["PENDING"] == 7));
+    for user in ["ana", "bia"] {
+        node.ask(&json!({"TASK": "QUERY", "USER": user}).to_string());
+    }
+    wait_until("the redirect", || node.ask(r#"{"TASK":"REDIRECT"}"#)["TARGET"] == address);
+}
+
+#[test]
+#[ignore = "needs python3"]
+fn the_voter_is_admitted_elected_and_needed_for_a_majority() {
+    let mut masters = Masters::started(2, &["--expect", "2", "--election", "1"]);
+    let mut voter = example("voter.py", &masters.node(0).port.to_string());
+    masters.wait_voters(3);
+
+    let elect = json!({"TASK": "ELECT"});
+    let mut lead = command(["member", "lead", "voter", "--to", &masters.address(0)]);
+    wait_until("both masters to follow the voter", || {
+        let _ = lead.output().unwrap();
+        (0..2).all(|nth| masters.ask(nth, &elect)["LEADER_NAME"] == "voter")
+    });
+
+    // The voter refuses a candidate whose log is behind its own, so both masters must have every entry.
+    let leader = masters.wait_leader();
+    masters.set(leader, "capacity", 50);
+    let survivor = 1 - leader;
+    let last = |nth| masters.ask(nth, &json!({"TASK": "AGREE"}))["LAST"].clone();
+    wait_until("equal logs", || last(leader) == last(survivor));
+    masters.kill(leader);
+    assert_eq!(masters.wait_leader(), survivor);
+    let answer = masters.ask(survivor, &elect);
+    let vote = format!("votes for member {} in term", answer["RAFT_ID"]);
+    wait_until("the voter's vote", || voter.process.stderr.text().contains(&vote));
+    masters.set(survivor, "capacity", 60);
+
+    voter.process.kill();
+    wait_until("the majority to be lost", || masters.ask(survivor, &elect)["QUORUM"] == false);
+}
