@@ -73,6 +73,8 @@ pub(crate) enum Cut {
     EachByte,
     /// Everything in one write before the first answer is read.
     Together,
+    /// Each step in one write, after this pause.
+    Typed(Duration),
 }
 
 /// The ports that stand for 9101, 9102 and 9103.
@@ -262,6 +264,9 @@ impl Transcript {
             let client = &mut speaker.client;
             match step {
                 Step::Send(bytes) | Step::SendAndFinish(bytes) => {
+                    if let Cut::Typed(pause) = cut {
+                        super::wait::sleep(pause);
+                    }
                     if cut != Cut::Together {
                         let named = put_names(bytes, &names);
                         send_cut(client, &named, cut, sent).map_err(|error| on(format!("sending: {error}")))?;

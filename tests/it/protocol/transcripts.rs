@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use mutirao::wire::{self, ErrorCode, EventKind, SettingName};
 
@@ -39,6 +40,9 @@ const LENDS: [&str; 4] = ["--keep", "0", "--cooldown", "0"];
 
 /// What two nodes of their own are told, too: one that has two jobs and no worker borrows one at once.
 const BORROWS: [&str; 8] = ["--capacity", "1", "--hold", "0", "--interval", "0.2", "--timeout", "60"];
+
+/// The limits of a loan that leave a person time to move the worker by hand.
+const SLOW_LOANS: [&str; 4] = ["--lease", "600", "--match-timeout", "600"];
 
 /// The text of a page.
 fn page(path: &str) -> String {
@@ -83,7 +87,7 @@ fn alone() -> NodeProcess {
 
 /// Two nodes that know each other and may borrow from each other: the peer, and the node.
 fn pair() -> (Option<NodeProcess>, NodeProcess) {
-    let options = [&LENDS[..], &BORROWS[..]].concat();
+    let options = [&LENDS[..], &BORROWS[..], &SLOW_LOANS[..]].concat();
     let peer = NodeProcess::start(&[&["--name", "beta"], &options[..]].concat());
     let node = NodeProcess::start(&[&["--name", "alpha", "--peer", &peer.address()], &options[..]].concat());
     node.wait_status(&peer.address(), "ALIVE");
@@ -264,4 +268,20 @@ fn transcripts_that_change_a_node_hold_on_one_of_their_own() {
         }
     }
     assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+#[ignore = "slow: pauses before each line for longer than a worker's timeout"]
+fn the_transcripts_of_the_first_page_hold_at_typing_speed() {
+    let typed = Cut::Typed(Duration::from_secs(12));
+    thread::scope(|scope| {
+        for transcript in parse_all(&page(PAGES[0])) {
+            scope.spawn(move || {
+                let (peer, node) = if transcript.has("peer") { pair() } else { (None, alone()) };
+                let peer_port = peer.as_ref().map_or_else(free_port, |peer| peer.port);
+                let ports = Ports { node: node.port, peer: peer_port, dark: free_port() };
+                transcript.with_ports(ports).replay(node.port, typed).unwrap();
+            });
+        }
+    });
 }
