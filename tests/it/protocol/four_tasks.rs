@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::doctor::finds;
 use crate::support::fake_peer::Closing;
@@ -47,4 +47,15 @@ fn a_master_of_the_course_gets_only_heartbeats_and_the_doctor_says_that_it_does_
     finds(&Site::new(), &node.address(), "voters OK", &format!("Master_B at {} does not vote", peer.address()));
     wait_until("five heartbeats", || peer.noted().len() >= 5);
     assert!(peer.noted().iter().all(|it| it.line["TASK"] != "LOAD" && it.line["TASK"] != "HELLO"));
+}
+
+#[test]
+fn a_peer_behind_a_forwarder_that_has_hung_up_once_gets_the_full_heartbeat_again() {
+    let peer = FakePeer::start(free_port(), "peer", false, |talk| {
+        while talk.hear_all().is_some() && talk.connection > 0 {
+            talk.say(&json!({"TASK": "HEARTBEAT", "RESPONSE": "ALIVE", "SERVER_ID": "late"}));
+        }
+    });
+    let _node = NodeProcess::start(&["--peer", &peer.address(), "--interval", "0.1"]);
+    wait_until("a full heartbeat", || peer.noted().iter().any(|it| it.connection > 0 && it.line["ROLE"] == "master"));
 }

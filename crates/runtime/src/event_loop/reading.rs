@@ -346,8 +346,13 @@ impl Reactor {
         let Some(connection) = self.sockets.connections.get(slot) else { return };
         self.core.heartbeats += connection.session.take_heartbeats();
         self.metrics.session_errors(&mut connection.session);
+        let ends_trial = connection.has_answered_trial(&self.sockets.dialects);
         if connection.learn_dialect(&mut self.sockets.dialects) {
             self.disk.store_dialects(&self.sockets.dialects);
+        }
+        // A native master answers an older form without describing itself, and so would never take part in elections.
+        if ends_trial && self.core.view().config().role == mutirao_wire::Role::Master {
+            self.writer().hang_up_later(slot, "the full heartbeat is tried once more");
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::io;
 
 use mutirao_http as http;
+use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::{Input, LinkId};
 use mutirao_transport::stream::Stream;
 use mutirao_wire::time::Time;
@@ -176,6 +177,17 @@ impl Connection {
         }
         (link.is_outbound() && self.phase == Phase::Open)
             .then(|| Input::LinkRefused { link, reason: reason.to_owned() })
+    }
+
+    /// Whether the first answer has just come to a heartbeat in a form that is only being tried.
+    #[inline]
+    pub(crate) fn has_answered_trial(&self, dialects: &DialectMemory) -> bool {
+        self.outbound.as_ref().is_some_and(|outbound| {
+            outbound.spoken.is_none()
+                && self.session.spoken().is_some_and(|dialect| dialect != Dialect::Native)
+                && LinkOwner::Registry.owns(self.link)
+                && dialects.get(&outbound.address) != dialects.confirmed(&outbound.address)
+        })
     }
 
     /// Remembers the dialect of the node that was called, if the session has detected another one. Returns whether
