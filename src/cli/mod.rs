@@ -294,7 +294,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 79);
+        assert_eq!(count, 80);
     }
 
     #[test]

@@ -184,7 +184,7 @@ impl FakePeer {
         let presence = json!({
             "TASK": "HEARTBEAT", "RESPONSE": "ALIVE", "SERVER_ID": FakePeer::ID, "NAME": "scripted",
             "ADDRESS": format!("127.0.0.1:{port}"), "ROLE": "master", "GROUP": "default", "CPU": 0.0, "MEMORY": 0.0,
-            "PENDING": 0, "RUNNING": 0, "WORKERS": 0, "SATURATED": false, "SERVICES": services,
+            "PENDING": 0, "RUNNING": 0, "WORKERS": 0, "SATURATED": false, "SERVICES": services, "SEES": 1,
         });
         let hello = json!({
             "TASK": "HELLO", "RESPONSE": "OK", "VERSION": "0.1.0", "DIALECTS": ["native"], "LINE_BYTES": 65536,

@@ -267,6 +267,10 @@ fn a_peer_that_closes_after_each_answer_stays_alive() {
         for stream in peer.incoming() {
             let mut stream = stream.unwrap();
             let question = line(&mut BufReader::new(stream.try_clone().unwrap()));
+            // Like the course's first program, it hangs up on a task that it does not know.
+            if question.trim_end() == r#"{"TASK":"LOAD"}"# {
+                continue;
+            }
             assert!(question.contains("HEARTBEAT"), "{question}");
             stream.write_all(b"{\"TASK\": \"HEARTBEAT\", \"RESPONSE\": \"ALIVE\", \"SERVER_ID\": \"S1\"}\n").unwrap();
             if rounds.send(()).is_err() {
