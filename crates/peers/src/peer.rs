@@ -315,6 +315,9 @@ impl Peer {
                 (None, Some(Err(LoadError::Invalid(mistake)))) => {
                     format!("answered {since} s ago; its answer to LOAD is invalid: {mistake}")
                 }
+                (None, Some(Err(LoadError::Unanswered))) => {
+                    format!("answered {since} s ago; it reports no load when LOAD is sent on a second connection")
+                }
                 (None, _) => format!("answered {since} s ago"),
             },
             (Status::Timeout, Some(since)) => {

@@ -30,7 +30,7 @@ pub(super) fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> B
     };
     // The other causes are temporary, or what the operator has configured.
     if *cause <= NonVoterCause::ThirdParty {
-        let more = if count > 1 { format!("; NON_VOTERS lists {} more", count - 1) } else { String::new() };
+        let more = if count > 1 { format!("; {count} ALIVE peers do not vote") } else { String::new() };
         answer.reason.get_or_insert(format!("{name} at {address} takes no part in this election: {reason}{more}"));
     }
     Body::ElectAnswer(Box::new(answer)).with(Extra::NonVoters(NonVoters { peers }))

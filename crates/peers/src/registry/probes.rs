@@ -180,6 +180,14 @@ impl Registry {
             }
             PlainHeartbeat::Rejected => {}
             _ if peer.beat.has_answered() => {}
+            // It has answered on another connection, perhaps only because that began with the plain form.
+            _ if peer.status == Status::Alive
+                && peer.has_said_alive
+                && peer.is_stranger()
+                && !peer.probes.is_course =>
+            {
+                peer.probes.plain = PlainHeartbeat::Due(now + PLAIN_AFTER.min(self.timeout / 3));
+            }
             _ if peer.status == Status::Alive => peer.probes.plain = PlainHeartbeat::Unused,
             _ => peer.probes.plain = PlainHeartbeat::Due(now + PLAIN_AFTER.min(self.timeout * 2 / 3)),
         }

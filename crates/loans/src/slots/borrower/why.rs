@@ -89,8 +89,6 @@ impl Slots {
     }
 }
 
-/// `1 job`, `2 jobs`.
-
 /// `alpha`, `alpha and beta`, `alpha, beta, gamma and 2 more`.
 fn listed(names: &[&str]) -> String {
     match names {

@@ -124,6 +124,15 @@ fn a_peer_that_answers_only_the_plain_heartbeat_keeps_getting_it_until_another_o
 }
 
 #[test]
+fn a_peer_that_ignores_the_full_heartbeat_on_a_later_connection_gets_the_plain_one_before_its_timeout() {
+    let mut bench = Bench::new();
+    bench.answer();
+    bench.close();
+    assert_eq!([bench.next(), bench.next()], [["full"], ["plain"]]);
+    assert_eq!(bench.registry.view(bench.now)[0].status, Status::Alive);
+}
+
+#[test]
 fn a_peer_that_rejects_the_full_heartbeat_gets_the_plain_one_once() {
     for may_be_about_form in [true, false] {
         let mut bench = Bench::new();
