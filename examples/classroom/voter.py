@@ -148,7 +148,7 @@ def serve(link: socket.socket) -> None:
                 reply = hello()
                 reply["PROOF"] = proof("accepter", request, reply)
                 expected, dialler, member = proof("dialler", request, reply), request["RAFT_ID"], 0
-            elif task == "HELLO" and expected and hmac.compare_digest(request["PROOF"], expected):
+            elif task == "HELLO" and expected and hmac.compare_digest(request.get("PROOF", ""), expected):
                 reply, member = {"PROVED": True}, dialler
             elif task in ("ELECT", "AGREE") and member and request.get("FROM") == member:
                 with lock:

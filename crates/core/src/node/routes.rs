@@ -30,7 +30,7 @@ impl Node {
         if self.is_session(link) && !matches!(body, Body::Heartbeat(_)) {
             return self.master_says(link, id, body, now);
         }
-        if link.is_outbound() && self.peers().hello_answered(link, id.as_ref(), &body, now) {
+        if link.is_outbound() && self.peers().hello_answered(link, id.as_ref(), &body) {
             return;
         }
         if link.is_outbound() && self.lending().outgoing_answered(link, id.as_ref(), &body, now) {

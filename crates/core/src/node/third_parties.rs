@@ -46,7 +46,7 @@ impl Peers<'_> {
     }
 
     /// Whether this message answers the probe `HELLO`. If so, it is handled here.
-    pub(super) fn hello_answered(&mut self, link: LinkId, id: Option<&RequestId>, body: &Body, now: Time) -> bool {
+    pub(super) fn hello_answered(&mut self, link: LinkId, id: Option<&RequestId>, body: &Body) -> bool {
         let is_ours = |task: &str| id.map_or(task == "HELLO", |id| id.as_str() == HELLO_ID);
         let implementation = match body {
             Body::HelloAnswer(_) => Implementation::Native,
@@ -54,7 +54,7 @@ impl Peers<'_> {
             Body::Error(error) if is_ours(&error.task) => Implementation::ThirdParty,
             _ => return false,
         };
-        self.registry.hello_answered(link, implementation, now)
+        self.registry.hello_answered(link, implementation)
     }
 
     pub(super) fn on_load_polled(&mut self, Outcome { request, answer }: Outcome<Address>, now: Time) {

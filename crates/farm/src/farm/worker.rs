@@ -81,6 +81,7 @@ pub(super) struct Running {
 
 /// The kind of worker, with the data for that kind.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[allow(clippy::large_enum_variant, reason = "most workers are native, and each of their jobs reads this")]
 pub(super) enum Kind {
     Native(Native),
     Foreign(Foreign),

@@ -27,7 +27,7 @@ const PLAIN_AFTER: Duration = Duration::from_secs(2);
 /// A peer is a third-party program once this many connections in a row have ended in place of an answer to `HELLO`.
 const MAX_HANG_UPS: u8 = 3;
 
-/// A third-party program is sent `HELLO` again after this time, in case its connections had only broken.
+/// A peer that has hung up that often is sent `HELLO` again after this time, in case its connections had only broken.
 const HELLO_AGAIN: Duration = Duration::from_secs(60);
 
 /// The shortest and the longest pause after a `LOAD` that has failed.
@@ -140,11 +140,11 @@ impl Probes {
         was_plain
     }
 
-    fn conclude(&mut self, implementation: Implementation, now: Time) {
+    fn conclude(&mut self, implementation: Implementation, ask_again: Time) {
         self.implementation = implementation;
         self.hello_link = None;
         self.hang_ups = 0;
-        self.hello_due = if implementation == Implementation::Native { Time::FAR } else { now + HELLO_AGAIN };
+        self.hello_due = ask_again;
     }
 }
 
@@ -227,8 +227,10 @@ impl Registry {
         };
         if let Some(asked_on) = probes.hello_link.take() {
             probes.hang_ups += 1;
-            if asked_on == link || probes.hang_ups >= MAX_HANG_UPS {
-                probes.conclude(Implementation::ThirdParty, now);
+            if asked_on == link {
+                probes.conclude(Implementation::ThirdParty, Time::FAR);
+            } else if probes.hang_ups >= MAX_HANG_UPS {
+                probes.conclude(Implementation::ThirdParty, now + HELLO_AGAIN);
             }
         }
         if role == Some(Role::Master) && probes.hello_due <= now {
@@ -245,11 +247,11 @@ impl Registry {
     }
 
     /// Handles an answer to [`Notice::AskHello`]. Returns `false` if none was pending on this link.
-    pub fn hello_answered(&mut self, link: LinkId, implementation: Implementation, now: Time) -> bool {
+    pub fn hello_answered(&mut self, link: LinkId, implementation: Implementation) -> bool {
         let is_pending = self.row_on(link).is_some_and(|peer| peer.probes.hello_link == Some(link));
         if is_pending {
             self.on_link(link, |peer, _| {
-                peer.probes.conclude(implementation, now);
+                peer.probes.conclude(implementation, Time::FAR);
                 peer.probes.load = None;
             });
         }

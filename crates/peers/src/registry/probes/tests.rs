@@ -150,7 +150,7 @@ fn the_second_answer_of_a_slow_native_peer_proves_nothing() {
     bench.next();
     assert_eq!(bench.answer_as_master(), ["HELLO", "full"]);
     assert!(bench.answer().is_empty());
-    assert!(bench.registry.hello_answered(bench.link, Implementation::Native, bench.now));
+    assert!(bench.registry.hello_answered(bench.link, Implementation::Native));
     assert!(bench.registry.masters()[0].takes_clients());
 }
 
