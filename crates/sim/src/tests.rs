@@ -133,6 +133,22 @@ fn a_cut_off_master_that_knows_of_no_majority_is_noticed() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
+fn a_second_group_of_masters_that_take_each_other_for_non_voters_is_noticed() {
+    let tamper = |line: &str| line.replace("FOUNDER", "X").replace("SEES", "Y").replace("GROUP_ID", "Z");
+    assert_noticed("groups were founded", |seed| Plan { tamper: Some(tamper), ..super::agreement::faultless(seed) });
+}
+
+#[test]
+#[ignore = "slow without optimisation"]
+fn three_masters_found_one_group_whatever_the_four_task_peers_do() {
+    for seed in 0..100 {
+        let world = World::new(super::agreement::faultless(seed));
+        world.run().unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.what));
+    }
+}
+
+#[test]
 fn masters_that_never_meet_are_noticed() {
     assert_noticed("live members, but its cluster is", |seed| Plan {
         tamper: Some(|line| lose(line, "\"GOSSIP\"")),

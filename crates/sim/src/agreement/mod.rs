@@ -151,3 +151,24 @@ pub(super) fn plan(seed: u64) -> Plan {
         ..Plan::draw(seed)
     }
 }
+
+/// Three masters and up to two four-task peers, without faults and without `--expect`.
+#[cfg(test)]
+pub(super) fn faultless(seed: u64) -> Plan {
+    let mut dice = Dice::new(seed);
+    let timeout = Duration::from_secs(6);
+    let mut programs = masters(3, 0);
+    add_four_task_peers(&mut programs, timeout, &mut dice);
+    let agreement = AgreementPlan::draw(vec![0; 3], Duration::from_millis(250), &mut dice);
+    Plan {
+        kind: crate::Kind::Group,
+        interval: Duration::from_secs(2),
+        timeout,
+        safety: timeout,
+        faults: super::plan::FaultPlan::Nothing,
+        programs,
+        masters: 3,
+        agreement: Some(AgreementPlan { expected: false, ..agreement }),
+        ..plan(seed)
+    }
+}

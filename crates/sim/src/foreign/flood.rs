@@ -8,13 +8,17 @@ use mutirao_wire::time::{Time, micros};
 
 use crate::context::Check;
 use crate::network::Host;
-use crate::plan::Plan;
+use crate::plan::{Plan, Program};
 
 /// Additional lines that may come at once, when connections are reopened and requests are repeated on each.
 const BURST: u64 = 60;
 
 /// Each node may send two unrequested lines in this time, or in a heartbeat interval if that is shorter.
 const UNASKED: Duration = Duration::from_secs(1);
+
+/// A program that describes itself as a master gets this many times as many lines: it is also asked to gossip, to admit
+/// a master and to prove the key.
+const MASTER_FACTOR: u64 = 4;
 
 /// The number of lines between one program and all nodes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -42,7 +46,9 @@ impl Flood {
         entry.heard += lines(bytes);
         let said = entry.said;
         let heard = entry.heard;
-        let most = said + BURST + now.as_micros() * 2 * nodes as u64 / micros(plan.interval.min(UNASKED));
+        let unasked = BURST + now.as_micros() * 2 * nodes as u64 / micros(plan.interval.min(UNASKED));
+        let is_master = matches!(&plan.programs[host], Program::FourTaskPeer(it) if it.describes_itself());
+        let most = said + unasked * if is_master { MASTER_FACTOR } else { 1 };
         if heard > most {
             return Err(format!(
                 "program {host} has sent {said} lines and received {heard}, more than the limit of {most}"

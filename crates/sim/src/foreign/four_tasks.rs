@@ -62,6 +62,11 @@ impl FourTaskBehaviour {
             has_smallest_id: dice.chance(70),
         }
     }
+
+    /// Whether its heartbeats have the five fields of a master.
+    pub(super) fn describes_itself(&self) -> bool {
+        !matches!(self.form, HeartbeatForm::Silent | HeartbeatForm::PlainOnly | HeartbeatForm::IdOnly)
+    }
 }
 
 /// A running program.
