@@ -47,7 +47,7 @@ impl Flood {
         let said = entry.said;
         let heard = entry.heard;
         let unasked = BURST + now.as_micros() * 2 * nodes as u64 / micros(plan.interval.min(UNASKED));
-        let is_master = matches!(&plan.programs[host], Program::FourTaskPeer(it) if it.describes_itself());
+        let is_master = matches!(plan.programs.get(host), Some(Program::FourTaskPeer(it)) if it.describes_itself());
         let most = said + unasked * if is_master { MASTER_FACTOR } else { 1 };
         if heard > most {
             return Err(format!(
