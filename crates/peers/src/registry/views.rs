@@ -87,7 +87,7 @@ impl Registry {
                 server_id: server_id.clone(),
                 name: presence.name.clone(),
                 address: peer.address.clone(),
-                link: peer.link().filter(|_| peer.status == Status::Alive),
+                link: if peer.status == Status::Alive { peer.link() } else { None },
                 alive: peer.status == Status::Alive,
                 group: presence.group.clone(),
                 presence: presence.group_presence.clone(),
