@@ -27,7 +27,7 @@ const ROUTE: usize = 10;
 /// Why the demo ends early.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Stop {
-    /// Ctrl-C, or another request to end.
+    /// The user has pressed Ctrl-C, or a signal has asked the demo to end.
     Interrupted,
     /// Standard output is closed.
     Closed,
@@ -49,7 +49,7 @@ impl Screen {
         Screen { printer: Printer::here(), signals, due: io::stdout().is_terminal().then(Instant::now) }
     }
 
-    /// Drops the pause that is due before the next line.
+    /// Prints the next line immediately, without the pause for reading.
     pub(super) fn skip_pause(&mut self) -> &mut Screen {
         self.due = self.due.map(|_| Instant::now());
         self

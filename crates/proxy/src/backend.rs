@@ -213,7 +213,7 @@ impl Backend {
         }
     }
 
-    /// Whether it has active health checks.
+    /// Whether the proxy sends health checks to this backend.
     pub(crate) fn is_checked(&self) -> bool {
         lock(&self.state).health.checks.path.is_some()
     }

@@ -23,7 +23,7 @@ pub struct Sight {
     pub implementation: Implementation,
 }
 
-/// Which program a peer runs that describes itself as a master. Any program can copy the form of a native heartbeat.
+/// Whether a peer runs this program or another one. Its heartbeats cannot tell, because any program can copy them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Implementation {
     /// It has not answered `HELLO` yet.

@@ -24,7 +24,7 @@ fn the_peer_passes_the_checker_and_is_alive_until_it_ends() {
     let output = command(["check", &peer.address(), "--timeout=20", "--format=json"]).output().unwrap();
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     let others = report["cases"].as_array().unwrap().iter().filter(|case| case["verdict"] != "passed");
-    // The peer sends no heartbeats of its own.
+    // Only R-HEARTBEAT does not pass, because peer.py answers heartbeats but sends none.
     assert!(others.map(|case| &case["id"]).eq(["R-HEARTBEAT"]) && output.status.success(), "{report:#}");
 
     let node = NodeProcess::start(&["--peer", &peer.address(), "--interval", "0.2", "--timeout", "1"]);

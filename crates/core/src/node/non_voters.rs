@@ -28,7 +28,7 @@ pub(super) fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> B
     let Some(NonVoter { name, address, cause, reason }) = peers.first() else {
         return Body::ElectAnswer(Box::new(answer));
     };
-    // The other causes are temporary, or what the operator has configured.
+    // Workers, other groups and masters without a group get no `REASON`: they are intended, or temporary.
     if *cause <= NonVoterCause::ThirdParty {
         let more = if count > 1 { format!("; {count} ALIVE peers do not vote") } else { String::new() };
         answer.reason.get_or_insert(format!("{name} at {address} takes no part in this election: {reason}{more}"));

@@ -87,7 +87,7 @@ impl Session {
         self
     }
 
-    /// Passes on what a probe is to find out. Programs that use the library would not recognise such messages.
+    /// Decodes the partial answers of third-party peers too. Library users would not recognise the resulting messages.
     #[doc(hidden)]
     pub fn with_probe(mut self, probe: Option<crate::Probe>) -> Session {
         self.edge.probe = probe;
