@@ -29,6 +29,7 @@ impl Network for OneMachine {
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn masters_elect_and_redirect_among_idle_busy_slow_silent_and_wrong_peers() {
     mixed_class::run(&OneMachine, "", 0);
 }
