@@ -1,24 +1,22 @@
-//! Nanoseconds a line at the edge, where bytes become messages: without sockets.
+//! Benchmarks the *edge*, which turns bytes into messages and back: nanoseconds per line, without sockets.
 //!
 //! ```text
 //!   cargo bench --bench edge                       all, about 20 seconds
-//!   cargo bench --bench edge -- --only load        what has `load` in its name
+//!   cargo bench --bench edge -- --only load        names that contain `load`
 //!   cargo bench --bench edge -- --smoke            one short round of each
 //! ```
 //!
-//! Each measurement works on a buffer of 128 lines, as one read brings them under load, in rounds of an eighth of
-//! `--seconds`; the figure is the median round. The yardsticks work on the same bytes in the same rounds: `split`
-//! finds the ends of lines, `typed` decodes each line with serde_json into a borrowed struct of TASK and ID. `x
-//! typed` is the figure as a multiple of that. A decoder that fills a whole message costs more than `typed`, which
-//! looks at two fields.
+//! Each measurement works on a buffer of 128 lines, like one read under load, in rounds of an eighth of `--seconds`.
+//! The result is the median round. Two baselines process the same bytes in the same rounds: `split` finds the line
+//! ends, and `typed` decodes each line with serde_json into a borrowed struct of TASK and ID. `x typed` is the result
+//! as a multiple of that. A decoder that fills a whole message costs more than `typed`, which reads only two fields.
 //!
 //! - *heartbeat*: bare heartbeats, answered at the edge from the prepared line.
-//! - *load*: bare LOAD to a message. *load and answer*: and the answer rendered. The answer's body is cloned first: the
-//!   core makes a new one each time, too.
-//! - *submit*, *status*: a job of 64 bytes, and its result from a native worker, to a message. *and answer*: and what
-//!   the client is told of the result, and the worker's ACK, rendered.
-//! - *native*: a native node's heartbeat with all its fields to a message. *native and answer*: and the answer
-//!   rendered.
+//! - *load*: decodes a bare LOAD. *load and answer* also renders the answer. Its body is cloned first, because the core
+//!   also builds a new one each time.
+//! - *submit*, *status*: decode a job of 64 bytes, and its result from a native worker. The *and answer* variants also
+//!   render the result for the client, and the ACK for the worker.
+//! - *native*: decodes a native node's heartbeat with all its fields. *native and answer* also renders the answer.
 
 #[path = "support/mod.rs"]
 mod support;
@@ -34,32 +32,32 @@ use mutirao::wire::{
     Score, ServerId, StatusAck,
 };
 use serde_json::{Value, json};
-use support::Failure;
-use support::options::Options;
+use support::BenchError;
+use support::options::BenchOptions;
 use support::report::{Targets, median, rounded};
-use support::server::{HEARTBEAT, LOAD, Question, each_line};
+use support::server::{BaselineRequest, HEARTBEAT, LOAD, each_line};
 
 /// A job of 64 bytes as a client submits it.
 const SUBMIT: &[u8] = b"{\"TASK\":\"SUBMIT\",\"ID\":\"421234\",\"SERVICE\":\"bench\",\"WAIT_MS\":60000,\"PARAMS\":\"\
     0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef\"}\n";
-/// And its result as a worker tells it.
+/// The result of that job as a worker reports it.
 const STATUS: &[u8] =
     b"{\"STATUS\":\"OK\",\"TASK\":\"JOB\",\"WORKER_UUID\":\"bench-worker\",\"JOB_ID\":\"3fa9c1d2-7-421234\",\
     \"ATTEMPT\":1,\"RESULT\":\"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef\"}\n";
 
-/// Lines in the buffer.
+/// The number of lines in the buffer.
 const LINES: usize = 128;
-/// Rounds of each measurement.
+/// The number of rounds per measurement.
 const ROUNDS: usize = 9;
 
 fn main() -> ExitCode {
     support::main("edge", run)
 }
 
-/// One way to work on the buffer: what it is called and the work, which returns how many lines it saw.
-type Work<'a> = (&'static str, Box<dyn FnMut(&[u8]) -> usize + 'a>);
+/// A named function that processes the buffer and returns the number of lines.
+type BufferWork<'a> = (&'static str, Box<dyn FnMut(&[u8]) -> usize + 'a>);
 
-fn run(options: &Options, _: &mut Targets) -> Result<Value, Failure> {
+fn run(options: &BenchOptions, _: &mut Targets) -> Result<Value, BenchError> {
     let server_id = ServerId::new("2f1e0c7a-4b7d-4a53-9c0e-5d1f6a7b8c9d").ok_or("the id is not one")?;
     let prepared = Prepared::new(&server_id);
     let presence = presence(&server_id)?;
@@ -88,7 +86,7 @@ fn run(options: &Options, _: &mut Targets) -> Result<Value, Failure> {
     ];
     let mut results = Vec::new();
     for (name, line, answer) in measurements {
-        if options.wants(name) {
+        if options.selects(name) {
             results.push(measure(options, name, line, answer, &prepared)?);
         }
     }
@@ -96,14 +94,14 @@ fn run(options: &Options, _: &mut Targets) -> Result<Value, Failure> {
 }
 
 fn measure(
-    options: &Options,
+    options: &BenchOptions,
     name: &str,
     line: &[u8],
     answer: Option<&Body>,
     prepared: &Prepared,
-) -> Result<Value, Failure> {
+) -> Result<Value, BenchError> {
     let buffer = line.repeat(LINES);
-    // Once with open eyes: every line must be decoded to a request, or answered here.
+    // Verify once before timing: every line must be decoded to a request, or answered directly.
     let mut out = Vec::new();
     let messages = decode(&buffer, answer, prepared, &mut out);
     let answers = memchr::memchr_iter(b'\n', &out).count();
@@ -116,7 +114,7 @@ fn measure(
         return Err(format!("{name}: {messages} messages and {answers} answers of {LINES} lines").into());
     }
 
-    let mut works: Vec<Work<'_>> = vec![(
+    let mut works: Vec<BufferWork<'_>> = vec![(
         "edge",
         Box::new(move |bytes| {
             decode(bytes, answer, prepared, &mut out);
@@ -137,14 +135,14 @@ fn measure(
             "typed",
             Box::new(|bytes| {
                 each_line(bytes, &mut Vec::new(), |line| {
-                    let question: Result<Question<'_>, _> = serde_json::from_slice(line);
+                    let question: Result<BaselineRequest<'_>, _> = serde_json::from_slice(line);
                     black_box(question.map_or(0, |question| question.task.len() + question.id.len()));
                 })
             }),
         ));
     }
     let rounds = if options.smoke { 1 } else { ROUNDS };
-    let length = options.round(0.02) / 8;
+    let length = options.round_duration(0.02) / 8;
     let mut nanos = vec![Vec::new(); works.len()];
     for _ in 0..rounds {
         for ((_, work), nanos) in works.iter_mut().zip(&mut nanos) {
@@ -155,8 +153,8 @@ fn measure(
         works.iter().zip(nanos).map(|((name, _), nanos)| (*name, median(nanos.into_iter()))).collect();
     let edge = figures[0].1;
     print!("{name:<18} {:>4} bytes: {edge:>8.1} ns a line", line.len());
-    for (yardstick, figure) in &figures[1..] {
-        print!("   {yardstick} {figure:>7.1} (x {yardstick} {:.2})", edge / figure);
+    for (baseline, figure) in &figures[1..] {
+        print!("   {baseline} {figure:>7.1} (x {baseline} {:.2})", edge / figure);
     }
     println!();
     let by_name: serde_json::Map<String, Value> =
@@ -164,12 +162,12 @@ fn measure(
     Ok(json!({"name": name, "line_bytes": line.len(), "ns": by_name}))
 }
 
-/// Nanoseconds a line over `length`.
+/// Runs `work` for `length`, and returns the nanoseconds per line.
 fn time(buffer: &[u8], length: Duration, work: &mut dyn FnMut(&[u8]) -> usize) -> f64 {
     let begin = Instant::now();
     let mut lines = 0;
     loop {
-        // A clock reading costs as much as a few lines: read it seldom.
+        // Reading the clock costs as much as a few lines, so batch the work.
         for _ in 0..16 {
             lines += work(black_box(buffer));
         }
@@ -180,8 +178,8 @@ fn time(buffer: &[u8], length: Duration, work: &mut dyn FnMut(&[u8]) -> usize) -
     }
 }
 
-/// One link's whole life over the buffer. Renders `answer` to each message where one is given. Returns how many
-/// messages came; the answers are in `out`.
+/// Decodes the buffer on a new link, and renders `answer`, if given, for each message into `out`. Returns the number of
+/// messages.
 fn decode(bytes: &[u8], answer: Option<&Body>, prepared: &Prepared, out: &mut Vec<u8>) -> usize {
     let now = Time::from_micros(1);
     let mut edge = Edge::inbound();
@@ -199,7 +197,7 @@ fn decode(bytes: &[u8], answer: Option<&Body>, prepared: &Prepared, out: &mut Ve
     messages
 }
 
-fn presence(server_id: &ServerId) -> Result<Presence, Failure> {
+fn presence(server_id: &ServerId) -> Result<Presence, BenchError> {
     Ok(Presence {
         server_id: server_id.clone(),
         name: "2f1e0c7a".to_owned(),
@@ -236,7 +234,7 @@ fn load_answer(server_id: &ServerId) -> LoadAnswer {
     }
 }
 
-/// What a client is told that has waited for its result.
+/// The answer to a client that has waited for its result.
 fn job_answer(attempt: &Attempt) -> JobAnswer {
     let job = JobView {
         job_id: attempt.job_id.clone(),

@@ -1,35 +1,34 @@
-//! Agreement among three masters beside etcd, in the same minutes. Linux only.
+//! Benchmarks consensus among three masters against etcd, in interleaved rounds. Linux only.
 //!
 //! ```text
 //!   cargo bench --bench group                       all, about five minutes
-//!   cargo bench --bench group -- --only commit      what has `commit` in its name
-//!   cargo bench --bench group -- --smoke            some seconds, without etcd: does it work?
+//!   cargo bench --bench group -- --only commit      names that contain `commit`
+//!   cargo bench --bench group -- --smoke            smoke test without etcd, a few seconds
 //! ```
 //!
-//! | name | what | yardstick |
+//! | name | measurement | baseline |
 //! |---|---|---|
 //! | `commit 1x1` | a write until a majority has it on disk, one client at the leader | etcd, three members, PUT |
 //! | `commit 100x1` | the same, 100 clients with one write in flight each | the same |
-//! | `commit 100x1 spread` | the same, the clients spread over all three: two of them hand on to the leader | the same |
-//! | `failover` | the leader killed with SIGKILL until a write succeeds at a survivor, 20 times | etcd as it comes, and with 50 ms and 500 ms |
-//! | `busy` | does the term change while as many threads as there are cores do nothing but turn, and 100 clients write, for a minute? | etcd |
+//! | `commit 100x1 spread` | the same, with clients on all three members, two of which forward to the leader | the same |
+//! | `failover` | time from SIGKILL of the leader until a write succeeds at a survivor, 20 times | etcd with default timers, and with 50 ms and 500 ms |
+//! | `busy` | elections during one minute with 100 writing clients and a spinning thread per core | etcd |
 //!
-//! Three processes on loopback on either side, all of them with their state on one disk, and each write synced by a
-//! majority before it is answered; neither is given any option that makes it faster or slower. One thread is all
-//! clients, with a connection for each. A write of ours is `LEASE` with `ACTION` `TICK`: the next number of a lease
-//! that the client holds, an entry of the ledger each time. One of etcd's is a PUT of the same number under a key of
-//! the same name, over gRPC: its JSON gateway would cost it more (see `support/grpc`). Every answer is checked.
+//! Each side has three processes on loopback, with their state on one disk, and a majority syncs each write before it
+//! is answered. Neither gets any tuning option. One thread drives all clients, with a connection for each. Our write is
+//! `LEASE` with `ACTION` `TICK`, which claims the next number of a lease that the client holds and adds one ledger
+//! entry. etcd's write is a PUT of the same number under a key of the same name, over gRPC, because its JSON gateway
+//! would be slower (see `support/grpc`). Every answer is checked.
 //!
-//! How to read it: as `throughput`. Rounds are interleaved, ratios are medians over pairs of rounds. `cpu` is what all
-//! three processes spend on a commit. Seven threads and more share two cores here, so nothing is pinned, and a round
-//! counts only if others had less than a tenth of a core.
+//! The output is like that of `throughput`. Rounds are interleaved, and ratios are medians over pairs of rounds. `cpu`
+//! is the time that all three processes spend per commit. Seven or more threads share two cores here, so nothing is
+//! pinned, and a round only counts if other processes used less than a tenth of a core.
 //!
-//! `failover` counts from just before the kill. A client at each survivor, connected before, tries again every 20 ms
-//! from the moment the process is gone, and on its open connection may be answered later. The killed one is started
-//! again, and the next kill waits until it has all that the leader has. A killed process closes its connections, but
-//! neither side takes that for the end of its leader: both wait until it has been silent for the election time-out, so
-//! a pulled cable takes as long. What a cable adds is that requests which were handed on to that leader are known to be
-//! lost only later.
+//! `failover` is timed from just before the kill. A client that is already connected to each survivor retries every 20
+//! ms once the process is gone, and may get its answer later on the open connection. The killed member is restarted,
+//! and the next kill waits until it has caught up. A killed process closes its connections, but neither system treats
+//! that as the loss of the leader: both wait for the election timeout, so a pulled cable takes just as long. With a
+//! pulled cable, requests that were forwarded to the leader are only known to be lost later.
 
 #[path = "support/mod.rs"]
 mod support;
@@ -41,18 +40,19 @@ use std::thread;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use support::cluster::{Cluster, Kind};
-use support::commits::Commits;
-use support::options::Options;
-use support::report::{Measurement, Round, Rounds, Targets, human, median, rounded};
-use support::{Failure, failover, machine};
+use support::cluster::{ClusterKind, ConsensusCluster};
+use support::commits::CommitWorkload;
+use support::options::BenchOptions;
+use support::report::{Measurement, RoundPolicy, RoundResult, Targets, format_duration, median, rounded};
+use support::{BenchError, failover, machine};
 
-/// Three servers and a generator wait for each other's cores: what counts is what others had.
-const ROUNDS: Rounds = Rounds { count: 9, repeats: 9, smoke: 0.2, is_disturbed: |round, _| round.others > OTHERS };
-/// Leaders that are killed in a full run.
+/// Three servers and the generator compete for the cores anyway, so only load from other processes disturbs a round.
+const ROUNDS: RoundPolicy =
+    RoundPolicy { count: 9, repeats: 9, smoke: 0.2, is_disturbed: |round, _| round.others > MAX_OTHER_LOAD };
+/// The number of failovers in a full run.
 const KILLS: usize = 20;
-/// What others may have of the cores in a round that counts, in cores.
-const OTHERS: f64 = 0.1;
+/// The maximum load from other processes in a valid round, in cores.
+const MAX_OTHER_LOAD: f64 = 0.1;
 /// How long the machine is kept busy in a full run.
 const BUSY: Duration = Duration::from_secs(60);
 
@@ -60,31 +60,31 @@ fn main() -> ExitCode {
     support::main("group", run)
 }
 
-fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
+fn run(options: &BenchOptions, targets: &mut Targets) -> Result<Value, BenchError> {
     let node = options.node();
     let mut measured = Vec::new();
     let wanted: Vec<_> = [(1, false), (100, false), (100, true)]
         .into_iter()
-        .filter(|(conns, spread)| options.wants(&name(*conns, *spread)))
+        .filter(|(conns, spread)| options.selects(&name(*conns, *spread)))
         .collect();
     if !wanted.is_empty() {
-        let mut clusters = clusters(options, node, &[Kind::Etcd])?;
+        let mut clusters = clusters(options, node, &[ClusterKind::Etcd])?;
         for (conns, spread) in wanted {
             let measurement = commits(options, &mut clusters, conns, spread)?;
             measurement.print();
-            judge(&measurement, targets);
+            check_targets(&measurement, targets);
             measured.push(measurement);
         }
     }
     let mut failovers = Vec::new();
-    if options.wants("failover") {
-        for kind in [Kind::Node(node.to_owned()), Kind::Etcd, Kind::QuickEtcd] {
-            failovers.extend(kills(options, kind, targets)?);
+    if options.selects("failover") {
+        for kind in [ClusterKind::Node(node.to_owned()), ClusterKind::Etcd, ClusterKind::QuickEtcd] {
+            failovers.extend(measure_failovers(options, kind, targets)?);
         }
     }
     let mut busy = Vec::new();
-    if options.wants("busy") {
-        for mut cluster in clusters(options, node, &[Kind::Etcd])? {
+    if options.selects("busy") {
+        for mut cluster in clusters(options, node, &[ClusterKind::Etcd])? {
             busy.push(keep_busy(options, &mut cluster, targets)?);
         }
     }
@@ -97,12 +97,13 @@ fn name(conns: usize, spread: bool) -> String {
     if spread { format!("{name} spread") } else { name }
 }
 
-/// Our cluster, and those of `others` that are to be had.
-fn clusters(options: &Options, node: &Path, others: &[Kind]) -> Result<Vec<Cluster>, Failure> {
-    let mut clusters: Vec<Cluster> = Cluster::start(Kind::Node(node.to_owned()))?.into_iter().collect();
+/// Starts our cluster, and those of `others` that are installed.
+fn clusters(options: &BenchOptions, node: &Path, others: &[ClusterKind]) -> Result<Vec<ConsensusCluster>, BenchError> {
+    let mut clusters: Vec<ConsensusCluster> =
+        ConsensusCluster::start(ClusterKind::Node(node.to_owned()))?.into_iter().collect();
     if !options.no_yardsticks && !options.smoke {
         for kind in others {
-            match Cluster::start(kind.clone())? {
+            match ConsensusCluster::start(kind.clone())? {
                 Some(cluster) => clusters.push(cluster),
                 None => println!("etcd is not installed: no comparison with it\n"),
             }
@@ -111,64 +112,73 @@ fn clusters(options: &Options, node: &Path, others: &[Kind]) -> Result<Vec<Clust
     Ok(clusters)
 }
 
-fn commits(options: &Options, clusters: &mut [Cluster], conns: usize, spread: bool) -> Result<Measurement, Failure> {
+fn commits(
+    options: &BenchOptions,
+    clusters: &mut [ConsensusCluster],
+    conns: usize,
+    spread: bool,
+) -> Result<Measurement, BenchError> {
     let mut measurement = Measurement::new(if spread { "commit, spread" } else { "commit" }, conns, 1, false);
     let mut clients = Vec::new();
     for cluster in clusters.iter_mut() {
         measurement.add(cluster.name(), 0);
         let leader = cluster.leader()?;
         let members = if spread { vec![0, 1, 2] } else { vec![leader] };
-        clients.push(Commits::connect(cluster, &members, conns)?);
+        clients.push(CommitWorkload::connect(cluster, &members, conns)?);
     }
     measurement
         .interleave(options, ROUNDS, |nth, warm, length| clients[nth].round(&clusters[nth].pids(), warm, length))?;
     Ok(Measurement { name: name(conns, spread), ..measurement })
 }
 
-/// Notes whether commits reach their targets.
-fn judge(measurement: &Measurement, targets: &mut Targets) {
+/// Records whether a commit measurement reaches its targets.
+fn check_targets(measurement: &Measurement, targets: &mut Targets) {
     let (Some(node), Some(etcd)) = (measurement.series("node"), measurement.series("etcd")) else { return };
     let name = &measurement.name;
     if measurement.conns == 1 {
-        let p50 = |round: &Round| round.latency.value_at_quantile(0.5) as f64;
+        let p50 = |round: &RoundResult| round.latency.value_at_quantile(0.5) as f64;
         let ratio = median(node.rounds.iter().zip(&etcd.rounds).map(|(ours, theirs)| p50(ours) / p50(theirs)));
-        targets.note(format!("{name}: p50 below etcd's"), ratio < 1.0, format!("{ratio:.2}"));
+        targets.record(format!("{name}: p50 below etcd's"), ratio < 1.0, format!("{ratio:.2}"));
     } else if measurement.task == "commit" {
         let rate = node.rate_ratio(etcd);
-        targets.note(format!("{name}: 3 times etcd's rate"), rate >= 3.0, format!("{rate:.2}"));
+        targets.record(format!("{name}: 3 times etcd's rate"), rate >= 3.0, format!("{rate:.2}"));
     }
 }
 
-/// Kills leaders of a cluster of its own. `None`: it is not installed, or not to be measured.
-fn kills(options: &Options, kind: Kind, targets: &mut Targets) -> Result<Option<Value>, Failure> {
-    let ours = matches!(kind, Kind::Node(_));
+/// Measures failover by killing the leaders of a new cluster. `None` if the program is not installed or is skipped.
+fn measure_failovers(
+    options: &BenchOptions,
+    kind: ClusterKind,
+    targets: &mut Targets,
+) -> Result<Option<Value>, BenchError> {
+    let ours = matches!(kind, ClusterKind::Node(_));
     if !ours && (options.no_yardsticks || options.smoke) {
         return Ok(None);
     }
-    let Some(mut cluster) = Cluster::start(kind)? else {
+    let Some(mut cluster) = ConsensusCluster::start(kind)? else {
         println!("etcd is not installed: no comparison with it\n");
         return Ok(None);
     };
     let kills = if options.smoke { 1 } else { KILLS };
-    let mut times = (0..kills).map(|_| failover::once(&mut cluster)).collect::<Result<Vec<_>, _>>()?;
+    let mut times = (0..kills).map(|_| failover::measure_once(&mut cluster)).collect::<Result<Vec<_>, _>>()?;
     times.sort();
     let middle = Duration::from_secs_f64(median(times.iter().map(Duration::as_secs_f64)));
-    // The smallest that nine in ten do not exceed.
+    // p90 is the smallest time that nine in ten failovers do not exceed.
     let least = times[0];
     let most = times[kills - 1];
     let p90 = times[(kills * 9).div_ceil(10) - 1];
     println!(
         "failover, {kills} kills\n  {:<11} min {:>8}  median {:>8}  p90 {:>8}  max {:>8}",
         cluster.name(),
-        human(least),
-        human(middle),
-        human(p90),
-        human(most)
+        format_duration(least),
+        format_duration(middle),
+        format_duration(p90),
+        format_duration(most)
     );
     if ours {
         let wanted = "failover: below 0.6 s in the median and for nine in ten".to_owned();
         let below = p90 < Duration::from_millis(600);
-        targets.note(wanted, below, format!("{} and {}", human(middle), human(p90)));
+        targets.record(wanted, below, format!("{} and {}", format_duration(middle), format_duration(p90)));
     }
     let ms = |time: Duration| rounded(time.as_secs_f64() * 1e3);
     Ok(Some(json!({
@@ -177,11 +187,15 @@ fn kills(options: &Options, kind: Kind, targets: &mut Targets) -> Result<Option<
     })))
 }
 
-/// Writes with 100 clients while every core has somebody else to run all the time.
-fn keep_busy(options: &Options, cluster: &mut Cluster, targets: &mut Targets) -> Result<Value, Failure> {
+/// Writes with 100 clients while a spinning thread competes for every core.
+fn keep_busy(
+    options: &BenchOptions,
+    cluster: &mut ConsensusCluster,
+    targets: &mut Targets,
+) -> Result<Value, BenchError> {
     let leader = cluster.leader()?;
-    let term = |cluster: &Cluster| cluster.stands().iter().flatten().map(|it| it.term).max().unwrap_or(0);
-    let mut clients = Commits::connect(cluster, &[leader], 100)?;
+    let term = |cluster: &ConsensusCluster| cluster.statuses().iter().flatten().map(|it| it.term).max().unwrap_or(0);
+    let mut clients = CommitWorkload::connect(cluster, &[leader], 100)?;
     let length = if options.smoke { Duration::from_millis(500) } else { BUSY };
     let cores = machine::cores()?.len();
     let before = term(cluster);
@@ -206,12 +220,12 @@ fn keep_busy(options: &Options, cluster: &mut Cluster, targets: &mut Targets) ->
         length.as_secs_f64(),
         cluster.name(),
         round.rate,
-        human(p50),
-        human(p99),
-        human(most),
+        format_duration(p50),
+        format_duration(p99),
+        format_duration(most),
     );
     if !cluster.is_etcd() {
-        targets.note("busy: no election".to_owned(), elections == 0, elections.to_string());
+        targets.record("busy: no election".to_owned(), elections == 0, elections.to_string());
     }
     Ok(json!({
         "cluster": cluster.name(), "seconds": length.as_secs_f64(), "terms_begun": elections, "commits_per_s": round.rate.round(),

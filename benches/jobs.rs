@@ -1,12 +1,12 @@
-//! Jobs and calls, beside their yardsticks, in the same minutes. Linux only.
+//! Benchmarks jobs and calls against baseline programs, in interleaved rounds. Linux only.
 //!
 //! ```text
 //!   cargo bench --bench jobs                        all, about eight minutes
-//!   cargo bench --bench jobs -- --only durable      what has `durable` in its name
-//!   cargo bench --bench jobs -- --smoke             some seconds: does it work?
+//!   cargo bench --bench jobs -- --only durable      names that contain `durable`
+//!   cargo bench --bench jobs -- --smoke             smoke test, a few seconds
 //! ```
 //!
-//! | name | what | yardsticks |
+//! | name | measurement | baselines |
 //! |---|---|---|
 //! | `relay 1x1` | a job of 64 bytes from SUBMIT to its result, in memory, one client, one worker, one in flight | nats-server (request and reply), gearmand (foreground), beanstalkd, as far as they are installed |
 //! | `relay 1x64` | the same with 64 in flight, and a worker that takes all of them; server and generator have a core each | nats-server |
@@ -21,28 +21,28 @@
 //! | `batches commands` | 10,000 times `true` through `node each`, with a master and a worker of four slots | `xargs -P 4` |
 //! | `batches sweep` | how often the 100 MB input of 500 jobs crosses the network, with three workers | |
 //! | `batches client` | the peak memory of `node each` for 100,000 and for 1,000,000 inputs | |
-//! | `memory` | resident memory a job of 1,000,000 queued ones of 64 bytes | |
+//! | `memory` | resident memory per job, with 1,000,000 queued jobs of 64 bytes | |
 //!
-//! Workers of gearmand and beanstalkd run one job at a time, so many in flight are compared with many workers. The node
-//! keeps nothing on disk here and no results, as the others do; gearmand runs without threads, which is its best
-//! setting for one core.
+//! gearmand and beanstalkd workers run one job at a time, so concurrency is compared using many workers. Like the other
+//! brokers, the node keeps no results and writes nothing to disk here. gearmand runs without threads, its fastest
+//! setting on one core.
 //!
-//! How to read it: as `throughput`. Rounds are interleaved, ratios are medians over pairs of rounds, 1.20 is faster
-//! than the yardstick. The generator is client and worker in one thread, on the first core; with a core each, all
-//! threads of a server are on the second one: NATS, whose runtime has several, as well. Payloads are 64 bytes both
-//! ways, and every one is compared. The generator reads the lines of each server from one field to the next and
-//! searches none, so that it is no bottleneck: it takes less than half a microsecond a job for the node, a third for
+//! The output is like that of `throughput`. Rounds are interleaved, ratios are medians over pairs of rounds, and 1.20
+//! means faster than the baseline. The generator is both client and worker in one thread, on the first core. With a
+//! core each, all threads of a server are pinned to the second core, including those of NATS. Payloads are 64 bytes in
+//! both directions, and every one is compared. The generator parses each server's lines field by field without
+//! searching, so that it is no bottleneck: it takes less than half a microsecond per job for the node, and a third for
 //! NATS.
 //!
-//! On a machine that others use, compare `p50` and `cpu`: in a closed loop the rate is the jobs in flight by the
-//! latency.
+//! On a shared machine, compare `p50` and `cpu`. In a closed loop, the rate is the number of jobs in flight divided by
+//! the latency.
 //!
-//! The targets of `relay` at 64 in flight hold for a core each: a broker has a machine to itself, and the figure of
-//! NATS that the target was taken from, 385,000 a second, was measured so. On one core a server rests until the
-//! generator has asked for all that may be in flight: every server then answers in batches of up to 64, and the rate is
-//! that of the CPU which server and generator spend on a job together. That is the steadier figure on a busy machine,
-//! and `cpu` is to be compared there; NATS is twice as fast so, because it spends little but on system calls, and its
-//! batches grow.
+//! The targets of `relay` with 64 in flight apply to a core each: a broker normally has a machine to itself, and the
+//! NATS figure behind the target, 385,000 per second, was measured that way. On one core, a server does not run until
+//! the generator has sent everything that may be in flight. Every server then answers in batches of up to 64, and the
+//! rate depends on the CPU time that server and generator together spend per job. That is the steadier figure on a busy
+//! machine, where `cpu` should be compared. NATS is twice as fast in this mode, because it spends little time outside
+//! system calls, and its batches grow.
 
 #[path = "support/mod.rs"]
 mod support;
@@ -52,83 +52,83 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use support::broker::{self, Crew};
-use support::load::{Ask, Check, Load};
-use support::options::Options;
-use support::process::{Program, Server, exchange, ping, send_many};
-use support::report::{Measurement, Round, Rounds, Targets};
-use support::{Failure, machine};
+use support::broker::{self, PoolSize};
+use support::load::{CheckedRequest, RepeatingLoad, ReplyCheck};
+use support::options::BenchOptions;
+use support::process::{BenchServer, ServerProgram, exchange, ping, send_many};
+use support::report::{Measurement, RoundPolicy, RoundResult, Targets};
+use support::{BenchError, machine};
 
-/// A server that waits for its disk leaves the core idle: only waiting for a core counts.
-const ROUNDS: Rounds = Rounds {
+/// Disk waits leave the core idle, so only time spent waiting for a core marks a round as disturbed.
+const ROUNDS: RoundPolicy = RoundPolicy {
     smoke: 0.2,
     is_disturbed: |round, one_core| round.waited > if one_core { 0.6 } else { 0.1 },
-    ..Rounds::USUAL
+    ..RoundPolicy::DEFAULT
 };
 /// The payload of every job.
 const PAYLOAD: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 /// The measurement of many jobs in flight where server and generator share a core.
 const ONE_CORE: &str = "relay 1x64 one core";
-/// One worker that takes whatever is in flight.
-const ONE_FOR_ALL: Crew = Crew { workers: 1, slots: 1024 };
+/// A single worker with enough slots for all jobs in flight.
+const SINGLE_WORKER: PoolSize = PoolSize { workers: 1, slots: 1024 };
 /// Workers that run one job at a time.
-const ONE_AT_A_TIME: Crew = Crew { workers: 16, slots: 1 };
-/// Jobs whose memory is measured.
+const SINGLE_SLOT_WORKERS: PoolSize = PoolSize { workers: 16, slots: 1 };
+/// The number of jobs queued for the memory measurement.
 const QUEUED: usize = 1_000_000;
 
 fn main() -> ExitCode {
     support::main("jobs", run)
 }
 
-fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
+fn run(options: &BenchOptions, targets: &mut Targets) -> Result<Value, BenchError> {
     let node = options.node();
     let mut measured = Vec::new();
-    // With one in flight across two cores, the wake-ups would be measured.
+    // A single job in flight uses one core, because cross-core wake-ups would dominate the result.
     let relays = [
-        Relayed {
+        RelayCase {
             name: "relay 1x1",
             depth: 1,
-            crew: Crew { workers: 1, slots: 1 },
+            pool: PoolSize { workers: 1, slots: 1 },
             one_core: true,
             others: &["nats", "gearmand", "beanstalkd"],
         },
-        Relayed { name: "relay 1x64", depth: 64, crew: ONE_FOR_ALL, one_core: false, others: &["nats"] },
-        Relayed { name: ONE_CORE, depth: 64, crew: ONE_FOR_ALL, one_core: true, others: &["nats"] },
-        Relayed {
+        RelayCase { name: "relay 1x64", depth: 64, pool: SINGLE_WORKER, one_core: false, others: &["nats"] },
+        RelayCase { name: ONE_CORE, depth: 64, pool: SINGLE_WORKER, one_core: true, others: &["nats"] },
+        RelayCase {
             name: "workers 16x64",
             depth: 64,
-            crew: ONE_AT_A_TIME,
+            pool: SINGLE_SLOT_WORKERS,
             one_core: false,
             others: &["gearmand", "beanstalkd"],
         },
-        Relayed {
+        RelayCase {
             name: "workers 16x64 one core",
             depth: 64,
-            crew: ONE_AT_A_TIME,
+            pool: SINGLE_SLOT_WORKERS,
             one_core: true,
             others: &["gearmand", "beanstalkd"],
         },
     ];
-    for relayed in relays {
-        if options.wants(relayed.name) {
-            measured.push(relay(options, node, relayed)?);
+    for case in relays {
+        if options.selects(case.name) {
+            measured.push(relay(options, node, case)?);
         }
     }
     for conns in [1, 100] {
-        if options.wants(&Measurement::name("durable", conns, 1)) {
+        if options.selects(&Measurement::name("durable", conns, 1)) {
             measured.push(durable(options, node, conns)?);
         }
     }
     for (conns, depth) in [(1, 1), (16, 1), (16, 16)] {
-        if options.wants(&Measurement::name("call", conns, depth)) {
+        if options.selects(&Measurement::name("call", conns, depth)) {
             measured.push(call(options, node, conns, depth)?);
         }
     }
     for measurement in &measured {
         measurement.print();
-        judge(measurement, targets);
+        check_targets(measurement, targets);
     }
-    let memory = if options.wants("memory") { Some(memory(options, node)?) } else { None };
+    let memory = if options.selects("memory") { Some(memory(options, node)?) } else { None };
     let files = support::files::measure(options, node, targets)?;
     let everyday = support::everyday::run(options, node, targets)?;
     let batches = support::batches::measure(options, node, targets)?;
@@ -138,14 +138,15 @@ fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
     )
 }
 
-/// Runs interleaved rounds of several servers, on one core where little is in flight or that is what is measured.
+/// Runs interleaved rounds of several servers. They share the generator's core if the measurement asks for that or
+/// there is only one core.
 fn rounds(
-    options: &Options,
+    options: &BenchOptions,
     mut measurement: Measurement,
-    servers: &[Server],
+    servers: &[BenchServer],
     reply_bytes: usize,
-    round: impl FnMut(usize, Duration, Duration) -> Result<Round, Failure>,
-) -> Result<Measurement, Failure> {
+    round: impl FnMut(usize, Duration, Duration) -> Result<RoundResult, BenchError>,
+) -> Result<Measurement, BenchError> {
     let cores = machine::cores()?;
     measurement.one_core |= cores.len() < 2;
     machine::pin_self(&cores[..1])?;
@@ -158,41 +159,41 @@ fn rounds(
     Ok(measurement)
 }
 
-/// Like [`rounds`], where each server is sent its request again and again.
+/// Like [`rounds`], but sends each server the same request repeatedly.
 fn repeat(
-    options: &Options,
+    options: &BenchOptions,
     measurement: Measurement,
-    servers: &[Server],
-    asks: &[Ask],
-) -> Result<Measurement, Failure> {
-    let mut loads: Vec<Load> = (servers.iter().zip(asks))
+    servers: &[BenchServer],
+    requests: &[CheckedRequest],
+) -> Result<Measurement, BenchError> {
+    let mut loads: Vec<RepeatingLoad> = (servers.iter().zip(requests))
         .map(|(server, ask)| ask.connect(server.address, None, measurement.conns, measurement.depth))
         .collect::<Result<_, _>>()?;
-    rounds(options, measurement, servers, asks[0].reply_bytes(), |nth, warm, length| {
+    rounds(options, measurement, servers, requests[0].reply_bytes(), |nth, warm, length| {
         loads[nth].round(&servers[nth].pids(), warm, length)
     })
 }
 
 /// A measurement of jobs that go through a broker.
-struct Relayed {
+struct RelayCase {
     name: &'static str,
     /// Jobs in flight.
     depth: usize,
-    crew: Crew,
+    pool: PoolSize,
     /// Whether server and generator share a core.
     one_core: bool,
-    /// The brokers beside the node.
+    /// The brokers to compare the node with.
     others: &'static [&'static str],
 }
 
-fn relay(options: &Options, node: &Path, relayed: Relayed) -> Result<Measurement, Failure> {
-    let Relayed { name, depth, crew, one_core, others } = relayed;
-    // What others do not keep is not kept here.
+fn relay(options: &BenchOptions, node: &Path, case: RelayCase) -> Result<Measurement, BenchError> {
+    let RelayCase { name, depth, pool, one_core, others } = case;
+    // Keep no results and nothing on disk, like the other brokers.
     let memory = ["--durability", "memory", "--cpu-threshold", "0", "--keep-results", "0"];
-    let mut servers = vec![Server::required(Program::NodeWith(node, &memory))?];
+    let mut servers = vec![BenchServer::required(ServerProgram::NodeWith(node, &memory))?];
     if !options.no_yardsticks && !options.smoke {
         for name in others {
-            match Server::start(Program::Broker(name))? {
+            match BenchServer::start(ServerProgram::Broker(name))? {
                 Some(server) => servers.push(server),
                 None => println!("{name} is not installed: no comparison with it\n"),
             }
@@ -200,58 +201,59 @@ fn relay(options: &Options, node: &Path, relayed: Relayed) -> Result<Measurement
     }
     let measurement = Measurement { name: name.to_owned(), ..Measurement::new("relay", 1, depth, one_core) };
     rounds(options, measurement, &servers, 0, |index, warm, length| {
-        // Connected anew for each round: a worker that says nothing while others are measured counts as lost after 6 s.
+        // Reconnect for each round, because a worker that is silent while other servers are measured times out after 6
+        // s.
         let server = &servers[index];
-        broker::connect(server.name, server.address, crew, depth)?.round(&server.pids(), warm, length)
+        broker::connect(server.name, server.address, pool, depth)?.round(&server.pids(), warm, length)
     })
 }
 
-fn durable(options: &Options, node: &Path, conns: usize) -> Result<Measurement, Failure> {
+fn durable(options: &BenchOptions, node: &Path, conns: usize) -> Result<Measurement, BenchError> {
     let settings = ["--max-jobs", "100000000", "--capacity", "1000000000", "--cpu-threshold", "0"];
-    let mut servers = vec![Server::required(Program::NodeWith(node, &settings))?];
+    let mut servers = vec![BenchServer::required(ServerProgram::NodeWith(node, &settings))?];
     let keys = tempfile::tempdir()?;
     let key = keys.path().join("seal.key");
     mutirao::Secret::create(&key)?;
     let sealing =
         [&settings[..], &["--seal-key-file", key.to_str().ok_or("the temporary directory has a strange name")?]]
             .concat();
-    servers.push(Server::required(Program::NodeWith(node, &sealing))?);
+    servers.push(BenchServer::required(ServerProgram::NodeWith(node, &sealing))?);
     servers[1].name = "sealed";
     if !options.no_yardsticks && !options.smoke {
-        servers.extend(Server::start(Program::RedisDurable)?);
+        servers.extend(BenchServer::start(ServerProgram::RedisDurable)?);
     }
     let request = format!("{{\"TASK\":\"SUBMIT\",\"SERVICE\":\"bench\",\"PARAMS\":\"{PAYLOAD}\"}}\n").into_bytes();
     let reply = exchange(servers[0].address, &request)?;
     let prefix = b"{\"TASK\":\"SUBMIT\",\"RESPONSE\":\"OK\",\"JOB_ID\":\"".to_vec();
-    let check = || Check::Varying { prefix: prefix.clone(), length: reply.len() - 1, slack: 8, parse: is_queued };
+    let check = || ReplyCheck::Varying { prefix: prefix.clone(), length: reply.len() - 1, slack: 8, parse: is_queued };
     let mut set = format!("*3\r\n$3\r\nSET\r\n$3\r\njob\r\n${}\r\n", request.len()).into_bytes();
     set.extend_from_slice(&request);
     set.extend_from_slice(b"\r\n");
-    let submit = || Ask { request: request.clone(), check: check() };
-    let asks = [submit(), submit(), Ask { request: set, check: Check::Exact(b"+OK\r\n".to_vec()) }];
-    repeat(options, Measurement::new("durable", conns, 1, conns == 1), &servers, &asks)
+    let submit = || CheckedRequest { request: request.clone(), check: check() };
+    let requests = [submit(), submit(), CheckedRequest { request: set, check: ReplyCheck::Exact(b"+OK\r\n".to_vec()) }];
+    repeat(options, Measurement::new("durable", conns, 1, conns == 1), &servers, &requests)
 }
 
-fn call(options: &Options, node: &Path, conns: usize, depth: usize) -> Result<Measurement, Failure> {
+fn call(options: &BenchOptions, node: &Path, conns: usize, depth: usize) -> Result<Measurement, BenchError> {
     let settings = ["--durability", "memory", "--cpu-threshold", "0"];
-    let mut servers = vec![Server::required(Program::NodeWith(node, &settings))?];
+    let mut servers = vec![BenchServer::required(ServerProgram::NodeWith(node, &settings))?];
     if !options.no_yardsticks && !options.smoke {
-        servers.extend(Server::start(Program::Redis)?);
+        servers.extend(BenchServer::start(ServerProgram::Redis)?);
     }
     let request = b"{\"TASK\":\"CALL\",\"SERVICE\":\"system\",\"METHOD\":\"echo\",\"PARAMS\":{\"n\":1}}\n".to_vec();
     let reply = exchange(servers[0].address, &request)?;
     let value: Value = serde_json::from_slice(&reply)?;
     if value["RESPONSE"] != "OK" || value["RESULT"] != json!({"n": 1}) {
-        return Err(format!("a wrong answer to CALL: {}", support::load::text(&reply)).into());
+        return Err(format!("a wrong answer to CALL: {}", support::load::excerpt(&reply)).into());
     }
-    let asks = [Ask { request, check: Check::Exact(reply) }, ping()];
-    repeat(options, Measurement::new("call", conns, depth, depth == 1), &servers, &asks)
+    let requests = [CheckedRequest { request, check: ReplyCheck::Exact(reply) }, ping()];
+    repeat(options, Measurement::new("call", conns, depth, depth == 1), &servers, &requests)
 }
 
-/// Queues a million jobs that nobody does, and looks at the process.
-fn memory(options: &Options, node: &Path) -> Result<Value, Failure> {
+/// Queues a million jobs without a worker, and measures the master's memory.
+fn memory(options: &BenchOptions, node: &Path) -> Result<Value, BenchError> {
     let settings = ["--durability", "memory", "--max-jobs", "100000000", "--capacity", "1000000000"];
-    let server = Server::required(Program::NodeWith(node, &settings))?;
+    let server = BenchServer::required(ServerProgram::NodeWith(node, &settings))?;
     let count = if options.smoke { QUEUED / 100 } else { QUEUED };
     let before = machine::rss_of(server.pid)?;
     let line = format!("{{\"TASK\":\"SUBMIT\",\"SERVICE\":\"bench\",\"PARAMS\":\"{PAYLOAD}\"}}");
@@ -267,17 +269,17 @@ fn is_queued(line: &[u8]) -> Result<(), String> {
     if value["STATUS"] == "QUEUED" && value["JOB_ID"].is_string() {
         return Ok(());
     }
-    Err(format!("SUBMIT: expected a job that is QUEUED: {}", support::load::text(line)))
+    Err(format!("SUBMIT: expected a job that is QUEUED: {}", support::load::excerpt(line)))
 }
 
-/// Notes whether a measurement reaches its targets.
-fn judge(measurement: &Measurement, targets: &mut Targets) {
+/// Records whether a measurement reaches its targets.
+fn check_targets(measurement: &Measurement, targets: &mut Targets) {
     let name = &measurement.name;
     let Some(node) = measurement.series("node") else { return };
     let mut at_least = |of: &'static str, wanted: f64| {
         if let Some(series) = measurement.series(of) {
             let rate = node.rate_ratio(series);
-            targets.note(format!("{name}: rate at least {wanted} of {of}"), rate >= wanted, format!("{rate:.2}"));
+            targets.record(format!("{name}: rate at least {wanted} of {of}"), rate >= wanted, format!("{rate:.2}"));
         }
     };
     match (measurement.task, measurement.depth) {
@@ -286,7 +288,7 @@ fn judge(measurement: &Measurement, targets: &mut Targets) {
             at_least("gearmand", 2.0);
             if let Some(gearmand) = measurement.series("gearmand") {
                 let ratio = node.cpu_ratio(gearmand);
-                targets.note(
+                targets.record(
                     format!("{name}: at most half of gearmand's CPU a job"),
                     ratio <= 0.5,
                     format!("{ratio:.2}"),
@@ -296,9 +298,9 @@ fn judge(measurement: &Measurement, targets: &mut Targets) {
         ("relay", _) => at_least("nats", 1.0),
         ("durable", _) => {
             at_least("redis", 1.0);
-            if let Some(sealed) = measurement.series("sealed") {
-                let rate = sealed.rate_ratio(node);
-                targets.note(
+            if let Some(encrypted) = measurement.series("sealed") {
+                let rate = encrypted.rate_ratio(node);
+                targets.record(
                     format!("{name}: sealed at least 0.9 of the plain rate"),
                     rate >= 0.9,
                     format!("{rate:.2}"),
@@ -311,7 +313,7 @@ fn judge(measurement: &Measurement, targets: &mut Targets) {
             if measurement.conns == 16 {
                 let figure = format!("{:.0}/s, p99 {:?}", rate, p99);
                 let reached = rate >= 100_000.0 && p99 < Duration::from_millis(1);
-                targets.note(format!("{name}: 100,000 calls/s with a p99 below 1 ms"), reached, figure);
+                targets.record(format!("{name}: 100,000 calls/s with a p99 below 1 ms"), reached, figure);
             }
         }
     }

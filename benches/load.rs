@@ -1,16 +1,16 @@
-//! `node tool load` itself: whether its figures are true, and its speed next to wrk. Linux only.
+//! Measures `node tool load` itself: the accuracy of its figures, and its speed compared with wrk. Linux only.
 //!
 //! ```text
 //!   cargo bench --bench load                    all, under a minute
 //!   cargo bench --bench load -- --only truth    names are like `truth delays`, `truth nginx`, `speed node 64x16`
-//!   cargo bench --bench load -- --smoke         a few seconds: does it work?
+//!   cargo bench --bench load -- --smoke         smoke test, a few seconds
 //! ```
 //!
 //! `truth delays` uses a server that waits 50, 100 or 200 ms and times itself. `truth nginx` uses nginx's own count of
 //! requests, and its rate limit, from which the length of the queue follows. In `speed`, generator and server have a
 //! core each, and the figures are medians of interleaved rounds.
 //!
-//! The last line is the same as JSON. Targets are listed and never fail a run.
+//! The last line of output repeats the figures as JSON. Targets are listed and never fail a run.
 
 #[path = "support/mod.rs"]
 mod support;
@@ -25,17 +25,17 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use serde_json::{Value, json};
-use support::http::{Expected, nginx_temp_paths};
-use support::options::Options;
+use support::http::{ExpectedResponse, nginx_temp_paths};
+use support::options::BenchOptions;
 use support::ports::free_port;
-use support::process::{Owned, Program, Server, nginx, output, wait};
-use support::report::{Targets, count, median};
-use support::{Failure, machine};
+use support::process::{BenchServer, ChildGuard, ServerProgram, nginx, output, wait};
+use support::report::{Targets, format_count, median};
+use support::{BenchError, machine};
 
 const PERCENTILES: [f64; 5] = [50.0, 90.0, 99.0, 99.9, 99.99];
 
-struct Bench<'a> {
-    options: &'a Options,
+struct LoadToolBench<'a> {
+    options: &'a BenchOptions,
     node: PathBuf,
     targets: &'a mut Targets,
 }
@@ -44,66 +44,72 @@ fn main() -> ExitCode {
     support::main("load", run)
 }
 
-fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
-    let mut bench = Bench { options, node: options.node().canonicalize()?, targets };
-    if bench.options.wants("truth delays") {
+fn run(options: &BenchOptions, targets: &mut Targets) -> Result<Value, BenchError> {
+    let mut bench = LoadToolBench { options, node: options.node().canonicalize()?, targets };
+    if bench.options.selects("truth delays") {
         bench.delays()?;
     }
-    let has_nginx = bench.has("nginx");
-    let has_wrk = bench.has("wrk");
-    if has_nginx && bench.options.wants("truth nginx") {
+    let has_nginx = bench.is_installed("nginx");
+    let has_wrk = bench.is_installed("wrk");
+    if has_nginx && bench.options.selects("truth nginx") {
         bench.nginx()?;
     }
-    let mut servers = vec![Server::required(Program::Node(&bench.node))?];
+    let mut servers = vec![BenchServer::required(ServerProgram::Node(&bench.node))?];
     if has_nginx {
-        servers.push(Server::required(Program::Nginx("HTTP/1.1 200 OK\r\n\r\nhello", None))?);
+        servers.push(BenchServer::required(ServerProgram::Nginx("HTTP/1.1 200 OK\r\n\r\nhello", None))?);
     }
     let cores = machine::cores()?;
     machine::pin_self(&cores[..1])?;
     for server in &servers {
         server.pin(&cores[cores.len() - 1..])?;
         for depth in [1, 16] {
-            // wrk runs for at least a second, so a smoke run has it once.
+            // wrk runs for at least a second, so a smoke run uses it only once.
             bench.speed(server, depth, has_wrk && (!bench.options.smoke || (server.name, depth) == ("node", 16)))?;
         }
     }
     Ok(json!({}))
 }
 
-impl Bench<'_> {
-    fn has(&self, program: &str) -> bool {
+impl LoadToolBench<'_> {
+    fn is_installed(&self, program: &str) -> bool {
         let missing = |_: &_| println!("{program}: skipped, not installed");
         !self.options.no_yardsticks && Command::new(program).arg("-v").output().inspect_err(missing).is_ok()
     }
 
-    /// The report of a run that lasts this many rounds.
-    fn load(&self, rounds: u32, line: &str) -> Result<Value, Failure> {
-        let line =
-            format!("load --json --timeout 60 --duration {} {line}", (self.options.round(0.05) * rounds).as_secs_f64());
+    /// Runs the load tool for the duration of this many rounds, and returns its report.
+    fn run_load_tool(&self, rounds: u32, line: &str) -> Result<Value, BenchError> {
+        let line = format!(
+            "load --json --timeout 60 --duration {} {line}",
+            (self.options.round_duration(0.05) * rounds).as_secs_f64()
+        );
         Ok(serde_json::from_str(&output(Command::new(&self.node).args(line.split(' ')))?)?)
     }
 
-    fn judge(&mut self, what: &str, reported: &Value, truth: f64) {
+    fn check_accuracy(&mut self, what: &str, reported: &Value, actual: f64) {
         let reported = number(reported);
-        let error = (reported / truth - 1.0) * 100.0;
-        let figure = format!("{reported:.1} for {truth:.1}, {error:+.2} %");
-        self.targets.note(format!("{what} within 2 %"), error.abs() <= 2.0, figure);
+        let error = (reported / actual - 1.0) * 100.0;
+        let figure = format!("{reported:.1} for {actual:.1}, {error:+.2} %");
+        self.targets.record(format!("{what} within 2 %"), error.abs() <= 2.0, figure);
     }
 
-    /// `truth` gives the milliseconds at a quantile.
-    fn judge_times(&mut self, what: &str, reported: &Value, truth: impl Fn(f64) -> f64) {
+    /// Compares the reported percentiles with `actual`, which returns the true milliseconds at a quantile.
+    fn check_percentiles(&mut self, what: &str, reported: &Value, actual: impl Fn(f64) -> f64) {
         for percent in PERCENTILES {
-            self.judge(&format!("{what} p{percent}"), &reported[format!("p{percent}")], truth(percent / 100.0));
+            self.check_accuracy(
+                &format!("{what} p{percent}"),
+                &reported[format!("p{percent}")],
+                actual(percent / 100.0),
+            );
         }
     }
 
-    fn delays(&mut self) -> Result<(), Failure> {
+    fn delays(&mut self) -> Result<(), BenchError> {
         static SERVED: AtomicUsize = AtomicUsize::new(0);
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let address = listener.local_addr()?;
-        let (note, notes) = mpsc::channel();
+        let (sender, samples) = mpsc::channel();
         thread::spawn(move || {
-            for (stream, note) in listener.incoming().flatten().zip(std::iter::repeat(note)) {
+            for (stream, sender) in listener.incoming().flatten().zip(std::iter::repeat(sender)) {
                 thread::spawn(move || {
                     for _ in BufReader::new(&stream).lines().map_while(Result::ok) {
                         let arrived = Instant::now();
@@ -112,28 +118,28 @@ impl Bench<'_> {
                             40..49 => 100,
                             _ => 200,
                         }));
-                        let _ = note.send((arrived, arrived.elapsed()));
+                        let _ = sender.send((arrived, arrived.elapsed()));
                         let _ = (&stream).write_all(b"{}\n");
                     }
                 });
             }
         });
         for mode in ["async", "thread"] {
-            let report = self.load(4, &format!("{address} --mode {mode} --concurrent 120 --rate 500"))?;
-            let (mut arrivals, mut delays): (Vec<_>, Vec<_>) = notes.try_iter().unzip();
+            let report = self.run_load_tool(4, &format!("{address} --mode {mode} --concurrent 120 --rate 500"))?;
+            let (mut arrivals, mut delays): (Vec<_>, Vec<_>) = samples.try_iter().unzip();
             arrivals.sort();
             delays.sort();
             let span = *arrivals.last().ok_or("no request arrived")? - arrivals[0];
             let rate = (arrivals.len() - 1) as f64 / span.as_secs_f64();
-            self.judge(&format!("delays, {mode}: rate"), &report["achieved_rate"], rate);
-            let truth =
+            self.check_accuracy(&format!("delays, {mode}: rate"), &report["achieved_rate"], rate);
+            let actual =
                 |quantile: f64| delays[(quantile * delays.len() as f64).ceil() as usize - 1].as_secs_f64() * 1e3;
-            self.judge_times(&format!("delays, {mode}: service"), &report["service_ms"], truth);
+            self.check_percentiles(&format!("delays, {mode}: service"), &report["service_ms"], actual);
         }
         Ok(())
     }
 
-    fn nginx(&mut self) -> Result<(), Failure> {
+    fn nginx(&mut self) -> Result<(), BenchError> {
         let directory = tempfile::tempdir()?;
         let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
         let conf = format!(
@@ -148,36 +154,37 @@ impl Bench<'_> {
              }}",
             nginx_temp_paths()
         );
-        let _nginx = Owned(nginx(directory.path(), &conf)?.spawn()?);
+        let _nginx = ChildGuard(nginx(directory.path(), &conf)?.spawn()?);
         wait("nginx to listen", Duration::from_millis(10), || TcpStream::connect(address).ok())?;
         self.against_nginx(address)
     }
 
-    fn against_nginx(&mut self, address: SocketAddr) -> Result<(), Failure> {
-        let report = self.load(2, &format!("http://{address}/"))?;
-        let status = Expected::new("requests").fetch(address, None, "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
+    fn against_nginx(&mut self, address: SocketAddr) -> Result<(), BenchError> {
+        let report = self.run_load_tool(2, &format!("http://{address}/"))?;
+        let status =
+            ExpectedResponse::new("requests").fetch(address, None, "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
         let mut numbers = status.split_whitespace().skip_while(|word| *word != "requests");
         let served = numbers.nth(3).ok_or("nginx shows no count")?.parse::<f64>()? - 1.0;
-        self.judge("nginx, closed loop: rate", &report["achieved_rate"], served / number(&report["seconds"]));
+        self.check_accuracy("nginx, closed loop: rate", &report["achieved_rate"], served / number(&report["seconds"]));
 
         // At twice the limit, the request that is due at time t is answered at 2 t.
-        let report = self.load(3, &format!("http://{address}/limited --rate 1000 --concurrent 50"))?;
-        self.judge("nginx, overloaded: rate", &report["achieved_rate"], 500.0);
-        self.judge("nginx, overloaded: service p50", &report["service_ms"]["p50"], 50.0 / 500.0 * 1e3);
+        let report = self.run_load_tool(3, &format!("http://{address}/limited --rate 1000 --concurrent 50"))?;
+        self.check_accuracy("nginx, overloaded: rate", &report["achieved_rate"], 500.0);
+        self.check_accuracy("nginx, overloaded: service p50", &report["service_ms"]["p50"], 50.0 / 500.0 * 1e3);
         let longest = number(&report["seconds"]) * 1e3;
-        self.judge_times("nginx, overloaded: latency", &report["latency_ms"], |quantile| quantile * longest);
+        self.check_percentiles("nginx, overloaded: latency", &report["latency_ms"], |quantile| quantile * longest);
         Ok(())
     }
 
-    fn speed(&mut self, server: &Server, depth: usize, with_wrk: bool) -> Result<(), Failure> {
+    fn speed(&mut self, server: &BenchServer, depth: usize, with_wrk: bool) -> Result<(), BenchError> {
         let name = format!("speed {} 64x{depth}", server.name);
-        if !self.options.wants(&name) {
+        if !self.options.selects(&name) {
             return Ok(());
         }
         let url = format!("http://{}/health", server.address);
         let settings = format!("--concurrent 64 --pipeline {depth}");
         let ours = |target: &str| {
-            let report = self.load(1, &format!("{target} {settings}"))?;
+            let report = self.run_load_tool(1, &format!("{target} {settings}"))?;
             Ok([number(&report["achieved_rate"]), number(&report["good"])])
         };
         let mut rounds = [Vec::new(), Vec::new(), Vec::new()];
@@ -187,28 +194,28 @@ impl Bench<'_> {
                 rounds[1].push(with_cpu(|| ours(&server.address.to_string()))?);
             }
             if with_wrk {
-                rounds[2].push(with_cpu(|| wrk(&url, depth, self.options.round(1.0)))?);
+                rounds[2].push(with_cpu(|| wrk(&url, depth, self.options.round_duration(1.0)))?);
             }
         }
         for (kind, rounds) in ["HTTP", "lines", "wrk"].iter().zip(&rounds).filter(|(_, rounds)| !rounds.is_empty()) {
             let [rate, cpu] = [0, 1].map(|at| median(rounds.iter().map(|round| round[at])));
-            let figure = format!("{}/s, {cpu:.2} us of generator CPU per request", count(rate));
+            let figure = format!("{}/s, {cpu:.2} us of generator CPU per request", format_count(rate));
             println!("{name:18} {kind:6} {figure}");
             if *kind != "wrk" {
-                self.targets.note(format!("{name}, {kind}: 200k/s"), rate >= 200_000.0, figure);
+                self.targets.record(format!("{name}, {kind}: 200k/s"), rate >= 200_000.0, figure);
             }
         }
         if with_wrk {
             let [rate, cpu] = [0, 1].map(|at| median(rounds[0].iter().zip(&rounds[2]).map(|(a, b)| a[at] / b[at])));
             let figure = format!("{cpu:.2} of its CPU at {rate:.2} of its rate");
-            self.targets.note(format!("{name}: no more CPU per request than wrk"), cpu <= 1.0, figure);
+            self.targets.record(format!("{name}: no more CPU per request than wrk"), cpu <= 1.0, figure);
         }
         Ok(())
     }
 }
 
-/// The rate and the number of requests.
-fn wrk(url: &str, depth: usize, duration: Duration) -> Result<[f64; 2], Failure> {
+/// Runs wrk. Returns the rate and the number of requests.
+fn wrk(url: &str, depth: usize, duration: Duration) -> Result<[f64; 2], BenchError> {
     let mut command = Command::new("wrk");
     let script = tempfile::NamedTempFile::new()?;
     if depth > 1 {
@@ -225,10 +232,10 @@ fn wrk(url: &str, depth: usize, duration: Duration) -> Result<[f64; 2], Failure>
     Ok([rate.trim().parse()?, requests.trim().parse()?])
 }
 
-/// Runs a generator, and replaces its number of requests by the microseconds of CPU for each.
-fn with_cpu(generate: impl FnOnce() -> Result<[f64; 2], Failure>) -> Result<[f64; 2], Failure> {
-    // cutime and cstime: the children that have ended, in ticks of 10 ms.
-    let ticks = || -> Result<f64, Failure> {
+/// Runs a load generator. Returns its rate and its CPU time per request in microseconds.
+fn with_cpu(generate: impl FnOnce() -> Result<[f64; 2], BenchError>) -> Result<[f64; 2], BenchError> {
+    // cutime and cstime: the CPU time of the child processes that have exited, in ticks of 10 ms.
+    let ticks = || -> Result<f64, BenchError> {
         let stat = fs::read_to_string("/proc/self/stat")?;
         Ok(stat.rsplit_once(") ").unwrap_or_default().1.split(' ').skip(13).take(2).flat_map(str::parse::<f64>).sum())
     };

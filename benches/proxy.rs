@@ -1,9 +1,9 @@
-//! The load balancer beside nginx and HAProxy. Linux only.
+//! Compares the load balancer with nginx and HAProxy. Linux only.
 //!
 //! ```text
 //!   cargo bench --bench proxy                    all, under three minutes
 //!   cargo bench --bench proxy -- --only plain    names are like `plain 100 B`, `tls 10 KB`, `two threads`, `websocket`
-//!   cargo bench --bench proxy -- --smoke         a few seconds: does it work?
+//!   cargo bench --bench proxy -- --smoke         smoke test, a few seconds
 //! ```
 //!
 //! The proxy has one core. The generator and two backends are one thread on another. There are 64 keep-alive
@@ -16,7 +16,8 @@
 //! generator.
 //!
 //! Memory is the sum over a proxy's processes after the last round. RSS counts the pages that nginx's master shares
-//! with its worker twice, PSS once. The last line is the same as JSON. Targets are listed and never fail a run.
+//! with its worker twice, PSS once. The last line of output repeats the figures as JSON. Targets are listed and never
+//! fail a run.
 
 #[path = "support/mod.rs"]
 mod support;
@@ -25,41 +26,41 @@ use std::process::ExitCode;
 
 use serde_json::{Value, json};
 use support::backends::{Backends, UPGRADE, frames};
-use support::http::Expected;
-use support::load::{Ask, Check, Load, Repeating};
-use support::options::Options;
-use support::process::{Program, Server};
-use support::proxies::{HEADERS, Kind, Proxy};
-use support::report::{Measurement, Round, Rounds, Series, Targets, human, median, rounded};
-use support::transport::Tls;
-use support::{Failure, machine};
+use support::http::ExpectedResponse;
+use support::load::{CheckedRequest, RepeatingLoad, RepeatingWorkload, ReplyCheck};
+use support::options::BenchOptions;
+use support::process::{BenchServer, ServerProgram};
+use support::proxies::{HEADERS, ProxyProgram, ProxySetup};
+use support::report::{Measurement, RoundPolicy, RoundResult, Series, Targets, format_duration, median, rounded};
+use support::transport::BenchTls;
+use support::{BenchError, machine};
 
 const CONNECTIONS: usize = 64;
 const REQUEST: &str = "GET /page HTTP/1.1\r\nHost: localhost\r\nUser-Agent: bench\r\nAccept: */*\r\n\r\n";
-/// Rounds that may be run again because something else wanted the cores.
+/// The maximum number of rounds that are repeated because other processes competed for the cores.
 const REPEATS: usize = 2;
 
-struct Case {
+struct ProxyCase {
     name: &'static str,
-    /// Of a response's body, or of a WebSocket message.
+    /// The size of a response body or a WebSocket message.
     bytes: usize,
     threads: usize,
-    /// The wanted multiple of nginx's rate.
+    /// The target rate, as a multiple of nginx's rate.
     target: Option<f64>,
 }
 
-const PLAN: [Case; 6] = [
-    Case { name: "plain 100 B", bytes: 100, threads: 1, target: Some(1.3) },
-    Case { name: "plain 10 KB", bytes: 10_240, threads: 1, target: Some(1.2) },
-    Case { name: "two threads 100 B", bytes: 100, threads: 2, target: None },
-    Case { name: "tls 100 B", bytes: 100, threads: 1, target: None },
-    Case { name: "tls 10 KB", bytes: 10_240, threads: 1, target: None },
-    Case { name: "websocket 100 B", bytes: 100, threads: 1, target: None },
+const CASES: [ProxyCase; 6] = [
+    ProxyCase { name: "plain 100 B", bytes: 100, threads: 1, target: Some(1.3) },
+    ProxyCase { name: "plain 10 KB", bytes: 10_240, threads: 1, target: Some(1.2) },
+    ProxyCase { name: "two threads 100 B", bytes: 100, threads: 2, target: None },
+    ProxyCase { name: "tls 100 B", bytes: 100, threads: 1, target: None },
+    ProxyCase { name: "tls 10 KB", bytes: 10_240, threads: 1, target: None },
+    ProxyCase { name: "websocket 100 B", bytes: 100, threads: 1, target: None },
 ];
 
-/// What one proxy has used.
+/// The resource usage of one proxy.
 #[derive(serde::Serialize)]
-struct Usage {
+struct ProxyUsage {
     server: &'static str,
     /// Percent of one core.
     proxy_busy: f64,
@@ -75,20 +76,22 @@ fn main() -> ExitCode {
     support::main("proxy", run)
 }
 
-fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
+fn run(options: &BenchOptions, targets: &mut Targets) -> Result<Value, BenchError> {
     let cores = machine::cores()?;
     let mut measurements = Vec::new();
-    for case in PLAN.iter().filter(|case| options.wants(case.name)) {
+    for case in CASES.iter().filter(|case| options.selects(case.name)) {
         let (measurement, usage) = measure(options, case, &cores).map_err(|why| format!("{}: {why}", case.name))?;
         measurement.print();
-        for Usage { server, proxy_busy, generator_busy, rss_mb, pss_mb, anonymous_mb, backend_connections } in &usage {
+        for ProxyUsage { server, proxy_busy, generator_busy, rss_mb, pss_mb, anonymous_mb, backend_connections } in
+            &usage
+        {
             println!(
                 "  {server:<7} busy: proxy {proxy_busy:3.0} %, generator and backends {generator_busy:3.0} %   \
                  RSS {rss_mb:4.1} MB  PSS {pss_mb:4.1} MB  anonymous {anonymous_mb:4.1} MB   \
                  {backend_connections} connections to backends"
             );
         }
-        judge(case, &measurement, &usage, targets);
+        check_targets(case, &measurement, &usage, targets);
         let mut figures = measurement.json();
         figures["usage"] = json!(usage);
         measurements.push(figures);
@@ -96,11 +99,19 @@ fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
     Ok(json!({"measurements": measurements}))
 }
 
-fn measure(options: &Options, case: &Case, cores: &[usize]) -> Result<(Measurement, Vec<Usage>), Failure> {
-    let tls = case.name.starts_with("tls").then(Tls::new).transpose()?;
-    let mut kinds = vec![Kind::Node(options.node())];
+fn measure(
+    options: &BenchOptions,
+    case: &ProxyCase,
+    cores: &[usize],
+) -> Result<(Measurement, Vec<ProxyUsage>), BenchError> {
+    let tls = case.name.starts_with("tls").then(BenchTls::new).transpose()?;
+    let mut kinds = vec![ProxyProgram::Node(options.node())];
     if !options.no_yardsticks {
-        kinds.extend([Kind::Nginx, Kind::Haproxy].into_iter().chain(case.target.map(|_| Kind::BareNginx)));
+        kinds.extend(
+            [ProxyProgram::Nginx, ProxyProgram::Haproxy]
+                .into_iter()
+                .chain(case.target.map(|_| ProxyProgram::BareNginx)),
+        );
     }
     // The proxies inherit these cores.
     machine::pin_self(&cores[cores.len().saturating_sub(case.threads)..])?;
@@ -117,11 +128,12 @@ fn measure(options: &Options, case: &Case, cores: &[usize]) -> Result<(Measureme
         loads.push(load);
     }
     machine::pin_self(&cores[..1])?;
-    let rounds = Rounds { repeats: if cores.len() > case.threads { REPEATS } else { 0 }, ..Rounds::USUAL };
+    let rounds = RoundPolicy { repeats: if cores.len() > case.threads { REPEATS } else { 0 }, ..RoundPolicy::DEFAULT };
     measurement
         .interleave(options, rounds, |nth, warm, length| loads[nth].round(&servers[nth].pids(), warm, length))?;
 
-    // Each ends before the next is measured: the bare nginx would halve the shared pages in the PSS of the other.
+    // Stop each proxy before measuring the next. Otherwise the bare nginx would halve the shared pages in the other
+    // nginx's PSS.
     let mut usage = Vec::new();
     for ((server, load), series) in servers.into_iter().zip(loads).zip(&measurement.series).rev() {
         usage.insert(0, usage_of(&server, &load, series)?);
@@ -130,33 +142,41 @@ fn measure(options: &Options, case: &Case, cores: &[usize]) -> Result<(Measureme
 }
 
 /// Starts a proxy with backends of its own, and sends one request on each connection.
-fn start(case: &Case, kind: Kind<'_>, tls: Option<&Tls>) -> Result<Option<(Server, Load)>, Failure> {
+fn start(
+    case: &ProxyCase,
+    kind: ProxyProgram<'_>,
+    tls: Option<&BenchTls>,
+) -> Result<Option<(BenchServer, RepeatingLoad)>, BenchError> {
     let backends = Backends::bind(case.bytes)?;
     let websocket = case.name.starts_with("websocket");
-    let proxy = Proxy { kind, backends: backends.addresses, threads: case.threads, tls, websocket };
-    let Some(server) = Server::start(Program::Proxy(&proxy))? else { return Ok(None) };
-    let (request, expected) = if websocket { (UPGRADE, Expected::upgrade()) } else { (REQUEST, Expected::new("xxxx")) };
-    let ask = Ask { request: request.into(), check: Check::Http { expected: expected.into(), length: case.bytes } };
+    let proxy = ProxySetup { kind, backends: backends.addresses, threads: case.threads, tls, websocket };
+    let Some(server) = BenchServer::start(ServerProgram::Proxy(&proxy))? else { return Ok(None) };
+    let (request, expected) =
+        if websocket { (UPGRADE, ExpectedResponse::upgrade()) } else { (REQUEST, ExpectedResponse::new("xxxx")) };
+    let ask = CheckedRequest {
+        request: request.into(),
+        check: ReplyCheck::Http { expected: expected.into(), length: case.bytes },
+    };
     let mut load = ask.connect(server.address, tls, CONNECTIONS, 1)?;
-    let seen = load.play_backends(backends)?.sample.to_lowercase();
+    let seen = load.attach_backends(backends)?.first_request.to_lowercase();
     let adds_all = HEADERS.iter().all(|(name, ..)| seen.contains(&format!("\n{}: ", name.to_lowercase())));
-    if !adds_all && kind != Kind::BareNginx {
+    if !adds_all && kind != ProxyProgram::BareNginx {
         return Err(format!("a forwarding header is missing in {seen:?}").into());
     }
     if websocket {
         let (frame, echo) = frames(case.bytes.try_into()?);
-        *load.workload = Repeating::new(&Ask { request: frame, check: Check::Exact(echo) }, 1);
+        *load.workload = RepeatingWorkload::new(&CheckedRequest { request: frame, check: ReplyCheck::Exact(echo) }, 1);
     }
     Ok(Some((server, load)))
 }
 
-fn usage_of(server: &Server, load: &Load, series: &Series) -> Result<Usage, Failure> {
-    let megabytes = |of: fn(u32) -> Result<u64, Failure>| {
+fn usage_of(server: &BenchServer, load: &RepeatingLoad, series: &Series) -> Result<ProxyUsage, BenchError> {
+    let megabytes = |of: fn(u32) -> Result<u64, BenchError>| {
         let bytes = server.pids().into_iter().map(of).sum::<Result<u64, _>>();
         bytes.map(|bytes| rounded(bytes as f64 / 1e6))
     };
-    let proxy = |round: &Round| round.rate * round.cpu_ns / 1e7;
-    Ok(Usage {
+    let proxy = |round: &RoundResult| round.rate * round.cpu_ns / 1e7;
+    Ok(ProxyUsage {
         server: server.name,
         proxy_busy: median(series.rounds.iter().map(proxy)).round(),
         generator_busy: median(series.rounds.iter().map(|round| round.share * 100.0 - proxy(round))).round(),
@@ -167,7 +187,7 @@ fn usage_of(server: &Server, load: &Load, series: &Series) -> Result<Usage, Fail
     })
 }
 
-fn judge(case: &Case, measurement: &Measurement, usage: &[Usage], targets: &mut Targets) {
+fn check_targets(case: &ProxyCase, measurement: &Measurement, usage: &[ProxyUsage], targets: &mut Targets) {
     let Some(target) = case.target else { return };
     let name = measurement.marked_name();
     let node = &measurement.series[0];
@@ -176,15 +196,15 @@ fn judge(case: &Case, measurement: &Measurement, usage: &[Usage], targets: &mut 
         let rate = node.rate_ratio(nginx);
         let cpu = node.cpu_ratio(nginx);
         let figure = format!("{rate:.2}, cpu {cpu:.2}");
-        targets.note(format!("{name}: rate at least {target} of nginx"), rate >= target, figure);
+        targets.record(format!("{name}: rate at least {target} of nginx"), rate >= target, figure);
     }
     for (other, theirs) in measurement.series.iter().zip(usage).skip(1).filter(|(other, _)| other.name != "bare") {
         let p99 = [node, other].map(|series| series.latency(0.99));
-        let figure = p99.map(human).join(" against ");
-        targets.note(format!("{name}: p99 no worse than {}", other.name), p99[0] <= p99[1], figure);
+        let figure = p99.map(format_duration).join(" against ");
+        targets.record(format!("{name}: p99 no worse than {}", other.name), p99[0] <= p99[1], figure);
         for (what, ours, theirs) in [("RSS", ours.rss_mb, theirs.rss_mb), ("PSS", ours.pss_mb, theirs.pss_mb)] {
             let figure = format!("{ours:.1} against {theirs:.1} MB");
-            targets.note(format!("{name}: less {what} than {}", other.name), ours < theirs, figure);
+            targets.record(format!("{name}: less {what} than {}", other.name), ours < theirs, figure);
         }
     }
 }

@@ -1,25 +1,25 @@
-//! Requests a second, latency and CPU of the node, beside its yardsticks, in the same minutes. Linux only.
+//! Measures the node's request rate, latency and CPU use, interleaved with baseline servers. Linux only.
 //!
 //! ```text
 //!   cargo bench --bench throughput                        all, about four minutes
-//!   cargo bench --bench throughput -- --only 'load'       what has `load` in its name; names are `heartbeat 50x16`
-//!   cargo bench --bench throughput -- --smoke             five seconds: does it work?
+//!   cargo bench --bench throughput -- --only 'load'       names that contain `load`, such as `load 50x1`
+//!   cargo bench --bench throughput -- --smoke             smoke test, five seconds
 //!   cargo bench --bench throughput -- --node PATH         another build of the node
 //! ```
 //!
-//! How to read it. Absolute figures drift with the machine: only ratios count. `limit` answers without looking at
-//! what it was asked, `split` finds the ends of lines, `typed` decodes and encodes with serde_json; redis is asked
-//! `PING` by the same generator. Rounds are interleaved (node, limit, redis, node, limit, ...), a figure is the
-//! median of its rounds, a ratio the median of the ratios of rounds that stand side by side. Rate `1.20` is faster
-//! than the yardstick, cpu `1.20` costs more.
+//! Absolute figures drift with the machine, so only the ratios matter. Among the baselines, `limit` answers without
+//! parsing the request, `split` finds the ends of lines, and `typed` decodes and encodes with serde_json; the same
+//! generator sends `PING` to redis. Rounds are interleaved (node, limit, redis, node, limit, ...). A figure is the
+//! median of its rounds, and a ratio is the median of the ratios of adjacent rounds. Rate `1.20` means faster than the
+//! baseline, and cpu `1.20` means more expensive.
 //!
-//! With one or few requests in flight, server and generator share one core: across two cores of a virtual machine the
-//! wake-ups would be measured. Such a round counts only if the pair had more than 90 % of the core. Elsewhere each
-//! has a core of its own, and a server that is faster than the generator shows it only in its CPU a request; such a
-//! round counts only if neither waited for its core for more than 10 % of the time. What does not count is run again,
-//! a few times, and then marked as disturbed.
+//! With one or few requests in flight, the server and the generator share one core, because wake-ups across two cores
+//! of a virtual machine would dominate. Such a round is valid only if the two had more than 90 % of the core. Otherwise
+//! each has its own core, and a server that is faster than the generator shows this only in its CPU time per request.
+//! Such a round is valid only if neither waited for its core for more than 10 % of the time. Invalid rounds are
+//! repeated a few times, and then marked as disturbed.
 //!
-//! The last line is the same as JSON. Targets are listed and never fail a run.
+//! The last line of output repeats the figures as JSON. Targets are listed and never fail a run.
 
 #[path = "support/mod.rs"]
 mod support;
@@ -28,92 +28,99 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use serde_json::{Value, json};
-use support::load::Ask;
-use support::options::Options;
-use support::process::{Program, Server, ping};
-use support::report::{Measurement, Rounds, Targets};
-use support::server::Kind;
-use support::{Failure, machine};
+use support::load::CheckedRequest;
+use support::options::BenchOptions;
+use support::process::{BenchServer, ServerProgram, ping};
+use support::report::{Measurement, RoundPolicy, Targets};
+use support::server::BaselineKind;
+use support::{BenchError, machine};
 
 fn main() -> ExitCode {
     support::main("throughput", run)
 }
 
-fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
+fn run(options: &BenchOptions, targets: &mut Targets) -> Result<Value, BenchError> {
     let cores = machine::cores()?;
     let path = options.node();
-    let yard = Yard::start(options, path)?;
+    let servers = ComparedServers::start(options, path)?;
     let mut measured = Vec::new();
-    for (task, conns, depth) in plan() {
-        if !options.wants(&Measurement::name(task, conns, depth)) {
+    for (task, conns, depth) in cases() {
+        if !options.selects(&Measurement::name(task, conns, depth)) {
             continue;
         }
-        let measurement = yard.measure(options, &cores, (task, conns, depth))?;
+        let measurement = servers.measure(options, &cores, (task, conns, depth))?;
         measurement.print();
         measured.push(measurement);
     }
     for measurement in &measured {
-        judge(measurement, targets);
+        check_targets(measurement, targets);
     }
     let measurements: Vec<_> = measured.iter().map(Measurement::json).collect();
     Ok(json!({"measurements": measurements}))
 }
 
-/// Task, connections, requests in flight.
-fn plan() -> Vec<(&'static str, usize, usize)> {
+/// The cases to measure, as (task, connections, requests in flight).
+fn cases() -> Vec<(&'static str, usize, usize)> {
     let heartbeats = [1, 50, 1000].into_iter().flat_map(|conns| [1, 16, 128].map(|depth| ("heartbeat", conns, depth)));
     heartbeats.chain([("load", 1, 1), ("load", 50, 1)]).collect()
 }
 
 /// The servers that are compared.
-struct Yard {
-    node: Server,
-    ours: Vec<Server>,
-    redis: Option<Server>,
+struct ComparedServers {
+    node: BenchServer,
+    baselines: Vec<BenchServer>,
+    redis: Option<BenchServer>,
 }
 
-impl Yard {
-    fn start(options: &Options, node: &Path) -> Result<Yard, Failure> {
-        let node = Server::required(Program::Node(node))?;
-        let mut ours = Vec::new();
+impl ComparedServers {
+    fn start(options: &BenchOptions, node: &Path) -> Result<ComparedServers, BenchError> {
+        let node = BenchServer::required(ServerProgram::Node(node))?;
+        let mut baselines = Vec::new();
         let mut redis = None;
         if !options.no_yardsticks {
-            for kind in [Kind::Fixed, Kind::Split, Kind::Typed] {
-                ours.push(Server::required(Program::Ours(kind))?);
+            for kind in [BaselineKind::Fixed, BaselineKind::Split, BaselineKind::Typed] {
+                baselines.push(BenchServer::required(ServerProgram::Baseline(kind))?);
             }
             if !options.smoke {
-                redis = Server::start(Program::Redis)?;
+                redis = BenchServer::start(ServerProgram::Redis)?;
                 if redis.is_none() {
                     println!("redis-server is not installed: no comparison with it\n");
                 }
             }
         }
-        Ok(Yard { node, ours, redis })
+        Ok(ComparedServers { node, baselines, redis })
     }
 
-    /// Who takes part in a measurement, and what each is asked.
-    fn field(&self, options: &Options, task: &str, depth: usize) -> Result<Vec<(&Server, Ask)>, Failure> {
-        let ours = |name: &'static str| self.ours.iter().filter(move |server| server.name == name);
+    /// The servers that take part in a measurement, each with its request.
+    fn participants(
+        &self,
+        options: &BenchOptions,
+        task: &str,
+        depth: usize,
+    ) -> Result<Vec<(&BenchServer, CheckedRequest)>, BenchError> {
+        let ours = |name: &'static str| self.baselines.iter().filter(move |server| server.name == name);
         if task == "load" {
             let servers = [&self.node].into_iter().chain(ours("typed"));
-            return servers.map(|server| Ok((server, server.load().map_err(|why| named(server, why))?))).collect();
+            return servers
+                .map(|server| Ok((server, server.load().map_err(|why| with_server_name(server, why))?)))
+                .collect();
         }
-        // Splitting lines costs nothing that shows while a wake-up brings one line.
+        // With one line per wake-up, splitting lines has no measurable cost.
         let split = ours("split").filter(|_| depth > 1 && !options.smoke);
         let servers = [&self.node].into_iter().chain(ours("limit")).chain(split);
-        let mut field: Vec<_> = servers
-            .map(|server| Ok((server, server.heartbeat().map_err(|why| named(server, why))?)))
-            .collect::<Result<_, Failure>>()?;
-        field.extend(self.redis.iter().map(|redis| (redis, ping())));
-        Ok(field)
+        let mut participants: Vec<_> = servers
+            .map(|server| Ok((server, server.heartbeat().map_err(|why| with_server_name(server, why))?)))
+            .collect::<Result<_, BenchError>>()?;
+        participants.extend(self.redis.iter().map(|redis| (redis, ping())));
+        Ok(participants)
     }
 
     fn measure(
         &self,
-        options: &Options,
+        options: &BenchOptions,
         cores: &[usize],
         (task, conns, depth): (&'static str, usize, usize),
-    ) -> Result<Measurement, Failure> {
+    ) -> Result<Measurement, BenchError> {
         // Without pipelining, waking the other core costs more than the request: see "How to measure here" of
         // performance.md.
         let one_core = cores.len() < 2 || conns == 1 || depth == 1;
@@ -121,13 +128,14 @@ impl Yard {
         machine::pin_self(&[own])?;
         let mut measurement = Measurement::new(task, conns, depth, one_core);
         let mut loads = Vec::new();
-        for (server, ask) in self.field(options, task, depth)? {
+        for (server, ask) in self.participants(options, task, depth)? {
             server.pin(&[theirs])?;
-            let load = ask.connect(server.address, None, conns, depth).map_err(|failure| named(server, failure))?;
+            let load =
+                ask.connect(server.address, None, conns, depth).map_err(|failure| with_server_name(server, failure))?;
             loads.push((load, server.pids()));
             measurement.add(server.name, ask.reply_bytes());
         }
-        measurement.interleave(options, Rounds::USUAL, |nth, warm, length| {
+        measurement.interleave(options, RoundPolicy::DEFAULT, |nth, warm, length| {
             let (load, pids) = &mut loads[nth];
             load.round(pids, warm, length)
         })?;
@@ -136,18 +144,18 @@ impl Yard {
     }
 }
 
-fn named(server: &Server, failure: Failure) -> Failure {
+fn with_server_name(server: &BenchServer, failure: BenchError) -> BenchError {
     format!("{}: {failure}", server.name).into()
 }
 
-/// Notes whether a measurement reaches its targets.
-fn judge(measurement: &Measurement, targets: &mut Targets) {
+/// Records whether a measurement reaches its targets.
+fn check_targets(measurement: &Measurement, targets: &mut Targets) {
     let name = measurement.marked_name();
     let Some(node) = measurement.series("node") else { return };
     if let Some(limit) = measurement.series("limit").filter(|_| measurement.depth == 1) {
         let rate = node.rate_ratio(limit);
         let cpu = node.cpu_ratio(limit);
-        targets.note(
+        targets.record(
             format!("{name}: rate at least 0.9 of the limit, or cpu at most 1.15 of it"),
             rate >= 0.9 || cpu <= 1.15,
             format!("rate {rate:.2}, cpu {cpu:.2}"),
@@ -160,9 +168,9 @@ fn judge(measurement: &Measurement, targets: &mut Targets) {
             _ => 4.0,
         };
         let rate = node.rate_ratio(redis);
-        // Where the limit itself is no faster than that, no server can be.
+        // Also show the ratio of the `limit` baseline: if that misses the target, no server can reach it.
         let limit = measurement.series("limit").map_or(0.0, |limit| limit.rate_ratio(redis));
-        targets.note(
+        targets.record(
             format!("{name}: rate at least {wanted} of redis"),
             rate >= wanted,
             format!("{rate:.2}, cpu {:.2} (limit/redis: rate {limit:.2})", node.cpu_ratio(redis)),
@@ -170,6 +178,6 @@ fn judge(measurement: &Measurement, targets: &mut Targets) {
     }
     if let Some(typed) = measurement.series("typed") {
         let rate = node.rate_ratio(typed);
-        targets.note(format!("{name}: rate at least 0.8 of typed serde"), rate >= 0.8, format!("{rate:.2}"));
+        targets.record(format!("{name}: rate at least 0.8 of typed serde"), rate >= 0.8, format!("{rate:.2}"));
     }
 }

@@ -1,7 +1,7 @@
 //! Two web servers behind a proxy, which send a fixed response or echo WebSocket frames.
 //!
-//! They run in the event loop of the load generator. Together with it they make as many system calls as the proxy, so
-//! switching between threads would make their core the bottleneck.
+//! They run in the load generator's event loop. Backends and generator together make as many system calls as the proxy,
+//! so thread switches would make their core the bottleneck.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::SocketAddr;
@@ -10,9 +10,9 @@ use mio::net::{TcpListener, TcpStream};
 use mio::{Interest, Registry, Token};
 use slab::Slab;
 
-use super::Failure;
+use super::BenchError;
 
-/// The tokens of the backends begin here: first the listeners, then the connections.
+/// The first mio token used by the backends. Listeners come first, then connections.
 pub(crate) const FIRST_TOKEN: usize = 1 << 30;
 const COUNT: usize = 2;
 /// The handshake, with the sample key of RFC 6455.
@@ -31,19 +31,19 @@ pub(crate) fn frames(length: u8) -> (Vec<u8>, Vec<u8>) {
 
 pub(crate) struct Backends {
     pub(crate) addresses: [SocketAddr; COUNT],
-    /// The first request that came.
-    pub(crate) sample: String,
-    /// Connections so far.
+    /// The first request that was received.
+    pub(crate) first_request: String,
+    /// The number of connections accepted so far.
     pub(crate) accepted: usize,
     listeners: [TcpListener; COUNT],
-    /// Each with what it has received of its next request or frame.
+    /// Each connection, with the bytes received so far of its next request or frame.
     connections: Slab<(TcpStream, Vec<u8>)>,
     response: String,
 }
 
 impl Backends {
-    /// The body of the response is `x`, `bytes` times. It must fit into a socket's buffer.
-    pub(crate) fn bind(bytes: usize) -> Result<Backends, Failure> {
+    /// Binds the listeners. The response body is `bytes` long, and must fit into a socket buffer.
+    pub(crate) fn bind(bytes: usize) -> Result<Backends, BenchError> {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let listeners = [TcpListener::bind(any)?, TcpListener::bind(any)?];
         let addresses = [listeners[0].local_addr()?, listeners[1].local_addr()?];
@@ -52,10 +52,17 @@ impl Backends {
             httpdate::fmt_http_date(std::time::SystemTime::now()),
             "x".repeat(bytes)
         );
-        Ok(Backends { addresses, sample: String::new(), accepted: 0, listeners, connections: Slab::new(), response })
+        Ok(Backends {
+            addresses,
+            first_request: String::new(),
+            accepted: 0,
+            listeners,
+            connections: Slab::new(),
+            response,
+        })
     }
 
-    pub(crate) fn register(&mut self, registry: &Registry) -> Result<(), Failure> {
+    pub(crate) fn register(&mut self, registry: &Registry) -> Result<(), BenchError> {
         for (index, listener) in self.listeners.iter_mut().enumerate() {
             registry.register(listener, Token(FIRST_TOKEN + index), Interest::READABLE)?;
         }
@@ -63,7 +70,12 @@ impl Backends {
     }
 
     /// Serves the socket that has become readable.
-    pub(crate) fn turn(&mut self, token: Token, registry: &Registry, buffer: &mut [u8]) -> Result<(), Failure> {
+    pub(crate) fn on_readable(
+        &mut self,
+        token: Token,
+        registry: &Registry,
+        buffer: &mut [u8],
+    ) -> Result<(), BenchError> {
         let Some(key) = token.0.checked_sub(FIRST_TOKEN + COUNT) else { return self.accept(token, registry) };
         let Some((socket, input)) = self.connections.get_mut(key) else { return Ok(()) };
         match socket.read(buffer) {
@@ -80,8 +92,8 @@ impl Backends {
                 socket.write_all(&input[4..])?;
             }
             [.., b'\r', b'\n', b'\r', b'\n'] => {
-                if self.sample.is_empty() {
-                    self.sample = String::from_utf8_lossy(input).into_owned();
+                if self.first_request.is_empty() {
+                    self.first_request = String::from_utf8_lossy(input).into_owned();
                 }
                 socket.write_all(if input.starts_with(b"GET /echo") { UPGRADED } else { &self.response }.as_bytes())?;
             }
@@ -91,7 +103,7 @@ impl Backends {
         Ok(())
     }
 
-    fn accept(&mut self, listener: Token, registry: &Registry) -> Result<(), Failure> {
+    fn accept(&mut self, listener: Token, registry: &Registry) -> Result<(), BenchError> {
         loop {
             let mut socket = match self.listeners[listener.0 - FIRST_TOKEN].accept() {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),

@@ -1,4 +1,4 @@
-//! Everyday tasks, timed as a user types them, with the node and with the usual tools.
+//! Times everyday command-line tasks with the node and with comparable tools.
 //!
 //! Each round is a script for bash in an empty directory: it prepares, times one command line, and checks its effect.
 //! All tools get the same commands and run four at a time. The node and Redis sync each write; the others keep their
@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::Failure;
-use super::options::Options;
+use super::BenchError;
+use super::options::BenchOptions;
 use super::ports::free_port;
-use super::report::{Targets, human, median};
+use super::report::{Targets, format_duration, median};
 
-/// What all scripts share. `$JOB` fails until the file `go` exists; `$SLOW` runs until then.
+/// The prelude of every script. `$JOB` fails until the file `go` exists; `$SLOW` runs until then.
 const PRELUDE: &str = r#"
 set -e
 exec 3>&1 >log
@@ -42,23 +42,23 @@ rq_failed() { redis; for n in 1 2 3 4; do rq worker 2>&1 & done
 next_minute() { due=$(( (EPOCHSECONDS + 63) / 60 * 60 )); mkfifo ran; }
 "#;
 
-/// One thing that people do.
-struct Task {
+/// An everyday task, and how to do it with each tool.
+struct EverydayTask {
     name: &'static str,
-    /// Succeeds if the task was done.
+    /// A shell command that succeeds if the task was done.
     check: &'static str,
     /// The tool, the preparation, and the timed commands. The node is first.
-    ways: &'static [(&'static str, &'static str, &'static str)],
+    variants: &'static [(&'static str, &'static str, &'static str)],
 }
 
-/// This task waits for a full minute, so it has only one round.
-const TIMETABLE: &str = "start after the due time";
+/// This task waits for the start of the next minute, so it runs only once.
+const SCHEDULED_TASK: &str = "start after the due time";
 
-const TASKS: [Task; 7] = [
-    Task {
+const TASKS: [EverydayTask; 7] = [
+    EverydayTask {
         name: "retry what failed",
         check: "all_done",
-        ways: &[
+        variants: &[
             ("node", "node_failed; touch go", r#""$NODE" batch retry b --failed --wait"#),
             (
                 "parallel",
@@ -69,31 +69,34 @@ const TASKS: [Task; 7] = [
             ("rq", "rq_failed; touch go", "rq requeue --queue default --all; await all_done"),
         ],
     },
-    Task {
+    EverydayTask {
         name: "list the jobs",
         check: "all_shown out",
-        ways: &[("node", "node_failed", r#""$NODE" jobs --list >out"#), ("pueue", "pueue_failed", "pueue status >out")],
+        variants: &[
+            ("node", "node_failed", r#""$NODE" jobs --list >out"#),
+            ("pueue", "pueue_failed", "pueue status >out"),
+        ],
     },
-    Task {
+    EverydayTask {
         name: "show the outputs",
         check: "grep ^output- out | all_shown -",
-        ways: &[
+        variants: &[
             ("node", "node_failed", r#""$NODE" batch results b >out || true"#),
             ("pueue", "pueue_failed", "pueue log >out"),
         ],
     },
-    Task {
+    EverydayTask {
         name: "run and collect results",
         check: "all_done; all_shown --include stdout out",
-        ways: &[
+        variants: &[
             ("node", "farm; touch go", r#"seq $N | "$NODE" each --results out "$JOB""#),
             ("parallel", "touch go", r#"seq $N | parallel -j4 --results out "$JOB""#),
         ],
     },
-    Task {
+    EverydayTask {
         name: "finish a job on TERM",
         check: "test -e finished",
-        ways: &[
+        variants: &[
             (
                 "node",
                 r#"farm; "$NODE" submit shell.run -- sh -c "$SLOW"; await test -e started"#,
@@ -106,10 +109,10 @@ const TASKS: [Task; 7] = [
             ),
         ],
     },
-    Task {
+    EverydayTask {
         name: "give up a lock after 0.2 s",
         check: "test -e refused",
-        ways: &[
+        variants: &[
             (
                 "node",
                 r#"master; "$NODE" elect lock -- sh -c "$SLOW" & await test -e started"#,
@@ -118,10 +121,10 @@ const TASKS: [Task; 7] = [
             ("flock", r#"flock lock sh -c "$SLOW" & await test -e started"#, "flock -w 0.2 lock true || >refused"),
         ],
     },
-    Task {
-        name: TIMETABLE,
+    EverydayTask {
+        name: SCHEDULED_TASK,
         check: "test $EPOCHSECONDS -ge $due",
-        ways: &[
+        variants: &[
             (
                 "node",
                 r#"master; next_minute; "$NODE" elect t --at $(date -ud @$due +%R) --zone UTC -- sh -c 'echo >ran' &"#,
@@ -138,30 +141,35 @@ const TASKS: [Task; 7] = [
 ];
 
 /// Times the tasks, prints the medians, and returns them in seconds.
-pub(crate) fn run(options: &Options, node: &Path, targets: &mut Targets) -> Result<Value, Failure> {
+pub(crate) fn run(options: &BenchOptions, node: &Path, targets: &mut Targets) -> Result<Value, BenchError> {
     let jobs = if options.smoke { 4 } else { 40 };
     let mut all = json!({});
     for task in &TASKS {
         let name = format!("everyday: {}", task.name);
-        if !options.wants(&name) || options.smoke && task.name == TIMETABLE {
+        if !options.selects(&name) || options.smoke && task.name == SCHEDULED_TASK {
             continue;
         }
         let compares = !options.smoke && !options.no_yardsticks;
-        let ways: Vec<_> = task.ways.iter().filter(|way| way.0 == "node" || compares && is_usable(way.0)).collect();
-        let mut times = vec![Vec::new(); ways.len()];
-        for _ in 0..if options.smoke || task.name == TIMETABLE { 1 } else { 3 } {
-            for ((tool, prepare, timed), times) in ways.iter().zip(&mut times) {
-                let time = timed_round(node, jobs, prepare, timed, task.check);
+        let variants: Vec<_> =
+            task.variants.iter().filter(|variant| variant.0 == "node" || compares && is_usable(variant.0)).collect();
+        let mut times = vec![Vec::new(); variants.len()];
+        for _ in 0..if options.smoke || task.name == SCHEDULED_TASK { 1 } else { 3 } {
+            for ((tool, prepare, timed), times) in variants.iter().zip(&mut times) {
+                let time = time_script(node, jobs, prepare, timed, task.check);
                 times.push(time.map_err(|why| format!("{name}, with {tool}: {why}"))?);
             }
         }
         println!("{name}");
         let times: Vec<f64> = times.into_iter().map(|times| median(times.into_iter())).collect();
-        for ((tool, ..), &time) in ways.iter().zip(&times) {
-            println!("  {tool:<10}{:>10}", human(Duration::from_secs_f64(time)));
+        for ((tool, ..), &time) in variants.iter().zip(&times) {
+            println!("  {tool:<10}{:>10}", format_duration(Duration::from_secs_f64(time)));
             all[task.name][tool] = time.into();
             if *tool != "node" {
-                targets.note(format!("{name}: as fast as {tool}"), times[0] <= time, format!("{:.2}", time / times[0]));
+                targets.record(
+                    format!("{name}: as fast as {tool}"),
+                    times[0] <= time,
+                    format!("{:.2}", time / times[0]),
+                );
             }
         }
         println!();
@@ -169,7 +177,7 @@ pub(crate) fn run(options: &Options, node: &Path, targets: &mut Targets) -> Resu
     Ok(all)
 }
 
-/// Whether a tool can run here. If not, it says so.
+/// Whether a tool can run on this machine. Prints a note if it cannot.
 fn is_usable(tool: &str) -> bool {
     let (probe, needs) = match tool {
         "rq" => ("rq --version && redis-server --version".to_owned(), "rq and redis-server"),
@@ -183,18 +191,28 @@ fn is_usable(tool: &str) -> bool {
     usable
 }
 
-/// Runs the three parts of a script, and returns the seconds that the second one takes.
-pub(super) fn timed_round(node: &Path, jobs: usize, prepare: &str, timed: &str, check: &str) -> Result<f64, Failure> {
-    round(node, jobs, &format!("{prepare}\nbegan=$EPOCHREALTIME\n{timed}\necho $began $EPOCHREALTIME >&3\n{check}"))
+/// Runs `prepare`, `timed` and `check`, and returns the duration of `timed` in seconds.
+pub(super) fn time_script(
+    node: &Path,
+    jobs: usize,
+    prepare: &str,
+    timed: &str,
+    check: &str,
+) -> Result<f64, BenchError> {
+    run_script(
+        node,
+        jobs,
+        &format!("{prepare}\nbegan=$EPOCHREALTIME\n{timed}\necho $began $EPOCHREALTIME >&3\n{check}"),
+    )
 }
 
 /// Runs a script after the prelude. It prints two numbers to descriptor 3, and their difference is returned.
-pub(super) fn round(node: &Path, jobs: usize, script: &str) -> Result<f64, Failure> {
+pub(super) fn run_script(node: &Path, jobs: usize, script: &str) -> Result<f64, BenchError> {
     let script = format!("{PRELUDE}{script}");
     let directory = tempfile::tempdir()?;
     let mut bash = Command::new("timeout");
     bash.args(["-k", "5", "120", "bash", "-c", &script]).current_dir(directory.path()).stdin(Stdio::null());
-    // Variables of the user could lead a tool to its real daemon.
+    // The user's environment variables could point a tool at its real daemon.
     bash.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default()).env("NODE", node.canonicalize()?);
     let output = bash.env("PORT", free_port().to_string()).env("N", jobs.to_string()).output()?;
     match str::from_utf8(&output.stdout)?.trim().split_once(' ') {

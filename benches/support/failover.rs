@@ -1,4 +1,4 @@
-//! How long a cluster takes no writes when its leader is killed.
+//! Measures how long a cluster is unavailable for writes after its leader is killed.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -8,37 +8,38 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::Failure;
-use super::cluster::Cluster;
-use super::grpc::{self, Connection};
-use super::load::text;
+use super::BenchError;
+use super::cluster::ConsensusCluster;
+use super::grpc::{self, GrpcConnection};
+use super::load::excerpt;
 
-/// A client gives a write up after this, and tries the next.
-const DEADLINE: Duration = Duration::from_millis(20);
-/// No write has succeeded for this long: the cluster is lost.
-const LOST: Duration = Duration::from_secs(30);
+/// How long a client waits for a write before sending the next one.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(20);
+/// The benchmark fails if no write succeeds within this time.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Kills the leader and tells how long it took until a write succeeded at one of the others, from just before the kill.
-/// A client at each survivor has its connection already, and tries as soon as the process is gone. Then starts the
-/// killed one again and waits until it follows with all that the leader has.
-pub(crate) fn once(cluster: &mut Cluster) -> Result<Duration, Failure> {
+/// Kills the leader, and returns the time from just before the kill until a write succeeds at another member. Each
+/// survivor has a client that is already connected and starts writing as soon as the leader has exited. Afterwards,
+/// restarts the killed member and waits until it has caught up.
+pub(crate) fn measure_once(cluster: &mut ConsensusCluster) -> Result<Duration, BenchError> {
     let leader = cluster.leader()?;
-    let gone = AtomicBool::new(false);
+    let killed = AtomicBool::new(false);
     let done = AtomicBool::new(false);
-    let (begin, first) = thread::scope(|scope| -> Result<_, Failure> {
+    let (begin, first) = thread::scope(|scope| -> Result<_, BenchError> {
         let survivors = (0..3).filter(|nth| *nth != leader);
         let mut clients = Vec::new();
         for nth in survivors {
             let address = cluster.address(nth);
             let is_etcd = cluster.is_etcd();
             let stream = TcpStream::connect(address)?;
-            let gone = &gone;
+            let killed = &killed;
             let done = &done;
-            clients
-                .push(scope.spawn(move || tried(stream, address, is_etcd, gone, done).map_err(|why| why.to_string())));
+            clients.push(scope.spawn(move || {
+                write_until_success(stream, address, is_etcd, killed, done).map_err(|why| why.to_string())
+            }));
         }
         let begin = cluster.kill(leader)?;
-        gone.store(true, Ordering::Release);
+        killed.store(true, Ordering::Release);
         let mut first: Option<Instant> = None;
         for client in clients {
             let succeeded = client.join().map_err(|_| "a client has panicked")??;
@@ -50,24 +51,24 @@ pub(crate) fn once(cluster: &mut Cluster) -> Result<Duration, Failure> {
     Ok(first - begin)
 }
 
-/// Writes until one write succeeds, here or at another client. Returns when it did here.
-fn tried(
+/// Keeps writing until this client or another one succeeds. Returns the time of success if it was this client.
+fn write_until_success(
     mut stream: TcpStream,
     address: SocketAddr,
     is_etcd: bool,
-    gone: &AtomicBool,
+    killed: &AtomicBool,
     done: &AtomicBool,
-) -> Result<Option<Instant>, Failure> {
+) -> Result<Option<Instant>, BenchError> {
     stream.set_nodelay(true)?;
     let mut out = Vec::new();
     let mut input = Vec::new();
     let mut buffer = [0; 16 * 1024];
-    let mut connection = is_etcd.then(Connection::new);
+    let mut connection = is_etcd.then(GrpcConnection::new);
     if is_etcd {
-        grpc::hello(&mut out);
+        grpc::preface(&mut out);
     }
     stream.write_all(&out)?;
-    while !gone.load(Ordering::Acquire) {
+    while !killed.load(Ordering::Acquire) {
         thread::sleep(Duration::from_micros(200));
     }
     let begin = Instant::now();
@@ -88,7 +89,7 @@ fn tried(
             }
         }
         stream.write_all(&out)?;
-        let until = Instant::now() + DEADLINE;
+        let until = Instant::now() + WRITE_TIMEOUT;
         loop {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -107,13 +108,13 @@ fn tried(
                 Some(connection) => {
                     let mut answers = Vec::new();
                     out.clear();
-                    connection.hear(&buffer[..count], &mut out, &mut answers)?;
+                    connection.receive(&buffer[..count], &mut out, &mut answers)?;
                     stream.write_all(&out)?;
                     answers.iter().any(|answer| answer.message.is_some())
                 }
                 None => {
                     input.extend_from_slice(&buffer[..count]);
-                    is_ok(&mut input)?
+                    any_write_succeeded(&mut input)?
                 }
             };
             if succeeded {
@@ -121,15 +122,15 @@ fn tried(
                 return Ok(Some(now));
             }
         }
-        if begin.elapsed() > LOST {
-            return Err(format!("{address}: no write has succeeded for {LOST:?}").into());
+        if begin.elapsed() > FAILOVER_TIMEOUT {
+            return Err(format!("{address}: no write has succeeded for {FAILOVER_TIMEOUT:?}").into());
         }
     }
     Ok(None)
 }
 
-/// Takes the whole lines of `input`. Whether one of them says that a setting was set.
-fn is_ok(input: &mut Vec<u8>) -> Result<bool, Failure> {
+/// Consumes the complete lines of `input`. Returns whether any of them confirms a write.
+fn any_write_succeeded(input: &mut Vec<u8>) -> Result<bool, BenchError> {
     let Some(end) = memchr::memrchr(b'\n', input) else { return Ok(false) };
     let lines: Vec<u8> = input.drain(..=end).collect();
     let mut any = false;
@@ -137,9 +138,9 @@ fn is_ok(input: &mut Vec<u8>) -> Result<bool, Failure> {
         let answer: Value = serde_json::from_slice(line)?;
         any |= match answer["RESPONSE"].as_str() {
             Some("OK") => true,
-            // What may be asked again is no fault.
+            // Retryable errors are expected.
             Some("ERROR") if answer["RETRY"] == true || answer["ERROR"] == "LOST" => false,
-            _ => return Err(format!("a wrong answer: {}", text(line)).into()),
+            _ => return Err(format!("a wrong answer: {}", excerpt(line)).into()),
         };
     }
     Ok(any)

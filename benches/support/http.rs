@@ -5,35 +5,35 @@ use std::net::SocketAddr;
 
 use memchr::memmem::Finder;
 
-use super::Failure;
-use super::load::{Ask, Check, text};
-use super::transport::{Tls, Transport};
+use super::BenchError;
+use super::load::{CheckedRequest, ReplyCheck, excerpt};
+use super::transport::{BenchTls, Transport};
 
 /// Accepts responses with the status 200, a `Content-Length`, and a body that contains a given text.
 #[derive(Clone)]
-pub(crate) struct Expected {
+pub(crate) struct ExpectedResponse {
     end_of_head: Finder<'static>,
     content_length: Finder<'static>,
     content: Finder<'static>,
     is_upgrade: bool,
 }
 
-impl Expected {
-    pub(crate) fn new(content: &'static str) -> Expected {
+impl ExpectedResponse {
+    pub(crate) fn new(content: &'static str) -> ExpectedResponse {
         let [end_of_head, content_length, content] = ["\r\n\r\n", "\nContent-Length: ", content].map(Finder::new);
-        Expected { end_of_head, content_length, content, is_upgrade: false }
+        ExpectedResponse { end_of_head, content_length, content, is_upgrade: false }
     }
 
     /// Accepts the status 101 instead.
-    pub(crate) fn upgrade() -> Expected {
-        Expected { is_upgrade: true, ..Expected::new("") }
+    pub(crate) fn upgrade() -> ExpectedResponse {
+        ExpectedResponse { is_upgrade: true, ..ExpectedResponse::new("") }
     }
 
     /// The length of the first response in `bytes`. `None` if it is not complete.
-    pub(crate) fn first(&self, bytes: &[u8]) -> Result<Option<usize>, String> {
+    pub(crate) fn first_length(&self, bytes: &[u8]) -> Result<Option<usize>, String> {
         let Some(end) = self.end_of_head.find(bytes) else { return Ok(None) };
         let (head, rest) = bytes.split_at(end + 4);
-        let wrong = || format!("a wrong response: {} ... {}", text(head), text(rest));
+        let wrong = || format!("a wrong response: {} ... {}", excerpt(head), excerpt(rest));
         if self.is_upgrade {
             return if head.starts_with(b"HTTP/1.1 101 ") { Ok(Some(head.len())) } else { Err(wrong()) };
         }
@@ -46,12 +46,12 @@ impl Expected {
     }
 
     /// Sends a request on a new connection, and returns the checked response.
-    pub(crate) fn fetch(&self, to: SocketAddr, tls: Option<&Tls>, request: &str) -> Result<String, Failure> {
+    pub(crate) fn fetch(&self, to: SocketAddr, tls: Option<&BenchTls>, request: &str) -> Result<String, BenchError> {
         let mut stream = Transport::connect(to, tls)?;
         stream.write_all(request.as_bytes())?;
         let mut response = Vec::new();
         let mut buffer = [0; 4096];
-        while self.first(&response)?.is_none() {
+        while self.first_length(&response)?.is_none() {
             match stream.read(&mut buffer)? {
                 0 => return Err("the connection ended before the response did".into()),
                 count => response.extend_from_slice(&buffer[..count]),
@@ -61,15 +61,20 @@ impl Expected {
     }
 
     /// Tries a request once, and prepares it for the load generator.
-    pub(crate) fn ask(self, to: SocketAddr, tls: Option<&Tls>, request: &str) -> Result<Ask, Failure> {
+    pub(crate) fn prepare(
+        self,
+        to: SocketAddr,
+        tls: Option<&BenchTls>,
+        request: &str,
+    ) -> Result<CheckedRequest, BenchError> {
         let length = self.fetch(to, tls, request)?.len();
-        Ok(Ask { request: request.into(), check: Check::Http { expected: self.into(), length } })
+        Ok(CheckedRequest { request: request.into(), check: ReplyCheck::Http { expected: self.into(), length } })
     }
 }
 
 /// The configuration of an nginx that answers every request with the headers and the body of `response`. It runs as one
 /// process, which is its only worker.
-pub(crate) fn nginx_conf(port: u16, response: &str, tls: Option<&Tls>) -> String {
+pub(crate) fn nginx_conf(port: u16, response: &str, tls: Option<&BenchTls>) -> String {
     let (head, body) = response.split_once("\r\n\r\n").expect("the response was checked");
     let directive = |(name, value): (&str, &str)| match name {
         // nginx writes these itself.
@@ -89,22 +94,22 @@ pub(crate) fn nginx_conf(port: u16, response: &str, tls: Option<&Tls>) -> String
     )
 }
 
-/// What follows the address in `listen`.
-pub(crate) fn nginx_tls(tls: Option<&Tls>) -> String {
-    tls.map_or_else(String::new, |Tls { certificate, key, .. }| {
+/// The TLS configuration that follows the address in nginx's `listen` directive.
+pub(crate) fn nginx_tls(tls: Option<&BenchTls>) -> String {
+    tls.map_or_else(String::new, |BenchTls { certificate, key, .. }| {
         format!("ssl; ssl_protocols TLSv1.3; ssl_certificate {certificate:?}; ssl_certificate_key {key:?}")
     })
 }
 
-/// Keeps nginx out of the directories of the system.
+/// Directives that keep nginx's temporary files out of the system directories.
 pub(crate) fn nginx_temp_paths() -> String {
     ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|it| format!("{it}_temp_path {it};")).concat()
 }
 
 /// The value of a sample in `/metrics` of one master.
-pub(crate) fn metric(master: SocketAddr, sample: &str) -> Result<u64, Failure> {
+pub(crate) fn metric(master: SocketAddr, sample: &str) -> Result<u64, BenchError> {
     let request = "GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n";
-    let page = Expected::new("mutirao_").fetch(master, None, request)?;
+    let page = ExpectedResponse::new("mutirao_").fetch(master, None, request)?;
     let value = page.lines().find_map(|line| line.strip_prefix(sample)?.strip_prefix(' ')?.parse().ok());
     value.ok_or_else(|| format!("/metrics has no {sample}").into())
 }

@@ -1,105 +1,104 @@
-//! The workload of one request that is sent again and again, on each of C connections.
+//! A workload that sends the same request repeatedly on every connection.
 //!
-//! It costs little: requests are laid out beforehand, and replies that are known to the byte are compared a chunk at a
-//! time.
+//! The overhead is low: requests are prepared in advance, and replies whose exact bytes are known are compared a chunk
+//! at a time.
 
 use std::net::SocketAddr;
 
-use super::Failure;
-use super::generator::{Clients, Generator, READ_BYTES, Workload};
-use super::http::Expected;
-use super::repeated::Repeated;
-use super::transport::Tls;
+use super::BenchError;
+use super::generator::{ClientMode, Generator, READ_BYTES, Workload};
+use super::http::ExpectedResponse;
+use super::repeated::RepeatedLine;
+use super::transport::BenchTls;
 
-/// Of replies that differ, one in this many is parsed; the others are compared with what must be the same.
-const PARSED_OF: u64 = 1024;
+/// When replies vary, one in this many is fully parsed. For the others, only the constant parts are compared.
+const PARSE_EVERY: u64 = 1024;
 
-/// What is asked, and how the reply is checked.
+/// A request, and the check for its reply.
 #[derive(Clone)]
-pub(crate) struct Ask {
+pub(crate) struct CheckedRequest {
     /// The request, newline included.
     pub(crate) request: Vec<u8>,
-    /// What is accepted.
-    pub(crate) check: Check,
+    pub(crate) check: ReplyCheck,
 }
 
-/// What is accepted as a reply.
+/// How a reply is validated.
 #[derive(Clone)]
-pub(crate) enum Check {
+pub(crate) enum ReplyCheck {
     /// Exactly these bytes, newline included.
     Exact(Vec<u8>),
-    /// An HTTP response. `length`: that of the first one.
-    Http { expected: Box<Expected>, length: usize },
-    /// A line that begins and ends with these, newline included, and is as long as the first reply but for `slack`
-    /// bytes. One in 1,024 is given to `parse`.
+    /// An HTTP response. `length` is the length of the first response.
+    Http { expected: Box<ExpectedResponse>, length: usize },
+    /// A line with a fixed prefix and a closing brace, whose length is within `slack` bytes of the first reply's. One
+    /// in 1,024 is passed to `parse`.
     Varying {
-        /// What every reply begins with.
+        /// The prefix of every reply.
         prefix: Vec<u8>,
         /// Length of the first reply, without newline.
         length: usize,
-        /// By how much lengths may differ.
+        /// The allowed deviation from `length`.
         slack: usize,
-        /// Whether a reply is right in full; if not, why.
+        /// Validates a whole reply, and returns the reason if it is wrong.
         parse: fn(&[u8]) -> Result<(), String>,
     },
 }
 
 /// Connections to one server that repeat one request.
-pub(crate) type Load = Generator<Repeating>;
+pub(crate) type RepeatingLoad = Generator<RepeatingWorkload>;
 
-/// A request and the check of its replies, laid out for speed.
-pub(crate) struct Repeating {
-    requests: Repeated,
-    /// Of [`Check::Exact`].
-    replies: Repeated,
-    check: Check,
-    /// Replies that were checked one by one.
+/// Prebuilt requests and the check for their replies.
+pub(crate) struct RepeatingWorkload {
+    requests: RepeatedLine,
+    /// The expected replies, for [`ReplyCheck::Exact`].
+    replies: RepeatedLine,
+    check: ReplyCheck,
+    /// The number of replies that were checked individually.
     seen: u64,
 }
 
-impl Repeating {
-    /// `depth`: the most requests that are sent at once.
-    pub(crate) fn new(ask: &Ask, depth: usize) -> Repeating {
+impl RepeatingWorkload {
+    /// `depth` is the maximum number of requests that are sent at once.
+    pub(crate) fn new(ask: &CheckedRequest, depth: usize) -> RepeatingWorkload {
         let expected: &[u8] = match &ask.check {
-            Check::Exact(line) => line,
-            Check::Varying { .. } | Check::Http { .. } => b"\n",
+            ReplyCheck::Exact(line) => line,
+            ReplyCheck::Varying { .. } | ReplyCheck::Http { .. } => b"\n",
         };
-        Repeating {
-            requests: Repeated::new(&ask.request, depth * ask.request.len()),
-            replies: Repeated::new(expected, READ_BYTES),
+        RepeatingWorkload {
+            requests: RepeatedLine::new(&ask.request, depth * ask.request.len()),
+            replies: RepeatedLine::new(expected, READ_BYTES),
             check: ask.check.clone(),
             seen: 0,
         }
     }
 }
 
-impl Workload for Repeating {
-    fn ask(&mut self, _: usize, requests: usize, out: &mut Vec<u8>) -> Result<(), Failure> {
-        out.extend_from_slice(self.requests.stretch(0, requests * self.requests.unit));
+impl Workload for RepeatingWorkload {
+    fn write_requests(&mut self, _: usize, requests: usize, out: &mut Vec<u8>) -> Result<(), BenchError> {
+        out.extend_from_slice(self.requests.slice(0, requests * self.requests.line_len));
         Ok(())
     }
 
-    fn take(&mut self, _: usize, bytes: &[u8], _: &mut Vec<u8>) -> Result<(usize, usize), Failure> {
+    fn parse_replies(&mut self, _: usize, bytes: &[u8], _: &mut Vec<u8>) -> Result<(usize, usize), BenchError> {
         let mut taken = 0;
         let mut replies = 0;
         match &self.check {
-            Check::Exact(line) => {
-                if self.replies.stretch(0, bytes.len()) != bytes {
-                    return Err(format!("a wrong reply, within: {}", text(bytes)).into());
+            ReplyCheck::Exact(line) => {
+                if self.replies.slice(0, bytes.len()) != bytes {
+                    return Err(format!("a wrong reply, within: {}", excerpt(bytes)).into());
                 }
                 replies = bytes.len() / line.len();
                 taken = replies * line.len();
             }
-            Check::Http { expected, .. } => {
-                while let Some(length) = expected.first(&bytes[taken..])? {
+            ReplyCheck::Http { expected, .. } => {
+                while let Some(length) = expected.first_length(&bytes[taken..])? {
                     taken += length;
                     replies += 1;
                 }
             }
-            check @ Check::Varying { .. } => {
+            check @ ReplyCheck::Varying { .. } => {
                 for end in memchr::memchr_iter(b'\n', bytes) {
                     self.seen += 1;
-                    check.reply(&bytes[taken..end], self.seen.is_multiple_of(PARSED_OF))?;
+                    check.verify(&bytes[taken..end], self.seen.is_multiple_of(PARSE_EVERY))?;
                     taken = end + 1;
                     replies += 1;
                 }
@@ -109,16 +108,16 @@ impl Workload for Repeating {
     }
 }
 
-impl Ask {
-    /// Opens so many connections, over TLS if that is given, each for `depth` requests in flight. Nothing is sent yet.
+impl CheckedRequest {
+    /// Opens `conns` connections, optionally over TLS, each for `depth` requests in flight. Sends no request yet.
     pub(crate) fn connect(
         &self,
         to: SocketAddr,
-        tls: Option<&Tls>,
+        tls: Option<&BenchTls>,
         conns: usize,
         depth: usize,
-    ) -> Result<Load, Failure> {
-        let mut load = Generator::new(Box::new(Repeating::new(self, depth)), Clients::All, depth)?;
+    ) -> Result<RepeatingLoad, BenchError> {
+        let mut load = Generator::new(Box::new(RepeatingWorkload::new(self, depth)), ClientMode::All, depth)?;
         (0..conns).try_for_each(|_| load.connect(to, tls))?;
         Ok(load)
     }
@@ -126,25 +125,25 @@ impl Ask {
     /// Length of the (first) reply, newline included.
     pub(crate) fn reply_bytes(&self) -> usize {
         match &self.check {
-            Check::Exact(line) => line.len(),
-            Check::Varying { length, .. } => length + 1,
-            Check::Http { length, .. } => *length,
+            ReplyCheck::Exact(line) => line.len(),
+            ReplyCheck::Varying { length, .. } => length + 1,
+            ReplyCheck::Http { length, .. } => *length,
         }
     }
 }
 
-impl Check {
-    /// Whether `line`, without its newline, is right; if not, why. `parse`: in full.
-    pub(crate) fn reply(&self, line: &[u8], full: bool) -> Result<(), String> {
+impl ReplyCheck {
+    /// Checks a reply `line` without its newline. With `full`, a varying reply is also parsed.
+    pub(crate) fn verify(&self, line: &[u8], full: bool) -> Result<(), String> {
         match self {
-            Check::Exact(expected) => match expected.strip_suffix(b"\n") == Some(line) {
+            ReplyCheck::Exact(expected) => match expected.strip_suffix(b"\n") == Some(line) {
                 true => Ok(()),
-                false => Err(format!("a wrong reply: {}", text(line))),
+                false => Err(format!("a wrong reply: {}", excerpt(line))),
             },
-            Check::Http { .. } => Err("an HTTP response is not a line".to_owned()),
-            Check::Varying { prefix, length, slack, parse } => {
+            ReplyCheck::Http { .. } => Err("an HTTP response is not a line".to_owned()),
+            ReplyCheck::Varying { prefix, length, slack, parse } => {
                 if !line.starts_with(prefix) || !line.ends_with(b"}") || line.len().abs_diff(*length) > *slack {
-                    return Err(format!("a wrong reply: {}", text(line)));
+                    return Err(format!("a wrong reply: {}", excerpt(line)));
                 }
                 if full { parse(line) } else { Ok(()) }
             }
@@ -152,7 +151,7 @@ impl Check {
     }
 }
 
-/// The first 200 bytes, for people.
-pub(crate) fn text(bytes: &[u8]) -> String {
+/// The first 200 bytes as text, for error messages.
+pub(crate) fn excerpt(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&bytes[..bytes.len().min(200)]).into_owned()
 }

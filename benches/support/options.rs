@@ -1,15 +1,15 @@
-//! The command line of the benches.
+//! Command-line options shared by the benchmarks.
 
 use std::path::{Path, PathBuf};
 
 use clap::Parser;
 
-use super::server::Kind;
+use super::server::BaselineKind;
 
 /// How to run a bench.
 #[derive(Parser, Clone, Debug)]
 #[command(about = "Measures the node beside its yardsticks, in the same minutes.")]
-pub(crate) struct Options {
+pub(crate) struct BenchOptions {
     /// A run of a few seconds that shows that everything works; its figures mean little. Short rounds, no redis.
     #[arg(long)]
     pub(crate) smoke: bool,
@@ -40,14 +40,15 @@ pub(crate) struct Options {
     serve_typed: Option<u16>,
 }
 
-impl Options {
-    /// Reads the command line. A process that was started as a yardstick serves here, and never returns.
-    pub(crate) fn read() -> Options {
-        let mut options = Options::parse();
+impl BenchOptions {
+    /// Parses the command line. In a process that was started as a baseline server, this runs the server and never
+    /// returns.
+    pub(crate) fn read() -> BenchOptions {
+        let mut options = BenchOptions::parse();
         let kinds = [
-            (options.serve_fixed, Kind::Fixed),
-            (options.serve_split, Kind::Split),
-            (options.serve_typed, Kind::Typed),
+            (options.serve_fixed, BaselineKind::Fixed),
+            (options.serve_split, BaselineKind::Split),
+            (options.serve_typed, BaselineKind::Typed),
         ];
         for (port, kind) in kinds {
             if let Some(port) = port {
@@ -60,18 +61,18 @@ impl Options {
         options
     }
 
-    /// The program that is measured.
+    /// The path of the executable under test.
     pub(crate) fn node(&self) -> &Path {
         self.node.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_mutirao")))
     }
 
-    /// Whether `--only` lets this measurement through.
-    pub(crate) fn wants(&self, name: &str) -> bool {
+    /// Whether `--only` selects this measurement.
+    pub(crate) fn selects(&self, name: &str) -> bool {
         self.only.as_ref().is_none_or(|only| name.contains(only.as_str()))
     }
 
-    /// Length of one round; a smoke run has `smoke`.
-    pub(crate) fn round(&self, smoke: f64) -> std::time::Duration {
+    /// The duration of one round. `smoke` is the default for a smoke run, in seconds.
+    pub(crate) fn round_duration(&self, smoke: f64) -> std::time::Duration {
         let seconds = self.seconds.unwrap_or(if self.smoke { smoke } else { 1.0 });
         std::time::Duration::from_secs_f64(seconds.clamp(0.01, 600.0))
     }

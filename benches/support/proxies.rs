@@ -1,29 +1,29 @@
-//! Our load balancer, nginx and HAProxy with equal settings: round robin, keep-alive on both sides, the same forwarding
-//! headers with a request id, buffers that hold a whole response, no access log and no health checks.
+//! Configures our load balancer, nginx and HAProxy equivalently: round robin, keep-alive on both sides, the same
+//! forwarding headers with a request id, buffers that hold a whole response, no access log and no health checks.
 
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 
-use super::Failure;
+use super::BenchError;
 use super::http::{nginx_temp_paths, nginx_tls};
 use super::process::{command, nginx};
-use super::transport::Tls;
+use super::transport::BenchTls;
 
-/// What our proxy adds to a request: the name, and the value as nginx and HAProxy are told it.
+/// The headers that our proxy adds to a request: the name, and the value in nginx syntax and in HAProxy syntax.
 pub(crate) const HEADERS: [(&str, &str, &str); 7] = [
     ("X-Forwarded-For", "$remote_addr", "%[src]"),
     ("X-Forwarded-Host", "$http_host", "%[req.hdr(host)]"),
     ("X-Forwarded-Proto", "SCHEME", "SCHEME"),
     ("Forwarded", "for=$remote_addr;host=$http_host;proto=SCHEME", "for=%[src];host=%[req.hdr(host)];proto=SCHEME"),
     ("Via", "1.1 mutirao", "1.1 mutirao"),
-    // Counters: `$request_id` would make nginx ask OpenSSL for random bytes, which is slower.
+    // Use counters, because `$request_id` would make nginx ask OpenSSL for random bytes, which is slower.
     ("X-Request-ID", "0123abcd-$connection-$connection_requests", "0123abcd-%rt"),
     ("X-Proxy-ID", "0123abcd", "0123abcd"),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind<'a> {
+pub(crate) enum ProxyProgram<'a> {
     Node(&'a Path),
     Nginx,
     Haproxy,
@@ -32,22 +32,22 @@ pub(crate) enum Kind<'a> {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Proxy<'a> {
-    pub(crate) kind: Kind<'a>,
+pub(crate) struct ProxySetup<'a> {
+    pub(crate) kind: ProxyProgram<'a>,
     pub(crate) backends: [SocketAddr; 2],
-    /// Event loops: threads or worker processes.
+    /// The number of event loops (threads or worker processes).
     pub(crate) threads: usize,
-    pub(crate) tls: Option<&'a Tls>,
+    pub(crate) tls: Option<&'a BenchTls>,
     pub(crate) websocket: bool,
 }
 
-impl Proxy<'_> {
-    /// Writes its files. Returns its name in tables, and the command to run in `directory`.
-    pub(crate) fn prepare(&self, port: u16, directory: &Path) -> Result<(&'static str, Command), Failure> {
+impl ProxySetup<'_> {
+    /// Writes the proxy's configuration files. Returns its name in reports, and the command to run in `directory`.
+    pub(crate) fn prepare(&self, port: u16, directory: &Path) -> Result<(&'static str, Command), BenchError> {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         match self.kind {
-            Kind::Node(path) => {
-                let Proxy { backends: [first, second], threads, .. } = self;
+            ProxyProgram::Node(path) => {
+                let ProxySetup { backends: [first, second], threads, .. } = self;
                 let line = format!(
                     "proxy --port {port} --backends http://{first},http://{second} --algorithm round_robin \
                      --threads {threads} --health-path none --data-dir state --log-level error"
@@ -56,11 +56,11 @@ impl Proxy<'_> {
                 command.args(self.tls.iter().flat_map(|tls| ["--tls-cert", &tls.certificate, "--tls-key", &tls.key]));
                 Ok(("node", command))
             }
-            Kind::Nginx | Kind::BareNginx => {
+            ProxyProgram::Nginx | ProxyProgram::BareNginx => {
                 let command = nginx(directory, &self.nginx_conf(port).replace("SCHEME", scheme))?;
-                Ok((if self.kind == Kind::Nginx { "nginx" } else { "bare" }, command))
+                Ok((if self.kind == ProxyProgram::Nginx { "nginx" } else { "bare" }, command))
             }
-            Kind::Haproxy => {
+            ProxyProgram::Haproxy => {
                 if let Some(tls) = self.tls {
                     std::fs::copy(&tls.certificate, directory.join("site.pem"))?;
                     std::fs::copy(&tls.key, directory.join("site.pem.key"))?;
@@ -71,16 +71,16 @@ impl Proxy<'_> {
         }
     }
 
-    /// The number of processes that it starts.
+    /// The number of worker processes that the proxy starts.
     pub(crate) fn workers(&self) -> usize {
-        if matches!(self.kind, Kind::Nginx | Kind::BareNginx) { self.threads } else { 0 }
+        if matches!(self.kind, ProxyProgram::Nginx | ProxyProgram::BareNginx) { self.threads } else { 0 }
     }
 
     fn nginx_conf(&self, port: u16) -> String {
-        let Proxy { backends: [first, second], threads, .. } = self;
+        let ProxySetup { backends: [first, second], threads, .. } = self;
         let mut headers = vec![("Host", "$http_host"), ("Connection", if self.websocket { "upgrade" } else { "" })];
         headers.extend(self.websocket.then_some(("Upgrade", "$http_upgrade")));
-        if self.kind == Kind::Nginx {
+        if self.kind == ProxyProgram::Nginx {
             headers.extend(HEADERS.map(|(name, value, _)| (name, value)));
         }
         let headers: String =
@@ -100,10 +100,10 @@ impl Proxy<'_> {
     }
 
     fn haproxy_conf(&self, port: u16) -> String {
-        let Proxy { backends: [first, second], threads, .. } = self;
+        let ProxySetup { backends: [first, second], threads, .. } = self;
         let headers = HEADERS.map(|(name, _, value)| format!("http-request set-header {name} '{value}'\n")).concat();
         let tls = if self.tls.is_some() { "ssl crt site.pem" } else { "" };
-        // HAProxy pools connections in a fifth of its file descriptors, and writes names in lower case.
+        // HAProxy limits its connection pool to a fifth of its file descriptors, and lower-cases header names.
         format!(
             "global
                  nbthread {threads}

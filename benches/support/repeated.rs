@@ -1,52 +1,51 @@
-//! A line that is sent or awaited again and again: its bytes are laid out many times over, so that a hundred
-//! requests are one write and a hundred replies are one comparison.
+//! A buffer with many copies of a line that is sent or expected repeatedly, so that a hundred requests take one write
+//! and a hundred replies take one comparison.
 
 use std::io::{self, Write};
 
 use super::server::write_some;
 
-/// The same line many times over.
+/// Many consecutive copies of one line.
 #[derive(Clone, Debug)]
-pub(crate) struct Repeated {
+pub(crate) struct RepeatedLine {
     bytes: Vec<u8>,
-    /// Length of the line.
-    pub(crate) unit: usize,
+    pub(crate) line_len: usize,
 }
 
-impl Repeated {
-    /// Room for any stretch of `span` bytes, wherever in the line it begins.
-    pub(crate) fn new(line: &[u8], span: usize) -> Repeated {
-        Repeated { bytes: line.repeat(span / line.len() + 2), unit: line.len() }
+impl RepeatedLine {
+    /// Makes enough copies for any slice of `span` bytes, wherever in the line it starts.
+    pub(crate) fn new(line: &[u8], span: usize) -> RepeatedLine {
+        RepeatedLine { bytes: line.repeat(span / line.len() + 2), line_len: line.len() }
     }
 
-    /// At most `length` bytes from `phase` bytes into the line.
-    pub(crate) fn stretch(&self, phase: usize, length: usize) -> &[u8] {
-        let end = self.bytes.len().min(phase + length);
-        &self.bytes[phase..end]
+    /// Returns at most `length` bytes, starting `offset` bytes into the line.
+    pub(crate) fn slice(&self, offset: usize, length: usize) -> &[u8] {
+        let end = self.bytes.len().min(offset + length);
+        &self.bytes[offset..end]
     }
 }
 
-/// What is still to be written of a repeated line.
+/// The copies of a repeated line that have yet to be written.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Due {
+pub(crate) struct PendingLines {
     bytes: usize,
-    phase: usize,
+    offset: usize,
 }
 
-impl Due {
-    /// `lines` more.
-    pub(crate) fn add(&mut self, lines: usize, repeated: &Repeated) {
-        self.bytes += lines * repeated.unit;
+impl PendingLines {
+    /// Queues `lines` more copies.
+    pub(crate) fn add(&mut self, lines: usize, repeated: &RepeatedLine) {
+        self.bytes += lines * repeated.line_len;
     }
 
-    /// Writes until nothing is due (true) or the socket is full (false).
-    pub(crate) fn flush(&mut self, repeated: &Repeated, stream: &mut impl Write) -> io::Result<bool> {
+    /// Writes until nothing is pending (true) or the socket is full (false).
+    pub(crate) fn flush(&mut self, repeated: &RepeatedLine, stream: &mut impl Write) -> io::Result<bool> {
         while self.bytes > 0 {
-            let stretch = repeated.stretch(self.phase, self.bytes);
-            let sent = write_some(stream, stretch)?;
+            let slice = repeated.slice(self.offset, self.bytes);
+            let sent = write_some(stream, slice)?;
             self.bytes -= sent;
-            self.phase = (self.phase + sent) % repeated.unit;
-            if sent < stretch.len() {
+            self.offset = (self.offset + sent) % repeated.line_len;
+            if sent < slice.len() {
                 return Ok(false);
             }
         }

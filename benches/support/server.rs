@@ -1,11 +1,14 @@
-//! The yardstick servers: what mio can do on this machine when nobody thinks.
+//! The built-in baseline servers, which show how fast mio can be on this machine without any application logic.
 //!
-//! One thread, one shared read buffer, edge-triggered, one read and one write a wake-up (a short read has drained the
-//! socket), TCP_NODELAY, a backlog of 4096. What differs is what happens between the read and the write:
+//! Each has one edge-triggered thread, one shared read buffer, TCP_NODELAY and a backlog of 4096. It does one read and
+//! one write per wake-up (a short read has drained the socket). The servers differ in their work between the read and
+//! the write:
 //!
-//! - [`Kind::Fixed`] counts bytes: a heartbeat for every 21 of them. The limit.
-//! - [`Kind::Split`] finds the end of each line.
-//! - [`Kind::Typed`] decodes each line into a borrowed struct with serde_json and encodes a struct as the answer.
+//! - [`BaselineKind::Fixed`] only counts bytes, and sends a heartbeat answer for every 21. This is the upper bound on
+//!   speed.
+//! - [`BaselineKind::Split`] finds the end of each line.
+//! - [`BaselineKind::Typed`] decodes each line into a borrowed struct with serde_json and encodes a struct as the
+//!   answer.
 
 use std::borrow::Cow;
 use std::hint::black_box;
@@ -19,72 +22,72 @@ use serde::{Deserialize, Serialize};
 use slab::Slab;
 use socket2::{Domain, Socket, Type};
 
-use super::repeated::{Due, Repeated};
+use super::repeated::{PendingLines, RepeatedLine};
 
-/// The bare heartbeat, newline included.
+/// A minimal HEARTBEAT request, including the newline.
 pub(crate) const HEARTBEAT: &[u8] = b"{\"TASK\":\"HEARTBEAT\"}\n";
-/// The bare question for load, newline included.
+/// A minimal LOAD request, including the newline.
 pub(crate) const LOAD: &[u8] = b"{\"TASK\":\"LOAD\"}\n";
 const SERVER_ID: &str = "2f1e0c7a-4b7d-4a53-9c0e-5d1f6a7b8c9d";
 const LISTENER: Token = Token(usize::MAX);
 const READ_BYTES: usize = 64 * 1024;
 
-/// What a yardstick server does with a line.
+/// How a baseline server processes its input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum BaselineKind {
     /// Counts bytes.
     Fixed,
     /// Finds the ends of lines.
     Split,
-    /// serde_json in and out.
+    /// Decodes and encodes with serde_json.
     Typed,
 }
 
-impl Kind {
-    /// Name in tables.
+impl BaselineKind {
+    /// The server's name in reports.
     pub(crate) const fn name(self) -> &'static str {
         match self {
-            Kind::Fixed => "limit",
-            Kind::Split => "split",
-            Kind::Typed => "typed",
+            BaselineKind::Fixed => "limit",
+            BaselineKind::Split => "split",
+            BaselineKind::Typed => "typed",
         }
     }
 
-    /// The hidden option that makes a bench this server.
+    /// The hidden option that makes a benchmark executable run as this server.
     pub(crate) const fn option(self) -> &'static str {
         match self {
-            Kind::Fixed => "--serve-fixed",
-            Kind::Split => "--serve-split",
-            Kind::Typed => "--serve-typed",
+            BaselineKind::Fixed => "--serve-fixed",
+            BaselineKind::Split => "--serve-split",
+            BaselineKind::Typed => "--serve-typed",
         }
     }
 }
 
-/// The answer of the yardsticks to [`HEARTBEAT`], newline included.
+/// The baseline servers' answer to [`HEARTBEAT`], including the newline.
 fn heartbeat_answer() -> Vec<u8> {
     format!("{{\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\",\"SERVER_ID\":\"{SERVER_ID}\"}}\n").into_bytes()
 }
 
-struct Conn {
+struct BaselineConn {
     stream: TcpStream,
-    /// Bytes of a heartbeat whose rest has not come (fixed).
-    rest: usize,
-    due: Due,
-    /// Bytes of a line whose rest has not come (split, typed).
+    /// The number of bytes received of an incomplete heartbeat (`Fixed` only).
+    partial_len: usize,
+    pending: PendingLines,
+    /// The bytes of an incomplete line (`Split` and `Typed`).
     partial: Vec<u8>,
-    /// Answers that the socket did not take (typed).
+    /// Answers that did not fit into the socket's buffer (`Typed` only).
     unsent: Vec<u8>,
 }
 
-struct Server {
-    kind: Kind,
-    answer: Repeated,
+struct BaselineServer {
+    kind: BaselineKind,
+    answer: RepeatedLine,
     buffer: Vec<u8>,
     out: Vec<u8>,
 }
 
 /// Serves on 127.0.0.1 until killed, or until the bench that started it is gone.
-pub(crate) fn serve(kind: Kind, port: u16) -> io::Result<()> {
+pub(crate) fn serve(kind: BaselineKind, port: u16) -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
@@ -96,10 +99,10 @@ pub(crate) fn serve(kind: Kind, port: u16) -> io::Result<()> {
     let mut poll = Poll::new()?;
     poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
     let mut events = Events::with_capacity(1024);
-    let mut conns: Slab<Conn> = Slab::new();
-    let mut server = Server {
+    let mut conns: Slab<BaselineConn> = Slab::new();
+    let mut server = BaselineServer {
         kind,
-        answer: Repeated::new(&heartbeat_answer(), 1 << 20),
+        answer: RepeatedLine::new(&heartbeat_answer(), 1 << 20),
         buffer: vec![0; READ_BYTES],
         out: Vec::with_capacity(READ_BYTES),
     };
@@ -115,14 +118,14 @@ pub(crate) fn serve(kind: Kind, port: u16) -> io::Result<()> {
             }
             let key = event.token().0;
             let Some(conn) = conns.get_mut(key) else { continue };
-            if !server.turn(conn, event.is_read_closed()).unwrap_or(false) {
+            if !server.on_ready(conn, event.is_read_closed()).unwrap_or(false) {
                 conns.remove(key);
             }
         }
     }
 }
 
-fn accept(listener: &TcpListener, poll: &Poll, conns: &mut Slab<Conn>) -> io::Result<()> {
+fn accept(listener: &TcpListener, poll: &Poll, conns: &mut Slab<BaselineConn>) -> io::Result<()> {
     loop {
         let mut stream = match listener.accept() {
             Ok((stream, _)) => stream,
@@ -133,13 +136,19 @@ fn accept(listener: &TcpListener, poll: &Poll, conns: &mut Slab<Conn>) -> io::Re
         stream.set_nodelay(true)?;
         let entry = conns.vacant_entry();
         poll.registry().register(&mut stream, Token(entry.key()), Interest::READABLE | Interest::WRITABLE)?;
-        entry.insert(Conn { stream, rest: 0, due: Due::default(), partial: Vec::new(), unsent: Vec::new() });
+        entry.insert(BaselineConn {
+            stream,
+            partial_len: 0,
+            pending: PendingLines::default(),
+            partial: Vec::new(),
+            unsent: Vec::new(),
+        });
     }
 }
 
-impl Server {
-    /// Reads, answers, writes. Returns whether the connection lives on.
-    fn turn(&mut self, conn: &mut Conn, read_closed: bool) -> io::Result<bool> {
+impl BaselineServer {
+    /// Reads requests and writes their answers. Returns whether the connection stays open.
+    fn on_ready(&mut self, conn: &mut BaselineConn, read_closed: bool) -> io::Result<bool> {
         loop {
             if !self.flush(conn)? {
                 return Ok(true);
@@ -152,35 +161,35 @@ impl Server {
                 Err(error) => return Err(error),
             };
             match self.kind {
-                Kind::Fixed => {
-                    conn.rest += n;
-                    conn.due.add(conn.rest / HEARTBEAT.len(), &self.answer);
-                    conn.rest %= HEARTBEAT.len();
+                BaselineKind::Fixed => {
+                    conn.partial_len += n;
+                    conn.pending.add(conn.partial_len / HEARTBEAT.len(), &self.answer);
+                    conn.partial_len %= HEARTBEAT.len();
                 }
-                Kind::Split => {
+                BaselineKind::Split => {
                     let lines = each_line(&self.buffer[..n], &mut conn.partial, |line| {
                         black_box(line);
                     });
-                    conn.due.add(lines, &self.answer);
+                    conn.pending.add(lines, &self.answer);
                 }
-                Kind::Typed => {
+                BaselineKind::Typed => {
                     self.out.clear();
                     let out = &mut self.out;
                     each_line(&self.buffer[..n], &mut conn.partial, |line| answer_typed(line, out));
                 }
             }
             let written = self.flush(conn)?;
-            // A peer that has closed sends no second event: read on, to its end.
+            // There is no second event after the peer has closed, so keep reading until the end of the stream.
             if !written || (n < self.buffer.len() && !read_closed) {
                 return Ok(true);
             }
         }
     }
 
-    /// Writes what is due. Returns whether all of it went out.
-    fn flush(&mut self, conn: &mut Conn) -> io::Result<bool> {
-        if self.kind != Kind::Typed {
-            return conn.due.flush(&self.answer, &mut conn.stream);
+    /// Writes the pending answers. Returns whether all were written.
+    fn flush(&mut self, conn: &mut BaselineConn) -> io::Result<bool> {
+        if self.kind != BaselineKind::Typed {
+            return conn.pending.flush(&self.answer, &mut conn.stream);
         }
         if !conn.unsent.is_empty() {
             let sent = write_some(&mut conn.stream, &conn.unsent)?;
@@ -194,7 +203,7 @@ impl Server {
     }
 }
 
-/// Writes until all is written or the socket is full. Returns how many bytes went out.
+/// Writes as much as the socket accepts, and returns the number of bytes written.
 pub(crate) fn write_some(stream: &mut impl Write, bytes: &[u8]) -> io::Result<usize> {
     let mut sent = 0;
     while sent < bytes.len() {
@@ -209,7 +218,8 @@ pub(crate) fn write_some(stream: &mut impl Write, bytes: &[u8]) -> io::Result<us
     Ok(sent)
 }
 
-/// Calls `visit` for each line that `chunk` ends, without its newline, and keeps the rest. Returns how many.
+/// Calls `visit` for each line that `chunk` completes, without its newline, and keeps the rest in `partial`. Returns
+/// the number of lines.
 pub(crate) fn each_line(mut chunk: &[u8], partial: &mut Vec<u8>, mut visit: impl FnMut(&[u8])) -> usize {
     let mut lines = 0;
     while let Some(end) = memchr(b'\n', chunk) {
@@ -227,10 +237,10 @@ pub(crate) fn each_line(mut chunk: &[u8], partial: &mut Vec<u8>, mut visit: impl
     lines
 }
 
-/// A question, borrowed from the line.
+/// A request whose fields borrow from the line.
 #[derive(Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
-pub(crate) struct Question<'a> {
+pub(crate) struct BaselineRequest<'a> {
     #[serde(borrow)]
     pub(crate) task: Cow<'a, str>,
     #[serde(borrow, default)]
@@ -247,7 +257,7 @@ struct AliveAnswer<'a> {
     server_id: &'a str,
 }
 
-/// Field for field what the node says to LOAD.
+/// Has the same fields as the node's answer to LOAD.
 #[derive(Serialize)]
 #[serde(rename_all = "UPPERCASE")]
 struct LoadAnswer<'a> {
@@ -282,13 +292,13 @@ struct ErrorAnswer<'a> {
 
 /// Appends the answer to one line, newline included.
 fn answer_typed(line: &[u8], out: &mut Vec<u8>) {
-    let written = match serde_json::from_slice::<Question<'_>>(line) {
-        Ok(question) if question.task == "LOAD" => serde_json::to_writer(
+    let written = match serde_json::from_slice::<BaselineRequest<'_>>(line) {
+        Ok(request) if request.task == "LOAD" => serde_json::to_writer(
             &mut *out,
             &LoadAnswer {
                 task: "LOAD",
                 response: "OK",
-                id: &question.id,
+                id: &request.id,
                 server_id: SERVER_ID,
                 cpu: black_box(31.5),
                 memory: black_box(42.7),
@@ -304,11 +314,11 @@ fn answer_typed(line: &[u8], out: &mut Vec<u8>) {
                 cpu_threshold: black_box(70.0),
             },
         ),
-        Ok(question) if question.task == "HEARTBEAT" => serde_json::to_writer(
+        Ok(request) if request.task == "HEARTBEAT" => serde_json::to_writer(
             &mut *out,
-            &AliveAnswer { task: "HEARTBEAT", response: "ALIVE", id: &question.id, server_id: SERVER_ID },
+            &AliveAnswer { task: "HEARTBEAT", response: "ALIVE", id: &request.id, server_id: SERVER_ID },
         ),
-        Ok(question) => serde_json::to_writer(&mut *out, &error(&question.task, "UNKNOWN_TASK")),
+        Ok(request) => serde_json::to_writer(&mut *out, &error(&request.task, "UNKNOWN_TASK")),
         Err(_) => serde_json::to_writer(&mut *out, &error("", "MALFORMED")),
     };
     written.expect("writing to memory does not fail, and every key is a string");

@@ -1,5 +1,5 @@
-//! Slow HTTP clients, played by one thread. A third sends a head byte by byte, a third does so with a body, and a third
-//! asks for large responses and reads none. A connection that the server closes is opened again.
+//! Simulates slow HTTP clients from one thread. A third of them send the headers byte by byte, a third send a body that
+//! way, and a third request large responses without reading them. A connection that the server closes is reopened.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
 
-use super::Failure;
-use super::http::Expected;
+use super::BenchError;
+use super::http::ExpectedResponse;
 
 /// How often each client sends something.
-const PACE: Duration = Duration::from_millis(500);
+const SEND_INTERVAL: Duration = Duration::from_millis(500);
 const LARGE: &str = "GET /openapi.json HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
-/// What each kind of client sends first, and what it sends again and again.
+/// For each kind of client, the text that it sends first and the text that it then repeats.
 const KINDS: [(&str, &str); 3] = [
     ("GET /health HTTP/1.1\r\nHost: localhost\r\nX-Slow: ", "a"),
     (
@@ -30,17 +30,17 @@ pub(crate) struct SlowClients {
 }
 
 impl SlowClients {
-    pub(crate) fn connect(to: SocketAddr, count: usize) -> Result<SlowClients, Failure> {
-        // A short error in its place would fill no buffer.
-        Expected::new("\"openapi\"").fetch(to, None, LARGE)?;
+    pub(crate) fn connect(to: SocketAddr, count: usize) -> Result<SlowClients, BenchError> {
+        // Check that the large response is served, because a short error would not fill any buffer.
+        ExpectedResponse::new("\"openapi\"").fetch(to, None, LARGE)?;
         Ok(SlowClients { to, streams: (0..count).map(|nth| open(to, nth)).collect::<Result<_, _>>()? })
     }
 
-    /// Keeps all clients going until `end`. Returns how many connections were opened again.
+    /// Runs the clients until `end`. Returns the number of reconnects.
     pub(crate) fn run(&mut self, end: Instant) -> io::Result<u64> {
         let mut due = Instant::now();
         let mut reopened = 0;
-        let step = PACE.div_f64(self.streams.len() as f64);
+        let step = SEND_INTERVAL.div_f64(self.streams.len() as f64);
         for nth in (0..self.streams.len()).cycle().take_while(|_| Instant::now() < end) {
             due += step;
             if nth % 16 == 0 {
@@ -61,7 +61,7 @@ impl SlowClients {
 
 fn open(to: SocketAddr, nth: usize) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-    // With the buffers and segments of loopback, the kernel would take megabytes before the server had to wait.
+    // With loopback's default buffer and segment sizes, the kernel would buffer megabytes before the server blocks.
     socket.set_recv_buffer_size(2048)?;
     socket.set_tcp_mss(1400)?;
     socket.connect_timeout(&to.into(), Duration::from_secs(10))?;

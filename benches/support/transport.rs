@@ -9,21 +9,21 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, Stream};
 use tempfile::TempDir;
 
-use super::Failure;
+use super::BenchError;
 
 /// A certificate for 127.0.0.1, and a client that trusts it.
 #[derive(Debug)]
-pub(crate) struct Tls {
+pub(crate) struct BenchTls {
     /// The paths of the PEM files.
     pub(crate) certificate: String,
     pub(crate) key: String,
-    /// It offers only TLS 1.3 with AES-128-GCM, so every server uses these.
+    /// The client offers only TLS 1.3 with AES-128-GCM, so every server uses these.
     client: Arc<ClientConfig>,
     _directory: TempDir,
 }
 
-impl Tls {
-    pub(crate) fn new() -> Result<Tls, Failure> {
+impl BenchTls {
+    pub(crate) fn new() -> Result<BenchTls, BenchError> {
         let directory = tempfile::tempdir()?;
         let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
         let [certificate, key] = ["cert.pem", "key.pem"].map(|name| directory.path().join(name).display().to_string());
@@ -37,7 +37,7 @@ impl Tls {
                 .with_protocol_versions(&[&rustls::version::TLS13])?
                 .with_root_certificates(roots)
                 .with_no_client_auth();
-        Ok(Tls { certificate, key, client: client.into(), _directory: directory })
+        Ok(BenchTls { certificate, key, client: client.into(), _directory: directory })
     }
 }
 
@@ -54,7 +54,7 @@ impl<S> Transport<S> {
 
 impl Transport<TcpStream> {
     /// Connects, and completes the handshake.
-    pub(crate) fn connect(to: SocketAddr, tls: Option<&Tls>) -> Result<Self, Failure> {
+    pub(crate) fn connect(to: SocketAddr, tls: Option<&BenchTls>) -> Result<Self, BenchError> {
         let mut socket = TcpStream::connect(to)?;
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(Duration::from_secs(10)))?;

@@ -1,17 +1,17 @@
-//! What confinement costs a command, and what guests cost the owner of a machine.
+//! Measures the overhead of the sandbox per command, and how much guest jobs slow down a machine's owner.
 //!
-//! Each figure comes from a script for bash, as in [`super::everyday`].
+//! Each measurement is a bash script, as in [`super::everyday`].
 
 use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::Failure;
-use super::everyday::round;
-use super::options::Options;
+use super::BenchError;
+use super::everyday::run_script;
+use super::options::BenchOptions;
 use super::report::{Targets, median, rounded};
 
-/// `lend SLOTS OPTION` starts a lender with one worker, and a neighbour of it without any.
+/// `lend SLOTS OPTION` starts a lender with one worker, and a neighbour that has no workers.
 const LEND: &str = r#"
 lend() {
     "$NODE" admin secret secret
@@ -27,7 +27,8 @@ lend() {
 const COMMANDS: &str = r#"began=$EPOCHREALTIME; seq $N | "$NODE" each --workdir . true 2>err
     echo $began $EPOCHREALTIME >&3; grep "^$N OK" err"#;
 
-/// The owner computes on all cores in a session of its own, before, beside and after guests that try to leave theirs.
+/// The owner computes on all cores in a separate process session: before, during and after guest jobs that try to
+/// escape their own session.
 const OWNER: &str = r#"
 compute() {
     local began=$(date +%s%N)
@@ -47,8 +48,8 @@ await spinning 0
 echo 0 $((2000 * beside / (before + $(compute)))) >&3"#;
 
 /// Runs both measurements, and returns their figures.
-pub(crate) fn measure(options: &Options, node: &Path, targets: &mut Targets) -> Result<Value, Failure> {
-    let run = |size, script: &str| round(node, size, &format!("DESK={}{LEND}{script}", super::ports::free_port()));
+pub(crate) fn measure(options: &BenchOptions, node: &Path, targets: &mut Targets) -> Result<Value, BenchError> {
+    let run = |size, script: &str| run_script(node, size, &format!("DESK={}{LEND}{script}", super::ports::free_port()));
     let jobs = if options.smoke { 20 } else { 1000 };
     let each_ms = |option| run(jobs, &format!("lend 1 {option}\n{COMMANDS}")).map(|all| all * 1000.0 / jobs as f64);
     let mut pairs = Vec::new();
@@ -57,12 +58,12 @@ pub(crate) fn measure(options: &Options, node: &Path, targets: &mut Targets) -> 
         pairs.push((each_ms("")?, each_ms("--confined")?));
         ratios.push(run(if options.smoke { 1_000_000 } else { 50_000_000 }, OWNER)? / 1000.0);
     }
-    let free = rounded(median(pairs.iter().map(|(free, _)| *free)));
-    let added = rounded(median(pairs.iter().map(|(free, confined)| confined - free)));
+    let unsandboxed = rounded(median(pairs.iter().map(|(unsandboxed, _)| *unsandboxed)));
+    let added = rounded(median(pairs.iter().map(|(unsandboxed, sandboxed)| sandboxed - unsandboxed)));
     let ratio = rounded(median(ratios.iter().copied()));
-    println!("confinement: a command on a lent slot takes {free} ms, and {added} ms more if it is confined");
+    println!("confinement: a command on a lent slot takes {unsandboxed} ms, and {added} ms more if it is confined");
     println!("confinement: beside guests, the owner's computation takes {ratio} times as long; rounds: {ratios:?}");
-    targets.note("confinement adds at most 6 ms to a command", added <= 6.0, format!("{added} ms"));
-    targets.note("guests slow an owner down by at most 1.05", ratio <= 1.05, format!("{ratio}"));
-    Ok(json!({"unconfined_ms": free, "added_ms": added, "owner_ratio": ratio}))
+    targets.record("confinement adds at most 6 ms to a command", added <= 6.0, format!("{added} ms"));
+    targets.record("guests slow an owner down by at most 1.05", ratio <= 1.05, format!("{ratio}"));
+    Ok(json!({"unconfined_ms": unsandboxed, "added_ms": added, "owner_ratio": ratio}))
 }
