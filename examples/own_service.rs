@@ -1,4 +1,4 @@
-//! A worker with a service of its own: it finds words whose letters are those of another.
+//! A worker with a custom service that finds anagrams.
 //!
 //! ```sh
 //! node --port 9101                                         # a master
@@ -7,20 +7,21 @@
 //! node call 127.0.0.1:9101 anagrams.run '{"word":"evil"}'
 //! ```
 //!
-//! Implement [`Service`] and put it beside the built-ins; a worker offers it, and jobs and calls come.
+//! Implement [`Service`] and add it to a worker, which then offers it alongside the built-in services for jobs and
+//! calls.
 
 use std::collections::BTreeMap;
 use std::fs;
 
 use mutirao::{Context, Failure, Service, ServiceName, ServiceOffer, Stream, Value, Worker, json};
 
-/// `anagrams.run {"word":"listen"}`: the words of a list that have the same letters.
+/// A service that finds anagrams in a word list, called as `anagrams.run {"word":"listen"}`.
 struct Anagrams {
-    /// Words by their letters in order.
+    /// The words, keyed by their sorted letters.
     words: BTreeMap<String, Vec<String>>,
 }
 
-/// What is used where the system has no list of words.
+/// The fallback if the system has no word list.
 const FEW_WORDS: &str = "enlist listen silent tinsel inlets dusty study night thing evil live veil vile";
 
 impl Anagrams {
@@ -34,7 +35,7 @@ impl Anagrams {
     }
 }
 
-/// The letters of a word in order.
+/// The sorted letters of a word.
 fn letters(word: &str) -> String {
     let mut letters: Vec<char> = word.to_lowercase().chars().collect();
     letters.sort_unstable();
@@ -44,7 +45,7 @@ fn letters(word: &str) -> String {
 impl Service for Anagrams {
     fn offer(&self) -> ServiceOffer {
         let name = |name| ServiceName::new(name).expect("a good name");
-        // Asking twice gives the same answer, so a call that got lost may be repeated.
+        // The method is idempotent, so a lost call can safely be retried.
         ServiceOffer { name: name("anagrams"), methods: vec![name("run")], idempotent: vec![name("run")] }
     }
 
@@ -60,7 +61,7 @@ impl Service for Anagrams {
         Ok(json!({ "word": word, "anagrams": found }))
     }
 
-    /// A look into a map needs no thread.
+    /// A map lookup needs no thread.
     fn is_cheap(&self, _method: &str) -> bool {
         true
     }
@@ -68,7 +69,7 @@ impl Service for Anagrams {
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let master = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:9101".to_owned());
-    // Ctrl-C lets running jobs end, a second one ends the worker at once.
+    // Ctrl-C lets running jobs finish, and a second one stops the worker immediately.
     Worker::new()
         .master(master)
         .name("anagrams")

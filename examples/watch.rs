@@ -1,11 +1,11 @@
-//! A program with a node inside: it joins a cluster and tells who comes and goes.
+//! A program with an embedded node: it joins a cluster and prints which peers come and go.
 //!
 //! ```sh
 //! cargo run --example watch -- 127.0.0.1:9101
 //! ```
 //!
-//! Give it the address of a node that runs. It listens on a free port, so that the other can call it back, and ends
-//! with the first peer that is lost.
+//! Pass the address of a running node. The program listens on a free port, so that the other node can connect back, and
+//! exits when the first peer is lost.
 
 use std::sync::mpsc::channel;
 
@@ -14,7 +14,8 @@ use mutirao::{Event, EventKind, Master};
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let peer = std::env::args().nth(1).ok_or("give the address of a node, such as 127.0.0.1:9101")?;
     let (events, seen) = channel();
-    // The closure runs on the node's own thread, so it must not block. Nobody listens any more while the program ends.
+    // The closure runs on the node's own thread, so it must not block. Sending fails harmlessly while the program
+    // exits.
     let pass_on = move |event: &Event| drop(events.send(event.clone()));
     let node = Master::new().port(0).name("watcher").peer(peer).on_event(pass_on).start()?;
     println!("listening on {}", node.address());

@@ -1,8 +1,8 @@
 // Body of the fuzz target `core`, shared with the test that replays its corpus.
 //
-// The bytes are a program: each operation is one input to a node, or an answer to what the node asked for. Whatever
-// the order, the node must not panic, must not contradict itself (its invariants are checked in debug builds), must
-// name deadlines that a tick satisfies, and must do the same when it is given the same again.
+// The input bytes are interpreted as a program, in which each operation is an input to a node or a response to one of
+// its requests. In any order, the node must not panic, must keep its invariants (checked in debug builds), must clear
+// its due deadlines when ticked, and must be deterministic.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -17,10 +17,10 @@ use mutirao::wire::{
 
 mod group;
 
-/// Reads the program byte by byte; zeros after its end.
-struct Program<'a>(&'a [u8]);
+/// Reads the program byte by byte, yielding zeros after its end.
+struct FuzzProgram<'a>(&'a [u8]);
 
-impl Program<'_> {
+impl FuzzProgram<'_> {
     fn byte(&mut self) -> u8 {
         let Some((first, rest)) = self.0.split_first() else { return 0 };
         self.0 = rest;
@@ -60,7 +60,7 @@ fn presence(n: u8, m: u8) -> Option<Box<Presence>> {
     (!m.is_multiple_of(3)).then(|| Box::new(presence))
 }
 
-fn body(program: &mut Program<'_>) -> Body {
+fn body(program: &mut FuzzProgram<'_>) -> Body {
     let n = program.byte();
     let m = program.byte();
     match program.byte() % 12 {
@@ -80,7 +80,7 @@ fn body(program: &mut Program<'_>) -> Body {
 }
 
 fn play(bytes: &[u8]) -> Vec<Output> {
-    let mut program = Program(bytes);
+    let mut program = FuzzProgram(bytes);
     let first = program.byte();
     let peers = (0..first % 8 % 5).map(|n| mutirao::wire::Address::of(socket(n))).collect();
     let identity = Identity { server_id: server_id(0), name: "me".to_owned() };
@@ -88,12 +88,12 @@ fn play(bytes: &[u8]) -> Vec<Output> {
     let mut now = Time::ZERO;
     let seed = u64::from(program.byte());
     let mut node = Node::new(config, identity, seed, now).expect("lawful settings");
-    group::Begin::of(first).apply(&mut node, seed, now);
+    group::InitialGroup::of(first).apply(&mut node, seed, now);
     // Group writes that are not durable yet, oldest first.
     let mut unwritten = VecDeque::new();
-    let mut proofs = group::Proofs::default();
+    let mut proofs = group::FuzzProofs::default();
     let mut accepted = BTreeSet::new();
-    let mut asked = VecDeque::new();
+    let mut connecting = VecDeque::new();
     let mut opened = VecDeque::new();
     let mut trace = Vec::new();
     while !program.0.is_empty() {
@@ -110,19 +110,19 @@ fn play(bytes: &[u8]) -> Vec<Output> {
                 now = node.deadline().unwrap_or(now).max(now);
                 Input::Tick
             }
-            3 | 4 => match asked.pop_front() {
+            3 | 4 => match connecting.pop_front() {
                 Some(link) => {
                     opened.push_back(link);
                     Input::LinkOpened { link, local: socket(0), remote: socket(program.byte()) }
                 }
                 None => Input::Tick,
             },
-            5 => match asked.pop_front() {
+            5 => match connecting.pop_front() {
                 Some(link) => Input::LinkRefused { link, reason: "refused".to_owned() },
                 None => Input::LinkRefused { link: program.link(&opened), reason: "never asked".to_owned() },
             },
             6 => {
-                // No id is used twice.
+                // Link ids are never reused.
                 let mut link = LinkId(u64::from(program.byte()) * 2);
                 while !accepted.insert(link) {
                     link = LinkId(link.0 + 512);
@@ -166,7 +166,7 @@ fn play(bytes: &[u8]) -> Vec<Output> {
                 }
                 (None, 0) => Input::GroupTrouble { reason: Some("no room".to_owned()) },
                 (None, 1) => Input::GroupTrouble { reason: None },
-                // What is told twice.
+                // A repeated confirmation of an old write.
                 (None, old) => Input::GroupWritten { through: LogTicket(u64::from(old % 2)) },
             },
             11 => Input::Written { through: mutirao::core::Ticket(program.number()) },
@@ -174,13 +174,13 @@ fn play(bytes: &[u8]) -> Vec<Output> {
             13 | 14 => {
                 let id = program.byte();
                 let link = program.link(&opened);
-                let handed_on = || RequestId::new(format!("group-{}", id % 8));
+                let forwarded = || RequestId::new(format!("group-{}", id % 8));
                 let id = if id < 200 {
                     None
                 } else if id < 210 {
                     RequestId::new("proof")
                 } else {
-                    handed_on()
+                    forwarded()
                 };
                 Input::Message { link, message: Message { id, body: group::body(&mut program, link, &mut proofs) } }
             }
@@ -190,7 +190,7 @@ fn play(bytes: &[u8]) -> Vec<Output> {
             }
         };
         let ticked = input == Input::Tick;
-        // A tick that changes the group has it look around at once; soon it rests.
+        // A tick that changes the group makes another poll due immediately, so allow a few more ticks.
         for (nth, input) in std::iter::once(input).chain(std::iter::repeat_n(Input::Tick, 7)).enumerate() {
             if nth > 0 && !(ticked && node.deadline().is_some_and(|due| due <= now)) {
                 break;
@@ -198,12 +198,12 @@ fn play(bytes: &[u8]) -> Vec<Output> {
             node.handle(input, now);
             while let Some(output) = node.poll_output() {
                 match &output {
-                    Output::Open { link, .. } => asked.push_back(*link),
+                    Output::Open { link, .. } => connecting.push_back(*link),
                     Output::WriteGroup { ticket, .. } => unwritten.push_back(*ticket),
-                    Output::Send { link, message } => proofs.heard(*link, &message.body),
+                    Output::Send { link, message } => proofs.on_node_message(*link, &message.body),
                     Output::Close { link } => {
                         proofs.closed(*link);
-                        asked.retain(|known| known != link);
+                        connecting.retain(|known| known != link);
                         opened.retain(|known| known != link);
                     }
                     _ => {}
@@ -223,7 +223,7 @@ fn play(bytes: &[u8]) -> Vec<Output> {
     trace
 }
 
-/// Runs the program twice: it must not panic, and do the same both times.
+/// Runs the program twice, and checks that both runs produce the same outputs.
 pub(crate) fn run(bytes: &[u8]) {
     assert_eq!(play(bytes), play(bytes), "same inputs, same outputs");
 }

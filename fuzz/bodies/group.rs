@@ -1,8 +1,8 @@
-// The group in the body of the fuzz target `core`: what is stored of it, what members and strangers say of it, and
-// proofs of its key.
+// The consensus part of the fuzz target `core`: stored group states, messages from members and outsiders, and proofs of
+// the group key.
 //
-// Links prove the key by construction, since no fuzzer guesses an HMAC; what is said on them is as hostile as on the
-// others. Whatever members gone mad say, the node must not panic.
+// The harness computes valid proofs, since no fuzzer can guess an HMAC. Messages on proven links are as hostile as on
+// the others: whatever faulty members send, the node must not panic.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,38 +16,39 @@ use mutirao::wire::{
 };
 use ring::hmac;
 
-use super::{Program, server_id, socket};
+use super::{FuzzProgram, server_id, socket};
 
 /// The group of the node, if it has one.
 const GROUP: &str = "aaaaaaaa-0000";
 const OTHER: &str = "bbbbbbbb-0000";
 const KEY: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
 
-/// What the node begins with.
+/// The node's initial group state.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Begin {
-    /// It takes no part in agreement.
+pub(super) enum InitialGroup {
+    /// Consensus is disabled.
     Alone,
-    /// It has no group yet.
+    /// The node has no group yet.
     Fresh,
-    /// It is one of three voters.
-    OfThree,
-    /// It is the only member.
+    /// The node is one of three voters.
+    OneOfThree,
+    /// The node is the only member.
     Founder,
 }
 
-impl Begin {
-    pub(super) fn of(byte: u8) -> Begin {
-        [Begin::Alone, Begin::OfThree, Begin::Founder, Begin::Fresh][usize::from(byte / 8 % 4)]
+impl InitialGroup {
+    pub(super) fn of(byte: u8) -> InitialGroup {
+        [InitialGroup::Alone, InitialGroup::OneOfThree, InitialGroup::Founder, InitialGroup::Fresh]
+            [usize::from(byte / 8 % 4)]
     }
 
-    /// Switches agreement on.
+    /// Enables consensus on the node with this initial state.
     pub(super) fn apply(self, node: &mut Node, seed: u64, now: Time) {
         let stored = match self {
-            Begin::Alone => return,
-            Begin::Fresh => StoredGroup::fresh(id("0000000000")),
-            Begin::OfThree => stored(3),
-            Begin::Founder => stored(1),
+            InitialGroup::Alone => return,
+            InitialGroup::Fresh => StoredGroup::fresh(id("0000000000")),
+            InitialGroup::OneOfThree => stored(3),
+            InitialGroup::Founder => stored(1),
         };
         node.agree(AgreementConfig::default(), stored, [7; 32], seed, now).expect("it is sound");
     }
@@ -57,7 +58,7 @@ fn id(text: &str) -> GroupId {
     GroupId::new(text).expect("eight or more of its digits")
 }
 
-/// The text of the ledger at an index, with so many members.
+/// The text of a ledger at `index` with this number of members.
 fn ledger(index: u64, members: u64) -> String {
     let member = |n: u64| {
         let server = server_id(if n == 1 { 0 } else { n as u8 });
@@ -88,38 +89,38 @@ fn stored(members: u64) -> StoredGroup {
     }
 }
 
-/// What was asked for on a link, and by whom.
-pub(super) struct Asked {
+/// A challenge sent to the node, and the member that sent it.
+pub(super) struct SentChallenge {
     raft_id: u64,
     challenge: String,
 }
 
-/// The proofs that are under way, and what was proved.
+/// The state of the authentication handshakes on all links.
 #[derive(Default)]
-pub(super) struct Proofs {
-    /// By dialled link: the node's challenge.
-    dialled: BTreeMap<LinkId, String>,
-    /// By accepted link: who has asked, and what the node has countered.
-    accepted: BTreeMap<LinkId, (Asked, Option<String>)>,
-    /// As whom each link speaks.
-    speaks: BTreeMap<LinkId, u64>,
-    /// What tells the node's process from others of its id, once it has said it.
+pub(super) struct FuzzProofs {
+    /// The node's challenge on each outbound link.
+    outbound: BTreeMap<LinkId, String>,
+    /// For each accepted link, the challenge sent to the node and the node's counter-challenge.
+    accepted: BTreeMap<LinkId, (SentChallenge, Option<String>)>,
+    /// The member that each link has authenticated as.
+    identities: BTreeMap<LinkId, u64>,
+    /// The node's process id (`RUN`), once it has sent it.
     run: String,
 }
 
-/// The process behind a link: of each id there are two, so that some are at two addresses at once.
+/// The process id used on a link. Each member has two, so that some ids appear duplicated.
 fn run(link: LinkId) -> String {
     format!("{:032x}", link.0 / 4 % 2)
 }
 
-impl Proofs {
-    /// The node has said this.
-    pub(super) fn heard(&mut self, link: LinkId, body: &Body) {
+impl FuzzProofs {
+    /// Records the challenge in a message that the node has sent.
+    pub(super) fn on_node_message(&mut self, link: LinkId, body: &Body) {
         let Body::Proof(proof) = body else { return };
         match &**proof {
             Proof::Challenge { challenge, run, .. } => {
                 self.run.clone_from(run);
-                self.dialled.insert(link, challenge.clone());
+                self.outbound.insert(link, challenge.clone());
             }
             Proof::Counter { challenge, run, .. } => {
                 self.run.clone_from(run);
@@ -132,19 +133,19 @@ impl Proofs {
     }
 
     pub(super) fn closed(&mut self, link: LinkId) {
-        self.dialled.remove(&link);
+        self.outbound.remove(&link);
         self.accepted.remove(&link);
-        self.speaks.remove(&link);
+        self.identities.remove(&link);
     }
 
-    /// The next step of a proof on this link, as the member of this number.
+    /// Produces the next handshake message on this link, acting as the member `raft_id`.
     pub(super) fn step(&mut self, link: LinkId, raft_id: u64) -> Proof {
         let party = |raft_id: u64| (server_id(raft_id as u8 % 8), raft_id);
         let text = |raft_id: u64| format!("{}/{raft_id}/{}", party(raft_id).0.as_str(), run(link));
         let node = format!("{}/1/{}", server_id(0).as_str(), self.run);
         let ours = "ffeeddccbbaa99887766554433221100";
-        if let Some(challenge) = self.dialled.get(&link) {
-            self.speaks.insert(link, raft_id);
+        if let Some(challenge) = self.outbound.get(&link) {
+            self.identities.insert(link, raft_id);
             let proof = prove("accepter", [&node, &text(raft_id), challenge, ours]);
             let server_id = party(raft_id).0;
             return Proof::Counter {
@@ -159,12 +160,12 @@ impl Proofs {
             };
         }
         if let Some((asked, Some(countered))) = self.accepted.get(&link) {
-            self.speaks.insert(link, asked.raft_id);
+            self.identities.insert(link, asked.raft_id);
             return Proof::Response {
                 proof: prove("dialler", [&text(asked.raft_id), &node, &asked.challenge, countered]),
             };
         }
-        self.accepted.insert(link, (Asked { raft_id, challenge: ours.to_owned() }, None));
+        self.accepted.insert(link, (SentChallenge { raft_id, challenge: ours.to_owned() }, None));
         Proof::Challenge {
             group_id: id(GROUP),
             raft_id: RaftId(raft_id),
@@ -175,21 +176,21 @@ impl Proofs {
         }
     }
 
-    /// As whom the link speaks; 2 where nothing was proved.
-    fn speaker(&self, link: LinkId) -> u64 {
-        self.speaks.get(&link).copied().unwrap_or(2)
+    /// The member that the link has authenticated as, or 2 if it has not.
+    fn identity_on(&self, link: LinkId) -> u64 {
+        self.identities.get(&link).copied().unwrap_or(2)
     }
 }
 
-/// Dialler, accepter and their challenges, proved by one of them.
-fn prove(end: &str, [dialler, accepter, asked, countered]: [&str; 4]) -> String {
-    let text = ["mutirao group", end, GROUP, dialler, accepter, asked, countered].join("\0");
+/// Signs both ends' identities and challenges on behalf of `end`.
+fn prove(end: &str, [initiator, accepter, asked, countered]: [&str; 4]) -> String {
+    let text = ["mutirao group", end, GROUP, initiator, accepter, asked, countered].join("\0");
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, KEY.as_bytes()), text.as_bytes());
     tag.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A number: small as a rule, sometimes one at which reckoning overflows.
-fn number(program: &mut Program<'_>) -> u64 {
+/// A number that is usually small, and sometimes large enough to cause overflows.
+fn number(program: &mut FuzzProgram<'_>) -> u64 {
     match program.byte() {
         byte @ 0..=199 => u64::from(byte % 20),
         byte @ 200..=239 => u64::from(byte) * 1000,
@@ -201,7 +202,7 @@ fn number(program: &mut Program<'_>) -> u64 {
     }
 }
 
-fn raft_id(program: &mut Program<'_>) -> RaftId {
+fn raft_id(program: &mut FuzzProgram<'_>) -> RaftId {
     RaftId(match program.byte() {
         byte @ 0..=239 => u64::from(byte % 6),
         240..=247 => 100,
@@ -209,7 +210,7 @@ fn raft_id(program: &mut Program<'_>) -> RaftId {
     })
 }
 
-fn raft_ids(program: &mut Program<'_>) -> Vec<RaftId> {
+fn raft_ids(program: &mut FuzzProgram<'_>) -> Vec<RaftId> {
     match program.byte() % 8 {
         0..=1 => (1..=3).map(RaftId).collect(),
         2 => vec![RaftId(1)],
@@ -217,20 +218,20 @@ fn raft_ids(program: &mut Program<'_>) -> Vec<RaftId> {
     }
 }
 
-fn name(program: &mut Program<'_>) -> String {
+fn name(program: &mut FuzzProgram<'_>) -> String {
     ["x", "y", "capacity", "forget", "release", "", "\u{7}"][usize::from(program.byte() % 7)].to_owned()
 }
 
-fn term(program: &mut Program<'_>) -> Duration {
+fn duration(program: &mut FuzzProgram<'_>) -> Duration {
     Duration::from_millis([1000, 0, 10_000, 3_600_000, 3_600_001, u64::MAX][usize::from(program.byte() % 6)])
 }
 
-fn value(program: &mut Program<'_>) -> Json {
+fn value(program: &mut FuzzProgram<'_>) -> Json {
     let texts = ["null", "1", "200", "-1", "1e99", "\"x\"", "{}", "18446744073709551615", "5000"];
     Json::new(texts[usize::from(program.byte()) % texts.len()]).expect("it is JSON")
 }
 
-fn new_member(program: &mut Program<'_>) -> NewMember {
+fn new_member(program: &mut FuzzProgram<'_>) -> NewMember {
     let n = program.byte() % 8;
     NewMember {
         server_id: server_id(n),
@@ -240,12 +241,15 @@ fn new_member(program: &mut Program<'_>) -> NewMember {
     }
 }
 
-fn command(program: &mut Program<'_>) -> Command {
+fn command(program: &mut FuzzProgram<'_>) -> Command {
     match program.byte() % 12 {
         0..=1 => Command::Set { name: name(program), value: value(program) },
-        2..=3 => {
-            Command::Acquire { name: name(program), holder: name(program), ttl: term(program), ahead: number(program) }
-        }
+        2..=3 => Command::Acquire {
+            name: name(program),
+            holder: name(program),
+            ttl: duration(program),
+            ahead: number(program),
+        },
         4 => Command::Release { name: name(program), fence: number(program) },
         5 => Command::Expire { name: name(program), fence: number(program) },
         6 => {
@@ -265,11 +269,11 @@ fn command(program: &mut Program<'_>) -> Command {
     }
 }
 
-fn group_id(program: &mut Program<'_>) -> GroupId {
+fn group_id(program: &mut FuzzProgram<'_>) -> GroupId {
     id(if program.byte() % 16 == 15 { OTHER } else { GROUP })
 }
 
-fn entries(program: &mut Program<'_>, after: u64) -> Vec<LedgerEntry> {
+fn entries(program: &mut FuzzProgram<'_>, after: u64) -> Vec<LedgerEntry> {
     let count = program.byte() % 5;
     let mut entries = Vec::new();
     for nth in 0..u64::from(count) {
@@ -289,7 +293,7 @@ fn entries(program: &mut Program<'_>, after: u64) -> Vec<LedgerEntry> {
     entries
 }
 
-fn sets(program: &mut Program<'_>) -> VoterSets {
+fn sets(program: &mut FuzzProgram<'_>) -> VoterSets {
     match program.byte() % 4 {
         0..=1 => VoterSets { voters: (1..=3).map(RaftId).collect(), ..VoterSets::default() },
         2 => VoterSets { voters: raft_ids(program), learners: raft_ids(program), ..VoterSets::default() },
@@ -303,8 +307,8 @@ fn sets(program: &mut Program<'_>) -> VoterSets {
     }
 }
 
-/// A piece of a snapshot: of a sound text as a rule, whole or in two.
-fn piece(program: &mut Program<'_>) -> AgreeKind {
+/// A snapshot chunk, usually all or half of a valid ledger.
+fn snapshot_chunk(program: &mut FuzzProgram<'_>) -> AgreeKind {
     let last_index = number(program);
     let last_term = number(program);
     let text = match program.byte() % 8 {
@@ -322,7 +326,7 @@ fn piece(program: &mut Program<'_>) -> AgreeKind {
     AgreeKind::Snapshot { last_index, last_term, members: sets(program), offset, data: data.to_owned(), done }
 }
 
-fn context(program: &mut Program<'_>) -> Option<String> {
+fn context(program: &mut FuzzProgram<'_>) -> Option<String> {
     match program.byte() % 4 {
         0 => None,
         1 => Some("x".repeat(65)),
@@ -330,8 +334,8 @@ fn context(program: &mut Program<'_>) -> Option<String> {
     }
 }
 
-/// What a member says, or one who claims to be one.
-fn letter(program: &mut Program<'_>, envelope: Envelope) -> Body {
+/// A Raft message from a real or pretended member.
+fn raft_message(program: &mut FuzzProgram<'_>, envelope: Envelope) -> Body {
     match program.byte() % 12 {
         0..=1 => Body::Elect(Box::new(Elect {
             envelope,
@@ -368,7 +372,7 @@ fn letter(program: &mut Program<'_>, envelope: Envelope) -> Body {
             let kind = AgreeKind::Heartbeat { leader_commit: number(program), context: context(program) };
             Body::Agree(Box::new(Agree { envelope, kind }))
         }
-        8 => Body::Agree(Box::new(Agree { envelope, kind: piece(program) })),
+        8 => Body::Agree(Box::new(Agree { envelope, kind: snapshot_chunk(program) })),
         _ => {
             let kind = match program.byte() % 6 {
                 0..=2 => AgreeAnswerKind::Append {
@@ -385,8 +389,8 @@ fn letter(program: &mut Program<'_>, envelope: Envelope) -> Body {
     }
 }
 
-/// What clients and joiners say.
-fn request(program: &mut Program<'_>) -> Body {
+/// A request from a client or a joining master, or an admission.
+fn request(program: &mut FuzzProgram<'_>) -> Body {
     match program.byte() % 12 {
         0 => Body::ElectQuestion,
         1 => Body::LedgerQuestion,
@@ -405,7 +409,7 @@ fn request(program: &mut Program<'_>) -> Body {
             let holder = name(program);
             let fence = number(program);
             let action = match program.byte() % 4 {
-                0 => LeaseAction::Acquire { holder, ttl: term(program), wait: term(program) },
+                0 => LeaseAction::Acquire { holder, ttl: duration(program), wait: duration(program) },
                 1 => LeaseAction::Renew { holder, fence },
                 2 => LeaseAction::Release { holder, fence },
                 _ => LeaseAction::Tick { holder, fence, tick: number(program), back: program.byte() & 1 == 1 },
@@ -441,8 +445,8 @@ fn request(program: &mut Program<'_>) -> Body {
     }
 }
 
-/// One message of the group on this link.
-pub(super) fn body(program: &mut Program<'_>, link: LinkId, proofs: &mut Proofs) -> Body {
+/// Generates a consensus message for this link.
+pub(super) fn body(program: &mut FuzzProgram<'_>, link: LinkId, proofs: &mut FuzzProofs) -> Body {
     match program.byte() % 8 {
         0..=1 => {
             let raft_id = u64::from(program.byte() % 4) + u64::from(program.byte() < 250);
@@ -462,10 +466,10 @@ pub(super) fn body(program: &mut Program<'_>, link: LinkId, proofs: &mut Proofs)
         }
         2..=3 => request(program),
         _ => {
-            let from = if program.byte() < 230 { RaftId(proofs.speaker(link)) } else { raft_id(program) };
+            let from = if program.byte() < 230 { RaftId(proofs.identity_on(link)) } else { raft_id(program) };
             let to = if program.byte() < 230 { RaftId(1) } else { raft_id(program) };
             let envelope = Envelope { group_id: group_id(program), from, to, term: number(program) };
-            letter(program, envelope)
+            raft_message(program, envelope)
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Any bytes as HTTP: reading never panics, and finds the same requests however the bytes are cut. A body that the
-//! proxy copies keeps its content and ends where the original does.
+//! Fuzzes HTTP parsing: it never panics, and finds the same requests however the bytes are split. A body that the proxy
+//! copies keeps its content and ends where the original does.
 
 use mutirao::http::framing::{BodyCopier, BodyDecoder, Length, MAX_BODY_BYTES, Reader, ResponseHead, field_space};
 use mutirao::time::Time;
 
-/// Runs one case. Panics where a law is broken.
+/// Runs one case. Panics if an invariant is violated.
 pub(crate) fn run(bytes: &[u8]) {
     let whole = requests(bytes, usize::MAX);
     for piece in [1, 2 + bytes.len() % 61] {
@@ -33,7 +33,7 @@ fn copy(body: &[u8], length: Length) {
     assert_eq!((original.1, copy.1), copier.is_done().then_some((used, copied.len())).unzip(), "the ends");
 }
 
-/// The content before the first violation, and where the body ends if it does.
+/// Decodes a body up to the first protocol error. Returns its content, and its end offset if it is complete.
 fn decode(body: &[u8], length: Length) -> (Vec<u8>, Option<usize>) {
     let mut decoder = BodyDecoder::new(length);
     let mut rest = body;
@@ -45,7 +45,7 @@ fn decode(body: &[u8], length: Length) -> (Vec<u8>, Option<usize>) {
     (content, None)
 }
 
-/// The requests before the first violation.
+/// Parses the requests up to the first protocol error, feeding `piece` bytes at a time.
 fn requests(bytes: &[u8], piece: usize) -> Vec<(String, Vec<u8>)> {
     let mut reader = Reader::default();
     let mut found = Vec::new();

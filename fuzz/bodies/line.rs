@@ -1,7 +1,8 @@
-//! Any bytes, cut anyhow, at any time: the edge never panics, never holds much, and does not depend on the cuts.
+//! Fuzzes a `Session` with arbitrary bytes, splits and timing: it never panics, uses bounded memory, and does not
+//! depend on how the input is split.
 //!
-//! The first byte of the data says who opened the connection and what is known of the peer, the second how the
-//! rest, the stream itself, is cut. A corpus file that begins with `i1` is an accepted connection.
+//! The first byte selects who opened the connection and the peer's dialect, and the second seeds how the remaining
+//! bytes are split. A corpus file that begins with `i1` is an accepted connection.
 
 use std::time::Duration;
 
@@ -11,21 +12,21 @@ use mutirao::wire::{
     Message, Prepared, Presence, ReleaseAnswer, Role, ServerId, Session, StatusAck, Turn, WorkerAlive,
 };
 
-/// Runs one case. Panics where a law is broken.
+/// Runs one case. Panics if an invariant is violated.
 pub(crate) fn run(data: &[u8]) {
-    let [who, how, stream @ ..] = data else { return };
-    let whole = Link::new(*who).feed_all(stream, &mut |rest: &[u8]| rest.len());
-    let mut chance = Chance(u64::from(*how));
-    let cut = Link::new(*who).feed_all(stream, &mut |rest: &[u8]| 1 + chance.below(rest.len().min(40)));
+    let [kind, seed, stream @ ..] = data else { return };
+    let whole = FuzzedLink::new(*kind).feed_all(stream, &mut |rest: &[u8]| rest.len());
+    let mut rng = SplitMix(u64::from(*seed));
+    let cut = FuzzedLink::new(*kind).feed_all(stream, &mut |rest: &[u8]| 1 + rng.below(rest.len().min(40)));
     assert_eq!(whole, cut, "the cuts made a difference");
     if stream.len() <= 4096 {
-        let drip = Link::new(*who).feed_all(stream, &mut |_: &[u8]| 1);
+        let drip = FuzzedLink::new(*kind).feed_all(stream, &mut |_: &[u8]| 1);
         assert_eq!(whole, drip, "byte by byte made a difference");
     }
-    Link::new(*who).feed_slowly(stream, &mut Chance(u64::from(*how)));
+    FuzzedLink::new(*kind).feed_slowly(stream, &mut SplitMix(u64::from(*seed)));
 }
 
-/// Everything that an edge has shown to the outside.
+/// Everything that a session has produced.
 #[derive(Debug, PartialEq, Eq)]
 struct Transcript {
     messages: Vec<Message>,
@@ -34,28 +35,28 @@ struct Transcript {
     heartbeats: u64,
 }
 
-struct Link {
+struct FuzzedLink {
     session: Session,
-    /// The turns of submitted jobs, which are answered last.
+    /// The request sequence numbers of submitted jobs, which are answered last.
     jobs: Vec<Turn>,
     prepared: Prepared,
     me: Presence,
     now: Time,
     is_outbound: bool,
-    shown: Transcript,
+    transcript: Transcript,
 }
 
-impl Link {
-    fn new(who: u8) -> Link {
-        let mut session = match who {
+impl FuzzedLink {
+    fn new(kind: u8) -> FuzzedLink {
+        let mut session = match kind {
             b'n' => Session::opened(Some(Dialect::Native)),
             b's' => Session::opened(Some(Dialect::Seed)),
             b'2' => Session::opened(Some(Dialect::Gen2025_2)),
             b'o' | b'w' => Session::opened(None),
             _ => Session::accepted(),
         };
-        let works = who == b'w';
-        let outbound = b"ns2ow".contains(&who);
+        let works = kind == b'w';
+        let outbound = b"ns2ow".contains(&kind);
         let server_id = ServerId::new("2f1e0000-0000-4000-8000-000000000001").expect("it is short and printable");
         let me = Presence {
             server_id: server_id.clone(),
@@ -71,15 +72,15 @@ impl Link {
             let alive = WorkerAlive { worker: server_id.clone(), owner: None, listens: None, native: None };
             session.send(&Message::plain(Body::WorkerAlive(Box::new(alive))), &mut Vec::new());
         }
-        let shown = Transcript { messages: Vec::new(), closed: None, out: Vec::new(), heartbeats: 0 };
-        Link {
+        let transcript = Transcript { messages: Vec::new(), closed: None, out: Vec::new(), heartbeats: 0 };
+        FuzzedLink {
             session,
             jobs: Vec::new(),
             prepared: Prepared::new(&server_id),
             me,
             now: Time::ZERO,
             is_outbound: outbound,
-            shown,
+            transcript,
         }
     }
 
@@ -92,57 +93,57 @@ impl Link {
         self.end()
     }
 
-    /// Lets time pass between the chunks, and fires the deadlines that pass with it.
-    fn feed_slowly(mut self, mut stream: &[u8], chance: &mut Chance) {
+    /// Feeds the stream with random delays between chunks, firing the deadlines that expire meanwhile.
+    fn feed_slowly(mut self, mut stream: &[u8], rng: &mut SplitMix) {
         let length = stream.len();
         while !stream.is_empty() {
-            let (chunk, rest) = stream.split_at(1 + chance.below(stream.len()));
+            let (chunk, rest) = stream.split_at(1 + rng.below(stream.len()));
             self.feed(chunk);
             stream = rest;
-            let pause = [0, 1, 99, 100, 101, 250, 10_000, 60_000][chance.below(8)];
+            let pause = [0, 1, 99, 100, 101, 250, 10_000, 60_000][rng.below(8)];
             let until = self.now + Duration::from_millis(pause);
             while let Some(deadline) = self.session.deadline().filter(|deadline| *deadline <= until) {
                 assert!(deadline >= self.now, "a deadline that has passed was not acted upon");
                 self.now = deadline;
-                while let Some(decoded) = self.session.expire(&self.prepared, self.now, &mut self.shown.out) {
+                while let Some(decoded) = self.session.expire(&self.prepared, self.now, &mut self.transcript.out) {
                     self.act(decoded);
                 }
                 assert!(self.session.deadline() > Some(self.now) || self.session.deadline().is_none(), "it would spin");
             }
             self.now = until;
         }
-        // The worst is an error answer of some 200 bytes to a line of two.
+        // The worst case is an error of about 200 bytes in answer to a line of two bytes.
         assert!(self.end().out.len() <= 4096 + 256 * length, "a flood of answers");
     }
 
     fn feed(&mut self, mut chunk: &[u8]) {
-        while let Some(decoded) = self.session.poll(&self.prepared, &mut chunk, self.now, &mut self.shown.out) {
+        while let Some(decoded) = self.session.poll(&self.prepared, &mut chunk, self.now, &mut self.transcript.out) {
             self.act(decoded);
         }
         assert!(chunk.is_empty(), "bytes were left");
         if self.jobs.is_empty() {
-            // Beside a line that is begun, a registration may wait.
+            // A pending registration may be buffered in addition to an incomplete line.
             assert!(self.session.heap_bytes() <= 2 * (MAX_LINE_BYTES + 1) + 1024);
             assert!(self.session.deadline().is_some() || self.session.heap_bytes() == 0, "memory without a deadline");
         }
     }
 
     fn end(mut self) -> Transcript {
-        while let Some(decoded) = self.session.finish(&self.prepared, self.now, &mut self.shown.out) {
+        while let Some(decoded) = self.session.finish(&self.prepared, self.now, &mut self.transcript.out) {
             self.act(decoded);
         }
-        if self.shown.closed.is_none() {
-            self.jobs.drain(..).for_each(|turn| self.session.answer(turn, None, &mut self.shown.out));
+        if self.transcript.closed.is_none() {
+            self.jobs.drain(..).for_each(|turn| self.session.answer(turn, None, &mut self.transcript.out));
             assert_eq!(self.session.heap_bytes(), 0);
         }
-        self.shown.heartbeats += self.session.take_heartbeats();
-        self.shown
+        self.transcript.heartbeats += self.session.take_heartbeats();
+        self.transcript
     }
 
-    /// Answers as a core would, so that the order and the form of answers are part of what is compared. Submitted jobs
-    /// are answered last.
+    /// Responds as a real node would, so that the order and format of responses are compared too. Submitted jobs are
+    /// answered last.
     fn act(&mut self, decoded: Decoded) {
-        assert_eq!(self.shown.closed, None, "something came after the request to close");
+        assert_eq!(self.transcript.closed, None, "something came after the request to close");
         match decoded {
             Decoded::Refused(_) => panic!("the session writes refusals"),
             Decoded::Stray { line, .. } => assert!(line.chars().count() <= 120, "a quote is short"),
@@ -152,7 +153,7 @@ impl Link {
                     self.answer(&refusal, Some(refusal.body.clone()));
                 }
             }
-            Decoded::Close(reason) => self.shown.closed = Some(reason),
+            Decoded::Close(reason) => self.transcript.closed = Some(reason),
             Decoded::Message(message) => {
                 let me = &self.me.server_id;
                 let answer = match &message.body {
@@ -169,7 +170,7 @@ impl Link {
                         let refused = LoanAnswer::Rejected { master: Some(me.clone()), reason: "refused".to_owned() };
                         Some(Body::LoanAnswer(Box::new(refused)))
                     }
-                    Body::Register(comer) if !comer.wants_ack => Some(Body::NoTask),
+                    Body::Register(registration) if !registration.wants_ack => Some(Body::NoTask),
                     Body::Register(_) | Body::Returned(_) | Body::Move(_) => Some(Body::StatusAck(Box::default())),
                     Body::Release(release) => {
                         let master = Some(me.clone());
@@ -185,7 +186,7 @@ impl Link {
                 } else {
                     self.answer(&message, answer);
                 }
-                self.shown.messages.push(message);
+                self.transcript.messages.push(message);
             }
         }
     }
@@ -193,17 +194,17 @@ impl Link {
     fn answer(&mut self, asked: &Message, body: Option<Body>) {
         let answer = body.map(|body| Message { id: asked.id.clone(), body });
         match (self.session.take_turn(asked), &answer) {
-            (Some(turn), answer) => self.session.answer(turn, answer.as_ref(), &mut self.shown.out),
-            (None, Some(answer)) => self.session.send(answer, &mut self.shown.out),
+            (Some(turn), answer) => self.session.answer(turn, answer.as_ref(), &mut self.transcript.out),
+            (None, Some(answer)) => self.session.send(answer, &mut self.transcript.out),
             (None, None) => {}
         }
     }
 }
 
-/// A small generator: one byte of the data decides all the cuts (splitmix64).
-struct Chance(u64);
+/// A SplitMix64 generator, seeded by one input byte, that decides where the input is split.
+struct SplitMix(u64);
 
-impl Chance {
+impl SplitMix {
     fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;

@@ -1,12 +1,12 @@
-//! Any line: decoding never panics, and what was decoded is the same after it was encoded and decoded again. So is
-//! every error answer. The same bytes are also read as a datagram on the port of gossip.
+//! Fuzzes message decoding: it never panics, and every decoded message or error answer survives a round trip. The same
+//! bytes are also read as a datagram on the gossip port.
 
 use mutirao::wire::course::Payload;
 use mutirao::wire::doctor::Echo;
 use mutirao::wire::gossip::{MAX_PACKET_BYTES, Packet};
 use mutirao::wire::{Body, MAX_LINE_BYTES, ServerId, Undecoded, decode, encode};
 
-/// Runs one case. Panics where a law is broken.
+/// Runs one case. Panics if an invariant is violated.
 pub(crate) fn run(line: &[u8]) {
     datagram(line);
     let mut message = match decode(line) {
@@ -14,7 +14,7 @@ pub(crate) fn run(line: &[u8]) {
         Err(Undecoded::Refused(answer)) => *answer,
         Err(Undecoded::Ignored) => return,
     };
-    // Which fields were ignored is for the answer, and never sent.
+    // The list of ignored fields is only used for the answer, and is never encoded.
     match &mut message.body {
         Body::Submit(submit) => submit.ignored = None,
         Body::Call(call) => call.ignored = None,
@@ -25,7 +25,7 @@ pub(crate) fn run(line: &[u8]) {
     encode(&message, &mut encoded);
     let (newline, rendered) = encoded.split_last().expect("a line has a newline");
     assert_eq!((*newline, rendered.contains(&b'\n')), (b'\n', false), "one line");
-    // Encoding may lengthen a line, and a page or a sentence beyond the limit is cut.
+    // Encoding may lengthen a line, and a page or a text beyond the limit is truncated.
     if rendered.len() <= MAX_LINE_BYTES {
         let again = decode(rendered);
         if let (Body::Course(first), Ok(Body::Course(second))) = (&mut message.body, again.as_ref().map(|it| &it.body))

@@ -1,4 +1,4 @@
-//! What the neighbours of a lab get on its machine: the owner's grants, and how many slots.
+//! Tests the access that a lab's neighbours get on its machine: the owner's grants and the number of slots.
 #![cfg(target_os = "linux")]
 
 use std::fs;
@@ -12,8 +12,8 @@ fn submit(borrower: &Account, job: &str) -> String {
     borrower.ok(&format!("node submit --needs desk --attempts 1 {job} >job; cut -d ' ' -f 1 job"))
 }
 
-/// All that is said about a command when it has ended there.
-fn end_of(borrower: &Account, line: &str) -> String {
+/// Runs a command on the owner's machine, and returns the output of `node job show` once it has finished.
+fn run_to_end(borrower: &Account, line: &str) -> String {
     let job = submit(borrower, &format!("-- sh -c '{line}'"));
     wait_within(GUEST_DEADLINE, line, || {
         let shown = borrower.ok(&format!("node job show --json {job} || true"));
@@ -32,21 +32,21 @@ fn a_member_gets_the_grants_of_an_invited_neighbour_only_while_its_circle_is_tru
     let namesake = invited(&owner, "--circle physics", &format!("{LOCAL} --name rui"));
     let read = format!("cat {}", owner.path("shared/data").display());
 
-    assert!(end_of(&rui, &read).contains("granted"));
-    assert!(end_of(&namesake, &read).contains("Permission denied"));
+    assert!(run_to_end(&rui, &read).contains("granted"));
+    assert!(run_to_end(&namesake, &read).contains("Permission denied"));
     owner.ok("node up --trust-circle fysics 2>&1 | grep 'no such circle'");
     owner.ok("node up --trust-circle physics");
-    assert!(end_of(&namesake, &read).contains("granted"));
+    assert!(run_to_end(&namesake, &read).contains("granted"));
     owner.ok("node up --unset trust-circle");
-    assert!(end_of(&namesake, &read).contains("Permission denied"));
+    assert!(run_to_end(&namesake, &read).contains("Permission denied"));
 
     owner.until("node loan ls --totals | grep '^rui@physics: lent'");
     owner.until("node member ls | grep -E '^rui@physics .* ALIVE'");
 
-    // The lab that has called knows the circle from its roster, and not from a token.
+    // The lab that opened the connection knows the circle from its roster, not from a token.
     owner.ok("node up --unset has");
     namesake.ok(&format!("node up --has desk --share {}", owner.path("shared").display()));
-    assert!(end_of(&owner, &read).contains("Permission denied"));
+    assert!(run_to_end(&owner, &read).contains("Permission denied"));
     owner.until("node history | grep rui-worker@physics");
 }
 

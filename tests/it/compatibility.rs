@@ -1,7 +1,7 @@
-//! What an earlier release has written opens with this one, and everything is there.
+//! Checks that this release opens the state written by an earlier one without losing anything.
 //!
-//! `tests/fixtures/state-0.1.tar.gz` is the state directory of a master of release 0.1, as [`fill`] has filled it. That
-//! of another release is made by its binary:
+//! `tests/fixtures/state-0.1.tar.gz` is the state directory of a release 0.1 master, populated by [`fill`]. To generate
+//! the fixture for a release, run this with its binary:
 //!
 //! ```sh
 //! MUTIRAO_RELEASE=/path/to/node-0.1 cargo test --test it compatibility -- --ignored
@@ -17,13 +17,13 @@ use serde_json::{Value, json};
 
 use crate::support::files::entries;
 use crate::support::ports::free_port;
-use crate::support::process::{Process, succeeds};
-use crate::support::{FakePeer, NodeProcess, fake_peer::Closing, wait_until, with};
+use crate::support::process::{TestProcess, succeeds};
+use crate::support::{FakePeer, NodeProcess, fake_peer::ClosePolicy, wait_until, with};
 
-/// Where the foreign peer listened when the fixture was made. The test does not call it.
-const FOREIGN: &str = "127.0.0.1:27949";
+/// Where the third-party peer listened when the fixture was made. The test does not connect to it.
+const THIRD_PARTY_PEER: &str = "127.0.0.1:27949";
 
-/// Jobs that wait: key, parameters, priority. Key and parameters are such as are easily altered.
+/// The waiting jobs: key, parameters and priority. The values are ones that a conversion could easily alter.
 fn waiting() -> [(&'static str, Value, u8); 4] {
     [
         ("wait-text", json!("São Paulo \u{1f33e}"), 4),
@@ -51,7 +51,7 @@ fn run_jobs(node: &NodeProcess, endings: &[(&str, Value)]) {
     }
 }
 
-/// Gives a master something of each kind to remember, and returns what must be found again.
+/// Populates a master with every kind of persistent state, and returns the values to check after the upgrade.
 fn fill(node: &NodeProcess) -> Value {
     for (name, value) in [("capacity", json!(200)), ("hold", json!(1500)), ("lend", json!("group"))] {
         ask(node, &json!({"TASK": "SETTINGS", "NAME": name, "VALUE": value}));
@@ -82,7 +82,7 @@ fn fill(node: &NodeProcess) -> Value {
     json!({"server_id": node.server_id(), "group_id": group, "jobs": ids, "held": held, "fence": fence})
 }
 
-fn master_with_a_group(node: &NodeProcess) {
+fn wait_until_leading(node: &NodeProcess) {
     wait_until("the master to lead its own group", || {
         node.ask(r#"{"TASK":"SETTINGS","NAME":"capacity","VALUE":100}"#)["RESPONSE"] == "OK"
     });
@@ -97,7 +97,7 @@ fn fixture(release: &str) -> PathBuf {
 }
 
 /// The only directory under `base`.
-fn only(base: &Path) -> PathBuf {
+fn only_entry(base: &Path) -> PathBuf {
     let all = entries(base);
     assert_eq!(all.len(), 1, "{all:?}");
     all[0].clone()
@@ -110,7 +110,7 @@ fn a_master_opens_what_release_0_1_has_written() {
     let expected: Value = serde_json::from_slice(&fs::read(base.path().join("expected.json")).unwrap()).unwrap();
     let data = base.path().join("data");
     let port = free_port();
-    // As a container leaves it to the next one: under a machine and an address that are gone.
+    // The state is stored under a machine and an address that no longer exist, as when a container is replaced.
     fs::create_dir(&data).unwrap();
     fs::rename(base.path().join("state"), data.join(format!("3fa9c1d2-172.17.0.2-{port}"))).unwrap();
 
@@ -118,7 +118,7 @@ fn a_master_opens_what_release_0_1_has_written() {
     let dialects = StateDir::find(&data, Owner::Master(bind)).unwrap().dialects();
     let known: Vec<String> =
         dialects.known().map(|(address, dialect)| format!("{address} {}", dialect.as_str())).collect();
-    assert_eq!(known, [format!("{FOREIGN} 2026-1")]);
+    assert_eq!(known, [format!("{THIRD_PARTY_PEER} 2026-1")]);
 
     let node = NodeProcess::start_on(port, &["--data-dir", data.to_str().unwrap(), "--keep-for", "8760h"]);
     assert_eq!(node.server_id(), expected["server_id"]);
@@ -144,7 +144,7 @@ fn a_master_opens_what_release_0_1_has_written() {
     assert!(next["FENCE"].as_u64() > expected["fence"].as_u64(), "a fence never decreases: {next}");
 
     let result = |key: &str| node.ask(&json!({"TASK": "RESULT", "JOB_ID": expected["jobs"][key]}).to_string());
-    // Ended jobs are kept for a year at most, buried ones for ten.
+    // Finished jobs are kept for at most one year, and buried ones for ten.
     let done = result("done");
     if done["ERROR"] != "UNKNOWN_JOB" {
         assert_eq!((&done["STATUS"], &done["RESULT"]), (&json!("OK"), &json!({"n": 2, "text": "Olá"})), "{done}");
@@ -171,20 +171,20 @@ fn a_release_writes_its_fixture() {
     let version = version.trim().trim_start_matches("node ").trim_end_matches(".0").to_owned();
     let base = tempfile::tempdir().unwrap();
     let data = base.path().join("data");
-    let foreign: u16 = FOREIGN.rsplit_once(':').unwrap().1.parse().unwrap();
-    // A master of 2026/1 knows nothing of the fields of a native one.
+    let foreign: u16 = THIRD_PARTY_PEER.rsplit_once(':').unwrap().1.parse().unwrap();
+    // A third-party 2026/1 master sends none of the native heartbeat fields.
     let alive = r#"{"SERVER_UUID":"OLD_1","TASK":"HEARTBEAT","RESPONSE":"ALIVE"}"#;
-    let _peer = FakePeer::repeating(foreign, alive, Closing::Never);
+    let _peer = FakePeer::repeating(foreign, alive, ClosePolicy::Never);
     let port = free_port();
     let mut command = Command::new(program);
     command.args(["--port", &port.to_string(), "--interval", "0.5", "--timeout", "2", "--data-dir"]).arg(&data);
-    command.args(["--peer", FOREIGN]);
-    let mut node = NodeProcess::listening(Process::spawn(&mut command), port).expect("the port was free");
-    master_with_a_group(&node);
+    command.args(["--peer", THIRD_PARTY_PEER]);
+    let mut node = NodeProcess::listening(TestProcess::spawn(&mut command), port).expect("the port was free");
+    wait_until_leading(&node);
     let expected = fill(&node);
-    let state = only(&data);
+    let state = only_entry(&data);
     wait_until("the dialect to be stored", || {
-        fs::read_to_string(state.join("dialects.json")).is_ok_and(|text| text.contains(FOREIGN))
+        fs::read_to_string(state.join("dialects.json")).is_ok_and(|text| text.contains(THIRD_PARTY_PEER))
     });
     node.process.signal(Signal::TERM);
     node.process.wait();

@@ -1,4 +1,4 @@
-//! `node each --conda` on real workers, with the packages of `tests/fixtures/conda_channel.py`.
+//! Tests `node each --conda` on real workers, with the packages from `tests/fixtures/conda_channel.py`.
 #![cfg(target_os = "linux")]
 
 use std::collections::HashSet;
@@ -8,14 +8,14 @@ use std::{env, fs};
 
 use crate::lab::{LOCAL, invited, lab};
 use crate::support::account::Account;
-use crate::support::process::Process;
+use crate::support::process::TestProcess;
 use crate::support::wait::{GUEST_DEADLINE, wait_within};
 
-/// Prints a word that differs for each installation.
+/// A command that prints a value unique to each installation of the environment.
 const STAMP: &str = "cat $CONDA_PREFIX/share/stamp";
 
-/// Gives a user micromamba, the channel, and `env.yml` with these packages.
-fn equip(user: &Account, packages: &str) {
+/// Sets up an account with micromamba, the test channel, and an `env.yml` that lists `packages`.
+fn set_up_conda(user: &Account, packages: &str) {
     let path = env::var_os("PATH").unwrap();
     let micromamba = env::split_paths(&path).map(|dir| dir.join("micromamba")).find(|file| file.exists());
     std::os::unix::fs::symlink(micromamba.expect("micromamba"), user.path("bin/micromamba")).unwrap();
@@ -25,14 +25,15 @@ fn equip(user: &Account, packages: &str) {
     fs::write(user.path("env.yml"), file).unwrap();
 }
 
-/// What the jobs print. They have the time that guests may need.
+/// Runs `node each --conda` and returns the jobs' output. The deadline is long enough for guests.
 fn each(user: &Account, rest: &str) -> String {
-    let mut client = Process::spawn(&mut user.shell(&format!("node each -k --conda env.yml {rest} >.jobs 2>.said")));
+    let mut client =
+        TestProcess::spawn(&mut user.shell(&format!("node each -k --conda env.yml {rest} >.jobs 2>.said")));
     assert!(wait_within(GUEST_DEADLINE, rest, || client.ended()).success(), "{rest}: {}", user.ok("cat .said"));
     user.ok("cat .jobs")
 }
 
-/// Waits until the package `gate` holds up an installation, and returns the file that lets it go on.
+/// Waits until the package `gate` blocks an installation, and returns the file that unblocks it.
 fn gate_of(worker: &Account) -> PathBuf {
     wait_within(GUEST_DEADLINE, "an installation", || {
         let found = worker.ok("find ~ -path '*/env/waiting' || true");
@@ -46,17 +47,17 @@ fn installations(worker: &Account) -> String {
 
 #[test]
 #[ignore = "needs micromamba"]
-fn a_confined_neighbour_installs_once_does_its_share_and_gets_only_new_archives() {
+fn a_sandboxed_neighbour_installs_once_does_its_share_and_gets_only_new_archives() {
     let ana = lab("alpha");
     let rui = invited(&ana, "--neighbour rui", &format!("{LOCAL} --name beta"));
-    equip(&ana, "greet=1.0, shout, stamp");
+    set_up_conda(&ana, "greet=1.0, shout, stamp");
     fs::write(ana.path("job"), "greet $(shout $1); cat $WORDS; echo").unwrap();
     ana.ok("micromamba create -qy -p ./by-hand -f env.yml");
     let local = ana.ok("micromamba run -p ./by-hand sh -c 'for name in a b c; do sh job $name; done'");
     assert!(local.starts_with("hello A from 1.0\nhello\n"), "{local}");
     let jobs = "--input job 'sh job {}' ::: a b c";
 
-    // While her only slot is taken, all further jobs are the neighbour's share.
+    // While Ana's only slot is taken, all further jobs go to the neighbour.
     ana.ok("node submit --local --job-timeout 1h -- sh -c 'touch ~/busy; sleep 3600'");
     ana.until("test -e busy");
     assert_eq!(each(&ana, jobs), local);
@@ -79,7 +80,7 @@ fn an_environment_outlasts_a_restart_but_not_a_change_and_has_nothing_of_the_own
     owner.ok("echo 'dry_run: true' >.condarc; echo 'def main(): print(0)' >shout.py");
     owner.ok(&format!("PYTHONPATH=~ node up {LOCAL}"));
     let ana = invited(&owner, "--client ana", "");
-    equip(&ana, "greet, shout, stamp");
+    set_up_conda(&ana, "greet, shout, stamp");
     assert_eq!(each(&ana, "--setup 'shout made >made' 'greet $(cat {})' ::: made"), "hello MADE from 2.0");
     assert!(!owner.path(".conda").exists());
     let first = each(&ana, &format!("'{STAMP} # {{}}' ::: 1"));
@@ -95,9 +96,9 @@ fn an_environment_outlasts_a_restart_but_not_a_change_and_has_nothing_of_the_own
 
 #[test]
 #[ignore = "needs micromamba"]
-fn an_installation_goes_on_without_its_job_and_begins_again_after_a_crash() {
+fn an_installation_continues_without_its_job_and_restarts_after_a_crash() {
     let ana = lab("alpha");
-    equip(&ana, "gate");
+    set_up_conda(&ana, "gate");
     ana.ok("node each --detach --batch first --conda env.yml echo ::: 1");
     fs::remove_file(gate_of(&ana).with_file_name("waiting")).unwrap();
     ana.ok(&format!("kill -9 {}", ana.process("worker").unwrap()));
@@ -114,14 +115,14 @@ fn an_environment_is_used_only_while_it_is_complete() {
     for confine in ["", "--confine"] {
         let ana = Account::new();
         ana.ok(&format!("node up {LOCAL} {confine}"));
-        equip(&ana, "tuned");
+        set_up_conda(&ana, "tuned");
         let job = "--again --input env.yml 'tuned | sed s,^${TMPDIR:-/tmp},{},' ::: own";
         assert_eq!(each(&ana, job), "own/user");
         ana.ok("find .local -path '*/env/bin/tuned' -delete");
         assert_eq!(each(&ana, job), "own/user");
 
         ana.ok("sed -i s/tuned/fetch/ env.yml");
-        // Nothing listens at the port of a connection's client.
+        // Nothing listens on the client-side port of a connection.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let proxy = format!("--env http_proxy={}", client.local_addr().unwrap());
@@ -135,7 +136,7 @@ fn an_environment_is_used_only_while_it_is_complete() {
 fn a_package_that_needs_the_network_is_installed_at_home_instead_of_a_sandbox() {
     let ana = lab("alpha");
     let rui = invited(&ana, "--neighbour rui", &format!("{LOCAL} --name beta"));
-    equip(&ana, "fetch");
+    set_up_conda(&ana, "fetch");
     let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let job =
         format!("--input env.yml --env http_proxy={} 'cat $CONDA_PREFIX/{{}}' ::: data", proxy.local_addr().unwrap());
@@ -144,7 +145,7 @@ fn a_package_that_needs_the_network_is_installed_at_home_instead_of_a_sandbox() 
         client.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\ngenes").unwrap();
         std::io::copy(&mut client, &mut std::io::sink())
     });
-    // Her only slot stays taken until the neighbour has begun to install.
+    // The borrower's only slot stays taken until the neighbour has begun to install.
     let log = rui.path(".local/state/mutirao/lab/log");
     let wait = format!("touch ~/busy; until grep -q \"installing a conda\" {}; do sleep 0.1; done", log.display());
     ana.ok(&format!("node submit --local -- sh -c '{wait}'"));

@@ -1,8 +1,8 @@
-//! `node tool cluster`, `node demo` and `node loan ls`, as real processes: they show what happens, lose no job, and
-//! leave no process behind.
+//! Runs `node tool cluster`, `node demo` and `node loan ls` as real processes, and checks their output, that no job is
+//! lost, and that no process is left behind.
 //!
-//! Who belongs to a cluster is found by the name of its directory on the command lines of all processes, so on Linux
-//! alone.
+//! A cluster's processes are found by the name of its directory on their command lines, so these tests only run on
+//! Linux.
 
 use std::fs;
 use std::path::Path;
@@ -14,72 +14,72 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::farm::{Master, worker};
+use crate::support::farm::{TestMaster, worker};
 use crate::support::ports::free_port;
-use crate::support::process::{Output, Process, command, exits, fails, run, succeeds};
+use crate::support::process::{CapturedOutput, TestProcess, command, exits, fails, run, succeeds};
 use crate::support::terminal::Terminal;
 use crate::support::wait::{sleep, wait_within};
 
-/// How long anything may take: eight processes and their parent on two cores that others use as well.
+/// The deadline for every wait. It is long, because nine processes share two cores with other tests.
 const LONG: Duration = Duration::from_secs(60);
 
-/// A cluster needs a third of a core. Too many at once starve each other, until their nodes give each other up.
-const MOST_CLUSTERS: usize = 3;
+/// A cluster needs a third of a core. Too many at once starve each other until their nodes time out.
+const MAX_CLUSTERS: usize = 3;
 
 static CLUSTERS: Mutex<usize> = Mutex::new(0);
 static CLUSTER_ENDED: Condvar = Condvar::new();
 
-/// The right to run one of [`MOST_CLUSTERS`].
-struct Turn;
+/// A semaphore permit that limits concurrent clusters to [`MAX_CLUSTERS`].
+struct ClusterPermit;
 
-impl Turn {
-    fn wait() -> Turn {
+impl ClusterPermit {
+    fn wait() -> ClusterPermit {
         let running = CLUSTERS.lock().expect("no holder of this lock panics");
-        let running = CLUSTER_ENDED.wait_while(running, |running| *running == MOST_CLUSTERS);
+        let running = CLUSTER_ENDED.wait_while(running, |running| *running == MAX_CLUSTERS);
         *running.expect("no holder of this lock panics") += 1;
-        Turn
+        ClusterPermit
     }
 }
 
-impl Drop for Turn {
+impl Drop for ClusterPermit {
     fn drop(&mut self) {
         *CLUSTERS.lock().expect("no holder of this lock panics") -= 1;
         CLUSTER_ENDED.notify_one();
     }
 }
 
-/// A cluster in a directory of its own.
-struct Cluster {
-    process: Process,
+/// A running `node tool cluster` with its temporary directory.
+struct DemoProcess {
+    process: TestProcess,
     dir: TempDir,
-    _turn: Turn,
+    _permit: ClusterPermit,
 }
 
-impl Cluster {
-    /// Starts a cluster whose nodes do not give each other up, even if a busy machine holds them up.
-    fn start(args: &[&str]) -> Cluster {
-        Cluster::with_default_timeout(&[args, &["--node-timeout", "60"]].concat())
+impl DemoProcess {
+    /// Starts a cluster whose nodes do not time each other out, even on a busy machine.
+    fn start(args: &[&str]) -> DemoProcess {
+        DemoProcess::with_default_timeout(&[args, &["--node-timeout", "60"]].concat())
     }
 
-    fn with_default_timeout(args: &[&str]) -> Cluster {
+    fn with_default_timeout(args: &[&str]) -> DemoProcess {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().to_str().expect("plain letters").to_owned();
         let all = ["cluster", "--keep-dir", &path].into_iter().chain(args.iter().copied());
-        let turn = Turn::wait();
-        Cluster { process: Process::spawn(&mut command(all)), dir, _turn: turn }
+        let permit = ClusterPermit::wait();
+        DemoProcess { process: TestProcess::spawn(&mut command(all)), dir, _permit: permit }
     }
 
-    /// Waits until it has printed a line with all of these in it.
+    /// Waits until the cluster has printed a line that contains all of `parts`.
     fn wait_line(&self, parts: &[&str]) -> String {
         wait_within(LONG, &format!("a line with {parts:?}"), || line_with(&self.process.stdout, parts))
     }
 
     fn wait_end(&mut self) -> ExitStatus {
-        let Cluster { process, .. } = self;
+        let DemoProcess { process, .. } = self;
         wait_within(LONG, "the cluster to end", || process.ended())
     }
 
-    /// How many nodes of it live.
+    /// The number of the cluster's nodes that are running.
     fn nodes(&self) -> usize {
         processes_with(self.dir.path())
     }
@@ -89,11 +89,11 @@ impl Cluster {
     }
 }
 
-fn line_with(output: &Output, parts: &[&str]) -> Option<String> {
+fn line_with(output: &CapturedOutput, parts: &[&str]) -> Option<String> {
     output.lines().into_iter().find(|line| parts.iter().all(|part| line.contains(part)))
 }
 
-/// Nodes, and nobody else, that have a path below this directory on their command line.
+/// The number of processes with a path below this directory on their command line. Only nodes have one.
 fn processes_with(dir: &Path) -> usize {
     let dir = format!("{}/", dir.to_str().expect("plain letters"));
     let entries = fs::read_dir("/proc").expect("Linux has it").flatten();
@@ -109,7 +109,7 @@ const PHASES: [&str; 7] = ["saturated", "asked", "agreed", "redirected", "workin
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_cluster_lends_slots_by_default_and_no_worker_moves() {
-    let mut cluster = Cluster::start(&["--jobs", "60"]);
+    let mut cluster = DemoProcess::start(&["--jobs", "60"]);
     let status = cluster.wait_end();
     cluster.wait_line(&["8 nodes were ended"]);
     let text = cluster.process.stdout.text();
@@ -125,7 +125,7 @@ fn a_cluster_lends_slots_by_default_and_no_worker_moves() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn no_worker_leaves_a_master_that_is_held_up_for_less_than_the_timeout() {
-    let mut cluster = Cluster::start(&["--jobs", "200"]);
+    let mut cluster = DemoProcess::start(&["--jobs", "200"]);
     cluster.wait_line(&["working there"]);
     let lender = process_of(&cluster, "m2");
     rustix::process::kill_process(lender, Signal::STOP).expect("it lives");
@@ -138,8 +138,8 @@ fn no_worker_leaves_a_master_that_is_held_up_for_less_than_the_timeout() {
 }
 
 #[test]
-fn a_cluster_shows_every_phase_and_ends_with_all_at_home_and_nobody_left() {
-    let mut cluster = Cluster::start(&["--lending", "threshold", "--jobs", "60", "--job-ms", "50"]);
+fn a_cluster_shows_every_phase_returns_all_workers_and_leaves_no_process() {
+    let mut cluster = DemoProcess::start(&["--lending", "threshold", "--jobs", "60", "--job-ms", "50"]);
     let status = cluster.wait_end();
     let text = wait_within(LONG, "all that it prints", || {
         let text = cluster.process.stdout.text();
@@ -156,7 +156,7 @@ fn a_cluster_shows_every_phase_and_ends_with_all_at_home_and_nobody_left() {
     for counts in ["-- m1   local 3  lent 0  borrowed 2", "-- m2   local 1  lent 2  borrowed 0"] {
         assert!(text.contains(counts), "{counts}");
     }
-    // The logs of all, merged, and each as it came in a file.
+    // The logs of all nodes are merged, and each is also saved unchanged in a file.
     for name in ["m1", "m2", "w1", "w2", "w3", "w4", "w5", "w6"] {
         assert!(text.lines().any(|line| line.get(8..).is_some_and(|line| line.starts_with(name))), "{name}");
         let log = fs::read_to_string(cluster.dir.path().join(format!("{name}.log"))).expect("a log");
@@ -164,7 +164,7 @@ fn a_cluster_shows_every_phase_and_ends_with_all_at_home_and_nobody_left() {
     }
     let stamps = text.lines().filter_map(|line| line.get(..7)?.trim().parse::<f64>().ok());
     let stamps: Vec<f64> = stamps.collect();
-    // A machine that is very busy may deliver a line late; most of them come in order all the same.
+    // On a very busy machine some log lines may arrive late, but most must be in order.
     let back = stamps.windows(2).filter(|pair| pair[1] < pair[0]).count();
     assert!(stamps.len() > 50 && back * 10 < stamps.len(), "{back} of {}", stamps.len());
     assert!(!text.contains('\u{1b}'), "a pipe gets no colours");
@@ -174,7 +174,7 @@ fn a_cluster_shows_every_phase_and_ends_with_all_at_home_and_nobody_left() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn ctrl_c_in_the_middle_ends_everything() {
-    let mut cluster = Cluster::start(&["--jobs", "600"]);
+    let mut cluster = DemoProcess::start(&["--jobs", "600"]);
     cluster.wait_line(&["working there"]);
     assert_eq!(cluster.nodes(), 8);
     cluster.process.signal(Signal::INT);
@@ -185,8 +185,8 @@ fn ctrl_c_in_the_middle_ends_everything() {
 }
 
 #[test]
-fn nodes_die_with_who_started_them_even_if_it_is_killed() {
-    let mut cluster = Cluster::start(&["--jobs", "600"]);
+fn nodes_exit_with_their_parent_even_if_it_is_killed() {
+    let mut cluster = DemoProcess::start(&["--jobs", "600"]);
     cluster.wait_line(&["working there"]);
     cluster.process.kill();
     cluster.wait_no_node();
@@ -195,7 +195,7 @@ fn nodes_die_with_who_started_them_even_if_it_is_killed() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn own_and_borrowed_workers_that_are_killed_cost_no_job() {
-    let mut cluster = Cluster::with_default_timeout(&["--jobs", "150", "--kill", "w4@1", "--kill", "w1@2"]);
+    let mut cluster = DemoProcess::with_default_timeout(&["--jobs", "150", "--kill", "w4@1", "--kill", "w1@2"]);
     let status = cluster.wait_end();
     cluster.wait_line(&["150 jobs: 150 OK, 0 failed"]);
     cluster.wait_line(&["killing w1, 2.00 s after the jobs were submitted"]);
@@ -206,8 +206,8 @@ fn own_and_borrowed_workers_that_are_killed_cost_no_job() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_cluster_whose_jobs_are_done_waits_for_nobody_s_death() {
-    let mut cluster = Cluster::start(&["--jobs", "3", "--job-ms", "50", "--kill", "m1@1h"]);
+fn a_cluster_whose_jobs_are_done_does_not_wait_for_a_scheduled_kill() {
+    let mut cluster = DemoProcess::start(&["--jobs", "3", "--job-ms", "50", "--kill", "m1@1h"]);
     let status = cluster.wait_end();
     cluster.wait_line(&["not killing m1: everything was done"]);
     cluster.wait_line(&["3 jobs: 3 OK, 0 failed"]);
@@ -228,7 +228,7 @@ fn a_lender_of_workers_that_is_killed_costs_no_job() {
 }
 
 fn kill_the_lender(rule: &str) {
-    let mut cluster = Cluster::with_default_timeout(&["--lending", rule, "--jobs", "200", "--kill", "m2@2"]);
+    let mut cluster = DemoProcess::with_default_timeout(&["--lending", rule, "--jobs", "200", "--kill", "m2@2"]);
     let status = cluster.wait_end();
     cluster.wait_line(&["200 jobs: 200 OK, 0 failed"]);
     cluster.wait_line(&["killing m2, 2.00 s after the jobs were submitted"]);
@@ -240,8 +240,8 @@ fn kill_the_lender(rule: &str) {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_node_that_dies_by_itself_is_told_with_the_end_of_its_log() {
-    let mut cluster = Cluster::with_default_timeout(&["--jobs", "600", "--for", "4"]);
+fn a_crashed_node_is_reported_with_the_end_of_its_log() {
+    let mut cluster = DemoProcess::with_default_timeout(&["--jobs", "600", "--for", "4"]);
     cluster.wait_line(&["working there, seen at m1"]);
     let pid = process_of(&cluster, "w2");
     rustix::process::kill_process(pid, Signal::KILL).expect("it lives");
@@ -253,13 +253,13 @@ fn a_node_that_dies_by_itself_is_told_with_the_end_of_its_log() {
     cluster.wait_line(&["problem: w2 ended unexpectedly"]);
 }
 
-/// The process of a node.
-fn process_of(cluster: &Cluster, name: &str) -> rustix::process::Pid {
-    let place = format!("{}/{name}", cluster.dir.path().display());
+/// Finds the PID of the node called `name`.
+fn process_of(cluster: &DemoProcess, name: &str) -> rustix::process::Pid {
+    let node_dir = format!("{}/{name}", cluster.dir.path().display());
     let found = fs::read_dir("/proc").expect("Linux has it").flatten().find_map(|entry| {
         let id = entry.file_name().to_str()?.parse::<i32>().ok()?;
         let line = fs::read(entry.path().join("cmdline")).ok()?;
-        line.split(|byte| *byte == 0).any(|word| word == place.as_bytes()).then_some(id)
+        line.split(|byte| *byte == 0).any(|word| word == node_dir.as_bytes()).then_some(id)
     });
     found.and_then(rustix::process::Pid::from_raw).expect("the node runs")
 }
@@ -298,7 +298,7 @@ fn the_tour_of_the_threshold_rule_has_all_captions_with_their_proofs() {
     assert!(end.contains("120 jobs: 120 OK, 0 failed"), "{end}");
 }
 
-/// The heading of each step of the sprints, and parts of the lines that it must show, in their order.
+/// The heading of each step in the sprint demo, and the text fragments that it must print, in order.
 const SPRINTS: [(&str, &[&str]); 6] = [
     ("Sprint 1: heartbeats", &[r#"m2 -> m1   {"TASK":"HEARTBEAT","RESPONSE":"ALIVE""#, r#""STATUS":"ALIVE""#]),
     ("Sprint 1: a killed", &[r#""NAME":"m3",...,"STATUS":"TIMEOUT""#, r#""NAME":"m3",...,"STATUS":"ALIVE""#]),
@@ -335,7 +335,7 @@ fn assert_nothing_is_left(dir: &TempDir) {
 #[test]
 fn ctrl_c_on_a_terminal_ends_the_demo_with_all_its_nodes() {
     let dir = tempfile::tempdir().expect("a directory");
-    let _turn = Turn::wait();
+    let _permit = ClusterPermit::wait();
     let mut terminal = Terminal::start(&demo_in(&dir), 80, 24);
     wait_within(LONG, "three masters", || (processes_with(dir.path()) >= 3).then_some(()));
     terminal.press(b"\x03");
@@ -350,14 +350,15 @@ fn a_closed_pipe_ends_the_demo_with_all_its_nodes() {
     let dir = tempfile::tempdir().expect("a directory");
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
-    let _turn = Turn::wait();
+    let _permit = ClusterPermit::wait();
     assert_eq!(exits(1, demo_in(&dir).stdout(writer)).1, "");
     assert_nothing_is_left(&dir);
 }
 
-/// Runs the demo, and checks that each caption is followed by its proof. Returns what it prints after the last one.
+/// Runs the demo, and checks that each caption is followed by the output that demonstrates it. Returns the remaining
+/// output.
 fn end_of_tour(args: &[&str], captions: &[(&str, &str)]) -> String {
-    let _turn = Turn::wait();
+    let _permit = ClusterPermit::wait();
     let text = succeeds(&mut command(args));
     assert_sprints(&text);
     let mut rest = text.as_str();
@@ -375,17 +376,18 @@ fn end_of_tour(args: &[&str], captions: &[(&str, &str)]) -> String {
 fn loans_are_listed_and_followed() {
     let port = free_port();
     let address = format!("127.0.0.1:{port}");
-    let seen = |output: &Output, parts: &[&str]| wait_within(LONG, &format!("{parts:?}"), || line_with(output, parts));
-    // Before there is anybody to follow: it tries again until there is.
-    let follow = Process::spawn(&mut command(["loans", &address, "--follow"]));
-    let json = Process::spawn(&mut command(["loans", &address, "--follow", "--output", "json"]));
+    let seen =
+        |output: &CapturedOutput, parts: &[&str]| wait_within(LONG, &format!("{parts:?}"), || line_with(output, parts));
+    // Start following before the master exists. The command retries until it does.
+    let follow = TestProcess::spawn(&mut command(["loans", &address, "--follow"]));
+    let json = TestProcess::spawn(&mut command(["loans", &address, "--follow", "--output", "json"]));
     seen(&follow.stdout, &["nobody listens", "tries again"]);
     seen(&json.stderr, &["nobody listens", "tries again"]);
-    let owner = Master::start(&["--name", "owner", "--keep", "0", "--lending", "threshold"]);
+    let owner = TestMaster::start(&["--name", "owner", "--keep", "0", "--lending", "threshold"]);
     let directory = tempfile::tempdir().expect("a directory");
     let options = format!("--peer {} --interval 0.2 --capacity 2 --hold 0", owner.address());
     let options: Vec<String> = options.split(' ').map(str::to_owned).collect();
-    let mut borrower = Master { node: Master::run(port, directory.path(), &options), options, directory };
+    let mut borrower = TestMaster { node: TestMaster::run(port, directory.path(), &options), options, directory };
     let homes = [(&borrower, "a1"), (&borrower, "a2"), (&owner, "b1")];
     let _workers = homes.map(|(master, name)| worker(master, name, &["--slots", "1"]));
     seen(&follow.stdout, &["following", &address]);
@@ -414,7 +416,7 @@ fn loans_are_listed_and_followed() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn what_cannot_be_is_refused_before_anything_is_started() {
+fn invalid_options_are_refused_before_anything_is_started() {
     for (args, code, what) in [
         (&["cluster", "--kill", "m3@1"][..], 2, "expected m1 to m2 or w1 to w6"),
         (&["cluster", "--kill", "m1"], 2, "NAME@SECONDS"),

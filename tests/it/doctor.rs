@@ -1,18 +1,19 @@
-//! The findings of `node doctor`.
+//! Tests the problems that `node doctor` diagnoses.
 
 use std::net::{TcpListener, UdpSocket};
 use std::time::UNIX_EPOCH;
 
 use serde_json::{Value, json};
 
-use crate::support::fake_peer::Closing;
+use crate::support::fake_peer::ClosePolicy;
 use crate::support::ports::free_port;
-use crate::support::site::{Site, says};
+use crate::support::site::{SecuredDir, wait_for_stderr};
 use crate::support::tap::Tap;
 use crate::support::{FakePeer, NodeProcess, wait_for, wait_until};
 
-/// Runs the doctor until a finding has this check and level, and this text in its detail or solution.
-pub(crate) fn finds(site: &Site, arguments: &str, kind: &str, text: &str) {
+/// Reruns `node doctor` until it reports a finding that contains `text`. `kind` is the expected check and level,
+/// separated by a space.
+pub(crate) fn finds(site: &SecuredDir, arguments: &str, kind: &str, text: &str) {
     let (check, level) = kind.split_once(' ').unwrap();
     wait_until(&format!("{kind}: {text}"), || {
         let output = site.command(&format!("doctor --json {arguments}")).output().unwrap();
@@ -26,12 +27,12 @@ pub(crate) fn finds(site: &Site, arguments: &str, kind: &str, text: &str) {
 }
 
 fn answering(line: &Value) -> FakePeer {
-    FakePeer::repeating(free_port(), &line.to_string(), Closing::Never)
+    FakePeer::repeating(free_port(), &line.to_string(), ClosePolicy::Never)
 }
 
 #[test]
 fn a_healthy_cluster_has_no_findings_until_a_peer_dies_or_is_replaced() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let mut peer = site.node("--secret-file secret");
     let node = site.node(&format!("--secret-file secret --peer {}", peer.address()));
     let arguments = format!("{} --secret-file secret", node.address());
@@ -50,21 +51,21 @@ fn a_healthy_cluster_has_no_findings_until_a_peer_dies_or_is_replaced() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn wrong_addresses_are_named() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let other = site.node("");
     let stranger = answering(&json!({}));
     for (told, text) in [(other.address(), "another node"), (stranger.address(), "does not answer like a node")] {
         let node = site.node(&format!("--secret-file secret --advertise {told}"));
         finds(&site, &format!("{} --secret-file secret", node.address()), "address PROBLEM", text);
     }
-    assert!(stranger.noted().iter().all(|it| it.line == json!({"TASK": "DOCTOR"})), "it gets no token");
+    assert!(stranger.recorded().iter().all(|it| it.line == json!({"TASK": "DOCTOR"})), "it gets no token");
     finds(&site, &site.node("--advertise localhost").address(), "udp WARNING", "an IP address");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn lost_packets_are_named() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let tap = Tap::start(&site, "");
     for (max_bytes, kind, text) in
         [(1399, "udp OK", "full size"), (1200, "udp PROBLEM", "MTU"), (0, "udp PROBLEM", "no answer")]
@@ -79,7 +80,7 @@ fn lost_packets_are_named() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_node_without_udp_says_why() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let held = wait_for("a free port", || UdpSocket::bind(("127.0.0.1", free_port())).ok());
     let taken = NodeProcess::start_on(held.local_addr().unwrap().port(), &["--ephemeral"]);
     let tls = "--tls-ca certs/ca.pem --tls-cert certs/localhost.pem --tls-key certs/localhost.key";
@@ -91,7 +92,7 @@ fn a_node_without_udp_says_why() {
     finds(&site, &encrypted.address(), "tcp PROBLEM", "--tls-ca");
     drop(held);
     for node in [&taken, &off, &encrypted] {
-        says(&node.process, "gossip: TCP only, because");
+        wait_for_stderr(&node.process, "gossip: TCP only, because");
         wait_until("its UDP port is free", || UdpSocket::bind(node.address()).is_ok());
     }
 }
@@ -99,7 +100,7 @@ fn a_node_without_udp_says_why() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn different_secrets_are_named() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     site.ok("secret other");
     let peer = site.node("--secret-file other");
     let node = site.node(&format!("--secret-file secret --peer {}", peer.address()));
@@ -110,12 +111,12 @@ fn different_secrets_are_named() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_wrong_clock_an_old_version_and_a_peer_that_only_the_doctor_reaches_are_named() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let port = free_port();
     let address = format!("127.0.0.1:{port}");
     let clock = (UNIX_EPOCH.elapsed().unwrap().as_secs() + 3600) * 1000;
     let answer = json!({"TASK": "DOCTOR", "RESPONSE": "OK", "SERVER_ID": "a", "ADDRESS": address, "CLOCK_MS": clock, "UDP": "OFF"});
-    let _ahead = FakePeer::repeating(port, &answer.to_string(), Closing::Never);
+    let _ahead = FakePeer::repeating(port, &answer.to_string(), ClosePolicy::Never);
     let node = site.node(&format!("--peer {address}"));
     finds(&site, &address, "clock PROBLEM", "ahead of this machine");
     finds(&site, &node.address(), "clock PROBLEM", &format!("ahead of {}", node.address()));
@@ -126,20 +127,20 @@ fn a_wrong_clock_an_old_version_and_a_peer_that_only_the_doctor_reaches_are_name
 
 #[test]
 fn silent_peers_are_checked_concurrently() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let silent = [(); 8].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let node = site.node(&silent.each_ref().map(|it| format!("--peer {}", it.local_addr().unwrap())).join(" "));
-    // One after the other, only three would fit into the time.
+    // If the peers were checked one after the other, only three would fit into the time limit.
     wait_until("all are named", || {
         let output = site.command(&format!("doctor {} --patience 2", node.address())).output().unwrap();
         String::from_utf8_lossy(&output.stdout).matches("not suspended or overloaded").count() == 8
     });
 }
 
-/// A node whose registry has an entry with a wrong id at the address of `peer`. With `more`, its pages never end.
+/// Starts a fake node whose registry lists `peer` under a wrong id. With `more`, its listing has endless pages.
 fn listing(peer: String, more: bool) -> FakePeer {
     let port = free_port();
-    FakePeer::answering(port, Closing::Never, move |request| {
+    FakePeer::answering(port, ClosePolicy::Never, move |request| {
         let key = uuid::Uuid::new_v4();
         let entry = json!({"KEY": key, "SERVER_ID": "b", "ADDRESS": peer, "ROLE": "master", "STATUS": "ALIVE", "LEARNT": "heartbeat"});
         let answer = json!({"TASK": request["TASK"], "RESPONSE": "OK", "SERVER_ID": "a", "ADDRESS": format!("127.0.0.1:{port}"),
@@ -150,7 +151,7 @@ fn listing(peer: String, more: bool) -> FakePeer {
 
 #[test]
 fn a_wrong_registry_is_named_and_an_endless_one_does_not_hold_up_the_report() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let peer = site.node("");
     finds(&site, &listing(peer.address(), false).address(), "tcp PROBLEM", "another node answers");
     let endless = listing(peer.address(), true);

@@ -1,4 +1,5 @@
-//! Every link, file, command and option that the documentation names exists. `tests/slow` runs its commands.
+//! Checks that every link, file, command and option mentioned in the documentation exists. The commands themselves are
+//! run by `tests/slow`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,7 +21,7 @@ fn portuguese_lessons_have_the_commands_and_output_of_the_english_ones() {
     }
 }
 
-/// The anchors of a page, as GitHub makes them of its headings.
+/// The anchors that GitHub generates from a page's headings.
 fn anchors(text: &str) -> BTreeSet<String> {
     let headings = text.lines().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches('#').trim());
     let anchor = |heading: &str| {
@@ -81,13 +82,13 @@ fn a_comment_above_an_example_names_tests_that_exist() {
     assert!(count > 20, "{count}");
 }
 
-/// Whether there is such a file, with `.rs` or without.
+/// Whether the file exists in the repository, with or without an added `.rs`.
 fn exists(file: &str) -> bool {
     root().join(file).exists() || root().join(format!("{file}.rs")).exists()
 }
 
-/// The options of each command, by docs/commands.md. Those of a master are under `node`. An old spelling has the
-/// options of its new one, and their old names.
+/// Parses the options of each command from docs/commands.md. A master's options are listed under `node`. A command's
+/// old spelling gets the options of the new one, plus their old names.
 fn options() -> BTreeMap<String, BTreeSet<String>> {
     let mut options = BTreeMap::<String, BTreeSet<String>>::new();
     let mut command = String::new();
@@ -113,13 +114,13 @@ fn options() -> BTreeMap<String, BTreeSet<String>> {
             options.entry(command.clone()).or_default().extend(names.map(str::to_owned));
         }
     }
-    // `up` passes on options that its help does not list.
+    // `up` also forwards master and worker options, which its help does not list.
     let passed_on = &options["node"] | &options["worker"];
     options.entry("up".to_owned()).or_default().extend(passed_on);
     options
 }
 
-/// What is wrong with the names in a command or an option that a page shows.
+/// Describes the problem if a page shows a command or option that does not exist.
 fn misnamed(shown: &str, options: &BTreeMap<String, BTreeSet<String>>) -> Option<String> {
     let name = |word: &str| word.split(['=', '[']).next().unwrap_or_default().to_owned();
     let is_option = |word: &str| word.starts_with("--") && word.len() > 2;
@@ -140,7 +141,7 @@ fn misnamed(shown: &str, options: &BTreeMap<String, BTreeSet<String>>) -> Option
     let longest = (1..=plain).rev().map(|count| words[..count].join(" ")).find(|path| options.contains_key(path));
     let command = longest.unwrap_or_else(|| if plain == 0 { "node" } else { words[0] }.to_owned());
     let Some(known) = options.get(&command) else { return Some(format!("there is no command {command}")) };
-    // Only a noun has no options.
+    // Only a command group, such as `job`, has no options.
     if known.is_empty()
         && options.keys().any(|other| other.starts_with(&format!("{command} ")))
         && plain > command.split(' ').count()
@@ -170,11 +171,11 @@ fn every_command_and_option_in_a_sentence_exists() {
                 in_block = !in_block;
                 in_console = language == "console";
             }
-            // The first column there has the words of other programs.
-            let foreign = text.split_once(" | ").filter(|_| page.ends_with("coming-from.md"));
-            let text = foreign.map_or(text, |(_, ours)| ours);
+            // The first column of that page contains the commands of other programs.
+            let other_program = text.split_once(" | ").filter(|_| page.ends_with("coming-from.md"));
+            let text = other_program.map_or(text, |(_, ours)| ours);
             let shown: Vec<&str> = match in_block {
-                // Output may begin with the word `node` too.
+                // Skip output lines in console blocks, since they may also begin with the word `node`.
                 true if in_console && !text.starts_with("$ ") => Vec::new(),
                 true => vec![text.trim_start_matches("$ ").trim()],
                 false => text.split('`').skip(1).step_by(2).collect(),

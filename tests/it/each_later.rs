@@ -1,10 +1,10 @@
-//! Files can be fetched long after their jobs have run, without running these again.
+//! Tests that output files can be fetched long after their jobs have finished, without rerunning the jobs.
 #![cfg(target_os = "linux")]
 
 use crate::lab::lab;
 use crate::support::account::Account;
 
-/// A lab, and a project whose jobs wait while `~/hold` exists.
+/// Starts a lab with a project whose jobs block while `~/hold` exists.
 fn project() -> Account {
     let ana = lab("alpha");
     let script = "echo $1 >> ~/starts; while [ -e ~/hold ]; do sleep 0.05; done; seq 999 > big$1; echo $1 > r$1";
@@ -22,11 +22,11 @@ const STARTS: &str = "sort starts | xargs; : > starts";
 fn suggested_commands_work_without_the_launcher() {
     let ana = project();
     ana.ok(&format!("ln -s '{}' bin/mutirao", env!("CARGO_BIN_EXE_mutirao")));
-    let said = ana.ok("cd p; mutirao each --input model --batch a --detach --output r{} 'sh model {}' ::: 7 2>&1");
-    let (_, hint) = said.split_once("in this directory: ").unwrap();
+    let output = ana.ok("cd p; mutirao each --input model --batch a --detach --output r{} 'sh model {}' ::: 7 2>&1");
+    let (_, hint) = output.split_once("in this directory: ").unwrap();
     assert_eq!(ana.ok(&format!("cd p; node() {{ exit 127; }}; {hint}; cat r7")), "7");
 
-    // The user's own text is left alone.
+    // Only suggested commands are rewritten, not text supplied by the user.
     ana.fails("mutirao value show 'node up'", "`node up` has no value; `mutirao value ls`");
     for name in ["node", "mutirao"] {
         ana.fails(&format!("{name} each --retry-failed true ::: 1"), &format!("`{name} batch retry"));
@@ -65,8 +65,8 @@ fn only_a_named_run_with_the_same_inputs_is_resumed_the_next_day() {
         let wait = "until [ -s ~/starts ]; do sleep 0.05; done";
         ana.ok(&format!("touch hold; cd p; {} & {wait}; kill -9 $!; wait; rm ~/hold", each(options, "1")));
         ana.ok("touch -d '3 days ago' .local/state/mutirao/submissions/*");
-        let said = ana.ok(&format!("cd p; {}", each(options, values)));
-        assert_eq!(ana.ok(STARTS), starts, "{said}");
-        assert_eq!(said.contains("are up to 3"), starts == "1", "{said}");
+        let output = ana.ok(&format!("cd p; {}", each(options, values)));
+        assert_eq!(ana.ok(STARTS), starts, "{output}");
+        assert_eq!(output.contains("are up to 3"), starts == "1", "{output}");
     }
 }

@@ -1,41 +1,43 @@
-//! `node each --input . --output .`: the project ends up as after a local loop, or the command says why not.
+//! Tests that `node each --input . --output .` either leaves the project as a local shell loop would, or explains why
+//! it cannot.
 
 use std::process::Command;
 
-use crate::batch::{Desk, has};
-use crate::support::process::Process;
+use crate::batch::{CliFixture, assert_contains};
+use crate::support::process::TestProcess;
 use crate::support::wait_until;
 
 const FILES: &str = "mkdir d .git; echo 1 > a; echo 2 > b; echo 3 > d/c; echo 4 > .git/config";
 
 /// A project with [`FILES`], a master and a worker.
-struct Project {
-    _worker: Process,
-    desk: Desk,
+struct MergeProject {
+    _worker: TestProcess,
+    fixture: CliFixture,
 }
 
-impl Project {
-    fn new() -> Project {
-        let desk = Desk::new(&[]);
-        std::fs::create_dir(desk.directory.path().join("project")).unwrap();
-        let project = Project { _worker: desk.worker("2"), desk };
+impl MergeProject {
+    fn new() -> MergeProject {
+        let fixture = CliFixture::new(&[]);
+        std::fs::create_dir(fixture.directory.path().join("project")).unwrap();
+        let project = MergeProject { _worker: fixture.worker("2"), fixture };
         project.sh(0, FILES);
         project
     }
 
-    /// A script in which `$0` is the program, and `$M` the command that merges.
+    /// Builds a shell command for `script`, in which `$0` is the program under test and `$M` is `each` with merging
+    /// enabled.
     fn command(&self, script: &str) -> Command {
-        let node = self.desk.command(&["each"]);
+        let node = self.fixture.command(&["each"]);
         let mut shell = Command::new("sh");
         shell
             .args(["-c", &format!("M=\"$0 each -k --input . --output .\"; {script}")])
             .arg(crate::support::process::PROGRAM);
         shell.envs(node.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        shell.current_dir(self.desk.directory.path().join("project"));
+        shell.current_dir(self.fixture.directory.path().join("project"));
         shell
     }
 
-    /// All that a script prints, with single spaces between the words. It must exit with `code`.
+    /// Runs a script that must exit with `code`. Returns all its output, with whitespace collapsed.
     #[track_caller]
     fn sh(&self, code: i32, script: &str) -> String {
         let output = self.command(&format!("exec 2>&1; {script}")).output().unwrap();
@@ -47,7 +49,7 @@ impl Project {
 
 #[test]
 fn the_project_ends_up_as_after_a_loop() {
-    let project = Project::new();
+    let project = MergeProject::new();
     let list = "find . | sort | while read f; do echo $f; ls -ld $f | cut -c-10; test -d $f || cat $f; done";
     for line in [
         "mkdir -p out/{}/empty; seq 999 > out/{}/n; echo same > all; echo more >> {}",
@@ -58,79 +60,85 @@ fn the_project_ends_up_as_after_a_loop() {
     ] {
         let fresh = format!("rm -rf * .git; {FILES}");
         let expected = project.sh(0, &format!("{fresh}; for x in a b; do {}; done; {list}", line.replace("{}", "$x")));
-        let said = project.sh(0, &format!("{fresh}; $M '{line}' ::: a b"));
+        let output = project.sh(0, &format!("{fresh}; $M '{line}' ::: a b"));
         assert_eq!(project.sh(0, list), expected, "{line}");
-        assert!(!said.contains("warning") && said.contains("deleted") == line.contains("rm "), "{said}");
+        assert!(!output.contains("warning") && output.contains("deleted") == line.contains("rm "), "{output}");
     }
     assert_eq!(project.sh(0, "cat ../*/trash/runs/*/*-c~"), "3");
 }
 
 #[test]
 fn a_job_that_conflicts_with_another_is_not_merged_at_all() {
-    let project = Project::new();
-    let said = project.sh(1, "$M 'cat {} >> log; echo x >> count; rm {}' ::: a b");
+    let project = MergeProject::new();
+    let output = project.sh(1, "$M 'cat {} >> log; echo x >> count; rm {}' ::: a b");
     for part in [r#"conflicting changes to "log""#, r#"counted in "count""#, "2 OK (1 not saved), 0 failed"] {
-        has(&said, part);
+        assert_contains(&output, part);
     }
     assert_eq!(project.sh(0, "cat log .mutirao-conflicts/*/log b"), "1 2 2");
-    has(&project.sh(1, "$M ::: 'echo new > b' 'rm b'"), "conflicting");
+    assert_contains(&project.sh(1, "$M ::: 'echo new > b' 'rm b'"), "conflicting");
     assert_eq!(project.sh(0, "cat b"), "new");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn equal_changes_by_several_jobs_are_never_counted_once_in_silence() {
-    let project = Project::new();
+fn identical_changes_by_several_jobs_are_never_silently_merged() {
+    let project = MergeProject::new();
     project.sh(0, "echo 'echo $(($(cat a) + 1)) > a' > count; echo 'echo x >> new' > append");
-    has(&project.sh(1, "$M 'echo x | tee -a log # {}' ::: 1 2"), r#"counted in "log""#);
-    has(&project.sh(1, "$M 'sh count' ::: 1 2"), r#"counted in "a""#);
-    has(&project.sh(0, "$M 'sh append' ::: 1 2"), r#"warning: several jobs wrote the same contents to "new""#);
+    assert_contains(&project.sh(1, "$M 'echo x | tee -a log # {}' ::: 1 2"), r#"counted in "log""#);
+    assert_contains(&project.sh(1, "$M 'sh count' ::: 1 2"), r#"counted in "a""#);
+    assert_contains(
+        &project.sh(0, "$M 'sh append' ::: 1 2"),
+        r#"warning: several jobs wrote the same contents to "new""#,
+    );
     assert!(!project.sh(0, "$M 'echo 7 > b # {}' ::: 1 2").contains("several"));
 }
 
 #[test]
 fn only_the_version_that_the_job_started_from_is_replaced() {
-    let project = Project::new();
-    // The absolute path stands for a user who edits during the run.
-    has(&project.sh(1, r#"$M ::: "echo mine > $PWD/a; echo job | tee a new; rm b""#), "since they were sent");
-    has(&project.sh(1, "$M --exclude c ::: 'echo job | tee d/c new'"), "that they did not get");
+    let project = MergeProject::new();
+    // Writing through the absolute path simulates the user editing the file during the run.
+    assert_contains(
+        &project.sh(1, r#"$M ::: "echo mine > $PWD/a; echo job | tee a new; rm b""#),
+        "since they were sent",
+    );
+    assert_contains(&project.sh(1, "$M --exclude c ::: 'echo job | tee d/c new'"), "that they did not get");
     assert_eq!(project.sh(0, "cat a b d/c; ls; cat .mutirao-conflicts/*/new"), "mine 2 3 a b d job job");
     project.sh(0, "$M --setup 'rm a; echo setup > b' ::: true && test -e a -a -e b");
     project.sh(0, "$M --exclude out ::: 'echo 1 > out'");
-    has(&project.sh(0, "$M --exclude out ::: 'echo 2 > out'"), r#""out", which another run had saved"#);
-    has(&project.sh(1, "$M --exclude out ::: 'echo 3 > out; touch -t 200101010000 out'"), "another run");
+    assert_contains(&project.sh(0, "$M --exclude out ::: 'echo 2 > out'"), r#""out", which another run had saved"#);
+    assert_contains(&project.sh(1, "$M --exclude out ::: 'echo 3 > out; touch -t 200101010000 out'"), "another run");
     assert_eq!(project.sh(0, "cat out"), "2");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn permissions_and_the_users_links_apply_as_in_a_terminal() {
-    let project = Project::new();
+    let project = MergeProject::new();
     project.sh(0, "chmod 444 a b; mkdir ../disk; ln -s ../disk results; echo 5 > ../e; ln -s ../e e");
     project.sh(0, "$M ::: 'chmod u+w a' 'mv b moved' 'echo 6 | tee results/new e'");
     assert_eq!(project.sh(0, "ls -l a moved | cut -c-10; cat ../disk/new ../e"), "-rw-r--r-- -r--r--r-- 6 6");
     project.sh(0, "$M ::: 'rm -r results' && test ! -e results -a -e ../disk/new");
-    has(&project.sh(0, "$M ::: 'mkdir -m 500 private'"), r#"permissions of the directories "private""#);
+    assert_contains(&project.sh(0, "$M ::: 'mkdir -m 500 private'"), r#"permissions of the directories "private""#);
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn environments_are_skipped_and_what_is_written_to_the_parent_is_kept() {
-    let project = Project::new();
+    let project = MergeProject::new();
     project.sh(0, "mkdir -p env/lib node_modules; echo old | tee env/pyvenv.cfg env/lib/a node_modules/b");
-    let said = project.sh(0, "$M ::: 'echo new | tee env/lib/a out; rm node_modules/b; ln -s /bin/sh env/python'");
-    has(&said, r#"changes to "env", "node_modules" were not merged"#);
+    let output = project.sh(0, "$M ::: 'echo new | tee env/lib/a out; rm node_modules/b; ln -s /bin/sh env/python'");
+    assert_contains(&output, r#"changes to "env", "node_modules" were not merged"#);
     assert_eq!(project.sh(0, "cat env/lib/a node_modules/b out"), "old old new");
-    has(&project.sh(1, "$M ::: 'mkdir ../results; echo 7 > ../results/r'"), r#"wrote "../results""#);
+    assert_contains(&project.sh(1, "$M ::: 'mkdir ../results; echo 7 > ../results/r'"), r#"wrote "../results""#);
     assert_eq!(project.sh(0, "cat .mutirao-conflicts/*/.mutirao-parent/results/r"), "7");
-    has(&project.sh(1, "$M ::: 'mkdir -p ../../far; echo 7 > ../../far/r'"), r#"left behind: "../../far""#);
-    has(&project.sh(0, "$0 submit --wait --input a -- cp a .."), "wrote to `..`");
+    assert_contains(&project.sh(1, "$M ::: 'mkdir -p ../../far; echo 7 > ../../far/r'"), r#"left behind: "../../far""#);
+    assert_contains(&project.sh(0, "$0 submit --wait --input a -- cp a .."), "wrote to `..`");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn more_deletions_than_fit_into_a_result_are_merged() {
-    let project = Project::new();
+    let project = MergeProject::new();
     project.sh(0, "(cd d && seq -f '%0200g' 400 | xargs touch) && $M ::: 'rm d/0*'");
     assert_eq!(project.sh(0, "LC_ALL=C ls -A . d"), ".: .git a b d d: c");
 }
@@ -138,14 +146,14 @@ fn more_deletions_than_fit_into_a_result_are_merged() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_repeated_command_edits_each_file_once() {
-    let project = Project::new();
+    let project = MergeProject::new();
     let halve = "'n=$(expr $(cat {}) / 2) && echo $n > {}' ::: a b d/c";
     let own = "$0 each --input {} --output {}";
     for (options, again) in
         [("$M", "2"), ("$M -j1 --halt soon,fail=1", "2"), ("$M --batch x --update", "4"), (own, "2")]
     {
         project.sh(0, &format!("echo 8 | tee a d/c; echo broken > b; ! {options} {halve}"));
-        has(&project.sh(0, &format!("echo 8 > b; {options} {halve}")), "not run again");
+        assert_contains(&project.sh(0, &format!("echo 8 > b; {options} {halve}")), "not run again");
         assert_eq!(project.sh(0, "cat a b d/c"), "4 4 4", "{options}");
         project.sh(0, &format!("{options} {halve}"));
         assert_eq!(project.sh(0, "cat a b d/c"), [again; 3].join(" "), "{options}");
@@ -165,35 +173,35 @@ fn a_repeated_command_edits_each_file_once() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_result_that_was_only_overwritten_is_not_left_outdated() {
-    let project = Project::new();
+    let project = MergeProject::new();
     let update = "$M --batch x --update 'sh fit {}' ::: a b";
     project.sh(0, &format!("touch a.out b.out; echo 'echo 1 > $1.out' > fit; {update}"));
-    has(&project.sh(0, &format!("echo 'echo 2 > $1.out' > fit; {update}")), "run again on");
+    assert_contains(&project.sh(0, &format!("echo 'echo 2 > $1.out' > fit; {update}")), "run again on");
     assert_eq!(project.sh(0, "cat a.out b.out"), "2 2");
     project.sh(1, &format!("echo 'test $1 = a && echo 3 > $1.out' > fit; {update}"));
-    has(&project.sh(1, &format!("echo 'echo 4 > $1.out' > fit; {update}")), r#""a.out" may be outdated"#);
+    assert_contains(&project.sh(1, &format!("echo 'echo 4 > $1.out' > fit; {update}")), r#""a.out" may be outdated"#);
 }
 
 #[test]
 fn an_undo_restores_what_was_not_edited_since_and_needs_no_master() {
-    let project = Project::new();
+    let project = MergeProject::new();
     project.sh(0, "$M --batch x ::: 'echo job | tee a new; mv b moved; chmod 700 moved' 'rm -r d; echo job > edited'");
     let undo = "NODE_TO=127.0.0.1:1 $0 batch undo x";
-    has(&project.sh(1, &format!("echo mine > edited; {undo}")), r#""edited" was edited since"#);
+    assert_contains(&project.sh(1, &format!("echo mine > edited; {undo}")), r#""edited" was edited since"#);
     assert_eq!(project.sh(0, "ls; cat a b d/c edited; test ! -x b"), "a b d edited 1 2 3 mine");
     project.sh(0, &format!("{undo} --redo"));
     assert_eq!(project.sh(0, "ls; cat a moved; test -x moved"), "a edited moved new job 2");
     project.sh(1, &format!("rm edited; chmod a-w new; {undo}"));
     assert_eq!(project.sh(0, "cat new"), "job");
-    has(&project.sh(0, "$0 trash ls"), "/a -> ");
-    has(&project.sh(1, &format!("$0 trash empty; {undo}")), "nothing was changed");
-    has(&project.sh(1, "$0 each --batch y touch ::: z; $0 batch undo y"), "shared directory");
+    assert_contains(&project.sh(0, "$0 trash ls"), "/a -> ");
+    assert_contains(&project.sh(1, &format!("$0 trash empty; {undo}")), "nothing was changed");
+    assert_contains(&project.sh(1, "$0 each --batch y touch ::: z; $0 batch undo y"), "shared directory");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn one_generation_of_outputs_is_kept_and_the_trash_expires() {
-    let project = Project::new();
+    let project = MergeProject::new();
     let trashed = "cat ../*/trash/outputs/* ../*/trash/runs/*/* ../*/trash/old-job/* 2>/dev/null; true";
     project.sh(0, "for n in 4 5 6; do $0 each --output {} \"echo $n | tee a > {}\" ::: out a; done");
     assert_eq!(project.sh(0, trashed), "5 5 1");
@@ -206,37 +214,37 @@ fn one_generation_of_outputs_is_kept_and_the_trash_expires() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_closed_pipe_fails_a_run_that_has_more_to_save() {
-    let project = Project::new();
+    let project = MergeProject::new();
     let each = "$M 'echo {}; echo 1 > {}' ::: x y z";
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let status = project.command(each).stdout(writer.try_clone().unwrap()).stderr(writer).status().unwrap();
     assert_eq!(status.code(), Some(1));
-    has(&project.sh(0, each), "continuing");
+    assert_contains(&project.sh(0, each), "continuing");
     assert_eq!(project.sh(0, "cat x y z"), "1 1 1");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn credentials_are_never_sent_and_ignored_secrets_are_named() {
-    let project = Project::new();
+    let project = MergeProject::new();
     project.sh(
         0,
         "$0 admin secret secret; $0 admin token --role client --secret-file secret > d/token; echo .env | tee .gitignore .env",
     );
     let each = "XDG_STATE_HOME=$PWD/d/state $M ::: 'find * -type f > list'";
-    let said = project.sh(0, &format!("{each}; {each}"));
-    has(&said, r#"jobs get ".env""#);
-    has(&said, "credentials of this program are never sent");
+    let output = project.sh(0, &format!("{each}; {each}"));
+    assert_contains(&output, r#"jobs get ".env""#);
+    assert_contains(&output, "credentials of this program are never sent");
     assert_eq!(project.sh(0, "sort list"), "a b d/c list");
 }
 
 #[test]
 fn nothing_changes_in_git_or_in_caches() {
-    let project = Project::new();
+    let project = MergeProject::new();
     project.sh(0, "$M 'mkdir __pycache__; echo {} | tee __pycache__/m .git/index' ::: a b && test ! -e __pycache__");
-    let said = project.sh(1, "$M ::: 'touch .git/hook; ln -s .git git; echo job > a' 'rm .git/config'");
-    has(&said, r#"never merged: ".git/config", ".git/hook", "git""#);
+    let output = project.sh(1, "$M ::: 'touch .git/hook; ln -s .git git; echo job > a' 'rm .git/config'");
+    assert_contains(&output, r#"never merged: ".git/config", ".git/hook", "git""#);
     project.sh(1, "ln -s ../project/.git link; $M --exclude link ::: 'mkdir link; touch link/hook'");
     project.sh(1, "$0 submit --output-dir . -- sh -c 'mkdir .git; touch .git/hook'");
     assert_eq!(project.sh(0, "ls .git; cat a"), "config 1");
@@ -244,9 +252,9 @@ fn nothing_changes_in_git_or_in_caches() {
 
 #[test]
 fn a_failed_job_only_adds_files_until_a_retry_repairs_it() {
-    let project = Project::new();
+    let project = MergeProject::new();
     let line = r#"$M --batch x ::: "echo new > a; rm b; echo bad > log; test -e $PWD/../go && echo good > log""#;
-    has(&project.sh(1, line), r#"failed jobs to "a" were not merged"#);
+    assert_contains(&project.sh(1, line), r#"failed jobs to "a" were not merged"#);
     assert_eq!(project.sh(0, "cat a b log"), "1 2 bad");
     project.sh(0, "touch ../go; $0 batch retry x --failed --wait");
     assert_eq!(project.sh(0, "cat a log; LC_ALL=C ls -A"), "new good .git a d log");
@@ -254,12 +262,15 @@ fn a_failed_job_only_adds_files_until_a_retry_repairs_it() {
 
 #[test]
 fn an_update_removes_old_outputs_but_not_the_last_copy_of_an_input() {
-    let project = Project::new();
+    let project = MergeProject::new();
     let update = r#"$M --batch x --update "cp {} {}.out; echo ran >> $PWD/../runs" :::"#;
     project.sh(0, &format!("{update} a b && {update} a b && {update} a"));
     assert_eq!(project.sh(0, "ls *.out; cat ../runs"), "a.out ran ran");
     project.sh(0, "$0 batch undo x && test -e b.out");
-    has(&project.sh(0, &format!("{update} a")), r#"no longer outputs of the batch: "b.out"; `node batch undo x`"#);
+    assert_contains(
+        &project.sh(0, &format!("{update} a")),
+        r#"no longer outputs of the batch: "b.out"; `node batch undo x`"#,
+    );
     project.sh(0, "$M --batch x ::: 'cat a.out'");
     project.sh(0, "for x in a b; do $M --batch y --update 'mv {} {}.moved' ::: $x; done; cat a.moved b.moved");
 }
@@ -274,14 +285,14 @@ fn random_runs_equal_a_loop_and_can_be_undone() {
 #[test]
 fn an_interrupted_run_continues_without_repeating_its_edits() {
     for each in ["$M", "$0 each --input {} --output ."] {
-        let project = Project::new();
+        let project = MergeProject::new();
         let line = format!("exec {each} 'echo more >> {{}}; touch {{}}.new; rm -rf d; echo merged'");
         let (reader, mut writer) = std::io::pipe().unwrap();
         std::io::Write::write_all(&mut writer, b"a\n").unwrap();
-        let mut first = Process::spawn_reading(&mut project.command(&line), reader.into());
+        let mut first = TestProcess::spawn_reading(&mut project.command(&line), reader.into());
         wait_until("the first job", || first.stdout.text().contains("merged"));
         first.kill();
-        has(&project.sh(0, &format!("ls a b | {line}")), "continuing");
+        assert_contains(&project.sh(0, &format!("ls a b | {line}")), "continuing");
         assert_eq!(project.sh(0, "cat a b"), "1 more 2 more");
         project.sh(0, &format!("ls a | {line}"));
         assert_eq!(project.sh(0, "cat a"), "1 more more");

@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::process::Command;
 
-use crate::batch::{Desk, has};
+use crate::batch::{CliFixture, assert_contains};
 
 const FILES: [(&str, &str); 5] = [
     ("a.txt", "2\n1\n"),
@@ -48,7 +48,7 @@ P -P 50% --timeout 600 echo ::: a b
 P -j -1 --retries 3 'echo >> {}; test $(wc -l < {}) = 3' ::: tries
 P -j1 --halt now,fail=1 exit ::: 0 3"#;
 
-/// Lines that behave differently, each with a part of the message that says so.
+/// Command lines on which the two programs differ, each with part of the message that explains the difference.
 const DIFFERENT: [(&str, &str); 10] = [
     ("P echo {.} ::: .rc", ".profile"),
     ("touch 1..3; P echo ::: 1..3", "./1..3"),
@@ -63,47 +63,48 @@ const DIFFERENT: [(&str, &str); 10] = [
 ];
 
 #[derive(Debug, PartialEq)]
-struct Effect {
+struct CommandEffects {
     code: Option<i32>,
     printed: String,
-    /// A directory has no content.
+    /// The resulting files with their contents. `None` for a directory.
     files: BTreeMap<OsString, Option<String>>,
 }
 
-/// Runs a line in a new directory. Also returns its standard error.
-fn run(desk: &Desk, program: &str, line: &str) -> (Effect, String) {
+/// Runs a command line in a new directory, and returns its effects and its stderr.
+fn run(fixture: &CliFixture, program: &str, line: &str) -> (CommandEffects, String) {
     let directory = tempfile::tempdir().unwrap();
     for (name, text) in FILES {
         fs::write(directory.path().join(name), text).unwrap();
     }
-    let node = desk.command(&["each"]);
+    let node = fixture.command(&["each"]);
     let output = Command::new("bash")
         .args(["-c", &format!(r#"P() {{ {program} -k "$@"; }}; {line}"#)])
         .arg(crate::support::process::PROGRAM)
         .envs(node.get_envs().filter_map(|(name, value)| Some((name, value?))))
-        .env("PARALLEL_HOME", desk.directory.path())
+        .env("PARALLEL_HOME", fixture.directory.path())
         .current_dir(&directory)
         .output()
         .unwrap();
     let entries = fs::read_dir(&directory).unwrap().map(Result::unwrap);
     let files = entries.map(|entry| (entry.file_name(), fs::read_to_string(entry.path()).ok())).collect();
-    let effect = Effect { code: output.status.code(), printed: String::from_utf8(output.stdout).unwrap(), files };
+    let effect =
+        CommandEffects { code: output.status.code(), printed: String::from_utf8(output.stdout).unwrap(), files };
     (effect, String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
 #[test]
 #[ignore = "needs GNU parallel: .ci/run parallel"]
 fn everyday_lines_do_the_same_or_say_why_not() {
-    let desk = Desk::new(&[]);
-    let _worker = desk.worker("2");
+    let fixture = CliFixture::new(&[]);
+    let _worker = fixture.worker("2");
     for line in EQUAL.lines() {
-        let (ours, said) = run(&desk, r#""$0" each"#, line);
-        assert_eq!(ours, run(&desk, "parallel", line).0, "{line}: {said}");
-        assert!(!said.contains("warning") && !said.contains("--input"), "{line}: {said}");
+        let (ours, output) = run(&fixture, r#""$0" each"#, line);
+        assert_eq!(ours, run(&fixture, "parallel", line).0, "{line}: {output}");
+        assert!(!output.contains("warning") && !output.contains("--input"), "{line}: {output}");
     }
     for (line, message) in DIFFERENT {
-        let (ours, said) = run(&desk, r#""$0" each"#, line);
-        assert_ne!(ours, run(&desk, "parallel", line).0, "{line}");
-        has(&said, message);
+        let (ours, output) = run(&fixture, r#""$0" each"#, line);
+        assert_ne!(ours, run(&fixture, "parallel", line).0, "{line}");
+        assert_contains(&output, message);
     }
 }

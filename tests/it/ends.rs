@@ -1,4 +1,4 @@
-//! Workers that end by themselves, and workers in an allocation.
+//! Tests workers that exit on their own, and workers that run in a time-limited allocation.
 #![cfg(target_os = "linux")]
 
 use crate::lab::{LOCAL, invited, lab};

@@ -1,6 +1,6 @@
-//! The harness tested by itself: patterns, transcripts and examples are read and compared as they say.
+//! Tests of the test harness itself: patterns, transcripts and examples are parsed and compared as documented.
 
-use crate::support::screen::Screen;
+use crate::support::screen::EmulatedScreen;
 
 mod patterns {
     use serde_json::json;
@@ -28,7 +28,7 @@ mod patterns {
 
     #[test]
     #[should_panic(expected = "unknown kind")]
-    fn a_slip_in_a_kind_is_an_error_of_the_pattern() {
+    fn an_unknown_kind_is_an_error_of_the_pattern() {
         let _ = matches(&json!("<uid>"), &json!("x"));
     }
 
@@ -88,15 +88,15 @@ text
         assert_eq!(found[0].name, "one");
         assert_eq!(
             found[0].steps,
-            [Step::Send(b"{\"TASK\":\"X\"}\n".to_vec()), Step::Expect(json!({"A": "<number>"}))]
+            [ScriptStep::Send(b"{\"TASK\":\"X\"}\n".to_vec()), ScriptStep::Expect(json!({"A": "<number>"}))]
         );
         assert!(found[1].has("peer") && found[1].has("stream") && !found[0].has("peer"));
         let expected = [
-            Step::Send(b"a".to_vec()),
-            Step::SendAndFinish(b"b\r".to_vec()),
-            Step::Send(b"\n".to_vec()),
-            Step::ExpectText("HTTP/1.1 501...".to_owned()),
-            Step::ExpectClosed,
+            ScriptStep::Send(b"a".to_vec()),
+            ScriptStep::SendAndFinish(b"b\r".to_vec()),
+            ScriptStep::Send(b"\n".to_vec()),
+            ScriptStep::ExpectText("HTTP/1.1 501...".to_owned()),
+            ScriptStep::ExpectClosed,
         ];
         assert_eq!(found[1].steps, expected);
         assert_eq!(found[1].sent_bytes(), 4);
@@ -104,7 +104,7 @@ text
 
     #[test]
     #[should_panic(expected = "not a step")]
-    fn a_line_of_no_form_is_a_mistake() {
+    fn an_invalid_line_panics() {
         parse_all("```transcript x\n< {}\nhello\n```\n");
     }
 
@@ -115,9 +115,9 @@ text
     }
 
     #[test]
-    fn written_ports_become_true_ones() {
-        let ports = Ports { node: 9102, peer: 9103, dark: 9101 };
-        assert_eq!(ports.put_into("127.0.0.1:9101 :9102 [::1]:9103 9101"), "127.0.0.1:9102 :9103 [::1]:9101 9101");
+    fn placeholder_ports_are_replaced() {
+        let ports = TranscriptPorts { node: 9102, peer: 9103, unused: 9101 };
+        assert_eq!(ports.substitute("127.0.0.1:9101 :9102 [::1]:9103 9101"), "127.0.0.1:9102 :9103 [::1]:9101 9101");
     }
 
     #[test]
@@ -125,23 +125,23 @@ text
         assert_eq!(escapes(r#"{"A":"\u00e7"}\r\n\x16\0\\"#), b"{\"A\":\"\\u00e7\"}\r\n\x16\0\\");
     }
 
-    /// A peer that answers each line with `answers` in turn and then closes when the stream ends; returns its port
-    /// and what it read.
-    fn actor(answers: &'static [&'static str]) -> (u16, thread::JoinHandle<Vec<u8>>) {
+    /// Starts a peer that replies to successive lines with `answers`, and then reads until EOF. Returns its port and a
+    /// thread that yields the received bytes.
+    fn scripted_peer(answers: &'static [&'static str]) -> (u16, thread::JoinHandle<Vec<u8>>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let heard = thread::spawn(move || {
+        let received = thread::spawn(move || {
             let (stream, _) = listener.accept().unwrap();
             let mut reader = BufReader::new(stream.try_clone().unwrap());
-            let mut heard = Vec::new();
+            let mut received = Vec::new();
             for answer in answers {
-                reader.read_until(b'\n', &mut heard).unwrap();
+                reader.read_until(b'\n', &mut received).unwrap();
                 (&stream).write_all(format!("{answer}\n").as_bytes()).unwrap();
             }
-            reader.read_to_end(&mut heard).unwrap();
-            heard
+            reader.read_to_end(&mut received).unwrap();
+            received
         });
-        (port, heard)
+        (port, received)
     }
 
     const TWO: &str = "```transcript two\n> first\n< {\"N\":1}\n> second\n< {\"N\":2}\n```\n";
@@ -149,25 +149,25 @@ text
     #[test]
     fn the_same_bytes_are_sent_however_they_are_cut() {
         let transcript = &parse_all(TWO)[0];
-        let cuts = (0..transcript.sent_bytes()).map(Cut::At);
-        for cut in cuts.chain([Cut::Whole, Cut::EachByte, Cut::Together]) {
-            let (port, heard) = actor(&["{\"N\":1}", "{\"N\":2}"]);
+        let cuts = (0..transcript.sent_bytes()).map(WriteSplit::At);
+        for cut in cuts.chain([WriteSplit::Whole, WriteSplit::EachByte, WriteSplit::Together]) {
+            let (port, received) = scripted_peer(&["{\"N\":1}", "{\"N\":2}"]);
             transcript.replay(port, cut).unwrap();
-            assert_eq!(heard.join().unwrap(), b"first\nsecond\n");
+            assert_eq!(received.join().unwrap(), b"first\nsecond\n");
         }
     }
 
     #[test]
     fn a_wrong_answer_and_one_too_many_are_seen() {
         let transcript = &parse_all(TWO)[0];
-        let (port, _) = actor(&["{\"N\":1}", "{\"N\":3}"]);
-        assert!(transcript.replay(port, Cut::Whole).unwrap_err().contains("expected 2, got 3"));
-        let (port, _) = actor(&["{\"N\":1}", "{\"N\":2}\n{\"N\":3}"]);
-        assert!(transcript.replay(port, Cut::Whole).unwrap_err().contains("expected the end"));
+        let (port, _) = scripted_peer(&["{\"N\":1}", "{\"N\":3}"]);
+        assert!(transcript.replay(port, WriteSplit::Whole).unwrap_err().contains("expected 2, got 3"));
+        let (port, _) = scripted_peer(&["{\"N\":1}", "{\"N\":2}\n{\"N\":3}"]);
+        assert!(transcript.replay(port, WriteSplit::Whole).unwrap_err().contains("expected the end"));
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let closing = thread::spawn(move || drop(listener.accept().unwrap()));
-        assert!(transcript.replay(port, Cut::Whole).is_err());
+        assert!(transcript.replay(port, WriteSplit::Whole).is_err());
         closing.join().unwrap();
     }
 }
@@ -219,9 +219,9 @@ mod examples {
     }
 }
 
-/// The rows of a screen of ten columns and three rows after these bytes.
+/// Writes `bytes` to a screen of ten columns and three rows, and returns its rows.
 fn rows_after(bytes: &str) -> Vec<String> {
-    let mut screen = Screen::new(10, 3);
+    let mut screen = EmulatedScreen::new(10, 3);
     screen.write(bytes.as_bytes());
     screen.rows()
 }
@@ -240,8 +240,8 @@ fn the_screen_does_not_go_up_into_what_has_scrolled_off() {
 }
 
 #[test]
-fn the_screen_tells_what_is_lost_at_its_edge() {
-    let mut screen = Screen::new(4, 3);
+fn the_screen_records_text_lost_at_its_edge() {
+    let mut screen = EmulatedScreen::new(4, 3);
     screen.write(b"\x1b[?7labcdef\x1b[?7h\r\n\x1b[31mx");
     assert_eq!((screen.lost.as_str(), screen.styles, screen.cursor()), ("ef", 1, (1, 1)));
 }

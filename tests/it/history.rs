@@ -1,4 +1,4 @@
-//! HISTORY and `node history` with real masters and workers.
+//! Tests the HISTORY task and `node history` with real masters and workers.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,31 +7,31 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::call::broadcast::peer_of;
-use crate::support::farm::{Master, worker};
+use crate::support::farm::{TestMaster, worker};
 use crate::support::process::{NodeProcess, exits};
 use crate::support::wait::wait_for;
 use crate::support::web::get;
 use crate::support::{FakePeer, wait_until};
 
-fn entries(master: &Master, mut query: Value) -> Vec<Value> {
+fn entries(master: &TestMaster, mut query: Value) -> Vec<Value> {
     query["TASK"] = json!("HISTORY");
     let answer = master.ask(&query);
     answer["ENTRIES"].as_array().unwrap_or_else(|| panic!("{answer}")).clone()
 }
 
 /// Standard output and standard error of `node history`.
-fn history(master: &Master, options: &[&str]) -> [String; 2] {
+fn history(master: &TestMaster, options: &[&str]) -> [String; 2] {
     exits(0, master.node.command("history").args(options)).into()
 }
 
-fn cancelled_job(master: &Master) -> String {
+fn cancelled_job(master: &TestMaster) -> String {
     let job = master.submit("nobody", json!("private"));
     assert_eq!(master.ask(&json!({"TASK": "CANCEL", "JOB_ID": job}))["STATUS"], "CANCELLED");
     job
 }
 
-/// Ends a job, and waits until the history is written up to it.
-fn stored_job(master: &Master) -> String {
+/// Submits and cancels a job, and waits until its history entry is on disk.
+fn stored_job(master: &TestMaster) -> String {
     let job = cancelled_job(master);
     let seq = format!(" [{},", entries(master, json!({"ABOUT": job}))[0]["SEQ"]);
     let has_it = |text: String| text.contains(&seq) && text.ends_with('\n');
@@ -41,7 +41,7 @@ fn stored_job(master: &Master) -> String {
 
 #[test]
 fn the_history_survives_a_stop_a_kill_and_damage_but_not_fresh() {
-    let mut master = Master::start(&[]);
+    let mut master = TestMaster::start(&[]);
     let _worker = worker(&master, "w1", &[]);
     let failed = master.submit("sleep", json!("soon"));
     master.result(&failed);
@@ -72,7 +72,7 @@ fn the_history_survives_a_stop_a_kill_and_damage_but_not_fresh() {
 #[test]
 #[ignore = "slow: runs 10,000 jobs"]
 fn the_last_10000_jobs_are_kept_although_the_queue_keeps_none() {
-    let mut master = Master::start(&["--durability", "memory", "--keep-results", "0", "--timeout", "60"]);
+    let mut master = TestMaster::start(&["--durability", "memory", "--keep-results", "0", "--timeout", "60"]);
     let _worker = worker(&master, "w1", &["--slots", "16"]);
     let mut client = master.node.client();
     let mut jobs = Vec::new();
@@ -93,7 +93,7 @@ fn the_last_10000_jobs_are_kept_although_the_queue_keeps_none() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_search_merges_the_masters_and_names_a_frozen_and_a_killed_one() {
-    let mut far = Master::start(&[]);
+    let mut far = TestMaster::start(&[]);
     let near = peer_of(&far.address());
     let jobs = [&far, &near, &far].map(cancelled_job);
     let has_all = || {
@@ -125,10 +125,10 @@ fn an_old_peer_is_named_and_bad_filters_are_refused() {
 
 #[test]
 fn a_loan_is_found_on_both_masters_by_its_id_and_its_worker() {
-    let owner = Master::start(&["--keep", "0", "--timeout", "60"]);
+    let owner = TestMaster::start(&["--keep", "0", "--timeout", "60"]);
     let _worker = worker(&owner, "w1", &[]);
     let options = format!("--name beta --capacity 2 --release 1 --hold 0.2 --timeout 60 --peer {}", owner.address());
-    let borrower = Master::start(&Vec::from_iter(options.split(' ')));
+    let borrower = TestMaster::start(&Vec::from_iter(options.split(' ')));
     (0..5).for_each(|_| _ = borrower.submit("sleep", json!(0)));
     let borrowed = wait_for("the loan", || entries(&owner, json!({"STATE": "WORKER_BORROWED"})).pop());
     assert!(borrowed["DETAIL"].as_str().unwrap().starts_with("w1 of alpha"), "{borrowed}");

@@ -69,7 +69,7 @@ fn up_and_down_change_only_their_own_line_of_the_crontab() {
 
 #[test]
 #[ignore = "needs Landlock"]
-fn confinement_is_promised_only_after_a_command_has_run_in_the_sandbox() {
+fn sandboxing_is_promised_only_after_a_command_has_run_in_the_sandbox() {
     let alpha = lab("alpha");
     for line in ["node up", "node doctor || true"] {
         assert!(alpha.ok(line).contains("can run neighbours' commands confined"), "{line}");
@@ -77,7 +77,7 @@ fn confinement_is_promised_only_after_a_command_has_run_in_the_sandbox() {
     let invitation = alpha.invite("--neighbour beta");
     let joined = Account::new().ok(&format!("MUTIRAO_LANDLOCK_ABI=0 {invitation} {LOCAL}"));
     assert!(joined.contains("with Landlock") && !joined.contains("only confined"), "{joined}");
-    // The kernel has all that is needed, but no command can get a home.
+    // The kernel supports sandboxing, but no command can get a home directory.
     let broken = "TMPDIR=/proc timeout 20 node";
     assert!(alpha.ok(&format!("{broken} doctor || true")).contains("a test command failed"));
     let node = NodeProcess::start(&[]);
@@ -199,7 +199,7 @@ fn one_invitation_connects_all_masters_of_two_labs_also_later_ones() {
     for (from, to) in [(&gamma, "delta"), (&delta, "gamma")] {
         from.ok(&format!("node submit --wait --needs {to} system.echo 1"));
     }
-    // A master that has not made the invitation can end it too.
+    // Any master can revoke the neighbour, not only the one that issued the invitation.
     gamma.ok("node admin revoke rui");
     beta.until("node doctor | grep revoked");
     delta.ok("node admin revoke alpha");

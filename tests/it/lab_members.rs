@@ -1,10 +1,10 @@
-//! Machines that leave a lab, are cloned or lose their route, and labs that invite each other.
+//! Tests machines that leave a lab, are cloned or lose contact with their master, and labs that invite each other.
 #![cfg(target_os = "linux")]
 
 use crate::lab::{LOCAL, invited, lab};
 use crate::support::account::Account;
 
-/// The names and roles of all who have joined.
+/// A command that prints the name and role of every member that has joined.
 const JOINED: &str = "node invite --list | awk '/joined/ {print $1, $2}' | xargs";
 
 fn address_of(master: &Account) -> String {
@@ -49,7 +49,7 @@ fn a_clone_of_a_worker_works_beside_it_and_is_revoked_with_it() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn members_take_a_typed_address_of_their_own_lab_and_keep_the_earlier_one() {
     let [alpha, stranger] = ["alpha", "stranger"].map(lab);
-    // No other test takes a port at these addresses while the master is away.
+    // Use loopback addresses that no other test uses, so that the port stays free while the master is down.
     alpha.ok("node up --host 127.0.66.1");
     let worker = invited(&alpha, "", "--has far");
     let laptop = invited(&alpha, "--client ana", "");

@@ -1,4 +1,4 @@
-//! How the people of a lab share its machines, with real processes.
+//! How the users of a lab share its machines, with real processes.
 #![cfg(target_os = "linux")]
 
 use std::fs;
@@ -7,13 +7,13 @@ use crate::lab::{invited, lab};
 use crate::support::account::Account;
 use crate::support::wait::{GUEST_DEADLINE, wait_within};
 
-fn wait_for_jobs(asker: &Account, person: &str, status: &str, count: usize) {
-    asker.until(&format!("test $(node job ls --owner {person} --status {status} | grep -c sleep) = {count}"));
+fn wait_for_jobs(account: &Account, user: &str, status: &str, count: usize) {
+    account.until(&format!("test $(node job ls --owner {user} --status {status} | grep -c sleep) = {count}"));
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn the_terms_of_a_desktop_cover_everybody_but_its_owner() {
+fn a_desktops_lending_policy_applies_to_everybody_but_its_owner() {
     let alpha = lab("alpha");
     let bob = invited(&alpha, "--client bob", "");
     let desk = invited(&alpha, "", "--name desk --has desk --slots 3 --grace 1 --desktop");
@@ -22,7 +22,7 @@ fn the_terms_of_a_desktop_cover_everybody_but_its_owner() {
 
     let long =
         "node submit --needs desk --attempts 1 -- sh -c 'echo $ATTEMPT >>~/$JOB_ID; sleep 999' | cut -d ' ' -f 1";
-    let [other, own] = [&bob, &desk].map(|person| person.ok(long));
+    let [other, own] = [&bob, &desk].map(|user| user.ok(long));
     let wait_for_start = |job: &str, nth: usize| {
         let starts = || fs::read_to_string(desk.path(job)).unwrap_or_default().lines().count();
         wait_within(GUEST_DEADLINE, "the start of a job", || (starts() == nth).then_some(()));
@@ -38,7 +38,7 @@ fn the_terms_of_a_desktop_cover_everybody_but_its_owner() {
 }
 
 #[test]
-fn people_at_two_masters_share_the_workers_of_one_until_they_are_revoked() {
+fn users_at_two_masters_share_the_workers_of_one_until_they_are_revoked() {
     let alpha = Account::new();
     alpha.ok("node up --host 127.0.0.1 --port 0 --slots 4 --grace 1 --name alpha --has big");
     let beta = invited(&alpha, "--master", "--host 127.0.0.1 --port 0 --slots 1 --grace 1 --name beta");

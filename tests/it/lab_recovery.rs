@@ -1,10 +1,10 @@
-//! A lab names its absent members, and comes back from a backup.
+//! Tests that a lab reports its absent members, and can be restored from a backup.
 #![cfg(target_os = "linux")]
 
 use crate::lab::{invited, lab};
 use crate::support::account::Account;
 use crate::support::ports::free_port;
-use crate::support::process::Process;
+use crate::support::process::TestProcess;
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
@@ -61,14 +61,14 @@ fn a_waiting_client_follows_a_restore_to_another_address_and_gets_all_output() {
     let laptop = invited(&alpha, "--client ana", "");
     let script = format!("echo first; until test -e {}; do sleep 0.1; done; seq 9999", laptop.path("go").display());
     std::fs::write(laptop.path("job.sh"), script).unwrap();
-    let mut client = Process::spawn(&mut laptop.shell("exec node submit --wait --input job.sh -- sh job.sh > out"));
+    let mut client = TestProcess::spawn(&mut laptop.shell("exec node submit --wait --input job.sh -- sh job.sh > out"));
     laptop.until("test -s out");
     alpha.ok("node admin backup lab.tar; node down");
     laptop.ok("touch go");
     let spare = Account::new();
     let port = free_port();
-    let said = spare.ok(&format!("node admin restore {} --port {port}", alpha.path("lab.tar").display()));
-    assert!(said.contains("will start again"), "{said}");
+    let output = spare.ok(&format!("node admin restore {} --port {port}", alpha.path("lab.tar").display()));
+    assert!(output.contains("will start again"), "{output}");
     spare.until("node job ls | grep OK");
     laptop.ok(&format!("node up --master 127.0.0.1:{port}"));
     assert!(client.wait().0.success(), "{}", client.stderr.text());

@@ -1,4 +1,4 @@
-//! What programs do that use the library: they run nodes, give jobs, follow them, and share a lock.
+//! The library as programs use it: they run nodes, submit and follow jobs, and share a lock.
 
 use std::sync::mpsc::channel;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use mutirao::{
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// A master, and a worker that says what it is told.
+/// Starts a master, and a worker with an echo service.
 fn farm() -> (Running, Running, Client) {
     let master = Master::new().port(0).start().unwrap();
     let worker = Worker::new().master(master.address()).ephemeral().slots(2);
@@ -61,7 +61,7 @@ fn a_job_is_followed_to_its_result_or_to_the_reason_why_it_has_none() {
 #[test]
 fn a_service_is_called_without_a_job_and_an_error_says_whether_to_try_again() {
     let (master, worker, mut client) = farm();
-    // The call may come before the worker.
+    // Wait for a job first, because the worker may not have joined yet.
     let served = client.submit("echo.twice", json!(1)).and_then(|job| client.wait(&job));
     assert_eq!(served.unwrap(), json!([1, 1]));
     assert_eq!(client.call("echo.twice", json!(2)).unwrap(), json!([2, 2]));
@@ -120,7 +120,7 @@ fn a_master_finds_its_jobs_again_and_no_two_masters_share_them() {
 }
 
 #[test]
-fn what_cannot_be_is_an_error_when_the_node_starts() {
+fn invalid_settings_are_an_error_when_the_node_starts() {
     let start = |master: Master| master.start().map(|_| ()).unwrap_err().to_string();
     assert!(start(Master::new().port(0).peer("lab")).contains("has no port"));
     assert!(start(Master::new().port(0).method("a b", |_, _| Ok(json!(null)))).contains("SERVICE.METHOD"));

@@ -1,7 +1,7 @@
-//! The program and the library as their users meet them, by command. `cargo test` runs these tests.
+//! Integration tests of the program and the library, organised by command. `cargo test` runs them.
 //!
-//! An ignored test says what it needs, or that it is slow or part of the extended suite; `.ci/run` runs those. Other
-//! slow tests are in `tests/slow`, and those in namespaces or on mounts are in `tests/root`.
+//! Each ignored test states its prerequisites, or that it is slow or in the extended suite; `.ci/run` runs these tests.
+//! Other slow tests are in `tests/slow`, and tests that need namespaces or mounts are in `tests/root`.
 
 mod admin;
 mod app;

@@ -1,4 +1,4 @@
-//! `node make` beside plain GNU make.
+//! Compares `node make` with plain GNU make.
 #![cfg(target_os = "linux")]
 
 use std::fs;

@@ -1,4 +1,4 @@
-//! Process trees wherever the program starts them, and what is kept of a job that is cut short.
+//! Tests the handling of process trees for jobs, apps and locks, and which output survives when a job is interrupted.
 
 use std::fs;
 use std::process::Command;
@@ -6,39 +6,40 @@ use std::process::Command;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::support::farm::{Master, worker, worker_command};
-use crate::support::process::{Process, exits, succeeds};
-use crate::support::site::Site;
+use crate::support::farm::{TestMaster, worker, worker_command};
+use crate::support::process::{TestProcess, exits, succeeds};
+use crate::support::site::SecuredDir;
 use crate::support::{wait_for, wait_until};
 
-/// Has no parent, group, session or environment of its starter. After TERM it needs `$1` seconds to save its state.
+/// A daemon script, run without the parent, process group, session or environment of its starter. After TERM it needs
+/// `$1` seconds to save its state.
 const SAVER: &str = r#"trap 'sleep $1; echo saved > saved; exit' TERM
 echo $$ > saver
 while :; do sleep 0.05; done"#;
 
 /// A master, a worker that runs commands, and a directory for them.
-struct Farm {
-    master: Master,
-    worker: Process,
-    site: Site,
+struct ExecFarm {
+    master: TestMaster,
+    worker: TestProcess,
+    site: SecuredDir,
 }
 
-impl Farm {
-    fn start() -> Farm {
-        let master = Master::start(&["--retry-pause", "0"]);
+impl ExecFarm {
+    fn start() -> ExecFarm {
+        let master = TestMaster::start(&["--retry-pause", "0"]);
         let worker = worker(&master, "w", &["--allow-exec", "--slots", "1"]);
-        let site = Site::new();
+        let site = SecuredDir::new();
         fs::write(site.path("saver.sh"), SAVER).unwrap();
-        Farm { master, worker, site }
+        ExecFarm { master, worker, site }
     }
 
-    /// A line for the shell that starts the saver, waits until it is ready, and goes on with `rest`.
+    /// A shell line that starts the saver, waits until it is ready, and then runs `rest`.
     fn wrapper(&self, seconds: &str, rest: &str) -> String {
         let start = format!("(setsid env -i PATH=\"$PATH\" sh saver.sh {seconds} 2>/dev/null &)");
         format!("cd {}; {start}; until [ -s saver ]; do sleep 0.01; done; {rest}", self.site.path("").display())
     }
 
-    /// A command of the program that is sent to the master and ends with `-- sh -c LINE`.
+    /// Builds a CLI command for the master, with `-- sh -c LINE` appended.
     fn command(&self, words: &str, line: &str) -> Command {
         let mut command = self.master.node.command(words);
         command.args(["--", "sh", "-c", line]).current_dir(self.site.path(""));
@@ -49,7 +50,7 @@ impl Farm {
         self.master.submit("shell", json!({ "line": line }))
     }
 
-    /// Waits for a file with one line.
+    /// Waits until the file contains a complete line, and returns it.
     fn line_of(&self, name: &str) -> String {
         wait_for(name, || fs::read_to_string(self.site.path(name)).ok()?.strip_suffix('\n').map(str::to_owned))
     }
@@ -69,8 +70,8 @@ fn kill(id: &str) {
 }
 
 #[test]
-fn what_a_job_leaves_behind_gets_its_grace_time_and_is_named() {
-    let farm = Farm::start();
+fn leftover_processes_get_their_grace_time_and_are_reported() {
+    let farm = ExecFarm::start();
     let answer = farm.master.result(&farm.submit(&farm.wrapper("0.2", "true")));
     assert_eq!(fs::read_to_string(farm.site.path("saved")).unwrap(), "saved\n");
     let name = format!("{} sh", farm.line_of("saver"));
@@ -81,14 +82,14 @@ fn what_a_job_leaves_behind_gets_its_grace_time_and_is_named() {
 
 #[test]
 fn a_process_that_drains_a_pipe_may_finish() {
-    let farm = Farm::start();
+    let farm = ExecFarm::start();
     let job = farm.submit("bash -c 'echo whole | tee >(sleep 0.5; cat >&3) >/dev/null' 3>&1");
     assert_eq!(farm.stdout_of(&job), "whole\n");
 }
 
 #[test]
 fn a_cancelled_job_has_its_grace_time_and_keeps_what_it_printed() {
-    let farm = Farm::start();
+    let farm = ExecFarm::start();
     let job = farm.submit(&farm.wrapper("0.2", "echo before; echo ready > ready; exec sleep 1000"));
     farm.line_of("ready");
     farm.master.node.ok(&format!("cancel {job}"));
@@ -99,8 +100,8 @@ fn a_cancelled_job_has_its_grace_time_and_keeps_what_it_printed() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_job_whose_time_is_over_keeps_what_it_printed_even_if_it_ignores_term() {
-    let farm = Farm::start();
+fn a_job_that_times_out_keeps_what_it_printed_even_if_it_ignores_term() {
+    let farm = ExecFarm::start();
     for line in ["echo before; sleep 1000", "trap '' TERM; echo before; sleep 1000"] {
         let id = succeeds(&mut farm.command("submit shell.run --timeout 2 --attempts 1", line));
         let job = id.split_whitespace().next().unwrap();
@@ -111,7 +112,7 @@ fn a_job_whose_time_is_over_keeps_what_it_printed_even_if_it_ignores_term() {
 
 #[test]
 fn nothing_of_a_job_outlives_its_killed_worker() {
-    let mut farm = Farm::start();
+    let mut farm = ExecFarm::start();
     farm.submit(&farm.wrapper("1000", "trap '' TERM; echo $$ > first; sleep 1000"));
     let processes = [farm.line_of("first"), farm.line_of("saver")];
     farm.worker.kill();
@@ -126,19 +127,19 @@ fn term_for_a_worker_and_its_job_hands_the_job_back_in_any_order() {
         "trap '' TERM; (while kill -0 $$; do sleep 0.01; done; kill $WORKER) & trap - TERM; kill $$",
         "trap 'exit 0' TERM; kill $PPID $WORKER $$",
     ] {
-        let mut farm = Farm::start();
+        let mut farm = ExecFarm::start();
         let line = format!("[ $ATTEMPT = 1 ] || exec echo finished; WORKER={}; {line}", farm.worker.id());
         let job = succeeds(&mut farm.command("submit shell.run --attempts 1", &line));
         farm.worker.wait();
-        let _next = Process::spawn(&mut worker_command(&farm.master.address(), "next", &["--allow-exec"]));
+        let _next = TestProcess::spawn(&mut worker_command(&farm.master.address(), "next", &["--allow-exec"]));
         assert_eq!(farm.stdout_of(job.split(' ').next().unwrap()), "finished\n", "{line}");
     }
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn commands_share_a_guard_and_its_death_ends_only_its_command() {
-    let farm = Farm::start();
+fn commands_share_a_watchdog_and_its_death_ends_only_its_command() {
+    let farm = ExecFarm::start();
     let guard = || farm.stdout_of(&farm.submit("printf $PPID")).as_str().unwrap().to_owned();
     let idle = wait_for("two commands with one guard", || Some(guard()).filter(|first| *first == guard()));
     kill(&idle);
@@ -155,7 +156,7 @@ fn commands_share_a_guard_and_its_death_ends_only_its_command() {
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn an_instance_has_its_grace_time_even_if_that_is_longer_than_its_lease() {
-    let farm = Farm::start();
+    let farm = ExecFarm::start();
     succeeds(&mut farm.command("run app --lease 5", &farm.wrapper("5", "sleep 1000")));
     farm.line_of("saver");
     farm.master.node.ok("stop app");
@@ -164,8 +165,8 @@ fn an_instance_has_its_grace_time_even_if_that_is_longer_than_its_lease() {
 
 #[test]
 fn term_for_elect_reaches_everything_below_a_script_and_the_lease_is_held_until_all_has_ended() {
-    let farm = Farm::start();
-    let mut elect = Process::spawn(&mut farm.command("elect job --ttl 60s", &farm.wrapper("0.5", "sleep 1000")));
+    let farm = ExecFarm::start();
+    let mut elect = TestProcess::spawn(&mut farm.command("elect job --ttl 60s", &farm.wrapper("0.5", "sleep 1000")));
     farm.line_of("saver");
     elect.signal(Signal::TERM);
     assert_eq!(elect.wait().0.code(), Some(143));
@@ -174,7 +175,7 @@ fn term_for_elect_reaches_everything_below_a_script_and_the_lease_is_held_until_
 
 #[test]
 fn outputs_that_cannot_be_delivered_are_named_and_keep_no_others_back() {
-    let farm = Farm::start();
+    let farm = ExecFarm::start();
     let line = "mkdir build empty; echo a > build/a; echo b > b; ln -s ../b link; ln -s b inside";
     let (_, errors) = exits(1, &mut farm.command("submit shell.run --output-dir out", line));
     assert!(errors.contains(r#"left behind: "link""#), "{errors}");
@@ -184,12 +185,12 @@ fn outputs_that_cannot_be_delivered_are_named_and_keep_no_others_back() {
     assert!(farm.site.path("out/empty").is_dir());
 }
 
-/// A line for the shell whose one process holds this many megabytes for this many seconds.
-fn holds(megabytes: u32, seconds: u32) -> String {
+/// A shell command that holds `megabytes` of memory in one process for `seconds`.
+fn memory_hog(megabytes: u32, seconds: u32) -> String {
     format!("sh -c 'held=$(head -c {megabytes}MB /dev/zero | tr \"\\\\0\" x); sleep {seconds}; true'")
 }
 
-fn usage_of(farm: &Farm, job: &str) -> (u64, u64) {
+fn usage_of(farm: &ExecFarm, job: &str) -> (u64, u64) {
     farm.master.result(job);
     let page = farm.master.ask(&json!({"TASK": "RECORDS"}));
     let record = page["JOBS"].as_array().unwrap().iter().find(|it| it["JOB_ID"] == job).unwrap();
@@ -200,8 +201,8 @@ fn usage_of(farm: &Farm, job: &str) -> (u64, u64) {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn each_record_has_the_cpu_time_and_peak_memory_of_its_own_command_across_a_restart() {
-    let mut farm = Farm::start();
-    let large = farm.submit(&holds(60, 0));
+    let mut farm = ExecFarm::start();
+    let large = farm.submit(&memory_hog(60, 0));
     let small = farm.submit("sleep 0.3");
     let (large_cpu, large_memory) = usage_of(&farm, &large);
     let (small_cpu, small_memory) = usage_of(&farm, &small);
@@ -216,20 +217,20 @@ fn each_record_has_the_cpu_time_and_peak_memory_of_its_own_command_across_a_rest
 #[cfg(target_os = "linux")]
 #[test]
 fn processes_that_together_exceed_the_memory_of_their_job_are_killed() {
-    let farm = Farm::start();
-    succeeds(&mut farm.command("submit --wait --memory 100M shell.run", &holds(20, 1)));
-    let many = format!("echo begun; for n in 1 2 3 4 5 6 7 8; do {} & done; wait", holds(20, 600));
-    let (printed, said) = exits(1, &mut farm.command("submit --wait --memory 100M shell.run", &many));
+    let farm = ExecFarm::start();
+    succeeds(&mut farm.command("submit --wait --memory 100M shell.run", &memory_hog(20, 1)));
+    let many = format!("echo begun; for n in 1 2 3 4 5 6 7 8; do {} & done; wait", memory_hog(20, 600));
+    let (printed, output) = exits(1, &mut farm.command("submit --wait --memory 100M shell.run", &many));
     assert_eq!(printed, "begun\n");
-    assert!(said.contains("of memory, because it has asked for only 100.0 MiB"), "{said}");
+    assert!(output.contains("of memory, because it has asked for only 100.0 MiB"), "{output}");
 }
 
 #[cfg(target_os = "linux")]
 #[test]
 #[ignore = "needs python3"]
 fn a_child_that_has_not_started_its_program_does_not_double_the_memory() {
-    let farm = Farm::start();
-    // Opening the pipe holds the child up between `vfork` and `exec`.
+    let farm = ExecFarm::start();
+    // Opening the pipe blocks the child between `vfork` and `exec`.
     let script = r#"import os
 data = bytes([1]) * (60 << 20)
 os.system("mkfifo slow; (sleep 1; : > slow) &")
@@ -241,12 +242,12 @@ os.posix_spawnp("true", ["true"], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, "sl
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[test]
 fn a_worker_with_a_small_address_space_fills_all_its_slots() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let plain = worker_command(&master.address(), "w", &["--allow-exec", "--slots", "32"]);
     let mut limited = Command::new("sh");
     limited.args(["-c", "ulimit -v 1000000; exec \"$@\"", "sh"]).arg(plain.get_program()).args(plain.get_args());
-    let _worker = Process::spawn(limited.env_remove("MALLOC_ARENA_MAX"));
-    let site = Site::new();
+    let _worker = TestProcess::spawn(limited.env_remove("MALLOC_ARENA_MAX"));
+    let site = SecuredDir::new();
     let line = format!("echo x$MALLOC_ARENA_MAX >> {}; exec sleep 1000", site.path("starts").display());
     for _ in 0..32 {
         master.submit("shell", json!({ "line": line }));

@@ -1,4 +1,4 @@
-//! `--slurm` with real workers, and small scripts in place of Slurm. `.ci/slurm` uses the real one.
+//! Tests `--slurm` with real workers and stub scripts for Slurm's commands. `.ci/slurm` tests against real Slurm.
 #![cfg(target_os = "linux")]
 
 use std::fs;
@@ -6,7 +6,8 @@ use std::fs;
 use super::lab::{LOCAL, lab};
 use crate::support::account::Account;
 
-/// Each allocation has a file in `~/queue`. It stays pending if `~/full` exists, and fails if `~/broken` does.
+/// A fake `sbatch`. Each allocation has a file in `~/queue`. It stays pending if `~/full` exists, and fails if
+/// `~/broken` does.
 const SBATCH: &str = r#"
 for word; do case $word in
     --partition=wrong) echo 'sbatch: error: invalid partition specified: wrong' >&2; exit 1;;

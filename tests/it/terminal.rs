@@ -1,4 +1,5 @@
-//! What jobs get from the terminal and from their master. `tests/root/terminal.rs` compares commands with a bash loop.
+//! The environment that jobs inherit from the user's terminal and from their master. `tests/root/terminal.rs` compares
+//! commands with a bash loop.
 #![cfg(target_os = "linux")]
 
 use crate::lab::{LOCAL, invited, lab};
@@ -8,11 +9,11 @@ use crate::support::account::Account;
 fn a_command_runs_only_where_its_exported_variables_are() {
     let ana = lab("alpha");
     let each = "OUT=mine node each 'echo $OUT/{} | tee -a ran' ::: a b c";
-    let said = ana.ok(&format!("! {each} 2>&1; test ! -e ran"));
-    assert_eq!(said.matches("lacks $OUT, which your terminal exports; add --inherit-env, or --env OUT").count(), 1);
+    let output = ana.ok(&format!("! {each} 2>&1; test ! -e ran"));
+    assert_eq!(output.matches("lacks $OUT, which your terminal exports; add --inherit-env, or --env OUT").count(), 1);
     ana.fails("DISPLAY=:0 node submit --wait --inherit-env -- sh -c 'echo $DISPLAY'", "add --env DISPLAY");
-    let said = ana.ok("OUT=mine node each 'echo ${OUT:-none}{}' ::: a b 2>&1");
-    assert!(said.contains("nonea") && said.matches("warning").count() == 1, "{said}");
+    let output = ana.ok("OUT=mine node each 'echo ${OUT:-none}{}' ::: a b 2>&1");
+    assert!(output.contains("nonea") && output.matches("warning").count() == 1, "{output}");
 
     let _worker = invited(&ana, "", "--slots 1 --env OUT=theirs");
     assert_eq!(ana.ok(&format!("{each} | sort | xargs")), "theirs/a theirs/b theirs/c");
@@ -25,8 +26,8 @@ fn an_update_reruns_jobs_for_a_changed_value_but_not_for_a_new_terminal() {
         |with: &str| ana.ok(&format!("{with} node each --batch b --update --inherit-env 'echo $N' ::: a 2>&1"));
     assert!(update("N=1 SSH_TTY=1").contains("1 a"));
     assert!(update("N=1 SSH_TTY=2 TMUX_PANE=3 PATH=$PATH:$PATH").contains("1 kept"));
-    let said = update("N=2");
-    assert!(said.contains("changed: $N\n") && said.contains("2 a"), "{said}");
+    let output = update("N=2");
+    assert!(output.contains("changed: $N\n") && output.contains("2 a"), "{output}");
     assert_eq!(ana.ok("N=1 node submit --wait --inherit-env --env N=3 -- printenv N"), "3");
 
     let job =

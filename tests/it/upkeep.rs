@@ -1,4 +1,4 @@
-//! `node up` on a machine that runs jobs, and what a lab keeps through reboots and upgrades.
+//! Tests rerunning `node up` while jobs are running, and the settings that a lab preserves across reboots and upgrades.
 #![cfg(target_os = "linux")]
 
 use super::lab::lab;
@@ -24,7 +24,7 @@ fn signal_all(account: &Account, signals: &str) {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn terms_and_limits_apply_at_once_and_the_rest_waits_for_the_running_job() {
+fn lending_policy_and_limits_apply_at_once_and_the_rest_waits_for_the_running_job() {
     let ana = lab("alpha");
     let job = long_job(&ana);
     assert!(!ana.ok("node up --slots 2 --has fast --lend-hours 19-07 --guest-limit disk=1G").contains("waits"));
@@ -58,7 +58,7 @@ fn jobs_have_the_same_variables_and_umask_after_a_reboot_and_no_key_is_stored() 
         r#"test "$(node submit --wait -- sh -c 'echo $PYTHONPATH $OWN $KEY $(umask)')" = '/project named 0027'"#;
     ana.ok(check);
     signal_all(&ana, "KILL");
-    // The directory is mounted after cron has started.
+    // Simulate a state directory that is only mounted after cron has started.
     ana.ok(r#"mv .local late; setsid -f env -i sh -c "$(sed s/@reboot// crontab)"; sleep 0.3; mv late .local"#);
     wait_until("the worker", || ana.process("worker").is_some());
     ana.until(check);

@@ -1,25 +1,25 @@
-//! WHY says one true sentence with the figures: each reason brought about at a real master, with workers and neighbours
-//! typed by hand.
+//! Tests that WHY gives a correct explanation with the right numbers. Each situation is created at a real master, with
+//! scripted workers and neighbours.
 
 use serde_json::{Value, json};
 
 use crate::support::fake_peer::FakePeer;
-use crate::support::farm::{Master, worker};
+use crate::support::farm::{TestMaster, worker};
 use crate::support::ports::free_port;
-use crate::support::process::{NodeProcess, Process, command, succeeds};
+use crate::support::process::{NodeProcess, TestProcess, command, succeeds};
 use crate::support::student::one_shot;
-use crate::support::{Client, wait_for, wait_until, with};
+use crate::support::{LineClient, wait_for, wait_until, with};
 
-/// A native worker on a connection of its own, as somebody with netcat would be one.
-struct ByHand {
-    client: Client,
+/// A native worker that the test plays line by line on its own connection.
+struct ScriptedWorker {
+    client: LineClient,
     uuid: &'static str,
 }
 
-impl ByHand {
-    /// Comes to a master, with one slot for `render`.
-    fn join(master: &Master, uuid: &'static str) -> ByHand {
-        let mut worker = ByHand { client: master.node.client(), uuid };
+impl ScriptedWorker {
+    /// Joins a master with one slot for the service `render`.
+    fn join(master: &TestMaster, uuid: &'static str) -> ScriptedWorker {
+        let mut worker = ScriptedWorker { client: master.node.client(), uuid };
         worker.alive(1);
         worker
     }
@@ -30,7 +30,7 @@ impl ByHand {
         self.until("WORKER");
     }
 
-    /// The next line with this `TASK`.
+    /// Skips lines until one with this `TASK` arrives, and returns it.
     fn until(&mut self, task: &str) -> Value {
         loop {
             let line = self.client.json();
@@ -40,8 +40,8 @@ impl ByHand {
         }
     }
 
-    /// Takes a job and says how it ended.
-    fn ends(&mut self, ending: &Value) {
+    /// Takes a job and reports this outcome.
+    fn finish_job(&mut self, ending: &Value) {
         let job = self.until("JOB");
         let status = json!({
             "TASK": "JOB", "WORKER_UUID": self.uuid, "JOB_ID": job["JOB_ID"], "ATTEMPT": job["ATTEMPT"],
@@ -50,35 +50,35 @@ impl ByHand {
     }
 }
 
-fn master(options: &[&str]) -> Master {
-    Master::start(&[&["--durability", "memory", "--interval", "0.2"], options].concat())
+fn master(options: &[&str]) -> TestMaster {
+    TestMaster::start(&[&["--durability", "memory", "--interval", "0.2"], options].concat())
 }
 
-fn why(master: &Master, about: &str, what: &str) -> String {
+fn why(master: &TestMaster, about: &str, what: &str) -> String {
     let answer = master.ask(&json!({"TASK": "WHY", about: what}));
     assert_eq!(answer["RESPONSE"], "OK", "{answer}");
     answer["WHY"].as_str().unwrap_or_else(|| panic!("no sentence in {answer}")).to_owned()
 }
 
-/// The text of the newest decision, without how often the like was decided before.
-fn latest(master: &Master) -> String {
+/// The text of the newest decision, without the count of similar earlier ones.
+fn latest(master: &TestMaster) -> String {
     let answer = master.ask(&json!({"TASK": "WHY"}));
     let text = answer["DECISIONS"][0]["TEXT"].as_str().unwrap_or_else(|| panic!("no decision in {answer}"));
     let folded = text.strip_suffix(", and this is the last").and_then(|text| text.rsplit_once("; "));
     folded.map_or(text, |(text, _)| text).to_owned()
 }
 
-fn render(master: &Master) -> String {
+fn render(master: &TestMaster) -> String {
     master.submit("render", Value::Null)
 }
 
-fn submit(master: &Master, fields: &Value) -> String {
+fn submit(master: &TestMaster, fields: &Value) -> String {
     let line = with(&json!({"TASK": "SUBMIT", "SERVICE": "render"}), fields.clone());
     let answer = master.ask(&line);
     answer["JOB_ID"].as_str().unwrap_or_else(|| panic!("{answer}")).to_owned()
 }
 
-fn wait_why(master: &Master, about: &str, what: &str, expected: &str) {
+fn wait_why(master: &TestMaster, about: &str, what: &str, expected: &str) {
     let mut last = String::new();
     let holds = || {
         last = why(master, about, what);
@@ -87,8 +87,8 @@ fn wait_why(master: &Master, about: &str, what: &str, expected: &str) {
     wait_until(&format!("WHY of {what} to say `{expected}`"), holds);
 }
 
-/// Another master asks for workers, as 2026/1 does, and is told.
-fn request(master: &Master, name: &str, needed: u64) -> Value {
+/// Asks for workers as a 2026/1 master would, and returns the answer.
+fn request(master: &TestMaster, name: &str, needed: u64) -> Value {
     let line = json!({"type": "request_help", "request_id": "r1", "payload": {
         "master_id": name, "current_load": 150, "capacity": 100, "workers_needed": needed,
         "master_address": "127.0.0.1:9999",
@@ -108,18 +108,18 @@ fn a_job_waits_because_nobody_offers_its_service() {
 #[test]
 fn a_job_waits_because_the_workers_are_busy_and_others_are_ahead_of_it() {
     let master = master(&[]);
-    let mut first = ByHand::join(&master, "w1");
+    let mut first = ScriptedWorker::join(&master, "w1");
     let jobs: Vec<String> = (0..3).map(|_| render(&master)).collect();
     assert_eq!(first.until("JOB")["JOB_ID"], *jobs[0]);
     assert_eq!(why(&master, "JOB_ID", &jobs[0]), "attempt 1 runs on worker w1");
     let next = "waits: the only worker that offers `render` is busy; it is next";
     assert_eq!(why(&master, "JOB_ID", &jobs[1]), next);
-    let mut second = ByHand::join(&master, "w2");
+    let mut second = ScriptedWorker::join(&master, "w2");
     second.until("JOB");
     let jobs: Vec<String> = (0..3).map(|_| render(&master)).collect();
     let last = "waits: 2 workers offer `render`, both busy; 3 jobs ahead of it";
     assert_eq!(why(&master, "JOB_ID", &jobs[2]), last);
-    // One of priority 9 goes before all of them.
+    // A job with priority 9 goes ahead of all of them.
     let urgent = submit(&master, &json!({"PRIORITY": 9}));
     assert!(why(&master, "JOB_ID", &urgent).ends_with("both busy; it is next"));
     assert!(why(&master, "JOB_ID", &jobs[2]).ends_with("both busy; 4 jobs ahead of it"));
@@ -128,8 +128,8 @@ fn a_job_waits_because_the_workers_are_busy_and_others_are_ahead_of_it() {
 #[test]
 fn a_job_waits_because_the_only_worker_is_draining() {
     let master = master(&[]);
-    ByHand::join(&master, "w1").alive(0);
-    let mut worker = ByHand::join(&master, "w2");
+    ScriptedWorker::join(&master, "w1").alive(0);
+    let mut worker = ScriptedWorker::join(&master, "w2");
     worker.alive(0);
     let job = render(&master);
     wait_why(&master, "JOB_ID", &job, "waits: ");
@@ -140,8 +140,8 @@ fn a_job_waits_because_the_only_worker_is_draining() {
 #[test]
 fn a_job_waits_because_the_only_worker_is_not_alive() {
     let master = master(&[]);
-    drop(ByHand::join(&master, "w1"));
-    // Until the master has noticed the closed connection, it would assign the job.
+    drop(ScriptedWorker::join(&master, "w1"));
+    // Wait until the master has noticed the disconnect, or it would still assign the job to the worker.
     wait_until("the worker to be away", || master.ask(&json!({"TASK": "WORKERS"}))["WORKERS"][0]["STATUS"] == "AWAY");
     let job = render(&master);
     wait_why(&master, "JOB_ID", &job, "waits: the only worker that offers `render` is not ALIVE");
@@ -160,25 +160,25 @@ fn a_job_waits_for_its_delay() {
 #[test]
 fn a_job_waits_for_its_next_attempt_and_is_buried_after_the_last() {
     let master = master(&["--retry-pause", "30"]);
-    let mut worker = ByHand::join(&master, "w1");
+    let mut worker = ScriptedWorker::join(&master, "w1");
     let again = submit(&master, &json!({"ATTEMPTS": 3}));
-    worker.ends(&json!({"STATUS": "NOK", "DETAIL": "no ink", "RETRY": true}));
+    worker.finish_job(&json!({"STATUS": "NOK", "DETAIL": "no ink", "RETRY": true}));
     wait_why(&master, "JOB_ID", &again, "attempt 2 of 3 in ");
     assert!(why(&master, "JOB_ID", &again).contains("no ink"), "{}", why(&master, "JOB_ID", &again));
     let once = submit(&master, &json!({"ATTEMPTS": 1}));
-    worker.ends(&json!({"STATUS": "NOK", "DETAIL": "no paper", "RETRY": true}));
+    worker.finish_job(&json!({"STATUS": "NOK", "DETAIL": "no paper", "RETRY": true}));
     wait_why(&master, "JOB_ID", &once, "BURIED at attempt 1 on worker w1: 1 attempt failed; the last: no paper");
 }
 
 #[test]
 fn a_job_has_ended() {
     let master = master(&[]);
-    let mut worker = ByHand::join(&master, "w1");
+    let mut worker = ScriptedWorker::join(&master, "w1");
     let job = render(&master);
-    worker.ends(&json!({"STATUS": "OK", "RESULT": 1}));
+    worker.finish_job(&json!({"STATUS": "OK", "RESULT": 1}));
     wait_why(&master, "JOB_ID", &job, "it ended OK at attempt 1 on worker w1");
     let key = submit(&master, &json!({"KEY": "k"}));
-    worker.ends(&json!({"STATUS": "NOK", "DETAIL": "no such page", "RETRY": false}));
+    worker.finish_job(&json!({"STATUS": "NOK", "DETAIL": "no such page", "RETRY": false}));
     wait_why(&master, "JOB_ID", &key, "NOK at attempt 1 on worker w1: no such page");
     assert_eq!(why(&master, "KEY", "k"), why(&master, "JOB_ID", &key));
     let cancelled = submit(&master, &json!({"DELAY_MS": 60_000}));
@@ -188,8 +188,8 @@ fn a_job_has_ended() {
 
 // ---- workers ----------------------------------------------------------------------------------------------------
 
-/// What WHY says after the status of the worker.
-fn not_lent(master: &Master, worker: &str) -> String {
+/// The part of WHY's explanation that follows the worker's status.
+fn not_lent(master: &TestMaster, worker: &str) -> String {
     let text = why(master, "WORKER_UUID", worker);
     let (_, lent) = text.split_once("; ").unwrap_or_else(|| panic!("{text}"));
     lent.to_owned()
@@ -198,7 +198,7 @@ fn not_lent(master: &Master, worker: &str) -> String {
 #[test]
 fn a_worker_is_kept() {
     let master = master(&["--keep", "1"]);
-    let _worker = ByHand::join(&master, "w1");
+    let _worker = ScriptedWorker::join(&master, "w1");
     assert_eq!(not_lent(&master, "w1"), "not lent: it is reserved for this master: keep=1, and 1 worker here");
 }
 
@@ -216,7 +216,7 @@ fn the_default_of_keep_is_not_given_as_the_reason_why_slots_are_not_lent() {
 #[test]
 fn a_worker_is_kept_or_not_as_the_group_agrees() {
     let master = master(&["--keep", "1"]);
-    let _worker = ByHand::join(&master, "w1");
+    let _worker = ScriptedWorker::join(&master, "w1");
     let agree = |name: &str, value: Value| {
         let answer = wait_for("the group to agree", || {
             let answer = master.ask(&json!({"TASK": "SETTINGS", "NAME": name, "VALUE": value}));
@@ -236,18 +236,18 @@ fn a_worker_is_kept_or_not_as_the_group_agrees() {
 #[test]
 fn a_worker_is_not_lent_because_nobody_asks() {
     let master = master(&["--keep", "1"]);
-    let _workers = [ByHand::join(&master, "w1"), ByHand::join(&master, "w2")];
+    let _workers = [ScriptedWorker::join(&master, "w1"), ScriptedWorker::join(&master, "w2")];
     assert_eq!(not_lent(&master, "w1"), "not lent: nobody has asked for workers");
 }
 
 #[test]
 fn a_worker_is_not_lent_because_it_is_busy_or_draining() {
     let master = master(&["--keep", "0"]);
-    let mut worker = ByHand::join(&master, "w1");
+    let mut worker = ScriptedWorker::join(&master, "w1");
     render(&master);
     worker.until("JOB");
     assert_eq!(not_lent(&master, "w1"), "not lent: it is busy");
-    let mut leaving = ByHand::join(&master, "w2");
+    let mut leaving = ScriptedWorker::join(&master, "w2");
     leaving.alive(0);
     assert_eq!(not_lent(&master, "w2"), "not lent: it is draining");
 }
@@ -255,16 +255,16 @@ fn a_worker_is_not_lent_because_it_is_busy_or_draining() {
 #[test]
 fn a_worker_is_not_lent_because_it_is_in_quarantine_which_is_a_decision() {
     let master = master(&["--keep", "0"]);
-    let mut good = ByHand::join(&master, "w1");
+    let mut good = ScriptedWorker::join(&master, "w1");
     let done = render(&master);
-    good.ends(&json!({"STATUS": "OK", "RESULT": 1}));
+    good.finish_job(&json!({"STATUS": "OK", "RESULT": 1}));
     assert_eq!(master.result(&done)["STATUS"], "OK");
-    // It takes no more, so that the other one gets all.
+    // The good worker accepts no more jobs, so that the other one gets them all.
     good.alive(0);
-    let mut bad = ByHand::join(&master, "w2");
+    let mut bad = ScriptedWorker::join(&master, "w2");
     for _ in 0..3 {
         submit(&master, &json!({"ATTEMPTS": 1}));
-        bad.ends(&json!({"STATUS": "NOK", "DETAIL": "no ink", "RETRY": true}));
+        bad.finish_job(&json!({"STATUS": "NOK", "DETAIL": "no ink", "RETRY": true}));
     }
     wait_why(&master, "WORKER_UUID", "w2", "QUARANTINED");
     let text = why(&master, "WORKER_UUID", "w2");
@@ -279,7 +279,7 @@ fn a_worker_is_not_lent_because_it_is_in_quarantine_which_is_a_decision() {
 #[test]
 fn a_worker_is_not_lent_because_workers_are_lent_to_nobody() {
     let master = master(&["--keep", "0", "--lend", "nobody"]);
-    let _worker = ByHand::join(&master, "w1");
+    let _worker = ScriptedWorker::join(&master, "w1");
     assert_eq!(not_lent(&master, "w1"), "not lent: this master lends no workers (lend=nobody)");
     let answer = request(&master, "Master_A", 1);
     assert_eq!(answer["type"], "response_rejected", "{answer}");
@@ -289,8 +289,8 @@ fn a_worker_is_not_lent_because_workers_are_lent_to_nobody() {
 #[test]
 fn a_worker_is_not_lent_because_its_master_is_saturated_itself() {
     let master = master(&["--keep", "0", "--capacity", "1", "--release", "1", "--hold", "0"]);
-    let _worker = ByHand::join(&master, "w1");
-    // What nobody here offers: the worker stays idle.
+    let _worker = ScriptedWorker::join(&master, "w1");
+    // No worker offers this service, so the worker stays idle.
     (0..3).for_each(|_| drop(master.submit("paint", Value::Null)));
     wait_why(&master, "WORKER_UUID", "w1", "IDLE");
     wait_until("the master to be saturated", || not_lent(&master, "w1") == "not lent: this master is saturated itself");
@@ -305,13 +305,13 @@ fn a_request_is_refused_because_the_idle_ones_are_kept_or_none_is_idle() {
     let none =
         "Master_A asked for 2 workers: no_workers_available, no worker is idle (0 of 0 workers here idle, keep=1)";
     assert_eq!(latest(&master), none);
-    // A foreign worker: foreign masters have work for those alone that do `query`.
+    // Use a third-party worker, because third-party masters only have work for workers that offer `query`.
     let alive = json!({"WORKER": "ALIVE", "WORKER_UUID": "B1"});
     assert_eq!(one_shot(master.node.port, &alive)["TASK"], "NO_TASK");
     request(&master, "Master_A", 2);
     let kept = "Master_A asked for 2 workers: no_workers_available, the idle workers are reserved for this master (1 of 1 worker here idle, keep=1)";
     assert_eq!(latest(&master), kept);
-    let _other = ByHand::join(&master, "w1");
+    let _other = ScriptedWorker::join(&master, "w1");
     request(&master, "Master_A", 1);
     let text = not_lent(&master, "w1");
     assert!(text.starts_with("not lent: "), "{text}");
@@ -320,7 +320,7 @@ fn a_request_is_refused_because_the_idle_ones_are_kept_or_none_is_idle() {
 #[test]
 fn a_request_is_refused_because_no_idle_worker_offers_what_is_needed() {
     let master = master(&["--keep", "0"]);
-    let _worker = ByHand::join(&master, "w1");
+    let _worker = ScriptedWorker::join(&master, "w1");
     request(&master, "Master_A", 1);
     let text = "Master_A asked for 1 worker: no_workers_available, no idle worker offers query (1 of 1 worker here idle, keep=0)";
     assert_eq!(latest(&master), text);
@@ -338,8 +338,8 @@ fn a_worker_is_lent_and_a_second_one_not_because_of_the_cap_and_then_the_cool_do
     let answer = request(&master, "Master_A", 2);
     assert_eq!(answer["payload"]["workers_offered"], 1, "{answer}");
     let given = "2 wanted, 1 given (2 of 2 workers here idle, keep=0, cap=1, 0 lent to it before)";
-    let told = master.ask(&json!({"TASK": "WHY"})).to_string();
-    assert!(told.contains(given), "{told}");
+    let explanation = master.ask(&json!({"TASK": "WHY"})).to_string();
+    assert!(explanation.contains(given), "{explanation}");
     let lent = why(&master, "WORKER_UUID", "B1");
     assert!(lent.contains("; lent to 127.0.0.1:9999 for ") && lent.contains("open-ended"), "{lent}");
     let loans = master.ask(&json!({"TASK": "LOANS"}));
@@ -362,9 +362,9 @@ fn a_worker_is_not_lent_and_the_last_request_is_told_though_another_borrower_coo
     let master = master(&["--keep", "0", "--cooldown", "60"]);
     let alive = json!({"WORKER": "ALIVE", "WORKER_UUID": "B1"});
     assert_eq!(one_shot(master.node.port, &alive)["TASK"], "NO_TASK");
-    let _worker = ByHand::join(&master, "w1");
+    let _worker = ScriptedWorker::join(&master, "w1");
     assert_eq!(request(&master, "Master_A", 1)["type"], "response_accepted");
-    // It goes, and comes home at once.
+    // The worker is redirected, and comes home immediately.
     assert_eq!(one_shot(master.node.port, &alive)["type"], "command_redirect");
     wait_until("B1 to be home", || one_shot(master.node.port, &alive)["TASK"] == "NO_TASK");
     master.submit("query", json!({"USER": "1"}));
@@ -387,7 +387,7 @@ fn a_job_waits_because_the_only_worker_is_promised_to_another_master() {
     let master = master(&["--keep", "0"]);
     assert_eq!(one_shot(master.node.port, &json!({"WORKER": "ALIVE", "WORKER_UUID": "B1"}))["TASK"], "NO_TASK");
     assert_eq!(request(&master, "Master_A", 1)["type"], "response_accepted");
-    // It is told when it asks for work again.
+    // The worker only gets its redirect when it next asks for work.
     let job = master.submit("query", json!({"USER": "1"}));
     assert_eq!(
         why(&master, "JOB_ID", &job),
@@ -395,7 +395,7 @@ fn a_job_waits_because_the_only_worker_is_promised_to_another_master() {
     );
 }
 
-/// What `node why` prints.
+/// The output of `node why`.
 fn printed(about: &str, address: &str) -> String {
     succeeds(&mut command(["why", about, "--to", address]))
 }
@@ -421,11 +421,11 @@ fn short_ids_names_and_leases_are_understood_as_other_commands_print_them() {
 
 #[test]
 fn a_worker_says_itself_why_it_is_where_it_is_and_what_it_did_not_obey() {
-    // A master of the classroom that sends home who is at home.
-    let master = FakePeer::master("Master_B", |talk, line| {
+    // A student master that releases a worker which is already at home.
+    let master = FakePeer::master("Master_B", |conn, line| {
         if line["WORKER"] == "ALIVE" {
-            talk.say(&json!({"TASK": "NO_TASK"}));
-            talk.say(&json!({"type": "command_release", "request_id": "r1", "payload": {
+            conn.send_json(&json!({"TASK": "NO_TASK"}));
+            conn.send_json(&json!({"type": "command_release", "request_id": "r1", "payload": {
                 "original_master_address": "127.0.0.1:9999",
             }}));
         }
@@ -433,17 +433,17 @@ fn a_worker_says_itself_why_it_is_where_it_is_and_what_it_did_not_obey() {
     let port = free_port();
     let at = master.address();
     let options = ["worker", "--master", &at, "--name", "wilma", "--ephemeral", "--interval", "0.2", "--port"];
-    let process = Process::spawn(command(options).arg(port.to_string()));
+    let process = TestProcess::spawn(command(options).arg(port.to_string()));
     let worker = NodeProcess::listening(process, port).expect("the port is free");
     let refused = "RETURN from the master at ";
-    let told = wait_for("the worker to have refused an order", || {
+    let explanation = wait_for("the worker to have refused an order", || {
         let answer = worker.ask(&json!({"TASK": "WHY", "WORKER_UUID": "wilma"}).to_string());
         answer["DECISIONS"].to_string().contains(refused).then_some(answer)
     });
-    let why = told["WHY"].as_str().unwrap_or_else(|| panic!("{told}")).to_owned();
+    let why = explanation["WHY"].as_str().unwrap_or_else(|| panic!("{explanation}")).to_owned();
     assert!(why.starts_with("serving: it works for a foreign master at ") && why.contains(&at), "{why}");
-    assert_eq!(told["DECISIONS"][0]["ABOUT"], told["SERVER_ID"], "{told}");
-    let by_id = json!({"TASK": "WHY", "WORKER_UUID": told["SERVER_ID"]});
+    assert_eq!(explanation["DECISIONS"][0]["ABOUT"], explanation["SERVER_ID"], "{explanation}");
+    let by_id = json!({"TASK": "WHY", "WORKER_UUID": explanation["SERVER_ID"]});
     assert!(worker.ask(&by_id.to_string())["WHY"].as_str().is_some_and(|why| why.starts_with("serving: ")));
     let text = printed("wilma", &worker.address());
     assert!(text.starts_with("worker: serving: ") && text.contains(refused), "{text}");
@@ -459,37 +459,37 @@ fn a_guest_is_borrowed_its_owner_has_lent_it_and_then_the_loan_is_over() {
     let lender = master(&[&quick[..], &["--name", "lender"]].concat());
     let lent = worker(&lender, "guest", &[]);
     let options = ["--name", "hungry", "--capacity", "2", "--release", "1", "--peer", &lender.address()];
-    let hungry = master(&[&quick[..], &options].concat());
-    hungry.node.wait_status(&lender.address(), "ALIVE");
-    lender.node.wait_status(&hungry.address(), "ALIVE");
-    let calm = "for workers this master asks nobody: 0 jobs waiting, saturated above capacity=2";
-    assert!(why(&hungry, "PEER", "lender").ends_with(calm), "{}", why(&hungry, "PEER", "lender"));
+    let borrower = master(&[&quick[..], &options].concat());
+    borrower.node.wait_status(&lender.address(), "ALIVE");
+    lender.node.wait_status(&borrower.address(), "ALIVE");
+    let not_saturated = "for workers this master asks nobody: 0 jobs waiting, saturated above capacity=2";
+    assert!(why(&borrower, "PEER", "lender").ends_with(not_saturated), "{}", why(&borrower, "PEER", "lender"));
     let itself =
         "it is this master itself, not saturated: 0 jobs waiting, capacity=2, release=1; for workers it asks nobody: ";
-    for called in ["hungry".to_owned(), hungry.address()] {
-        assert!(why(&hungry, "PEER", &called).starts_with(itself), "{}", why(&hungry, "PEER", &called));
+    for called in ["hungry".to_owned(), borrower.address()] {
+        assert!(why(&borrower, "PEER", &called).starts_with(itself), "{}", why(&borrower, "PEER", &called));
     }
-    let shown = printed("hungry", &hungry.address());
+    let shown = printed("hungry", &borrower.address());
     assert!(shown.starts_with(&format!("peer: {itself}")), "{shown}");
-    let jobs: Vec<String> = (0..8).map(|_| hungry.submit("sleep", json!({"ms": 500_000}))).collect();
-    wait_why(&hungry, "PEER", "hungry", "it is this master itself, saturated for ");
-    let guest = wait_for("the worker to go over", || hungry.worker("guest"));
+    let jobs: Vec<String> = (0..8).map(|_| borrower.submit("sleep", json!({"ms": 500_000}))).collect();
+    wait_why(&borrower, "PEER", "hungry", "it is this master itself, saturated for ");
+    let guest = wait_for("the worker to go over", || borrower.worker("guest"));
     let uuid = guest["WORKER_UUID"].as_str().expect("an id").to_owned();
-    let text = why(&hungry, "WORKER_UUID", &uuid);
+    let text = why(&borrower, "WORKER_UUID", &uuid);
     assert!(text.contains("; borrowed from lender for ") && text.contains(" of its lease left"), "{text}");
-    // By its name, too.
+    // The worker can also be looked up by name.
     wait_until("the owner to know that it works there", || {
         why(&lender, "WORKER_UUID", &uuid).starts_with("lent to hungry for ")
     });
     for job in &jobs {
-        assert_eq!(hungry.ask(&json!({"TASK": "CANCEL", "JOB_ID": job}))["STATUS"], "CANCELLED");
+        assert_eq!(borrower.ask(&json!({"TASK": "CANCEL", "JOB_ID": job}))["STATUS"], "CANCELLED");
     }
     lender.wait_worker("guest", "IDLE");
     let loans = lender.ask(&json!({"TASK": "LOANS"}));
     let loan = loans["LOANS"][0]["LOAN_ID"].as_str().unwrap_or_else(|| panic!("{loans}")).to_owned();
     let over = why(&lender, "LOAN_ID", &loan);
     assert!(over.starts_with("over for ") && over.contains(" was lent to hungry: "), "{over}");
-    let gone = why(&hungry, "WORKER_UUID", &uuid);
+    let gone = why(&borrower, "WORKER_UUID", &uuid);
     assert!(gone.starts_with("not here: its loan ") && gone.contains("(borrowed from lender) ended "), "{gone}");
     drop(lent);
 }
@@ -501,24 +501,24 @@ fn a_job_that_nobody_can_run_keeps_no_guest() {
     let lender = master(&[&quick[..], &["--name", "lender"]].concat());
     let lent = worker(&lender, "guest", &[]);
     let options = ["--name", "hungry", "--capacity", "3", "--release", "2", "--peer", &lender.address()];
-    let hungry = master(&[&quick[..], &options].concat());
-    hungry.node.wait_status(&lender.address(), "ALIVE");
-    lender.node.wait_status(&hungry.address(), "ALIVE");
-    let slepp = hungry.submit("slepp", Value::Null);
-    let jobs: Vec<String> = (0..8).map(|_| hungry.submit("sleep", json!({"ms": 100}))).collect();
+    let borrower = master(&[&quick[..], &options].concat());
+    borrower.node.wait_status(&lender.address(), "ALIVE");
+    lender.node.wait_status(&borrower.address(), "ALIVE");
+    let slepp = borrower.submit("slepp", Value::Null);
+    let jobs: Vec<String> = (0..8).map(|_| borrower.submit("sleep", json!({"ms": 100}))).collect();
     for job in &jobs {
-        assert_eq!(hungry.result(job)["STATUS"], "OK");
+        assert_eq!(borrower.result(job)["STATUS"], "OK");
     }
-    let arrivals = || hungry.node.process.stderr.text().contains("WORKER_JOINED");
+    let arrivals = || borrower.node.process.stderr.text().contains("WORKER_JOINED");
     wait_until("the log to say that the worker has come over", arrivals);
-    // It is home for good, though that job waits.
+    // The worker stays at home, although that job is still waiting.
     lender.wait_worker("guest", "IDLE");
-    assert_eq!(why(&hungry, "JOB_ID", &slepp), "waits: no worker offers the service `slepp`");
-    wait_until("nobody to be borrowed any more", || hungry.ask(&json!({"TASK": "LOANS"}))["BORROWED"] == 0);
-    // Many of them saturate it; but nobody has them, and it says so.
-    (0..4).for_each(|_| drop(hungry.submit("slepp", Value::Null)));
+    assert_eq!(why(&borrower, "JOB_ID", &slepp), "waits: no worker offers the service `slepp`");
+    wait_until("nobody to be borrowed any more", || borrower.ask(&json!({"TASK": "LOANS"}))["BORROWED"] == 0);
+    // Many such jobs saturate the master. No peer offers their service, and WHY says so.
+    (0..4).for_each(|_| drop(borrower.submit("slepp", Value::Null)));
     let nobody = "1 master known, but none that is ALIVE, not saturated, and offers slepp";
-    wait_until("it to say that nobody offers that", || why(&hungry, "PEER", "hungry").ends_with(nobody));
+    wait_until("it to say that nobody offers that", || why(&borrower, "PEER", "hungry").ends_with(nobody));
     assert_eq!(lender.worker("guest").map(|guest| guest["STATUS"].clone()), Some(json!("IDLE")));
     drop(lent);
 }

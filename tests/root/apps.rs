@@ -1,5 +1,5 @@
-//! A web app behind the proxy on three machines, each with a protected master and a worker, with default options.
-//! A fourth machine has the proxy and the operator.
+//! Tests a web app behind the proxy, with default options. Three machines each run a secured master and a worker, and a
+//! fourth runs the proxy and the operator's commands.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -9,36 +9,37 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::support::netns::{Machine, Switch, machines, machines_alone};
-use crate::support::process::{PROGRAM, Process, succeeds};
-use crate::support::site::Site;
+use crate::support::netns::{NetnsMachine, Switch, machines, machines_alone};
+use crate::support::process::{PROGRAM, TestProcess, succeeds};
+use crate::support::site::SecuredDir;
 use crate::support::wait::{sleep, wait_within};
 use crate::support::web;
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const LONG_DEADLINE: Duration = Duration::from_secs(90);
 const HOSTS: usize = 3;
 
-struct Hosts {
-    masters: Vec<Process>,
-    workers: Vec<Process>,
-    site: Site,
-    machines: Vec<Machine>,
+struct AppHosts {
+    masters: Vec<TestProcess>,
+    workers: Vec<TestProcess>,
+    site: SecuredDir,
+    machines: Vec<NetnsMachine>,
     _switch: Switch,
 }
 
-impl Hosts {
-    fn start() -> Hosts {
-        Hosts::on(machines(HOSTS + 1))
+impl AppHosts {
+    fn start() -> AppHosts {
+        AppHosts::on(machines(HOSTS + 1))
     }
 
-    fn on((_switch, machines): (Switch, Vec<Machine>)) -> Hosts {
-        let mut hosts = Hosts { masters: Vec::new(), workers: Vec::new(), site: Site::new(), machines, _switch };
+    fn on((_switch, machines): (Switch, Vec<NetnsMachine>)) -> AppHosts {
+        let mut hosts =
+            AppHosts { masters: Vec::new(), workers: Vec::new(), site: SecuredDir::new(), machines, _switch };
         hosts.masters = (0..HOSTS).map(|host| hosts.master(host)).collect();
         hosts.workers = (0..HOSTS).map(|host| hosts.worker(host)).collect();
         for host in 0..HOSTS {
             let shows = |line, text| hosts.ask(host, line).is_some_and(|it| it.contains(text));
             let is_up = || shows("members", "1 spare") && shows("workers", "shell");
-            wait_within(PATIENCE, "a group of three with its workers", || is_up().then_some(()));
+            wait_within(LONG_DEADLINE, "a group of three with its workers", || is_up().then_some(()));
         }
         hosts
     }
@@ -49,11 +50,11 @@ impl Hosts {
         command
     }
 
-    fn spawn(&self, host: usize, line: &str) -> Process {
-        self.machines[host].within(|| Process::spawn(&mut self.command(line)))
+    fn spawn(&self, host: usize, line: &str) -> TestProcess {
+        self.machines[host].within(|| TestProcess::spawn(&mut self.command(line)))
     }
 
-    fn master(&self, host: usize) -> Process {
+    fn master(&self, host: usize) -> TestProcess {
         let peers: String =
             (1..HOSTS).map(|it| format!(" --peer {}", self.machines[(host + it) % HOSTS].address())).collect();
         self.spawn(
@@ -62,12 +63,12 @@ impl Hosts {
         )
     }
 
-    fn worker(&self, host: usize) -> Process {
+    fn worker(&self, host: usize) -> TestProcess {
         let master = self.machines[host].address();
         self.spawn(host, &format!("worker --master {master} --allow-exec --name w{host} --data-dir w{host}"))
     }
 
-    /// What a command of the operator prints, if it succeeds at the master of this host.
+    /// Runs an operator's command against the master of this host. Returns its output if it succeeds.
     fn ask(&self, host: usize, line: &str) -> Option<String> {
         let mut command = self.command(line);
         command.env("NODE_TO", self.machines[host].address());
@@ -75,9 +76,10 @@ impl Hosts {
         output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
     }
 
-    /// The instances of all apps, once the master of this host calls them all settled and `is_good`.
+    /// Waits until the master of this host reports all apps as settled and `is_good` accepts their instances. Returns
+    /// the instances.
     fn settled(&self, host: usize, what: &str, is_good: impl Fn(&[Value]) -> bool) -> Vec<Value> {
-        wait_within(PATIENCE, what, || {
+        wait_within(LONG_DEADLINE, what, || {
             let pages: Vec<Value> = self.ask(host, "ps --json")?.lines().flat_map(serde_json::from_str).collect();
             let apps: Vec<&Value> = pages.iter().filter_map(|page| page["SERVICES"].as_array()).flatten().collect();
             let instances = apps.iter().filter_map(|app| app["INSTANCES"].as_array()).flatten();
@@ -86,8 +88,9 @@ impl Hosts {
         })
     }
 
-    /// Starts three instances of `web`, and a proxy that asks the first master. Returns the port of the proxy.
-    fn web(&self, options: &str) -> (Process, u16) {
+    /// Starts three instances of `web`, and a proxy that uses the first master as its registry. Returns the proxy and
+    /// its port.
+    fn web(&self, options: &str) -> (TestProcess, u16) {
         let line = format!("run web --copies 3 --health /health {options} -- {PROGRAM} webserver");
         self.ask(0, &line).expect("the service starts");
         let line =
@@ -95,18 +98,18 @@ impl Hosts {
         let mut proxy = self.spawn(HOSTS, &line);
         let port = proxy.logged_port("proxy listening on");
         let serves = || web::try_get(port, "/").ok().filter(|reply| reply.status == 200);
-        self.machines[HOSTS].within(|| wait_within(PATIENCE, "the proxy to serve", serves));
+        self.machines[HOSTS].within(|| wait_within(LONG_DEADLINE, "the proxy to serve", serves));
         (proxy, port)
     }
 }
 
-/// Sends requests from this machine for as long as `events` runs. None may be lost.
-fn under_load(machine: &Machine, port: u16, events: impl FnOnce()) {
+/// Sends requests from `machine` while `events` runs, and asserts that all succeed.
+fn under_load(machine: &NetnsMachine, port: u16, events: impl FnOnce()) {
     let is_done = AtomicBool::new(false);
     let load = || {
         let began = Instant::now();
         let mut count = 0;
-        while !is_done.load(Ordering::Relaxed) && began.elapsed() < PATIENCE * 3 {
+        while !is_done.load(Ordering::Relaxed) && began.elapsed() < LONG_DEADLINE * 3 {
             let reply = web::get(port, "/");
             assert_eq!(reply.status, 200, "after {:?}: {}", began.elapsed(), reply.text());
             count += 1;
@@ -132,12 +135,12 @@ fn is_spread(instances: &[Value]) -> bool {
 #[test]
 #[ignore = "needs root"]
 fn an_app_that_keeps_running_loses_no_request_while_all_masters_are_down_for_a_minute() {
-    let mut hosts = Hosts::start();
+    let mut hosts = AppHosts::start();
     let (_proxy, port) = hosts.web("--keep-running");
     let before = hosts.settled(0, "the service", is_spread);
     let mut masters = std::mem::take(&mut hosts.masters);
     under_load(&hosts.machines[HOSTS], port, || {
-        masters.iter_mut().for_each(Process::kill);
+        masters.iter_mut().for_each(TestProcess::kill);
         sleep(Duration::from_secs(60));
         masters = (0..HOSTS).map(|host| hosts.master(host)).collect();
         let after = hosts.settled(0, "the service after the outage", is_spread);
@@ -148,11 +151,11 @@ fn an_app_that_keeps_running_loses_no_request_while_all_masters_are_down_for_a_m
 #[test]
 #[ignore = "needs root"]
 fn after_all_workers_restart_the_instances_move_back_to_three_hosts_without_a_lost_request() {
-    let mut hosts = Hosts::start();
+    let mut hosts = AppHosts::start();
     let (_proxy, port) = hosts.web("");
-    // All workers end, and only the first is back when the leases have run out.
+    // Stop all workers, and restart only the first before the leases expire.
     let mut workers = std::mem::take(&mut hosts.workers);
-    workers.iter_mut().for_each(Process::kill);
+    workers.iter_mut().for_each(TestProcess::kill);
     workers[0] = hosts.worker(0);
     hosts.settled(0, "all instances on the first worker", |all| field(all, "ON") == ["\"w0\"".to_owned()].into());
     assert!(hosts.ask(0, "ps").unwrap().contains("web: warning: all instances are on one machine"));
@@ -165,7 +168,7 @@ fn after_all_workers_restart_the_instances_move_back_to_three_hosts_without_a_lo
 #[test]
 #[ignore = "needs root"]
 fn a_hundred_apps_recover_from_a_killed_leader_and_a_killed_worker() {
-    let mut hosts = Hosts::on(machines_alone(HOSTS + 1));
+    let mut hosts = AppHosts::on(machines_alone(HOSTS + 1));
     let app = |nth| format!("[services.s{nth}]\ncommand = ['sleep', '600']\nkeep-running = {}\n", nth % 2 == 0);
     std::fs::write(hosts.site.path("fleet.toml"), (0..100).map(app).collect::<String>()).unwrap();
     let mut apply = hosts.command(&format!("apply fleet.toml --to {}", hosts.machines[0].address()));
@@ -184,14 +187,14 @@ fn a_hundred_apps_recover_from_a_killed_leader_and_a_killed_worker() {
 #[test]
 #[ignore = "needs root"]
 fn a_worker_leaves_a_master_that_is_cut_off_before_its_instance_stops() {
-    let mut hosts = Hosts::start();
+    let mut hosts = AppHosts::start();
     // This worker is on the operator's machine, and so reaches all masters during the cut.
     hosts.workers = vec![hosts.spawn(HOSTS, &format!("worker --master {} --allow-exec", hosts.machines[0].address()))];
     hosts.ask(1, "run web --detach -- sleep 600").expect("the service is stored");
     let before = hosts.settled(1, "the instance", |all| all.len() == 1);
-    hosts.machines[0].on_input(&format!("ip saddr != {} drop", hosts.machines[HOSTS].ip));
+    hosts.machines[0].add_input_rule(&format!("ip saddr != {} drop", hosts.machines[HOSTS].ip));
     let has_left = || hosts.workers[0].stderr.text().contains("has lost the majority of its group");
-    wait_within(PATIENCE, "the worker to leave", || has_left().then_some(()));
+    wait_within(LONG_DEADLINE, "the worker to leave", || has_left().then_some(()));
     let after = hosts.settled(1, "the instance after the move", |all| all.len() == 1);
     assert_eq!(field(&after, "FENCE"), field(&before, "FENCE"));
     assert!(!hosts.workers[0].stderr.text().contains("STOPPING"));

@@ -7,18 +7,18 @@
 use std::net::TcpStream;
 
 use crate::support::account::Account;
-use crate::support::netns::{Machine, PORT, machines, two_labs};
+use crate::support::netns::{NetnsMachine, PORT, machines, two_labs};
 
-struct Lab<'a> {
+struct CircleLab<'a> {
     name: &'a str,
     account: Account,
-    machine: &'a Machine,
+    machine: &'a NetnsMachine,
 }
 
-impl<'a> Lab<'a> {
-    /// Types `node up` or the line of an invitation.
-    fn start(name: &'a str, user: u32, machine: &'a Machine, line: &str) -> Lab<'a> {
-        let lab = Lab { name, account: Account::ordinary(name, user), machine };
+impl<'a> CircleLab<'a> {
+    /// Starts a lab by running `line`, which is `node up` or the join command from an invitation.
+    fn start(name: &'a str, user: u32, machine: &'a NetnsMachine, line: &str) -> CircleLab<'a> {
+        let lab = CircleLab { name, account: Account::unprivileged(name, user), machine };
         lab.ok(&format!("{line} --slots 1 --grace 1 --has {name}"));
         lab
     }
@@ -35,8 +35,8 @@ impl<'a> Lab<'a> {
         self.machine.within(|| self.account.invite("--circle physics --uses 9"))
     }
 
-    /// Runs a job that only the other lab can take, and checks that it is confined there.
-    fn borrows_from(&self, other: &Lab) {
+    /// Runs a job that only the other lab can take, and checks that it is sandboxed there.
+    fn borrows_from(&self, other: &CircleLab) {
         let job = format!(
             "touch sent; node each --input sent --needs {} 'test $JOB_CONFINED = {{}} && uname -n' ::: 1",
             other.name
@@ -44,7 +44,7 @@ impl<'a> Lab<'a> {
         assert_eq!(self.machine.within(|| self.account.ok_as_guest(&job)), other.name);
     }
 
-    fn loses(&self, other: &Lab) {
+    fn loses(&self, other: &CircleLab) {
         self.until(&format!("node invite --list >list; ! grep {}@physics list", other.name));
     }
 }
@@ -53,13 +53,13 @@ impl<'a> Lab<'a> {
 #[ignore = "needs root"]
 fn a_circle_lends_without_its_founder_and_a_removal_reaches_a_member_that_was_away() {
     let [(_open_switch, open), (_hidden_switch, hidden)] = two_labs([3, 2]);
-    hidden[1].translate_to(&hidden[0], &open[0], &open[1..]);
-    let hub = Lab::start("hub", 61011, &open[0], "node up");
+    hidden[1].route_with_nat_to(&hidden[0], &open[0], &open[1..]);
+    let hub = CircleLab::start("hub", 61011, &open[0], "node up");
     let line = hub.invite();
-    let east = Lab::start("east", 61012, &open[1], &line);
-    let desk = Lab::start("desk", 61013, &hidden[0], &line);
-    // The desk is behind NAT, so this newcomer cannot greet it.
-    let west = Lab::start("west", 61014, &open[2], &line);
+    let east = CircleLab::start("east", 61012, &open[1], &line);
+    let desk = CircleLab::start("desk", 61013, &hidden[0], &line);
+    // The lab `desk` is behind NAT, so this new member cannot connect to it.
+    let west = CircleLab::start("west", 61014, &open[2], &line);
     assert!(open[2].within(|| TcpStream::connect(hidden[0].address())).is_err());
     hub.borrows_from(&desk);
 
@@ -90,12 +90,12 @@ fn a_circle_lends_without_its_founder_and_a_removal_reaches_a_member_that_was_aw
 fn doctor_names_a_pair_of_a_circle_without_a_reachable_port() {
     let (_switch, all) = machines(3);
     for closed in &all[1..] {
-        closed.on_input(&format!("tcp dport {PORT} reject with tcp reset"));
+        closed.add_input_rule(&format!("tcp dport {PORT} reject with tcp reset"));
     }
-    let hub = Lab::start("hub", 61015, &all[0], "node up");
+    let hub = CircleLab::start("hub", 61015, &all[0], "node up");
     let line = hub.invite();
-    let east = Lab::start("east", 61016, &all[1], &line);
-    let west = Lab::start("west", 61017, &all[2], &line);
+    let east = CircleLab::start("east", 61016, &all[1], &line);
+    let west = CircleLab::start("west", 61017, &all[2], &line);
     east.until("node invite --list | grep west@physics");
     for lab in [&east, &west, &hub] {
         lab.until("node doctor --json | grep -E 'no reachable port[^\"]*(east|west)@physics and (east|west)@physics'");

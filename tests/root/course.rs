@@ -1,32 +1,32 @@
-//! A course of several days on three machines. Each day a seed places the masters and workers anew, resets computers and
-//! swaps their addresses. `MUTIRAO_COURSE_SEED` plays another course.
+//! Simulates a multi-day course on three machines. Each day, masters and workers are placed at random, and machines may
+//! be wiped or swap addresses. Set `MUTIRAO_COURSE_SEED` to use a different seed.
 
 use mutirao_state_machine::rng::Rng;
 use serde_json::Value;
 
 use crate::support::account::Account;
-use crate::support::netns::{Machine, machines};
+use crate::support::netns::{NetnsMachine, machines};
 use crate::support::terminal::Terminal;
 use crate::support::wait::{wait_for, wait_until};
 
 const DAYS: usize = 6;
 
-struct Classroom {
-    machines: Vec<Machine>,
+struct CourseMachines {
+    machines: Vec<NetnsMachine>,
     accounts: Vec<Account>,
     rng: Rng,
 }
 
 /// The machine and the port of a master.
-type Place = (usize, u16);
+type MasterLocation = (usize, u16);
 
-impl Classroom {
+impl CourseMachines {
     fn pick(&mut self) -> usize {
         (self.rng.next() % 3) as usize
     }
 
-    /// What a student on the machine `from` types for a master.
-    fn address(&self, from: usize, (at, port): Place) -> String {
+    /// The address of a master as a student on the machine `from` would type it.
+    fn address(&self, from: usize, (at, port): MasterLocation) -> String {
         format!("{}:{port}", if from == at { "127.0.0.1" } else { &self.machines[at].ip })
     }
 
@@ -35,7 +35,7 @@ impl Classroom {
         self.machines[at].within(|| Terminal::start(&shell, 80, 24))
     }
 
-    fn master(&self, name: &str, (at, port): Place, peer: Place, more: &str) -> Terminal {
+    fn master(&self, name: &str, (at, port): MasterLocation, peer: MasterLocation, more: &str) -> Terminal {
         self.start(at, &format!("--port {port} --name {name} --peer {} {more}", self.address(at, peer)))
     }
 
@@ -115,10 +115,10 @@ fn end(mut terminal: Terminal) {
     assert!(terminal.wait().success());
 }
 
-fn classroom(machines: Vec<Machine>) -> Classroom {
+fn classroom(machines: Vec<NetnsMachine>) -> CourseMachines {
     let seed = std::env::var("MUTIRAO_COURSE_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("seed {seed}");
-    Classroom { accounts: machines.iter().map(|_| Account::new()).collect(), machines, rng: Rng::new(seed) }
+    CourseMachines { accounts: machines.iter().map(|_| Account::new()).collect(), machines, rng: Rng::new(seed) }
 }
 
 #[test]

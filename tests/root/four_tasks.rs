@@ -1,26 +1,26 @@
-//! Masters and peers that know only the four tasks, on three machines.
+//! Tests native masters together with minimal peers that implement only the four basic tasks, on three machines.
 
 use std::process::Command;
 
 use serde_json::{Value, json};
 
 use crate::support::account::Account;
-use crate::support::mixed_class::{self, Network};
-use crate::support::netns::{Machine, PORT, machines};
-use crate::support::process::Process;
-use crate::support::{Client, wait_for, wait_until};
+use crate::support::mixed_class::{self, ThreeMachines};
+use crate::support::netns::{NetnsMachine, PORT, machines};
+use crate::support::process::TestProcess;
+use crate::support::{LineClient, wait_for, wait_until};
 
-impl Network for Vec<Machine> {
+impl ThreeMachines for Vec<NetnsMachine> {
     fn ip(&self, machine: usize) -> String {
         self[machine].ip.clone()
     }
 
-    fn spawn(&self, machine: usize, command: &mut Command) -> Process {
-        self[machine].within(|| Process::spawn(command))
+    fn spawn(&self, machine: usize, command: &mut Command) -> TestProcess {
+        self[machine].within(|| TestProcess::spawn(command))
     }
 
     fn ask(&self, machine: usize, port: u16, request: &Value) -> Option<Value> {
-        self[machine].within(|| Client::try_ask(port, request))
+        self[machine].within(|| LineClient::try_ask(port, request))
     }
 }
 
@@ -38,7 +38,7 @@ fn masters_on_three_machines_elect_and_redirect_among_four_task_peers() {
 fn with_the_first_options_each_node_lists_only_the_other_and_says_why_both_lead() {
     let (_switch, machines) = machines(2);
     let accounts = [Account::new(), Account::new()];
-    // A class gives every machine the same list of peers.
+    // In a classroom, every machine is given the same peer list.
     let line = format!("exec node --peer {} --peer {}", machines[0].address(), machines[1].address());
     let _nodes = [0, 1].map(|side| machines.spawn(side, &mut accounts[side].shell(&line)));
     for side in [0, 1] {

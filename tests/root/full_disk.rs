@@ -1,20 +1,20 @@
-//! Masters and workers whose disks are full, or forbid programs.
+//! Tests masters and workers whose disks are full or mounted `noexec`.
 
 use std::fs;
 
 use serde_json::json;
 
-use crate::support::farm::Master;
+use crate::support::farm::TestMaster;
 use crate::support::ports::free_port;
-use crate::support::process::{Process, exits, succeeds};
-use crate::support::site::{Site, says};
+use crate::support::process::{TestProcess, exits, succeeds};
+use crate::support::site::{SecuredDir, wait_for_stderr};
 use crate::support::wait_until;
 
-/// A file system in memory, mounted for one test.
-pub(crate) struct Small(pub(crate) tempfile::TempDir);
+/// A tmpfs mount that is unmounted on drop.
+pub(crate) struct Tmpfs(pub(crate) tempfile::TempDir);
 
-impl Small {
-    pub(crate) fn mount(options: &str) -> Small {
+impl Tmpfs {
+    pub(crate) fn mount(options: &str) -> Tmpfs {
         let directory = tempfile::tempdir().unwrap();
         let mounted = std::process::Command::new("mount")
             .args(["-t", "tmpfs", "-o", options, "tmpfs"])
@@ -22,11 +22,11 @@ impl Small {
             .status()
             .expect("mount starts");
         assert!(mounted.success(), "mounting needs root");
-        Small(directory)
+        Tmpfs(directory)
     }
 }
 
-impl Drop for Small {
+impl Drop for Tmpfs {
     fn drop(&mut self) {
         let _ = std::process::Command::new("umount").arg("-l").arg(self.0.path()).status();
     }
@@ -35,7 +35,7 @@ impl Drop for Small {
 #[test]
 #[ignore = "needs root, to mount a tmpfs"]
 fn a_full_disk_refuses_with_retry_and_loses_nothing() {
-    let small = Small::mount("size=1m");
+    let small = Tmpfs::mount("size=1m");
     let data = small.0.path().to_str().unwrap().to_owned();
     let port = free_port();
     let start = || crate::support::NodeProcess::start_on(port, &["--name", "alpha", "--data-dir", &data]);
@@ -67,12 +67,12 @@ fn a_full_disk_refuses_with_retry_and_loses_nothing() {
 #[test]
 #[ignore = "needs root, to mount a tmpfs"]
 fn a_batch_with_files_waits_for_room_at_each_step_and_no_job_runs_twice() {
-    let site = Site::new();
-    // Files leave 128 MiB free.
-    let [of_master, of_worker] = ["size=140m"; 2].map(Small::mount);
-    let fill = |disk: &Small| fs::write(disk.0.path().join("other"), vec![0; 16 << 20]).unwrap();
-    let free = |disk: &Small| fs::remove_file(disk.0.path().join("other")).unwrap();
-    let master = Master::run(free_port(), of_master.0.path(), &[]);
+    let site = SecuredDir::new();
+    // The file store keeps 128 MiB of the disk free.
+    let [of_master, of_worker] = ["size=140m"; 2].map(Tmpfs::mount);
+    let fill = |disk: &Tmpfs| fs::write(disk.0.path().join("other"), vec![0; 16 << 20]).unwrap();
+    let free = |disk: &Tmpfs| fs::remove_file(disk.0.path().join("other")).unwrap();
+    let master = TestMaster::run(free_port(), of_master.0.path(), &[]);
     let to = master.address();
     let doctor_says = |text: &str| {
         let report = || site.command(&format!("doctor {to}")).output().unwrap().stdout;
@@ -85,7 +85,7 @@ fn a_batch_with_files_waits_for_room_at_each_step_and_no_job_runs_twice() {
         wait_for() { for try in $(seq 1200); do test -e $1 || sleep 0.05; done; }
         (echo a; wait_for more; echo b) | node each --attempts 1 --input {} --output {}.out \
             "echo {} >> $SITE/ran; until test -e $SITE/go; do sleep 0.05; done; tac {} > {}.out""#;
-    let mut client = Process::spawn(site.shell(lines).env("NODE_TO", &to));
+    let mut client = TestProcess::spawn(site.shell(lines).env("NODE_TO", &to));
     doctor_says("a worker hands jobs back");
     free(&of_worker);
     wait_until("the first job to run", || site.path("ran").exists());
@@ -93,7 +93,7 @@ fn a_batch_with_files_waits_for_room_at_each_step_and_no_job_runs_twice() {
     fill(&of_master);
     succeeds(&mut site.shell("touch go more"));
     doctor_says("jobs wait, because the disk has no room");
-    says(&client, "waiting until there is room");
+    wait_for_stderr(&client, "waiting until there is room");
     free(&of_master);
     assert!(client.wait().0.success());
     assert_eq!(succeeds(&mut site.shell("tac a | cmp - a.out; tac b | cmp - b.out; cat ran")), "a\nb\n");
@@ -102,10 +102,10 @@ fn a_batch_with_files_waits_for_room_at_each_step_and_no_job_runs_twice() {
 #[test]
 #[ignore = "needs root, to mount a tmpfs"]
 fn a_full_disk_evicts_only_displaced_results_and_then_the_client_says_that_jobs_wait() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     // There is room for three outputs.
-    let disk = Small::mount("size=168m");
-    let master = Master::run(free_port(), disk.0.path(), &[]);
+    let disk = Tmpfs::mount("size=168m");
+    let master = TestMaster::run(free_port(), disk.0.path(), &[]);
     let to = master.address();
     let _worker = site.spawn(&format!("worker --master {to} --allow-exec --slots 1"));
     let sweep = |batch: &str, values: &str| {
@@ -117,8 +117,8 @@ fn a_full_disk_evicts_only_displaced_results_and_then_the_client_says_that_jobs_
     run("3");
     run("3 4");
     assert!(run("2 3 4").contains("2 kept, 1 restored, 0 to run"));
-    let mut client = Process::spawn(&mut site.shell(&sweep("other", "5")));
-    says(&client, "the master's disk is full");
+    let mut client = TestProcess::spawn(&mut site.shell(&sweep("other", "5")));
+    wait_for_stderr(&client, "the master's disk is full");
     assert!(run("3 4").contains("2 kept, 0 to run, 1 to remove"));
     assert!(client.wait().0.success());
 }
@@ -126,13 +126,14 @@ fn a_full_disk_evicts_only_displaced_results_and_then_the_client_says_that_jobs_
 #[test]
 #[ignore = "needs root, to mount a tmpfs"]
 fn a_worker_without_root_explains_noexec_and_removes_read_only_directories() {
-    let site = Site::new();
-    let disk = Small::mount("size=140m,noexec");
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let disk = Tmpfs::mount("size=140m,noexec");
+    let master = TestMaster::start(&[]);
     // Without its capabilities, root is bound by permissions like anybody else.
     let worker = format!("worker --master {} --allow-exec --data-dir {}", master.address(), disk.0.path().display());
-    let _worker =
-        Process::spawn(&mut site.shell(&format!("exec setpriv --bounding-set=-all --inh-caps=-all \"$0\" {worker}")));
+    let _worker = TestProcess::spawn(
+        &mut site.shell(&format!("exec setpriv --bounding-set=-all --inh-caps=-all \"$0\" {worker}")),
+    );
     let lines =
         "echo true > run; chmod +x run; node each --input run 'mkdir d; touch d/left; chmod a-w d; ./{}' ::: run";
     let (_, errors) = exits(1, site.shell(lines).env("NODE_TO", master.address()));

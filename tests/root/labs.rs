@@ -1,4 +1,5 @@
-//! Experiments on the farms of three labs, from a laptop that has the only copy of the files.
+//! End-to-end tests that run experiments across three labs, submitted from a laptop that has the only copy of the input
+//! files.
 //!
 //! Each lab is a machine with a protected master and a worker of four slots. The laptop is a directory that the workers
 //! cannot see. Only the last lab has a GPU.
@@ -12,26 +13,27 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::support::netns::{Machine, Switch, machines};
-use crate::support::process::{Process, command};
-use crate::support::site::Site;
+use crate::support::netns::{NetnsMachine, Switch, machines};
+use crate::support::process::{TestProcess, command};
+use crate::support::site::SecuredDir;
 use crate::support::timeouts::LONG;
 use crate::support::wait::wait_within;
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const LONG_DEADLINE: Duration = Duration::from_secs(90);
 
-struct Labs {
-    masters: Vec<Process>,
-    workers: Vec<Process>,
-    site: Site,
-    machines: Vec<Machine>,
+struct ThreeLabs {
+    masters: Vec<TestProcess>,
+    workers: Vec<TestProcess>,
+    site: SecuredDir,
+    machines: Vec<NetnsMachine>,
     _switch: Switch,
 }
 
-impl Labs {
-    fn start() -> Labs {
+impl ThreeLabs {
+    fn start() -> ThreeLabs {
         let (_switch, machines) = machines(3);
-        let mut labs = Labs { masters: Vec::new(), workers: Vec::new(), site: Site::new(), machines, _switch };
+        let mut labs =
+            ThreeLabs { masters: Vec::new(), workers: Vec::new(), site: SecuredDir::new(), machines, _switch };
         for dir in ["laptop", "bin", "hall"] {
             fs::create_dir(labs.site.path(dir)).unwrap();
         }
@@ -40,37 +42,37 @@ impl Labs {
         labs.workers = (0..3).map(|lab| labs.worker(lab)).collect();
         // A job that only this lab can run shows that its worker has joined, and that it can be borrowed.
         for lab in 0..3 {
-            labs.type_in(&format!("until node submit --wait=60 --needs lab{lab} system.echo; do sleep 0.2; done"));
+            labs.run_script(&format!("until node submit --wait=60 --needs lab{lab} system.echo; do sleep 0.2; done"));
         }
         labs
     }
 
-    fn master(&self, lab: usize) -> Process {
+    fn master(&self, lab: usize) -> TestProcess {
         let peers: String =
             (1..3).map(|step| format!(" --peer {}", self.machines[(lab + step) % 3].address())).collect();
         let line = format!("--host {} --name m{lab} --data-dir m{lab} --output none{peers}", self.machines[lab].ip);
-        self.machines[lab].within(|| Process::spawn(self.as_member(&mut self.site.command(&line))))
+        self.machines[lab].within(|| TestProcess::spawn(self.as_member(&mut self.site.command(&line))))
     }
 
-    fn worker(&self, lab: usize) -> Process {
+    fn worker(&self, lab: usize) -> TestProcess {
         let gpu = if lab == 2 { "--has gpu=1" } else { "" };
         let options = format!("--name w{lab} --data-dir w{lab} --slots 4 --has memory=16G --has lab{lab} {gpu}");
         let line = format!("bin/node worker --master {} --allow-exec {options}", self.machines[lab].address());
         let mut hidden = Command::new("unshare");
         hidden.args(["--mount", "sh", "-c", &format!("mount -t tmpfs none laptop && exec {line}")]);
         hidden.current_dir(self.site.path("")).env("LAB", lab.to_string()).env("HALL", self.site.path("hall"));
-        self.machines[lab].within(|| Process::spawn(self.as_member(&mut hidden)))
+        self.machines[lab].within(|| TestProcess::spawn(self.as_member(&mut hidden)))
     }
 
     fn as_member<'c>(&self, command: &'c mut Command) -> &'c mut Command {
         command.env("NODE_SECRET_FILE", self.site.path("secret")).env("XDG_STATE_HOME", self.site.path("state"));
-        // The jobs keep all cores busy, and no test here waits for a timeout.
+        // Use a long timeout, because the jobs keep all cores busy and no test here depends on one expiring.
         command.env("NODE_LOG_LEVEL", "warn").env("NODE_TIMEOUT", LONG)
     }
 
-    /// Runs lines for the shell on the laptop, which talks to the first lab. Returns what they print.
+    /// Runs shell commands on the laptop, which connects to the first lab. Returns their output.
     #[track_caller]
-    fn type_in(&self, lines: &str) -> String {
+    fn run_script(&self, lines: &str) -> String {
         let path = format!("{}:{}", self.site.path("bin").display(), std::env::var("PATH").unwrap());
         let mut shell = Command::new("timeout");
         shell.args(["240", "sh", "-ec", lines]).current_dir(self.site.path("laptop"));
@@ -95,7 +97,7 @@ impl Labs {
 
     /// The workers that have run the jobs of a batch.
     fn workers_of(&self, batch: &str) -> Vec<String> {
-        let pages = self.type_in(&format!("node jobs --batch {batch} --json"));
+        let pages = self.run_script(&format!("node jobs --batch {batch} --json"));
         let pages = serde_json::Deserializer::from_str(&pages).into_iter::<Value>().map(Result::unwrap);
         let jobs = pages.flat_map(|page| page["JOBS"].as_array().unwrap().clone());
         let names: BTreeSet<String> = jobs.filter_map(|job| Some(job["WORKER_NAME"].as_str()?.to_owned())).collect();
@@ -103,8 +105,8 @@ impl Labs {
     }
 }
 
-/// Makes a job wait until jobs have begun in all three labs. `$HALL` is the only directory that they share.
-const MEET: &str =
+/// A shell snippet that blocks a job until jobs have started in all three labs. `$HALL` is their only shared directory.
+const BARRIER: &str =
     r#"touch "$HALL/$LAB"; until test -e "$HALL/0" -a -e "$HALL/1" -a -e "$HALL/2"; do sleep 0.05; done"#;
 
 const MODEL: &str = r#"import json, sys
@@ -120,12 +122,12 @@ open("report.pdf", "w").write(f"{len(losses)} results, the worst {max(losses)}, 
 #[test]
 #[ignore = "needs root"]
 fn the_first_example_of_the_manual_runs_in_three_labs() {
-    let labs = Labs::start();
+    let labs = ThreeLabs::start();
     labs.write("model.py", MODEL);
     labs.write("data/set/offset", "1000");
     labs.write("merge.py", MERGE);
 
-    labs.type_in(
+    labs.run_script(
         "node each --batch sweep --input model.py --input data/ 'python3 model.py {1} {2}' ::: 0.1 0.2 0.5 ::: 1..100
         node batch results sweep --table > sweep.csv
         node submit --after sweep --slots 4 --memory 8G --needs gpu --input merge.py --output report.pdf shell.run -- python3 merge.py",
@@ -143,16 +145,16 @@ fn the_first_example_of_the_manual_runs_in_three_labs() {
 #[test]
 #[ignore = "needs root"]
 fn a_sweep_of_500_points_runs_a_script_that_only_the_laptop_has() {
-    let labs = Labs::start();
+    let labs = ThreeLabs::start();
     let laptop = labs.site.path("laptop");
     labs.write(
         "model.sh",
-        &format!("#!/bin/sh -e\n{MEET}\ntest ! -e {}/model.sh\necho $(($1 * $2))\n", laptop.display()),
+        &format!("#!/bin/sh -e\n{BARRIER}\ntest ! -e {}/model.sh\necho $(($1 * $2))\n", laptop.display()),
     );
 
-    labs.type_in("node each --batch sweep --input model.sh './model.sh {1} {2}' ::: 1..20 ::: 1..25");
+    labs.run_script("node each --batch sweep --input model.sh './model.sh {1} {2}' ::: 1..20 ::: 1..25");
 
-    let table = labs.type_in("node batch results sweep --table");
+    let table = labs.run_script("node batch results sweep --table");
     let products: Vec<String> = (1..=20).flat_map(|a| (1..=25).map(move |b| (a * b).to_string())).collect();
     let last_cells: Vec<&str> = table.lines().skip(1).map(|row| row.rsplit(',').next().unwrap()).collect();
     assert_eq!(last_cells, products);
@@ -161,13 +163,13 @@ fn a_sweep_of_500_points_runs_a_script_that_only_the_laptop_has() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_pipeline_goes_on_without_the_laptop_and_across_a_restart_of_its_master() {
-    let mut labs = Labs::start();
+fn a_pipeline_continues_without_the_laptop_and_across_a_restart_of_its_master() {
+    let mut labs = ThreeLabs::start();
     labs.write("numbers", &(1..=1200).map(|n| format!("{n}\n")).collect::<String>());
     labs.write("split.sh", "until test -e \"$HALL/go\"; do sleep 0.05; done\nsplit -d -l 100 numbers part\n");
-    labs.write("sum.sh", &format!("{MEET}\nawk '{{ sum += $1 }} END {{ print sum }}' part$1 > sum$1\n"));
+    labs.write("sum.sh", &format!("{BARRIER}\nawk '{{ sum += $1 }} END {{ print sum }}' part$1 > sum$1\n"));
 
-    labs.type_in(
+    labs.run_script(
         "node submit --batch split --input numbers --input split.sh shell.run -- sh split.sh
         node each --detach --batch sums --after split --input sum.sh 'sh sum.sh {}' ::: 00..11
         node submit --batch total --after sums shell.run -- sh -c 'cat sum?? | paste -sd+ > total'
@@ -177,9 +179,9 @@ fn a_pipeline_goes_on_without_the_laptop_and_across_a_restart_of_its_master() {
     labs.masters.push(labs.master(0));
     fs::write(labs.site.path("hall/go"), "").unwrap();
 
-    let has_ended = || labs.type_in("node batch total || true").contains("(1 OK)").then_some(());
-    wait_within(PATIENCE, "the last job of the pipeline", has_ended);
-    let total = labs.type_in("node batch results total --dir out >&2; echo $(($(cat out/*/files/total)))");
+    let has_ended = || labs.run_script("node batch total || true").contains("(1 OK)").then_some(());
+    wait_within(LONG_DEADLINE, "the last job of the pipeline", has_ended);
+    let total = labs.run_script("node batch results total --dir out >&2; echo $(($(cat out/*/files/total)))");
     assert_eq!(total.trim(), "720600");
     assert_eq!(labs.workers_of("sums"), ["w0", "w1", "w2"]);
 }
@@ -187,25 +189,25 @@ fn a_pipeline_goes_on_without_the_laptop_and_across_a_restart_of_its_master() {
 #[test]
 #[ignore = "needs root"]
 fn jobs_of_four_slots_and_of_one_never_overbook_a_worker() {
-    let labs = Labs::start();
+    let labs = ThreeLabs::start();
     let note = |sign: char| format!("echo {sign}$1 >> \"$HALL/slots$LAB\"");
-    labs.write("work.sh", &format!("{}\n{MEET}\nsleep 0.1\n{}\n", note('+'), note('-')));
+    labs.write("work.sh", &format!("{}\n{BARRIER}\nsleep 0.1\n{}\n", note('+'), note('-')));
 
-    labs.type_in(
+    labs.run_script(
         "node each --detach --batch small --input work.sh 'sh work.sh 1' ::: 1..48
         node each --batch large --slots 4 --input work.sh 'sh work.sh 4' ::: 1..12
         node batch small --wait",
     );
 
-    let mut begun = 0;
+    let mut started = 0;
     for lab in 0..3 {
         let changes = fs::read_to_string(labs.site.path(&format!("hall/slots{lab}"))).unwrap();
         let mut busy = 0;
         for change in changes.lines().map(|line| line.parse::<i32>().unwrap()) {
             busy += change;
-            begun += change.max(0);
+            started += change.max(0);
             assert!(busy <= 4, "lab {lab} had {busy} slots busy:\n{changes}");
         }
     }
-    assert_eq!(begun, 48 + 12 * 4);
+    assert_eq!(started, 48 + 12 * 4);
 }

@@ -1,22 +1,23 @@
-//! The four sprints of run_examples.txt in terminals on two machines, after the exercise of the README on each.
+//! Runs the four sprints of run_examples.txt in terminals on two machines, each of which has first run the README's
+//! example.
 
 use std::io::Read;
 use std::net::TcpStream;
 
 use crate::support::account::Account;
-use crate::support::netns::{Machine, machines};
+use crate::support::netns::{NetnsMachine, machines};
 use crate::support::shell::{lines_match, matches, parse};
 use crate::support::terminal::Terminal;
 use crate::support::wait::{wait_for, wait_until};
 
-struct Student<'m> {
-    machine: &'m Machine,
+struct StudentLaptop<'m> {
+    machine: &'m NetnsMachine,
     account: Account,
 }
 
-impl Student<'_> {
-    fn after_the_readme(machine: &Machine, id: u32) -> Student<'_> {
-        let student = Student { machine, account: Account::ordinary("laptop", id) };
+impl StudentLaptop<'_> {
+    fn after_the_readme(machine: &NetnsMachine, id: u32) -> StudentLaptop<'_> {
+        let student = StudentLaptop { machine, account: Account::unprivileged("laptop", id) };
         let lines = include_str!("../../README.md").lines().filter(|line| line.starts_with("cargo run -- --port"));
         let terminals: Vec<_> = lines.map(|line| student.terminal(line)).collect();
         assert_eq!(terminals.len(), 2);
@@ -31,7 +32,7 @@ impl Student<'_> {
     }
 
     fn run(&self, line: &str) -> String {
-        // With `-N`, netcat waits for the answers however slow the machine is, and no longer.
+        // With `-N`, netcat waits until the node has answered and closed, instead of for a fixed time.
         self.machine.within(|| self.account.ok(&line.replace("nc -w 1", "nc -N")))
     }
 }
@@ -50,7 +51,7 @@ fn shown(terminal: &Terminal, pattern: &str) -> String {
 #[ignore = "needs root"]
 fn the_four_sprints_run_on_two_machines_as_the_examples_say() {
     let (_switch, machines) = machines(2);
-    let students = [0, 1].map(|side| Student::after_the_readme(&machines[side], 61031 + side as u32));
+    let students = [0, 1].map(|side| StudentLaptop::after_the_readme(&machines[side], 61031 + side as u32));
     let (sprints, _) = include_str!("../../run_examples.txt").split_once("# BEYOND THE SPRINTS").unwrap();
     let mut terminals: Vec<(String, Terminal)> = Vec::new();
     let mut later = [String::new(), String::new()];
@@ -92,7 +93,7 @@ fn the_four_sprints_run_on_two_machines_as_the_examples_say() {
 #[ignore = "needs root"]
 fn only_a_node_with_the_first_options_answers_other_machines_and_only_its_peers() {
     let (_switch, machines) = machines(3);
-    let [own, peer] = [0, 1].map(|side| Student { machine: &machines[side], account: Account::new() });
+    let [own, peer] = [0, 1].map(|side| StudentLaptop { machine: &machines[side], account: Account::new() });
     let line = format!("node --peer {}", machines[1].address());
     let call = |side: usize| machines[side].within(|| TcpStream::connect(machines[0].address()));
     let load = format!("echo '{{\"TASK\":\"LOAD\"}}' | nc -w 1 {} 9101", machines[0].ip);

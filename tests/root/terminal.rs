@@ -1,12 +1,14 @@
-//! Compares `node each` with a bash loop. Each result is equal, or a message names a fix with which it becomes equal.
+//! Compares `node each` with a bash loop. Either the results are equal, or `node each` suggests an option that makes
+//! them equal.
 
 use std::fs;
 
 use crate::support::account::Account;
-use crate::support::farm::Master;
-use crate::support::process::Process;
+use crate::support::farm::TestMaster;
+use crate::support::process::TestProcess;
 
-/// Fills the current directory. `$1` is the version of its files.
+/// A script that recreates the test project in the current directory. `$1` is a version number that goes into its
+/// files.
 const PROJECT: &str = r#"find . -mindepth 1 -delete
 mkdir lib data
 printf 'b,%s\na,10\nB,2\n' "$1" > a.csv; printf 'z,5\ny,%s\n' "$1" > 'b c.csv'; echo "a,$1" > data/key
@@ -15,7 +17,8 @@ printf 'import os, sys\nimport model\nprint(sys.argv[1], model.FACTOR * int(os.e
 printf '#!/bin/sh\nmkdir -p "${RUN:-out}"; wc -l < "$1" > "${RUN:-out}/$1.n"\n' > count.sh; chmod +x count.sh
 "#;
 
-/// What the user has typed before, the command, and what a message must name if that is not the directory.
+/// Each case has the shell commands typed beforehand, the command itself, and the cause that a message must mention,
+/// unless the cause is the directory.
 const CASES: [(&str, &str, &str); 25] = [
     ("", "echo hello {}", ""),
     ("", "wc -l {}", ""),
@@ -46,16 +49,16 @@ const CASES: [(&str, &str, &str); 25] = [
 
 const FIXES: [&str; 3] = ["--inherit-env", "--input . --output .", "--shell bash"];
 
-/// `mount` changes what the worker sees of `~/work/project`.
+/// Compares all cases with a bash loop. `mount` changes what the worker sees of `~/work/project`.
 fn compare(mount: &str, is_shared: bool) {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let address = master.address();
     let user = Account::new();
     fs::write(user.path("fill"), PROJECT).unwrap();
     user.ok("mkdir -p work/project stale tools; python3 -m venv --without-pip venv; ln -s /usr/bin/rev tools/tac");
     let worker =
         format!("exec unshare -mu sh -ec '{mount}; exec node worker --master {address} --allow-exec --slots 2'");
-    let _worker = Process::spawn(&mut user.shell(&worker));
+    let _worker = TestProcess::spawn(&mut user.shell(&worker));
     let run = |script: String| {
         fs::write(user.path("script"), script).unwrap();
         let outcome = user.ok(&format!(
@@ -72,16 +75,16 @@ fn compare(mount: &str, is_shared: bool) {
         let mut options = String::new();
         let mut messages = String::new();
         loop {
-            let (found, said) = run(format!("{before}\nnode each -k {options} \"$(cat ~/line)\" ::: *.csv"));
-            let fix = FIXES.iter().find(|fix| said.contains(*fix) && !options.contains(*fix));
-            // A stale copy deserves its warning even if the result happens to be equal.
+            let (found, output) = run(format!("{before}\nnode each -k {options} \"$(cat ~/line)\" ::: *.csv"));
+            let fix = FIXES.iter().find(|fix| output.contains(*fix) && !options.contains(*fix));
+            // A stale copy on the worker may cause a warning even if the result happens to be the same.
             if found == expected && (is_shared || fix.is_none()) {
-                assert!(!said.contains("warning"), "{options} {line}: {said}");
+                assert!(!output.contains("warning"), "{options} {line}: {output}");
                 break;
             }
-            let fix = fix.unwrap_or_else(|| panic!("{options} {line}:\n{found}\nexpected:\n{expected}\n{said}"));
+            let fix = fix.unwrap_or_else(|| panic!("{options} {line}:\n{found}\nexpected:\n{expected}\n{output}"));
             options += &format!(" {fix}");
-            messages += &said;
+            messages += &output;
         }
         assert!(messages.contains(cause), "{line}: {messages}");
         assert_eq!(messages.contains("directory"), options.contains("--input"), "{line}: {messages}");

@@ -1,12 +1,12 @@
-//! docs/tutorial.md is run as printed, with an ordinary account on each of its machines.
+//! Runs the commands in docs/tutorial.md exactly as written, with an unprivileged account on each machine.
 //!
 //! ```text
 //!   desk ── router with NAT ──> lab-1 ── lab-2, laptop
 //! ```
 //!
-//! A block of `python` is saved on the laptop, under the name in its first line. In a block of `console`, the prompt
-//! names the machine. A command must succeed, unless it ends with `# fails`, and print what the page shows, where `...`
-//! stands for anything. Where the page shows nothing, the output does not count.
+//! A `python` block is saved on the laptop, under the name given in its first line. In a `console` block, the prompt
+//! selects the machine. Each command must succeed, unless it ends with `# fails`, and its output must match the page,
+//! where `...` matches anything. If the page shows no output, it is not checked.
 
 use crate::support::account::Account;
 use crate::support::netns::two_labs;
@@ -16,20 +16,24 @@ use crate::support::wait::wait_ok;
 
 const MACHINES: [&str; 4] = ["laptop", "lab-1", "lab-2", "desk"];
 
-/// What the reader types at one prompt.
-struct Step {
+/// A command that the reader types, with its expected output.
+struct TutorialStep {
     machine: usize,
     command: String,
     prints: Vec<String>,
 }
 
-fn steps(page: &str) -> Vec<Step> {
+fn steps(page: &str) -> Vec<TutorialStep> {
     let mut steps = Vec::new();
     for block in page.split("```").skip(1).step_by(2) {
         let (language, text) = block.split_once('\n').expect("a block has lines");
         if language == "python" {
             let name = text.lines().next().and_then(|line| line.strip_prefix("# ")).expect("a script names its file");
-            steps.push(Step { machine: 0, command: format!("cat > {name} <<'END'\n{text}END"), prints: Vec::new() });
+            steps.push(TutorialStep {
+                machine: 0,
+                command: format!("cat > {name} <<'END'\n{text}END"),
+                prints: Vec::new(),
+            });
             continue;
         }
         assert_eq!(language, "console", "this block would not be run: {text}");
@@ -37,7 +41,7 @@ fn steps(page: &str) -> Vec<Step> {
             match line.split_once("$ ") {
                 Some((prompt, command)) => {
                     let machine = MACHINES.iter().position(|name| *name == prompt).expect("a prompt names a machine");
-                    steps.push(Step { machine, command: command.to_owned(), prints: Vec::new() });
+                    steps.push(TutorialStep { machine, command: command.to_owned(), prints: Vec::new() });
                 }
                 None => steps.last_mut().expect("output follows a command").prints.push(line.to_owned()),
             }
@@ -50,16 +54,17 @@ fn steps(page: &str) -> Vec<Step> {
 #[ignore = "needs root"]
 fn the_tutorial_runs_as_printed() {
     let [(_open_switch, open), (_hidden_switch, hidden)] = two_labs([3, 2]);
-    hidden[1].translate(&hidden[0], &open[0]);
+    hidden[1].route_with_nat(&hidden[0], &open[0]);
     let networks = [&open[2], &open[0], &open[1], &hidden[0]];
-    let accounts: Vec<Account> = MACHINES.iter().zip(61011..).map(|(name, id)| Account::ordinary(name, id)).collect();
+    let accounts: Vec<Account> =
+        MACHINES.iter().zip(61011..).map(|(name, id)| Account::unprivileged(name, id)).collect();
     let steps = steps(&read("docs/tutorial.md".as_ref()));
     assert!(steps.len() >= 20, "the page has {} commands", steps.len());
 
     let mut invitation = String::new();
-    for Step { machine, command, prints } in &steps {
+    for TutorialStep { machine, command, prints } in &steps {
         let mut line = command.clone();
-        // The page shows only how the code of an invitation begins.
+        // The page abbreviates the invitation code, so substitute the real one.
         if let Some((shown, options)) = command.split_once("...").filter(|_| command.starts_with("node join ")) {
             let address = shown.split_once('/').expect("an invitation has a code").0;
             assert!(invitation.starts_with(address), "`{command}` after the invitation `{invitation}`");
@@ -67,20 +72,22 @@ fn the_tutorial_runs_as_printed() {
         }
         let not = if command.ends_with("# fails") { "!" } else { "" };
         let mut run = || {
-            let said =
+            let output =
                 networks[*machine].within(|| accounts[*machine].ok_as_guest(&format!("{not} {{ {line}\n}} 2>&1")));
-            let said: Vec<String> = said.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect();
-            if let Some(line) = said.iter().map(|line| line.trim()).find(|line| matches("... join ...:9101/...", line))
+            let output: Vec<String> = output.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect();
+            if let Some(line) =
+                output.iter().map(|line| line.trim()).find(|line| matches("... join ...:9101/...", line))
             {
                 invitation = line.replacen("mutirao ", "node ", 1);
             }
-            if !prints.is_empty() && !lines_match(prints, &said) {
-                return Err(format!("it printed {said:#?}, and the page shows {prints:#?}"));
+            if !prints.is_empty() && !lines_match(prints, &output) {
+                return Err(format!("it printed {output:#?}, and the page shows {prints:#?}"));
             }
-            eprintln!("{}$ {command}\n{}", MACHINES[*machine], said.join("\n"));
+            eprintln!("{}$ {command}\n{}", MACHINES[*machine], output.join("\n"));
             Ok(())
         };
-        // A reader is slower than this test, so a list may need a moment. Nothing else gets a second try.
+        // This test is faster than a human reader, so the member list may need a moment to update. No other command is
+        // retried.
         if command.starts_with("node member ls") {
             wait_ok(command, run);
         } else {

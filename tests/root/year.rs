@@ -1,9 +1,10 @@
-//! A year in the life of three masters on three machines, with a secret, TLS, sealed state, loans, files and copies.
+//! A year in the life of three masters on three machines, with a secret, TLS, encryption at rest, loans, files and job
+//! replication.
 //!
-//! Each event happens while jobs run and wait. Afterwards every job that was ever accepted must deliver its file, and
-//! no two starts of a job may have had the same attempt number.
+//! Each disruption happens while jobs are running and queued. Afterwards, every accepted job must deliver its output
+//! file, and no attempt number may have been used twice.
 //!
-//! In a lab, a long job goes through such events without starting again.
+//! A second test checks that a long job in a lab survives such disruptions without being restarted.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,41 +15,41 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::support::account::Account;
-use crate::support::netns::{Machine, Switch, machines};
-use crate::support::process::Process;
-use crate::support::site::Site;
+use crate::support::netns::{NetnsMachine, Switch, machines};
+use crate::support::process::TestProcess;
+use crate::support::site::SecuredDir;
 use crate::support::wait::{poll, sleep, wait_within};
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const LONG_DEADLINE: Duration = Duration::from_secs(90);
 const TRUST: &str = "--tls-ca certs/ca.pem --tls-cert certs/client.pem --tls-key certs/client.key";
 
-/// Notes its start, waits until its round is released, and turns its input into its output.
+/// The job's script: it records its start, waits until its round is released, and converts its input into its output.
 const SCRIPT: &str = r#"site=$(dirname "$0")
 echo "$JOB_ID $ATTEMPT $1" >> "$site/starts"
 until test -e "$site/$1.go" || ! test -e "$0"; do sleep 0.1; done
 tr a-z A-Z < input > output
 "#;
 
-struct Job {
+struct TrackedJob {
     id: String,
     home: usize,
     copies: u32,
     text: String,
 }
 
-struct Cluster {
-    masters: [Option<Process>; 3],
+struct LongLivedCluster {
+    masters: [Option<TestProcess>; 3],
     /// The first machine has no worker, so that its jobs run on borrowed slots.
-    workers: [Option<Process>; 3],
-    jobs: Vec<Job>,
-    site: Site,
-    machines: Vec<Machine>,
+    workers: [Option<TestProcess>; 3],
+    jobs: Vec<TrackedJob>,
+    site: SecuredDir,
+    machines: Vec<NetnsMachine>,
     _switch: Switch,
 }
 
-impl Cluster {
-    fn new() -> Cluster {
-        let site = Site::new();
+impl LongLivedCluster {
+    fn new() -> LongLivedCluster {
+        let site = SecuredDir::new();
         let (_switch, machines) = machines(3);
         site.ok("secret seal.key");
         fs::write(site.path("job.sh"), SCRIPT).unwrap();
@@ -56,58 +57,64 @@ impl Cluster {
             site.ok(&format!("cert m{nth},{}", machine.ip));
         }
         let jobs = Vec::new();
-        let mut cluster =
-            Cluster { masters: Default::default(), workers: Default::default(), jobs, site, machines, _switch };
+        let mut cluster = LongLivedCluster {
+            masters: Default::default(),
+            workers: Default::default(),
+            jobs,
+            site,
+            machines,
+            _switch,
+        };
         cluster.switch_on();
         cluster.wait_for_group();
         cluster
     }
 
-    fn spawn(&self, nth: usize, line: &str) -> Process {
+    fn spawn(&self, nth: usize, line: &str) -> TestProcess {
         let common = "--secret-file secret --seal-key-file seal.key --tls-ca certs/ca.pem --interval 0.5 --timeout 4";
         let mut command = self.site.command(&format!("{line} {common}"));
         command.env("NODE_LOG_LEVEL", "info");
-        self.machines[nth].within(|| Process::spawn(&mut command))
+        self.machines[nth].within(|| TestProcess::spawn(&mut command))
     }
 
     fn start_master(&mut self, nth: usize) {
         let peers: String =
             (1..3).map(|step| format!(" --peer {}", self.machines[(nth + step) % 3].address())).collect();
-        let place =
+        let options =
             format!("--host {} --name m{nth} --data-dir m{nth} --expect 3 --output none", self.machines[nth].ip);
-        let line = format!("{place} --tls-cert certs/m{nth}.pem --tls-key certs/m{nth}.key{peers}");
+        let line = format!("{options} --tls-cert certs/m{nth}.pem --tls-key certs/m{nth}.key{peers}");
         self.masters[nth] = Some(self.spawn(nth, &line));
     }
 
-    /// Starts whatever does not run.
+    /// Starts all masters and workers that are not running.
     fn switch_on(&mut self) {
         for nth in 0..3 {
             if self.masters[nth].is_none() {
                 self.start_master(nth);
             }
             if nth > 0 && self.workers[nth].is_none() {
-                let place = format!("--master {} --name w{nth} --data-dir w{nth}", self.machines[nth].address());
+                let options = format!("--master {} --name w{nth} --data-dir w{nth}", self.machines[nth].address());
                 let line = format!(
-                    "worker {place} --slots 3 --allow-exec --tls-cert certs/worker.pem --tls-key certs/worker.key"
+                    "worker {options} --slots 3 --allow-exec --tls-cert certs/worker.pem --tls-key certs/worker.key"
                 );
                 self.workers[nth] = Some(self.spawn(nth, &line));
             }
         }
     }
 
-    /// Runs a command on a machine, for its master. `words` may end with the command of a job.
+    /// Runs a CLI command on machine `nth` against its master. `words` may end with a job's command line.
     fn run_as(&self, login: &str, nth: usize, name: &str, words: &str) -> Output {
         let line = format!("{name} --to {} {login} {TRUST} {words}", self.machines[nth].address());
         self.machines[nth].within(|| self.site.command(&line).env_remove("NODE_LOG_LEVEL").output().unwrap())
     }
 
-    /// The output of a command that is repeated until the master can serve it.
+    /// Retries a command until it succeeds, and returns its output.
     fn run(&self, nth: usize, name: &str, words: &str) -> String {
         let once = || {
             let output = self.run_as("--secret-file secret", nth, name, words);
             if output.status.success() { Ok(String::from_utf8(output.stdout).unwrap()) } else { Err(output) }
         };
-        poll(PATIENCE, once).unwrap_or_else(|output| panic!("`{name} {words}` at m{nth}: {output:?}"))
+        poll(LONG_DEADLINE, once).unwrap_or_else(|output| panic!("`{name} {words}` at m{nth}: {output:?}"))
     }
 
     fn wait_for_group(&self) {
@@ -115,7 +122,7 @@ impl Cluster {
             let members = self.run(nth, "members", "");
             members.contains("1 spare") && members.matches("ALIVE").count() == 3
         };
-        wait_within(PATIENCE, "a group of three", || (0..3).all(is_whole).then_some(()));
+        wait_within(LONG_DEADLINE, "a group of three", || (0..3).all(is_whole).then_some(()));
     }
 
     fn submit(&mut self, round: &str, home: usize, copies: u32) {
@@ -126,19 +133,21 @@ impl Cluster {
         let answer: Value = serde_json::from_str(&self.run(home, "submit", &format!("{options} {command}"))).unwrap();
         let id = answer["JOB_ID"].as_str().unwrap().to_owned();
         assert!(self.jobs.iter().all(|job| job.id != id), "{id} is given out twice");
-        self.jobs.push(Job { id, home, copies, text });
+        self.jobs.push(TrackedJob { id, home, copies, text });
     }
 
     fn starts(&self) -> String {
         fs::read_to_string(self.site.path("starts")).unwrap_or_default()
     }
 
-    fn live_through(&mut self, round: &str, event: impl FnOnce(&mut Cluster)) {
+    fn run_round(&mut self, round: &str, event: impl FnOnce(&mut LongLivedCluster)) {
         println!("{round}");
         for (home, copies) in [(0, 1), (0, 2), (1, 1), (1, 2), (2, 1), (2, 2), (0, 2), (1, 1)] {
             self.submit(round, home, copies);
         }
-        wait_within(PATIENCE, "all slots to be busy", || (self.starts().matches(round).count() >= 6).then_some(()));
+        wait_within(LONG_DEADLINE, "all slots to be busy", || {
+            (self.starts().matches(round).count() >= 6).then_some(())
+        });
         event(self);
         self.switch_on();
         fs::write(self.site.path(&format!("{round}.go")), "").unwrap();
@@ -165,9 +174,9 @@ impl Cluster {
 #[test]
 #[ignore = "needs root"]
 fn a_cluster_loses_no_job_and_repeats_no_attempt_number_through_a_year_of_events() {
-    let mut cluster = Cluster::new();
+    let mut cluster = LongLivedCluster::new();
 
-    cluster.live_through("rolling-restart", |cluster| {
+    cluster.run_round("rolling-restart", |cluster| {
         for nth in 0..3 {
             let mut master = cluster.masters[nth].take().unwrap();
             master.signal(Signal::TERM);
@@ -177,41 +186,43 @@ fn a_cluster_loses_no_job_and_repeats_no_attempt_number_through_a_year_of_events
         }
     });
 
-    cluster.live_through("minute-without-masters", |cluster| {
+    cluster.run_round("minute-without-masters", |cluster| {
         cluster.masters = Default::default();
         sleep(Duration::from_secs(60));
     });
 
-    cluster.live_through("power-cut", |cluster| {
+    cluster.run_round("power-cut", |cluster| {
         cluster.masters = Default::default();
         cluster.workers = Default::default();
     });
 
-    cluster.live_through("partition", |cluster| {
+    cluster.run_round("partition", |cluster| {
         cluster.machines[1].set_link(false);
         let copied = cluster.jobs.iter().rfind(|job| job.home == 1 && job.copies == 2).unwrap();
         let is_taken_over = |nth| cluster.run(nth, "why", &copied.id).contains("taken over");
-        wait_within(PATIENCE, "the others to take a job over", || [0, 2].into_iter().any(is_taken_over).then_some(()));
+        wait_within(LONG_DEADLINE, "the others to take a job over", || {
+            [0, 2].into_iter().any(is_taken_over).then_some(())
+        });
         cluster.machines[1].set_link(true);
     });
 
-    cluster.live_through("one-restored", |cluster| {
+    cluster.run_round("one-restored", |cluster| {
         cluster.run(1, "backup", "m1.tar");
         cluster.submit("one-restored", 1, 2);
         cluster.lose_disk(1);
         cluster.restore(1);
     });
 
-    cluster.live_through("lost-disk", |cluster| {
+    cluster.run_round("lost-disk", |cluster| {
         cluster.lose_disk(2);
         cluster.jobs.retain(|job| job.home != 2 || job.copies == 2);
     });
 
     cluster.site.token("token", "--role client");
-    cluster.live_through("all-restored", |cluster| {
+    cluster.run_round("all-restored", |cluster| {
         cluster.run(0, "backup", "m0.tar");
         cluster.run(1, "backup", "m1.tar");
-        // Only the last backup has these.
+        // Only the last backup contains these jobs.
         cluster.submit("all-restored", 2, 1);
         cluster.run(2, "set", "forget 777000");
         assert!(cluster.run_as("--token-file token", 0, "jobs", "").status.success());
@@ -227,14 +238,14 @@ fn a_cluster_loses_no_job_and_repeats_no_attempt_number_through_a_year_of_events
         assert!(String::from_utf8_lossy(&refused.stderr).contains("revoked"), "{refused:?}");
     }
 
-    cluster.live_through("next-year", |_| {});
+    cluster.run_round("next-year", |_| {});
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_job_in_a_lab_starts_once_through_an_outage_a_reboot_of_its_master_new_options_and_an_upgrade() {
     let (_switch, machines) = machines(2);
-    let accounts = [Account::ordinary("head", 61011), Account::ordinary("desk", 61012)];
+    let accounts = [Account::unprivileged("head", 61011), Account::unprivileged("desk", 61012)];
     let [head, desk] = &accounts;
     let on_head = |lines: &str| machines[0].within(|| head.ok(lines));
     let on_desk = |lines: &str| machines[1].within(|| desk.ok(lines));
@@ -269,7 +280,7 @@ fn a_job_in_a_lab_starts_once_through_an_outage_a_reboot_of_its_master_new_optio
 
     on_desk("touch end");
     assert!(on_head(&format!("node job show --wait {job}")).contains("finished"));
-    wait_within(PATIENCE, "the new worker", || desk.process("worker").filter(|new| Some(new) != worker.as_ref()));
+    wait_within(LONG_DEADLINE, "the new worker", || desk.process("worker").filter(|new| Some(new) != worker.as_ref()));
     wait_for_contact();
     assert_eq!(on_desk("cat starts"), "1");
 }

@@ -1,18 +1,18 @@
-//! Every command in README.md and docs/ is run as written, or names the test that runs it.
+//! Runs every command in README.md and docs/ as written, unless the page names another test that covers it.
 //!
-//! A page is one session: its commands share a directory, a home and a PATH, and ports 9101 to 9199 are replaced by
-//! free ones. Nodes and workers that the page starts run until its end. README.md, run_examples.txt and the lessons
-//! follow each other in one home, as a reader would try them. `node up` stops the page's nodes, and starts a lab with
-//! two slots on loopback.
+//! Each page runs as one session: its commands share a directory, a home and a PATH, and ports 9101 to 9199 are
+//! replaced with free ones. Nodes that the page starts keep running until its end. README.md, run_examples.txt and the
+//! lessons run in sequence in one home, as a reader would try them. `node up` stops the page's nodes, and starts a lab
+//! with two slots on loopback.
 //!
-//! What a block of `console` shows is compared with what is printed. Numbers, ids and the order of lines may differ,
-//! and `...` stands for anything. A block of `text output` shows some lines of what the command before it prints.
+//! The output shown in a `console` block is compared with the real output. Numbers, ids and line order may differ, and
+//! `...` matches anything. A `text output` block shows an excerpt of the previous command's output.
 //!
 //! `MUTIRAO_PAGE=docs/jobs.md` runs only that page.
 //!
-//! A block below a line `<!-- tested by FILE, FILE -->` or `<!-- untested: REASON -->` is left out. Of its commands, and
-//! of commands and options within sentences and tables, `tests/it/documentation.rs` checks only the names, against
-//! docs/commands.md, which the program writes.
+//! A block preceded by `<!-- tested by FILE, FILE -->` or `<!-- untested: REASON -->` is skipped. For those blocks, and
+//! for commands and options in prose and tables, `tests/it/documentation.rs` only checks the names against the
+//! generated docs/commands.md.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -22,26 +22,26 @@ use std::time::{Duration, Instant};
 
 use crate::support::pages::{LESSONS, pages, pages_in, read, root};
 use crate::support::ports::with_free_ports;
-use crate::support::process::{Process, command};
+use crate::support::process::{TestProcess, command};
 use crate::support::shell::{Example, lines_match, parse};
 use crate::support::wait::wait_within;
-use crate::support::{Client, wait_until};
+use crate::support::{LineClient, wait_until};
 
-/// Pages that lost their commands must not pass.
-const AT_LEAST: usize = 30;
+/// The minimum number of commands, so that pages that have lost theirs do not pass.
+const MIN_COMMANDS: usize = 30;
 
-/// How long after its end a command that did not print what the page shows is run again. Its output may still be on the
-/// way.
-const AGAIN: Duration = Duration::from_millis(200);
+/// The delay before rerunning a command that has exited without printing the expected output, which may still be in
+/// transit.
+const RERUN_DELAY: Duration = Duration::from_millis(200);
 
-/// The limit for a command of run_examples.txt. The simulation computes for seconds without optimisation.
-const ENDS_WITHIN: Duration = Duration::from_secs(120);
+/// The timeout for a command from run_examples.txt. The simulator example takes seconds in a debug build.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The lessons, in the order in which their first page lists them.
 const COURSE: [&str; 10] =
     ["README", "sprint-1", "sprint-2", "sprint-2.1", "sprint-3", "sprint-4", "peer", "voter", "failures", "demo"];
 
-/// Takes the place of Cargo: runs this program, and leaves out what would build anything.
+/// A stand-in for Cargo that runs this program and skips everything that would build.
 const CARGO: &str = r#"#!/bin/sh
 case "$1" in
     run) while [ "$1" != -- ]; do shift; done; shift; exec mutirao "$@" ;;
@@ -51,18 +51,18 @@ echo "cargo $*: not known to the test of the documentation" >&2
 exit 1
 "#;
 
-/// A command of a page.
+/// A command shown in the documentation.
 #[derive(Debug, PartialEq, Eq)]
-struct Shown {
+struct DocumentedCommand {
     line: usize,
     command: String,
-    /// What it prints; `None` where the page does not say.
+    /// The expected output. `None` if the page shows none.
     prints: Option<Vec<String>>,
 }
 
-/// The commands of a page that are to be run.
-fn commands(text: &str) -> Vec<Shown> {
-    let mut found: Vec<Shown> = Vec::new();
+/// Extracts the commands to run from a page.
+fn commands(text: &str) -> Vec<DocumentedCommand> {
+    let mut found: Vec<DocumentedCommand> = Vec::new();
     let mut block = None;
     let mut left_out = false;
     for (line, text) in text.lines().enumerate().map(|(index, text)| (index + 1, text)) {
@@ -78,7 +78,7 @@ fn commands(text: &str) -> Vec<Shown> {
             (Some(_), Some(_)) => (block, left_out) = (None, false),
             (None, None) if !text.trim().is_empty() => left_out = is_left_out(text),
             (Some("sh"), None) if !text.trim().is_empty() && !text.starts_with('#') => {
-                found.push(Shown { line, command: text.to_owned(), prints: None });
+                found.push(DocumentedCommand { line, command: text.to_owned(), prints: None });
             }
             (Some("text output"), None) if !text.trim().is_empty() => {
                 let last = found.last_mut().unwrap_or_else(|| panic!("line {line}: output without a command"));
@@ -86,15 +86,15 @@ fn commands(text: &str) -> Vec<Shown> {
             }
             (Some("console"), None) => match (text.strip_prefix("$ "), found.last_mut()) {
                 (Some(command), _) => {
-                    found.push(Shown { line, command: command.to_owned(), prints: Some(Vec::new()) });
+                    found.push(DocumentedCommand { line, command: command.to_owned(), prints: Some(Vec::new()) });
                 }
-                (None, Some(Shown { prints: Some(prints), .. })) => prints.push(text.to_owned()),
+                (None, Some(DocumentedCommand { prints: Some(prints), .. })) => prints.push(text.to_owned()),
                 _ => panic!("line {line}: output without a command"),
             },
             _ => {}
         }
     }
-    // Blank lines part a command from the next.
+    // Trailing blank lines only separate a command from the next.
     for prints in found.iter_mut().filter_map(|shown| shown.prints.as_mut()) {
         while prints.last().is_some_and(|line| line.trim().is_empty()) {
             prints.pop();
@@ -111,7 +111,7 @@ fn is_left_out(line: &str) -> bool {
         .is_some_and(|why| !why.trim().is_empty())
 }
 
-/// The text without what differs from run to run: numbers and ids become `#`, and blanks one blank.
+/// Masks the parts of a line that vary between runs: numbers and ids become `#`, and whitespace is collapsed.
 fn masked(line: &str) -> String {
     let mut masked = String::new();
     for word in line.split_inclusive(|letter: char| !letter.is_ascii_alphanumeric()) {
@@ -127,15 +127,15 @@ fn masked(line: &str) -> String {
     masked.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// The lines in the order of the alphabet: members of a group, say, are listed in the order in which they came.
+/// Sorts the lines, because some output, such as the members of a group, has no fixed order.
 fn sorted(lines: &[String]) -> Vec<&String> {
     let mut lines: Vec<&String> = lines.iter().collect();
     lines.sort_unstable();
     lines
 }
 
-/// Whether a command goes on until somebody ends it: a node, a worker, a stream.
-fn goes_on(command: &str) -> bool {
+/// Whether a command runs until it is stopped, like a node, a worker or a stream.
+fn is_long_running(command: &str) -> bool {
     let words: Vec<&str> = command.split_whitespace().collect();
     let arguments = match words[..] {
         ["node" | "mutirao", ref arguments @ ..] => arguments,
@@ -158,20 +158,20 @@ fn goes_on(command: &str) -> bool {
         || (is("tool cluster") && arguments.contains(&"--nodes"))
 }
 
-/// What runs on a page: a directory of its own, and the nodes and workers that the page has started.
-struct Session {
+/// The state of one page: its own directory, and the nodes and workers that it has started.
+struct PageSession {
     directory: tempfile::TempDir,
-    /// Where commands look for a node that are not told where.
-    usual: String,
+    /// The address of the node for commands that have no `--to`.
+    default_address: String,
     /// Whether a lab is up. Commands then get no `NODE_TO`, so that they find its master by themselves.
     has_lab: bool,
-    background: Vec<(Option<u16>, Process)>,
-    /// The commands of those that run_examples.txt has started.
+    background: Vec<(Option<u16>, TestProcess)>,
+    /// The command lines of the background processes that run_examples.txt has started.
     examples: Vec<String>,
 }
 
-impl Session {
-    fn new(usual: &str) -> Session {
+impl PageSession {
+    fn new(default_address: &str) -> PageSession {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let bin = directory.path().join("bin");
         fs::create_dir(&bin).expect("a new directory");
@@ -182,11 +182,17 @@ impl Session {
         fs::set_permissions(bin.join("cargo"), fs::Permissions::from_mode(0o755)).expect("it is ours");
         symlink(root().join("examples"), directory.path().join("examples")).expect("a new link");
         fs::copy(root().join("Cargo.toml"), directory.path().join("Cargo.toml")).expect("a new file");
-        Session { directory, usual: usual.to_owned(), has_lab: false, background: Vec::new(), examples: Vec::new() }
+        PageSession {
+            directory,
+            default_address: default_address.to_owned(),
+            has_lab: false,
+            background: Vec::new(),
+            examples: Vec::new(),
+        }
     }
 
     fn shell(&mut self, line: &str) -> Command {
-        // Without the variables that a user may have set for nodes.
+        // Remove the node variables that the user may have set.
         let clean = command::<&str>([]);
         let mut shell = Command::new("sh");
         for (name, _) in clean.get_envs().filter(|(_, value)| value.is_none()) {
@@ -196,12 +202,12 @@ impl Session {
         let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
         shell.args(["-c", line]).env("PATH", path).env("HOME", self.directory.path());
         if line.starts_with("node up") && !self.has_lab {
-            let (host, port) = self.usual.split_once(':').expect("an address");
+            let (host, port) = self.default_address.split_once(':').expect("an address");
             shell.envs([("NODE_HOST", host), ("NODE_PORT", port), ("NODE_SLOTS", "2"), ("NODE_AUTOSTART", "false")]);
             self.has_lab = true;
         }
         if !self.has_lab {
-            shell.env("NODE_TO", &self.usual);
+            shell.env("NODE_TO", &self.default_address);
         }
         if line.starts_with("node down") {
             self.has_lab = false;
@@ -210,22 +216,22 @@ impl Session {
         shell
     }
 
-    fn run(&mut self, page: &Path, shown: &Shown) {
+    fn run(&mut self, page: &Path, shown: &DocumentedCommand) {
         let what = format!("{}:{}: `{}`", page.display(), shown.line, shown.command);
         if shown.command.starts_with("node up") && !self.has_lab {
             self.stop_all();
         }
-        if goes_on(&shown.command) {
+        if is_long_running(&shown.command) {
             return self.start(&what, &shown.command);
         }
         let expected: Vec<String> = shown.prints.iter().flatten().map(|line| masked(line)).collect();
-        let prints = |process: &Process| {
+        let prints = |process: &TestProcess| {
             let printed = [process.stderr.lines(), process.stdout.lines()].concat();
             let printed: Vec<String> = printed.iter().map(|line| masked(line)).collect();
             expected.is_empty() || lines_match(&expected, &printed) || sorted(&expected) == sorted(&printed)
         };
         let what = format!("{what} to succeed and to print {expected:#?}");
-        let mut process = Process::spawn(&mut self.shell(&shown.command));
+        let mut process = TestProcess::spawn(&mut self.shell(&shown.command));
         let mut ended_at = None;
         let ends = expected.is_empty() || !lingers(&shown.command);
         wait_until(&what, || {
@@ -233,23 +239,24 @@ impl Session {
             if (!ends || ended.is_some_and(|status| status.success())) && prints(&process) {
                 return true;
             }
-            // Readers are slower than this test: a group, say, takes a moment to form. So the command is run again.
-            if ended.is_some() && ended_at.get_or_insert_with(Instant::now).elapsed() > AGAIN {
-                process = Process::spawn(&mut self.shell(&shown.command));
+            // Retry the command: this test is faster than a human reader, and a group, for example, takes a moment to
+            // form.
+            if ended.is_some() && ended_at.get_or_insert_with(Instant::now).elapsed() > RERUN_DELAY {
+                process = TestProcess::spawn(&mut self.shell(&shown.command));
                 ended_at = None;
             }
             false
         });
     }
 
-    /// Runs a command of run_examples.txt. It must print what the file says at the first attempt.
+    /// Runs a command from run_examples.txt. Its output must match on the first attempt.
     fn run_example(&mut self, example: &Example) {
         let Example { command, background, expected, exit } = example;
         let what = format!("run_examples.txt: `{command}` to print {expected:#?}");
         if let Some(job) = command.strip_prefix("kill %") {
             let number: usize = job.parse().expect("kill %N");
             end(&mut self.background[number - 1].1);
-            // A shell gives the number of its last job to the next one.
+            // Like a shell, reuse the highest job number once that job has exited.
             if number == self.background.len() {
                 self.background.pop();
                 self.examples.pop();
@@ -258,13 +265,13 @@ impl Session {
         }
         if let Some(option) = example.watched() {
             let node = self.examples.iter().position(|line| line.contains(&option)).expect("it was started");
-            return wait_until(&what, || example.is_among(&self.background[node].1.stderr.lines()));
+            return wait_until(&what, || example.appears_in(&self.background[node].1.stderr.lines()));
         }
         if *background {
-            let process = Process::spawn(&mut self.shell(&format!("exec env {command}")));
+            let process = TestProcess::spawn(&mut self.shell(&format!("exec env {command}")));
             let anything = ["...".to_owned()];
             let expected = [&anything[..], expected, &anything].concat();
-            // Whoever types the next command sees the worker's line before.
+            // A user would see that the worker has joined before typing the next command.
             let has_joined = || !command.starts_with("node worker") || process.stderr.text().contains("WORKER_JOINED");
             wait_until(&what, || lines_match(&expected, &process.stdout.lines()) && has_joined());
             self.examples.push(command.clone());
@@ -272,36 +279,36 @@ impl Session {
         }
         let is_netcat = lingers(command) || command.contains("| nc ");
         // A loaded machine may need more than a second for an answer.
-        let mut process = Process::spawn(&mut self.shell(&command.replace("| nc -w 1 ", "| nc -w 20 ")));
+        let mut process = TestProcess::spawn(&mut self.shell(&command.replace("| nc -w 1 ", "| nc -w 20 ")));
         if !is_netcat {
-            let status = wait_within(ENDS_WITHIN, &what, || process.ended());
+            let status = wait_within(COMMAND_TIMEOUT, &what, || process.ended());
             assert_eq!(status.code(), Some(*exit), "`{command}`: {}", process.stderr.text());
         }
         wait_until(&what, || lines_match(expected, &[process.stdout.lines(), process.stderr.lines()].concat()));
     }
 
-    /// Ends what runs in the background, the newest first.
+    /// Stops the background processes, newest first.
     fn stop_all(&mut self) {
         self.background.drain(..).rev().for_each(|(_, mut process)| end(&mut process));
     }
 
-    /// Starts what runs until the end of the page, or until another node of the page takes its port.
+    /// Starts a command that runs until the end of the page, or until another node of the page takes its port.
     fn start(&mut self, what: &str, command: &str) {
         let port = command.split_once("--port ").and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
         if port.is_some() {
             self.background.retain_mut(|(taken, process)| *taken != port || stop(process));
         }
-        // `exec`, so that the end of the shell is that of the node.
-        let mut process = Process::spawn(&mut self.shell(&format!("exec {command}")));
+        // Use `exec`, so that stopping this process stops the node.
+        let mut process = TestProcess::spawn(&mut self.shell(&format!("exec {command}")));
         wait_until(&format!("{what} to listen"), || {
             assert_eq!(process.ended(), None, "{what} ended: {}", process.stderr.text());
-            port.is_none_or(|port: u16| Client::connect(port).is_ok())
+            port.is_none_or(|port: u16| LineClient::connect(port).is_ok())
         });
         self.background.push((port, process));
     }
 }
 
-impl Drop for Session {
+impl Drop for PageSession {
     fn drop(&mut self) {
         if self.has_lab {
             let _ = self.shell("node down").output();
@@ -309,22 +316,23 @@ impl Drop for Session {
     }
 }
 
-/// Whether a command is a netcat that stays for seconds after its answer. Without `-w`, that of Debian would never end.
+/// Whether the command is a netcat that keeps running for seconds after its answer. `-w` is required, because Debian's
+/// netcat would otherwise never exit.
 fn lingers(command: &str) -> bool {
     assert!(!command.contains("| nc ") || command.contains(" -w "), "`{command}` needs -w");
     command.contains("| nc ") && !command.contains(" -w 1 ")
 }
 
-/// Ends a process in an orderly way, if it still runs.
-fn end(process: &mut Process) {
+/// Stops a process with SIGTERM if it is still running.
+fn end(process: &mut TestProcess) {
     if process.ended().is_none() {
         process.signal(rustix::process::Signal::TERM);
         process.wait();
     }
 }
 
-/// Ctrl-C, and the end of the process. Says that nothing is left of it.
-fn stop(process: &mut Process) -> bool {
+/// Sends Ctrl-C and waits for the process to exit. Always returns false, for use in `retain_mut`.
+fn stop(process: &mut TestProcess) -> bool {
     process.signal(rustix::process::Signal::INT);
     process.wait();
     false
@@ -332,10 +340,10 @@ fn stop(process: &mut Process) -> bool {
 
 /// Runs the commands of a page with free ports, and counts them.
 fn run_page(page: &Path) -> usize {
-    // The added first line shows what has become of the usual port.
+    // Add a first line to find out which free port replaces the default one.
     let text = with_free_ports(&format!("127.0.0.1:9101\n{}", read(page)));
-    let (usual, text) = text.split_once('\n').expect("it was put there");
-    let mut session = Session::new(usual);
+    let (default_address, text) = text.split_once('\n').expect("it was put there");
+    let mut session = PageSession::new(default_address);
     let commands = commands(text);
     for shown in &commands {
         session.run(page, shown);
@@ -351,7 +359,7 @@ fn every_command_runs_as_written() {
     }
     let is_run_in_order = |page: &Path| page.starts_with(LESSONS) || page == Path::new("README.md");
     let count: usize = pages().iter().filter(|page| !is_run_in_order(page)).map(|page| run_page(page)).sum();
-    assert!(count >= AT_LEAST, "the pages have {count} commands");
+    assert!(count >= MIN_COMMANDS, "the pages have {count} commands");
 }
 
 #[test]
@@ -360,11 +368,11 @@ fn the_readme_the_examples_and_the_lessons_run_in_order_in_one_home() {
     assert_eq!(pages_in(Path::new(LESSONS)).len(), COURSE.len(), "a lesson is missing in COURSE");
     let mut files = vec![PathBuf::from("README.md"), PathBuf::from("run_examples.txt")];
     files.extend(COURSE.map(|lesson| Path::new(LESSONS).join(format!("{lesson}.md"))));
-    // A port must become the same one in all files, because a master finds its state by it.
+    // Map each port to the same free port in all files, because a master's state directory is keyed by its port.
     let texts: Vec<String> = files.iter().map(|file| read(file)).collect();
     let texts = with_free_ports(&format!("127.0.0.1:9101\0{}", texts.join("\0")));
-    let (usual, texts) = texts.split_once('\0').expect("it was put there");
-    let mut session = Session::new(usual);
+    let (default_address, texts) = texts.split_once('\0').expect("it was put there");
+    let mut session = PageSession::new(default_address);
     for (file, text) in files.iter().zip(texts.split('\0')) {
         if file.ends_with("run_examples.txt") {
             parse(text).iter().for_each(|example| session.run_example(example));
@@ -378,10 +386,10 @@ fn the_readme_the_examples_and_the_lessons_run_in_order_in_one_home() {
 }
 
 #[test]
-fn commands_are_found_and_numbers_do_not_count() {
+fn commands_are_extracted_and_numbers_are_masked() {
     let page = "```sh\n# only a comment\nnode demo\n```\n\n<!-- untested: needs two machines -->\n```sh\nnode x\n```\ntext\n\
                 ```console\n$ node jobs\nQUEUED  1\n\n$ node y\n```\n";
-    let shown = |line, command: &str, prints: Option<&[&str]>| Shown {
+    let shown = |line, command: &str, prints: Option<&[&str]>| DocumentedCommand {
         line,
         command: command.to_owned(),
         prints: prints.map(|lines| lines.iter().map(|line| (*line).to_owned()).collect()),
@@ -391,6 +399,12 @@ fn commands_are_found_and_numbers_do_not_count() {
     assert_eq!(commands(page), expected);
     assert_eq!(masked("job 3fa9c1d2-1-0 of  alpha2"), "job #-#-# of alpha2");
     assert_ne!(masked("OK 5"), masked("NOK 5"));
-    assert!(goes_on("node --port 1") && goes_on("node worker") && goes_on("cargo run -- --port 1"));
-    assert!(!goes_on("node jobs --to a:1") && !goes_on("cargo run -- demo") && !goes_on("echo --follow"));
+    assert!(
+        is_long_running("node --port 1") && is_long_running("node worker") && is_long_running("cargo run -- --port 1")
+    );
+    assert!(
+        !is_long_running("node jobs --to a:1")
+            && !is_long_running("cargo run -- demo")
+            && !is_long_running("echo --follow")
+    );
 }

@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::support::Client;
-use crate::support::farm::{Master, worker_command};
-use crate::support::process::Process;
+use crate::support::LineClient;
+use crate::support::farm::{TestMaster, worker_command};
+use crate::support::process::TestProcess;
 use crate::support::timeouts::QUICK;
 use crate::support::wait::{sleep, wait_until};
 
-/// Jobs are submitted while master and workers are killed at random moments; every accepted one is done in the end.
+/// Submits jobs while the master and workers are killed at random, and checks that every accepted job succeeds.
 fn survive(kills: u32, seed: u64) {
-    let mut master = Master::start(&[&QUICK[..], &["--attempts", "100", "--retry-pause", "0.05"]].concat());
+    let mut master = TestMaster::start(&[&QUICK[..], &["--attempts", "100", "--retry-pause", "0.05"]].concat());
     let port = master.node.port;
     let address = master.address();
     let options = ["--slots", "4", "--interval", "0.2", "--timeout", "1"];
-    let spawn = |name: &str| Process::spawn(&mut worker_command(&address, name, &options));
-    let mut workers: Vec<Process> = (0..3).map(|nth| spawn(&format!("w{nth}"))).collect();
+    let spawn = |name: &str| TestProcess::spawn(&mut worker_command(&address, name, &options));
+    let mut workers: Vec<TestProcess> = (0..3).map(|nth| spawn(&format!("w{nth}"))).collect();
     let stop = AtomicBool::new(false);
     let progress = AtomicU32::new(0);
     let mut random = seed;
@@ -29,13 +29,13 @@ fn survive(kills: u32, seed: u64) {
             while !stop.load(Ordering::Acquire) {
                 let key = format!("job-{number}");
                 let submit = json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": {"ms": number % 7}, "KEY": key});
-                match Client::try_ask(port, &submit) {
+                match LineClient::try_ask(port, &submit) {
                     Some(answer) if answer["RESPONSE"] == "OK" => {
                         accepted.push(key);
                         number += 1;
                         progress.store(number, Ordering::Relaxed);
                     }
-                    // Killed before it answered: the same key again.
+                    // The master was killed before it answered, so retry with the same key.
                     _ => sleep(Duration::from_millis(2)),
                 }
             }

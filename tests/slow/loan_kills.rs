@@ -1,35 +1,35 @@
-//! A loan in which anybody dies at any time: each party of it is killed with SIGKILL at each of its steps, or suspended
-//! beyond the lease. No accepted job is lost, every loan ends, and the worker ends at home. The table of
-//! docs/contributing/testing.md names every cell.
+//! Tests crashes during a loan: each party is killed with SIGKILL at each stage, or suspended for longer than the
+//! lease. No accepted job may be lost, every loan must end, and the worker must return to the lender. The table in
+//! docs/contributing/testing.md lists every combination.
 
 use std::fs;
 
 use serde_json::json;
 
-use crate::support::lending::{Expiry, Lab, Party, Step};
+use crate::support::lending::{LoanFixture, LoanParty, LoanStage, ShortTimeouts};
 use crate::support::wait::wait_until;
 
-/// One cell: the loan is held at a step, a party is killed, the others deal with it, it is started anew, and all ends
-/// well.
-fn cell(step: Step, victim: Party, first: First) {
+/// Runs one cell of the table: pauses the loan at a stage, kills a party, lets the others react, restarts it, and
+/// checks the final state.
+fn kill_at_stage(step: LoanStage, victim: LoanParty, first: BeforeRestart) {
     let expiry = match (step, victim, &first) {
-        (Step::Renewing, Party::Worker, _) => Expiry::Everything,
-        (Step::Renewing, ..) => Expiry::Lease,
-        (_, Party::Worker, _) => Expiry::Guest,
-        (_, _, First::Restart) => Expiry::Nothing,
-        _ => Expiry::Everything,
+        (LoanStage::Renewing, LoanParty::Worker, _) => ShortTimeouts::Everything,
+        (LoanStage::Renewing, ..) => ShortTimeouts::Lease,
+        (_, LoanParty::Worker, _) => ShortTimeouts::Guest,
+        (_, _, BeforeRestart::Restart) => ShortTimeouts::Nothing,
+        _ => ShortTimeouts::Everything,
     };
-    let mut lab = Lab::start(expiry);
+    let mut lab = LoanFixture::start(expiry);
     lab.reach(step);
     lab.party(victim).kill();
-    for party in [Party::Borrower, Party::Owner, Party::Worker] {
+    for party in [LoanParty::Borrower, LoanParty::Owner, LoanParty::Worker] {
         lab.party(party).resume();
     }
-    lab.watch();
+    lab.check_invariants();
     match first {
-        First::Restart => {}
-        First::Home => lab.wait_home(),
-        First::Done => {
+        BeforeRestart::Restart => {}
+        BeforeRestart::Home => lab.wait_home(),
+        BeforeRestart::Done => {
             lab.open_all();
             lab.wait_borrower_done();
         }
@@ -38,13 +38,13 @@ fn cell(step: Step, victim: Party, first: First) {
     lab.settle();
 }
 
-/// What comes before the victim is started anew.
-enum First {
-    /// Nothing: it is back before anybody counts it as TIMEOUT.
+/// The event to wait for before the victim is restarted.
+enum BeforeRestart {
+    /// Restart immediately, before any node marks the victim as TIMEOUT.
     Restart,
-    /// The worker is at home, and its owner counts it as such: the borrower is dead.
+    /// With the borrower dead, wait until the worker is at home and its owner knows that.
     Home,
-    /// The borrower's jobs are done, and no loan goes on there: another one is dead.
+    /// With another party dead, wait until the borrower's jobs are done and it has no open loan.
     Done,
 }
 
@@ -53,11 +53,11 @@ macro_rules! cells {
         $(
             #[test]
             fn $name() {
-                cell(Step::$step, Party::$party, First::$first);
+                kill_at_stage(LoanStage::$step, LoanParty::$party, BeforeRestart::$first);
             }
         )*
 
-        const CELLS: &[(&str, Step, Party)] = &[$((stringify!($name), Step::$step, Party::$party)),*];
+        const CELLS: &[(&str, LoanStage, LoanParty)] = &[$((stringify!($name), LoanStage::$step, LoanParty::$party)),*];
     };
 }
 
@@ -90,19 +90,19 @@ cells! {
 
 #[test]
 fn a_borrower_that_is_suspended_beyond_the_lease_uses_nobody_after_it() {
-    let mut lab = Lab::start(Expiry::Everything);
-    lab.reach(Step::Working);
+    let mut lab = LoanFixture::start(ShortTimeouts::Everything);
+    lab.reach(LoanStage::Working);
     lab.borrower.suspend();
     lab.wait_home();
-    // At home it works again, and nothing of before is in the way.
-    lab.owner_works();
+    // Back at home the worker takes jobs again, unaffected by the old loan.
+    lab.run_lender_job();
     let before = lab.runs("w").len();
     lab.borrower.resume();
     lab.settle();
     let runs = lab.runs("w");
-    let job = lab.guests_job();
+    let job = lab.borrowed_worker_job();
     let late: Vec<&String> = runs[before..].iter().filter(|run| run.ends_with(job)).collect();
-    // Its queue is as long as before, so it may ask anew, and be lent the same worker on a loan of its own.
+    // The borrower's queue is still long, so it may ask again and get the same worker on a new loan.
     let loans = lab.borrower.logged(&["WORKER_BORROWED"]);
     assert!(late.is_empty() || loans == 2, "its lease was over: {late:?}, {loans} loans");
     let done_here = lab.runs("b1").contains(&format!("end {job}"));
@@ -111,10 +111,10 @@ fn a_borrower_that_is_suspended_beyond_the_lease_uses_nobody_after_it() {
 
 #[test]
 fn an_owner_that_is_suspended_beyond_the_lease_has_its_worker_back() {
-    let mut lab = Lab::start(Expiry::Everything);
-    lab.reach(Step::Working);
+    let mut lab = LoanFixture::start(ShortTimeouts::Everything);
+    lab.reach(LoanStage::Working);
     lab.owner.suspend();
-    // The lease runs out unrenewed: the job that was under way is done by somebody else, or later.
+    // The lease expires without renewal. The job that was running is done by another worker, or later.
     lab.borrower.wait_logged(1, &["LOAN_ENDED", "its lease is over"]);
     lab.open_all();
     lab.wait_borrower_done();
@@ -124,11 +124,12 @@ fn an_owner_that_is_suspended_beyond_the_lease_has_its_worker_back() {
 
 #[test]
 fn an_owner_that_was_killed_knows_from_the_ledger_whom_it_had_lent() {
-    let mut lab = Lab::start_at([const { None }; 3], Expiry::Nothing, &["--lease", "20", "--grace", "10"]);
-    lab.reach(Step::Working);
+    let mut lab =
+        LoanFixture::start_at([const { None }; 3], ShortTimeouts::Nothing, &["--lease", "20", "--grace", "10"]);
+    lab.reach(LoanStage::Working);
     lab.owner.kill();
     lab.owner.start();
-    // Its worker ends what it runs at the borrower before it comes, and the job waits at its gate.
+    // The worker finishes its job at the borrower before it returns, and that job is blocked at its gate.
     wait_until("the loan of before to be shown", || {
         let loans = lab.owner.live_loans();
         let [loan] = &loans[..] else { return false };
@@ -144,8 +145,8 @@ fn an_owner_that_was_killed_knows_from_the_ledger_whom_it_had_lent() {
 
 #[test]
 fn a_borrower_that_was_killed_knows_from_the_ledger_what_was_agreed_on() {
-    let mut lab = Lab::start_at([const { None }; 3], Expiry::Nothing, &["--lease", "20"]);
-    lab.reach(Step::Working);
+    let mut lab = LoanFixture::start_at([const { None }; 3], ShortTimeouts::Nothing, &["--lease", "20"]);
+    lab.reach(LoanStage::Working);
     lab.borrower.kill();
     lab.borrower.start();
     wait_until("the guest to be known again, as agreed on", || {
@@ -166,19 +167,19 @@ fn the_table_of_the_paper_names_every_cell() {
         .collect();
     assert_eq!(rows[0][1..], ["the borrower dies", "the owner dies", "the worker dies"]);
     let steps = [
-        Step::Asked,
-        Step::Agreed,
-        Step::Redirected,
-        Step::Working,
-        Step::Renewing,
-        Step::Leaving,
-        Step::Recalled,
-        Step::Home,
+        LoanStage::Asked,
+        LoanStage::Agreed,
+        LoanStage::Redirected,
+        LoanStage::Working,
+        LoanStage::Renewing,
+        LoanStage::Leaving,
+        LoanStage::Recalled,
+        LoanStage::Home,
     ];
     assert_eq!(rows.len(), 2 + steps.len(), "a head, a rule, and a row for each step");
     assert_eq!(CELLS.len(), 3 * steps.len());
     for (row, step) in rows[2..].iter().zip(steps) {
-        for (text, party) in row[1..].iter().zip([Party::Borrower, Party::Owner, Party::Worker]) {
+        for (text, party) in row[1..].iter().zip([LoanParty::Borrower, LoanParty::Owner, LoanParty::Worker]) {
             let cell = CELLS.iter().find(|(_, at, who)| (*at, *who) == (step, party)).expect("every cell is a test");
             assert!(text.contains(&format!("`{}`", cell.0)), "{step:?}, {party:?}: {text}");
         }

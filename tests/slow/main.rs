@@ -4,7 +4,7 @@
 mod documentation;
 #[cfg(target_os = "linux")]
 #[allow(dead_code, reason = "tests/it uses the rest")]
-#[path = "../it/call/bench.rs"]
+#[path = "../it/call/executor_harness.rs"]
 mod executor;
 #[cfg(unix)]
 mod histories;

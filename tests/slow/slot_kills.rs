@@ -1,24 +1,24 @@
-//! A job on a borrowed slot, whose borrower, owner or worker is killed with SIGKILL or suspended.
-//! The job ends OK, it runs again only if its result cannot arrive any more, and every slot comes back.
+//! Kills or suspends the borrower, lender or worker of a job on a borrowed slot. The job must succeed, may only rerun
+//! if its result is lost, and the lender must get its slot back.
 
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::support::slots::{Pair, wait_why, worker_in};
+use crate::support::slots::{MasterPair, wait_why, worker_in};
 
 const QUICK: [&str; 4] = ["--interval", "0.3", "--timeout", "3"];
 
-/// A pair with a job that runs on the borrowed slot and is known to do so on the borrower's disk.
-fn running(options: &[&str], attempts: u32) -> (Pair, String) {
-    let pair = Pair::start(1, options);
+/// Starts two masters and a job on the borrowed slot, and waits until the borrower has persisted that attempt.
+fn running(options: &[&str], attempts: u32) -> (MasterPair, String) {
+    let pair = MasterPair::start(1, options);
     let job = pair.gated_with(&pair.alpha, "job", attempts);
     pair.wait_starts("job", 1);
     pair.alpha.wait_until_worker_of_attempt_is_stored();
     (pair, job)
 }
 
-/// Lets the job end, and checks how often it was started and that the owner has its slot back.
-fn ends(pair: &Pair, job: &str, starts: usize) {
+/// Lets the job finish, and checks its number of starts and that the lender has its slot back.
+fn finish_and_check(pair: &MasterPair, job: &str, starts: usize) {
     pair.open("job");
     let result = pair.alpha.result(job);
     assert_eq!((&result["STATUS"], pair.starts("job")), (&json!("OK"), starts), "{result}");
@@ -28,11 +28,11 @@ fn ends(pair: &Pair, job: &str, starts: usize) {
 }
 
 #[test]
-fn the_borrower_is_restarted_and_the_job_goes_on() {
+fn the_borrower_is_restarted_and_the_job_continues() {
     let (mut pair, job) = running(&["--timeout", "30"], 1);
     pair.alpha.crash();
     wait_why(&pair.alpha, &job, "attempt 1 runs");
-    ends(&pair, &job, 1);
+    finish_and_check(&pair, &job, 1);
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn the_job_ends_while_the_borrower_is_down_and_its_result_arrives() {
     pair.open("job");
     pair.beta.wait_worker("b1", "IDLE");
     pair.alpha.crash();
-    ends(&pair, &job, 1);
+    finish_and_check(&pair, &job, 1);
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn the_borrower_stays_away_and_the_owner_stops_its_job() {
     pair.beta.wait_worker("b1", "IDLE");
     pair.alpha.crash();
     pair.wait_starts("job", 2);
-    ends(&pair, &job, 2);
+    finish_and_check(&pair, &job, 2);
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn the_owner_is_restarted_and_the_job_runs_again_without_losing_an_attempt() {
     let (mut pair, job) = running(&["--timeout", "30"], 1);
     pair.beta.crash();
     pair.wait_starts("job", 2);
-    ends(&pair, &job, 2);
+    finish_and_check(&pair, &job, 2);
 }
 
 #[test]
@@ -68,11 +68,11 @@ fn the_owner_stays_away_and_the_job_runs_at_home() {
     let (mut pair, job) = running(&QUICK, 1);
     pair.beta.node.process.kill();
     pair.worker.kill();
-    let _own = worker_in(&pair.place, &pair.alpha, "a1", "1");
+    let _own = worker_in(&pair.dir, &pair.alpha, "a1", "1");
     pair.wait_starts("job", 2);
     pair.beta.crash();
     pair.restart_worker();
-    ends(&pair, &job, 2);
+    finish_and_check(&pair, &job, 2);
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn the_worker_dies_and_the_job_uses_its_second_attempt() {
     wait_why(&pair.alpha, &job, "b1 of beta is lost");
     pair.restart_worker();
     pair.wait_starts("job", 2);
-    ends(&pair, &job, 2);
+    finish_and_check(&pair, &job, 2);
 }
 
 #[test]
@@ -92,5 +92,5 @@ fn a_suspended_borrower_loses_the_slot_and_borrows_it_again() {
     pair.beta.wait_worker("b1", "IDLE");
     pair.alpha.node.process.signal(Signal::CONT);
     pair.wait_starts("job", 2);
-    ends(&pair, &job, 2);
+    finish_and_check(&pair, &job, 2);
 }

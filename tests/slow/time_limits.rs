@@ -1,5 +1,5 @@
-//! How soon real processes react. Other tests show that these things happen at all, and pass on a busy machine. These
-//! need an idle one: `.ci/run time-limits`.
+//! Checks how quickly real processes react. Unlike the other tests, which only check that they do, these need an idle
+//! machine. Run them with `.ci/run time-limits`.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::time::{Duration, Instant};
@@ -9,11 +9,11 @@ use mutirao::wire::Stream;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::executor::{Bench, lives, manifest, program};
-use crate::support::farm::{Master, worker, worker_command};
-use crate::support::group::Masters;
-use crate::support::process::{Process, command, succeeds};
-use crate::support::timeouts::{PATIENT, QUICK};
+use crate::executor::{ExecutorHarness, is_alive, manifest, program};
+use crate::support::farm::{TestMaster, worker, worker_command};
+use crate::support::group::MasterGroup;
+use crate::support::process::{TestProcess, command, succeeds};
+use crate::support::timeouts::{NO_TIMEOUTS, QUICK};
 use crate::support::{DEADLINE, FakePeer, NodeProcess, wait_for, wait_until};
 
 /// Runs `action`, and fails if it takes this many seconds or more.
@@ -26,13 +26,13 @@ fn within<T>(seconds: u64, action: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Sends SIGTERM, and waits for an orderly end.
-fn terminate(process: &mut Process) {
+/// Sends SIGTERM, and asserts that the process exits successfully.
+fn terminate(process: &mut TestProcess) {
     process.signal(Signal::TERM);
     assert!(process.wait().0.success(), "{}", process.stderr.text());
 }
 
-/// Two masters with a timeout of 2 s. The second one has answered the first.
+/// Starts two masters with a 2 s timeout, and waits until they see each other as ALIVE.
 fn pair() -> (NodeProcess, NodeProcess) {
     let second = NodeProcess::start(&["--interval", "0.2", "--timeout", "2"]);
     let address = second.address();
@@ -46,30 +46,30 @@ fn asks_for_work(line: &Value) -> bool {
     line["WORKER"] == "ALIVE"
 }
 
-/// A master of the classroom that gives this answer to a worker that asks for work, and never says ACK.
-fn foreign_master(name: &str, answer: Value) -> FakePeer {
-    FakePeer::master(name, move |talk, line| {
+/// Starts a fake student master that replies to each request for work with `answer`, and never sends ACK.
+fn third_party_master(name: &str, answer: Value) -> FakePeer {
+    FakePeer::master(name, move |conn, line| {
         if asks_for_work(&line) {
-            talk.say(&answer);
+            conn.send_json(&answer);
         }
     })
 }
 
 #[test]
 fn a_command_that_ignores_the_request_to_stop_is_killed_two_seconds_later() {
-    let bench = Bench::shell();
+    let bench = ExecutorHarness::shell();
     let params = json!({"line": "trap '' TERM; echo ready; while :; do sleep 0.05; done"});
     let run = within(1, || bench.begin("shell.run", params, DEADLINE));
     wait_until("the trap", || bench.printed(run, Stream::Out) == "ready\n");
     within(5, || {
         bench.executor().stop(run);
-        bench.end_of(run)
+        bench.wait_outcome(run)
     });
 }
 
 #[test]
 fn an_executor_takes_runs_at_once_and_ends_without_waiting_for_those_that_sleep() {
-    let mut bench = Bench::builtin();
+    let mut bench = ExecutorHarness::builtin();
     for _ in 0..100 {
         within(1, || bench.begin("sleep.run", json!(600_000), DEADLINE));
     }
@@ -79,7 +79,7 @@ fn an_executor_takes_runs_at_once_and_ends_without_waiting_for_those_that_sleep(
 #[test]
 fn a_program_that_does_not_answer_is_ended_soon_after_its_grace() {
     let hanging = program("echo begun > begun; while :; do sleep 0.05; done");
-    let mut bench = Bench::programs(&[("g.toml", &manifest("g", "")), ("run.sh", &hanging)]);
+    let mut bench = ExecutorHarness::programs(&[("g.toml", &manifest("g", "")), ("run.sh", &hanging)]);
     within(1, || bench.begin("g.run", json!(1), DEADLINE));
     bench.line_of("begun");
     within(4, || bench.finish(Duration::from_secs(1)));
@@ -87,30 +87,30 @@ fn a_program_that_does_not_answer_is_ended_soon_after_its_grace() {
 
 #[test]
 fn without_a_majority_a_command_is_stopped_before_its_lease_ends() {
-    let mut masters = Masters::started(3, &QUICK);
+    let mut masters = MasterGroup::started(3, &QUICK);
     let addresses = [0, 1, 2].map(|nth| masters.address(nth)).join(",");
     let script = "trap : TERM; echo $$; while :; do sleep 0.02; done";
     let words = ["lock", "run", "job", "--to", &addresses, "--ttl", "1s", "--", "sh", "-c", script];
-    let holder = Process::spawn(&mut command(words));
-    let process = wait_for("the command to run", || holder.stdout.lines().into_iter().find(|id| lives(id)));
+    let holder = TestProcess::spawn(&mut command(words));
+    let process = wait_for("the command to run", || holder.stdout.lines().into_iter().find(|id| is_alive(id)));
     within(1, || {
         masters.kill(0);
         masters.kill(1);
-        wait_until("the command to be stopped", || !lives(&process));
+        wait_until("the command to be stopped", || !is_alive(&process));
     });
 }
 
 #[test]
 fn a_holder_renews_its_lease_in_time_while_the_leader_keeps_changing() {
-    let masters = Masters::started(3, &PATIENT);
+    let masters = MasterGroup::started(3, &NO_TIMEOUTS);
     let words = ["lock", "run", "job", "--to", &masters.address(0), "--ttl", "6s", "--"];
-    let holder = Process::spawn(command(words).args(["sh", "-c", "echo $$; exec sleep 600"]));
+    let holder = TestProcess::spawn(command(words).args(["sh", "-c", "echo $$; exec sleep 600"]));
     let process = wait_for("the command to run", || holder.stdout.lines().pop());
-    let begun = Instant::now();
-    for nth in (0..3).cycle().take_while(|_| begun.elapsed() < Duration::from_secs(6)) {
+    let started = Instant::now();
+    for nth in (0..3).cycle().take_while(|_| started.elapsed() < Duration::from_secs(6)) {
         masters.hand_over_to(nth);
     }
-    assert!(lives(&process) && holder.stdout.lines().len() == 1, "{}", holder.stderr.text());
+    assert!(is_alive(&process) && holder.stdout.lines().len() == 1, "{}", holder.stderr.text());
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn three_masters_that_name_only_the_first_can_soon_spare_one() {
 
 #[test]
 fn a_lease_of_a_second_that_nobody_renews_soon_goes_to_the_next_holder() {
-    let masters = Masters::started(3, &QUICK);
+    let masters = MasterGroup::started(3, &QUICK);
     for (nth, holder) in [(0, "a"), (2, "b")] {
         let request = json!({
             "TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": "backup", "HOLDER": holder, "TTL_MS": 1000, "WAIT_MS": 10_000,
@@ -149,7 +149,7 @@ fn neither_a_peer_nor_an_idle_connection_delays_the_end_of_a_master() {
 
 #[test]
 fn the_second_ctrl_c_ends_a_busy_worker_at_once() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let mut worker = worker(&master, "w", &["--slots", "1"]);
     master.submit("sleep", json!({"ms": 60_000}));
     wait_until("the job to run", || master.count("RUNNING") == 1);
@@ -162,9 +162,9 @@ fn the_second_ctrl_c_ends_a_busy_worker_at_once() {
 #[test]
 fn a_worker_that_is_stopped_while_an_ack_is_owed_ends_within_its_grace() {
     for (grace, limit) in [("1", 4), ("30", 10)] {
-        let master = foreign_master("MASTER_1", json!({"TASK": "QUERY", "USER": "1"}));
+        let master = third_party_master("MASTER_1", json!({"TASK": "QUERY", "USER": "1"}));
         let options = ["--interval", "0.2", "--grace", grace];
-        let mut worker = Process::spawn(&mut worker_command(&master.address(), "w", &options));
+        let mut worker = TestProcess::spawn(&mut worker_command(&master.address(), "w", &options));
         master.wait_count("STATUS", 1, |line| line["TASK"] == "QUERY");
         within(limit, || terminate(&mut worker));
     }
@@ -172,10 +172,11 @@ fn a_worker_that_is_stopped_while_an_ack_is_owed_ends_within_its_grace() {
 
 #[test]
 fn a_lent_worker_soon_asks_for_work_if_its_registration_gets_no_answer() {
-    let borrower = foreign_master("Master_A", json!({"TASK": "NO_TASK"}));
+    let borrower = third_party_master("Master_A", json!({"TASK": "NO_TASK"}));
     let payload = json!({"new_master_address": borrower.address()});
-    let home = foreign_master("Master_B", json!({"type": "command_redirect", "request_id": "r", "payload": payload}));
-    let _worker = Process::spawn(&mut worker_command(&home.address(), "w", &["--interval", "0.2"]));
+    let home =
+        third_party_master("Master_B", json!({"type": "command_redirect", "request_id": "r", "payload": payload}));
+    let _worker = TestProcess::spawn(&mut worker_command(&home.address(), "w", &["--interval", "0.2"]));
     borrower.wait_count("the registration", 1, |line| line["type"] == "register_temporary_worker");
     within(4, || borrower.wait_count("ALIVE", 1, asks_for_work));
 }
@@ -187,7 +188,7 @@ fn a_redis_that_never_answers_costs_one_timeout_and_not_one_for_each_call() {
     let services = tempfile::tempdir().unwrap();
     fs::write(services.path().join("p.toml"), manifest("p", "[cache]\nrun = '1h'")).unwrap();
     fs::write(services.path().join("run.sh"), program("answer 1")).unwrap();
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--services", services.path().to_str().unwrap(), "--redis-url", &url]);
     let mut client = master.node.client();
     let mut call = |params: u32| client.ask(&json!({"TASK": "CALL", "SERVICE": "p", "PARAMS": params}).to_string());
@@ -213,15 +214,15 @@ fn a_report_to_a_supervisor_that_never_answers_is_given_up_in_time() {
 
 #[test]
 fn the_state_of_a_node_that_has_stopped_on_another_machine_is_opened_at_once() {
-    let mut master = Master::start(&[]);
+    let mut master = TestMaster::start(&[]);
     master.node.assert_healthy();
     terminate(&mut master.node.process);
     let mark = fs::read_to_string(master.state("mark")).unwrap();
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     assert!(mark.contains(boot.trim()), "{mark}");
     fs::write(master.state("mark"), mark.replace(boot.trim(), "another-boot")).unwrap();
-    // The mark of a node that may still run is watched for five seconds.
-    within(4, || Master::run(master.node.port, master.directory(), &[]).assert_healthy());
+    // If the other node might still be running, its marker file would be watched for five seconds.
+    within(4, || TestMaster::run(master.node.port, master.directory(), &[]).assert_healthy());
 }
 
 #[test]

@@ -1,36 +1,36 @@
-//! A training script with a checkpoint runs on the slots of two other labs, whose owners take them back in turn.
+//! Tests a checkpointing training script on slots borrowed from two other labs, which recall them in turn.
 
 use std::fs;
 use std::process::Command;
 
 use serde_json::Value;
 
-use crate::support::process::Process;
-use crate::support::site::{Site, says};
+use crate::support::process::TestProcess;
+use crate::support::site::{SecuredDir, wait_for_stderr};
 use crate::support::{NodeProcess, wait_until};
 
 const STEPS: usize = 600;
 const SECRET: &str = "--secret-file secret";
 
-/// A cluster with a secret of its own.
-struct Lab(Site, NodeProcess);
+/// A cluster with its own secret.
+struct TrainingLab(SecuredDir, NodeProcess);
 
-impl Lab {
-    fn start(site: Site, options: &str) -> Lab {
+impl TrainingLab {
+    fn start(site: SecuredDir, options: &str) -> TrainingLab {
         let master = site.node(&format!("{SECRET} --grace 0.5 --cpu-threshold 0 {options}"));
-        Lab(site, master)
+        TrainingLab(site, master)
     }
 
-    /// The option with which a neighbour calls this lab.
+    /// Issues a token, and returns the option with which a neighbour connects to this lab.
     fn invite(&self) -> String {
         self.0.token("token", "--role neighbour --subject guest --method shell.run");
         format!("--neighbour {},token-file={}", self.1.address(), self.0.path("token").display())
     }
 
-    fn worker(&self) -> Process {
+    fn worker(&self) -> TestProcess {
         let line = format!("worker --master {} {SECRET} --ephemeral --slots 1 --allow-exec", self.1.address());
         let worker = self.0.spawn(&line);
-        says(&worker, "WORKER_JOINED");
+        wait_for_stderr(&worker, "WORKER_JOINED");
         worker
     }
 
@@ -46,12 +46,13 @@ impl Lab {
 #[test]
 #[ignore = "needs Python"]
 fn a_training_that_is_recalled_three_times_has_the_same_result_and_repeats_few_steps() {
-    let owners = ["north", "south"].map(|name| Lab::start(Site::new(), &format!("--name {name}")));
-    let home = Lab::start(Site::new(), &format!("--name home {} {}", owners[0].invite(), owners[1].invite()));
-    let _workers = owners.each_ref().map(Lab::worker);
+    let owners = ["north", "south"].map(|name| TrainingLab::start(SecuredDir::new(), &format!("--name {name}")));
+    let home =
+        TrainingLab::start(SecuredDir::new(), &format!("--name home {} {}", owners[0].invite(), owners[1].invite()));
+    let _workers = owners.each_ref().map(TrainingLab::worker);
     fs::write(home.0.path("training.py"), include_str!("training.py")).unwrap();
     let arguments = ["training.py", &STEPS.to_string(), "steps-alone"];
-    let mut alone = Process::spawn(Command::new("python3").args(arguments).current_dir(home.0.path("")));
+    let mut alone = TestProcess::spawn(Command::new("python3").args(arguments).current_dir(home.0.path("")));
 
     let occupy = |nth: usize| owners[nth % 2].submit("--local shell.run -- sleep 500");
     let mut of_owner = occupy(1);

@@ -1,6 +1,6 @@
-//! The home directory of somebody who types `node up`. Its nodes are stopped when it is dropped.
+//! A temporary user account (a home directory) in which tests run `node up`. Its nodes are stopped when it is dropped.
 //!
-//! Stand-ins take the place of the system's `systemctl` and `crontab`, so that no test arranges anything for a reboot.
+//! Stubs replace the system's `systemctl` and `crontab`, so that no test installs anything that starts at boot.
 #![cfg(target_os = "linux")]
 
 use std::fs;
@@ -9,13 +9,13 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use super::process::{PROGRAM, Process, heedful};
+use super::process::{PROGRAM, TestProcess, with_default_signals};
 use super::wait::{GUEST_DEADLINE, wait_ok, wait_within};
 
-/// How long lines of the shell may take. They often hold several commands, each of which starts or stops nodes.
-const LINES_DEADLINE: Duration = Duration::from_secs(90);
+/// How long a shell script may take. Scripts often contain several commands, each of which starts or stops nodes.
+const SCRIPT_DEADLINE: Duration = Duration::from_secs(90);
 
-const STAND_INS: [(&str, &str); 3] = [
+const STUBS: [(&str, &str); 3] = [
     ("systemctl", r#"[ "$*" = "is-enabled cron" ] && echo enabled"#),
     ("loginctl", "exit 1"),
     ("crontab", r#"if [ "$1" = -l ]; then cat ~/crontab; else cat > ~/crontab; fi"#),
@@ -23,7 +23,7 @@ const STAND_INS: [(&str, &str); 3] = [
 
 pub(crate) struct Account {
     home: tempfile::TempDir,
-    /// The command that runs its shell.
+    /// The command that starts the account's shell.
     shell: Vec<String>,
 }
 
@@ -32,7 +32,7 @@ impl Account {
         let account = Account { home: tempfile::tempdir().unwrap(), shell: vec!["sh".to_owned()] };
         fs::create_dir(account.path("bin")).unwrap();
         symlink(PROGRAM, account.path("bin/node")).unwrap();
-        for (name, script) in STAND_INS {
+        for (name, script) in STUBS {
             let path = account.path("bin").join(name);
             fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
             fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
@@ -40,8 +40,8 @@ impl Account {
         account
     }
 
-    /// An ordinary account with this user id, on a machine with this host name. It needs root.
-    pub(crate) fn ordinary(host: &str, id: u32) -> Account {
+    /// Creates an unprivileged account with the given user id and host name. Requires root.
+    pub(crate) fn unprivileged(host: &str, id: u32) -> Account {
         let mut account = Account::new();
         let program = env!("CARGO_BIN_EXE_mutirao");
         account.ok(&format!("cp --remove-destination '{PROGRAM}' '{program}' bin; chmod 700 .; chown -R {id}:{id} ."));
@@ -54,9 +54,9 @@ impl Account {
         self.home.path().join(name)
     }
 
-    /// Its shell with these lines.
+    /// Builds a command that runs a script in the account's shell.
     pub(crate) fn shell(&self, lines: &str) -> Command {
-        let mut shell = heedful("env");
+        let mut shell = with_default_signals("env");
         shell.args(["-i", "USER=owner", &format!("HOME={}", self.home.path().display())]);
         shell.arg(format!("PATH={}:/usr/bin:/bin", self.path("bin").display()));
         let (variable, value) = super::process::IGNORE_LOAD;
@@ -65,13 +65,13 @@ impl Account {
         shell
     }
 
-    /// Runs lines of the shell. Returns their output, or all that they have said if one fails.
+    /// Runs a shell script. Returns its standard output or, if it fails, both output streams as the error.
     fn run(&self, lines: &str) -> Result<String, String> {
-        self.run_within(LINES_DEADLINE, lines)
+        self.run_within(SCRIPT_DEADLINE, lines)
     }
 
     fn run_within(&self, deadline: Duration, lines: &str) -> Result<String, String> {
-        let mut shell = Process::spawn(&mut self.shell(&format!("exec >.out 2>.err\n{lines}")));
+        let mut shell = TestProcess::spawn(&mut self.shell(&format!("exec >.out 2>.err\n{lines}")));
         let status = wait_within(deadline, lines, || shell.ended());
         let [out, err] = [".out", ".err"].map(|name| fs::read_to_string(self.path(name)).unwrap());
         if status.success() { Ok(out.trim().to_owned()) } else { Err(out + &err) }
@@ -79,32 +79,32 @@ impl Account {
 
     #[track_caller]
     pub(crate) fn ok(&self, lines: &str) -> String {
-        self.run(lines).unwrap_or_else(|said| panic!("{lines}: {said}"))
+        self.run(lines).unwrap_or_else(|output| panic!("{lines}: {output}"))
     }
 
-    /// Like [`Account::ok`], for lines that wait for a guest.
+    /// Like [`Account::ok`], with a longer deadline for scripts that wait for a guest job.
     #[track_caller]
     pub(crate) fn ok_as_guest(&self, lines: &str) -> String {
-        self.run_within(GUEST_DEADLINE, lines).unwrap_or_else(|said| panic!("{lines}: {said}"))
+        self.run_within(GUEST_DEADLINE, lines).unwrap_or_else(|output| panic!("{lines}: {output}"))
     }
 
     #[track_caller]
     pub(crate) fn fails(&self, lines: &str, cause: &str) {
-        let said = self.run(lines).expect_err(lines);
-        assert!(said.contains(cause), "{lines}: {said}");
+        let output = self.run(lines).expect_err(lines);
+        assert!(output.contains(cause), "{lines}: {output}");
     }
 
-    /// Waits until these lines succeed.
+    /// Reruns a script until it succeeds.
     pub(crate) fn until(&self, lines: &str) {
         wait_ok(lines, || self.run(lines).map(drop));
     }
 
-    /// The line that `node invite` prints.
+    /// Returns the join command printed by `node invite`.
     pub(crate) fn invite(&self, options: &str) -> String {
         self.ok(&format!("node invite {options}")).replacen("mutirao ", "node ", 1)
     }
 
-    /// The id of its `master`, its `worker` or its supervisor, which is `up`.
+    /// The process id of the account's `master`, `worker` or `up` (the supervisor).
     pub(crate) fn process(&self, command: &str) -> Option<String> {
         let is_it = |id: &String| {
             let line = fs::read_to_string(format!("/proc/{id}/cmdline")).unwrap_or_default();
@@ -121,7 +121,7 @@ impl Drop for Account {
         if std::thread::panicking() {
             eprintln!("{}", self.run("tail -n 40 .local/state/mutirao/lab/log").unwrap_or_default());
         }
-        // Nodes also stop when their directory is gone.
+        // Ignore errors, because nodes also stop when their directory is deleted.
         let _ = self.run("node down");
     }
 }

@@ -1,4 +1,4 @@
-//! One end of a connection that carries lines.
+//! A blocking client for the line protocol.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpStream};
@@ -8,48 +8,48 @@ use serde_json::Value;
 
 use super::wait::DEADLINE;
 
-/// What a read found.
+/// The result of reading a line.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Line {
+pub(crate) enum LineRead {
     /// A line, without its newline.
     Text(String),
-    /// The node closed the connection; nothing is left.
+    /// The node closed the connection, and all data has been read.
     Closed,
-    /// Nothing came in the given time.
-    Nothing,
+    /// No line arrived before the timeout.
+    TimedOut,
 }
 
 /// A connection to a node.
-pub(crate) struct Client {
+pub(crate) struct LineClient {
     pub(crate) stream: TcpStream,
     unread: Vec<u8>,
 }
 
-impl Client {
-    /// Connects to a port of this machine.
-    pub(crate) fn connect(port: u16) -> io::Result<Client> {
-        TcpStream::connect((Ipv4Addr::LOCALHOST, port)).map(Client::on)
+impl LineClient {
+    /// Connects to a port on localhost.
+    pub(crate) fn connect(port: u16) -> io::Result<LineClient> {
+        TcpStream::connect((Ipv4Addr::LOCALHOST, port)).map(LineClient::on)
     }
 
-    /// Takes over a connection.
-    pub(crate) fn on(stream: TcpStream) -> Client {
-        // Some systems refuse options once the peer has gone. The next read then reports the closed connection.
+    /// Wraps an existing connection.
+    pub(crate) fn on(stream: TcpStream) -> LineClient {
+        // Some systems reject socket options once the peer has disconnected. The next read reports that.
         let _ = stream.set_nodelay(true);
         let _ = stream.set_write_timeout(Some(DEADLINE));
-        Client { stream, unread: Vec::new() }
+        LineClient { stream, unread: Vec::new() }
     }
 
-    /// The answer to one request on a connection of its own; `None` where the connection broke.
+    /// Sends one request on a new connection. Returns `None` if no valid answer arrives.
     pub(crate) fn try_ask(port: u16, request: &Value) -> Option<Value> {
-        let mut client = Client::connect(port).ok()?;
+        let mut client = LineClient::connect(port).ok()?;
         client.send(format!("{request}\n").as_bytes()).ok()?;
         match client.line_within(DEADLINE) {
-            Line::Text(text) => serde_json::from_str(&text).ok(),
-            Line::Closed | Line::Nothing => None,
+            LineRead::Text(text) => serde_json::from_str(&text).ok(),
+            LineRead::Closed | LineRead::TimedOut => None,
         }
     }
 
-    /// Writes these bytes and nothing else.
+    /// Writes raw bytes, without adding a newline.
     pub(crate) fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes)
     }
@@ -59,36 +59,36 @@ impl Client {
         self.send(format!("{text}\n").as_bytes()).unwrap_or_else(|error| panic!("sending `{text}`: {error}"));
     }
 
-    /// Tells the node that nothing more will be sent.
+    /// Shuts down the write side of the connection.
     pub(crate) fn finish(&mut self) {
-        // A node that has closed already needs no telling.
+        // Ignore errors: the node may have closed the connection already.
         let _ = self.stream.shutdown(Shutdown::Write);
     }
 
     /// The next line, waiting at most `within`.
-    pub(crate) fn line_within(&mut self, within: Duration) -> Line {
+    pub(crate) fn line_within(&mut self, within: Duration) -> LineRead {
         let started = Instant::now();
         loop {
             if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
                 let line = self.unread.drain(..=end).collect::<Vec<u8>>();
-                return Line::Text(String::from_utf8_lossy(&line[..end]).into_owned());
+                return LineRead::Text(String::from_utf8_lossy(&line[..end]).into_owned());
             }
             let left = within.saturating_sub(started.elapsed());
             if left.is_zero() {
-                return Line::Nothing;
+                return LineRead::TimedOut;
             }
             let mut chunk = [0; 16 * 1024];
             match self.receive(&mut chunk, left) {
                 Some(0) => return self.rest(),
                 Some(count) => self.unread.extend_from_slice(&chunk[..count]),
-                None => return Line::Nothing,
+                None => return LineRead::TimedOut,
             }
         }
     }
 
-    /// One `recv`, waiting at most `within`: the number of bytes, which is 0 at the end. `None` if nothing came.
+    /// Performs one read, waiting at most `within`. Returns the byte count (0 at EOF), or `None` on timeout.
     pub(crate) fn receive(&mut self, chunk: &mut [u8], within: Duration) -> Option<usize> {
-        // A timeout cannot be zero.
+        // A zero read timeout is not allowed, so use non-blocking mode instead.
         let _ = if within.is_zero() {
             self.stream.set_nonblocking(true)
         } else {
@@ -99,34 +99,34 @@ impl Client {
         match read {
             Err(ErrorKind::WouldBlock | ErrorKind::TimedOut) => None,
             Err(ErrorKind::Interrupted) => self.receive(chunk, within),
-            // A reset is a way of closing too.
+            // Treat a connection reset as EOF.
             read => Some(read.unwrap_or(0)),
         }
     }
 
-    /// Bytes after the last newline are a line too; after them comes the end.
-    fn rest(&mut self) -> Line {
+    /// At the end of the stream, returns any bytes after the last newline as a line, and then `Closed`.
+    fn rest(&mut self) -> LineRead {
         if self.unread.is_empty() {
-            return Line::Closed;
+            return LineRead::Closed;
         }
-        Line::Text(String::from_utf8_lossy(&std::mem::take(&mut self.unread)).into_owned())
+        LineRead::Text(String::from_utf8_lossy(&std::mem::take(&mut self.unread)).into_owned())
     }
 
-    /// The next line. Panics if none comes.
+    /// Reads the next line. Panics on timeout or EOF.
     pub(crate) fn line(&mut self) -> String {
         match self.line_within(DEADLINE) {
-            Line::Text(text) => text,
+            LineRead::Text(text) => text,
             other => panic!("expected a line, got {other:?}"),
         }
     }
 
-    /// The next line, as JSON. Panics if none comes or if it is not JSON.
+    /// Reads the next line as JSON. Panics on timeout, EOF or invalid JSON.
     pub(crate) fn json(&mut self) -> Value {
         let line = self.line();
         serde_json::from_str(&line).unwrap_or_else(|error| panic!("expected JSON, got `{line}`: {error}"))
     }
 
-    /// Sends a line and returns the next line that comes, as JSON.
+    /// Sends a request, and parses the next line as its JSON answer.
     pub(crate) fn ask(&mut self, request: &str) -> Value {
         self.send_line(request);
         self.json()
@@ -137,9 +137,11 @@ impl Client {
         let mut lines = Vec::new();
         loop {
             match self.line_within(DEADLINE) {
-                Line::Text(text) => lines.push(text),
-                Line::Closed => return lines,
-                Line::Nothing => panic!("expected the node to close the connection; it stays open after {lines:?}"),
+                LineRead::Text(text) => lines.push(text),
+                LineRead::Closed => return lines,
+                LineRead::TimedOut => {
+                    panic!("expected the node to close the connection; it stays open after {lines:?}")
+                }
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Peers that the test plays: programs of the classroom, and nodes that are written by protocol.md alone.
+//! Fake peers played by a test: student programs, and nodes implemented from protocol.md alone.
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
@@ -9,173 +9,173 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::client::Client;
+use super::client::LineClient;
 use super::ports::free_port;
-use super::server::Server;
-use super::student::{Heard, Student};
+use super::server::TestServer;
+use super::student::{StudentConn, StudentRead};
 use super::wait::wait_until;
 
 /// When a fake peer closes a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Closing {
-    /// After each answer, as the seed does.
+pub(crate) enum ClosePolicy {
+    /// After each answer, as the course's starter program does.
     AfterAnswer,
-    /// When the other side does.
+    /// Only when the other side closes it.
     Never,
 }
 
-/// A line that a fake peer heard.
+/// A line that a fake peer has received.
 #[derive(Clone, Debug)]
-pub(crate) struct Noted {
-    /// On which connection, counted from 0.
+pub(crate) struct RecordedLine {
+    /// The index of the connection, counted from 0.
     pub(crate) connection: usize,
-    /// When.
+    /// When the line arrived.
     pub(crate) at: Instant,
-    /// What.
     pub(crate) line: Value,
 }
 
-/// What a fake peer answers to a heartbeat, if anything.
-type Reply = dyn Fn(&Value) -> Option<Value> + Send + Sync;
+/// Computes a fake peer's answer to a heartbeat, if any.
+type HeartbeatReplyFn = dyn Fn(&Value) -> Option<Value> + Send + Sync;
 
-/// What a fake peer and its threads share.
-struct Shared {
+/// The state shared between a fake peer and its threads.
+struct FakePeerShared {
     name: String,
-    reply: Box<Reply>,
-    noted: Mutex<Vec<Noted>>,
-    faults: Mutex<Vec<String>>,
+    reply: Box<HeartbeatReplyFn>,
+    recorded: Mutex<Vec<RecordedLine>>,
+    panics: Mutex<Vec<String>>,
 }
 
-/// A connection of a fake peer, which is read as a [`Student`] reads.
-pub(crate) struct Talk {
-    student: Student,
-    /// Which connection, counted from 0.
+/// A fake peer's connection. It reads lines in the same way as [`StudentConn`].
+pub(crate) struct PeerConn {
+    student: StudentConn,
+    /// The index of the connection, counted from 0.
     pub(crate) connection: usize,
-    shared: Arc<Shared>,
+    shared: Arc<FakePeerShared>,
 }
 
-impl Talk {
-    fn note(&self, line: &Value) {
-        let noted = Noted { connection: self.connection, at: Instant::now(), line: line.clone() };
-        self.shared.noted.lock().expect("no holder of this lock panics").push(noted);
+impl PeerConn {
+    fn record(&self, line: &Value) {
+        let recorded = RecordedLine { connection: self.connection, at: Instant::now(), line: line.clone() };
+        self.shared.recorded.lock().expect("no holder of this lock panics").push(recorded);
     }
 
-    /// The next line that is no heartbeat, within a time. Heartbeats are answered on the way, unless the peer does not.
-    pub(crate) fn hear_within(&mut self, within: Duration) -> Heard {
-        let begun = Instant::now();
+    /// Waits up to `within` for a line that is not a heartbeat. Heartbeats are answered meanwhile, if this peer answers
+    /// them.
+    pub(crate) fn receive_within(&mut self, within: Duration) -> StudentRead {
+        let started = Instant::now();
         loop {
-            let heard = self.student.hear_within(within.saturating_sub(begun.elapsed()));
-            let Heard::Line(line) = &heard else { return heard };
-            self.note(line);
-            // A node tries generation 2026/2 when its first heartbeat is answered late.
+            let received = self.student.receive_within(within.saturating_sub(started.elapsed()));
+            let StudentRead::Line(line) = &received else { return received };
+            self.record(line);
+            // Ignore the 2026/2 probe that a node sends if its first heartbeat is answered late.
             if line["type"] == "get_loan_status" {
                 continue;
             }
             if line["TASK"] != "HEARTBEAT" {
-                return heard;
+                return received;
             }
             if let Some(reply) = (self.shared.reply)(line) {
-                self.say(&reply);
+                self.send_json(&reply);
             }
         }
     }
 
     /// Returns the next line, even a heartbeat, and does not answer it. `None` at the end of the stream.
-    pub(crate) fn hear_all(&mut self) -> Option<Value> {
-        self.student.hear_within(Duration::MAX).line().inspect(|line| self.note(line))
+    pub(crate) fn receive_any(&mut self) -> Option<Value> {
+        self.student.receive_within(Duration::MAX).line().inspect(|line| self.record(line))
     }
 
-    /// The next line that is no heartbeat; `None` at the end of the stream.
-    pub(crate) fn hear(&mut self) -> Option<Value> {
-        self.hear_within(Duration::MAX).line()
+    /// The next line that is not a heartbeat, or `None` at the end of the stream.
+    pub(crate) fn receive(&mut self) -> Option<Value> {
+        self.receive_within(Duration::MAX).line()
     }
 
-    /// Says a line as Python writes it.
-    pub(crate) fn say(&mut self, line: &Value) {
-        self.student.say(line);
+    /// Sends a JSON line, formatted as Python would.
+    pub(crate) fn send_json(&mut self, line: &Value) {
+        self.student.send_json(line);
     }
 
-    /// Sends bytes as they are.
+    /// Sends raw text, without adding a newline.
     pub(crate) fn send(&mut self, bytes: &str) {
         self.student.send(bytes);
     }
 
-    /// Runs `serve`, and keeps its panic for the test's own thread.
-    fn serve(mut self, serve: &dyn Fn(&mut Talk)) {
+    /// Runs `serve`, and saves any panic so that the test's main thread can report it.
+    fn serve(mut self, serve: &dyn Fn(&mut PeerConn)) {
         if let Err(fault) = catch_unwind(AssertUnwindSafe(|| serve(&mut self))) {
             let text = fault.downcast_ref::<String>().cloned();
             let text = text.or_else(|| fault.downcast_ref::<&str>().map(|text| (*text).to_owned()));
             let text = text.unwrap_or_else(|| "a panic".to_owned());
-            self.shared.faults.lock().expect("no holder of this lock panics").push(text);
+            self.shared.panics.lock().expect("no holder of this lock panics").push(text);
         }
-        // A plain close would reset a connection with unread lines.
+        // Close gracefully, because dropping a socket with unread data would reset the connection.
         self.student.close();
     }
 }
 
-/// A listener that keeps what it hears. Gone, with its connections, when dropped; a panic of one of its threads is then
-/// the test's.
+/// A listener that records the lines that it receives. Dropping it closes its connections, and fails the test if one of
+/// its threads has panicked.
 pub(crate) struct FakePeer {
-    /// Its port on 127.0.0.1.
+    /// The peer's port on 127.0.0.1.
     pub(crate) port: u16,
-    shared: Arc<Shared>,
-    server: Server,
+    shared: Arc<FakePeerShared>,
+    server: TestServer,
 }
 
 impl FakePeer {
     /// The `SERVER_ID` of a [native](FakePeer::native) peer.
     pub(crate) const ID: &str = "5c0de9ee-0000-4000-8000-000000000001";
 
-    /// Listens on `port`. `reply` answers heartbeats. `serve` is called with each connection, on a thread of its own;
-    /// the connection ends with it.
+    /// Listens on `port`. `reply` answers heartbeats. `serve` handles each connection on a separate thread, and the
+    /// connection is closed when it returns.
     pub(crate) fn replying(
         port: u16,
         name: &str,
         reply: impl Fn(&Value) -> Option<Value> + Send + Sync + 'static,
-        serve: impl Fn(&mut Talk) + Send + Sync + 'static,
+        serve: impl Fn(&mut PeerConn) + Send + Sync + 'static,
     ) -> FakePeer {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(FakePeerShared {
             name: name.to_owned(),
             reply: Box::new(reply),
-            noted: Mutex::default(),
-            faults: Mutex::default(),
+            recorded: Mutex::default(),
+            panics: Mutex::default(),
         });
-        let of_talks = Arc::clone(&shared);
-        let talk = move |stream: &TcpStream, connection| {
-            let student = Student(Client::on(stream.try_clone().expect("a stream can be cloned")));
-            Talk { student, connection, shared: Arc::clone(&of_talks) }.serve(&serve);
+        let for_conns = Arc::clone(&shared);
+        let conn = move |stream: &TcpStream, connection| {
+            let student = StudentConn(LineClient::on(stream.try_clone().expect("a stream can be cloned")));
+            PeerConn { student, connection, shared: Arc::clone(&for_conns) }.serve(&serve);
         };
-        FakePeer { port, shared, server: Server::on(port, Arc::new(talk)) }
+        FakePeer { port, shared, server: TestServer::on(port, Arc::new(conn)) }
     }
 
-    /// A master of the classroom. `beats`: whether it answers heartbeats.
+    /// Starts a fake student master, which answers heartbeats if `answers_heartbeats` is set.
     pub(crate) fn start(
         port: u16,
         name: &str,
-        beats: bool,
-        serve: impl Fn(&mut Talk) + Send + Sync + 'static,
+        answers_heartbeats: bool,
+        serve: impl Fn(&mut PeerConn) + Send + Sync + 'static,
     ) -> FakePeer {
         let alive = json!({"SERVER_UUID": name, "TASK": "HEARTBEAT", "RESPONSE": "ALIVE"});
-        FakePeer::replying(port, name, move |_| beats.then(|| alive.clone()), serve)
+        FakePeer::replying(port, name, move |_| answers_heartbeats.then(|| alive.clone()), serve)
     }
 
-    /// A master of the classroom on a free port that answers heartbeats, and calls `each` with every other line.
-    pub(crate) fn master(name: &str, each: impl Fn(&mut Talk, Value) + Send + Sync + 'static) -> FakePeer {
-        FakePeer::start(free_port(), name, true, move |talk| {
-            while let Some(line) = talk.hear() {
-                each(talk, line);
+    /// Starts a fake student master on a free port. It answers heartbeats, and passes all other messages to `each`.
+    pub(crate) fn master(name: &str, each: impl Fn(&mut PeerConn, Value) + Send + Sync + 'static) -> FakePeer {
+        FakePeer::start(free_port(), name, true, move |conn| {
+            while let Some(line) = conn.receive() {
+                each(conn, line);
             }
         })
     }
 
     /// Listens on `port` and answers each line with `answer` and a newline.
-    pub(crate) fn repeating(port: u16, answer: &str, closing: Closing) -> FakePeer {
+    pub(crate) fn repeating(port: u16, answer: &str, closing: ClosePolicy) -> FakePeer {
         let answer = answer.to_owned();
         FakePeer::answering(port, closing, move |_| Some(answer.clone()))
     }
 
-    /// An idle master that offers these `SERVICES`. It answers heartbeats and HELLO, and all else with what `answer`
-    /// returns and the `ID` of the request.
+    /// Starts a fake idle native master that offers `services`. It answers heartbeats and HELLO itself, and other
+    /// requests with the result of `answer` plus the request's `ID`.
     pub(crate) fn native(
         services: &Value,
         answer: impl Fn(&Value) -> Option<Value> + Send + Sync + 'static,
@@ -191,7 +191,7 @@ impl FakePeer {
             "SECRET": false, "UPTIME_MS": 1, "HEARTBEATS": 1, "INTERVAL_MS": 2000, "TIMEOUT_MS": 6000,
         });
         let hello = super::with(&presence, hello);
-        FakePeer::answering(port, Closing::Never, move |request| {
+        FakePeer::answering(port, ClosePolicy::Never, move |request| {
             let mut answer = match request["TASK"].as_str() {
                 Some("HEARTBEAT") => presence.clone(),
                 Some("HELLO") => hello.clone(),
@@ -204,69 +204,68 @@ impl FakePeer {
         })
     }
 
-    /// Listens on `port` and answers each line with what `answer` returns, if anything, and a newline. As a node does,
-    /// it also takes several lines at once.
+    /// Listens on `port`, and replies to each line with the result of `answer`, if any. Like a real node, it accepts
+    /// pipelined requests.
     pub(crate) fn answering(
         port: u16,
-        closing: Closing,
+        closing: ClosePolicy,
         answer: impl Fn(&Value) -> Option<String> + Send + Sync + 'static,
     ) -> FakePeer {
-        FakePeer::start(port, "peer", false, move |talk| {
-            let stream = talk.student.0.stream.try_clone().expect("a stream can be cloned");
+        FakePeer::start(port, "peer", false, move |conn| {
+            let stream = conn.student.0.stream.try_clone().expect("a stream can be cloned");
             for line in BufReader::new(stream).lines().map_while(Result::ok) {
                 let line = line.parse().unwrap_or(Value::String(line));
-                talk.note(&line);
+                conn.record(&line);
                 let Some(answer) = answer(&line) else { continue };
-                talk.send(&format!("{answer}\n"));
-                if closing == Closing::AfterAnswer {
+                conn.send(&format!("{answer}\n"));
+                if closing == ClosePolicy::AfterAnswer {
                     break;
                 }
             }
         })
     }
 
-    /// `127.0.0.1:port`.
     pub(crate) fn address(&self) -> String {
         self.server.address()
     }
 
-    /// Everything that it heard so far, heartbeats too.
-    pub(crate) fn noted(&self) -> Vec<Noted> {
-        self.shared.noted.lock().expect("no holder of this lock panics").clone()
+    /// All lines received so far, including heartbeats.
+    pub(crate) fn recorded(&self) -> Vec<RecordedLine> {
+        self.shared.recorded.lock().expect("no holder of this lock panics").clone()
     }
 
-    /// The lines of this kind that it heard so far.
-    pub(crate) fn heard(&self, is: impl Fn(&Value) -> bool) -> Vec<Value> {
-        self.noted().into_iter().map(|noted| noted.line).filter(is).collect()
+    /// The lines received so far that match the predicate.
+    pub(crate) fn received(&self, matches: impl Fn(&Value) -> bool) -> Vec<Value> {
+        self.recorded().into_iter().map(|recorded| recorded.line).filter(matches).collect()
     }
 
-    /// The lines that it heard so far and that are no heartbeats.
+    /// The lines received so far, except heartbeats.
     pub(crate) fn lines(&self) -> Vec<Value> {
-        self.heard(|line| line["TASK"] != "HEARTBEAT")
+        self.received(|line| line["TASK"] != "HEARTBEAT")
     }
 
-    /// The requests of this task that it heard so far.
-    pub(crate) fn asked(&self, task: &str) -> Vec<Value> {
-        self.heard(|line| line["TASK"] == task)
+    /// The requests with this task received so far.
+    pub(crate) fn requests(&self, task: &str) -> Vec<Value> {
+        self.received(|line| line["TASK"] == task)
     }
 
-    /// How many lines of this kind it heard so far.
-    pub(crate) fn count(&self, is: impl Fn(&Value) -> bool) -> usize {
-        self.heard(is).len()
+    /// The number of lines received so far that match the predicate.
+    pub(crate) fn count(&self, matches: impl Fn(&Value) -> bool) -> usize {
+        self.received(matches).len()
     }
 
-    /// Waits until it has heard so many lines of this kind.
-    pub(crate) fn wait_count(&self, what: &str, least: usize, is: impl Fn(&Value) -> bool) {
+    /// Waits until at least `least` matching lines have been received.
+    pub(crate) fn wait_count(&self, what: &str, least: usize, matches: impl Fn(&Value) -> bool) {
         wait_until(&format!("{}: {least} times {what}", self.shared.name), || {
             self.check();
-            self.count(&is) >= least
+            self.count(&matches) >= least
         });
     }
 
     /// Panics if a thread of this peer has panicked, so that the test fails.
     fn check(&self) {
-        let faults = self.shared.faults.lock().expect("no holder of this lock panics").clone();
-        assert!(faults.is_empty(), "{}: {faults:?}; heard {:?}", self.shared.name, self.lines());
+        let panics = self.shared.panics.lock().expect("no holder of this lock panics").clone();
+        assert!(panics.is_empty(), "{}: {panics:?}; heard {:?}", self.shared.name, self.lines());
     }
 }
 

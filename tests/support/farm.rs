@@ -1,4 +1,4 @@
-//! A farm of real processes: a master that keeps its jobs on disk, and workers.
+//! Runs a test farm as real processes: a master that persists its jobs, and workers.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,25 +11,25 @@ use tempfile::TempDir;
 
 use super::files::{copy_of_live_state, entries};
 use super::ports::free_port;
-use super::process::{NodeProcess, Process, command};
+use super::process::{NodeProcess, TestProcess, command};
 use super::timeouts::with_long_timeout;
 use super::wait::{DEADLINE, GUEST_DEADLINE, wait_for, wait_until, wait_within};
 
-/// A master with a state directory of its own.
-pub(crate) struct Master {
-    /// Its process.
+/// A master process with a temporary data directory.
+pub(crate) struct TestMaster {
+    /// The master's process.
     pub(crate) node: NodeProcess,
     pub(crate) options: Vec<String>,
     pub(crate) directory: TempDir,
 }
 
-impl Master {
-    /// Starts one with these options beside the usual ones.
-    pub(crate) fn start(options: &[&str]) -> Master {
+impl TestMaster {
+    /// Starts a master with these options in addition to the usual ones.
+    pub(crate) fn start(options: &[&str]) -> TestMaster {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let options: Vec<String> = options.iter().map(|option| (*option).to_owned()).collect();
-        let node = Master::run(free_port(), directory.path(), &options);
-        Master { node, options, directory }
+        let node = TestMaster::run(free_port(), directory.path(), &options);
+        TestMaster { node, options, directory }
     }
 
     pub(crate) fn run(port: u16, directory: &Path, options: &[String]) -> NodeProcess {
@@ -42,30 +42,30 @@ impl Master {
         NodeProcess::start_on(port, &with_long_timeout(&all))
     }
 
-    /// Where its state is.
+    /// The master's data directory.
     pub(crate) fn directory(&self) -> &Path {
         self.directory.path()
     }
 
-    /// A file or directory of its state.
+    /// The path of a file or directory in the master's state.
     pub(crate) fn state(&self, name: &str) -> PathBuf {
         // A master listens before it creates its state.
         wait_for("the state of a master", || entries(self.directory()).into_iter().find(|path| path.is_dir()))
             .join(name)
     }
 
-    /// `kill -9`, and a new process on the same state.
+    /// Kills the master with `kill -9`, and restarts it with the same state.
     pub(crate) fn crash(&mut self) {
         self.node.process.kill();
-        self.node = Master::run(self.node.port, self.directory.path(), &self.options);
+        self.node = TestMaster::run(self.node.port, self.directory.path(), &self.options);
     }
 
-    /// Where it listens.
+    /// The address on which the master listens.
     pub(crate) fn address(&self) -> String {
         self.node.address()
     }
 
-    /// The answer to one request.
+    /// Sends a request to the master, and returns the answer.
     pub(crate) fn ask(&self, request: &Value) -> Value {
         self.node.ask(&request.to_string())
     }
@@ -77,7 +77,7 @@ impl Master {
         answer["JOB_ID"].as_str().expect("an accepted job has an id").to_owned()
     }
 
-    /// The end of a job.
+    /// Waits for a job to finish, and returns the answer to RESULT.
     pub(crate) fn result(&self, job: &str) -> Value {
         let wait = u64::try_from(DEADLINE.as_millis()).expect("some seconds");
         let answer = self.ask(&json!({"TASK": "RESULT", "JOB_ID": job, "WAIT_MS": wait}));
@@ -85,7 +85,7 @@ impl Master {
         answer
     }
 
-    /// Waits for the end of a job that runs as a confined guest, or waits for one.
+    /// Like `result`, with a longer deadline for a job that runs as a sandboxed guest or depends on one.
     pub(crate) fn guest_result(&self, job: &str) -> Value {
         wait_within(GUEST_DEADLINE, "the end of a guest", || {
             let answer = self.ask(&json!({"TASK": "RESULT", "JOB_ID": job, "WAIT_MS": 1000}));
@@ -99,7 +99,7 @@ impl Master {
         answer[status].as_u64().unwrap_or_else(|| panic!("no {status} in {answer}"))
     }
 
-    /// Waits until a restart would find an attempt together with its worker. It opens copies of the master's state.
+    /// Waits until the master has persisted which worker runs an attempt, by inspecting copies of its state directory.
     pub(crate) fn wait_until_worker_of_attempt_is_stored(&self) {
         let id = ServerId::new(self.node.server_id()).expect("a valid id");
         let state = self.state("");
@@ -125,17 +125,17 @@ impl Master {
     }
 }
 
-/// The command of a worker of this master.
+/// Builds the command that starts a worker for `master`.
 pub(crate) fn worker_command(master: &str, name: &str, options: &[&str]) -> Command {
     let mut all = vec!["worker", "--master", master, "--name", name, "--port", "0", "--ephemeral"];
     all.extend(options);
     command(all)
 }
 
-/// A worker of this master, once the master has it and knows its services.
-pub(crate) fn worker(master: &Master, name: &str, options: &[&str]) -> Process {
-    let process = Process::spawn(&mut worker_command(&master.address(), name, &with_long_timeout(options)));
-    // The first ALIVE must be short, so `system` with its many methods may only follow in the second.
+/// Starts a worker, and waits until the master has registered it and knows its services.
+pub(crate) fn worker(master: &TestMaster, name: &str, options: &[&str]) -> TestProcess {
+    let process = TestProcess::spawn(&mut worker_command(&master.address(), name, &with_long_timeout(options)));
+    // The first ALIVE has to be short, so the large `system` service may only be announced in the second.
     let is_ready = |worker: Value| worker["STATUS"] == "IDLE" && worker["SERVICES"].to_string().contains("\"system\"");
     wait_until(&format!("worker {name} to join"), || master.worker(name).is_some_and(is_ready));
     process

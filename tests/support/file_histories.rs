@@ -1,9 +1,9 @@
-//! Random histories of a project: commands of `node each` that merge or save files, edits by the user, Ctrl-C and
-//! `kill -9`. A seed chooses them. After each run these laws are checked:
+//! Random histories of a project: `node each` commands that merge or save files, edits by the user, Ctrl-C and
+//! `kill -9`. A seed chooses them. These invariants are checked after each run:
 //!
-//! 1. An undo brings back every file as it was before the run, and a redo those after it.
-//! 2. A run equals a shell loop on the same file system, or fails with a message. That includes one that was
-//!    interrupted and then repeated.
+//! 1. An undo restores every file to its state before the run, and a redo to its state after the run.
+//! 2. A run either has the same effect as a shell loop on the same file system, or fails with a message. This also
+//!    holds for a run that was interrupted and repeated.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,14 +15,14 @@ use std::process::{Command, Stdio};
 use mutirao_state_machine::rng::Rng;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::farm::{Master, worker};
+use super::farm::{TestMaster, worker};
 use super::process::{command, succeeds};
 use super::wait_for;
 
 const STEPS: u64 = 6;
 
-/// `{}` is a file at the top of the project, and `TAG` is new in each run.
-const LINES: [&str; 16] = [
+/// The commands that jobs run. `{}` is a file at the top of the project, and `TAG` is new in each run.
+const COMMANDS: [&str; 16] = [
     "echo TAG >> {}",
     "sed s/^/TAG/ {} > {}.new && mv {}.new {}",
     "mv {} {}.TAG",
@@ -42,26 +42,26 @@ const LINES: [&str; 16] = [
 ];
 
 /// The permissions and the content of each file. Directories have neither.
-type Snapshot = BTreeMap<PathBuf, Option<(u32, String)>>;
+type ProjectSnapshot = BTreeMap<PathBuf, Option<(u32, String)>>;
 
-struct History<'a> {
+struct ProjectHistory<'a> {
     rng: Rng,
     project: PathBuf,
     state: tempfile::TempDir,
-    master: &'a Master,
+    master: &'a TestMaster,
 }
 
-/// Runs a history for each seed, or only for `MUTIRAO_SIM_SEED`, in a new directory below `place`.
-pub(crate) fn check(place: &Path, seeds: RangeInclusive<u64>) {
-    let master = Master::start(&[]);
+/// Runs a history for each seed, or only for `MUTIRAO_SIM_SEED`, in a new directory below `parent`.
+pub(crate) fn check(parent: &Path, seeds: RangeInclusive<u64>) {
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec", "--slots", "2"]);
     let only = std::env::var("MUTIRAO_SIM_SEED").ok().map(|seed| seed.parse().unwrap());
     for seed in only.map_or(seeds, |seed| seed..=seed) {
         println!("MUTIRAO_SIM_SEED={seed}");
-        let project = place.join(seed.to_string());
+        let project = parent.join(seed.to_string());
         fs::create_dir(&project).unwrap();
         let mut history =
-            History { rng: Rng::new(seed), project, state: tempfile::tempdir().unwrap(), master: &master };
+            ProjectHistory { rng: Rng::new(seed), project, state: tempfile::tempdir().unwrap(), master: &master };
         for step in 0..STEPS {
             history.edit(step);
             history.run(step);
@@ -69,7 +69,7 @@ pub(crate) fn check(place: &Path, seeds: RangeInclusive<u64>) {
     }
 }
 
-impl History<'_> {
+impl ProjectHistory<'_> {
     fn node(&self, words: &[&str]) -> Command {
         let mut node = command(words);
         node.current_dir(&self.project).env("XDG_STATE_HOME", self.state.path()).env("NODE_TO", self.master.address());
@@ -81,7 +81,7 @@ impl History<'_> {
         all.map(|(path, _)| path.display().to_string()).filter(|name| name != "log" && name != "common").collect()
     }
 
-    /// The user changes one file, and adds others if few are left.
+    /// Simulates the user editing one file, and adding new ones if few are left.
     fn edit(&mut self, step: u64) {
         for number in self.files().len()..3 {
             fs::write(self.project.join(format!("f{step}{number}.Txt")), format!("new {step} {number}\n")).unwrap();
@@ -92,9 +92,9 @@ impl History<'_> {
     }
 
     fn run(&mut self, step: u64) {
-        let choice = self.rng.below(LINES.len() as u64) as usize;
+        let choice = self.rng.below(COMMANDS.len() as u64) as usize;
         let batch = format!("t{step}");
-        let line = LINES[choice].replace("TAG", &batch);
+        let line = COMMANDS[choice].replace("TAG", &batch);
         let mut inputs = self.files();
         // One job must not read what another one writes.
         inputs.retain(|name| !name.ends_with(".out"));
@@ -113,21 +113,24 @@ impl History<'_> {
         let expected = self.after_loop(&line, &inputs);
         let signal = [None, Some(Signal::INT), Some(Signal::KILL), Some(Signal::KILL)][self.rng.below(4) as usize];
         println!("{words:?} {signal:?}");
-        let mut said = self.interrupt(&words, signal);
-        let has_summary = |said: &str| said.lines().any(|line| line.contains(" OK") && line.ends_with(" failed"));
-        if !has_summary(&said) && self.rng.below(4) > 0 {
-            said = self.interrupt(&words, None);
-            assert!(has_summary(&said), "{said}");
+        let mut stderr = self.interrupt(&words, signal);
+        let has_summary = |stderr: &str| stderr.lines().any(|line| line.contains(" OK") && line.ends_with(" failed"));
+        if !has_summary(&stderr) && self.rng.below(4) > 0 {
+            stderr = self.interrupt(&words, None);
+            assert!(has_summary(&stderr), "{stderr}");
         }
         let after = snapshot(&self.project);
-        if has_summary(&said) && (expected.is_none() || !said.contains("error: ")) {
-            let has_failed = said.contains("error: ") || !said.contains(" 0 failed");
-            assert!(expected.as_ref().map_or(has_failed, |files| *files == after), "{said}\n{expected:#?}\n{after:#?}");
+        if has_summary(&stderr) && (expected.is_none() || !stderr.contains("error: ")) {
+            let has_failed = stderr.contains("error: ") || !stderr.contains(" 0 failed");
+            assert!(
+                expected.as_ref().map_or(has_failed, |files| *files == after),
+                "{stderr}\n{expected:#?}\n{after:#?}"
+            );
         }
-        // Only jobs that write to one file may keep each other from being merged.
-        assert!(!said.contains("error: ") || line.contains("log") || line.contains("common"), "{said}");
+        // A merge conflict is only acceptable if the jobs write to the same file.
+        assert!(!stderr.contains("error: ") || line.contains("log") || line.contains("common"), "{stderr}");
         if before != after {
-            // A command that was killed before its first change may have counted as a run.
+            // Undo two runs, because a command that was killed before its first change may still count as one.
             succeeds(&mut self.node(&["batch", "undo", &batch, "--runs", "2"]));
             assert_eq!(snapshot(&self.project), before, "after the undo");
             succeeds(&mut self.node(&["batch", "undo", &batch, "--runs", "2", "--redo"]));
@@ -135,11 +138,11 @@ impl History<'_> {
         }
     }
 
-    /// What a loop makes of a copy of the project. `None` if one of its commands fails.
-    fn after_loop(&self, line: &str, inputs: &[String]) -> Option<Snapshot> {
+    /// The result of running the command in a shell loop on a copy of the project. `None` if one of the commands fails.
+    fn after_loop(&self, line: &str, inputs: &[String]) -> Option<ProjectSnapshot> {
         let copy = self.project.with_extension("loop");
         succeeds(Command::new("cp").arg("-R").args([&self.project, &copy]));
-        // exFAT takes the two names for one file, so that `mv` needs a third.
+        // exFAT is case-insensitive, so a rename that only changes case has to go through a temporary name.
         let line = line.replace("mv {} $(", "mv {} {}.tmp && mv {}.tmp $(");
         let run = |input: &String| {
             Command::new("sh")
@@ -159,11 +162,12 @@ impl History<'_> {
     fn interrupt(&mut self, words: &[&str], signal: Option<Signal>) -> String {
         let logs = self.state.path().join("mutirao/trash/logs");
         let length = size_of(&logs) + 1 + self.rng.below(1500);
-        let said = self.state.path().join("said");
+        let stderr_path = self.state.path().join("said");
         #[allow(clippy::zombie_processes, reason = "`try_wait` reaps it")]
-        let mut child = self.node(words).stdin(Stdio::null()).stderr(File::create(&said).unwrap()).spawn().unwrap();
+        let mut child =
+            self.node(words).stdin(Stdio::null()).stderr(File::create(&stderr_path).unwrap()).spawn().unwrap();
         if let Some(signal) = signal {
-            // A pause between two looks would miss the moments between two renames.
+            // Poll without sleeping, or the short window between two renames would be missed.
             while child.try_wait().unwrap().is_none() {
                 if size_of(&logs) >= length {
                     kill_process(Pid::from_child(&child), signal).unwrap();
@@ -173,7 +177,7 @@ impl History<'_> {
             }
         }
         wait_for("the command to end", || child.try_wait().unwrap());
-        fs::read_to_string(said).unwrap()
+        fs::read_to_string(stderr_path).unwrap()
     }
 }
 
@@ -184,9 +188,9 @@ fn size_of(path: &Path) -> u64 {
     }
 }
 
-/// All but hidden files, which are the program's own.
-fn snapshot(top: &Path) -> Snapshot {
-    let mut all = Snapshot::new();
+/// Takes a snapshot of all files except hidden ones, which belong to the program.
+fn snapshot(top: &Path) -> ProjectSnapshot {
+    let mut all = ProjectSnapshot::new();
     let mut waiting = vec![top.to_owned()];
     while let Some(dir) = waiting.pop() {
         for entry in

@@ -1,9 +1,10 @@
-//! Looking into directories. One that cannot be read counts as empty: the node may be creating or deleting it.
+//! Lists and copies directories. An unreadable directory counts as empty, because the node may be creating or deleting
+//! it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// What a directory holds, sorted.
+/// The entries of a directory, sorted.
 pub(crate) fn entries(directory: &Path) -> Vec<PathBuf> {
     let mut all: Vec<PathBuf> = fs::read_dir(directory).into_iter().flatten().flatten().map(|it| it.path()).collect();
     all.sort();
@@ -15,7 +16,7 @@ pub(crate) fn files(directory: &Path) -> Vec<PathBuf> {
     entries(directory).into_iter().flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-/// A copy of the state directory of a running node: what it would find after `kill -9`.
+/// Copies the state directory of a running node, giving the state that it would recover after `kill -9`.
 pub(crate) fn copy_of_live_state(state: &Path) -> tempfile::TempDir {
     let copy = tempfile::tempdir().expect("a temporary directory can be made");
     for file in files(state) {

@@ -1,4 +1,4 @@
-//! Secrets, and the tokens that they sign.
+//! Creates cluster secrets and signed tokens for tests.
 
 use base64::prelude::*;
 use mutirao::TokenRole::{self, Admin};
@@ -10,18 +10,18 @@ use super::NodeProcess;
 use super::timeouts::with_long_timeout;
 use super::web::request;
 
-/// A secret in a directory of its own.
-pub(crate) struct Keys {
+/// A cluster secret, stored in a temporary directory.
+pub(crate) struct TestSecret {
     pub(crate) dir: tempfile::TempDir,
     pub(crate) path: String,
     secret: Secret,
 }
 
-impl Keys {
-    pub(crate) fn new() -> Keys {
+impl TestSecret {
+    pub(crate) fn new() -> TestSecret {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("secret").display().to_string();
-        Keys { secret: Secret::create(&path).unwrap(), dir, path }
+        TestSecret { secret: Secret::create(&path).unwrap(), dir, path }
     }
 
     pub(crate) fn text(&self) -> String {
@@ -41,7 +41,7 @@ impl Keys {
         self.secret.issue(&request).unwrap().expose().to_owned()
     }
 
-    /// An admin token that is made without the library.
+    /// Builds an admin token with the given expiry time by hand, without using the library.
     pub(crate) fn expiring_at(&self, seconds: u64) -> String {
         let parts = [json!({"alg": "HS256"}), json!({"role": "admin", "exp": seconds})];
         self.signed(&parts.map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join("."))
@@ -55,7 +55,7 @@ impl Keys {
         NodeProcess::start(&with_long_timeout(&[&["--secret-file", &self.path, "--interval", "0.2"], options].concat()))
     }
 
-    /// The body of the response to an admin.
+    /// Sends an HTTP request with an admin token, and returns the body of the response.
     pub(crate) fn ask(&self, node: &NodeProcess, what: &str, body: &str) -> Value {
         request(node.port, what, &[&bearer(&self.token(Admin, &[]))], body).json()
     }

@@ -1,38 +1,39 @@
-//! Three masters among students' programs that know only the four tasks, on one machine or on three.
+//! A classroom scenario: three native masters among minimal student programs that implement only the four basic tasks.
+//! It runs on one machine or on three.
 
 use std::process::Command;
 
 use serde_json::{Value, json};
 
 use super::ports::free_port;
-use super::process::{Process, command};
+use super::process::{TestProcess, command};
 use super::wait::{wait_for, wait_ok, wait_until};
 
-/// The kinds of `tests/fixtures/four_task_peer.py`.
+/// The behaviours that `tests/fixtures/four_task_peer.py` supports.
 const PEERS: [&str; 6] = ["idle", "busy", "slow", "silent", "wrong", "strict"];
 
-/// Three machines, which may be the same one.
-pub(crate) trait Network {
+/// The three hosts on which the scenario runs. They may all be the same machine.
+pub(crate) trait ThreeMachines {
     fn ip(&self, machine: usize) -> String;
-    fn spawn(&self, machine: usize, command: &mut Command) -> Process;
-    /// The answer from this port of the machine, if something listens there.
+    fn spawn(&self, machine: usize, command: &mut Command) -> TestProcess;
+    /// Sends a request to a port on `machine`. Returns `None` if nothing is listening there.
     fn ask(&self, machine: usize, port: u16, request: &Value) -> Option<Value>;
 }
 
-/// Starts the programs in the order that `seed` gives, and checks the registry, the election and redirects.
-/// The masters get `options` too.
-pub(crate) fn run(network: &impl Network, options: &str, seed: usize) {
+/// Starts the programs in an order determined by `seed`, and checks the registry, the election and redirects. `options`
+/// are passed to the masters.
+pub(crate) fn run(network: &impl ThreeMachines, options: &str, seed: usize) {
     // Programs 0 to 2 are the masters.
     let ports: Vec<u16> = (0..3 + PEERS.len()).map(|_| free_port()).collect();
     let address = |program: usize| format!("{}:{}", network.ip(program % 3), ports[program]);
     let address_of = |kind: &str| address(3 + PEERS.iter().position(|it| *it == kind).unwrap());
     let ask = |master: usize, request: Value| network.ask(master, ports[master], &request).unwrap_or_default();
-    // These steps share no factor with the nine programs, so each gives a permutation.
+    // Each step size is coprime with the number of programs (nine), so it yields a permutation.
     let step = [1, 8, 2, 7, 4, 5][seed % 6];
     let order: Vec<usize> = (0..ports.len()).map(|nth| (nth * step + seed * 8) % ports.len()).collect();
     println!("seed {seed}: the order is {order:?}");
 
-    let mut running: Vec<(usize, Process)> = Vec::new();
+    let mut running: Vec<(usize, TestProcess)> = Vec::new();
     for program in order {
         let port = ports[program].to_string();
         let mut start = if program < 3 {

@@ -1,5 +1,5 @@
-//! What the test programs share: real nodes as processes, a client that speaks lines, patterns of JSON, and the
-//! parser of transcripts. Nothing in here knows how a node works inside.
+//! Support code shared by the test programs: real nodes as processes, a line protocol client, JSON patterns, and the
+//! transcript parser. Nothing here depends on a node's internals.
 //!
 //! Tests wait for conditions, with a deadline. See [`wait`].
 
@@ -39,8 +39,8 @@ pub(crate) mod transcript;
 pub(crate) mod wait;
 pub(crate) mod web;
 
-pub(crate) use client::{Client, Line};
-pub(crate) use fake_peer::{FakePeer, Talk};
+pub(crate) use client::{LineClient, LineRead};
+pub(crate) use fake_peer::{FakePeer, PeerConn};
 pub(crate) use pattern::with;
 pub(crate) use process::NodeProcess;
 pub(crate) use wait::{DEADLINE, wait_for, wait_until, watch};

@@ -1,4 +1,4 @@
-//! Two machines and a cable between them, as network namespaces of this machine. Needs root, `ip`, `ss` and `nft`.
+//! Simulates machines with network namespaces, connected by veth pairs ("cables"). Requires root, `ip`, `ss` and `nft`.
 
 use std::fs::File;
 use std::io::Write;
@@ -11,35 +11,36 @@ use std::thread;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// The name that the interface of each machine has.
+/// The name of the veth interface on each machine.
 const CABLE: &str = "cable";
 
-/// The port that nodes listen on. Namespaces have ports of their own, so it need not be free outside.
+/// The port that nodes listen on. Each namespace has its own ports, so it need not be free on the host.
 pub(crate) const PORT: u16 = 9101;
 
-/// A machine: a network namespace with a loopback and one end of the cable. Gone when dropped, with its faults.
-pub(crate) struct Machine {
+/// A machine: a network namespace with a loopback interface and one end of a veth cable. Dropping it deletes the
+/// namespace and its fault rules.
+pub(crate) struct NetnsMachine {
     name: String,
     namespace: File,
-    /// Its IPv4 address on the cable.
+    /// The machine's IPv4 address on the cable.
     pub(crate) ip: String,
 }
 
-/// A TCP connection of a machine over the cable, as the kernel sees it.
+/// A TCP connection on a machine's veth interface, as listed by `ss`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Tcp {
+pub(crate) struct KernelTcpEntry {
     /// `ESTAB`, `FIN-WAIT-1`, ...
     pub(crate) state: String,
-    /// Its end here.
+    /// The local address.
     pub(crate) local: String,
-    /// Its other end.
+    /// The remote address.
     pub(crate) remote: String,
 }
 
-/// Two machines, joined.
-pub(crate) fn two_machines() -> (Machine, Machine) {
+/// Creates two machines joined by a cable.
+pub(crate) fn two_machines() -> (NetnsMachine, NetnsMachine) {
     let lab = next_lab();
-    let machine = |side: u8| Machine::new(format!("mutirao-{}-{lab}-{side}", std::process::id()), lab, side);
+    let machine = |side: u8| NetnsMachine::new(format!("mutirao-{}-{lab}-{side}", std::process::id()), lab, side);
     let left = machine(1);
     let right = machine(2);
     let ends = ["type", "veth", "peer", "name", CABLE, "netns", &right.name];
@@ -49,52 +50,54 @@ pub(crate) fn two_machines() -> (Machine, Machine) {
     (left, right)
 }
 
-/// What joins the cables of several machines. Gone when dropped.
+/// A bridge that joins the cables of several machines. Dropping it deletes the bridge.
 pub(crate) struct Switch {
     name: String,
-    _cores: Cores,
+    _cores: CoreReservation,
 }
 
-/// How a lab uses the cores of this machine.
-enum Cores {
+/// Whether a test network shares the host's CPU cores with other tests.
+enum CoreReservation {
     Shared {
         _guard: RwLockReadGuard<'static, ()>,
     },
-    Alone {
+    Exclusive {
         _guard: RwLockWriteGuard<'static, ()>,
     },
-    /// Another switch of the same test has the guard. A second one could wait for ever behind a test that wants all cores.
-    OfOther,
+    /// Another switch of the same test holds the lock. Taking it again could wait for ever behind a test that wants all
+    /// cores.
+    HeldByOtherSwitch,
 }
 
 static CORES: RwLock<()> = RwLock::new(());
 
-/// The name of the bridge on the machine of a switch.
+/// The name of the bridge interface in a switch's namespace.
 const BRIDGE: &str = "bridge";
 
-/// So many machines, each with a cable to one switch.
-pub(crate) fn machines(count: usize) -> (Switch, Vec<Machine>) {
-    lab(count, Cores::Shared { _guard: CORES.read().unwrap_or_else(PoisonError::into_inner) })
+/// Creates `count` machines, each with a cable to one switch.
+pub(crate) fn machines(count: usize) -> (Switch, Vec<NetnsMachine>) {
+    lab(count, CoreReservation::Shared { _guard: CORES.read().unwrap_or_else(PoisonError::into_inner) })
 }
 
-/// Like [`machines`], while no other switch exists. Hundreds of processes would starve the nodes of other tests.
-pub(crate) fn machines_alone(count: usize) -> (Switch, Vec<Machine>) {
-    lab(count, Cores::Alone { _guard: CORES.write().unwrap_or_else(PoisonError::into_inner) })
+/// Like [`machines`], but excludes all other switches, because hundreds of processes would starve the nodes of other
+/// tests.
+pub(crate) fn machines_alone(count: usize) -> (Switch, Vec<NetnsMachine>) {
+    lab(count, CoreReservation::Exclusive { _guard: CORES.write().unwrap_or_else(PoisonError::into_inner) })
 }
 
-/// Like [`machines`], for two switches that are not joined.
-pub(crate) fn two_labs([first, second]: [usize; 2]) -> [(Switch, Vec<Machine>); 2] {
-    [machines(first), lab(second, Cores::OfOther)]
+/// Like [`machines`], but creates two separate networks.
+pub(crate) fn two_labs([first, second]: [usize; 2]) -> [(Switch, Vec<NetnsMachine>); 2] {
+    [machines(first), lab(second, CoreReservation::HeldByOtherSwitch)]
 }
 
-fn lab(count: usize, cores: Cores) -> (Switch, Vec<Machine>) {
+fn lab(count: usize, cores: CoreReservation) -> (Switch, Vec<NetnsMachine>) {
     let lab = next_lab();
     let switch = Switch { name: format!("mutirao-{}-{lab}-switch", std::process::id()), _cores: cores };
     run("ip", &["netns", "add", &switch.name]);
     run("ip", &["-n", &switch.name, "link", "add", BRIDGE, "type", "bridge"]);
     run("ip", &["-n", &switch.name, "link", "set", BRIDGE, "up"]);
     let machine = |side: u8| {
-        let machine = Machine::new(format!("mutirao-{}-{lab}-{side}", std::process::id()), lab, side);
+        let machine = NetnsMachine::new(format!("mutirao-{}-{lab}-{side}", std::process::id()), lab, side);
         let port = format!("port{side}");
         let ends = ["type", "veth", "peer", "name", &port, "netns", &switch.name];
         run("ip", &[&["-n", &machine.name, "link", "add", CABLE][..], &ends].concat());
@@ -113,39 +116,39 @@ impl Drop for Switch {
     }
 }
 
-/// The number of the next lab.
+/// Allocates the subnet number of a new test network.
 fn next_lab() -> u8 {
     static NEXT: AtomicU8 = AtomicU8::new(0);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-impl Machine {
-    fn new(name: String, lab: u8, side: u8) -> Machine {
+impl NetnsMachine {
+    fn new(name: String, lab: u8, side: u8) -> NetnsMachine {
         run("ip", &["netns", "add", &name]);
         let namespace = File::open(format!("/run/netns/{name}")).expect("ip has made the namespace");
-        Machine { name, namespace, ip: format!("10.77.{lab}.{side}") }
+        NetnsMachine { name, namespace, ip: format!("10.77.{lab}.{side}") }
     }
 
-    /// Gives the cable its address, and switches it on.
+    /// Assigns the machine's IP address, and brings its interfaces up.
     fn plug_in(&self) {
         self.ip(&["address", "add", &format!("{}/24", self.ip), "dev", CABLE]);
         self.ip(&["link", "set", "lo", "up"]);
         self.ip(&["link", "set", CABLE, "up"]);
     }
 
-    /// Gives it this address instead, as a DHCP server may do overnight.
+    /// Changes the machine's address, as a DHCP server may do overnight.
     pub(crate) fn renumber(&mut self, ip: String) {
         self.ip(&["address", "flush", "dev", CABLE]);
         self.ip = ip;
         self.plug_in();
     }
 
-    /// `10.77.N.M:9101`.
+    /// The node address on this machine, of the form `10.77.N.M:9101`.
     pub(crate) fn address(&self) -> String {
         format!("{}:{PORT}", self.ip)
     }
 
-    /// Runs `action` on this machine: sockets that it opens and processes that it starts are here.
+    /// Runs `action` in this machine's namespace, including the sockets that it opens and the processes that it starts.
     pub(crate) fn within<T: Send>(&self, action: impl FnOnce() -> T + Send) -> T {
         thread::scope(|scope| {
             let thread = scope.spawn(|| {
@@ -157,20 +160,22 @@ impl Machine {
         })
     }
 
-    /// Applies a rule of nftables to whatever comes in over the cable, until [`Machine::heal`].
-    pub(crate) fn on_input(&self, rule: &str) {
+    /// Applies an nftables rule to all incoming traffic on the veth interface, until [`NetnsMachine::heal`] is called.
+    pub(crate) fn add_input_rule(&self, rule: &str) {
         let chain = format!("type filter hook input priority 0\niifname != \"{CABLE}\" accept\n{rule}");
         self.nft(&format!("table inet faults {{\nchain input {{\n{chain}\n}}\n}}\n"));
     }
 
-    /// Makes it the router of a lab, with a second cable to `outside`. Only `caller` may open connections through it, and
-    /// only to the port of a node there. They seem to come from the router, and `outside` has no route into the lab.
-    pub(crate) fn translate(&self, caller: &Machine, outside: &Machine) {
-        self.translate_to(caller, outside, &[]);
+    /// Makes this machine the NAT router of a lab, with a second cable to `outside`. Only `caller` may open connections
+    /// through it, and only to the node port there. They appear to come from the router, and `outside` has no route
+    /// into the lab.
+    pub(crate) fn route_with_nat(&self, caller: &NetnsMachine, outside: &NetnsMachine) {
+        self.route_with_nat_to(caller, outside, &[]);
     }
 
-    /// Like [`Machine::translate`], and `outside` passes connections on to these machines at its switch.
-    pub(crate) fn translate_to(&self, caller: &Machine, outside: &Machine, further: &[Machine]) {
+    /// Like [`NetnsMachine::route_with_nat`], but `outside` also forwards connections to the `further` machines on its
+    /// switch.
+    pub(crate) fn route_with_nat_to(&self, caller: &NetnsMachine, outside: &NetnsMachine, further: &[NetnsMachine]) {
         let mut targets = outside.ip.clone();
         for machine in further {
             outside.forward();
@@ -201,34 +206,34 @@ impl Machine {
         self.within(|| std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")).expect("root may turn on forwarding");
     }
 
-    /// Takes the rule away.
+    /// Removes the fault rule.
     pub(crate) fn heal(&self) {
         self.nft("delete table inet faults\n");
     }
 
-    /// How many packets the rule with `counter` has seen.
-    pub(crate) fn counted(&self) -> u64 {
+    /// The number of packets matched by the nftables rule that has a `counter`.
+    pub(crate) fn packet_count(&self) -> u64 {
         let rules = self.within(|| run("nft", &["list", "ruleset"]));
         let count = rules.split_once("counter packets ").and_then(|(_, rest)| rest.split_whitespace().next());
         count.and_then(|count| count.parse().ok()).unwrap_or_else(|| panic!("no counter in {rules}"))
     }
 
-    /// Pulls the cable out here, or puts it in again.
+    /// Takes the machine's network interface down, or brings it up again.
     pub(crate) fn set_link(&self, up: bool) {
         self.ip(&["link", "set", CABLE, if up { "up" } else { "down" }]);
     }
 
-    /// Its TCP connections over the cable. Those that are only waiting for their ports to be free again are over.
-    pub(crate) fn connections(&self) -> Vec<Tcp> {
+    /// The machine's TCP connections over the cable, except listeners and those in TIME-WAIT.
+    pub(crate) fn connections(&self) -> Vec<KernelTcpEntry> {
         let listed = self.within(|| run("ss", &["-Htan", "src", &self.ip]));
         let fields = |line: &str| {
             let fields: Vec<&str> = line.split_whitespace().collect();
             let [state, _, _, local, remote, ..] = fields[..] else { panic!("not a line of ss: `{line}`") };
-            Tcp { state: state.to_owned(), local: local.to_owned(), remote: remote.to_owned() }
+            KernelTcpEntry { state: state.to_owned(), local: local.to_owned(), remote: remote.to_owned() }
         };
-        let over = |tcp: &Tcp| ["LISTEN", "TIME-WAIT"].contains(&tcp.state.as_str());
-        let mut found: Vec<Tcp> =
-            listed.lines().map(fields).filter(|tcp| !over(tcp) && tcp.local != tcp.remote).collect();
+        let is_inactive = |tcp: &KernelTcpEntry| ["LISTEN", "TIME-WAIT"].contains(&tcp.state.as_str());
+        let mut found: Vec<KernelTcpEntry> =
+            listed.lines().map(fields).filter(|tcp| !is_inactive(tcp) && tcp.local != tcp.remote).collect();
         found.sort();
         found
     }
@@ -250,14 +255,14 @@ impl Machine {
     }
 }
 
-impl Drop for Machine {
+impl Drop for NetnsMachine {
     fn drop(&mut self) {
-        // The cable goes with the first of its two ends.
+        // A veth pair is deleted together with either of its ends.
         let _ = Command::new("ip").args(["netns", "delete", &self.name]).status();
     }
 }
 
-/// Runs a program to its end and returns what it printed. Panics if it fails.
+/// Runs a program to completion and returns its standard output. Panics if it fails.
 fn run(program: &str, args: &[&str]) -> String {
     let output = Command::new(program).args(args).stdin(Stdio::null()).output();
     let output = output.unwrap_or_else(|error| panic!("starting {program}: {error}"));

@@ -1,18 +1,20 @@
-//! The pages of the documentation.
+//! Lists and reads the Markdown pages of the documentation.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::files::files;
 
-/// The English lessons. Their translations are in a directory below, and are compared instead of run.
+/// The directory of the English lessons. Translations are in a subdirectory, and tests compare them with the originals
+/// instead of running them.
 pub(crate) const LESSONS: &str = "docs/lessons";
 
 pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// The pages at the top, that of the study, and those below docs/, from the root.
+/// The paths of all pages, relative to the repository: the top-level ones, the README of the study example, and those
+/// below docs/.
 pub(crate) fn pages() -> Vec<PathBuf> {
     let top = ["README.md", "README.pt-BR.md", "protocol.md", "CONTRIBUTING.md", "CHANGELOG.md"];
     let mut found = Vec::from(top.map(PathBuf::from));

@@ -1,4 +1,4 @@
-//! Patterns of JSON, as protocol.md and run_examples.txt write expected answers.
+//! Matches JSON against the patterns that protocol.md and run_examples.txt use for expected answers.
 //!
 //! A pattern is JSON itself. A string of the form `"<kind>"` matches any value of that kind, `"<kind?>"` also
 //! `null`. An object must have exactly the keys of its pattern, unless the pattern has the key `"..."`. A list
@@ -6,15 +6,15 @@
 
 use serde_json::Value;
 
-/// The kinds that patterns know.
+/// The placeholder kinds that a pattern may use.
 const KINDS: [&str; 7] = ["uuid", "number", "string", "address", "bool", "any", "object"];
 
-/// Compares `value` with `pattern`; says where they differ.
+/// Matches `value` against `pattern`. The error describes the first mismatch.
 pub(crate) fn matches(pattern: &Value, value: &Value) -> Result<(), String> {
     compare(pattern, value, "answer")
 }
 
-/// `object`, with the keys of `changes` added or replaced.
+/// Returns a copy of `object` with the fields of `changes` added or replaced.
 pub(crate) fn with(object: &Value, changes: Value) -> Value {
     Value::Object([object, &changes].into_iter().flat_map(|it| it.as_object().expect("an object").clone()).collect())
 }
@@ -52,7 +52,8 @@ fn compare(pattern: &Value, value: &Value, at: &str) -> Result<(), String> {
     }
 }
 
-/// Whether `value` is of this kind. Unknown kinds panic: a slip in a pattern must not pass as a mismatch.
+/// Whether `value` matches a placeholder kind. Panics on an unknown kind, so that a typo in a pattern is not mistaken
+/// for a mismatch.
 fn is_kind(kind: &str, value: &Value) -> bool {
     let (kind, nullable) = kind.strip_suffix('?').map_or((kind, false), |kind| (kind, true));
     assert!(KINDS.contains(&kind), "the pattern has an unknown kind <{kind}>; known: {KINDS:?}");

@@ -1,4 +1,4 @@
-//! Free TCP ports.
+//! Allocates free TCP ports for tests.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -6,17 +6,16 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use socket2::{Domain, Socket, Type};
 
-/// Listeners stay below the range from which systems take the ports of outgoing connections (32768 on Linux), so
-/// that no connection of a test takes the port of a node that is about to start.
-/// They also stay below 28000, where `node demo` chooses its ports.
+/// The range of test ports. It lies below the ephemeral range (from 32768 on Linux), so that an outgoing connection
+/// cannot take the port of a node that is about to start. It is also below 28000, where the ports of `node demo` begin.
 const FIRST: u16 = 10_000;
 const COUNT: u16 = 17_000;
 
 static NEXT: AtomicU16 = AtomicU16::new(0);
 
-/// A port on which nobody listens now, and that no other test of this program gets.
+/// Returns a port that is currently free, and that is not given to any other test in this process.
 pub(crate) fn free_port() -> u16 {
-    // Test programs that run at the same time begin at different places.
+    // Start at a per-process offset, so that concurrent test binaries rarely collide.
     let offset = std::process::id().wrapping_mul(2_654_435_761) % u32::from(COUNT);
     for _ in 0..COUNT {
         let step = u32::from(NEXT.fetch_add(1, Ordering::Relaxed));
@@ -28,8 +27,8 @@ pub(crate) fn free_port() -> u16 {
     panic!("no free port from {FIRST} on");
 }
 
-/// The probe does not listen. A process that another test starts meanwhile holds a copy of it until its `exec`, and a
-/// copy that listened would keep the port taken and accept connections.
+/// Whether a port can be bound. The probe socket does not listen: a process that another test forks meanwhile holds a
+/// copy of it until `exec`, and a listening copy would keep the port taken and accept connections.
 fn is_free(port: u16) -> bool {
     let probe = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
     // On Windows this option would allow a port that is in use.
@@ -37,7 +36,7 @@ fn is_free(port: u16) -> bool {
     probe.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into()).is_ok()
 }
 
-/// The text with the ports 9101 to 9199 replaced by free ones, the same everywhere.
+/// Replaces each port from 9101 to 9199 in `text` with a free one, using the same replacement for all occurrences.
 pub(crate) fn with_free_ports(text: &str) -> String {
     let mut ports = BTreeMap::new();
     let mut result = String::new();

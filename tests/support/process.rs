@@ -1,4 +1,4 @@
-//! Real nodes, as processes.
+//! Runs real nodes and commands as child processes, and captures their output.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{BufRead, BufReader, Read};
@@ -10,31 +10,31 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::client::Client;
+use super::client::LineClient;
 use super::ports::free_port;
 use super::wait::wait_for;
 
 /// The program under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_node");
 
-/// The exit codes of a node that does not start.
+/// The exit codes of a node that fails to start.
 pub(crate) const EXIT_USAGE: i32 = 2;
 pub(crate) const EXIT_PORT_TAKEN: i32 = 3;
 pub(crate) const EXIT_STATE_IN_USE: i32 = 4;
 pub(crate) const EXIT_STATE_UNUSABLE: i32 = 5;
 
-/// Ticks of a second in `/proc/PID/stat`: USER_HZ, which Linux fixes at 100 for all common machines.
+/// Clock ticks per second in `/proc/PID/stat` (USER_HZ), which is 100 on all common Linux architectures.
 #[cfg(target_os = "linux")]
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The lines that a process wrote so far to one of its outputs.
+/// The lines captured so far from a process's stdout or stderr.
 #[derive(Clone, Default)]
-pub(crate) struct Output(Arc<Mutex<Vec<String>>>);
+pub(crate) struct CapturedOutput(Arc<Mutex<Vec<String>>>);
 
-impl Output {
-    /// Reads `stream` on a thread of its own until it ends.
-    pub(crate) fn read(stream: impl Read + Send + 'static) -> Output {
-        let output = Output::default();
+impl CapturedOutput {
+    /// Captures `stream` on a background thread until EOF.
+    pub(crate) fn read(stream: impl Read + Send + 'static) -> CapturedOutput {
+        let output = CapturedOutput::default();
         let lines = output.clone();
         thread::spawn(move || {
             let mut stream = BufReader::new(stream);
@@ -48,65 +48,63 @@ impl Output {
         output
     }
 
-    /// The lines so far.
     pub(crate) fn lines(&self) -> Vec<String> {
         self.0.lock().expect("no holder of this lock panics").clone()
     }
 
-    /// The lines so far, as one text.
+    /// The captured lines, joined with newlines.
     pub(crate) fn text(&self) -> String {
         self.lines().join("\n")
     }
 }
 
-/// A process with its outputs. Killed when dropped.
-pub(crate) struct Process {
+/// A child process with captured output. It is killed on drop.
+pub(crate) struct TestProcess {
     child: Child,
-    /// What it wrote to standard output.
-    pub(crate) stdout: Output,
-    /// What it wrote to standard error.
-    pub(crate) stderr: Output,
+    /// The captured standard output.
+    pub(crate) stdout: CapturedOutput,
+    /// The captured standard error.
+    pub(crate) stderr: CapturedOutput,
 }
 
-impl Process {
-    /// Starts `command` with its outputs read and its input closed.
-    pub(crate) fn spawn(command: &mut Command) -> Process {
-        Process::spawn_reading(command, Stdio::null())
+impl TestProcess {
+    /// Spawns `command` with stdout and stderr captured, and no stdin.
+    pub(crate) fn spawn(command: &mut Command) -> TestProcess {
+        TestProcess::spawn_reading(command, Stdio::null())
     }
 
-    /// The same with this standard input.
-    pub(crate) fn spawn_reading(command: &mut Command, input: Stdio) -> Process {
+    /// Like `spawn`, with this standard input.
+    pub(crate) fn spawn_reading(command: &mut Command, input: Stdio) -> TestProcess {
         let child = command.stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = child.unwrap_or_else(|error| panic!("starting {command:?}: {error}"));
-        let stdout = Output::read(child.stdout.take().expect("the output is piped"));
-        let stderr = Output::read(child.stderr.take().expect("the output is piped"));
-        Process { child, stdout, stderr }
+        let stdout = CapturedOutput::read(child.stdout.take().expect("the output is piped"));
+        let stderr = CapturedOutput::read(child.stderr.take().expect("the output is piped"));
+        TestProcess { child, stdout, stderr }
     }
 
-    /// The id of the process.
     pub(crate) fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// How it ended, if it has.
+    /// The exit status, if the process has exited.
     pub(crate) fn ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("a child can be waited for")
     }
 
-    /// Waits until it ends, and says how long that took.
+    /// Waits for the process to exit. Returns its status and how long that took.
     pub(crate) fn wait(&mut self) -> (ExitStatus, Duration) {
         let started = Instant::now();
         let status = wait_for("the process to end", || self.ended());
         (status, started.elapsed())
     }
 
-    /// Ends it at once, as `kill -9` does, and waits until it is gone.
+    /// Kills the process, as `kill -9` does, and waits until it has exited.
     pub(crate) fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Waits until it has logged where it listens, behind these words, and returns the port.
+    /// Waits until the process logs its listening address after `words`, and returns the port.
     pub(crate) fn logged_port(&mut self, words: &str) -> u16 {
         wait_for("the port", || {
             assert_eq!(self.ended(), None, "it has ended before it listened");
@@ -116,7 +114,6 @@ impl Process {
         })
     }
 
-    /// Sends a signal.
     #[cfg(unix)]
     pub(crate) fn signal(&self, signal: rustix::process::Signal) {
         let id = i32::try_from(self.id()).ok().and_then(rustix::process::Pid::from_raw);
@@ -125,7 +122,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for TestProcess {
     fn drop(&mut self) {
         self.kill();
         if thread::panicking() {
@@ -136,7 +133,7 @@ impl Drop for Process {
 
 /// Builds a command whose process receives SIGHUP, SIGINT and SIGQUIT, because tests send them. Under `nohup` or in a
 /// shell's background job the test run ignores some of these signals, and its children would inherit that.
-pub(super) fn heedful(program: &str) -> Command {
+pub(super) fn with_default_signals(program: &str) -> Command {
     let ignored = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = ignored.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default();
@@ -149,13 +146,14 @@ pub(super) fn heedful(program: &str) -> Command {
     command
 }
 
-/// With this variable, a worker does not take the other tests for programs of its owner, and lends all its slots.
+/// With this variable, a worker does not mistake the CPU load of other tests for its owner's activity, and lends all
+/// its slots.
 pub(crate) const IGNORE_LOAD: (&str, &str) = ("MUTIRAO_CPU_TIMES", "/dev/null");
 
-/// A command that runs the program under test with a clean environment: no option comes from outside the test. Nodes
-/// log everything, single jobs and messages that repeat included.
+/// Builds a command for the program under test, without any inherited `NODE_*` variables. Nodes log at debug level,
+/// which includes individual jobs and repeated messages.
 pub(crate) fn command<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Command {
-    let mut command = heedful(PROGRAM);
+    let mut command = with_default_signals(PROGRAM);
     command.args(args);
     for (key, _) in std::env::vars_os().filter(|(key, _)| key.to_string_lossy().starts_with("NODE_")) {
         command.env_remove(key);
@@ -165,8 +163,8 @@ pub(crate) fn command<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Com
     command
 }
 
-/// The PATH with the real Python before the shims of pyenv, asdf or mise, if there are any. Each worker asks `python3`
-/// for its version, which through a shim takes more CPU time than most tests.
+/// A PATH that puts the real Python ahead of any pyenv, asdf or mise shims. Each worker queries the version of
+/// `python3`, and doing so through a shim takes more CPU time than most tests.
 static PATH_BEFORE_SHIMS: LazyLock<Option<OsString>> = LazyLock::new(|| {
     let mut dirs = Vec::from_iter(std::env::split_paths(&std::env::var_os("PATH")?));
     let first = dirs.iter().position(|dir| dir.join("python3").is_file())?;
@@ -179,7 +177,7 @@ static PATH_BEFORE_SHIMS: LazyLock<Option<OsString>> = LazyLock::new(|| {
     std::env::join_paths(dirs).ok()
 });
 
-/// A command that runs a program of `examples`.
+/// Builds a command that runs one of the programs in `examples`.
 pub(crate) fn example(name: &str) -> Command {
     let file = format!("examples/{name}{}", std::env::consts::EXE_SUFFIX);
     let program = Path::new(PROGRAM).with_file_name(file);
@@ -187,12 +185,12 @@ pub(crate) fn example(name: &str) -> Command {
     Command::new(program)
 }
 
-/// A command that ends by itself: what it wrote and how it ended.
+/// Runs the program under test to completion, and returns its output and exit status.
 pub(crate) fn run<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> std::process::Output {
     command(args).stdin(Stdio::null()).output().expect("the program under test starts")
 }
 
-/// Standard output and standard error of a command that must end with this code.
+/// Runs a command, asserts its exit code, and returns its stdout and stderr.
 #[track_caller]
 pub(crate) fn exits(code: i32, command: &mut Command) -> (String, String) {
     let output = command.output().unwrap_or_else(|error| panic!("starting {command:?}: {error}"));
@@ -200,13 +198,13 @@ pub(crate) fn exits(code: i32, command: &mut Command) -> (String, String) {
     (String::from_utf8_lossy(&output.stdout).into_owned(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-/// Standard output of a command that must succeed.
+/// Runs a command, asserts that it succeeds, and returns its stdout.
 #[track_caller]
 pub(crate) fn succeeds(command: &mut Command) -> String {
     exits(0, command).0
 }
 
-/// Standard error of the program under test, which must end with this code and say `cause` there.
+/// Runs the program under test, and asserts that it exits with `code` and prints `cause` to stderr. Returns its stderr.
 #[track_caller]
 pub(crate) fn fails<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>, code: i32, cause: &str) -> String {
     let mut command = command(args);
@@ -215,18 +213,18 @@ pub(crate) fn fails<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>, code: i3
     text
 }
 
-/// A node that listens.
+/// A running node that listens on a local port.
 pub(crate) struct NodeProcess {
-    /// Its process.
-    pub(crate) process: Process,
-    /// Its port on 127.0.0.1.
+    /// The node's process.
+    pub(crate) process: TestProcess,
+    /// The node's port on 127.0.0.1.
     pub(crate) port: u16,
 }
 
 impl NodeProcess {
-    /// Starts a node without state on a free port, and waits until it listens.
+    /// Starts an ephemeral node on a free port, and waits until it is listening.
     pub(crate) fn start(args: &[&str]) -> NodeProcess {
-        // Between the choice of a port and its use another program may take it: then another is chosen.
+        // Retry, because another process may take the port before the node binds it.
         for _ in 0..5 {
             if let Some(node) = NodeProcess::try_start(free_port(), &[args, &["--ephemeral"]].concat()) {
                 return node;
@@ -242,70 +240,69 @@ impl NodeProcess {
 
     fn try_start(port: u16, args: &[&str]) -> Option<NodeProcess> {
         let port_text = port.to_string();
-        let process = Process::spawn(&mut command(["--port", &port_text].iter().chain(args)));
+        let process = TestProcess::spawn(&mut command(["--port", &port_text].iter().chain(args)));
         NodeProcess::listening(process, port)
     }
 
     /// Waits until `process` listens on `port`; `None` if it ended because the port was taken.
-    pub(crate) fn listening(mut process: Process, port: u16) -> Option<NodeProcess> {
+    pub(crate) fn listening(mut process: TestProcess, port: u16) -> Option<NodeProcess> {
         let listens = wait_for(&format!("a node to listen on port {port}"), || match process.ended() {
             Some(status) if status.code() == Some(EXIT_PORT_TAKEN) => Some(false),
             Some(status) => panic!("the node ended before it listened: {status}"),
-            None => Client::connect(port).ok().map(|_| true),
+            None => LineClient::connect(port).ok().map(|_| true),
         });
         listens.then_some(NodeProcess { process, port })
     }
 
-    /// `127.0.0.1:port`.
     pub(crate) fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// A new connection.
-    pub(crate) fn client(&self) -> Client {
-        Client::connect(self.port).unwrap_or_else(|error| panic!("connecting to {}: {error}", self.address()))
+    /// Opens a new connection to the node.
+    pub(crate) fn client(&self) -> LineClient {
+        LineClient::connect(self.port).unwrap_or_else(|error| panic!("connecting to {}: {error}", self.address()))
     }
 
-    /// The answer to one line on a connection of its own.
+    /// Sends one request on a new connection, and returns the answer.
     pub(crate) fn ask(&self, request: &str) -> Value {
         self.client().ask(request)
     }
 
-    /// The list in its answer to a task that has the name of the task, such as `WORKERS`.
+    /// Sends a task such as `WORKERS`, and returns the list of the same name in the answer.
     pub(crate) fn list(&self, task: &str) -> Vec<Value> {
         let answer = self.ask(&format!(r#"{{"TASK":"{task}"}}"#));
         answer[task].as_array().unwrap_or_else(|| panic!("no list {task} in {answer}")).clone()
     }
 
-    /// Its worker of this name, if it has one.
+    /// The node's entry for the worker with this name, if any.
     pub(crate) fn worker(&self, name: &str) -> Option<Value> {
         self.list("WORKERS").into_iter().find(|worker| worker["NAME"] == name)
     }
 
-    /// A command with these words that is sent to this node.
+    /// Builds a CLI command from space-separated arguments, with `--to` set to this node.
     pub(crate) fn command(&self, line: &str) -> Command {
         command(line.split(' ').chain(["--to", &self.address()]))
     }
 
-    /// What such a command prints. It must succeed.
+    /// Runs a command against this node and returns its output. The command must succeed.
     #[track_caller]
     pub(crate) fn ok(&self, line: &str) -> String {
         succeeds(&mut self.command(line))
     }
 
-    /// Its id, as its heartbeat says it.
+    /// The node's id, from its answer to a heartbeat.
     pub(crate) fn server_id(&self) -> String {
         let answer = self.ask(r#"{"TASK":"HEARTBEAT"}"#);
         answer["SERVER_ID"].as_str().unwrap_or_else(|| panic!("no SERVER_ID in {answer}")).to_owned()
     }
 
-    /// Its registry: the first page of `NODES`.
+    /// The node's registry: the first page of `NODES`.
     pub(crate) fn nodes(&self) -> Vec<Value> {
         self.list("NODES")
     }
 
-    /// The entry of the peer at this address, if there is one. A configured peer that has called before it has answered
-    /// has two for a moment, and the configured one is meant.
+    /// The registry entry of the peer at this address, if any. A configured peer that connects before it has answered
+    /// briefly has two entries. This returns the configured one.
     pub(crate) fn entry_of(&self, address: &str) -> Option<Value> {
         let entries = self.nodes().into_iter().filter(|entry| entry["ADDRESS"] == *address);
         entries.min_by_key(|entry| entry["LEARNT"] != "configured")
@@ -322,17 +319,17 @@ impl NodeProcess {
         super::wait_until(&what, || self.status_of(address).as_deref() == Some(status));
     }
 
-    /// Waits until it answers a heartbeat on a new connection.
+    /// Asserts that the node answers a heartbeat on a new connection.
     pub(crate) fn assert_healthy(&self) {
         let answer = self.ask(r#"{"TASK":"HEARTBEAT"}"#);
         assert_eq!(answer["RESPONSE"], "ALIVE", "{answer}");
     }
 
-    /// Seconds of CPU that it has used so far.
+    /// The CPU seconds that the node has used so far.
     #[cfg(target_os = "linux")]
     pub(crate) fn cpu_seconds(&self) -> f64 {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.process.id())).expect("the node runs");
-        // The name of the program, in parentheses, may hold blanks; utime and stime are the 12th and 13th after it.
+        // The parenthesised program name may contain spaces. utime and stime are the 12th and 13th fields after it.
         let fields: Vec<&str> = stat.rsplit_once(')').expect("a stat line").1.split_whitespace().collect();
         let ticks = fields[11].parse::<f64>().expect("utime") + fields[12].parse::<f64>().expect("stime");
         ticks / TICKS_PER_SECOND

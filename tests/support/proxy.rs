@@ -1,4 +1,4 @@
-//! The load balancer as a process, and backends that do what a test says. They share no code with the proxy.
+//! Runs the load balancer as a process, with scriptable fake backends that share no code with it.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,34 +6,35 @@ use std::net::SocketAddr;
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 
-use super::process::{Process, command};
-use super::server::Server;
-use super::web::{self, Message, Wire};
+use super::process::{TestProcess, command};
+use super::server::TestServer;
+use super::web::{self, HttpConn, HttpMessage};
 
 /// A running `node proxy`.
-pub(crate) struct Proxy {
-    pub(crate) process: Process,
+pub(crate) struct ProxyProcess {
+    pub(crate) process: TestProcess,
     pub(crate) port: u16,
     _state: tempfile::TempDir,
 }
 
-impl Proxy {
-    /// Starts it on a free port, with options that are separated by spaces.
-    pub(crate) fn start(options: &str) -> Proxy {
+impl ProxyProcess {
+    /// Starts the proxy on a free port, with space-separated options.
+    pub(crate) fn start(options: &str) -> ProxyProcess {
         let state = tempfile::tempdir().unwrap();
         let mut command = command(format!("proxy --port 0 {options}").split_whitespace());
-        let mut process = Process::spawn(command.env("XDG_STATE_HOME", state.path()));
+        let mut process = TestProcess::spawn(command.env("XDG_STATE_HOME", state.path()));
         let port = process.logged_port("proxy listening on");
-        Proxy { process, port, _state: state }
+        ProxyProcess { process, port, _state: state }
     }
 
-    /// With one event loop, round robin and no health checks: the backends see only the requests of the test.
-    pub(crate) fn to(urls: &[&str], options: &str) -> Proxy {
-        Proxy::start(&format!("-b {} -a round_robin --health-path none --threads 1 {options}", urls.join(",")))
+    /// Starts a proxy with one event loop, round robin and no health checks, so that the backends see only the test's
+    /// requests.
+    pub(crate) fn to(urls: &[&str], options: &str) -> ProxyProcess {
+        ProxyProcess::start(&format!("-b {} -a round_robin --health-path none --threads 1 {options}", urls.join(",")))
     }
 
     /// Sends these bytes on a new connection.
-    pub(crate) fn send(&self, bytes: impl AsRef<[u8]>) -> Wire {
+    pub(crate) fn send(&self, bytes: impl AsRef<[u8]>) -> HttpConn {
         web::send(self.port, bytes)
     }
 
@@ -41,7 +42,7 @@ impl Proxy {
         web::get(self.port, "/proxy/status").json()
     }
 
-    /// The most resident memory that it has had, in bytes.
+    /// The proxy's peak resident memory, in bytes.
     #[cfg(target_os = "linux")]
     pub(crate) fn peak_memory(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap();
@@ -54,12 +55,12 @@ impl Proxy {
     }
 }
 
-/// A whole response with the status 200.
+/// Builds a complete HTTP 200 response.
 pub(crate) fn ok(body: &str) -> String {
     format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len())
 }
 
-/// A URL that refuses connections. Nobody else gets its port while the socket is kept.
+/// Returns a URL that refuses connections. Its port stays reserved for as long as the returned socket is alive.
 pub(crate) fn refusing() -> (String, Socket) {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
@@ -67,22 +68,23 @@ pub(crate) fn refusing() -> (String, Socket) {
 }
 
 /// A backend with a thread for each connection. When it is dropped, its port and all its connections close.
-pub(crate) struct Backend {
+pub(crate) struct FakeBackend {
     pub(crate) url: String,
     pub(crate) port: u16,
-    server: Server,
+    server: TestServer,
 }
 
-impl Backend {
+impl FakeBackend {
     /// Answers every request, health checks too, with its name.
-    pub(crate) fn named(name: &str) -> Backend {
+    pub(crate) fn named(name: &str) -> FakeBackend {
         let response = ok(name);
-        Backend::answering(move |_| response.clone())
+        FakeBackend::answering(move |_| response.clone())
     }
 
-    /// Sends what `answer` returns for each request, such as [`ok`]. `answer` may block.
-    pub(crate) fn answering(answer: impl Fn(&Message) -> String + Send + Sync + 'static) -> Backend {
-        Backend::scripted(move |wire| {
+    /// Starts a backend that replies to each request with the result of `answer`, for example [`ok`]. `answer` may
+    /// block.
+    pub(crate) fn answering(answer: impl Fn(&HttpMessage) -> String + Send + Sync + 'static) -> FakeBackend {
+        FakeBackend::scripted(move |wire| {
             loop {
                 let request = wire.try_message()?;
                 wire.try_send(answer(&request))?;
@@ -94,12 +96,13 @@ impl Backend {
     }
 
     /// Runs `script` for each connection, and then closes it.
-    pub(crate) fn scripted(script: impl Fn(&mut Wire) -> io::Result<()> + Send + Sync + 'static) -> Backend {
-        let server = Server::start(move |socket| drop(socket.try_clone().and_then(|it| script(&mut Wire::new(it)))));
-        Backend { url: format!("http://{}", server.address()), port: server.port, server }
+    pub(crate) fn scripted(script: impl Fn(&mut HttpConn) -> io::Result<()> + Send + Sync + 'static) -> FakeBackend {
+        let server =
+            TestServer::start(move |socket| drop(socket.try_clone().and_then(|it| script(&mut HttpConn::new(it)))));
+        FakeBackend { url: format!("http://{}", server.address()), port: server.port, server }
     }
 
-    /// The number of connections that it has accepted.
+    /// The number of connections that the backend has accepted.
     pub(crate) fn accepted(&self) -> usize {
         self.server.accepted()
     }

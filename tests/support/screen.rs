@@ -1,29 +1,28 @@
-//! What stands on a terminal after some bytes: a model of as much of one as the live table uses.
+//! A minimal terminal emulator, which supports only the control sequences that the live table uses.
 
 /// A terminal of a fixed size. Rows that scroll off the top are kept.
-pub(crate) struct Screen {
+pub(crate) struct EmulatedScreen {
     width: usize,
     height: usize,
     rows: Vec<Vec<char>>,
     row: usize,
     column: usize,
-    /// Whether what goes beyond the last column continues on the next row.
+    /// Whether line wrapping is enabled.
     pub(crate) wraps: bool,
-    /// Letters that went beyond the last column while wrapping was off: they are lost on a real terminal.
+    /// Characters written past the last column while wrapping was off. A real terminal would lose them.
     pub(crate) lost: String,
-    /// How often the cursor was moved up.
+    /// The number of cursor-up sequences received.
     pub(crate) moves_up: usize,
-    /// How often a colour or another style was set.
+    /// The number of colour and style sequences received.
     pub(crate) styles: usize,
     /// Whether the alternate screen is in use.
     pub(crate) alternate: bool,
     pub(crate) hides_cursor: bool,
 }
 
-impl Screen {
-    /// An empty screen.
-    pub(crate) fn new(width: usize, height: usize) -> Screen {
-        Screen {
+impl EmulatedScreen {
+    pub(crate) fn new(width: usize, height: usize) -> EmulatedScreen {
+        EmulatedScreen {
             width,
             height,
             rows: vec![Vec::new()],
@@ -38,8 +37,8 @@ impl Screen {
         }
     }
 
-    /// Writes `bytes`. A letter or a sequence that is not complete at their end is left out. Panics on a control
-    /// sequence that the model does not know: then it cannot tell what stands.
+    /// Writes `bytes`. An incomplete character or sequence at the end is ignored. Panics on an unknown control
+    /// sequence, because the screen contents would then be unknown.
     pub(crate) fn write(&mut self, bytes: &[u8]) {
         let text = String::from_utf8_lossy(bytes);
         let mut letters = text.trim_end_matches(char::REPLACEMENT_CHARACTER).chars();
@@ -72,16 +71,16 @@ impl Screen {
             }
             ("?1049", _) => self.alternate = command == "h",
             ("?25", _) => self.hides_cursor = command == "l",
-            (place, "H") => {
+            (position, "H") => {
                 let mut numbers =
-                    place.split(';').map(|number| number.parse().map_or(0, |from_one: usize| from_one - 1));
+                    position.split(';').map(|number| number.parse().map_or(0, |from_one: usize| from_one - 1));
                 self.row = self.top() + numbers.next().unwrap_or(0);
                 self.column = numbers.next().unwrap_or(0);
                 self.rows.resize(self.rows.len().max(self.row + 1), Vec::new());
             }
             (count, "A") => {
                 let count = if count.is_empty() { 1 } else { count.parse().expect("the number of rows to go up") };
-                // The cursor stops at the top: what has scrolled off cannot be reached.
+                // The cursor cannot move up into the scrollback.
                 self.row = self.row.saturating_sub(count).max(self.top());
                 self.moves_up += 1;
             }
@@ -119,7 +118,7 @@ impl Screen {
         self.column += 1;
     }
 
-    /// Every row so far, without blanks at its end.
+    /// All rows, including the scrollback, without trailing spaces.
     pub(crate) fn rows(&self) -> Vec<String> {
         self.rows.iter().map(|row| row.iter().collect::<String>().trim_end().to_owned()).collect()
     }

@@ -1,4 +1,4 @@
-//! The listeners behind every server that a test plays.
+//! The TCP listeners on which all fake servers in the tests are built.
 
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, Weak};
@@ -6,25 +6,25 @@ use std::thread::{self, JoinHandle};
 
 use super::ports::free_port;
 use super::wait::wait_for;
-use super::web::Wire;
+use super::web::HttpConn;
 
 /// A listener with a thread for each connection. When it is dropped, its port and all its connections close.
-pub(crate) struct Server {
-    /// Its port on 127.0.0.1.
+pub(crate) struct TestServer {
+    /// The server's port on 127.0.0.1.
     pub(crate) port: u16,
-    /// The connections so far; `None` once it stops.
+    /// The accepted connections. `None` once the server is shutting down.
     streams: Arc<Mutex<Option<Vec<Weak<TcpStream>>>>>,
     acceptor: Option<JoinHandle<()>>,
 }
 
-impl Server {
+impl TestServer {
     /// Listens on a free port, and calls `serve` with each connection. The connection closes when `serve` returns.
-    pub(crate) fn start(serve: impl Fn(&TcpStream) + Send + Sync + 'static) -> Server {
-        Server::on(free_port(), Arc::new(move |stream, _| serve(stream)))
+    pub(crate) fn start(serve: impl Fn(&TcpStream) + Send + Sync + 'static) -> TestServer {
+        TestServer::on(free_port(), Arc::new(move |stream, _| serve(stream)))
     }
 
-    /// The same on this port. `serve` also gets the number of the connection, counted from 0.
-    pub(crate) fn on(port: u16, serve: Arc<Serve>) -> Server {
+    /// Like `start`, on this port. `serve` also gets the index of the connection, counted from 0.
+    pub(crate) fn on(port: u16, serve: Arc<ServeFn>) -> TestServer {
         let listener = wait_for("the port to be free", || TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok());
         let streams = Arc::new(Mutex::new(Some(Vec::new())));
         let accepted = Arc::clone(&streams);
@@ -36,16 +36,16 @@ impl Server {
                 thread::spawn(move || serve(&stream, number));
             }
         });
-        Server { port, streams, acceptor: Some(acceptor) }
+        TestServer { port, streams, acceptor: Some(acceptor) }
     }
 
-    /// Joins each connection on `port` with one to the port `to`. `copy` gets each direction: 0 towards `to` or 1 back,
-    /// the source and the sink.
+    /// Proxies each connection on `port` to the port `to`. `copy` is called once per direction, with the direction (0
+    /// towards `to`, 1 back), the source and the sink.
     pub(crate) fn forwarding(
         port: u16,
         to: u16,
         copy: impl Fn(usize, &TcpStream, &TcpStream) + Send + Sync + 'static,
-    ) -> Server {
+    ) -> TestServer {
         let serve = move |outer: &TcpStream, _| {
             let Ok(inner) = TcpStream::connect((Ipv4Addr::LOCALHOST, to)) else { return };
             thread::scope(|scope| {
@@ -53,32 +53,31 @@ impl Server {
                 copy(0, outer, &inner);
             });
         };
-        Server::on(port, Arc::new(serve))
+        TestServer::on(port, Arc::new(serve))
     }
 
-    /// `127.0.0.1:port`.
     pub(crate) fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// The number of connections that it has accepted.
+    /// The number of connections that the server has accepted.
     pub(crate) fn accepted(&self) -> usize {
         self.streams.lock().expect("no holder of this lock panics").as_ref().map_or(0, Vec::len)
     }
 
-    /// Lets it serve until the test program ends.
-    pub(crate) fn forever(self) -> &'static Server {
+    /// Keeps the server running until the test program exits.
+    pub(crate) fn forever(self) -> &'static TestServer {
         Box::leak(Box::new(self))
     }
 }
 
-/// What a server does with a connection and its number.
-type Serve = dyn Fn(&TcpStream, usize) + Send + Sync;
+/// A server's handler, which receives a connection and its index.
+type ServeFn = dyn Fn(&TcpStream, usize) + Send + Sync;
 
-impl Drop for Server {
+impl Drop for TestServer {
     fn drop(&mut self) {
         let streams = self.streams.lock().expect("no holder of this lock panics").take().unwrap_or_default();
-        // Wakes the acceptor.
+        // Connect once to wake the thread that is blocked in `accept`.
         let _ = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port));
         let _ = self.acceptor.take().map(JoinHandle::join);
         for stream in streams.iter().filter_map(Weak::upgrade) {
@@ -87,11 +86,11 @@ impl Drop for Server {
     }
 }
 
-/// A listener whose connections the test takes one by one.
+/// A listener whose connections the test accepts explicitly.
 pub(crate) struct ManualServer {
-    /// Its port on 127.0.0.1.
+    /// The server's port on 127.0.0.1.
     pub(crate) port: u16,
-    /// `http://127.0.0.1:port`.
+    /// The server's base URL.
     pub(crate) url: String,
     listener: TcpListener,
 }
@@ -110,8 +109,8 @@ impl ManualServer {
         Some(stream)
     }
 
-    /// Waits for a connection that speaks HTTP.
-    pub(crate) fn accept(&self) -> Wire {
-        Wire::new(wait_for("a connection", || self.try_accept()))
+    /// Accepts the next connection as an HTTP connection.
+    pub(crate) fn accept(&self) -> HttpConn {
+        HttpConn::new(wait_for("a connection", || self.try_accept()))
     }
 }

@@ -1,41 +1,41 @@
-//! The commands of run_examples.txt: their parser, and patterns of what they print.
+//! Parses the example commands in run_examples.txt, and matches their output against the expected patterns.
 //!
-//! A line `$ command` is a command; a command that ends with `&` runs until the end of the file. The lines after
-//! it, up to the next command, blank line or comment (`# text`), are what it prints. In them, `...` stands for
-//! anything within a line (alone on a line: for any number of lines), and `<uuid>`, `<hex8>`, `<number>` and
-//! `<string>` for what they say. `[exit N]` as the last line is the exit code, 0 where it is not written.
-//! A comment `# NAME shows: LINE` waits for that line in the log of the node with this `--name`. It may end with
-//! `(in a pipe: LINE)`, and the first line is then that of a terminal.
+//! A command is written as `$ command`. With a trailing `&`, it runs in the background until the end of the file. The
+//! following lines, up to the next command, blank line or comment (`# text`), are its expected output. There, `...`
+//! matches any text within a line or, on its own, any number of lines, and `<uuid>`, `<hex8>`, `<number>` and
+//! `<string>` match such values. A final `[exit N]` gives the exit code, which defaults to 0. A comment
+//! `# NAME shows: LINE` waits for that line in the log of the node with this `--name`. If it ends with
+//! `(in a pipe: LINE)`, the first line applies to a terminal and the second to a pipe.
 
 use super::pattern::is_uuid;
 use super::transcript::escapes;
 
-/// A command and what it prints.
+/// An example command and its expected output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Example {
     /// The command as written, without `$` and `&`.
     pub(crate) command: String,
-    /// Whether it ends with `&`.
+    /// Whether the command ends with `&`.
     pub(crate) background: bool,
-    /// The lines that it prints.
+    /// The expected output lines.
     pub(crate) expected: Vec<String>,
-    /// The code that it ends with.
+    /// The expected exit code.
     pub(crate) exit: i32,
 }
 
 impl Example {
-    /// The option that names the node whose log must show the expected line. `None` for a command.
+    /// For a `# NAME shows:` step, the `--name` option of the node whose log is checked. `None` for a command.
     pub(crate) fn watched(&self) -> Option<String> {
         self.command.strip_prefix("# ").map(|name| format!("--name {name} "))
     }
 
-    /// Whether one of these lines is the expected one.
-    pub(crate) fn is_among(&self, log: &[String]) -> bool {
+    /// Whether any line of `log` matches the expected line.
+    pub(crate) fn appears_in(&self, log: &[String]) -> bool {
         log.iter().any(|line| matches(&self.expected[0], line))
     }
 }
 
-/// Every command of a file.
+/// Parses all examples in a file.
 pub(crate) fn parse(text: &str) -> Vec<Example> {
     let mut examples: Vec<Example> = Vec::new();
     let mut open = false;
@@ -66,7 +66,7 @@ pub(crate) fn parse(text: &str) -> Vec<Example> {
     examples
 }
 
-/// The words of a command, with `'...'` and `"..."` as quotes and no other magic.
+/// Splits a command into words. `'...'` and `"..."` quoting is the only supported shell syntax.
 pub(crate) fn words(command: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
@@ -88,7 +88,7 @@ pub(crate) fn words(command: &str) -> Vec<String> {
     words
 }
 
-/// `printf 'TEXT' [VALUES] | nc HOST PORT`: the bytes and the port, if `command` has this form.
+/// Parses a command of the form `printf 'TEXT' [VALUES] | nc HOST PORT` into the bytes to send and the port.
 pub(crate) fn netcat(command: &str) -> Option<(Vec<u8>, u16)> {
     let words = words(command);
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
@@ -115,7 +115,7 @@ pub(crate) fn lines_match(expected: &[String], printed: &[String]) -> bool {
     }
 }
 
-/// Whether a printed line matches a pattern with `...` and the tokens of this module.
+/// Whether an output line matches a pattern, which may contain `...` and placeholders such as `<uuid>`.
 pub(crate) fn matches(pattern: &str, text: &str) -> bool {
     let Some(head) = pattern.chars().next() else { return text.is_empty() };
     if let Some(rest) = pattern.strip_prefix("...") {

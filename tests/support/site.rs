@@ -1,20 +1,20 @@
-//! Commands that run in a directory with a secret and certificates.
+//! A temporary working directory with a cluster secret and TLS certificates, for tests of secured nodes.
 
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
 use super::ports::free_port;
-use super::process::{PROGRAM, Process, command, succeeds};
+use super::process::{PROGRAM, TestProcess, command, succeeds};
 use super::timeouts::with_long_timeout;
 use super::{NodeProcess, wait_for, wait_until};
 
-/// A directory in which commands run. It has the file `secret`, and the directory `certs`.
-pub(crate) struct Site(tempfile::TempDir);
+/// A temporary working directory that contains the file `secret` and the directory `certs`.
+pub(crate) struct SecuredDir(tempfile::TempDir);
 
-impl Site {
-    pub(crate) fn new() -> Site {
-        let site = Site(tempfile::tempdir().unwrap());
+impl SecuredDir {
+    pub(crate) fn new() -> SecuredDir {
+        let site = SecuredDir(tempfile::tempdir().unwrap());
         site.ok("secret secret");
         site.ok("cert");
         site
@@ -30,7 +30,8 @@ impl Site {
         command
     }
 
-    /// Lines for the shell, which ends at the first failure. `node` is the program under test, and `$SITE` this directory.
+    /// A command that runs a shell script, stopping at the first failure. `node` is the program under test, and `$SITE`
+    /// is this directory.
     pub(crate) fn shell(&self, lines: &str) -> Command {
         let mut shell = Command::new("sh");
         shell.args(["-ec", &format!("node() {{ \"$0\" \"$@\"; }}\n{lines}"), PROGRAM]).current_dir(self.0.path());
@@ -46,16 +47,16 @@ impl Site {
         succeeds(&mut self.command(line))
     }
 
-    /// Runs a command that must end with this code and say this. Returns all that it says.
+    /// Runs a command that must exit with `code` and print `expected` on standard error. Returns its standard error.
     pub(crate) fn fails(&self, line: &str, code: i32, expected: &str) -> String {
         let mut process = self.spawn(line);
         assert_eq!(process.wait().0.code(), Some(code), "{line}");
-        says(&process, expected);
+        wait_for_stderr(&process, expected);
         process.stderr.text()
     }
 
-    pub(crate) fn spawn(&self, line: &str) -> Process {
-        Process::spawn(&mut self.command(line))
+    pub(crate) fn spawn(&self, line: &str) -> TestProcess {
+        TestProcess::spawn(&mut self.command(line))
     }
 
     pub(crate) fn node(&self, line: &str) -> NodeProcess {
@@ -75,6 +76,6 @@ impl Site {
     }
 }
 
-pub(crate) fn says(process: &Process, text: &str) {
+pub(crate) fn wait_for_stderr(process: &TestProcess, text: &str) {
     wait_until(text, || process.stderr.text().contains(text));
 }

@@ -1,71 +1,70 @@
-//! Programs of the classroom, played by the test. They read as such programs do: one `recv` of 1024 bytes, of which
-//! only the first line counts.
+//! Connections that behave like typical student programs: each read is a single `recv` of 1024 bytes, and only its
+//! first line is used.
 
 use std::net::Shutdown;
 use std::time::Duration;
 
 use serde_json::Value;
 
-use super::client::Client;
+use super::client::LineClient;
 use super::wait::DEADLINE;
 
-/// Bytes of one `recv`.
+/// The buffer size of one `recv`.
 const RECV: usize = 1024;
 
-/// What one `recv` brought.
+/// The result of one `recv`.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Heard {
-    /// A line.
+pub(crate) enum StudentRead {
     Line(Value),
     /// The end of the stream.
     Closed,
-    /// Nothing in the given time.
-    Nothing,
+    /// No data arrived before the timeout.
+    TimedOut,
 }
 
-impl Heard {
+impl StudentRead {
     pub(crate) fn line(self) -> Option<Value> {
-        if let Heard::Line(line) = self { Some(line) } else { None }
+        if let StudentRead::Line(line) = self { Some(line) } else { None }
     }
 }
 
-/// One end of a connection.
-pub(crate) struct Student(pub(crate) Client);
+/// A connection that reads and writes like a student program.
+pub(crate) struct StudentConn(pub(crate) LineClient);
 
-impl Student {
-    /// Connects to a port of this machine.
-    pub(crate) fn connect(port: u16) -> Student {
-        Student(Client::connect(port).unwrap_or_else(|error| panic!("connecting to port {port}: {error}")))
+impl StudentConn {
+    /// Connects to a port on localhost.
+    pub(crate) fn connect(port: u16) -> StudentConn {
+        StudentConn(LineClient::connect(port).unwrap_or_else(|error| panic!("connecting to port {port}: {error}")))
     }
 
-    /// Sends bytes as they are. A connection that is gone is the reader's business.
+    /// Sends raw bytes. Errors are ignored, because the next read reports a closed connection.
     pub(crate) fn send(&mut self, bytes: &str) {
         let _ = self.0.send(bytes.as_bytes());
     }
 
-    /// Sends a line as Python writes it: a space after `:` and `,`.
-    pub(crate) fn say(&mut self, value: &Value) {
-        self.send(&format!("{}\n", python(value)));
+    /// Sends a JSON line in Python's format, with a space after `:` and `,`.
+    pub(crate) fn send_json(&mut self, value: &Value) {
+        self.send(&format!("{}\n", python_json(value)));
     }
 
-    /// The first line of what one `recv` brings. Panics where such a program would lose what came behind it, or find no
-    /// whole line.
-    pub(crate) fn hear_within(&mut self, within: Duration) -> Heard {
+    /// Returns the first line from one `recv`. Panics if a student program would lose data after that line, or would
+    /// not get a whole line.
+    pub(crate) fn receive_within(&mut self, within: Duration) -> StudentRead {
         let mut chunk = [0; RECV];
         let text = match self.0.receive(&mut chunk, within) {
-            None => return Heard::Nothing,
-            Some(0) => return Heard::Closed,
+            None => return StudentRead::TimedOut,
+            Some(0) => return StudentRead::Closed,
             Some(count) => String::from_utf8_lossy(&chunk[..count]),
         };
         let (line, rest) = text.split_once('\n').unwrap_or_else(|| panic!("one recv found no line: {text}"));
         assert_eq!(rest, "", "behind `{line}` came what a program of the classroom loses");
-        Heard::Line(serde_json::from_str(line).unwrap_or_else(|error| panic!("`{line}`: {error}")))
+        StudentRead::Line(serde_json::from_str(line).unwrap_or_else(|error| panic!("`{line}`: {error}")))
     }
 
-    /// The next line. Panics if none comes.
-    pub(crate) fn hear(&mut self) -> Value {
-        match self.hear_within(DEADLINE) {
-            Heard::Line(line) => line,
+    /// Reads the next line. Panics on timeout or EOF.
+    pub(crate) fn receive(&mut self) -> Value {
+        match self.receive_within(DEADLINE) {
+            StudentRead::Line(line) => line,
             other => panic!("expected a line, got {other:?}"),
         }
     }
@@ -76,37 +75,36 @@ impl Student {
         assert_eq!(self.0.stream.peek(&mut [0]).expect("something arrives"), 1, "the connection was closed");
     }
 
-    /// Says a line and hears the next one.
+    /// Sends a line and returns the next line received.
     pub(crate) fn ask(&mut self, line: &Value) -> Value {
-        self.say(line);
-        self.hear()
+        self.send_json(line);
+        self.receive()
     }
 
-    /// Ends the connection.
     pub(crate) fn close(&self) {
         let _ = self.0.stream.shutdown(Shutdown::Both);
     }
 }
 
-/// One message on a connection of its own, as programs send it that close after each: the answer, and the end.
+/// Sends one message on a new connection, reads the answer and closes, as some student programs do.
 pub(crate) fn one_shot(port: u16, line: &Value) -> Value {
-    let mut student = Student::connect(port);
+    let mut student = StudentConn::connect(port);
     let answer = student.ask(line);
     student.close();
     answer
 }
 
 /// The text of a value as Python's `json.dumps` writes it.
-pub(crate) fn python(value: &Value) -> String {
+pub(crate) fn python_json(value: &Value) -> String {
     match value {
         Value::Object(members) => {
             let all: Vec<String> = members
                 .iter()
-                .map(|(key, value)| format!("{}: {}", Value::from(key.as_str()), python(value)))
+                .map(|(key, value)| format!("{}: {}", Value::from(key.as_str()), python_json(value)))
                 .collect();
             format!("{{{}}}", all.join(", "))
         }
-        Value::Array(items) => format!("[{}]", items.iter().map(python).collect::<Vec<_>>().join(", ")),
+        Value::Array(items) => format!("[{}]", items.iter().map(python_json).collect::<Vec<_>>().join(", ")),
         plain => plain.to_string(),
     }
 }

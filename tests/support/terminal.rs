@@ -1,4 +1,4 @@
-//! A program in a pseudo-terminal.
+//! Runs a program in a pseudo-terminal, so that tests can type keys and inspect the screen.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -12,22 +12,22 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
-use super::screen::Screen;
+use super::screen::EmulatedScreen;
 use super::wait::wait_for;
 
-/// A terminal of some size with a program in it, which is its foreground. Killed when dropped.
+/// A pseudo-terminal with a program in the foreground. Dropping it kills the program.
 pub(crate) struct Terminal {
     child: Child,
     keyboard: File,
     written: Arc<Mutex<Vec<u8>>>,
-    /// All that was written stands in `written`; nobody has the terminal open any more.
+    /// The thread that copies the output to `written`. It exits once no process has the terminal open.
     reader: Option<thread::JoinHandle<()>>,
     size: (u16, u16),
 }
 
 impl Terminal {
-    /// Starts `command` in a terminal of so many columns and rows. `setsid -c` gives the program the terminal as its
-    /// own, so that Ctrl-C reaches it.
+    /// Starts `command` in a terminal of this size. `setsid -c` makes it the program's controlling terminal, so that
+    /// Ctrl-C reaches the program.
     pub(crate) fn start(command: &Command, width: u16, height: u16) -> Terminal {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).expect("a pseudo-terminal");
         grantpt(&master).expect("it is ours");
@@ -57,7 +57,7 @@ impl Terminal {
         Terminal { child, keyboard: File::from(master), written, reader: Some(reader), size: (width, height) }
     }
 
-    /// Types.
+    /// Types these keys.
     pub(crate) fn press(&mut self, keys: &[u8]) {
         self.keyboard.write_all(keys).expect("the terminal takes keys");
     }
@@ -67,21 +67,21 @@ impl Terminal {
         kill_process(Pid::from_child(&self.child), Signal::TERM).expect("it runs");
     }
 
-    /// Whether it is as a shell needs it: the main screen with a cursor, lines and echo.
+    /// Whether the terminal is in the state that a shell needs: main screen, visible cursor, line mode and echo.
     pub(crate) fn is_restored(&self) -> bool {
         let screen = self.screen();
         let modes = tcgetattr(&self.keyboard).expect("a terminal").local_modes;
         !screen.alternate && !screen.hides_cursor && modes.contains(LocalModes::ECHO | LocalModes::ICANON)
     }
 
-    /// What stands on it now.
-    pub(crate) fn screen(&self) -> Screen {
-        let mut screen = Screen::new(usize::from(self.size.0), usize::from(self.size.1));
+    /// The current contents of the screen.
+    pub(crate) fn screen(&self) -> EmulatedScreen {
+        let mut screen = EmulatedScreen::new(usize::from(self.size.0), usize::from(self.size.1));
         screen.write(&self.written.lock().expect("no holder of this lock panics"));
         screen
     }
 
-    /// Waits until the program ends and all that it wrote is on the screen.
+    /// Waits until the program has exited and all of its output has been read.
     pub(crate) fn wait(&mut self) -> ExitStatus {
         let status = wait_for("the program in the terminal to end", || self.child.try_wait().expect("a child"));
         if let Some(reader) = self.reader.take() {
@@ -91,7 +91,7 @@ impl Terminal {
     }
 }
 
-/// Reads until the last program has closed the terminal, which is an error to whoever reads from its other side.
+/// Reads until the last process has closed the terminal, which the reading side sees as an error.
 fn read(display: OwnedFd, written: &Mutex<Vec<u8>>) {
     let mut display = File::from(display);
     let mut chunk = [0; 4096];

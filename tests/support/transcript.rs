@@ -1,4 +1,4 @@
-//! Transcripts: conversations with nodes, written down in protocol.md and docs/protocol/ and replayed here.
+//! Replays the protocol transcripts in protocol.md and docs/protocol/ against real nodes.
 //!
 //! A transcript is a fenced block whose opening line is ` ```transcript NAME [OPTION]... `. Its lines:
 //!
@@ -9,34 +9,33 @@
 //! | `>\| text` | send `text` without a newline, then end the stream (half-close) |
 //! | `< json` | the next line of the node matches this pattern (see [`super::pattern`]) |
 //! | `<~ text` | the next line of the node is this text; `...` stands for anything |
-//! | `= closed` | the node closes the connection, and says nothing more |
-//! | `@ who port` | from here on, the connection of `who` to the node at this port. It is opened when it is named for the first time |
+//! | `= closed` | the node closes the connection without sending anything more |
+//! | `@ who port` | switch to the connection from client `who` to the node at this port, opening it on first use |
 //! | `# text` | a comment |
 //!
-//! In `text`, `\r`, `\t`, `\0` and `\\` outside of JSON strings are the usual escapes when the line ends with the
-//! mark ` \e`; otherwise text is sent as it stands. Options: `peer` (the node has a living peer), `stream` (lines
-//! may follow the last one), `uncut` (not replayed in pieces, because the node answers before the end), `fresh` (each
-//! replay has a node of its own, because what is said changes it; whole and byte by byte only. With `peer`, the node
-//! has a peer of its own, too). A transcript with several connections is `uncut`.
+//! `text` is sent verbatim, unless the line ends with ` \e`, which enables the escapes `\r`, `\t`, `\0` and `\\`. The
+//! options are `peer` (the node has a live peer), `stream` (more lines may follow the last expected one), `uncut`
+//! (writes are never split, because the node answers early) and `fresh` (the transcript changes the node's state, so
+//! each replay gets a new node, and a new peer with `peer`; it is only replayed whole and byte by byte). A transcript
+//! with several connections must be `uncut`.
 //!
-//! `"<string:NAME>"` in an answer is any string, and `$NAME` in what is sent later is that string; `"<number:NAME>"` a
-//! number.
+//! In an answer, `"<string:NAME>"` matches and captures any string, and `"<number:NAME>"` any number. `$NAME` in a
+//! later request is replaced with the captured value.
 //!
-//! Addresses are written as a reader would type them and are replaced by true ones: port 9101 is the node, 9102 its
-//! peer, 9103 is a port where nobody listens.
+//! The ports in transcripts are replaced with real ones: 9101 is the node, 9102 its peer, and 9103 an unused port.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::Value;
 
-use super::client::{Client, Line};
+use super::client::{LineClient, LineRead};
 use super::pattern;
 use super::wait::DEADLINE;
 
 /// One step of a transcript.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Step {
+pub(crate) enum ScriptStep {
     /// Send these bytes.
     Send(Vec<u8>),
     /// Send these bytes and end the stream.
@@ -47,69 +46,69 @@ pub(crate) enum Step {
     ExpectText(String),
     /// The connection is closed by the node.
     ExpectClosed,
-    /// What follows is said and heard on the connection of this speaker to this port.
-    Turn(String, u16),
+    /// The following steps use the connection of this named client to this port.
+    SwitchTo(String, u16),
 }
 
-/// A conversation on one connection.
+/// A scripted protocol exchange from the documentation.
 #[derive(Clone, Debug)]
 pub(crate) struct Transcript {
-    /// The word after `transcript`.
+    /// The name on the block's opening line.
     pub(crate) name: String,
-    /// The words after the name.
+    /// The options that follow the name.
     pub(crate) options: Vec<String>,
-    /// What happens.
-    pub(crate) steps: Vec<Step>,
+    /// The steps, in order.
+    pub(crate) steps: Vec<ScriptStep>,
 }
 
-/// How the bytes of a transcript are handed to the operating system.
+/// How a transcript's bytes are split into socket writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cut {
+pub(crate) enum WriteSplit {
     /// Each step in one write.
     Whole,
-    /// In two writes at this byte, counted over everything that is sent.
+    /// Split into two writes at this offset, counted from the start of the transcript.
     At(usize),
     /// Byte by byte.
     EachByte,
     /// Everything in one write before the first answer is read.
     Together,
-    /// Each step in one write, after this pause.
+    /// One write per step, each after this delay.
     Typed(Duration),
 }
 
-/// The ports that stand for 9101, 9102 and 9103.
+/// The real ports that replace 9101, 9102 and 9103 in a transcript.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ports {
-    /// The node.
+pub(crate) struct TranscriptPorts {
+    /// The node's port.
     pub(crate) node: u16,
-    /// Its peer.
+    /// The port of the node's peer.
     pub(crate) peer: u16,
     /// A port where nobody listens.
-    pub(crate) dark: u16,
+    pub(crate) unused: u16,
 }
 
-impl Ports {
-    /// The true port for a written one.
+impl TranscriptPorts {
+    /// The real port for a port that is written in a transcript.
     fn of(&self, written: u16) -> u16 {
         match written {
             9101 => self.node,
             9102 => self.peer,
-            9103 => self.dark,
+            9103 => self.unused,
             other => panic!("port {other} stands for nobody; expected 9101, 9102 or 9103"),
         }
     }
 
-    /// `text` with true ports.
-    pub(crate) fn put_into(&self, text: &str) -> String {
-        // By marks in between, so that a true port that looks like a written one is not replaced again.
+    /// Replaces the written ports in `text` with the real ones.
+    pub(crate) fn substitute(&self, text: &str) -> String {
+        // Go through placeholders, so that a real port that looks like a written one is not replaced again.
         let marked = [":9101", ":9102", ":9103"].iter().zip(["\u{1}", "\u{2}", "\u{3}"]);
         let text = marked.fold(text.to_owned(), |text, (written, mark)| text.replace(written, mark));
-        let ports = [("\u{1}", self.node), ("\u{2}", self.peer), ("\u{3}", self.dark)];
+        let ports = [("\u{1}", self.node), ("\u{2}", self.peer), ("\u{3}", self.unused)];
         ports.iter().fold(text, |text, (mark, port)| text.replace(mark, &format!(":{port}")))
     }
 }
 
-/// Every transcript of a Markdown text. Panics on a line that is none of the forms above.
+/// Parses all transcripts in a Markdown document. Panics on invalid syntax.
 pub(crate) fn parse_all(markdown: &str) -> Vec<Transcript> {
     let mut found = Vec::new();
     let mut lines = markdown.lines();
@@ -125,10 +124,12 @@ pub(crate) fn parse_all(markdown: &str) -> Vec<Transcript> {
             );
         }
         let body: Vec<&str> = lines.by_ref().take_while(|line| *line != "```").collect();
-        let steps: Vec<Step> = body.iter().filter_map(|line| parse_step(&name, line)).collect();
-        let expects = |step: &Step| !matches!(step, Step::Send(_) | Step::SendAndFinish(_) | Step::Turn(..));
+        let steps: Vec<ScriptStep> = body.iter().filter_map(|line| parse_step(&name, line)).collect();
+        let expects = |step: &ScriptStep| {
+            !matches!(step, ScriptStep::Send(_) | ScriptStep::SendAndFinish(_) | ScriptStep::SwitchTo(..))
+        };
         assert!(steps.iter().any(expects), "transcript {name} expects nothing");
-        let turns = steps.iter().any(|step| matches!(step, Step::Turn(..)));
+        let turns = steps.iter().any(|step| matches!(step, ScriptStep::SwitchTo(..)));
         assert!(
             !turns || options.iter().any(|option| option == "uncut"),
             "transcript {name} has turns; expected `uncut`"
@@ -138,34 +139,34 @@ pub(crate) fn parse_all(markdown: &str) -> Vec<Transcript> {
     found
 }
 
-fn parse_step(name: &str, line: &str) -> Option<Step> {
+fn parse_step(name: &str, line: &str) -> Option<ScriptStep> {
     let after = |mark: &str| (line == mark).then_some("").or_else(|| line.strip_prefix(&format!("{mark} ")));
     if line.trim().is_empty() || line.starts_with('#') {
         return None;
     }
     if let Some(text) = after(">") {
-        return Some(Step::Send([bytes_of(text), b"\n".to_vec()].concat()));
+        return Some(ScriptStep::Send([bytes_of(text), b"\n".to_vec()].concat()));
     }
     if let Some(text) = after(">-") {
-        return Some(Step::Send(bytes_of(text)));
+        return Some(ScriptStep::Send(bytes_of(text)));
     }
     if let Some(text) = after(">|") {
-        return Some(Step::SendAndFinish(bytes_of(text)));
+        return Some(ScriptStep::SendAndFinish(bytes_of(text)));
     }
     if let Some(text) = after("@") {
         let turn = text.rsplit_once(' ').and_then(|(who, port)| Some((who, port.parse().ok()?)));
         let (who, port) = turn.unwrap_or_else(|| panic!("{name}: `{line}`; expected `@ who port`"));
-        return Some(Step::Turn(who.to_owned(), port));
+        return Some(ScriptStep::SwitchTo(who.to_owned(), port));
     }
     if let Some(text) = after("<~") {
-        return Some(Step::ExpectText(text.to_owned()));
+        return Some(ScriptStep::ExpectText(text.to_owned()));
     }
     if let Some(text) = after("<") {
         let json = serde_json::from_str(text);
-        return Some(Step::Expect(json.unwrap_or_else(|error| panic!("{name}: `{text}` is not JSON: {error}"))));
+        return Some(ScriptStep::Expect(json.unwrap_or_else(|error| panic!("{name}: `{text}` is not JSON: {error}"))));
     }
     assert_eq!(line, "= closed", "transcript {name}: not a step");
-    Some(Step::ExpectClosed)
+    Some(ScriptStep::ExpectClosed)
 }
 
 fn bytes_of(text: &str) -> Vec<u8> {
@@ -173,7 +174,7 @@ fn bytes_of(text: &str) -> Vec<u8> {
     escapes(escaped)
 }
 
-/// The bytes of a text with the escapes `\n`, `\r`, `\t`, `\0`, `\\` and `\xHH`. Other escapes stay as they are.
+/// Decodes the escapes `\n`, `\r`, `\t`, `\0`, `\\` and `\xHH`. Other escapes are left unchanged.
 pub(crate) fn escapes(text: &str) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut rest = text;
@@ -203,144 +204,144 @@ impl Transcript {
         self.options.iter().any(|found| found == option)
     }
 
-    /// This transcript with true ports.
-    pub(crate) fn with_ports(&self, ports: Ports) -> Transcript {
+    /// A copy of this transcript with the real ports.
+    pub(crate) fn with_ports(&self, ports: TranscriptPorts) -> Transcript {
         let bytes = |bytes: &[u8]| match std::str::from_utf8(bytes) {
-            Ok(text) => ports.put_into(text).into_bytes(),
+            Ok(text) => ports.substitute(text).into_bytes(),
             Err(_) => bytes.to_vec(),
         };
-        let step = |step: &Step| match step {
-            Step::Send(sent) => Step::Send(bytes(sent)),
-            Step::SendAndFinish(sent) => Step::SendAndFinish(bytes(sent)),
-            Step::Expect(json) => {
-                let text = ports.put_into(&json.to_string());
-                Step::Expect(serde_json::from_str(&text).expect("a port does not break JSON"))
+        let step = |step: &ScriptStep| match step {
+            ScriptStep::Send(sent) => ScriptStep::Send(bytes(sent)),
+            ScriptStep::SendAndFinish(sent) => ScriptStep::SendAndFinish(bytes(sent)),
+            ScriptStep::Expect(json) => {
+                let text = ports.substitute(&json.to_string());
+                ScriptStep::Expect(serde_json::from_str(&text).expect("a port does not break JSON"))
             }
-            Step::ExpectText(text) => Step::ExpectText(ports.put_into(text)),
-            Step::ExpectClosed => Step::ExpectClosed,
-            Step::Turn(who, port) => Step::Turn(who.clone(), ports.of(*port)),
+            ScriptStep::ExpectText(text) => ScriptStep::ExpectText(ports.substitute(text)),
+            ScriptStep::ExpectClosed => ScriptStep::ExpectClosed,
+            ScriptStep::SwitchTo(who, port) => ScriptStep::SwitchTo(who.clone(), ports.of(*port)),
         };
         Transcript { steps: self.steps.iter().map(step).collect(), ..self.clone() }
     }
 
-    /// How many bytes it sends.
+    /// The number of bytes that the transcript sends.
     pub(crate) fn sent_bytes(&self) -> usize {
-        let length = |step: &Step| match step {
-            Step::Send(bytes) | Step::SendAndFinish(bytes) => bytes.len(),
+        let length = |step: &ScriptStep| match step {
+            ScriptStep::Send(bytes) | ScriptStep::SendAndFinish(bytes) => bytes.len(),
             _ => 0,
         };
         self.steps.iter().map(length).sum()
     }
 
-    /// Replays it on a new connection; says what went otherwise.
-    pub(crate) fn replay(&self, port: u16, cut: Cut) -> Result<(), String> {
-        self.converse(port, cut).map_err(|error| format!("transcript {} ({cut:?}): {error}", self.name))
+    /// Replays the transcript on a new connection. The error describes the first mismatch.
+    pub(crate) fn replay(&self, port: u16, split: WriteSplit) -> Result<(), String> {
+        self.run_steps(port, split).map_err(|error| format!("transcript {} ({split:?}): {error}", self.name))
     }
 
-    fn converse(&self, port: u16, cut: Cut) -> Result<(), String> {
+    fn run_steps(&self, port: u16, split: WriteSplit) -> Result<(), String> {
         let mut names: BTreeMap<String, String> = BTreeMap::new();
         let mut sent = 0;
-        // Most have one connection, which has no name. In the order in which they were opened.
-        let mut speakers: Vec<Speaker> = Vec::new();
-        if !matches!(self.steps.first(), Some(Step::Turn(..))) {
-            speakers.push(Speaker::connect("", port)?);
+        // The connections, in the order in which they were opened. Most transcripts have a single unnamed one.
+        let mut conns: Vec<TranscriptConn> = Vec::new();
+        if !matches!(self.steps.first(), Some(ScriptStep::SwitchTo(..))) {
+            conns.push(TranscriptConn::connect("", port)?);
         }
         let mut turn = 0;
-        if cut == Cut::Together {
-            let all: Vec<u8> = self.steps.iter().filter_map(Step::bytes).flatten().copied().collect();
-            speakers[0].client.send(&all).map_err(|error| format!("sending: {error}"))?;
+        if split == WriteSplit::Together {
+            let all: Vec<u8> = self.steps.iter().filter_map(ScriptStep::bytes).flatten().copied().collect();
+            conns[0].client.send(&all).map_err(|error| format!("sending: {error}"))?;
         }
         for step in &self.steps {
-            if let Step::Turn(who, port) = step {
-                let known = speakers.iter().position(|speaker| speaker.who == *who && speaker.port == *port);
-                turn = known.unwrap_or(speakers.len());
+            if let ScriptStep::SwitchTo(who, port) = step {
+                let known = conns.iter().position(|conn| conn.who == *who && conn.port == *port);
+                turn = known.unwrap_or(conns.len());
                 if known.is_none() {
-                    speakers.push(Speaker::connect(who, *port)?);
+                    conns.push(TranscriptConn::connect(who, *port)?);
                 }
                 continue;
             }
-            let speaker = &mut speakers[turn];
-            let on = |error: String| if speaker.who.is_empty() { error } else { format!("{}: {error}", speaker.who) };
-            let client = &mut speaker.client;
+            let conn = &mut conns[turn];
+            let on = |error: String| if conn.who.is_empty() { error } else { format!("{}: {error}", conn.who) };
+            let client = &mut conn.client;
             match step {
-                Step::Send(bytes) | Step::SendAndFinish(bytes) => {
-                    if let Cut::Typed(pause) = cut {
+                ScriptStep::Send(bytes) | ScriptStep::SendAndFinish(bytes) => {
+                    if let WriteSplit::Typed(pause) = split {
                         super::wait::sleep(pause);
                     }
-                    if cut != Cut::Together {
-                        let named = put_names(bytes, &names);
-                        send_cut(client, &named, cut, sent).map_err(|error| on(format!("sending: {error}")))?;
+                    if split != WriteSplit::Together {
+                        let named = substitute_captures(bytes, &names);
+                        send_split(client, &named, split, sent).map_err(|error| on(format!("sending: {error}")))?;
                     }
                     sent += bytes.len();
-                    if matches!(step, Step::SendAndFinish(_)) {
+                    if matches!(step, ScriptStep::SendAndFinish(_)) {
                         client.finish();
-                        speaker.finished = true;
+                        conn.finished = true;
                     }
                 }
-                Step::Expect(json) => {
+                ScriptStep::Expect(json) => {
                     let line = next_line(client).map_err(on)?;
                     let value =
                         serde_json::from_str(&line).map_err(|error| on(format!("`{line}` is no JSON: {error}")))?;
-                    let json = take_names(json, &value, &mut names);
+                    let json = capture_values(json, &value, &mut names);
                     pattern::matches(&json, &value).map_err(|error| on(format!("{error}; the line was `{line}`")))?;
                 }
-                Step::ExpectText(text) => {
+                ScriptStep::ExpectText(text) => {
                     let line = next_line(client).map_err(on)?;
                     if !super::shell::matches(text, line.trim_end()) {
                         return Err(on(format!("expected `{text}`, got `{line}`")));
                     }
                 }
-                Step::ExpectClosed => {
+                ScriptStep::ExpectClosed => {
                     expect_closed(client).map_err(on)?;
-                    speaker.closed = true;
+                    conn.closed = true;
                 }
-                Step::Turn(..) => {}
+                ScriptStep::SwitchTo(..) => {}
             }
         }
         if self.has("stream") {
             return Ok(());
         }
-        for speaker in speakers.iter_mut().filter(|speaker| !speaker.closed) {
-            // What is left unsaid is left unsaid by the node too.
-            if !speaker.finished {
-                speaker.client.finish();
+        for conn in conns.iter_mut().filter(|conn| !conn.closed) {
+            // The node must send nothing beyond the transcript.
+            if !conn.finished {
+                conn.client.finish();
             }
-            expect_closed(&mut speaker.client).map_err(|error| format!("{}: {error}", speaker.who))?;
+            expect_closed(&mut conn.client).map_err(|error| format!("{}: {error}", conn.who))?;
         }
         Ok(())
     }
 }
 
-/// A connection of a transcript.
-struct Speaker {
+/// A client connection used while replaying a transcript.
+struct TranscriptConn {
     who: String,
     port: u16,
-    client: Client,
-    /// Its sending side is closed.
+    client: LineClient,
+    /// Whether the sending side is closed.
     finished: bool,
-    /// The node has closed it.
+    /// Whether the node has closed the connection.
     closed: bool,
 }
 
-impl Speaker {
-    fn connect(who: &str, port: u16) -> Result<Speaker, String> {
-        let client = Client::connect(port).map_err(|error| format!("{who}: connecting: {error}"))?;
-        Ok(Speaker { who: who.to_owned(), port, client, finished: false, closed: false })
+impl TranscriptConn {
+    fn connect(who: &str, port: u16) -> Result<TranscriptConn, String> {
+        let client = LineClient::connect(port).map_err(|error| format!("{who}: connecting: {error}"))?;
+        Ok(TranscriptConn { who: who.to_owned(), port, client, finished: false, closed: false })
     }
 }
 
-impl Step {
+impl ScriptStep {
     fn bytes(&self) -> Option<&Vec<u8>> {
         match self {
-            Step::Send(bytes) | Step::SendAndFinish(bytes) => Some(bytes),
+            ScriptStep::Send(bytes) | ScriptStep::SendAndFinish(bytes) => Some(bytes),
             _ => None,
         }
     }
 }
 
-/// Notes what stands where `expected` has `"<string:NAME>"` or `"<number:NAME>"`, and makes that a plain `"<string>"`
-/// or `"<number>"`. Names are of the outermost object, or one level below.
-fn take_names(expected: &Value, value: &Value, names: &mut BTreeMap<String, String>) -> Value {
+/// Captures the values at `"<string:NAME>"` and `"<number:NAME>"` in `names`, and returns the pattern with plain
+/// `"<string>"` and `"<number>"` instead.
+fn capture_values(expected: &Value, value: &Value, names: &mut BTreeMap<String, String>) -> Value {
     match (expected, value) {
         (Value::String(text), _) => {
             let inner = text.strip_prefix('<').and_then(|rest| rest.strip_suffix('>'));
@@ -356,28 +357,29 @@ fn take_names(expected: &Value, value: &Value, names: &mut BTreeMap<String, Stri
         }
         (Value::Object(fields), _) => {
             let named = |(key, field): (&String, &Value)| {
-                (key.clone(), take_names(field, value.get(key).unwrap_or(&Value::Null), names))
+                (key.clone(), capture_values(field, value.get(key).unwrap_or(&Value::Null), names))
             };
             Value::Object(fields.iter().map(named).collect())
         }
         (Value::Array(items), _) => {
-            let named = |(nth, item): (usize, &Value)| take_names(item, value.get(nth).unwrap_or(&Value::Null), names);
+            let named =
+                |(nth, item): (usize, &Value)| capture_values(item, value.get(nth).unwrap_or(&Value::Null), names);
             Value::Array(items.iter().enumerate().map(named).collect())
         }
         _ => expected.clone(),
     }
 }
 
-fn put_names(bytes: &[u8], names: &BTreeMap<String, String>) -> Vec<u8> {
+fn substitute_captures(bytes: &[u8], names: &BTreeMap<String, String>) -> Vec<u8> {
     let Ok(text) = std::str::from_utf8(bytes) else { return bytes.to_vec() };
     names.iter().fold(text.to_owned(), |text, (name, value)| text.replace(&format!("${name}"), value)).into_bytes()
 }
 
-/// Sends a step whose first byte is the byte `before` of the whole transcript.
-fn send_cut(client: &mut Client, bytes: &[u8], cut: Cut, before: usize) -> std::io::Result<()> {
-    match cut {
-        Cut::EachByte => bytes.iter().try_for_each(|byte| client.send(&[*byte])),
-        Cut::At(at) if at > before && at < before + bytes.len() => {
+/// Sends one step's bytes, split as requested. `before` is the number of bytes that the transcript has already sent.
+fn send_split(client: &mut LineClient, bytes: &[u8], split: WriteSplit, before: usize) -> std::io::Result<()> {
+    match split {
+        WriteSplit::EachByte => bytes.iter().try_for_each(|byte| client.send(&[*byte])),
+        WriteSplit::At(at) if at > before && at < before + bytes.len() => {
             let (head, tail) = bytes.split_at(at - before);
             client.send(head)?;
             client.send(tail)
@@ -386,21 +388,21 @@ fn send_cut(client: &mut Client, bytes: &[u8], cut: Cut, before: usize) -> std::
     }
 }
 
-fn next_line(client: &mut Client) -> Result<String, String> {
+fn next_line(client: &mut LineClient) -> Result<String, String> {
     match client.line_within(DEADLINE) {
-        Line::Text(text) => Ok(text),
-        Line::Closed => Err("the node closed the connection where a line was expected".to_owned()),
-        Line::Nothing => Err(format!("no line within {DEADLINE:?}")),
+        LineRead::Text(text) => Ok(text),
+        LineRead::Closed => Err("the node closed the connection where a line was expected".to_owned()),
+        LineRead::TimedOut => Err(format!("no line within {DEADLINE:?}")),
     }
 }
 
-fn expect_closed(client: &mut Client) -> Result<(), String> {
+fn expect_closed(client: &mut LineClient) -> Result<(), String> {
     match client.line_within(DEADLINE) {
-        Line::Closed => Ok(()),
-        Line::Text(text) => Err(format!("expected the end of the connection, got the line `{text}`")),
-        Line::Nothing => Err(format!("the node does not close the connection within {DEADLINE:?}")),
+        LineRead::Closed => Ok(()),
+        LineRead::Text(text) => Err(format!("expected the end of the connection, got the line `{text}`")),
+        LineRead::TimedOut => Err(format!("the node does not close the connection within {DEADLINE:?}")),
     }
 }
 
-/// How long a test waits to see that nothing comes. Longer than any delay that the protocol has.
+/// How long a test waits to confirm that no message arrives. It exceeds every delay in the protocol.
 pub(crate) const QUIET: Duration = Duration::from_millis(400);

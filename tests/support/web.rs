@@ -1,4 +1,4 @@
-//! HTTP for both ends of a connection. It shares no code with the node.
+//! A minimal HTTP client and server for tests, independent of the node's HTTP code.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -12,18 +12,18 @@ use super::process::succeeds;
 
 /// A request or a response.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Message {
+pub(crate) struct HttpMessage {
     /// The request line or the status line.
     pub(crate) line: String,
-    /// 0 in a request.
+    /// The status code, or 0 in a request.
     pub(crate) status: u16,
-    /// Names are in lower case, here and in the trailers.
+    /// The header fields. Header and trailer names are in lower case.
     pub(crate) fields: Vec<(String, String)>,
     pub(crate) body: Vec<u8>,
     pub(crate) trailers: Vec<(String, String)>,
 }
 
-impl Message {
+impl HttpMessage {
     /// The first value of a field.
     pub(crate) fn field(&self, name: &str) -> Option<&str> {
         self.fields.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
@@ -48,17 +48,17 @@ impl Message {
     }
 }
 
-/// Either end of an HTTP connection. It reads strictly: whatever RFC 9112 forbids a sender to do with the framing is an
-/// error of the kind `InvalidData`.
-pub(crate) struct Wire<S = TcpStream>(pub(crate) BufReader<S>);
+/// A client or server HTTP connection. Parsing is strict: any framing that RFC 9112 forbids a sender to use gives an
+/// `InvalidData` error.
+pub(crate) struct HttpConn<S = TcpStream>(pub(crate) BufReader<S>);
 
-impl Wire {
-    pub(crate) fn new(socket: TcpStream) -> Wire {
-        // Some systems refuse options once the peer has gone. The next read then reports the closed connection.
+impl HttpConn {
+    pub(crate) fn new(socket: TcpStream) -> HttpConn {
+        // Some systems reject socket options once the peer has disconnected. The next read reports that.
         let _ = socket.set_nodelay(true);
         let _ = socket.set_read_timeout(Some(DEADLINE));
         let _ = socket.set_write_timeout(Some(DEADLINE));
-        Wire(BufReader::new(socket))
+        HttpConn(BufReader::new(socket))
     }
 
     pub(crate) fn socket(&self) -> &TcpStream {
@@ -71,7 +71,7 @@ impl Wire {
     }
 }
 
-impl<S: Read + Write> Wire<S> {
+impl<S: Read + Write> HttpConn<S> {
     pub(crate) fn try_send(&mut self, bytes: impl AsRef<[u8]>) -> io::Result<()> {
         self.0.get_mut().write_all(bytes.as_ref())?;
         self.0.get_mut().flush()
@@ -82,37 +82,37 @@ impl<S: Read + Write> Wire<S> {
         self.try_send(bytes).unwrap();
     }
 
-    /// Reads a head, and leaves the body.
+    /// Reads the start line and headers, but not the body.
     #[track_caller]
-    pub(crate) fn head(&mut self) -> Message {
+    pub(crate) fn head(&mut self) -> HttpMessage {
         self.try_head().unwrap()
     }
 
     #[track_caller]
-    pub(crate) fn message(&mut self) -> Message {
+    pub(crate) fn message(&mut self) -> HttpMessage {
         self.try_message().unwrap()
     }
 
-    /// Reads a response, with its body if it has a length: a stream of events has no end.
+    /// Reads a response. The body is only read if it has a Content-Length, because an event stream never ends.
     #[track_caller]
-    pub(crate) fn response(&mut self) -> Message {
+    pub(crate) fn response(&mut self) -> HttpMessage {
         let head = self.head();
         assert!(head.line.starts_with("HTTP/1.1 "), "not a response: {head:?}");
         if head.field("content-length").is_some() { self.body(head).unwrap() } else { head }
     }
 
-    pub(crate) fn try_head(&mut self) -> io::Result<Message> {
+    pub(crate) fn try_head(&mut self) -> io::Result<HttpMessage> {
         let line = self.line()?;
         let status = line.strip_prefix("HTTP/1.").and_then(|rest| rest.get(2..5)?.parse().ok()).unwrap_or(0);
-        Ok(Message { line, status, fields: self.fields()?, ..Message::default() })
+        Ok(HttpMessage { line, status, fields: self.fields()?, ..HttpMessage::default() })
     }
 
-    pub(crate) fn try_message(&mut self) -> io::Result<Message> {
+    pub(crate) fn try_message(&mut self) -> io::Result<HttpMessage> {
         self.try_head().and_then(|head| self.body(head))
     }
 
-    /// Reads the body that belongs to a head.
-    pub(crate) fn body(&mut self, mut message: Message) -> io::Result<Message> {
+    /// Reads the body of a message whose headers have been read.
+    pub(crate) fn body(&mut self, mut message: HttpMessage) -> io::Result<HttpMessage> {
         let is_response = message.line.starts_with("HTTP/");
         match (&*message.values("transfer-encoding").to_lowercase(), &*message.values("content-length")) {
             _ if is_response && matches!(message.status, 100..200 | 204 | 304) => {}
@@ -130,7 +130,7 @@ impl<S: Read + Write> Wire<S> {
         Ok(message)
     }
 
-    /// The next chunk, or `None` where the trailers begin.
+    /// Reads the next chunk. Returns `None` after the last one.
     pub(crate) fn chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
         let size = number(self.line()?.split(';').next().unwrap_or_default(), 16)?;
         if size == 0 {
@@ -146,7 +146,7 @@ impl<S: Read + Write> Wire<S> {
         if read as u64 == count { Ok(bytes) } else { Err(ErrorKind::UnexpectedEof.into()) }
     }
 
-    /// What comes until the peer closes or resets the connection, which it must do.
+    /// Reads the remaining data. Panics unless the peer then closes or resets the connection.
     #[track_caller]
     pub(crate) fn rest(&mut self) -> String {
         let mut rest = Vec::new();
@@ -187,40 +187,41 @@ fn invalid(what: &str) -> io::Error {
 }
 
 /// Connects and sends these bytes.
-pub(crate) fn send(port: u16, bytes: impl AsRef<[u8]>) -> Wire {
-    let mut wire = Wire::new(TcpStream::connect(("127.0.0.1", port)).unwrap());
+pub(crate) fn send(port: u16, bytes: impl AsRef<[u8]>) -> HttpConn {
+    let mut wire = HttpConn::new(TcpStream::connect(("127.0.0.1", port)).unwrap());
     wire.send(bytes);
     wire
 }
 
-/// The text of a request. `what`: method and target. `fields`: lines such as `Accept: text/html`.
-pub(crate) fn text_of(what: &str, fields: &[&str], body: &str) -> String {
+/// Formats an HTTP request. `what` is the method and target, and `fields` are header lines such as `Accept: text/html`.
+pub(crate) fn request_text(what: &str, fields: &[&str], body: &str) -> String {
     let host = (!fields.iter().any(|field| field.starts_with("Host:"))).then_some(&"Host: localhost");
     let fields: String = fields.iter().chain(host).map(|field| format!("{field}\r\n")).collect();
     format!("{what} HTTP/1.1\r\n{fields}Content-Length: {}\r\n\r\n{body}", body.len())
 }
 
-/// One request on a connection of its own.
-pub(crate) fn request(port: u16, what: &str, fields: &[&str], body: &str) -> Message {
-    send(port, text_of(what, fields, body)).response()
+/// Sends one request on a new connection, and returns the response.
+pub(crate) fn request(port: u16, what: &str, fields: &[&str], body: &str) -> HttpMessage {
+    send(port, request_text(what, fields, body)).response()
 }
 
-pub(crate) fn get(port: u16, target: &str) -> Message {
+pub(crate) fn get(port: u16, target: &str) -> HttpMessage {
     request(port, &format!("GET {target}"), &[], "")
 }
 
-/// The same where nobody may listen yet.
-pub(crate) fn try_get(port: u16, target: &str) -> io::Result<Message> {
-    let mut wire = Wire::new(TcpStream::connect(("127.0.0.1", port))?);
-    wire.try_send(text_of(&format!("GET {target}"), &[], ""))?;
+/// Like `get`, for a port on which nothing may be listening yet.
+pub(crate) fn try_get(port: u16, target: &str) -> io::Result<HttpMessage> {
+    let mut wire = HttpConn::new(TcpStream::connect(("127.0.0.1", port))?);
+    wire.try_send(request_text(&format!("GET {target}"), &[], ""))?;
     wire.try_message()
 }
 
-pub(crate) fn post(port: u16, target: &str, body: &Value) -> Message {
+pub(crate) fn post(port: u16, target: &str, body: &Value) -> HttpMessage {
     request(port, &format!("POST {target}"), &[], &body.to_string())
 }
 
-/// What a script prints in the Python of the system, which has the modules of its packages.
+/// Runs a script with the system's Python, which has the modules of the distribution's packages, and returns its
+/// output.
 pub(crate) fn python(script: &str, args: &[&str]) -> String {
     succeeds(std::process::Command::new("/usr/bin/python3").args(["-c", script]).args(args)).trim().to_owned()
 }

@@ -1,22 +1,22 @@
-//! `node admin backup`, `node admin restore`, and plain copies of a state directory that are put back.
+//! Tests `node admin backup`, `node admin restore`, and restoring a plain copy of a state directory.
 
 use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::support::farm::Master;
-use crate::support::group::Masters;
-use crate::support::keys::Keys;
+use crate::support::farm::TestMaster;
+use crate::support::group::MasterGroup;
+use crate::support::keys::TestSecret;
 use crate::support::process::{EXIT_STATE_IN_USE, NodeProcess};
-use crate::support::site::Site;
+use crate::support::site::SecuredDir;
 use crate::support::{wait_for, wait_until};
 
 const TIMES: [&str; 6] = ["--interval", "0.2", "--timeout", "3", "--expect", "3"];
 
 #[test]
 fn a_lone_master_is_restored_with_its_jobs_and_values_and_gives_out_new_ids() {
-    let site = Site::new();
-    let mut master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let mut master = TestMaster::start(&[]);
     let to = master.address();
     let place = master.directory().display().to_string();
     let saved = master.submit("sleep", json!({}));
@@ -39,12 +39,12 @@ fn a_lone_master_is_restored_with_its_jobs_and_values_and_gives_out_new_ids() {
 
 #[test]
 fn a_backup_that_fails_leaves_the_earlier_one_and_a_restore_names_a_bad_file() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     fs::write(site.path("saved.tar"), "earlier").unwrap();
     let ephemeral = NodeProcess::start(&[]);
     site.fails(&format!("backup --to {} saved.tar", ephemeral.address()), 1, "stores nothing");
-    let keys = Keys::new();
-    let protected = Master::start(&["--secret-file", &keys.path]);
+    let keys = TestSecret::new();
+    let protected = TestMaster::start(&["--secret-file", &keys.path]);
     let token = keys.file("token", &keys.token(mutirao::TokenRole::Client, &[]));
     site.fails(&format!("backup --to {} --token-file {token} saved.tar", protected.address()), 1, "admin");
     assert_eq!(fs::read_to_string(site.path("saved.tar")).unwrap(), "earlier");
@@ -52,7 +52,7 @@ fn a_backup_that_fails_leaves_the_earlier_one_and_a_restore_names_a_bad_file() {
     assert!(!site.path("state").exists());
 }
 
-fn submit_copied(masters: &Masters, key: &str) -> Value {
+fn submit_replicated(masters: &MasterGroup, key: &str) -> Value {
     let request = json!({"TASK": "SUBMIT", "SERVICE": "sleep", "KEY": key, "COPIES": 2});
     wait_for("a second master", || Some(masters.ask(0, &request)["JOB_ID"].clone()).filter(Value::is_string))
 }
@@ -60,18 +60,18 @@ fn submit_copied(masters: &Masters, key: &str) -> Value {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_master_that_is_restored_from_a_plain_copy_takes_its_newer_jobs_back() {
-    let mut masters = Masters::started(3, &TIMES);
+    let mut masters = MasterGroup::started(3, &TIMES);
     masters.kill(0);
     let copy = masters.copy(0);
     masters.start(0);
-    let job = submit_copied(&masters, "invoice");
+    let job = submit_replicated(&masters, "invoice");
     masters.kill(0);
     masters.restore(0, &copy);
     masters.start(0);
     wait_until("the job to be back", || masters.ask(0, &json!({"TASK": "JOBS"}))["QUEUED"] == 1);
     masters.kill(0);
     masters.start(0);
-    assert_eq!(submit_copied(&masters, "invoice"), job);
+    assert_eq!(submit_replicated(&masters, "invoice"), job);
     let why = || masters.ask(0, &json!({"TASK": "WHY", "JOB_ID": job})).to_string();
     wait_until("the job to have a copy", || why().contains("has a copy"));
 }
@@ -79,12 +79,12 @@ fn a_master_that_is_restored_from_a_plain_copy_takes_its_newer_jobs_back() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_restored_majority_waits_for_the_master_with_the_newest_ledger() {
-    let mut masters = Masters::started(3, &["--interval", "0.2", "--expect", "3"]);
+    let mut masters = MasterGroup::started(3, &["--interval", "0.2", "--expect", "3"]);
     (0..3).for_each(|nth| masters.kill(nth));
     let copies = [masters.copy(0), masters.copy(1)];
     (0..3).for_each(|nth| masters.start(nth));
     masters.wait_voters(3);
-    // With only two masters, the setting is confirmed only when it is on the disk of the last one.
+    // With only two masters running, the setting cannot be committed without reaching the last master's disk.
     masters.kill(0);
     masters.wait_leader();
     assert_eq!(masters.set(2, "capacity", 77)["RESPONSE"], "OK");
@@ -101,7 +101,7 @@ fn a_restored_majority_waits_for_the_master_with_the_newest_ledger() {
     assert_eq!(masters.wait_leader(), 2);
     assert_eq!(masters.get(0, "capacity"), 77);
 
-    // The two have caught up, so they are a majority again, also after a restart.
+    // The two restored masters have caught up, so they form a majority again, even after a restart.
     let has_caught_up = |nth: usize| masters.node(nth).process.stderr.text().contains("takes part in elections again");
     wait_until("both to catch up", || (0..2).all(has_caught_up));
     masters.kill(2);
@@ -114,7 +114,7 @@ fn a_restored_majority_waits_for_the_master_with_the_newest_ledger() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_copy_from_before_the_group_grew_joins_the_group_and_does_not_lead_beside_it() {
-    let mut masters = Masters::new(3, &TIMES[..4]);
+    let mut masters = MasterGroup::new(3, &TIMES[..4]);
     masters.start(0);
     assert_eq!(masters.set(0, "capacity", 11)["RESPONSE"], "OK");
     masters.kill(0);
@@ -133,7 +133,7 @@ fn a_copy_from_before_the_group_grew_joins_the_group_and_does_not_lead_beside_it
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_restored_master_keeps_the_ledger_when_the_other_one_leaves() {
-    let mut masters = Masters::started(2, &["--expect", "2"]);
+    let mut masters = MasterGroup::started(2, &["--expect", "2"]);
     assert_eq!(masters.set(0, "capacity", 77)["RESPONSE"], "OK");
     masters.kill(1);
     let copy = masters.copy(1);

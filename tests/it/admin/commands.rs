@@ -1,13 +1,13 @@
-//! The commands and options for secrets, tokens and certificates.
+//! Tests the commands and options that manage secrets, tokens and certificates.
 
 use std::fs;
 
 use crate::support::process::succeeds;
-use crate::support::site::Site;
+use crate::support::site::SecuredDir;
 
 #[test]
 fn secrets_and_keys_are_private_and_never_overwritten() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let files = ["secret", "certs/ca.key", "certs/localhost.key", "certs/client.key"].map(|name| site.path(name));
     let contents = || files.each_ref().map(|path| fs::read(path).unwrap());
     let before = contents();
@@ -29,8 +29,8 @@ fn secrets_and_keys_are_private_and_never_overwritten() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn senseless_options_are_refused_without_showing_secrets() {
-    let site = Site::new();
+fn invalid_options_are_refused_without_showing_secrets() {
+    let site = SecuredDir::new();
     let token = site.token("client", "--role client");
     fs::write(site.path("a.toml"), "port = 0\nallow-open = '127.0.0.0/33'\nsecret-file = 'secret'").unwrap();
     fs::write(site.path("b.toml"), "port = 0\nredis_url = 'redis://:hunter2@localhost'").unwrap();
@@ -56,16 +56,16 @@ fn senseless_options_are_refused_without_showing_secrets() {
         ("token --secret-file secret --role client --method a.b.c", "pattern"),
         ("token --secret-file secret --role client --ttl 4000d", "3650 days"),
     ] {
-        let said = site.fails(line, 2, expected);
-        assert!(!said.contains("hunter2") && !said.contains(&token), "{said}");
+        let output = site.fails(line, 2, expected);
+        assert!(!output.contains("hunter2") && !output.contains(&token), "{output}");
     }
     let help = succeeds(site.command("master --help").env("NODE_REDIS_URL", "redis://:hunter2@localhost"));
     assert!(help.contains("NODE_REDIS_URL") && !help.contains("hunter2"));
 }
 
 #[test]
-fn every_command_shows_its_token_and_gives_up_when_it_is_refused() {
-    let site = Site::new();
+fn every_command_sends_its_token_and_exits_if_it_is_refused() {
+    let site = SecuredDir::new();
     let token = site.token("client", "--role client");
     site.token("worker", "--role worker --ttl 90d");
     site.token("old", "--role admin");
@@ -100,11 +100,11 @@ fn every_command_shows_its_token_and_gives_up_when_it_is_refused() {
 }
 
 #[test]
-fn a_running_command_goes_on_with_a_replaced_token() {
+fn a_running_command_continues_with_a_replaced_token() {
     use std::io::{BufRead, BufReader, Write};
     use std::process::Stdio;
 
-    let site = Site::new();
+    let site = SecuredDir::new();
     let master = site.node("--secret-file secret");
     let to = master.address();
     let id = mutirao::inspect(&mutirao::Token::new(site.token("mine", "--role client"))).unwrap().id;

@@ -1,4 +1,4 @@
-//! Tokens and certificates that are renewed while processes run, and the warnings before they expire.
+//! Tests renewing tokens and certificates in running processes, and the warnings before they expire.
 
 use std::fs;
 use std::time::UNIX_EPOCH;
@@ -7,8 +7,8 @@ use base64::prelude::*;
 use serde_json::{Value, json};
 
 use crate::support::keys::{bearer, sign};
-use crate::support::process::{Process, exits};
-use crate::support::site::{Site, says};
+use crate::support::process::{TestProcess, exits};
+use crate::support::site::{SecuredDir, wait_for_stderr};
 use crate::support::web::{get, request};
 use crate::support::{NodeProcess, wait_for, wait_until};
 
@@ -20,15 +20,15 @@ fn now() -> u64 {
 }
 
 /// Writes a token that was issued a day ago, and expires in this many seconds.
-fn old_token(site: &Site, file: &str, role: &str, left: u64) {
+fn old_token(site: &SecuredDir, file: &str, role: &str, left: u64) {
     let claims = json!({"role": role, "sub": "lab", "iat": now() - 24 * HOUR, "exp": now() + left});
     let text = [json!({"alg": "HS256"}), claims].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
     let signature = sign(fs::read_to_string(site.path("secret")).unwrap().trim(), &text);
     fs::write(site.path(file), format!("{text}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature))).unwrap();
 }
 
-/// Replaces a certificate of the site by one that expires in an hour.
-fn old_certificate(site: &Site, name: &str) {
+/// Replaces the certificate `name` with one that expires in an hour.
+fn old_certificate(site: &SecuredDir, name: &str) {
     let read = |file: &str| fs::read_to_string(site.path(&format!("certs/{file}"))).unwrap();
     let authority = pem_subject_params(&read("ca.pem"));
     let issuer = rcgen::Issuer::new(authority, rcgen::KeyPair::from_pem(&read("ca.key")).unwrap());
@@ -38,11 +38,11 @@ fn old_certificate(site: &Site, name: &str) {
     fs::write(site.path(&format!("certs/{name}.pem")), params.signed_by(&key, &issuer).unwrap().pem()).unwrap();
 }
 
-/// Parameters with the name of a certificate from `node admin cert`, which is only a common name.
+/// Builds parameters with the same subject as a certificate from `node admin cert`. That subject is only a common name.
 fn pem_subject_params(pem: &str) -> rcgen::CertificateParams {
     use rustls::pki_types::pem::PemObject;
     let der = rustls::pki_types::CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
-    // The object id of the common name, and the tag of a string.
+    // Search for the commonName OID followed by the UTF8String tag.
     let at = der.windows(4).position(|bytes| bytes == [0x55, 4, 3, 0x0C]).unwrap() + 4;
     let mut params = rcgen::CertificateParams::default();
     params
@@ -51,8 +51,8 @@ fn pem_subject_params(pem: &str) -> rcgen::CertificateParams {
     params
 }
 
-/// The details of the warnings and problems about expiry.
-fn warnings(site: &Site, node: &NodeProcess, access: &str) -> Vec<String> {
+/// Runs `node doctor`, and returns the details of its findings about expiring credentials.
+fn warnings(site: &SecuredDir, node: &NodeProcess, access: &str) -> Vec<String> {
     let output = site.command(&format!("doctor {} --json --patience 30 {access}", node.address())).output().unwrap();
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     let findings = report["FINDINGS"].as_array().unwrap().iter();
@@ -60,21 +60,21 @@ fn warnings(site: &Site, node: &NodeProcess, access: &str) -> Vec<String> {
     warnings.map(|it| it["DETAIL"].as_str().unwrap().to_owned()).collect()
 }
 
-fn wait_warnings(site: &Site, node: &NodeProcess, access: &str, expected: &[&str]) {
+fn wait_warnings(site: &SecuredDir, node: &NodeProcess, access: &str, expected: &[&str]) {
     wait_until(&format!("the warnings are {expected:?}"), || {
         let found = warnings(site, node, access);
         found.len() == expected.len() && expected.iter().all(|text| found.iter().any(|it| it.contains(text)))
     });
 }
 
-fn count(process: &Process, text: &str) -> usize {
+fn count(process: &TestProcess, text: &str) -> usize {
     process.stderr.text().matches(text).count()
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_moves_its_connection_to_a_new_token_and_survives_wrong_ones() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let master = site.node(SECRET);
     let to = format!("--to {} {SECRET}", master.address());
     old_token(&site, "token", "worker", 2 * HOUR);
@@ -88,9 +88,9 @@ fn a_worker_moves_its_connection_to_a_new_token_and_survives_wrong_ones() {
     assert_eq!(master.ask(r#"{"TASK":"DOCTOR","EXPIRY":true}"#)["CREDENTIALS"], json!([]), "strangers get no names");
 
     fs::write(site.path("token"), "").unwrap();
-    says(&worker.process, "is not a JWT");
-    Site::new().token(site.path("token").to_str().unwrap(), "--role worker");
-    says(&worker.process, "a node refuses the new token");
+    wait_for_stderr(&worker.process, "is not a JWT");
+    SecuredDir::new().token(site.path("token").to_str().unwrap(), "--role worker");
+    wait_for_stderr(&worker.process, "a node refuses the new token");
     site.ok(&format!("submit {to} --wait system.echo 1"));
 
     site.token("token", "--role worker");
@@ -104,19 +104,19 @@ fn a_worker_moves_its_connection_to_a_new_token_and_survives_wrong_ones() {
 
 #[test]
 fn a_worker_whose_token_has_expired_says_so_and_comes_back() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let master = site.node(SECRET);
     old_token(&site, "token", "worker", 0);
     let worker = site.node(&format!("worker --master {} --token-file token", master.address()));
-    says(&worker.process, "the token of this process (token) expired at");
-    says(&worker.process, "it refuses this node");
+    wait_for_stderr(&worker.process, "the token of this process (token) expired at");
+    wait_for_stderr(&worker.process, "it refuses this node");
     site.token("token", "--role worker");
     site.ok(&format!("submit --to {} {SECRET} --wait system.echo 1", master.address()));
 }
 
 #[test]
-fn a_worker_of_the_library_follows_its_file() {
-    let site = Site::new();
+fn a_library_worker_reloads_its_token_file() {
+    let site = SecuredDir::new();
     let master = site.node(SECRET);
     let worker =
         || mutirao::Worker::new().master(master.address()).name("w").ephemeral().token_file(site.path("token")).start();
@@ -130,7 +130,7 @@ fn a_worker_of_the_library_follows_its_file() {
 
 #[test]
 fn a_neighbour_renews_its_token_on_its_open_connections() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let alpha = site.node(SECRET);
     old_token(&site, "token", "neighbour", HOUR);
     fs::copy(site.path("token"), site.path("first")).unwrap();
@@ -145,7 +145,7 @@ fn a_neighbour_renews_its_token_on_its_open_connections() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn one_doctor_sees_the_certificate_of_a_worker_at_another_master_until_it_is_renewed() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let tls = |name: &str| format!("--tls-ca certs/ca.pem --tls-cert certs/{name}.pem --tls-key certs/{name}.key");
     let first = site.node(&format!("{SECRET} {}", tls("localhost")));
     let second = site.node(&format!("{SECRET} {} --peer {}", tls("localhost"), first.address()));
@@ -154,15 +154,15 @@ fn one_doctor_sees_the_certificate_of_a_worker_at_another_master_until_it_is_ren
     let worker = site.node(&format!("worker --master {} --name w {SECRET} {}", second.address(), tls("worker")));
     let access = format!("{SECRET} {}", tls("client"));
     wait_warnings(&site, &first, &access, &["the certificate of worker w expires in"]);
-    says(&worker.process, "the certificate of this process (certs/worker.pem) expires in");
-    says(&second.process, "the certificate of worker w expires in");
+    wait_for_stderr(&worker.process, "the certificate of this process (certs/worker.pem) expires in");
+    wait_for_stderr(&second.process, "the certificate of worker w expires in");
     fs::write(site.path("certs/worker.pem"), lasting).unwrap();
     wait_warnings(&site, &first, &access, &[]);
 }
 
 #[test]
 fn the_token_and_the_certificate_of_a_proxy_show_at_its_registry_and_in_its_metrics() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let master = site.node(SECRET);
     old_token(&site, "token", "client", HOUR);
     old_certificate(&site, "localhost");
@@ -170,7 +170,7 @@ fn the_token_and_the_certificate_of_a_proxy_show_at_its_registry_and_in_its_metr
     let mut plain = site.spawn(&line);
     let port = plain.logged_port("proxy listening on");
     assert!(get(port, "/proxy/metrics").text().contains(r#"expires_soon{kind="TOKEN",holder="the proxy"} 1"#));
-    says(&plain, "the token of this process (token) expires in");
+    wait_for_stderr(&plain, "the token of this process (token) expires in");
     plain.kill();
     let _proxy = site.spawn(&format!("{line} --tls-cert certs/localhost.pem --tls-key certs/localhost.key"));
     wait_warnings(&site, &master, SECRET, &["the token of the proxy at", "the certificate of the proxy at"]);
@@ -178,7 +178,7 @@ fn the_token_and_the_certificate_of_a_proxy_show_at_its_registry_and_in_its_metr
 
 #[test]
 fn a_command_outlives_its_first_token_and_warns_of_a_damaged_file() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let master = site.node(SECRET);
     let to = format!("--to {}", master.address());
     site.token("token", "--role client");
@@ -195,21 +195,21 @@ fn a_command_outlives_its_first_token_and_warns_of_a_damaged_file() {
     site.ok(&format!("token revoke first {to} {SECRET}"));
     hears("renewed");
     fs::write(site.path("token"), "half").unwrap();
-    says(&watcher, "warning: token: ");
+    wait_for_stderr(&watcher, "warning: token: ");
     hears("kept");
 }
 
 #[test]
 fn a_new_token_says_when_it_expires() {
-    let site = Site::new();
-    let (token, said) = exits(0, &mut site.command(&format!("token {SECRET} --role worker")));
-    assert!(token.lines().count() == 1 && said.contains("valid until: 2"), "{said}");
+    let site = SecuredDir::new();
+    let (token, output) = exits(0, &mut site.command(&format!("token {SECRET} --role worker")));
+    assert!(token.lines().count() == 1 && output.contains("valid until: 2"), "{output}");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn top_tells_of_the_token_of_a_worker_that_expires_soon() {
-    let site = Site::new();
+fn top_warns_about_a_worker_token_that_expires_soon() {
+    let site = SecuredDir::new();
     let master = site.node(SECRET);
     old_token(&site, "old.token", "worker", 2 * HOUR - 60);
     let _worker = site.spawn(&format!("worker --name w --master {} --token-file old.token", master.address()));

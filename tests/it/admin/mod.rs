@@ -3,11 +3,11 @@
 #[cfg(unix)]
 mod backup;
 mod commands;
+#[cfg(unix)]
+mod encryption;
 mod expiry;
 mod neighbours;
 mod permissions;
-#[cfg(unix)]
-mod sealed;
 #[cfg(target_os = "linux")]
 mod setup;
 mod tls;

@@ -1,4 +1,4 @@
-//! Two clusters with different secrets lend to each other. Alpha issues the token, and beta calls with it.
+//! Two clusters with different secrets lend to each other. Alpha issues the token, and beta connects with it.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 
 use crate::support::keys::sign;
 use crate::support::ports::free_port;
-use crate::support::process::Process;
-use crate::support::server::Server;
-use crate::support::site::{Site, says};
+use crate::support::process::TestProcess;
+use crate::support::server::TestServer;
+use crate::support::site::{SecuredDir, wait_for_stderr};
 use crate::support::wait::wait_within;
 use crate::support::{DEADLINE, NodeProcess, wait_for, wait_until, watch};
 
@@ -19,42 +19,43 @@ const SECRET: &str = "--secret-file secret";
 const TLS: &str = "--tls-ca certs/ca.pem --tls-cert certs/localhost.pem --tls-key certs/localhost.key";
 const LONG_JOB: &str = r#"sleep.run {"ms":500000}"#;
 
-/// A cluster with one master, which stores its state.
-struct Lab {
-    site: Site,
+/// A cluster with a single master that persists its state.
+struct NeighbourCluster {
+    site: SecuredDir,
     master: NodeProcess,
     /// The command line of the master.
     line: String,
-    /// The credentials of its workers and clients, and of the master.
+    /// The credential options used by the cluster's master, workers and clients.
     access: String,
 }
 
-impl Lab {
-    fn start(site: Site, name: &str, access: &str, options: &str) -> Lab {
+impl NeighbourCluster {
+    fn start(site: SecuredDir, name: &str, access: &str, options: &str) -> NeighbourCluster {
         let (master, line) = wait_for("a free port", || {
             let port = free_port();
             let line = format!("--name {name} --port {port} --data-dir data --durability os {access} {options}");
             Some((NodeProcess::listening(site.spawn(&line), port)?, line))
         });
-        Lab { site, master, line, access: access.to_owned() }
+        NeighbourCluster { site, master, line, access: access.to_owned() }
     }
 
-    fn alpha(access: &str) -> Lab {
-        Lab::start(Site::new(), "alpha", access, "")
+    fn alpha(access: &str) -> NeighbourCluster {
+        NeighbourCluster::start(SecuredDir::new(), "alpha", access, "")
     }
 
-    /// Starts beta with a token that has these options, and with these further parts of `--neighbour`.
-    fn invite(&self, token: &str, access: &str, parts: &str) -> Lab {
+    /// Starts the cluster beta as a neighbour of this one. `token` holds the options of its token, and `parts` is
+    /// appended to its `--neighbour` option.
+    fn invite(&self, token: &str, access: &str, parts: &str) -> NeighbourCluster {
         self.issue(token);
         let option = format!("--neighbour {},token-file={}{parts}", self.master.address(), self.file("beta.token"));
-        Lab::start(Site::new(), "beta", access, &option)
+        NeighbourCluster::start(SecuredDir::new(), "beta", access, &option)
     }
 
-    /// Starts beta behind a firewall that lets no HTTP through, until this lab has a file `open`.
-    fn invite_without_files(&self) -> Lab {
+    /// Starts beta behind a proxy that blocks HTTP until a file named `open` exists in this cluster's directory.
+    fn invite_without_files(&self) -> NeighbourCluster {
         self.issue("--method shell.*");
         let open = self.site.path("open");
-        let filter = Server::forwarding(free_port(), self.master.port, move |_, mut source, mut sink| {
+        let filter = TestServer::forwarding(free_port(), self.master.port, move |_, mut source, mut sink| {
             let mut first = [0];
             if source.peek(&mut first).is_ok() && (first != *b"G" || open.exists()) {
                 let _ = std::io::copy(&mut source, &mut sink);
@@ -62,7 +63,7 @@ impl Lab {
             let _ = sink.shutdown(std::net::Shutdown::Both);
         });
         let option = format!("--neighbour {},token-file={}", filter.forever().address(), self.file("beta.token"));
-        Lab::start(Site::new(), "beta", SECRET, &option)
+        NeighbourCluster::start(SecuredDir::new(), "beta", SECRET, &option)
     }
 
     fn issue(&self, options: &str) {
@@ -80,11 +81,11 @@ impl Lab {
     }
 
     /// Starts a worker with four slots that runs commands.
-    fn worker(&self) -> Process {
+    fn worker(&self) -> TestProcess {
         let master = self.master.address();
         let line = format!("worker --master {master} --ephemeral --slots 4 --allow-exec {}", self.access);
         let worker = self.site.spawn(&line);
-        says(&worker, "WORKER_JOINED");
+        wait_for_stderr(&worker, "WORKER_JOINED");
         worker
     }
 
@@ -101,7 +102,7 @@ impl Lab {
         self.ok("submit", job).split_whitespace().next().unwrap().to_owned()
     }
 
-    fn runs_a_job(&self) {
+    fn assert_runs_job(&self) {
         assert_eq!(self.ok("submit", "--wait system.echo 5").trim(), "5");
     }
 
@@ -121,12 +122,12 @@ impl Lab {
 #[test]
 fn both_lend_and_stay_separate_clusters() {
     for access in [SECRET, ""] {
-        let alpha = Lab::alpha(SECRET);
+        let alpha = NeighbourCluster::alpha(SECRET);
         let beta = alpha.invite("", access, "");
         for (lender, borrower) in [(&alpha, &beta), (&beta, &alpha)] {
             let _worker = lender.worker();
-            borrower.runs_a_job();
-            says(&borrower.master.process, "WORKER_BORROWED");
+            borrower.assert_runs_job();
+            wait_for_stderr(&borrower.master.process, "WORKER_BORROWED");
         }
         for (lab, other) in [(&alpha, &beta), (&beta, &alpha)] {
             for list in [lab.ok("members", ""), lab.ok("nodes", "")] {
@@ -139,7 +140,7 @@ fn both_lend_and_stay_separate_clusters() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn each_side_limits_the_slots_of_the_other() {
-    let alpha = Lab::alpha(SECRET);
+    let alpha = NeighbourCluster::alpha(SECRET);
     let beta = alpha.invite("--slots 2", SECRET, ",slots=1");
     for (lender, borrower, most) in [(&alpha, &beta, 2), (&beta, &alpha, 1)] {
         let _worker = lender.worker();
@@ -155,7 +156,7 @@ fn each_side_limits_the_slots_of_the_other() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_limit_to_methods_holds_for_the_jobs_of_both_clusters() {
     for (token, parts) in [("--method system.*", ""), ("", ",method=system.*")] {
-        let alpha = Lab::alpha(SECRET);
+        let alpha = NeighbourCluster::alpha(SECRET);
         let beta = alpha.invite(token, SECRET, parts);
         let (strict, other) = if parts.is_empty() { (&alpha, &beta) } else { (&beta, &alpha) };
         for (lender, borrower, words) in
@@ -163,7 +164,7 @@ fn a_limit_to_methods_holds_for_the_jobs_of_both_clusters() {
         {
             let _worker = lender.worker();
             let job = borrower.submit(LONG_JOB);
-            borrower.runs_a_job();
+            borrower.assert_runs_job();
             borrower.wait_why(&job, words);
             assert_eq!(borrower.ask("jobs")["RUNNING"], 0);
             borrower.ok("cancel", &job);
@@ -176,7 +177,7 @@ fn a_limit_to_methods_holds_for_the_jobs_of_both_clusters() {
 #[cfg(unix)]
 fn commands_run_only_where_they_are_named_and_get_their_files() {
     for (token, parts) in [("--method shell.*", ",method=*"), ("", ",method=shell.run")] {
-        let alpha = Lab::alpha(SECRET);
+        let alpha = NeighbourCluster::alpha(SECRET);
         let beta = alpha.invite(token, SECRET, parts);
         let (naming, other) = if token.is_empty() { (&beta, &alpha) } else { (&alpha, &beta) };
         let worker = naming.worker();
@@ -193,17 +194,17 @@ fn commands_run_only_where_they_are_named_and_get_their_files() {
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn a_revocation_ends_the_loans_and_a_new_token_needs_no_restart() {
-    let alpha = Lab::alpha(SECRET);
+    let alpha = NeighbourCluster::alpha(SECRET);
     let beta = alpha.invite("", "", "");
     let _worker = alpha.worker();
     let job = beta.submit(LONG_JOB);
     beta.wait_running(1);
     alpha.ok("token revoke", "beta.token");
-    says(&beta.master.process, "the token was revoked");
+    wait_for_stderr(&beta.master.process, "the token was revoked");
     wait_until("alpha has stopped the job", || alpha.ok("loans", "").contains("lent 0"));
     beta.wait_running(0);
     beta.wait_why(&job, "the token was revoked");
-    says(&beta.master.process, "the token was revoked");
+    wait_for_stderr(&beta.master.process, "the token was revoked");
     let log = beta.master.process.stderr.lines();
     assert_eq!(log.iter().filter(|line| line.contains("WARN") && line.contains("neighbour")).count(), 1);
     alpha.issue("");
@@ -213,11 +214,11 @@ fn a_revocation_ends_the_loans_and_a_new_token_needs_no_restart() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn beta_is_told_why_a_token_does_not_work() {
-    let alpha = Lab::alpha(SECRET);
+    let alpha = NeighbourCluster::alpha(SECRET);
     let beta = alpha.invite("--ttl 3", SECRET, "");
-    says(&beta.master.process, "the token expired at");
+    wait_for_stderr(&beta.master.process, "the token expired at");
     fs::write(alpha.site.path("beta.token"), beta.site.token("own", "--role neighbour")).unwrap();
-    says(&beta.master.process, "did not prove that it has issued the token");
+    wait_for_stderr(&beta.master.process, "did not prove that it has issued the token");
 
     beta.site.fails("worker --master 127.0.0.1:1 --token-file own", 2, "--neighbour");
     beta.site.fails("token --secret-file secret --role client --slots 1", 2, "only for --role neighbour");
@@ -225,37 +226,37 @@ fn beta_is_told_why_a_token_does_not_work() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn lending_goes_on_after_a_restart_of_either_master() {
-    let mut alpha = Lab::alpha(SECRET);
+fn lending_continues_after_a_restart_of_either_master() {
+    let mut alpha = NeighbourCluster::alpha(SECRET);
     let mut beta = alpha.invite("", SECRET, "");
     let worker = alpha.worker();
-    beta.runs_a_job();
+    beta.assert_runs_job();
     alpha.restart();
-    beta.runs_a_job();
+    beta.assert_runs_job();
     drop(worker);
     let _worker = beta.worker();
-    alpha.runs_a_job();
+    alpha.assert_runs_job();
     beta.restart();
-    alpha.runs_a_job();
+    alpha.assert_runs_job();
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn tls_works_between_different_authorities_and_on_one_side_only() {
     let with_tls = format!("{SECRET} {TLS}");
-    let alpha = Lab::alpha(&with_tls);
+    let alpha = NeighbourCluster::alpha(&with_tls);
     let ca = format!(",ca={}", alpha.file("certs/ca.pem"));
     for (access, parts, words) in [(SECRET, "", "add ca=FILE"), (&with_tls, "", "ca=FILE in"), (SECRET, &ca, "cert=")] {
-        says(&alpha.invite("", access, parts).master.process, words);
+        wait_for_stderr(&alpha.invite("", access, parts).master.process, words);
     }
     let all = format!("{ca},cert={},key={}", alpha.file("certs/client.pem"), alpha.file("certs/client.key"));
-    let plain = Lab::alpha(SECRET);
+    let plain = NeighbourCluster::alpha(SECRET);
     for (alpha, access, parts) in [(&alpha, &*with_tls, &*all), (&alpha, SECRET, &all), (&plain, &with_tls, ",ca=none")]
     {
         let beta = alpha.invite("", access, parts);
         for (lender, borrower) in [(alpha, &beta), (&beta, alpha)] {
             let _worker = lender.worker();
-            borrower.runs_a_job();
+            borrower.assert_runs_job();
         }
     }
 }
@@ -264,7 +265,7 @@ fn tls_works_between_different_authorities_and_on_one_side_only() {
 #[ignore = "extended suite: .ci/run ignored"]
 #[cfg(unix)]
 fn files_and_long_output_pass_the_lender_if_its_workers_cannot_call_the_borrower() {
-    let alpha = Lab::alpha(SECRET);
+    let alpha = NeighbourCluster::alpha(SECRET);
     let beta = alpha.invite("--method shell.*", &format!("{SECRET} {TLS}"), ",ca=none");
     let _guest_worker = alpha.worker();
     let text = "abroad\n".repeat(9000);
@@ -275,12 +276,12 @@ fn files_and_long_output_pass_the_lender_if_its_workers_cannot_call_the_borrower
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_guest_gets_its_inputs_from_a_borrower_that_restarts_meanwhile() {
-    let alpha = Lab::alpha(SECRET);
+    let alpha = NeighbourCluster::alpha(SECRET);
     let mut beta = alpha.invite_without_files();
     let _guest_worker = alpha.worker();
     fs::write(beta.site.path("input"), "abroad").unwrap();
     let job = beta.submit("--input input shell.run -- cat input");
-    says(&alpha.master.process, "WORKER_LENT");
+    wait_for_stderr(&alpha.master.process, "WORKER_LENT");
     // Each fault lasts long enough for the lender to act on it.
     let fault = || watch(Duration::from_millis(500), || alpha.master.assert_healthy());
     fault();
@@ -293,13 +294,13 @@ fn a_guest_gets_its_inputs_from_a_borrower_that_restarts_meanwhile() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_job_whose_files_are_out_of_reach_waits_for_a_worker_at_home() {
-    let alpha = Lab::alpha(SECRET);
+fn a_job_whose_files_are_unreachable_waits_for_a_local_worker() {
+    let alpha = NeighbourCluster::alpha(SECRET);
     let beta = alpha.invite_without_files();
     let _guest_worker = alpha.worker();
     fs::write(beta.site.path("input"), "at home").unwrap();
     let job = beta.submit("--attempts 1 --input input shell.run -- cat input");
-    // The lender tries for nearly as long as a usual wait lasts.
+    // Wait longer than usual, because the lender keeps retrying for almost the whole default deadline.
     wait_within(3 * DEADLINE, "the job to come back", || {
         beta.why(&job).contains("cannot exchange files").then_some(())
     });
@@ -309,15 +310,15 @@ fn a_job_whose_files_are_out_of_reach_waits_for_a_worker_at_home() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn the_called_cluster_gets_neither_the_token_nor_other_rights_at_the_caller() {
+fn the_accepting_cluster_gets_no_token_or_other_rights_at_the_connecting_one() {
     for access in [SECRET, ""] {
         let alpha = TcpListener::bind("127.0.0.1:0").unwrap();
         alpha.set_nonblocking(true).unwrap();
-        let site = Site::new();
+        let site = SecuredDir::new();
         let token = site.token("token", "--role neighbour");
         let option = format!("--neighbour {},token-file=token", alpha.local_addr().unwrap());
-        let beta = Lab::start(site, "beta", access, &option);
-        // A connection is over if the proof has taken too long on a busy machine. Then beta calls again.
+        let beta = NeighbourCluster::start(site, "beta", access, &option);
+        // On a busy machine the handshake may time out and close the connection. Beta then reconnects.
         let (mut socket, mut lines) = wait_for("beta has accepted the proof", || {
             let (mut socket, _) = alpha.accept().ok()?;
             socket.set_nonblocking(false).unwrap();
@@ -357,7 +358,7 @@ fn the_called_cluster_gets_neither_the_token_nor_other_rights_at_the_caller() {
 #[ignore = "extended suite: .ci/run ignored"]
 #[cfg(target_os = "linux")]
 fn the_owner_sees_who_runs_what_and_remembers_it_and_a_user_sees_none_of_it() {
-    let mut alpha = Lab::alpha(SECRET);
+    let mut alpha = NeighbourCluster::alpha(SECRET);
     let mut beta = alpha.invite("--method shell.*", SECRET, "");
     let _worker = alpha.worker();
     beta.site.token("ana", "--role admin --subject ana");

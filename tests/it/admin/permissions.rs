@@ -1,4 +1,4 @@
-//! Every task and route, with every role and credential, over every transport.
+//! Tests the permission matrix: every task and HTTP route, with every role and credential, over every transport.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -7,12 +7,13 @@ use std::sync::Arc;
 use mutirao::TokenRole::{Admin, Client, Worker};
 use serde_json::{Value, json};
 
-use crate::support::keys::{Keys, bearer};
+use crate::support::keys::{TestSecret, bearer};
 use crate::support::process::{command, succeeds};
-use crate::support::web::{Wire, request, send, text_of};
+use crate::support::web::{HttpConn, request, request_text, send};
 
-/// Each request with who may send it: a(dmin), c(lient), l(imited to `system.*`), w(orker), n(o token), o(pen address),
-/// f(oreign master: a neighbour), u(ser). The keys of a user are its own, so `command` is not that of the admin.
+/// Each task, its extra fields, and who may send it: a(dmin), c(lient), l(imited to `system.*`), w(orker), n(o token),
+/// o(pen address), f (a neighbour's master), u(ser). Job keys are scoped per user, so a user's key `command` does not
+/// refer to the admin's job.
 const TASKS: &[(&str, &str, &str)] = &[
     ("HEARTBEAT", "", "aclwnofu"),
     ("HELLO", "", "aclwnofu"),
@@ -75,7 +76,7 @@ const TASKS: &[(&str, &str, &str)] = &[
     ("AUTH", r#","ACTION":"REVOKE","TOKEN_ID":"x""#, "a"),
 ];
 
-/// Messages that only lines carry.
+/// Messages between nodes, which exist only in the line protocol.
 const BETWEEN_NODES: &[(&str, &str)] = &[
     (r#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["none"]}"#, "awo"),
     (r#"{"TASK":"REPLICATE","ACTION":"FETCH","HASHES":""}"#, "o"),
@@ -106,32 +107,32 @@ const ROUTES: &[(&str, &str, &str)] = &[
     ("DELETE", "/jobs/1", "aclou"),
 ];
 
-trait Channel: Read + Write {}
-impl<T: Read + Write> Channel for T {}
+trait ReadWrite: Read + Write {}
+impl<T: Read + Write> ReadWrite for T {}
 
-/// One cell of the matrix without its request.
-struct Asker<'a> {
+/// One combination of transport and credential in the permission matrix.
+struct MatrixClient<'a> {
     port: u16,
     tls: Option<&'a Arc<rustls::ClientConfig>>,
     token: Option<&'a str>,
 }
 
-impl Asker<'_> {
-    fn send(&self, text: &str) -> Wire<Box<dyn Channel>> {
+impl MatrixClient<'_> {
+    fn send(&self, text: &str) -> HttpConn<Box<dyn ReadWrite>> {
         let socket = send(self.port, "").0.into_inner();
         let tls = self.tls.map(|tls| rustls::ClientConnection::new(tls.clone(), "localhost".try_into().unwrap()));
-        let mut channel: Box<dyn Channel> = match tls {
+        let mut channel: Box<dyn ReadWrite> = match tls {
             Some(tls) => Box::new(rustls::StreamOwned::new(tls.unwrap(), socket)),
             None => Box::new(socket),
         };
         channel.write_all(text.as_bytes()).unwrap();
-        Wire(BufReader::new(channel))
+        HttpConn(BufReader::new(channel))
     }
 
-    /// 401, 403, or `None` if the request got through.
+    /// Sends an HTTP request. Returns 401 or 403 if it was refused, and `None` if it was allowed.
     fn http(&self, what: &str, body: &str) -> Option<u16> {
         let field = self.token.map(bearer);
-        let reply = self.send(&text_of(what, field.as_deref().as_slice(), body)).response();
+        let reply = self.send(&request_text(what, field.as_deref().as_slice(), body)).response();
         assert_eq!(reply.status == 401, reply.field("www-authenticate").is_some());
         Some(reply.status).filter(|status| matches!(status, 401 | 403))
     }
@@ -147,22 +148,22 @@ impl Asker<'_> {
             .map(|it| it.1)
     }
 
-    fn check_all(&self, who: char) {
-        let refusal = if matches!(who, 'n' | 'o') { 401 } else { 403 };
-        let expected = |allowed: &str| (!allowed.contains(who)).then_some(refusal);
+    fn check_all(&self, role: char) {
+        let refusal = if matches!(role, 'n' | 'o') { 401 } else { 403 };
+        let expected = |allowed: &str| (!allowed.contains(role)).then_some(refusal);
         // Over HTTP an invalid token is an error even where none is needed.
-        let over_http = |allowed| if who == 'n' && self.token.is_some() { Some(401) } else { expected(allowed) };
+        let over_http = |allowed| if role == 'n' && self.token.is_some() { Some(401) } else { expected(allowed) };
         for (task, fields, allowed) in TASKS {
             let line = format!(r#"{{"TASK":"{task}"{fields}}}"#);
-            assert_eq!(self.line(&line), expected(allowed), "{who}: {line}");
-            assert_eq!(self.http(&format!("POST /tasks/{task}"), &line), over_http(allowed), "{who}, HTTP: {line}");
+            assert_eq!(self.line(&line), expected(allowed), "{role}: {line}");
+            assert_eq!(self.http(&format!("POST /tasks/{task}"), &line), over_http(allowed), "{role}, HTTP: {line}");
         }
         for (line, allowed) in BETWEEN_NODES {
-            assert_eq!(self.line(line), expected(allowed), "{who}: {line}");
+            assert_eq!(self.line(line), expected(allowed), "{role}: {line}");
         }
         for (method, paths, allowed) in ROUTES {
             for path in paths.split(' ') {
-                assert_eq!(self.http(&format!("{method} {path}"), ""), over_http(allowed), "{who}: {method} {path}");
+                assert_eq!(self.http(&format!("{method} {path}"), ""), over_http(allowed), "{role}: {method} {path}");
             }
         }
     }
@@ -171,7 +172,7 @@ impl Asker<'_> {
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn each_credential_allows_the_same_over_every_transport() {
-    let keys = Keys::new();
+    let keys = TestSecret::new();
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let certificate = keys.file("cert", &made.cert.pem());
     let key = keys.file("key", &made.signing_key.serialize_pem());
@@ -200,19 +201,19 @@ fn each_credential_allows_the_same_over_every_transport() {
         (&node, 'n', None),
         (&node, 'n', Some(revoked)),
         (&node, 'n', Some(keys.expiring_at(1))),
-        (&node, 'n', Some(Keys::new().token(Admin, &[]))),
+        (&node, 'n', Some(TestSecret::new().token(Admin, &[]))),
         (&node, 'n', Some(keys.text())),
         (&open, 'a', Some(admin.clone())),
         (&open, 'o', None),
     ];
-    for (node, who, token) in &cells {
+    for (node, role, token) in &cells {
         for tls in [None, Some(&tls)] {
-            Asker { port: node.port, tls, token: token.as_deref() }.check_all(*who);
+            MatrixClient { port: node.port, tls, token: token.as_deref() }.check_all(*role);
         }
     }
-    // With a second token, a connection would outlive the revocation of the first.
+    // If a connection could present a second token, it would survive the revocation of the first.
     let login = json!({"TASK": "HELLO", "TOKEN": neighbour}).to_string();
-    assert_eq!(Asker { port: node.port, tls: None, token: Some(&neighbour) }.line(&login), Some(403));
+    assert_eq!(MatrixClient { port: node.port, tls: None, token: Some(&neighbour) }.line(&login), Some(403));
     let metrics = request(node.port, "GET /metrics", &[&bearer(&admin)], "");
     let shown = node.process.stdout.text() + &node.process.stderr.text() + metrics.text();
     assert!(cells.iter().flat_map(|cell| &cell.2).all(|token| !shown.contains(&token[token.len() - 20..])));

@@ -1,4 +1,5 @@
-//! `node admin setup`, and a cluster that runs from what it writes. `.ci/packaging` installs one under systemd.
+//! Tests `node admin setup` by running a cluster from the files that it generates. Installation under systemd is tested
+//! by `.ci/packaging`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::support::ports::free_port;
-use crate::support::process::{PROGRAM, Process, command, succeeds};
-use crate::support::site::Site;
+use crate::support::process::{PROGRAM, TestProcess, command, succeeds};
+use crate::support::site::SecuredDir;
 use crate::support::wait_until;
 
 /// All files under a directory, with their contents.
@@ -21,18 +22,18 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, String> {
     paths.flat_map(read).collect()
 }
 
-/// Starts a master or a worker with its written configuration, in which only the directories are changed.
-fn start(machine: &Path, unit: &str, words: &[&str]) -> Process {
+/// Starts a master or worker from its generated configuration, changing only the directories.
+fn start(machine: &Path, unit: &str, words: &[&str]) -> TestProcess {
     let config = machine.join(format!("{unit}.toml"));
     let text = fs::read_to_string(&config).unwrap();
     fs::write(&config, text.replace("/etc/mutirao/", "")).unwrap();
-    Process::spawn(command(words).arg("--config").arg(config).args(["--data-dir", unit]).current_dir(machine))
+    TestProcess::spawn(command(words).arg("--config").arg(config).args(["--data-dir", unit]).current_dir(machine))
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn three_masters_and_their_workers_run_from_the_written_directories() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let dir = site.path("it's a $cluster");
     let hosts = ["127.0.0.2", "127.0.0.3", "127.0.0.4"];
     succeeds(site.command("setup").arg(&dir).args(hosts.map(|host| format!("{host}:{}", free_port()))));
@@ -45,9 +46,9 @@ fn three_masters_and_their_workers_run_from_the_written_directories() {
         String::from_utf8(shell.output().unwrap().stdout).unwrap()
     };
     wait_until("a leader and two voters", || admin("\"$0\" members").matches(" votes").count() == 2);
-    // The added worker joins the first master that listens, and `workers` asks only the first.
+    // The extra worker joins whichever master listens first, but `workers` only queries the first master.
     let workers = hosts.into_iter().chain(["127.0.0.5"]);
-    let _workers: Vec<Process> = workers.map(|host| start(&machine(host), "mutirao-worker", &["worker"])).collect();
+    let _workers: Vec<TestProcess> = workers.map(|host| start(&machine(host), "mutirao-worker", &["worker"])).collect();
     wait_until("the added worker", || admin("\"$0\" workers").contains("127.0.0.5-worker"));
     assert_eq!(admin("echo 7 | \"$0\" each 'echo got {}'"), "got 7\n");
     let started = admin("\"$0\" run web --copies 2 --health http://:PORT/health -- \"$0\" webserver");
@@ -57,7 +58,7 @@ fn three_masters_and_their_workers_run_from_the_written_directories() {
 
 #[test]
 fn secrets_go_only_where_they_are_needed_and_later_runs_keep_them() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let dir = site.path("c");
     let printed = site.ok("setup c Lab-1 fd00::2 --worker 10.0.0.3 --proxy 10.0.0.3");
     assert!(printed.contains("/c/mutirao-fd00__2 '[fd00::2]:'") && printed.contains("expires at 20"), "{printed}");
@@ -103,7 +104,7 @@ fn secrets_go_only_where_they_are_needed_and_later_runs_keep_them() {
 
 #[test]
 fn a_renewal_keeps_an_authority_that_was_added_on_one_machine() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     site.ok("setup c lab-1");
     let file = site.path("c/mutirao-lab-1/worker/ca.pem");
     let both = [&file, &site.path("certs/ca.pem")].map(|path| fs::read_to_string(path).unwrap()).concat();

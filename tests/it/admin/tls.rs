@@ -11,24 +11,24 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 use crate::support::process::succeeds;
-use crate::support::site::{Site, says};
+use crate::support::site::{SecuredDir, wait_for_stderr};
 use crate::support::{DEADLINE, wait_until};
 
 const CERTIFICATE_ONLY: &str = "--tls-cert certs/localhost.pem --tls-key certs/localhost.key";
 
-/// The options for mutual TLS with one of the certificates of a site.
+/// The options for mutual TLS with the certificate `name`.
 fn mutual(name: &str) -> String {
     format!("--tls-ca certs/ca.pem --tls-cert certs/{name}.pem --tls-key certs/{name}.key")
 }
 
-fn certificates(site: &Site, name: &str) -> Certificates {
+fn certificates(site: &SecuredDir, name: &str) -> Certificates {
     let [certificate, key] = ["pem", "key"].map(|ending| site.path(&format!("certs/{name}.{ending}")));
     Certificates::files().identity(certificate, key).authority(site.path("certs/ca.pem")).load().unwrap()
 }
 
 #[test]
 fn a_cluster_with_mutual_tls_elects_and_runs_jobs() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     site.ok("cert later");
     let first = site.node(&format!("--expect 2 {}", mutual("localhost")));
     let to = first.address();
@@ -48,7 +48,7 @@ fn a_cluster_with_mutual_tls_elects_and_runs_jobs() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn each_mismatch_is_explained() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     site.ok("cert --dir other");
     let node = site.node(&mutual("localhost"));
     let plain = site.node("");
@@ -62,24 +62,24 @@ fn each_mismatch_is_explained() {
     );
     site.fails(&format!("jobs {} --tls-ca certs/ca.pem", plain.address()), 1, "needs --tls-cert");
     let worker = site.node(&format!("worker --master {} --tls-ca other/ca.pem", node.address()));
-    says(&worker.process, "not trusted here");
+    wait_for_stderr(&worker.process, "not trusted here");
     let peer = site.node(&format!("--peer {} {}", plain.address(), mutual("localhost")));
-    says(&peer.process, "needs --tls-cert");
+    wait_for_stderr(&peer.process, "needs --tls-cert");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn certificates_are_reloaded_once_they_are_complete() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     site.ok("cert --dir new");
     let node = site.node(CERTIFICATE_ONLY);
     let jobs = |dir: &str| format!("jobs {} --tls-ca {dir}/ca.pem", node.address());
     let mut open = Client::new(node.address()).unwrap().tls(certificates(&site, "client"));
     fs::rename(site.path("new/localhost.pem"), site.path("certs/localhost.pem")).unwrap();
-    says(&node.process, "previous certificates stay in use");
+    wait_for_stderr(&node.process, "previous certificates stay in use");
     open.call("system.info", json!(null)).unwrap();
     fs::rename(site.path("new/localhost.key"), site.path("certs/localhost.key")).unwrap();
-    says(&node.process, "reloaded");
+    wait_for_stderr(&node.process, "reloaded");
     site.ok(&jobs("new"));
     site.fails(&jobs("certs"), 1, "not trusted here");
     open.call("system.info", json!(null)).unwrap();
@@ -91,7 +91,7 @@ fn certificates_are_reloaded_once_they_are_complete() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_slow_reader_gets_all_its_answers_and_a_clean_end() {
     const REQUESTS: usize = 200;
-    let site = Site::new();
+    let site = SecuredDir::new();
     let master = Master::new().port(0).method("big.text", |_, _| Ok(json!("x".repeat(50_000))));
     let master = master.method("big.nothing", |_, _| Ok(json!(null)));
     let files = Certificates::files().identity(site.path("certs/localhost.pem"), site.path("certs/localhost.key"));
@@ -103,8 +103,8 @@ fn a_slow_reader_gets_all_its_answers_and_a_clean_end() {
     let mut stream = rustls::StreamOwned::new(tls, TcpStream::connect(master.address()).unwrap());
     stream.sock.set_read_timeout(Some(DEADLINE)).unwrap();
     let mut other = Client::new(master.address()).unwrap();
-    // Nothing is read until the answers exceed the buffers of the sockets. Other clients are served meanwhile.
-    // Their calls are small, because the master closes a connection that is not read for 10 s.
+    // Don't read until the answers have filled the socket buffers, and check that other clients are still served. Their
+    // calls are small, because the master closes a connection that has not been read for 10 s.
     for _ in 0..REQUESTS {
         stream.write_all(b"{\"TASK\":\"CALL\",\"SERVICE\":\"big\",\"METHOD\":\"text\"}\n").unwrap();
         other.call("big.nothing", json!(null)).unwrap();
@@ -117,7 +117,7 @@ fn a_slow_reader_gets_all_its_answers_and_a_clean_end() {
 
 #[test]
 fn the_library_uses_tokens_over_tls() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let secret = Secret::read(site.path("secret")).unwrap();
     let token = |role| secret.issue(&TokenRequest::new(role)).unwrap();
     let master = Master::new().port(0).secret(secret.clone()).tls(certificates(&site, "localhost")).start().unwrap();
@@ -136,11 +136,11 @@ fn the_library_uses_tokens_over_tls() {
 #[test]
 #[ignore = "needs openssl"]
 fn certificates_from_openssl_work_or_the_refusal_says_what_to_change() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let shell = |lines: &str| succeeds(Command::new("sh").args(["-ec", lines]).current_dir(site.path("")));
     let manual = include_str!("../../../docs/security.md").lines();
     shell(&manual.filter(|it| it.starts_with("openssl ") || it.starts_with("printf ")).collect::<Vec<_>>().join("\n"));
-    // Python verifies this strictly from 3.13 on.
+    // Python 3.13 and later verify certificates in this strict mode.
     shell("openssl verify -x509_strict -purpose sslserver -CAfile ca.pem lab-1.pem");
     shell("openssl verify -x509_strict -purpose sslclient -CAfile ca.pem lab-1.pem");
     shell(
@@ -172,7 +172,7 @@ fn certificates_from_openssl_work_or_the_refusal_says_what_to_change() {
 #[test]
 #[ignore = "needs curl, ncat, openssl and python3"]
 fn other_programs_verify_the_certificates_and_get_answers() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let node = site.node(&mutual("localhost"));
     let python = "import os, ssl, urllib.request as web
 tls = ssl.create_default_context(cafile='ca.pem')

@@ -1,4 +1,4 @@
-//! Protected clusters: who gets in, and the life of a token.
+//! Secured clusters: who is admitted, and the lifecycle of a token.
 
 use std::time::UNIX_EPOCH;
 
@@ -6,13 +6,13 @@ use base64::prelude::*;
 use mutirao::TokenRole::{Admin, Client, Worker};
 use serde_json::{Value, json};
 
-use crate::support::fake_peer::Closing;
+use crate::support::fake_peer::ClosePolicy;
 use crate::support::farm::worker_command;
-use crate::support::keys::{Keys, bearer, sign};
+use crate::support::keys::{TestSecret, bearer, sign};
 use crate::support::ports::free_port;
-use crate::support::process::Process;
+use crate::support::process::TestProcess;
 use crate::support::timeouts::EXPIRING;
-use crate::support::web::{python, request, send, text_of};
+use crate::support::web::{python, request, request_text, send};
 use crate::support::{FakePeer, NodeProcess, wait_for, wait_until};
 
 fn status(node: &NodeProcess, token: &str) -> u16 {
@@ -21,8 +21,8 @@ fn status(node: &NodeProcess, token: &str) -> u16 {
 
 #[test]
 fn only_nodes_with_the_secret_join_and_the_others_are_told_why() {
-    let keys = Keys::new();
-    let other = Keys::new();
+    let keys = TestSecret::new();
+    let other = TestSecret::new();
     let first = keys.master(&[]);
     let peer = ["--peer", &first.address()];
     let second = keys.master(&peer);
@@ -40,13 +40,13 @@ fn only_nodes_with_the_secret_join_and_the_others_are_told_why() {
 #[cfg(unix)]
 #[ignore = "slow: takes 10 s or more"]
 fn a_worker_with_a_token_is_lent_runs_commands_and_is_thrown_out_when_it_is_revoked() {
-    let keys = Keys::new();
+    let keys = TestSecret::new();
     let owner = keys.master(&[&EXPIRING[..], &["--keep", "0"]].concat());
     let busy =
         keys.master(&[&EXPIRING[..], &["--peer", &owner.address(), "--capacity", "2", "--hold", "0.1"]].concat());
     let token = keys.token(Worker, &[]);
     let options = ["--token-file", &keys.file("token", &token), "--allow-exec"];
-    let worker = Process::spawn(&mut worker_command(&owner.address(), "w", &options));
+    let worker = TestProcess::spawn(&mut worker_command(&owner.address(), "w", &options));
     wait_until("it has joined", || keys.ask(&owner, "GET /tasks/load", "")["WORKERS"] == 1);
     (0..9).for_each(|_| drop(keys.ask(&busy, "POST /jobs", r#"{"service":"shell","params":{"line":"true"}}"#)));
     wait_until("the borrowed worker has run a command", || keys.ask(&busy, "GET /jobs", "")["OK"] != 0);
@@ -61,20 +61,20 @@ fn a_worker_with_a_token_is_lent_runs_commands_and_is_thrown_out_when_it_is_revo
 }
 
 #[test]
-fn a_false_master_gets_no_token_and_a_classroom_peer_no_challenge() {
-    let keys = Keys::new();
+fn a_fake_master_gets_no_token_and_a_classroom_peer_no_challenge() {
+    let keys = TestSecret::new();
     let proof = json!({"TASK": "AUTH", "RESPONSE": "OK", "NONCE": "0".repeat(32), "PROOF": "0".repeat(64)});
-    let false_master = FakePeer::repeating(free_port(), &proof.to_string(), Closing::Never);
+    let false_master = FakePeer::repeating(free_port(), &proof.to_string(), ClosePolicy::Never);
     let token = keys.token(Worker, &[]);
     let options = ["--token-file", &keys.file("token", &token)];
-    let worker = Process::spawn(&mut worker_command(&false_master.address(), "w", &options));
+    let worker = TestProcess::spawn(&mut worker_command(&false_master.address(), "w", &options));
     wait_until("the worker has given up once", || worker.stderr.text().contains("did not prove"));
     let signature = token.rsplit('.').next().unwrap();
-    let mut heard = false_master.noted().into_iter().map(|noted| noted.line.to_string());
-    assert!(heard.all(|line| line.contains("CHALLENGE") && !line.contains(signature)));
+    let mut received = false_master.recorded().into_iter().map(|noted| noted.line.to_string());
+    assert!(received.all(|line| line.contains("CHALLENGE") && !line.contains(signature)));
 
     let alive = r#"{"TASK":"HEARTBEAT","RESPONSE":"ALIVE","SERVER_ID":"student"}"#;
-    let student = FakePeer::repeating(free_port(), alive, Closing::Never);
+    let student = FakePeer::repeating(free_port(), alive, ClosePolicy::Never);
     let node = keys.master(&["--allow-open", "127.0.0.1", "--peer", &student.address()]);
     node.wait_status(&student.address(), "ALIVE");
     wait_until("LOAD", || !student.lines().is_empty());
@@ -83,7 +83,7 @@ fn a_false_master_gets_no_token_and_a_classroom_peer_no_challenge() {
 
 #[test]
 fn the_documented_proof_works_once_and_cannot_be_reflected_or_relayed() {
-    let keys = Keys::new();
+    let keys = TestSecret::new();
     let node = keys.master(&[]);
     let nonce = "a".repeat(32);
     let challenge = |to: &str| json!({"TASK": "AUTH", "ACTION": "CHALLENGE", "NONCE": nonce, "TO": [to]}).to_string();
@@ -105,7 +105,7 @@ fn the_documented_proof_works_once_and_cannot_be_reflected_or_relayed() {
 
 #[test]
 fn a_revocation_ends_derived_tokens_survives_a_crash_and_reaches_late_nodes() {
-    let keys = Keys::new();
+    let keys = TestSecret::new();
     let port = free_port();
     let options = ["--secret-file", &keys.path, "--data-dir", keys.dir.path().to_str().unwrap()];
     let mut node = NodeProcess::start_on(port, &options);
@@ -117,8 +117,8 @@ fn a_revocation_ends_derived_tokens_survives_a_crash_and_reaches_late_nodes() {
     line.ask(&json!({"TASK": "HELLO", "TOKEN": child}).to_string());
     assert_eq!(line.ask(r#"{"TASK":"AUTH"}"#)["SUBJECT"], "c");
     // A proxy sends the requests of different users on one connection.
-    let with = text_of("GET /ping", &[&bearer(&child)], "");
-    let without = text_of("GET /ping", &[], "");
+    let with = request_text("GET /ping", &[&bearer(&child)], "");
+    let without = request_text("GET /ping", &[], "");
     let mut kept = send(port, format!("{with}{without}{with}"));
     assert_eq!([(); 3].map(|()| kept.response().status), [200, 401, 200]);
 
@@ -135,11 +135,11 @@ fn a_revocation_ends_derived_tokens_survives_a_crash_and_reaches_late_nodes() {
 
 #[test]
 fn streams_end_when_their_token_expires() {
-    let keys = Keys::new();
+    let keys = TestSecret::new();
     let node = keys.master(&[]);
     let (token, mut events, mut line) = wait_for("both streams are open", || {
         let token = keys.expiring_at(UNIX_EPOCH.elapsed().unwrap().as_secs() + 2);
-        let mut events = send(node.port, text_of("GET /events", &[&bearer(&token)], ""));
+        let mut events = send(node.port, request_text("GET /events", &[&bearer(&token)], ""));
         let mut line = node.client();
         line.ask(&json!({"TASK": "HELLO", "TOKEN": token}).to_string());
         let open = line.ask(r#"{"TASK":"EVENTS"}"#)["RESPONSE"] == "OK" && events.head().status == 200;
@@ -154,7 +154,7 @@ fn streams_end_when_their_token_expires() {
 
 #[test]
 fn a_browser_is_asked_for_the_token_as_a_password() {
-    let keys = Keys::new();
+    let keys = TestSecret::new();
     let node = keys.master(&[]);
     assert!(request(node.port, "GET /", &["Accept: text/html"], "").values("www-authenticate").contains("Basic"));
     let basic = format!("Authorization: Basic {}", BASE64_STANDARD.encode(format!(":{}", keys.token(Admin, &[]))));
@@ -165,7 +165,7 @@ fn a_browser_is_asked_for_the_token_as_a_password() {
 #[test]
 #[ignore = "needs PyJWT"]
 fn pyjwt_reads_our_tokens_and_we_read_its_own() {
-    let keys = Keys::new();
+    let keys = TestSecret::new();
     let script = "import jwt, sys, time
 key = open(sys.argv[1]).read().strip()
 role = jwt.decode(sys.argv[2], key, algorithms=['HS256'])['role']

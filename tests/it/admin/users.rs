@@ -1,29 +1,29 @@
-//! Tokens with the role `user` keep users apart, and what is made records its owner.
+//! Tokens with the role `user` isolate users from each other, and everything that a user creates records its owner.
 
 use serde_json::{Value, json};
 
-use crate::support::client::Client;
-use crate::support::farm::Master;
-use crate::support::keys::{Keys, bearer};
-use crate::support::process::{Process, command, exits, succeeds};
+use crate::support::client::LineClient;
+use crate::support::farm::TestMaster;
+use crate::support::keys::{TestSecret, bearer};
+use crate::support::process::{TestProcess, command, exits, succeeds};
 use crate::support::web::request;
 use crate::support::{wait_for, wait_until};
 
-/// Somebody with a token.
-struct Person {
+/// A user with a token.
+struct TokenUser {
     token: String,
     file: String,
 }
 
-impl Person {
-    fn new(keys: &Keys, role: &str, name: &str, options: &[&str]) -> Person {
+impl TokenUser {
+    fn new(keys: &TestSecret, role: &str, name: &str, options: &[&str]) -> TokenUser {
         let words = [&["token", "--secret-file", &keys.path, "--role", role, "--subject", name], options].concat();
         let token = succeeds(&mut command(words)).trim().to_owned();
-        Person { file: keys.file(name, &token), token }
+        TokenUser { file: keys.file(name, &token), token }
     }
 
-    fn connect(&self, port: u16) -> Client {
-        let mut client = Client::connect(port).unwrap();
+    fn connect(&self, port: u16) -> LineClient {
+        let mut client = LineClient::connect(port).unwrap();
         assert_eq!(client.ask(&json!({"TASK": "HELLO", "TOKEN": self.token}).to_string())["RESPONSE"], "OK");
         client
     }
@@ -32,13 +32,13 @@ impl Person {
         self.connect(port).ask(&request.to_string())
     }
 
-    /// One field of each item of the list in the answer.
+    /// Sends a request, and returns `field` from each item of the answer's `list`.
     fn list(&self, port: u16, request: Value, list: &str, field: &str) -> Vec<Value> {
         let answer = self.ask(port, request);
         answer[list].as_array().unwrap_or_else(|| panic!("{answer}")).iter().map(|it| it[field].clone()).collect()
     }
 
-    fn http(&self, port: u16, what: &str, body: &str) -> crate::support::web::Message {
+    fn http(&self, port: u16, what: &str, body: &str) -> crate::support::web::HttpMessage {
         request(port, what, &[&bearer(&self.token)], body)
     }
 
@@ -49,16 +49,16 @@ impl Person {
     }
 }
 
-fn people(keys: &Keys) -> [Person; 3] {
-    [("user", "ana"), ("user", "bob"), ("admin", "root")].map(|(role, name)| Person::new(keys, role, name, &[]))
+fn users(keys: &TestSecret) -> [TokenUser; 3] {
+    [("user", "ana"), ("user", "bob"), ("admin", "root")].map(|(role, name)| TokenUser::new(keys, role, name, &[]))
 }
 
 #[test]
 fn users_with_the_same_key_batch_and_set_see_and_change_only_their_own() {
-    let keys = Keys::new();
+    let keys = TestSecret::new();
     let node = keys.master(&[]);
     let port = node.port;
-    let [ana, bob, root] = people(&keys);
+    let [ana, bob, root] = users(&keys);
     let mut events = bob.connect(port);
     events.ask(r#"{"TASK":"EVENTS"}"#);
     let [of_ana, of_bob] = [(&ana, "a"), (&bob, "b")].map(|(user, text)| {
@@ -101,11 +101,11 @@ fn users_with_the_same_key_batch_and_set_see_and_change_only_their_own() {
 
 #[test]
 fn a_user_reaches_only_the_values_leases_and_schedules_under_its_prefixes() {
-    let keys = Keys::new();
+    let keys = TestSecret::new();
     let node = keys.master(&[]);
     let port = node.port;
-    let ana = Person::new(&keys, "user", "ana", &[]);
-    let bob = Person::new(&keys, "user", "bob", &["--prefix", "bob/", "--prefix", "team."]);
+    let ana = TokenUser::new(&keys, "user", "ana", &[]);
+    let bob = TokenUser::new(&keys, "user", "bob", &["--prefix", "bob/", "--prefix", "team."]);
     for (user, key) in [(&ana, "ana/k"), (&bob, "bob/k"), (&bob, "team.k")] {
         succeeds(&mut user.command(port, &format!("publish {key} v")));
         assert_eq!(succeeds(&mut user.command(port, &format!("read {key}"))).trim(), "v");
@@ -128,7 +128,7 @@ fn a_user_reaches_only_the_values_leases_and_schedules_under_its_prefixes() {
     assert!(exits(1, &mut bob.command(port, "publish ana/k v")).1.contains("begin with `bob/` or `team.`"));
 
     if cfg!(unix) {
-        let _schedule = Process::spawn(&mut bob.command(port, "elect bob/tick --every 1s -- true"));
+        let _schedule = TestProcess::spawn(&mut bob.command(port, "elect bob/tick --every 1s -- true"));
         wait_until("the schedule shows its owner and a result", || {
             let listed = succeeds(&mut bob.command(port, "lease ls"));
             listed.contains(" ok ") && listed.trim_end().ends_with("bob")
@@ -138,10 +138,10 @@ fn a_user_reaches_only_the_values_leases_and_schedules_under_its_prefixes() {
 
 #[test]
 fn a_user_that_fills_the_queue_leaves_room_for_another() {
-    let keys = Keys::new();
+    let keys = TestSecret::new();
     let node = keys.master(&["--max-jobs", "10"]);
-    let [ana, bob, _] = people(&keys);
-    let submit = |user: &Person, key: usize| {
+    let [ana, bob, _] = users(&keys);
+    let submit = |user: &TokenUser, key: usize| {
         user.ask(node.port, json!({"TASK": "SUBMIT", "SERVICE": "x", "KEY": key.to_string()}))["RESPONSE"] == "OK"
     };
     assert_eq!((0..10).filter(|key| submit(&ana, *key)).count(), 5);
@@ -151,11 +151,11 @@ fn a_user_that_fills_the_queue_leaves_room_for_another() {
 
 #[test]
 fn a_copy_and_a_restart_keep_the_owner_of_a_job_and_of_its_files() {
-    let keys = Keys::new();
+    let keys = TestSecret::new();
     let options = ["--secret-file", &keys.path, "--interval", "0.2"];
-    let first = Master::start(&options);
-    let mut second = Master::start(&[&options[..], &["--peer", &first.address()]].concat());
-    let [ana, bob, _] = people(&keys);
+    let first = TestMaster::start(&options);
+    let mut second = TestMaster::start(&[&options[..], &["--peer", &first.address()]].concat());
+    let [ana, bob, _] = users(&keys);
     assert_eq!(ana.http(first.node.port, "PUT /files/s/input", "a").status, 200);
     let job = json!({"TASK": "SUBMIT", "SERVICE": "x", "KEY": "k", "FILES": "s", "COPIES": 2});
     let id =
@@ -166,7 +166,7 @@ fn a_copy_and_a_restart_keep_the_owner_of_a_job_and_of_its_files() {
     assert_eq!(ana.http(second.node.port, "GET /files/s", "").json()["owner"], "ana");
 
     assert_eq!(ana.ask(first.node.port, json!({"TASK": "CANCEL", "KEY": "k"}))["STATUS"], "CANCELLED");
-    let history = |user: &Person| user.list(second.node.port, json!({"TASK": "HISTORY"}), "ENTRIES", "ABOUT");
+    let history = |user: &TokenUser| user.list(second.node.port, json!({"TASK": "HISTORY"}), "ENTRIES", "ABOUT");
     wait_until("the other master finds the job in the history", || history(&ana) == [&*id]);
     assert!(history(&bob).is_empty());
 }

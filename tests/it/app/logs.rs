@@ -1,33 +1,33 @@
-//! What an operator sees of apps: `node app logs`, events, the history, metrics and `node why`.
+//! Tests how an operator observes apps: `node app logs`, events, the history, metrics and `node why`.
 
 use std::fs;
 
 use mutirao::TokenRole;
 use serde_json::Value;
 
-use crate::support::farm::{Master, worker, worker_command};
-use crate::support::group::Masters;
-use crate::support::keys::Keys;
-use crate::support::process::{NodeProcess, Process, command, exits, succeeds};
-use crate::support::site::Site;
-use crate::support::timeouts::PATIENT;
+use crate::support::farm::{TestMaster, worker, worker_command};
+use crate::support::group::MasterGroup;
+use crate::support::keys::TestSecret;
+use crate::support::process::{NodeProcess, TestProcess, command, exits, succeeds};
+use crate::support::site::SecuredDir;
+use crate::support::timeouts::NO_TIMEOUTS;
 use crate::support::web::get;
 use crate::support::{wait_for, wait_until};
 
 const EXEC: [&str; 1] = ["--allow-exec"];
 
-/// Starts a shell script as an app. `options` begin with its name.
+/// Starts a shell script as an app. `options` must begin with the app's name.
 fn run(master: &NodeProcess, options: &str, script: &str) {
     succeeds(master.command(&format!("run {options}")).args(["--", "sh", "-c", script]));
 }
 
-/// How many lines a log shows, and how many it says are missing.
+/// Returns the number of lines in a log, and the number that it reports as dropped.
 fn shown_and_missing(log: &str) -> (usize, usize) {
     let missing = |line: &str| line.split_once("| [")?.1.split_once(" line")?.0.parse::<usize>().ok();
     (log.lines().filter(|line| missing(line).is_none()).count(), log.lines().filter_map(missing).sum())
 }
 
-/// The details of the entries of the history that have this state.
+/// The DETAIL of each history entry with the given state.
 fn history(master: &NodeProcess, state: &str) -> Vec<String> {
     let answer = master.ask(&format!(r#"{{"TASK":"HISTORY","SERVICE":"web","STATE":"{state}"}}"#));
     answer["ENTRIES"].as_array().unwrap().iter().map(|entry| entry["DETAIL"].as_str().unwrap().to_owned()).collect()
@@ -36,21 +36,21 @@ fn history(master: &NodeProcess, state: &str) -> Vec<String> {
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn every_line_of_a_flood_is_shown_or_counted_and_a_quiet_app_loses_none() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
-    let site = Site::new();
+    let site = SecuredDir::new();
     let waits = format!("until [ -e {} ]; do sleep 0.05; done", site.path("go").display());
     run(&master.node, "quiet", &format!("echo early; {waits}; seq 3000; printf unended; exec sleep 600"));
     run(&master.node, "loud", &format!("{waits}; seq 100000; exec sleep 600"));
-    let follow = Process::spawn(&mut master.node.command("logs loud --follow"));
+    let follow = TestProcess::spawn(&mut master.node.command("logs loud --follow"));
     wait_until("the follower", || follow.stdout.text().contains("READY"));
     fs::write(site.path("go"), "").unwrap();
-    // The whole flood may take any time, as long as lines keep arriving.
+    // There is no overall time limit, as long as lines keep arriving.
     let mut last = String::new();
     while !last.contains("| 100000") {
         last = wait_for("a further line", || follow.stdout.lines().pop().filter(|line| *line != last));
     }
-    // Two lines are those of the worker.
+    // Two of the lines come from the worker itself.
     let (shown, missing) = shown_and_missing(&follow.stdout.text());
     assert_eq!(shown + missing, 100_002);
     let (shown, missing) = shown_and_missing(&master.node.ok("logs loud"));
@@ -62,13 +62,13 @@ fn every_line_of_a_flood_is_shown_or_counted_and_a_quiet_app_loses_none() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn the_last_words_of_the_last_app_survive_its_stop_and_a_restart_of_the_master() {
-    let mut master = Master::start(&[]);
+fn the_final_log_lines_of_the_last_app_survive_its_stop_and_a_restart_of_the_master() {
+    let mut master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
     let script = "echo unbuffered=$PYTHONUNBUFFERED; trap 'seq 2000; printf goodbye; exit' TERM; sleep 600 & wait";
     run(&master.node, "web", script);
     master.node.ok("stop web");
-    let has_all = |master: &Master| Some(master.node.ok("logs web")).filter(|log| log.contains("STOPPED"));
+    let has_all = |master: &TestMaster| Some(master.node.ok("logs web")).filter(|log| log.contains("STOPPED"));
     let log = wait_for("the last lines", || has_all(&master));
     assert!(log.contains("| unbuffered=1\n") && log.contains("| 2000\nweb.0 | goodbye\n"), "{log}");
     master.crash();
@@ -81,17 +81,17 @@ fn the_last_words_of_the_last_app_survive_its_stop_and_a_restart_of_the_master()
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_change_of_leader_repeats_no_line_and_no_crash() {
-    let mut masters = Masters::started(3, &PATIENT);
+    let mut masters = MasterGroup::started(3, &NO_TIMEOUTS);
     let leader = masters.wait_leader();
     let home = (leader + 1) % 3;
-    let _worker = Process::spawn(&mut worker_command(&masters.address(home), "w", &EXEC));
-    let site = Site::new();
+    let _worker = TestProcess::spawn(&mut worker_command(&masters.address(home), "w", &EXEC));
+    let site = SecuredDir::new();
     let trigger = site.path("crash");
     let script = format!("until rm {} 2>/dev/null; do sleep 0.05; done; echo ouch; exit 3", trigger.display());
     run(masters.node(home), "gone", "echo farewell; exec sleep 600");
     masters.node(home).ok("stop gone --detach");
     run(masters.node(home), "web", &script);
-    let follow = Process::spawn(&mut masters.node(home).command("logs web --follow"));
+    let follow = TestProcess::spawn(&mut masters.node(home).command("logs web --follow"));
     let crash = |times: usize| {
         fs::write(&trigger, "").unwrap();
         wait_until("the restart", || follow.stdout.text().matches("READY").count() > times);
@@ -101,7 +101,7 @@ fn a_change_of_leader_repeats_no_line_and_no_crash() {
     masters.kill(leader);
     masters.wait_leader();
     crash(2);
-    // The history of the old leader is out of reach.
+    // The old leader's history is no longer available.
     assert_eq!(history(masters.node(home), "SERVICE_CRASHED"), ["web.0 has failed on w: exit code 3"]);
     let text = follow.stdout.text();
     assert_eq!((text.matches("ouch").count(), shown_and_missing(&text)), (2, (10, 0)), "{text}");
@@ -111,7 +111,7 @@ fn a_change_of_leader_repeats_no_line_and_no_crash() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn crashes_moves_and_rollbacks_are_events_history_entries_and_metrics() {
-    let mut master = Master::start(&[]);
+    let mut master = TestMaster::start(&[]);
     let _first = worker(&master, "a", &EXEC);
     let mut events = master.node.client();
     events.ask(r#"{"TASK":"EVENTS"}"#);
@@ -140,7 +140,7 @@ fn crashes_moves_and_rollbacks_are_events_history_entries_and_metrics() {
 
 #[test]
 fn why_explains_a_failing_app_and_shows_its_lines_only_to_those_who_may_read_them() {
-    let keys = Keys::new();
+    let keys = TestSecret::new();
     let master = keys.master(&[]);
     let admin = keys.file("admin", &keys.token(TokenRole::Admin, &["shell.run"]));
     let reader = keys.file("reader", &keys.token(TokenRole::Client, &[]));
@@ -153,7 +153,7 @@ fn why_explains_a_failing_app_and_shows_its_lines_only_to_those_who_may_read_the
     assert!(why(&admin).contains("web.0 has no worker"));
     let token = keys.file("worker", &keys.token(TokenRole::Worker, &[]));
     let _worker =
-        Process::spawn(&mut worker_command(&master.address(), "w", &["--allow-exec", "--token-file", &token]));
+        TestProcess::spawn(&mut worker_command(&master.address(), "w", &["--allow-exec", "--token-file", &token]));
     wait_until("the explanation", || {
         let text = why(&admin);
         ["0 of 1 ready", "in a row on w: exit code 3", "ago: web.0 has failed", "| the database is missing"]

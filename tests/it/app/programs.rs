@@ -1,4 +1,5 @@
-//! Ordinary programs as apps: fixed ports, start scripts, slow stops, input files, and the mistakes in declaring them.
+//! Tests running ordinary programs as apps: fixed ports, start scripts, slow shutdowns, input files, and invalid
+//! declarations.
 
 use std::fs;
 use std::net::TcpListener;
@@ -7,34 +8,34 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::support::farm::{Master, worker, worker_command};
+use crate::support::farm::{TestMaster, worker, worker_command};
 use crate::support::files::entries;
-use crate::support::group::Masters;
+use crate::support::group::MasterGroup;
 use crate::support::ports::free_port;
-use crate::support::process::{PROGRAM, Process};
-use crate::support::site::Site;
-use crate::support::timeouts::PATIENT;
+use crate::support::process::{PROGRAM, TestProcess};
+use crate::support::site::SecuredDir;
+use crate::support::timeouts::NO_TIMEOUTS;
 use crate::support::wait::wait_within;
 use crate::support::{wait_until, web};
 
 const EXEC: [&str; 1] = ["--allow-exec"];
 
-fn script(site: &Site, name: &str, text: &str) {
+fn script(site: &SecuredDir, name: &str, text: &str) {
     fs::create_dir_all(site.path(name).parent().unwrap()).unwrap();
     fs::write(site.path(name), text).unwrap();
     fs::set_permissions(site.path(name), fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// Waits until a command prints this.
-fn shows(site: &Site, line: &str, text: &str) {
+/// Waits until the command prints `text`.
+fn shows(site: &SecuredDir, line: &str, text: &str) {
     wait_until(text, || String::from_utf8_lossy(&site.command(line).output().unwrap().stdout).contains(text));
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_fixed_port_is_used_and_the_server_of_a_stranger_there_is_not() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+fn a_fixed_port_is_used_but_an_unrelated_server_on_it_is_not() {
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w1", &EXEC);
     let to = format!("--to {}", master.address());
     let port = free_port();
@@ -60,11 +61,11 @@ fn a_fixed_port_is_used_and_the_server_of_a_stranger_there_is_not() {
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn a_worker_that_stops_waits_for_a_slow_program_behind_a_script() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let mut worker = worker(&master, "w1", &["--allow-exec", "--grace", "1"]);
     let done = site.path("done");
-    // This is longer than the default time to stop, the lease and the grace time of the worker.
+    // The 11 s shutdown is longer than the default stop timeout, the lease and the worker's grace time.
     let slow = format!("trap 'sleep 11; touch {}; exit' TERM\nsleep 600 & wait", done.display());
     script(&site, "app/slow", &format!("#!/bin/sh\n{slow}\n"));
     script(&site, "app/start", "#!/bin/sh\n./slow\necho over\n");
@@ -80,11 +81,11 @@ fn a_worker_that_stops_waits_for_a_slow_program_behind_a_script() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_program_that_cannot_run_is_told_why() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     fs::create_dir(site.path("home")).unwrap();
     let mut command = worker_command(&master.address(), "w1", &EXEC);
-    let _worker = Process::spawn(command.current_dir(site.path("home")).env("PATH", "/usr/bin:/bin"));
+    let _worker = TestProcess::spawn(command.current_dir(site.path("home")).env("PATH", "/usr/bin:/bin"));
     wait_until("the worker", || master.worker("w1").is_some());
     let home = site.path("home").canonicalize().unwrap().display().to_string();
     script(&site, "daemon", "#!/bin/sh\ntrap '' TERM\nsleep 600 &\n");
@@ -110,8 +111,8 @@ fn a_program_that_cannot_run_is_told_why() {
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn inputs_are_versioned_by_their_content_and_freed_after_their_last_use() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w1", &EXEC);
     let to = format!("--to {}", master.address());
     let version = |text: &str| script(&site, "conf/bin/app", &format!("#!/bin/sh\n{text}\nexec sleep 600\n"));
@@ -136,8 +137,8 @@ fn inputs_are_versioned_by_their_content_and_freed_after_their_last_use() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn inputs_outlive_the_master_that_got_them_and_a_restart_in_place_needs_none() {
-    let site = Site::new();
-    let mut masters = Masters::started(3, &PATIENT);
+    let site = SecuredDir::new();
+    let mut masters = MasterGroup::started(3, &NO_TIMEOUTS);
     let note = site.path("starts");
     let again = site.path("again");
     let wait = format!("until rm {} 2>/dev/null; do sleep 0.1; done", again.display());
@@ -148,7 +149,7 @@ fn inputs_outlive_the_master_that_got_them_and_a_restart_in_place_needs_none() {
     masters.kill(0);
     masters.start(2);
     let _worker =
-        Process::spawn(&mut worker_command(&masters.address(2), "w1", &["--allow-exec", "--max-cache-bytes", "0"]));
+        TestProcess::spawn(&mut worker_command(&masters.address(2), "w1", &["--allow-exec", "--max-cache-bytes", "0"]));
     let starts = || fs::read(&note).unwrap_or_default().len();
     wait_until("the first start", || starts() == 1);
     masters.kill(1);
@@ -160,7 +161,7 @@ fn inputs_outlive_the_master_that_got_them_and_a_restart_in_place_needs_none() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_needs_no_right_to_inputs_and_a_submitter_has_none() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let master = site.node("--secret-file secret");
     let to = master.address();
     site.token("worker", "--role worker");
@@ -178,7 +179,7 @@ fn a_worker_needs_no_right_to_inputs_and_a_submitter_has_none() {
 
 #[test]
 fn mistakes_in_a_file_of_apps_name_the_line_and_the_key_but_no_value() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     for (line, expected) in [
         ("copies = '3'", "line 2: `services.web.copies`: expected a whole number"),
         ("port = 70000", "line 2: `services.web.port`: expected a whole number from 0 to 65535"),
@@ -193,8 +194,8 @@ fn mistakes_in_a_file_of_apps_name_the_line_and_the_key_but_no_value() {
         ("command = ['a']\ninput = 'absent'", "/absent: No such file"),
     ] {
         fs::write(site.path("fleet.toml"), format!("[services.web]\n{line}\n")).unwrap();
-        let said = site.fails("apply fleet.toml", 2, expected);
-        assert!(!said.contains("hunter2") && !said.contains("2222"), "{said}");
+        let output = site.fails("apply fleet.toml", 2, expected);
+        assert!(!output.contains("hunter2") && !output.contains("2222"), "{output}");
     }
     fs::write(site.path("node.toml"), "port = '9101'\n").unwrap();
     site.fails("--config node.toml", 2, "expected a whole number");
@@ -202,12 +203,12 @@ fn mistakes_in_a_file_of_apps_name_the_line_and_the_key_but_no_value() {
 
 #[test]
 fn the_demo_server_listens_at_the_host_of_its_instance_and_counts_itself_once() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let port = free_port();
     let nodes = format!(r#"["http://localhost:{port}"]"#);
     let line = format!("webserver --port {port}");
     let variables = [("CLUSTER_NODES", nodes.as_str()), ("MUTIRAO_HOST", "127.0.0.2")];
-    let servers = variables.map(|(name, value)| Process::spawn(site.command(&line).env(name, value)));
+    let servers = variables.map(|(name, value)| TestProcess::spawn(site.command(&line).env(name, value)));
     wait_until("both servers", || servers.iter().all(|it| it.stdout.text().contains("listening on")));
     assert!(servers[1].stdout.text().contains("http://127.0.0.2:"));
     let stats: serde_json::Value = serde_json::from_str(web::get(port, "/cluster/stats").text()).unwrap();

@@ -1,4 +1,4 @@
-//! `node app run` and its companions, with real masters, workers, web servers and a proxy.
+//! Tests `node app run` and related commands, with real masters, workers, web servers and a proxy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -9,17 +9,17 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::support::farm::{Master, worker, worker_command};
-use crate::support::group::Masters;
-use crate::support::process::{NodeProcess, PROGRAM, Process, command, succeeds};
-use crate::support::proxy::Proxy;
-use crate::support::site::{Site, says};
+use crate::support::farm::{TestMaster, worker, worker_command};
+use crate::support::group::MasterGroup;
+use crate::support::process::{NodeProcess, PROGRAM, TestProcess, command, succeeds};
+use crate::support::proxy::ProxyProcess;
+use crate::support::site::{SecuredDir, wait_for_stderr};
 use crate::support::timeouts::{EXPIRING, QUICK};
 use crate::support::{wait_for, wait_until, watch, web};
 
 const EXEC: [&str; 1] = ["--allow-exec"];
 
-/// The exit code of a command, and all that it prints. `rest` follows after `--`.
+/// Runs a command, and returns its exit code and combined output. `rest` is passed after `--`.
 fn node(master: &NodeProcess, line: &str, rest: &[&str]) -> (i32, String) {
     let output = master.command(line).args(rest.first().map(|_| "--")).args(rest).output().unwrap();
     (output.status.code().unwrap(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
@@ -36,14 +36,14 @@ fn app(master: &NodeProcess) -> Value {
     master.ask(r#"{"TASK":"FLEET"}"#)["SERVICES"][0].clone()
 }
 
-/// A field of each instance, once the app is settled.
+/// Waits until the app has converged, and returns `field` of each instance.
 fn settled(master: &NodeProcess, field: &str) -> Vec<String> {
     let app = wait_for("the service to settle", || Some(app(master)).filter(|it| it["SETTLED"] == true));
     let text = |it: &Value| it[field].as_str().map_or_else(|| it[field].to_string(), str::to_owned);
     app["INSTANCES"].as_array().unwrap().iter().map(text).collect()
 }
 
-/// The processes called `sleep` of an app, by index. Its name must be unique on this machine.
+/// The PIDs of an app's `sleep` processes, by instance index. The app's name must be unique on this machine.
 fn sleepers(name: &str) -> BTreeMap<u32, Vec<i32>> {
     let mut found = BTreeMap::<u32, Vec<i32>>::new();
     for entry in fs::read_dir("/proc").unwrap().flatten() {
@@ -57,7 +57,7 @@ fn sleepers(name: &str) -> BTreeMap<u32, Vec<i32>> {
     found
 }
 
-/// A name for an app, and a script with a child that [`sleepers`] finds.
+/// Generates a unique app name, and a script whose child process can be found by [`sleepers`].
 fn sleeper(nth: u32) -> (String, String) {
     let name = format!("s{nth}{}", std::process::id());
     let script = format!("setsid sleep 600.{} & wait", &name[1..]);
@@ -67,7 +67,7 @@ fn sleeper(nth: u32) -> (String, String) {
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn updates_lose_no_request_through_the_proxy() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _workers = ["a", "b"].map(|name| worker(&master, name, &EXEC));
     let master = &master.node;
     let server = |id| [PROGRAM, "webserver", "--server-id", id];
@@ -78,8 +78,8 @@ fn updates_lose_no_request_through_the_proxy() {
         BTreeSet::from_iter(resolved.lines().map(str::to_owned)),
         BTreeSet::from_iter(settled(master, "ADDRESS"))
     );
-    // Without retries, every request that meets a process which is gone is seen.
-    let proxy = Proxy::start(&format!("--service web --registry {} --retries 0", master.address()));
+    // Without retries, every request that hits a stopped process shows up as a failure.
+    let proxy = ProxyProcess::start(&format!("--service web --registry {} --retries 0", master.address()));
     let is_done = AtomicBool::new(false);
     let load = || {
         let mut answers = BTreeMap::<String, u64>::new();
@@ -102,7 +102,7 @@ fn updates_lose_no_request_through_the_proxy() {
             "rolled back: instance 0: not healthy",
         );
         assert_eq!(settled(master, "REVISION"), ["1", "1"]);
-        // This one fails only after the first instance is replaced.
+        // This revision fails only after the first instance has been replaced.
         let half = format!("test $MUTIRAO_INDEX = 0 && exec {PROGRAM} webserver --server-id half; exit 7");
         expect(
             master,
@@ -127,10 +127,10 @@ fn updates_lose_no_request_through_the_proxy() {
 #[ignore = "slow: takes 10 s or more"]
 fn killed_instances_and_those_of_killed_workers_are_replaced_and_never_doubled() {
     let kills = std::env::var("MUTIRAO_APP_KILLS").map_or(4, |count| count.parse().unwrap());
-    let master = Master::start(&EXPIRING);
+    let master = TestMaster::start(&EXPIRING);
     let (name, script) = sleeper(1);
-    let join = |nth: usize| Process::spawn(&mut worker_command(&master.address(), &format!("w{nth}"), &EXEC));
-    let mut workers: Vec<Process> = (0..3).map(join).collect();
+    let join = |nth: usize| TestProcess::spawn(&mut worker_command(&master.address(), &format!("w{nth}"), &EXEC));
+    let mut workers: Vec<TestProcess> = (0..3).map(join).collect();
     (0..3).for_each(|nth| drop(wait_for("a worker", || master.worker(&format!("w{nth}")))));
     expect(&master.node, &format!("run {name} --copies 3 --lease 2"), &["sh", "-c", &script], 0, "3 of 3 ready");
     let mut times = BTreeMap::<&str, Vec<Duration>>::new();
@@ -153,7 +153,7 @@ fn killed_instances_and_those_of_killed_workers_are_replaced_and_never_doubled()
             _ => workers[host].signal(Signal::STOP),
         }
         wait_until("the replacement", || {
-            // Reading all processes takes a while, so two are doubled only if both are still there afterwards.
+            // Listing all processes takes a while, so two only count as duplicates if both still exist afterwards.
             let first = sleepers(&name);
             let now = sleepers(&name);
             assert!(
@@ -172,20 +172,20 @@ fn killed_instances_and_those_of_killed_workers_are_replaced_and_never_doubled()
         times.sort();
         println!("{kind}: {} kills, median {:?}, longest {:?}", times.len(), times[times.len() / 2], times.last());
     }
-    workers.iter_mut().for_each(Process::kill);
+    workers.iter_mut().for_each(TestProcess::kill);
     wait_until("no orphan to be left", || sleepers(&name).is_empty());
 }
 
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn masters_restart_nothing_and_workers_hand_over() {
-    // The app settles only after the timeout of the killed master.
-    let mut masters = Masters::started(3, &QUICK);
+    // Use short timeouts, because the app only converges once the killed master has timed out.
+    let mut masters = MasterGroup::started(3, &QUICK);
     let (name, script) = sleeper(2);
     let leader = masters.wait_leader();
     let home = (leader + 1) % 3;
     let other = (leader + 2) % 3;
-    let join = |at, name| Process::spawn(&mut worker_command(&masters.address(at), name, &EXEC));
+    let join = |at, name| TestProcess::spawn(&mut worker_command(&masters.address(at), name, &EXEC));
     let _first = join(home, "a");
     let mut second = join(other, "b");
     for at in [home, other] {
@@ -196,7 +196,7 @@ fn masters_restart_nothing_and_workers_hand_over() {
     masters.kill(leader);
     assert_eq!(BTreeSet::from_iter(settled(masters.node(home), "ON")).len(), 2);
     assert_eq!(sleepers(&name), before);
-    // The new leader has the old lines too.
+    // The new leader also has the log lines from before the failover.
     wait_until("the log", || {
         node(masters.node(other), &format!("logs {name}"), &[]).1.matches("STARTING").count() == 2
     });
@@ -212,8 +212,8 @@ fn masters_restart_nothing_and_workers_hand_over() {
 
 #[test]
 fn a_file_is_applied_and_its_secrets_reach_only_the_instances() {
-    let mut master = Master::start(&[]);
-    let site = Site::new();
+    let mut master = TestMaster::start(&[]);
+    let site = SecuredDir::new();
     let write = |name, text: &str| fs::write(site.path(name), text).unwrap();
     let fleet =
         "[services.job]\ncommand = ['sh', '-c', 'echo has ${#KEY} $MUTIRAO_INDEX; exec sleep 60']\nenv-file = 'env'\n";
@@ -226,7 +226,7 @@ fn a_file_is_applied_and_its_secrets_reach_only_the_instances() {
     expect(&master.node, &format!("{apply} --detach"), &[], 0, "job: new");
     expect(&master.node, "ps", &[], 0, "job.0: no worker with --allow-exec is connected");
     let runner = worker(&master, "runner", &EXEC);
-    let follow = Process::spawn(&mut command(["logs", "job", "--follow", "--to", &master.address()]));
+    let follow = TestProcess::spawn(&mut command(["logs", "job", "--follow", "--to", &master.address()]));
     let fences = settled(&master.node, "FENCE");
     master.crash();
     assert_eq!((settled(&master.node, "FENCE"), settled(&master.node, "RESTARTS")), (fences, vec!["null".to_owned()]));
@@ -259,22 +259,22 @@ fn a_file_is_applied_and_its_secrets_reach_only_the_instances() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_runs_no_instance_for_an_open_master() {
-    // It counts as open by the address that it advertises, but listens only on this machine.
+    // The master counts as open because of its advertised address, but listens only on this machine.
     let master = NodeProcess::start(&["--advertise", "192.0.2.1:9101", "--insecure"]);
-    let wary = Process::spawn(&mut worker_command(&master.address(), "wary", &EXEC));
-    says(&wary, "runs no commands for it");
+    let wary = TestProcess::spawn(&mut worker_command(&master.address(), "wary", &EXEC));
+    wait_for_stderr(&wary, "runs no commands for it");
     succeeds(&mut command(["run", "job", "--detach", "--to", &master.address(), "--", "sleep", "60"]));
     wait_until("the reason", || node(&master, "ps", &[]).1.contains("wary runs no commands for an open master"));
     let options = ["--allow-exec", "--allow-exec-from-anybody"];
-    let _trusting = Process::spawn(&mut worker_command(&master.address(), "trusting", &options));
+    let _trusting = TestProcess::spawn(&mut worker_command(&master.address(), "trusting", &options));
     assert_eq!(settled(&master, "ON"), ["trusting"]);
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_restarted_worker_gets_its_instance_back_without_waiting_for_the_lease() {
-    let master = Master::start(&[]);
-    let site = Site::new();
+    let master = TestMaster::start(&[]);
+    let site = SecuredDir::new();
     let start = || site.spawn(&format!("worker --master {} --allow-exec --name w --data-dir w", master.address()));
     let mut worker = start();
     wait_for("the worker", || master.worker("w"));
@@ -288,23 +288,23 @@ fn a_restarted_worker_gets_its_instance_back_without_waiting_for_the_lease() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn an_instance_that_keeps_running_ends_when_its_master_comes_back_without_the_app() {
-    let mut master = Master::start(&[]);
+    let mut master = TestMaster::start(&[]);
     let (name, script) = sleeper(3);
     let _worker = worker(&master, "w", &EXEC);
     expect(&master.node, &format!("run {name} --keep-running --lease 1"), &["sh", "-c", &script], 0, "1 of 1 ready");
     master.node.process.kill();
     watch(Duration::from_secs(2), || assert_eq!(sleepers(&name).len(), 1, "it outlives its lease"));
-    // A master that has lost its disk has no reason to ask for reports.
-    let empty = Site::new();
-    let _master = Master::run(master.node.port, &empty.path(""), &[]);
+    // A master with an empty state knows of no apps, so it has no reason to request instance reports.
+    let empty = SecuredDir::new();
+    let _master = TestMaster::run(master.node.port, &empty.path(""), &[]);
     wait_until("the instance to end", || sleepers(&name).is_empty());
 }
 
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn an_instance_waits_for_the_gpu_of_a_job_and_then_keeps_it_from_jobs() {
-    let master = Master::start(&[]);
-    let site = Site::new();
+    let master = TestMaster::start(&[]);
+    let site = SecuredDir::new();
     let _worker = worker(&master, "w", &["--allow-exec", "--has", "gpu=2", "--slots", "4"]);
     let master = &master.node;
     let gate = site.path("gate").display().to_string();
@@ -328,7 +328,7 @@ fn an_instance_waits_for_the_gpu_of_a_job_and_then_keeps_it_from_jobs() {
 #[ignore = "extended suite: .ci/run ignored"]
 #[cfg(target_os = "linux")]
 fn an_instance_with_too_much_memory_is_killed_and_told_why() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
     let hog = ["sh", "-c", r"kept=$(head -c 100MB /dev/zero | tr '\0' x); sleep 60; true"];
     expect(&master.node, "run hog --memory 50M --detach", &hog, 0, "stored");

@@ -1,15 +1,15 @@
-//! BROADCAST among real masters and workers.
+//! Tests BROADCAST with real masters and workers.
 
 use std::collections::BTreeSet;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::support::farm::{Master, worker};
+use crate::support::farm::{TestMaster, worker};
 use crate::support::{FakePeer, wait_until};
 
-/// The entries of a broadcast: those with a result, and those with an error.
-pub(crate) fn broadcast(master: &Master, service: &str, mut fields: Value) -> (Vec<Value>, Vec<Value>) {
+/// Broadcasts a call, and returns the successful entries and the failed ones.
+pub(crate) fn broadcast(master: &TestMaster, service: &str, mut fields: Value) -> (Vec<Value>, Vec<Value>) {
     fields["TASK"] = json!("BROADCAST");
     fields["SERVICE"] = json!(service);
     let answer = master.ask(&fields);
@@ -17,16 +17,16 @@ pub(crate) fn broadcast(master: &Master, service: &str, mut fields: Value) -> (V
     entries.iter().cloned().partition(|entry| entry.get("RESULT").is_some())
 }
 
-/// A master that sees this peer ALIVE.
-pub(crate) fn peer_of(address: &str) -> Master {
-    let master = Master::start(&["--name", "beta", "--peer", address, "--timeout", "60"]);
+/// Starts a master that peers with `address`, and waits until that peer is ALIVE.
+pub(crate) fn peer_of(address: &str) -> TestMaster {
+    let master = TestMaster::start(&["--name", "beta", "--peer", address, "--timeout", "60"]);
     master.node.wait_status(address, "ALIVE");
     master
 }
 
 #[test]
 fn every_node_is_called_once_or_has_an_error() {
-    let mut far = Master::start(&[]);
+    let mut far = TestMaster::start(&[]);
     let near = peer_of(&far.address());
     let workers = [worker(&near, "w1", &[]), worker(&far, "w2", &["--allow-exec"])];
     let all = [near.node.process.id(), far.node.process.id(), workers[0].id(), workers[1].id()].map(u64::from);
@@ -72,7 +72,7 @@ fn old_and_lost_peers_have_an_error() {
 
     let mut client = master.node.client();
     client.send_line(r#"{"TASK":"BROADCAST","SERVICE":"system.health"}"#);
-    wait_until("the peer to be asked", || old.asked("BROADCAST").len() == 2);
+    wait_until("the peer to be asked", || old.requests("BROADCAST").len() == 2);
     drop(old);
     assert!(client.line().contains("lost during the call"));
 }

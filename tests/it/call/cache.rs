@@ -1,4 +1,4 @@
-//! The cache: in executors, in a cluster of processes, and with a Redis server that fails.
+//! Tests the result cache: in a single executor, across a cluster, and with Redis, including Redis failures.
 
 use std::fs;
 use std::process::Command;
@@ -15,26 +15,26 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::broadcast::{broadcast, peer_of};
-use crate::support::farm::{Master, worker_command};
+use crate::support::farm::{TestMaster, worker_command};
 use crate::support::ports::free_port;
-use crate::support::process::Process;
-use crate::support::site::{Site, says};
+use crate::support::process::TestProcess;
+use crate::support::site::{SecuredDir, wait_for_stderr};
 use crate::support::wait::sleep;
 use crate::support::{DEADLINE, wait_for, wait_until};
 
-/// The cache time of `count.brief`.
+/// The cache TTL of `count.brief`.
 const BRIEF: Duration = Duration::from_millis(1000);
 
-/// A number that no test has had before.
+/// Returns a number that is unique within this test process.
 fn unique() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     NEXT.fetch_add(1, SeqCst)
 }
 
 /// The service `count`, which never gives the same result twice. `held` sets the flag and waits until it is cleared.
-struct Count(Arc<AtomicBool>);
+struct CounterService(Arc<AtomicBool>);
 
-impl Service for Count {
+impl Service for CounterService {
     fn offer(&self) -> ServiceOffer {
         ServiceOffer { name: ServiceName::new("count").unwrap(), methods: Vec::new(), idempotent: Vec::new() }
     }
@@ -66,29 +66,29 @@ impl Report for Outcomes {
     fn offers(&self, _: Vec<ServiceOffer>) {}
 }
 
-/// The executor of a node.
-struct Node {
+/// A service executor with a result cache, standing in for one node.
+struct CachingExecutor {
     services: Box<dyn Services>,
     outcomes: Receiver<Outcome>,
     held: Arc<AtomicBool>,
 }
 
-impl Node {
-    fn start(server: Option<&Server>) -> Node {
+impl CachingExecutor {
+    fn start(server: Option<&RedisServer>) -> CachingExecutor {
         let url = server.map(|server| format!("redis://127.0.0.1:{}", server.port));
-        Node::with(url.map(|url| Redis::new(&url, Some("sesame".to_owned())).unwrap()))
+        CachingExecutor::with(url.map(|url| Redis::new(&url, Some("sesame".to_owned())).unwrap()))
     }
 
-    fn with(redis: Option<Redis>) -> Node {
+    fn with(redis: Option<Redis>) -> CachingExecutor {
         let mut config = ExecutorConfig::default();
         let held = Arc::default();
         let (sender, outcomes) = unbounded();
-        config.services.push(Box::new(Count(Arc::clone(&held))));
+        config.services.push(Box::new(CounterService(Arc::clone(&held))));
         let config: Box<dyn ServicesAtRest> = match redis {
             Some(redis) => Box::new(config.with_redis(redis)),
             None => Box::new(config),
         };
-        Node { services: config.start(Arc::new(Outcomes(sender))).unwrap(), outcomes, held }
+        CachingExecutor { services: config.start(Arc::new(Outcomes(sender))).unwrap(), outcomes, held }
     }
 
     fn begin(&self, service: &str, method: &str, params: &Value) -> RunId {
@@ -116,7 +116,7 @@ impl Node {
         self.end().unwrap()
     }
 
-    /// Does something while `count.held` runs. Fails if the call is answered from the cache.
+    /// Runs `action` while a call to `count.held` is in progress. Fails if the call is answered from the cache.
     fn during_a_call(&self, action: impl FnOnce(RunId)) -> Value {
         let run = self.begin("count", "held", &json!(0));
         wait_until("the call to reach the service", || self.held.load(SeqCst));
@@ -130,8 +130,8 @@ impl Node {
         wait_until("Redis", || self.invalidate(&json!({"service": "other"}))["REDIS"] == "done");
     }
 
-    /// Parameters and a result that `other` has got from this node through Redis.
-    fn share(&self, other: &Node) -> (u64, Value) {
+    /// Computes results until `other` gets one as a Redis cache hit. Returns its parameters and the result.
+    fn share(&self, other: &CachingExecutor) -> (u64, Value) {
         wait_for("a hit in Redis", || {
             let params = unique();
             let result = self.count("a", params);
@@ -142,28 +142,29 @@ impl Node {
 }
 
 /// A Redis server with a password.
-struct Server {
-    process: Process,
+struct RedisServer {
+    process: TestProcess,
     port: u16,
     directory: Arc<tempfile::TempDir>,
 }
 
-impl Server {
-    fn start() -> Server {
-        Server::start_on(free_port(), Arc::new(tempfile::tempdir().unwrap()))
+impl RedisServer {
+    fn start() -> RedisServer {
+        RedisServer::start_on(free_port(), Arc::new(tempfile::tempdir().unwrap()))
     }
 
-    fn start_on(port: u16, directory: Arc<tempfile::TempDir>) -> Server {
-        Server::start_with(port, directory, "")
+    fn start_on(port: u16, directory: Arc<tempfile::TempDir>) -> RedisServer {
+        RedisServer::start_with(port, directory, "")
     }
 
-    /// `more`: further options, separated by spaces.
-    fn start_with(port: u16, directory: Arc<tempfile::TempDir>, more: &str) -> Server {
+    /// Starts Redis with the additional space-separated options in `more`.
+    fn start_with(port: u16, directory: Arc<tempfile::TempDir>, more: &str) -> RedisServer {
         let options = ["--bind", "127.0.0.1", "--port", &port.to_string(), "--requirepass", "sesame", "--save", ""];
         let mut command = Command::new("redis-server");
-        let process = Process::spawn(command.args(options).args(more.split_whitespace()).current_dir(directory.path()));
+        let process =
+            TestProcess::spawn(command.args(options).args(more.split_whitespace()).current_dir(directory.path()));
         wait_until("Redis to start", || process.stdout.text().contains("Ready to accept"));
-        Server { process, port, directory }
+        RedisServer { process, port, directory }
     }
 
     fn url(&self) -> String {
@@ -182,7 +183,7 @@ impl Server {
 
 #[test]
 fn only_results_of_methods_with_a_cache_time_are_reused() {
-    let node = Node::start(None);
+    let node = CachingExecutor::start(None);
     assert_eq!(node.count("a", 1), node.count("a", 1));
     assert_eq!(node.count("cheap", 1), node.count("cheap", 1));
     assert_ne!(node.count("a", 1), node.count("a", 2));
@@ -197,7 +198,7 @@ fn only_results_of_methods_with_a_cache_time_are_reused() {
 
 #[test]
 fn an_invalidation_drops_what_it_names_and_refuses_bad_filters() {
-    let node = Node::start(None);
+    let node = CachingExecutor::start(None);
     let results = || [node.count("a", 1), node.count("a", 2), node.count("b", 1)];
     for (filter, dropped) in [
         (Value::Null, vec![0, 1, 2]),
@@ -219,14 +220,14 @@ fn an_invalidation_drops_what_it_names_and_refuses_bad_filters() {
 
 #[test]
 fn a_call_that_was_stopped_or_invalidated_stores_nothing() {
-    let node = Node::start(None);
+    let node = CachingExecutor::start(None);
     node.during_a_call(|_| drop(node.invalidate(&Value::Null)));
     node.during_a_call(|run| node.services.stop(run));
     let kept = node.during_a_call(|_| drop(node.invalidate(&json!({"method": "other"}))));
     assert_eq!(node.count("held", 0), kept);
 }
 
-/// Answers with its process id, the number of the request, and the secrets in its environment.
+/// A service program that answers with its PID, the request id, and which secrets are in its environment.
 const PROGRAM: &str = r#"while read -r line; do id=${line#*:\"}; id=${id%%\"*}
 echo "{\"ID\":\"$id\",\"RESULT\":[$$,$id,\"${NODE_TOKEN+token}${NODE_REDIS_URL+url}\"]}"; done
 "#;
@@ -237,11 +238,11 @@ fn results_of_a_program_last_until_a_broadcast_or_a_reload_and_it_gets_no_secret
     let manifest = "name = 'p'\ncommand = ['sh', 'p.sh']\nmethods = ['run']\n[cache]\nrun = '1h'\n";
     fs::write(directory.path().join("p.toml"), manifest).unwrap();
     fs::write(directory.path().join("p.sh"), PROGRAM).unwrap();
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let options = ["--allow-exec", "--services", directory.path().to_str().unwrap()];
     let absent = format!("redis://:sesame@127.0.0.1:{}", free_port());
     let mut command = worker_command(&master.address(), "w", &options);
-    let worker = Process::spawn(command.env("NODE_REDIS_URL", absent).env("NODE_TOKEN", ""));
+    let worker = TestProcess::spawn(command.env("NODE_REDIS_URL", absent).env("NODE_TOKEN", ""));
     master.wait_worker("w", "IDLE");
     let call = || wait_for("a result", || master.ask(&json!({"TASK": "CALL", "SERVICE": "p"})).get("RESULT").cloned());
 
@@ -269,8 +270,8 @@ fn results_of_a_program_last_until_a_broadcast_or_a_reload_and_it_gets_no_secret
 #[test]
 #[ignore = "needs redis-server"]
 fn nodes_share_results_and_invalidations_through_redis() {
-    let server = Server::start();
-    let [one, other] = [(); 2].map(|()| Node::start(Some(&server)));
+    let server = RedisServer::start();
+    let [one, other] = [(); 2].map(|()| CachingExecutor::start(Some(&server)));
     for parts in 0..=3 {
         let (params, old) = one.share(&other);
         let filter = [("service", json!("count")), ("method", json!("a")), ("params", json!(params))];
@@ -279,7 +280,7 @@ fn nodes_share_results_and_invalidations_through_redis() {
     }
     assert_eq!(other.services.cache_counts().redis_hits, 4);
 
-    // The node with the running call has not heard of the invalidation yet.
+    // The node running the call has not seen the invalidation yet.
     let old = one.during_a_call(|_| drop(other.invalidate(&Value::Null)));
     one.sync();
     assert_ne!(other.during_a_call(|_| {}), old);
@@ -288,8 +289,8 @@ fn nodes_share_results_and_invalidations_through_redis() {
 #[test]
 #[ignore = "needs redis-server"]
 fn a_result_from_redis_keeps_its_expiry() {
-    let server = Server::start();
-    let [one, other] = [(); 2].map(|()| Node::start(Some(&server)));
+    let server = RedisServer::start();
+    let [one, other] = [(); 2].map(|()| CachingExecutor::start(Some(&server)));
     let (params, old, computed) = wait_for("a hit after half of the cache time", || {
         let params = unique();
         let old = one.count("brief", params);
@@ -304,25 +305,25 @@ fn a_result_from_redis_keeps_its_expiry() {
 #[test]
 #[ignore = "needs redis-server"]
 fn an_invalidation_while_redis_is_frozen_holds_even_if_the_node_restarts() {
-    let server = Server::start();
-    let [mut node, other] = [(); 2].map(|()| Node::start(Some(&server)));
+    let server = RedisServer::start();
+    let [mut node, other] = [(); 2].map(|()| CachingExecutor::start(Some(&server)));
     for restarts in [false, true] {
         let (params, old) = node.share(&other);
         server.process.signal(Signal::STOP);
         let errors = node.services.cache_counts().redis_errors;
-        let begun = Instant::now();
+        let started = Instant::now();
         wait_until("a timeout", || {
             node.count("b", unique()).is_u64() && node.services.cache_counts().redis_errors > errors
         });
         (0..100).for_each(|n| assert_eq!(node.count("c", n), node.count("c", n)));
-        assert!(begun.elapsed() < DEADLINE, "one timeout, not one for each call or command");
+        assert!(started.elapsed() < DEADLINE, "one timeout, not one for each call or command");
         assert_eq!(node.invalidate(&json!({"service": "count"}))["REDIS"], "pending");
         if restarts {
-            node = Node::start(Some(&server));
+            node = CachingExecutor::start(Some(&server));
             wait_until("a failed attempt", || node.services.cache_counts().redis_errors > 0);
         }
         server.process.signal(Signal::CONT);
-        // Not `sync`, whose own failed invalidations would also clear Redis.
+        // Do not use `sync` here: its own failed invalidations would also clear Redis.
         let keys: u64 = server.ask("DBSIZE");
         wait_until("new entries", || node.count("b", unique()).is_u64() && server.ask::<u64>("DBSIZE") > keys + 8);
         assert_ne!(node.count("a", params), old);
@@ -332,28 +333,28 @@ fn an_invalidation_while_redis_is_frozen_holds_even_if_the_node_restarts() {
 #[test]
 #[ignore = "needs redis-server"]
 fn a_killed_redis_does_not_bring_back_the_results_in_its_snapshot() {
-    let mut server = Server::start();
-    let [one, other] = [(); 2].map(|()| Node::start(Some(&server)));
+    let mut server = RedisServer::start();
+    let [one, other] = [(); 2].map(|()| CachingExecutor::start(Some(&server)));
     let (params, old) = one.share(&other);
     server.ask::<()>("SAVE");
     one.invalidate(&Value::Null);
     server.process.kill();
     assert_eq!(one.count("b", 1), one.count("b", 1));
 
-    let server = Server::start_on(server.port, Arc::clone(&server.directory));
+    let server = RedisServer::start_on(server.port, Arc::clone(&server.directory));
     assert!(server.ask::<u64>("DBSIZE") > 0);
-    assert_ne!(Node::start(Some(&server)).count("a", params), old);
+    assert_ne!(CachingExecutor::start(Some(&server)).count("a", params), old);
     one.share(&other);
 }
 
-/// The options with which Redis also serves TLS on this port, and demands certificates there.
-fn tls_options(site: &Site, port: u16) -> String {
+/// The Redis options for also serving TLS on `port`, with client certificates required.
+fn tls_options(site: &SecuredDir, port: u16) -> String {
     let [authority, certificate, key] =
         ["ca.pem", "localhost.pem", "localhost.key"].map(|name| site.path("certs").join(name).display().to_string());
     format!("--tls-port {port} --tls-ca-cert-file {authority} --tls-cert-file {certificate} --tls-key-file {key}")
 }
 
-fn over_tls(site: &Site, port: u16) -> Redis {
+fn over_tls(site: &SecuredDir, port: u16) -> Redis {
     let [authority, certificate, key] =
         ["ca.pem", "client.pem", "client.key"].map(|name| site.path("certs").join(name));
     let redis = Redis::new(&format!("rediss://127.0.0.1:{port}"), Some("sesame".to_owned())).unwrap();
@@ -363,10 +364,11 @@ fn over_tls(site: &Site, port: u16) -> Redis {
 #[test]
 #[ignore = "needs redis-server"]
 fn redis_is_used_over_tls_only_if_its_certificate_is_trusted() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let port = free_port();
-    let _server = Server::start_with(free_port(), Arc::new(tempfile::tempdir().unwrap()), &tls_options(&site, port));
-    let [one, other] = [(); 2].map(|()| Node::with(Some(over_tls(&site, port))));
+    let _server =
+        RedisServer::start_with(free_port(), Arc::new(tempfile::tempdir().unwrap()), &tls_options(&site, port));
+    let [one, other] = [(); 2].map(|()| CachingExecutor::with(Some(over_tls(&site, port))));
     one.share(&other);
     assert!(other.services.cache_counts().redis_hits > 0);
 
@@ -376,14 +378,15 @@ fn redis_is_used_over_tls_only_if_its_certificate_is_trusted() {
         "--redis-url rediss://127.0.0.1:{port} --redis-password-file password --redis-cert certs/client.pem \
          --redis-key certs/client.key --log-level debug --redis-ca"
     );
-    says(&site.node(&format!("{options} certs/ca.pem")).process, "connected to Redis");
-    says(&site.node(&format!("{options} other/ca.pem")).process, "invalid peer certificate");
+    wait_for_stderr(&site.node(&format!("{options} certs/ca.pem")).process, "connected to Redis");
+    wait_for_stderr(&site.node(&format!("{options} other/ca.pem")).process, "invalid peer certificate");
     site.fails(&format!("{options} password"), 2, "password has no certificate");
     site.fails("--redis-url redis://127.0.0.1:1 --redis-ca certs/ca.pem", 2, "rediss://");
 }
 
-/// A Redis Cluster of two primaries, and a replica of the first one. With a site, it uses TLS.
-fn redis_cluster(site: Option<&Site>) -> ([Server; 3], Redis) {
+/// Starts a Redis Cluster with two primaries and a replica of the first. If `site` is given, its certificates are used
+/// for TLS.
+fn redis_cluster(site: Option<&SecuredDir>) -> ([RedisServer; 3], Redis) {
     let [bus_ports, tls_ports] = [(); 2].map(|()| [(); 3].map(|()| free_port()));
     let servers = [0, 1, 2].map(|nth| {
         let tls = site.map(|site| tls_options(site, tls_ports[nth]) + " --tls-cluster yes --tls-replication yes");
@@ -392,7 +395,7 @@ fn redis_cluster(site: Option<&Site>) -> ([Server; 3], Redis) {
             bus_ports[nth],
             tls.unwrap_or_default()
         );
-        Server::start_with(free_port(), Arc::new(tempfile::tempdir().unwrap()), &options)
+        RedisServer::start_with(free_port(), Arc::new(tempfile::tempdir().unwrap()), &options)
     });
     let first_port = if site.is_some() { tls_ports[0] } else { servers[0].port };
     servers[0].ask::<()>("CLUSTER ADDSLOTSRANGE 0 8191");
@@ -415,9 +418,9 @@ fn redis_cluster(site: Option<&Site>) -> ([Server; 3], Redis) {
 #[test]
 #[ignore = "needs redis-server 7"]
 fn a_redis_cluster_spreads_the_results_and_invalidates_all_of_them() {
-    for site in [None, Some(Site::new())] {
+    for site in [None, Some(SecuredDir::new())] {
         let (servers, redis) = redis_cluster(site.as_ref());
-        let [one, other] = [(); 2].map(|()| Node::with(Some(redis.clone())));
+        let [one, other] = [(); 2].map(|()| CachingExecutor::with(Some(redis.clone())));
         let shared: Vec<_> = (0..40).map(|_| one.share(&other)).collect();
         assert!(servers[..2].iter().all(|server| server.ask::<u64>("DBSIZE") > 0));
         wait_until("the invalidation", || other.invalidate(&json!({"service": "count"}))["REDIS"] == "done");
@@ -429,7 +432,7 @@ fn a_redis_cluster_spreads_the_results_and_invalidates_all_of_them() {
 #[ignore = "needs redis-server 7"]
 fn the_cache_follows_a_failover_of_the_redis_server_in_its_url_and_drops_what_the_replica_has() {
     let (mut servers, redis) = redis_cluster(None);
-    let [one, other] = [(); 2].map(|()| Node::with(Some(redis.clone())));
+    let [one, other] = [(); 2].map(|()| CachingExecutor::with(Some(redis.clone())));
     one.share(&other);
     let results: Vec<_> = (0..40).map(|params| one.count("b", params)).collect();
     one.sync();

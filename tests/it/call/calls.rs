@@ -1,4 +1,4 @@
-//! Services that call each other, in Rust, in shell and in Python.
+//! Tests services that call other services, written in Rust, shell and Python.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -7,8 +7,8 @@ use mutirao::service::{Context, Failure};
 use mutirao::{Certificates, Client, Master, Secret, TokenRequest, TokenRole, Worker};
 use serde_json::{Value, json};
 
-use crate::support::keys::Keys;
-use crate::support::site::Site;
+use crate::support::keys::TestSecret;
+use crate::support::site::SecuredDir;
 use crate::support::{DEADLINE, wait_until};
 
 /// Calls the first method in a list with the rest of the list, and answers an empty list with "end".
@@ -21,7 +21,7 @@ fn relay(params: &Value, context: &Context) -> Result<Value, Failure> {
 
 #[test]
 fn rust_services_call_each_other_across_protected_farms_and_stop_with_their_job() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let secret = Secret::read(site.path("secret")).unwrap();
     let token = |role| secret.issue(&TokenRequest::new(role)).unwrap();
     let tls = |name: &str| {
@@ -68,8 +68,8 @@ fn rust_services_call_each_other_across_protected_farms_and_stop_with_their_job(
 }
 
 #[test]
-fn a_worker_token_calls_nothing_without_an_order_of_the_master() {
-    let keys = Keys::new();
+fn a_worker_token_allows_no_calls_without_an_assignment() {
+    let keys = TestSecret::new();
     let master = keys.master(&[]);
     let mut worker = master.client();
     worker.ask(&json!({"TASK": "HELLO", "TOKEN": keys.token(TokenRole::Worker, &[])}).to_string());
@@ -85,13 +85,13 @@ mod programs {
     use std::fs;
 
     use super::*;
-    use crate::support::farm::{Master, worker};
-    use crate::support::process::Process;
+    use crate::support::farm::{TestMaster, worker};
+    use crate::support::process::TestProcess;
     use crate::support::web::get;
 
-    /// A master with one worker of one slot, which has the service `own` with this program.
-    fn farm(interpreter: &str, file: &str, program: &str, methods: &[&str]) -> (Master, Process) {
-        let master = Master::start(&[]);
+    /// Starts a master and a single-slot worker that offers `program` as the service `own`.
+    fn farm(interpreter: &str, file: &str, program: &str, methods: &[&str]) -> (TestMaster, TestProcess) {
+        let master = TestMaster::start(&[]);
         let services = master.directory().join("services");
         fs::create_dir_all(services.join("own")).unwrap();
         fs::write(services.join("own").join(file), program).unwrap();
@@ -103,11 +103,11 @@ mod programs {
         (master, worker)
     }
 
-    fn call(master: &Master, method: &str, params: Value) -> Value {
+    fn call(master: &TestMaster, method: &str, params: Value) -> Value {
         master.ask(&json!({"TASK": "CALL", "SERVICE": "own", "METHOD": method, "PARAMS": params}))
     }
 
-    /// `outer` calls `inner` of the same process, and passes on the line that it gets for that.
+    /// A service whose method `outer` calls `inner` in the same process, and returns the answer line that it receives.
     const SHELL: &str = r#"
 while read -r line; do
     id=${line#*'"ID":"'}

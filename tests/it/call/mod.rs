@@ -1,11 +1,11 @@
-//! Services as they really run: threads, processes, their trees, and the programs of the examples.
+//! Services on a real executor: threads, processes, process trees, and the example programs.
 
-mod bench;
 #[cfg(unix)]
 pub(crate) mod broadcast;
 #[cfg(unix)]
 mod cache;
 mod calls;
+mod executor_harness;
 #[cfg(unix)]
 mod programs;
 #[cfg(unix)]
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use bench::*;
+use executor_harness::*;
 use mutirao::core::{Outcome, Run, RunId};
 use mutirao::service::{Context, Executor, ExecutorConfig, Failure, Service, builtins};
 use mutirao::wire::{Json, MAX_OUTPUT_BYTES, ServiceName, ServiceOffer, Stream, Watch};
@@ -27,26 +27,26 @@ use crate::support::{DEADLINE, wait_until};
 
 #[test]
 fn the_built_in_services_answer() {
-    let bench = Bench::builtin();
-    assert_eq!(bench.offers(), ["primes", "query", "sleep", "sum_range", "system"]);
+    let harness = ExecutorHarness::builtin();
+    assert_eq!(harness.offers(), ["primes", "query", "sleep", "sum_range", "system"]);
     for value in [json!(null), json!({"a": [1, "é"]}), json!("x")] {
-        assert_eq!(bench.ok("system.echo", value.clone()), value);
+        assert_eq!(harness.ok("system.echo", value.clone()), value);
     }
-    let info = bench.ok("system.info", Value::Null);
+    let info = harness.ok("system.info", Value::Null);
     assert_eq!(info["PID"], std::process::id());
     assert!(info["CORES"].as_u64().unwrap() > 0 && info["MEMORY"].as_u64().unwrap() > 1 << 20, "{info}");
     assert!(!info["OS"].as_str().unwrap().is_empty() && !info["VERSION"].as_str().unwrap().is_empty());
-    assert_eq!(bench.ok("system.health", Value::Null)["STATUS"], "ok");
-    let query = bench.ok("query.run", json!({"USER": "11111111111"}));
+    assert_eq!(harness.ok("system.health", Value::Null)["STATUS"], "ok");
+    let query = harness.ok("query.run", json!({"USER": "11111111111"}));
     assert_eq!(query["USER"], "11111111111");
     let (whole, cents) = query["SALDO"].as_str().unwrap().split_once('.').unwrap();
     assert!(whole.parse::<u64>().is_ok() && cents.len() == 2, "{query}");
-    assert_eq!(bench.ok("query.run", json!({"USER": "11111111111"})), query);
-    assert_ne!(bench.ok("query.run", json!({"USER": "2"}))["SALDO"], query["SALDO"]);
-    assert_eq!(bench.ok("sleep.run", json!({"ms": 1})), json!({"ms": 1}));
-    assert_eq!(bench.ok("sleep.run", json!(0)), json!({"ms": 0}));
-    assert_eq!(bench.ok("primes.count", json!({"n": 100_000})), json!({"n": 100_000, "primes": 9592}));
-    let metrics = bench.ok("system.metrics", Value::Null);
+    assert_eq!(harness.ok("query.run", json!({"USER": "11111111111"})), query);
+    assert_ne!(harness.ok("query.run", json!({"USER": "2"}))["SALDO"], query["SALDO"]);
+    assert_eq!(harness.ok("sleep.run", json!({"ms": 1})), json!({"ms": 1}));
+    assert_eq!(harness.ok("sleep.run", json!(0)), json!({"ms": 0}));
+    assert_eq!(harness.ok("primes.count", json!({"n": 100_000})), json!({"n": 100_000, "primes": 9592}));
+    let metrics = harness.ok("system.metrics", Value::Null);
     let runs = metrics["RUNS"].as_u64().unwrap();
     let ok = &metrics["RUNS_OK"];
     let running = &metrics["RUNNING"];
@@ -54,8 +54,8 @@ fn the_built_in_services_answer() {
 }
 
 #[test]
-fn what_cannot_be_done_is_refused_by_name() {
-    let bench = Bench::builtin();
+fn invalid_calls_are_refused_with_a_reason() {
+    let harness = ExecutorHarness::builtin();
     for (what, params, part, retries) in [
         ("nobody.run", json!(1), "no service nobody", true),
         ("sleep.fly", json!(1), "sleep has no method fly; it has run", false),
@@ -64,22 +64,30 @@ fn what_cannot_be_done_is_refused_by_name() {
         ("primes.count", json!({"n": 1.5}), "`n` is 1.5", false),
         ("shell.run", json!({"line": "true"}), "no service shell", true),
     ] {
-        let (detail, _, retry) = failed(bench.call(what, params));
+        let (detail, _, retry) = failed(harness.call(what, params));
         assert!(detail.contains(part) && retry == retries, "{what}: {detail}, {retry}");
     }
-    // Valid on the wire, and yet too deep to be taken apart.
+    // This value is valid on the wire, but too deeply nested to parse.
     let deep = Json::new("[".repeat(1000) + &"]".repeat(1000)).unwrap();
     let name = |text| ServiceName::new(text).unwrap();
     let run = |service, method, params: &Json| {
-        let run = RunId(bench.next.fetch_add(1, Ordering::SeqCst));
+        let run = RunId(harness.next.fetch_add(1, Ordering::SeqCst));
         let service = name(service);
         let method = name(method);
         let params = params.clone();
-        bench.executor().run(Run { run, service, method, params, timeout: DEADLINE, attempt: None, output: Watch::No });
-        bench.end_of(run)
+        harness.executor().run(Run {
+            run,
+            service,
+            method,
+            params,
+            timeout: DEADLINE,
+            attempt: None,
+            output: Watch::No,
+        });
+        harness.wait_outcome(run)
     };
     assert!(failed(run("system", "info", &deep)).0.contains("cannot parse PARAMS: recursion limit"));
-    // What only passes through is not taken apart.
+    // Values that are only passed through are not parsed.
     for text in ["265252859812191058636308480000000", "0.10000000000000000001", "1e999", "{\"b\" : 1.0, \"a\": -0}"] {
         let params = Json::new(text).unwrap();
         assert_eq!(run("system", "echo", &params), Outcome::Ok(params));
@@ -92,7 +100,7 @@ fn what_cannot_be_done_is_refused_by_name() {
 
 #[test]
 fn settings_out_of_their_range_are_refused() {
-    let refused = |config| match Executor::start(config, Arc::new(Reports::default())) {
+    let refused = |config| match Executor::start(config, Arc::new(ExecutorReports::default())) {
         Err(error) => error.to_string(),
         Ok(_) => panic!("it was started"),
     };
@@ -105,10 +113,10 @@ fn settings_out_of_their_range_are_refused() {
     assert!(refused(ExecutorConfig { services, ..ExecutorConfig::default() }).contains("two services are named"));
 }
 
-/// A service that does what its method says.
-struct Odd(Arc<AtomicBool>);
+/// A service that misbehaves in the way that the method name says.
+struct MisbehavingService(Arc<AtomicBool>);
 
-impl Service for Odd {
+impl Service for MisbehavingService {
     fn offer(&self) -> ServiceOffer {
         let name = |name| ServiceName::new(name).unwrap();
         let methods = ["panic", "panic_text", "cheap_panic", "deaf", "big", "chat"].map(name).to_vec();
@@ -119,7 +127,7 @@ impl Service for Odd {
         match method {
             "panic" => panic!("a fixed text"),
             "deaf" => {
-                // Hears of no stop until the test says so.
+                // Ignore stop requests until the test is done.
                 wait_until("the test to be done", || self.0.load(Ordering::SeqCst));
                 Ok(Value::Null)
             }
@@ -139,110 +147,110 @@ impl Service for Odd {
     }
 }
 
-fn odd(threads: usize) -> (Bench, Arc<AtomicBool>) {
+fn misbehaving(threads: usize) -> (ExecutorHarness, Arc<AtomicBool>) {
     let is_done = Arc::new(AtomicBool::new(false));
-    let services: Vec<Box<dyn Service>> = vec![Box::new(Odd(Arc::clone(&is_done)))];
+    let services: Vec<Box<dyn Service>> = vec![Box::new(MisbehavingService(Arc::clone(&is_done)))];
     let services = services.into_iter().chain(builtins()).collect();
-    (Bench::with(ExecutorConfig { services, threads, ..ExecutorConfig::default() }), is_done)
+    (ExecutorHarness::with(ExecutorConfig { services, threads, ..ExecutorConfig::default() }), is_done)
 }
 
 #[test]
-fn a_panic_is_a_failure_and_nothing_else() {
-    let (bench, _) = odd(1);
+fn a_panic_only_fails_its_run() {
+    let (harness, _) = misbehaving(1);
     for _ in 0..3 {
         let panicked = |text: &str| (format!("odd panicked: {text}"), None, true);
-        assert_eq!(failed(bench.call("odd.panic", json!(1))), panicked("a fixed text"));
-        assert_eq!(failed(bench.call("odd.panic_text", json!(7))), panicked("a text of 7"));
-        assert_eq!(failed(bench.call("odd.cheap_panic", json!(8))), panicked("a text of 8"));
+        assert_eq!(failed(harness.call("odd.panic", json!(1))), panicked("a fixed text"));
+        assert_eq!(failed(harness.call("odd.panic_text", json!(7))), panicked("a text of 7"));
+        assert_eq!(failed(harness.call("odd.cheap_panic", json!(8))), panicked("a text of 8"));
     }
-    assert_eq!(bench.ok("sleep.run", json!(1)), json!({"ms": 1}), "the only thread still works");
+    assert_eq!(harness.ok("sleep.run", json!(1)), json!({"ms": 1}), "the only thread still works");
 }
 
 #[test]
-fn results_have_a_size_and_prints_come_in_pieces() {
-    let (bench, _) = odd(2);
-    let (detail, _, retry) = failed(bench.call("odd.big", json!(1)));
+fn result_size_is_limited_and_output_is_chunked() {
+    let (harness, _) = misbehaving(2);
+    let (detail, _, retry) = failed(harness.call("odd.big", json!(1)));
     assert!(detail.contains("100002 bytes") && !retry, "{detail}");
-    let run = bench.begin("odd.chat", json!({"a": 1}), DEADLINE);
-    assert_eq!(failed(bench.end_of(run)), ("no".to_owned(), Some(json!({"a": 1})), false));
-    assert_eq!(bench.printed(run, Stream::Out), "é".repeat(MAX_OUTPUT_BYTES));
+    let run = harness.begin("odd.chat", json!({"a": 1}), DEADLINE);
+    assert_eq!(failed(harness.wait_outcome(run)), ("no".to_owned(), Some(json!({"a": 1})), false));
+    assert_eq!(harness.printed(run, Stream::Out), "é".repeat(MAX_OUTPUT_BYTES));
 }
 
 #[test]
 fn a_run_ends_at_its_time_out_and_when_it_is_stopped() {
-    let bench = Bench::builtin();
+    let harness = ExecutorHarness::builtin();
     let started = Instant::now();
-    let slow = bench.begin("sleep.run", json!(600_000), ms(150));
-    let counting = bench.begin("primes.count", json!(10_000_000_000u64), ms(150));
+    let slow = harness.begin("sleep.run", json!(600_000), ms(150));
+    let counting = harness.begin("primes.count", json!(10_000_000_000u64), ms(150));
     for run in [slow, counting] {
         assert_eq!(
-            failed(bench.end_of(run)),
+            failed(harness.wait_outcome(run)),
             ("no result within 150 ms (--job-timeout); stopped".to_owned(), None, true)
         );
     }
     assert!(started.elapsed() >= ms(150));
-    let run = bench.begin("sleep.run", json!(600_000), DEADLINE);
-    bench.executor().stop(run);
-    bench.executor().stop(run);
-    assert_eq!(failed(bench.end_of(run)), ("stopped before it had a result".to_owned(), None, true));
-    bench.executor().stop(run);
-    bench.executor().stop(RunId(u64::MAX));
+    let run = harness.begin("sleep.run", json!(600_000), DEADLINE);
+    harness.executor().stop(run);
+    harness.executor().stop(run);
+    assert_eq!(failed(harness.wait_outcome(run)), ("stopped before it had a result".to_owned(), None, true));
+    harness.executor().stop(run);
+    harness.executor().stop(RunId(u64::MAX));
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn work_that_hears_nothing_is_given_up_and_does_not_hold_others() {
-    let (bench, is_done) = odd(1);
-    let deaf = bench.begin("odd.deaf", json!(1), DEADLINE);
-    let next = bench.begin("sleep.run", json!(1), DEADLINE);
-    let late = bench.begin("sleep.run", json!(1), ms(60));
+fn a_run_that_ignores_stop_is_abandoned_and_does_not_block_others() {
+    let (harness, is_done) = misbehaving(1);
+    let deaf = harness.begin("odd.deaf", json!(1), DEADLINE);
+    let next = harness.begin("sleep.run", json!(1), DEADLINE);
+    let late = harness.begin("sleep.run", json!(1), ms(60));
     assert_eq!(
-        failed(bench.end_of(late)).0,
+        failed(harness.wait_outcome(late)).0,
         "no result within 60 ms (--job-timeout); stopped",
         "no thread was free for it"
     );
-    bench.executor().stop(deaf);
-    assert_eq!(failed(bench.end_of(deaf)).0, "stopped before it had a result");
-    assert_eq!(bench.end_of(next), Outcome::Ok(Json::new("{\"ms\":1}").unwrap()));
+    harness.executor().stop(deaf);
+    assert_eq!(failed(harness.wait_outcome(deaf)).0, "stopped before it had a result");
+    assert_eq!(harness.wait_outcome(next), Outcome::Ok(Json::new("{\"ms\":1}").unwrap()));
     is_done.store(true, Ordering::SeqCst);
 }
 
 #[test]
 fn more_runs_than_threads_get_their_turn() {
-    let bench = Bench::with(ExecutorConfig { threads: 2, ..ExecutorConfig::default() });
-    let runs: Vec<RunId> = (0..50).map(|_| bench.begin("sleep.run", json!(2), DEADLINE)).collect();
+    let harness = ExecutorHarness::with(ExecutorConfig { threads: 2, ..ExecutorConfig::default() });
+    let runs: Vec<RunId> = (0..50).map(|_| harness.begin("sleep.run", json!(2), DEADLINE)).collect();
     for run in runs {
-        assert!(matches!(bench.end_of(run), Outcome::Ok(_)));
+        assert!(matches!(harness.wait_outcome(run), Outcome::Ok(_)));
     }
 }
 
 #[test]
-fn the_end_of_an_executor_is_the_end_of_its_runs() {
-    let mut bench = Bench::builtin();
-    let runs: Vec<RunId> = (0..100).map(|_| bench.begin("sleep.run", json!(600_000), 2 * DEADLINE)).collect();
+fn shutting_down_an_executor_ends_its_runs() {
+    let mut harness = ExecutorHarness::builtin();
+    let runs: Vec<RunId> = (0..100).map(|_| harness.begin("sleep.run", json!(600_000), 2 * DEADLINE)).collect();
     let started = Instant::now();
-    bench.finish(2 * DEADLINE);
+    harness.finish(2 * DEADLINE);
     assert!(started.elapsed() < DEADLINE, "sleep ends when it is asked to");
     for run in runs {
-        assert_eq!(failed(bench.ended(run).unwrap()).0, "stopped before it had a result");
+        assert_eq!(failed(harness.ended(run).unwrap()).0, "stopped before it had a result");
     }
 }
 
 #[cfg(unix)]
-fn examples() -> Bench {
+fn examples() -> ExecutorHarness {
     let directory = Some(Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/services"));
-    Bench::with(ExecutorConfig { directory, ..ExecutorConfig::default() })
+    ExecutorHarness::with(ExecutorConfig { directory, ..ExecutorConfig::default() })
 }
 
 #[cfg(unix)]
 #[test]
 fn the_example_in_shell_works() {
-    let bench = examples();
-    let kernel = bench.ok("hostinfo.kernel", Value::Null);
+    let harness = examples();
+    let kernel = harness.ok("hostinfo.kernel", Value::Null);
     let name = Command::new("uname").arg("-s").output().unwrap();
     assert_eq!(kernel["name"].as_str(), std::str::from_utf8(&name.stdout).unwrap().lines().next());
-    assert!(!bench.ok("hostinfo.uptime", Value::Null).as_str().unwrap().is_empty());
-    let disk = bench.ok("hostinfo.disk", Value::Null);
+    assert!(!harness.ok("hostinfo.uptime", Value::Null).as_str().unwrap().is_empty());
+    let disk = harness.ok("hostinfo.disk", Value::Null);
     assert!(disk["total_kb"].as_u64().unwrap() >= disk["free_kb"].as_u64().unwrap(), "{disk}");
 }
 
@@ -250,11 +258,11 @@ fn the_example_in_shell_works() {
 #[test]
 #[ignore = "needs python3"]
 fn the_example_in_python_works() {
-    let bench = examples();
+    let harness = examples();
     let text = json!({"text": "one two\ntwo é", "n": 2});
-    assert_eq!(bench.ok("wordcount.count", text.clone()), json!({"lines": 2, "words": 4, "characters": 13}));
-    assert_eq!(bench.ok("wordcount.top", text), json!([["two", 2], ["one", 1]]));
-    let (detail, _, retry) = failed(bench.call("wordcount.count", json!({})));
+    assert_eq!(harness.ok("wordcount.count", text.clone()), json!({"lines": 2, "words": 4, "characters": 13}));
+    assert_eq!(harness.ok("wordcount.top", text), json!([["two", 2], ["one", 1]]));
+    let (detail, _, retry) = failed(harness.call("wordcount.count", json!({})));
     assert!(detail.contains("`text` is missing") && !retry, "{detail}");
 }
 
@@ -262,7 +270,7 @@ fn the_example_in_python_works() {
 #[test]
 #[ignore = "needs Node.js"]
 fn the_example_in_javascript_works() {
-    let bench = examples();
-    assert_eq!(bench.ok("slug.run", json!({"text": "Olá, Mutirão!"})), json!({"slug": "ola-mutirao"}));
-    assert!(failed(bench.call("slug.run", json!(1))).0.contains("`text` is missing"));
+    let harness = examples();
+    assert_eq!(harness.ok("slug.run", json!({"text": "Olá, Mutirão!"})), json!({"slug": "ola-mutirao"}));
+    assert!(failed(harness.call("slug.run", json!(1))).0.contains("`text` is missing"));
 }

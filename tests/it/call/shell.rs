@@ -1,4 +1,4 @@
-//! `shell`: commands and their process trees.
+//! Tests the `shell` service: running commands and cleaning up their process trees.
 
 use std::fs;
 use std::process::Command;
@@ -8,85 +8,85 @@ use mutirao::core::Outcome;
 use mutirao::wire::{MAX_OUTPUT_BYTES, Stream, Watch};
 use serde_json::json;
 
-use super::bench::*;
+use super::executor_harness::*;
 use crate::support::{DEADLINE, wait_until};
 
 #[test]
-fn commands_run_and_their_ends_are_told() {
-    let bench = Bench::shell();
-    assert_eq!(bench.offers(), ["primes", "query", "shell", "sleep", "sum_range", "system"]);
+fn commands_run_and_their_exit_status_is_reported() {
+    let harness = ExecutorHarness::shell();
+    assert_eq!(harness.offers(), ["primes", "query", "shell", "sleep", "sum_range", "system"]);
     let all = json!({"EXIT": 0, "STDOUT": "out\n", "STDERR": "err\n"});
-    assert_eq!(bench.ok("shell.run", json!({"line": "echo out; echo err >&2"})), all);
+    assert_eq!(harness.ok("shell.run", json!({"line": "echo out; echo err >&2"})), all);
     let command = json!({
         "command": ["sh", "-c", "cat; echo $A $JOB_ID $ATTEMPT; pwd"],
         "env": {"A": "b c"}, "dir": "/", "stdin": "given\n",
     });
-    let run = bench.begin("shell.run", command, DEADLINE);
-    let Outcome::Ok(result) = bench.end_of(run) else { panic!("{:?}", bench.ended(run)) };
+    let run = harness.begin("shell.run", command, DEADLINE);
+    let Outcome::Ok(result) = harness.wait_outcome(run) else { panic!("{:?}", harness.ended(run)) };
     assert_eq!(result.value()["STDOUT"], format!("given\nb c test-1-{} 2\n/\n", run.0));
-    let (detail, result, retry) = failed(bench.call("shell.run", json!({"line": "echo no >&2; exit 3"})));
+    let (detail, result, retry) = failed(harness.call("shell.run", json!({"line": "echo no >&2; exit 3"})));
     let expected = json!({"EXIT": 3, "STDOUT": "", "STDERR": "no\n"});
     assert_eq!((detail.as_str(), result, retry), ("exit status 3", Some(expected), false));
-    let (detail, result, retry) = failed(bench.call("shell.run", json!({"line": "kill -9 $$"})));
+    let (detail, result, retry) = failed(harness.call("shell.run", json!({"line": "kill -9 $$"})));
     let expected = json!({"SIGNAL": 9, "STDOUT": "", "STDERR": ""});
     assert_eq!((detail.as_str(), result, retry), ("ended by signal 9", Some(expected), false));
-    let (detail, _, retry) = failed(bench.call("shell.run", json!({"command": ["/no/such/program"]})));
+    let (detail, _, retry) = failed(harness.call("shell.run", json!({"command": ["/no/such/program"]})));
     assert!(detail.starts_with("/no/such/program cannot be started: ") && !retry, "{detail}");
-    assert!(failed(bench.call("shell.run", json!({"lime": "x"}))).0.contains("neither `command` nor `line`"));
+    assert!(failed(harness.call("shell.run", json!({"lime": "x"}))).0.contains("neither `command` nor `line`"));
 }
 
 #[test]
-fn what_is_printed_is_seen_while_it_runs_and_the_end_of_it_is_kept() {
-    let bench = Bench::shell();
+fn output_is_streamed_and_its_tail_is_kept() {
+    let harness = ExecutorHarness::shell();
     let waits = json!({"line": "printf 'h\\303'; read -r x", "stdin": null});
-    let run = bench.begin("shell.run", waits, DEADLINE);
-    // `read` has nothing to read and ends; the cut character is told when it is sure that it stays cut.
-    assert!(failed(bench.end_of(run)).0.contains("exit status 1"));
-    assert_eq!(bench.printed(run, Stream::Out), "h\u{fffd}");
+    let run = harness.begin("shell.run", waits, DEADLINE);
+    // `read` finds no input and exits. The incomplete character is only reported once no more bytes can follow.
+    assert!(failed(harness.wait_outcome(run)).0.contains("exit status 1"));
+    assert_eq!(harness.printed(run, Stream::Out), "h\u{fffd}");
 
-    let place = bench.file("go");
+    let place = harness.file("go");
     let line = format!("echo first; while [ ! -e {} ]; do sleep 0.01; done; echo second", place.display());
-    let run = bench.begin("shell.run", json!({ "line": line }), DEADLINE);
-    wait_until("the first line", || bench.printed(run, Stream::Out) == "first\n");
-    assert_eq!(bench.ended(run), None);
+    let run = harness.begin("shell.run", json!({ "line": line }), DEADLINE);
+    wait_until("the first line", || harness.printed(run, Stream::Out) == "first\n");
+    assert_eq!(harness.ended(run), None);
     fs::write(place, "").unwrap();
-    bench.end_of(run);
-    assert_eq!(bench.printed(run, Stream::Out), "first\nsecond\n");
+    harness.wait_outcome(run);
+    assert_eq!(harness.printed(run, Stream::Out), "first\nsecond\n");
 
     let line = "i=0; while [ $i -lt 20000 ]; do echo line $i; i=$((i+1)); done";
-    let result = bench.ok("shell.run", json!({ "line": line }));
+    let result = harness.ok("shell.run", json!({ "line": line }));
     let kept = result["STDOUT"].as_str().unwrap();
     assert!(kept.len() <= 16 * 1024 && kept.ends_with("line 19998\nline 19999\n"), "{}", kept.len());
 }
 
 #[test]
-fn output_without_end_is_not_shown_without_end() {
-    let bench = Bench::shell();
-    let run = bench.begin("shell.run", json!({"line": "yes"}), DEADLINE);
-    wait_until("the notice", || bench.printed(run, Stream::Err).contains("more than 4 MiB were printed"));
-    bench.executor().stop(run);
-    assert_eq!(failed(bench.end_of(run)).0, "stopped before it had a result");
-    let shown = bench.printed(run, Stream::Out).len();
+fn endless_output_is_truncated() {
+    let harness = ExecutorHarness::shell();
+    let run = harness.begin("shell.run", json!({"line": "yes"}), DEADLINE);
+    wait_until("the notice", || harness.printed(run, Stream::Err).contains("more than 4 MiB were printed"));
+    harness.executor().stop(run);
+    assert_eq!(failed(harness.wait_outcome(run)).0, "stopped before it had a result");
+    let shown = harness.printed(run, Stream::Out).len();
     assert!((1 << 20..5 << 20).contains(&shown), "{shown} bytes");
 }
 
 #[test]
 fn a_command_waits_for_its_readers_and_every_byte_arrives() {
-    let bench = Bench::shell();
+    let harness = ExecutorHarness::shell();
     let bytes: Vec<u8> = (0..1_000_000_u32).flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes()).collect();
-    fs::write(bench.file("bytes"), &bytes).unwrap();
-    let command = json!({"command": ["cat", bench.file("bytes")]});
-    let run = bench.begin_watched("shell.run", command, DEADLINE, Watch::Bytes);
-    let shown = || bench.printed_len(run, Stream::Out);
+    fs::write(harness.file("bytes"), &bytes).unwrap();
+    let command = json!({"command": ["cat", harness.file("bytes")]});
+    let run = harness.begin_watched("shell.run", command, DEADLINE, Watch::Bytes);
+    let shown = || harness.printed_len(run, Stream::Out);
     let mut taken = 0;
-    while bench.ended(run).is_none() {
-        wait_until("more of it", || shown() > taken || bench.ended(run).is_some());
+    while harness.ended(run).is_none() {
+        wait_until("more of it", || shown() > taken || harness.ended(run).is_some());
         assert!(shown() < taken + 256 * 1024 + MAX_OUTPUT_BYTES, "{} bytes, and {taken} were taken", shown());
         taken = shown();
-        bench.executor().taken(run, taken as u64);
+        harness.executor().taken(run, taken as u64);
     }
-    assert!(bench.printed_bytes(run, Stream::Out) == bytes);
-    let Outcome::Ok(result) = bench.end_of(run) else { panic!("{:?}", bench.ended(run)) };
+    assert!(harness.printed_bytes(run, Stream::Out) == bytes);
+    let Outcome::Ok(result) = harness.wait_outcome(run) else { panic!("{:?}", harness.ended(run)) };
     let result = result.value();
     let kept =
         base64::Engine::decode(&base64::prelude::BASE64_STANDARD, result["STDOUT_BASE64"].as_str().unwrap()).unwrap();
@@ -96,85 +96,85 @@ fn a_command_waits_for_its_readers_and_every_byte_arrives() {
 
 #[test]
 fn a_command_that_waits_for_its_readers_can_be_stopped() {
-    let bench = Bench::shell();
-    let run = bench.begin_watched("shell.run", json!({"line": "yes"}), DEADLINE, Watch::Bytes);
-    wait_until("as much as may be ahead", || bench.printed_len(run, Stream::Out) >= 256 * 1024);
-    bench.executor().stop(run);
-    assert_eq!(failed(bench.end_of(run)).0, "stopped before it had a result");
-    assert!(bench.printed(run, Stream::Err).contains("the rest of its output is not shown"));
+    let harness = ExecutorHarness::shell();
+    let run = harness.begin_watched("shell.run", json!({"line": "yes"}), DEADLINE, Watch::Bytes);
+    wait_until("as much as may be ahead", || harness.printed_len(run, Stream::Out) >= 256 * 1024);
+    harness.executor().stop(run);
+    assert_eq!(failed(harness.wait_outcome(run)).0, "stopped before it had a result");
+    assert!(harness.printed(run, Stream::Err).contains("the rest of its output is not shown"));
 }
 
 #[test]
-fn who_ignores_the_request_to_stop_is_killed() {
-    let bench = Bench::shell();
+fn a_command_that_ignores_the_stop_request_is_killed() {
+    let harness = ExecutorHarness::shell();
     let line = "trap '' TERM; echo ready; while :; do sleep 0.05; done";
-    let run = bench.begin("shell.run", json!({ "line": line }), 2 * DEADLINE);
-    wait_until("the trap", || bench.printed(run, Stream::Out) == "ready\n");
+    let run = harness.begin("shell.run", json!({ "line": line }), 2 * DEADLINE);
+    wait_until("the trap", || harness.printed(run, Stream::Out) == "ready\n");
     let started = Instant::now();
-    bench.executor().stop(run);
+    harness.executor().stop(run);
     let printed = json!({"STDOUT": "ready\n", "STDERR": ""});
-    assert_eq!(failed(bench.end_of(run)), ("stopped before it had a result".to_owned(), Some(printed), true));
+    assert_eq!(failed(harness.wait_outcome(run)), ("stopped before it had a result".to_owned(), Some(printed), true));
     let took = started.elapsed();
     assert!(took >= ms(1900), "it has two seconds before it is killed: {took:?}");
 }
 
 #[test]
 fn a_command_ends_at_its_time_out() {
-    let bench = Bench::shell();
-    let run = bench.begin("shell.run", json!({"line": "sleep 1000"}), ms(200));
-    assert_eq!(failed(bench.end_of(run)).0, "no result within 200 ms (--job-timeout); stopped");
+    let harness = ExecutorHarness::shell();
+    let run = harness.begin("shell.run", json!({"line": "sleep 1000"}), ms(200));
+    assert_eq!(failed(harness.wait_outcome(run)).0, "no result within 200 ms (--job-timeout); stopped");
 }
 
 #[test]
-fn who_cleans_up_when_asked_has_the_time_to() {
-    let bench = Bench::shell();
-    let done = bench.file("done");
+fn a_stopped_command_gets_time_to_clean_up() {
+    let harness = ExecutorHarness::shell();
+    let done = harness.file("done");
     let line = format!("trap 'echo clean > {}; exit 0' TERM; echo ready; while :; do sleep 0.01; done", done.display());
-    let run = bench.begin("shell.run", json!({ "line": line }), DEADLINE);
-    wait_until("the trap", || bench.printed(run, Stream::Out) == "ready\n");
-    bench.executor().stop(run);
-    assert_eq!(failed(bench.end_of(run)).0, "stopped before it had a result");
-    assert_eq!(bench.line_of("done"), "clean");
+    let run = harness.begin("shell.run", json!({ "line": line }), DEADLINE);
+    wait_until("the trap", || harness.printed(run, Stream::Out) == "ready\n");
+    harness.executor().stop(run);
+    assert_eq!(failed(harness.wait_outcome(run)).0, "stopped before it had a result");
+    assert_eq!(harness.line_of("done"), "clean");
 }
 
-/// The tree of a command: itself, a child, a grandchild in a session of its own whose parent is gone.
+/// A script that builds a process tree, with a child, a daemon in its own session, and an orphaned grandchild.
 #[cfg(target_os = "linux")]
 const TREE: &str = "sleep 1001 & echo $! > child; (setsid sh -c 'echo $$ > daemon; exec sleep 1002' &) ; \
                     setsid sh -c 'sleep 1003 & echo $! > orphan'; sleep 0.01 & wait $!; ";
 
 #[test]
 #[cfg(target_os = "linux")]
-fn the_whole_process_tree_ends_with_a_run_and_strangers_do_not() {
-    let bench = Bench::shell();
+fn the_whole_process_tree_ends_with_a_run_and_unrelated_processes_do_not() {
+    let harness = ExecutorHarness::shell();
     let mut stranger = Command::new("sleep").arg("1004").env("MUTIRAO_RUN", "somebody else's").spawn().unwrap();
-    let dir = bench.place.path().to_str().unwrap().to_owned();
+    let dir = harness.dir.path().to_str().unwrap().to_owned();
     let begin = |rest: &str| {
-        let _ = ["child", "daemon", "orphan"].map(|file| fs::remove_file(bench.file(file)));
-        let run = bench.begin("shell.run", json!({"line": format!("{TREE}{rest}"), "dir": dir}), DEADLINE);
-        (run, ["child", "daemon", "orphan"].map(|file| bench.line_of(file)))
+        let _ = ["child", "daemon", "orphan"].map(|file| fs::remove_file(harness.file(file)));
+        let run = harness.begin("shell.run", json!({"line": format!("{TREE}{rest}"), "dir": dir}), DEADLINE);
+        (run, ["child", "daemon", "orphan"].map(|file| harness.line_of(file)))
     };
-    let gone = |pids: &[String]| wait_until("the tree to be gone", || pids.iter().all(|pid| !lives(pid)));
+    let gone = |pids: &[String]| wait_until("the tree to be gone", || pids.iter().all(|pid| !is_alive(pid)));
 
     let (run, pids) = begin("sleep 1005");
-    assert!(pids.iter().all(|pid| lives(pid)), "{pids:?}");
-    bench.executor().stop(run);
-    assert_eq!(failed(bench.end_of(run)).0, "stopped before it had a result");
+    assert!(pids.iter().all(|pid| is_alive(pid)), "{pids:?}");
+    harness.executor().stop(run);
+    assert_eq!(failed(harness.wait_outcome(run)).0, "stopped before it had a result");
     gone(&pids);
 
     let (run, pids) = begin("trap '' TERM; echo > deaf; while :; do sleep 0.05; done");
-    bench.line_of("deaf");
-    bench.executor().stop(run);
-    assert_eq!(failed(bench.end_of(run)).0, "stopped before it had a result");
+    harness.line_of("deaf");
+    harness.executor().stop(run);
+    assert_eq!(failed(harness.wait_outcome(run)).0, "stopped before it had a result");
     gone(&pids);
 
     let (run, pids) = begin("exit 0");
-    assert!(matches!(bench.end_of(run), Outcome::Ok(_)), "what stays in the background holds nothing up");
+    assert!(matches!(harness.wait_outcome(run), Outcome::Ok(_)), "what stays in the background holds nothing up");
     gone(&pids);
 
     let (_, pids) = begin("sleep 1006");
-    drop(bench);
+    drop(harness);
     gone(&pids);
-    assert!(lives(&stranger.id().to_string()));
+    assert!(is_alive(&stranger.id().to_string()));
     stranger.kill().unwrap();
     stranger.wait().unwrap();
 }

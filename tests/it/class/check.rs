@@ -1,4 +1,4 @@
-//! `node class check` against our own node, and against the programs in tests/fixtures/mistakes.
+//! Tests `node class check` against our own node, and against the faulty programs in tests/fixtures/mistakes.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -11,10 +11,10 @@ use std::{fs, thread};
 use serde_json::{Value, json};
 
 use crate::support::ports::free_port;
-use crate::support::process::{Process, command};
-use crate::support::server::Server;
+use crate::support::process::{TestProcess, command};
+use crate::support::server::TestServer;
 use crate::support::wait::sleep;
-use crate::support::{Client, NodeProcess, wait_until};
+use crate::support::{LineClient, NodeProcess, wait_until};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -31,7 +31,7 @@ fn cases(output: &Output) -> Vec<Value> {
     report["cases"].as_array().cloned().unwrap_or_default()
 }
 
-/// `ID VERDICT KEY` for each finding.
+/// Formats each finding in the checker's JSON report as `ID VERDICT KEY`.
 fn findings(output: &Output) -> Vec<String> {
     let mut found = Vec::new();
     for case in cases(output) {
@@ -42,10 +42,10 @@ fn findings(output: &Output) -> Vec<String> {
     found
 }
 
-/// How long the checker waits for an answer, and for what a program does by its own clock.
+/// How long the checker waits for an answer, and for actions that a program takes on its own.
 const LIMITS: &str = "--timeout 6 --wait 20";
 
-/// Runs all trials at once, since they mostly wait.
+/// Runs all trials concurrently, since they spend most of their time waiting.
 fn try_all<T: Sync + std::fmt::Debug>(trials: &[T], trial: impl Fn(&T) -> Result<(), String> + Sync) {
     let trial = &trial;
     thread::scope(|scope| {
@@ -55,19 +55,19 @@ fn try_all<T: Sync + std::fmt::Debug>(trials: &[T], trial: impl Fn(&T) -> Result
     });
 }
 
-/// Starts one program at a time, to spare the other tests. `python3` may be a slow wrapper, so it is asked once for the
-/// real one.
-fn python(file: &str, class: &str, ports: &[String; 4]) -> Process {
+/// Starts a Python fixture. Starts are serialised to limit the load on other tests, and the real interpreter is
+/// resolved once, because `python3` may be a slow wrapper.
+fn python(file: &str, class: &str, ports: &[String; 4]) -> TestProcess {
     static PYTHON: Mutex<Option<String>> = Mutex::new(None);
     let mut path = PYTHON.lock().unwrap();
     let find = || Command::new("python3").args(["-c", "import sys; print(sys.executable)"]).output().unwrap().stdout;
     let path = path.get_or_insert_with(|| String::from_utf8(find()).unwrap());
-    let program = Process::spawn(Command::new(path.trim()).args(["-BS", file, class]).args(ports));
+    let program = TestProcess::spawn(Command::new(path.trim()).args(["-BS", file, class]).args(ports));
     wait_until(file, || !(program.stdout.text() + &program.stderr.text()).is_empty());
     program
 }
 
-fn planted((file, line): &(String, String)) -> Result<(), String> {
+fn check_mistake((file, line): &(String, String)) -> Result<(), String> {
     let ((class, args), expected) =
         line.split_once(" =>").map(|(run, end)| (run.split_once(' ').unwrap_or((run, "")), end)).unwrap();
     let ports = [(); 4].map(|()| free_port().to_string());
@@ -108,15 +108,15 @@ fn each_mistake_is_found_and_no_dialect_fails() {
         let lines = text.lines().filter_map(|line| line.strip_prefix("# check: "));
         trials.extend(lines.map(|line| (path.display().to_string(), line.to_owned())));
     }
-    // The long ones start first.
+    // Start the longest trials first.
     trials.sort_by_key(|(file, _)| !file.ends_with("dialects.py") && !file.ends_with("base.py"));
     assert!(trials.len() > 60);
-    try_all(&trials, planted);
+    try_all(&trials, check_mistake);
 }
 
 /// A server that answers one line on each connection.
-fn answering(answer: fn(&str) -> &str) -> Server {
-    Server::start(move |mut stream| {
+fn answering(answer: fn(&str) -> &str) -> TestServer {
+    TestServer::start(move |mut stream| {
         let line = BufReader::new(stream).lines().next().and_then(Result::ok).unwrap_or_default() + "\n";
         let _ = stream.write_all(answer(&line).as_bytes());
     })
@@ -134,7 +134,8 @@ fn loaded_master(args: &str) -> NodeProcess {
 #[ignore = "slow: takes 10 s or more"]
 fn our_master_and_worker_pass_in_each_generation() {
     let mut trials = vec![("seed", "master"), ("seed", "peer"), ("seed", "worker"), ("2026-1", "peer S3-CT03 S3-CT09")];
-    // In one run, these would wait for the master's pauses between its requests for help.
+    // Split the cases across runs. In a single run, they would have to wait out the master's backoff between requests
+    // for help.
     let parts = ["master", "worker", "peer S3-CT06", "peer S3-CT07", "peer S3-CT01 S3-CT02 S3-CT04 S3-CT05 S3-CT08 R"];
     trials.extend(parts.iter().flat_map(|part| [("2025-2", *part), ("2026-1", *part)]));
     try_all(&trials, |(generation, role)| {
@@ -142,14 +143,14 @@ fn our_master_and_worker_pass_in_each_generation() {
         let args = format!("--as {role} --generation {generation} --timeout 8 --format json");
         let output = if *role == "worker" {
             let _worker =
-                Process::spawn(&mut command(["worker", "--ephemeral", "--master", &format!("127.0.0.1:{other}")]));
+                TestProcess::spawn(&mut command(["worker", "--ephemeral", "--master", &format!("127.0.0.1:{other}")]));
             check(&format!("{other} {args}"))
         } else {
             let both = format!("--supervisor 127.0.0.1:{supervisor} --discovery {udp}");
             let node = loaded_master(&format!(
                 "{both} --peer 127.0.0.1:{other} --capacity 10 --hold 0.2 --cooldown 0.2 --retry-pause 0"
             ));
-            // Until `--hold` has passed, it refuses to lend for another reason than its load.
+            // Until `--hold` has passed, the master refuses to lend for a reason other than its load.
             wait_until("the master to be saturated", || node.process.stderr.text().contains("SATURATED"));
             check(&format!("{} {args} {both} --neighbour {other}", node.port))
         };
@@ -198,7 +199,7 @@ fn other_cases_run_and_are_reported_while_the_supervisor_waits() {
     let node = loaded_master("");
     let supervisor = free_port();
     let args = format!("check {} R-SILENCE S4 S2-CT01 --supervisor {supervisor} --timeout 20 --wait 600", node.port);
-    let checker = Process::spawn(&mut command(args.split(' ')));
+    let checker = TestProcess::spawn(&mut command(args.split(' ')));
     wait_until("the later case", || checker.stdout.text().contains("S2-CT01       passed"));
     wait_until("the verdict on the report, which takes two of them", || {
         let _ = TcpStream::connect(("127.0.0.1", supervisor)).and_then(|mut stream| stream.write_all(b"{}"));
@@ -219,7 +220,7 @@ fn a_lost_task_counts_as_found_when_the_worker_of_another_case_gets_it() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_failure_after_a_shortened_wait_is_confirmed_with_the_whole_wait() {
     static HAS_IGNORED_ONE: AtomicBool = AtomicBool::new(false);
-    let server = Server::start(|mut stream| {
+    let server = TestServer::start(|mut stream| {
         for line in BufReader::new(stream).lines().map_while(Result::ok) {
             let answer = if line.contains("HEARTBEAT") {
                 r#"{"SERVER_UUID":"A","TASK":"HEARTBEAT","RESPONSE":"ALIVE"}"#
@@ -246,7 +247,7 @@ fn a_failure_that_does_not_happen_again_is_no_failure() {
     let server =
         answering(|line| if line.contains("HEARTBEAT") && HAS_HUNG_UP.swap(true, SeqCst) { ALIVE } else { "" });
     let output = check(&format!("{} S1 --generation seed {LIMITS} --format json", server.address()));
-    // The case passes if the checker has noticed a stall of the machine, which explains the first run.
+    // The case may also pass, if the checker has detected a machine stall that explains the first failure.
     assert!(!findings(&output).iter().any(|one| one.contains("failed")), "{:?}", findings(&output));
     assert!(matches!(output.status.code(), Some(0 | 7)));
 }
@@ -270,7 +271,7 @@ fn a_failure_that_cannot_be_repeated_is_undecided_and_names_the_fresh_start() {
 #[test]
 fn a_worker_that_obeys_only_the_older_redirect_is_reported_as_of_2025_2() {
     let home = free_port();
-    let checker = Process::spawn(&mut command(format!("check {home} --as worker S3-CT04 --timeout 2").split(' ')));
+    let checker = TestProcess::spawn(&mut command(format!("check {home} --as worker S3-CT04 --timeout 2").split(' ')));
     let mut master = home;
     wait_until("the end of the report", || {
         let ask = || {
@@ -307,14 +308,14 @@ fn a_master_that_serves_one_connection_at_a_time_fails_only_that_case() {
         *turn += 1;
         NEXT.notify_all();
     };
-    let server = Server::on(free_port(), Arc::new(serve));
+    let server = TestServer::on(free_port(), Arc::new(serve));
     let output = check(&format!("{} R-SILENCE S3-CT01 --generation 2026-1 {LIMITS} --format json", server.address()));
     let verdicts: Vec<_> = cases(&output).iter().map(|case| case["verdict"].clone()).collect();
     assert!(verdicts[0] != "passed" && verdicts[1] == "not_reached", "{:?}", findings(&output));
 }
 
 #[test]
-fn a_habit_is_explained_once() {
+fn a_repeated_finding_is_explained_once() {
     let server = answering(|_| r#"{"SERVER_ID":"A","TASK":"HEARTBEAT","RESPONSE":"ALIVE"}"#);
     for form in ["text", "markdown"] {
         let report =
@@ -324,7 +325,7 @@ fn a_habit_is_explained_once() {
 }
 
 #[test]
-fn a_master_that_hears_only_workers_is_of_2026_2() {
+fn a_master_that_answers_only_workers_is_detected_as_2026_2() {
     let server = answering(|line| if line.contains(r#""node_role":"worker""#) { line } else { "" });
     let report = printed(&format!("{} S1 {LIMITS}", server.address()));
     assert!(report.contains("--generation 2026-2"), "{report}");
@@ -340,7 +341,7 @@ fn an_answer_without_an_id_fails_and_shows_no_generation() {
 }
 
 #[test]
-fn a_master_that_serves_workers_is_not_of_the_seed() {
+fn a_master_that_serves_workers_is_not_detected_as_the_starter() {
     let server = answering(|line| match line.contains("HEARTBEAT") {
         true => "{\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\",\"SERVER_ID\":\"A\"}\n",
         false => "{\"TASK\":\"NO_TASK\"}\n",
@@ -364,20 +365,20 @@ fn a_worker_of_the_checker_keeps_its_port_as_long_as_its_id() {
     assert_eq!(first["WORKER_UUID"] == second["WORKER_UUID"], first["WORKER_PORT"] == second["WORKER_PORT"]);
 }
 
-/// A master of 2025/2 that lends its first two workers. It calls each with `order` at the port that it first named.
-fn calling_master(order: fn(&Value) -> Value) -> Server {
+/// A 2025/2 master that lends its first two workers. It sends `order` to the port that each worker first announced.
+fn calling_master(order: fn(&Value) -> Value) -> TestServer {
     let workers = Mutex::new(serde_json::Map::new());
-    Server::start(move |mut stream| {
+    TestServer::start(move |mut stream| {
         for line in BufReader::new(stream).lines().map_while(Result::ok) {
-            let heard: Value = line.parse().unwrap();
+            let received: Value = line.parse().unwrap();
             let mut workers = workers.lock().unwrap();
-            let answer = if let Some(id) = heard["WORKER_UUID"].as_str() {
-                workers.entry(id).or_insert(heard["port"].clone());
+            let answer = if let Some(id) = received["WORKER_UUID"].as_str() {
+                workers.entry(id).or_insert(received["port"].clone());
                 json!({"TASK": "NO_TASK"})
-            } else if heard["TASK"] == "WORKER_REQUEST" {
+            } else if received["TASK"] == "WORKER_REQUEST" {
                 for port in workers.values().take(2) {
                     let call = TcpStream::connect(format!("127.0.0.1:{port}"));
-                    let _ = call.and_then(|mut call| writeln!(call, "{}", order(&heard["REQUESTOR_INFO"])));
+                    let _ = call.and_then(|mut call| writeln!(call, "{}", order(&received["REQUESTOR_INFO"])));
                 }
                 let lent: Vec<_> = workers.keys().take(2).collect();
                 json!({"SERVER_UUID": "A", "RESPONSE": "AVAILABLE", "WORKERS_UUID": lent})
@@ -421,16 +422,16 @@ fn the_first_exercise_of_2026_2_is_a_dialect() {
 #[test]
 fn a_worker_that_keeps_its_connection_after_a_redirect_is_told_so() {
     let home = free_port();
-    let checker = Process::spawn(&mut command(format!("check {home} --as worker S3-CT04 {LIMITS}").split(' ')));
-    wait_until("the checker's port", || Client::connect(home).is_ok());
-    let mut worker = Client::connect(home).unwrap();
+    let checker = TestProcess::spawn(&mut command(format!("check {home} --as worker S3-CT04 {LIMITS}").split(' ')));
+    wait_until("the checker's port", || LineClient::connect(home).is_ok());
+    let mut worker = LineClient::connect(home).unwrap();
     worker.ask(r#"{"WORKER":"ALIVE","WORKER_UUID":"W"}"#);
     worker.ask(r#"{"WORKER":"ALIVE","WORKER_UUID":"W","SERVER_UUID":"owner"}"#);
     wait_until("the finding", || checker.stdout.text().contains("[keeps-connection]"));
 }
 
 #[test]
-fn each_form_escapes_what_the_program_says() {
+fn each_report_format_escapes_program_output() {
     let server = answering(|_| "<b>&\x1b[2J\r\u{9b}```\n");
     for (form, part) in [
         ("text --lang pt-BR", "não é um objeto JSON"),
@@ -469,8 +470,8 @@ fn a_netcat_line_plays_the_master_of_a_worker() {
             .pop()
             .ok_or("no case")?;
         let output = Command::new("sh").args(["-c", case["netcat"].as_str().unwrap_or_default()]).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        if said.contains("ALIVE") && said.contains("STATUS") == *works { Ok(()) } else { Err(said.into()) }
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        if stderr.contains("ALIVE") && stderr.contains("STATUS") == *works { Ok(()) } else { Err(stderr.into()) }
     });
 }
 
@@ -478,14 +479,14 @@ const SEED_ALIVE: &str = "{\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\",\"SERVE
 
 #[test]
 fn a_program_without_the_optional_tasks_keeps_its_exit_code() {
-    let ignores = Server::start(|mut stream| {
+    let ignores = TestServer::start(|mut stream| {
         for _ in BufReader::new(stream).lines().map_while(Result::ok).filter(|line| line.contains("HEARTBEAT")) {
             let _ = stream.write_all(SEED_ALIVE.as_bytes());
         }
     });
     let hangs_up = answering(|line| if line.contains("HEARTBEAT") { SEED_ALIVE } else { "" });
     let rejects = answering(|line| if line.contains("HEARTBEAT") { SEED_ALIVE } else { "{\"RESPONSE\":\"ERROR\"}\n" });
-    try_all(&[ignores, hangs_up, rejects, answering(|_| SEED_ALIVE)].each_ref().map(Server::address), |address| {
+    try_all(&[ignores, hangs_up, rejects, answering(|_| SEED_ALIVE)].each_ref().map(TestServer::address), |address| {
         let output = check(&format!("{address} S1 LOAD REDIRECT ELECT --generation seed {LIMITS} --format json"));
         let expected = ["LOAD", "REDIRECT", "ELECT"].map(|id| format!("{id} not_applicable optional-missing"));
         if findings(&output) == expected && output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
@@ -531,15 +532,15 @@ fn the_optional_cases_pass_for_a_node_and_explain_unusable_answers() {
 #[test]
 fn a_request_for_help_has_the_address_unless_the_master_ignores_such_requests() {
     for wants_address in [true, false] {
-        let server = Server::start(move |mut stream| {
+        let server = TestServer::start(move |mut stream| {
             let line = BufReader::new(stream).lines().next().and_then(Result::ok).unwrap_or_default();
-            let heard: Value = line.parse().unwrap_or_default();
-            let payload = &heard["payload"];
-            let is_plain = payload["master_host"].is_null() && heard["type"] == "request_help";
-            if heard["TASK"] == "HEARTBEAT" {
+            let received: Value = line.parse().unwrap_or_default();
+            let payload = &received["payload"];
+            let is_plain = payload["master_host"].is_null() && received["type"] == "request_help";
+            if received["TASK"] == "HEARTBEAT" {
                 let _ = stream.write_all(ALIVE.as_bytes());
             } else if is_plain && payload["master_address"].is_string() == wants_address {
-                let refusal = json!({"type": "response_rejected", "request_id": heard["request_id"],
+                let refusal = json!({"type": "response_rejected", "request_id": received["request_id"],
                     "payload": {"reason": "high_load"}});
                 let _ = stream.write_all(format!("{refusal}\n").as_bytes());
             }
@@ -554,19 +555,19 @@ fn the_checker_acknowledges_the_return_of_a_worker() {
     let node = NodeProcess::start(&[]);
     let neighbour = free_port();
     let args = format!("check {} S3-CT07 --neighbour {neighbour} --generation 2026-1 --wait 600", node.port);
-    let _checker = Process::spawn(&mut command(args.split(' ')));
-    wait_until("the checker's port", || Client::connect(neighbour).is_ok());
+    let _checker = TestProcess::spawn(&mut command(args.split(' ')));
+    wait_until("the checker's port", || LineClient::connect(neighbour).is_ok());
     let notice = r#"{"type":"notify_worker_returned","request_id":"9a07","payload":{"worker_id":"W"}}"#;
-    assert_eq!(Client::connect(neighbour).unwrap().ask(notice), json!({"STATUS": "ACK", "request_id": "9a07"}));
+    assert_eq!(LineClient::connect(neighbour).unwrap().ask(notice), json!({"STATUS": "ACK", "request_id": "9a07"}));
 }
 
 #[test]
 fn a_native_worker_is_told_that_the_checker_tests_classroom_workers() {
     let home = free_port();
     let args = format!("check {home} --as worker --timeout 0.5 --wait 600");
-    let mut checker = Process::spawn(&mut command(args.split(' ')));
-    wait_until("the checker's port", || Client::connect(home).is_ok());
-    let mut worker = Client::connect(home).unwrap();
+    let mut checker = TestProcess::spawn(&mut command(args.split(' ')));
+    wait_until("the checker's port", || LineClient::connect(home).is_ok());
+    let mut worker = LineClient::connect(home).unwrap();
     worker.send_line(r#"{"WORKER":"ALIVE","WORKER_UUID":"w-1","SLOTS":1,"SERVICES":["greet"]}"#);
     wait_until("the explanation", || checker.stderr.text().contains("only classroom workers"));
     assert_eq!(checker.wait().0.code(), Some(1));

@@ -1,6 +1,7 @@
-//! The checker's cases of 2026/2, against our node, a strict program, and that program with planted mistakes.
+//! Runs the checker's 2026/2 cases against our node, a strict program, and that program with injected mistakes.
 //!
-//! The cases mostly wait, so each test runs several checks at once, each with a program of its own.
+//! The cases spend most of their time waiting, so each test runs several checks concurrently, each against a separate
+//! process.
 
 use std::process::Command;
 use std::sync::Mutex;
@@ -10,11 +11,11 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::support::ports::free_port;
-use crate::support::process::{Process, command};
-use crate::support::{Client, wait_until};
+use crate::support::process::{TestProcess, command};
+use crate::support::{LineClient, wait_until};
 
-/// All cases of a master together, where they share loans; each way to lend or borrow by itself; and all cases of a
-/// worker.
+/// The case selections to check: all master cases together (sharing loans), the lending and borrowing variants
+/// separately, and all worker cases.
 const GROUPS: [&str; 10] = [
     "",
     "CT_07 CT_08-LEND CT_09",
@@ -41,27 +42,30 @@ fn check(program: &str, arguments: &str, peers: &str) -> (Vec<String>, String) {
         node
     };
     let output = |line| node(line).output().unwrap().stdout;
-    let places = format!("--neighbour {first} --neighbour {second} --collector {collector}");
+    let addresses = format!("--neighbour {first} --neighbour {second} --collector {collector}");
     output(format!("manifest create --group-label 7 --host 127.0.0.1 --port {port} --collector 127.0.0.1:{collector}"));
-    fs::write(dir.path().join("checker.json"), output(format!("check --print-manifest {places}"))).unwrap();
+    fs::write(dir.path().join("checker.json"), output(format!("check --print-manifest {addresses}"))).unwrap();
     let is_worker = arguments.ends_with("worker");
     let _program = match program {
-        "plain worker" => Process::spawn(&mut node(format!("worker --ephemeral --master 127.0.0.1:{port}"))),
-        "node" if is_worker => Process::spawn(&mut node("worker --group-label 7 --label worker_01 --ephemeral".into())),
-        "node" => Process::spawn(&mut node(format!(
+        "plain worker" => TestProcess::spawn(&mut node(format!("worker --ephemeral --master 127.0.0.1:{port}"))),
+        "node" if is_worker => {
+            TestProcess::spawn(&mut node("worker --group-label 7 --label worker_01 --ephemeral".into()))
+        }
+        "node" => TestProcess::spawn(&mut node(format!(
             "--group-label 7 --ephemeral --cpu-threshold 0 --cooldown 0.1 --manifest {peers}"
         ))),
         file => {
             let path = format!("{}/tests/fixtures/{file}.py", env!("CARGO_MANIFEST_DIR"));
             let label = if is_worker { "grupo_07_master_01_worker_01" } else { "grupo_07_master_01" };
             let words = ["-B", &path, label, "grupo_07.json", peers, "--pace=0.1", "--work-ms=0"];
-            Process::spawn(Command::new("python3").args(words).current_dir(&dir))
+            TestProcess::spawn(Command::new("python3").args(words).current_dir(&dir))
         }
     };
-    wait_until("the master", || is_worker || Client::connect(port).is_ok());
+    wait_until("the master", || is_worker || LineClient::connect(port).is_ok());
     drop(turn);
-    let report =
-        output(format!("check {port} {arguments} {places} --generation 2026-2 --timeout 20 --wait 60 --format json"));
+    let report = output(format!(
+        "check {port} {arguments} {addresses} --generation 2026-2 --timeout 20 --wait 60 --format json"
+    ));
     let report: Value = serde_json::from_slice(&report).unwrap();
     let mut findings = Vec::new();
     let mut shown = String::new();
@@ -75,12 +79,12 @@ fn check(program: &str, arguments: &str, peers: &str) -> (Vec<String>, String) {
     (findings, shown)
 }
 
-fn at_once<T: Sync>(all: &[T], each: impl Fn(&T) + Sync) {
+fn run_concurrently<T: Sync>(all: &[T], each: impl Fn(&T) + Sync) {
     thread::scope(|scope| all.iter().for_each(|one| drop(scope.spawn(|| each(one)))));
 }
 
 fn passes(program: &str, differences: &[&str]) {
-    at_once(&GROUPS, |group| {
+    run_concurrently(&GROUPS, |group| {
         let (findings, shown) = check(program, group, "checker.json");
         assert!(findings.iter().all(|it| differences.contains(&it.as_str())), "{shown}");
     });
@@ -100,7 +104,7 @@ fn our_worker_needs_no_manifest() {
 #[test]
 #[ignore = "needs python3"]
 fn a_strict_master_and_worker_pass() {
-    // It is hasty because it runs at ten times its pace.
+    // The program gets `ct-hasty` because it runs at ten times its normal speed.
     passes("team", &["CT_07 differs ct-hasty", "R-SPELLING differs ct-spelling"]);
 }
 
@@ -114,7 +118,7 @@ fn loans_are_not_reached_if_the_master_does_not_know_the_checker() {
 
 #[test]
 #[ignore = "needs python3"]
-fn each_planted_mistake_is_named() {
+fn each_injected_mistake_is_named() {
     let mistakes = [
         ("askers_load", "CT_08-LEND", "failed ct-askers-load"),
         ("own_target", "CT_08-LEND", "failed ct-target"),
@@ -137,7 +141,7 @@ fn each_planted_mistake_is_named() {
         ("short_sum", "CT_04 --as worker", "failed ct-sum"),
         ("no_reservation", "CT_09", "failed ct-offered-twice"),
     ];
-    at_once(&mistakes, |(name, case, expected)| {
+    run_concurrently(&mistakes, |(name, case, expected)| {
         let (findings, shown) = check(&format!("mistakes/2026-2/{name}"), case, "checker.json");
         assert!(findings.first().is_some_and(|it| it.ends_with(expected)), "{name}: {shown}");
     });
@@ -151,7 +155,7 @@ fn a_mistake_in_a_shared_loan_fails_only_its_own_case() {
         ("owns_guests", "CT_11-BORROW CT_14-BORROW", "CT_14-BORROW failed ct-counts"),
         ("lent_for_received", "CT_08-LEND CT_14-RECOVER CT_14-LEND", "CT_14-LEND failed ct-counts"),
     ];
-    at_once(&mistakes, |(name, cases, expected)| {
+    run_concurrently(&mistakes, |(name, cases, expected)| {
         let (findings, shown) = check(&format!("mistakes/2026-2/{name}"), cases, "checker.json");
         assert_eq!(findings, [*expected], "{shown}");
     });

@@ -1,4 +1,4 @@
-//! `node class check` against generated programs, whose mistakes are known.
+//! Tests `node class check` against generated student programs with known mistakes.
 //!
 //! `MUTIRAO_PARTNERS=300 cargo test --test it generated_programs -- --ignored --nocapture` tries that many teams with
 //! all cases. `MUTIRAO_FIRST_PARTNER` sets the seed of the first team. `MUTIRAO_CHECKER` is the path of another build
@@ -23,14 +23,15 @@ use crate::support::process::command;
 #[path = "../../../crates/sim/src/foreign/partner/mod.rs"]
 mod partner;
 
-/// How many checks run at once. They mostly wait.
-const AT_ONCE: usize = 64;
+/// The number of checks that run concurrently. They spend most of their time waiting.
+const CONCURRENT_CHECKS: usize = 64;
 const GENERATIONS: [&str; 3] = ["2025-2", "2026-1", "2026-2"];
 
-/// A habit, the case that must show it, and the findings that describe it. Without a case, it need not be shown.
-type Row = (Habit, &'static str, &'static str);
+/// A program quirk, the case that must detect it, and the finding keys that describe it. If the case is empty,
+/// detection is optional.
+type ExpectedFinding = (Habit, &'static str, &'static str);
 
-const OF_MASTERS: &[Row] = &[
+const MASTER_FINDINGS: &[ExpectedFinding] = &[
     (Habit::OneReadOneMessage, "R-SPLIT", "split-line joined-lines"),
     (Habit::OneReadOneMessage, "CT_01", "ct-split"),
     (Habit::FirstLineOnly, "R-JOINED", "joined-lines one-per-connection"),
@@ -70,7 +71,7 @@ const OF_MASTERS: &[Row] = &[
     (Habit::HangsAtRegistration, "S3-CT04", "crashed"),
 ];
 
-const OF_WORKERS: &[Row] = &[
+const WORKER_FINDINGS: &[ExpectedFinding] = &[
     (Habit::OneReadOneMessage, "R-SPLIT", "split-line"),
     (Habit::OneReadOneMessage, "CT_01", "ct-split"),
     (Habit::FirstLineOnly, "CT_01", "ct-joined"),
@@ -97,7 +98,7 @@ const OF_WORKERS: &[Row] = &[
     (Habit::StaysWithDeadBorrower, "CT_13", "ct-stays-away"),
 ];
 
-/// Whether the plan of this generation sends these bytes to the port for workers.
+/// Whether this generation's specification sends these bytes to the port for workers.
 fn is_for_workers(bytes: &[u8], generation: Generation) -> bool {
     let text = String::from_utf8_lossy(bytes).to_lowercase();
     let is_of_master =
@@ -106,42 +107,43 @@ fn is_for_workers(bytes: &[u8], generation: Generation) -> bool {
     is_of_worker && !is_of_master.contains(&true)
 }
 
-/// Runs a program on real sockets until `is_over`. With a second listener, it hears only what comes to the right one.
-fn serve(mut partner: Partner, generation: Generation, listeners: &[TcpListener], is_over: &AtomicBool) {
+/// Runs a program on real sockets until `is_done` is set. With a second listener, it ignores messages that arrive at
+/// the wrong port.
+fn serve(mut partner: Partner, generation: Generation, listeners: &[TcpListener], is_done: &AtomicBool) {
     let start = Instant::now();
-    let (tell, heard) = mpsc::channel::<(Link, Vec<u8>)>();
+    let (sender, received) = mpsc::channel::<(Link, Vec<u8>)>();
     let mut streams = BTreeMap::new();
     let watch = |link: Link, stream: &TcpStream| {
         stream.set_nonblocking(false).and(stream.set_nodelay(true)).unwrap();
         let mut stream = stream.try_clone().unwrap();
-        let tell = tell.clone();
-        // No bytes stand for the end of the connection.
+        let sender = sender.clone();
+        // An empty chunk signals the end of the connection.
         thread::spawn(move || {
             let mut bytes = [0; 4096];
             loop {
                 let count = stream.read(&mut bytes).unwrap_or(0);
-                if tell.send((link, bytes[..count].to_vec())).is_err() || count == 0 {
+                if sender.send((link, bytes[..count].to_vec())).is_err() || count == 0 {
                     return;
                 }
             }
         });
     };
     listeners.iter().for_each(|listener| listener.set_nonblocking(true).unwrap());
-    // For each connection to one of two ports, whether that is the one for workers.
-    let mut doors = BTreeMap::new();
-    while !is_over.load(SeqCst) {
-        for (door, listener) in listeners.iter().enumerate() {
+    // For each connection to a master with two ports, whether it went to the port for workers.
+    let mut is_worker_port = BTreeMap::new();
+    while !is_done.load(SeqCst) {
+        for (index, listener) in listeners.iter().enumerate() {
             while let Ok((stream, from)) = listener.accept() {
                 let link = partner.accept(from);
                 watch(link, &stream);
                 streams.insert(link, stream);
-                doors.extend((listeners.len() > 1).then_some((link, door == 1)));
+                is_worker_port.extend((listeners.len() > 1).then_some((link, index == 1)));
             }
         }
-        let next = heard.recv_timeout(Duration::from_millis(10));
+        let next = received.recv_timeout(Duration::from_millis(10));
         let mut events = vec![match &next {
             Ok((link, bytes)) if bytes.is_empty() => Event::Closed(*link),
-            Ok((link, bytes)) if doors.get(link) == Some(&!is_for_workers(bytes, generation)) => continue,
+            Ok((link, bytes)) if is_worker_port.get(link) == Some(&!is_for_workers(bytes, generation)) => continue,
             Ok((link, bytes)) => Event::Read(*link, bytes),
             Err(_) if partner.deadline() <= start.elapsed() => Event::Tick,
             Err(_) => continue,
@@ -166,7 +168,7 @@ fn serve(mut partner: Partner, generation: Generation, listeners: &[TcpListener]
     streams.values().for_each(|stream| drop(stream.shutdown(Shutdown::Both)));
 }
 
-/// Checks the master or the worker of a team, without telling its generation. Returns the report.
+/// Runs the checker against a team's master or worker, with generation auto-detection. Returns the JSON report.
 fn check(habits: &Habits, is_worker: bool, is_thorough: bool) -> Value {
     let [me, other, second] = [(); 3].map(|()| SocketAddr::from(([127, 0, 0, 1], free_port())));
     let mut listeners = vec![TcpListener::bind(me).unwrap()];
@@ -181,7 +183,7 @@ fn check(habits: &Habits, is_worker: bool, is_thorough: bool) -> Value {
         listeners.push(TcpListener::bind(second).unwrap());
         target += &format!(" --worker-port {}", second.port());
     }
-    // The programs of 2026/2 know only a part of their plan.
+    // The generated 2026/2 programs implement only part of the specification.
     let cases = match (habits.generation == Generation::Of2026_2, is_worker, is_thorough) {
         (true, true, true) => "R CT_01 CT_02 CT_03 CT_04 CT_08 CT_13",
         (true, false, true) => "R-ENVELOPE R-HEARTBEAT CT_01 CT_03 CT_08-LEND",
@@ -191,23 +193,23 @@ fn check(habits: &Habits, is_worker: bool, is_thorough: bool) -> Value {
         (false, false, false) => "S1 S2-CT04 R-LOST-TASK",
     };
     let wait = if is_thorough { 12 } else { 6 };
-    let is_over = AtomicBool::new(false);
+    let is_done = AtomicBool::new(false);
     let output = thread::scope(|scope| {
-        scope.spawn(|| serve(partner, habits.generation, &listeners, &is_over));
+        scope.spawn(|| serve(partner, habits.generation, &listeners, &is_done));
         let mut checker = std::env::var("MUTIRAO_CHECKER").map_or_else(|_| command([""; 0]), Command::new);
         let output =
             checker.args(format!("check {target} {cases} --wait {wait} --format json").split_whitespace()).output();
-        is_over.store(true, SeqCst);
+        is_done.store(true, SeqCst);
         output.unwrap()
     });
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{habits}: {output:?}"))
 }
 
-/// What is right and wrong in a report, as pairs of a heading and a detail.
+/// Evaluates the checker's report. Returns its correct and incorrect findings, each as a heading and a detail.
 fn judge(habits: &Habits, is_worker: bool, report: &Value) -> Vec<(&'static str, String)> {
-    let table = if is_worker { OF_WORKERS } else { OF_MASTERS };
+    let table = if is_worker { WORKER_FINDINGS } else { MASTER_FINDINGS };
     let rows: Vec<_> = table.iter().filter(|row| habits.has(row.0)).collect();
-    let describes = |row: &Row, finding: &Value| row.2.split(' ').any(|key| finding["key"] == key);
+    let describes = |row: &ExpectedFinding, finding: &Value| row.2.split(' ').any(|key| finding["key"] == key);
     let cases = report["cases"].as_array().unwrap();
     let findings = |case: &Value| case["findings"].as_array().unwrap().clone();
     let mut marks = vec![("programs", String::new())];
@@ -229,12 +231,12 @@ fn judge(habits: &Habits, is_worker: bool, report: &Value) -> Vec<(&'static str,
             let heading = if is_reached { "releases reached" } else { "releases not reached" };
             marks.push((heading, case["findings"][0]["key"].to_string()));
         }
-        // Every generated worker obeys some form of redirect.
+        // Every generated worker obeys some form of redirect, so `stays-home` counts as a reported failure too.
         let accuses = |finding: &&Value| {
             finding["verdict"] == "failed" || finding["key"] == "stays-home" && case["id"] == "S3-CT04"
         };
         for finding in findings(case).iter().filter(accuses) {
-            // Every generated master of 2026/2 forgets a loan when it is closed.
+            // All generated 2026/2 masters forget closed loans, so that finding is always correct.
             let forgets_loan = finding["what"].as_str().unwrap().contains(r#""closed" -> "unknown""#);
             if !forgets_loan && !rows.iter().any(|row| describes(row, finding)) {
                 marks.push(("FALSE failures", format!("{} {}", case["id"], finding["key"])));
@@ -245,7 +247,7 @@ fn judge(habits: &Habits, is_worker: bool, report: &Value) -> Vec<(&'static str,
         let Some(case) = cases.iter().find(|case| case["id"] == row.1) else { continue };
         // A worker that does not register sends no envelope at all.
         let is_unseen = is_worker && habits.has(Habit::NamesNoOwner) && row.1 == "S3-CT04";
-        // Another habit may undo this one.
+        // One quirk can cancel out the effect of another.
         let undoing =
             [(Habit::KeepsLentMark, Habit::ForgetsClosedWorkers), (Habit::ClosesOnUnknown, Habit::OnlySprintOne)];
         let is_unseen = is_unseen || undoing.iter().any(|(habit, other)| row.0 == *habit && habits.has(*other));
@@ -275,14 +277,14 @@ fn generated_programs_get_the_right_verdicts() {
         for number in std::iter::repeat_with(|| next.fetch_add(1, SeqCst)).take_while(|it| it / 2 < end) {
             let seed = number / 2;
             let mut habits = Habits::draw(seed).with_some(seed, Habit::PushesToEveryName..=Habit::LosesFirstOrder, 4);
-            // On a busy machine, the bytes that one read returns are a matter of chance.
+            // Exclude quirks that depend on read boundaries, which are unpredictable on a busy machine.
             habits.list.retain(|it| asked.is_some() || ![Habit::OneReadOneMessage, Habit::FirstLineOnly].contains(it));
             let is_worker = number % 2 == 1;
             let role = if is_worker { "worker" } else { "master" };
             let start = Instant::now();
             let report = check(&habits, is_worker, asked.is_some());
             let group = format!("{role}s of {}", GENERATIONS[habits.generation as usize]);
-            let table = if is_worker { OF_WORKERS } else { OF_MASTERS };
+            let table = if is_worker { WORKER_FINDINGS } else { MASTER_FINDINGS };
             let is_correct = !table.iter().any(|row| habits.has(row.0) && row.0.is_mistake());
             for group in [format!("all {role}s")].into_iter().chain(is_correct.then(|| format!("correct {group}"))) {
                 times.lock().unwrap().entry(group).or_default().push(start.elapsed());
@@ -295,7 +297,7 @@ fn generated_programs_get_the_right_verdicts() {
             }
         }
     };
-    thread::scope(|scope| (0..AT_ONCE).for_each(|_| drop(scope.spawn(try_programs))));
+    thread::scope(|scope| (0..CONCURRENT_CHECKS).for_each(|_| drop(scope.spawn(try_programs))));
     let counts = counts.into_inner().unwrap();
     println!("{counts:#?}");
     for (group, mut times) in times.into_inner().unwrap() {

@@ -1,18 +1,18 @@
-//! The peer and the voter of the lessons, with real nodes.
+//! Tests the example peer and voter programs from the lessons against real nodes.
 
 use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::support::group::Masters;
-use crate::support::process::{Process, command};
-use crate::support::timeouts::PATIENT;
+use crate::support::group::MasterGroup;
+use crate::support::process::{TestProcess, command};
+use crate::support::timeouts::NO_TIMEOUTS;
 use crate::support::{NodeProcess, wait_until};
 
-/// Starts a program of examples/classroom on a port that the system chooses.
+/// Starts a program from examples/classroom on an OS-assigned port.
 fn example(name: &str, argument: &str) -> NodeProcess {
     let file = format!("{}/examples/classroom/{name}", env!("CARGO_MANIFEST_DIR"));
-    let mut process = Process::spawn(Command::new("python3").args([&file, "0", argument]));
+    let mut process = TestProcess::spawn(Command::new("python3").args([&file, "0", argument]));
     let port = process.logged_port("listening on");
     NodeProcess { process, port }
 }
@@ -38,7 +38,8 @@ fn the_peer_passes_the_checker_and_is_alive_until_it_ends() {
 fn a_saturated_master_reads_the_load_of_the_peer_and_redirects_to_it() {
     let peer = example("peer.py", "7");
     let address = peer.address();
-    let node = NodeProcess::start(&[&["--peer", &address, "--capacity", "1", "--hold", "0"], &PATIENT[..]].concat());
+    let node =
+        NodeProcess::start(&[&["--peer", &address, "--capacity", "1", "--hold", "0"], &NO_TIMEOUTS[..]].concat());
     wait_until("the peer's load", || node.entry_of(&address).is_some_and(|entry| entry["PENDING"] == 7));
     for user in ["ana", "bia"] {
         node.ask(&json!({"TASK": "QUERY", "USER": user}).to_string());
@@ -49,7 +50,7 @@ fn a_saturated_master_reads_the_load_of_the_peer_and_redirects_to_it() {
 #[test]
 #[ignore = "needs python3"]
 fn the_voter_is_admitted_elected_and_needed_for_a_majority() {
-    let mut masters = Masters::started(2, &["--expect", "2", "--election", "1"]);
+    let mut masters = MasterGroup::started(2, &["--expect", "2", "--election", "1"]);
     let mut voter = example("voter.py", &masters.node(0).port.to_string());
     masters.wait_voters(3);
 

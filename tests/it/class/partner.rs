@@ -1,20 +1,20 @@
-//! `node class partner`, against itself, a real node and a plain client.
+//! Tests `node class partner` against itself, a real node and a plain client.
 
 use serde_json::json;
 use tempfile::TempDir;
 
 use crate::support::ports::free_port;
-use crate::support::process::{Process, command, fails};
-use crate::support::{Client, NodeProcess, wait_until};
+use crate::support::process::{TestProcess, command, fails};
+use crate::support::{LineClient, NodeProcess, wait_until};
 
-fn partner(options: &str) -> (Process, TempDir) {
+fn partner(options: &str) -> (TestProcess, TempDir) {
     let dir = TempDir::new().unwrap();
-    let process = Process::spawn(command(format!("partner --generation {options}").split(' ')).current_dir(&dir));
+    let process = TestProcess::spawn(command(format!("partner --generation {options}").split(' ')).current_dir(&dir));
     wait_until("the start", || !process.stderr.text().is_empty());
     (process, dir)
 }
 
-fn hears(partner: &(Process, TempDir), word: &str) {
+fn wait_received(partner: &(TestProcess, TempDir), word: &str) {
     wait_until(word, || partner.0.stdout.lines().iter().any(|line| line.contains(" <- ") && line.contains(word)));
 }
 
@@ -24,10 +24,10 @@ fn lends_and_borrows(generation: &str, result: &str, returned: &str) {
     let start = |options| partner(&format!("{generation} --rude split,fields {options}"));
     let lender = start(format!("--port {b} --tasks 0"));
     let workers = [1, 2].map(|_| start(format!("--master 127.0.0.1:{b} --work 0")));
-    workers.iter().for_each(|worker| hears(worker, if generation == "2026-2" { "no_task" } else { "NO_TASK" }));
+    workers.iter().for_each(|worker| wait_received(worker, if generation == "2026-2" { "no_task" } else { "NO_TASK" }));
     let borrower = start(format!("--port {a} --tasks 12 --peer 127.0.0.1:{b}"));
-    hears(&borrower, result);
-    hears(if generation == "2026-1" { &lender } else { &borrower }, returned);
+    wait_received(&borrower, result);
+    wait_received(if generation == "2026-1" { &lender } else { &borrower }, returned);
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn a_node_and_a_partner_of_the_seed_form_see_each_other() {
     let port = free_port();
     let node = NodeProcess::start(&["--peer", &format!("127.0.0.1:{port}")]);
     let partner = partner(&format!("seed --port {port} --peer {}", node.address()));
-    hears(&partner, "ALIVE");
+    wait_received(&partner, "ALIVE");
     node.wait_status(&format!("127.0.0.1:{port}"), "ALIVE");
 }
 
@@ -58,24 +58,24 @@ fn a_node_and_a_partner_of_the_seed_form_see_each_other() {
 fn an_unfinished_task_is_given_out_again_and_nonsense_is_ignored() {
     let port = free_port();
     let master = partner(&format!("2026-1 --port {port} --tasks 1"));
-    let mut client = Client::connect(port).unwrap();
+    let mut client = LineClient::connect(port).unwrap();
     let alive = r#"{"WORKER":"ALIVE","WORKER_UUID":"w"}"#;
     client.send(b"\x1b[2J\xff\n[]\n{\"WORKER\":\"ALIVE\"}\n").unwrap();
     (0..2).for_each(|_| assert_eq!(client.ask(alive)["TASK"], "QUERY"));
     assert_eq!(client.ask(r#"{"STATUS":"OK","TASK":"QUERY","WORKER_UUID":"w"}"#), json!({"STATUS": "ACK"}));
     assert_eq!(client.ask(alive), json!({"TASK": "NO_TASK"}));
-    hears(&master, "[2J");
+    wait_received(&master, "[2J");
     assert!(!master.0.stdout.text().contains('\x1b'));
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn the_seed_repeats_the_rudeness_until_the_planned_death() {
+fn the_seed_reproduces_the_misbehaviour_until_the_planned_exit() {
     let story = |seed: u8| {
         let port = free_port();
         let mut master = partner(&format!("seed --name p --port {port} --rude --seed {seed} --die-after 40"));
         let exchange = |_| {
-            let mut client = Client::connect(port).unwrap();
+            let mut client = LineClient::connect(port).unwrap();
             client.send_line(r#"{"TASK":"HEARTBEAT"}"#);
             client.finish();
             let kind = |line: &String| ["small_talk", "mood", "ALIVE"].into_iter().find(|it| line.contains(it));

@@ -1,4 +1,4 @@
-//! `node class record` and `node class replay`, and the starter programs of examples/classroom.
+//! Tests `node class record`, `node class replay`, and the starter programs in examples/classroom.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -10,17 +10,17 @@ use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempPath};
 
 use crate::support::ports::free_port;
-use crate::support::process::{Process, command, exits};
+use crate::support::process::{TestProcess, command, exits};
 use crate::support::{DEADLINE, NodeProcess, wait_until};
 
-/// Starts a program that says where it listens.
+/// Starts a program, and reads its listening port from its log.
 fn listening(command: &mut Command) -> NodeProcess {
-    let mut process = Process::spawn(command);
+    let mut process = TestProcess::spawn(command);
     let port = process.logged_port("listening on");
     NodeProcess { process, port }
 }
 
-/// All that a command prints, which must end with `code`.
+/// Runs a command that must exit with `code`, and returns both of its output streams.
 fn printed(code: i32, args: &[&str]) -> String {
     let (output, errors) = exits(code, &mut command(args));
     output + &errors
@@ -89,7 +89,7 @@ fn diagrams_fold_interleaved_repeats_and_escape_text() {
 }
 
 #[test]
-fn a_replayed_server_answers_with_live_ids_and_wants_its_own_back() {
+fn a_replayed_server_uses_live_ids_and_expects_its_own_echoed() {
     let line = |kind, id| json!({"type":kind,"request_id":id});
     let file = recording(&[(1, line("a", "old"), line("b", "old")), (1, line("c", "old"), line("d", "own"))]);
     for (second, code, verdict) in [("new", 0, "differences: 0"), ("x", 1, r#".request_id is "x", expected "new""#)] {
@@ -160,7 +160,7 @@ fn the_starters_work_with_each_other_and_with_a_node() {
     let workers = [&python, &node].map(|master| {
         submit(master, "client.py", "ana");
         submit(master, "client.js", "bia");
-        Process::spawn(&mut starter("worker.py", &[&master.address()]))
+        TestProcess::spawn(&mut starter("worker.py", &[&master.address()]))
     });
     wait_until("the results at master.py", || done("ana") && done("bia"));
     wait_until("the results at the node", || {
@@ -172,7 +172,7 @@ fn the_starters_work_with_each_other_and_with_a_node() {
     wait_until("a worker to die with the task", || {
         python.ask(r#"{"WORKER":"ALIVE","WORKER_UUID":"W"}"#)["USER"] == "caio"
     });
-    let _ours = Process::spawn(&mut command(["worker", "--ephemeral", "--master", &python.address()]));
+    let _ours = TestProcess::spawn(&mut command(["worker", "--ephemeral", "--master", &python.address()]));
     wait_until("the result of our worker", || done("caio"));
 }
 
@@ -181,7 +181,7 @@ fn the_starters_work_with_each_other_and_with_a_node() {
 fn the_starters_pass_sprints_1_and_2() {
     let master = listening(&mut starter("master.py", &["0"]));
     let checker = format!("127.0.0.1:{}", free_port());
-    let _worker = Process::spawn(&mut starter("worker.py", &[&checker]));
+    let _worker = TestProcess::spawn(&mut starter("worker.py", &[&checker]));
     // A worker reaches S2-CT02 only through a redirect, which belongs to sprint 3.
     let cases = ["S1", "S2-CT01", "S2-CT03", "S2-CT04", "S2-CT05", "S2-CT02"];
     for (address, role, cases) in [(checker, "worker", &cases[..5]), (master.address(), "master", &cases[..])] {

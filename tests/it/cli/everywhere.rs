@@ -1,15 +1,15 @@
-//! Commands look at the whole cluster from any master, and their old spellings at one master.
+//! Commands cover the whole cluster from any master, while their old spellings cover only one master.
 
 use serde_json::{Value, json};
 
-use crate::support::farm::{Master, worker, worker_command};
-use crate::support::group::Masters;
-use crate::support::process::{NodeProcess, Process, command, exits, succeeds};
+use crate::support::farm::{TestMaster, worker, worker_command};
+use crate::support::group::MasterGroup;
+use crate::support::process::{NodeProcess, TestProcess, command, exits, succeeds};
 use crate::support::wait_until;
 
-/// Two masters that know each other, and lend nothing.
-fn pair() -> Masters {
-    let mut masters = Masters::new(2, &["--lend", "nobody", "--cpu-threshold", "0"]);
+/// Starts two masters in one group, with lending disabled.
+fn pair() -> MasterGroup {
+    let mut masters = MasterGroup::new(2, &["--lend", "nobody", "--cpu-threshold", "0"]);
     masters.start(0);
     masters.start(1);
     masters.wait_leader();
@@ -21,8 +21,8 @@ fn pair() -> Masters {
     masters
 }
 
-fn join(master: &NodeProcess, name: &str) -> Process {
-    let process = Process::spawn(&mut worker_command(&master.address(), name, &[]));
+fn join(master: &NodeProcess, name: &str) -> TestProcess {
+    let process = TestProcess::spawn(&mut worker_command(&master.address(), name, &[]));
     wait_until("the worker to join", || master.worker(name).is_some());
     process
 }
@@ -52,8 +52,8 @@ fn jobs_and_queues_of_another_master_are_listed_and_retried() {
     let lost = masters.address(1);
     masters.kill(1);
     for line in ["job ls", "job ls --summary", "queue ls", "batch ls", "loan ls", "why"] {
-        let (_, said) = exits(0, &mut masters.node(0).command(line));
-        assert!(said.contains("left out") && said.contains(&lost), "{line}: {said}");
+        let (_, output) = exits(0, &mut masters.node(0).command(line));
+        assert!(output.contains("left out") && output.contains(&lost), "{line}: {output}");
     }
 }
 
@@ -78,20 +78,20 @@ fn a_worker_of_another_master_is_listed_explained_and_drained() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn an_unknown_name_has_one_exit_code_and_no_advice_to_try_again() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     wait_until("a leader", || master.ask(&json!({"TASK": "ELECT"}))["QUORUM"] == true);
     let commands = "why _, call _, job show _, job cancel _, job retry _, job bury _, job ls --batch _, job ls --queue _, \
         batch show _, batch cancel _, batch retry _, batch results _, queue ls _, app ls _, app scale _ 1, app rm _, \
         app logs _, schedule reset _, value show _, value rm _, setting ls _, member drain _, member resume _, member rm _, \
         member lead _, member resolve _, loan end _";
     for line in commands.split(", ").map(|line| line.replace('_', "nothing")) {
-        let (_, said) = exits(1, &mut master.node.command(&line));
-        // The code in brackets is for programs.
-        let sentence = said.split(" (").next().unwrap();
+        let (_, output) = exits(1, &mut master.node.command(&line));
+        // Ignore the error code in parentheses, which is meant for scripts.
+        let sentence = output.split(" (").next().unwrap();
         let has_task = sentence
             .split(' ')
             .any(|word| word.len() > 3 && word != "ALIVE" && word.bytes().all(|it| it.is_ascii_uppercase()));
-        assert!(said.contains("nothing") && !said.contains("again") && !has_task, "{line}: {said}");
+        assert!(output.contains("nothing") && !output.contains("again") && !has_task, "{line}: {output}");
     }
     for line in ["queue nothing", "jobs --batch nothing", "publish --delete nothing"] {
         master.node.ok(line);
@@ -100,7 +100,7 @@ fn an_unknown_name_has_one_exit_code_and_no_advice_to_try_again() {
 
 #[test]
 fn a_bare_time_is_in_seconds_except_in_the_old_spelling() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     wait_until("a leader", || master.ask(&json!({"TASK": "ELECT"}))["QUORUM"] == true);
     assert_eq!(master.node.ok("setting set hold 2"), "hold  2000 ms (2 s)\n");
     assert_eq!(master.node.ok("set hold 2"), "hold  2 ms\n");
@@ -110,7 +110,7 @@ fn a_bare_time_is_in_seconds_except_in_the_old_spelling() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn commands_find_their_node_by_the_variable_and_print_json() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w1", &["--allow-exec"]);
     wait_until("a leader", || master.ask(&json!({"TASK": "ELECT"}))["QUORUM"] == true);
     let run = |line: &str| parsed(&succeeds(command(line.split(' ')).env("NODE_TO", master.address())));

@@ -1,45 +1,45 @@
-//! Every command of run_examples.txt, run as written: only the programs' places and the ports differ.
-//! Here the test plays the part of netcat; `tests/slow/documentation.rs` uses the real one.
+//! Runs every command in run_examples.txt as written, except for program paths and ports. Netcat is emulated here;
+//! `tests/slow/documentation.rs` uses the real one.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::support::client::Line;
+use crate::support::client::LineRead;
 use crate::support::ports::with_free_ports;
-use crate::support::process::{PROGRAM, Process, command};
+use crate::support::process::{PROGRAM, TestProcess, command};
 use crate::support::shell::{Example, lines_match, netcat, parse, words};
 use crate::support::transcript::escapes;
 use crate::support::wait::wait_within;
-use crate::support::{Client, DEADLINE, wait_until};
+use crate::support::{DEADLINE, LineClient, wait_until};
 
 const EXAMPLES: &str = include_str!("../../../run_examples.txt");
 
-/// A file that lost its commands must not pass.
-const AT_LEAST: usize = 15;
+/// The minimum number of commands, so that an accidentally emptied file does not pass.
+const MIN_COMMANDS: usize = 15;
 
-/// The limit for one command. The simulation computes for seconds without optimisation, and shares the cores with other
+/// The timeout for one command. The simulator example takes seconds in a debug build, and shares the CPU with other
 /// tests.
-const ENDS_WITHIN: Duration = Duration::from_secs(120);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How a command of the file begins that runs this program.
+/// The first words of an example that runs this program through Cargo.
 const CARGO_RUN: [&str; 3] = ["cargo", "run", "--"];
 
-/// What the examples share: one state directory of their own, and the processes in the background, by number.
-struct Session {
+/// The state shared by the examples: their state directory, and the background processes by job number.
+struct ExampleSession {
     state: tempfile::TempDir,
-    background: Vec<(String, Process)>,
+    background: Vec<(String, TestProcess)>,
 }
 
-impl Session {
+impl ExampleSession {
     fn run(&mut self, example: &Example) {
         if let Some(option) = example.watched() {
             let (_, node) = self.background.iter().find(|(line, _)| line.contains(&option)).expect("it was started");
-            return wait_until(&example.expected[0], || example.is_among(&node.stderr.lines()));
+            return wait_until(&example.expected[0], || example.appears_in(&node.stderr.lines()));
         }
         if let Some((bytes, port)) = netcat(&example.command) {
-            return speak(example, &bytes, port);
+            return emulate_netcat(example, &bytes, port);
         }
         let words = words(&example.command);
         if let ["kill", job] = words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
@@ -49,9 +49,9 @@ impl Session {
             [printf, text, pipe, words @ ..] if printf == "printf" && pipe == "|" => {
                 let input = self.state.path().join("input");
                 fs::write(&input, escapes(text)).expect("a new file");
-                Process::spawn_reading(&mut self.command(words), fs::File::open(input).expect("it is there").into())
+                TestProcess::spawn_reading(&mut self.command(words), fs::File::open(input).expect("it is there").into())
             }
-            words => Process::spawn(&mut self.command(words)),
+            words => TestProcess::spawn(&mut self.command(words)),
         };
         if example.background {
             let what = format!("`{}` to print {:#?}", example.command, example.expected);
@@ -59,7 +59,7 @@ impl Session {
                 if let Some(status) = process.ended() {
                     panic!("`{}` ended ({status}): {}", example.command, process.stderr.text());
                 }
-                // Whoever types the next command sees the worker's line before.
+                // A user would see that the worker has joined before typing the next command.
                 let joined =
                     words.get(1).is_none_or(|word| word != "worker") || process.stderr.text().contains("WORKER_JOINED");
                 let printed = process.stdout.lines();
@@ -68,7 +68,7 @@ impl Session {
             self.background.push((example.command.clone(), process));
             return;
         }
-        wait_within(ENDS_WITHIN, &format!("`{}` to end", example.command), || process.ended());
+        wait_within(COMMAND_TIMEOUT, &format!("`{}` to end", example.command), || process.ended());
         let (status, _) = process.wait();
         assert_eq!(status.code(), Some(example.exit), "`{}`: {}", example.command, process.stderr.text());
         wait_until(&format!("`{}` to print {:#?}", example.command, example.expected), || {
@@ -77,7 +77,7 @@ impl Session {
         });
     }
 
-    /// `kill %N`: SIGTERM to the process in the background that was started as the N-th, and its end.
+    /// Implements `kill %N`: sends SIGTERM to the N-th background process, and waits for it to exit.
     fn end(&mut self, job: &str) {
         let number: usize = job.strip_prefix('%').and_then(|number| number.parse().ok()).expect("kill %N");
         let process = &mut self.background[number - 1].1;
@@ -86,13 +86,14 @@ impl Session {
         #[cfg(not(unix))]
         process.kill();
         process.wait();
-        // A shell gives the number of its last job to the next one.
+        // Like a shell, reuse the highest job number once that job has exited.
         if number == self.background.len() {
             self.background.pop();
         }
     }
 
-    /// The command that runs these words: variables, then one of the ways to call this program.
+    /// Builds a command from an example's words: optional `NODE_*` variables, followed by `node`, `mutirao` or
+    /// `cargo run --`.
     fn command(&self, words: &[String]) -> Command {
         let is_variable = |word: &String| word.split_once('=').is_some_and(|(name, _)| name.starts_with("NODE_"));
         let start = words.iter().position(|word| !is_variable(word)).expect("a command has a program");
@@ -113,14 +114,14 @@ impl Session {
     }
 }
 
-/// Whether the first of the printed lines are the expected ones.
+/// Whether the output starts with the expected lines.
 fn begins_with(expected: &[String], printed: &[String]) -> bool {
     (0..=printed.len()).any(|end| lines_match(expected, &printed[..end]))
 }
 
-/// The part of netcat, played by the harness: send, half-close, read.
-fn speak(example: &Example, bytes: &[u8], port: u16) {
-    let mut client = Client::connect(port).unwrap_or_else(|error| panic!("`{}`: {error}", example.command));
+/// Emulates netcat: sends the bytes, half-closes the connection, and checks the answer.
+fn emulate_netcat(example: &Example, bytes: &[u8], port: u16) {
+    let mut client = LineClient::connect(port).unwrap_or_else(|error| panic!("`{}`: {error}", example.command));
     client.send(bytes).unwrap();
     client.finish();
     let started = Instant::now();
@@ -128,7 +129,7 @@ fn speak(example: &Example, bytes: &[u8], port: u16) {
     while !lines_match(&example.expected, &printed) {
         assert!(started.elapsed() < DEADLINE, "`{}` prints {printed:#?}", example.command);
         match client.line_within(DEADLINE) {
-            Line::Text(line) => printed.push(line),
+            LineRead::Text(line) => printed.push(line),
             end => {
                 panic!("`{}` prints {printed:#?} and then {end:?}; expected {:#?}", example.command, example.expected)
             }
@@ -140,9 +141,9 @@ fn speak(example: &Example, bytes: &[u8], port: u16) {
 fn every_command_prints_what_the_file_says() {
     assert!(Path::new(PROGRAM).exists());
     let examples = parse(&with_free_ports(EXAMPLES));
-    assert!(examples.len() >= AT_LEAST, "run_examples.txt has {} commands", examples.len());
+    assert!(examples.len() >= MIN_COMMANDS, "run_examples.txt has {} commands", examples.len());
     let state = tempfile::tempdir().expect("a temporary directory");
-    let mut session = Session { state, background: Vec::new() };
+    let mut session = ExampleSession { state, background: Vec::new() };
     for example in &examples {
         session.run(example);
     }

@@ -1,4 +1,4 @@
-//! What all commands share: their examples, their spellings, and their view of the whole cluster.
+//! Tests the features that all commands share: their examples, their spellings, and their view of the whole cluster.
 
 mod everywhere;
 mod examples;

@@ -1,9 +1,9 @@
-//! The nouns and their subcommands beside the old spellings, and the words that the launcher leaves to Node.js.
+//! Tests the grouped subcommands against their old spellings, and the words that the launcher passes on to Node.js.
 
 use std::fs;
 use std::process::Command;
 
-use crate::support::process::{NodeProcess, Process, command, exits, succeeds};
+use crate::support::process::{NodeProcess, TestProcess, command, exits, succeeds};
 use crate::support::wait_until;
 
 #[test]
@@ -32,7 +32,7 @@ fn locks_and_schedules_have_lists_of_their_own_and_the_old_list_has_both() {
     let node = NodeProcess::start(&[]);
     let start = |line: &str| {
         let line = format!("{line} --to {} -- sleep 600", node.address());
-        Process::spawn(&mut command(line.split(' ')))
+        TestProcess::spawn(&mut command(line.split(' ')))
     };
     let _running = [start("lock run deploy"), start("schedule run report --every 1s")];
     wait_until("the lock and the schedule to be listed", || {
@@ -47,16 +47,16 @@ fn locks_and_schedules_have_lists_of_their_own_and_the_old_list_has_both() {
     }
 }
 
-/// What a command prints, also while it fails because the group is still forming.
+/// Returns a command's output, even if it fails because the group is still forming.
 fn printed(node: &NodeProcess, line: &str) -> String {
     String::from_utf8_lossy(&node.command(line).output().expect("the program starts").stdout).into_owned()
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_script_goes_before_a_later_command_but_not_before_one_of_the_first() {
+fn a_script_shadows_a_newer_command_but_not_an_original_one() {
     let directory = tempfile::tempdir().unwrap();
-    // A link, because a script that was just written may still be open in a child of another test.
+    // Use a symlink, because a freshly written script may still be open in another test's child process.
     std::os::unix::fs::symlink("/bin/echo", directory.path().join("node")).unwrap();
     let launch = |word: &str| {
         let mut launcher = Command::new(env!("CARGO_BIN_EXE_node"));

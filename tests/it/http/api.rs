@@ -1,4 +1,4 @@
-//! The routes, as their users call them.
+//! Tests the HTTP API routes from a client's point of view.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -7,14 +7,14 @@ use serde_json::{Value, json};
 
 use crate::support::farm::worker_command;
 use crate::support::ports::free_port;
-use crate::support::process::{Process, command};
-use crate::support::web::{get, post, request, send, text_of};
+use crate::support::process::{TestProcess, command};
+use crate::support::web::{get, post, request, request_text, send};
 use crate::support::{NodeProcess, wait_for, wait_until};
 
-/// A master that never counts as hot, with one worker.
-fn farm() -> (NodeProcess, Process) {
+/// A master that never reports high CPU load, with one worker.
+fn farm() -> (NodeProcess, TestProcess) {
     let master = NodeProcess::start(&["--cpu-threshold", "0"]);
-    let worker = Process::spawn(&mut worker_command(&master.address(), "w", &[]));
+    let worker = TestProcess::spawn(&mut worker_command(&master.address(), "w", &[]));
     wait_until("the worker offers its services", || get(master.port, "/local/services/sleep").status == 200);
     (master, worker)
 }
@@ -59,7 +59,7 @@ fn the_paths_of_dinc_and_p2p_core_have_their_fields() {
 #[test]
 fn a_job_is_submitted_awaited_and_seen_as_an_event() {
     let (master, _worker) = farm();
-    let mut events = send(master.port, text_of("GET /events", &[], ""));
+    let mut events = send(master.port, request_text("GET /events", &[], ""));
     assert_eq!(events.head().field("content-type"), Some("text/event-stream"));
     let accepted = post(master.port, "/jobs", &json!({"service": "system.echo", "params": "hi", "delay_ms": 100}));
     assert_eq!(accepted.status, 202);
@@ -76,7 +76,7 @@ fn a_job_is_submitted_awaited_and_seen_as_an_event() {
 }
 
 #[test]
-fn mistakes_get_their_status_and_a_cause() {
+fn invalid_requests_get_a_status_and_a_cause() {
     let node = NodeProcess::start(&[]);
     for (what, body, status, cause) in [
         ("POST /jobs", "", 400, "SERVICE"),
@@ -106,7 +106,7 @@ fn mistakes_get_their_status_and_a_cause() {
 
 #[test]
 fn following_the_links_gives_each_entry_once() {
-    // The workers say nothing more, and must stay.
+    // The workers send nothing more, and must not time out.
     let node = NodeProcess::start(&["--timeout", "600"]);
     let mut workers: Vec<_> = (0..130).map(|_| node.client()).collect();
     for (n, worker) in workers.iter_mut().enumerate() {
@@ -130,7 +130,7 @@ fn following_the_links_gives_each_entry_once() {
     }
 }
 
-/// A master with more jobs than it can take.
+/// Starts a master and saturates it with jobs.
 fn saturated(options: &[&str]) -> NodeProcess {
     let node = NodeProcess::start(&[options, &["--capacity", "2", "--hold", "0.1"]].concat());
     (0..5).for_each(|_| drop(post(node.port, "/jobs", &json!({"service": "nobody"}))));
@@ -156,8 +156,8 @@ fn a_busy_node_redirects_programs_three_times_and_browsers_never() {
     );
 }
 
-/// The URL of a server that answers this many requests with this load, and then stops.
-fn foreign(cpu: u32, requests: usize) -> String {
+/// Starts a server that reports this CPU load for `requests` requests and then stops. Returns its URL.
+fn third_party_server(cpu: u32, requests: usize) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://localhost:{}", listener.local_addr().unwrap().port());
     std::thread::spawn(move || {
@@ -173,9 +173,9 @@ fn foreign(cpu: u32, requests: usize) -> String {
 #[ignore = "extended suite: .ci/run ignored"]
 fn registered_servers_get_the_redirects_by_score_while_they_answer() {
     let busy = saturated(&[]);
-    let best = foreign(1, 2);
-    let second = foreign(99, 100);
-    let web = foreign(0, 100);
+    let best = third_party_server(1, 2);
+    let second = third_party_server(99, 100);
+    let web = third_party_server(0, 100);
     for expected in [&best, &second] {
         wait_until("the redirect goes to the best server that answers", || {
             for body in
@@ -195,7 +195,7 @@ fn a_worker_is_live_at_once_and_ready_only_with_a_master() {
     let port = free_port();
     let master_port = free_port();
     let options = format!("worker --ephemeral --port {port} --master 127.0.0.1:{master_port}");
-    let _worker = Process::spawn(&mut command(options.split(' ')));
+    let _worker = TestProcess::spawn(&mut command(options.split(' ')));
     wait_for("it listens", || std::net::TcpStream::connect(("127.0.0.1", port)).ok());
     let unready = get(port, "/readyz");
     assert_eq!((unready.status, unready.text()), (503, "[+]shutdown ok\n[-]master failed\nreadyz check failed\n"));

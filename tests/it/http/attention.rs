@@ -1,28 +1,28 @@
-//! What needs attention, with real processes: in `node top`, and on the page in a real browser.
+//! The list of problems that need attention, tested with real processes in `node top` and in a real browser.
 
 use serde_json::{Value, json};
 
 use super::browser_driver::Browser;
-use crate::support::farm::{Master, worker, worker_command};
-use crate::support::group::Masters;
-use crate::support::process::{Process, command, succeeds};
+use crate::support::farm::{TestMaster, worker, worker_command};
+use crate::support::group::MasterGroup;
+use crate::support::process::{TestProcess, command, succeeds};
 use crate::support::web::get;
 use crate::support::{wait_for, wait_until};
 
 const HOSTILE: &str = "<img src=x>'$(id)&amp;";
 
-fn state(master: &Master) -> Value {
+fn state(master: &TestMaster) -> Value {
     serde_json::from_str(&master.node.ok("top --json")).unwrap()
 }
 
-fn concern(master: &Master, text: &str) -> Option<Value> {
+fn attention_item(master: &TestMaster, text: &str) -> Option<Value> {
     state(master)["attention"].as_object()?.values().find(|it| it["text"].as_str().unwrap().contains(text)).cloned()
 }
 
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn failing_work_is_named_and_the_commands_of_the_remedies_work() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec", "--slots", "2"]);
     master.node.ok("queue set night --limit 0");
     for job in [
@@ -38,7 +38,7 @@ fn failing_work_is_named_and_the_commands_of_the_remedies_work() {
     let to = master.address();
     succeeds(&mut command(["app", "run", "mailer", "--detach", "--to", &to, "--", "false"]));
     let _schedule =
-        Process::spawn(&mut command(["schedule", "run", "backup", "--every", "1s", "--to", &to, "--", "false"]));
+        TestProcess::spawn(&mut command(["schedule", "run", "backup", "--every", "1s", "--to", &to, "--", "false"]));
     wait_until("the sums count the paused queue", || state(&master)["totals"]["waiting"] == 3);
     for (text, ends_it) in [
         ("App mailer keeps crashing", false),
@@ -48,9 +48,9 @@ fn failing_work_is_named_and_the_commands_of_the_remedies_work() {
         ("No worker offers nothing", true),
         ("Queue night is paused with 1 waiting job", true),
     ] {
-        let found = wait_for(text, || concern(&master, text));
+        let found = wait_for(text, || attention_item(&master, text));
         master.node.ok(found["command"].as_str().unwrap());
-        wait_until("the remedy has helped", || !ends_it || concern(&master, text).is_none());
+        wait_until("the remedy has helped", || !ends_it || attention_item(&master, text).is_none());
     }
     master.node.ok("member drain w");
     wait_until("the event", || master.node.ok("top").contains("w is drained"));
@@ -60,30 +60,30 @@ fn failing_work_is_named_and_the_commands_of_the_remedies_work() {
 #[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
 fn the_page_keeps_a_lost_worker_tells_of_a_lost_majority_and_offers_a_living_master() {
     let browser = Browser::start();
-    let mut masters = Masters::started(3, &["--interval", "0.3", "--timeout", "3"]);
-    let mut worker = Process::spawn(&mut worker_command(&masters.address(0), HOSTILE, &[]));
+    let mut masters = MasterGroup::started(3, &["--interval", "0.3", "--timeout", "3"]);
+    let mut worker = TestProcess::spawn(&mut worker_command(&masters.address(0), HOSTILE, &[]));
     browser.post("/url", json!({"url": format!("http://{}/", masters.address(0))}));
-    browser.sees(".worker", "idle");
-    browser.sees(".plot", "−5 min");
+    browser.wait_for_text(".worker", "idle");
+    browser.wait_for_text(".plot", "−5 min");
     worker.kill();
-    browser.sees("#attention", &format!("Worker {HOSTILE} is lost"));
-    browser.sees(".worker", "lost");
-    browser.sees("[data-name=m0]", "0 workers");
-    browser.sees("#events summary", &format!("has lost {HOSTILE}"));
+    browser.wait_for_text("#attention", &format!("Worker {HOSTILE} is lost"));
+    browser.wait_for_text(".worker", "lost");
+    browser.wait_for_text("[data-name=m0]", "0 workers");
+    browser.wait_for_text("#events summary", &format!("has lost {HOSTILE}"));
     browser.eval("document.querySelectorAll('#events summary').forEach(it => it.click())");
-    browser.sees("#events details p", "WORKER_LOST");
-    browser.sees_no("main img");
+    browser.wait_for_text("#events details p", "WORKER_LOST");
+    browser.wait_for_absence("main img");
     browser.assert_accessible();
 
     masters.kill(0);
-    browser.sees("#lost a", "m");
+    browser.wait_for_text("#lost a", "m");
     browser.assert_accessible();
     let other = if browser.text("#lost a") == "m1" { 2 } else { 1 };
     browser.click("#lost a");
-    browser.sees("#connection", &format!("Live from m{}", 3 - other));
+    browser.wait_for_text("#connection", &format!("Live from m{}", 3 - other));
     masters.kill(other);
-    browser.sees("#attention li.urgent:first-child", "No majority without");
-    browser.sees("#attention code", "node member recover --to");
+    browser.wait_for_text("#attention li.urgent:first-child", "No majority without");
+    browser.wait_for_text("#attention code", "node member recover --to");
     browser.assert_accessible();
 }
 
@@ -91,10 +91,10 @@ fn the_page_keeps_a_lost_worker_tells_of_a_lost_majority_and_offers_a_living_mas
 #[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
 fn the_page_of_the_api_lists_each_task_once_and_links_back() {
     let browser = Browser::start();
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     browser.post("/url", json!({"url": format!("http://{}/docs#post_tasks_load", master.address())}));
     browser.click(".operation[open] .send");
-    browser.sees(".operation[open] output", "200");
+    browser.wait_for_text(".operation[open] output", "200");
     let listed =
         browser.eval("[...document.querySelectorAll('.operation > summary > code')].map(it => it.textContent.trim())");
     let document = get(master.node.port, "/openapi.json").json();
@@ -103,5 +103,5 @@ fn the_page_of_the_api_lists_each_task_once_and_links_back() {
     }
     browser.assert_accessible();
     browser.click("header a");
-    browser.sees("#connection", "Live");
+    browser.wait_for_text("#connection", "Live");
 }

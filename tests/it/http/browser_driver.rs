@@ -10,19 +10,19 @@ use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde_json::{Value, json};
 
 use crate::support::ports::free_port;
-use crate::support::process::Process;
+use crate::support::process::TestProcess;
 use crate::support::wait::poll;
-use crate::support::web::{send, text_of};
-use crate::support::{Client, wait_until};
+use crate::support::web::{request_text, send};
+use crate::support::{LineClient, wait_until};
 
-const PATIENCE: Duration = Duration::from_secs(40);
+const BROWSER_TIMEOUT: Duration = Duration::from_secs(40);
 const FLAGS: &str = "--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking \
     --disable-component-update --disable-sync --disable-dev-shm-usage --window-size=1280,1000";
 
 pub(crate) struct Browser {
-    driver: Process,
+    driver: TestProcess,
     port: u16,
-    /// The path of the session.
+    /// The URL path of the WebDriver session.
     session: String,
     _files: tempfile::TempDir,
     _turn: MutexGuard<'static, ()>,
@@ -42,10 +42,11 @@ impl Browser {
         let port = free_port();
         let files = tempfile::tempdir().unwrap();
         let mut driver = Command::new(find_program("chromedriver"));
-        let driver = Process::spawn(driver.arg(format!("--port={port}")).env("TMPDIR", files.path()).process_group(0));
-        wait_until("chromedriver to listen", || Client::connect(port).is_ok());
+        let driver =
+            TestProcess::spawn(driver.arg(format!("--port={port}")).env("TMPDIR", files.path()).process_group(0));
+        wait_until("chromedriver to listen", || LineClient::connect(port).is_ok());
         let mut browser = Browser { driver, port, session: "/session".into(), _files: files, _turn: turn };
-        // Chromium does not start as root with its sandbox.
+        // Chromium refuses to run as root unless its sandbox is disabled.
         let flags: Vec<_> = FLAGS.split(' ').chain(geteuid().is_root().then_some("--no-sandbox")).collect();
         let wanted = json!({
             "goog:chromeOptions": {"binary": chromium, "args": flags},
@@ -57,8 +58,8 @@ impl Browser {
     }
 
     fn call(&self, method: &str, path: &str, body: &str) -> Result<Value, Value> {
-        let mut stream = send(self.port, text_of(&format!("{method} {}{path}", self.session), &[], body));
-        stream.socket().set_read_timeout(Some(PATIENCE)).unwrap();
+        let mut stream = send(self.port, request_text(&format!("{method} {}{path}", self.session), &[], body));
+        stream.socket().set_read_timeout(Some(BROWSER_TIMEOUT)).unwrap();
         let status = stream.head().status;
         let mut values = serde_json::Deserializer::from_reader(stream.0).into_iter::<Value>();
         let value = values.next().unwrap().unwrap()["value"].take();
@@ -69,7 +70,7 @@ impl Browser {
         self.call("POST", path, &body.to_string()).unwrap_or_else(|error| panic!("{path}: {error}"))
     }
 
-    /// The value of a JavaScript expression, or of its promise.
+    /// Evaluates a JavaScript expression, awaiting it if it is a promise.
     pub(crate) fn eval(&self, expression: &str) -> Value {
         self.post("/execute/sync", json!({"script": format!("return {expression}"), "args": []}))
     }
@@ -90,9 +91,9 @@ impl Browser {
         self.post("/window", json!({"handle": window}));
     }
 
-    /// Repeats `attempt` until it succeeds. A failure shows what the page says.
+    /// Retries `attempt` until it succeeds. On timeout, panics with the page's text and console log.
     fn retry(&self, what: &str, attempt: impl FnMut() -> Result<Value, Value>) {
-        if let Err(last) = poll(PATIENCE, attempt) {
+        if let Err(last) = poll(BROWSER_TIMEOUT, attempt) {
             panic!("{what}: {last}\n{}\n{:?}", self.text("body"), self.log("browser"));
         }
     }
@@ -106,12 +107,12 @@ impl Browser {
     }
 
     /// Waits until a visible element has this text in it.
-    pub(crate) fn sees(&self, selector: &str, text: &str) {
+    pub(crate) fn wait_for_text(&self, selector: &str, text: &str) {
         let has_text = format!("it => it.checkVisibility() && it.textContent.includes({})", json!(text));
         self.until(&format!("[...document.querySelectorAll({})].some({has_text})", json!(selector)));
     }
 
-    pub(crate) fn sees_no(&self, selector: &str) {
+    pub(crate) fn wait_for_absence(&self, selector: &str) {
         self.until(&format!("!document.querySelector({})", json!(selector)));
     }
 
@@ -137,13 +138,14 @@ impl Browser {
         self.press(selector, text);
     }
 
-    /// The messages since the last call.
+    /// Returns the browser's log messages of this kind since the last call.
     fn log(&self, kind: &str) -> Vec<String> {
         let entries = self.post("/se/log", json!({"type": kind}));
         entries.as_array().unwrap().iter().map(|entry| entry["message"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// Since the last call, the console has had only `expected` messages, and only `address` was asked.
+    /// Asserts that since the last call the console has had only `expected` messages, and requests have gone only to
+    /// `address`.
     pub(crate) fn assert_quiet(&self, address: &str, expected: &[&str]) {
         let mut console = self.log("browser");
         console.retain(|message| !expected.iter().any(|part| message.contains(part)));
@@ -181,7 +183,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // The browser would outlive its driver.
+        // Kill the whole process group, or the browser would outlive its driver.
         if let Some(group) = i32::try_from(self.driver.id()).ok().and_then(Pid::from_raw) {
             let _ = kill_process_group(group, Signal::KILL);
         }

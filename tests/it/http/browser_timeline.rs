@@ -1,11 +1,11 @@
-//! The timeline of the dashboard: its data from real masters, and its view in a real browser.
+//! Tests the dashboard's timeline: the data served by real masters, and its rendering in a real browser.
 
 use mutirao::TokenRole::Client;
 use serde_json::{Value, json};
 
 use super::browser_driver::Browser;
-use crate::support::farm::{Master, worker};
-use crate::support::keys::Keys;
+use crate::support::farm::{TestMaster, worker};
+use crate::support::keys::TestSecret;
 use crate::support::timeouts::EXPIRING;
 use crate::support::wait_until;
 use crate::support::web::get;
@@ -15,20 +15,20 @@ const ENTER: &str = "\u{e007}";
 const DOWN: &str = "\u{e015}";
 
 /// Submits a job of the service `sleep` in a batch, and returns its id.
-fn submit(master: &Master, batch: &str, params: Value) -> String {
+fn submit(master: &TestMaster, batch: &str, params: Value) -> String {
     let answer = master.ask(&json!({"TASK": "SUBMIT", "SERVICE": "sleep", "BATCH": batch, "PARAMS": params}));
     answer["JOB_ID"].as_str().unwrap_or_else(|| panic!("{answer}")).to_owned()
 }
 
 fn open(browser: &Browser, address: &str, view: &str) {
     browser.post("/url", json!({"url": format!("http://{address}/#/{view}")}));
-    browser.sees("#connection", "Live");
+    browser.wait_for_text("#connection", "Live");
 }
 
 #[test]
 fn another_master_lists_the_attempts_of_a_batch_also_after_its_restart() {
-    let viewer = Master::start(&["--name", "viewer"]);
-    let mut master = Master::start(&["--peer", &viewer.address()]);
+    let viewer = TestMaster::start(&["--name", "viewer"]);
+    let mut master = TestMaster::start(&["--peer", &viewer.address()]);
     let _worker = worker(&master, "w", &[]);
     let jobs = ["b", "other"].map(|batch| submit(&master, batch, json!(1)));
     for job in &jobs {
@@ -56,17 +56,18 @@ fn another_master_lists_the_attempts_of_a_batch_also_after_its_restart() {
 #[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
 fn the_timeline_shows_a_loan_its_recall_a_failure_and_a_lost_master() {
     let browser = Browser::start();
-    let owner = Master::start(&[&EXPIRING[..], &["--name", "owner", "--grace", "0.2", "--cooldown", "600"]].concat());
-    let borrower = Master::start(&["--name", HOSTILE, "--peer", &owner.address()]);
+    let owner =
+        TestMaster::start(&[&EXPIRING[..], &["--name", "owner", "--grace", "0.2", "--cooldown", "600"]].concat());
+    let borrower = TestMaster::start(&["--name", HOSTILE, "--peer", &owner.address()]);
     let _worker = worker(&owner, "<img src=y>", &["--slots", "1"]);
     open(&browser, &owner.address(), "timeline");
-    browser.sees("#timeline-summary", "No job has run yet");
-    // A slow machine could otherwise push the first bars out of the last minute.
+    browser.wait_for_text("#timeline-summary", "No job has run yet");
+    // Show the whole timeline, because on a slow machine the first bars could be more than a minute old.
     browser.click("#timeline-all");
     let guest = submit(&borrower, "guests", json!(600_000));
-    browser.sees("#timeline-summary", "100\u{a0}% of that borrowed");
-    browser.sees("#timeline-legend", &format!("for {HOSTILE}"));
-    // The borrower is the first by name, so its colour is the first.
+    browser.wait_for_text("#timeline-summary", "100\u{a0}% of that borrowed");
+    browser.wait_for_text("#timeline-legend", &format!("for {HOSTILE}"));
+    // Colours are assigned in name order, so the borrower gets the first one.
     browser.emulate("prefers-color-scheme", "light");
     browser.until(
         "(canvas => new Uint32Array(canvas.getContext('2d').getImageData(0, 0, canvas.width, canvas.height).data.buffer)
@@ -76,16 +77,16 @@ fn the_timeline_shows_a_loan_its_recall_a_failure_and_a_lost_master() {
 
     let failing = submit(&owner, "own", json!("no time"));
     assert_eq!(owner.result(&failing)["STATUS"], "NOK");
-    browser.sees("#timeline-legend", "recalled1");
-    browser.sees("#timeline-legend", "failed1");
+    browser.wait_for_text("#timeline-legend", "recalled1");
+    browser.wait_for_text("#timeline-legend", "failed1");
     borrower.ask(&json!({"TASK": "CANCEL", "JOB_ID": guest}));
 
     open(&browser, &owner.address(), "timeline/own");
-    browser.sees("#timeline-summary", "1 attempt in");
+    browser.wait_for_text("#timeline-summary", "1 attempt in");
     browser.press("#timeline-plot", DOWN);
-    browser.sees("#timeline-card", "failed after");
-    browser.sees("#timeline-card", "for owner on <img src=y>");
-    browser.sees_no("main img");
+    browser.wait_for_text("#timeline-card", "failed after");
+    browser.wait_for_text("#timeline-card", "for owner on <img src=y>");
+    browser.wait_for_absence("main img");
     browser.assert_accessible();
     browser.assert_quiet(&owner.address(), &[]);
     browser.press("#timeline-plot", ENTER);
@@ -93,21 +94,21 @@ fn the_timeline_shows_a_loan_its_recall_a_failure_and_a_lost_master() {
 
     drop(borrower);
     browser.click("#timeline-tab");
-    browser.sees("#timeline-notes", &format!("Jobs of {HOSTILE} are missing"));
-    browser.sees_no("main img");
+    browser.wait_for_text("#timeline-notes", &format!("Jobs of {HOSTILE} are missing"));
+    browser.wait_for_absence("main img");
 }
 
 #[test]
 #[ignore = "needs chromium and chromedriver"]
 fn a_client_of_a_protected_master_gets_the_timeline() {
     let browser = Browser::start();
-    let keys = Keys::new();
+    let keys = TestSecret::new();
     let master = keys.master(&[]);
-    // The browser keeps this password as if it had asked for it.
+    // The browser caches credentials from a URL as if they had been entered at its prompt.
     let login = format!("http://user:{}@{}/ping", keys.token(Client, &[]), master.address());
     browser.post("/url", json!({"url": login}));
     open(&browser, &master.address(), "timeline");
-    browser.sees("#timeline-summary", "There are no workers yet");
+    browser.wait_for_text("#timeline-summary", "There are no workers yet");
     assert_eq!(browser.text("#timeline-notes"), "");
 }
 
@@ -115,7 +116,7 @@ fn a_client_of_a_protected_master_gets_the_timeline() {
 #[ignore = "needs chromium and chromedriver"]
 fn bars_fill_the_slots_of_their_worker_in_whatever_order_they_arrive() {
     let browser = Browser::start();
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     open(&browser, &master.address(), "");
     let rows = browser.eval(
         "import('/assets/timeline-bars.js').then(({ Bars }) => {

@@ -1,18 +1,18 @@
-//! The state of a cluster, its stream, and requests that are passed on to another master.
+//! Tests the dashboard's back end: the cluster state, its event stream, and requests forwarded to another master.
 
 use std::io::BufRead;
 
 use mutirao::TokenRole;
 use serde_json::{Value, json};
 
-use crate::support::farm::{Master, worker, worker_command};
-use crate::support::keys::{Keys, bearer};
+use crate::support::farm::{TestMaster, worker, worker_command};
+use crate::support::keys::{TestSecret, bearer};
 use crate::support::ports::free_port;
-use crate::support::process::{Process, command};
+use crate::support::process::{TestProcess, command};
 use crate::support::web::{get, post, request, send};
 use crate::support::{NodeProcess, wait_until};
 
-/// RFC 7386.
+/// Applies a JSON merge patch (RFC 7386).
 fn merge(state: &mut Value, patch: Value) {
     let Value::Object(patch) = patch else { return *state = patch };
     for (key, value) in patch {
@@ -31,7 +31,7 @@ fn the_stream_shows_a_loan_its_jobs_and_the_death_of_a_master_before_its_timeout
     let options =
         ["--name", "busy", "--peer", &owner.address(), "--interval", "0.2", "--capacity", "2", "--hold", "0.1"];
     let mut busy = NodeProcess::start(&options);
-    let _worker = Process::spawn(&mut worker_command(&owner.address(), "w", &["--slots", "1"]));
+    let _worker = TestProcess::spawn(&mut worker_command(&owner.address(), "w", &["--slots", "1"]));
     let mut lines = send(owner.port, "GET /cluster/stream HTTP/1.0\r\n\r\n").0.lines().map(Result::unwrap);
     let mut state = Value::Null;
     let mut until = |what: &str, holds: &dyn Fn(&Value) -> bool| {
@@ -63,7 +63,7 @@ fn the_stream_shows_a_loan_its_jobs_and_the_death_of_a_master_before_its_timeout
 
 #[test]
 fn a_request_is_passed_on_with_no_more_rights_than_its_client_has() {
-    let keys = Keys::new();
+    let keys = TestSecret::new();
     let near = keys.master(&[]);
     let mut far = keys.master(&["--peer", &near.address()]);
     let id = far.server_id();
@@ -100,12 +100,12 @@ fn a_request_is_passed_on_with_no_more_rights_than_its_client_has() {
 
 #[test]
 fn records_list_the_newest_jobs_without_long_results_or_one_job_in_full() {
-    let master = Master::start(&["--durability", "memory"]);
+    let master = TestMaster::start(&["--durability", "memory"]);
     let _worker = worker(&master, "w", &[]);
     let long = json!("x".repeat(3000));
     let first = master.submit("system.echo", long.clone());
     master.result(&first);
-    // These fill more than one page of the master's table.
+    // These jobs fill more than one page of the master's table.
     let mut waiting: Vec<String> = (0..70).map(|_| master.submit("nobody", Value::Null)).collect();
     waiting.reverse();
     let records = |query: &str| get(master.node.port, &format!("/tasks/records?{query}")).json();
@@ -131,7 +131,7 @@ fn a_worker_sends_browsers_to_its_master() {
     let master = NodeProcess::start(&[]);
     let port = free_port();
     let options = format!("worker --ephemeral --name w --port {port} --master {}", master.address());
-    let _worker = Process::spawn(&mut command(options.split(' ')));
+    let _worker = TestProcess::spawn(&mut command(options.split(' ')));
     wait_until("it has joined", || named(&get(master.port, "/cluster/state").json(), "workers", "w").is_object());
     let reply = request(port, "GET /", &["Accept: text/html"], "");
     assert_eq!(reply.field("location").unwrap(), format!("http://{}/", master.address()));

@@ -1,4 +1,5 @@
-//! `/metrics` follows what happens, and agrees with its documentation, the dashboard and the alert rules.
+//! Checks that `/metrics` reflects a node's activity, and is consistent with the documentation, the Grafana dashboard
+//! and the alert rules.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -7,11 +8,11 @@ use std::process::Command;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-use crate::support::farm::{Master, worker, worker_command};
-use crate::support::group::Masters;
+use crate::support::farm::{TestMaster, worker, worker_command};
+use crate::support::group::MasterGroup;
 use crate::support::ports::free_port;
-use crate::support::process::Process;
-use crate::support::timeouts::{PATIENT, QUICK};
+use crate::support::process::TestProcess;
+use crate::support::timeouts::{NO_TIMEOUTS, QUICK};
 use crate::support::web::{get, post};
 use crate::support::{NodeProcess, wait_until};
 
@@ -19,7 +20,7 @@ const MANUAL: &str = include_str!("../../../docs/monitoring.md");
 const DASHBOARD: &str = include_str!("../../../packaging/grafana-dashboard.json");
 const RULES: &str = include_str!("../../../packaging/prometheus-alerts.yml");
 
-/// The value of a sample, named without the prefix. 0 if it is missing.
+/// Scrapes the value of a sample, given without the `mutirao_` prefix. Returns 0 if it is missing.
 fn value(node: &NodeProcess, sample: &str) -> f64 {
     let page = get(node.port, "/metrics");
     let name = format!("mutirao_{sample} ");
@@ -31,8 +32,8 @@ fn wait_positive(node: &NodeProcess, sample: &str) {
     wait_until(sample, || value(node, sample) > 0.0);
 }
 
-/// Causes an error, an HTTP request, a buried job, a call and a service, so that a master shows every metric.
-fn use_everything(node: &NodeProcess) {
+/// Triggers an error, an HTTP request, a buried job, a call and an app, so that the master exports every metric.
+fn trigger_all_metrics(node: &NodeProcess) {
     node.ask("nonsense");
     get(node.port, "/health");
     node.ask(r#"{"TASK":"SUBMIT","SERVICE":"absent","KEY":"k"}"#);
@@ -87,7 +88,7 @@ fn a_suspended_node_reports_the_delay() {
 
 #[test]
 fn jobs_are_counted_through_a_restart_until_they_end() {
-    let mut master = Master::start(&[]);
+    let mut master = TestMaster::start(&[]);
     let job = master.ask(&json!({"TASK": "SUBMIT", "SERVICE": "system", "METHOD": "echo"}));
     master.crash();
     assert_eq!(value(&master.node, r#"jobs{service="system",state="QUEUED"}"#), 1.0);
@@ -108,8 +109,8 @@ fn jobs_are_counted_through_a_restart_until_they_end() {
 #[test]
 fn a_loan_an_election_and_a_lost_quorum_show() {
     let options = ["--capacity", "2", "--release", "1", "--hold", "0.1", "--cpu-threshold", "0"];
-    let mut masters = Masters::started(3, &[&PATIENT[..], &options].concat());
-    let _workers = ["a", "b"].map(|name| Process::spawn(&mut worker_command(&masters.address(1), name, &[])));
+    let mut masters = MasterGroup::started(3, &[&NO_TIMEOUTS[..], &options].concat());
+    let _workers = ["a", "b"].map(|name| TestProcess::spawn(&mut worker_command(&masters.address(1), name, &[])));
     wait_until("two workers", || value(masters.node(1), r#"workers{kind="local"}"#) == 2.0);
     for _ in 0..5 {
         masters.ask(0, &json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": {"ms": 1}}));
@@ -138,16 +139,16 @@ fn the_manual_lists_every_metric_and_nothing_names_a_missing_one() {
         let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
         words.filter(|word| word.starts_with("mutirao_")).collect()
     }
-    let site = crate::support::site::Site::new();
+    let site = crate::support::site::SecuredDir::new();
     let [certificate, key] = ["pem", "key"].map(|it| site.path(&format!("certs/localhost.{it}")).display().to_string());
-    let mut master = Master::start(&["--tls-cert", &certificate, "--tls-key", &key]);
+    let mut master = TestMaster::start(&["--tls-cert", &certificate, "--tls-key", &key]);
     let account = r#"{"format":1,"peers":{"B":{"name":"beta","lent_ms":1500,"borrowed_ms":0}}}"#;
     fs::write(master.state("favours.json"), account).unwrap();
     master.crash();
-    use_everything(&master.node);
+    trigger_all_metrics(&master.node);
     let page = get(master.node.port, "/metrics");
     assert_eq!(page.field("content-type"), Some("text/plain; version=0.0.4; charset=utf-8"));
-    // Windows does not tell the free space.
+    // Free disk space is not reported on Windows.
     let page = page.text().to_owned() + if cfg!(unix) { "" } else { "# TYPE mutirao_disk_free_bytes" };
     assert_eq!(names(MANUAL), page.lines().filter(|line| line.starts_with("# TYPE")).flat_map(names).collect());
     assert_eq!(&(&names(DASHBOARD) | &names(RULES)) - &names(&page), BTreeSet::new());
@@ -156,8 +157,8 @@ fn the_manual_lists_every_metric_and_nothing_names_a_missing_one() {
 #[test]
 #[ignore = "needs prometheus, promtool and curl"]
 fn prometheus_scrapes_a_group_fires_an_alert_and_fills_every_panel() {
-    let masters = Masters::started(3, &QUICK);
-    use_everything(masters.node(0));
+    let masters = MasterGroup::started(3, &QUICK);
+    trigger_all_metrics(masters.node(0));
     let directory = tempfile::tempdir().unwrap();
     let file = |name| directory.path().join(name);
     fs::write(file("page"), get(masters.node(0).port, "/metrics").body).unwrap();
@@ -165,7 +166,7 @@ fn prometheus_scrapes_a_group_fires_an_alert_and_fills_every_panel() {
     let lint = Command::new("promtool").args(["check", "metrics"]).stdin(page).output().unwrap();
     assert!(lint.status.success(), "{lint:?}");
 
-    // The configuration of the manual, with other ports and shorter intervals.
+    // Use the Prometheus configuration from the manual, with different ports and shorter intervals.
     let config = MANUAL.split("```").find_map(|block| block.strip_prefix("yaml")).unwrap().replace("15s", "1s");
     let targets = json!([0, 1, 2].map(|nth| masters.address(nth))).to_string();
     let config = config.replace(r#"["127.0.0.1:9101", "127.0.0.1:9102"]"#, &targets);
@@ -174,7 +175,7 @@ fn prometheus_scrapes_a_group_fires_an_alert_and_fills_every_panel() {
     fs::write(file("prometheus-alerts.yml"), RULES).unwrap();
     let address = format!("127.0.0.1:{}", free_port());
     let options = ["--config.file=prometheus.yml", "--storage.tsdb.path=data", "--web.listen-address", &address];
-    let _prometheus = Process::spawn(Command::new("prometheus").args(options).current_dir(&directory));
+    let _prometheus = TestProcess::spawn(Command::new("prometheus").args(options).current_dir(&directory));
     let api = |path: &str| {
         let url = format!("http://{address}/api/v1/{path}");
         let output = Command::new("curl").args(["--noproxy", "*", "--max-time", "10", &url]).output().unwrap();

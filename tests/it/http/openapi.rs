@@ -1,13 +1,13 @@
-//! The documentation that a node serves. `.ci/openapi` compares its schemas with the responses.
+//! Tests the API documentation that a node serves. Its schemas are checked against real responses by `.ci/openapi`.
 
 use serde_json::json;
 
-use crate::support::farm::Master;
+use crate::support::farm::TestMaster;
 use crate::support::web::{get, post};
 
 #[test]
 fn the_page_and_everything_that_it_links_to_come_from_the_node() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let page = get(master.node.port, "/docs");
     assert!(page.field("content-security-policy").unwrap().contains("script-src 'self';"));
     assert_eq!(get(master.node.port, "/redoc").body, page.body);
@@ -21,11 +21,11 @@ fn the_page_and_everything_that_it_links_to_come_from_the_node() {
 
 #[test]
 fn the_example_of_each_operation_is_a_valid_request() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let document = get(master.node.port, "/openapi.json").json();
     let mut successes = 0;
     for (path, item) in document["paths"].as_object().unwrap() {
-        // The node would poll the address in the example of /register.
+        // Skip /register, because the node would start polling the address in the example.
         let Some(operation) = item.get("post").filter(|_| path != "/register") else { continue };
         let target = path.replace("{service}/{method}", "system/echo").replace("{set}", "example");
         let reply =

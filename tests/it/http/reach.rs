@@ -1,16 +1,16 @@
-//! Calls, broadcasts and the list of nodes reach the whole cluster from any node, with the rights of the caller.
+//! Tests that calls, broadcasts and node listings cover the whole cluster from any node, with the caller's permissions.
 
 use std::collections::BTreeSet;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::support::site::Site;
-use crate::support::web::{Message, get, post, request};
+use crate::support::site::SecuredDir;
+use crate::support::web::{HttpMessage, get, post, request};
 use crate::support::{NodeProcess, wait_for, wait_until};
 
-/// Options of a master that never redirects calls, and never gives up a node that is slow.
-const CALM: &str = "--cpu-threshold 0 --timeout 600";
+/// Options for a master that never redirects calls, and never times out a slow node.
+const STABLE_OPTIONS: &str = "--cpu-threshold 0 --timeout 600";
 
 const HEALTH: &str = r#"{"method":"system/health_check"}"#;
 
@@ -21,18 +21,18 @@ fn names(list: &Value, pointer: &str) -> Vec<String> {
     names
 }
 
-fn with_token(node: &NodeProcess, token: &str, what: &str, body: &str) -> Message {
-    // On a busy machine a worker is hot, and would send a call on that has not been redirected often enough.
+fn with_token(node: &NodeProcess, token: &str, what: &str, body: &str) -> HttpMessage {
+    // On a busy machine a worker has high CPU load, and would redirect a call that has not reached the redirect limit.
     request(node.port, what, &[&format!("Authorization: Bearer {token}"), "X-Redirect-Count: 3"], body)
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn each_node_reaches_all_others_also_in_groups_that_it_does_not_call() {
-    let site = Site::new();
-    let far = site.node(&format!("--name far --group a {CALM}"));
-    let middle = site.node(&format!("--name middle --group b --peer {} {CALM}", far.address()));
-    let near = site.node(&format!("--name near --group c --peer {} {CALM}", middle.address()));
+    let site = SecuredDir::new();
+    let far = site.node(&format!("--name far --group a {STABLE_OPTIONS}"));
+    let middle = site.node(&format!("--name middle --group b --peer {} {STABLE_OPTIONS}", far.address()));
+    let near = site.node(&format!("--name near --group c --peer {} {STABLE_OPTIONS}", middle.address()));
     let there = site.node(&format!("worker --name there --allow-exec --timeout 600 --master {}", far.address()));
     let here = site.node(&format!("worker --name here --timeout 600 --master {}", near.address()));
     let all = ["far", "here", "middle", "near", "there"];
@@ -68,8 +68,8 @@ fn each_node_reaches_all_others_also_in_groups_that_it_does_not_call() {
 
 #[test]
 fn a_worker_names_the_master_that_it_has_lost() {
-    let site = Site::new();
-    let mut master = site.node(&format!("--name boss {CALM}"));
+    let site = SecuredDir::new();
+    let mut master = site.node(&format!("--name boss {STABLE_OPTIONS}"));
     let worker = site.node(&format!("worker --timeout 600 --master {}", master.address()));
     wait_until("the worker to join", || get(master.port, "/cluster/nodes").json()["workers"] == 1);
     master.process.kill();
@@ -82,9 +82,9 @@ fn a_worker_names_the_master_that_it_has_lost() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn the_pages_of_the_list_have_each_worker_of_all_masters_once() {
-    let site = Site::new();
-    let first = site.node(CALM);
-    let second = site.node(&format!("--peer {} {CALM}", first.address()));
+    let site = SecuredDir::new();
+    let first = site.node(STABLE_OPTIONS);
+    let second = site.node(&format!("--peer {} {STABLE_OPTIONS}", first.address()));
     let worker = site.node(&format!("worker --timeout 600 --master {}", first.address()));
     let mut silent: Vec<_> = (0..180).map(|n| if n % 3 == 0 { first.client() } else { second.client() }).collect();
     for (n, worker) in silent.iter_mut().enumerate() {
@@ -105,12 +105,12 @@ fn the_pages_of_the_list_have_each_worker_of_all_masters_once() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_caller_has_the_same_rights_at_a_worker_as_at_its_master() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let admin = site.token("admin", "--role admin");
     let client = site.token("client", "--role client");
     let narrow = site.token("narrow", "--role user --subject ana --method primes.*");
     let of_worker = site.token("worker", "--role worker");
-    let master = site.node(&format!("--secret-file secret --allow-exec {CALM}"));
+    let master = site.node(&format!("--secret-file secret --allow-exec {STABLE_OPTIONS}"));
     let joining = format!("worker --timeout 600 --master {}", master.address());
     let with_secret = site.node(&format!("{joining} --secret-file secret"));
     let without_secret = site.node(&format!("{joining} --token-file worker"));
@@ -136,8 +136,8 @@ fn a_caller_has_the_same_rights_at_a_worker_as_at_its_master() {
 }
 
 #[test]
-fn a_caller_that_only_its_address_lets_in_is_sent_to_the_master() {
-    let site = Site::new();
+fn a_caller_authorised_only_by_address_is_sent_to_the_master() {
+    let site = SecuredDir::new();
     let master = site.node("--secret-file secret --allow-open 127.0.0.1");
     let worker =
         site.node(&format!("worker --secret-file secret --allow-open 127.0.0.1 --master {}", master.address()));
@@ -149,7 +149,7 @@ fn a_caller_that_only_its_address_lets_in_is_sent_to_the_master() {
 #[test]
 #[ignore = "needs curl"]
 fn a_worker_shows_its_certificate_only_for_callers_that_have_one() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let own = "--tls-ca certs/ca.pem --tls-cert certs/localhost.pem --tls-key certs/localhost.key";
     let certificate = "--cert certs/client.pem --key certs/client.key";
     for (at_master, at_worker, shown, expected) in [

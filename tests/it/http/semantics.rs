@@ -1,11 +1,11 @@
-//! What RFC 9110 and 9112 require of responses and connections, and what a page in a browser could try.
+//! Tests conformance with RFC 9110 and RFC 9112, and the defences against requests from malicious web pages.
 
 use std::net::Shutdown;
 
 use serde_json::json;
 
 use crate::support::NodeProcess;
-use crate::support::web::{get, post, request, send, text_of};
+use crate::support::web::{get, post, request, request_text, send};
 
 #[test]
 fn responses_are_written_as_the_rfcs_require() {
@@ -15,7 +15,7 @@ fn responses_are_written_as_the_rfcs_require() {
     let length = format!("Content-Length: {}\r\n", ping.body.len());
     let same = format!("If-None-Match: \"x\", {}", &tag[2..]);
     let strong = format!("If-Match: {tag}");
-    // Each row: the rule, the request, the status, what the response has, and what it lacks.
+    // Each row holds the rule, the request, the expected status, and text that the response must and must not contain.
     for (rule, what, field, status, has, lacks) in [
         ("9110 6.6.1: date", "GET /none", "A: b", 404, " GMT\r\n", "ETag"),
         ("9110 8.6, 9.3.2: HEAD", "HEAD /ping", "A: b", 200, &length, "{"),
@@ -33,8 +33,8 @@ fn responses_are_written_as_the_rfcs_require() {
         ("9110 14.2: ranges are optional", "GET /ping", "Range: bytes=0-1", 200, &length, "Content-Range"),
         ("9110 15.5.6: wrong method", "TRACE /health", "Cookie: private", 405, "Allow: GET, HEAD, OPTIONS", "private"),
     ] {
-        // 9112 9.6: nothing is processed after `close`.
-        let text = send(node.port, text_of(what, &[field, "Connection: close"], "").repeat(2)).rest();
+        // RFC 9112, section 9.6: nothing is processed after `close`.
+        let text = send(node.port, request_text(what, &[field, "Connection: close"], "").repeat(2)).rest();
         assert!(text.starts_with(&format!("HTTP/1.1 {status} ")), "{rule}: {text}");
         assert!(text.contains(has) && !text.contains(lacks) && !text[1..].contains("HTTP/1.1 "), "{rule}: {text}");
         assert!(text.contains("nosniff") && text.contains("frame-ancestors 'none'"), "{rule}: {text}");
@@ -48,8 +48,10 @@ fn responses_are_written_as_the_rfcs_require() {
 #[test]
 fn pipelined_requests_are_answered_in_order_even_after_the_client_has_stopped_sending() {
     let node = NodeProcess::start(&[]);
-    let slow = text_of("POST /jobs?wait=200ms", &[], r#"{"service":"nobody"}"#);
-    let pair = |n| text_of("POST /rpc/system/echo", &[], &format!(r#"{{"id":{n}}}"#)) + &text_of("GET /livez", &[], "");
+    let slow = request_text("POST /jobs?wait=200ms", &[], r#"{"service":"nobody"}"#);
+    let pair = |n| {
+        request_text("POST /rpc/system/echo", &[], &format!(r#"{{"id":{n}}}"#)) + &request_text("GET /livez", &[], "")
+    };
     let mut stream = send(node.port, slow + &(0..200).map(pair).collect::<String>());
     stream.socket().shutdown(Shutdown::Write).unwrap();
     assert_eq!(stream.response().status, 202);
@@ -81,15 +83,15 @@ fn a_head_that_never_ends_gets_408() {
 fn a_line_overtakes_a_flood_of_expensive_requests() {
     let node = NodeProcess::start(&[]);
     let mut line = node.client();
-    let flood = text_of("HEAD /metrics", &["Accept-Encoding: gzip"], "").repeat(600);
-    let flood = flood + &text_of("POST /jobs", &[], r#"{"service":"last"}"#);
+    let flood = request_text("HEAD /metrics", &["Accept-Encoding: gzip"], "").repeat(600);
+    let flood = flood + &request_text("POST /jobs", &[], r#"{"service":"last"}"#);
     let mut clients: Vec<_> = (0..40).map(|_| send(node.port, &flood)).collect();
     assert_eq!(clients[0].head().status, 200);
     assert_eq!(line.ask(r#"{"TASK":"JOBS"}"#)["QUEUED"], 0, "no client has reached its last request");
 }
 
 #[test]
-fn pages_of_other_sites_get_nothing_done() {
+fn cross_site_requests_have_no_effect() {
     let node = NodeProcess::start(&["--http-host", "farm.test", "--http-origin", "https://app.test"]);
     let line = "{\"TASK\":\"SUBMIT\",\"SERVICE\":\"a\"}\n";
     for fields in [
@@ -115,7 +117,8 @@ fn pages_of_other_sites_get_nothing_done() {
     for method in ["PUT", "patch", "X", "2", "20", "'", "true", &"X".repeat(30_000)] {
         for target in ["/", "/[", "/{", "/?{", "/?{}{", "/[]"] {
             let text =
-                send(node.port, text_of(&format!("{method} {target}"), &["Connection: close"], &line.repeat(3))).rest();
+                send(node.port, request_text(&format!("{method} {target}"), &["Connection: close"], &line.repeat(3)))
+                    .rest();
             assert!(!text.contains("JOB_ID"), "{target}: {text}");
         }
     }
@@ -131,7 +134,7 @@ fn pages_of_other_sites_get_nothing_done() {
 }
 
 #[test]
-fn paths_reach_no_files_and_values_add_no_fields() {
+fn path_traversal_and_header_injection_fail() {
     let node = NodeProcess::start(&[]);
     for path in
         ["/../Cargo.toml", "/assets/../../Cargo.toml", "/assets/..%2f..%2fCargo.toml", "/assets/..\\mod.rs", "//health"]

@@ -1,20 +1,20 @@
-//! Attempts with real processes: their numbers after restarts, and jobs whose workers go down.
+//! Tests job attempts with real processes: their numbering across restarts, and jobs whose workers crash.
 
 use std::fs;
 
 use serde_json::json;
 
-use crate::support::slots::Pair;
+use crate::support::slots::MasterPair;
 use crate::support::timeouts::EXPIRING;
 use crate::support::wait_until;
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_job_sees_a_new_attempt_after_its_master_and_its_worker_were_killed() {
-    let mut pair = Pair::start(1, &EXPIRING);
+    let mut pair = MasterPair::start(1, &EXPIRING);
     let line = "echo $ATTEMPT >> attempts; while [ $ATTEMPT = 1 ] && [ -e attempts ]; do sleep 0.05; done";
     let job = pair.beta.submit("shell", json!({"line": line}));
-    let file = pair.place.path().join("attempts");
+    let file = pair.dir.path().join("attempts");
     wait_until("the first start", || fs::read_to_string(&file).is_ok_and(|text| !text.is_empty()));
     pair.worker.kill();
     pair.beta.crash();
@@ -27,7 +27,7 @@ fn a_job_sees_a_new_attempt_after_its_master_and_its_worker_were_killed() {
 #[ignore = "slow: takes 10 s or more"]
 fn only_the_job_whose_worker_goes_down_while_it_runs_alone_is_buried() {
     for is_borrowed in [false, true] {
-        let mut pair = Pair::start(2, &EXPIRING);
+        let mut pair = MasterPair::start(2, &EXPIRING);
         let names = ["one", "two"];
         let jobs = names.map(|name| pair.gated(if is_borrowed { &pair.alpha } else { &pair.beta }, name));
         names.iter().for_each(|name| pair.wait_starts(name, 1));

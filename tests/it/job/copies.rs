@@ -1,64 +1,64 @@
-//! Jobs with two copies: real masters are killed, and their disks deleted.
+//! Tests job replication by killing real masters and deleting their data directories.
 
 use std::collections::BTreeSet;
 use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::support::farm::{Master, worker};
+use crate::support::farm::{TestMaster, worker};
 use crate::support::process::succeeds;
-use crate::support::site::Site;
+use crate::support::site::SecuredDir;
 use crate::support::web::get;
 use crate::support::{wait_for, wait_until};
 
 const QUICK: [&str; 6] = ["--interval", "0.2", "--timeout", "2", "--lend", "nobody"];
 
-fn master(name: &str, peer: Option<&Master>, options: &[&str]) -> Master {
+fn master(name: &str, peer: Option<&TestMaster>, options: &[&str]) -> TestMaster {
     let peer: Vec<String> = peer.into_iter().flat_map(|peer| ["--peer".to_owned(), peer.address()]).collect();
     let peer: Vec<&str> = peer.iter().map(String::as_str).collect();
-    Master::start(&[&QUICK, &["--name", name][..], &peer, options].concat())
+    TestMaster::start(&[&QUICK, &["--name", name][..], &peer, options].concat())
 }
 
-/// Submits a command with two copies, as soon as there is a second master.
-fn submit(master: &Master, key: &str, script: &str) -> String {
+/// Submits a replicated command, retrying until a second master is available.
+fn submit(master: &TestMaster, key: &str, script: &str) -> String {
     let params = json!({"command": ["sh", "-c", script]});
     let request = json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "KEY": key, "COPIES": 2});
     wait_for("a second master", || master.ask(&request)["JOB_ID"].as_str().map(str::to_owned))
 }
 
-/// Submits jobs that each note their run in the file `runs`.
-fn submit_many(site: &Site, master: &Master, prefix: &str) -> Vec<String> {
+/// Submits ten jobs, each of which appends its key to the file `runs`.
+fn submit_many(site: &SecuredDir, master: &TestMaster, prefix: &str) -> Vec<String> {
     let runs = site.path("runs");
     let one = |key: String| submit(master, &key, &format!("echo {key} >> {}", runs.display()));
     (0..10).map(|nth| one(format!("{prefix}{nth}"))).collect()
 }
 
-fn all_end_well(master: &Master, jobs: &[String]) {
+fn assert_all_succeed(master: &TestMaster, jobs: &[String]) {
     jobs.iter().for_each(|job| assert_eq!(master.result(job)["STATUS"], "OK", "{job}"));
 }
 
-fn each_ran_once(site: &Site, count: usize) {
+fn each_ran_once(site: &SecuredDir, count: usize) {
     let runs = fs::read_to_string(site.path("runs")).unwrap();
     assert_eq!((runs.lines().count(), runs.lines().collect::<BTreeSet<_>>().len()), (count, count), "{runs}");
 }
 
-fn why(master: &Master, job: &str) -> String {
+fn why(master: &TestMaster, job: &str) -> String {
     master.ask(&json!({"TASK": "WHY", "JOB_ID": job})).to_string()
 }
 
-/// `kill -9`, and the disk is gone.
-fn destroy(mut master: Master) {
+/// Kills the master with `kill -9`, and deletes its data directory.
+fn destroy(mut master: TestMaster) {
     master.node.process.kill();
 }
 
 #[test]
 fn jobs_survive_the_loss_of_one_disk_after_the_other() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let first = master("a", None, &[]);
     let second = master("b", Some(&first), &[]);
     let mut jobs = submit_many(&site, &first, "done");
     let mut first_worker = worker_for(&first, "w1");
-    all_end_well(&first, &jobs);
+    assert_all_succeed(&first, &jobs);
     first_worker.kill();
     jobs.extend(submit_many(&site, &first, "waiting"));
     assert!(why(&second, &jobs[19]).contains("it is a copy of a job of master"), "{}", why(&second, &jobs[19]));
@@ -69,27 +69,27 @@ fn jobs_survive_the_loss_of_one_disk_after_the_other() {
     destroy(second);
 
     let _worker = worker_for(&third, "w3");
-    all_end_well(&third, &jobs);
+    assert_all_succeed(&third, &jobs);
     assert_eq!(submit(&third, "waiting9", "false"), jobs[19], "the key still leads to its job");
     each_ran_once(&site, 20);
 }
 
-fn worker_for(master: &Master, name: &str) -> crate::support::process::Process {
+fn worker_for(master: &TestMaster, name: &str) -> crate::support::process::TestProcess {
     let command = &mut crate::support::farm::worker_command(&master.address(), name, &["--allow-exec"]);
-    crate::support::process::Process::spawn(command)
+    crate::support::process::TestProcess::spawn(command)
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn without_a_second_master_old_jobs_go_on_and_new_ones_are_refused() {
-    let site = Site::new();
+fn without_a_second_master_old_jobs_continue_and_new_ones_are_refused() {
+    let site = SecuredDir::new();
     let first = master("a", None, &["--copies", "2"]);
     let to = first.address();
     let second = master("b", Some(&first), &[]);
     let jobs = submit_many(&site, &first, "job");
     destroy(second);
     let _worker = worker_for(&first, "w");
-    all_end_well(&first, &jobs);
+    assert_all_succeed(&first, &jobs);
     each_ran_once(&site, 10);
     assert!(why(&first, &jobs[0]).contains("it has no current copy"));
     site.fails(&format!("submit --to {to} sleep.run"), 1, "the job needs 2 copies, but no other master");
@@ -99,7 +99,7 @@ fn without_a_second_master_old_jobs_go_on_and_new_ones_are_refused() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_master_that_comes_back_learns_what_the_other_one_has_done() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let mut first = master("a", None, &[]);
     let second = master("b", Some(&first), &[]);
     let mut jobs = submit_many(&site, &first, "job");
@@ -109,22 +109,22 @@ fn a_master_that_comes_back_learns_what_the_other_one_has_done() {
     jobs.push(submit(&first, "long", &script));
     first.node.process.kill();
     let _second_worker = worker_for(&second, "w2");
-    all_end_well(&second, &jobs[..10]);
+    assert_all_succeed(&second, &jobs[..10]);
     wait_until("the long job", || fs::read_to_string(&runs).unwrap().contains("long"));
 
     first.crash();
     let _first_worker = worker_for(&first, "w1");
-    all_end_well(&first, &jobs[..10]);
+    assert_all_succeed(&first, &jobs[..10]);
     wait_until("the attempt to be known", || why(&first, &jobs[10]).contains("runs it"));
     fs::write(go, "").unwrap();
-    all_end_well(&first, &jobs);
+    assert_all_succeed(&first, &jobs);
     each_ran_once(&site, 11);
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn files_and_the_longest_parameters_and_results_are_copied() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let first = master("a", None, &["--copies", "2"]);
     let to = first.address();
     let second = master("b", Some(&first), &[]);
@@ -156,18 +156,18 @@ fn files_and_the_longest_parameters_and_results_are_copied() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_copy_whose_inputs_an_earlier_release_has_stored_gets_its_outputs() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let first = master("a", None, &["--copies", "2"]);
     let mut second = master("b", Some(&first), &[]);
     submit(&first, "ready", "true");
     fs::write(site.path("in"), "abc").unwrap();
     site.ok(&format!("submit --to {} --key k --input in -- cp in out", first.address()));
-    // No answer names the set of a job.
+    // No request returns the name of a job's file set, so read it from the job log.
     let segments = fs::read_dir(second.state("jobs")).unwrap().map(|file| fs::read(file.unwrap().path()).unwrap());
     let log = String::from_utf8_lossy(&segments.collect::<Vec<_>>().concat()).into_owned();
     let set = log.split(r#""FILES":""#).nth(1).unwrap().split('"').next().unwrap();
 
-    // This is how 0.2.0 keeps the inputs of a copy.
+    // Recreate the layout in which release 0.2.0 stores a replica's inputs.
     second.node.process.kill();
     let files = second.state("files");
     fs::remove_dir_all(files.join("+store")).unwrap();
@@ -176,7 +176,7 @@ fn a_copy_whose_inputs_an_earlier_release_has_stored_gets_its_outputs() {
     second.crash();
 
     let _worker = worker(&first, "w1", &["--allow-exec"]);
-    all_end_well(&first, &[submit(&first, "later", "true")]);
+    assert_all_succeed(&first, &[submit(&first, "later", "true")]);
     let state_of_copy = || second.ask(&json!({"TASK": "RESULT", "KEY": "k"}))["STATUS"].clone();
     wait_until("the end of the copy", || state_of_copy() == "OK");
     destroy(first);
@@ -192,7 +192,7 @@ fn a_master_without_a_disk_stores_no_copies() {
     assert_eq!(second.ask(&request)["ERROR"], "BAD_FIELD");
     let mut waiting = Vec::new();
     wait_until("the refusal", || {
-        let mut client = crate::support::client::Client::connect(first.node.port).unwrap();
+        let mut client = crate::support::client::LineClient::connect(first.node.port).unwrap();
         client.send(format!("{request}\n").as_bytes()).unwrap();
         waiting.push(client);
         first.node.process.stderr.text().contains("stores no copies: it keeps its jobs in memory only")
@@ -203,7 +203,7 @@ fn a_master_without_a_disk_stores_no_copies() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_download_is_told_to_try_again_until_a_restarted_master_has_heard_from_the_other() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let mut first = master("a", None, &["--copies", "2"]);
     let mut second = master("b", Some(&first), &[]);
     let _worker = worker_for(&first, "w");

@@ -1,4 +1,4 @@
-//! Masters and workers as real processes: jobs done, lost workers, crashes at any moment, nothing lost.
+//! Tests that real master and worker processes run jobs to completion, and lose none when either of them crashes.
 
 use std::io::{self, BufRead, BufReader};
 use std::net::{Shutdown, TcpStream};
@@ -8,28 +8,28 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::support::farm::{Master, worker, worker_command};
+use crate::support::farm::{TestMaster, worker, worker_command};
 use crate::support::ports::free_port;
-use crate::support::process::{Process, command, example, fails, run};
-use crate::support::server::Server;
-use crate::support::timeouts::{EXPIRING, PATIENT, QUICK};
-use crate::support::{Client, FakePeer, NodeProcess, wait_for, wait_until, watch, with};
+use crate::support::process::{TestProcess, command, example, fails, run};
+use crate::support::server::TestServer;
+use crate::support::timeouts::{EXPIRING, NO_TIMEOUTS, QUICK};
+use crate::support::{FakePeer, LineClient, NodeProcess, wait_for, wait_until, watch, with};
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// A command that notes each of its starts, and runs until the test opens the gate or has ended.
-struct Gate(tempfile::TempDir);
+/// A command that logs each of its starts, and blocks until the test releases it or ends.
+struct GatedCommand(tempfile::TempDir);
 
-impl Gate {
-    fn new() -> Gate {
-        Gate(tempfile::tempdir().unwrap())
+impl GatedCommand {
+    fn new() -> GatedCommand {
+        GatedCommand(tempfile::tempdir().unwrap())
     }
 
-    fn submit(&self, master: &Master) -> String {
-        let place = self.0.path().display();
-        let line = format!("cd '{place}'; echo >> starts; while [ -e starts ] && [ ! -e open ]; do sleep 0.05; done");
+    fn submit(&self, master: &TestMaster) -> String {
+        let dir = self.0.path().display();
+        let line = format!("cd '{dir}'; echo >> starts; while [ -e starts ] && [ ! -e open ]; do sleep 0.05; done");
         master.submit("shell", json!({"line": line}))
     }
 
@@ -44,7 +44,7 @@ impl Gate {
 
 #[test]
 fn a_job_is_done_by_a_worker_and_its_result_is_kept() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w1", &["--slots", "2"]);
     let job = master.submit("primes.count", json!({"n": 100_000}));
     let result = master.result(&job);
@@ -58,13 +58,13 @@ fn a_job_is_done_by_a_worker_and_its_result_is_kept() {
 
 #[test]
 #[ignore = "slow: takes 10 s or more"]
-fn the_usual_log_tells_of_changes_and_not_of_single_jobs() {
+fn the_default_log_shows_changes_but_not_individual_jobs() {
     let master =
-        Master::start(&[&EXPIRING[..], &["--interval", "0.2", "--log-level", "info", "--output", "none"]].concat());
+        TestMaster::start(&[&EXPIRING[..], &["--interval", "0.2", "--log-level", "info", "--output", "none"]].concat());
     let mut worker = worker(&master, "w1", &["--interval", "0.2", "--log-level", "info"]);
     let jobs = [json!({"ms": 1}), json!({"ms": "long"})].map(|params| master.submit("sleep", params));
     assert_eq!(jobs.each_ref().map(|job| master.result(job)["STATUS"].clone()), ["OK", "NOK"]);
-    // By the time that this one has printed its registry, the others would have done so as well.
+    // By the time this new node has printed its registry, the others would have done so as well.
     let other = NodeProcess::start(&["--interval", "0.2"]);
     wait_until("a registry", || other.process.stdout.text().contains("registry: {}"));
     worker.kill();
@@ -75,30 +75,33 @@ fn the_usual_log_tells_of_changes_and_not_of_single_jobs() {
         assert!(!log.text().contains(job.as_str()), "{}", log.text());
     }
     assert_eq!(master.node.process.stdout.text(), "", "--output none");
-    let told = worker.stdout.lines();
-    assert!(told.len() == 1 && told[0].contains("] Listening on "), "a worker prints no registry to a pipe: {told:?}");
+    let reported = worker.stdout.lines();
+    assert!(
+        reported.len() == 1 && reported[0].contains("] Listening on "),
+        "a worker prints no registry to a pipe: {reported:?}"
+    );
 }
 
 #[test]
 fn a_worker_counts_what_it_runs() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let worker = worker(&master, "w1", &["--slots", "2"]);
     let port = wait_for("its port", || worker.stdout.text().rsplit_once(':')?.1.parse::<u16>().ok());
     let jobs = [0; 3].map(|_| master.submit("sleep", json!({"ms": 60_000})));
     wait_until("two to run", || {
-        Client::try_ask(port, &json!({"TASK": "LOAD"})).is_some_and(|load| load["RUNNING"] == 2)
+        LineClient::try_ask(port, &json!({"TASK": "LOAD"})).is_some_and(|load| load["RUNNING"] == 2)
     });
     for job in jobs {
         master.ask(&json!({"TASK": "CANCEL", "JOB_ID": job}));
     }
     wait_until("none to run", || {
-        Client::try_ask(port, &json!({"TASK": "LOAD"})).is_some_and(|load| load["RUNNING"] == 0)
+        LineClient::try_ask(port, &json!({"TASK": "LOAD"})).is_some_and(|load| load["RUNNING"] == 0)
     });
 }
 
 #[test]
-fn what_is_accepted_is_there_after_kill_9_and_what_ended_keeps_its_result() {
-    let mut master = Master::start(&QUICK);
+fn accepted_jobs_and_results_survive_kill_9() {
+    let mut master = TestMaster::start(&QUICK);
     let worker = worker(&master, "w1", &["--slots", "1"]);
     let done = master.submit("sleep", json!({"ms": 1}));
     let before = master.result(&done);
@@ -115,7 +118,7 @@ fn what_is_accepted_is_there_after_kill_9_and_what_ended_keeps_its_result() {
 
 #[test]
 fn the_same_key_twice_is_one_job_across_a_crash() {
-    let mut master = Master::start(&[]);
+    let mut master = TestMaster::start(&[]);
     let submit = json!({"TASK": "SUBMIT", "SERVICE": "sleep", "KEY": "only-once"});
     let first = master.ask(&submit);
     master.crash();
@@ -127,17 +130,17 @@ fn the_same_key_twice_is_one_job_across_a_crash() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn what_runs_while_its_master_is_killed_is_not_begun_again_by_another_worker() {
-    let mut master = Master::start(&PATIENT);
-    let options = [&PATIENT[..], &["--slots", "1", "--allow-exec"]].concat();
+fn a_running_job_is_not_restarted_elsewhere_after_a_master_crash() {
+    let mut master = TestMaster::start(&NO_TIMEOUTS);
+    let options = [&NO_TIMEOUTS[..], &["--slots", "1", "--allow-exec"]].concat();
     let workers = ["w1", "w2"].map(|name| worker(&master, name, &options));
-    let gate = Gate::new();
+    let gate = GatedCommand::new();
     let job = gate.submit(&master);
     wait_until("the job to run", || gate.starts() == 1);
     let ask = json!({"TASK": "RESULT", "JOB_ID": job});
     let runner = master.ask(&ask)["WORKER_UUID"].clone();
     master.wait_until_worker_of_attempt_is_stored();
-    // The one that runs it stands still, so that the other is back first.
+    // Suspend the worker that runs the job, so that the other one reconnects first.
     let second = master.worker("w2").is_some_and(|worker| worker["WORKER_UUID"] == runner);
     let first = &workers[usize::from(second)];
     first.signal(rustix::process::Signal::STOP);
@@ -156,7 +159,7 @@ fn what_runs_while_its_master_is_killed_is_not_begun_again_by_another_worker() {
 
 #[test]
 fn short_jobs_do_not_wait_for_a_long_one() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _one = worker(&master, "w1", &["--slots", "1"]);
     let _two = worker(&master, "w2", &["--slots", "1"]);
     let long = master.submit("sleep", json!({"ms": 600_000}));
@@ -170,24 +173,24 @@ fn short_jobs_do_not_wait_for_a_long_one() {
 
 #[test]
 fn a_worker_that_is_killed_loses_nothing_and_its_job_is_done_by_another() {
-    let master = Master::start(&["--interval", "0.2", "--timeout", "3"]);
+    let master = TestMaster::start(&["--interval", "0.2", "--timeout", "3"]);
     let options = ["--slots", "1", "--allow-exec"];
     let mut first = worker(&master, "w1", &options);
-    let gate = Gate::new();
+    let gate = GatedCommand::new();
     let job = gate.submit(&master);
     wait_until("the job to run", || master.count("RUNNING") == 1);
     first.kill();
     gate.open();
-    let _second = Process::spawn(&mut worker_command(&master.address(), "w2", &options));
+    let _second = TestProcess::spawn(&mut worker_command(&master.address(), "w2", &options));
     let result = master.result(&job);
     assert_eq!((&result["STATUS"], &result["ATTEMPT"]), (&json!("OK"), &json!(2)), "{result}");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_worker_that_stands_still_beyond_its_deadline_gives_its_job_up() {
+fn a_worker_that_is_suspended_beyond_its_deadline_gives_its_job_up() {
     use rustix::process::Signal;
-    let master = Master::start(&QUICK);
+    let master = TestMaster::start(&QUICK);
     let first = worker(&master, "w1", &["--slots", "1", "--interval", "0.2", "--timeout", "1"]);
     let job = master.submit("sleep", json!({"ms": 100}));
     wait_until("the job to be taken", || master.count("RUNNING") == 1 || master.count("OK") == 1);
@@ -207,9 +210,9 @@ fn a_worker_that_stands_still_beyond_its_deadline_gives_its_job_up() {
 #[test]
 fn the_first_ctrl_c_drains_a_worker_and_the_second_ends_it() {
     use rustix::process::Signal;
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let mut first = worker(&master, "w1", &["--slots", "1", "--allow-exec"]);
-    let gate = Gate::new();
+    let gate = GatedCommand::new();
     let job = gate.submit(&master);
     wait_until("the job to run", || master.count("RUNNING") == 1);
     first.signal(Signal::INT);
@@ -235,8 +238,8 @@ fn the_first_ctrl_c_drains_a_worker_and_the_second_ends_it() {
     wait_until("its goodbye", || {
         master.node.process.stderr.lines().iter().any(|line| line.contains("WORKER_LEFT") && line.contains("w2"))
     });
-    // It has the job before it is ever seen idle.
-    let _third = Process::spawn(&mut worker_command(&master.address(), "w3", &["--slots", "1"]));
+    // The third worker gets the job before it is ever seen idle.
+    let _third = TestProcess::spawn(&mut worker_command(&master.address(), "w3", &["--slots", "1"]));
     wait_until("the long job to run elsewhere", || {
         master.ask(&json!({"TASK": "RESULT", "JOB_ID": long}))["STATUS"] == "RUNNING"
             && master.worker("w3").is_some_and(|worker| worker["STATUS"] == "BUSY")
@@ -245,7 +248,7 @@ fn the_first_ctrl_c_drains_a_worker_and_the_second_ends_it() {
 
 #[test]
 fn shell_run_streams_its_output_and_ends_with_its_exit_code() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w1", &["--slots", "1", "--allow-exec"]);
     let script = "echo one; echo two >&2; exit 7";
     let ran = run(["submit", "--to", &master.address(), "--wait", "shell.run", "--", "sh", "-c", script]);
@@ -254,7 +257,7 @@ fn shell_run_streams_its_output_and_ends_with_its_exit_code() {
     assert!(text(&ran.stderr).contains("two\n"), "{ran:?}");
 }
 
-/// Bytes of every value in no order that compresses, `count` times four.
+/// `count` times four bytes of incompressible data that contains every byte value.
 fn noise(count: u32) -> Vec<u8> {
     (0..count).flat_map(|n| n.wrapping_mul(2_654_435_761).rotate_left(n % 32).to_le_bytes()).collect()
 }
@@ -262,11 +265,11 @@ fn noise(count: u32) -> Vec<u8> {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn what_shell_run_prints_arrives_complete_and_unchanged() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w1", &["--slots", "1", "--allow-exec"]);
     let file = master.directory().join("noise");
     let path = file.to_str().unwrap();
-    // More than was ever shown of one job by version 0.1.
+    // This is more output than version 0.1 ever showed for one job.
     let bytes = noise(1_500_000);
     std::fs::write(&file, &bytes).unwrap();
     let ran = run(["submit", "--to", &master.address(), "--wait", "shell.run", "--", "cat", path]);
@@ -289,37 +292,37 @@ fn what_shell_run_prints_arrives_complete_and_unchanged() {
 
 #[test]
 #[ignore = "slow: passes on 15 MB"]
-fn a_job_waits_for_whoever_reads_what_it_prints() {
+fn a_slow_output_reader_applies_backpressure_to_the_job() {
     const LINES: usize = 150_000;
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w1", &["--slots", "1", "--allow-exec"]);
     let done = master.directory().join("done");
-    // 15 MB, more than all sockets on the way hold.
+    // Print 15 MB, which exceeds all socket buffers between the job and the client.
     let line = format!("yes {} | head -n {LINES}; echo > {}", "x".repeat(99), done.display());
     let mut client = master.node.client();
     let submit =
         json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": {"line": line}, "WAIT_MS": 600_000, "OUTPUT": true});
     client.send_line(&submit.to_string());
     wait_until("the job to run", || master.count("RUNNING") == 1);
-    // Others are served meanwhile, and the worker is heard.
+    // Meanwhile other clients are served, and the worker does not time out.
     watch(Duration::from_secs(2), || assert_eq!(master.count("RUNNING"), 1));
     assert!(!done.exists(), "the job did not wait");
     let mut at = 0;
     loop {
-        let told = client.json();
-        if told["EVENT"] != "OUTPUT" {
-            assert_eq!((told["STATUS"].as_str(), at), (Some("OK"), 100 * LINES as u64), "{told}");
+        let reported = client.json();
+        if reported["EVENT"] != "OUTPUT" {
+            assert_eq!((reported["STATUS"].as_str(), at), (Some("OK"), 100 * LINES as u64), "{reported}");
             break;
         }
-        assert_eq!(told["AT"], at);
-        at += told["DATA"].as_str().unwrap().len() as u64;
+        assert_eq!(reported["AT"], at);
+        at += reported["DATA"].as_str().unwrap().len() as u64;
     }
     assert!(done.exists());
 }
 
 #[test]
-fn shell_run_is_there_only_where_it_is_allowed() {
-    let master = Master::start(&[]);
+fn shell_run_is_offered_only_where_it_is_allowed() {
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w1", &["--slots", "1"]);
     let job = master.submit("shell.run", json!({"command": ["true"]}));
     let answer = master.ask(&json!({"TASK": "RESULT", "JOB_ID": job, "WAIT_MS": 300}));
@@ -328,12 +331,12 @@ fn shell_run_is_there_only_where_it_is_allowed() {
     fails(["worker", "--master", "127.0.0.1:1", "--allow-exec", "--insecure", "--host", "0.0.0.0"], 2, "--allow-exec");
 }
 
-/// Options of a master that others can reach.
+/// Options for a master that accepts unauthenticated connections from other machines.
 const OPEN: [&str; 3] = ["--host", "0.0.0.0", "--insecure"];
 
 #[test]
 fn a_worker_runs_no_commands_for_a_master_that_others_can_reach() {
-    let master = Master::start(&OPEN);
+    let master = TestMaster::start(&OPEN);
     let careful = worker(&master, "careful", &["--allow-exec"]);
     let submit = json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": {"line": "echo reached"}, "WAIT_MS": 20_000});
     let call = json!({"TASK": "CALL", "SERVICE": "shell", "PARAMS": {"line": "echo reached"}});
@@ -351,13 +354,13 @@ fn a_worker_runs_no_commands_for_a_master_that_others_can_reach() {
 
 #[test]
 fn an_open_master_passes_no_commands_on_to_a_peer_that_serves_its_own_machine() {
-    let near = Master::start(&[]);
+    let near = TestMaster::start(&[]);
     let _worker = worker(&near, "w", &["--allow-exec"]);
     let near_address = near.address();
     let call = json!({"TASK": "CALL", "SERVICE": "shell", "PARAMS": {"line": "echo reached"}});
-    let other = Master::start(&["--peer", &near_address]);
+    let other = TestMaster::start(&["--peer", &near_address]);
     wait_until("a peer on this machine to pass it on", || other.ask(&call)["RESULT"]["STDOUT"] == "reached\n");
-    let open = Master::start(&[&OPEN[..], &["--peer", &near_address]].concat());
+    let open = TestMaster::start(&[&OPEN[..], &["--peer", &near_address]].concat());
     let sleep = json!({"TASK": "CALL", "SERVICE": "sleep", "PARAMS": {"ms": 1}});
     wait_until("it to pass on other calls", || open.ask(&sleep)["RESPONSE"] == "OK");
     let answer = open.ask(&call);
@@ -365,7 +368,7 @@ fn an_open_master_passes_no_commands_on_to_a_peer_that_serves_its_own_machine() 
 
     near.result(&near.submit("shell", json!({"line": "echo reached"})));
     let target = format!("/tasks/records?at={}", near.node.server_id());
-    let records = |through: &Master| crate::support::web::get(through.node.port, &target).json();
+    let records = |through: &TestMaster| crate::support::web::get(through.node.port, &target).json();
     wait_until("the peer to show the command", || records(&other)["JOBS"][0]["PARAMS"]["line"] == "echo reached");
     wait_until("the open master to list the job", || records(&open)["JOBS"][0]["STATUS"] == "OK");
     assert!(!records(&open).to_string().contains("reached"));
@@ -373,7 +376,7 @@ fn an_open_master_passes_no_commands_on_to_a_peer_that_serves_its_own_machine() 
 
 #[test]
 fn the_command_line_submits_asks_cancels_and_lists() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let to = ["--to", &master.address()];
     let node = |args: &[&str]| run([args, &to].concat());
     let submitted = node(&["submit", "sleep.run", "{\"ms\":1}", "--key", "mine", "--json"]);
@@ -391,10 +394,10 @@ fn the_command_line_submits_asks_cancels_and_lists() {
 
 #[test]
 fn a_call_is_served_here_by_a_worker_and_by_a_peer() {
-    let master = Master::start(&PATIENT);
-    let far = Master::start(&[&PATIENT[..], &["--peer", &master.address()]].concat());
+    let master = TestMaster::start(&NO_TIMEOUTS);
+    let far = TestMaster::start(&[&NO_TIMEOUTS[..], &["--peer", &master.address()]].concat());
     let _worker = worker(&master, "w1", &["--slots", "1"]);
-    let call = |at: &Master, service: &str, method: &str, params: Value| {
+    let call = |at: &TestMaster, service: &str, method: &str, params: Value| {
         at.ask(&json!({"TASK": "CALL", "SERVICE": service, "METHOD": method, "PARAMS": params}))
     };
     assert_eq!(call(&master, "system", "echo", json!(5))["RESULT"], 5);
@@ -412,7 +415,7 @@ fn a_call_is_served_here_by_a_worker_and_by_a_peer() {
 
 #[test]
 fn calls_that_arrive_together_are_answered_in_order_however_long_each_takes() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w1", &[]);
     master.wait_worker("w1", "IDLE");
     let call = |nth: usize| match nth % 3 {
@@ -439,12 +442,12 @@ fn calls_that_arrive_together_are_answered_in_order_however_long_each_takes() {
 fn a_worker_without_a_master_finds_one_and_another_when_that_dies() {
     let port = crate::support::ports::free_port().to_string();
     let quick = ["--interval", "0.2", "--timeout", "1", "--discovery", &port];
-    let mut small = Master::start(&[&quick[..], &["--name", "MASTER_10"]].concat());
-    let large = Master::start(&[&quick[..], &["--name", "MASTER_2"]].concat());
+    let mut small = TestMaster::start(&[&quick[..], &["--name", "MASTER_10"]].concat());
+    let large = TestMaster::start(&[&quick[..], &["--name", "MASTER_2"]].concat());
     let options = ["worker", "--name", "w", "--port", "0", "--ephemeral"];
-    let worker = Process::spawn(&mut command([&options[..], &quick].concat()));
+    let worker = TestProcess::spawn(&mut command([&options[..], &quick].concat()));
     small.wait_worker("w", "IDLE");
-    // The log is written by a thread of its own: it may come after the deed.
+    // The log is written by a separate thread, so a line may appear after the event.
     let logged = |word: &str| wait_until(&format!("{word} in the log"), || worker.stderr.text().contains(word));
     ["DISCOVERY", "ELECTION", "CONNECTING"].into_iter().for_each(logged);
     assert!(large.worker("w").is_none(), "the other is ignored");
@@ -455,8 +458,8 @@ fn a_worker_without_a_master_finds_one_and_another_when_that_dies() {
 
 #[test]
 fn a_program_with_a_service_of_its_own_is_a_worker() {
-    let master = Master::start(&[]);
-    let _worker = Process::spawn(example("own_service").arg(master.address()));
+    let master = TestMaster::start(&[]);
+    let _worker = TestProcess::spawn(example("own_service").arg(master.address()));
     master.wait_worker("anagrams", "IDLE");
     let result = master.result(&master.submit("anagrams", json!({"word": "listen"})));
     assert!(result["RESULT"]["anagrams"].to_string().contains("silent"), "{result}");
@@ -465,7 +468,7 @@ fn a_program_with_a_service_of_its_own_is_a_worker() {
 #[test]
 #[ignore = "needs python3 and Node.js"]
 fn programs_in_any_language_are_services() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/services");
     let _worker = worker(&master, "w1", &["--slots", "2", "--services", directory]);
     let jobs = [
@@ -483,10 +486,10 @@ fn programs_in_any_language_are_services() {
 }
 
 /// Keeps half of the machine busy until it is dropped.
-struct Burn(std::sync::Arc<AtomicBool>);
+struct CpuBurner(std::sync::Arc<AtomicBool>);
 
-impl Burn {
-    fn start() -> Burn {
+impl CpuBurner {
+    fn start() -> CpuBurner {
         let burns = std::sync::Arc::new(AtomicBool::new(true));
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         for _ in 0..cores.div_ceil(2) {
@@ -497,28 +500,28 @@ impl Burn {
                 }
             });
         }
-        Burn(burns)
+        CpuBurner(burns)
     }
 }
 
-impl Drop for Burn {
+impl Drop for CpuBurner {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Relaxed);
     }
 }
 
 #[test]
-fn a_hot_node_sends_calls_to_a_peer_that_is_idle_and_serves_at_three_hops() {
+fn a_node_with_high_cpu_load_redirects_calls_to_an_idle_peer_but_serves_at_three_hops() {
     let offers = json!([{"NAME": "system", "METHODS": ["echo"]}]);
     let peer = FakePeer::native(&offers, |request| {
         let result = json!({"scripted": request["PARAMS"]});
         (request["TASK"] == "CALL")
             .then(|| json!({"TASK": "CALL", "RESPONSE": "OK", "RESULT": result, "SERVED_BY": FakePeer::ID}))
     });
-    // With a threshold of one percent it is hot as soon as anything runs, and cool only when nothing does.
-    let hot = NodeProcess::start(&[&PATIENT[..], &["--cpu-threshold", "1", "--peer", &peer.address()]].concat());
+    // With a threshold of one percent, the CPU load counts as high as soon as anything runs.
+    let hot = NodeProcess::start(&[&NO_TIMEOUTS[..], &["--cpu-threshold", "1", "--peer", &peer.address()]].concat());
     hot.wait_status(&peer.address(), "ALIVE");
-    let burn = Burn::start();
+    let burn = CpuBurner::start();
     wait_until("the node to be hot, with a score well above that of an idle peer", || {
         let load = hot.ask(r#"{"TASK":"LOAD"}"#);
         load["HOT"] == true && load["SCORE"].as_f64().is_some_and(|score| score >= 15.0)
@@ -536,36 +539,36 @@ fn a_hot_node_sends_calls_to_a_peer_that_is_idle_and_serves_at_three_hops() {
     let served = call(3);
     assert_eq!((&served["RESPONSE"], &served["RESULT"]), (&json!("OK"), &json!([7])), "{served}");
     assert_eq!(served["SERVED_BY"].as_str(), Some(hot.server_id().as_str()));
-    // What the peer does not offer is served here, however hot.
+    // A method that the peer does not offer is served locally, however high the load.
     let info = hot.ask(r#"{"TASK":"CALL","SERVICE":"system.info"}"#);
     assert_eq!(info["RESPONSE"], "OK", "{info}");
 
-    let before = peer.asked("CALL").len();
+    let before = peer.requests("CALL").len();
     let ran = run(["call", &hot.address(), "system.echo", "{\"n\":1}", "--json"]);
     drop(burn);
     assert!(ran.status.success(), "{ran:?}");
     let answer: Value = serde_json::from_slice(&ran.stdout).expect("one line of JSON");
     assert_eq!((&answer["RESULT"], &answer["SERVED_BY"]), (&json!({"scripted": {"n": 1}}), &json!(FakePeer::ID)));
-    let asked = peer.asked("CALL");
+    let asked = peer.requests("CALL");
     assert_eq!((asked.len(), &asked[before]["HOPS"]), (before + 1, &json!(1)), "{asked:?}");
 }
 
 #[test]
 #[ignore = "slow: takes 10 s or more"]
-fn a_node_that_is_saturated_without_help_sends_on_who_submits_and_follows() {
+fn a_saturated_node_without_help_redirects_submitters_that_follow_redirects() {
     let peer = FakePeer::native(&json!([]), |request| {
         (request["TASK"] == "SUBMIT").then(
             || json!({"TASK": "SUBMIT", "RESPONSE": "OK", "JOB_ID": "scripted-1-0", "STATUS": "QUEUED", "ATTEMPT": 0}),
         )
     });
     let options = ["--cpu-threshold", "0", "--capacity", "1", "--hold", "0.1", "--peer", &peer.address()];
-    let full = NodeProcess::start(&[&PATIENT[..], &options].concat());
+    let full = NodeProcess::start(&[&NO_TIMEOUTS[..], &options].concat());
     full.wait_status(&peer.address(), "ALIVE");
     let submit = |extras: Value| {
         let request = with(&json!({"TASK": "SUBMIT", "SERVICE": "nobody"}), extras);
         full.ask(&request.to_string())
     };
-    let begun = Instant::now();
+    let started = Instant::now();
     (0..2).for_each(|_| assert_eq!(submit(json!({}))["RESPONSE"], "OK"));
     wait_until("the node to be saturated", || full.ask(r#"{"TASK":"LOAD"}"#)["SATURATED"] == true);
     assert_eq!(submit(json!({"FOLLOW": true}))["RESPONSE"], "OK", "help may still come");
@@ -573,21 +576,21 @@ fn a_node_that_is_saturated_without_help_sends_on_who_submits_and_follows() {
         let answer = submit(json!({"FOLLOW": true}));
         (answer["RESPONSE"] == "REDIRECT").then_some(answer)
     });
-    assert!(begun.elapsed() >= Duration::from_secs(5), "after {:?}", begun.elapsed());
+    assert!(started.elapsed() >= Duration::from_secs(5), "after {:?}", started.elapsed());
     assert_eq!((&redirect["TARGET"], &redirect["HOPS"]), (&json!(peer.address()), &json!(1)), "{redirect}");
     assert_eq!(submit(json!({}))["STATUS"], "QUEUED", "who does not follow is queued");
     assert_eq!(submit(json!({"FOLLOW": true, "HOPS": 3}))["STATUS"], "QUEUED", "three hops are enough");
-    assert!(peer.asked("SUBMIT").is_empty(), "nothing is passed on behind a client's back");
+    assert!(peer.requests("SUBMIT").is_empty(), "nothing is passed on behind a client's back");
     let ran = run(["submit", "--to", &full.address(), "--follow", "--key", "mine", "nobody"]);
     assert_eq!((ran.status.code(), text(&ran.stdout).as_str()), (Some(0), "scripted-1-0 QUEUED\n"), "{ran:?}");
-    let asked = peer.asked("SUBMIT");
+    let asked = peer.requests("SUBMIT");
     assert!(matches!(asked.as_slice(), [one] if one["HOPS"] == 1 && one["KEY"] == "mine"), "{asked:?}");
 }
 
 #[test]
 fn waiting_for_a_job_shows_its_id_beside_its_result() {
-    let master = Master::start(&[]);
-    let mut waiting = Process::spawn(&mut command([
+    let master = TestMaster::start(&[]);
+    let mut waiting = TestProcess::spawn(&mut command([
         "submit",
         "--to",
         &master.address(),
@@ -611,17 +614,17 @@ fn waiting_for_a_job_shows_its_id_beside_its_result() {
 #[test]
 #[cfg(target_os = "linux")]
 fn jobs_have_the_limit_of_open_files_that_the_worker_was_started_with() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let plain = worker_command(&master.address(), "w1", &["--allow-exec"]);
     let mut limited = std::process::Command::new("sh");
-    // As on macOS, the limit is too low for the worker to return to it while it starts a child.
+    // Use a limit as low as that of macOS, so that the worker cannot temporarily restore it while spawning a child.
     limited.args(["-c", "ulimit -Sn 256; exec \"$0\" \"$@\""]).arg(plain.get_program()).args(plain.get_args());
-    let worker = Process::spawn(&mut limited);
+    let worker = TestProcess::spawn(&mut limited);
     master.wait_worker("w1", "IDLE");
     let own = std::fs::read_to_string(format!("/proc/{}/limits", worker.id())).unwrap();
     let own = own.lines().find(|line| line.starts_with("Max open files")).unwrap().to_owned();
     assert!(!own.contains(" 256 "), "the worker itself has raised it: {own}");
-    // Descriptors of the node are not for its jobs: they have those that this test hands on to any command.
+    // Jobs must not inherit the node's file descriptors. They have only those that this test passes to any command.
     let line = "ls /proc/self/fd | wc -l";
     let outside = std::process::Command::new("sh").args(["-c", line]).output().unwrap();
     let job = master.submit("shell.run", json!({"line": format!("ulimit -Sn; {line}")}));
@@ -631,22 +634,22 @@ fn jobs_have_the_limit_of_open_files_that_the_worker_was_started_with() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_keeps_its_dialect_while_a_port_forwarder_closes_its_connections() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let port = free_port();
-    let forwarder = Server::forwarding(port, master.node.port, |_, mut source, mut sink| {
+    let forwarder = TestServer::forwarding(port, master.node.port, |_, mut source, mut sink| {
         let _ = io::copy(&mut source, &mut sink);
         let _ = sink.shutdown(Shutdown::Both);
     });
-    let _worker = Process::spawn(&mut worker_command(&forwarder.address(), "w", &["--interval", "0.1"]));
+    let _worker = TestProcess::spawn(&mut worker_command(&forwarder.address(), "w", &["--interval", "0.1"]));
     master.wait_worker("w", "IDLE");
     drop(forwarder);
-    let (heard, lines) = mpsc::channel();
+    let (sender, lines) = mpsc::channel();
     let close_after_a_line = move |stream: &TcpStream, _| {
         let mut line = String::new();
         let _ = BufReader::new(stream).read_line(&mut line);
-        let _ = heard.send(line);
+        let _ = sender.send(line);
     };
-    let _forwarder = Server::on(port, Arc::new(close_after_a_line));
+    let _forwarder = TestServer::on(port, Arc::new(close_after_a_line));
     for _ in 0..5 {
         let alive = wait_for("a registration", || lines.try_iter().find(|line| line.contains(r#""WORKER":"ALIVE""#)));
         assert!(alive.contains("SERVICES"), "{alive}");

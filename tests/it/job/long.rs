@@ -1,4 +1,4 @@
-//! Jobs that take long, and what their clients say meanwhile.
+//! Tests long-running jobs, and the messages that clients print while waiting for them.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -9,14 +9,14 @@ use std::{fs, thread};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::support::farm::{Master, worker};
-use crate::support::process::{Process, command, exits};
-use crate::support::site::Site;
-use crate::support::slots::Pair;
+use crate::support::farm::{TestMaster, worker};
+use crate::support::process::{TestProcess, command, exits};
+use crate::support::site::SecuredDir;
+use crate::support::slots::MasterPair;
 use crate::support::wait::{DEADLINE, wait_within};
 use crate::support::wait_until;
 
-fn client(master: &Master, line: &str) -> std::process::Command {
+fn client(master: &TestMaster, line: &str) -> std::process::Command {
     let (verb, rest) = line.split_once(' ').unwrap();
     let mut client = master.node.command(verb);
     client.args(rest.split(' '));
@@ -25,22 +25,22 @@ fn client(master: &Master, line: &str) -> std::process::Command {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn who_submits_commands_without_a_time_limit_is_told_that_of_the_master_once() {
-    let master = Master::start(&["--job-timeout", "2h"]);
+fn the_masters_time_limit_is_mentioned_once_for_commands_without_their_own() {
+    let master = TestMaster::start(&["--job-timeout", "2h"]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
-    let site = Site::new();
+    let site = SecuredDir::new();
     fs::write(site.path("jobs"), "{\"SERVICE\":\"shell\",\"PARAMS\":{\"line\":\"true\"}}\n".repeat(2)).unwrap();
-    let said = |line: &str| exits(0, client(&master, line).current_dir(site.path(""))).1;
+    let output_of = |line: &str| exits(0, client(&master, line).current_dir(site.path(""))).1;
     for line in ["submit shell -- true", "submit --wait shell -- true", "submit --file jobs", "each true ::: 1 2"] {
-        assert_eq!(said(line).matches("time limit of a command is 2 h; --job-timeout").count(), 1, "{line}");
-        assert!(!said(&line.replacen(' ', " --job-timeout none ", 1)).contains("limit"), "{line}");
+        assert_eq!(output_of(line).matches("time limit of a command is 2 h; --job-timeout").count(), 1, "{line}");
+        assert!(!output_of(&line.replacen(' ', " --job-timeout none ", 1)).contains("limit"), "{line}");
     }
-    assert_eq!(said("submit sleep"), "");
+    assert_eq!(output_of("submit sleep"), "");
 }
 
 #[test]
 fn a_master_without_a_time_limit_names_none_and_serves_older_workers_after_a_restart() {
-    let mut master = Master::start(&["--job-timeout", "none"]);
+    let mut master = TestMaster::start(&["--job-timeout", "none"]);
     assert!(!exits(0, &mut client(&master, "submit shell -- true")).1.contains("limit"));
     master.crash();
     let mut older = master.node.client();
@@ -51,15 +51,16 @@ fn a_master_without_a_time_limit_names_none_and_serves_older_workers_after_a_res
 
 #[test]
 fn the_reason_of_a_timeout_has_the_option_and_the_whole_limit_although_inputs_took_some() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
     let line = "submit --wait --attempts 1 --job-timeout 1 --input Cargo.toml shell -- sleep 1000";
-    let (_, said) = exits(1, &mut client(&master, line));
-    // On a busy machine the master gives the attempt up first, and writes its times with a decimal.
-    assert!(said.replace("1.0 s", "1 s").contains("within 1 s (--job-timeout)"), "{said}");
+    let (_, output) = exits(1, &mut client(&master, line));
+    // On a busy machine the master's timeout may fire first, and its message formats the limit with a decimal place.
+    assert!(output.replace("1.0 s", "1 s").contains("within 1 s (--job-timeout)"), "{output}");
 }
 
-/// Passes connections on to a master. The first one on which a client waits then loses all that comes back.
+/// Forwards connections to a master. On the first connection on which a client waits, it then drops everything that the
+/// master sends.
 fn forgetful_firewall(master: String) -> String {
     fn pump(from: &TcpStream, to: &TcpStream, passes: impl Fn(&[u8]) -> bool + Send + 'static) {
         let [mut from, mut to] = [from, to].map(|stream| stream.try_clone().unwrap());
@@ -94,11 +95,11 @@ fn forgetful_firewall(master: String) -> String {
 
 #[test]
 #[ignore = "slow: takes 10 s or more"]
-fn waiting_clients_replace_a_connection_that_has_died_without_a_word() {
-    let master = Master::start(&[]);
+fn waiting_clients_replace_a_connection_that_has_died_silently() {
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
     let start =
-        |line: &str| Process::spawn(command(line.split(' ')).env("NODE_TO", forgetful_firewall(master.address())));
+        |line: &str| TestProcess::spawn(command(line.split(' ')).env("NODE_TO", forgetful_firewall(master.address())));
     for mut client in ["submit --wait shell -- echo done", "each echo ::: done"].map(start) {
         assert!(wait_within(3 * DEADLINE, "the client to end", || client.ended()).success());
         wait_until("its output", || client.stdout.lines() == ["done"]);
@@ -109,13 +110,13 @@ fn waiting_clients_replace_a_connection_that_has_died_without_a_word() {
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn waiting_clients_say_that_the_last_worker_has_left_and_that_the_master_is_silent() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let worker = worker(&master, "w", &["--allow-exec", "--slots", "2", "--grace", "0.1"]);
-    let start = |line| Process::spawn(&mut client(&master, line));
+    let start = |line| TestProcess::spawn(&mut client(&master, line));
     let submit = start("submit --wait shell -- sleep 1000");
     let each = start("each --batch b sleep ::: 1000");
     wait_until("both jobs to run", || master.count("RUNNING") == 2);
-    let batch = Process::spawn(&mut master.node.command("batch show b --wait"));
+    let batch = TestProcess::spawn(&mut master.node.command("batch show b --wait"));
     worker.signal(Signal::TERM);
     for client in [&submit, &each, &batch] {
         wait_until("the reason", || client.stderr.text().contains("no worker offers"));
@@ -129,12 +130,12 @@ fn waiting_clients_say_that_the_last_worker_has_left_and_that_the_master_is_sile
 
 #[test]
 fn a_running_command_is_followed_from_its_first_line_at_home_and_on_a_borrowed_slot() {
-    let pair = Pair::start(1, &[]);
+    let pair = MasterPair::start(1, &[]);
     for (name, master) in [("own", &pair.beta), ("guest", &pair.alpha)] {
         let step = format!("echo $n; echo {name} >> starts; until [ -e {name}$n.open ]; do sleep 0.05; done");
         let job = master.submit("shell", json!({"line": format!("for n in 1 2; do {step}; done; echo 3; exit 7")}));
         pair.wait_starts(name, 1);
-        let mut follower = Process::spawn(&mut master.node.command(&format!("job show {job} --follow")));
+        let mut follower = TestProcess::spawn(&mut master.node.command(&format!("job show {job} --follow")));
         wait_until("the earlier output", || follower.stdout.lines() == ["1"]);
         let (old, _) = exits(6, &mut master.node.command(&format!("result {job} --wait=0.1 --output")));
         assert!(old.starts_with(&job), "the old spelling prints nothing earlier: {old}");

@@ -2,11 +2,11 @@
 
 mod attempts;
 mod copies;
+#[cfg(target_os = "linux")]
+mod environment;
 mod farm;
 #[cfg(target_os = "linux")]
 mod inspect;
 mod long;
 #[cfg(unix)]
 mod retry;
-#[cfg(target_os = "linux")]
-mod surroundings;

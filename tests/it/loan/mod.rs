@@ -1,9 +1,11 @@
-//! `node loan`: lent slots, and the account of favours.
+//! `node loan`: lent slots and lending credit.
 
-#[cfg(target_os = "linux")]
-mod confinement;
 #[cfg(unix)]
-mod favours;
+mod credit;
+#[cfg(unix)]
+mod policy;
+#[cfg(target_os = "linux")]
+mod sandbox;
 #[cfg(unix)]
 mod slots;
 #[cfg(unix)]
@@ -12,5 +14,3 @@ mod software;
 mod spare;
 #[cfg(target_os = "linux")]
 mod speculation;
-#[cfg(unix)]
-mod terms;

@@ -1,4 +1,4 @@
-//! Slots that real masters lend with their default options, together with the other features of jobs.
+//! Tests slot lending between real masters with default options, and its interaction with other job features.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -6,19 +6,19 @@ use std::os::unix::fs::PermissionsExt;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::support::farm::Master;
+use crate::support::farm::TestMaster;
 use crate::support::process::command;
-use crate::support::slots::{Pair, wait_why, why, worker_in};
+use crate::support::slots::{MasterPair, wait_why, why, worker_in};
 use crate::support::wait_until;
 
-fn record(master: &Master, job: &str) -> Value {
+fn record(master: &TestMaster, job: &str) -> Value {
     let page = master.ask(&json!({"TASK": "RECORDS"}));
     page["JOBS"].as_array().unwrap().iter().find(|it| it["JOB_ID"] == job).unwrap().clone()
 }
 
 #[test]
-fn a_single_job_runs_on_the_free_slot_of_a_busy_worker_next_door() {
-    let pair = Pair::start(2, &[]);
+fn a_single_job_runs_on_the_free_slot_of_a_peers_busy_worker() {
+    let pair = MasterPair::start(2, &[]);
     pair.gated(&pair.beta, "own");
     pair.wait_starts("own", 1);
     let first = pair.gated(&pair.alpha, "first");
@@ -41,7 +41,7 @@ fn a_single_job_runs_on_the_free_slot_of_a_busy_worker_next_door() {
 
 #[test]
 fn a_guest_job_is_stopped_for_the_owner_and_keeps_its_attempt() {
-    let pair = Pair::start(1, &["--grace", "0.3"]);
+    let pair = MasterPair::start(1, &["--grace", "0.3"]);
     let guest = pair.gated(&pair.alpha, "guest");
     pair.wait_starts("guest", 1);
     pair.gated(&pair.beta, "own");
@@ -56,7 +56,7 @@ fn a_guest_job_is_stopped_for_the_owner_and_keeps_its_attempt() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn the_owner_is_told_that_its_slots_are_lent() {
-    let pair = Pair::start(1, &["--grace", "600"]);
+    let pair = MasterPair::start(1, &["--grace", "600"]);
     pair.gated(&pair.alpha, "guest");
     pair.wait_starts("guest", 1);
     let own = pair.gated(&pair.beta, "own");
@@ -67,8 +67,8 @@ fn the_owner_is_told_that_its_slots_are_lent() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_job_whose_program_or_directory_is_only_at_home_does_not_fail_next_door() {
-    let pair = Pair::start(1, &[]);
+fn a_job_whose_program_or_directory_is_missing_at_the_lender_does_not_fail() {
+    let pair = MasterPair::start(1, &[]);
     let home = tempfile::tempdir().unwrap();
     fs::create_dir(home.path().join("data")).unwrap();
     fs::write(home.path().join("tool"), "#!/bin/sh\n").unwrap();
@@ -85,7 +85,7 @@ fn a_job_whose_program_or_directory_is_only_at_home_does_not_fail_next_door() {
         jobs.iter().map(|job| pair.alpha.result(job)).map(|it| json!([it["STATUS"], it["ATTEMPT"]])).collect();
     let (programs, directory) = attempts.split_at(4);
     assert!(programs.chunks(2).all(|batch| batch == [json!(["OK", 2]), json!(["OK", 1])]), "{attempts:?}");
-    // A missing directory is tried again after 2 s, which can be before the local worker has started.
+    // A job whose directory is missing is retried after 2 s, possibly before the local worker has started.
     assert!(directory.iter().all(|job| job[0] == "OK") && directory[0][1] != 1, "{attempts:?}");
     let missing = pair.alpha.submit("shell", json!({"line": "./no-such-tool"}));
     assert_eq!(pair.alpha.result(&missing)["RESULT"]["EXIT"], 127, "at home it fails");
@@ -94,7 +94,7 @@ fn a_job_whose_program_or_directory_is_only_at_home_does_not_fail_next_door() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_local_job_waits_for_a_worker_of_its_own_master_across_a_restart() {
-    let mut pair = Pair::start(1, &[]);
+    let mut pair = MasterPair::start(1, &[]);
     let submitted =
         command(["submit", "--local", "--json", "sleep"]).env("NODE_TO", pair.alpha.address()).output().unwrap();
     let local: Value = serde_json::from_slice(&submitted.stdout).unwrap();
@@ -103,7 +103,7 @@ fn a_local_job_waits_for_a_worker_of_its_own_master_across_a_restart() {
     let other = pair.alpha.submit("sleep", json!({"ms": 1}));
     assert_eq!(pair.alpha.result(&other)["STATUS"], "OK");
     wait_why(&pair.alpha, local, "it is local, so no other master is asked");
-    let _own = worker_in(&pair.place, &pair.alpha, "a1", "1");
+    let _own = worker_in(&pair.dir, &pair.alpha, "a1", "1");
     pair.alpha.result(local);
     assert_eq!(record(&pair.alpha, local)["WORKER_NAME"], "a1");
 }
@@ -111,11 +111,11 @@ fn a_local_job_waits_for_a_worker_of_its_own_master_across_a_restart() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn files_and_long_output_travel_to_a_borrowed_slot_and_back() {
-    let pair = Pair::start(1, &[]);
-    let desk = tempfile::tempdir().unwrap();
-    fs::write(desk.path().join("in.txt"), "seed\n").unwrap();
+    let pair = MasterPair::start(1, &[]);
+    let workdir = tempfile::tempdir().unwrap();
+    fs::write(workdir.path().join("in.txt"), "seed\n").unwrap();
     let run = |words: &[&str]| {
-        let output = command(words).env("NODE_TO", pair.alpha.address()).current_dir(desk.path()).output().unwrap();
+        let output = command(words).env("NODE_TO", pair.alpha.address()).current_dir(workdir.path()).output().unwrap();
         assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
         output.stdout
     };
@@ -132,8 +132,8 @@ fn files_and_long_output_travel_to_a_borrowed_slot_and_back() {
         "in.txt",
         "copy.txt",
     ]);
-    assert_eq!(fs::read_to_string(desk.path().join("copy.txt")).unwrap(), "seed\n");
-    // More than a worker may print before its output is confirmed.
+    assert_eq!(fs::read_to_string(workdir.path().join("copy.txt")).unwrap(), "seed\n");
+    // This is more output than a worker may send without an acknowledgement.
     let printed = run(&["submit", "--wait", "shell.run", "--", "seq", "200000"]);
     let expected: String = (1..=200_000).map(|number| format!("{number}\n")).collect();
     assert!(printed == expected.as_bytes(), "{} of {} bytes", printed.len(), expected.len());
@@ -142,7 +142,7 @@ fn files_and_long_output_travel_to_a_borrowed_slot_and_back() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn cancelling_a_job_frees_its_borrowed_slot() {
-    let pair = Pair::start(1, &[]);
+    let pair = MasterPair::start(1, &[]);
     let first = pair.gated(&pair.alpha, "first");
     pair.wait_starts("first", 1);
     pair.gated(&pair.alpha, "second");
@@ -153,7 +153,7 @@ fn cancelling_a_job_frees_its_borrowed_slot() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_master_with_a_threshold_borrows_as_before_and_says_so() {
-    let pair = Pair::start(1, &["--capacity", "100"]);
+    let pair = MasterPair::start(1, &["--capacity", "100"]);
     let job = pair.alpha.submit("sleep", json!({"ms": 1}));
     wait_why(&pair.alpha, &job, "beta offers it, but its workers are borrowed only when more than 100 jobs wait");
 }
@@ -161,7 +161,7 @@ fn a_master_with_a_threshold_borrows_as_before_and_says_so() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_threshold_that_the_group_sets_switches_the_rule_until_it_is_unset() {
-    let pair = Pair::start(1, &["--interval", "0.2"]);
+    let pair = MasterPair::start(1, &["--interval", "0.2"]);
     let set = |value: Value| {
         let setting = json!({"TASK": "SETTINGS", "NAME": "capacity", "VALUE": value});
         wait_until("the group to agree", || pair.alpha.ask(&setting)["RESPONSE"] == "OK");
@@ -177,7 +177,7 @@ fn a_threshold_that_the_group_sets_switches_the_rule_until_it_is_unset() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn an_owner_whose_worker_is_lent_whole_says_to_whom() {
-    let pair = Pair::start(1, &["--capacity", "1", "--hold", "0", "--keep", "0"]);
+    let pair = MasterPair::start(1, &["--capacity", "1", "--hold", "0", "--keep", "0"]);
     (0..3).for_each(|nth| drop(pair.gated(&pair.alpha, &format!("guest{nth}"))));
     pair.wait_starts("guest0", 1);
     let own = pair.beta.submit("sleep", json!({"ms": 1}));
@@ -186,8 +186,8 @@ fn an_owner_whose_worker_is_lent_whole_says_to_whom() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn guest_jobs_go_on_through_an_orderly_restart_of_either_master() {
-    let mut pair = Pair::start(2, &["--timeout", "600"]);
+fn guest_jobs_continue_through_an_orderly_restart_of_either_master() {
+    let mut pair = MasterPair::start(2, &["--timeout", "600"]);
     let names = ["ends-meanwhile", "ends-later"];
     let jobs = names.map(|name| pair.gated(&pair.alpha, name));
     names.iter().for_each(|name| pair.wait_starts(name, 1));
@@ -209,9 +209,9 @@ fn guest_jobs_go_on_through_an_orderly_restart_of_either_master() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_job_that_was_recalled_twice_waits_for_its_own_farm_or_else_pauses() {
     for (has_home, reason) in [(true, "it stays on workers of this master"), (false, "it was recalled 2 times")] {
-        let pair = Pair::start(1, &["--grace", "0.1"]);
+        let pair = MasterPair::start(1, &["--grace", "0.1"]);
         let _own = has_home.then(|| {
-            let own = worker_in(&pair.place, &pair.alpha, "a1", "1");
+            let own = worker_in(&pair.dir, &pair.alpha, "a1", "1");
             pair.alpha.ask(&json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": {"ms": 600_000}, "LOCAL": true}));
             pair.alpha.wait_worker("a1", "BUSY");
             own
@@ -228,7 +228,7 @@ fn a_job_that_was_recalled_twice_waits_for_its_own_farm_or_else_pauses() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_job_with_which_three_lenders_have_vanished_is_buried_if_it_cannot_run_at_home() {
-    let mut pair = Pair::start(1, &[]);
+    let mut pair = MasterPair::start(1, &[]);
     let guest = pair.gated(&pair.alpha, "guest");
     for nth in 1..=3 {
         pair.wait_starts("guest", nth);

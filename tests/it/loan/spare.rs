@@ -1,25 +1,25 @@
-//! A lender whose owner keeps its only core busy.
+//! Tests lending from a machine whose only CPU core is kept busy by its owner.
 
 use std::fs;
 use std::process::Command;
 
-use crate::support::farm::{Master, worker_command};
-use crate::support::process::{Process, command, succeeds};
+use crate::support::farm::{TestMaster, worker_command};
+use crate::support::process::{TestProcess, command, succeeds};
 use crate::support::wait::{GUEST_DEADLINE, wait_until, wait_within};
 
 #[test]
 #[ignore = "needs Landlock and taskset"]
-fn a_busy_lender_runs_only_jobs_that_have_no_other_place() {
+fn a_busy_lender_runs_only_jobs_that_cannot_run_elsewhere() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| format!("{}/{name}", dir.path().display());
     let secret = format!("--secret-file={}", path("secret"));
     succeeds(&mut command(["admin", "secret", &path("secret")]));
     let token = succeeds(&mut command(["admin", "token", &secret, "--role=neighbour", "--confined"]));
     fs::write(path("token"), token).unwrap();
-    let lender = Master::start(&[&secret]);
-    let home = Master::start(&["--neighbour", &format!("{},token-file={}", lender.address(), path("token"))]);
+    let lender = TestMaster::start(&[&secret]);
+    let home = TestMaster::start(&["--neighbour", &format!("{},token-file={}", lender.address(), path("token"))]);
     let core = rustix::thread::sched_getcpu().to_string();
-    let on_core = |words: &[&str]| Process::spawn(Command::new("taskset").args(["-c", &core]).args(words));
+    let on_core = |words: &[&str]| TestProcess::spawn(Command::new("taskset").args(["-c", &core]).args(words));
     let _owner = on_core(&["sh", "-c", "while :; do :; done"]);
     let program = env!("CARGO_BIN_EXE_mutirao");
     let _desk = on_core(&[program, "worker", "--master", &lender.address(), &secret, "--allow-exec", "--ephemeral"]);
@@ -35,7 +35,7 @@ fn a_busy_lender_runs_only_jobs_that_have_no_other_place() {
     };
     let job = submit();
     says(&job, "runs on worker");
-    let _own = Process::spawn(&mut worker_command(&home.address(), "own-room", &["--allow-exec", "--slots=1"]));
+    let _own = TestProcess::spawn(&mut worker_command(&home.address(), "own-room", &["--allow-exec", "--slots=1"]));
     says(&job, "runs on worker own-room");
     says(&submit(), "has no free core");
 }

@@ -1,44 +1,44 @@
-//! An idle worker at home races a guest that never ends.
+//! Speculative execution: an idle local worker duplicates a guest job that never finishes.
 
 use std::fs;
 
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::support::farm::{Master, worker_command};
-use crate::support::process::{Process, command, succeeds};
+use crate::support::farm::{TestMaster, worker_command};
+use crate::support::process::{TestProcess, command, succeeds};
 use crate::support::wait::wait_until;
 
 const ONE_SLOT: [&str; 3] = ["--allow-exec", "--slots", "1"];
 
-/// A borrower without workers, and its confined neighbour.
-struct Labs {
-    home: Master,
-    lender: Master,
+/// A borrower without workers, and a neighbour that sandboxes its guests.
+struct SandboxedNeighbours {
+    home: TestMaster,
+    lender: TestMaster,
     dir: TempDir,
 }
 
-impl Labs {
-    fn start() -> Labs {
+impl SandboxedNeighbours {
+    fn start() -> SandboxedNeighbours {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| format!("{}/{name}", dir.path().display());
         let admin = |line: &str| succeeds(command(line.split(' ')).current_dir(&dir));
         admin("admin secret secret");
         fs::write(path("token"), admin("admin token --secret-file secret --role neighbour --confined")).unwrap();
-        let lender = Master::start(&["--secret-file", &path("secret")]);
-        let home = Master::start(&["--neighbour", &format!("{},token-file={}", lender.address(), path("token"))]);
-        Labs { home, lender, dir }
+        let lender = TestMaster::start(&["--secret-file", &path("secret")]);
+        let home = TestMaster::start(&["--neighbour", &format!("{},token-file={}", lender.address(), path("token"))]);
+        SandboxedNeighbours { home, lender, dir }
     }
 
-    fn helper(&self, name: &str, options: &[&str]) -> Process {
+    fn helper(&self, name: &str, options: &[&str]) -> TestProcess {
         let secret = self.dir.path().join("secret");
         let mut helper = worker_command(&self.lender.address(), name, &ONE_SLOT);
-        Process::spawn(helper.args(options).arg("--secret-file").arg(secret))
+        TestProcess::spawn(helper.args(options).arg("--secret-file").arg(secret))
     }
 
-    /// It may race a guest at once, and so never be seen idle.
-    fn own_worker(&self) -> Process {
-        Process::spawn(&mut worker_command(&self.home.address(), "own", &ONE_SLOT))
+    /// Starts a local worker without waiting for it to be idle, because it may start a speculative attempt immediately.
+    fn own_worker(&self) -> TestProcess {
+        TestProcess::spawn(&mut worker_command(&self.home.address(), "own", &ONE_SLOT))
     }
 
     fn wait_running(&self, count: u64) {
@@ -48,9 +48,9 @@ impl Labs {
 
 #[test]
 #[ignore = "needs Landlock"]
-fn a_confined_speculative_attempt_ends_the_batch_with_only_its_own_files_and_lines() {
+fn a_sandboxed_speculative_attempt_ends_the_batch_with_only_its_own_files_and_lines() {
     for options in ["--attempts=2", "--checkpoint=state"] {
-        let labs = Labs::start();
+        let labs = SandboxedNeighbours::start();
         let _helper = labs.helper("helper", &[]);
         fs::write(labs.dir.path().join("data"), "").unwrap();
         let line =
@@ -68,10 +68,10 @@ fn a_confined_speculative_attempt_ends_the_batch_with_only_its_own_files_and_lin
 #[test]
 #[ignore = "needs Landlock"]
 fn a_speculative_attempt_gives_way_and_a_guest_with_a_network_gets_none() {
-    let labs = Labs::start();
+    let labs = SandboxedNeighbours::start();
     let home = &labs.home;
     let _open = labs.helper("open", &["--guest-network"]);
-    // As the older job, it would be raced first.
+    // This job is older, so it would be the first to get a speculative attempt.
     home.submit("shell", json!({"line": "test $ATTEMPT != 1 || sleep 1000"}));
     labs.wait_running(1);
     let _isolated = labs.helper("isolated", &[]);

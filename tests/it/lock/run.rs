@@ -1,4 +1,5 @@
-//! `node lock run` as real processes: one command at a time, whoever is killed, stopped or cut off.
+//! Tests that `node lock run` never runs two commands at once, even when processes are killed, suspended or
+//! partitioned.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,15 +13,15 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::group::Masters;
-use crate::support::process::{NodeProcess, Process, command, fails, run, succeeds};
+use crate::support::group::MasterGroup;
+use crate::support::process::{NodeProcess, TestProcess, command, fails, run, succeeds};
 use crate::support::terminal::Terminal;
-use crate::support::timeouts::{PATIENT, STEADY};
+use crate::support::timeouts::{NO_TIMEOUTS, STEADY};
 use crate::support::wait::sleep;
 use crate::support::{wait_for, wait_until, with};
 
-/// A command that writes a line every so often: when, by which fence, and that it is it. `$1`: the file, `$2`: what it
-/// does on TERM.
+/// A script that records its start and process id, and then keeps appending its fencing token and the time. `$1` is the
+/// file, and `$2` is the handler for TERM.
 const WRITER: &str = r#"
 trap "$2" TERM
 echo "$MUTIRAO_FENCE start $$" >> "$1"
@@ -30,14 +31,14 @@ while :; do
 done
 "#;
 
-/// Where the commands of one test write.
-struct Journal {
+/// The file to which the commands of one test write.
+struct WriterJournal {
     directory: TempDir,
 }
 
-impl Journal {
-    fn new() -> Journal {
-        Journal { directory: tempfile::tempdir().expect("a directory") }
+impl WriterJournal {
+    fn new() -> WriterJournal {
+        WriterJournal { directory: tempfile::tempdir().expect("a directory") }
     }
 
     fn path(&self) -> PathBuf {
@@ -50,26 +51,26 @@ impl Journal {
         whole.lines().map(|line| line.split(' ').map(str::to_owned).collect()).collect()
     }
 
-    /// The starts so far: fence, and number of the process.
+    /// The starts so far, as fencing token and process id.
     fn starts(&self) -> Vec<(u64, i32)> {
         let starts = self.lines().into_iter().filter(|line| line.len() == 3 && line[1] == "start");
         starts.map(|line| (line[0].parse().expect("a fence"), line[2].parse().expect("a process"))).collect()
     }
 
-    /// Waits until so many have started. Returns the last one.
+    /// Waits until `count` commands have started, and returns the last one.
     fn wait_starts(&self, count: usize) -> (u64, i32) {
         wait_for(&format!("start {count}"), || self.starts().get(count - 1).copied())
     }
 
-    /// Whether a command that has started still runs.
+    /// Whether any of the started commands is still running.
     fn has_running(&self) -> bool {
         self.starts().into_iter().any(|(_, process)| exists(process))
     }
 
-    /// Asserts that no two wrote at the same time, and that each fence is larger than the one before.
+    /// Asserts that no two commands wrote at the same time, and that the fencing tokens increase.
     fn assert_one_at_a_time(&self) {
         let mut spans: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
-        // One that was killed while it asked for the time wrote none.
+        // A command that was killed while it ran `date` wrote no timestamp.
         for line in self.lines().iter().filter(|line| line.len() == 2 && !line[1].is_empty()) {
             let fence: u64 = line[0].parse().expect("a fence");
             let at: u64 = line[1].parse().expect("a time");
@@ -86,13 +87,13 @@ impl Journal {
 }
 
 fn exists(process: i32) -> bool {
-    // One that has ended and was not reaped yet runs no more.
+    // A zombie process does not count as running.
     fs::read_to_string(format!("/proc/{process}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
-/// `node lock run` with these options and this command. Its lease lasts an hour unless the options set a time.
-fn elect(to: &str, options: &[&str], words: &[&str]) -> Process {
-    Process::spawn(&mut elect_command(to, options, words))
+/// Spawns `node lock run` with the given options and command. The lease TTL defaults to one hour.
+fn elect(to: &str, options: &[&str], words: &[&str]) -> TestProcess {
+    TestProcess::spawn(&mut elect_command(to, options, words))
 }
 
 fn elect_command(to: &str, options: &[&str], words: &[&str]) -> Command {
@@ -101,8 +102,8 @@ fn elect_command(to: &str, options: &[&str], words: &[&str]) -> Command {
     command(head.iter().chain(ttl).chain(options).chain(&["--"]).chain(words))
 }
 
-/// A candidate whose command writes into the journal.
-fn writer(to: &str, ttl: &str, journal: &Journal) -> Process {
+/// Spawns a lock contender whose command writes to the journal.
+fn writer(to: &str, ttl: &str, journal: &WriterJournal) -> TestProcess {
     let path = journal.path();
     elect(to, &["--ttl", ttl], &["sh", "-c", WRITER, "writer", path.to_str().expect("a path"), ":"])
 }
@@ -119,9 +120,9 @@ fn kill(process: u32, signal: Signal) {
     rustix::process::kill_process(pid, signal).expect("it can be signalled");
 }
 
-/// A master alone, which leads.
+/// Starts a single master, and waits until it is the leader.
 fn master() -> NodeProcess {
-    let node = NodeProcess::start(&PATIENT);
+    let node = NodeProcess::start(&NO_TIMEOUTS);
     wait_until("it to lead", || node.ask(r#"{"TASK":"ELECT"}"#)["STATE"] == "LEADER");
     node
 }
@@ -186,9 +187,9 @@ fn wrong_command_lines_are_refused_with_what_was_expected() {
 }
 
 #[test]
-fn signals_reach_the_command_and_end_who_waits() {
+fn signals_reach_the_command_and_end_a_waiter() {
     let node = master();
-    let journal = Journal::new();
+    let journal = WriterJournal::new();
     let script = r#"for s in INT TERM HUP QUIT USR1 USR2; do trap "echo $s; [ $s = TERM ] && exit 7" $s; done
         echo "$MUTIRAO_FENCE start $$" >> "$1"; while :; do sleep 0.02; done"#;
     let path = journal.path();
@@ -212,12 +213,11 @@ fn signals_reach_the_command_and_end_who_waits() {
 }
 
 #[test]
-fn one_of_three_runs_and_when_it_is_killed_another_does_and_nothing_of_the_first_is_left() {
-    let masters = Masters::started(3, &STEADY);
-    let journal = Journal::new();
+fn a_killed_holder_is_replaced_and_leaves_no_processes() {
+    let masters = MasterGroup::started(3, &STEADY);
+    let journal = WriterJournal::new();
     let children = journal.directory.path().join("children");
-    // A grandchild in a session of its own, one of them with nothing in its environment and without a parent; TERM is
-    // not heard.
+    // Start grandchildren in their own sessions, one of them orphaned and with an empty environment. TERM is ignored.
     let script = format!(
         r#"(setsid sh -c 'echo $$ >> {0}; exec sleep 1000' &)
            (env -i setsid /bin/sh -c 'echo $$ >> {0}; trap "" TERM; while :; do sleep 1000; done' &)
@@ -226,7 +226,7 @@ fn one_of_three_runs_and_when_it_is_killed_another_does_and_nothing_of_the_first
     );
     let path = journal.path();
     let words = ["sh", "-c", &script, "writer", path.to_str().unwrap(), ":"];
-    let mut candidates: Vec<Process> =
+    let mut candidates: Vec<TestProcess> =
         (0..3).map(|nth| elect(&masters.address(nth), &["--ttl", "1h", "--grace", "0.1"], &words)).collect();
     let (fence, first) = journal.wait_starts(1);
     let grandchildren = wait_for("two grandchildren", || {
@@ -234,7 +234,7 @@ fn one_of_three_runs_and_when_it_is_killed_another_does_and_nothing_of_the_first
         let found: Vec<i32> = text.lines().map(|line| line.parse().expect("a process")).collect();
         (found.len() == 2).then_some(found)
     });
-    let is_ancestor = |candidate: &Process| {
+    let is_ancestor = |candidate: &TestProcess| {
         let child = fs::read_to_string(format!("/proc/{0}/task/{0}/children", candidate.id())).unwrap_or_default();
         !child.trim().is_empty()
     };
@@ -243,7 +243,7 @@ fn one_of_three_runs_and_when_it_is_killed_another_does_and_nothing_of_the_first
     candidates[holder].kill();
     wait_until("nothing to be left", || !exists(first) && !grandchildren.iter().any(|process| exists(*process)));
     assert_eq!(journal.starts().len(), 1, "the others wait for the lease");
-    // This stands for the end of the hour.
+    // Simulate the expiry of the one-hour lease.
     let holder = &lease(masters.node(0))["HOLDER"];
     let release = json!({"TASK": "LEASE", "ACTION": "RELEASE", "NAME": "job", "HOLDER": holder, "FENCE": fence});
     assert_eq!(masters.ask(0, &release)["RESPONSE"], "OK");
@@ -252,9 +252,9 @@ fn one_of_three_runs_and_when_it_is_killed_another_does_and_nothing_of_the_first
 }
 
 #[test]
-fn without_its_guard_the_command_dies_and_is_started_again() {
+fn without_its_watchdog_the_command_dies_and_is_started_again() {
     let node = master();
-    let journal = Journal::new();
+    let journal = WriterJournal::new();
     let candidate = writer(&node.address(), "1h", &journal);
     let (_, first) = journal.wait_starts(1);
     kill(child_of(candidate.id()), Signal::KILL);
@@ -262,23 +262,23 @@ fn without_its_guard_the_command_dies_and_is_started_again() {
     journal.wait_starts(2);
     journal.assert_one_at_a_time();
     wait_until("it to name the cause", || candidate.stderr.text().contains("guard"));
-    // Without both, the system kills what is left.
+    // If both `node lock run` and its watchdog are killed, the kernel kills the command.
     let (_, second) = journal.wait_starts(2);
-    let guard = child_of(candidate.id());
+    let watchdog = child_of(candidate.id());
     candidate.signal(Signal::STOP);
-    kill(guard, Signal::KILL);
+    kill(watchdog, Signal::KILL);
     wait_until("the command to die", || !exists(second));
 }
 
 #[test]
 fn a_stopped_process_does_not_let_the_command_outlive_its_lease() {
     let node = master();
-    let journal = Journal::new();
+    let journal = WriterJournal::new();
     let stopped = writer(&node.address(), "1s", &journal);
     journal.wait_starts(1);
     stopped.signal(Signal::STOP);
     let next = writer(&node.address(), "1h", &journal);
-    // On a busy machine the first one may have lost its short lease before, and started more than once.
+    // On a busy machine the first candidate may have lost its short lease earlier, and started more than once.
     let is_of_next = |process: i32| {
         let environment = fs::read_to_string(format!("/proc/{process}/environ")).unwrap_or_default();
         environment.contains(&format!("-{}-", next.id()))
@@ -295,14 +295,14 @@ fn a_stopped_process_does_not_let_the_command_outlive_its_lease() {
 }
 
 #[test]
-fn a_stopped_guard_does_not_keep_the_command_alive_when_the_lease_is_lost() {
+fn a_stopped_watchdog_does_not_keep_the_command_alive_when_the_lease_is_lost() {
     let mut node = master();
-    let journal = Journal::new();
+    let journal = WriterJournal::new();
     let candidate = writer(&node.address(), "1s", &journal);
     wait_until("the guard of a running command to be stopped", || {
-        let guard = i32::try_from(child_of(candidate.id())).ok().and_then(rustix::process::Pid::from_raw);
-        // On a busy machine the short lease may be lost at any time, and then that guard is gone.
-        journal.has_running() && rustix::process::kill_process(guard.expect("a process"), Signal::STOP).is_ok()
+        let watchdog = i32::try_from(child_of(candidate.id())).ok().and_then(rustix::process::Pid::from_raw);
+        // On a busy machine the short lease may be lost at any time, and then that watchdog is gone.
+        journal.has_running() && rustix::process::kill_process(watchdog.expect("a process"), Signal::STOP).is_ok()
     });
     node.process.kill();
     wait_until("the command to be killed", || !journal.has_running());
@@ -320,16 +320,19 @@ fn a_hundred_elections_restart_nothing() {
     transfers(100);
 }
 
-/// `tests/slow/time_limits.rs` checks that a holder renews a short lease in time among such elections.
+/// Checks that `count` leadership transfers do not restart the command. `tests/slow/time_limits.rs` checks that a
+/// holder also renews a short lease in time.
 fn transfers(count: usize) {
-    let mut masters = Masters::started(3, &PATIENT);
-    let journal = Journal::new();
+    let mut masters = MasterGroup::started(3, &NO_TIMEOUTS);
+    let journal = WriterJournal::new();
     let leader = masters.wait_leader();
-    // It is told of one master only, and learns of the others.
+    // The candidate is given only one master, and discovers the others.
     let mut candidate = writer(&masters.address(leader), "1h", &journal);
     let (fence, process) = journal.wait_starts(1);
-    let term = |masters: &Masters, nth: usize| masters.ask(nth, &json!({"TASK": "ELECT"}))["TERM"].as_u64().unwrap();
-    // A slow leader may have been replaced by now, and handing over to its successor would need no election.
+    let term =
+        |masters: &MasterGroup, nth: usize| masters.ask(nth, &json!({"TASK": "ELECT"}))["TERM"].as_u64().unwrap();
+    // Look up the leader again: a slow one may have been replaced, and a transfer to the current leader would cause no
+    // election.
     let (first, before) = wait_for("a leader and its term", || {
         let before = term(&masters, leader);
         let current = masters.leader()?;
@@ -339,7 +342,7 @@ fn transfers(count: usize) {
     let renewal = json!({"TASK": "LEASE", "ACTION": "RENEW", "NAME": "job", "HOLDER": holder, "FENCE": fence});
     thread::scope(|scope| {
         let elections = scope.spawn(|| (1..=count).for_each(|step| masters.hand_over_to((first + step) % 3)));
-        // The holder has no reason to renew so long a lease yet, so the test does that in its name.
+        // The holder would not renew such a long lease yet, so renew it on the holder's behalf.
         for nth in (0..3).cycle().take_while(|_| !elections.is_finished()) {
             let renewed = masters.decide(nth, &renewal);
             assert_eq!((&renewed["RESPONSE"], &renewed["FENCE"]), (&json!("OK"), &json!(fence)), "{renewed}");
@@ -347,7 +350,7 @@ fn transfers(count: usize) {
         }
     });
     assert!(term(&masters, (first + count) % 3) >= before + count as u64, "there were as many elections");
-    // A leader dies and comes back. Then the one that it was told of dies.
+    // Kill and restart the leader. Then kill the master that the candidate was given.
     let second = masters.wait_leader();
     masters.kill(second);
     masters.wait_leader();
@@ -363,12 +366,12 @@ fn transfers(count: usize) {
     wait_until("the release at a master that it has learnt of", || leases() == json!([]));
 }
 
-/// `tests/slow/time_limits.rs` checks that this happens before the lease ends.
+/// `tests/slow/time_limits.rs` checks that the command is stopped before the lease expires.
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn without_a_majority_the_command_is_stopped_and_starts_again_when_it_is_back() {
-    let mut masters = Masters::started(3, &PATIENT);
-    let journal = Journal::new();
+    let mut masters = MasterGroup::started(3, &NO_TIMEOUTS);
+    let journal = WriterJournal::new();
     let addresses = (0..3).map(|nth| masters.address(nth)).collect::<Vec<_>>().join(",");
     let candidate = writer(&addresses, "1s", &journal);
     journal.wait_starts(1);
@@ -382,7 +385,7 @@ fn without_a_majority_the_command_is_stopped_and_starts_again_when_it_is_back() 
     journal.assert_one_at_a_time();
 }
 
-/// The lines of a timetable's runs: tick, fence.
+/// The recorded runs of a schedule, as tick and fencing token.
 fn ticks(path: &Path) -> Vec<(u64, u64)> {
     let text = fs::read_to_string(path).unwrap_or_default();
     let number = |word: Option<&str>| word.and_then(|word| word.parse::<u64>().ok()).expect("a number");
@@ -391,14 +394,14 @@ fn ticks(path: &Path) -> Vec<(u64, u64)> {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_timetable_runs_each_tick_once_whoever_fails() {
-    let masters = Masters::started(3, &STEADY);
-    let journal = Journal::new();
+fn a_schedule_runs_each_tick_once_whoever_fails() {
+    let masters = MasterGroup::started(3, &STEADY);
+    let journal = WriterJournal::new();
     let path = journal.path();
     let script = r#"echo "$MUTIRAO_TICK $MUTIRAO_FENCE $MUTIRAO_HOLDER" >> "$1"; exit 4"#;
     let words = ["sh", "-c", script, "tick", path.to_str().unwrap()];
     let options = ["--ttl", "3s", "--every", "1s"];
-    let mut candidates: Vec<Process> = (0..3).map(|nth| elect(&masters.address(nth), &options, &words)).collect();
+    let mut candidates: Vec<TestProcess> = (0..3).map(|nth| elect(&masters.address(nth), &options, &words)).collect();
     wait_until("two ticks", || ticks(&path).len() >= 2);
     let text = fs::read_to_string(&path).unwrap();
     let holder = candidates.iter().position(|it| text.contains(&format!("-{}-", it.id()))).unwrap();
@@ -407,7 +410,7 @@ fn a_timetable_runs_each_tick_once_whoever_fails() {
     let its_last = text.lines().rfind(|line| line.contains(&format!("-{}-", candidates[holder].id()))).unwrap();
     let fence: u64 = its_last.split(' ').nth(1).unwrap().parse().unwrap();
     wait_until("two ticks of another", || ticks(&path).iter().filter(|(_, it)| *it > fence).count() >= 2);
-    // The one that holds it now ends by its own word.
+    // The current holder now exits gracefully.
     let text = fs::read_to_string(&path).unwrap();
     let holder = candidates.iter().rposition(|it| text.contains(&format!("-{}-", it.id())) && exists(it.id() as i32));
     let holder = &mut candidates[holder.unwrap()];
@@ -426,7 +429,7 @@ fn a_timetable_runs_each_tick_once_whoever_fails() {
 fn missed_ticks_are_run_once_or_skipped() {
     let node = master();
     let now = || std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
-    // A tick of long ago was the last one that was claimed, under a lease of each name.
+    // For the lease of each name, the last claimed tick was long ago.
     let hour = now() / 3600 * 3600;
     for name in ["run", "skip"] {
         let acquire = json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": name, "HOLDER": "before"});
@@ -436,14 +439,14 @@ fn missed_ticks_are_run_once_or_skipped() {
             assert_eq!(node.ask(&request.to_string())["RESPONSE"], "OK", "{request}");
         }
     }
-    let journal = Journal::new();
+    let journal = WriterJournal::new();
     let path = journal.path();
     let timetable = |name: &str, missed: &str| {
         let script = r#"echo "$MUTIRAO_TICK $MUTIRAO_FENCE" >> "$1""#;
         let address = node.address();
         let args = ["elect", name, "--to", &address, "--every", "1h", "--missed", missed, "--"];
         let words = ["sh", "-c", script, "tick", path.to_str().unwrap()];
-        Process::spawn(&mut command(args.iter().chain(&words)))
+        TestProcess::spawn(&mut command(args.iter().chain(&words)))
     };
     let held = |name: &str| {
         let leases = node.ask(r#"{"TASK":"LEASE"}"#)["LEASES"].clone();
@@ -453,7 +456,7 @@ fn missed_ticks_are_run_once_or_skipped() {
     wait_until("it to hold the lease", || held("skip"));
     let runs = timetable("run", "run");
     wait_until("the missed one to be run", || !ticks(&path).is_empty());
-    // If an hour began a moment ago, it may have been one of both.
+    // If a new hour has only just begun, either of the two ticks may have run.
     let run: Vec<u64> = ticks(&path).into_iter().map(|(tick, _)| tick).collect();
     assert!(run == [hour] || now() / 3600 * 3600 != hour, "{run:?}");
     skips.signal(Signal::INT);
@@ -463,7 +466,7 @@ fn missed_ticks_are_run_once_or_skipped() {
 }
 
 #[test]
-fn a_timetable_that_waits_for_the_run_of_a_wrong_clock_goes_on_once_it_is_reset() {
+fn a_schedule_blocked_by_a_tick_from_a_wrong_clock_resumes_once_it_is_reset() {
     let node = master();
     let unix = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
     let request = |action: &str, more: Value| {
@@ -475,7 +478,7 @@ fn a_timetable_that_waits_for_the_run_of_a_wrong_clock_goes_on_once_it_is_reset(
     request("RELEASE", json!({"FENCE": fence}));
     let address = node.address();
     let args = ["elect", "report", "--to", &address, "--ttl", "1s", "--every", "1s", "--", "echo", "it runs"];
-    let timetable = Process::spawn(&mut command(args));
+    let timetable = TestProcess::spawn(&mut command(args));
     wait_until("it to wait", || timetable.stderr.text().contains("ahead of this one; waiting until then"));
     succeeds(&mut command(["lease", "reset", "report", "--to", &address]));
     wait_until("it to go on", || timetable.stdout.text().contains("it runs"));
@@ -497,13 +500,13 @@ fn on_a_terminal_the_command_reads_and_what_is_typed_reaches_it_once() {
     assert_eq!(terminal.wait().code(), Some(131));
 }
 
-/// Root without the capability to signal other users is in the place of a user whose command runs `sudo`.
+/// Root without the capability to signal other users stands in for a user whose command runs `sudo`.
 #[test]
 #[ignore = "needs root and setpriv"]
 fn a_command_that_becomes_another_user_keeps_the_lease_until_it_has_ended() {
     let drop_kill = ["setpriv", "--bounding-set", "-kill", "--inh-caps", "-kill"];
     let node = master();
-    let journal = Journal::new();
+    let journal = WriterJournal::new();
     let path = journal.path();
     let script = r#"echo "$MUTIRAO_FENCE start $$" >> "$1"; setpriv --reuid 12345 sleep 4; true"#;
     let inner = elect_command(&node.address(), &["--ttl", "1s"], &["sh", "-c", script, "job", path.to_str().unwrap()]);
@@ -511,15 +514,19 @@ fn a_command_that_becomes_another_user_keeps_the_lease_until_it_has_ended() {
     let program = outer.get_program().to_owned();
     outer = Command::new(drop_kill[0]);
     outer.args(&drop_kill[1..]).arg(program).args(inner.get_args());
-    let mut first = Process::spawn(&mut outer);
+    let mut first = TestProcess::spawn(&mut outer);
     journal.wait_starts(1);
     wait_until("a warning", || first.stderr.text().contains("warning: `setpriv` runs the command as another user"));
     wait_until("its process to be named", || first.stderr.text().contains("cannot be stopped"));
-    let begun = Instant::now();
+    let started = Instant::now();
     let second = writer(&node.address(), "1s", &journal);
     first.signal(Signal::TERM);
     journal.wait_starts(2);
-    assert!(begun.elapsed() > Duration::from_millis(1500), "the next one started while it ran: {:?}", begun.elapsed());
+    assert!(
+        started.elapsed() > Duration::from_millis(1500),
+        "the next one started while it ran: {:?}",
+        started.elapsed()
+    );
     assert_eq!(first.wait().0.code(), Some(143));
     drop(second);
 }

@@ -1,4 +1,5 @@
-//! `node lock run` with a time limit, `node schedule run` with a calendar, and what `node schedule ls` shows of them.
+//! Tests `node lock run` with a time limit, `node schedule run` with calendar schedules, and the output of
+//! `node schedule ls`.
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -6,17 +7,17 @@ use mutirao::TokenRole;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::support::group::Masters;
-use crate::support::keys::Keys;
-use crate::support::process::{Process, command, run};
-use crate::support::timeouts::{PATIENT, STEADY};
+use crate::support::group::MasterGroup;
+use crate::support::keys::TestSecret;
+use crate::support::process::{TestProcess, command, run};
+use crate::support::timeouts::{NO_TIMEOUTS, STEADY};
 use crate::support::{NodeProcess, wait_for, wait_until};
 
 fn elect(to: &str, options: &[&str], script: &str) -> std::process::Command {
     command([&["elect", "job", "--to", to], options, &["--", "sh", "-c", script]].concat())
 }
 
-/// The only lease, once `wanted` is true of it.
+/// Waits until the only listed lease satisfies `wanted`, and returns it.
 fn listed(to: &[&str], wanted: impl Fn(&Value) -> bool) -> Value {
     wait_for("the lease to be listed", || {
         let answer: Value =
@@ -32,22 +33,25 @@ fn unix() -> u64 {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_waiter_gives_up_at_its_limit_and_never_gets_the_lock_afterwards() {
-    let masters = Masters::started(3, &STEADY);
+    let masters = MasterGroup::started(3, &STEADY);
     let leader = masters.wait_leader();
-    let mut holder =
-        Process::spawn(&mut elect(&masters.address(0), &["--ttl", "1h", "--wait", "1m"], "echo held; exec sleep 600"));
+    let mut holder = TestProcess::spawn(&mut elect(
+        &masters.address(0),
+        &["--ttl", "1h", "--wait", "1m"],
+        "echo held; exec sleep 600",
+    ));
     wait_until("the lock to be held", || holder.stdout.text().contains("held"));
     for (nth, wait) in [(leader, 0), (leader, 200), ((leader + 1) % 3, 200)] {
-        // A grant to this process would block the last waiter for an hour.
-        let begun = Instant::now();
+        // If this process were wrongly granted the lock, the last waiter would be blocked for an hour.
+        let started = Instant::now();
         let options = ["--ttl", "1h", "--wait", &format!("{wait}ms")];
         let output = elect(&masters.address(nth), &options, "echo ran").output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!((output.status.code(), output.stdout.len()), (Some(75), 0), "{said}");
-        assert!(said.contains("not obtained") && said.contains("is held by"), "{said}");
-        assert!(begun.elapsed() + Duration::from_millis(2) >= Duration::from_millis(wait));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!((output.status.code(), output.stdout.len()), (Some(75), 0), "{stderr}");
+        assert!(stderr.contains("not obtained") && stderr.contains("is held by"), "{stderr}");
+        assert!(started.elapsed() + Duration::from_millis(2) >= Duration::from_millis(wait));
     }
-    let mut last = Process::spawn(&mut elect(&masters.address(1), &["--wait", "1m"], "exit 3"));
+    let mut last = TestProcess::spawn(&mut elect(&masters.address(1), &["--wait", "1m"], "exit 3"));
     wait_until("it to wait", || last.stderr.text().contains("waiting"));
     holder.signal(Signal::TERM);
     assert_eq!((holder.wait().0.code(), last.wait().0.code()), (Some(143), Some(3)));
@@ -56,9 +60,10 @@ fn a_waiter_gives_up_at_its_limit_and_never_gets_the_lock_afterwards() {
 
 #[test]
 fn a_missed_time_of_day_runs_once_and_its_result_outlives_holder_and_master() {
-    let mut masters = Masters::started(1, &PATIENT);
+    let mut masters = MasterGroup::started(1, &NO_TIMEOUTS);
     masters.wait_leader();
-    // India has no clock changes, and is 5:30 ahead. The run was due an hour ago, and the last one three days before.
+    // India is at UTC+5:30 and has no daylight saving time. The run was due an hour ago, and the previous one was three
+    // days earlier.
     let due = unix() / 60 * 60 - 3600;
     let local = (due + 19_800) % 86_400 / 60;
     let at = format!("{:02}:{:02}", local / 60, local % 60);
@@ -70,7 +75,8 @@ fn a_missed_time_of_day_runs_once_and_its_result_outlives_holder_and_master() {
         assert_eq!(masters.ask(0, &request)["RESPONSE"], "OK");
     }
     let to = masters.address(0);
-    let mut first = Process::spawn(elect(&to, &["--at", &at], "echo $MUTIRAO_TICK; exit 4").env("TZ", "Asia/Kolkata"));
+    let mut first =
+        TestProcess::spawn(elect(&to, &["--at", &at], "echo $MUTIRAO_TICK; exit 4").env("TZ", "Asia/Kolkata"));
     let lease = listed(&[&to], |lease| lease["LAST_RUN"]["EXIT"] == 4 && lease["NEXT_RUN"] == due + 86_400);
     assert_eq!((&lease["SCHEDULE"], &lease["LAST_RUN"]["TICK"]), (&json!(format!("{at} Asia/Kolkata")), &json!(due)));
     let table = command(["lease", "ls", "--to", &to]).env("TZ", "Asia/Kolkata").output().unwrap().stdout;
@@ -85,19 +91,19 @@ fn a_missed_time_of_day_runs_once_and_its_result_outlives_holder_and_master() {
     masters.start(0);
     let free = listed(&[&to], |lease| lease["SCHEDULE"].is_string());
     assert_eq!((&free["LAST_RUN"], &free["NEXT_RUN"]), (&lease["LAST_RUN"], &Value::Null));
-    let second = Process::spawn(&mut elect(&to, &["--at", &at, "--zone", "UTC", "--missed", "skip"], "true"));
+    let second = TestProcess::spawn(&mut elect(&to, &["--at", &at, "--zone", "UTC", "--missed", "skip"], "true"));
     wait_until("the other zone to be reported", || second.stderr.text().contains("previous holder had"));
     assert_eq!(listed(&[&to], |lease| lease["NEXT_RUN"].is_u64())["LAST_RUN"], lease["LAST_RUN"]);
 }
 
 #[test]
 fn a_client_token_runs_a_cron_expression_and_a_killed_holder_leaves_the_result_unknown() {
-    let keys = Keys::new();
-    let node = NodeProcess::start(&[&PATIENT[..], &["--secret-file", &keys.path]].concat());
+    let keys = TestSecret::new();
+    let node = NodeProcess::start(&[&NO_TIMEOUTS[..], &["--secret-file", &keys.path]].concat());
     let to = node.address();
     let token = keys.file("token", &keys.token(TokenRole::Client, &[]));
     let options = ["--token-file", &token, "--ttl", "2s", "--cron", "*/2 * * * * *"];
-    let mut holder = Process::spawn(&mut elect(&to, &options, "exec sleep 600"));
+    let mut holder = TestProcess::spawn(&mut elect(&to, &options, "exec sleep 600"));
     let to = [to.as_str(), "--token-file", &token];
     let run = listed(&to, |lease| lease["LAST_RUN"]["STARTED"].is_u64())["LAST_RUN"].clone();
     let tick = run["TICK"].as_u64().unwrap();
@@ -109,7 +115,7 @@ fn a_client_token_runs_a_cron_expression_and_a_killed_holder_leaves_the_result_u
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn wrong_schedules_are_refused_with_their_cause() {
-    let node = NodeProcess::start(&PATIENT);
+    let node = NodeProcess::start(&NO_TIMEOUTS);
     for (options, expected) in [
         (&["--at", "25:00", "--zone", "UTC"][..], "--at `25:00`: expected a time"),
         (&["--cron", "* * *", "--zone", "UTC"], "number of fields"),
@@ -121,7 +127,7 @@ fn wrong_schedules_are_refused_with_their_cause() {
         (&["--at", "02:30", "--every", "1h"], "cannot be used with"),
         (&["--at", "02:30", "--wait", "1"], "cannot be used with"),
     ] {
-        let mut process = Process::spawn(elect(&node.address(), options, "true").env("TZ", "Nowhere/Town"));
+        let mut process = TestProcess::spawn(elect(&node.address(), options, "true").env("TZ", "Nowhere/Town"));
         assert_eq!(process.wait().0.code(), Some(2), "{options:?}");
         wait_until(expected, || process.stderr.text().contains(expected));
     }

@@ -1,23 +1,23 @@
-//! Workers whose owner is gone, as real processes: they go on elsewhere, are adopted by the word of the ledger, and do
-//! not move back.
+//! Workers whose home master is gone, as real processes: they continue at another master, are adopted through the
+//! ledger, and do not move back.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use crate::support::farm::worker_command;
-use crate::support::group::Masters;
-use crate::support::process::Process;
+use crate::support::group::MasterGroup;
+use crate::support::process::TestProcess;
 use crate::support::wait::wait_within;
 use crate::support::{wait_for, wait_until};
 
-/// An owner counts as gone for good after three seconds.
+/// Options under which a worker's home master is considered permanently gone after three seconds.
 const OPTIONS: [&str; 6] = ["--interval", "0.2", "--timeout", "2.9", "--forget-owner", "3"];
 
-fn join(masters: &Masters, nth: usize, name: &str, options: &[&str]) -> Process {
+fn join(masters: &MasterGroup, nth: usize, name: &str, options: &[&str]) -> TestProcess {
     let quick = ["--interval", "0.2", "--timeout", "1"];
     let all: Vec<&str> = quick.iter().chain(options).copied().collect();
-    let process = Process::spawn(&mut worker_command(&masters.address(nth), name, &all));
+    let process = TestProcess::spawn(&mut worker_command(&masters.address(nth), name, &all));
     wait_until(&format!("{name} to be at home at m{nth}"), || {
         masters.node(nth).worker(name).is_some_and(|worker| worker["STATUS"] == "IDLE" && worker["OWNER"].is_null())
     });
@@ -27,29 +27,29 @@ fn join(masters: &Masters, nth: usize, name: &str, options: &[&str]) -> Process 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn orphans_spread_over_the_masters_that_adopt_them_and_do_not_move_back() {
-    let mut masters = Masters::started(3, &OPTIONS);
+    let mut masters = MasterGroup::started(3, &OPTIONS);
     let names = ["w1", "w2", "w3", "w4"];
-    let workers: Vec<Process> = names.iter().map(|name| join(&masters, 0, name, &[])).collect();
+    let workers: Vec<TestProcess> = names.iter().map(|name| join(&masters, 0, name, &[])).collect();
     let owner = masters.node(0).server_id();
     masters.kill(0);
-    // Guests first, that say whose they are and already work.
+    // At first the workers are only guests: they name their owner, but already work.
     for name in names {
         let guest = wait_for("the worker to be elsewhere", || (1..3).find_map(|nth| masters.node(nth).worker(name)));
         assert!(guest["OWNER"] == owner.as_str() || guest["OWNER"].is_null(), "{guest}");
     }
-    let own = |masters: &Masters, nth: usize| {
+    let own = |masters: &MasterGroup, nth: usize| {
         names.into_iter().filter(|name| masters.node(nth).worker(name).is_some_and(|it| it["OWNER"].is_null())).count()
     };
     wait_until("each of the two to adopt two", || own(&masters, 1) == 2 && own(&masters, 2) == 2);
     let ledger = masters.ask(1, &json!({"TASK": "AGREE"})).to_string();
     assert!(ledger.contains("adopts the worker"), "{ledger}");
-    // Where the workers were guests depends on which master answered them first. Their new owners decide in any case.
+    // Each worker first went to whichever master answered first, but it must end up at the one that adopted it.
     for nth in [1, 2] {
         let decisions = masters.ask(nth, &json!({"TASK": "WHY"}))["DECISIONS"].to_string();
         let adopted = format!("of {owner} belongs to {} now, generation 1", masters.node(nth).server_id());
         assert_eq!(decisions.matches(&adopted).count(), 2, "{decisions}");
     }
-    // The owner is back: it reads the ledger, and its workers are others' now.
+    // The owner comes back, and learns from the ledger that its workers now belong to other masters.
     masters.start(0);
     wait_until("the first to follow", || masters.ask(0, &json!({"TASK": "ELECT"}))["QUORUM"] == true);
     let sleep = json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": {"ms": 10}, "WAIT_MS": 20_000});
@@ -62,15 +62,15 @@ fn orphans_spread_over_the_masters_that_adopt_them_and_do_not_move_back() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_worker_that_was_started_anew_at_its_former_owner_is_sent_to_who_adopted_it() {
-    let mut masters = Masters::started(3, &OPTIONS);
+fn a_worker_restarted_at_its_former_owner_is_sent_to_its_adopter() {
+    let mut masters = MasterGroup::started(3, &OPTIONS);
     let state = tempfile::tempdir().expect("a directory");
     let data = state.path().to_str().expect("plain letters");
-    let start = |masters: &Masters| {
+    let start = |masters: &MasterGroup| {
         let quick = ["--interval", "0.2", "--timeout", "1", "--name", "w1", "--port", "0", "--data-dir", data];
         let master = masters.address(0);
         let all: Vec<&str> = ["worker", "--master", master.as_str()].into_iter().chain(quick).collect();
-        Process::spawn(&mut crate::support::process::command(all))
+        TestProcess::spawn(&mut crate::support::process::command(all))
     };
     let mut process = start(&masters);
     wait_until("w1 to be at home", || masters.node(0).worker("w1").is_some());
@@ -90,7 +90,7 @@ fn a_worker_that_was_started_anew_at_its_former_owner_is_sent_to_who_adopted_it(
 
 #[test]
 fn an_owner_that_is_back_in_time_has_its_workers_again() {
-    let mut masters = Masters::new(3, &["--interval", "0.2", "--timeout", "1", "--forget-owner", "600"]);
+    let mut masters = MasterGroup::new(3, &["--interval", "0.2", "--timeout", "1", "--forget-owner", "600"]);
     (0..3).for_each(|nth| masters.start(nth));
     masters.wait_voters(3);
     let _worker = join(&masters, 0, "w1", &[]);
@@ -104,7 +104,7 @@ fn an_owner_that_is_back_in_time_has_its_workers_again() {
     assert!(!ledger.contains("adopts"), "{ledger}");
 }
 
-/// Masters that lend, in a group of three with leases of two seconds.
+/// Options for a group of three lending masters, with two-second leases.
 const LENDING: [&str; 20] = [
     "--interval",
     "0.2",
@@ -128,21 +128,21 @@ const LENDING: [&str; 20] = [
     "0",
 ];
 
-/// Three masters, of which the one that has w1 lends it to the one that has a1 and many jobs. `leader`: who of the two
-/// leads.
-fn lent(leader: Side) -> (Masters, [usize; 3], [Process; 2], Vec<String>) {
+/// Starts three masters. The owner of w1 lends it to the master that has a1 and many jobs. `leader` says which of those
+/// two leads the group.
+fn lent(leader: LeadingSide) -> (MasterGroup, [usize; 3], [TestProcess; 2], Vec<String>) {
     let options: Vec<&str> = LENDING.iter().chain(&["--keep", "0"]).copied().collect();
-    let masters = Masters::started(3, &options);
+    let masters = MasterGroup::started(3, &options);
     let first = masters.wait_leader();
     let second = (first + 1) % 3;
     let third = (first + 2) % 3;
     let (owner, borrower) = match leader {
-        Side::Owner => (first, second),
-        Side::Borrower => (second, first),
+        LeadingSide::Owner => (first, second),
+        LeadingSide::Borrower => (second, first),
     };
     let workers = [join(&masters, owner, "w1", &["--slots", "1"]), join(&masters, borrower, "a1", &["--slots", "1"])];
     let sleep = json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": {"ms": 100}});
-    // All at once: one by one, a slow machine submits them no faster than they are done.
+    // Submit all jobs at once. One by one, a slow machine would submit them no faster than they finish.
     let mut client = masters.node(borrower).client();
     client.send(format!("{sleep}\n").repeat(150).as_bytes()).expect("the master reads");
     let jobs = (0..150).map(|_| {
@@ -157,17 +157,17 @@ fn lent(leader: Side) -> (Masters, [usize; 3], [Process; 2], Vec<String>) {
     (masters, [owner, borrower, third], workers, jobs)
 }
 
-/// Who leads the group when its worker is lent.
+/// Which side of the loan is the group's leader.
 #[derive(Clone, Copy)]
-enum Side {
+enum LeadingSide {
     Owner,
     Borrower,
 }
 
 /// Waits until these jobs of a master are OK.
-fn wait_until_ok(masters: &Masters, nth: usize, jobs: &[String]) {
+fn wait_until_ok(masters: &MasterGroup, nth: usize, jobs: &[String]) {
     for job in jobs {
-        // A job that is tried again waits behind all others.
+        // Allow extra time, because a retried job goes to the back of the queue.
         wait_within(Duration::from_secs(90), &format!("{job} to be OK"), || {
             let result = masters.ask(nth, &json!({"TASK": "RESULT", "JOB_ID": job, "WAIT_MS": 1000}));
             (result["STATUS"] == "OK").then_some(())
@@ -175,15 +175,15 @@ fn wait_until_ok(masters: &Masters, nth: usize, jobs: &[String]) {
     }
 }
 
-/// Loans that the ledger of this master holds.
-fn open_loans(masters: &Masters, nth: usize) -> Vec<Value> {
+/// The loans that master `nth` lists as not ended.
+fn open_loans(masters: &MasterGroup, nth: usize) -> Vec<Value> {
     masters.node(nth).list("LOANS").into_iter().filter(|loan| loan["STATUS"] != "ENDED").collect()
 }
 
 #[test]
 #[ignore = "slow: runs 150 jobs in a group"]
 fn a_lent_worker_whose_owner_leads_and_dies_serves_out_its_lease_is_adopted_and_stays() {
-    let (mut masters, [owner, borrower, third], workers, jobs) = lent(Side::Owner);
+    let (mut masters, [owner, borrower, third], workers, jobs) = lent(LeadingSide::Owner);
     masters.kill(owner);
     let adopter = wait_for("w1 to be adopted", || {
         [borrower, third]
@@ -193,7 +193,7 @@ fn a_lent_worker_whose_owner_leads_and_dies_serves_out_its_lease_is_adopted_and_
     masters.start(owner);
     wait_until("the owner to follow", || masters.ask(owner, &json!({"TASK": "ELECT"}))["QUORUM"] == true);
     wait_until_ok(&masters, borrower, &jobs);
-    // It may be lent anew by who has adopted it; its first owner has lost it for good.
+    // The adopter may lend the worker again. Its first owner has lost it for good.
     wait_until("all loans to be over", || {
         [owner, borrower, third].iter().all(|nth| open_loans(&masters, *nth).is_empty())
     });
@@ -207,8 +207,8 @@ fn a_lent_worker_whose_owner_leads_and_dies_serves_out_its_lease_is_adopted_and_
 
 #[test]
 #[ignore = "slow: runs 150 jobs in a group"]
-fn when_a_borrower_dies_that_leads_its_guest_goes_home_and_the_others_note_the_end() {
-    let (mut masters, [owner, borrower, third], workers, jobs) = lent(Side::Borrower);
+fn when_a_leading_borrower_dies_the_worker_returns_and_the_loan_is_closed() {
+    let (mut masters, [owner, borrower, third], workers, jobs) = lent(LeadingSide::Borrower);
     masters.kill(borrower);
     wait_until("w1 to be at home", || {
         masters.node(owner).worker("w1").is_some_and(|it| it["OWNER"].is_null() && it["STATUS"] == "IDLE")

@@ -1,4 +1,5 @@
-//! Masters that agree, as real processes: a leader in every start order, crashes, lost majorities, changes of members.
+//! Consensus between real masters: electing a leader in every start order, crashes, lost majorities and membership
+//! changes.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Shutdown, TcpStream};
@@ -6,16 +7,16 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::support::group::Masters;
-use crate::support::process::{NodeProcess, Process, command, run, succeeds};
-use crate::support::timeouts::{PATIENT, QUICK, STEADY};
+use crate::support::group::MasterGroup;
+use crate::support::process::{NodeProcess, TestProcess, command, run, succeeds};
+use crate::support::timeouts::{NO_TIMEOUTS, QUICK, STEADY};
 use crate::support::{DEADLINE, wait_for, wait_until};
 
 const HOUR_MS: u64 = 3_600_000;
 
 #[test]
 fn another_leads_when_the_leader_dies_and_it_follows_when_it_is_back() {
-    let mut masters = Masters::started(3, &PATIENT);
+    let mut masters = MasterGroup::started(3, &NO_TIMEOUTS);
     let first = masters.wait_leader();
     masters.kill(first);
     let second = masters.wait_leader();
@@ -32,7 +33,7 @@ fn another_leads_when_the_leader_dies_and_it_follows_when_it_is_back() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn two_masters_form_a_group_and_one_alone_says_why_it_cannot_decide() {
-    let mut masters = Masters::started(2, &PATIENT);
+    let mut masters = MasterGroup::started(2, &NO_TIMEOUTS);
     masters.kill(1);
     let refused = wait_for("NO_QUORUM", || {
         let answer = masters.ask(0, &json!({"TASK": "SETTINGS", "NAME": "capacity", "VALUE": 7}));
@@ -42,16 +43,16 @@ fn two_masters_form_a_group_and_one_alone_says_why_it_cannot_decide() {
     assert!(detail.contains("m1") && detail.contains("two cannot decide alone"), "{detail}");
     let ways_out = ["Start them again", "`node member recover --to 127.0.0.1:"];
     assert!(ways_out.iter().all(|way| detail.contains(way)), "{detail}");
-    let told =
+    let reported =
         || masters.node(0).process.stderr.lines().into_iter().filter(|line| line.contains("member recover")).count();
-    wait_until("the log to explain it", || told() > 0);
+    wait_until("the log to explain it", || reported() > 0);
     assert_eq!(refused["RETRY"], true);
     let elect = masters.ask(0, &json!({"TASK": "ELECT"}));
     assert_eq!(elect["QUORUM"], false, "{elect}");
-    // Everything that needs no agreement goes on.
+    // Everything that needs no consensus keeps working.
     let job = masters.ask(0, &json!({"TASK": "SUBMIT", "SERVICE": "sleep"}));
     assert_eq!(job["RESPONSE"], "OK", "{job}");
-    assert_eq!(told(), 1, "the log explains it once");
+    assert_eq!(reported(), 1, "the log explains it once");
     masters.start(1);
     masters.wait_leader();
     assert_eq!(masters.set(0, "capacity", 7)["RESPONSE"], "OK");
@@ -59,10 +60,10 @@ fn two_masters_form_a_group_and_one_alone_says_why_it_cannot_decide() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn one_of_two_masters_that_only_watch_each_other_goes_on_alone_later() {
+fn one_of_two_masters_that_only_watch_each_other_later_continues_alone() {
     for alone in 0..2 {
-        let mut masters = Masters::started(2, &[&QUICK[..], &["--log-level", "info"]].concat());
-        // A master gives up the pair only if its disk says that it is a voter.
+        let mut masters = MasterGroup::started(2, &[&QUICK[..], &["--log-level", "info"]].concat());
+        // A master only abandons its group of two if its stored state says that it is a voter.
         for nth in 0..2 {
             masters.wait_until_commit_is_stored(nth);
         }
@@ -104,7 +105,7 @@ fn a_master_alone_leads_at_once_and_agrees_with_itself() {
 
 #[test]
 fn a_setting_holds_at_every_master_whoever_was_asked() {
-    let masters = Masters::started(3, &STEADY);
+    let masters = MasterGroup::started(3, &STEADY);
     for (nth, value) in [(0, 11), (1, 12), (2, 13)] {
         assert_eq!(masters.set(nth, "capacity", value)["RESPONSE"], "OK");
         for other in 0..3 {
@@ -118,7 +119,7 @@ fn a_setting_holds_at_every_master_whoever_was_asked() {
 
 #[test]
 fn a_lease_is_held_by_one_expires_when_nobody_renews_it_and_its_fence_grows() {
-    let masters = Masters::started(3, &STEADY);
+    let masters = MasterGroup::started(3, &STEADY);
     let acquire = |nth: usize, holder: &str, ttl: u64, wait: u64| {
         let request = json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": "backup", "HOLDER": holder, "TTL_MS": ttl, "WAIT_MS": wait});
         masters.ask(nth, &request)
@@ -133,11 +134,11 @@ fn a_lease_is_held_by_one_expires_when_nobody_renews_it_and_its_fence_grows() {
         let answer = as_a(nth, action, lasting);
         assert_eq!(answer["RESPONSE"], "OK", "{answer}");
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     let fence = acquire(0, "a", 1000, 0)["FENCE"].as_u64().unwrap();
     let second = acquire(2, "b", HOUR_MS, 15_000);
     assert_eq!(second["RESPONSE"], "OK", "{second}");
-    assert!(begun.elapsed() >= Duration::from_secs(1), "not before the time of the first is over");
+    assert!(started.elapsed() >= Duration::from_secs(1), "not before the time of the first is over");
     assert!(second["FENCE"].as_u64().unwrap() > fence);
     let over = as_a(0, "RENEW", fence);
     assert_eq!((&over["ERROR"], &over["RETRY"]), (&json!("OVER"), &json!(false)), "{over}");
@@ -148,7 +149,7 @@ fn a_lease_is_held_by_one_expires_when_nobody_renews_it_and_its_fence_grows() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_lease_outlives_the_leader_that_granted_it() {
-    let mut masters = Masters::started(3, &PATIENT);
+    let mut masters = MasterGroup::started(3, &NO_TIMEOUTS);
     let leader = masters.wait_leader();
     let granted = masters
         .decide(leader, &json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": "x", "HOLDER": "a", "TTL_MS": HOUR_MS}));
@@ -162,25 +163,26 @@ fn a_lease_outlives_the_leader_that_granted_it() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_master_joins_later_by_any_member_and_leaves_by_its_own_word() {
-    let masters = Masters::started(2, &PATIENT);
+fn a_master_joins_later_through_any_member_and_leaves_at_its_own_request() {
+    let masters = MasterGroup::started(2, &NO_TIMEOUTS);
     let state = tempfile::tempdir().unwrap();
     let peer = masters.address(1);
     let options = ["--name", "late", "--peer", &peer, "--data-dir", state.path().to_str().unwrap()];
-    let late = NodeProcess::start(&[&options[..], &PATIENT[..]].concat());
+    let late = NodeProcess::start(&[&options[..], &NO_TIMEOUTS[..]].concat());
     masters.wait_voters(3);
     succeeds(&mut command(["leave", "--to", &late.address()]));
     masters.wait_voters(2);
     wait_until("it to have no group", || late.ask(r#"{"TASK":"ELECT"}"#)["STATE"] == "NONE");
-    // It is not taken in again by itself, though its peers are in the group; by the operator's word it is.
+    // The master is not readmitted automatically, although its peers are in the group. An operator's command readmits
+    // it.
     succeeds(&mut command(["join", &masters.address(0), "--to", &late.address()]));
     masters.wait_voters(3);
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_goodbye_does_not_remove_a_member_and_an_operator_does() {
-    let mut masters = Masters::started(3, &PATIENT);
+fn only_an_operator_removes_a_member_that_has_shut_down() {
+    let mut masters = MasterGroup::started(3, &NO_TIMEOUTS);
     let leader = masters.wait_leader();
     let gone = (leader + 1) % 3;
     masters.node(gone).process.signal(rustix::process::Signal::TERM);
@@ -193,7 +195,7 @@ fn a_goodbye_does_not_remove_a_member_and_an_operator_does() {
     let name = format!("m{gone}");
     succeeds(&mut command(["remove", name.as_str(), "--to", &masters.address(leader)]));
     masters.wait_voters(2);
-    // It is told so when it is back, and joins anew.
+    // When the removed master comes back, it learns of its removal and joins as a new member.
     masters.start(gone);
     masters.wait_voters(3);
 }
@@ -201,7 +203,7 @@ fn a_goodbye_does_not_remove_a_member_and_an_operator_does() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn the_leadership_is_handed_over_on_request() {
-    let masters = Masters::started(3, &STEADY);
+    let masters = MasterGroup::started(3, &STEADY);
     let leader = masters.wait_leader();
     let heir = (leader + 1) % 3;
     let name = format!("m{heir}");
@@ -212,7 +214,7 @@ fn the_leadership_is_handed_over_on_request() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_master_that_lost_its_state_is_another_member_and_replaces_itself() {
-    let mut masters = Masters::started(3, &PATIENT);
+    let mut masters = MasterGroup::started(3, &NO_TIMEOUTS);
     let lost = (masters.wait_leader() + 1) % 3;
     masters.kill(lost);
     masters.discard(lost);
@@ -227,8 +229,8 @@ fn a_master_that_lost_its_state_is_another_member_and_replaces_itself() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn the_last_resort_is_confirmed_and_goes_on_with_the_ledger() {
-    let mut masters = Masters::started(3, &PATIENT);
+fn forced_recovery_needs_confirmation_and_keeps_the_ledger() {
+    let mut masters = MasterGroup::started(3, &NO_TIMEOUTS);
     assert_eq!(masters.set(0, "capacity", 44)["RESPONSE"], "OK");
     wait_until("all to have it", || masters.ask(0, &json!({"TASK": "LOAD"}))["CAPACITY"] == 44);
     let sound = run(["recover", "--to", &masters.address(0)]);
@@ -246,10 +248,10 @@ fn the_last_resort_is_confirmed_and_goes_on_with_the_ledger() {
 }
 
 #[test]
-fn members_of_other_groups_and_strangers_are_refused() {
-    let masters = Masters::started(2, &STEADY);
+fn members_of_other_groups_and_unknown_nodes_are_refused() {
+    let masters = MasterGroup::started(2, &STEADY);
     let before = masters.ask(0, &json!({"TASK": "ELECT"}));
-    // Everything fits but the proof of the key: the group, and both numbers.
+    // The group id and both member numbers are correct. Only the proof of the key is missing.
     let to = before["RAFT_ID"].as_u64().unwrap();
     let elect = json!({"TASK": "ELECT", "KIND": "VOTE", "GROUP_ID": before["GROUP_ID"], "FROM": 3 - to, "TO": to, "TERM": 99,
         "LAST_LOG_INDEX": 1_000_000, "LAST_LOG_TERM": 98, "COMMIT_INDEX": 0, "COMMIT_TERM": 0, "TRANSFER": true});
@@ -261,9 +263,9 @@ fn members_of_other_groups_and_strangers_are_refused() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn one_id_at_two_addresses_has_no_vote_until_one_of_the_two_stops() {
-    let mut masters = Masters::started(3, &QUICK);
+    let mut masters = MasterGroup::started(3, &QUICK);
     masters.kill(2);
-    let mut twin = masters.twin(2);
+    let mut twin = masters.start_clone(2);
     masters.start(2);
     let reason = |node: &NodeProcess| {
         let answer: Value = node.ask(&json!({"TASK": "ELECT"}).to_string());
@@ -274,7 +276,7 @@ fn one_id_at_two_addresses_has_no_vote_until_one_of_the_two_stops() {
     wait_until("an event at a member", || masters.node(0).process.stderr.text().contains("TWINS"));
     let refused = twin.ask(&json!({"TASK": "SETTINGS", "NAME": "capacity", "VALUE": 1}).to_string());
     assert_eq!((&refused["ERROR"], &refused["RETRY"]), (&json!("NO_LEADER"), &json!(true)), "{refused}");
-    // The others are a majority, and go on.
+    // The other masters form a majority, and keep working.
     assert_eq!(masters.set(0, "capacity", 500)["RESPONSE"], "OK");
     twin.process.kill();
     wait_until("the other to be believed again", || {
@@ -282,18 +284,18 @@ fn one_id_at_two_addresses_has_no_vote_until_one_of_the_two_stops() {
         answer["REASON"].is_null() && answer["QUORUM"] == true && !answer["LEADER"].is_null()
     });
     assert_eq!(masters.get(2, "capacity"), 500);
-    // Its vote counts: with it two of three decide.
+    // The master's vote counts again: with it, two of three can decide.
     masters.kill(1);
     assert_eq!(masters.set(2, "capacity", 600)["RESPONSE"], "OK");
 }
 
 #[test]
 fn a_master_alone_and_its_copy_find_each_other() {
-    let mut masters = Masters::started(1, &QUICK);
-    // Agreed on, so that the group is on the disk.
+    let mut masters = MasterGroup::started(1, &QUICK);
+    // Commit a setting, so that the group is stored on disk.
     assert_eq!(masters.set(0, "capacity", 6)["RESPONSE"], "OK");
     masters.kill(0);
-    let copy = masters.twin(0);
+    let copy = masters.start_clone(0);
     masters.options(&["--peer", &copy.address()]);
     masters.start(0);
     let doubled = |node: &NodeProcess| {
@@ -307,8 +309,8 @@ fn a_master_alone_and_its_copy_find_each_other() {
 }
 
 #[test]
-fn a_master_that_calls_itself_is_no_copy() {
-    let mut masters = Masters::new(1, &PATIENT);
+fn a_master_that_connects_to_itself_is_not_taken_for_a_clone() {
+    let mut masters = MasterGroup::new(1, &NO_TIMEOUTS);
     let own = masters.address(0).replace("127.0.0.1", "localhost");
     masters.options(&["--peer", &own]);
     masters.start(0);
@@ -321,7 +323,7 @@ fn a_master_that_calls_itself_is_no_copy() {
 
 #[test]
 fn three_masters_that_name_only_the_first_have_a_failover_soon() {
-    // A vote must not wait for a timeout.
+    // Use a very long timeout, to check that becoming a voter does not depend on it expiring.
     let first = NodeProcess::start(&["--name", "m0", "--timeout", "3600"]);
     let peer = first.address();
     let others = ["m1", "m2"].map(|name| NodeProcess::start(&["--name", name, "--peer", &peer, "--timeout", "3600"]));
@@ -335,7 +337,7 @@ fn three_masters_that_name_only_the_first_have_a_failover_soon() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn fences_grow_though_the_state_is_lost_or_an_older_one_is_restored() {
+fn fencing_tokens_increase_after_state_is_lost_or_restored() {
     let state = tempfile::tempdir().unwrap();
     let data = state.path().join("data");
     let backup = state.path().join("backup");
@@ -343,7 +345,7 @@ fn fences_grow_though_the_state_is_lost_or_an_older_one_is_restored() {
     let grant = |count: usize| {
         let text = port.to_string();
         let args = ["--port", text.as_str(), "--name", "m0", "--data-dir", data.to_str().unwrap()];
-        let started = || NodeProcess::listening(Process::spawn(&mut command(args)), port);
+        let started = || NodeProcess::listening(TestProcess::spawn(&mut command(args)), port);
         let node = wait_for("the port to be free", started);
         let acquire = r#"{"TASK":"LEASE","ACTION":"ACQUIRE","NAME":"x","HOLDER":"a"}"#;
         let mut fences = Vec::new();
@@ -370,7 +372,7 @@ fn fences_grow_though_the_state_is_lost_or_an_older_one_is_restored() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_follower_whose_older_state_is_restored_catches_up() {
-    let mut masters = Masters::started(3, &PATIENT);
+    let mut masters = MasterGroup::started(3, &NO_TIMEOUTS);
     let leader = masters.wait_leader();
     let follower = (leader + 1) % 3;
     masters.kill(follower);
@@ -380,7 +382,7 @@ fn a_follower_whose_older_state_is_restored_catches_up() {
     for value in 1..20 {
         assert_eq!(masters.set(leader, "capacity", value)["RESPONSE"], "OK");
     }
-    let alike = |masters: &Masters| {
+    let alike = |masters: &MasterGroup| {
         let applied = [follower, leader].map(|nth| masters.ask(nth, &json!({"TASK": "AGREE"}))["APPLIED"].clone());
         applied[0] == applied[1]
     };
@@ -390,28 +392,29 @@ fn a_follower_whose_older_state_is_restored_catches_up() {
     masters.start(follower);
     wait_until("the follower to have it again", || alike(&masters));
     assert_eq!(masters.get(follower, "capacity"), 19);
-    // Who leads may change on a busy machine, but the group must go on working.
+    // The leader may change on a busy machine, but the group must keep working.
     assert_eq!(masters.set(masters.wait_leader(), "capacity", 20)["RESPONSE"], "OK");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn who_gives_up_waiting_for_a_lease_is_not_granted_it_wherever_it_asked() {
-    let masters = Masters::started(3, &STEADY);
+fn a_waiter_that_gives_up_is_not_granted_the_lease_at_any_master() {
+    let masters = MasterGroup::started(3, &STEADY);
     let leader = masters.wait_leader();
     let follower = (leader + 1) % 3;
     let acquire = |holder: &str, wait: u64| json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": "x", "HOLDER": holder, "TTL_MS": 60_000, "WAIT_MS": wait});
     let held = masters.ask(leader, &acquire("a", 0));
     for nth in [follower, leader] {
-        let mut gone = Process::spawn(&mut command(["elect", "x", "--to", &masters.address(nth), "--", "true"]));
+        let mut gone = TestProcess::spawn(&mut command(["elect", "x", "--to", &masters.address(nth), "--", "true"]));
         wait_until("it to wait", || gone.stderr.text().contains("waiting"));
-        // That it waits was told after a first question without waiting; the next one waits at the leader, before this
-        // one.
+        // The waiter reports that it waits after a first, non-blocking request. Its next request then queues at the
+        // leader, ahead of this one.
         assert_eq!(masters.ask(nth, &acquire("late", 500))["ERROR"], "HELD");
         gone.signal(rustix::process::Signal::TERM);
         gone.wait();
     }
-    // The same without a process that says so: who sends no more may be there and wait, or be gone.
+    // Now test plain connections, which do not announce that they give up. A client that has stopped sending may still
+    // be waiting, or may be gone.
     let waits = |nth: usize, holder: &str| {
         let address = ("127.0.0.1", masters.node(nth).port);
         let mut stream = TcpStream::connect(address).expect("a connection");
@@ -422,7 +425,7 @@ fn who_gives_up_waiting_for_a_lease_is_not_granted_it_wherever_it_asked() {
     let gone = [waits(follower, "gone"), waits(leader, "gone too")];
     let stays = waits(follower, "stays");
     drop(gone);
-    // A look after them takes half a second, and this request longer.
+    // Checking whether the waiters are still there takes half a second, and this request waits longer.
     assert_eq!(masters.ask(follower, &acquire("late", 1500))["ERROR"], "HELD");
     let release = json!({"TASK": "LEASE", "ACTION": "RELEASE", "NAME": "x", "HOLDER": "a", "FENCE": held["FENCE"]});
     assert_eq!(masters.ask(follower, &release)["RESPONSE"], "OK");

@@ -1,29 +1,29 @@
-//! CONTROL, and KICK of a failed job, among real masters and workers.
+//! Tests the CONTROL task, and retrying a failed job with KICK, on real masters and workers.
 
 use serde_json::{Value, json};
 
-use crate::support::farm::{Master, worker};
-use crate::support::process::Process;
+use crate::support::farm::{TestMaster, worker};
+use crate::support::process::TestProcess;
 use crate::support::wait_until;
 
-fn control(master: &Master, action: &str, worker: &str) -> Value {
+fn control(master: &TestMaster, action: &str, worker: &str) -> Value {
     master.ask(&json!({"TASK": "CONTROL", "ACTION": action, "WORKER_UUID": worker}))
 }
 
-/// An owner with the worker `w`, and a master without workers that borrows as soon as two jobs wait.
-fn neighbours(cooldown: &str) -> (Master, Master, Process) {
+/// Starts a lender with the worker `w`, and a borrower without workers that borrows as soon as two jobs are queued.
+fn neighbours(cooldown: &str) -> (TestMaster, TestMaster, TestProcess) {
     let both = ["--interval", "0.2", "--cooldown", cooldown];
-    let owner = Master::start(&[&both[..], &["--name", "owner", "--keep", "0", "--grace", "0.1"]].concat());
+    let owner = TestMaster::start(&[&both[..], &["--name", "owner", "--keep", "0", "--grace", "0.1"]].concat());
     let process = worker(&owner, "w", &["--slots", "1"]);
     let borrower =
-        Master::start(&[&both[..], &["--peer", &owner.address(), "--capacity", "1", "--hold", "0"]].concat());
+        TestMaster::start(&[&both[..], &["--peer", &owner.address(), "--capacity", "1", "--hold", "0"]].concat());
     borrower.node.wait_status(&owner.address(), "ALIVE");
     (owner, borrower, process)
 }
 
 #[test]
 fn a_drained_worker_finishes_its_job_and_gets_nothing_until_it_is_resumed() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &[]);
     let running = master.submit("sleep", json!({"ms": 300}));
     assert!(master.node.ok("drain w").starts_with("w is drained"));
@@ -45,7 +45,7 @@ fn a_drained_worker_finishes_its_job_and_gets_nothing_until_it_is_resumed() {
 
 #[test]
 fn a_worker_of_the_classroom_stays_drained_after_the_master_has_forgotten_it() {
-    let master = Master::start(&["--interval", "0.05", "--timeout", "0.2"]);
+    let master = TestMaster::start(&["--interval", "0.05", "--timeout", "0.2"]);
     let alive = json!({"WORKER": "ALIVE", "WORKER_UUID": "W-1"});
     let mut link = master.node.client();
     link.ask(&alive.to_string());
@@ -92,7 +92,7 @@ fn system_jobs_borrow_a_worker_but_not_a_drained_one() {
 
 #[test]
 fn a_failed_job_that_was_kicked_runs_again_after_a_crash() {
-    let mut master = Master::start(&[]);
+    let mut master = TestMaster::start(&[]);
     let mut first = worker(&master, "first", &[]);
     let job = master.submit("sleep", json!("soon"));
     let failed = master.result(&job);

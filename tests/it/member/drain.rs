@@ -4,22 +4,22 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::farm::{Master, worker, worker_command};
-use crate::support::group::Masters;
-use crate::support::process::{NodeProcess, Process, command, succeeds};
-use crate::support::site::says;
+use crate::support::farm::{TestMaster, worker, worker_command};
+use crate::support::group::MasterGroup;
+use crate::support::process::{NodeProcess, TestProcess, command, succeeds};
+use crate::support::site::wait_for_stderr;
 use crate::support::timeouts::QUICK;
 use crate::support::{wait_for, wait_until};
 
-/// Jobs that run until the test lets them end.
-struct Gate(TempDir);
+/// Jobs that block until the test releases them.
+struct GatedJobs(TempDir);
 
-impl Gate {
-    fn new() -> Gate {
-        Gate(tempfile::tempdir().unwrap())
+impl GatedJobs {
+    fn new() -> GatedJobs {
+        GatedJobs(tempfile::tempdir().unwrap())
     }
 
-    /// Submits a job that ends with this command once the gate is open, or gives up after a minute.
+    /// Submits a job that waits until it is released, for at most a minute, and then runs the command `last`.
     fn submit_then(&self, master: &NodeProcess, last: &str) -> String {
         let dir = self.0.path().display();
         let script = format!("cd {dir}; for _ in $(seq 3000); do test -e open && break; sleep 0.02; done; {last}");
@@ -39,12 +39,12 @@ impl Gate {
 
 const EXEC: [&str; 3] = ["--allow-exec", "--slots", "1"];
 
-fn start(master: &NodeProcess, line: &str) -> Process {
-    Process::spawn(&mut master.command(line))
+fn start(master: &NodeProcess, line: &str) -> TestProcess {
+    TestProcess::spawn(&mut master.command(line))
 }
 
 /// Waits until `drain --wait` has succeeded, and returns what it printed.
-fn finished(mut drain: Process) -> String {
+fn finished(mut drain: TestProcess) -> String {
     assert!(drain.wait().0.success());
     wait_for("its last line", || Some(drain.stdout.text()).filter(|text| text.contains("can be switched off")))
 }
@@ -53,7 +53,7 @@ fn submit(master: &NodeProcess, more: &str) -> Value {
     master.ask(&format!(r#"{{"TASK":"SUBMIT","SERVICE":"sleep","PARAMS":{{"ms":1}}{more}}}"#))
 }
 
-/// The status and the number of attempts.
+/// A job's status and its number of attempts.
 fn job(master: &NodeProcess, id: &str) -> (String, u64) {
     let answer = master.ask(&json!({"TASK": "RESULT", "JOB_ID": id}).to_string());
     (answer["STATUS"].as_str().unwrap().to_owned(), answer["ATTEMPT"].as_u64().unwrap_or_default())
@@ -68,8 +68,8 @@ fn worker_at(master: &NodeProcess) -> Option<Value> {
     master.list("WORKERS").pop().filter(|it| it["STATUS"] != "AWAY")
 }
 
-fn join(master: &NodeProcess) -> Process {
-    let process = Process::spawn(&mut worker_command(&master.address(), "w", &EXEC));
+fn join(master: &NodeProcess) -> TestProcess {
+    let process = TestProcess::spawn(&mut worker_command(&master.address(), "w", &EXEC));
     wait_for("the worker", || worker_at(master));
     process
 }
@@ -80,14 +80,14 @@ fn is_ready(master: &NodeProcess) -> bool {
 
 #[test]
 fn a_drain_waits_for_the_job_of_a_worker_and_outlasts_a_crash_of_the_master() {
-    let mut master = Master::start(&[]);
-    let gate = Gate::new();
+    let mut master = TestMaster::start(&[]);
+    let gate = GatedJobs::new();
     let _worker = worker(&master, "w", &EXEC);
     let running = gate.submit(&master.node);
     wait_job(&master.node, &running, "RUNNING");
     assert_eq!(start(&master.node, "drain w --wait=0").wait().0.code(), Some(6));
     let mut drain = start(&master.node, "drain w --wait");
-    says(&drain, "w waits for 1 running job");
+    wait_for_stderr(&drain, "w waits for 1 running job");
     let waiting = master.submit("sleep", json!({"ms": 1}));
     master.crash();
     master.wait_worker("w", "DRAINING");
@@ -95,7 +95,7 @@ fn a_drain_waits_for_the_job_of_a_worker_and_outlasts_a_crash_of_the_master() {
     gate.open();
     assert_eq!(finished(drain), "w can be switched off");
     assert_eq!(job(&master.node, &running), ("OK".to_owned(), 1));
-    // If its start was stored ahead, the job is held back for a moment after the crash.
+    // If the job's start was written ahead, it is held back for a moment after the crash.
     wait_job(&master.node, &waiting, "QUEUED");
     master.node.ok("resume w");
     master.crash();
@@ -105,14 +105,14 @@ fn a_drain_waits_for_the_job_of_a_worker_and_outlasts_a_crash_of_the_master() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_lone_master_works_off_its_queue_and_stays_drained_after_a_restart() {
-    let mut master = Master::start(&["--retry-pause", "0.3"]);
-    let gate = Gate::new();
+    let mut master = TestMaster::start(&["--retry-pause", "0.3"]);
+    let gate = GatedJobs::new();
     let _worker = worker(&master, "w", &EXEC);
     let first = gate.submit(&master.node);
     let flaky = gate.submit_then(&master.node, "test -e tried || { touch tried; false; }");
     let delayed = submit(&master.node, r#","KEY":"later","DELAY_MS":3600000"#);
     let drain = start(&master.node, "drain alpha --wait");
-    says(&drain, "alpha waits for 1 running job, 1 queued job");
+    wait_for_stderr(&drain, "alpha waits for 1 running job, 1 queued job");
     let refusal = submit(&master.node, r#","FOLLOW":true"#);
     assert_eq!((&refusal["ERROR"], &refusal["RETRY"]), (&json!("STOPPING"), &json!(true)), "{refusal}");
     assert_eq!(submit(&master.node, r#","KEY":"later","DELAY_MS":3600000"#)["JOB_ID"], delayed["JOB_ID"]);
@@ -133,7 +133,7 @@ fn jobs_that_are_only_in_memory_keep_a_master_from_being_safe() {
     let master = NodeProcess::start(&["--name", "m"]);
     let id = submit(&master, "")["JOB_ID"].clone();
     let drain = start(&master, "drain m --wait");
-    says(&drain, "1 job that cannot run now and would be lost");
+    wait_for_stderr(&drain, "1 job that cannot run now and would be lost");
     master.ok(&format!("cancel {}", id.as_str().unwrap()));
     finished(drain);
 }
@@ -141,14 +141,14 @@ fn jobs_that_are_only_in_memory_keep_a_master_from_being_safe() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_drained_leader_hands_everything_over_and_gets_its_worker_back() {
-    let mut masters = Masters::started(3, &[&QUICK[..], &["--forget-owner", "1.1"]].concat());
-    let gate = Gate::new();
+    let mut masters = MasterGroup::started(3, &[&QUICK[..], &["--forget-owner", "1.1"]].concat());
+    let gate = GatedJobs::new();
     let old = masters.wait_leader();
     let others = [(old + 1) % 3, (old + 2) % 3];
     let _worker = join(masters.node(old));
     let running = gate.submit(masters.node(old));
     let drain = start(masters.node(others[0]), &format!("drain m{old} --wait"));
-    says(&drain, "waits for 1 running job");
+    wait_for_stderr(&drain, "waits for 1 running job");
     wait_until("another leader", || masters.leader().is_some_and(|leader| leader != old));
     let redirect = submit(masters.node(old), r#","FOLLOW":true"#);
     assert!(others.iter().any(|other| redirect["TARGET"] == masters.address(*other)), "{redirect}");
@@ -159,12 +159,13 @@ fn a_drained_leader_hands_everything_over_and_gets_its_worker_back() {
     assert_eq!(job(masters.node(old), &running), ("OK".to_owned(), 1));
     let host = wait_for("a host", || others.into_iter().find(|other| worker_at(masters.node(*other)).is_some()));
 
-    // The machine is off for longer than `--forget-owner`, and a second one must not follow it.
+    // Keep the drained master down for longer than `--forget-owner`. Meanwhile it is not safe to switch off a second
+    // one.
     masters.kill(old);
     masters.node(host).wait_status(&masters.address(old), "TIMEOUT");
     let third = others.into_iter().find(|other| *other != host).unwrap();
     let second = start(masters.node(third), &format!("drain m{third} --wait"));
-    says(&second, &format!("m{old} to come back, or the group would lose its majority"));
+    wait_for_stderr(&second, &format!("m{old} to come back, or the group would lose its majority"));
     assert_eq!(submit(masters.node(host), r#","DELAY_MS":600,"WAIT_MS":20000"#)["STATUS"], "OK");
     masters.start(old);
     finished(second);
@@ -182,8 +183,8 @@ fn a_drained_leader_hands_everything_over_and_gets_its_worker_back() {
 fn a_lent_worker_finishes_its_job_at_the_borrower_whoever_is_drained() {
     for drained in ["w", "m0", "m1"] {
         let options = ["--keep", "0", "--capacity", "1", "--hold", "0", "--grace", "0", "--interval", "0.2"];
-        let mut masters = Masters::new(2, &options);
-        let gate = Gate::new();
+        let mut masters = MasterGroup::new(2, &options);
+        let gate = GatedJobs::new();
         (0..2).for_each(|nth| masters.start(nth));
         let owner = masters.node(0);
         let borrower = masters.node(1);
@@ -193,7 +194,7 @@ fn a_lent_worker_finishes_its_job_at_the_borrower_whoever_is_drained() {
         let jobs = [(); 3].map(|()| gate.submit(borrower));
         wait_job(borrower, &jobs[0], "RUNNING");
         let drain = start(owner, &format!("drain {drained} --wait"));
-        says(&drain, if drained == "m1" { "1 borrowed worker to go home" } else { "lent" });
+        wait_for_stderr(&drain, if drained == "m1" { "1 borrowed worker to go home" } else { "lent" });
         gate.open();
         finished(drain);
         assert_eq!(job(borrower, &jobs[0]), ("OK".to_owned(), 1), "{drained}");
@@ -206,13 +207,13 @@ fn a_lent_worker_finishes_its_job_at_the_borrower_whoever_is_drained() {
 
 #[test]
 fn a_worker_finishes_its_job_on_term_and_then_ends() {
-    let master = Master::start(&[]);
-    let gate = Gate::new();
+    let master = TestMaster::start(&[]);
+    let gate = GatedJobs::new();
     let mut process = worker(&master, "w", &EXEC);
     let running = gate.submit(&master.node);
     wait_job(&master.node, &running, "RUNNING");
     process.signal(Signal::TERM);
-    says(&process, "waits up to 30.0 s for 1 running job");
+    wait_for_stderr(&process, "waits up to 30.0 s for 1 running job");
     gate.open();
     assert!(process.wait().0.success());
     assert_eq!(job(&master.node, &running), ("OK".to_owned(), 1));
@@ -221,18 +222,18 @@ fn a_worker_finishes_its_job_on_term_and_then_ends() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_master_with_a_grace_period_finishes_its_jobs_on_term_and_hands_over() {
-    let mut masters = Masters::started(3, &["--interval", "0.2", "--grace", "1h"]);
-    let gate = Gate::new();
+    let mut masters = MasterGroup::started(3, &["--interval", "0.2", "--grace", "1h"]);
+    let gate = GatedJobs::new();
     let old = masters.wait_leader();
     let _worker = join(masters.node(old));
     let jobs = [(); 2].map(|()| gate.submit(masters.node(old)));
     masters.node(old).process.signal(Signal::TERM);
-    says(&masters.node(old).process, "stopping: waiting for 1 running job, 1 queued job");
+    wait_for_stderr(&masters.node(old).process, "stopping: waiting for 1 running job, 1 queued job");
     assert!(!is_ready(masters.node(old)));
     assert_eq!(submit(masters.node(old), "")["ERROR"], "STOPPING");
     wait_until("another leader", || masters.leader().is_some_and(|leader| leader != old));
     gate.open();
-    says(&masters.node(old).process, "is handed over");
+    wait_for_stderr(&masters.node(old).process, "is handed over");
     wait_until("a host", || [1, 2].iter().any(|other| worker_at(masters.node((old + other) % 3)).is_some()));
     masters.kill(old);
     masters.start(old);
@@ -244,14 +245,14 @@ fn a_master_with_a_grace_period_finishes_its_jobs_on_term_and_hands_over() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_master_ends_without_a_grace_period_after_it_or_at_the_second_signal() {
     for (options, twice) in [(&[][..], false), (&["--grace", "0.4"], false), (&["--grace", "1h"], true)] {
-        let mut master = Master::start(options);
-        let gate = Gate::new();
+        let mut master = TestMaster::start(options);
+        let gate = GatedJobs::new();
         let _worker = worker(&master, "w", &EXEC);
         let running = gate.submit(&master.node);
         wait_job(&master.node, &running, "RUNNING");
         master.node.process.signal(Signal::TERM);
         if twice {
-            says(&master.node.process, "stopping: waiting for 1 running job");
+            wait_for_stderr(&master.node.process, "stopping: waiting for 1 running job");
             master.node.process.signal(Signal::TERM);
         }
         assert_eq!(master.node.process.wait().0.code(), Some(if twice { 130 } else { 0 }), "{options:?}");

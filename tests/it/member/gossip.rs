@@ -1,4 +1,5 @@
-//! One registry for peers and members, and clusters in which gossip replaces the heartbeats.
+//! Tests that heartbeat peers and gossip members appear in a single registry, and that gossip replaces heartbeats in
+//! large clusters.
 
 use std::time::Instant;
 
@@ -6,7 +7,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::farm::worker_command;
-use crate::support::process::{Process, command, run};
+use crate::support::process::{TestProcess, command, run};
 use crate::support::web::{get, post};
 use crate::support::{NodeProcess, wait_for, wait_until};
 
@@ -27,7 +28,7 @@ fn tool(node: &NodeProcess, words: &str) -> (i32, String) {
     (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
 }
 
-/// Waits until the last event about a peer is this one, and checks that none was told twice in a row.
+/// Waits until the last event about a peer is `last`, and checks that no event was logged twice in a row.
 fn wait_event(node: &NodeProcess, about: &str, last: &str) {
     let events = wait_for(last, || {
         let kind = |line: String| {
@@ -70,8 +71,8 @@ fn masters_that_are_known_only_by_gossip_are_shown_everywhere() {
     let mut far = master("far", "c", Some(&seed));
     let address = far.address();
     let line = far.address() + "\n";
-    let watch = Process::spawn(&mut command(["nodes", "--watch", "--service", "sleep", "--to", &near.address()]));
-    let mut worker = Process::spawn(&mut worker_command(&address, "w", &[]));
+    let watch = TestProcess::spawn(&mut command(["nodes", "--watch", "--service", "sleep", "--to", &near.address()]));
+    let mut worker = TestProcess::spawn(&mut worker_command(&address, "w", &[]));
     wait_until("the service", || watch.stdout.text().contains(&format!("ALIVE   {address} far")));
     wait_event(&near, &address, "ALIVE");
     for (node, words) in [(&near, "resolve sleep"), (&far, "resolve sleep"), (&near, "resolve far")] {
@@ -99,7 +100,7 @@ fn masters_that_are_known_only_by_gossip_are_shown_everywhere() {
     far.process.signal(Signal::CONT);
     wait_until("its refutation", || why().contains("far has refuted the suspicion of "));
     far.process.kill();
-    // Otherwise it would go to another master in time, and offer its service there.
+    // Otherwise the worker would eventually move to another master, and offer its service there.
     worker.kill();
     wait_event(&near, &address, "TIMEOUT");
     assert!(["seed", "near"].iter().any(|by| why().contains(&format!("TIMEOUT: suspected by {by} at"))), "{}", why());
@@ -118,15 +119,15 @@ fn a_large_group_lends_and_elects_without_heartbeats_between_all_pairs() {
     let heartbeats =
         || nodes.iter().map(|it| ask(it, json!({"TASK": "HELLO"}))["HEARTBEATS"].as_f64().unwrap()).sum::<f64>();
     wait_until("heartbeats to fall from 275 a second to one for each node and interval", || {
-        let begun = Instant::now();
+        let started = Instant::now();
         let before = heartbeats();
-        wait_until("some intervals to pass", || begun.elapsed().as_secs() >= 1);
-        (heartbeats() - before) / begun.elapsed().as_secs_f64() < 50.0
+        wait_until("some intervals to pass", || started.elapsed().as_secs() >= 1);
+        (heartbeats() - before) / started.elapsed().as_secs_f64() < 50.0
     });
 
     let owner = &nodes[9];
     let borrower = &nodes[10];
-    let _worker = Process::spawn(&mut worker_command(&owner.address(), "w", &[]));
+    let _worker = TestProcess::spawn(&mut worker_command(&owner.address(), "w", &[]));
     let sleep = |task| ask(borrower, json!({"TASK": task, "SERVICE": "sleep", "PARAMS": {"ms": 1}}));
     wait_until("a call to be passed on", || sleep("CALL")["RESPONSE"] == "OK");
     let jobs = ["SUBMIT"; 5].map(sleep);
@@ -141,7 +142,7 @@ fn a_large_group_lends_and_elects_without_heartbeats_between_all_pairs() {
     let lease = json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": "backup", "HOLDER": "a", "TTL_MS": 1000});
     wait_until("a lease", || ask(&nodes[9], lease.clone())["RESPONSE"] == "OK");
 
-    // With the second, the cluster is small again.
+    // After the second iteration, the cluster counts as small again.
     for _ in 0..2 {
         let stopped = nodes.pop().unwrap();
         stopped.process.signal(Signal::TERM);

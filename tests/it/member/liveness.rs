@@ -1,27 +1,27 @@
-//! Real nodes that live, die, stop and come back beside each other.
+//! Failure detection between real nodes that are killed, suspended and restarted.
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::support::fake_peer::Closing;
-use crate::support::farm::{Master, worker};
+use crate::support::fake_peer::ClosePolicy;
+use crate::support::farm::{TestMaster, worker};
 use crate::support::pattern::is_uuid;
 use crate::support::ports::free_port;
-use crate::support::site::says;
-use crate::support::timeouts::PATIENT;
-use crate::support::{Client, FakePeer, NodeProcess, wait_for, wait_until};
+use crate::support::site::wait_for_stderr;
+use crate::support::timeouts::NO_TIMEOUTS;
+use crate::support::{FakePeer, LineClient, NodeProcess, wait_for, wait_until};
 
-/// For the tests of the timeout.
+/// Short timings for tests of the peer timeout.
 const FAST: [&str; 4] = ["--interval", "0.2", "--timeout", "2"];
 const TIMEOUT_MS: u64 = 2000;
 
-/// A node without state that has this interval and timeout, and knows these peers.
+/// Starts an ephemeral node with the given timing options and peers.
 fn node(times: [&str; 4], peers: &[&str]) -> NodeProcess {
     let peers = peers.iter().flat_map(|peer| ["--peer", peer]);
     NodeProcess::start(&times.into_iter().chain(peers).collect::<Vec<_>>())
 }
 
-/// Two nodes that know each other by `--peer`.
+/// Starts two nodes that are each other's `--peer`.
 fn pair(times: [&str; 4]) -> (NodeProcess, NodeProcess) {
     let port = free_port();
     let first = node(times, &[&format!("127.0.0.1:{port}")]);
@@ -32,7 +32,7 @@ fn pair(times: [&str; 4]) -> (NodeProcess, NodeProcess) {
 
 #[test]
 fn two_nodes_see_each_other_alive_by_their_ids() {
-    let (first, second) = pair(PATIENT);
+    let (first, second) = pair(NO_TIMEOUTS);
     first.wait_status(&second.address(), "ALIVE");
     second.wait_status(&first.address(), "ALIVE");
     assert_eq!(first.entry_of(&second.address()).unwrap()["SERVER_ID"], *second.server_id());
@@ -44,7 +44,7 @@ fn two_nodes_see_each_other_alive_by_their_ids() {
 fn a_killed_peer_is_timeout_but_not_before_its_last_answer_plus_the_timeout() {
     let (first, mut second) = pair(FAST);
     let address = second.address();
-    // Gossip can show it ALIVE before it has answered this node.
+    // Gossip can show the peer as ALIVE before it has answered this node.
     wait_until("its first answer", || {
         first.entry_of(&address).is_some_and(|entry| entry["STATUS"] == "ALIVE" && entry["LEARNT"] == "configured")
     });
@@ -59,7 +59,7 @@ fn a_killed_peer_is_timeout_but_not_before_its_last_answer_plus_the_timeout() {
 }
 
 #[test]
-fn a_peer_that_comes_back_keeps_its_id_and_leaves_no_ghost() {
+fn a_peer_that_comes_back_keeps_its_id_and_leaves_no_stale_entry() {
     let state = tempfile::tempdir().unwrap();
     let port = free_port();
     let first = node(FAST, &[&format!("127.0.0.1:{port}")]);
@@ -81,7 +81,7 @@ fn a_peer_that_comes_back_keeps_its_id_and_leaves_no_ghost() {
 
 #[test]
 fn sigterm_says_goodbye_and_ends_with_zero() {
-    let (first, mut second) = pair(PATIENT);
+    let (first, mut second) = pair(NO_TIMEOUTS);
     let address = second.address();
     first.wait_status(&address, "ALIVE");
     second.wait_status(&first.address(), "ALIVE");
@@ -91,8 +91,8 @@ fn sigterm_says_goodbye_and_ends_with_zero() {
 }
 
 #[test]
-fn an_answer_that_is_open_at_the_end_is_flushed() {
-    let mut node = node(PATIENT, &[]);
+fn a_pending_answer_is_flushed_at_shutdown() {
+    let mut node = node(NO_TIMEOUTS, &[]);
     let mut client = node.client();
     client.ask(r#"{"TASK":"EVENTS"}"#);
     node.process.signal(Signal::INT);
@@ -104,20 +104,20 @@ fn an_answer_that_is_open_at_the_end_is_flushed() {
 #[test]
 fn a_second_signal_ends_the_node_at_once() {
     // Neither the job nor the grace period ends within the test, so only the second signal can end the node.
-    let mut master = Master::start(&["--grace", "1h"]);
+    let mut master = TestMaster::start(&["--grace", "1h"]);
     let _worker = worker(&master, "w", &[]);
     master.submit("sleep", json!({"ms": 500_000}));
     wait_until("the job to run", || master.count("RUNNING") == 1);
     let node = &mut master.node.process;
     node.signal(Signal::INT);
-    // Signals that arrive together count as one.
-    says(node, "stopping: waiting for 1 running job");
+    // Wait before the second signal, because signals that arrive together are coalesced.
+    wait_for_stderr(node, "stopping: waiting for 1 running job");
     node.signal(Signal::INT);
     assert_eq!(node.wait().0.code(), Some(130), "the code of an end without goodbye");
 }
 
 #[test]
-fn a_stopped_process_is_timeout_and_both_sides_recover_when_it_goes_on() {
+fn a_stopped_process_is_timeout_and_both_sides_recover_when_it_resumes() {
     let (first, second) = pair(FAST);
     let one = first.address();
     let two = second.address();
@@ -138,14 +138,14 @@ fn a_port_can_be_used_again_at_once_after_kill_9() {
     let mut client = node.client();
     client.ask(r#"{"TASK":"HEARTBEAT"}"#);
     node.process.kill();
-    // The connection of the killed node lingers on this port; the next node takes it all the same.
+    // A connection of the killed node still lingers on this port, which must not prevent a new node from binding it.
     let again = NodeProcess::start_on(node.port, &["--ephemeral"]);
     again.assert_healthy();
     assert_eq!(client.until_closed(), Vec::<String>::new());
 }
 
-/// Reads a stream of EVENTS up to the event of this kind about this address. Numbers must have no gap.
-fn await_event(stream: &mut Client, last: &mut u64, kind: &str, address: &str) -> Value {
+/// Reads an EVENTS stream until an event of `kind` for `address` arrives. Asserts that sequence numbers have no gaps.
+fn await_event(stream: &mut LineClient, last: &mut u64, kind: &str, address: &str) -> Value {
     loop {
         let event = stream.json();
         let number = event["SEQ"].as_u64().unwrap_or_else(|| panic!("no SEQ in {event}"));
@@ -158,7 +158,7 @@ fn await_event(stream: &mut Client, last: &mut u64, kind: &str, address: &str) -
 }
 
 #[test]
-fn the_stream_of_events_tells_the_life_of_a_peer() {
+fn the_event_stream_reports_a_peers_lifecycle() {
     let port = free_port();
     let address = format!("127.0.0.1:{port}");
     let first = node(FAST, &[&address]);
@@ -181,8 +181,8 @@ fn the_stream_of_events_tells_the_life_of_a_peer() {
 
 #[test]
 fn a_node_learns_a_native_peer_from_its_heartbeat() {
-    let first = node(PATIENT, &[]);
-    let second = node(PATIENT, &[&first.address()]);
+    let first = node(NO_TIMEOUTS, &[]);
+    let second = node(NO_TIMEOUTS, &[&first.address()]);
     first.wait_status(&second.address(), "ALIVE");
     let entry = first.entry_of(&second.address()).unwrap();
     assert_eq!(entry["LEARNT"], "heartbeat", "{entry}");
@@ -192,11 +192,11 @@ fn a_node_learns_a_native_peer_from_its_heartbeat() {
 #[test]
 fn a_peer_of_2026_1_that_answers_with_server_uuid_is_alive() {
     let answer = r#"{"SERVER_UUID": "Master_B", "TASK": "HEARTBEAT", "RESPONSE": "ALIVE"}"#;
-    let peer = FakePeer::repeating(free_port(), answer, Closing::Never);
-    let node = node(PATIENT, &[&peer.address()]);
+    let peer = FakePeer::repeating(free_port(), answer, ClosePolicy::Never);
+    let node = node(NO_TIMEOUTS, &[&peer.address()]);
     node.wait_status(&peer.address(), "ALIVE");
     assert_eq!(node.entry_of(&peer.address()).unwrap()["SERVER_ID"], "Master_B");
-    let first = &peer.noted()[0].line;
+    let first = &peer.recorded()[0].line;
     assert_eq!(first["TASK"], "HEARTBEAT", "{first}");
     assert!(first["SERVER_UUID"].is_string(), "a 2026/1 peer is shown SERVER_UUID: {first}");
 }
@@ -205,12 +205,12 @@ fn a_peer_of_2026_1_that_answers_with_server_uuid_is_alive() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_peer_that_closes_after_each_answer_has_not_failed() {
     let answer = r#"{"TASK": "HEARTBEAT", "RESPONSE": "ALIVE", "SERVER_ID": "seed-1"}"#;
-    let peer = FakePeer::repeating(free_port(), answer, Closing::AfterAnswer);
+    let peer = FakePeer::repeating(free_port(), answer, ClosePolicy::AfterAnswer);
     let node = node(FAST, &[&peer.address()]);
     let mut stream = node.client();
     stream.ask(r#"{"TASK":"EVENTS"}"#);
-    // More answers than the timeout has room for without a fresh one among them.
-    wait_until("twenty heartbeats to be answered", || peer.noted().len() >= 20);
+    // Twenty heartbeats take longer than the timeout, so the peer only stays ALIVE if its answers count.
+    wait_until("twenty heartbeats to be answered", || peer.recorded().len() >= 20);
     assert_eq!(node.status_of(&peer.address()).as_deref(), Some("ALIVE"));
     node.process.signal(Signal::TERM);
     let events = stream.until_closed().join("\n");
@@ -219,11 +219,11 @@ fn a_peer_that_closes_after_each_answer_has_not_failed() {
 
 #[test]
 fn a_peer_may_be_named_and_a_node_that_names_itself_leaves_itself_out() {
-    let second = node(PATIENT, &[]);
+    let second = node(NO_TIMEOUTS, &[]);
     let port = free_port();
     let own = format!("127.0.0.1:{port}");
     let named = format!("localhost:{}", second.port);
-    let args = [&PATIENT[..], &["--ephemeral", "--peer", &own, "--peer", &named]].concat();
+    let args = [&NO_TIMEOUTS[..], &["--ephemeral", "--peer", &own, "--peer", &named]].concat();
     let first = NodeProcess::start_on(port, &args);
     wait_until("the named peer to be the only one, and ALIVE", || {
         let nodes = first.nodes();
@@ -232,8 +232,8 @@ fn a_peer_may_be_named_and_a_node_that_names_itself_leaves_itself_out() {
 }
 
 #[test]
-fn the_registry_is_printed_every_interval_in_the_form_of_the_seed() {
-    let (first, second) = pair(PATIENT);
+fn the_registry_is_printed_every_interval_in_the_starter_programs_format() {
+    let (first, second) = pair(NO_TIMEOUTS);
     let id = second.server_id();
     let own = &first.server_id()[..8];
     let prefix = format!("[{own}] registry: ");
@@ -253,8 +253,8 @@ fn the_registry_is_printed_every_interval_in_the_form_of_the_seed() {
 
 #[test]
 fn output_json_prints_nothing_but_json_lines() {
-    let peer = node(PATIENT, &[]);
-    let node = NodeProcess::start(&[&PATIENT[..], &["--peer", &peer.address(), "--output", "json"]].concat());
+    let peer = node(NO_TIMEOUTS, &[]);
+    let node = NodeProcess::start(&[&NO_TIMEOUTS[..], &["--peer", &peer.address(), "--output", "json"]].concat());
     wait_until("five printed lines", || node.process.stdout.lines().len() >= 5);
     for line in node.process.stdout.lines() {
         let value: Result<Value, _> = serde_json::from_str(&line);
@@ -264,7 +264,7 @@ fn output_json_prints_nothing_but_json_lines() {
 
 #[test]
 fn nodes_can_be_asked_for_one_peer_by_id_address_and_name() {
-    let (first, second) = pair(PATIENT);
+    let (first, second) = pair(NO_TIMEOUTS);
     first.wait_status(&second.address(), "ALIVE");
     let id = second.server_id();
     let queries = [("SERVER_ID", id.clone()), ("ADDRESS", second.address()), ("NAME", id[..8].to_owned())];
@@ -279,10 +279,10 @@ fn nodes_can_be_asked_for_one_peer_by_id_address_and_name() {
 }
 
 #[test]
-fn a_large_registry_is_told_in_pages_without_gap_or_repetition() {
-    // Nobody listens at 127.0.0.2 on these ports; configured peers are in the registry all the same.
+fn a_large_registry_is_listed_in_pages_without_gap_or_repetition() {
+    // Nothing listens on these addresses, but configured peers are listed in the registry anyway.
     let peers: Vec<String> = (0..150).map(|index| format!("127.0.0.2:{}", 2000 + index)).collect();
-    let node = node(PATIENT, &peers.iter().map(String::as_str).collect::<Vec<_>>());
+    let node = node(NO_TIMEOUTS, &peers.iter().map(String::as_str).collect::<Vec<_>>());
     let mut client = node.client();
     let mut keys: Vec<String> = Vec::new();
     let mut pages = 0;

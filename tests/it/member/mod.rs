@@ -1,9 +1,9 @@
-//! `node member`: masters that watch each other, agree, adopt workers and are drained.
+//! Tests cluster membership and `node member`: failure detection, consensus, worker adoption and draining.
 
+#[cfg(unix)]
+mod address_reuse;
 mod adoption;
 mod agreement;
-#[cfg(unix)]
-mod apart;
 mod control;
 #[cfg(unix)]
 mod drain;

@@ -1,4 +1,4 @@
-//! The datagrams of gossip: what a capture shows, what replays and forgeries do, and the rotation of the secret.
+//! Tests the security of gossip datagrams: encryption, replayed and forged packets, and secret rotation.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -11,15 +11,15 @@ use serde_json::{Value, json};
 
 use crate::support::keys::bearer;
 use crate::support::ports::free_port;
-use crate::support::site::{Site, says};
+use crate::support::site::{SecuredDir, wait_for_stderr};
 use crate::support::tap::Tap;
 use crate::support::web::request;
-use crate::support::{Client, DEADLINE, NodeProcess, wait_for, wait_until};
+use crate::support::{DEADLINE, LineClient, NodeProcess, wait_for, wait_until};
 
 const PROTECTED: &str = "--secret-file secret";
 const HEARTBEAT: &str = r#"{"TASK":"HEARTBEAT"}"#;
 
-/// Follows docs/protocol/auth.md, and shares no code with the node.
+/// Derives the packet cipher as docs/protocol/auth.md describes, without sharing code with the node.
 fn cipher(secret: &str, salt: &[u8]) -> (LessSafeKey, Nonce) {
     let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(secret.trim().as_bytes());
     let key = extracted.expand(&[b"mutirao gossip"], &CHACHA20_POLY1305).unwrap();
@@ -40,7 +40,7 @@ fn decode(secret: Option<&str>, bytes: &[u8]) -> Option<Value> {
     serde_json::from_slice(key.open_in_place(nonce, Aad::from([1]), &mut bytes[25..].to_vec()).ok()?).ok()
 }
 
-/// The sum of the series that begin with this.
+/// The sum of all metric series whose name starts with `name`.
 fn metric(node: &NodeProcess, token: &str, name: &str) -> u64 {
     let page = request(node.port, "GET /metrics", &[&bearer(token)], "");
     let series = page.text().lines().filter(|line| line.starts_with(&format!("mutirao_{name}")));
@@ -59,7 +59,7 @@ fn socket_to(node: &NodeProcess) -> UdpSocket {
     socket
 }
 
-/// A request for an echo that carries its own length.
+/// Builds an echo request of the given size, with that size as its payload.
 fn echo(bytes: usize) -> Vec<u8> {
     format!("{:bytes$}", format!(r#"{{"ECHO":"{bytes:016}"}}"#)).into_bytes()
 }
@@ -67,11 +67,11 @@ fn echo(bytes: usize) -> Vec<u8> {
 #[test]
 #[cfg(unix)]
 fn a_capture_shows_members_and_their_goodbye_as_json_unless_there_is_a_secret() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let text = fs::read_to_string(site.path("secret")).unwrap();
     for (options, secret) in [("", None), (PROTECTED, Some(text.as_str()))] {
         let tap = Tap::start(&site, options);
-        // With this interval, a slow machine does not make the peer give up UDP.
+        // Use an interval long enough that the peer does not fall back to TCP on a slow machine.
         let port = free_port();
         let peer = site.spawn(&format!("{options} --peer {} --port {port} --ephemeral --interval 4", tap.address));
         let peer = NodeProcess::listening(peer, port).unwrap();
@@ -88,7 +88,7 @@ fn a_capture_shows_members_and_their_goodbye_as_json_unless_there_is_a_secret() 
 }
 
 fn flood(options: &str) {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let text = fs::read_to_string(site.path("secret")).unwrap();
     let token = site.token("token", "--role admin");
     let secret = (options == PROTECTED).then_some(text.as_str());
@@ -97,7 +97,7 @@ fn flood(options: &str) {
     let node = &tap.node;
     let socket = socket_to(&tap.node);
     wait_until("real packets", || received(node, &token, "accepted") >= 10);
-    // From here on the peer gets through only over TCP, so all datagrams come from this test.
+    // Block the peer's UDP traffic, so that all further datagrams come from this test.
     tap.state().max_bytes = 0;
     let captured = tap.state().captured.clone();
     let arrived = || metric(node, &token, "gossip_packets_received_total");
@@ -110,39 +110,42 @@ fn flood(options: &str) {
     };
     let before = wait_for("a live peer", || Some(state()).filter(|it| it.2[0][1] == "ALIVE"));
 
-    // This lie would add a member.
-    let mut lie = decode(secret, &captured[0]).unwrap();
+    // This forged packet would add a member.
+    let mut forgery = decode(secret, &captured[0]).unwrap();
     let guess = "0123456789abcdef";
     let profile = json!({"VERSION": 1, "RUN": guess, "NAME": "x", "GROUP": "x", "ADDRESS": peer.address()});
-    lie["MEMBERS"] = json!([{"SERVER_ID": guess, "INCARNATION": 1, "STATE": "ALIVE", "PROFILE": profile}]);
-    lie["GOSSIP"] = json!("PING");
-    lie["SEQ"] = json!(1_000_000_000);
-    let mut forged = vec![encode(Some("another secret"), &lie), vec![b'['; 1300], vec![1; 1500]];
-    forged.extend(secret.map(|_| encode(None, &lie)));
+    forgery["MEMBERS"] = json!([{"SERVER_ID": guess, "INCARNATION": 1, "STATE": "ALIVE", "PROFILE": profile}]);
+    forgery["GOSSIP"] = json!("PING");
+    forgery["SEQ"] = json!(1_000_000_000);
+    let mut forged = vec![encode(Some("another secret"), &forgery), vec![b'['; 1300], vec![1; 1500]];
+    forged.extend(secret.map(|_| encode(None, &forgery)));
     forged.extend(["TO", "RUN", "FROM"].map(|key| {
-        let mut guessed = lie.clone();
+        let mut guessed = forgery.clone();
         guessed[key] = json!(guess);
         encode(secret, &guessed)
     }));
-    let lie = encode(secret, &lie);
+    let forgery = encode(secret, &forgery);
 
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut client = node.client();
     let mut answers = 0;
     let mut buffer = [0; 2048];
     socket.set_nonblocking(true).unwrap();
     for batch in 0..2500 {
         for nth in batch * 10..(batch + 1) * 10 {
-            let mut changed = lie.clone();
-            changed[nth % lie.len()] ^= 0x80;
-            for bytes in
-                [&captured[nth % captured.len()], &forged[nth % forged.len()], &changed, &lie[..nth % lie.len()]]
-            {
+            let mut changed = forgery.clone();
+            changed[nth % forgery.len()] ^= 0x80;
+            for bytes in [
+                &captured[nth % captured.len()],
+                &forged[nth % forged.len()],
+                &changed,
+                &forgery[..nth % forgery.len()],
+            ] {
                 socket.send(bytes).unwrap();
             }
         }
         socket.send(&echo(27 + batch % 100)).unwrap();
-        // The node goes on serving, and waiting for it keeps its socket from overflowing.
+        // The node must keep serving. Waiting for its answer also keeps its socket from overflowing.
         assert_eq!(client.ask(HEARTBEAT)["RESPONSE"], "ALIVE");
         while let Ok(count) = socket.recv(&mut buffer) {
             let answer = decode(None, &buffer[..count]).expect("only echoes are answered");
@@ -151,10 +154,10 @@ fn flood(options: &str) {
         }
     }
     wait_until("all have arrived", || arrived() >= captured.len() as u64 + 100_000);
-    assert!((1..=32 * (begun.elapsed().as_secs() + 2)).contains(&answers), "{answers} echoes");
+    assert!((1..=32 * (started.elapsed().as_secs() + 2)).contains(&answers), "{answers} echoes");
     assert!(received(node, &token, "rejected") >= 25_000, "replays can be read, so the core has judged them");
     assert_eq!(state(), before);
-    socket.send(&lie).unwrap();
+    socket.send(&forgery).unwrap();
     wait_until("the lie works with the right runs and the right secret", || members() == 3);
 }
 
@@ -174,17 +177,18 @@ fn a_hundred_thousand_replayed_or_forged_packets_change_nothing_with_a_secret() 
 fn a_master_on_the_port_of_discovery_leaves_it_to_discovery() {
     let port = free_port();
     let node = NodeProcess::start_on(port, &["--ephemeral", "--discovery", &port.to_string()]);
-    says(&node.process, "gossip: TCP only, because this UDP port is reserved for discovery");
+    wait_for_stderr(&node.process, "gossip: TCP only, because this UDP port is reserved for discovery");
     let socket = socket_to(&node);
     let mut buffer = [0; 2048];
     socket.send(br#"{"TYPE":"DISCOVERY","WORKER_UUID":"w"}"#).unwrap();
     let count = socket.recv(&mut buffer).unwrap();
     assert_eq!(decode(None, &buffer[..count]).unwrap()["TYPE"], "DISCOVERY_REPLY");
-    crate::doctor::finds(&Site::new(), &node.address(), "udp WARNING", "another --port");
+    crate::doctor::finds(&SecuredDir::new(), &node.address(), "udp WARNING", "another --port");
 }
 
-/// A connection that has been challenged, and the line that proves this secret there.
-fn challenged(node: &NodeProcess, secret: &str) -> (Client, String) {
+/// Opens a connection and obtains an authentication challenge. Returns the connection, and the PROVE message for
+/// `secret`.
+fn challenged(node: &NodeProcess, secret: &str) -> (LineClient, String) {
     let sign = |key: &str, text: &str| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()), text.as_bytes());
     let key = format!("node.{}", BASE64_URL_SAFE_NO_PAD.encode(sign(secret.trim(), "node")));
     let hex = |text: &str| sign(&key, text).as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<String>();
@@ -198,7 +202,7 @@ fn challenged(node: &NodeProcess, secret: &str) -> (Client, String) {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_running_cluster_replaces_its_secret_and_then_refuses_the_old_one() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let new = "a secret may have\nmore than one line of text\n";
     let old = fs::read_to_string(site.path("secret")).unwrap();
     let old_token = site.token("token", "--role admin");
@@ -254,7 +258,7 @@ fn a_running_cluster_replaces_its_secret_and_then_refuses_the_old_one() {
     works(&new_token);
     assert_eq!(worker.process.stderr.text().matches("WORKER_JOINED").count(), 1, "it has kept its connection");
     assert_eq!([as_node, half_way, as_client].map(|mut it| it.until_closed().len()), [0, 0, 1]);
-    says(&late.process, "did not prove");
+    wait_for_stderr(&late.process, "did not prove");
     let (mut again, proof) = challenged(first, &old);
     assert_eq!(again.ask(&proof)["ERROR"], "UNAUTHORIZED");
     for token in [&old_token, exchanged["access_token"].as_str().unwrap()] {
@@ -270,7 +274,7 @@ fn a_running_cluster_replaces_its_secret_and_then_refuses_the_old_one() {
 
 #[test]
 fn mistakes_in_a_rotation_are_named_and_change_nothing() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let token = site.token("token", "--role admin");
     fs::copy(site.path("secret"), site.path("copy")).unwrap();
     let nodes = [PROTECTED, "--secret-file copy"].map(|options| site.node(options));
@@ -278,7 +282,7 @@ fn mistakes_in_a_rotation_are_named_and_change_nothing() {
     fs::create_dir(site.path("secret.accepted")).unwrap();
     fs::write(site.path("secret.accepted/0"), "short").unwrap();
     for (node, complaint) in nodes.iter().zip(["0: the secret has 5 bytes", "needs a restart"]) {
-        says(&node.process, complaint);
+        wait_for_stderr(&node.process, complaint);
         assert_eq!(request(node.port, "GET /ping", &[&bearer(&token)], "").status, 200);
     }
     (0..4).for_each(|nth| fs::write(site.path(&format!("secret.accepted/{nth}")), format!("{nth:032}")).unwrap());

@@ -1,4 +1,4 @@
-//! `node master` and `node worker`: their start, their state and their terminal.
+//! Tests `node master` and `node worker`: start-up, state directories and terminal output.
 
 mod originals;
 mod start;

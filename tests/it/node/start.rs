@@ -1,4 +1,4 @@
-//! How a node starts, and how it says why it does not: options, state, exit codes.
+//! How a node starts, and how it reports a failure to start: options, state and exit codes.
 
 use std::fs;
 use std::net::TcpListener;
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::support::files::files;
 use crate::support::ports::free_port;
 use crate::support::process::{
-    EXIT_PORT_TAKEN, EXIT_STATE_IN_USE, EXIT_STATE_UNUSABLE, EXIT_USAGE, Process, command, fails, run, succeeds,
+    EXIT_PORT_TAKEN, EXIT_STATE_IN_USE, EXIT_STATE_UNUSABLE, EXIT_USAGE, TestProcess, command, fails, run, succeeds,
 };
 use crate::support::{NodeProcess, wait_until};
 
@@ -42,13 +42,13 @@ fn state_that_another_process_holds_is_exit_4() {
     let args = ["--port", &port.to_string(), "--data-dir", state.path().to_str().unwrap()];
     fails(args, EXIT_STATE_IN_USE, "in use");
     drop(held);
-    // A process that another test is just starting may hold a copy of the lock until it is the program it shall be.
+    // A process that another test is just spawning may hold a copy of the lock until it calls `exec`.
     wait_until("the lock to be free", || open().try_lock().is_ok());
     NodeProcess::start_on(port, &args[2..]).assert_healthy();
 }
 
 #[test]
-fn a_damaged_identity_is_exit_5_and_fresh_gets_over_it() {
+fn a_damaged_identity_is_exit_5_and_fresh_recovers() {
     let port = free_port();
     let state = used_state(port);
     let identity = find(state.path(), "identity.json").expect("a node that ran leaves its identity");
@@ -68,7 +68,7 @@ fn a_damaged_identity_is_exit_5_and_fresh_gets_over_it() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn options_that_cannot_be_are_exit_2_and_named() {
+fn invalid_options_are_exit_2_and_named() {
     let wrong: [(&[&str], &str); 13] = [
         (&["--peer", "nonsense"], "--peer"),
         (&["--peer", "127.0.0.1:0"], "--peer"),
@@ -81,7 +81,7 @@ fn options_that_cannot_be_are_exit_2_and_named() {
         (&["--host", "::"], "--insecure"),
         (&["--port", "65536"], "--port"),
         (&["--name", ""], "--name"),
-        // Also if Node.js is installed.
+        // The typo must be reported even if Node.js is installed.
         (&["--prot", "9101"], "--prot"),
         (&["--interval", "2", "--wings"], "--wings"),
     ];
@@ -108,7 +108,7 @@ fn name_of(node: &NodeProcess) -> String {
 }
 
 #[test]
-fn the_command_line_goes_before_the_environment_and_that_before_the_file() {
+fn arguments_override_the_environment_which_overrides_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("node.toml");
     fs::write(&file, "name = \"from-the-file\"\ninterval = 0.5\ntimeout = 1.5\nephemeral = true\n").unwrap();
@@ -117,7 +117,7 @@ fn the_command_line_goes_before_the_environment_and_that_before_the_file() {
         let mut command = command(["--port", &port.to_string(), "--config", file.to_str().unwrap()]);
         command.args(flag.iter().flat_map(|name| ["--name", name]));
         command.envs(env.map(|name| ("NODE_NAME", name)));
-        NodeProcess::listening(Process::spawn(&mut command), port).expect("the port was free")
+        NodeProcess::listening(TestProcess::spawn(&mut command), port).expect("the port was free")
     };
     let node = start(None, None);
     assert_eq!(name_of(&node), "from-the-file");
@@ -157,7 +157,7 @@ fn send_in_a_pipe_prints_the_answer_as_it_came() {
 }
 
 #[test]
-fn send_and_status_to_nobody_fail_and_say_whom_they_called() {
+fn send_and_status_name_the_unreachable_address() {
     let nobody = format!("127.0.0.1:{}", free_port());
     for args in [vec!["send", &nobody, r#"{"TASK":"LOAD"}"#], vec!["status", &nobody]] {
         let output = run(&args);
@@ -179,25 +179,25 @@ fn status_shows_the_node_and_its_registry() {
 }
 
 #[test]
-fn a_bad_value_of_the_environment_or_the_file_is_blamed_on_its_place() {
-    let said = |variable: &str, value: &str, args: &[&str]| {
+fn a_bad_value_from_the_environment_or_the_file_is_reported_with_its_source() {
+    let output_with = |variable: &str, value: &str, args: &[&str]| {
         let output = command(args).env(variable, value).output().unwrap();
         assert_eq!(output.status.code(), Some(EXIT_USAGE));
         assert!(output.stdout.is_empty(), "nobody is told that it listens: {output:?}");
         String::from_utf8(output.stderr).unwrap()
     };
-    let text = said("NODE_PORT", "99999", &["--ephemeral"]);
+    let text = output_with("NODE_PORT", "99999", &["--ephemeral"]);
     assert!(text.contains("environment variable 'NODE_PORT'") && text.contains("such as 9101"), "{text}");
-    let text = said("NODE_TO", "http://lab:9101/", &["jobs"]);
+    let text = output_with("NODE_TO", "http://lab:9101/", &["jobs"]);
     assert!(text.contains("'NODE_TO'") && text.contains("such as lab:9101"), "{text}");
-    let text = said("NODE_INTERVAL", "9", &["--ephemeral"]);
+    let text = output_with("NODE_INTERVAL", "9", &["--ephemeral"]);
     assert!(text.contains("--interval comes from the environment variable NODE_INTERVAL"), "{text}");
-    let text = said("NODE_SERVICES", "/nowhere", &["--ephemeral"]);
+    let text = output_with("NODE_SERVICES", "/nowhere", &["--ephemeral"]);
     assert!(text.contains("--services /nowhere") && text.contains("variable NODE_SERVICES"), "{text}");
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("node.toml");
     fs::write(&file, "port = 0\ncapacity = 0\n").unwrap();
-    let text = said("NODE_CONFIG", file.to_str().unwrap(), &[]);
+    let text = output_with("NODE_CONFIG", file.to_str().unwrap(), &[]);
     assert!(text.contains("--capacity comes from line 2 of ") && text.contains("node.toml"), "{text}");
 }
 
@@ -212,7 +212,7 @@ fn a_port_that_kubernetes_sets_for_a_service_is_ignored_with_a_warning() {
 }
 
 #[test]
-fn a_time_that_does_not_belong_to_wait_is_told() {
+fn a_time_that_does_not_belong_to_wait_is_reported() {
     let port = free_port().to_string();
     let to = format!("127.0.0.1:{port}");
     let text = String::from_utf8(run(["submit", "--to", &to, "sleep.run", "--wait", "10"]).stderr).unwrap();

@@ -1,4 +1,4 @@
-//! Which state a node opens, and what it says where that is not plain.
+//! Which state directory a node opens, and what it reports when the choice is ambiguous.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,22 +7,22 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use crate::support::files::entries;
-use crate::support::keys::Keys;
+use crate::support::keys::TestSecret;
 use crate::support::ports::free_port;
-use crate::support::process::{EXIT_STATE_IN_USE, EXIT_STATE_UNUSABLE, Process, command};
+use crate::support::process::{EXIT_STATE_IN_USE, EXIT_STATE_UNUSABLE, TestProcess, command};
 use crate::support::{NodeProcess, wait_until};
 
 fn start(port: u16, data: &Path, more: &[&str]) -> NodeProcess {
     NodeProcess::start_on(port, &[&["--data-dir", data.to_str().unwrap()], more].concat())
 }
 
-/// Stops a node in good order, and waits until it is gone.
+/// Stops a node gracefully, and waits for it to exit.
 fn stop(mut node: NodeProcess) {
     node.process.signal(Signal::TERM);
     node.process.wait();
 }
 
-/// Lets a master accept a job for later, and stops it. Returns its id.
+/// Lets a master accept a job that stays queued, and stops it. Returns the master's id.
 fn leave_a_job(port: u16, data: &Path, more: &[&str]) -> String {
     let node = start(port, data, more);
     let answer = node.ask(r#"{"TASK":"SUBMIT","SERVICE":"nobody","KEY":"k"}"#);
@@ -32,19 +32,19 @@ fn leave_a_job(port: u16, data: &Path, more: &[&str]) -> String {
     id
 }
 
-/// What a new container, or a new address, makes of the state of a master: its directory has the name of another
-/// machine.
+/// Renames a master's state directory after another machine, which is how it appears in a new container or at a new
+/// address.
 fn forget_machine(dir: &Path, machine: &str, port: u16) -> PathBuf {
     let name = dir.with_file_name(format!("{machine}-172.17.0.2-{port}"));
     fs::rename(dir, &name).unwrap();
     name
 }
 
-/// Starts a node with a command that another one has printed.
+/// Starts a node with a command line that an earlier node has suggested.
 fn paste(line: &str, port: u16) -> NodeProcess {
     let mut shell = Command::new("sh");
     shell.arg("-c").arg(format!("exec {line}"));
-    NodeProcess::listening(Process::spawn(&mut shell), port).expect("the port is free")
+    NodeProcess::listening(TestProcess::spawn(&mut shell), port).expect("the port is free")
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn of_several_states_the_operator_chooses_by_a_command_that_is_printed() {
     }
     let before = entries(data.path());
     let mut refused =
-        Process::spawn(&mut command(["--port", &port.to_string(), "--data-dir", data.path().to_str().unwrap()]));
+        TestProcess::spawn(&mut command(["--port", &port.to_string(), "--data-dir", data.path().to_str().unwrap()]));
     assert_eq!(refused.wait().0.code(), Some(EXIT_STATE_UNUSABLE));
     wait_until("the commands to be read", || refused.stderr.text().contains("--fresh"));
     assert_eq!(entries(data.path()), before);
@@ -90,7 +90,7 @@ fn of_several_states_the_operator_chooses_by_a_command_that_is_printed() {
     found.sort();
     ids.sort();
     assert_eq!(found, ids);
-    // A new start keeps both under other names.
+    // Starting with --fresh keeps both old states under other names.
     let new = start(port, data.path(), &["--fresh"]);
     assert!(!ids.contains(&new.server_id()));
     assert_eq!(entries(data.path()).len(), 3);
@@ -117,7 +117,7 @@ fn a_node_whose_state_another_machine_has_taken_over_ends_at_once() {
     let data = tempfile::tempdir().unwrap();
     let port = free_port();
     let mut node = start(port, data.path(), &[]);
-    // It listens before it opens its state, and answers after that.
+    // A node listens before it opens its state, but only answers afterwards.
     node.assert_healthy();
     let mark = entries(data.path())[0].join("mark");
     wait_until("the node to end", || {
@@ -137,7 +137,7 @@ fn a_second_machine_is_refused_and_told_how_to_have_state_of_its_own() {
     let lock = fs::File::options().write(true).open(dir.join("lock")).unwrap();
     lock.lock().unwrap();
     let mut refused =
-        Process::spawn(&mut command(["--port", &port.to_string(), "--data-dir", data.path().to_str().unwrap()]));
+        TestProcess::spawn(&mut command(["--port", &port.to_string(), "--data-dir", data.path().to_str().unwrap()]));
     assert_eq!(refused.wait().0.code(), Some(EXIT_STATE_IN_USE));
     wait_until("a command", || refused.stderr.text().contains("Nothing was changed"));
     let lines = refused.stderr.lines();
@@ -154,7 +154,7 @@ fn a_tilde_is_the_home_directory_wherever_it_is_written() {
         let mut command = command([&["--port", &port.to_string()], args].concat());
         command.current_dir(elsewhere.path()).env("HOME", home.path());
         command.envs(variable.map(|value| ("NODE_DATA_DIR", value)));
-        NodeProcess::listening(Process::spawn(&mut command), port).expect("the port was free").assert_healthy();
+        NodeProcess::listening(TestProcess::spawn(&mut command), port).expect("the port was free").assert_healthy();
     };
     start(&["--data-dir=~/line"], None);
     start(&[], Some("~/variable"));
@@ -168,7 +168,7 @@ fn a_tilde_is_the_home_directory_wherever_it_is_written() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_master_is_an_exercise_until_it_has_had_a_secret_or_user_data() {
-    let keys = Keys::new();
+    let keys = TestSecret::new();
     let secret = keys.file("secret-copy", &keys.text());
     for case in ["submit nobody", "setting set keep 0", "value set a b", "lock run a -- true", "secret"] {
         let data = tempfile::tempdir().unwrap();

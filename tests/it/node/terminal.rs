@@ -1,4 +1,4 @@
-//! The live table, in a real pseudo-terminal.
+//! Tests a node's live peer table in a real pseudo-terminal.
 
 use std::net::TcpListener;
 use std::process::Command;
@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use crate::support::NodeProcess;
 use crate::support::ports::free_port;
 use crate::support::process::command;
-use crate::support::screen::Screen;
+use crate::support::screen::EmulatedScreen;
 use crate::support::terminal::Terminal;
 use crate::support::{wait_for, wait_until};
 
@@ -16,14 +16,14 @@ const HEIGHT: u16 = 24;
 const FAST: [&str; 2] = ["--interval", "0.2"];
 
 /// A node that shows the live table, and its peer.
-struct Shown {
+struct LiveTableNode {
     terminal: Terminal,
     peer: NodeProcess,
 }
 
-impl Shown {
-    /// Starts both, and waits until the table shows the peer ALIVE.
-    fn start(width: u16, more: impl FnOnce(&mut Command)) -> Shown {
+impl LiveTableNode {
+    /// Starts the node and its peer, and waits until the table shows the peer as ALIVE.
+    fn start(width: u16, more: impl FnOnce(&mut Command)) -> LiveTableNode {
         let peer = NodeProcess::start(&FAST);
         let port = free_port().to_string();
         let address = peer.address();
@@ -31,47 +31,47 @@ impl Shown {
         let mut command = command(args);
         command.env("TERM", "xterm").env_remove("NO_COLOR").env_remove("NODE_LOG_LEVEL");
         more(&mut command);
-        let shown = Shown { terminal: Terminal::start(&command, width, HEIGHT), peer };
+        let shown = LiveTableNode { terminal: Terminal::start(&command, width, HEIGHT), peer };
         shown.wait_status("ALIVE");
         shown
     }
 
-    /// The screen once the table shows the peer with this status.
-    fn wait_status(&self, status: &str) -> Screen {
+    /// Waits until the table shows the peer with `status`, and returns the screen.
+    fn wait_status(&self, status: &str) -> EmulatedScreen {
         wait_for(&format!("the table to show {status}"), || {
             let screen = self.terminal.screen();
             let rows = screen.rows();
-            let table = Table::find(&rows)?;
+            let table = ScreenTable::find(&rows)?;
             (table.peers.len() == 1 && table.cell(0, "STATUS") == status).then_some(screen)
         })
     }
 
-    /// Waits until the table was drawn so many times more.
-    fn wait_drawings(&self, count: usize) -> Screen {
+    /// Waits until the table has been redrawn `count` more times.
+    fn wait_drawings(&self, count: usize) -> EmulatedScreen {
         let wanted = self.terminal.screen().moves_up + count;
         wait_until("the table to be drawn again", || self.terminal.screen().moves_up >= wanted);
         self.terminal.screen()
     }
 }
 
-/// The table at the end of a screen.
-struct Table<'a> {
-    /// Index of the row of titles.
+/// The peer table at the bottom of the screen.
+struct ScreenTable<'a> {
+    /// The index of the header row.
     at: usize,
     titles: &'a str,
-    /// The rows below.
+    /// The rows below the titles, one per peer.
     peers: Vec<&'a str>,
 }
 
-impl<'a> Table<'a> {
-    /// The last table, if the rows below its titles are complete: the cursor stands below them.
-    fn find(rows: &'a [String]) -> Option<Table<'a>> {
+impl<'a> ScreenTable<'a> {
+    /// Finds the last table on the screen.
+    fn find(rows: &'a [String]) -> Option<ScreenTable<'a>> {
         let at = rows.iter().rposition(|row| row.contains("NAME/ID"))?;
         let peers = rows[at + 1..].iter().map(String::as_str).take_while(|row| !row.is_empty()).collect();
-        Some(Table { at, titles: &rows[at], peers })
+        Some(ScreenTable { at, titles: &rows[at], peers })
     }
 
-    /// The word in a row that begins in the column where this title begins.
+    /// The first word in a peer's row under the column header `title`.
     fn cell(&self, peer: usize, title: &str) -> &'a str {
         let start = self.titles.find(title).unwrap_or_else(|| panic!("no title {title} in `{}`", self.titles));
         let mut letters = self.peers[peer].char_indices().skip(self.titles[..start].chars().count());
@@ -80,17 +80,17 @@ impl<'a> Table<'a> {
     }
 }
 
-/// How many tables stand: a redraw that missed its place leaves a second one.
-fn tables(screen: &Screen) -> usize {
+/// The number of tables on the screen. A redraw at the wrong position leaves a second one.
+fn tables(screen: &EmulatedScreen) -> usize {
     screen.rows().iter().filter(|row| row.contains("NAME/ID")).count()
 }
 
 #[test]
 fn the_table_is_aligned_and_redrawn_in_place_with_the_log_above() {
-    let shown = Shown::start(120, |_| {});
+    let shown = LiveTableNode::start(120, |_| {});
     let screen = shown.wait_drawings(10);
     let rows = screen.rows();
-    let table = Table::find(&rows).expect("it was drawn");
+    let table = ScreenTable::find(&rows).expect("it was drawn");
     assert_eq!(table.cell(0, "ADDRESS"), shown.peer.address(), "{rows:#?}");
     assert_eq!(table.cell(0, "NAME/ID"), &shown.peer.server_id()[..8], "{rows:#?}");
     assert_eq!(tables(&screen), 1, "{rows:#?}");
@@ -103,7 +103,7 @@ fn the_table_is_aligned_and_redrawn_in_place_with_the_log_above() {
 
 #[test]
 fn a_killed_peer_is_timeout_in_the_table_and_in_the_detailed_log_above() {
-    let mut shown = Shown::start(120, |command| {
+    let mut shown = LiveTableNode::start(120, |command| {
         command.args(["--timeout", "2", "--output", "table"]);
     });
     shown.peer.process.kill();
@@ -113,25 +113,25 @@ fn a_killed_peer_is_timeout_in_the_table_and_in_the_detailed_log_above() {
         let screen = shown.terminal.screen();
         let rows = screen.rows();
         let log = rows.iter().position(|row| row.contains(&event));
-        let table = Table::find(&rows);
+        let table = ScreenTable::find(&rows);
         log.zip(table).is_some_and(|(log, table)| log < table.at) && tables(&screen) == 1
     });
 }
 
 #[test]
 fn nothing_is_wider_than_a_narrow_terminal() {
-    let shown = Shown::start(40, |_| {});
+    let shown = LiveTableNode::start(40, |_| {});
     let screen = shown.wait_drawings(10);
     let rows = screen.rows();
     assert_eq!(screen.lost, "", "lines of the table are cut to the width: {rows:#?}");
     assert_eq!(tables(&screen), 1, "{rows:#?}");
-    let table = Table::find(&rows).expect("it was drawn");
+    let table = ScreenTable::find(&rows).expect("it was drawn");
     assert_eq!(table.cell(0, "STATUS"), "ALIVE", "{rows:#?}");
 }
 
 #[test]
 fn no_color_means_no_colour() {
-    let shown = Shown::start(80, |command| {
+    let shown = LiveTableNode::start(80, |command| {
         command.env("NO_COLOR", "1");
     });
     let screen = shown.wait_drawings(5);
@@ -140,7 +140,7 @@ fn no_color_means_no_colour() {
 
 #[test]
 fn ctrl_c_leaves_the_cursor_on_a_fresh_line_and_ends_with_zero() {
-    let mut shown = Shown::start(100, |_| {});
+    let mut shown = LiveTableNode::start(100, |_| {});
     shown.terminal.press(b"\x03");
     let status = shown.terminal.wait();
     assert_eq!(status.code(), Some(0));
@@ -167,7 +167,7 @@ fn the_first_table_and_a_goodbye_do_not_wait_for_the_interval_and_need_no_furthe
     shows("dashboard: http://127.0.0.1:");
     let own = terminal.screen().rows().iter().find_map(|row| Some(row.split_once("Listening on ")?.1.to_owned()));
     let peer = NodeProcess::start_on(port, &["--ephemeral", "--peer", &own.expect("it has said where it listens")]);
-    let shown = Shown { terminal, peer };
+    let shown = LiveTableNode { terminal, peer };
     shown.wait_status("ALIVE");
     shown.peer.process.signal(Signal::INT);
     shown.wait_status("LEFT");

@@ -1,4 +1,4 @@
-//! Replays the corpora of the fuzz targets, so that what they once found stays found without a fuzzer.
+//! Replays the corpora of the fuzz targets as regression tests, without a fuzzer.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Clients that are slow, many, deaf, or speak something else.
+//! Clients that are slow or numerous, never read, or speak another protocol.
 
 use std::io::{ErrorKind, Write};
 use std::process::Command;
@@ -7,18 +7,18 @@ use std::time::{Duration, Instant};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
-use crate::support::group::Masters;
+use crate::support::group::MasterGroup;
 use crate::support::ports::free_port;
-use crate::support::process::{PROGRAM, Process};
-use crate::support::timeouts::{PATIENT, STEADY};
+use crate::support::process::{PROGRAM, TestProcess};
+use crate::support::timeouts::{NO_TIMEOUTS, STEADY};
 use crate::support::wait::sleep;
 use crate::support::web::send;
-use crate::support::{Client, DEADLINE, Line, NodeProcess, wait_until, with};
+use crate::support::{DEADLINE, LineClient, LineRead, NodeProcess, wait_until, with};
 
 const HEARTBEAT: &str = r#"{"TASK":"HEARTBEAT"}"#;
 
-/// Raises the soft limit of open files of this process, and so of the nodes that it starts, to the hard one.
-/// Returns how many connections fit.
+/// Raises the soft open-file limit to the hard limit, for this process and the nodes that it starts. Returns how many
+/// connections that allows.
 fn raise_open_files() -> usize {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
@@ -44,7 +44,7 @@ fn five_thousand_idle_connections_and_a_slow_drip_keep_nobody_from_an_answer() {
             node.assert_healthy();
         }
     }
-    // They are served, not only in the backlog: the first, the last and some between.
+    // Check that the connections are served and not merely in the backlog: the first, the last and some in between.
     for index in (0..count).step_by((count / 20).max(1)).chain([count - 1]) {
         assert_eq!(idle[index].ask(HEARTBEAT)["RESPONSE"], "ALIVE");
     }
@@ -57,7 +57,7 @@ fn five_thousand_idle_connections_and_a_slow_drip_keep_nobody_from_an_answer() {
 #[test]
 #[ignore = "slow: waits until the node gives up on a client"]
 fn a_client_that_never_reads_is_disconnected_and_nobody_else_notices() {
-    const PATIENCE: Duration = Duration::from_secs(90);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(90);
     let node = NodeProcess::start(&[]);
     let mut deaf = node.client().stream;
     deaf.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
@@ -66,7 +66,7 @@ fn a_client_that_never_reads_is_disconnected_and_nobody_else_notices() {
     loop {
         match deaf.write(requests.as_bytes()) {
             Ok(_) => {}
-            // The node has stopped reading from who does not read; its patience ends too.
+            // The node has stopped reading from this client, and will eventually disconnect it.
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
             Err(error) => {
                 let closed = matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe);
@@ -75,32 +75,32 @@ fn a_client_that_never_reads_is_disconnected_and_nobody_else_notices() {
             }
         }
         node.assert_healthy();
-        assert!(started.elapsed() < PATIENCE, "a deaf client is still connected");
+        assert!(started.elapsed() < LONG_TIMEOUT, "a deaf client is still connected");
     }
     node.assert_healthy();
 }
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_node_out_of_file_descriptors_serves_whom_it_has_and_does_not_spin() {
+fn a_node_out_of_file_descriptors_serves_existing_clients_and_does_not_spin() {
     let port = free_port();
     let limited = r#"ulimit -n 128; exec "$0" "$@""#;
     let mut command = Command::new("sh");
     command.args(["-c", limited, PROGRAM, "--port", &port.to_string(), "--ephemeral"]);
-    let node = NodeProcess::listening(Process::spawn(&mut command), port).expect("the port was free");
+    let node = NodeProcess::listening(TestProcess::spawn(&mut command), port).expect("the port was free");
     let mut early = node.client();
     assert_eq!(early.ask(HEARTBEAT)["RESPONSE"], "ALIVE");
 
-    let mut many: Vec<Client> = (0..300).map(|_| node.client()).collect();
+    let mut many: Vec<LineClient> = (0..300).map(|_| node.client()).collect();
     let mut served = 0;
     let mut turned_away = 0;
     for client in &mut many {
-        // A connection that was turned away may be closed before this is written.
+        // Ignore errors: a rejected connection may already be closed.
         let _ = client.send(format!("{HEARTBEAT}\n").as_bytes());
         match client.line_within(DEADLINE) {
-            Line::Text(line) if line.contains(r#""ALIVE""#) => served += 1,
-            Line::Text(line) if line.contains(r#""BUSY""#) => turned_away += 1,
-            Line::Closed => turned_away += 1,
+            LineRead::Text(line) if line.contains(r#""ALIVE""#) => served += 1,
+            LineRead::Text(line) if line.contains(r#""BUSY""#) => turned_away += 1,
+            LineRead::Closed => turned_away += 1,
             other => panic!("expected ALIVE, BUSY or the end of the connection, got {other:?}"),
         }
     }
@@ -109,15 +109,15 @@ fn a_node_out_of_file_descriptors_serves_whom_it_has_and_does_not_spin() {
     assert_eq!(early.ask(HEARTBEAT)["RESPONSE"], "ALIVE");
 
     let before = node.cpu_seconds();
-    assert_eq!(early.line_within(Duration::from_secs(1)), Line::Nothing);
+    assert_eq!(early.line_within(Duration::from_secs(1)), LineRead::TimedOut);
     let used = node.cpu_seconds() - before;
     assert!(used < 0.5, "{used} s of CPU in a second of nothing to do");
 
     drop(many);
     wait_until("a new connection to be served", || {
-        let Ok(mut client) = Client::connect(port) else { return false };
+        let Ok(mut client) = LineClient::connect(port) else { return false };
         let _ = client.send(format!("{HEARTBEAT}\n").as_bytes());
-        matches!(client.line_within(DEADLINE), Line::Text(line) if line.contains(r#""ALIVE""#))
+        matches!(client.line_within(DEADLINE), LineRead::Text(line) if line.contains(r#""ALIVE""#))
     });
 }
 
@@ -134,7 +134,7 @@ fn http_is_recognised_when_its_method_comes_in_pieces() {
     node.assert_healthy();
 }
 
-/// How many heartbeats the node says to have answered.
+/// The number of heartbeats that the node reports having answered.
 fn heartbeats(node: &NodeProcess) -> u64 {
     let hello = node.ask(r#"{"TASK":"HELLO"}"#);
     hello["HEARTBEATS"].as_u64().unwrap_or_else(|| panic!("no HEARTBEATS in {hello}"))
@@ -154,7 +154,7 @@ fn lines_in_the_body_of_a_post_are_never_tasks() {
     ] {
         let mut stream = send(node.port, "");
         for piece in &pieces {
-            // The node may have closed already; that is an answer too.
+            // It is also acceptable for the node to have closed the connection already.
             if stream.try_send(piece).is_err() {
                 break;
             }
@@ -255,10 +255,10 @@ fn a_half_closed_connection_gets_all_its_answers_and_then_the_end() {
 }
 
 #[test]
-fn a_half_closed_stream_goes_on() {
+fn a_half_closed_stream_continues() {
     let port = free_port();
     let address = format!("127.0.0.1:{port}");
-    let node = NodeProcess::start(&[&PATIENT[..], &["--peer", &address]].concat());
+    let node = NodeProcess::start(&[&NO_TIMEOUTS[..], &["--peer", &address]].concat());
     let mut stream = node.client();
     stream.send(b"{\"TASK\":\"EVENTS\"}\n").unwrap();
     stream.finish();
@@ -269,9 +269,9 @@ fn a_half_closed_stream_goes_on() {
     assert!(event["EVENT"].is_string(), "{event}");
 }
 
-/// What a stranger may say of elections and of the log, in the form of members: everything fits but what is changed in
-/// each line.
-fn letters_of_a_stranger(group: &str, to: u64, from: u64) -> Vec<Value> {
+/// Election and log messages that a non-member might send. Each is in the members' format, and valid except for the
+/// part that it varies.
+fn forged_raft_messages(group: &str, to: u64, from: u64) -> Vec<Value> {
     let most = (1_u64 << 53) - 1;
     let head = |task: &str, kind: &str, term: u64, rest: Value| {
         with(&json!({"TASK": task, "KIND": kind, "GROUP_ID": group, "FROM": from, "TO": to, "TERM": term}), rest)
@@ -294,11 +294,11 @@ fn letters_of_a_stranger(group: &str, to: u64, from: u64) -> Vec<Value> {
         lines.extend([vote("VOTE", term, most), vote("PRE_VOTE", term, 0), head("ELECT", "NOW", term, json!({}))]);
         lines.push(head("AGREE", "HEARTBEAT", term, json!({"LEADER_COMMIT": most, "CONTEXT": "1"})));
         lines.extend([append(term, 1, json!([])), append(term, most, json!([set(most)]))]);
-        // With a gap, backwards, and twice the same.
+        // Entries with a gap, in reverse order, and duplicated.
         lines.extend([append(term, 1, json!([set(2), set(9)])), append(term, 3, json!([set(5), set(4), set(4)]))]);
     }
     lines.extend([snapshot(0, true), snapshot(0, false), snapshot(most, true)]);
-    // Unknown senders and receivers, the receiver itself, another group.
+    // Vary the addressing: an unknown sender, the receiver as sender, an unknown receiver, and another group.
     for (field, value) in
         [("FROM", json!(77)), ("FROM", json!(to)), ("TO", json!(77)), ("GROUP_ID", json!("ffffffff-0000"))]
     {
@@ -310,8 +310,8 @@ fn letters_of_a_stranger(group: &str, to: u64, from: u64) -> Vec<Value> {
 }
 
 #[test]
-fn strangers_change_neither_who_leads_nor_what_is_agreed_on() {
-    let masters = Masters::started(3, &STEADY);
+fn non_members_can_change_neither_the_leader_nor_the_ledger() {
+    let masters = MasterGroup::started(3, &STEADY);
     let leader = masters.wait_leader();
     assert_eq!(masters.set(leader, "capacity", 44)["RESPONSE"], "OK");
     let stands = |nth: usize| {
@@ -327,15 +327,15 @@ fn strangers_change_neither_who_leads_nor_what_is_agreed_on() {
             if nth == leader { elect["VOTERS"][0]["RAFT_ID"].as_u64() } else { elect["LEADER_RAFT_ID"].as_u64() };
         let from = other.filter(|other| *other != to).unwrap_or(to % 3 + 1);
         let mut stranger = masters.node(nth).client();
-        let lines = letters_of_a_stranger(group, to, from);
+        let lines = forged_raft_messages(group, to, from);
         for line in &lines {
             let answer = stranger.ask(&line.to_string());
             assert_eq!(answer["RESPONSE"], "ERROR", "{line} was answered {answer}");
-            // A line that is no lawful letter is refused for that, all others for want of proof.
+            // A malformed message is refused as such, and all others because the sender has not proved the key.
             let code = answer["ERROR"].as_str().unwrap();
             assert!(matches!(code, "NOT_A_MEMBER" | "BAD_FIELD"), "{line} was answered {answer}");
         }
-        // A proof with a key that is not known, after which nothing else is believed either.
+        // Try a proof with an unknown key. Later messages must be refused too.
         let challenge = json!({"TASK": "HELLO", "SERVER_ID": "stranger", "GROUP_ID": group, "RAFT_ID": from, "RUN": "1".repeat(32), "CHALLENGE": "0".repeat(32)});
         assert_eq!(stranger.ask(&challenge.to_string())["RESPONSE"], "OK");
         let wrong = stranger.ask(&json!({"TASK": "HELLO", "PROOF": "0".repeat(64)}).to_string());
@@ -343,7 +343,7 @@ fn strangers_change_neither_who_leads_nor_what_is_agreed_on() {
         for line in &lines {
             assert_eq!(stranger.ask(&line.to_string())["RESPONSE"], "ERROR");
         }
-        // Answers that nobody asked for are not answered, and mean nothing.
+        // Unsolicited answers get no reply and have no effect.
         for line in [
             json!({"TASK": "ELECT", "RESPONSE": "OK", "KIND": "VOTE", "GROUP_ID": group, "FROM": from, "TO": to, "TERM": 99, "VOTE_GRANTED": true, "COMMIT_INDEX": 0, "COMMIT_TERM": 0}),
             json!({"TASK": "AGREE", "RESPONSE": "OK", "KIND": "APPEND", "GROUP_ID": group, "FROM": from, "TO": to, "TERM": 99, "SUCCESS": true, "MATCH_INDEX": 1_000_000, "COMMIT_INDEX": 1_000_000}),

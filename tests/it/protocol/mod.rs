@@ -1,4 +1,4 @@
-//! The line protocol: its documented examples, the generations of the classroom, and input that breaks its rules.
+//! Tests the line protocol: its documented examples, the classroom protocol generations, and malformed input.
 
 mod corpus;
 mod course;

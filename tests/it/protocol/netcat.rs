@@ -1,25 +1,26 @@
-//! What people type into netcat gets an answer from masters and workers, and no program can argue with them for ever.
+//! Lines that people type into netcat get an answer from masters and workers, and no program can cause an endless
+//! exchange of errors.
 
 use serde_json::{Value, json};
 
 use crate::support::ports::free_port;
-use crate::support::process::{Process, command};
-use crate::support::{Client, NodeProcess, wait_until};
+use crate::support::process::{TestProcess, command};
+use crate::support::{LineClient, NodeProcess, wait_until};
 
 /// Runs `test` with the port of a master, and with that of its worker.
 fn at_master_and_worker(test: impl Fn(u16)) {
     let master = NodeProcess::start(&[]);
     let port = free_port();
     let words = ["worker", "--ephemeral", "--master", &master.address(), "--port", &port.to_string()];
-    let _worker = Process::spawn(&mut command(words));
-    wait_until("the worker's port", || Client::connect(port).is_ok());
+    let _worker = TestProcess::spawn(&mut command(words));
+    wait_until("the worker's port", || LineClient::connect(port).is_ok());
     test(master.port);
     test(port);
 }
 
-/// All answers to these lines, on a connection of their own.
+/// Sends `lines` on a new connection, and returns all answers.
 fn answers(port: u16, lines: &str) -> Vec<Value> {
-    let mut client = Client::connect(port).unwrap();
+    let mut client = LineClient::connect(port).unwrap();
     client.send_line(lines);
     client.finish();
     client.until_closed().iter().map(|line| line.parse().unwrap()).collect()
@@ -81,15 +82,15 @@ fn a_first_line_is_answered_unless_it_is_an_answer_an_error_or_a_notice() {
 }
 
 #[test]
-fn a_program_that_complains_about_every_answer_has_the_last_word() {
+fn a_peer_that_rejects_every_answer_causes_no_error_loop() {
     let openings = ["help", r#"{"version":"sd_2026_2_v1"}"#, r#"{"version":"1.0","group":"g","source":"s"}"#];
     let complaints = ["what?", r#"{"TASK":"INVALID"}"#, r#"{"type":"nack"}"#, r#"{"TASK":"LOAD","STATUS":"ERROR"}"#];
     at_master_and_worker(|port| {
         for opening in openings {
             for complaint in complaints.into_iter().chain([opening]) {
                 let quarrel = format!("{complaint}\n").repeat(50);
-                let said = answers(port, &format!("{opening}\n{quarrel}{{\"TASK\":\"HEARTBEAT\"}}\nhelp"));
-                assert_eq!((said.len(), &said[20]["RESPONSE"]), (22, &json!("ALIVE")), "{opening} {complaint}");
+                let output = answers(port, &format!("{opening}\n{quarrel}{{\"TASK\":\"HEARTBEAT\"}}\nhelp"));
+                assert_eq!((output.len(), &output[20]["RESPONSE"]), (22, &json!("ALIVE")), "{opening} {complaint}");
             }
         }
         let requests = "{\"TASK\":\"SUBMIT\",\"SERVICE\":5}\n".repeat(50);

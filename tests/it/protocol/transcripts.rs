@@ -1,5 +1,5 @@
-//! Every transcript of protocol.md and docs/protocol/, replayed against real nodes: whole, cut at every byte, byte by
-//! byte, and with all requests in one write. The tables of protocol.md are compared with the code.
+//! Replays every transcript in protocol.md and docs/protocol/ against real nodes: unsplit, split at every offset, byte
+//! by byte, and with all requests in one write. Also checks the tables in protocol.md against the code.
 
 use std::fs;
 use std::path::Path;
@@ -12,9 +12,9 @@ use mutirao::wire::{self, ErrorCode, EventKind, SettingName};
 
 use crate::support::NodeProcess;
 use crate::support::ports::free_port;
-use crate::support::transcript::{Cut, Ports, Transcript, parse_all};
+use crate::support::transcript::{Transcript, TranscriptPorts, WriteSplit, parse_all};
 
-/// The pages that have transcripts. The tables of messages, limits, errors and events stand in the first.
+/// The pages that have transcripts. The first one also has the tables of messages, limits, errors and events.
 const PAGES: &[&str] = &[
     "protocol.md",
     "docs/protocol/examples.md",
@@ -32,51 +32,50 @@ const PAGES: &[&str] = &[
     "docs/protocol/variants.md",
 ];
 
-/// A manual that lost its transcripts must not pass.
-const AT_LEAST: usize = 55;
+/// The minimum number of transcripts, so that a manual that has lost them does not pass.
+const MIN_TRANSCRIPTS: usize = 55;
 
-/// What nodes of their own are told beside their names: they lend every worker, and the same master again at once.
+/// Options for nodes that are started for one transcript: they lend every worker, without a cool-down.
 const LENDS: [&str; 4] = ["--keep", "0", "--cooldown", "0"];
 
-/// What two nodes of their own are told, too: one that has two jobs and no worker borrows one at once.
+/// Additional options for a pair of such nodes: a master with two jobs and no worker borrows immediately.
 const BORROWS: [&str; 8] = ["--capacity", "1", "--hold", "0", "--interval", "0.2", "--timeout", "60"];
 
-/// The limits of a loan that leave a person time to move the worker by hand.
+/// Loan timeouts long enough for a reader to type the worker's messages by hand.
 const SLOW_LOANS: [&str; 4] = ["--lease", "600", "--match-timeout", "600"];
 
-/// The text of a page.
 fn page(path: &str) -> String {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
     fs::read_to_string(file).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// Every transcript of every page.
+/// Parses the transcripts of all pages.
 fn transcripts() -> Vec<Transcript> {
     PAGES.iter().flat_map(|path| parse_all(&page(path))).collect()
 }
 
-/// The nodes that the transcripts speak of: one alone, and one with a peer.
-struct World {
+/// The nodes that transcripts run against: a standalone one, and one with a peer.
+struct TranscriptNodes {
     alone: NodeProcess,
     paired: NodeProcess,
     peer: NodeProcess,
-    dark: u16,
+    unused: u16,
 }
 
-impl World {
-    fn start() -> World {
+impl TranscriptNodes {
+    fn start() -> TranscriptNodes {
         let alone = NodeProcess::start(&["--name", "alpha"]);
         let peer = NodeProcess::start(&["--name", "beta", "--interval", "0.2", "--timeout", "60"]);
         let args = ["--name", "alpha", "--peer", &peer.address(), "--interval", "0.2", "--timeout", "60"];
         let paired = NodeProcess::start(&args);
         paired.wait_status(&peer.address(), "ALIVE");
-        World { alone, paired, peer, dark: free_port() }
+        TranscriptNodes { alone, paired, peer, unused: free_port() }
     }
 
-    /// The transcript as it is said to the node that it is about, and that node's port.
-    fn cast(&self, transcript: &Transcript) -> (Transcript, u16) {
+    /// Returns the transcript with real ports, and the port of the node that it is replayed against.
+    fn bind_ports(&self, transcript: &Transcript) -> (Transcript, u16) {
         let node = if transcript.has("peer") { self.paired.port } else { self.alone.port };
-        (transcript.with_ports(Ports { node, peer: self.peer.port, dark: self.dark }), node)
+        (transcript.with_ports(TranscriptPorts { node, peer: self.peer.port, unused: self.unused }), node)
     }
 }
 
@@ -85,7 +84,7 @@ fn alone() -> NodeProcess {
     NodeProcess::start(&[&["--name", "alpha"], &LENDS[..]].concat())
 }
 
-/// Two nodes that know each other and may borrow from each other: the peer, and the node.
+/// Starts two nodes that can borrow from each other. Returns the peer and the node under test.
 fn pair() -> (Option<NodeProcess>, NodeProcess) {
     let options = [&LENDS[..], &BORROWS[..], &SLOW_LOANS[..]].concat();
     let peer = NodeProcess::start(&[&["--name", "beta"], &options[..]].concat());
@@ -95,15 +94,15 @@ fn pair() -> (Option<NodeProcess>, NodeProcess) {
     (Some(peer), node)
 }
 
-/// Replays all of `work` on several connections at once and panics with everything that went wrong.
-fn replay_all(work: &[(Transcript, u16, Cut)]) {
+/// Replays all of `work` concurrently, and reports the failures together.
+fn replay_all(work: &[(Transcript, u16, WriteSplit)]) {
     let next = AtomicUsize::new(0);
     let failures = Mutex::new(Vec::new());
     thread::scope(|scope| {
         for _ in 0..8 {
             scope.spawn(|| {
-                while let Some((transcript, port, cut)) = work.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    if let Err(error) = transcript.replay(*port, *cut) {
+                while let Some((transcript, port, split)) = work.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    if let Err(error) = transcript.replay(*port, *split) {
                         failures.lock().expect("no holder of this lock panics").push(error);
                     }
                 }
@@ -118,7 +117,7 @@ fn replay_all(work: &[(Transcript, u16, Cut)]) {
 #[test]
 fn the_manual_has_its_transcripts_under_different_names() {
     let transcripts = transcripts();
-    assert!(transcripts.len() >= AT_LEAST, "the manual has {} transcripts", transcripts.len());
+    assert!(transcripts.len() >= MIN_TRANSCRIPTS, "the manual has {} transcripts", transcripts.len());
     let mut names: Vec<&str> = transcripts.iter().map(|transcript| transcript.name.as_str()).collect();
     names.sort_unstable();
     names.dedup();
@@ -133,11 +132,11 @@ fn the_manual_names_every_kind_of_event() {
     }
 }
 
-/// If this variable is set, the tables that follow from the code are written instead of compared.
+/// If this environment variable is set, the generated tables are rewritten instead of checked.
 const WRITE: &str = "MUTIRAO_WRITE_TABLES";
 
-/// Asserts that the table with this head has these rows.
-fn table_is(page: &str, head: &str, rows: &str) {
+/// Asserts that the Markdown table with the header `head` has exactly these rows.
+fn assert_table(page: &str, head: &str, rows: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(page);
     let text = fs::read_to_string(&path).expect("the page is there");
     let (before, table) = text.split_once(head).unwrap_or_else(|| panic!("{page} has no table with the head {head}"));
@@ -153,9 +152,9 @@ fn table_is(page: &str, head: &str, rows: &str) {
 #[test]
 fn the_tables_of_events_and_settings_follow_from_the_code() {
     let events = EventKind::ALL.map(|kind| format!("| `{}` | {} |\n", kind.as_str(), kind.about()));
-    table_is(PAGES[0], "| kind | what happened |\n|---|---|\n", &events.concat());
+    assert_table(PAGES[0], "| kind | what happened |\n|---|---|\n", &events.concat());
     let settings = SettingName::ALL.map(|name| format!("| `{name}` | {} | {} |\n", name.expected(), name.about()));
-    table_is("docs/protocol/agreement.md", "| setting | value | meaning |\n|---|---|---|\n", &settings.concat());
+    assert_table("docs/protocol/agreement.md", "| setting | value | meaning |\n|---|---|---|\n", &settings.concat());
 }
 
 #[test]
@@ -226,13 +225,13 @@ fn the_manual_has_the_limits_of_the_code() {
 
 #[test]
 fn transcripts_hold_whole_and_all_at_once() {
-    let world = World::start();
+    let world = TranscriptNodes::start();
     let mut work = Vec::new();
     for transcript in transcripts().iter().filter(|transcript| !transcript.has("fresh")) {
-        let (cast, port) = world.cast(transcript);
-        work.push((cast.clone(), port, Cut::Whole));
+        let (bound, port) = world.bind_ports(transcript);
+        work.push((bound.clone(), port, WriteSplit::Whole));
         if !transcript.has("uncut") {
-            work.push((cast, port, Cut::Together));
+            work.push((bound, port, WriteSplit::Together));
         }
     }
     replay_all(&work);
@@ -242,12 +241,12 @@ fn transcripts_hold_whole_and_all_at_once() {
 #[test]
 #[ignore = "slow: cuts every transcript at every byte"]
 fn transcripts_hold_however_their_bytes_are_cut() {
-    let world = World::start();
+    let world = TranscriptNodes::start();
     let mut work = Vec::new();
     for transcript in transcripts().iter().filter(|transcript| !transcript.has("uncut") && !transcript.has("fresh")) {
-        let (cast, port) = world.cast(transcript);
-        let cuts = (1..cast.sent_bytes()).map(Cut::At);
-        work.extend(cuts.chain([Cut::EachByte]).map(|cut| (cast.clone(), port, cut)));
+        let (bound, port) = world.bind_ports(transcript);
+        let cuts = (1..bound.sent_bytes()).map(WriteSplit::At);
+        work.extend(cuts.chain([WriteSplit::EachByte]).map(|split| (bound.clone(), port, split)));
     }
     assert!(work.len() > 1000, "only {} ways to cut", work.len());
     replay_all(&work);
@@ -258,12 +257,13 @@ fn transcripts_hold_however_their_bytes_are_cut() {
 fn transcripts_that_change_a_node_hold_on_one_of_their_own() {
     let mut failures = Vec::new();
     for transcript in transcripts().iter().filter(|transcript| transcript.has("fresh")) {
-        let cuts: &[Cut] = if transcript.has("uncut") { &[Cut::Whole] } else { &[Cut::Whole, Cut::EachByte] };
-        for cut in cuts {
+        let cuts: &[WriteSplit] =
+            if transcript.has("uncut") { &[WriteSplit::Whole] } else { &[WriteSplit::Whole, WriteSplit::EachByte] };
+        for split in cuts {
             let (peer, node) = if transcript.has("peer") { pair() } else { (None, alone()) };
             let peer_port = peer.as_ref().map_or_else(free_port, |peer| peer.port);
-            let ports = Ports { node: node.port, peer: peer_port, dark: free_port() };
-            failures.extend(transcript.with_ports(ports).replay(node.port, *cut).err());
+            let ports = TranscriptPorts { node: node.port, peer: peer_port, unused: free_port() };
+            failures.extend(transcript.with_ports(ports).replay(node.port, *split).err());
             node.assert_healthy();
         }
     }
@@ -273,13 +273,13 @@ fn transcripts_that_change_a_node_hold_on_one_of_their_own() {
 #[test]
 #[ignore = "slow: pauses before each line for longer than a worker's timeout"]
 fn the_transcripts_of_the_first_page_hold_at_typing_speed() {
-    let typed = Cut::Typed(Duration::from_secs(12));
+    let typed = WriteSplit::Typed(Duration::from_secs(12));
     thread::scope(|scope| {
         for transcript in parse_all(&page(PAGES[0])) {
             scope.spawn(move || {
                 let (peer, node) = if transcript.has("peer") { pair() } else { (None, alone()) };
                 let peer_port = peer.as_ref().map_or_else(free_port, |peer| peer.port);
-                let ports = Ports { node: node.port, peer: peer_port, dark: free_port() };
+                let ports = TranscriptPorts { node: node.port, peer: peer_port, unused: free_port() };
                 transcript.with_ports(ports).replay(node.port, typed).unwrap();
             });
         }

@@ -1,4 +1,4 @@
-//! The proxy's own routes, and `node proxy ls`.
+//! Tests the proxy's status and admin routes, and `node proxy ls`.
 
 use std::io::{Seek, Write};
 use std::process::Command;
@@ -6,21 +6,21 @@ use std::process::Command;
 use mutirao::TokenRole::{Admin, Client, Worker};
 use serde_json::{Value, json};
 
-use crate::support::keys::{Keys, bearer};
-use crate::support::process::{Process, command, exits};
-use crate::support::proxy::{Backend, Proxy, ok, refusing};
+use crate::support::keys::{TestSecret, bearer};
+use crate::support::process::{TestProcess, command, exits};
+use crate::support::proxy::{FakeBackend, ProxyProcess, ok, refusing};
 use crate::support::server::ManualServer;
-use crate::support::web::{get, post, request, text_of};
+use crate::support::web::{get, post, request, request_text};
 use crate::support::{NodeProcess, wait_until};
 
 const ROUTES: [&str; 5] =
     ["GET /proxy/status", "GET /proxy/metrics", "GET /proxy/", "GET /proxy/assets/proxy.js", "POST /proxy/backends"];
 
-fn backend(proxy: &Proxy, words: &str) -> Command {
+fn backend(proxy: &ProxyProcess, words: &str) -> Command {
     command(format!("backend {words} --to 127.0.0.1:{}", proxy.port).split(' '))
 }
 
-/// Runs a command that must end with this code. Returns standard output for 0, else standard error.
+/// Runs a command and asserts its exit code. Returns stdout if that is 0, and stderr otherwise.
 #[track_caller]
 pub(crate) fn ends_with(code: i32, mut command: Command) -> String {
     let (output, errors) = exits(code, &mut command);
@@ -29,9 +29,9 @@ pub(crate) fn ends_with(code: i32, mut command: Command) -> String {
 
 #[test]
 fn status_and_metrics_count_requests_retries_and_ejections() {
-    let good = Backend::named("good");
+    let good = FakeBackend::named("good");
     let (bad, _port) = refusing();
-    let proxy = Proxy::to(&[&good.url, &bad], "");
+    let proxy = ProxyProcess::to(&[&good.url, &bad], "");
     let others = ["/proxy", "/proxyx", "/proxy/other", "/proxy/status/", "/proxy/assets/app.js"];
     others.repeat(2).iter().for_each(|path| assert_eq!(get(proxy.port, path).text(), "good", "{path}"));
 
@@ -63,8 +63,8 @@ fn status_and_metrics_count_requests_retries_and_ejections() {
 #[test]
 #[ignore = "needs promtool"]
 fn promtool_accepts_the_metrics() {
-    let server = Backend::named("a");
-    let proxy = Proxy::to(&[&server.url], "");
+    let server = FakeBackend::named("a");
+    let proxy = ProxyProcess::to(&[&server.url], "");
     assert_eq!(get(proxy.port, "/").status, 200);
     let mut page = tempfile::tempfile().unwrap();
     let mut lint = Command::new("promtool");
@@ -75,8 +75,8 @@ fn promtool_accepts_the_metrics() {
 
 #[test]
 fn without_a_secret_forwarded_requests_and_other_sites_are_refused() {
-    let server = Backend::named("a");
-    let proxy = Proxy::to(&[&server.url], "--trusted-proxy 127.0.0.0/8");
+    let server = FakeBackend::named("a");
+    let proxy = ProxyProcess::to(&[&server.url], "--trusted-proxy 127.0.0.0/8");
     for (field, advice) in [
         ("X-Forwarded-For: 127.0.0.1", "--secret-file"),
         ("FORWARDED: for=127.0.0.1", "--secret-file"),
@@ -96,13 +96,13 @@ fn without_a_secret_forwarded_requests_and_other_sites_are_refused() {
 
 #[test]
 fn with_a_secret_clients_read_and_admins_change() {
-    let keys = Keys::new();
-    let server = Backend::named("a");
-    let proxy = Proxy::to(&[&server.url], &format!("--secret-file {}", keys.path));
+    let keys = TestSecret::new();
+    let server = FakeBackend::named("a");
+    let proxy = ProxyProcess::to(&[&server.url], &format!("--secret-file {}", keys.path));
     let change = json!({"action": "add", "url": server.url}).to_string();
     for (field, reads, changes) in [
         ("Accept: */*".to_owned(), 401, 401),
-        (bearer(&Keys::new().token(Admin, &[])), 401, 401),
+        (bearer(&TestSecret::new().token(Admin, &[])), 401, 401),
         (bearer(&keys.expiring_at(1)), 401, 401),
         (bearer(&keys.token(Worker, &[])), 403, 403),
         (bearer(&keys.token(Client, &[])), 200, 403),
@@ -121,8 +121,8 @@ fn with_a_secret_clients_read_and_admins_change() {
 
 #[test]
 fn backends_are_added_listed_and_removed_and_bad_changes_change_nothing() {
-    let [old, new] = ["old", "new"].map(Backend::named);
-    let proxy = Proxy::to(&[&old.url], "");
+    let [old, new] = ["old", "new"].map(FakeBackend::named);
+    let proxy = ProxyProcess::to(&[&old.url], "");
     for (body, status, cause) in [
         (json!("drain"), 400, "an object"),
         (json!({"action": "drain"}), 400, "`url`"),
@@ -152,8 +152,8 @@ fn backends_are_added_listed_and_removed_and_bad_changes_change_nothing() {
 #[test]
 fn drain_succeeds_only_after_the_last_request_and_websocket() {
     let server = ManualServer::start();
-    let proxy = Proxy::to(&[&server.url], "");
-    let mut client = proxy.send(text_of("GET /", &[], ""));
+    let proxy = ProxyProcess::to(&[&server.url], "");
+    let mut client = proxy.send(request_text("GET /", &[], ""));
     let mut running = server.accept();
     running.message();
     let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
@@ -164,17 +164,17 @@ fn drain_succeeds_only_after_the_last_request_and_websocket() {
     assert_eq!(near.head().status, 101);
 
     let drain = format!("drain {}/ --json", server.url);
-    let says = |process: &Process, text| wait_until(text, || process.stderr.text().contains(text));
+    let says = |process: &TestProcess, text| wait_until(text, || process.stderr.text().contains(text));
     assert!(ends_with(1, backend(&proxy, &format!("{drain} --timeout 0.1"))).contains("keeps draining"));
     assert_eq!(get(proxy.port, "/").status, 503);
 
-    let mut undone = Process::spawn(&mut backend(&proxy, &drain));
+    let mut undone = TestProcess::spawn(&mut backend(&proxy, &drain));
     says(&undone, "2 open");
     ends_with(0, backend(&proxy, &format!("add {}", server.url)));
     says(&undone, "added again");
     assert_eq!(undone.wait().0.code(), Some(1));
 
-    let mut waiting = Process::spawn(&mut backend(&proxy, &drain));
+    let mut waiting = TestProcess::spawn(&mut backend(&proxy, &drain));
     says(&waiting, "2 open");
     running.send(ok("late"));
     assert_eq!(client.message().text(), "late");
@@ -189,7 +189,7 @@ fn drain_succeeds_only_after_the_last_request_and_websocket() {
 #[test]
 fn a_node_lists_the_proxies_that_follow_it_even_without_servers() {
     let node = NodeProcess::start(&[]);
-    let proxy = Proxy::start(&format!("--service shop --registry {}", node.address()));
+    let proxy = ProxyProcess::start(&format!("--service shop --registry {}", node.address()));
     assert_eq!(get(node.port, "/nodes?service=shop&proxy=javascript:1").status, 400);
     let expected = json!({format!("http://127.0.0.1:{}", proxy.port): {"shop": 0}});
     wait_until("the proxy to be listed", || get(node.port, "/cluster/state").json()["proxies"] == expected);

@@ -1,4 +1,4 @@
-//! Which backend the proxy chooses: health checks, sticky sessions, the registry and the configuration file.
+//! Tests how the proxy chooses a backend: health checks, sticky sessions, the registry and the configuration file.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,22 +13,22 @@ use mutirao_client::credentials::Credentials;
 use mutirao_transport::Certificates;
 use serde_json::{Value, json};
 
-use crate::support::proxy::{Backend, Proxy, ok};
+use crate::support::proxy::{FakeBackend, ProxyProcess, ok};
 use crate::support::server::ManualServer;
-use crate::support::site::{Site, says};
-use crate::support::web::{self, Message, text_of};
+use crate::support::site::{SecuredDir, wait_for_stderr};
+use crate::support::web::{self, HttpMessage, request_text};
 use crate::support::{DEADLINE, wait_until};
 
-fn report(proxy: &Proxy, url: &str) -> Value {
+fn report(proxy: &ProxyProcess, url: &str) -> Value {
     proxy.status()["node_stats"][url].take()
 }
 
-fn wait_state(proxy: &Proxy, url: &str, state: &str) {
+fn wait_state(proxy: &ProxyProcess, url: &str, state: &str) {
     wait_until(&format!("{url} to be {state}"), || report(proxy, url)["state"] == state);
 }
 
-/// The bodies of some responses, joined.
-fn answers(proxy: &Proxy, count: usize) -> String {
+/// Sends `count` requests, and concatenates the response bodies.
+fn answers(proxy: &ProxyProcess, count: usize) -> String {
     (0..count).map(|_| web::get(proxy.port, "/").text().to_owned()).collect()
 }
 
@@ -38,10 +38,10 @@ fn empty(status: usize) -> String {
 
 #[test]
 fn weights_and_the_address_of_the_client_decide() {
-    let [a, b] = ["a", "b"].map(Backend::named);
-    assert_eq!(answers(&Proxy::start(&format!("-b {}=2,{} --health-path none", a.url, b.url)), 6), "abaaba");
-    let hashed = |one: &Backend, other: &Backend| {
-        answers(&Proxy::start(&format!("-b {},{} -a ip_hash --health-path none", one.url, other.url)), 4)
+    let [a, b] = ["a", "b"].map(FakeBackend::named);
+    assert_eq!(answers(&ProxyProcess::start(&format!("-b {}=2,{} --health-path none", a.url, b.url)), 6), "abaaba");
+    let hashed = |one: &FakeBackend, other: &FakeBackend| {
+        answers(&ProxyProcess::start(&format!("-b {},{} -a ip_hash --health-path none", one.url, other.url)), 4)
     };
     assert_eq!((hashed(&a, &b) + &hashed(&b, &a)).chars().collect::<BTreeSet<_>>().len(), 1);
 }
@@ -52,24 +52,24 @@ fn checks_follow_one_backend_while_another_is_frozen() {
     let frozen = ManualServer::start();
     let current = status.clone();
     let body = r#"{"server_id":"server-1","threads":4}"#;
-    let backend = Backend::answering(move |_| match current.load(SeqCst) {
+    let backend = FakeBackend::answering(move |_| match current.load(SeqCst) {
         200 => format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n", body.len()),
         other => empty(other),
     });
     let url = format!("http://localhost:{}", backend.port);
-    let proxy = Proxy::start(&format!("-b {},{url} -i 0.02 -t 1h --slow-start 1h", frozen.url));
+    let proxy = ProxyProcess::start(&format!("-b {},{url} -i 0.02 -t 1h --slow-start 1h", frozen.url));
     wait_state(&proxy, &url, "healthy");
     assert_eq!(web::get(proxy.port, "/").status, 200);
     let first = report(&proxy, &url);
     assert_eq!(json!([first["server_id"], first["threads"], first["reason"]]), json!(["server-1", 4, null]));
     status.store(500, SeqCst);
-    says(&proxy.process, "unhealthy: GET /health was answered with status 500");
+    wait_for_stderr(&proxy.process, "unhealthy: GET /health was answered with status 500");
     status.store(404, SeqCst);
     wait_state(&proxy, &url, "healthy");
     assert_eq!(report(&proxy, &url)["reason"], "slow start");
     wait_state(&proxy, &frozen.url, "unchecked");
 
-    let strict = Proxy::start(&format!("-b {},{url} -t 0.2 --health-path /ready", frozen.url));
+    let strict = ProxyProcess::start(&format!("-b {},{url} -t 0.2 --health-path /ready", frozen.url));
     wait_state(&strict, &url, "unhealthy");
     wait_state(&strict, &frozen.url, "unhealthy");
     assert!(answers(&strict, 1).contains("no backend is healthy"));
@@ -77,9 +77,9 @@ fn checks_follow_one_backend_while_another_is_frozen() {
 
 #[test]
 fn checks_look_like_the_requests_of_clients() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let expecting = |expected: &'static str| {
-        Backend::answering(move |request: &Message| {
+        FakeBackend::answering(move |request: &HttpMessage| {
             let host = request.values("host").replace(|it: char| it.is_ascii_digit(), "");
             let [client, scheme] = ["for", "proto"].map(|name| request.values(&format!("x-forwarded-{name}")));
             let is_expected = format!("{host}{}", request.target()) == expected;
@@ -95,20 +95,20 @@ fn checks_look_like_the_requests_of_clients() {
         ("path = '/b'\nhealth-path = '/up'", "shared.test/up"),
     ];
     let backends = cases.map(|(_, expected)| expecting(expected));
-    let route = |keys: &str, backend: &Backend| format!("[[route]]\n{keys}\nbackends = ['{}']\n", backend.url);
+    let route = |keys: &str, backend: &FakeBackend| format!("[[route]]\n{keys}\nbackends = ['{}']\n", backend.url);
     let routes: String = cases.iter().zip(&backends).map(|((keys, _), backend)| route(keys, backend)).collect();
     fs::write(site.path("routes.toml"), routes + &route("host = 'shared.test'", &backends[5])).unwrap();
     let proxy =
         site.spawn("proxy -p 0 --config routes.toml --tls-cert certs/localhost.pem --tls-key certs/localhost.key");
-    backends.iter().for_each(|backend| says(&proxy, &format!("backend {} is healthy", backend.url)));
+    backends.iter().for_each(|backend| wait_for_stderr(&proxy, &format!("backend {} is healthy", backend.url)));
 }
 
-/// A backend that serves one connection until that closes. It counts the checks that it answers.
-fn single_threaded() -> (Backend, Arc<AtomicUsize>) {
+/// Starts a backend that serves only one connection at a time. Also returns a counter of answered health checks.
+fn single_threaded() -> (FakeBackend, Arc<AtomicUsize>) {
     let thread = Mutex::new(());
     let checks = Arc::new(AtomicUsize::new(0));
     let counted = checks.clone();
-    let backend = Backend::scripted(move |wire| {
+    let backend = FakeBackend::scripted(move |wire| {
         let _only_thread = thread.lock();
         wire.socket().set_read_timeout(None)?;
         loop {
@@ -122,7 +122,8 @@ fn single_threaded() -> (Backend, Arc<AtomicUsize>) {
 #[test]
 fn a_backend_that_serves_one_connection_at_a_time_answers_all_clients_and_checks() {
     let (backend, checks) = single_threaded();
-    let proxy = &Proxy::start(&format!("-b {} --threads 2 -i 0.2 -t 1m --timeout 10 --queue-timeout 1m", backend.url));
+    let proxy =
+        &ProxyProcess::start(&format!("-b {} --threads 2 -i 0.2 -t 1m --timeout 10 --queue-timeout 1m", backend.url));
     std::thread::scope(|scope| {
         for _ in 0..3 {
             scope.spawn(|| {
@@ -140,8 +141,9 @@ fn a_backend_that_serves_one_connection_at_a_time_answers_all_clients_and_checks
 fn an_instance_that_serves_one_connection_at_a_time_stays_open_to_the_checks_of_its_worker() {
     let (backend, _) = single_threaded();
     let list = json!([{"address": backend.url}]).to_string();
-    let registry = Backend::named(&list);
-    let proxy = Proxy::start(&format!("--service a --registry 127.0.0.1:{} -i 1h --queue-timeout 1m", registry.port));
+    let registry = FakeBackend::named(&list);
+    let proxy =
+        ProxyProcess::start(&format!("--service a --registry 127.0.0.1:{} -i 1h --queue-timeout 1m", registry.port));
     assert_eq!(answers(&proxy, 1), "a");
     std::thread::scope(|scope| {
         let check = scope.spawn(|| web::get(backend.port, "/health"));
@@ -151,8 +153,8 @@ fn an_instance_that_serves_one_connection_at_a_time_stays_open_to_the_checks_of_
 
 #[test]
 fn the_last_backend_serves_although_it_is_ejected() {
-    let backend = Backend::answering(|request| if request.target() == "/bad" { empty(503) } else { ok("a") });
-    let proxy = Proxy::to(&[&backend.url], "");
+    let backend = FakeBackend::answering(|request| if request.target() == "/bad" { empty(503) } else { ok("a") });
+    let proxy = ProxyProcess::to(&[&backend.url], "");
     (0..3).for_each(|_| assert_eq!(web::get(proxy.port, "/bad").status, 503));
     assert_eq!((answers(&proxy, 2).as_str(), proxy.total("ejections")), ("aa", 1));
 }
@@ -160,7 +162,7 @@ fn the_last_backend_serves_although_it_is_ejected() {
 #[test]
 fn a_session_stays_while_one_page_fails_and_the_checks_pass() {
     let [a, b] = ["a", "b"].map(|name| {
-        Backend::scripted(move |wire| {
+        FakeBackend::scripted(move |wire| {
             loop {
                 let request = wire.try_message()?;
                 match &*request.values("x-fault") {
@@ -171,7 +173,7 @@ fn a_session_stays_while_one_page_fails_and_the_checks_pass() {
             }
         })
     });
-    let proxy = Proxy::start(&format!("-b {},{} -s -a round_robin", a.url, b.url));
+    let proxy = ProxyProcess::start(&format!("-b {},{} -s -a round_robin", a.url, b.url));
     [&a, &b].iter().for_each(|backend| wait_state(&proxy, &backend.url, "healthy"));
     let at_a = (0..2).map(|_| web::get(proxy.port, "/")).find(|reply| reply.text() == "a").unwrap();
     assert_eq!(at_a.field("cache-control"), Some("private"));
@@ -187,19 +189,19 @@ fn a_session_stays_while_one_page_fails_and_the_checks_pass() {
 
 #[test]
 fn a_session_survives_a_restart_and_moves_when_its_backend_dies() {
-    let visit = |proxy: &Proxy, cookie: &str| {
+    let visit = |proxy: &ProxyProcess, cookie: &str| {
         let reply = web::request(proxy.port, "GET /", &[&format!("Cookie: theme=dark; {cookie}")], "");
         (reply.text().to_owned(), reply.field("set-cookie").map(|it| it.split(';').next().unwrap().to_owned()))
     };
-    let site = Site::new();
+    let site = SecuredDir::new();
     for (option, name) in [("--data-dir", "new/state"), ("--secret-file", "secret")] {
-        let [a, b] = ["a", "b"].map(Backend::named);
+        let [a, b] = ["a", "b"].map(FakeBackend::named);
         let options = format!("-s {option} {}", site.path(name).display());
-        let cookie = visit(&Proxy::to(&[&a.url, &b.url], &options), "SERVERID=made_up_1").1.unwrap();
+        let cookie = visit(&ProxyProcess::to(&[&a.url, &b.url], &options), "SERVERID=made_up_1").1.unwrap();
         assert!(!cookie.contains(&a.port.to_string()));
-        let proxy = Proxy::to(&[&b.url, &a.url], &options);
+        let proxy = ProxyProcess::to(&[&b.url, &a.url], &options);
         (0..4).for_each(|_| assert_eq!(visit(&proxy, &cookie), ("a".to_owned(), None)));
-        assert_eq!(visit(&Proxy::to(&[&b.url, &a.url], "-s"), &cookie).0, "b", "another key");
+        assert_eq!(visit(&ProxyProcess::to(&[&b.url, &a.url], "-s"), &cookie).0, "b", "another key");
         drop(a);
         let (name, moved) = visit(&proxy, &cookie);
         assert_eq!(name, "b");
@@ -209,16 +211,17 @@ fn a_session_survives_a_restart_and_moves_when_its_backend_dies() {
 
 #[test]
 fn instances_come_from_all_pages_of_protected_registries() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let bearer = format!("Authorization: Bearer {}", site.token("token", "--role admin"));
     let options = "--secret-file secret --tls-cert certs/localhost.pem --tls-key certs/localhost.key";
     let registries = [site.node(options), site.node(options)];
-    let loaded = |_| Backend::scripted(|wire| wire.try_message().and_then(|_| wire.try_send(ok(r#"{"cpuLoad":50}"#))));
-    // A page has 100 entries. Other systems allow too few open files for that.
+    let loaded =
+        |_| FakeBackend::scripted(|wire| wire.try_message().and_then(|_| wire.try_send(ok(r#"{"cpuLoad":50}"#))));
+    // Use more backends than fit on one page of 100 entries, except on systems whose open-file limit is too low.
     let backends: Vec<_> = (0..if cfg!(target_os = "linux") { 103 } else { 3 }).map(loaded).collect();
     let [ca, token] = ["certs/ca.pem", "token"].map(|name| site.path(name).display().to_string());
     let both = registries.each_ref().map(|it| it.address()).join(",");
-    let proxy = Proxy::start(&format!("--service shop --registry {both} --tls-ca {ca} --token-file {token}"));
+    let proxy = ProxyProcess::start(&format!("--service shop --registry {both} --tls-ca {ca} --token-file {token}"));
     wait_until("all instances", || {
         for (at, backend) in backends.iter().enumerate() {
             let body = json!({"address": backend.url, "service": if at == 0 { "other" } else { "shop" }});
@@ -230,20 +233,21 @@ fn instances_come_from_all_pages_of_protected_registries() {
     });
     assert!(report(&proxy, &backends[0].url).is_null());
     assert_eq!(web::get(proxy.port, "/").status, 200);
-    says(&Proxy::start(&format!("--service shop --registry {both}")).process, "token");
+    wait_for_stderr(&ProxyProcess::start(&format!("--service shop --registry {both}")).process, "token");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn only_a_settled_registry_takes_backends_away() {
-    let [a, b] = ["a", "b"].map(Backend::named);
+    let [a, b] = ["a", "b"].map(FakeBackend::named);
     let state = Arc::new(Mutex::new((a.url.clone(), 100)));
     let current = state.clone();
-    let registry = Backend::answering(move |request| match (request.target(), &*current.lock().unwrap()) {
+    let registry = FakeBackend::answering(move |request| match (request.target(), &*current.lock().unwrap()) {
         ("/health", (_, uptime)) => ok(&json!({"uptime_seconds": uptime}).to_string()),
         (_, (url, _)) => ok(&json!([{"address": url}, {"address": "no URL"}]).to_string()),
     });
-    let proxy = Proxy::start(&format!("--service shop --registry 127.0.0.1:{} --queue-timeout 1m", registry.port));
+    let proxy =
+        ProxyProcess::start(&format!("--service shop --registry 127.0.0.1:{} --queue-timeout 1m", registry.port));
     assert_eq!(answers(&proxy, 2), "aa");
     *state.lock().unwrap() = (b.url.clone(), 1);
     wait_state(&proxy, &b.url, "healthy");
@@ -251,15 +255,15 @@ fn only_a_settled_registry_takes_backends_away() {
     state.lock().unwrap().1 = 100;
     wait_until("the removal", || report(&proxy, &a.url).is_null());
     drop(registry);
-    says(&proxy.process, "cannot look up shop");
+    wait_for_stderr(&proxy.process, "cannot look up shop");
     assert_eq!(answers(&proxy, 2), "bb");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn only_a_newer_ledger_or_a_leader_takes_instances_away() {
-    let [a, b] = ["a", "b"].map(Backend::named);
-    let ledger = |group: &str, applied: u64, role: &str, backend: Option<&Backend>| {
+    let [a, b] = ["a", "b"].map(FakeBackend::named);
+    let ledger = |group: &str, applied: u64, role: &str, backend: Option<&FakeBackend>| {
         let list = Vec::from_iter(backend.map(|it| json!({"address": it.url, "managed": true})));
         let state = json!({"GROUP_ID": group, "APPLIED": applied, "LAST": applied, "STATE": role, "QUORUM": true});
         (state.to_string(), json!(list).to_string())
@@ -268,8 +272,8 @@ fn only_a_newer_ledger_or_a_leader_takes_instances_away() {
     let lookups = Arc::new(AtomicUsize::new(0));
     let current = state.clone();
     let counted = lookups.clone();
-    let registry = Backend::scripted(move |wire| {
-        // It speaks no lines, and so names no other masters.
+    let registry = FakeBackend::scripted(move |wire| {
+        // This fake registry does not speak the line protocol, and so lists no other masters.
         while wire.0.fill_buf()?.starts_with(b"GET") {
             let request = wire.try_message()?;
             counted.fetch_add(usize::from(request.target().contains("proxy=")), SeqCst);
@@ -278,7 +282,8 @@ fn only_a_newer_ledger_or_a_leader_takes_instances_away() {
         }
         Ok(())
     });
-    let proxy = Proxy::start(&format!("--service shop --registry 127.0.0.1:{} --queue-timeout 1m", registry.port));
+    let proxy =
+        ProxyProcess::start(&format!("--service shop --registry 127.0.0.1:{} --queue-timeout 1m", registry.port));
     assert_eq!(answers(&proxy, 1), "a");
     let without_group = ("{}".to_owned(), "[]".to_owned());
     for stale in [ledger("ours", 9, "FOLLOWER", Some(&b)), without_group, ledger("blank", 99, "LEADER", None)] {
@@ -300,7 +305,7 @@ fn only_a_newer_ledger_or_a_leader_takes_instances_away() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn the_certificate_for_the_registry_is_separate_from_that_of_the_site() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     site.ok("cert --dir public");
     let registry = site.node("--tls-cert certs/localhost.pem --tls-key certs/localhost.key --tls-ca certs/ca.pem");
     let start = |options: &str| {
@@ -314,7 +319,7 @@ fn the_certificate_for_the_registry_is_separate_from_that_of_the_site() {
     let certificates = Some(files.authority(site.path("certs/ca.pem")).load().unwrap());
     let credentials = Credentials { login: None, certificates };
     let mut client = Connection::new(registry.address().parse().unwrap(), DEADLINE).showing(credentials);
-    says(&start(public).1, "cannot look up a");
+    wait_for_stderr(&start(public).1, "cannot look up a");
     for options in [own, &format!("{own} {public}"), &own.replace("registry", "tls")] {
         let (port, _proxy) = start(options);
         wait_until("the registry to know the proxy", || {
@@ -326,24 +331,24 @@ fn the_certificate_for_the_registry_is_separate_from_that_of_the_site() {
 
 #[test]
 fn reloads_under_load_lose_no_request_and_close_no_connection() {
-    let site = Site::new();
-    let [a, b, other] = ["a", "b", "other"].map(Backend::named);
+    let site = SecuredDir::new();
+    let [a, b, other] = ["a", "b", "other"].map(FakeBackend::named);
     let file = site.path("routes.toml");
     let write = |name: &str, url: &str| {
         let fixed = format!("[[route]]\nhost = 'localhost'\npath = '/other'\nbackends = ['{}']", other.url);
         fs::write(&file, format!("{fixed}\n[[route]]\nname = '{name}'\nbackends = ['{url}']")).unwrap();
     };
     write("first", &a.url);
-    let proxy = Proxy::start(&format!("--config {} --threads 2 -i 1h -t 1m --queue-timeout 1m", file.display()));
-    let mut idle = proxy.send(text_of("GET /other/x", &[], ""));
+    let proxy = ProxyProcess::start(&format!("--config {} --threads 2 -i 1h -t 1m --queue-timeout 1m", file.display()));
+    let mut idle = proxy.send(request_text("GET /other/x", &[], ""));
     assert_eq!(idle.message().text(), "other");
-    let is_over = &AtomicBool::new(false);
+    let is_done = &AtomicBool::new(false);
     let began = Instant::now();
     std::thread::scope(|scope| {
         for mut wire in [""; 3].map(|it| proxy.send(it)) {
             scope.spawn(move || {
-                while !is_over.load(SeqCst) && began.elapsed() < DEADLINE {
-                    wire.send(text_of("POST /otherwise", &[], "x"));
+                while !is_done.load(SeqCst) && began.elapsed() < DEADLINE {
+                    wire.send(request_text("POST /otherwise", &[], "x"));
                     let response = wire.message();
                     assert!(["a", "b"].contains(&response.text()), "{}", response.text());
                 }
@@ -354,11 +359,11 @@ fn reloads_under_load_lose_no_request_and_close_no_connection() {
             wait_until("the new backend", || answers(&proxy, 1) == answer);
         }
         write("broken", "ftp://nowhere");
-        says(&proxy.process, "routes.toml: route 2: \"ftp://nowhere\" is not a backend");
-        is_over.store(true, SeqCst);
+        wait_for_stderr(&proxy.process, "routes.toml: route 2: \"ftp://nowhere\" is not a backend");
+        is_done.store(true, SeqCst);
     });
     assert_eq!(answers(&proxy, 2), "aa");
-    idle.send(text_of("GET /other", &[], ""));
+    idle.send(request_text("GET /other", &[], ""));
     assert_eq!(idle.message().text(), "other");
     assert_eq!(report(&proxy, &other.url)["requests"], 2);
     assert_eq!(web::get(proxy.port, "/other/%2e%2e/secret").status / 100, 4);
@@ -368,18 +373,18 @@ fn reloads_under_load_lose_no_request_and_close_no_connection() {
 #[test]
 fn signals_reload_stop_gracefully_and_stop_at_once() {
     use rustix::process::Signal;
-    let site = Site::new();
+    let site = SecuredDir::new();
     let backend = ManualServer::start();
     fs::write(site.path("empty.toml"), "").unwrap();
     for code in [0, 130] {
         let mut proxy =
-            Proxy::to(&[&backend.url], &format!("--grace 1h --config {}", site.path("empty.toml").display()));
-        let mut client = proxy.send(text_of("GET /", &[], ""));
+            ProxyProcess::to(&[&backend.url], &format!("--grace 1h --config {}", site.path("empty.toml").display()));
+        let mut client = proxy.send(request_text("GET /", &[], ""));
         let mut server = backend.accept();
         server.message();
         for (signal, line) in [(Signal::HUP, "reloaded"), (Signal::TERM, "stopping")] {
             proxy.process.signal(signal);
-            says(&proxy.process, line);
+            wait_for_stderr(&proxy.process, line);
         }
         if code == 0 {
             server.send(ok("late"));
@@ -394,8 +399,8 @@ fn signals_reload_stop_gracefully_and_stop_at_once() {
 
 #[test]
 fn bad_options_are_refused_at_the_start() {
-    let site = Site::new();
-    let Backend { url, port, .. } = &Backend::named("a");
+    let site = SecuredDir::new();
+    let FakeBackend { url, port, .. } = &FakeBackend::named("a");
     site.fails("proxy", 2, "expected --backends");
     site.fails("proxy --config missing.toml", 2, "missing.toml");
     site.fails(&format!("proxy -p 0 -b {url} --backend-ca missing.pem"), 2, "missing.pem");

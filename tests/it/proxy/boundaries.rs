@@ -1,15 +1,17 @@
-//! Do the proxy and three independent parsers agree on where requests begin and end?
+//! A differential test for request smuggling: the proxy and three independent HTTP parsers must agree on where requests
+//! begin and end.
 //!
 //! Mutated requests go through the proxy to a strict server in Rust, which records each pooled connection. Servers in
 //! Python and Node.js get the same bytes. They report a line for each complete request, with its method and its body in
-//! hex, and `refused` where they give up. A refusal is counted, and the comparison goes on with the next request.
+//! hex, and `refused` where they give up. A refusal is counted, and the comparison continues with the next request.
 //!
-//! These are disagreements:
+//! The following cases count as disagreements:
 //! - Two servers read different requests, or one waits for more where another has read a request.
 //! - A request lacks the field that the proxy adds, or has it in its body.
-//! - A well-formed request arrives with another body than the client sent.
+//! - A well-formed request arrives with a different body from the one that the client sent.
 //!
-//! nginx and HAProxy get the same requests for reference. Without a proxy there must be disagreements.
+//! For comparison, the same requests are sent through nginx and HAProxy. As a control, sending them without a proxy
+//! must produce disagreements.
 //!
 //! ```text
 //! PROXY_MUTATIONS=100000 PROXY_SEED=1 cargo test --test it proxy::boundaries -- --ignored --nocapture
@@ -25,17 +27,17 @@ use std::thread;
 use mutirao_state_machine::rng::Rng;
 
 use crate::support::ports::free_port;
-use crate::support::process::Process;
-use crate::support::proxy::{Backend, Proxy};
-use crate::support::web::{Message, Wire, send};
+use crate::support::process::TestProcess;
+use crate::support::proxy::{FakeBackend, ProxyProcess};
+use crate::support::web::{HttpConn, HttpMessage, send};
 use crate::support::{wait_for, wait_until};
 
 const CLIENTS: usize = 16;
-/// Requests on one connection to the backend. Short recordings are easier to read.
-const REUSE: usize = 16;
-const STAMP: &str = "x-proxy-id";
+/// The maximum number of requests per backend connection. This keeps the recordings short and readable.
+const REQUESTS_PER_CONNECTION: usize = 16;
+const PROXY_FIELD: &str = "x-proxy-id";
 const REFUSED: &str = "refused";
-/// Follows each mutated request on its connection.
+/// The request that follows each mutated request on its connection.
 const LAST: &str = "GET /last HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
 const BODIES: [&str; 4] = [
     "hello",
@@ -106,7 +108,7 @@ fn mutate(bytes: &mut Vec<u8>, random: &mut Random) {
     bytes.splice(range, new);
 }
 
-/// Different inputs, each a mutated request and [`LAST`].
+/// Generates `count` distinct inputs, each a mutated request followed by [`LAST`].
 fn inputs(seed: u64, count: usize) -> Vec<Vec<u8>> {
     let mut random = Random(Rng::new(seed));
     let mut known = std::collections::HashSet::new();
@@ -119,22 +121,22 @@ fn inputs(seed: u64, count: usize) -> Vec<Vec<u8>> {
     attempts.flatten().filter(|input| known.insert(input.clone())).take(count).collect()
 }
 
-/// A request as a line of a report.
-fn summary(request: &Message) -> String {
+/// Formats a request as its method and hex-encoded body, for comparison between parsers.
+fn summary(request: &HttpMessage) -> String {
     let hex: String = request.body.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("{} {hex}", request.line.split(' ').next().unwrap_or_default()).trim_end().to_owned()
 }
 
-/// A socket that keeps what was read from it.
-struct Recorder<'a>(&'a TcpStream, Vec<u8>);
+/// A socket wrapper that records all bytes read.
+struct RecordingSocket<'a>(&'a TcpStream, Vec<u8>);
 
-impl Read for Recorder<'_> {
+impl Read for RecordingSocket<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.0.read(buffer).inspect(|count| self.1.extend(&buffer[..*count]))
     }
 }
 
-impl Write for Recorder<'_> {
+impl Write for RecordingSocket<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.write(bytes)
     }
@@ -144,15 +146,15 @@ impl Write for Recorder<'_> {
     }
 }
 
-/// One connection to the server in Rust.
-struct Recording {
+/// The bytes and requests that the Rust backend received on one connection.
+struct BackendRecording {
     bytes: Vec<u8>,
-    /// Each with the offset of its end.
-    requests: Vec<(Message, usize)>,
+    /// The parsed requests, each with the offset of its end.
+    requests: Vec<(HttpMessage, usize)>,
     ends_malformed: bool,
 }
 
-fn read_request(wire: &mut Wire<impl Read + Write>) -> io::Result<Message> {
+fn read_request(wire: &mut HttpConn<impl Read + Write>) -> io::Result<HttpMessage> {
     let head = wire.try_head()?;
     match head.line.split(' ').collect::<Vec<_>>()[..] {
         [method, _, "HTTP/1.1" | "HTTP/1.0"] if method.bytes().all(|it| it.is_ascii_graphic() && it != b'/') => {
@@ -162,31 +164,31 @@ fn read_request(wire: &mut Wire<impl Read + Write>) -> io::Result<Message> {
     }
 }
 
-fn serve(socket: &TcpStream) -> Recording {
-    let mut wire = Wire(BufReader::new(Recorder(socket, Vec::new())));
+fn serve(socket: &TcpStream) -> BackendRecording {
+    let mut wire = HttpConn(BufReader::new(RecordingSocket(socket, Vec::new())));
     let mut requests = Vec::new();
     let ends_malformed = loop {
         let request = match read_request(&mut wire) {
             Ok(request) => request,
             Err(error) => break error.kind() == ErrorKind::InvalidData,
         };
-        let close = if requests.len() + 1 >= REUSE { "Connection: close\r\n" } else { "" };
+        let close = if requests.len() + 1 >= REQUESTS_PER_CONNECTION { "Connection: close\r\n" } else { "" };
         let _ = wire.try_send(format!("HTTP/1.1 204 No Content\r\n{close}Seen: {}\r\n\r\n", summary(&request)));
         requests.push((request, wire.0.get_ref().1.len() - wire.0.buffer().len()));
     };
-    Recording { bytes: wire.0.into_inner().1, requests, ends_malformed }
+    BackendRecording { bytes: wire.0.into_inner().1, requests, ends_malformed }
 }
 
-/// A server in another language.
-struct Parser {
+/// An HTTP server in Python or Node.js that reports how it parses its input.
+struct ExternalParser {
     port: u16,
-    _process: Process,
+    _process: TestProcess,
 }
 
-impl Parser {
-    fn start(program: &str, option: &str, script: &str) -> Parser {
-        let process = Process::spawn(Command::new(program).args([option, script]));
-        Parser { port: wait_for(program, || process.stdout.text().parse().ok()), _process: process }
+impl ExternalParser {
+    fn start(program: &str, option: &str, script: &str) -> ExternalParser {
+        let process = TestProcess::spawn(Command::new(program).args([option, script]));
+        ExternalParser { port: wait_for(program, || process.stdout.text().parse().ok()), _process: process }
     }
 
     fn report(&self, bytes: &[u8]) -> Vec<String> {
@@ -197,26 +199,30 @@ impl Parser {
 }
 
 #[derive(Default)]
-struct Tally {
+struct ComparisonStats {
     /// Mutated requests that the backend answered.
     forwarded: usize,
-    /// Requests that all three servers read alike.
+    /// Requests that all three servers parsed identically.
     agreed: usize,
     /// Requests that Python or Node.js refused.
     refused: usize,
-    /// The bytes, by what was wrong with them.
+    /// The offending inputs, grouped by the kind of disagreement.
     findings: BTreeMap<&'static str, Vec<String>>,
 }
 
-impl Tally {
+impl ComparisonStats {
     fn note(&mut self, what: &'static str, bytes: &[u8]) {
         self.findings.entry(what).or_default().push(bytes.escape_ascii().to_string());
     }
 
-    fn compare(&mut self, Recording { bytes, requests, ends_malformed }: &Recording, parsers: &[Parser; 2]) {
+    fn compare(
+        &mut self,
+        BackendRecording { bytes, requests, ends_malformed }: &BackendRecording,
+        parsers: &[ExternalParser; 2],
+    ) {
         let has_stamp_inside =
-            |request: &Message| String::from_utf8_lossy(&request.body).to_lowercase().contains(STAMP);
-        if requests.iter().any(|(request, _)| request.values(STAMP).is_empty() || has_stamp_inside(request)) {
+            |request: &HttpMessage| String::from_utf8_lossy(&request.body).to_lowercase().contains(PROXY_FIELD);
+        if requests.iter().any(|(request, _)| request.values(PROXY_FIELD).is_empty() || has_stamp_inside(request)) {
             self.note("boundaries unknown to the proxy", bytes);
         }
         let from = |index: usize| &bytes[index.checked_sub(1).map_or(0, |previous| requests[previous].1)..];
@@ -242,8 +248,8 @@ impl Tally {
                     break;
                 }
                 self.agreed += 1;
-                // Node.js drops what it has read together with an upgrade request. A proxy sends that only after the
-                // response.
+                // Node.js discards data that arrives together with an upgrade request. A proxy would only send it after
+                // the response.
                 if !requests[next - 1].0.values("upgrade").is_empty() {
                     break;
                 }
@@ -255,26 +261,32 @@ impl Tally {
 /// Sends one input. Returns what the backend saw of its first request, if that was answered.
 fn exchange(port: u16, input: &[u8]) -> Option<String> {
     let mut wire = send(port, input);
-    // Otherwise a request that has become incomplete would be waited for.
+    // Half-close, or the proxy would wait for the rest of a request that the mutation has made incomplete.
     let _ = wire.socket().shutdown(Shutdown::Write);
     let responses = wire.rest();
     let first = responses.split("\r\n\r\n").find(|head| !head.starts_with("HTTP/1.1 100"))?;
     first.lines().find_map(|line| line.strip_prefix("Seen: ").or(line.strip_prefix("seen: "))).map(str::to_owned)
 }
 
-/// `start` puts a proxy before the backend with this port. It returns its port, and what keeps it running.
-fn trial<P>(name: &str, inputs: &[Vec<u8>], parsers: &[Parser; 2], start: impl FnOnce(u16) -> (u16, P)) -> Tally {
+/// Sends all inputs through a proxy and compares the parsers. `start` starts the proxy for a backend port, and returns
+/// the proxy's port and a handle that keeps it running.
+fn trial<P>(
+    name: &str,
+    inputs: &[Vec<u8>],
+    parsers: &[ExternalParser; 2],
+    start: impl FnOnce(u16) -> (u16, P),
+) -> ComparisonStats {
     let (sender, recordings) = mpsc::channel();
-    let backend = Backend::scripted(move |wire| sender.send(serve(wire.socket())).map_err(io::Error::other));
+    let backend = FakeBackend::scripted(move |wire| sender.send(serve(wire.socket())).map_err(io::Error::other));
     let (port, proxy) = start(backend.port);
-    let tally = Mutex::new(Tally::default());
+    let stats = Mutex::new(ComparisonStats::default());
     let check = |input: &Vec<u8>| {
         let Some(seen) = exchange(port, input) else { return };
-        let sent = read_request(&mut Wire(BufReader::new(Cursor::new(input.clone()))));
-        let mut tally = tally.lock().unwrap();
-        tally.forwarded += 1;
+        let sent = read_request(&mut HttpConn(BufReader::new(Cursor::new(input.clone()))));
+        let mut stats = stats.lock().unwrap();
+        stats.forwarded += 1;
         if sent.is_ok_and(|sent| summary(&sent) != seen) {
-            tally.note("changed on the way", input);
+            stats.note("changed on the way", input);
         }
     };
     thread::scope(|scope| {
@@ -283,9 +295,9 @@ fn trial<P>(name: &str, inputs: &[Vec<u8>], parsers: &[Parser; 2], start: impl F
         }
     });
     drop((proxy, backend));
-    let mut tally = tally.into_inner().unwrap();
-    recordings.iter().for_each(|recording| tally.compare(&recording, parsers));
-    let Tally { forwarded, agreed, refused, findings } = &tally;
+    let mut stats = stats.into_inner().unwrap();
+    recordings.iter().for_each(|recording| stats.compare(&recording, parsers));
+    let ComparisonStats { forwarded, agreed, refused, findings } = &stats;
     println!(
         "{name}: {forwarded} of {} forwarded; the servers read {agreed} requests alike, one refused {refused}",
         inputs.len()
@@ -293,17 +305,17 @@ fn trial<P>(name: &str, inputs: &[Vec<u8>], parsers: &[Parser; 2], start: impl F
     for (what, cases) in findings {
         println!("  {what}: {}, such as {:.500}", cases.len(), cases.iter().min_by_key(|case| case.len()).unwrap());
     }
-    tally
+    stats
 }
 
-/// Runs a command in a directory that has the file `conf`.
-fn reference(command: &str, conf: &str, backend: u16) -> (u16, (Process, tempfile::TempDir)) {
+/// Starts a reference proxy (nginx or HAProxy) in a temporary directory, with its configuration in the file `conf`.
+fn reference(command: &str, conf: &str, backend: u16) -> (u16, (TestProcess, tempfile::TempDir)) {
     let port = free_port();
     let directory = tempfile::tempdir().unwrap();
     let mut words = command.split(' ');
     let conf = conf.replace("FRONT", &format!("127.0.0.1:{port}")).replace("BACK", &format!("127.0.0.1:{backend}"));
     std::fs::write(directory.path().join("conf"), conf).unwrap();
-    let process = Process::spawn(Command::new(words.next().unwrap()).args(words).current_dir(&directory));
+    let process = TestProcess::spawn(Command::new(words.next().unwrap()).args(words).current_dir(&directory));
     wait_until(command, || TcpStream::connect(("127.0.0.1", port)).is_ok());
     (port, (process, directory))
 }
@@ -323,8 +335,8 @@ fn servers_behind_the_proxy_agree_about_message_boundaries() {
     let control = inputs(1, 1000);
     let inputs = inputs(setting("PROXY_SEED", 1) as u64, setting("PROXY_MUTATIONS", 2000).max(1));
     let parsers = [
-        Parser::start("python3", "-c", include_str!("proxy_boundaries.py")),
-        Parser::start("node", "-e", include_str!("proxy_boundaries.js")),
+        ExternalParser::start("python3", "-c", include_str!("proxy_boundaries.py")),
+        ExternalParser::start("node", "-e", include_str!("proxy_boundaries.js")),
     ];
     let direct = trial("no proxy", &control, &parsers, |backend| (backend, ()));
     for what in ["read differently", "forwarded malformed", "boundaries unknown to the proxy"] {
@@ -333,7 +345,7 @@ fn servers_behind_the_proxy_agree_about_message_boundaries() {
     trial("nginx", &inputs, &parsers, |backend| reference("nginx -e stderr -p . -c conf", NGINX, backend));
     trial("HAProxy", &inputs, &parsers, |backend| reference("haproxy -db -f conf", HAPROXY, backend));
     let ours = trial("mutirao", &inputs, &parsers, |backend| {
-        let proxy = Proxy::to(&[&format!("http://127.0.0.1:{backend}")], "");
+        let proxy = ProxyProcess::to(&[&format!("http://127.0.0.1:{backend}")], "");
         (proxy.port, proxy)
     });
     assert!(ours.findings.is_empty(), "see the findings above");

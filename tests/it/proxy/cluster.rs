@@ -1,4 +1,4 @@
-//! `node tool cluster --nodes`: web servers and the proxy as a unit.
+//! Tests `node tool cluster --nodes`, which supervises a set of web servers and a proxy.
 
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
@@ -11,11 +11,11 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use crate::support::ports::free_port;
-use crate::support::process::{PROGRAM, Process, command};
-use crate::support::web::{get, request, send, text_of, try_get};
+use crate::support::process::{PROGRAM, TestProcess, command};
+use crate::support::web::{get, request, request_text, send, try_get};
 use crate::support::{wait::sleep, wait_for, wait_until};
 
-/// The command, its directory, and the port of the proxy. The ports of the servers follow.
+/// Returns the cluster command, its directory and the proxy's port. The servers use the ports after that.
 fn prepare(nodes: u16, options: &[&str]) -> (Command, TempDir, u16) {
     let port = wait_for("ports in a row", || Some(free_port()).filter(|at| (1..=nodes).all(|n| free_port() == at + n)));
     let dir = tempfile::tempdir().unwrap();
@@ -24,20 +24,20 @@ fn prepare(nodes: u16, options: &[&str]) -> (Command, TempDir, u16) {
     (command, dir, port)
 }
 
-struct Cluster {
-    process: Process,
+struct WebClusterProcess {
+    process: TestProcess,
     dir: TempDir,
     port: u16,
 }
 
-impl Cluster {
-    fn spawn(nodes: u16, options: &[&str]) -> Cluster {
+impl WebClusterProcess {
+    fn spawn(nodes: u16, options: &[&str]) -> WebClusterProcess {
         let (mut command, dir, port) = prepare(nodes, options);
-        Cluster { process: Process::spawn(&mut command), dir, port }
+        WebClusterProcess { process: TestProcess::spawn(&mut command), dir, port }
     }
 
-    fn start(nodes: u16, options: &[&str]) -> Cluster {
-        let cluster = Cluster::spawn(nodes, options);
+    fn start(nodes: u16, options: &[&str]) -> WebClusterProcess {
+        let cluster = WebClusterProcess::spawn(nodes, options);
         cluster.prints("ready at", 1);
         cluster
     }
@@ -61,7 +61,7 @@ impl Cluster {
         self.prints(&format!("rolling restart {outcome}"), times);
     }
 
-    /// The number of processes that run in its directory.
+    /// The number of processes whose working directory is the cluster's.
     fn processes(&self) -> usize {
         let dirs = fs::read_dir("/proc").unwrap().flatten().flat_map(|entry| fs::read_link(entry.path().join("cwd")));
         dirs.filter(|dir| dir.file_name() == self.dir.path().file_name()).count()
@@ -70,7 +70,7 @@ impl Cluster {
 
 #[test]
 fn demo_servers_answer_behind_a_proxy_with_the_chosen_options() {
-    let cluster = Cluster::start(2, &["-a", "least_connections", "-s"]);
+    let cluster = WebClusterProcess::start(2, &["-a", "least_connections", "-s"]);
     let port = cluster.port;
     let first = get(cluster.port, "/");
     let id = first.field("x-server-id").unwrap();
@@ -89,7 +89,7 @@ fn demo_servers_answer_behind_a_proxy_with_the_chosen_options() {
 
 #[test]
 fn dead_and_frozen_processes_are_replaced() {
-    let cluster = Cluster::start(2, &["--health-interval", "0.1", "--health-timeout", "1"]);
+    let cluster = WebClusterProcess::start(2, &["--health-interval", "0.1", "--health-timeout", "1"]);
     let victims = [("server-1", Signal::KILL), ("server-2", Signal::STOP), ("proxy", Signal::KILL)];
     victims.iter().for_each(|(name, signal)| cluster.signal(name, *signal));
     cluster.prints("server-1 ended (signal: 9", 1);
@@ -106,7 +106,7 @@ fn dead_and_frozen_processes_are_replaced() {
 fn no_process_is_left_however_the_cluster_ends() {
     let stubborn = "trap '' TERM; (setsid sleep 100 &); \"$NODE_PROGRAM\" webserver; sleep 100";
     for (signal, code) in [(Signal::INT, Some(0)), (Signal::TERM, Some(0)), (Signal::KILL, None)] {
-        let mut cluster = Cluster::start(1, &["--command", stubborn, "--grace", "0.2"]);
+        let mut cluster = WebClusterProcess::start(1, &["--command", stubborn, "--grace", "0.2"]);
         assert!(cluster.processes() >= 7);
         cluster.signal("server-1", Signal::STOP);
         cluster.process.signal(signal);
@@ -119,9 +119,9 @@ fn no_process_is_left_however_the_cluster_ends() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn running_requests_finish_and_servers_may_clean_up() {
     let tidy = "(trap 'sleep 0.1; echo cleaned up' TERM; \"$NODE_PROGRAM\" webserver); true";
-    let mut cluster = Cluster::start(1, &["--command", tidy]);
+    let mut cluster = WebClusterProcess::start(1, &["--command", tidy]);
     for (times, signal, end) in [(1, Signal::HUP, "restart finished"), (2, Signal::TERM, "proxy stopped")] {
-        let mut slow = send(cluster.port, text_of("POST /slow?delay=0.8", &[], ""));
+        let mut slow = send(cluster.port, request_text("POST /slow?delay=0.8", &[], ""));
         cluster.prints("POST /slow", times);
         cluster.process.signal(signal);
         assert_eq!(slow.response().status, 200);
@@ -136,7 +136,7 @@ fn running_requests_finish_and_servers_may_clean_up() {
 fn output_that_nobody_reads_stops_no_server() {
     let (mut command, _dir, port) = prepare(1, &["--command", "seq 50000; \"$NODE_PROGRAM\" webserver"]);
     let mut child = command.args(["--start-timeout", "20"]).stdout(Stdio::piped()).spawn().unwrap();
-    // The cluster binds the port for a moment to see whether it is free, and resets who connects just then.
+    // The cluster briefly binds the port to see whether it is free, which resets any connection made at that moment.
     let answers = || try_get(port, "/").is_ok_and(|response| response.status == 200);
     let answered = std::panic::catch_unwind(|| wait_until("an answer", answers));
     child.kill().and_then(|()| child.wait()).unwrap();
@@ -145,7 +145,7 @@ fn output_that_nobody_reads_stops_no_server() {
 
 #[test]
 fn a_failed_start_names_its_cause() {
-    let fails = |process: &mut Process, code, text: &str| {
+    let fails = |process: &mut TestProcess, code, text: &str| {
         assert_eq!(process.wait().0.code(), Some(code));
         wait_until(text, || process.stderr.text().contains(text));
     };
@@ -155,17 +155,21 @@ fn a_failed_start_names_its_cause() {
         (&["--masters", "2"], 2, "cannot be used with"),
         (&["-a", "best"], 2, "least_connections"),
     ] {
-        let mut cluster = Cluster::spawn(2, options);
+        let mut cluster = WebClusterProcess::spawn(2, options);
         fails(&mut cluster.process, code, text);
         wait_until("all processes to end", || cluster.processes() == 0);
     }
     for (offset, option) in [(0, "--proxy-port"), (2, "--base-port")] {
         let (mut command, _dir, port) = prepare(2, &[]);
         let _taken = wait_for("the port", || TcpListener::bind(("127.0.0.1", port + offset)).ok());
-        fails(&mut Process::spawn(&mut command), 3, &format!("{} is in use; choose another {option}", port + offset));
+        fails(
+            &mut TestProcess::spawn(&mut command),
+            3,
+            &format!("{} is in use; choose another {option}", port + offset),
+        );
     }
-    fails(&mut Process::spawn(&mut command(["cluster", "-b", "65535"])), 2, "too high for 2 servers");
-    fails(&mut Process::spawn(&mut command(["cluster", "-p", "5001"])), 2, "a server needs this port");
+    fails(&mut TestProcess::spawn(&mut command(["cluster", "-b", "65535"])), 2, "too high for 2 servers");
+    fails(&mut TestProcess::spawn(&mut command(["cluster", "-p", "5001"])), 2, "a server needs this port");
 }
 
 #[test]
@@ -173,7 +177,7 @@ fn a_failed_start_names_its_cause() {
 fn a_bad_release_costs_at_most_one_server_and_never_the_last() {
     for nodes in [1, 3] {
         let line = "test ! -e broken && \"$NODE_PROGRAM\" webserver";
-        let cluster = Cluster::start(nodes, &["--command", line, "--health-interval", "0.1"]);
+        let cluster = WebClusterProcess::start(nodes, &["--command", line, "--health-interval", "0.1"]);
         fs::write(cluster.dir.path().join("broken"), "").unwrap();
         (1..=2).for_each(|times| cluster.roll("halted", times));
         (0..6).for_each(|_| assert_eq!(request(cluster.port, "POST /", &[], "").status, 200));
@@ -189,7 +193,7 @@ fn a_bad_release_costs_at_most_one_server_and_never_the_last() {
 #[test]
 fn a_rolling_restart_under_load_loses_and_repeats_nothing() {
     for nodes in [1, 3] {
-        let cluster = Cluster::start(nodes, &["--health-interval", "0.2"]);
+        let cluster = WebClusterProcess::start(nodes, &["--health-interval", "0.2"]);
         let next = AtomicU32::new(0);
         let began = Instant::now();
         thread::scope(|scope| {
@@ -207,7 +211,7 @@ fn a_rolling_restart_under_load_loses_and_repeats_nothing() {
                         sleep((number * Duration::from_millis(1)).saturating_sub(began.elapsed()));
                         let (method, body) = [("POST", "body"), ("GET", "")][number as usize % 2];
                         let what = format!("{method} /{number}?delay=5ms");
-                        client.send(text_of(&what, &[], body));
+                        client.send(request_text(&what, &[], body));
                         let reply = client.response();
                         assert_eq!(reply.status, 200, "{what}: {}", reply.text());
                     }

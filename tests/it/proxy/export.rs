@@ -10,18 +10,18 @@ use tempfile::{TempDir, tempdir};
 
 use super::admin::ends_with;
 use crate::support::ports::free_port;
-use crate::support::process::{Process, command};
-use crate::support::proxy::{Backend, ok};
+use crate::support::process::{TestProcess, command};
+use crate::support::proxy::{FakeBackend, ok};
 use crate::support::web::{post, try_get};
 use crate::support::{NodeProcess, wait_until};
 
-/// A server that closes after each response, as the polls of the registry expect.
-fn server(name: &str) -> Backend {
+/// Starts a server that closes the connection after each response, as the registry's polling expects.
+fn server(name: &str) -> FakeBackend {
     let response = ok(name).replacen("\r\n", "\r\nConnection: close\r\n", 1);
-    Backend::scripted(move |wire| wire.try_message().and_then(|_| wire.try_send(&response)))
+    FakeBackend::scripted(move |wire| wire.try_message().and_then(|_| wire.try_send(&response)))
 }
 
-fn register(node: &NodeProcess, server: &Backend) {
+fn register(node: &NodeProcess, server: &FakeBackend) {
     assert_eq!(post(node.port, "/register", &json!({"address": server.url, "service": "web"})).status, 200);
 }
 
@@ -39,7 +39,7 @@ fn read(dir: &TempDir, name: &str) -> String {
 fn only_addresses_get_from_the_registry_into_the_section() {
     let listed = ["127.0.0.1:1; include x", "a\n    stats enable:2", "127.0.0.1:3/;}", "localhost:4", "[::1]:5"];
     let answer = ok(&json!(listed.map(|it| json!({"address": format!("http://{it}")}))).to_string());
-    let registry = Backend::answering(move |_| answer.clone());
+    let registry = FakeBackend::answering(move |_| answer.clone());
     let dir = tempdir().unwrap();
     let section = ends_with(0, export(registry.port, &dir, "nginx --service api", None));
     let expected = "upstream api {\n    server 127.0.0.1:4;\n    server [::1]:5;\n    keepalive 32;\n}\n";
@@ -70,7 +70,7 @@ fn a_reload_follows_only_a_change_and_is_retried_until_it_succeeds() {
     }
 
     fs::remove_file(&works).unwrap();
-    let mut watch = Process::spawn(once().args(["--watch", "--interval", "0.05"]));
+    let mut watch = TestProcess::spawn(once().args(["--watch", "--interval", "0.05"]));
     let says = |text| wait_until(text, || watch.stderr.text().contains(text));
     register(&node, &server);
     says("the reload command failed");
@@ -84,22 +84,24 @@ fn a_reload_follows_only_a_change_and_is_retried_until_it_succeeds() {
     assert!(watch.wait().0.success());
 }
 
-/// A process whose children end with it.
-struct Group(Process);
+/// A child process whose whole process group is killed on drop.
+struct ChildProcessGroup(TestProcess);
 
-impl Group {
-    fn spawn(command: &mut Command) -> Group {
-        Group(Process::spawn(command.env("PATH", std::env::var("PATH").unwrap() + ":/usr/sbin").process_group(0)))
+impl ChildProcessGroup {
+    fn spawn(command: &mut Command) -> ChildProcessGroup {
+        ChildProcessGroup(TestProcess::spawn(
+            command.env("PATH", std::env::var("PATH").unwrap() + ":/usr/sbin").process_group(0),
+        ))
     }
 }
 
-impl Drop for Group {
+impl Drop for ChildProcessGroup {
     fn drop(&mut self) {
         let _ = kill_process_group(Pid::from_raw(self.0.id().try_into().unwrap()).unwrap(), Signal::KILL);
     }
 }
 
-/// Starts the program with an empty list, and then sees it serve each server that registers.
+/// Starts nginx or HAProxy without backends, and checks that it routes to each server that then registers.
 fn follows_the_registry(program: &str, options: &str, config: &str, reload: &str, without_servers: u16) {
     let node = NodeProcess::start(&[]);
     let dir = tempdir().unwrap();
@@ -107,10 +109,11 @@ fn follows_the_registry(program: &str, options: &str, config: &str, reload: &str
     let words = format!("{program} --output web.conf");
     ends_with(0, export(node.port, &dir, &words, None));
     fs::write(dir.path().join("main.conf"), config.replace("ADDRESS", &format!("127.0.0.1:{port}"))).unwrap();
-    let running = Group::spawn(Command::new(program).args(options.split(' ')).current_dir(&dir));
+    let running = ChildProcessGroup::spawn(Command::new(program).args(options.split(' ')).current_dir(&dir));
     wait_until("an error response", || try_get(port, "/").is_ok_and(|it| it.status == without_servers));
     fs::write(dir.path().join("pid"), running.0.id().to_string()).unwrap();
-    let _watch = Group::spawn(export(node.port, &dir, &words, Some(reload)).args(["--watch", "--interval", "0.1"]));
+    let _watch =
+        ChildProcessGroup::spawn(export(node.port, &dir, &words, Some(reload)).args(["--watch", "--interval", "0.1"]));
     for (name, server) in &["a", "b"].map(|name| (name, server(name))) {
         register(&node, server);
         wait_until(name, || try_get(port, "/").is_ok_and(|it| it.text() == *name));

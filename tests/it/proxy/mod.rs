@@ -1,4 +1,4 @@
-//! The load balancer.
+//! Tests of the load balancer, `node proxy`.
 
 mod admin;
 mod balance;

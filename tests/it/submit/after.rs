@@ -1,4 +1,4 @@
-//! Jobs that wait for other jobs and get their outputs, from the command line, with real masters and workers.
+//! Tests job dependencies and the passing of outputs between jobs, through the CLI with real masters and workers.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -7,23 +7,23 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::farm::Master;
-use crate::support::keys::Keys;
-use crate::support::process::{Process, command, succeeds};
+use crate::support::farm::TestMaster;
+use crate::support::keys::TestSecret;
+use crate::support::process::{TestProcess, command, succeeds};
 use crate::support::shell::words;
-use crate::support::slots::{Pair, wait_why, why, worker_in};
+use crate::support::slots::{MasterPair, wait_why, why, worker_in};
 use crate::support::{wait_for, wait_until};
 
-/// The directory in which a user types commands.
-struct Desk {
+/// Runs CLI commands in a temporary working directory.
+struct PipelineClient {
     directory: TempDir,
     to: String,
     token_file: Option<String>,
 }
 
-impl Desk {
-    fn at(master: &Master) -> Desk {
-        Desk { directory: tempfile::tempdir().unwrap(), to: master.address(), token_file: None }
+impl PipelineClient {
+    fn at(master: &TestMaster) -> PipelineClient {
+        PipelineClient { directory: tempfile::tempdir().unwrap(), to: master.address(), token_file: None }
     }
 
     fn command(&self, line: &str) -> Command {
@@ -37,7 +37,7 @@ impl Desk {
         succeeds(&mut self.command(line))
     }
 
-    /// Returns the id of the job.
+    /// Runs `node submit`, and returns the job id.
     fn submit(&self, line: &str) -> String {
         self.node(&format!("submit {line}")).split(' ').next().unwrap().to_owned()
     }
@@ -55,7 +55,7 @@ impl Desk {
     }
 }
 
-fn printed(master: &Master, job: &str) -> String {
+fn printed(master: &TestMaster, job: &str) -> String {
     let answer = master.result(job);
     assert_eq!(answer["STATUS"], "OK", "{answer}");
     answer["RESULT"]["STDOUT"].as_str().unwrap().to_owned()
@@ -63,14 +63,14 @@ fn printed(master: &Master, job: &str) -> String {
 
 #[test]
 fn a_pipeline_runs_on_lent_slots_after_a_restart_and_without_its_client() {
-    let mut pair = Pair::start(2, &[]);
+    let mut pair = MasterPair::start(2, &[]);
     pair.worker.kill();
-    let desk = Desk::at(&pair.alpha);
-    fs::write(desk.path("numbers"), "1\n2\n3\n4\n5\n6\n").unwrap();
+    let fixture = PipelineClient::at(&pair.alpha);
+    fs::write(fixture.path("numbers"), "1\n2\n3\n4\n5\n6\n").unwrap();
     let tool = "mkdir bin; echo tac > bin/turn; chmod +x bin/turn";
-    desk.submit(&format!("--batch split --input numbers shell.run -- sh -c 'split -l 2 numbers part-; {tool}'"));
-    desk.node("each --batch process --after split --detach 'bin/turn < {} > out; rm part-*; echo {}' ::: part-aa part-ab part-ac");
-    let merge = desk.submit("--after process shell.run -- sh -c 'cat after/process/*/out after/process.stdout; ls'");
+    fixture.submit(&format!("--batch split --input numbers shell.run -- sh -c 'split -l 2 numbers part-; {tool}'"));
+    fixture.node("each --batch process --after split --detach 'bin/turn < {} > out; rm part-*; echo {}' ::: part-aa part-ab part-ac");
+    let merge = fixture.submit("--after process shell.run -- sh -c 'cat after/process/*/out after/process.stdout; ls'");
     pair.alpha.crash();
     wait_why(&pair.alpha, &merge, "0 of the 3 jobs of batch `process` are OK");
     pair.restart_worker();
@@ -79,16 +79,16 @@ fn a_pipeline_runs_on_lent_slots_after_a_restart_and_without_its_client() {
 
 #[test]
 fn a_job_gets_long_and_binary_output_and_results_and_its_own_inputs_come_first() {
-    let master = Master::start(&[]);
-    let desk = Desk::at(&master);
-    let _worker = worker_in(&desk.directory, &master, "w", "2");
-    fs::write(desk.path("note"), "own\n").unwrap();
-    desk.node(r#"each --batch b --detach 'seq {}; printf "\377"' ::: 20000 1"#);
-    let writer = desk.submit("--input note shell.run -- sh -c 'echo other > note'");
-    let nap = desk.submit(r#"sleep '{"ms":1}'"#);
+    let master = TestMaster::start(&[]);
+    let fixture = PipelineClient::at(&master);
+    let _worker = worker_in(&fixture.directory, &master, "w", "2");
+    fs::write(fixture.path("note"), "own\n").unwrap();
+    fixture.node(r#"each --batch b --detach 'seq {}; printf "\377"' ::: 20000 1"#);
+    let writer = fixture.submit("--input note shell.run -- sh -c 'echo other > note'");
+    let nap = fixture.submit(r#"sleep '{"ms":1}'"#);
     let script = format!("wc -c < after/b.stdout; cat note after/{writer}/1/note; cat after/{nap}.jsonl");
     let job =
-        desk.submit(&format!("--after b --after {writer} --after {nap} --input note shell.run -- sh -c '{script}'"));
+        fixture.submit(&format!("--after b --after {writer} --after {nap} --input note shell.run -- sh -c '{script}'"));
     let text = printed(&master, &job);
     let lines = Vec::from_iter(text.lines().map(str::trim));
     assert_eq!(lines[..3], ["108898", "own", "other"]);
@@ -101,23 +101,23 @@ fn a_job_gets_long_and_binary_output_and_results_and_its_own_inputs_come_first()
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn waiting_clients_name_a_failed_predecessor_and_end_after_its_retry() {
-    let master = Master::start(&[]);
-    let desk = Desk::at(&master);
-    let _worker = worker_in(&desk.directory, &master, "w", "2");
-    let failing = desk.submit("--batch first shell.run -- test -e repaired");
+fn waiting_clients_name_a_failed_dependency_and_end_after_its_retry() {
+    let master = TestMaster::start(&[]);
+    let fixture = PipelineClient::at(&master);
+    let _worker = worker_in(&fixture.directory, &master, "w", "2");
+    let failing = fixture.submit("--batch first shell.run -- test -e repaired");
     let lines = ["submit --after first --wait shell.run -- true", "each --batch second --after first true ::: 1"];
     let clients = [0, 1].map(|nth| {
-        let log = desk.path(&format!("log{nth}"));
-        (desk.command(lines[nth]).stderr(File::create(&log).unwrap()).spawn().unwrap(), log)
+        let log = fixture.path(&format!("log{nth}"));
+        (fixture.command(lines[nth]).stderr(File::create(&log).unwrap()).spawn().unwrap(), log)
     });
     let advice = format!("job {failing} of batch `first` has failed; to go on: node batch retry first --failed");
     for (_, log) in &clients {
         wait_until("the advice", || fs::read_to_string(log).unwrap().contains(&advice));
     }
-    assert!(desk.node("batch second").contains(&advice));
-    fs::write(desk.path("repaired"), "").unwrap();
-    desk.node("batch retry first --failed");
+    assert!(fixture.node("batch second").contains(&advice));
+    fs::write(fixture.path("repaired"), "").unwrap();
+    fixture.node("batch retry first --failed");
     for (mut client, _) in clients {
         assert!(wait_for("the end of a client", || client.try_wait().unwrap()).success());
     }
@@ -126,14 +126,14 @@ fn waiting_clients_name_a_failed_predecessor_and_end_after_its_retry() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_batch_is_awaited_until_its_input_has_ended_also_across_a_restart() {
-    let mut master = Master::start(&[]);
-    let desk = Desk::at(&master);
-    let _worker = worker_in(&desk.directory, &master, "w", "2");
-    let mut each = desk.command("each --batch slow --detach echo").stdin(Stdio::piped()).spawn().unwrap();
+    let mut master = TestMaster::start(&[]);
+    let fixture = PipelineClient::at(&master);
+    let _worker = worker_in(&fixture.directory, &master, "w", "2");
+    let mut each = fixture.command("each --batch slow --detach echo").stdin(Stdio::piped()).spawn().unwrap();
     let mut input = each.stdin.take().unwrap();
     input.write_all(b"one\n").unwrap();
     wait_until("the end of the first job", || master.count("OK") == 1);
-    let job = desk.submit("--after slow shell.run -- cat after/slow.stdout");
+    let job = fixture.submit("--after slow shell.run -- cat after/slow.stdout");
     master.crash();
     assert!(why(&master, &job).contains("batch `slow` is still being submitted"), "{}", why(&master, &job));
     input.write_all(b"two\n").unwrap();
@@ -144,9 +144,9 @@ fn a_batch_is_awaited_until_its_input_has_ended_also_across_a_restart() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_client_submits_where_the_predecessors_are_and_refuses_what_no_master_has() {
-    let pair = Pair::start(1, &[]);
-    let [at_alpha, at_beta] = [&pair.alpha, &pair.beta].map(Desk::at);
+fn a_client_submits_where_the_dependencies_are_and_refuses_unknown_ones() {
+    let pair = MasterPair::start(1, &[]);
+    let [at_alpha, at_beta] = [&pair.alpha, &pair.beta].map(PipelineClient::at);
     at_beta.submit("--batch far shell.run -- echo far");
     at_alpha.submit("--batch near shell.run -- echo near");
     let line = "submit --after far --wait shell.run -- cat after/far.stdout";
@@ -159,40 +159,40 @@ fn a_client_submits_where_the_predecessors_are_and_refuses_what_no_master_has() 
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_pipeline_with_copies_goes_on_with_its_files_after_the_loss_of_its_master() {
+fn a_replicated_pipeline_continues_with_its_files_after_the_loss_of_its_master() {
     let quick = ["--interval", "0.2", "--timeout", "2", "--lend", "nobody"];
-    let mut first = Master::start(&quick);
-    let second = Master::start(&[&quick[..], &["--name", "beta", "--peer", &first.address()]].concat());
-    let desk = Desk::at(&first);
-    let mut worker = worker_in(&desk.directory, &first, "w1", "1");
+    let mut first = TestMaster::start(&quick);
+    let second = TestMaster::start(&[&quick[..], &["--name", "beta", "--peer", &first.address()]].concat());
+    let fixture = PipelineClient::at(&first);
+    let mut worker = worker_in(&fixture.directory, &first, "w1", "1");
     let job = json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": {"ms": 1}, "BATCH": "start", "COPIES": 2});
     wait_until("a second master", || first.ask(&job)["RESPONSE"] == "OK");
-    let writer = desk.submit("--copies 2 --after start shell.run -- sh -c 'echo kept > file'");
+    let writer = fixture.submit("--copies 2 --after start shell.run -- sh -c 'echo kept > file'");
     printed(&first, &writer);
     worker.kill();
-    desk.submit("--copies 2 --batch late shell.run -- echo late");
+    fixture.submit("--copies 2 --batch late shell.run -- echo late");
     let last =
-        desk.submit(&format!("--copies 2 --after {writer} --after late shell.run -- cat file after/late.stdout"));
+        fixture.submit(&format!("--copies 2 --after {writer} --after late shell.run -- cat file after/late.stdout"));
     first.node.process.kill();
     wait_why(&second, &last, "0 of the 1 jobs of batch `late` are OK");
-    let _worker = worker_in(&desk.directory, &second, "w2", "1");
+    let _worker = worker_in(&fixture.directory, &second, "w2", "1");
     assert_eq!(printed(&second, &last), "kept\nlate\n");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn nobody_gets_outputs_that_its_token_does_not_let_it_read() {
-    let keys = Keys::new();
+    let keys = TestSecret::new();
     let master = keys.master(&["--retry-pause", "0.01"]);
     let to = format!("127.0.0.1:{}", master.port);
     let worker = format!("worker --master {to} --port 0 --ephemeral --allow-exec --secret-file {}", keys.path);
-    let _worker = Process::spawn(&mut command(words(&worker)));
-    let desk = |name: &str, rights: &str| {
+    let _worker = TestProcess::spawn(&mut command(words(&worker)));
+    let fixture = |name: &str, rights: &str| {
         let line = format!("token --secret-file {} --subject {name} {rights}", keys.path);
         let token_file = Some(keys.file(name, succeeds(&mut command(words(&line))).trim()));
-        Desk { directory: tempfile::tempdir().unwrap(), to: to.clone(), token_file }
+        PipelineClient { directory: tempfile::tempdir().unwrap(), to: to.clone(), token_file }
     };
-    let [ana, bob] = ["ana", "bob"].map(|name| desk(name, "--role user --method shell.run"));
+    let [ana, bob] = ["ana", "bob"].map(|name| fixture(name, "--role user --method shell.run"));
     let of_ana = ana.submit("--batch b shell.run -- echo ana");
     for name in ["b", "ana__b", &of_ana] {
         bob.fails(&format!("submit --after {name} shell.run -- true"), "there is no such job or batch");
@@ -207,7 +207,7 @@ fn nobody_gets_outputs_that_its_token_does_not_let_it_read() {
     bob.node("batch rm b");
     assert_eq!(ana.node("batch results b --wait"), "ana\n");
 
-    let without_commands = desk("eve", "--role client");
+    let without_commands = fixture("eve", "--role client");
     without_commands.fails("batch rm ana__b", "does not allow `shell.run`");
     without_commands.fails(&format!("submit --after {of_ana} sleep"), "does not allow `shell.run`");
     without_commands

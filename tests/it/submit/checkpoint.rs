@@ -1,53 +1,54 @@
-//! `--checkpoint` and `--stop-within`: what a command has written reaches its next attempt, if it is whole.
+//! Tests `--checkpoint` and `--stop-within`: a completely written checkpoint reaches the job's next attempt, and a
+//! partial one does not.
 
 use std::fs;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::support::farm::{Master, worker};
+use crate::support::farm::{TestMaster, worker};
 use crate::support::process::{exits, succeeds};
-use crate::support::site::Site;
-use crate::support::slots::Pair;
+use crate::support::site::SecuredDir;
+use crate::support::slots::MasterPair;
 use crate::support::timeouts::EXPIRING;
 use crate::support::web::post;
 use crate::support::{wait_for, wait_until};
 
 const EXEC: [&str; 3] = ["--allow-exec", "--grace", "0"];
 
-/// Shows that the command has got this far, and runs until it is stopped.
+/// Shell code that signals that the command has got this far, and then runs until it is stopped.
 const STAY: &str = "touch $SITE/ready; while :; do sleep 1; done";
 
-/// Ends a command that finds a checkpoint, and prints that.
+/// Shell code that prints the checkpoint and exits, if there is one.
 const RESUME: &str = "test -e state && exec cat state";
 
-/// Submits a line for the shell, and returns the id of its job.
-fn submit(site: &Site, master: &Master, options: &str, line: &str) -> String {
+/// Submits a shell command, and returns the job id.
+fn submit(site: &SecuredDir, master: &TestMaster, options: &str, line: &str) -> String {
     let env = format!("--env SITE={}", site.path("").display());
     let mut command = site.command(&format!("submit --to {} {env} {options} shell.run -- sh -c", master.address()));
     succeeds(command.arg(line)).split_whitespace().next().unwrap().to_owned()
 }
 
-fn wait_file(site: &Site, name: &str) {
+fn wait_file(site: &SecuredDir, name: &str) {
     wait_until(name, || site.path(name).exists());
 }
 
-fn printed(master: &Master, job: &str) -> String {
+fn printed(master: &TestMaster, job: &str) -> String {
     let ended = master.result(job);
     assert_eq!(ended["STATUS"], "OK", "{ended}");
     ended["RESULT"]["STDOUT"].as_str().unwrap().to_owned()
 }
 
-/// The file `state`, as `job show` saves it.
-fn fetched(site: &Site, master: &Master, job: &str) -> Option<String> {
+/// Downloads the job's checkpoint file `state` with `job show`, and returns its contents.
+fn fetched(site: &SecuredDir, master: &TestMaster, job: &str) -> Option<String> {
     site.command(&format!("job show --to {} {job} --output-dir out", master.address())).output().unwrap();
     fs::read_to_string(site.path("out/state")).ok()
 }
 
-/// What the next attempt finds after the worker of this line has got SIGTERM.
+/// Runs `line`, sends SIGTERM to its worker, and returns the checkpoint that the next attempt finds.
 fn found_after_stop(options: &str, line: &str) -> String {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let mut first = worker(&master, "first", &EXEC);
     let job = submit(&site, &master, &format!("--checkpoint state {options}"), &format!("{RESUME}; {line}"));
     wait_file(&site, "ready");
@@ -69,9 +70,10 @@ fn a_worker_that_stops_and_the_next_attempt_both_wait_for_a_slow_checkpoint() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn sigterm_to_all_processes_keeps_what_a_handler_below_a_shell_writes() {
-    let site = Site::new();
-    // If the first worker ends before the master is back, its job is held until the timeout.
-    let mut master = Master::start(&EXPIRING);
+    let site = SecuredDir::new();
+    // Use a short timeout: if the first worker exits before the master has restarted, its job is held until it times
+    // out.
+    let mut master = TestMaster::start(&EXPIRING);
     let mut first = worker(&master, "first", &["--allow-exec", "--grace", "600"]);
     // A second SIGTERM would end this handler.
     let handler = "trap - TERM; sleep 1; echo last > state; exit";
@@ -96,8 +98,8 @@ fn sigterm_to_all_processes_keeps_what_a_handler_below_a_shell_writes() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn sigterm_from_outside_in_the_middle_of_a_write_leaves_the_version_before() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
     let copied = "until test -e ../checkpoint/state; do sleep 0.1; done";
     let line = format!("{RESUME}; echo whole > state; {copied}; exec > state; echo half; kill $$");
@@ -122,8 +124,8 @@ fn a_command_that_is_killed_while_it_writes_leaves_the_checkpoint_from_before_si
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_failure_saves_a_checkpoint_and_neither_a_crash_nor_a_timeout_saves_half_of_one() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec", "--slots", "2"]);
     let jobs = ["kill -9 $$", "sleep 100"].map(|end| {
         let line = format!(
@@ -137,8 +139,8 @@ fn a_failure_saves_a_checkpoint_and_neither_a_crash_nor_a_timeout_saves_half_of_
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_directory_outlasts_a_timeout_takes_the_place_of_an_input_and_is_an_output() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
     fs::create_dir(site.path("run")).unwrap();
     fs::write(site.path("run/seed"), "7").unwrap();
@@ -152,8 +154,8 @@ fn a_directory_outlasts_a_timeout_takes_the_place_of_an_input_and_is_an_output()
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn the_checkpoint_of_a_running_job_can_be_fetched_and_a_cancel_saves_the_last() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
     let line = format!("trap 'sleep 1; echo last > state; exit' TERM; echo first > state; {STAY}");
     let job = submit(&site, &master, "--checkpoint state", &line);
@@ -163,9 +165,9 @@ fn the_checkpoint_of_a_running_job_can_be_fetched_and_a_cancel_saves_the_last() 
 }
 
 #[test]
-fn a_recalled_guest_goes_on_at_home() {
-    let site = Site::new();
-    let pair = Pair::start(1, &["--grace", "0.2"]);
+fn a_preempted_guest_resumes_at_its_own_master() {
+    let site = SecuredDir::new();
+    let pair = MasterPair::start(1, &["--grace", "0.2"]);
     let line = format!("{RESUME}; trap 'sleep 2; echo away > state; exit' TERM; {STAY}");
     let job = submit(&site, &pair.alpha, "--checkpoint state --attempts 1", &line);
     wait_file(&site, "ready");
@@ -177,8 +179,8 @@ fn a_recalled_guest_goes_on_at_home() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_checkpoint_is_in_a_backup_and_a_retry_finds_it() {
-    let site = Site::new();
-    let mut master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let mut master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
     let line = format!("{RESUME}; echo saved > state; false");
     let job = json!({"SERVICE": "shell", "PARAMS": {"line": line}, "CHECKPOINT": "state"});
@@ -196,10 +198,10 @@ fn a_checkpoint_is_in_a_backup_and_a_retry_finds_it() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn the_master_with_the_copy_of_a_job_goes_on_from_its_checkpoint() {
+fn the_master_with_the_replica_of_a_job_resumes_from_its_checkpoint() {
     let quick = ["--interval", "0.2", "--timeout", "2", "--lend", "nobody"];
-    let first = Master::start(&quick);
-    let second = Master::start(&[&quick[..], &["--name", "beta", "--peer", &first.address()]].concat());
+    let first = TestMaster::start(&quick);
+    let second = TestMaster::start(&[&quick[..], &["--name", "beta", "--peer", &first.address()]].concat());
     let lost = worker(&first, "lost", &EXEC);
     let params = json!({"line": format!("{RESUME}; echo copied > state; sleep 100")});
     let request = json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "CHECKPOINT": "state", "COPIES": 2});
@@ -214,8 +216,8 @@ fn the_master_with_the_copy_of_a_job_goes_on_from_its_checkpoint() {
 
 #[test]
 fn each_job_of_a_batch_has_its_own_checkpoint() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
     let mut each = site.command(&format!("each --to {} -k --checkpoint state --retry-on-exit", master.address()));
     assert_eq!(succeeds(each.args([&format!("{RESUME}; echo {{}} > state; false"), ":::", "a", "b"])), "a\nb\n");
@@ -225,8 +227,8 @@ fn each_job_of_a_batch_has_its_own_checkpoint() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_command_gets_its_time_to_stop_up_to_the_limit_of_the_owner() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let mut worker = worker(&master, "w", &[&EXEC[..], &["--max-stop-within", "8"]].concat());
     submit(&site, &master, "--stop-within 1h", &format!("trap 'sleep 3; touch $SITE/late' TERM; {STAY}"));
     wait_file(&site, "ready");
@@ -237,8 +239,8 @@ fn a_command_gets_its_time_to_stop_up_to_the_limit_of_the_owner() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_checkpoint_that_cannot_work_is_refused_or_named() {
-    let site = Site::new();
-    let master = Master::start(&["--max-file-bytes", "1M"]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&["--max-file-bytes", "1M"]);
     let submit = format!("submit --to {} --checkpoint", master.address());
     site.fails(&format!("{submit} ../state shell.run -- true"), 2, "inside the directory of the job");
     site.fails(&format!("{submit} state sleep.run"), 1, "shell.run");
@@ -252,8 +254,8 @@ fn a_checkpoint_that_cannot_work_is_refused_or_named() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn what_a_resumed_job_lacks_is_named_and_a_second_path_keeps_it() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
     let run = |options: &str| {
         let words =
@@ -261,19 +263,19 @@ fn what_a_resumed_job_lacks_is_named_and_a_second_path_keeps_it() {
         let line = "echo $ATTEMPT | tee -a rows; test -e {}.state || { echo 1 > {}.state; false; }";
         exits(0, site.command(&words).args([line, ":::", "a"])).1
     };
-    let said = run("--checkpoint typo");
+    let output = run("--checkpoint typo");
     for words in ["may be incomplete: rows", "standard output may be incomplete", "typo has never appeared"] {
-        assert!(said.contains(words), "{said}");
+        assert!(output.contains(words), "{output}");
     }
-    let said = run("--checkpoint rows");
-    assert!(!said.contains("incomplete: rows") && !said.contains("never appeared"), "{said}");
+    let output = run("--checkpoint rows");
+    assert!(!output.contains("incomplete: rows") && !output.contains("never appeared"), "{output}");
     assert_eq!(fs::read_to_string(site.path("rows")).unwrap(), "1\n2\n");
 }
 
 #[test]
 fn an_update_of_limits_hands_the_checkpoint_of_a_running_job_on() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
     let line = format!("{RESUME}; trap 'echo last > state; exit' TERM; {STAY}");
     let update =
@@ -287,8 +289,8 @@ fn an_update_of_limits_hands_the_checkpoint_of_a_running_job_on() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn the_empty_checkpoint_of_a_failed_command_does_not_reach_another_worker() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let mut broken = worker(&master, "broken", &EXEC);
     let job = submit(&site, &master, "--checkpoint state", &format!("{RESUME}; cat $SITE/data > state && cat state"));
     assert_eq!(master.result(&job)["STATUS"], "NOK");

@@ -1,15 +1,15 @@
-//! How a client solves, keeps and shows a conda environment, with the real micromamba and a tiny channel.
+//! Tests how the client solves, caches and displays a conda environment, with real micromamba and a tiny channel.
 
 use std::fs;
 use std::process::Command;
 
-use crate::support::farm::Master;
+use crate::support::farm::TestMaster;
 use crate::support::process::{command, exits};
 
 #[test]
 #[ignore = "needs micromamba"]
 fn a_solved_list_is_kept_shown_and_compared_until_the_user_asks_for_another() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let home = tempfile::tempdir().unwrap();
     let path = |name: &str| home.path().join(name);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/conda_channel.py");

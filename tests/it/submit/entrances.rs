@@ -1,5 +1,6 @@
-//! One table of cases for every way to submit a job. Each runs a line for the shell in a batch, with the input
-//! `runs/a.csv`. For datasets, setups, conda and checkpoints, the expected result is that of a local run.
+//! One table of cases for every *entrance*, meaning every way to submit a job. Each case runs a shell line in a batch,
+//! with the input `runs/a.csv`. For datasets, setups, conda and checkpoints, the expected result is that of a local
+//! run.
 
 use std::io::{self, PipeWriter, Write};
 use std::path::Path;
@@ -10,38 +11,38 @@ use mutirao::{Client, JobOptions, ServiceName, Submit, json};
 use serde_json::Value;
 
 use super::failover::pair;
-use crate::support::farm::{Master, worker};
-use crate::support::process::{Process, succeeds};
-use crate::support::site::Site;
+use crate::support::farm::{TestMaster, worker};
+use crate::support::process::{TestProcess, succeeds};
+use crate::support::site::SecuredDir;
 use crate::support::{wait_for, wait_until};
 
-/// Waits for the job. Returns whether it is OK, and the line that it has printed.
-type Ending = Box<dyn FnOnce() -> (bool, String)>;
+/// Waits for a job, and returns whether it succeeded and the line that it printed.
+type WaitFn = Box<dyn FnOnce() -> (bool, String)>;
 
-/// Submits a job to the masters with these addresses, as an update if it can.
-type Entrance = fn(&Site, &str, Job) -> Ending;
+/// Submits a job to the masters at the given addresses, in update mode if that is supported.
+type SubmitFn = fn(&SecuredDir, &str, JobCase) -> WaitFn;
 
 const MICROMAMBA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/micromamba/micromamba");
 
-/// A line for the shell, and what it needs in addition to the input.
+/// A shell command to run as a job, with its optional dataset, setup, conda environment and checkpoint.
 #[derive(Clone, Copy, Default)]
-struct Job<'a> {
+struct JobCase<'a> {
     line: &'a str,
     batch: &'a str,
     dataset: Option<&'a Path>,
     setup: Option<&'a str>,
-    /// The file of an environment.
+    /// The conda environment file.
     conda: Option<&'a str>,
-    /// With one, the line gets a second attempt if it fails.
+    /// The checkpoint path. If it is set, a failing line gets a second attempt.
     checkpoint: Option<&'a str>,
 }
 
-impl Job<'_> {
-    fn of(line: &str) -> Job<'_> {
-        Job { line, batch: "b", ..Job::default() }
+impl JobCase<'_> {
+    fn of(line: &str) -> JobCase<'_> {
+        JobCase { line, batch: "b", ..JobCase::default() }
     }
 
-    /// Its `PARAMS` without datasets and conda, for the entrances that have no options.
+    /// The job's `PARAMS` without datasets and conda, for the entrances that have no command-line options.
     fn params(&self) -> Value {
         let mut params = json!({"line": self.line});
         if let Some(setup) = self.setup {
@@ -51,13 +52,13 @@ impl Job<'_> {
     }
 }
 
-fn with_micromamba(site: &Site, line: &str) -> Command {
+fn with_micromamba(site: &SecuredDir, line: &str) -> Command {
     let mut command = site.command(line);
     command.env("MAMBA_EXE", MICROMAMBA).env("XDG_CACHE_HOME", site.path("cache"));
     command
 }
 
-fn command(site: &Site, to: &str, job: Job, name: &str, words: &[&str]) -> Ending {
+fn command(site: &SecuredDir, to: &str, job: JobCase, name: &str, words: &[&str]) -> WaitFn {
     let line = format!("{name} --to {to} --batch {} --update --input runs/a.csv", job.batch);
     let mut command = with_micromamba(site, &line);
     if let Some(dataset) = job.dataset {
@@ -72,7 +73,7 @@ fn command(site: &Site, to: &str, job: Job, name: &str, words: &[&str]) -> Endin
     if let Some(path) = job.checkpoint {
         command.args(["--checkpoint", path, "--retry-on-exit", "--attempts", "2"]);
     }
-    let mut process = Process::spawn(command.args(words));
+    let mut process = TestProcess::spawn(command.args(words));
     Box::new(move || {
         let is_ok = process.wait().0.success();
         eprintln!("{}", process.stderr.text());
@@ -84,24 +85,24 @@ fn printed(result: &Value) -> String {
     result["STDOUT"].as_str().unwrap_or_else(|| panic!("{result}")).trim_end().to_owned()
 }
 
-fn submit(site: &Site, to: &str, job: Job) -> Ending {
+fn submit(site: &SecuredDir, to: &str, job: JobCase) -> WaitFn {
     command(site, to, job, "submit", &["--wait", "--", "sh", "-c", job.line])
 }
 
-fn each(site: &Site, to: &str, job: Job) -> Ending {
+fn each(site: &SecuredDir, to: &str, job: JobCase) -> WaitFn {
     command(site, to, job, "each", &[&format!(": {{}}; {}", job.line), ":::", "1"])
 }
 
-fn file(site: &Site, to: &str, job: Job) -> Ending {
+fn file(site: &SecuredDir, to: &str, job: JobCase) -> WaitFn {
     fs::write(site.path("jobs"), json!({"SERVICE": "shell", "PARAMS": {"line": job.line}}).to_string()).unwrap();
-    let ending = command(site, to, job, "submit", &["--wait", "--file", "jobs"]);
+    let wait = command(site, to, job, "submit", &["--wait", "--file", "jobs"]);
     Box::new(|| {
-        let (is_ok, row) = ending();
+        let (is_ok, row) = wait();
         (is_ok, printed(&row.parse::<Value>().unwrap()["RESULT"]))
     })
 }
 
-fn library(site: &Site, to: &str, job: Job) -> Ending {
+fn library(site: &SecuredDir, to: &str, job: JobCase) -> WaitFn {
     let mut client = Client::new(to).unwrap();
     let mut options = JobOptions::default();
     let mut submit = Submit::to("shell.run", &job.params()).unwrap();
@@ -123,29 +124,29 @@ fn library(site: &Site, to: &str, job: Job) -> Ending {
     })
 }
 
-fn bridge(site: &Site, to: &str, job: Job) -> Ending {
-    let mut bridge = Bridge::start(site, to, job);
+fn bridge(site: &SecuredDir, to: &str, job: JobCase) -> WaitFn {
+    let mut bridge = BridgeProcess::start(site, to, job);
     bridge.submit("job");
     Box::new(|| {
-        let job = bridge.heard("ID", "job");
+        let job = bridge.wait_message("ID", "job");
         bridge.end();
         (job["STATUS"] == "OK", printed(&job["RESULT"]))
     })
 }
 
-struct Bridge {
-    process: Process,
+struct BridgeProcess {
+    process: TestProcess,
     requests: PipeWriter,
-    /// The request that submits its job, without a key.
+    /// The template of the SUBMIT request, without a key.
     submit: Value,
 }
 
-impl Bridge {
-    /// Starts one, and uploads the files of the job as the Python package does.
-    fn start(site: &Site, to: &str, job: Job) -> Bridge {
+impl BridgeProcess {
+    /// Starts a bridge, and uploads the job's files as the Python package does.
+    fn start(site: &SecuredDir, to: &str, job: JobCase) -> BridgeProcess {
         let (input, requests) = io::pipe().unwrap();
         let line = format!("tool bridge --to {to} --batch {}", job.batch);
-        let process = Process::spawn_reading(&mut site.command(&line), input.into());
+        let process = TestProcess::spawn_reading(&mut site.command(&line), input.into());
         let mut upload = json!({"TASK": "UPLOAD", "ID": "files", "PATHS": [site.path("runs")]});
         let mut submit = json!({
             "TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": job.params(), "BATCH": job.batch, "TREE": true,
@@ -169,11 +170,11 @@ impl Bridge {
             submit["ATTEMPTS"] = 2.into();
         }
         writeln!(&requests, "{upload}").unwrap();
-        Bridge { process, requests, submit }
+        BridgeProcess { process, requests, submit }
     }
 
     fn submit(&mut self, key: &str) {
-        let uploaded = self.heard("ID", "files");
+        let uploaded = self.wait_message("ID", "files");
         let mut job = self.submit.clone();
         job["ID"] = key.into();
         job["KEY"] = key.into();
@@ -184,7 +185,7 @@ impl Bridge {
         writeln!(self.requests, "{job}").unwrap();
     }
 
-    fn heard(&self, key: &str, value: &str) -> Value {
+    fn wait_message(&self, key: &str, value: &str) -> Value {
         let lines = || self.process.stdout.lines().into_iter().map(|line| line.parse::<Value>().unwrap());
         wait_for(value, || lines().find(|line| line[key] == value))
     }
@@ -195,82 +196,86 @@ impl Bridge {
     }
 }
 
-/// A site with the input, and a line that prints that and notes each of its starts.
-fn prepared() -> (Site, String) {
-    let site = Site::new();
+/// Creates a working directory with the input file. Also returns a command that prints that file and logs each of its
+/// starts.
+fn prepared() -> (SecuredDir, String) {
+    let site = SecuredDir::new();
     fs::create_dir(site.path("runs")).unwrap();
     fs::write(site.path("runs/a.csv"), "first\n").unwrap();
     let line = format!("echo >> {}; cat runs/a.csv", site.path("starts").display());
     (site, line)
 }
 
-fn starts(site: &Site) -> usize {
+fn starts(site: &SecuredDir) -> usize {
     fs::read(site.path("starts")).unwrap_or_default().len()
 }
 
-fn an_input_is_where_the_command_names_it_and_the_batch_ends_complete(enter: Entrance) {
+fn an_input_is_where_the_command_names_it_and_the_batch_ends_complete(enter: SubmitFn) {
     let (site, line) = prepared();
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
-    assert_eq!(enter(&site, &master.address(), Job::of(&line))(), (true, "first".into()));
+    assert_eq!(enter(&site, &master.address(), JobCase::of(&line))(), (true, "first".into()));
     assert_eq!(master.node.ok("batch results b"), "first\n");
 }
 
-fn a_failure_is_reported_with_its_output(enter: Entrance) {
+fn a_failure_is_reported_with_its_output(enter: SubmitFn) {
     let (site, line) = prepared();
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
-    assert_eq!(enter(&site, &master.address(), Job::of(&format!("{line}; exit 3")))(), (false, "first".into()));
+    assert_eq!(enter(&site, &master.address(), JobCase::of(&format!("{line}; exit 3")))(), (false, "first".into()));
     assert_eq!(starts(&site), 1);
 }
 
-fn a_job_runs_once_although_its_master_restarts(enter: Entrance) {
+fn a_job_runs_once_although_its_master_restarts(enter: SubmitFn) {
     let (site, line) = prepared();
-    let mut master = Master::start(&[]);
+    let mut master = TestMaster::start(&[]);
     let go = site.path("go");
     let _worker = worker(&master, "w", &["--allow-exec"]);
     let line = format!("{line}; until test -e {}; do sleep 0.02; done", go.display());
-    let ending = enter(&site, &master.address(), Job::of(&line));
+    let wait = enter(&site, &master.address(), JobCase::of(&line));
     wait_until("the start", || starts(&site) == 1);
     master.wait_until_worker_of_attempt_is_stored();
     master.crash();
     fs::write(go, "").unwrap();
-    assert_eq!((ending(), starts(&site)), ((true, "first".into()), 1));
+    assert_eq!((wait(), starts(&site)), ((true, "first".into()), 1));
 }
 
-fn the_result_comes_from_the_copy_when_the_master_is_lost(enter: Entrance) {
+fn the_result_comes_from_the_copy_when_the_master_is_lost(enter: SubmitFn) {
     let (site, line) = prepared();
     let (mut first, second) = pair("2");
-    let ending = enter(&site, &first.address(), Job::of(&line));
+    let wait = enter(&site, &first.address(), JobCase::of(&line));
     wait_until("the copy", || second.count("DELAYED") == 1);
     first.node.process.kill();
     let _worker = worker(&second, "w", &["--allow-exec"]);
-    assert_eq!((ending(), starts(&site)), ((true, "first".into()), 1));
+    assert_eq!((wait(), starts(&site)), ((true, "first".into()), 1));
 }
 
-fn a_named_master_that_is_down_is_passed_over(enter: Entrance) {
+fn a_named_master_that_is_down_is_passed_over(enter: SubmitFn) {
     let (site, line) = prepared();
     let (mut first, second) = pair("1");
     first.node.process.kill();
     let _worker = worker(&second, "w", &["--allow-exec"]);
     assert_eq!(
-        enter(&site, &format!("{},{}", first.address(), second.address()), Job::of(&line))(),
+        enter(&site, &format!("{},{}", first.address(), second.address()), JobCase::of(&line))(),
         (true, "first".into())
     );
 }
 
-fn an_update_runs_the_job_again_only_after_an_edit(enter: Entrance) {
+fn an_update_runs_the_job_again_only_after_an_edit(enter: SubmitFn) {
     let (site, line) = prepared();
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
     for (content, count) in [("first", 1), ("first", 1), ("second", 2)] {
         fs::write(site.path("runs/a.csv"), format!("{content}\n")).unwrap();
-        assert_eq!((enter(&site, &master.address(), Job::of(&line))(), starts(&site)), ((true, content.into()), count));
+        assert_eq!(
+            (enter(&site, &master.address(), JobCase::of(&line))(), starts(&site)),
+            ((true, content.into()), count)
+        );
     }
     assert_eq!(master.node.ok("batch results b"), "second\n");
 }
 
-/// Makes a test of each case for each of its entrances.
+/// Generates one test per combination of case and submission method.
 macro_rules! table {
     ($($case:ident: $($entrance:ident)+;)+) => {$(
         mod $case {$(
@@ -288,12 +293,12 @@ table! {
     a_job_runs_once_although_its_master_restarts: submit file each library bridge;
     the_result_comes_from_the_copy_when_the_master_is_lost: submit file each library bridge;
     a_named_master_that_is_down_is_passed_over: submit file each library bridge;
-    // The bridge has no updates.
+    // The bridge does not support update mode.
     an_update_runs_the_job_again_only_after_an_edit: submit file each library;
 }
 
-/// Runs the job in a shell in the site, as a user would without a cluster.
-fn local_run(site: &Site, job: Job) -> (bool, String) {
+/// Runs the job in a local shell, as a user would without a cluster.
+fn local_run(site: &SecuredDir, job: JobCase) -> (bool, String) {
     let mut script = String::new();
     if let Some(file) = job.conda {
         script += &format!(r#""$MAMBA_EXE" create --prefix "$PWD/env" --file {file}; "#);
@@ -309,8 +314,8 @@ fn local_run(site: &Site, job: Job) -> (bool, String) {
     (output.status.success(), String::from_utf8(output.stdout).unwrap().trim_end().to_owned())
 }
 
-/// A site that also has the dataset `table`, and `environment.yml`.
-fn project() -> Site {
+/// Like `prepared`, but the directory also has the dataset `table` and an `environment.yml`.
+fn project() -> SecuredDir {
     let (site, _) = prepared();
     succeeds(&mut site.shell(
         "mkdir -p table/deep table/empty
@@ -323,20 +328,21 @@ fn project() -> Site {
     site
 }
 
-/// The entrances that offer datasets and conda.
-const ALL_BUT_LIBRARY: [(&str, Entrance); 4] = [("submit", submit), ("file", file), ("each", each), ("bridge", bridge)];
+/// The submission methods that support datasets and conda.
+const ALL_BUT_LIBRARY: [(&str, SubmitFn); 4] = [("submit", submit), ("file", file), ("each", each), ("bridge", bridge)];
 
-const ALL: [(&str, Entrance); 5] =
+const ALL: [(&str, SubmitFn); 5] =
     [("submit", submit), ("file", file), ("each", each), ("bridge", bridge), ("library", library)];
 
-/// Submits the job through each entrance to one master. Each has its own batch, so that none keeps another's job.
-fn assert_like_a_local_run(site: &Site, job: Job, entrances: &[(&str, Entrance)]) {
-    let master = Master::start(&[]);
+/// Submits the job by each method, and compares the results with a local run. Each method uses its own batch, so that
+/// none reuses another's result.
+fn assert_like_a_local_run(site: &SecuredDir, job: JobCase, entrances: &[(&str, SubmitFn)]) {
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
-    let start = |&(batch, enter): &(_, Entrance)| (batch, enter(site, &master.address(), Job { batch, ..job }));
+    let start = |&(batch, enter): &(_, SubmitFn)| (batch, enter(site, &master.address(), JobCase { batch, ..job }));
     let endings = Vec::from_iter(entrances.iter().map(start));
-    let results = Vec::from_iter(endings.into_iter().map(|(name, ending)| (name, ending())));
-    // It comes last, because it leaves files in the site.
+    let results = Vec::from_iter(endings.into_iter().map(|(name, wait)| (name, wait())));
+    // The local run comes last, because it leaves files in the directory.
     let local = local_run(site, job);
     assert!(local.0, "the local run has failed");
     assert_eq!(results, Vec::from_iter(entrances.iter().map(|(name, _)| (*name, local.clone()))));
@@ -345,7 +351,7 @@ fn assert_like_a_local_run(site: &Site, job: Job, entrances: &[(&str, Entrance)]
 #[test]
 fn a_dataset_that_is_sent_looks_as_in_a_local_run() {
     let line = "echo $(cat runs/a.csv; find table | LC_ALL=C sort; cat table/link; readlink table/link; table/tool)";
-    let job = Job { dataset: Some(Path::new("table")), ..Job::of(line) };
+    let job = JobCase { dataset: Some(Path::new("table")), ..JobCase::of(line) };
     assert_like_a_local_run(&project(), job, &ALL_BUT_LIBRARY);
 }
 
@@ -354,41 +360,41 @@ fn a_dataset_that_stays_in_place_looks_as_in_a_local_run() {
     let site = project();
     let table = site.path("table");
     let line = format!("echo $(cat runs/a.csv; cd {}; find . | LC_ALL=C sort; cat link; ./tool)", table.display());
-    assert_like_a_local_run(&site, Job { dataset: Some(&table), ..Job::of(&line) }, &ALL_BUT_LIBRARY);
+    assert_like_a_local_run(&site, JobCase { dataset: Some(&table), ..JobCase::of(&line) }, &ALL_BUT_LIBRARY);
 }
 
 #[test]
 fn a_job_finds_what_its_setup_has_made_as_in_a_local_run() {
     let setup = "mkdir bin && echo 'echo built' > bin/tool && chmod +x bin/tool && ln -s bin/tool link";
-    let job = Job { setup: Some(setup), ..Job::of("echo $(cat runs/a.csv; bin/tool; ./link)") };
+    let job = JobCase { setup: Some(setup), ..JobCase::of("echo $(cat runs/a.csv; bin/tool; ./link)") };
     assert_like_a_local_run(&project(), job, &ALL);
 }
 
-/// `submit --file` differs from a local run: its setup finds the input only as `a.csv`. So does that of `submit`, unless
-/// the job itself names `runs/a.csv`.
+/// Known difference from a local run: with `submit --file`, the setup only finds the input as `a.csv`. The same applies
+/// to `submit`, unless the job's command mentions `runs/a.csv`.
 #[test]
 fn a_setup_finds_the_input_as_in_a_local_run() {
-    let job = Job { setup: Some("cp runs/a.csv made"), ..Job::of("echo $(cat runs/a.csv made)") };
+    let job = JobCase { setup: Some("cp runs/a.csv made"), ..JobCase::of("echo $(cat runs/a.csv made)") };
     assert_like_a_local_run(&project(), job, &Vec::from_iter(ALL.into_iter().filter(|(name, _)| *name != "file")));
 }
 
 #[test]
 fn a_conda_environment_is_active_for_the_setup_and_the_job_as_in_a_local_run() {
     let line = r#"test "$(command -v greet)" = "$CONDA_PREFIX/bin/greet" && echo $(greet job; cat made runs/a.csv)"#;
-    let job = Job { conda: Some("environment.yml"), setup: Some("greet setup > made"), ..Job::of(line) };
+    let job = JobCase { conda: Some("environment.yml"), setup: Some("greet setup > made"), ..JobCase::of(line) };
     assert_like_a_local_run(&project(), job, &ALL_BUT_LIBRARY);
 }
 
 #[test]
 fn a_second_attempt_resumes_from_its_checkpoint_as_in_a_local_run() {
     let line = "test -e saved || { mkdir saved; cp runs/a.csv saved/step; exit 3; }; echo resumed $(cat saved/step)";
-    assert_like_a_local_run(&project(), Job { checkpoint: Some("saved"), ..Job::of(line) }, &ALL);
+    assert_like_a_local_run(&project(), JobCase { checkpoint: Some("saved"), ..JobCase::of(line) }, &ALL);
 }
 
 #[test]
 fn each_job_of_a_file_finds_the_inputs_where_it_expects_them() {
     let (site, _) = prepared();
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec", "--slots", "1"]);
     let lines = [
         "cmp a.csv runs/a.csv && cat a.csv",
@@ -407,18 +413,18 @@ fn each_job_of_a_file_finds_the_inputs_where_it_expects_them() {
 fn the_bridge_takes_new_jobs_and_their_files_to_another_master_but_doubles_no_job() {
     let (site, line) = prepared();
     let (mut first, second) = pair("1");
-    let mut bridge = Bridge::start(&site, &first.address(), Job::of(&line));
+    let mut bridge = BridgeProcess::start(&site, &first.address(), JobCase::of(&line));
     bridge.submit("before");
     wait_until("the job", || first.count("QUEUED") == 1);
     first.node.process.kill();
-    bridge.heard("EVENT", "AWAY");
+    bridge.wait_message("EVENT", "AWAY");
     assert!(!bridge.process.stdout.text().contains("MOVED"), "the other master has no worker yet");
     bridge.submit("after");
     let _second_worker = worker(&second, "w2", &["--allow-exec"]);
-    assert_eq!(printed(&bridge.heard("ID", "after")["RESULT"]), "first");
+    assert_eq!(printed(&bridge.wait_message("ID", "after")["RESULT"]), "first");
     assert_eq!(starts(&site), 1);
     first.crash();
     let _first_worker = worker(&first, "w1", &["--allow-exec"]);
-    assert_eq!(printed(&bridge.heard("ID", "before")["RESULT"]), "first");
+    assert_eq!(printed(&bridge.wait_message("ID", "before")["RESULT"]), "first");
     assert_eq!(starts(&site), 2);
 }

@@ -1,42 +1,42 @@
-//! Clients outlive masters: real masters are restarted, frozen and lost while commands and the library wait.
+//! Tests client failover: masters are restarted, suspended and killed while CLI commands and the library wait for jobs.
 
 use std::fs;
 
 use mutirao::{Client, json};
 use rustix::process::Signal;
 
-use crate::support::farm::{Master, worker, worker_command};
-use crate::support::process::{Process, succeeds};
-use crate::support::site::{Site, says};
+use crate::support::farm::{TestMaster, worker, worker_command};
+use crate::support::process::{TestProcess, succeeds};
+use crate::support::site::{SecuredDir, wait_for_stderr};
 use crate::support::timeouts::LONG;
 use crate::support::wait_until;
 
-/// Two masters that know each other, and give each job `copies` copies.
-pub(super) fn pair(copies: &str) -> (Master, Master) {
-    // A master takes copies over only after the timeout.
+/// Starts two peered masters that store each job on `copies` masters.
+pub(super) fn pair(copies: &str) -> (TestMaster, TestMaster) {
+    // With replication, use a short timeout, because a master only takes over replicas after its peer has timed out.
     let timeout = if copies == "1" { LONG } else { "2" };
     let options = ["--interval", "0.2", "--timeout", timeout, "--lend", "nobody", "--copies", copies];
-    let first = Master::start(&[&options[..], &["--name", "a"]].concat());
-    let second = Master::start(&[&options[..], &["--name", "b", "--peer", &first.address()]].concat());
+    let first = TestMaster::start(&[&options[..], &["--name", "a"]].concat());
+    let second = TestMaster::start(&[&options[..], &["--name", "b", "--peer", &first.address()]].concat());
     first.node.wait_status(&second.address(), "ALIVE");
     second.node.wait_status(&first.address(), "ALIVE");
     (first, second)
 }
 
 /// A command that prints `before`, waits for the file `go`, prints 100,000 numbers, and creates the file `done`.
-fn gated(site: &Site) -> String {
+fn gated(site: &SecuredDir) -> String {
     let dir = site.path("");
     format!("cd {}; echo before; until test -e go; do sleep 0.02; done; seq 100000; touch done", dir.display())
 }
 
-fn submit_gated(site: &Site, master: &Master) -> Process {
+fn submit_gated(site: &SecuredDir, master: &TestMaster) -> TestProcess {
     let line = format!("submit --to {} --wait shell.run -- sh -c", master.address());
-    let client = Process::spawn(site.command(&line).arg(gated(site)));
+    let client = TestProcess::spawn(site.command(&line).arg(gated(site)));
     wait_until("the first line", || client.stdout.lines() == ["before"]);
     client
 }
 
-fn ends_with_all_output(mut client: Process) {
+fn ends_with_all_output(mut client: TestProcess) {
     assert_eq!(client.wait().0.code(), Some(0), "{}", client.stderr.text());
     wait_until("the last line", || client.stdout.lines().last().is_some_and(|line| line == "100000"));
     assert_eq!(client.stdout.lines().len(), 100_001);
@@ -45,8 +45,8 @@ fn ends_with_all_output(mut client: Process) {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn output_is_complete_although_the_worker_is_back_before_the_client() {
-    let site = Site::new();
-    let mut master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let mut master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
     let client = submit_gated(&site, &master);
     client.signal(Signal::STOP);
@@ -59,15 +59,15 @@ fn output_is_complete_although_the_worker_is_back_before_the_client() {
 
 #[test]
 #[ignore = "slow: takes 10 s or more"]
-fn a_wait_goes_on_at_the_copy_when_its_master_falls_silent() {
-    let site = Site::new();
+fn a_wait_continues_at_the_replica_when_its_master_falls_silent() {
+    let site = SecuredDir::new();
     let (first, second) = pair("2");
     let mut first_worker = worker(&first, "w1", &["--allow-exec"]);
     let client = submit_gated(&site, &first);
     first.node.process.signal(Signal::STOP);
     first_worker.kill();
-    says(&client, "waits: ");
-    let _second_worker = Process::spawn(&mut worker_command(&second.address(), "w2", &["--allow-exec"]));
+    wait_for_stderr(&client, "waits: ");
+    let _second_worker = TestProcess::spawn(&mut worker_command(&second.address(), "w2", &["--allow-exec"]));
     fs::write(site.path("go"), "").unwrap();
     ends_with_all_output(client);
 }
@@ -75,27 +75,27 @@ fn a_wait_goes_on_at_the_copy_when_its_master_falls_silent() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn each_collects_the_jobs_of_a_lost_master_from_their_copies() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let (mut first, second) = pair("2");
     fs::write(site.path("inputs"), "1\n2\n3\n").unwrap();
     let inputs = fs::File::open(site.path("inputs")).unwrap();
     let line = format!("each --to {} --batch b echo", first.address());
-    let mut each = Process::spawn_reading(&mut site.command(&line), inputs.into());
+    let mut each = TestProcess::spawn_reading(&mut site.command(&line), inputs.into());
     wait_until("the jobs", || first.count("QUEUED") == 3);
     assert!(site.ok(&format!("batch b --to {}", second.address())).contains("0 of 3 ended"), "copies count once");
     // A new master without the jobs answers at the same address.
     first.node.process.kill();
     let empty = tempfile::tempdir().unwrap();
-    let _stranger = Master::run(first.node.port, empty.path(), &["--group".to_owned(), "other".to_owned()]);
+    let _stranger = TestMaster::run(first.node.port, empty.path(), &["--group".to_owned(), "other".to_owned()]);
     let _worker = worker(&second, "w", &["--allow-exec"]);
     assert_eq!(each.wait().0.code(), Some(0), "{}", each.stderr.text());
-    says(&each, "3 OK, 0 failed");
+    wait_for_stderr(&each, "3 OK, 0 failed");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn any_master_serves_a_job_by_its_id_its_key_and_its_batch() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let (first, second) = pair("1");
     let here = first.address();
     let there = second.address();
@@ -119,8 +119,8 @@ fn any_master_serves_a_job_by_its_id_its_key_and_its_batch() {
 }
 
 #[test]
-fn commands_and_the_library_go_on_with_another_master() {
-    let site = Site::new();
+fn commands_and_the_library_fail_over_to_another_master() {
+    let site = SecuredDir::new();
     let (mut first, second) = pair("2");
     let mut client = Client::new(first.address()).unwrap();
     let job = client.submit("system.echo", json!(7)).unwrap();
@@ -137,8 +137,8 @@ fn commands_and_the_library_go_on_with_another_master() {
 
 #[test]
 fn a_local_file_is_not_replaced_by_an_output_that_does_not_exist() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
     let to = master.address();
     fs::write(site.path("report"), "yesterday").unwrap();

@@ -1,4 +1,5 @@
-//! Jobs with files: the command line, plain HTTP, protected clusters, and transfers that are cut.
+//! Tests job input and output files: through the CLI, over plain HTTP, in secured clusters, and with interrupted
+//! transfers.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -10,20 +11,20 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::support::farm::{Master, worker};
+use crate::support::farm::{TestMaster, worker};
 use crate::support::files::files;
 use crate::support::ports::free_port;
 use crate::support::process::succeeds;
-use crate::support::server::Server;
-use crate::support::site::Site;
+use crate::support::server::TestServer;
+use crate::support::site::SecuredDir;
 use crate::support::web::{get, post, request, send};
 use crate::support::{wait_until, watch};
 
-/// Large enough for a record of its upload.
+/// A file size that is large enough for the upload's progress to be recorded.
 const BIG: u64 = 9 << 20;
 
-/// Writes bytes without a short period, so that a wrong position shows.
-pub(super) fn noise(site: &Site, name: &str, count: u64) -> Vec<u8> {
+/// Writes a file of pseudo-random bytes, so that data at a wrong offset is detected.
+pub(super) fn noise(site: &SecuredDir, name: &str, count: u64) -> Vec<u8> {
     // Tests count these bytes on the wire, so they must not compress.
     let states =
         std::iter::successors(Some(1_u64), |state| Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1)));
@@ -32,7 +33,7 @@ pub(super) fn noise(site: &Site, name: &str, count: u64) -> Vec<u8> {
     bytes
 }
 
-fn read(site: &Site, name: &str) -> Vec<u8> {
+fn read(site: &SecuredDir, name: &str) -> Vec<u8> {
     fs::read(site.path(name)).unwrap()
 }
 
@@ -46,44 +47,44 @@ fn wait_for_half(dir: &Path) {
     wait_until("half a file", || found(dir, "part").iter().any(is_half));
 }
 
-/// Forwards connections to a master. In each direction, the first one with more than half of [`BIG`] loses the rest.
-struct Relay {
+/// A proxy in front of a master. In each direction, it truncates the first transfer that exceeds half of [`BIG`].
+struct TruncatingRelay {
     address: String,
-    /// The bytes passed to the master, and from it.
+    /// The number of bytes forwarded to and from the master.
     passed: Arc<[AtomicU64; 2]>,
 }
 
-impl Relay {
-    fn to(master: &Master) -> Relay {
+impl TruncatingRelay {
+    fn to(master: &TestMaster) -> TruncatingRelay {
         let passed = Arc::<[AtomicU64; 2]>::default();
         let counts = Arc::clone(&passed);
         let port = master.node.port;
-        let server = Server::forwarding(free_port(), port, move |way, mut source, mut sink| {
-            let most = if counts[way].load(SeqCst) < BIG / 2 { BIG / 2 } else { u64::MAX };
+        let server = TestServer::forwarding(free_port(), port, move |direction, mut source, mut sink| {
+            let most = if counts[direction].load(SeqCst) < BIG / 2 { BIG / 2 } else { u64::MAX };
             let mut from = source.take(most);
             let mut buffer = [0; 65536];
             while let Ok(count @ 1..) = from.read(&mut buffer) {
-                counts[way].fetch_add(count as u64, SeqCst);
+                counts[direction].fetch_add(count as u64, SeqCst);
                 let _ = sink.write_all(&buffer[..count]);
             }
             let _ = io::copy(&mut source, &mut io::sink());
-            // A download that has lost its rest hangs until its client is gone.
-            if way == 0 || from.limit() > 0 {
+            // Leave a truncated download hanging until its client disconnects.
+            if direction == 0 || from.limit() > 0 {
                 let _ = sink.shutdown(Shutdown::Write);
             }
         });
-        Relay { address: server.forever().address(), passed }
+        TruncatingRelay { address: server.forever().address(), passed }
     }
 
-    fn has_resumed(&self, way: usize) -> bool {
-        (BIG..BIG + BIG / 4).contains(&self.passed[way].load(SeqCst))
+    fn has_resumed(&self, direction: usize) -> bool {
+        (BIG..BIG + BIG / 4).contains(&self.passed[direction].load(SeqCst))
     }
 }
 
 #[test]
 fn commands_get_files_and_leave_files() {
-    let site = Site::new();
-    let master = Master::start(&["--max-file-bytes", "1M"]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&["--max-file-bytes", "1M"]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
     let to = master.address();
     let submit = format!("submit --to {to} shell.run");
@@ -117,8 +118,8 @@ fn commands_get_files_and_leave_files() {
 
 #[test]
 fn services_get_paths_and_long_parameters_and_give_long_results() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let script = r#"field() { echo "$line" | sed "s/.*\"$1\":\"\([^\"]*\)\".*/\1/"; }
         while read -r line; do tr a-z A-Z < "$(field INPUT)" > "$(field OUTPUT)"; echo "{\"ID\":\"$(field ID)\",\"RESULT\":7}"; done"#;
     fs::create_dir(site.path("services")).unwrap();
@@ -141,7 +142,7 @@ fn services_get_paths_and_long_parameters_and_give_long_results() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn plain_http_uploads_resumes_and_downloads_until_the_job_is_forgotten() {
-    let master = Master::start(&["--keep-results", "1", "--max-file-bytes", "1000000G", "--max-cache-bytes", "0"]);
+    let master = TestMaster::start(&["--keep-results", "1", "--max-file-bytes", "1000000G", "--max-cache-bytes", "0"]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
     let port = master.node.port;
     let run = |set| {
@@ -176,7 +177,7 @@ fn plain_http_uploads_resumes_and_downloads_until_the_job_is_forgotten() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_released_set_stays_while_another_master_prepares_a_copy_with_it() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let port = master.node.port;
     assert_eq!(request(port, "PUT /files/s/a", &[], "abc").status, 200);
     assert_eq!(request(port, "POST /files/s?hold=false", &[], "").status, 200);
@@ -188,7 +189,7 @@ fn a_released_set_stays_while_another_master_prepares_a_copy_with_it() {
 
 #[test]
 fn a_worker_that_knows_no_files_gets_only_jobs_that_do_without() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let mut old = master.node.client();
     old.ask(r#"{"WORKER":"ALIVE","WORKER_UUID":"old","SLOTS":2,"SERVICES":["shell"]}"#);
     for (set, service, line) in [("s", "with-files", json!(null)), ("_s", "shell", json!("ls"))] {
@@ -202,7 +203,7 @@ fn a_worker_that_knows_no_files_gets_only_jobs_that_do_without() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn files_pass_tokens_and_tls() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let bytes = noise(&site, "in", 500_000);
     site.token("worker", "--role worker");
     site.token("client", "--role client --method shell.run");
@@ -227,10 +228,10 @@ fn files_pass_tokens_and_tls() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_killed_client_continues_its_upload_and_its_download() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
-    let relay = Relay::to(&master);
+    let relay = TruncatingRelay::to(&master);
     let bytes = noise(&site, "in", BIG);
     for dir in [master.directory(), &site.path("")] {
         let mut client =
@@ -246,12 +247,12 @@ fn a_killed_client_continues_its_upload_and_its_download() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn killing_the_master_or_the_worker_during_a_transfer_loses_nothing() {
-    let site = Site::new();
-    let mut master = Master::start(&[]);
-    let front = Relay::to(&master);
-    let back = Relay::to(&master);
+    let site = SecuredDir::new();
+    let mut master = TestMaster::start(&[]);
+    let front = TruncatingRelay::to(&master);
+    let back = TruncatingRelay::to(&master);
     let bytes = noise(&site, "in", BIG);
-    // An output that equals an input would not travel.
+    // Make the output differ from the input, because identical content would not be transferred.
     let mut client = site.spawn(&format!("submit --to {} --key k shell --input in -- tail -c +2", front.address));
     wait_for_half(master.directory());
     master.crash();
@@ -274,8 +275,8 @@ fn killing_the_master_or_the_worker_during_a_transfer_loses_nothing() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_borrowed_worker_uses_the_files_of_its_borrower() {
-    let site = Site::new();
-    let owner = Master::start(&["--keep", "0", "--interval", "0.2"]);
+    let site = SecuredDir::new();
+    let owner = TestMaster::start(&["--keep", "0", "--interval", "0.2"]);
     let _worker = worker(&owner, "w", &["--allow-exec"]);
     let bytes = noise(&site, "in", 100_000);
     let to = site.node(&format!("--peer {} --capacity 1 --hold 0.1 --cpu-threshold 0", owner.address()));
@@ -287,9 +288,9 @@ fn a_borrowed_worker_uses_the_files_of_its_borrower() {
 
 #[test]
 fn an_expired_ticket_is_valid_only_while_its_attempt_runs() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     noise(&site, "in", 10);
-    let master = Master::start(&["--secret-file", site.path("secret").to_str().unwrap()]);
+    let master = TestMaster::start(&["--secret-file", site.path("secret").to_str().unwrap()]);
     let address = master.node.address();
     let _worker = site.node(&format!("worker --master {address} --allow-exec --secret-file secret"));
     let to = format!("--to {address} --secret-file secret");

@@ -1,4 +1,4 @@
-//! `node submit`: files of jobs, and jobs with files, needs and predecessors.
+//! `node submit`: job files, and jobs with inputs, outputs, needs and dependencies.
 
 #[cfg(unix)]
 mod after;

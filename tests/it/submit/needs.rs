@@ -1,27 +1,29 @@
-//! Jobs that need slots, memory and GPUs, on real workers at home and next door.
+//! Jobs that need slots, memory and GPUs, on local workers and on borrowed slots.
 
 use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::support::farm::{Master, worker_command};
-use crate::support::process::{Process, command, exits};
-use crate::support::slots::{Pair, wait_why};
+use crate::support::farm::{TestMaster, worker_command};
+use crate::support::process::{TestProcess, command, exits};
+use crate::support::slots::{MasterPair, wait_why};
 
-/// Submits a job with these fields that notes its start, runs until [`Pair::open`], and prints its GPUs and slots.
-fn gated(pair: &Pair, master: &Master, name: &str, mut job: Value) -> String {
-    let place = pair.place.path().display();
-    let wait = format!("while [ -d {place} ] && [ ! -e {place}/{name}.open ]; do sleep 0.05; done");
+/// Submits a job with the given extra fields. It logs its start, blocks until [`MasterPair::open`], and then prints its
+/// GPUs and slots.
+fn gated(pair: &MasterPair, master: &TestMaster, name: &str, mut job: Value) -> String {
+    let dir = pair.dir.path().display();
+    let wait = format!("while [ -d {dir} ] && [ ! -e {dir}/{name}.open ]; do sleep 0.05; done");
     job["TASK"] = "SUBMIT".into();
     job["SERVICE"] = "shell".into();
     job["PARAMS"] =
-        json!({"line": format!("echo {name} >> {place}/starts; {wait}; echo $CUDA_VISIBLE_DEVICES $JOB_SLOTS")});
+        json!({"line": format!("echo {name} >> {dir}/starts; {wait}; echo $CUDA_VISIBLE_DEVICES $JOB_SLOTS")});
     master.ask(&job)["JOB_ID"].as_str().unwrap().to_owned()
 }
 
-fn gpu_worker(master: &Master) -> Process {
+fn gpu_worker(master: &TestMaster) -> TestProcess {
     let options = ["--allow-exec", "--slots", "4", "--has", "gpu=2,memory=1G"];
-    let process = Process::spawn(worker_command(&master.address(), "g", &options).env("CUDA_VISIBLE_DEVICES", "5,7"));
+    let process =
+        TestProcess::spawn(worker_command(&master.address(), "g", &options).env("CUDA_VISIBLE_DEVICES", "5,7"));
     master.wait_worker("g", "IDLE");
     process
 }
@@ -29,7 +31,7 @@ fn gpu_worker(master: &Master) -> Process {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn each_gpu_has_one_job_also_across_a_restart_of_the_master() {
-    let mut pair = Pair::start(1, &[]);
+    let mut pair = MasterPair::start(1, &[]);
     let _worker = gpu_worker(&pair.beta);
     let jobs = ["one", "two", "three"].map(|name| gated(&pair, &pair.beta, name, json!({"NEEDS": ["gpu"]})));
     pair.wait_starts("one", 1);
@@ -45,13 +47,13 @@ fn each_gpu_has_one_job_also_across_a_restart_of_the_master() {
 
 #[test]
 fn a_job_borrows_from_the_worker_that_has_what_it_needs_and_one_that_fits_nowhere_says_so() {
-    let pair = Pair::start(1, &[]);
+    let pair = MasterPair::start(1, &[]);
     let _worker = gpu_worker(&pair.beta);
-    let run = |master: &Master, line: &str| exits(0, command(line.split(' ')).env("NODE_TO", master.address()));
+    let run = |master: &TestMaster, line: &str| exits(0, command(line.split(' ')).env("NODE_TO", master.address()));
     assert!(run(&pair.beta, "workers").0.contains("memory=1G gpu=2"));
     let (_, note) = run(&pair.beta, "submit --memory 2G --needs gpu sleep");
     assert!(note.contains("note: no worker") && note.contains("what it needs: 2G of memory, gpu"), "{note}");
-    let file = pair.place.path().join("jobs");
+    let file = pair.dir.path().join("jobs");
     fs::write(&file, "{\"SERVICE\":\"sleep\"}\n{\"SERVICE\":\"sleep\",\"MEMORY\":\"2G\",\"NEEDS\":[\"gpu\"]}\n")
         .unwrap();
     let (_, note) = run(&pair.beta, &format!("submit --slots 2 --file {}", file.display()));
@@ -66,7 +68,7 @@ fn a_job_borrows_from_the_worker_that_has_what_it_needs_and_one_that_fits_nowher
 
 #[test]
 fn a_large_guest_is_not_overtaken_by_small_ones_and_yields_to_the_owner() {
-    let pair = Pair::start(2, &["--grace", "0.3"]);
+    let pair = MasterPair::start(2, &["--grace", "0.3"]);
     pair.gated(&pair.alpha, "first");
     pair.wait_starts("first", 1);
     let large = gated(&pair, &pair.alpha, "large", json!({"SLOTS": 2}));
@@ -87,14 +89,14 @@ fn a_large_guest_is_not_overtaken_by_small_ones_and_yields_to_the_owner() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn the_next_job_waits_until_a_cancelled_one_has_really_ended() {
-    let pair = Pair::start(2, &[]);
-    let notes = pair.place.path().join("starts");
+    let pair = MasterPair::start(2, &[]);
+    let notes = pair.dir.path().join("starts");
     let line = "trap 'sleep 0.3; echo ended >> starts; exit' TERM; echo slow >> starts; while [ -e starts ]; do sleep 0.05; done";
     let slow = pair.beta.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": {"line": line}, "SLOTS": 2}));
     pair.wait_starts("slow", 1);
     let next = pair.beta.submit("shell", json!({"line": "echo next >> starts; sleep 1"}));
     pair.beta.ask(&json!({"TASK": "CANCEL", "JOB_ID": slow["JOB_ID"]}));
     pair.beta.result(&next);
-    // On a very busy machine the first job is killed before it has said so.
+    // On a very busy machine the first job is killed before it has written its line.
     assert!(fs::read_to_string(notes).unwrap().ends_with("next\n"));
 }

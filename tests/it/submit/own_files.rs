@@ -1,22 +1,22 @@
-//! The files that each job has for itself, and the files of the user that its outputs may replace.
+//! Tests per-job input and output files, and when a job's outputs may overwrite the user's files.
 
 use std::process::Command;
 
-use crate::support::farm::{Master, worker};
-use crate::support::process::{Process, exits, succeeds};
-use crate::support::site::Site;
+use crate::support::farm::{TestMaster, worker};
+use crate::support::process::{TestProcess, exits, succeeds};
+use crate::support::site::SecuredDir;
 
 /// A user's directory, with a master and a worker.
-struct Desk {
-    _worker: Process,
-    master: Master,
-    site: Site,
+struct UserFilesFixture {
+    _worker: TestProcess,
+    master: TestMaster,
+    site: SecuredDir,
 }
 
-impl Desk {
-    fn new() -> Desk {
-        let master = Master::start(&["--max-file-bytes", "2000000"]);
-        Desk { _worker: worker(&master, "w", &["--allow-exec"]), master, site: Site::new() }
+impl UserFilesFixture {
+    fn new() -> UserFilesFixture {
+        let master = TestMaster::start(&["--max-file-bytes", "2000000"]);
+        UserFilesFixture { _worker: worker(&master, "w", &["--allow-exec"]), master, site: SecuredDir::new() }
     }
 
     fn shell(&self, lines: &str) -> Command {
@@ -31,7 +31,7 @@ impl Desk {
     }
 
     #[track_caller]
-    fn says(&self, lines: &str, code: i32, expected: &str) {
+    fn assert_stderr(&self, lines: &str, code: i32, expected: &str) {
         let (_, errors) = exits(code, &mut self.shell(lines));
         assert!(errors.contains(expected), "{lines}: {errors}");
     }
@@ -39,171 +39,179 @@ impl Desk {
 
 #[test]
 fn each_job_gets_only_its_own_files_and_its_outputs_arrive_in_place() {
-    let desk = Desk::new();
-    desk.ok("mkdir in; echo 1 > in/a.txt; echo 2 > 'in/b c.txt'");
-    desk.ok("node each --batch b --input {} --output out/{/.} 'cat in/* > out/{/.}' ::: in/*");
-    assert_eq!(desk.ok("cat out/a 'out/b c'"), "1\n2\n");
-    // gzip refuses a file that has a second name.
-    assert_eq!(desk.ok("node each --after b --take out/{} 'gzip out/{} && ls out' ::: a"), "a.gz\n");
+    let fixture = UserFilesFixture::new();
+    fixture.ok("mkdir in; echo 1 > in/a.txt; echo 2 > 'in/b c.txt'");
+    fixture.ok("node each --batch b --input {} --output out/{/.} 'cat in/* > out/{/.}' ::: in/*");
+    assert_eq!(fixture.ok("cat out/a 'out/b c'"), "1\n2\n");
+    // gzip refuses a file that has a second hard link.
+    assert_eq!(fixture.ok("node each --after b --take out/{} 'gzip out/{} && ls out' ::: a"), "a.gz\n");
     let job = r#"{"SERVICE":"shell","PARAMS":{"line":"ls out"},"AFTER":"b"}"#;
     assert!(
-        desk.ok(&format!("echo '{job}' | node submit --file - --wait --after b --take out/a")).contains(r#""a\n""#)
+        fixture.ok(&format!("echo '{job}' | node submit --file - --wait --after b --take out/a")).contains(r#""a\n""#)
     );
-    desk.says("node each --after b --take {} cat ::: typo", 1, "matches no file");
-    desk.says("node each --input {} gzip ::: in/a.txt", 0, "--output-dir DIR");
-    desk.says("node each --input {} true ::: $PWD/in/a.txt", 0, "write {/}");
+    fixture.assert_stderr("node each --after b --take {} cat ::: typo", 1, "matches no file");
+    fixture.assert_stderr("node each --input {} gzip ::: in/a.txt", 0, "--output-dir DIR");
+    fixture.assert_stderr("node each --input {} true ::: $PWD/in/a.txt", 0, "write {/}");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn an_output_of_an_earlier_run_does_not_count_as_written() {
-    let desk = Desk::new();
-    desk.ok("echo 1 > a");
+    let fixture = UserFilesFixture::new();
+    fixture.ok("echo 1 > a");
     for _ in 0..2 {
-        desk.says("node each --input . --output {}.out true ::: a", 1, "NOK: the command has not written");
-        desk.ok("node each --input . --output {}.out 'cp -p {} {}.out' ::: a");
+        fixture.assert_stderr("node each --input . --output {}.out true ::: a", 1, "NOK: the command has not written");
+        fixture.ok("node each --input . --output {}.out 'cp -p {} {}.out' ::: a");
     }
-    desk.ok("node each --input . --output {} true ::: a; node each --input {}.out --output {}.out true ::: a");
-    desk.says("node each --input {} --output {} rm ::: a", 1, "has not written");
-    assert_eq!(desk.ok("cat a a.out"), "1\n1\n");
+    fixture.ok("node each --input . --output {} true ::: a; node each --input {}.out --output {}.out true ::: a");
+    fixture.assert_stderr("node each --input {} --output {} rm ::: a", 1, "has not written");
+    assert_eq!(fixture.ok("cat a a.out"), "1\n1\n");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn an_output_that_cannot_arrive_is_named_and_keeps_no_other_back() {
-    let desk = Desk::new();
-    desk.says("node each --output {} 'mkdir {}; echo 1 > {}/a; mkfifo {}/pipe' ::: d", 1, "\"d/pipe\"");
-    desk.ok("node each --output {} 'mkdir {}; echo 2 > {}/a; mkfifo pipe' ::: e");
-    desk.says("mkdir -p f/a; node submit --output-dir f shell.run -- sh -c 'echo 3 | tee a b'", 1, "f/a");
-    assert_eq!(desk.ok("cat d/a e/a f/b"), "1\n2\n3\n");
+    let fixture = UserFilesFixture::new();
+    fixture.assert_stderr("node each --output {} 'mkdir {}; echo 1 > {}/a; mkfifo {}/pipe' ::: d", 1, "\"d/pipe\"");
+    fixture.ok("node each --output {} 'mkdir {}; echo 2 > {}/a; mkfifo pipe' ::: e");
+    fixture.assert_stderr("mkdir -p f/a; node submit --output-dir f shell.run -- sh -c 'echo 3 | tee a b'", 1, "f/a");
+    assert_eq!(fixture.ok("cat d/a e/a f/b"), "1\n2\n3\n");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_file_of_the_user_is_replaced_only_by_what_was_meant_and_keeps_its_mode() {
-    let desk = Desk::new();
-    desk.ok("echo good > model; chmod 600 model");
+    let fixture = UserFilesFixture::new();
+    fixture.ok("echo good > model; chmod 600 model");
     for rest in ["-- sh -c 'echo bad | tee log'", "-- true", "--key k --input model -- echo bad"] {
-        desk.says(&format!("node submit --output model shell.run {rest}"), 1, "the file is unchanged");
+        fixture.assert_stderr(&format!("node submit --output model shell.run {rest}"), 1, "the file is unchanged");
     }
-    desk.says("echo edited >> model; node job show --key k --output model", 1, "the file is unchanged");
-    assert_eq!(desk.ok("cat model"), "good\nedited\n");
+    fixture.assert_stderr("echo edited >> model; node job show --key k --output model", 1, "the file is unchanged");
+    assert_eq!(fixture.ok("cat model"), "good\nedited\n");
     for (line, content) in [("echo 1 > model", "1\n"), ("echo 2 > output", "2\n"), ("echo 3", "3\n")] {
-        desk.ok(&format!("node submit --key {} --output model shell.run -- sh -c '{line}'", content.trim()));
-        assert_eq!(desk.ok("cat model; find model ! -perm 600"), content);
+        fixture.ok(&format!("node submit --key {} --output model shell.run -- sh -c '{line}'", content.trim()));
+        assert_eq!(fixture.ok("cat model; find model ! -perm 600"), content);
     }
-    assert_eq!(desk.ok("echo old > model; node job show --key 3 --output model; cat model"), "3\n");
+    assert_eq!(fixture.ok("echo old > model; node job show --key 3 --output model; cat model"), "3\n");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn our_names_and_variables_give_way_to_those_of_the_user() {
-    let desk = Desk::new();
+    let fixture = UserFilesFixture::new();
     assert_eq!(
-        desk.ok("echo 7 > params.json; node submit --wait --input params.json shell.run -- cat params.json"),
+        fixture.ok("echo 7 > params.json; node submit --wait --input params.json shell.run -- cat params.json"),
         "7\n"
     );
     assert_eq!(
-        desk.ok("echo 1 > a; node each --input a --env OUTPUT=mine 'echo $OUTPUT; cat {} -' ::: a"),
+        fixture.ok("echo 1 > a; node each --input a --env OUTPUT=mine 'echo $OUTPUT; cat {} -' ::: a"),
         "mine\n1\n"
     );
-    let printed = desk.ok("node each --output {} 'echo 1 > {}; seq 9000' ::: stdout output result.json");
+    let printed = fixture.ok("node each --output {} 'echo 1 > {}; seq 9000' ::: stdout output result.json");
     assert_eq!(printed.lines().count(), 27_000);
-    assert_eq!(desk.ok("cat stdout output result.json"), "1\n1\n1\n");
+    assert_eq!(fixture.ok("cat stdout output result.json"), "1\n1\n1\n");
 }
 
 #[test]
-fn times_travel_both_ways_and_what_the_command_writes_is_no_input() {
-    let desk = Desk::new();
-    desk.ok("touch -t 200101010000 old; mkdir out; touch out/a skipped");
-    desk.ok("node each --input . --exclude 'sk*' --output-dir out --output copy 'ls; cp -p {} copy' ::: old > log");
-    assert_eq!(desk.ok("cat out/*/stdout; find copy -newer old"), "old\n");
+fn file_times_are_preserved_both_ways_and_outputs_are_not_inputs() {
+    let fixture = UserFilesFixture::new();
+    fixture.ok("touch -t 200101010000 old; mkdir out; touch out/a skipped");
+    fixture.ok("node each --input . --exclude 'sk*' --output-dir out --output copy 'ls; cp -p {} copy' ::: old > log");
+    assert_eq!(fixture.ok("cat out/*/stdout; find copy -newer old"), "old\n");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn an_equal_file_stays_and_an_edited_one_is_set_aside() {
-    let desk = Desk::new();
+    let fixture = UserFilesFixture::new();
     let line = "node each --batch b --update --output {} 'echo 1 > {}' ::: a; ls -i a";
-    assert_eq!(desk.ok(line), desk.ok(line));
+    assert_eq!(fixture.ok(line), fixture.ok(line));
     for edit in [2, 3] {
-        desk.says(&format!("echo {edit} > a; {line}"), 0, "set aside");
+        fixture.assert_stderr(&format!("echo {edit} > a; {line}"), 0, "set aside");
     }
-    assert_eq!(desk.ok("cat a .a.edited-*"), "1\n2\n3\n");
+    assert_eq!(fixture.ok("cat a .a.edited-*"), "1\n2\n3\n");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_file_that_jobs_rewrite_stays_the_users_and_an_edit_during_the_job_is_kept() {
-    let desk = Desk::new();
+    let fixture = UserFilesFixture::new();
     let line = "node each --batch b --update --input {} --output {}";
-    desk.ok(&format!("for n in 1 2; do echo $n | tee a b; {line} 'echo job >> {{}}' ::: a b; done"));
-    desk.ok(&format!("{line} \"echo new > {{}}; echo edit > $PWD/a\" ::: a"));
-    assert_eq!(desk.ok("cat a b .*.edited-*"), "new\n2\njob\nedit\n");
+    fixture.ok(&format!("for n in 1 2; do echo $n | tee a b; {line} 'echo job >> {{}}' ::: a b; done"));
+    fixture.ok(&format!("{line} \"echo new > {{}}; echo edit > $PWD/a\" ::: a"));
+    assert_eq!(fixture.ok("cat a b .*.edited-*"), "new\n2\njob\nedit\n");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn an_update_removes_its_own_unchanged_leftovers_and_nothing_else() {
-    let desk = Desk::new();
+    let fixture = UserFilesFixture::new();
     let split = "node submit --batch split --update --input n --output-dir $to -- split -l 1 n";
-    desk.ok(&format!("seq 4 > n; for to in copy parts; do {split}; done; echo mine | tee parts/xad parts/notes"));
-    desk.ok("node submit --batch other --output-dir parts -- sh -c 'echo 3 > xac'");
-    assert_eq!(desk.ok(&format!("seq 1 > n; to=parts; {split}; ls parts")), "notes\nxaa\nxac\nxad\n");
-    assert_eq!(desk.ok("cat copy/*"), "1\n2\n3\n4\n");
+    fixture.ok(&format!("seq 4 > n; for to in copy parts; do {split}; done; echo mine | tee parts/xad parts/notes"));
+    fixture.ok("node submit --batch other --output-dir parts -- sh -c 'echo 3 > xac'");
+    assert_eq!(fixture.ok(&format!("seq 1 > n; to=parts; {split}; ls parts")), "notes\nxaa\nxac\nxad\n");
+    assert_eq!(fixture.ok("cat copy/*"), "1\n2\n3\n4\n");
 
     let each = "node each --batch b --update --output-dir jobs --output out/{}";
-    desk.ok(&format!(
+    fixture.ok(&format!(
         "{each} 'mkdir out/{{}}; touch out/{{}}/x' ::: a b; for job in jobs/*; do touch $job/notes; done"
     ));
-    desk.ok(&format!("{each} 'touch out/{{}}' ::: a"));
-    assert_eq!(desk.ok("find out; ls jobs/* | grep -e notes -e exit | sort"), "out\nout/a\nexit\nnotes\nnotes\n");
+    fixture.ok(&format!("{each} 'touch out/{{}}' ::: a"));
+    assert_eq!(fixture.ok("find out; ls jobs/* | grep -e notes -e exit | sort"), "out\nout/a\nexit\nnotes\nnotes\n");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn saved_outputs_and_caches_are_no_inputs_unless_they_are_named() {
-    let desk = Desk::new();
+    let fixture = UserFilesFixture::new();
     let each = "node each --batch b --update --input . --output out/{}";
     let list = format!("{each} 'ls out | tee out/{{}}' ::: a 'b c'");
-    desk.ok(&format!("mkdir .git; {list}; mkdir __pycache__; touch .git/index __pycache__/m.pyc"));
-    desk.says(&list, 0, "2 kept");
-    assert_eq!(desk.ok(&format!("{each} 'ls out; cp \"out/b c\" out/{{}}' ::: d")), "b c\n");
-    assert_eq!(desk.ok("ls out"), "b c\nd\n");
+    fixture.ok(&format!("mkdir .git; {list}; mkdir __pycache__; touch .git/index __pycache__/m.pyc"));
+    fixture.assert_stderr(&list, 0, "2 kept");
+    assert_eq!(fixture.ok(&format!("{each} 'ls out; cp \"out/b c\" out/{{}}' ::: d")), "b c\n");
+    assert_eq!(fixture.ok("ls out"), "b c\nd\n");
     let submit = "node submit --batch one --update --input . --output new/list -- ls";
-    desk.says(&format!("{submit} && {submit}"), 0, "1 kept");
+    fixture.assert_stderr(&format!("{submit} && {submit}"), 0, "1 kept");
     let file =
         r#"echo '{"SERVICE":"shell","PARAMS":{"line":"ls"}}' | node submit --file - --batch f --update --input ."#;
-    desk.says(&format!("{file}; node batch results f --wait --output-dir f; {file}"), 0, "1 kept");
+    fixture.assert_stderr(&format!("{file}; node batch results f --wait --output-dir f; {file}"), 0, "1 kept");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_retry_that_waits_saves_the_outputs_of_the_failed_jobs() {
-    let desk = Desk::new();
-    desk.says("node each --batch b --output {} \"cp $PWD/late {}\" ::: a", 1, "--failed --wait");
-    desk.says("node submit --batch b --output b -- cat $PWD/late", 1, "late");
-    desk.says("echo 1 > late; node batch retry b", 0, "--output stay old");
-    desk.ok("node batch retry b --wait");
-    assert_eq!(desk.ok("cat a b"), "1\n1\n");
+    let fixture = UserFilesFixture::new();
+    fixture.assert_stderr("node each --batch b --output {} \"cp $PWD/late {}\" ::: a", 1, "--failed --wait");
+    fixture.assert_stderr("node submit --batch b --output b -- cat $PWD/late", 1, "late");
+    fixture.assert_stderr("echo 1 > late; node batch retry b", 0, "--output stay old");
+    fixture.ok("node batch retry b --wait");
+    assert_eq!(fixture.ok("cat a b"), "1\n1\n");
 }
 
 #[test]
 fn a_single_job_gets_the_directories_of_its_output_and_can_save_a_directory() {
-    let desk = Desk::new();
-    desk.ok("node submit --output a/b/c -- sh -c 'echo 1 > a/b/c'");
-    desk.ok("node submit --output d/e -- sh -c 'mkdir d d/e && echo 2 > d/e/f'");
-    assert_eq!(desk.ok("cat a/b/c d/e/f"), "1\n2\n");
+    let fixture = UserFilesFixture::new();
+    fixture.ok("node submit --output a/b/c -- sh -c 'echo 1 > a/b/c'");
+    fixture.ok("node submit --output d/e -- sh -c 'mkdir d d/e && echo 2 > d/e/f'");
+    assert_eq!(fixture.ok("cat a/b/c d/e/f"), "1\n2\n");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn only_a_wanted_file_fails_a_job_by_its_size() {
-    let desk = Desk::new();
+    let fixture = UserFilesFixture::new();
     for line in ["node each --output o/r \"$job # {}\" ::: 1", "node submit --output o/r -- sh -c \"$job\""] {
-        desk.says(&format!("job='seq 400000 > scratch; echo 1 > o/r'; {line}"), 0, "left behind: \"scratch\"");
-        desk.says(&format!("job='seq 400000 > o/r'; {line}"), 1, "--max-file-bytes");
+        fixture.assert_stderr(
+            &format!("job='seq 400000 > scratch; echo 1 > o/r'; {line}"),
+            0,
+            "left behind: \"scratch\"",
+        );
+        fixture.assert_stderr(&format!("job='seq 400000 > o/r'; {line}"), 1, "--max-file-bytes");
     }
-    desk.says("(head -c 50000000 /dev/zero && touch read) | node submit --input - -- wc", 1, "--max-file-bytes");
-    assert_eq!(desk.ok("ls; cat o/r"), "o\n1\n");
+    fixture.assert_stderr(
+        "(head -c 50000000 /dev/zero && touch read) | node submit --input - -- wc",
+        1,
+        "--max-file-bytes",
+    );
+    assert_eq!(fixture.ok("ls; cat o/r"), "o\n1\n");
 }

@@ -1,4 +1,4 @@
-//! What the stores of real masters and workers take, keep and give.
+//! The file stores of real masters and workers: limits, prefetching, encryption and delivery.
 
 use std::fs;
 use std::path::Path;
@@ -8,11 +8,11 @@ use mutirao_files::link::{Action, Link, Request};
 use mutirao_files::store::Folder;
 use serde_json::json;
 
-use crate::support::farm::{Master, worker};
+use crate::support::farm::{TestMaster, worker};
 use crate::support::files::files;
 use crate::support::ports::free_port;
-use crate::support::process::{Process, succeeds};
-use crate::support::site::Site;
+use crate::support::process::{TestProcess, succeeds};
+use crate::support::site::SecuredDir;
 use crate::support::web::request;
 use crate::support::{DEADLINE, NodeProcess, wait_until};
 
@@ -23,8 +23,8 @@ fn count(dir: &Path, size: u64) -> usize {
 
 #[test]
 fn a_file_above_the_limit_is_neither_read_nor_stored_but_a_listing_may_be_larger() {
-    let site = Site::new();
-    let master = Master::start(&["--max-file-bytes", "1M"]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&["--max-file-bytes", "1M"]);
     let submit = format!("submit --to {} sleep --input", master.address());
     fs::File::create(site.path("huge")).unwrap().set_len(1 << 40).unwrap();
     site.fails(&format!("{submit} huge"), 1, "--max-file-bytes");
@@ -51,9 +51,9 @@ fn a_file_above_the_limit_is_neither_read_nor_stored_but_a_listing_may_be_larger
 
 #[test]
 fn a_master_survives_an_upload_above_its_ulimit() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let port = free_port();
-    let master = Process::spawn(&mut site.shell(&format!("ulimit -f 16384; exec \"$0\" master --port {port}")));
+    let master = TestProcess::spawn(&mut site.shell(&format!("ulimit -f 16384; exec \"$0\" master --port {port}")));
     let master = NodeProcess::listening(master, port).unwrap();
     fs::write(site.path("big"), vec![0; 17 << 20]).unwrap();
     site.fails(&format!("submit --to {} sleep --input big", master.address()), 1, "too large");
@@ -62,8 +62,8 @@ fn a_master_survives_an_upload_above_its_ulimit() {
 
 #[test]
 fn a_worker_fetches_the_inputs_of_the_next_job_while_one_runs() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let _worker = site.spawn(&format!("worker --master {} --allow-exec --slots 1 --data-dir w", master.address()));
     fs::write(site.path("a"), "1").unwrap();
     fs::write(site.path("b"), vec![0; 500_000]).unwrap();
@@ -73,9 +73,9 @@ fn a_worker_fetches_the_inputs_of_the_next_job_while_one_runs() {
 }
 
 #[test]
-fn sealed_nodes_show_neither_content_nor_hash_after_a_batch() {
-    let site = Site::new();
-    let master = Master::start(&["--seal-key-file", site.path("secret").to_str().unwrap()]);
+fn encrypted_nodes_show_neither_content_nor_hash_after_a_batch() {
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&["--seal-key-file", site.path("secret").to_str().unwrap()]);
     let to = master.address();
     let _worker = site.spawn(&format!("worker --master {to} --allow-exec --data-dir w --seal-key-file secret"));
     let content = "zebrafish".repeat(40_000);
@@ -92,13 +92,13 @@ fn sealed_nodes_show_neither_content_nor_hash_after_a_batch() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn outputs_arrive_although_the_secret_was_replaced_during_the_job() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let secret = site.path("secret").display().to_string();
     succeeds(
         &mut site
             .shell("cp -p secret old; node admin secret new; mkdir -m 700 secret.accepted; cp -p new secret.accepted"),
     );
-    let master = Master::start(&["--secret-file", &secret]);
+    let master = TestMaster::start(&["--secret-file", &secret]);
     let to = master.address();
     let _worker = site.spawn(&format!("worker --master {to} --allow-exec --secret-file new"));
     let run = |lines| succeeds(site.shell(lines).env("NODE_TO", &to).env("NODE_SECRET_FILE", "new"));
@@ -114,8 +114,8 @@ fn outputs_arrive_although_the_secret_was_replaced_during_the_job() {
 
 #[test]
 fn the_master_applies_take_for_a_worker_that_fetches_plain_files() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
     let line = "node submit --batch b --output-dir out shell.run -- sh -c 'echo 1 > a; echo 2 > b'";
     succeeds(site.shell(line).env("NODE_TO", master.address()));

@@ -1,4 +1,4 @@
-//! Jobs whose files are directories or executable, and the inputs that many jobs share.
+//! Tests directories and executables as job inputs and outputs, and inputs shared by many jobs.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -12,51 +12,51 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use serde_json::{Value, json};
 
-use crate::support::farm::{Master, worker};
+use crate::support::farm::{TestMaster, worker};
 use crate::support::files::files;
 use crate::support::ports::free_port;
 use crate::support::process::{exits, succeeds};
-use crate::support::server::Server;
-use crate::support::site::Site;
+use crate::support::server::TestServer;
+use crate::support::site::SecuredDir;
 use crate::support::wait_until;
 use crate::support::web::{get, post, request, send};
 
-fn write(site: &Site, name: &str, content: impl AsRef<[u8]>) {
+fn write(site: &SecuredDir, name: &str, content: impl AsRef<[u8]>) {
     fs::create_dir_all(site.path(name).parent().unwrap()).unwrap();
     fs::write(site.path(name), content).unwrap();
 }
 
-fn write_script(site: &Site, name: &str, line: &str) {
+fn write_script(site: &SecuredDir, name: &str, line: &str) {
     write(site, name, format!("#!/bin/sh\n{line}\n"));
     fs::set_permissions(site.path(name), fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-fn text(site: &Site, name: &str) -> String {
+fn text(site: &SecuredDir, name: &str) -> String {
     fs::read_to_string(site.path(name)).unwrap()
 }
 
-fn is_executable(site: &Site, name: &str) -> bool {
+fn is_executable(site: &SecuredDir, name: &str) -> bool {
     site.path(name).metadata().unwrap().permissions().mode() & 0o100 != 0
 }
 
-/// A command that submits a line for the shell with these options.
-fn submit(site: &Site, master: &Master, options: &str, line: &str) -> Command {
+/// Builds a `node submit` command for a shell line.
+fn submit(site: &SecuredDir, master: &TestMaster, options: &str, line: &str) -> Command {
     let mut command = site.command(&format!("submit --to {} shell.run {options} -- sh -c", master.address()));
     command.arg(line);
     command
 }
 
-/// Runs a line for the shell with a set, and returns the job when it has ended.
-fn run_with(master: &Master, set: &str, line: &str) -> Value {
+/// Runs a shell line with the file set `set` as its input, and returns the finished job.
+fn run_with(master: &TestMaster, set: &str, line: &str) -> Value {
     let job = json!({"SERVICE": "shell", "PARAMS": {"line": line}, "FILES": set});
     post(master.node.port, "/jobs?wait=20s", &job).json()
 }
 
 #[test]
 fn directories_keep_their_structure_and_the_executable_bit_in_both_directions() {
-    let site = Site::new();
-    // The files of the directory are together larger than the largest file.
-    let master = Master::start(&["--max-file-bytes", "1M"]);
+    let site = SecuredDir::new();
+    // The directory's total size exceeds this per-file limit.
+    let master = TestMaster::start(&["--max-file-bytes", "1M"]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
     write_script(&site, "tools/run.sh", "data/bin/say && cp -R data copy && cp run.sh again.sh");
     write_script(&site, "data/bin/say", "echo hello");
@@ -85,8 +85,8 @@ fn directories_keep_their_structure_and_the_executable_bit_in_both_directions() 
 
 #[test]
 fn inputs_that_cannot_be_sent_are_named_before_a_job_exists() {
-    let site = Site::new();
-    let master = Master::start(&["--max-file-bytes", "1M"]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&["--max-file-bytes", "1M"]);
     write(&site, "large/file", vec![0; 2 << 20]);
     ["loop/a", "dangling/a", "other/loop"].iter().for_each(|name| write(&site, name, name));
     symlink("../loop", site.path("loop/self")).unwrap();
@@ -104,8 +104,8 @@ fn inputs_that_cannot_be_sent_are_named_before_a_job_exists() {
 
 #[test]
 fn outputs_never_follow_a_link_in_the_target_directory() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
     write(&site, "outside/file", "precious");
     write(&site, "out/other", "");
@@ -120,11 +120,11 @@ fn outputs_never_follow_a_link_in_the_target_directory() {
 
 #[test]
 fn a_shared_set_reaches_a_worker_once_and_no_job_changes_it_for_the_next() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let downloaded = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&downloaded);
-    let relay = Server::forwarding(free_port(), master.node.port, move |way, mut source, mut sink| {
+    let relay = TestServer::forwarding(free_port(), master.node.port, move |way, mut source, mut sink| {
         let mut buffer = [0; 65536];
         while let Ok(count @ 1..) = source.read(&mut buffer) {
             counter.fetch_add(if way == 1 { count as u64 } else { 0 }, SeqCst);
@@ -150,14 +150,14 @@ fn a_shared_set_reaches_a_worker_once_and_no_job_changes_it_for_the_next() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_held_set_outlives_its_jobs_and_one_that_is_made_again_is_not_taken_from_the_cache() {
-    let master = Master::start(&["--keep-results", "1"]);
+    let master = TestMaster::start(&["--keep-results", "1"]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
     let port = master.node.port;
     let is_gone = |set: &str| get(port, &format!("/files/{set}")).json()["files"] == json!({});
     for content in ["one", "two"] {
         assert_eq!(request(port, "POST /files/s", &[], "").json(), json!({"held": true}));
         ["s", "witness"].iter().for_each(|set| _ = request(port, &format!("PUT /files/{set}/a"), &[], content));
-        // Each job makes the master forget the one before it.
+        // Each job evicts the previous one from the master's records.
         for set in ["s", "witness", "_none"] {
             run_with(&master, set, "true");
         }
@@ -171,8 +171,8 @@ fn a_held_set_outlives_its_jobs_and_one_that_is_made_again_is_not_taken_from_the
 
 #[test]
 fn an_archive_made_by_tar_is_unpacked_unless_it_has_a_link() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
     write_script(&site, "tree/bin/say", "echo hello");
     let run = |set: &str| {
@@ -188,12 +188,12 @@ fn an_archive_made_by_tar_is_unpacked_unless_it_has_a_link() {
 
 #[test]
 fn each_and_a_file_of_jobs_share_their_inputs_and_the_results_have_the_files_of_each_job() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec", "--slots", "2"]);
     let to = master.address();
     write_script(&site, "bin/step", "mkdir out; cat params.json > out/$1; echo $1 > result.json; rm params.json");
-    // Both this name and that of the output above mean something else for a single job.
+    // This file name and the output name above have a special meaning for a single job, but not here.
     write(&site, "params.json", "no JSON");
     write(&site, "list", "a\nb\nc\nd\n");
     let options = "--batch one --input bin/step --input params.json --results first";
@@ -220,12 +220,12 @@ fn each_and_a_file_of_jobs_share_their_inputs_and_the_results_have_the_files_of_
 
 #[test]
 fn the_next_stage_runs_on_the_worker_that_has_written_its_input() {
-    let site = Site::new();
-    let master = Master::start(&[]);
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
     let downloaded = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&downloaded);
-    // At 400 kB/s, the workers do not take the master for a local one.
-    let relay = Server::forwarding(free_port(), master.node.port, move |way, mut source, mut sink| {
+    // Throttle to 400 kB/s, so that the workers do not treat the master as local.
+    let relay = TestServer::forwarding(free_port(), master.node.port, move |way, mut source, mut sink| {
         let mut buffer = [0; 16384];
         while let Ok(count @ 1..) = source.read(&mut buffer) {
             counter.fetch_add(if way == 1 { count as u64 } else { 0 }, SeqCst);

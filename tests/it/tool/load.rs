@@ -9,18 +9,19 @@ use serde_json::{Value, json};
 
 use crate::support::NodeProcess;
 use crate::support::process::{command, fails, run};
-use crate::support::server::Server;
+use crate::support::server::TestServer;
 use crate::support::wait::sleep;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi";
-/// Twenty requests, however slow the machine is.
+/// Options that send exactly twenty requests, however slow the machine is.
 const TWENTY: &str = "--rate 1000 --duration 20ms --timeout 60";
 
-/// Answers lines and HTTP requests, and keeps them. A `$` at the end of an answer closes the connection.
+/// Starts a server that answers and records line-protocol and HTTP requests. A trailing `$` in an answer closes the
+/// connection.
 fn serve(answer: impl Fn(&str) -> String + Send + Sync + 'static) -> (String, Arc<Mutex<Vec<String>>>) {
     let seen = Arc::<Mutex<Vec<String>>>::default();
     let kept = Arc::clone(&seen);
-    let server = Server::start(move |mut stream| {
+    let server = TestServer::start(move |mut stream| {
         let mut input = BufReader::new(stream);
         let mut request = String::new();
         while input.read_line(&mut request).is_ok_and(|bytes| bytes > 0) {
@@ -169,9 +170,9 @@ fn a_protected_node_is_reached_with_tls_and_a_token() {
 #[cfg(unix)]
 #[test]
 fn a_signal_ends_a_closed_loop_with_its_report() {
-    use crate::support::{process::Process, wait_until};
+    use crate::support::{process::TestProcess, wait_until};
     let (to, seen) = serve(|_| "{\"RESPONSE\":\"ERROR\",\"ERROR\":\"\\u001b[2J\"}\n".into());
-    let mut process = Process::spawn(&mut command(["load", &to, "--concurrent", "2", "--duration", "1h"]));
+    let mut process = TestProcess::spawn(&mut command(["load", &to, "--concurrent", "2", "--duration", "1h"]));
     wait_until("requests", || seen.lock().unwrap().len() > 10);
     process.signal(rustix::process::Signal::TERM);
     assert_eq!(process.wait().0.code(), Some(130));

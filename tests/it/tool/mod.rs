@@ -1,3 +1,3 @@
-//! `node tool`.
+//! Tests of the `node tool` subcommands.
 
 mod load;

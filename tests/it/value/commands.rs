@@ -1,4 +1,4 @@
-//! Shared values as users reach them: commands, HTTP, `Client` and `Member`.
+//! Tests shared values through each user interface: the CLI, HTTP, `Client` and `Member`.
 
 use std::io::{BufRead, Read};
 use std::time::Duration;
@@ -6,11 +6,11 @@ use std::time::Duration;
 use mutirao::settings::StatePlace;
 use mutirao::{Change, Client, Error, Member, Secret, StartError, TokenRequest, TokenRole, Value};
 
-use crate::support::farm::Master;
+use crate::support::farm::TestMaster;
 use crate::support::ports::free_port;
-use crate::support::process::{NodeProcess, Process, command, fails, run};
+use crate::support::process::{NodeProcess, TestProcess, command, fails, run};
 use crate::support::wait_until;
-use crate::support::web::{Wire, get, request, send, text_of};
+use crate::support::web::{HttpConn, get, request, request_text, send};
 
 const MIB: usize = 1 << 20;
 
@@ -18,8 +18,8 @@ fn binary(size: usize) -> Vec<u8> {
     (0..=250).cycle().take(size).collect()
 }
 
-/// Sends only a head, and returns the status of the first response.
-fn announce(port: u16, what: &str, fields: &str) -> (u16, Wire) {
+/// Sends a request head with `Expect: 100-continue`. Returns the status of the first response, and the connection.
+fn announce(port: u16, what: &str, fields: &str) -> (u16, HttpConn) {
     let mut stream =
         send(port, format!("{what} HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\n{fields}\r\n\r\n"));
     (stream.response().status, stream)
@@ -77,12 +77,12 @@ fn commands_keep_every_byte_and_name_what_is_wrong() {
 
 #[test]
 fn a_watch_reports_only_what_has_changed_while_it_was_cut_off() {
-    let mut master = Master::start(&[]);
+    let mut master = TestMaster::start(&[]);
     let mut client = Client::new(master.address()).unwrap();
     for key in ["a/changes", "a/goes", "a/stays", "b"] {
         client.publish(key, "1\n").unwrap();
     }
-    let watcher = Process::spawn(&mut command(["watch", "a/", "--to", &master.address()]));
+    let watcher = TestProcess::spawn(&mut command(["watch", "a/", "--to", &master.address()]));
     let mut changes = client.watch("a/").unwrap().filter_map(Result::ok).map(|change| match change {
         Change::Published(entry) => Some((entry.key, Some(entry.value.unwrap().len()))),
         Change::Removed { key, .. } => Some((key, None)),
@@ -103,7 +103,7 @@ fn a_watch_reports_only_what_has_changed_while_it_was_cut_off() {
 #[test]
 fn http_stores_raw_bodies_and_streams_changes() {
     let node = NodeProcess::start(&[]);
-    let mut stream = send(node.port, text_of("GET /watch?prefix=p/", &[], ""));
+    let mut stream = send(node.port, request_text("GET /watch?prefix=p/", &[], ""));
     assert_eq!(stream.head().field("content-type"), Some("text/event-stream"));
     let mut events = stream.0.lines().filter_map(|line| line.unwrap().strip_prefix("data: ")?.parse::<Value>().ok());
     assert_eq!(events.next().unwrap()["EVENT"], "CURRENT");
@@ -160,7 +160,7 @@ fn long_uploads_are_limited_in_size_and_number() {
 }
 
 #[test]
-fn a_member_joins_a_protected_master_that_refuses_the_uploads_of_strangers() {
+fn a_member_joins_a_protected_master_that_refuses_unauthenticated_uploads() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("secret").display().to_string();
     assert!(run(["secret", &file]).status.success());
@@ -226,7 +226,7 @@ fn members_read_each_others_tags_until_they_stop() {
 
 #[test]
 fn the_example_with_three_members_runs() {
-    let mut example = Process::spawn(&mut crate::support::process::example("members"));
+    let mut example = TestProcess::spawn(&mut crate::support::process::example("members"));
     assert!(example.wait().0.success(), "{}", example.stderr.text());
     wait_until("its output", || example.stdout.lines().len() == 3);
     let expected = ["caio knows ana, bia, caio and reads green", "bia reads blue", "caio is back and reads blue"];

@@ -6,21 +6,21 @@ use std::path::PathBuf;
 use base64::prelude::{BASE64_STANDARD as BASE64, Engine};
 use serde_json::{Value, json};
 
-use crate::support::client::Client;
-use crate::support::farm::Master;
+use crate::support::client::LineClient;
+use crate::support::farm::TestMaster;
 use crate::support::ports::free_port;
 use crate::support::process::{NodeProcess, run};
 use crate::support::wait_until;
 use crate::support::web::get;
 
-fn publish(master: &Master, key: &str, mut request: Value) -> Value {
+fn publish(master: &TestMaster, key: &str, mut request: Value) -> Value {
     request["TASK"] = json!("PUBLISH");
     request["KEY"] = json!(key);
     master.ask(&request)
 }
 
-/// The answer to the last piece.
-fn upload(master: &Master, key: &str, value: &[u8]) -> Value {
+/// Uploads a value in pieces, and returns the answer to the last one.
+fn upload(master: &TestMaster, key: &str, value: &[u8]) -> Value {
     let mut client = master.node.client();
     let mut answer = Value::Null;
     for (offset, piece) in (0..).step_by(40_000).zip(value.chunks(40_000)) {
@@ -33,7 +33,7 @@ fn upload(master: &Master, key: &str, value: &[u8]) -> Value {
     answer
 }
 
-fn read_from(client: &mut Client, key: &str, mut offset: Value) -> Option<Vec<u8>> {
+fn read_from(client: &mut LineClient, key: &str, mut offset: Value) -> Option<Vec<u8>> {
     let mut value = Vec::new();
     while !offset.is_null() {
         let answer = client.ask(&json!({"TASK": "READ", "KEY": key, "OFFSET": offset}).to_string());
@@ -46,7 +46,7 @@ fn read_from(client: &mut Client, key: &str, mut offset: Value) -> Option<Vec<u8
     Some(value)
 }
 
-fn read(master: &Master, key: &str) -> Option<Vec<u8>> {
+fn read(master: &TestMaster, key: &str) -> Option<Vec<u8>> {
     read_from(&mut master.node.client(), key, json!(0))
 }
 
@@ -54,18 +54,18 @@ fn wait_ready(node: &NodeProcess) {
     wait_until("it is ready", || get(node.port, "/readyz").status == 200);
 }
 
-fn directory(master: &Master) -> PathBuf {
+fn directory(master: &TestMaster) -> PathBuf {
     wait_ready(&master.node);
     master.state("values")
 }
 
 #[test]
 fn values_reach_a_new_node_before_it_is_ready_and_survive_a_kill_of_all() {
-    let mut a = Master::start(&[]);
+    let mut a = TestMaster::start(&[]);
     let large = Vec::from_iter((0..1 << 20).map(|at| (at % 251) as u8));
     assert_eq!(upload(&a, "large", &large)["SIZE"], 1 << 20);
     publish(&a, "app/old", json!({"VALUE": "olá"}));
-    let mut b = Master::start(&["--name", "beta", "--peer", &a.address()]);
+    let mut b = TestMaster::start(&["--name", "beta", "--peer", &a.address()]);
     wait_ready(&b.node);
     assert!(read(&b, "large").as_ref() == Some(&large));
 
@@ -93,7 +93,7 @@ fn values_reach_a_new_node_before_it_is_ready_and_survive_a_kill_of_all() {
 
 #[test]
 fn pieces_are_atomic_and_bad_requests_change_nothing() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     upload(&master, "k", &[b'a'; 50_000]);
     let mut reader = master.node.client();
     let next = reader.ask(r#"{"TASK":"READ","KEY":"k"}"#)["NEXT"].clone();
@@ -118,7 +118,7 @@ fn pieces_are_atomic_and_bad_requests_change_nothing() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_pipeline_reads_its_own_writes_and_a_late_reader_gets_every_key() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let mut watcher = master.node.client();
     let mut client = master.node.client();
     let value = "v".repeat(9000);
@@ -137,7 +137,7 @@ fn a_pipeline_reads_its_own_writes_and_a_late_reader_gets_every_key() {
 
 #[test]
 fn a_failing_disk_is_an_error_and_damage_stops_the_start_until_fresh() {
-    let mut master = Master::start(&["--peer", &format!("127.0.0.1:{}", free_port())]);
+    let mut master = TestMaster::start(&["--peer", &format!("127.0.0.1:{}", free_port())]);
     let values = directory(&master);
     fs::File::create_new(&values).expect("a master without values has no directory for them");
     assert_eq!(publish(&master, "k", json!({"VALUE": "v"}))["ERROR"], "STORE_FAILED");

@@ -1,78 +1,85 @@
-//! Histories of calls, and whether they are linearizable: each call seems to take effect at one instant between its
-//! begin and its end.
+//! Checks whether a history of calls is linearizable: each call must appear to take effect at one instant between its
+//! start and its end.
 //!
-//! The search remembers where it has been. That of stateright does not, and tries all orders of unanswered calls, which
-//! may take hours. Any such search is exponential at worst, so it must be given short histories. Two things make
-//! them short, and neither loses an error: each object (a setting, a lease) has a history of its own, since
-//! linearizability is compositional; and each history is cut into windows where no answered call is under way. A window
-//! begins in every state in which the one before may have ended; to learn whether it may end in a state, one more read
-//! that sees exactly that is appended.
+//! The search memoises visited states. Stateright's does not, and tries all orders of unanswered calls, which may take
+//! hours. Any such search is exponential in the worst case, so it needs short histories. Two techniques shorten them
+//! without hiding errors. Each object (a setting or a lease) has its own history, since linearizability is
+//! compositional. And each history is cut into windows at points where no answered call is in flight. A window starts
+//! in every state in which the previous one may have ended. To find out whether a window may end in a state, a read
+//! that observes exactly that state is appended.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use stateright::semantics::SequentialSpec;
 
-/// Steps of one search after which it is given up.
-const MOST_STEPS: u64 = 300_000;
+/// A search is abandoned after this many steps.
+const MAX_STEPS: u64 = 300_000;
 
-/// A call and what came of it. The instants are numbers of one counter, each given out once.
+/// A call and its outcome. Timestamps are unique values from one counter.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Call<O, R> {
-    /// Who called: one call at a time. `None`: a call that nobody waited for, whose effect others have seen.
+pub(crate) struct RecordedCall<O, R> {
+    /// The calling client, which makes one call at a time. `None` for an unanswered call whose effect other clients
+    /// have seen.
     pub(crate) client: Option<usize>,
     pub(crate) op: O,
-    /// Before it was sent.
-    pub(crate) begun: u64,
-    /// After its answer came, and the answer. `None`: it may take effect at any time, or never.
+    /// A timestamp taken before the call was sent.
+    pub(crate) started: u64,
+    /// A timestamp taken after the answer arrived, and the answer. With `None`, the call may take effect at any time,
+    /// or never.
     pub(crate) answer: Option<(u64, R)>,
 }
 
-/// What an object does, call by call.
-pub(crate) trait Law: SequentialSpec<Op: Clone + Debug, Ret: Clone + Debug> + Clone + Debug + PartialEq {
-    /// The states in which the calls of a window may leave it: all that are possible, and as few others as is easily
-    /// seen.
-    fn ends(&self, window: &[Call<Self::Op, Self::Ret>]) -> Vec<Self>;
+/// The sequential specification of an object.
+pub(crate) trait SequentialModel:
+    SequentialSpec<Op: Clone + Debug, Ret: Clone + Debug> + Clone + Debug + PartialEq
+{
+    /// Candidate states after the calls of a window. They include every possible state, and as few impossible ones as
+    /// is practical.
+    fn end_states(&self, window: &[RecordedCall<Self::Op, Self::Ret>]) -> Vec<Self>;
 
-    /// A read that sees that the state is this one.
-    fn sight(&self) -> (Self::Op, Self::Ret);
+    /// A read operation, and the result that it returns in exactly this state.
+    fn read_back(&self) -> (Self::Op, Self::Ret);
 
     /// Whether an unanswered call could still change anything.
     fn may_change(&self, op: &Self::Op) -> bool;
 
-    /// Carries out a call if it may answer this.
+    /// Applies a call, and returns whether `ret` is a valid result for it.
     fn step(&mut self, op: &Self::Op, ret: &Self::Ret) -> bool;
 }
 
-/// What was checked.
+/// Statistics of a linearizability check.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Checked {
-    /// Answered calls, and unanswered ones whose effect was seen.
+pub(crate) struct LinearizabilityStats {
+    /// The number of answered calls, plus unanswered calls whose effect was observed.
     pub(crate) calls: usize,
     pub(crate) windows: usize,
-    /// Calls of the longest window.
+    /// The number of calls in the longest window.
     pub(crate) longest: usize,
-    /// Windows whose search was given up: nothing is known of them.
-    pub(crate) unsettled: usize,
+    /// The number of windows whose search was abandoned, so that they are unchecked.
+    pub(crate) inconclusive: usize,
 }
 
-impl Checked {
-    /// Adds another history.
-    pub(crate) fn add(&mut self, other: Checked) {
+impl LinearizabilityStats {
+    /// Adds the statistics of another history.
+    pub(crate) fn add(&mut self, other: LinearizabilityStats) {
         self.calls += other.calls;
         self.windows += other.windows;
         self.longest = self.longest.max(other.longest);
-        self.unsettled += other.unsettled;
+        self.inconclusive += other.inconclusive;
     }
 }
 
-/// Checks the history of one object. The error shows the first window that has no lawful order.
-pub(crate) fn check<L: Law>(first: L, mut calls: Vec<Call<L::Op, L::Ret>>) -> Result<Checked, String> {
-    calls.sort_by_key(|call| call.begun);
+/// Checks the history of one object. The error shows the first window that has no valid order.
+pub(crate) fn check<L: SequentialModel>(
+    first: L,
+    mut calls: Vec<RecordedCall<L::Op, L::Ret>>,
+) -> Result<LinearizabilityStats, String> {
+    calls.sort_by_key(|call| call.started);
     let mut states = vec![first];
     let mut open = Vec::new();
-    let mut checked = Checked::default();
-    let mut window: Vec<Call<L::Op, L::Ret>> = Vec::new();
+    let mut checked = LinearizabilityStats::default();
+    let mut window: Vec<RecordedCall<L::Op, L::Ret>> = Vec::new();
     let mut quiet_from = 0;
     let mut rest = calls.into_iter().peekable();
     while let Some(call) = rest.next() {
@@ -83,63 +90,69 @@ pub(crate) fn check<L: Law>(first: L, mut calls: Vec<Call<L::Op, L::Ret>>) -> Re
             }
             None => open.push(call),
         }
-        if !window.is_empty() && rest.peek().is_none_or(|next| next.begun > quiet_from) {
+        if !window.is_empty() && rest.peek().is_none_or(|next| next.started > quiet_from) {
             checked.calls += window.len();
             checked.windows += 1;
             checked.longest = checked.longest.max(window.len());
-            states = ends(&states, &window, &open, &mut checked.unsettled)?;
-            open.retain(|call: &Call<_, _>| states.iter().any(|state| state.may_change(&call.op)));
+            states = end_states(&states, &window, &open, &mut checked.inconclusive)?;
+            open.retain(|call: &RecordedCall<_, _>| states.iter().any(|state| state.may_change(&call.op)));
             window.clear();
         }
     }
     Ok(checked)
 }
 
-/// The states in which a window may end that begins in one of these.
-fn ends<L: Law>(
+/// The states in which a window may end if it begins in one of `starts`.
+fn end_states<L: SequentialModel>(
     starts: &[L],
-    window: &[Call<L::Op, L::Ret>],
-    open: &[Call<L::Op, L::Ret>],
-    unsettled: &mut usize,
+    window: &[RecordedCall<L::Op, L::Ret>],
+    open: &[RecordedCall<L::Op, L::Ret>],
+    inconclusive: &mut usize,
 ) -> Result<Vec<L>, String> {
     let mut ends = Vec::new();
     let mut given_up = false;
     for start in starts {
-        for end in start.ends(&[window, open].concat()) {
+        for end in start.end_states(&[window, open].concat()) {
             if ends.contains(&end) {
                 continue;
             }
-            let found = is_lawful(start, window, open, &end);
+            let found = is_linearizable(start, window, open, &end);
             given_up |= found.is_none();
-            // What is not settled counts as possible: an error may be missed, and none is made up.
+            // An abandoned search counts as a possible state. That may miss an error, but never reports a false one.
             if found != Some(false) {
                 ends.push(end);
             }
         }
     }
-    *unsettled += usize::from(given_up);
-    if ends.is_empty() { Err(shown(starts, window, open)) } else { Ok(ends) }
+    *inconclusive += usize::from(given_up);
+    if ends.is_empty() { Err(describe(starts, window, open)) } else { Ok(ends) }
 }
 
-/// Whether a window that begins in one state may end in another. `None`: the search took too long.
-fn is_lawful<L: Law>(start: &L, window: &[Call<L::Op, L::Ret>], open: &[Call<L::Op, L::Ret>], end: &L) -> Option<bool> {
+/// Whether the window's calls can be linearized from state `start` to state `end`. Returns `None` if the search was
+/// abandoned.
+fn is_linearizable<L: SequentialModel>(
+    start: &L,
+    window: &[RecordedCall<L::Op, L::Ret>],
+    open: &[RecordedCall<L::Op, L::Ret>],
+    end: &L,
+) -> Option<bool> {
     let calls: Vec<_> = window.iter().chain(open).collect();
-    let (look, sight) = end.sight();
-    // Each entry says which calls have taken effect, and with what state.
+    let (read_op, read_result) = end.read_back();
+    // Each stack entry holds the set of calls applied so far, and the resulting state.
     let mut stack = vec![(vec![false; calls.len()], start.clone())];
     let mut seen: BTreeMap<Vec<bool>, Vec<L>> = BTreeMap::new();
-    for _ in 0..MOST_STEPS {
+    for _ in 0..MAX_STEPS {
         let Some((done, state)) = stack.pop() else { return Some(false) };
         let left = || calls.iter().enumerate().filter(|(nth, _)| !done[*nth]);
         let first_end = left().filter_map(|(_, call)| Some(call.answer.as_ref()?.0)).min();
-        if first_end.is_none() && state.clone().step(&look, &sight) {
+        if first_end.is_none() && state.clone().step(&read_op, &read_result) {
             return Some(true);
         }
-        for (nth, call) in left().filter(|(_, call)| first_end.is_none_or(|ended| call.begun <= ended)) {
+        for (nth, call) in left().filter(|(_, call)| first_end.is_none_or(|ended| call.started <= ended)) {
             let mut next = state.clone();
             let is_step = match &call.answer {
                 Some((_, ret)) => next.step(&call.op, ret),
-                // One that changes nothing may as well never have happened.
+                // An unanswered call that changes nothing can be treated as never having happened.
                 None => {
                     next.invoke(&call.op);
                     next != state
@@ -156,7 +169,11 @@ fn is_lawful<L: Law>(start: &L, window: &[Call<L::Op, L::Ret>], open: &[Call<L::
     None
 }
 
-fn shown<L: Law>(starts: &[L], window: &[Call<L::Op, L::Ret>], open: &[Call<L::Op, L::Ret>]) -> String {
+fn describe<L: SequentialModel>(
+    starts: &[L],
+    window: &[RecordedCall<L::Op, L::Ret>],
+    open: &[RecordedCall<L::Op, L::Ret>],
+) -> String {
     let mut text = format!("no order of these {} calls is lawful from {starts:?}:", window.len());
     for call in window.iter().chain(open) {
         let (ended, ret) = match &call.answer {
@@ -164,7 +181,7 @@ fn shown<L: Law>(starts: &[L], window: &[Call<L::Op, L::Ret>], open: &[Call<L::O
             None => ("?".to_owned(), "no answer".to_owned()),
         };
         let who = call.client.map_or("seen by others".to_owned(), |client| format!("client {client}"));
-        text += &format!("\n  {:>8} to {ended:>8}  {who:<14} {:?} -> {ret}", call.begun, call.op);
+        text += &format!("\n  {:>8} to {ended:>8}  {who:<14} {:?} -> {ret}", call.started, call.op);
     }
     text
 }

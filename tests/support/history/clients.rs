@@ -1,71 +1,85 @@
-//! Clients that set, get, and take leases at nodes that come and go, and write down what they see.
+//! Clients that change and read settings and acquire leases at nodes that come and go, and record the results.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::book::{Book, call};
-use super::lease::{self, Grant};
-use super::register::{self, Stamp};
-use super::seed::Draw;
+use super::lease::{self, ModelGrant};
+use super::recorder::{HistoryRecorder, call};
+use super::register::{self, RegisterWrite};
+use super::seed::HistoryRng;
 use crate::support::wait::sleep;
-use crate::support::{Client, Line};
+use crate::support::{LineClient, LineRead};
 
-/// The settings that are registers here, and the least of the values that they are given: none of them does anything to
-/// the nodes.
+/// The settings that serve as registers, and the smallest value written to them. Such large values do not affect the
+/// nodes.
 const SETTINGS: [&str; 3] = ["capacity", "hold", "forget"];
-const LEAST_VALUE: u64 = 1_000_000;
+const MIN_VALUE: u64 = 1_000_000;
 
 const LEASES: [&str; 2] = ["left", "right"];
 
-/// The longest term that there is: no run is as long.
+/// The longest possible lease term. It outlasts every run.
 const TERM_MS: u64 = 3_600_000;
 
-/// Where the nodes are asked.
-pub(crate) trait Doors: Sync {
-    /// How many nodes there are.
+/// Opens connections to the nodes under test.
+pub(crate) trait ClusterAccess: Sync {
+    /// The number of nodes.
     fn count(&self) -> usize;
 
-    /// A new connection to one, running or not.
-    fn open(&self, nth: usize) -> std::io::Result<Client>;
+    /// Opens a new connection to node `nth`, which may not be running.
+    fn open(&self, nth: usize) -> std::io::Result<LineClient>;
 }
 
-/// What became of a request.
-enum Asked {
+/// The outcome of a request.
+enum CallOutcome {
     Answered(Value),
-    /// It was not sent, or its answer says that nothing was done.
-    Nothing,
-    /// It was sent, and may have been done, or may still be.
+    /// The request was not sent, or its answer says that it had no effect.
+    NoEffect,
+    /// The request was sent. It may have taken effect, or may still do so.
     Unknown,
 }
 
-/// One client: one call at a time, to whichever node it is connected with.
-pub(crate) struct Caller<'a> {
+/// A client that makes one call at a time, to a randomly chosen node.
+pub(crate) struct HistoryClient<'a> {
     number: usize,
-    doors: &'a dyn Doors,
-    book: &'a Book,
-    draw: Draw,
-    line: Option<Client>,
-    /// What it holds, by the lease's place in [`LEASES`].
-    holds: [Option<Grant>; LEASES.len()],
-    /// What it held before.
-    held: [Option<Grant>; LEASES.len()],
+    cluster: &'a dyn ClusterAccess,
+    recorder: &'a HistoryRecorder,
+    rng: HistoryRng,
+    conn: Option<LineClient>,
+    /// The grants that the client holds, indexed like [`LEASES`].
+    current_grants: [Option<ModelGrant>; LEASES.len()],
+    /// The grants that the client held before.
+    former_grants: [Option<ModelGrant>; LEASES.len()],
     tick: u64,
 }
 
-impl<'a> Caller<'a> {
-    pub(crate) fn new(number: usize, doors: &'a dyn Doors, book: &'a Book, seed: u64) -> Caller<'a> {
-        let draw = Draw::new(seed, number as u64 + 1);
-        Caller { number, doors, book, draw, line: None, holds: Default::default(), held: Default::default(), tick: 0 }
+impl<'a> HistoryClient<'a> {
+    pub(crate) fn new(
+        number: usize,
+        cluster: &'a dyn ClusterAccess,
+        recorder: &'a HistoryRecorder,
+        seed: u64,
+    ) -> HistoryClient<'a> {
+        let rng = HistoryRng::new(seed, number as u64 + 1);
+        HistoryClient {
+            number,
+            cluster,
+            recorder,
+            rng,
+            conn: None,
+            current_grants: Default::default(),
+            former_grants: Default::default(),
+            tick: 0,
+        }
     }
 
-    /// Some calls, one after the other.
+    /// Makes `count` random calls in sequence.
     pub(crate) fn calls(&mut self, count: usize) {
         for _ in 0..count {
-            if self.draw.chance(10) {
-                self.line = None;
+            if self.rng.chance(10) {
+                self.conn = None;
             }
-            match self.draw.below(10) {
+            match self.rng.below(10) {
                 0..=1 => self.set(),
                 2..=4 => self.get(),
                 _ => self.lease(),
@@ -73,52 +87,55 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Reads all that there is at this node, and says whether each was answered.
+    /// Reads every setting and lease at this node, and returns whether all reads were answered.
     pub(crate) fn read_all(&mut self, nth: usize) -> bool {
-        self.line = self.doors.open(nth).ok();
+        self.conn = self.cluster.open(nth).ok();
         let settings = SETTINGS.into_iter().all(|name| self.read_setting(name));
         settings && (0..LEASES.len()).all(|which| self.list(which))
     }
 
     fn set(&mut self) {
-        let name = self.draw.one_of(&SETTINGS);
-        let value = LEAST_VALUE + self.book.unique();
-        let begun = self.book.now();
-        let asked = self.ask(&json!({"TASK": "SETTINGS", "NAME": name, "VALUE": value}));
-        let ended = self.book.now();
-        let (index, answer) = match asked {
-            Asked::Answered(answer) => {
+        let name = self.rng.one_of(&SETTINGS);
+        let value = MIN_VALUE + self.recorder.unique();
+        let started = self.recorder.now();
+        let outcome = self.ask(&json!({"TASK": "SETTINGS", "NAME": name, "VALUE": value}));
+        let ended = self.recorder.now();
+        let (index, answer) = match outcome {
+            CallOutcome::Answered(answer) => {
                 assert_eq!(answer["RESPONSE"], "OK", "{answer}");
-                (answer["INDEX"].as_u64().expect("an INDEX"), Some((ended, register::Ret::Done)))
+                (answer["INDEX"].as_u64().expect("an INDEX"), Some((ended, register::RegisterOpResult::Done)))
             }
-            Asked::Nothing => return,
-            Asked::Unknown => (0, None),
+            CallOutcome::NoEffect => return,
+            CallOutcome::Unknown => (0, None),
         };
-        self.book.setting(name, call(self.number, register::Op::Set(Stamp { value, index }), begun, answer));
+        self.recorder.setting(
+            name,
+            call(self.number, register::RegisterOp::Set(RegisterWrite { value, index }), started, answer),
+        );
     }
 
     fn get(&mut self) {
-        let name = self.draw.one_of(&SETTINGS);
+        let name = self.rng.one_of(&SETTINGS);
         self.read_setting(name);
     }
 
     fn read_setting(&mut self, name: &'static str) -> bool {
-        let begun = self.book.now();
-        let Asked::Answered(answer) = self.ask(&json!({"TASK": "SETTINGS", "NAME": name})) else { return false };
-        let ended = self.book.now();
+        let started = self.recorder.now();
+        let CallOutcome::Answered(answer) = self.ask(&json!({"TASK": "SETTINGS", "NAME": name})) else { return false };
+        let ended = self.recorder.now();
         assert!(answer["RESPONSE"] == "OK" && answer["LOCAL"] != true, "{answer}");
         let setting = &answer["SETTINGS"][0];
         let index = setting["INDEX"].as_u64().expect("an INDEX");
-        let saw = setting["VALUE"].as_u64().map(|value| Stamp { value, index });
-        let answer = Some((ended, register::Ret::Saw(saw)));
-        self.book.setting(name, call(self.number, register::Op::Get, begun, answer));
+        let saw = setting["VALUE"].as_u64().map(|value| RegisterWrite { value, index });
+        let answer = Some((ended, register::RegisterOpResult::Saw(saw)));
+        self.recorder.setting(name, call(self.number, register::RegisterOp::Get, started, answer));
         true
     }
 
     fn lease(&mut self) {
-        let which = self.draw.below(LEASES.len());
-        let drawn = self.draw.below(10);
-        match (self.holds[which].clone(), self.held[which].clone()) {
+        let which = self.rng.below(LEASES.len());
+        let drawn = self.rng.below(10);
+        match (self.current_grants[which].clone(), self.former_grants[which].clone()) {
             (Some(grant), _) => match drawn {
                 0..=3 => self.release(which, grant),
                 4..=5 => self.claim(which, grant),
@@ -130,174 +147,179 @@ impl<'a> Caller<'a> {
             (None, Some(old)) if drawn == 1 => self.release(which, old),
             (None, _) if drawn == 2 => drop(self.list(which)),
             (None, _) => {
-                let holder = format!("c{}-{}", self.number, self.book.unique());
+                let holder = format!("c{}-{}", self.number, self.recorder.unique());
                 self.acquire(which, &holder);
             }
         }
     }
 
     fn acquire(&mut self, which: usize, holder: &str) {
-        let wait = if self.draw.chance(30) { 100 } else { 0 };
-        let op = lease::Op::Acquire(holder.to_owned());
+        let wait = if self.rng.chance(30) { 100 } else { 0 };
+        let op = lease::LeaseOp::Acquire(holder.to_owned());
         let fields = json!({"ACTION": "ACQUIRE", "HOLDER": holder, "TTL_MS": TERM_MS, "WAIT_MS": wait});
         match self.lease_call(which, op, fields) {
-            Some(Some(lease::Ret::Granted { fence, .. })) => self.holds[which] = Some((holder.to_owned(), fence)),
-            Some(Some(lease::Ret::Held(grant))) if self.book.is_orphan(&grant.0) => self.release(which, grant),
+            Some(Some(lease::LeaseOpResult::Granted { fence, .. })) => {
+                self.current_grants[which] = Some((holder.to_owned(), fence))
+            }
+            Some(Some(lease::LeaseOpResult::Held(grant))) if self.recorder.is_orphan(&grant.0) => {
+                self.release(which, grant)
+            }
             Some(None) => {
-                self.book.orphan(holder);
-                self.holds[which] = None;
+                self.recorder.orphan(holder);
+                self.current_grants[which] = None;
             }
             _ => {}
         }
     }
 
-    fn release(&mut self, which: usize, grant: Grant) {
-        let op = lease::Op::Release(grant.clone());
+    fn release(&mut self, which: usize, grant: ModelGrant) {
+        let op = lease::LeaseOp::Release(grant.clone());
         let fields = json!({"ACTION": "RELEASE", "HOLDER": grant.0, "FENCE": grant.1});
-        // Who does not know whether it was released leaves it to the others.
+        // If the outcome of the release is unknown, let other clients release the lease.
         if self.lease_call(which, op, fields) == Some(None) {
-            self.book.orphan(&grant.0);
+            self.recorder.orphan(&grant.0);
         }
-        if self.holds[which].take_if(|held| *held == grant).is_some() {
-            // A refusal that did nothing leaves it held, by nobody who will say so.
-            self.book.orphan(&grant.0);
-            self.held[which] = Some(grant);
+        if self.current_grants[which].take_if(|held| *held == grant).is_some() {
+            // If the release was refused, the lease is still held, but this client no longer tracks it.
+            self.recorder.orphan(&grant.0);
+            self.former_grants[which] = Some(grant);
         }
     }
 
-    fn renew(&mut self, which: usize, grant: Grant) {
+    fn renew(&mut self, which: usize, grant: ModelGrant) {
         let fields = json!({"ACTION": "RENEW", "HOLDER": grant.0, "FENCE": grant.1});
-        let seen = self.lease_call(which, lease::Op::Renew(grant), fields);
-        self.believe(which, seen.flatten());
+        let seen = self.lease_call(which, lease::LeaseOp::Renew(grant), fields);
+        self.drop_if_expired(which, seen.flatten());
     }
 
-    fn claim(&mut self, which: usize, grant: Grant) {
-        if !self.draw.chance(25) {
-            self.tick = self.book.unique() + 1;
+    fn claim(&mut self, which: usize, grant: ModelGrant) {
+        if !self.rng.chance(25) {
+            self.tick = self.recorder.unique() + 1;
         }
         let tick = self.tick.max(1);
         let fields = json!({"ACTION": "TICK", "HOLDER": grant.0, "FENCE": grant.1, "TICK": tick});
-        let seen = self.lease_call(which, lease::Op::Tick(grant, tick), fields);
-        self.believe(which, seen.flatten());
+        let seen = self.lease_call(which, lease::LeaseOp::Tick(grant, tick), fields);
+        self.drop_if_expired(which, seen.flatten());
     }
 
-    /// Who is told that its grant is over stops.
-    fn believe(&mut self, which: usize, seen: Option<lease::Ret>) {
-        if seen == Some(lease::Ret::Over)
-            && let Some((holder, fence)) = self.holds[which].take()
+    /// Gives up a grant if the answer says that it has ended.
+    fn drop_if_expired(&mut self, which: usize, seen: Option<lease::LeaseOpResult>) {
+        if seen == Some(lease::LeaseOpResult::Expired)
+            && let Some((holder, fence)) = self.current_grants[which].take()
         {
-            self.book.orphan(&holder);
-            self.held[which] = Some((holder, fence));
+            self.recorder.orphan(&holder);
+            self.former_grants[which] = Some((holder, fence));
         }
     }
 
     fn list(&mut self, which: usize) -> bool {
-        matches!(self.lease_call(which, lease::Op::List, json!({})), Some(Some(_)))
+        matches!(self.lease_call(which, lease::LeaseOp::List, json!({})), Some(Some(_)))
     }
 
-    /// Makes a call to a lease and writes it down. `None`: nothing was done; `Some(None)`: nobody knows.
-    fn lease_call(&mut self, which: usize, op: lease::Op, fields: Value) -> Option<Option<lease::Ret>> {
+    /// Makes a call on a lease and records it. Returns `None` if it had no effect, and `Some(None)` if the outcome is
+    /// unknown.
+    fn lease_call(&mut self, which: usize, op: lease::LeaseOp, fields: Value) -> Option<Option<lease::LeaseOpResult>> {
         let name = LEASES[which];
         let mut request = fields;
         request["TASK"] = "LEASE".into();
-        if op != lease::Op::List {
+        if op != lease::LeaseOp::List {
             request["NAME"] = name.into();
         }
-        let begun = self.book.now();
-        let asked = self.ask(&request);
-        let ended = self.book.now();
-        let ret = match asked {
-            Asked::Nothing => return None,
-            Asked::Unknown => None,
-            Asked::Answered(answer) => Some(told(&op, &answer, name)),
+        let started = self.recorder.now();
+        let outcome = self.ask(&request);
+        let ended = self.recorder.now();
+        let ret = match outcome {
+            CallOutcome::NoEffect => return None,
+            CallOutcome::Unknown => None,
+            CallOutcome::Answered(answer) => Some(parse_lease_answer(&op, &answer, name)),
         };
-        self.book.lease(name, call(self.number, op, begun, ret.clone().map(|ret| (ended, ret))));
+        self.recorder.lease(name, call(self.number, op, started, ret.clone().map(|ret| (ended, ret))));
         Some(ret)
     }
 
-    /// Sends a request and waits for its answer, some time.
-    fn ask(&mut self, request: &Value) -> Asked {
-        // Longer than a node waits for a leader, now and then: what it says then is part of the claim.
-        let patience = match self.draw.below(20) {
+    /// Sends a request and waits for its answer, with a random timeout.
+    fn ask(&mut self, request: &Value) -> CallOutcome {
+        // Sometimes wait longer than a node waits for a leader, so that the answer it gives then is checked too.
+        let timeout = match self.rng.below(20) {
             0 => Duration::from_secs(12),
-            1..=3 => self.draw.millis(50, 400),
+            1..=3 => self.rng.millis(50, 400),
             _ => Duration::from_millis(800),
         };
-        if self.line.is_none() {
-            self.line = self.doors.open(self.draw.below(self.doors.count())).ok();
+        if self.conn.is_none() {
+            self.conn = self.cluster.open(self.rng.below(self.cluster.count())).ok();
         }
-        let Some(line) = &mut self.line else {
-            // It is down: others may be up, and it may be back soon.
+        let Some(conn) = &mut self.conn else {
+            // This node is down. Others may be up, and it may be back soon.
             sleep(Duration::from_millis(10));
-            return self.counted("NOT SENT", Asked::Nothing);
+            return self.counted("NOT SENT", CallOutcome::NoEffect);
         };
-        let sent = line.send(format!("{request}\n").as_bytes());
-        let heard = sent.map_or(Line::Closed, |()| line.line_within(patience));
-        let Line::Text(text) = heard else {
-            self.line = None;
-            return self.counted("NO ANSWER", Asked::Unknown);
+        let sent = conn.send(format!("{request}\n").as_bytes());
+        let received = sent.map_or(LineRead::Closed, |()| conn.line_within(timeout));
+        let LineRead::Text(text) = received else {
+            self.conn = None;
+            return self.counted("NO ANSWER", CallOutcome::Unknown);
         };
         // A node that was killed may leave half a line.
         let Ok(answer) = serde_json::from_str::<Value>(&text) else {
-            self.line = None;
-            return self.counted("NO ANSWER", Asked::Unknown);
+            self.conn = None;
+            return self.counted("NO ANSWER", CallOutcome::Unknown);
         };
         let code = answer["ERROR"].as_str().unwrap_or("OK").to_owned();
         match code.as_str() {
-            "OK" | "HELD" | "OVER" | "CLAIMED" => self.counted(&code, Asked::Answered(answer)),
+            "OK" | "HELD" | "OVER" | "CLAIMED" => self.counted(&code, CallOutcome::Answered(answer)),
             "NO_QUORUM" | "NO_LEADER" | "BUSY" | "STOPPING" | "NO_GROUP" => {
-                // Another node may know more.
-                self.line = None;
-                self.counted(&code, Asked::Nothing)
+                // Reconnect, since another node may be able to serve requests.
+                self.conn = None;
+                self.counted(&code, CallOutcome::NoEffect)
             }
-            "TIMED_OUT" | "LOST" | "STORE_SLOW" => self.counted(&code, Asked::Unknown),
+            "TIMED_OUT" | "LOST" | "STORE_SLOW" => self.counted(&code, CallOutcome::Unknown),
             _ => panic!("{request} was answered {answer}"),
         }
     }
 
-    fn counted(&self, answer: &str, asked: Asked) -> Asked {
-        self.book.count(answer);
-        asked
+    fn counted(&self, answer: &str, outcome: CallOutcome) -> CallOutcome {
+        self.recorder.count(answer);
+        outcome
     }
 }
 
-/// What an answer says of a lease.
-fn told(op: &lease::Op, answer: &Value, name: &str) -> lease::Ret {
+/// Converts an answer about a lease into the model's result type.
+fn parse_lease_answer(op: &lease::LeaseOp, answer: &Value, name: &str) -> lease::LeaseOpResult {
     let number = |lease: &Value, field: &str| lease[field].as_u64().unwrap_or_else(|| panic!("no {field} in {answer}"));
     let holder = |lease: &Value| lease["HOLDER"].as_str().map(str::to_owned);
     match (answer["ERROR"].as_str(), op) {
-        (Some("HELD"), lease::Op::Acquire(_)) => {
-            // `NAME` is held by `HOLDER` with fence N
+        (Some("HELD"), lease::LeaseOp::Acquire(_)) => {
+            // The detail reads: `NAME` is held by `HOLDER` with fence N
             let detail = answer["DETAIL"].as_str().unwrap_or_default();
             let held = detail.split('`').nth(3).zip(detail.rsplit(' ').next().and_then(|fence| fence.parse().ok()));
             let (holder, fence) = held.unwrap_or_else(|| panic!("not who holds it: {answer}"));
-            lease::Ret::Held((holder.to_owned(), fence))
+            lease::LeaseOpResult::Held((holder.to_owned(), fence))
         }
-        (Some("OVER"), _) => lease::Ret::Over,
-        (Some("CLAIMED"), lease::Op::Tick(..)) => lease::Ret::Claimed,
-        (None, lease::Op::Acquire(asked)) => {
-            assert_eq!(holder(answer).as_ref(), Some(asked), "{answer}");
-            lease::Ret::Granted { fence: number(answer, "FENCE"), tick: Some(number(answer, "TICK")) }
+        (Some("OVER"), _) => lease::LeaseOpResult::Expired,
+        (Some("CLAIMED"), lease::LeaseOp::Tick(..)) => lease::LeaseOpResult::Claimed,
+        (None, lease::LeaseOp::Acquire(requested)) => {
+            assert_eq!(holder(answer).as_ref(), Some(requested), "{answer}");
+            lease::LeaseOpResult::Granted { fence: number(answer, "FENCE"), tick: Some(number(answer, "TICK")) }
         }
-        (None, lease::Op::List) => {
+        (None, lease::LeaseOp::List) => {
             let all = answer["LEASES"].as_array().unwrap_or_else(|| panic!("no LEASES in {answer}"));
             assert!(answer["LOCAL"] != true && answer["MORE"] == false, "{answer}");
             let found = all.iter().find(|lease| lease["NAME"] == *name);
-            lease::Ret::Saw(found.map(|lease| (holder(lease), number(lease, "FENCE"), number(lease, "TICK"))))
+            lease::LeaseOpResult::Saw(found.map(|lease| (holder(lease), number(lease, "FENCE"), number(lease, "TICK"))))
         }
-        (None, _) => lease::Ret::Done,
+        (None, _) => lease::LeaseOpResult::Done,
         _ => panic!("{op:?} was answered {answer}"),
     }
 }
 
-/// Rounds of calls by all clients while `goes_on`. Between two rounds nobody calls, so that windows stay short whatever
-/// hangs.
-pub(crate) fn rounds(callers: &mut [Caller<'_>], goes_on: impl Fn() -> bool) -> u64 {
+/// Runs rounds of calls by all clients while `should_continue` holds. No call is in flight between rounds, so windows
+/// stay short even if a call hangs.
+pub(crate) fn rounds(callers: &mut [HistoryClient<'_>], should_continue: impl Fn() -> bool) -> u64 {
     let mut count = 0;
-    while goes_on() {
+    while should_continue() {
         std::thread::scope(|scope| {
             for caller in callers.iter_mut() {
-                scope.spawn(|| caller.calls(CALLS_OF_A_ROUND));
+                scope.spawn(|| caller.calls(CALLS_PER_ROUND));
             }
         });
         count += 1;
@@ -305,5 +327,6 @@ pub(crate) fn rounds(callers: &mut [Caller<'_>], goes_on: impl Fn() -> bool) -> 
     count
 }
 
-/// Calls of one client in a round: with five clients and five objects that is some five calls a window.
-const CALLS_OF_A_ROUND: usize = 5;
+/// The number of calls per client and round. With five clients and five objects, that gives about five calls per
+/// window.
+const CALLS_PER_ROUND: usize = 5;

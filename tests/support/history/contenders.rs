@@ -1,5 +1,5 @@
-//! Holders of a lease with a short term, each by its own reckoning: at no instant do two of them believe that they hold
-//! it.
+//! Clients that compete for a lease with a short term. Checks that no two of them ever believe, each by its own clock,
+//! that they hold it at the same time.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -8,41 +8,41 @@ use mutirao::core::HeldLease;
 use mutirao::time::Time;
 use serde_json::{Value, json};
 
-use super::clients::Doors;
-use super::seed::Draw;
+use super::clients::ClusterAccess;
+use super::seed::HistoryRng;
 use crate::support::wait::sleep;
-use crate::support::{Client, Line};
+use crate::support::{LineClient, LineRead};
 
-/// The shortest term that there is.
+/// The shortest possible lease term.
 const TERM: Duration = Duration::from_secs(1);
 
-/// From when until when somebody believed that it held the lease.
+/// A period during which a client believed that it held the lease.
 #[derive(Clone, Debug)]
-pub(crate) struct Belief {
+pub(crate) struct HoldingPeriod {
     pub(crate) holder: String,
     pub(crate) fence: u64,
     pub(crate) from: Instant,
     pub(crate) until: Instant,
 }
 
-/// Asks for the lease again and again, and holds it for a while, until told to stop.
-pub(crate) fn contend(number: usize, doors: &dyn Doors, seed: u64, stop: &AtomicBool) -> Vec<Belief> {
+/// Repeatedly acquires the lease and holds it for a while, until `stop` is set.
+pub(crate) fn contend(number: usize, cluster: &dyn ClusterAccess, seed: u64, stop: &AtomicBool) -> Vec<HoldingPeriod> {
     let mut contender =
-        Contender { doors, draw: Draw::new(seed, 100 + number as u64), epoch: Instant::now(), line: None };
-    let mut beliefs = Vec::new();
+        Contender { cluster, rng: HistoryRng::new(seed, 100 + number as u64), epoch: Instant::now(), conn: None };
+    let mut periods = Vec::new();
     let mut turn = 0;
     while !stop.load(Ordering::Relaxed) {
         turn += 1;
-        beliefs.extend(contender.hold(&format!("h{number}-{turn}"), stop));
+        periods.extend(contender.hold(&format!("h{number}-{turn}"), stop));
     }
-    beliefs
+    periods
 }
 
 struct Contender<'a> {
-    doors: &'a dyn Doors,
-    draw: Draw,
+    cluster: &'a dyn ClusterAccess,
+    rng: HistoryRng,
     epoch: Instant,
-    line: Option<Client>,
+    conn: Option<LineClient>,
 }
 
 impl Contender<'_> {
@@ -54,8 +54,8 @@ impl Contender<'_> {
         self.epoch + Duration::from_micros(time.as_micros())
     }
 
-    /// Acquires, renews for a drawn time, and releases, or forgets to.
-    fn hold(&mut self, holder: &str, stop: &AtomicBool) -> Option<Belief> {
+    /// Acquires the lease, renews it for a random time, and usually releases it.
+    fn hold(&mut self, holder: &str, stop: &AtomicBool) -> Option<HoldingPeriod> {
         let sent = self.now();
         let acquire = json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": "short", "HOLDER": holder, "TTL_MS": 1000, "WAIT_MS": 1000});
         let answer = self.ask(&acquire, Duration::from_secs(2)).filter(|answer| answer["RESPONSE"] == "OK")?;
@@ -63,9 +63,9 @@ impl Contender<'_> {
         let mut held = HeldLease::new(sent, TERM);
         let from = Instant::now();
         let grant = |action: &str| json!({"TASK": "LEASE", "ACTION": action, "NAME": "short", "HOLDER": holder, "FENCE": fence});
-        let leave = self.now() + self.draw.millis(0, 3000);
-        let mut is_over = false;
-        while !is_over && !held.is_lapsed(self.now()) && self.now() < leave && !stop.load(Ordering::Relaxed) {
+        let leave = self.now() + self.rng.millis(0, 3000);
+        let mut is_expired = false;
+        while !is_expired && !held.is_lapsed(self.now()) && self.now() < leave && !stop.load(Ordering::Relaxed) {
             if self.now() < held.renew_at() {
                 sleep(Duration::from_millis(20));
                 continue;
@@ -75,41 +75,42 @@ impl Contender<'_> {
             let answer = self.ask(&grant("RENEW"), left);
             match answer {
                 Some(answer) if answer["RESPONSE"] == "OK" => held.renewed(sent, TERM, self.now()),
-                Some(answer) => is_over = answer["ERROR"] == "OVER",
+                Some(answer) => is_expired = answer["ERROR"] == "OVER",
                 None => {}
             }
         }
-        // It does what the lease protects until it is told, lets go, or must stop.
+        // The holder relies on the lease until it is told that the lease has ended, releases it, or reaches its local
+        // deadline.
         let until = self.instant(held.stop_at()).min(Instant::now());
-        if self.draw.chance(70) {
+        if self.rng.chance(70) {
             self.ask(&grant("RELEASE"), Duration::from_millis(500));
         }
-        (from < until).then(|| Belief { holder: holder.to_owned(), fence, from, until })
+        (from < until).then(|| HoldingPeriod { holder: holder.to_owned(), fence, from, until })
     }
 
-    fn ask(&mut self, request: &Value, patience: Duration) -> Option<Value> {
-        if self.line.is_none() {
-            self.line = self.doors.open(self.draw.below(self.doors.count())).ok();
+    fn ask(&mut self, request: &Value, timeout: Duration) -> Option<Value> {
+        if self.conn.is_none() {
+            self.conn = self.cluster.open(self.rng.below(self.cluster.count())).ok();
         }
-        let line = self.line.as_mut()?;
-        let sent = line.send(format!("{request}\n").as_bytes());
-        let heard = sent.map_or(Line::Closed, |()| line.line_within(patience));
-        let answer = match heard {
-            Line::Text(text) => serde_json::from_str(&text).ok(),
-            Line::Closed | Line::Nothing => None,
+        let conn = self.conn.as_mut()?;
+        let sent = conn.send(format!("{request}\n").as_bytes());
+        let received = sent.map_or(LineRead::Closed, |()| conn.line_within(timeout));
+        let answer = match received {
+            LineRead::Text(text) => serde_json::from_str(&text).ok(),
+            LineRead::Closed | LineRead::TimedOut => None,
         };
-        // What comes too late must not be taken for the answer to the next request.
+        // Drop the connection, so that a late answer is not mistaken for the answer to the next request.
         if answer.is_none() {
-            self.line = None;
+            self.conn = None;
         }
         answer
     }
 }
 
-/// Whether no two believed at the same instant, and later grants have larger numbers. Tells how many there were.
-pub(crate) fn check(mut beliefs: Vec<Belief>) -> Result<usize, String> {
-    beliefs.sort_by_key(|belief| belief.from);
-    match beliefs.windows(2).find(|pair| pair[1].from < pair[0].until || pair[1].fence <= pair[0].fence) {
+/// Checks that no two periods overlap and that fencing tokens increase. Returns the number of periods.
+pub(crate) fn check(mut periods: Vec<HoldingPeriod>) -> Result<usize, String> {
+    periods.sort_by_key(|period| period.from);
+    match periods.windows(2).find(|pair| pair[1].from < pair[0].until || pair[1].fence <= pair[0].fence) {
         Some(pair) => {
             let [one, other] = [&pair[0], &pair[1]];
             let names = (&one.holder, &other.holder);
@@ -119,7 +120,7 @@ pub(crate) fn check(mut beliefs: Vec<Belief>) -> Result<usize, String> {
                 "{names:?} with the fencing numbers {fences:?} believe for {overlap:?} that they hold one lease"
             ))
         }
-        None => Ok(beliefs.len()),
+        None => Ok(periods.len()),
     }
 }
 
@@ -128,16 +129,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn beliefs_that_overlap_or_whose_numbers_do_not_grow_are_found() {
-        let begun = Instant::now();
-        let belief = |fence, from: u64, until: u64| Belief {
+    fn overlapping_holders_and_non_increasing_tokens_are_found() {
+        let started = Instant::now();
+        let period = |fence, from: u64, until: u64| HoldingPeriod {
             holder: "h".to_owned(),
             fence,
-            from: begun + Duration::from_millis(from),
-            until: begun + Duration::from_millis(until),
+            from: started + Duration::from_millis(from),
+            until: started + Duration::from_millis(until),
         };
-        assert_eq!(check(vec![belief(7, 10, 20), belief(5, 0, 10)]), Ok(2));
-        assert!(check(vec![belief(7, 9, 20), belief(5, 0, 10)]).is_err());
-        assert!(check(vec![belief(5, 10, 20), belief(7, 0, 10)]).is_err());
+        assert_eq!(check(vec![period(7, 10, 20), period(5, 0, 10)]), Ok(2));
+        assert!(check(vec![period(7, 9, 20), period(5, 0, 10)]).is_err());
+        assert!(check(vec![period(5, 10, 20), period(7, 0, 10)]).is_err());
     }
 }

@@ -1,125 +1,135 @@
-//! The law of a setting: a register whose writes have growing indices.
+//! The sequential model of a setting: a register whose writes have increasing indices.
 
 use stateright::semantics::SequentialSpec;
 
-use super::check::{Call, Checked, Law, check};
+use super::check::{LinearizabilityStats, RecordedCall, SequentialModel, check};
 
-/// What was written: a value that no other write has, and the index of the entry that set it.
+/// A write: its unique value, and the index of the log entry that set it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stamp {
+pub(crate) struct RegisterWrite {
     pub(crate) value: u64,
     pub(crate) index: u64,
 }
 
-/// The state of a setting: what was written last, if anything was.
+/// The state of a setting: its last write, if any.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Register(pub(crate) Option<Stamp>);
+pub(crate) struct RegisterModel(pub(crate) Option<RegisterWrite>);
 
-/// A call to it.
+/// An operation on a setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Op {
-    Set(Stamp),
+pub(crate) enum RegisterOp {
+    Set(RegisterWrite),
     Get,
 }
 
-/// Its answer.
+/// The result of an operation on a setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Ret {
+pub(crate) enum RegisterOpResult {
     Done,
-    Saw(Option<Stamp>),
+    Saw(Option<RegisterWrite>),
 }
 
-/// What a client saw of a setting.
-pub(crate) type Seen = Call<Op, Ret>;
+/// A recorded call on a setting.
+pub(crate) type RegisterCall = RecordedCall<RegisterOp, RegisterOpResult>;
 
-impl SequentialSpec for Register {
-    type Op = Op;
-    type Ret = Ret;
+impl SequentialSpec for RegisterModel {
+    type Op = RegisterOp;
+    type Ret = RegisterOpResult;
 
-    fn invoke(&mut self, op: &Op) -> Ret {
+    fn invoke(&mut self, op: &RegisterOp) -> RegisterOpResult {
         match op {
-            Op::Set(stamp) => {
+            RegisterOp::Set(stamp) => {
                 self.0 = Some(*stamp);
-                Ret::Done
+                RegisterOpResult::Done
             }
-            Op::Get => Ret::Saw(self.0),
+            RegisterOp::Get => RegisterOpResult::Saw(self.0),
         }
     }
 }
 
-impl Law for Register {
-    fn ends(&self, window: &[Seen]) -> Vec<Register> {
-        let writes = || window.iter().filter(|call| matches!(call.op, Op::Set(_)));
-        let last = |write: &&Seen| {
+impl SequentialModel for RegisterModel {
+    fn end_states(&self, window: &[RegisterCall]) -> Vec<RegisterModel> {
+        let writes = || window.iter().filter(|call| matches!(call.op, RegisterOp::Set(_)));
+        let last = |write: &&RegisterCall| {
             let ended = write.answer.as_ref().map_or(u64::MAX, |(ended, _)| *ended);
-            writes().all(|other| other.begun < ended)
+            writes().all(|other| other.started < ended)
         };
         let ends = writes().filter(last).filter_map(|write| match write.op {
-            Op::Set(stamp) => Some(Register(Some(stamp))),
-            Op::Get => None,
+            RegisterOp::Set(stamp) => Some(RegisterModel(Some(stamp))),
+            RegisterOp::Get => None,
         });
         if writes().next().is_none() { vec![self.clone()] } else { ends.collect() }
     }
 
-    fn sight(&self) -> (Op, Ret) {
-        (Op::Get, Ret::Saw(self.0))
+    fn read_back(&self) -> (RegisterOp, RegisterOpResult) {
+        (RegisterOp::Get, RegisterOpResult::Saw(self.0))
     }
 
-    fn may_change(&self, op: &Op) -> bool {
-        *op != Op::Get
+    fn may_change(&self, op: &RegisterOp) -> bool {
+        *op != RegisterOp::Get
     }
 
-    fn step(&mut self, op: &Op, ret: &Ret) -> bool {
+    fn step(&mut self, op: &RegisterOp, ret: &RegisterOpResult) -> bool {
         let before = self.0;
-        let lawful = self.invoke(op) == *ret;
-        lawful && before.is_none_or(|before| self.0.is_some_and(|after| before == after || before.index < after.index))
+        let is_valid = self.invoke(op) == *ret;
+        is_valid
+            && before.is_none_or(|before| self.0.is_some_and(|after| before == after || before.index < after.index))
     }
 }
 
-/// Checks the history of one setting, none of whose values was written twice.
-pub(crate) fn check_setting(calls: Vec<Seen>) -> Result<Checked, String> {
-    check(Register::default(), settled(calls))
+/// Checks the history of one setting. Assumes that all written values are distinct.
+pub(crate) fn check_setting(calls: Vec<RegisterCall>) -> Result<LinearizabilityStats, String> {
+    check(RegisterModel::default(), resolve_unanswered(calls))
 }
 
-/// An unanswered write whose value was read has taken effect after everything that saw a smaller index began, and
-/// before anything that saw its own or a larger one ended. One whose value nobody ever read may be left out: where
-/// there is a lawful order with it, there is one without.
-fn settled(calls: Vec<Seen>) -> Vec<Seen> {
-    // Begin, end, and the stamp that was the last one then.
-    let sights: Vec<(u64, u64, Stamp)> = calls.iter().filter_map(sighted).collect();
-    let settle = |call: Seen| match (&call.op, &call.answer) {
-        (Op::Set(stamp), None) => {
-            let (_, _, seen) = sights.iter().find(|(_, _, seen)| seen.value == stamp.value)?;
-            let instants = sights.iter().map(|(begun, ended, other)| (*begun, *ended, other.index));
-            let (begun, ended) = narrowed(call.begun, seen.index, instants);
-            Some(Call { client: None, op: Op::Set(*seen), begun, answer: Some((ended, Ret::Done)) })
+/// Resolves unanswered writes. If its value was read, the write took effect after every call that saw a smaller index
+/// had started, and before any call that saw its index or a larger one had ended. A write whose value nobody read can
+/// be omitted: if a valid order exists with it, one exists without it.
+fn resolve_unanswered(calls: Vec<RegisterCall>) -> Vec<RegisterCall> {
+    // The start and end of each answered call, and the write that it observed.
+    let observations: Vec<(u64, u64, RegisterWrite)> = calls.iter().filter_map(observation).collect();
+    let settle = |call: RegisterCall| match (&call.op, &call.answer) {
+        (RegisterOp::Set(stamp), None) => {
+            let (_, _, seen) = observations.iter().find(|(_, _, seen)| seen.value == stamp.value)?;
+            let instants = observations.iter().map(|(started, ended, other)| (*started, *ended, other.index));
+            let (started, ended) = effect_interval(call.started, seen.index, instants);
+            Some(RecordedCall {
+                client: None,
+                op: RegisterOp::Set(*seen),
+                started,
+                answer: Some((ended, RegisterOpResult::Done)),
+            })
         }
-        (Op::Get, None) => None,
+        (RegisterOp::Get, None) => None,
         _ => Some(call),
     };
     calls.into_iter().filter_map(settle).collect()
 }
 
-/// When what nobody waited for can have taken effect, that has this number, by when others have begun and ended that
-/// saw a number. Numbers only grow. Where they do not, nothing is narrowed from the left, and the search finds it.
-pub(crate) fn narrowed(begun: u64, number: u64, sights: impl Iterator<Item = (u64, u64, u64)>) -> (u64, u64) {
-    let mut least = begun;
+/// The interval in which an unanswered call with this index or token can have taken effect, given the start, end and
+/// observed number of other calls. Numbers should only increase. If they do not, the start is left unchanged, and the
+/// search finds the violation.
+pub(crate) fn effect_interval(
+    started: u64,
+    number: u64,
+    observations: impl Iterator<Item = (u64, u64, u64)>,
+) -> (u64, u64) {
+    let mut least = started;
     let mut most = u64::MAX;
-    for (began, ended, seen) in sights {
+    for (began, ended, seen) in observations {
         if seen < number {
             least = least.max(began);
         } else {
             most = most.min(ended);
         }
     }
-    (if least < most { least } else { begun }, most)
+    (if least < most { least } else { started }, most)
 }
 
-fn sighted(call: &Seen) -> Option<(u64, u64, Stamp)> {
+fn observation(call: &RegisterCall) -> Option<(u64, u64, RegisterWrite)> {
     match (&call.op, &call.answer) {
-        (_, Some((ended, Ret::Saw(Some(stamp))))) | (Op::Set(stamp), Some((ended, Ret::Done))) => {
-            Some((call.begun, *ended, *stamp))
-        }
+        (_, Some((ended, RegisterOpResult::Saw(Some(stamp)))))
+        | (RegisterOp::Set(stamp), Some((ended, RegisterOpResult::Done))) => Some((call.started, *ended, *stamp)),
         _ => None,
     }
 }
@@ -128,22 +138,27 @@ fn sighted(call: &Seen) -> Option<(u64, u64, Stamp)> {
 mod tests {
     use super::*;
 
-    fn stamp(value: u64, index: u64) -> Stamp {
-        Stamp { value, index }
+    fn stamp(value: u64, index: u64) -> RegisterWrite {
+        RegisterWrite { value, index }
     }
 
-    fn set(client: usize, begun: u64, ended: u64, value: u64, index: u64) -> Seen {
-        let answer = Some((ended, Ret::Done));
-        Call { client: Some(client), op: Op::Set(stamp(value, index)), begun, answer }
+    fn set(client: usize, started: u64, ended: u64, value: u64, index: u64) -> RegisterCall {
+        let answer = Some((ended, RegisterOpResult::Done));
+        RecordedCall { client: Some(client), op: RegisterOp::Set(stamp(value, index)), started, answer }
     }
 
-    fn lost(client: usize, begun: u64, value: u64) -> Seen {
-        Call { client: Some(client), op: Op::Set(stamp(value, 0)), begun, answer: None }
+    fn lost(client: usize, started: u64, value: u64) -> RegisterCall {
+        RecordedCall { client: Some(client), op: RegisterOp::Set(stamp(value, 0)), started, answer: None }
     }
 
-    fn get(client: usize, begun: u64, ended: u64, seen: Option<(u64, u64)>) -> Seen {
+    fn get(client: usize, started: u64, ended: u64, seen: Option<(u64, u64)>) -> RegisterCall {
         let seen = seen.map(|(value, index)| stamp(value, index));
-        Call { client: Some(client), op: Op::Get, begun, answer: Some((ended, Ret::Saw(seen))) }
+        RecordedCall {
+            client: Some(client),
+            op: RegisterOp::Get,
+            started,
+            answer: Some((ended, RegisterOpResult::Saw(seen))),
+        }
     }
 
     #[test]
@@ -188,8 +203,8 @@ mod tests {
     }
 
     #[test]
-    fn what_was_refused_and_done_all_the_same_is_found() {
-        // The refused write is not in the history: nobody has written what is read.
+    fn a_refused_write_that_took_effect_is_found() {
+        // A refused write is not recorded, so the history has a read of a value that was never written.
         assert!(check_setting(vec![get(2, 1, 2, Some((1, 6)))]).is_err());
     }
 
@@ -205,17 +220,17 @@ mod tests {
         let mut calls = Vec::new();
         for nth in 0..24_u64 {
             let client = (nth % 4) as usize;
-            let begun = nth * 2 + 1;
+            let started = nth * 2 + 1;
             let ended = nth * 2 + 8;
             calls.push(match nth % 3 {
-                0 => set(client, begun, ended, nth, nth + 1),
-                _ => get(client, begun, ended, Some((nth - nth % 3, nth - nth % 3 + 1))),
+                0 => set(client, started, ended, nth, nth + 1),
+                _ => get(client, started, ended, Some((nth - nth % 3, nth - nth % 3 + 1))),
             });
         }
         let checked = check_setting(calls.clone()).unwrap();
-        assert_eq!((checked.windows, checked.longest, checked.unsettled), (1, 24, 0));
+        assert_eq!((checked.windows, checked.longest, checked.inconclusive), (1, 24, 0));
         let last = calls.last_mut().unwrap();
-        last.answer = last.answer.take().map(|(ended, _)| (ended, Ret::Saw(Some(stamp(0, 1)))));
+        last.answer = last.answer.take().map(|(ended, _)| (ended, RegisterOpResult::Saw(Some(stamp(0, 1)))));
         assert!(check_setting(calls).is_err(), "the last one sees the first write");
     }
 }

@@ -1,4 +1,4 @@
-//! The course's test cases for generation 2026/2, under the course's names, and further meetings with
+//! The course's test cases for generation 2026/2, under the course's names, and further interoperability tests with
 //! `fixtures/team.py`.
 //!
 //! As in the course, team `a` borrows and team `b` lends.
@@ -12,8 +12,8 @@ use uuid::Uuid;
 
 use super::faults::{NEVER, our_borrower, our_lender, our_worker};
 use super::teams::*;
-use crate::support::farm::{Master, worker_command};
-use crate::support::process::Process;
+use crate::support::farm::{TestMaster, worker_command};
+use crate::support::process::TestProcess;
 use crate::support::watch;
 
 fn beat(sequence: u64) -> Value {
@@ -24,15 +24,15 @@ fn beat(sequence: u64) -> Value {
 fn CT_01_split_and_joined_lines_are_read_once_and_a_long_one_is_refused() {
     let [a] = teams();
     let _master = a.our_master(&[], &[]);
-    let mut worker = a.enrol(0);
-    let mut other = a.enrol(1);
+    let mut worker = a.register_worker(0);
+    let mut other = a.register_worker(1);
     let text: String = (1..=3).map(|nth| format!("{}\n", worker.message("heartbeat", beat(nth)))).collect();
     for part in [&text[..1], &text[1..90], &text[90..text.len() - 1], "\n"] {
         worker.client.send(part.as_bytes()).unwrap();
-        // Gives the master time to read this part alone.
+        // Give the master time to read this fragment on its own.
         other.ask("heartbeat", beat(1), "heartbeat_ack");
     }
-    let padded = |link: &Link, bytes: usize| {
+    let padded = |link: &ScriptedLink, bytes: usize| {
         let message = with(&link.message("heartbeat", beat(4)), json!({"padding": ""}));
         with(&message, json!({"padding": "x".repeat(bytes - message.to_string().len())}))
     };
@@ -49,23 +49,27 @@ fn CT_01_split_and_joined_lines_are_read_once_and_a_long_one_is_refused() {
 fn CT_02_each_worker_has_one_entry_and_a_taken_identity_is_refused() {
     let [a] = teams();
     let master = a.our_master(&[], &[]);
-    let mut first = a.enrol(0);
-    let mut second = a.dial(&a.workers[1]);
-    let hello = second.message("register_worker", a.hello(&home(0)));
+    let mut first = a.register_worker(0);
+    let mut second = a.connect(&a.workers[1]);
+    let hello = second.message("register_worker", a.registration(&home(0)));
     let ack = second.exchange(&hello);
     assert_eq!(payload(&ack, "registration_ack"), accepted(0));
     assert_eq!(second.exchange(&hello), ack);
     drop(second);
-    let mut back = a.dial(&a.workers[1]);
+    let mut back = a.connect(&a.workers[1]);
     assert_eq!(back.exchange(&hello), ack);
     for change in [json!({"node_id": Uuid::new_v4()}), json!({"node_label": "grupo_07_master_01_worker_09"})] {
-        let ack = a.dial(&with(&a.workers[0], change)).ask("register_worker", a.hello(&home(0)), "registration_ack");
+        let ack = a.connect(&with(&a.workers[0], change)).ask(
+            "register_worker",
+            a.registration(&home(0)),
+            "registration_ack",
+        );
         assert!(ack["accepted"] == false && ack["reason"].to_string().contains("identity_conflict"), "{ack}");
     }
     a.load(3);
     first.work(&home(0), 1);
     back.work(&home(0), 1);
-    let mut newer = a.enrol(0);
+    let mut newer = a.register_worker(0);
     first.client.until_closed();
     newer.work(&home(0), 1);
     assert_eq!(master.node.list("WORKERS").len(), 2);
@@ -75,7 +79,7 @@ fn CT_02_each_worker_has_one_entry_and_a_taken_identity_is_refused() {
 fn CT_03_invalid_messages_get_protocol_error_and_the_connection_lives_on() {
     let [a] = teams();
     let master = a.our_master(&[], &[]);
-    let mut worker = a.enrol(0);
+    let mut worker = a.register_worker(0);
     let good = worker.message("heartbeat", beat(1));
     let mut lines = ["{broken", "[1]", r#"{"payload":NaN}"#, &good.to_string()[..200]].map(str::to_owned).to_vec();
     for key in good.as_object().unwrap().keys() {
@@ -93,9 +97,9 @@ fn CT_03_invalid_messages_get_protocol_error_and_the_connection_lives_on() {
         let task = json!({"task_id": "t", "task_kind": "sum_range", "parameters": {"start": start, "end": end}});
         assert_eq!(worker.error_for("task_submit", task), "invalid_message");
     }
-    worker.tell("protocol_error", json!({"error_code": "invalid_state", "error_message": "gets no answer"}));
+    worker.send_message("protocol_error", json!({"error_code": "invalid_state", "error_message": "gets no answer"}));
     worker.ask("task_request", home(0), "no_task");
-    assert!(!worker.has_got("protocol_error"));
+    assert!(!worker.has_received("protocol_error"));
     master.node.assert_healthy();
 }
 
@@ -103,7 +107,7 @@ fn CT_03_invalid_messages_get_protocol_error_and_the_connection_lives_on() {
 fn CT_04_two_workers_do_200_tasks() {
     let [a] = teams();
     let master = a.our_master(&[], &[]);
-    let mut stranger = a.enrol(0);
+    let mut stranger = a.register_worker(0);
     a.load(200);
     stranger.work(&home(0), 100);
     let _ours = a.native_worker(1, 0);
@@ -113,11 +117,11 @@ fn CT_04_two_workers_do_200_tasks() {
     assert_right_sums(&master, 200);
 }
 
-fn done_by_each(master: &Master) -> Vec<Value> {
+fn done_by_each(master: &TestMaster) -> Vec<Value> {
     master.node.list("WORKERS").iter().map(|worker| worker["DONE"].clone()).collect()
 }
 
-fn assert_right_sums(master: &Master, jobs: usize) {
+fn assert_right_sums(master: &TestMaster, jobs: usize) {
     let mut query = json!({"TASK": "JOBS", "STATUS": "OK"});
     let mut checked = 0;
     while checked < jobs {
@@ -134,15 +138,19 @@ fn assert_right_sums(master: &Master, jobs: usize) {
 fn CT_05_a_repeated_result_counts_once() {
     let [a] = teams();
     let master = a.our_master(&[], &[]);
-    let mut worker = a.enrol(0);
+    let mut worker = a.register_worker(0);
     a.load(2);
     let task = worker.take_task(&home(0));
-    let result = worker.follow_up("task_result", solved(&task));
+    let result = worker.follow_up("task_result", task_result(&task));
     let ack = worker.exchange(&result);
     assert_has(&payload(&ack, "task_ack"), json!({"accepted": true, "reason": "completed"}));
     assert_eq!(worker.exchange(&result), ack);
-    assert_eq!(a.dial(&a.workers[0]).exchange(&result), ack, "a worker that has moved on does not register for this");
-    let again = worker.ask("task_result", solved(&task), "task_ack");
+    assert_eq!(
+        a.connect(&a.workers[0]).exchange(&result),
+        ack,
+        "a worker that has moved on does not register for this"
+    );
+    let again = worker.ask("task_result", task_result(&task), "task_ack");
     assert_has(&again, json!({"accepted": true, "reason": "duplicate result"}));
     assert_eq!((master.count("OK"), master.count("QUEUED"), done_by_each(&master)), (1, 1, vec![json!(1)]));
 }
@@ -151,15 +159,15 @@ fn CT_05_a_repeated_result_counts_once() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn CT_05_our_worker_repeats_a_result_whose_ack_is_lost() {
     let [a] = teams();
-    let desk = Desk::open(&a);
+    let scripted = ScriptedMaster::open(&a);
     let _worker = a.our_worker(0);
-    let mut link = desk.take("register_worker", a.hello(&home(0)));
+    let mut link = scripted.take("register_worker", a.registration(&home(0)));
     link.answer("registration_ack", accepted(0));
     let ack = link.assign(&home(0));
     let first = link.last.clone();
     link.expect("task_result");
     assert_eq!(link.last, first);
-    assert!(!link.has_got("task_request"));
+    assert!(!link.has_received("task_request"));
     link.send(&ack);
     link.expect("task_request");
 }
@@ -169,39 +177,42 @@ fn CT_06_the_task_of_a_dead_worker_goes_to_another_and_its_late_result_is_refuse
     let [a] = teams();
     let master = a.our_master(&[], &[]);
     a.load(1);
-    let lost = a.enrol(0).take_task(&home(0));
-    let mut other = a.enrol(1);
+    let lost = a.register_worker(0).take_task(&home(0));
+    let mut other = a.register_worker(1);
     let task = other.take_task(&home(0));
     assert_eq!(task["task_id"], lost["task_id"]);
-    let mut late = a.enrol(0);
+    let mut late = a.register_worker(0);
     for (attempt, reason) in [(&lost, "stale_attempt"), (&task, "wrong_worker")] {
-        assert_has(&late.ask("task_result", solved(attempt), "task_ack"), json!({"accepted": false, "reason": reason}));
+        assert_has(
+            &late.ask("task_result", task_result(attempt), "task_ack"),
+            json!({"accepted": false, "reason": reason}),
+        );
     }
-    assert_eq!(other.ask("task_result", solved(&task), "task_ack")["reason"], "completed");
+    assert_eq!(other.ask("task_result", task_result(&task), "task_ack")["reason"], "completed");
     assert_right_sums(&master, 1);
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn CT_07_the_state_changes_only_after_three_samples() {
-    // From the first sample to the third. A slow machine only makes the measured times longer.
+    // The time from the first sample to the third. A slow machine only makes the measured times longer.
     const SAMPLES: Duration = Duration::from_secs(2);
     let [a, b] = teams();
-    let desk = Desk::open(&b);
+    let scripted = ScriptedMaster::open(&b);
     let _master = a.our_master(&[&b], &[]);
     let loan = b.loan_to(&a);
-    let _own = a.enrol(0);
+    let _own = a.register_worker(0);
     a.load(10);
-    watch(SAMPLES / 2, || assert!(desk.poll("request_help").is_none()));
+    watch(SAMPLES / 2, || assert!(scripted.poll("request_help").is_none()));
     let crossed = Instant::now();
     a.load(1);
-    desk.grant(&loan);
+    scripted.grant(&loan);
     assert!(crossed.elapsed() >= SAMPLES);
-    let mut guest = a.visit(&loan);
-    guest.work(&place(&loan), 7);
-    watch(SAMPLES / 2, || assert!(!guest.has_got("command_release")));
+    let mut guest = a.register_borrowed(&loan);
+    guest.work(&assignment_of(&loan), 7);
+    watch(SAMPLES / 2, || assert!(!guest.has_received("command_release")));
     let crossed = Instant::now();
-    guest.work(&place(&loan), 1);
+    guest.work(&assignment_of(&loan), 1);
     assert_eq!(guest.expect("command_release"), release(&loan));
     assert!(crossed.elapsed() >= SAMPLES);
 }
@@ -214,19 +225,22 @@ fn CT_08_a_whole_loan_with_our_node_in_each_place() {
 }
 
 #[test]
-fn CT_09_two_askers_get_one_reservation() {
+fn CT_09_two_requesters_get_one_reservation() {
     let [a, b, c] = teams();
     let master = b.our_master(&[&a, &c], &[]);
-    let _workers = [b.enrol(0), b.enrol(1)];
-    let mut askers = [&a, &c].map(|team| (b.dial(&team.master), team.help()));
-    askers.iter_mut().for_each(|(link, help)| link.tell("request_help", help.clone()));
+    let _workers = [b.register_worker(0), b.register_worker(1)];
+    let mut askers = [&a, &c].map(|team| (b.connect(&team.master), team.help()));
+    askers.iter_mut().for_each(|(link, help)| link.send_message("request_help", help.clone()));
     let mut answers = askers.map(|(mut link, _)| link.client.json());
     answers.sort_by_key(|answer| answer["type"].to_string());
     assert_eq!(answers[0]["type"], "response_accepted");
     assert_has(&answers[1], json!({"type": "response_rejected", "payload": {"reason": "min_home_workers"}}));
     assert_eq!(stored(&master, "lent"), ["offered"]);
     let rival = &answers[1]["destination"];
-    assert_eq!(b.dial(rival).error_for("confirm_loan", place(&answers[0]["payload"]["loan"])), "identity_conflict");
+    assert_eq!(
+        b.connect(rival).error_for("confirm_loan", assignment_of(&answers[0]["payload"]["loan"])),
+        "identity_conflict"
+    );
 }
 
 #[test]
@@ -234,7 +248,7 @@ fn CT_09_two_askers_get_one_reservation() {
 fn CT_10_an_offer_expires_after_15_seconds() {
     let [a, b] = teams();
     let _master = b.our_master(&[&a], &EAGER);
-    let mut worker = b.enrol(0);
+    let mut worker = b.register_worker(0);
     let asked = Instant::now();
     let loan = a.offer_from(&b);
     b.load(1);
@@ -243,40 +257,40 @@ fn CT_10_an_offer_expires_after_15_seconds() {
     worker.answer("heartbeat_ack", json!({"sequence": 1, "status": "alive"}));
     wait_until("the offer to expire", || a.state_at(&b, &loan) == "expired");
     assert!(asked.elapsed() >= Duration::from_secs(15));
-    assert_eq!(b.dial(&a.master).error_for("confirm_loan", place(&loan)), "reservation_expired");
+    assert_eq!(b.connect(&a.master).error_for("confirm_loan", assignment_of(&loan)), "reservation_expired");
     worker.work(&home(0), 1);
-    assert!(!worker.has_got("command_redirect"));
+    assert!(!worker.has_received("command_redirect"));
     assert_eq!(a.offer_from(&b)["assignment_epoch"], 1, "an expired offer does not count");
 }
 
 #[test]
 fn CT_11_our_borrower_asks_for_the_status_when_the_commit_is_lost() {
     let [a, b] = teams();
-    let desk = Desk::open(&b);
+    let scripted = ScriptedMaster::open(&b);
     let master = a.our_master(&[&b], &EAGER);
     let loan = b.loan_to(&a);
     a.load(11);
-    desk.offer(&loan);
+    scripted.offer(&loan);
     // First the confirmation is lost, and then the answer to the second one.
-    drop(desk.take("confirm_loan", place(&loan)));
-    let second = desk.take("confirm_loan", place(&loan));
-    assert!(desk.queries() > 0);
-    desk.set_state(&loan, "committed");
+    drop(scripted.take("confirm_loan", assignment_of(&loan)));
+    let second = scripted.take("confirm_loan", assignment_of(&loan));
+    assert!(scripted.queries() > 0);
+    scripted.set_state(&loan, "committed");
     drop(second);
     wait_until("it has learnt of the commit", || stored(&master, "borrowed") == ["waiting_worker"]);
-    a.visit(&loan).work(&place(&loan), 1);
+    a.register_borrowed(&loan).work(&assignment_of(&loan), 1);
 }
 
 #[test]
-fn CT_11_our_lender_goes_on_when_the_commit_is_lost() {
+fn CT_11_our_lender_continues_when_the_commit_is_lost() {
     let [a, b] = teams();
     let master = b.our_master(&[&a], &EAGER);
-    let mut worker = b.enrol(0);
+    let mut worker = b.register_worker(0);
     let loan = a.offer_from(&b);
-    b.dial(&a.master).tell("confirm_loan", place(&loan));
+    b.connect(&a.master).send_message("confirm_loan", assignment_of(&loan));
     assert_eq!(worker.expect("command_redirect"), json!({"loan": loan}));
     for kind in ["cancel_loan", "get_loan_status"] {
-        let status = b.dial(&a.master).ask(kind, pick(&loan, &["loan_id"]), "loan_status");
+        let status = b.connect(&a.master).ask(kind, pick(&loan, &["loan_id"]), "loan_status");
         assert_eq!(status, json!({"loan_id": loan["loan_id"], "loan_state": "committed", "loan": loan}));
     }
     assert_eq!(stored(&master, "lent"), ["committed"]);
@@ -285,37 +299,40 @@ fn CT_11_our_lender_goes_on_when_the_commit_is_lost() {
 #[test]
 fn CT_12_a_guest_is_refused_before_the_commit_and_with_an_old_epoch() {
     let [a, b] = teams();
-    let desk = Desk::open(&b);
+    let scripted = ScriptedMaster::open(&b);
     let _master = a.our_master(&[&b], &EAGER);
     let loan = b.loan_to(&a);
     let assert_refused = |loan: &Value, code: &str| {
-        let mut guest = a.dial(&b.workers[0]);
+        let mut guest = a.connect(&b.workers[0]);
         let ack = guest.ask("register_temporary_worker", json!({"loan": loan}), "registration_ack");
         assert!(ack["accepted"] == false && ack["reason"].to_string().contains(code), "{ack}");
-        assert_eq!(guest.error_for("task_request", place(loan)), "invalid_state");
+        assert_eq!(guest.error_for("task_request", assignment_of(loan)), "invalid_state");
     };
     a.load(11);
-    desk.offer(&loan);
-    let _unanswered = desk.take("confirm_loan", place(&loan));
+    scripted.offer(&loan);
+    let _unanswered = scripted.take("confirm_loan", assignment_of(&loan));
     assert_refused(&loan, "invalid_state");
-    desk.set_state(&loan, "committed");
+    scripted.set_state(&loan, "committed");
     let old = with(&loan, json!({"assignment_epoch": 0}));
     assert_refused(&old, "stale_epoch");
-    let mut guest = a.visit(&loan);
-    assert_eq!(guest.error_for("task_request", place(&old)), "stale_epoch");
-    guest.work(&place(&loan), 1);
+    let mut guest = a.register_borrowed(&loan);
+    assert_eq!(guest.error_for("task_request", assignment_of(&old)), "stale_epoch");
+    guest.work(&assignment_of(&loan), 1);
 }
 
 #[test]
 fn CT_12_a_repeated_confirmation_gets_the_same_answer_and_repeats_the_redirect() {
     let [a, b] = teams();
     let _master = b.our_master(&[&a], &EAGER);
-    let mut worker = b.enrol(0);
+    let mut worker = b.register_worker(0);
     let loan = a.offer_from(&b);
-    let mut asker = b.dial(&a.master);
-    assert_eq!(asker.error_for("confirm_loan", with(&place(&loan), json!({"assignment_epoch": 0}))), "stale_epoch");
-    let confirm = asker.message("confirm_loan", place(&loan));
-    assert_eq!(asker.exchange(&confirm), b.dial(&a.master).exchange(&confirm));
+    let mut requester = b.connect(&a.master);
+    assert_eq!(
+        requester.error_for("confirm_loan", with(&assignment_of(&loan), json!({"assignment_epoch": 0}))),
+        "stale_epoch"
+    );
+    let confirm = requester.message("confirm_loan", assignment_of(&loan));
+    assert_eq!(requester.exchange(&confirm), b.connect(&a.master).exchange(&confirm));
     (0..2).for_each(|_| assert_eq!(worker.expect("command_redirect"), json!({"loan": loan})));
 }
 
@@ -323,17 +340,17 @@ fn CT_12_a_repeated_confirmation_gets_the_same_answer_and_repeats_the_redirect()
 fn CT_13_a_repeated_return_raises_the_epoch_once() {
     let [a, b] = teams();
     let master = b.our_master(&[&a], &EAGER);
-    let mut worker = b.enrol(0);
+    let mut worker = b.register_worker(0);
     let loan = a.offer_from(&b);
     a.confirm(&b, &loan);
     worker.expect("command_redirect");
     // Nobody listens at the borrower's port.
-    let [first, second] = [(); 2].map(|()| worker.message("register_worker", b.hello(&place(&loan))));
+    let [first, second] = [(); 2].map(|()| worker.message("register_worker", b.registration(&assignment_of(&loan))));
     for proof in [&first, &first, &second] {
-        worker = b.dial(&b.workers[0]);
+        worker = b.connect(&b.workers[0]);
         assert_eq!(payload(&worker.exchange(proof), "registration_ack"), accepted(2));
     }
-    assert_eq!(b.dial(&b.workers[0]).error_for("register_worker", b.hello(&home(0))), "stale_epoch");
+    assert_eq!(b.connect(&b.workers[0]).error_for("register_worker", b.registration(&home(0))), "stale_epoch");
     wait_no_loans(&master);
     b.load(1);
     worker.work(&home(2), 1);
@@ -355,16 +372,16 @@ fn CT_13_our_worker_goes_home_when_its_borrower_dies() {
     assert_eq!(a.offer_from(&b)["assignment_epoch"], 3);
 }
 
-/// In each direction the borrower gets the same load three times: its neighbour is dead, refuses, and helps. Its own
-/// workers start only when the neighbour has had its turn, so the speed of the machine does not decide who works. For
-/// that, 40 tasks are as good as the course's 200.
+/// In each direction, the borrower gets the same load three times: with its neighbour down, refusing, and lending. Its
+/// own workers only start after the neighbour has been asked, so the outcome does not depend on machine speed. That
+/// makes 40 tasks sufficient, instead of the course's 200.
 #[test]
 #[ignore = "needs python3"]
 fn CT_14_two_independent_teams_in_both_directions() {
-    together(["we borrow", "we lend"], |case| if case == "we borrow" { we_borrow() } else { we_lend() });
+    run_concurrently(["we borrow", "we lend"], |case| if case == "we borrow" { we_borrow() } else { we_lend() });
 }
 
-/// A guest is so slow that its loan lasts until the next report.
+/// The duration of a borrowed worker's task, long enough that its loan lasts until the next report.
 const GUEST_WORK_MS: u32 = 700;
 
 fn we_borrow() {
@@ -403,7 +420,7 @@ fn we_borrow() {
     assert_eq!(stored(&ours, "borrowed"), ["closed"]);
     assert!(ours.node.process.stderr.text().contains(loan_id.as_str().unwrap()));
     collector.wait(1, json!({"tasks_completed": 120, "tasks_failed": 0, "workers_received": 0, "loans": []}));
-    [collector, lender, kept, guest].iter().for_each(Python::assert_no_complaints);
+    [collector, lender, kept, guest].iter().for_each(PythonNode::assert_no_complaints);
 }
 
 fn we_lend() {
@@ -445,23 +462,23 @@ fn we_lend() {
     let after =
         json!({"master": label(&b.master), "workers_owned": 2, "workers_idle": 2, "workers_lent": 0, "loans": []});
     collector.wait(collector.events(&after).len() + 1, after);
-    [collector, borrower].iter().for_each(Python::assert_no_complaints);
+    [collector, borrower].iter().for_each(PythonNode::assert_no_complaints);
 }
 
 #[test]
 #[ignore = "needs python3"]
 fn our_workers_serve_a_python_master_and_its_borrower_with_and_without_a_manifest() {
-    together(["manifest", "dialect", "address"], |known| {
+    run_concurrently(["manifest", "dialect", "address"], |known| {
         let [a, b] = teams();
         let borrower = a.python(&a.master, &[&b], 0);
         let owner = b.python(&b.master, &[&a], 0);
         let _workers = [0, 1].map(|nth| match known {
             "manifest" => b.our_worker(nth),
-            "dialect" => Process::spawn(&mut worker_command(&(b.address() + ",dialect=2026-2"), "w", &[])),
-            _ => Process::spawn(&mut worker_command(&b.address(), "w", &[])),
+            "dialect" => TestProcess::spawn(&mut worker_command(&(b.address() + ",dialect=2026-2"), "w", &[])),
+            _ => TestProcess::spawn(&mut worker_command(&b.address(), "w", &[])),
         });
         owner.wait(2, json!({"event": "registered", "epoch": 0}));
-        // Without a manifest, a worker learns from a refusal who its master is.
+        // A worker without a manifest discovers its master's identity from an error answer.
         let refusals = owner.events(&json!({"event": "violation"}));
         let done = json!({"event": "result", "reason": "completed", "result": {"sum": 500_500}});
         a.load(11);
@@ -486,7 +503,8 @@ fn our_master_lends_a_python_worker_to_a_python_master_and_to_a_native_one() {
     worker.wait(8, json!({"master": label(&a.master), "reason": "completed"}));
     borrower.wait(1, json!({"event": "loan", "state": "closed"}));
 
-    let native = Master::start(&[&EAGER[..], &["--peer", &b.address(), "--capacity", "2", "--release", "1"]].concat());
+    let native =
+        TestMaster::start(&[&EAGER[..], &["--peer", &b.address(), "--capacity", "2", "--release", "1"]].concat());
     (0..3).for_each(|_| drop(native.submit("sum_range", json!({"start": 1, "end": 1000}))));
     wait_done(&native, 3);
     assert_right_sums(&native, 3);
@@ -494,5 +512,5 @@ fn our_master_lends_a_python_worker_to_a_python_master_and_to_a_native_one() {
     [&native, &owner].into_iter().for_each(wait_no_loans);
     b.load(3);
     wait_done(&owner, 3);
-    [borrower, worker].iter().for_each(Python::assert_no_complaints);
+    [borrower, worker].iter().for_each(PythonNode::assert_no_complaints);
 }

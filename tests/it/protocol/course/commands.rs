@@ -1,4 +1,4 @@
-//! What a team of 2026/2 types: labels, manifests, the collector and the load.
+//! The commands that a 2026/2 team uses: labels, manifests, the collector and the load generator.
 
 use std::fs;
 use std::io::{BufReader, Write};
@@ -8,23 +8,23 @@ use serde_json::{Value, json};
 
 use super::teams::teams;
 use crate::support::ports::free_port;
-use crate::support::process::{Process, exits};
-use crate::support::server::Server;
-use crate::support::site::{Site, says};
+use crate::support::process::{TestProcess, exits};
+use crate::support::server::TestServer;
+use crate::support::site::{SecuredDir, wait_for_stderr};
 use crate::support::web::{get, post};
 use crate::support::{NodeProcess, wait_until};
 
-fn create(site: &Site, group: u8, options: &str) -> Value {
+fn create(site: &SecuredDir, group: u8, options: &str) -> Value {
     site.ok(&format!("manifest create --group-label {group} --host 127.0.0.1 {options}"));
     serde_json::from_slice(&fs::read(site.path(&format!("grupo_0{group}.json"))).unwrap()).unwrap()
 }
 
-fn finds(site: &Site, arguments: &str, problems: &[&str]) {
+fn finds(site: &SecuredDir, arguments: &str, problems: &[&str]) {
     let (text, _) = exits(1, &mut site.command(&format!("manifest {arguments}")));
     problems.iter().for_each(|problem| assert!(text.contains(problem), "{problem}: {text}"));
 }
 
-fn collector(site: &Site) -> (Process, u16) {
+fn collector(site: &SecuredDir) -> (TestProcess, u16) {
     let mut process = site.spawn("collector --port 0 --out out");
     let port = process.logged_port("on");
     (process, port)
@@ -32,8 +32,8 @@ fn collector(site: &Site) -> (Process, u16) {
 
 #[test]
 fn two_teams_exchange_manifests_and_one_works_for_the_other() {
-    let ours = Site::new();
-    let theirs = Site::new();
+    let ours = SecuredDir::new();
+    let theirs = SecuredDir::new();
     let a = free_port();
     let b = free_port();
     let (_collector, port) = collector(&ours);
@@ -44,7 +44,8 @@ fn two_teams_exchange_manifests_and_one_works_for_the_other() {
     finds(&ours, "check --local --ask", &["grupo_08_master_01: nobody listens"]);
 
     fs::write(theirs.path("node.toml"), "group-label = 8\ncollector = 'none'\ncpu-threshold = 0\nkeep = 0").unwrap();
-    let lender = Process::spawn(theirs.command("--config node.toml").env("NODE_MANIFEST", ours.path("grupo_07.json")));
+    let lender =
+        TestProcess::spawn(theirs.command("--config node.toml").env("NODE_MANIFEST", ours.path("grupo_07.json")));
     let lender = NodeProcess::listening(lender, b).unwrap();
     let _worker = theirs.spawn("worker --group-label 8 --label worker_02");
     let workers = || lender.ask(r#"{"TASK":"WORKERS"}"#);
@@ -66,7 +67,7 @@ fn two_teams_exchange_manifests_and_one_works_for_the_other() {
 
 #[test]
 fn options_that_contradict_the_manifest_are_explained() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     create(&site, 7, &format!("--port {}", free_port()));
     for (line, expected) in [
         ("--group-label 7 --port 0", "the manifest has grupo_07_master_01 at 127.0.0.1:"),
@@ -83,8 +84,8 @@ fn options_that_contradict_the_manifest_are_explained() {
 
 #[test]
 fn a_manifest_keeps_its_ids_and_all_its_problems_are_named() {
-    let site = Site::new();
-    let other = Site::new();
+    let site = SecuredDir::new();
+    let other = SecuredDir::new();
     let mut file = create(&site, 7, "--port 9107 --workers 4 --collector 127.0.0.1:9100");
     assert_eq!(create(&site, 7, ""), file);
     site.fails("manifest create grupo_07.json --group-label 8", 1, "is the manifest of grupo_07");
@@ -110,7 +111,7 @@ fn a_manifest_keeps_its_ids_and_all_its_problems_are_named() {
 
 #[test]
 fn the_collector_names_wrong_counters_and_appends_to_its_files() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let report = json!({"version": "sd_2026_2_v1", "source": {"node_id": "a", "node_label": "=a;b"}, "payload": {
         "tasks_pending": 1.5, "tasks_running": 0, "workers_active_here": 3, "workers_busy": 1, "workers_idle": 1,
         "workers_received": 4, "thresholds": {"saturation_threshold": 3, "release_threshold": 3}}});
@@ -118,7 +119,7 @@ fn the_collector_names_wrong_counters_and_appends_to_its_files() {
     let (process, port) = collector(&site);
     assert_eq!([&json!({}), &report].map(|it| post(port, "/", it).status), [400, 200]);
     for rule in ["tasks_pending", "workers_busy + workers_idle", "workers_received exceeds", "is not below"] {
-        says(&process, rule);
+        wait_for_stderr(&process, rule);
         assert!(get(port, "/cluster/state").json()["masters"]["1"]["reason"].as_str().unwrap().contains(rule));
     }
     assert_eq!(fs::read_to_string(site.path("out/reports.jsonl")).unwrap(), format!("{report}\n{report}\n"));
@@ -129,11 +130,11 @@ fn the_collector_names_wrong_counters_and_appends_to_its_files() {
 
 #[test]
 fn another_program_gets_the_load_until_it_refuses() {
-    let (heard, tasks) = mpsc::channel();
-    let server = Server::start(move |mut stream| {
+    let (sender, tasks) = mpsc::channel();
+    let server = TestServer::start(move |mut stream| {
         let lines = serde_json::Deserializer::from_reader(BufReader::new(stream)).into_iter::<Value>();
         let mut line = lines.map(Result::unwrap).find(|it| it["source"]["node_role"] == "worker").unwrap();
-        heard.send(line["payload"]["parameters"].take()).unwrap();
+        sender.send(line["payload"]["parameters"].take()).unwrap();
         let id = line["payload"]["task_id"].take();
         (line["type"], line["payload"]) = if id.is_null() {
             (json!("protocol_error"), json!({"error_code": "unsupported_type"}))
@@ -143,7 +144,7 @@ fn another_program_gets_the_load_until_it_refuses() {
         line["source"] = line["destination"].clone();
         stream.write_all(format!("{line}\n").as_bytes()).unwrap();
     });
-    let site = Site::new();
+    let site = SecuredDir::new();
     let line = format!("generate --to {} --seed 45", server.address());
     assert!(site.ok(&format!("{line} --tasks 3")).contains("cannot be asked"));
     assert_eq!(tasks.try_iter().filter(|it| *it == json!({"start": 1, "end": 1000})).count(), 3);
@@ -155,7 +156,7 @@ fn another_program_gets_the_load_until_it_refuses() {
 fn a_strict_master_finds_nothing_wrong_with_the_questions_and_the_load() {
     let [team] = teams();
     let master = team.python(&team.master, &[], 0);
-    let site = Site::new();
+    let site = SecuredDir::new();
     site.ok(&format!("manifest import --local --ask {}", team.manifest));
     assert!(site.ok(&format!("generate --to {} --tasks 3", team.address())).contains("sent 3 tasks"));
     master.wait(2, json!({"event": "result", "reason": "unknown task"}));
@@ -164,7 +165,7 @@ fn a_strict_master_finds_nothing_wrong_with_the_questions_and_the_load() {
 
 #[test]
 fn a_load_below_the_threshold_gets_no_help() {
-    let text = Site::new().ok("compare --tasks 6 --work 10ms");
+    let text = SecuredDir::new().ok("compare --tasks 6 --work 10ms");
     assert_eq!((text.matches("6 right sums").count(), text.matches(" 0 (0 %)").count()), (2, 2), "{text}");
 }
 
@@ -173,6 +174,6 @@ fn a_method_in_rust_replaces_the_built_in_sum_range() {
     let master = NodeProcess::start(&[]);
     let worker = mutirao::Worker::new().ephemeral().master(master.address());
     let worker = worker.method("sum_range.run", |_, _| Ok(json!({"sum": 7}))).start().unwrap();
-    Site::new().fails(&format!("generate {} --tasks 1", master.address()), 1, "without the right sum");
+    SecuredDir::new().fails(&format!("generate {} --tasks 1", master.address()), 1, "without the right sum");
     worker.stop();
 }

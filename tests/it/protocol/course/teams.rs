@@ -1,4 +1,5 @@
-//! Teams of generation 2026/2. Each node of a team can be our program, `fixtures/team.py`, or a script of the test.
+//! Fixtures for student teams in protocol generation 2026/2. Each node of a team can be our program,
+//! `fixtures/team.py`, or scripted by the test.
 
 use std::net::TcpStream;
 use std::process::Command;
@@ -9,11 +10,11 @@ use std::{fs, thread};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::support::farm::Master;
+use crate::support::farm::TestMaster;
 use crate::support::ports::free_port;
-use crate::support::process::{Process, command};
-use crate::support::server::Server;
-use crate::support::{Client, DEADLINE, Line};
+use crate::support::process::{TestProcess, command};
+use crate::support::server::TestServer;
+use crate::support::{DEADLINE, LineClient, LineRead};
 pub(crate) use crate::support::{wait_for, wait_until, with};
 
 const VERSION: &str = "sd_2026_2_v1";
@@ -38,8 +39,8 @@ fn identity(node: &Value) -> Value {
     pick(node, &["group_label", "node_id", "node_label", "node_role"])
 }
 
-/// The two keys that say where a worker is, as in `task_request` and `confirm_loan`.
-pub(crate) fn place(loan: &Value) -> Value {
+/// Extracts the epoch and loan id that identify a worker's assignment, as sent in `task_request` and `confirm_loan`.
+pub(crate) fn assignment_of(loan: &Value) -> Value {
     pick(loan, &["assignment_epoch", "loan_id"])
 }
 
@@ -52,7 +53,7 @@ pub(crate) fn accepted(epoch: u64) -> Value {
 }
 
 pub(crate) fn release(loan: &Value) -> Value {
-    with(&place(loan), json!({"reason": "load_normalized"}))
+    with(&assignment_of(loan), json!({"reason": "load_normalized"}))
 }
 
 /// The payload of `notify_worker_returned` after a worker's first loan.
@@ -60,14 +61,14 @@ pub(crate) fn returned(loan: &Value) -> Value {
     with(&pick(loan, &["loan_id", "loan_label", "worker"]), json!({"assignment_epoch": 2, "loan_state": "closed"}))
 }
 
-/// The right `task_result` for the payload of a `task_assignment`.
-pub(crate) fn solved(task: &Value) -> Value {
+/// Computes the correct `task_result` payload for a `task_assignment` payload.
+pub(crate) fn task_result(task: &Value) -> Value {
     let [start, end] = ["start", "end"].map(|key| task["parameters"][key].as_u64().unwrap());
     let result = json!({"status": "ok", "result": {"sum": (start..=end).sum::<u64>()}, "error_code": null});
     with(&pick(task, &["task_id", "task_label", "attempt_id", "assignment_epoch", "loan_id"]), result)
 }
 
-/// The payload of a line, which must have this type.
+/// Asserts that a line has the message type `kind`, and returns its payload.
 #[track_caller]
 pub(crate) fn payload(line: &str, kind: &str) -> Value {
     let mut message: Value = serde_json::from_str(line).unwrap();
@@ -75,8 +76,8 @@ pub(crate) fn payload(line: &str, kind: &str) -> Value {
     message["payload"].take()
 }
 
-/// Runs the cases at the same time, so that their waits overlap. A failure names its case.
-pub(crate) fn together<T: std::fmt::Debug + Send>(cases: impl IntoIterator<Item = T>, run: impl Fn(T) + Sync) {
+/// Runs the cases concurrently, each on a thread named after it so that failures can be attributed.
+pub(crate) fn run_concurrently<T: std::fmt::Debug + Send>(cases: impl IntoIterator<Item = T>, run: impl Fn(T) + Sync) {
     thread::scope(|scope| {
         for case in cases {
             thread::Builder::new().name(format!("case {case:?}")).spawn_scoped(scope, || run(case)).unwrap();
@@ -84,8 +85,8 @@ pub(crate) fn together<T: std::fmt::Debug + Send>(cases: impl IntoIterator<Item 
     });
 }
 
-/// The deadline starts anew with each job that ends.
-pub(crate) fn wait_done(master: &Master, jobs: u64) {
+/// Waits until `jobs` jobs are done. The deadline restarts whenever a job finishes.
+pub(crate) fn wait_done(master: &TestMaster, jobs: u64) {
     let mut done = 0;
     while done < jobs {
         done =
@@ -94,18 +95,18 @@ pub(crate) fn wait_done(master: &Master, jobs: u64) {
     assert_eq!(done, jobs);
 }
 
-pub(crate) fn wait_no_loans(master: &Master) {
+pub(crate) fn wait_no_loans(master: &TestMaster) {
     wait_until("all loans to end", || has(&master.ask(&json!({"TASK": "LOANS"})), &json!({"LENT": 0, "BORROWED": 0})));
 }
 
 /// The states of the loans on a master's disk. `side` is `lent` or `borrowed`.
-pub(crate) fn stored(master: &Master, side: &str) -> Vec<Value> {
+pub(crate) fn stored(master: &TestMaster, side: &str) -> Vec<Value> {
     let file: Value = serde_json::from_slice(&fs::read(master.state("course.json")).unwrap()).unwrap();
     file["book"][side].as_array().unwrap().iter().map(|record| record["state"].clone()).collect()
 }
 
 /// The identities and the manifest of a master, two workers and a collector. Ids depend only on the group's number.
-pub(crate) struct Team {
+pub(crate) struct CourseTeam {
     pub(crate) master: Value,
     pub(crate) workers: [Value; 2],
     pub(crate) collector: Value,
@@ -118,15 +119,15 @@ pub(crate) fn label(node: &Value) -> &str {
     node["node_label"].as_str().unwrap()
 }
 
-/// Groups 07, 08 and so on, which share a collector.
-pub(crate) fn teams<const N: usize>() -> [Team; N] {
+/// Creates `N` teams with group numbers from 07 upwards, which share one collector.
+pub(crate) fn teams<const N: usize>() -> [CourseTeam; N] {
     let collector = json!({"group_label": "grupo_00", "node_id": "c011ec70-0000-4000-8000-000000000001",
         "node_label": "grupo_00_collector_01", "node_role": "collector", "host": "127.0.0.1", "port": free_port()});
-    std::array::from_fn(|nth| Team::new(7 + nth, collector.clone()))
+    std::array::from_fn(|nth| CourseTeam::new(7 + nth, collector.clone()))
 }
 
-impl Team {
-    fn new(number: usize, collector: Value) -> Team {
+impl CourseTeam {
+    fn new(number: usize, collector: Value) -> CourseTeam {
         let group = format!("grupo_{number:02}");
         let port = free_port();
         let dir = tempfile::tempdir().unwrap();
@@ -142,80 +143,80 @@ impl Team {
             "telemetry_destination": entry(&collector)});
         let manifest = dir.path().join("manifest.json").display().to_string();
         fs::write(&manifest, content.to_string()).unwrap();
-        Team { master, workers, collector, port, manifest, dir }
+        CourseTeam { master, workers, collector, port, manifest, dir }
     }
 
     pub(crate) fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// Our program as this team's master, with the manifests of `others` and the thresholds of the course.
-    pub(crate) fn our_master(&self, others: &[&Team], options: &[&str]) -> Master {
+    /// Starts our program as this team's master, with the manifests of `others` and the course's load thresholds.
+    pub(crate) fn our_master(&self, others: &[&CourseTeam], options: &[&str]) -> TestMaster {
         let mut all = vec!["--name", label(&self.master), "--capacity", "10", "--release", "4", "--output", "none"];
         all.extend(others.iter().chain([&self]).flat_map(|team| ["--manifest", &team.manifest]));
         let options: Vec<String> = all.iter().chain(options).map(ToString::to_string).collect();
         let directory = tempfile::tempdir().unwrap();
-        let node = Master::run(self.port, directory.path(), &options);
-        // It listens before it has created its state.
+        let node = TestMaster::run(self.port, directory.path(), &options);
+        // The master listens before it has created its state, so wait for an answer.
         node.ask(r#"{"TASK":"HELLO"}"#);
-        Master { node, options, directory }
+        TestMaster { node, options, directory }
     }
 
-    /// Our program as a worker with the manifest. It finds its state again when it is started a second time.
-    pub(crate) fn our_worker(&self, nth: usize) -> Process {
+    /// Starts our program as a worker with the team's manifest. Its state persists across restarts.
+    pub(crate) fn our_worker(&self, nth: usize) -> TestProcess {
         self.start_worker(nth, ["--manifest", &self.manifest])
     }
 
-    /// The same without the manifest, so that it speaks the native protocol with our master.
-    pub(crate) fn native_worker(&self, nth: usize, work_ms: u32) -> Process {
+    /// Our program as a worker without the manifest, so that it speaks the native protocol with our master.
+    pub(crate) fn native_worker(&self, nth: usize, work_ms: u32) -> TestProcess {
         self.start_worker(nth, ["--work", &format!("{work_ms}ms")])
     }
 
-    fn start_worker(&self, nth: usize, option: [&str; 2]) -> Process {
+    fn start_worker(&self, nth: usize, option: [&str; 2]) -> TestProcess {
         let mut worker = command(["worker", "--master", &self.address(), "--name", label(&self.workers[nth])]);
-        Process::spawn(worker.args(option).args(["--slots", "1", "--data-dir"]).arg(self.dir.path()))
+        TestProcess::spawn(worker.args(option).args(["--slots", "1", "--data-dir"]).arg(self.dir.path()))
     }
 
-    /// `team.py` as this node, with short pauses and long timeouts, once it listens or has registered.
-    pub(crate) fn python(&self, node: &Value, others: &[&Team], work_ms: u32) -> Python {
+    /// Starts `team.py` as `node`, with short delays and long timeouts, and waits until it is listening or registered.
+    pub(crate) fn python(&self, node: &Value, others: &[&CourseTeam], work_ms: u32) -> PythonNode {
         let mut python = Command::new("/usr/bin/python3");
         python.args([concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/team.py"), label(node), &self.manifest]);
         python.args(others.iter().map(|team| &team.manifest));
         python.args(["--pace", "0.1", "--patience", "3", "--work-ms", &work_ms.to_string()]);
-        let python = Python(Process::spawn(&mut python));
+        let python = PythonNode(TestProcess::spawn(&mut python));
         python.wait(1, json!({"event": if node["node_role"] == "worker" { "registered" } else { "listening" }}));
         python
     }
 
     /// A connection from `node` to this team's master.
-    pub(crate) fn dial(&self, node: &Value) -> Link {
-        Link::new(Client::connect(self.port).unwrap(), node, &self.master)
+    pub(crate) fn connect(&self, node: &Value) -> ScriptedLink {
+        ScriptedLink::new(LineClient::connect(self.port).unwrap(), node, &self.master)
     }
 
     /// The payload of `register_worker`.
-    pub(crate) fn hello(&self, place: &Value) -> Value {
-        with(place, json!({"home_master": self.master}))
+    pub(crate) fn registration(&self, assignment: &Value) -> Value {
+        with(assignment, json!({"home_master": self.master}))
     }
 
-    /// A scripted worker that has registered with epoch 0.
-    pub(crate) fn enrol(&self, nth: usize) -> Link {
-        let mut worker = self.dial(&self.workers[nth]);
-        assert_eq!(worker.ask("register_worker", self.hello(&home(0)), "registration_ack"), accepted(0));
+    /// Connects a scripted worker, and registers it with epoch 0.
+    pub(crate) fn register_worker(&self, nth: usize) -> ScriptedLink {
+        let mut worker = self.connect(&self.workers[nth]);
+        assert_eq!(worker.ask("register_worker", self.registration(&home(0)), "registration_ack"), accepted(0));
         worker
     }
 
-    /// A scripted worker that has registered on this loan.
-    pub(crate) fn visit(&self, loan: &Value) -> Link {
-        let mut guest = self.dial(&loan["worker"]);
+    /// Connects a scripted worker, and registers it as borrowed under `loan`.
+    pub(crate) fn register_borrowed(&self, loan: &Value) -> ScriptedLink {
+        let mut guest = self.connect(&loan["worker"]);
         assert_eq!(guest.ask("register_temporary_worker", json!({"loan": loan}), "registration_ack"), accepted(1));
         guest
     }
 
     /// Submits this many new tasks, each for the sum from 1 to 1000.
     pub(crate) fn load(&self, tasks: usize) {
-        let mut client = self.dial(&with(&self.workers[0], json!({"node_id": Uuid::new_v4()})));
+        let mut client = self.connect(&with(&self.workers[0], json!({"node_id": Uuid::new_v4()})));
         let task = json!({"task_kind": "sum_range", "parameters": {"start": 1, "end": 1000}});
-        (0..tasks).for_each(|_| client.tell("task_submit", with(&task, json!({"task_id": Uuid::new_v4()}))));
+        (0..tasks).for_each(|_| client.send_message("task_submit", with(&task, json!({"task_id": Uuid::new_v4()}))));
         for _ in 0..tasks {
             assert_has(&client.expect("task_submit_ack"), json!({"accepted": true, "reason": "queued"}));
         }
@@ -227,35 +228,36 @@ impl Team {
     }
 
     /// Asks `lender` until it makes an offer, and returns the loan.
-    pub(crate) fn offer_from(&self, lender: &Team) -> Value {
-        let mut link = lender.dial(&self.master);
+    pub(crate) fn offer_from(&self, lender: &CourseTeam) -> Value {
+        let mut link = lender.connect(&self.master);
         wait_for("an offer", || link.try_ask("request_help", self.help())["payload"].get("loan").cloned())
     }
 
-    pub(crate) fn confirm(&self, lender: &Team, loan: &Value) {
-        let answer = lender.dial(&self.master).ask("confirm_loan", place(loan), "loan_committed");
+    pub(crate) fn confirm(&self, lender: &CourseTeam, loan: &Value) {
+        let answer = lender.connect(&self.master).ask("confirm_loan", assignment_of(loan), "loan_committed");
         assert_eq!(answer, json!({"loan": loan, "loan_state": "committed"}));
     }
 
-    pub(crate) fn state_at(&self, lender: &Team, loan: &Value) -> Value {
-        lender.dial(&self.master).ask("get_loan_status", pick(loan, &["loan_id"]), "loan_status")["loan_state"].take()
+    pub(crate) fn state_at(&self, lender: &CourseTeam, loan: &Value) -> Value {
+        lender.connect(&self.master).ask("get_loan_status", pick(loan, &["loan_id"]), "loan_status")["loan_state"]
+            .take()
     }
 
-    /// A first loan of this team's first worker.
-    pub(crate) fn loan_to(&self, borrower: &Team) -> Value {
+    /// Builds the record of the first loan of this team's first worker.
+    pub(crate) fn loan_to(&self, borrower: &CourseTeam) -> Value {
         json!({"loan_id": Uuid::new_v4(), "loan_label": format!("{}_loan_000001", label(&self.master)),
             "worker": self.workers[0], "home_master": self.master, "target_master": borrower.master, "assignment_epoch": 1})
     }
 }
 
 /// A running `team.py`.
-pub(crate) struct Python(Process);
+pub(crate) struct PythonNode(TestProcess);
 
-impl Python {
-    /// Its events so far that contain `part`.
+impl PythonNode {
+    /// The program's events so far that contain `part`.
     pub(crate) fn events(&self, part: &Value) -> Vec<Value> {
         let mut lines = self.0.stdout.lines();
-        // Parsing every line at every poll would take the CPU from the nodes.
+        // Filter by substring first, because parsing every line on every poll would starve the nodes of CPU.
         for word in part.as_object().unwrap().values().filter_map(Value::as_str) {
             lines.retain(|line| line.contains(word));
         }
@@ -267,27 +269,33 @@ impl Python {
         wait_for(&format!("{nth} times {part}"), || self.events(&part).into_iter().nth(nth - 1))
     }
 
-    /// It has not refused or ignored any message, and none of its own was refused.
+    /// Asserts that the program has not refused or ignored any message, and that none of its own was refused.
     pub(crate) fn assert_no_complaints(&self) {
         let complaints = ["violation", "ignored", "protocol_error"].map(|name| self.events(&json!({"event": name})));
         assert_eq!((complaints.concat(), self.0.stderr.text()), (vec![], String::new()));
     }
 }
 
-/// The scripted end of a connection.
-pub(crate) struct Link {
-    pub(crate) client: Client,
+/// A connection on which the test acts as a 2026/2 node.
+pub(crate) struct ScriptedLink {
+    pub(crate) client: LineClient,
     source: Value,
     destination: Value,
-    /// Lines that came while the script waited for another one.
+    /// Lines that arrived while the test was waiting for a different message.
     unread: Vec<String>,
-    /// The message that the script has read last.
+    /// The most recently read message.
     pub(crate) last: Value,
 }
 
-impl Link {
-    fn new(client: Client, source: &Value, destination: &Value) -> Link {
-        Link { client, source: identity(source), destination: identity(destination), unread: vec![], last: json!({}) }
+impl ScriptedLink {
+    fn new(client: LineClient, source: &Value, destination: &Value) -> ScriptedLink {
+        ScriptedLink {
+            client,
+            source: identity(source),
+            destination: identity(destination),
+            unread: vec![],
+            last: json!({}),
+        }
     }
 
     pub(crate) fn message(&self, kind: &str, payload: Value) -> Value {
@@ -295,17 +303,17 @@ impl Link {
             "timestamp_ms": 1_790_000_000_000_u64, "source": self.source, "destination": self.destination, "payload": payload})
     }
 
-    /// A message with the `request_id` of the last one that was read.
+    /// Builds a message with the same `request_id` as the most recently read one.
     pub(crate) fn follow_up(&self, kind: &str, payload: Value) -> Value {
         with(&self.message(kind, payload), pick(&self.last, &["request_id"]))
     }
 
-    /// The other end may have been killed. The next read shows that.
+    /// Sends a message. Errors are ignored: the peer may have been killed, which the next read shows.
     pub(crate) fn send(&mut self, message: &Value) {
         let _ = self.client.send(format!("{message}\n").as_bytes());
     }
 
-    pub(crate) fn tell(&mut self, kind: &str, payload: Value) {
+    pub(crate) fn send_message(&mut self, kind: &str, payload: Value) {
         self.send(&self.message(kind, payload));
     }
 
@@ -313,14 +321,14 @@ impl Link {
         self.send(&self.follow_up(kind, payload));
     }
 
-    /// Takes the first line that contains `part`.
+    /// Waits for the first message that has all fields of `part`, and consumes it.
     fn find(&mut self, part: &Value) -> String {
         let started = Instant::now();
         let mut nth = 0;
         loop {
             if nth == self.unread.len() {
                 match self.client.line_within(DEADLINE.saturating_sub(started.elapsed())) {
-                    Line::Text(line) => self.unread.push(line),
+                    LineRead::Text(line) => self.unread.push(line),
                     other => panic!("expected {part}, got {other:?} after {:?}", self.unread),
                 }
             }
@@ -348,7 +356,7 @@ impl Link {
         &self.last
     }
 
-    /// The payload of the answer, which must have the type `expected`.
+    /// Sends a request, asserts that the answer has the type `expected`, and returns its payload.
     #[track_caller]
     pub(crate) fn ask(&mut self, kind: &str, content: Value, expected: &str) -> Value {
         payload(&self.exchange(&self.message(kind, content)), expected)
@@ -359,8 +367,8 @@ impl Link {
         self.ask(kind, payload, "protocol_error")["error_code"].take()
     }
 
-    /// Whether a message of this type has come that the script has not read.
-    pub(crate) fn has_got(&mut self, kind: &str) -> bool {
+    /// Whether an unread message of this type has arrived.
+    pub(crate) fn has_received(&mut self, kind: &str) -> bool {
         self.is_open();
         self.unread.iter().any(|line| line.contains(kind))
     }
@@ -368,72 +376,75 @@ impl Link {
     fn is_open(&mut self) -> bool {
         loop {
             match self.client.line_within(Duration::from_millis(5)) {
-                Line::Text(line) => self.unread.push(line),
-                other => return other == Line::Nothing,
+                LineRead::Text(line) => self.unread.push(line),
+                other => return other == LineRead::TimedOut,
             }
         }
     }
 
-    /// As a worker: asks until it gets a task.
-    pub(crate) fn take_task(&mut self, place: &Value) -> Value {
-        wait_until("a task", || self.try_ask("task_request", place.clone())["type"] != "no_task");
+    /// Acting as a worker, requests work until a task is assigned.
+    pub(crate) fn take_task(&mut self, assignment: &Value) -> Value {
+        wait_until("a task", || self.try_ask("task_request", assignment.clone())["type"] != "no_task");
         let task = payload(&self.last.to_string(), "task_assignment");
-        assert_has(&task, place.clone());
+        assert_has(&task, assignment.clone());
         task
     }
 
-    /// As a worker: does this many tasks.
-    pub(crate) fn work(&mut self, place: &Value, tasks: usize) {
+    /// Acting as a worker, completes `tasks` tasks.
+    pub(crate) fn work(&mut self, assignment: &Value, tasks: usize) {
         for _ in 0..tasks {
-            let task = self.take_task(place);
-            let ack = self.exchange(&self.follow_up("task_result", solved(&task)));
+            let task = self.take_task(assignment);
+            let ack = self.exchange(&self.follow_up("task_result", task_result(&task)));
             assert_has(&payload(&ack, "task_ack"), json!({"accepted": true, "reason": "completed"}));
         }
     }
 
-    /// As a master: gives the worker a task and checks its result. Returns the `task_ack`, which is not sent yet.
-    pub(crate) fn assign(&mut self, place: &Value) -> Value {
-        assert_eq!(self.expect("task_request"), *place);
+    /// Acting as a master, assigns a task and checks its result. Returns the `task_ack` without sending it.
+    pub(crate) fn assign(&mut self, assignment: &Value) -> Value {
+        assert_eq!(self.expect("task_request"), *assignment);
         let task = json!({"task_id": "t", "task_label": "task-0001", "attempt_id": format!("attempt-{}", Uuid::new_v4()),
             "task_kind": "sum_range", "parameters": {"start": 5, "end": 10_000}});
-        let task = with(place, task);
+        let task = with(assignment, task);
         assert_eq!(
             payload(&self.exchange(&self.follow_up("task_assignment", task.clone())), "task_result"),
-            solved(&task)
+            task_result(&task)
         );
         let verdict = json!({"accepted": true, "reason": "completed"});
         self.follow_up("task_ack", with(&pick(&task, &["task_id", "attempt_id"]), verdict))
     }
 }
 
-/// The port of a scripted master. It answers `get_loan_status` by itself and ignores other generations. A connection
-/// with any other request waits until the script takes it.
-pub(crate) struct Desk {
-    inbox: Arc<Mutex<Inbox>>,
-    _server: Server,
+/// A fake master driven by the test. It answers `get_loan_status` automatically and ignores other protocol generations.
+/// Connections with any other request are queued for the test.
+pub(crate) struct ScriptedMaster {
+    inbox: Arc<Mutex<ScriptedInbox>>,
+    _server: TestServer,
 }
 
 #[derive(Default)]
-struct Inbox {
-    calls: Vec<Link>,
-    /// The `loan_status` of the one loan that it knows, and how often that was sent.
+struct ScriptedInbox {
+    pending: Vec<ScriptedLink>,
+    /// The `loan_status` of the only loan that the master knows, and how often it was sent.
     status: Value,
     queries: usize,
 }
 
-impl Desk {
-    pub(crate) fn open(team: &Team) -> Desk {
+impl ScriptedMaster {
+    pub(crate) fn open(team: &CourseTeam) -> ScriptedMaster {
         let inbox = Arc::default();
         let shared = Arc::clone(&inbox);
         let master = team.master.clone();
         let serve = move |stream: &TcpStream, _| {
-            Desk::receive(Link::new(Client::on(stream.try_clone().unwrap()), &master, &Value::Null), &shared);
+            ScriptedMaster::receive(
+                ScriptedLink::new(LineClient::on(stream.try_clone().unwrap()), &master, &Value::Null),
+                &shared,
+            );
         };
-        Desk { inbox, _server: Server::on(team.port, Arc::new(serve)) }
+        ScriptedMaster { inbox, _server: TestServer::on(team.port, Arc::new(serve)) }
     }
 
-    fn receive(mut link: Link, inbox: &Mutex<Inbox>) {
-        while let Line::Text(line) = link.client.line_within(DEADLINE) {
+    fn receive(mut link: ScriptedLink, inbox: &Mutex<ScriptedInbox>) {
+        while let LineRead::Text(line) = link.client.line_within(DEADLINE) {
             link.last = serde_json::from_str(&line).unwrap();
             link.destination = link.last["source"].clone();
             let mut inbox = inbox.lock().unwrap();
@@ -446,7 +457,7 @@ impl Desk {
                 Some("get_loan_status") => {
                     link.answer("loan_status", json!({"loan_id": loan_id, "loan_state": "unknown", "loan": null}));
                 }
-                Some(_) => return inbox.calls.push(link),
+                Some(_) => return inbox.pending.push(link),
                 None => {}
             }
         }
@@ -456,21 +467,21 @@ impl Desk {
         self.inbox.lock().unwrap().status = json!({"loan_id": loan["loan_id"], "loan_state": state, "loan": loan});
     }
 
-    /// How often it was asked about its loan.
+    /// How often the master was asked for the status of its loan.
     pub(crate) fn queries(&self) -> usize {
         self.inbox.lock().unwrap().queries
     }
 
-    /// A connection with a request of this type, if its caller is still there.
-    pub(crate) fn poll(&self, kind: &str) -> Option<Link> {
-        let calls = &mut self.inbox.lock().unwrap().calls;
-        let nth = calls.iter_mut().position(|link| link.last["type"] == kind && link.is_open())?;
-        Some(calls.remove(nth))
+    /// Takes a queued connection with a request of this type, if it is still open.
+    pub(crate) fn poll(&self, kind: &str) -> Option<ScriptedLink> {
+        let pending = &mut self.inbox.lock().unwrap().pending;
+        let nth = pending.iter_mut().position(|link| link.last["type"] == kind && link.is_open())?;
+        Some(pending.remove(nth))
     }
 
     /// Waits for a request of this type, which must have exactly this payload.
     #[track_caller]
-    pub(crate) fn take(&self, kind: &str, payload: Value) -> Link {
+    pub(crate) fn take(&self, kind: &str, payload: Value) -> ScriptedLink {
         let link = wait_for(kind, || self.poll(kind));
         assert_eq!(link.last["payload"], payload);
         link
@@ -483,15 +494,15 @@ impl Desk {
         call.answer("response_accepted", json!({"loan": loan, "reservation_timeout_ms": 15_000}));
     }
 
-    /// Steps 1 to 4 of a loan, as the lender.
+    /// Acting as the lender, offers and commits a loan (steps 1 to 4).
     pub(crate) fn grant(&self, loan: &Value) {
         self.offer(loan);
-        let mut call = self.take("confirm_loan", place(loan));
+        let mut call = self.take("confirm_loan", assignment_of(loan));
         self.set_state(loan, "committed");
         call.answer("loan_committed", json!({"loan": loan, "loan_state": "committed"}));
     }
 
-    /// Steps 10 and 11 of a loan, as the borrower.
+    /// Acting as the borrower, acknowledges the worker's return (steps 10 and 11).
     pub(crate) fn acknowledge_return(&self, loan: &Value) {
         let mut call = self.take("notify_worker_returned", returned(loan));
         call.answer("return_ack", pick(&returned(loan), &["loan_id", "loan_state"]));

@@ -1,4 +1,4 @@
-//! The dialects of docs/protocol/variants.md. Their long timeouts are tested on virtual time.
+//! Tests the dialects described in docs/protocol/variants.md. Their long timeouts are tested with a virtual clock.
 
 use std::sync::Mutex;
 
@@ -8,12 +8,12 @@ use mutirao::wire::{Role, ServerId, decode, encode};
 use serde_json::{Value, json};
 
 use crate::support::fake_peer::FakePeer;
-use crate::support::farm::{Master, worker_command};
+use crate::support::farm::{TestMaster, worker_command};
 use crate::support::ports::free_port;
-use crate::support::process::Process;
+use crate::support::process::TestProcess;
 use crate::support::server::ManualServer;
-use crate::support::site::{Site, says};
-use crate::support::student::{Student, one_shot};
+use crate::support::site::{SecuredDir, wait_for_stderr};
+use crate::support::student::{StudentConn, one_shot};
 use crate::support::{NodeProcess, pattern, wait_until};
 
 fn envelope(kind: &str, payload: Value) -> Value {
@@ -29,7 +29,7 @@ fn beat(worker: &str) -> Value {
     envelope("heartbeat", json!({"worker_id": worker, "seq": 1}))
 }
 
-/// What a master of version 1.0 answers.
+/// The answer of a version 1.0 master to this line.
 fn answer(line: &Value) -> Value {
     match line["type"].as_str() {
         Some("register_worker") => envelope("registration_ack", json!({"status": "registered"})),
@@ -50,19 +50,19 @@ fn official(kind: &str, payload: Value) -> Value {
     json!({"type": kind, "request_id": "r", "payload": payload})
 }
 
-fn ask_for_help(master: &Master, address: &str) -> Value {
+fn ask_for_help(master: &TestMaster, address: &str) -> Value {
     let need =
         json!({"master_id": "O", "current_load": 150, "capacity": 100, "workers_needed": 1, "master_address": address});
     master.ask(&official("request_help", need))["type"].take()
 }
 
-fn worker_of(master: &FakePeer) -> Process {
-    Process::spawn(&mut worker_command(&master.address(), "ours", &["--interval", "0.2"]))
+fn worker_of(master: &FakePeer) -> TestProcess {
+    TestProcess::spawn(&mut worker_command(&master.address(), "ours", &["--interval", "0.2"]))
 }
 
 #[test]
 fn a_master_gives_every_status_and_error_of_version_1() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let mut first = master.node.client();
     let changed = |key: &str, value: Value| {
         let mut line = beat("a");
@@ -97,9 +97,9 @@ fn a_master_gives_every_status_and_error_of_version_1() {
 
 #[test]
 fn a_master_of_version_1_is_a_living_peer_and_gets_our_worker_on_each_connection() {
-    let master = FakePeer::start(free_port(), "s", false, |talk| {
-        while let Some(line) = talk.hear_all().filter(|line| line["type"] != "heartbeat") {
-            talk.say(&answer(&line));
+    let master = FakePeer::start(free_port(), "s", false, |conn| {
+        while let Some(line) = conn.receive_any().filter(|line| line["type"] != "heartbeat") {
+            conn.send_json(&answer(&line));
         }
     });
     let _worker = worker_of(&master);
@@ -112,8 +112,8 @@ fn a_master_of_version_1_is_a_living_peer_and_gets_our_worker_on_each_connection
     assert!(peer.nodes().iter().any(|node| node["NAME"] == "theirs"));
 }
 
-/// A node on virtual time with one link. Returns the milliseconds at which it sends lines there, and at which it closes
-/// the link.
+/// Runs a node with one link on a virtual clock. Returns the times, in milliseconds, at which it sends messages and
+/// closes the link.
 fn timeline(config: Config, lines: &[(u64, Value)]) -> (Vec<u64>, u64) {
     let identity = Identity { server_id: ServerId::new("own").unwrap(), name: "own".to_owned() };
     let mut node = Node::new(config, identity, 1, Time::ZERO).unwrap();
@@ -154,7 +154,7 @@ fn the_times_of_version_1_are_kept() {
 
 #[test]
 fn lines_of_the_variants_survive_encoding_and_need_permission() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let node = site.node("--secret-file secret");
     let login = json!({"TASK": "HELLO", "TOKEN": site.token("token", "--role worker")});
     for line in
@@ -167,7 +167,7 @@ fn lines_of_the_variants_survive_encoding_and_need_permission() {
         // Heartbeats are always answered.
         assert_eq!(one_shot(node.port, &line)["RESPONSE"], if line == poll() { "ALIVE" } else { "ERROR" });
     }
-    let mut worker = Student::connect(node.port);
+    let mut worker = StudentConn::connect(node.port);
     worker.ask(&login);
     assert_eq!(worker.ask(&register("a"))["payload"]["status"], "registered");
     assert_eq!(worker.ask(&poll())["HAS_TASK"], false);
@@ -175,8 +175,8 @@ fn lines_of_the_variants_survive_encoding_and_need_permission() {
 
 #[test]
 fn a_worker_that_asks_by_heartbeats_gets_each_job_once_and_is_not_lent() {
-    let master = Master::start(&["--keep", "0"]);
-    let [mut worker, mut registered] = [master.node.port; 2].map(Student::connect);
+    let master = TestMaster::start(&["--keep", "0"]);
+    let [mut worker, mut registered] = [master.node.port; 2].map(StudentConn::connect);
     registered.ask(&register("a"));
     let id = master.ask(&json!({"TASK": "HELLO"}))["SERVER_ID"].take();
     let ack = |task| {
@@ -189,7 +189,7 @@ fn a_worker_that_asks_by_heartbeats_gets_each_job_once_and_is_not_lent() {
     for user in ["ana", "bia"] {
         let job = master.submit("query", json!({"USER": user}));
         assert_eq!([worker.ask(&poll()), worker.ask(&poll())], [ack(Some(user)), ack(None)]);
-        worker.say(&json!({"WORKER_ID": "T", "TASK": "RESULT", "RESULT": user}));
+        worker.send_json(&json!({"WORKER_ID": "T", "TASK": "RESULT", "RESULT": user}));
         assert_eq!(master.result(&job)["RESULT"], user);
     }
     assert_eq!(master.ask(&json!({"SERVER_UUID": "M", "WORKER_ID": "T", "TASK": "HEARTBEAT"}))["TASK"], "HEARTBEAT");
@@ -199,10 +199,10 @@ fn a_worker_that_asks_by_heartbeats_gets_each_job_once_and_is_not_lent() {
 fn tasks_in_the_answers_to_heartbeats_are_run_by_a_worker_and_avoided_by_a_peer() {
     for closes in [false, true] {
         let tasks = Mutex::new(vec!["ana", "bia", ""]);
-        let master = FakePeer::start(free_port(), "t", false, move |talk| {
-            while let Some(line) = talk.hear_all() {
+        let master = FakePeer::start(free_port(), "t", false, move |conn| {
+            while let Some(line) = conn.receive_any() {
                 if line["TASK"] == "HEARTBEAT" {
-                    talk.say(&ack(tasks.lock().unwrap().pop()));
+                    conn.send_json(&ack(tasks.lock().unwrap().pop()));
                 }
                 if closes && line["TASK"].is_string() {
                     return;
@@ -215,7 +215,7 @@ fn tasks_in_the_answers_to_heartbeats_are_run_by_a_worker_and_avoided_by_a_peer(
         assert_eq!(master.count(|line| line["TASK"] == "RESULT"), 3);
         assert_eq!(master.count(|line| line["RESULT"]["ERROR"].is_string()), 1);
         let peer = NodeProcess::start(&["--peer", &master.address()]);
-        says(&peer.process, "it gets no more heartbeats");
+        wait_for_stderr(&peer.process, "it gets no more heartbeats");
         peer.wait_status(&master.address(), "ALIVE");
     }
 }
@@ -223,8 +223,8 @@ fn tasks_in_the_answers_to_heartbeats_are_run_by_a_worker_and_avoided_by_a_peer(
 #[test]
 fn a_worker_with_one_connection_for_each_cycle_gets_its_orders_in_answer_to_alive() {
     let other = FakePeer::master("O", |_, _| {});
-    let master = Master::start(&["--keep", "0"]);
-    // Returns once the master has seen the end of the connection.
+    let master = TestMaster::start(&["--keep", "0"]);
+    // This closure returns only after the master has noticed the disconnect.
     let cycle = |line: Value| {
         let mut client = master.node.client();
         let answer = client.ask(&line.to_string());
@@ -253,9 +253,9 @@ fn our_worker_follows_orders_that_answer_alive_and_end_the_connection() {
     let away = free_port();
     let master = |port, kind, key: &str, other| {
         let order = Mutex::new(Some(official(kind, json!({key: format!("127.0.0.1:{other}")}))));
-        FakePeer::start(port, "O", true, move |talk| {
-            if talk.hear().is_some_and(|line| line["WORKER"] == "ALIVE") {
-                talk.say(&order.lock().unwrap().take().unwrap_or(json!({"TASK": "NO_TASK"})));
+        FakePeer::start(port, "O", true, move |conn| {
+            if conn.receive().is_some_and(|line| line["WORKER"] == "ALIVE") {
+                conn.send_json(&order.lock().unwrap().take().unwrap_or(json!({"TASK": "NO_TASK"})));
             }
         })
     };
@@ -268,11 +268,11 @@ fn our_worker_follows_orders_that_answer_alive_and_end_the_connection() {
 }
 
 #[test]
-fn a_report_is_posted_under_the_chosen_name_and_a_refusal_is_told() {
-    let site = Site::new();
+fn a_report_is_posted_under_the_chosen_name_and_a_refusal_is_logged() {
+    let site = SecuredDir::new();
     let (supervisor, port) = crate::protocol::sprints::supervisor::supervisor(&site, "");
     let master = site.node(&format!("--supervisor http://127.0.0.1:{port} --supervisor-name farm_7"));
-    says(&supervisor, "farm_7 reports from 127.0.0.1");
+    wait_for_stderr(&supervisor, "farm_7 reports from 127.0.0.1");
     wait_until("the answer", || master.ask(r#"{"TASK":"HELLO"}"#)["SUPERVISOR_REACHED"] == true);
 
     let server = ManualServer::start();
@@ -281,6 +281,6 @@ fn a_report_is_posted_under_the_chosen_name_and_a_refusal_is_told() {
     assert_eq!(wire.message().line, "POST /api/report HTTP/1.1");
     wire.send("HTTP/1.0 404 Not Found\r\n\r\n");
     drop(wire);
-    says(&master.process, "POST /api/report with the status 404");
+    wait_for_stderr(&master.process, "POST /api/report with the status 404");
     site.fails("--supervisor-name farm_7", 2, "needs --supervisor");
 }

@@ -1,4 +1,4 @@
-//! Our master and workers of other teams whose habits the course's documents do not foresee.
+//! Tests our master with third-party workers that have quirks not covered by the course's documents.
 
 use std::time::Duration;
 
@@ -6,17 +6,17 @@ use serde_json::{Value, json};
 
 use super::loans::lender;
 use super::{alive, status, submit};
-use crate::support::fake_peer::{FakePeer, Talk};
-use crate::support::farm::Master;
+use crate::support::fake_peer::{FakePeer, PeerConn};
+use crate::support::farm::TestMaster;
 use crate::support::ports::free_port;
 use crate::support::process::{command, succeeds};
-use crate::support::student::{Heard, Student, one_shot};
+use crate::support::student::{StudentConn, StudentRead, one_shot};
 use crate::support::timeouts::EXPIRING;
 use crate::support::wait::sleep;
 use crate::support::{wait_for, wait_until, watch};
 
-/// A master that needs a worker.
-fn needs_one(master: &Master) {
+/// Asks the master for one worker, as another master would. It must accept.
+fn request_one_worker(master: &TestMaster) {
     let request = json!({"type": "request_help", "request_id": "r1", "payload": {
         "master_id": "A", "master_address": "127.0.0.1:9999", "current_load": 9, "capacity": 1, "workers_needed": 1,
     }});
@@ -24,14 +24,14 @@ fn needs_one(master: &Master) {
     assert_eq!(answer["type"], "response_accepted", "{answer}");
 }
 
-fn loans(master: &Master) -> Value {
+fn loans(master: &TestMaster) -> Value {
     master.ask(&json!({"TASK": "LOANS"}))
 }
 
 #[test]
 fn the_list_of_members_names_a_borrower_of_the_classroom_by_its_id() {
     let borrower = FakePeer::master("Master_A", |_, _| ());
-    let master = Master::start(&["--keep", "0", "--peer", &borrower.address()]);
+    let master = TestMaster::start(&["--keep", "0", "--peer", &borrower.address()]);
     master.node.wait_status(&borrower.address(), "ALIVE");
     one_shot(master.node.port, &alive("W"));
     let payload = json!({"master_id": "Master_A", "master_address": borrower.address(), "current_load": 9});
@@ -43,48 +43,48 @@ fn the_list_of_members_names_a_borrower_of_the_classroom_by_its_id() {
 
 #[test]
 fn a_worker_that_answers_every_unknown_line_with_nok_is_sent_tasks_alone_and_none_is_charged_for_it() {
-    let master = Master::start(&["--retry-pause", "0.1", "--keep", "0"]);
-    let mut student = Student::connect(master.node.port);
+    let master = TestMaster::start(&["--retry-pause", "0.1", "--keep", "0"]);
+    let mut student = StudentConn::connect(master.node.port);
     let objection = json!({"WORKER": "W", "TASK": "QUERY", "STATUS": "NOK", "ERROR": "User not found"});
     assert_eq!(student.ask(&alive("W"))["TASK"], "NO_TASK");
-    student.say(&objection);
+    student.send_json(&objection);
     assert_eq!(
-        student.hear_within(Duration::from_millis(500)),
-        Heard::Nothing,
+        student.receive_within(Duration::from_millis(500)),
+        StudentRead::TimedOut,
         "an ACK would be answered with NOK, too"
     );
     let jobs: Vec<String> = (0..3).map(|nth| submit(&master, Value::from(format!("user-{nth}")))).collect();
     for _ in &jobs {
-        let line = student.hear();
+        let line = student.receive();
         assert_eq!(line["TASK"], "QUERY", "{line}");
-        student.say(&status("OK", "W"));
+        student.send_json(&status("OK", "W"));
     }
     for job in &jobs {
         let result = master.result(job);
         assert_eq!((&result["STATUS"], &result["ATTEMPT"]), (&json!("OK"), &json!(1)), "{result}");
     }
-    assert_eq!(student.hear_within(Duration::from_millis(500)), Heard::Nothing);
-    // It may understand an order to go even so.
+    assert_eq!(student.receive_within(Duration::from_millis(500)), StudentRead::TimedOut);
+    // The worker may still understand a redirect.
     let request = json!({"TASK": "WORKER_REQUEST", "REQUESTOR_INFO": {"ip": "127.0.0.1", "port": 9999}});
     assert_eq!(one_shot(master.node.port, &request)["RESPONSE"], "AVAILABLE");
-    assert_eq!(student.hear()["TASK"], "REDIRECT");
+    assert_eq!(student.receive()["TASK"], "REDIRECT");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn an_order_that_was_pushed_to_a_worker_that_did_not_read_on_is_repeated_when_it_asks_again() {
+fn an_unread_pushed_command_is_repeated_when_the_worker_asks_again() {
     let master = lender(&[], &[]);
-    // It asks once a connection, and sleeps before it closes it.
-    let mut sleeper = Student::connect(master.node.port);
+    // This worker asks once per connection, and sleeps before closing it.
+    let mut sleeper = StudentConn::connect(master.node.port);
     assert_eq!(sleeper.ask(&alive("W"))["TASK"], "NO_TASK");
-    needs_one(&master);
+    request_one_worker(&master);
     wait_until("the order to be pushed", || master.worker("W").is_none());
     sleeper.wait_unread();
     sleeper.close();
     let order = one_shot(master.node.port, &alive("W"));
     assert_eq!(order["payload"]["new_master_address"], "127.0.0.1:9999", "{order}");
     wait_until("the loan to go on", || loans(&master)["LOANS"][0]["STATUS"] == "ACTIVE");
-    // This one it has read: when it asks once more, it is back.
+    // The worker has read this redirect, so when it asks again, it counts as having returned.
     assert_eq!(one_shot(master.node.port, &alive("W"))["TASK"], "NO_TASK");
     assert_eq!(loans(&master)["LOCAL"], 1);
 }
@@ -96,18 +96,18 @@ fn the_job_of_a_worker_that_closes_its_connection_and_does_not_report_goes_to_an
         "worker_id": "W", "original_master_address": "127.0.0.1:9998", "worker_host": "127.0.0.1", "worker_port": 9997,
     }});
     for first in [alive("W"), registers] {
-        let master = Master::start(&EXPIRING);
+        let master = TestMaster::start(&EXPIRING);
         let job = submit(&master, json!("user-1"));
         assert_eq!(one_shot(master.node.port, &first)["TASK"], "QUERY");
-        // Many programs report on another connection: it has some time for that.
-        let mut other = Student::connect(master.node.port);
+        // Many programs report on another connection, so the worker gets some time to do that.
+        let mut other = StudentConn::connect(master.node.port);
         watch(Duration::from_secs(3), || {
             assert_eq!(other.ask(&alive("V"))["TASK"], "NO_TASK");
             sleep(Duration::from_millis(500));
         });
         let query = wait_for("the job", || Some(other.ask(&alive("V"))).filter(|line| line["TASK"] == "QUERY"));
         assert_eq!(query["USER"], "user-1");
-        // If the first one reports after all, its result counts.
+        // A late result from the first worker is still accepted.
         assert_eq!(one_shot(master.node.port, &status("OK", "W"))["STATUS"], "ACK");
         assert_eq!(master.result(&job)["STATUS"], "OK");
     }
@@ -115,27 +115,27 @@ fn the_job_of_a_worker_that_closes_its_connection_and_does_not_report_goes_to_an
 
 #[test]
 #[ignore = "slow: takes 10 s or more"]
-fn a_worker_that_says_in_a_heartbeat_where_it_listens_is_told_to_go_there_and_need_not_acknowledge_it() {
-    for said in [
+fn a_worker_gets_its_redirect_at_the_address_in_its_heartbeat_and_need_not_acknowledge_it() {
+    for output in [
         json!({"TASK": "HEARTBEAT", "WORKER_UUID": "W", "WORKER_HOST": "127.0.0.1"}),
         json!({"task": "heartbeat", "worker_uuid": "W", "worker_host": "127.0.0.1"}),
         json!({"WORKER": "ALIVE", "WORKER_UUID": "W"}),
     ] {
-        // It reads its order, closes the connection, and goes.
-        let listener = FakePeer::start(free_port(), "W", false, |talk: &mut Talk| drop(talk.hear()));
+        // The worker reads its redirect, closes the connection, and leaves.
+        let listener = FakePeer::start(free_port(), "W", false, |conn: &mut PeerConn| drop(conn.receive()));
         let master = lender(&[], &[]);
-        let mut said = said;
-        let key = if said["task"].is_null() { "WORKER_PORT" } else { "worker_port" };
-        said[key] = json!(listener.port);
-        one_shot(master.node.port, &said);
+        let mut output = output;
+        let key = if output["task"].is_null() { "WORKER_PORT" } else { "worker_port" };
+        output[key] = json!(listener.port);
+        one_shot(master.node.port, &output);
         one_shot(master.node.port, &alive("W"));
-        needs_one(&master);
+        request_one_worker(&master);
         listener.wait_count("command_redirect", 1, |line| line["type"] == "command_redirect");
         wait_until("it to have left", || loans(&master)["LOANS"][0]["STATUS"] == "ACTIVE");
-        if said["WORKER"].is_null() {
+        if output["WORKER"].is_null() {
             continue;
         }
-        // Longer than a worker has to show itself where it was sent.
+        // Wait longer than the time that a worker has to arrive at its borrower.
         watch(Duration::from_secs(11), || assert_eq!(loans(&master)["LENT"], 1));
         assert_eq!(listener.lines().len(), 1, "{:?}", listener.lines());
     }

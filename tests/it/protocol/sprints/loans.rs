@@ -1,4 +1,5 @@
-//! Sprint 3: loans with masters and workers of other teams, the cases S3-CT01 to S3-CT09 by their names.
+//! Tests sprint 3: loans with third-party masters and workers. The tests are named after the course's cases S3-CT01 to
+//! S3-CT09.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -7,16 +8,16 @@ use serde_json::{Value, json};
 
 use super::{alive, status, submit, wait_log};
 use crate::support::fake_peer::FakePeer;
-use crate::support::farm::Master;
+use crate::support::farm::TestMaster;
 use crate::support::ports::free_port;
-use crate::support::student::{Student, one_shot};
-use crate::support::{Client, wait_for, wait_until};
+use crate::support::student::{StudentConn, one_shot};
+use crate::support::{LineClient, wait_for, wait_until};
 
-/// Saturated above one job, at once; quick to see who is there.
+/// Options of a master that is saturated as soon as it has more than one job, and detects peers quickly.
 pub(super) const BUSY: [&str; 10] =
     ["--capacity", "1", "--release", "1", "--hold", "0", "--cooldown", "0", "--interval", "0.2"];
 
-/// The official request for two workers, with the address that most add.
+/// The official `request_help`, with the address that most teams add.
 fn request_help(id: &str, port: u16, needed: u64) -> Value {
     json!({"type": "request_help", "request_id": id, "payload": {
         "master_id": "Master_A", "current_load": 150, "capacity": 100, "workers_needed": needed,
@@ -24,18 +25,18 @@ fn request_help(id: &str, port: u16, needed: u64) -> Value {
     }})
 }
 
-/// A master of ours that lends all that it has, with so many foreign workers that asked once. They count as
+/// Starts our master so that it lends all its workers. These third-party workers ask it for work once, and so count as
 /// present for one `--timeout`.
-pub(super) fn lender(workers: &[&str], options: &[&str]) -> Master {
-    let master = Master::start(&[&["--keep", "0", "--interval", "0.2"], options].concat());
+pub(super) fn lender(workers: &[&str], options: &[&str]) -> TestMaster {
+    let master = TestMaster::start(&[&["--keep", "0", "--interval", "0.2"], options].concat());
     for worker in workers {
         assert_eq!(one_shot(master.node.port, &alive(worker))["TASK"], "NO_TASK");
     }
     master
 }
 
-/// What a master answers to the next ALIVE, once that is an order to go.
-pub(super) fn order_to(master: &Master, worker: &Value) -> Value {
+/// Repeats a worker's ALIVE until the master answers with a command to move, and returns that command.
+pub(super) fn wait_for_move(master: &TestMaster, worker: &Value) -> Value {
     wait_for("an order to go", || {
         let answer = one_shot(master.node.port, worker);
         (answer["TASK"] != "NO_TASK" && answer["TASK"] != "QUERY").then_some(answer)
@@ -54,7 +55,7 @@ fn s3_ct01_two_idle_workers_are_offered_and_each_is_redirected() {
     assert_eq!(ids.len(), 2, "{answer}");
     for worker in ["B1", "B2"] {
         assert!(ids.contains(&worker));
-        let order = order_to(&master, &alive(worker));
+        let order = wait_for_move(&master, &alive(worker));
         assert_eq!(order["type"], "command_redirect", "{order}");
         assert_eq!(order["payload"]["new_master_address"], "127.0.0.1:9999", "{order}");
     }
@@ -65,7 +66,7 @@ fn s3_ct01_two_idle_workers_are_offered_and_each_is_redirected() {
 #[test]
 fn s3_ct02_a_loaded_master_refuses_and_redirects_nobody() {
     let master = lender(&["B1"], &["--capacity", "1", "--release", "1", "--hold", "0"]);
-    // `render` is what nobody here can do: the jobs wait, and the worker stays idle.
+    // No worker offers `render`, so the jobs wait and the worker stays idle.
     (0..5).for_each(|_| drop(master.submit("render", Value::Null)));
     wait_log(&master.node.process, &["SATURATED"]);
     let answer = one_shot(master.node.port, &request_help("77", 9999, 1));
@@ -78,37 +79,37 @@ fn s3_ct02_a_loaded_master_refuses_and_redirects_nobody() {
 fn s3_ct03_two_requests_at_once_have_each_its_own_request_id() {
     let one = lender(&["B1"], &[]);
     let other = lender(&[], &[]);
-    let mut to_one = Student::connect(one.node.port);
-    let mut to_other = Student::connect(other.node.port);
-    to_one.say(&request_help("first", 9999, 1));
-    to_other.say(&request_help("second", 9999, 1));
-    let first = to_one.hear();
-    let second = to_other.hear();
+    let mut to_one = StudentConn::connect(one.node.port);
+    let mut to_other = StudentConn::connect(other.node.port);
+    to_one.send_json(&request_help("first", 9999, 1));
+    to_other.send_json(&request_help("second", 9999, 1));
+    let first = to_one.receive();
+    let second = to_other.receive();
     assert_eq!((&first["request_id"], &first["type"]), (&json!("first"), &json!("response_accepted")));
     assert_eq!((&second["request_id"], &second["type"]), (&json!("second"), &json!("response_rejected")));
     assert_eq!(second["payload"]["reason"], "no_workers_available");
 }
 
-/// A foreign master that lends one worker when it is asked, and notes what it is told.
-fn foreign_lender(name: &str, answers: bool) -> FakePeer {
+/// A third-party master that records what it receives and, if `answers` is set, offers one worker on request.
+fn third_party_lender(name: &str, answers: bool) -> FakePeer {
     let owner = name.to_owned();
-    FakePeer::master(name, move |talk, line| {
+    FakePeer::master(name, move |conn, line| {
         if line["type"] == "request_help" && answers {
-            talk.say(&json!({"type": "response_accepted", "request_id": line["request_id"], "payload": {
+            conn.send_json(&json!({"type": "response_accepted", "request_id": line["request_id"], "payload": {
                 "workers_offered": 1, "worker_details": [{"id": "B1", "address": "127.0.0.1:7001"}], "master_id": owner,
             }}));
         }
     })
 }
 
-/// A master of ours that knows these foreign ones, with so many jobs that wait.
-fn borrower(peers: &[&FakePeer], jobs: usize) -> Master {
+/// Starts our master with these third-party peers and `jobs` waiting jobs.
+fn borrower(peers: &[&FakePeer], jobs: usize) -> TestMaster {
     let mut options: Vec<String> = BUSY.iter().map(|option| (*option).to_owned()).collect();
     for peer in peers {
         options.extend(["--peer".to_owned(), format!("{},dialect=2026-1", peer.address())]);
     }
     let options: Vec<&str> = options.iter().map(String::as_str).collect();
-    let master = Master::start(&options);
+    let master = TestMaster::start(&options);
     for peer in peers {
         master.node.wait_status(&peer.address(), "ALIVE");
     }
@@ -126,10 +127,10 @@ fn borrowed(owner: &FakePeer) -> Value {
     json!({"WORKER": "ALIVE", "WORKER_UUID": "B1", "SERVER_UUID": owner.address()})
 }
 
-/// A master of ours with three jobs and one worker, which a foreign master has lent it and which has registered; and
-/// the answer to that.
-fn borrowed_one() -> (FakePeer, Master, Value) {
-    let owner = foreign_lender("Master_B", true);
+/// Starts our master with three jobs, and registers a worker borrowed from a third-party master. Also returns the
+/// answer to the registration.
+fn borrowed_one() -> (FakePeer, TestMaster, Value) {
+    let owner = third_party_lender("Master_B", true);
     let master = borrower(&[&owner], 3);
     owner.wait_count("request_help", 1, |line| line["type"] == "request_help");
     let registered = one_shot(master.node.port, &register(&owner));
@@ -168,7 +169,7 @@ fn s3_ct05_a_borrowed_worker_does_a_task_and_the_log_says_whose_it_is() {
 
 #[test]
 fn s3_ct06_when_the_load_falls_the_worker_is_released_and_its_owner_told() {
-    let owner = foreign_lender("Master_B", true);
+    let owner = third_party_lender("Master_B", true);
     let master = borrower(&[&owner], 3);
     owner.wait_count("request_help", 1, |line| line["type"] == "request_help");
     assert_eq!(one_shot(master.node.port, &register(&owner))["STATUS"], "ACK");
@@ -189,13 +190,14 @@ fn s3_ct06_when_the_load_falls_the_worker_is_released_and_its_owner_told() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn s3_ct07_a_silent_neighbour_is_given_up_after_five_seconds_and_the_next_is_asked() {
-    let silent = foreign_lender("Master_B", false);
-    let answers = foreign_lender("Master_C", true);
+    let silent = third_party_lender("Master_B", false);
+    let answers = third_party_lender("Master_C", true);
     let master = borrower(&[&silent, &answers], 3);
     let is_request = |line: &Value| line["type"] == "request_help";
     answers.wait_count("request_help", 1, is_request);
     if silent.count(is_request) == 0 {
-        // It was asked second: the first has promised one, and more are asked for once that has not come.
+        // In this case the silent neighbour is asked second: the first has promised a worker, and more are only
+        // requested once that worker has not arrived.
         assert_eq!(one_shot(master.node.port, &register(&answers))["STATUS"], "ACK");
         silent.wait_count("request_help", 1, is_request);
     }
@@ -203,8 +205,8 @@ fn s3_ct07_a_silent_neighbour_is_given_up_after_five_seconds_and_the_next_is_ask
 }
 
 #[test]
-fn a_foreign_master_is_asked_for_what_its_workers_can_do_and_for_nothing_else() {
-    let lender = foreign_lender("Master_B", true);
+fn a_third_party_master_is_asked_only_for_what_its_workers_can_do() {
+    let lender = third_party_lender("Master_B", true);
     let master = borrower(&[&lender], 0);
     for _ in 0..20 {
         master.submit("sleep", json!({"ms": 1}));
@@ -216,9 +218,9 @@ fn a_foreign_master_is_asked_for_what_its_workers_can_do_and_for_nothing_else() 
     wait_until("it to say that nobody can help", || says("none that is ALIVE, not saturated, and offers sleep"));
     let is_request = |line: &Value| line["type"] == "request_help";
     assert_eq!(lender.count(is_request), 0, "its workers know `query` alone");
-    // In one write, so that the next round of asking cannot begin between them.
+    // Submit the jobs in one write, so that the next round of requests cannot start between them.
     let job = json!({"TASK": "SUBMIT", "SERVICE": "query", "PARAMS": {"USER": "user"}});
-    let mut client = Client::connect(master.node.port).expect("it listens");
+    let mut client = LineClient::connect(master.node.port).expect("it listens");
     client.send(format!("{job}\n").repeat(3).as_bytes()).expect("it reads");
     lender.wait_count("request_help", 1, is_request);
     let request = lender.lines().into_iter().find(|line| is_request(line)).expect("it was asked");
@@ -227,34 +229,34 @@ fn a_foreign_master_is_asked_for_what_its_workers_can_do_and_for_nothing_else() 
 }
 
 /// The only loan of this master.
-fn only_loan(master: &Master) -> Value {
+fn only_loan(master: &TestMaster) -> Value {
     let loans = master.ask(&json!({"TASK": "LOANS"}));
     let [loan] = loans["LOANS"].as_array().expect("a list").as_slice() else { panic!("{loans}") };
     loan.clone()
 }
 
-/// Lends B1 to the foreign master at this port, and sends it there.
-fn lend_b1(master: &Master, port: u16) {
+/// Lends B1 to the third-party master at this port, and redirects it there.
+fn lend_b1(master: &TestMaster, port: u16) {
     let answer = one_shot(master.node.port, &request_help("9", port, 1));
     assert_eq!(answer["type"], "response_accepted", "{answer}");
-    assert_eq!(order_to(master, &alive("B1"))["type"], "command_redirect");
+    assert_eq!(wait_for_move(master, &alive("B1"))["type"], "command_redirect");
     assert_eq!(only_loan(master)["STATUS"], "ACTIVE");
 }
 
 #[test]
 fn s3_ct08_when_a_configured_borrower_dies_its_loan_is_over_and_its_workers_serve_at_home() {
-    let borrower = foreign_lender("Master_A", false);
+    let borrower = third_party_lender("Master_A", false);
     let peer = format!("{},dialect=2026-1", borrower.address());
     let master = lender(&["B1"], &["--peer", &peer, "--timeout", "4"]);
     master.node.wait_status(&borrower.address(), "ALIVE");
     lend_b1(&master, borrower.port);
     drop(borrower);
-    // The worker has not come home, and need not.
+    // The loan ends even though the worker has not come home.
     wait_until("the loan to be over", || only_loan(&master)["STATUS"] == "ENDED");
     let loan = only_loan(&master);
     assert!(loan["REASON"].as_str().is_some_and(|why| why.contains("does not answer any more")), "{loan}");
     assert_eq!(master.ask(&json!({"TASK": "LOANS"}))["LENT"], 0);
-    // It is home again, and says so by a plain ALIVE.
+    // The worker is back home, and shows that with a plain ALIVE.
     let job = submit(&master, Value::from("user-1"));
     let query = wait_for("a task at home", || {
         let answer = one_shot(master.node.port, &alive("B1"));
@@ -268,14 +270,14 @@ fn s3_ct08_when_a_configured_borrower_dies_its_loan_is_over_and_its_workers_serv
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn when_a_configured_borrower_of_2025_2_dies_that_has_named_nobody_its_loan_is_over() {
-    let borrower = foreign_lender("SERVER_1", false);
+    let borrower = third_party_lender("SERVER_1", false);
     let peer = format!("{},dialect=2025-2", borrower.address());
     let master = lender(&["B1"], &["--peer", &peer, "--timeout", "4"]);
     master.node.wait_status(&borrower.address(), "ALIVE");
     let requestor = json!({"ip": "127.0.0.1", "port": borrower.port});
     let answer = one_shot(master.node.port, &json!({"TASK": "WORKER_REQUEST", "REQUESTOR_INFO": requestor}));
     assert_eq!(answer["RESPONSE"], "AVAILABLE", "{answer}");
-    assert_eq!(order_to(&master, &alive("B1"))["SERVER_REDIRECT"], requestor);
+    assert_eq!(wait_for_move(&master, &alive("B1"))["SERVER_REDIRECT"], requestor);
     let loan = only_loan(&master);
     assert_eq!((&loan["PEER"], &loan["STATUS"]), (&json!("SERVER_1"), &json!("ACTIVE")), "{loan}");
     drop(borrower);
@@ -290,14 +292,14 @@ fn s3_ct08_when_a_borrower_that_nobody_calls_dies_its_loan_is_over_though_its_wo
     let master = lender(&["B1"], &[]);
     lend_b1(&master, free_port());
     assert!(only_loan(&master)["LEASE_MS"].is_null(), "nothing was heard of it yet");
-    // It lives: it heartbeats the lender, which does not call it.
-    let mut borrower = Student::connect(master.node.port);
+    // The borrower is alive: it sends heartbeats to the lender, which never connects to it.
+    let mut borrower = StudentConn::connect(master.node.port);
     let heartbeat = json!({"SERVER_UUID": "Master_A", "TASK": "HEARTBEAT"});
     assert_eq!(borrower.ask(&heartbeat)["RESPONSE"], "ALIVE");
     let left = || only_loan(&master)["LEASE_MS"].as_u64();
     assert!(left().is_some_and(|left| left > 20_000), "{:?}", left());
     borrower.close();
-    // Half a minute of silence, and a little more.
+    // The loan ends after a little more than 30 s of silence.
     wait_until("half of that to be over", || left().is_some_and(|left| left < 15_000));
     assert_eq!(only_loan(&master)["STATUS"], "ACTIVE");
     wait_until("the loan to be over", || only_loan(&master)["STATUS"] == "ENDED");
@@ -309,11 +311,11 @@ fn s3_ct08_when_a_borrower_that_nobody_calls_dies_its_loan_is_over_though_its_wo
 #[test]
 fn s3_ct09_an_unknown_type_is_logged_and_ignored() {
     let master = lender(&["B1"], &[]);
-    let mut student = Student::connect(master.node.port);
-    student.say(&json!({"type": "dance", "request_id": "5", "payload": {}}));
+    let mut student = StudentConn::connect(master.node.port);
+    student.send_json(&json!({"type": "dance", "request_id": "5", "payload": {}}));
     assert_eq!(
-        student.hear_within(Duration::from_millis(300)),
-        crate::support::student::Heard::Nothing,
+        student.receive_within(Duration::from_millis(300)),
+        crate::support::student::StudentRead::TimedOut,
         "nobody is answered"
     );
     wait_log(&master.node.process, &["dance"]);
@@ -322,15 +324,15 @@ fn s3_ct09_an_unknown_type_is_logged_and_ignored() {
 
 #[test]
 fn a_lender_of_2025_2_gets_its_workers_back_by_command_release() {
-    let noted: Arc<Mutex<Vec<Value>>> = Arc::default();
-    let heard = Arc::clone(&noted);
-    let owner = FakePeer::master("SERVER_2", move |talk, line| {
-        heard.lock().expect("no holder of this lock panics").push(line.clone());
+    let recorded: Arc<Mutex<Vec<Value>>> = Arc::default();
+    let received = Arc::clone(&recorded);
+    let owner = FakePeer::master("SERVER_2", move |conn, line| {
+        received.lock().expect("no holder of this lock panics").push(line.clone());
         match line["TASK"].as_str() {
             Some("WORKER_REQUEST") => {
-                talk.say(&json!({"SERVER_UUID": "SERVER_2", "RESPONSE": "AVAILABLE", "WORKERS_UUID": ["W-B2"]}));
+                conn.send_json(&json!({"SERVER_UUID": "SERVER_2", "RESPONSE": "AVAILABLE", "WORKERS_UUID": ["W-B2"]}));
             }
-            Some("COMMAND_RELEASE") => talk.say(
+            Some("COMMAND_RELEASE") => conn.send_json(
                 &json!({"SERVER_UUID": "SERVER_2", "RESPONSE": "RELEASE_ACK", "WORKERS_UUID": line["WORKERS_UUID"]}),
             ),
             _ => {}
@@ -339,7 +341,7 @@ fn a_lender_of_2025_2_gets_its_workers_back_by_command_release() {
     let mut options: Vec<&str> = BUSY.to_vec();
     let peer = format!("{},dialect=2025-2", owner.address());
     options.extend(["--peer", &peer]);
-    let master = Master::start(&options);
+    let master = TestMaster::start(&options);
     master.node.wait_status(&owner.address(), "ALIVE");
     (0..3).for_each(|nth| drop(submit(&master, Value::from(format!("user-{nth}")))));
     owner.wait_count("WORKER_REQUEST", 1, |line| line["TASK"] == "WORKER_REQUEST");
@@ -352,7 +354,7 @@ fn a_lender_of_2025_2_gets_its_workers_back_by_command_release() {
         (answer["TASK"] == "RETURN").then_some(answer)
     });
     assert_eq!(returned["SERVER_RETURN"]["port"], owner.port, "{returned}");
-    let lines = noted.lock().expect("no holder of this lock panics").clone();
+    let lines = recorded.lock().expect("no holder of this lock panics").clone();
     assert!(
         lines.iter().any(|line| line["TASK"] == "COMMAND_RELEASE" && line["WORKERS_UUID"] == json!(["W-B2"])),
         "{lines:?}"

@@ -1,4 +1,4 @@
-//! Our worker with masters of other teams.
+//! Tests our worker against various styles of third-party master.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -6,23 +6,23 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::discovery::{Beacon, reply, start_worker as start_discovering};
+use super::discovery::{DiscoveryResponder, reply, start_worker as start_discovering};
 use super::wait_log;
-use crate::support::fake_peer::{FakePeer, Talk};
+use crate::support::fake_peer::{FakePeer, PeerConn};
 use crate::support::farm::worker_command;
 use crate::support::ports::free_port;
-use crate::support::process::Process;
-use crate::support::student::Heard;
+use crate::support::process::TestProcess;
+use crate::support::student::StudentRead;
 use crate::support::wait::sleep;
 use crate::support::{DEADLINE, wait_until, watch};
 
-/// Tasks that a fake master still has.
+/// The task queue of a fake master.
 #[derive(Clone, Default)]
-pub(super) struct Queue(Arc<Mutex<VecDeque<Value>>>);
+pub(super) struct FakeTaskQueue(Arc<Mutex<VecDeque<Value>>>);
 
-impl Queue {
-    pub(super) fn of(users: impl IntoIterator<Item = Value>) -> Queue {
-        Queue(Arc::new(Mutex::new(users.into_iter().collect())))
+impl FakeTaskQueue {
+    pub(super) fn of(users: impl IntoIterator<Item = Value>) -> FakeTaskQueue {
+        FakeTaskQueue(Arc::new(Mutex::new(users.into_iter().collect())))
     }
 
     pub(super) fn push(&self, user: Value) {
@@ -33,15 +33,15 @@ impl Queue {
         self.0.lock().expect("no holder of this lock panics").pop_front()
     }
 
-    /// QUERY, or NO_TASK.
+    /// The next task as QUERY, or NO_TASK if the queue is empty.
     pub(super) fn next(&self) -> Value {
         self.pop().map_or_else(|| json!({"TASK": "NO_TASK"}), |user| json!({"TASK": "QUERY", "USER": user}))
     }
 }
 
-/// Ten users.
-fn ten() -> Queue {
-    Queue::of((0..10).map(|user| Value::from(format!("user-{user}"))))
+/// A queue with tasks for ten users.
+fn ten_tasks() -> FakeTaskQueue {
+    FakeTaskQueue::of((0..10).map(|user| Value::from(format!("user-{user}"))))
 }
 
 pub(super) fn is_alive(line: &Value) -> bool {
@@ -60,7 +60,7 @@ fn is_request(line: &Value) -> bool {
     line["TASK"] == "REQUEST" && line["WORKER_UUID"].is_string()
 }
 
-pub(super) fn is_beat(line: &Value) -> bool {
+pub(super) fn is_heartbeat(line: &Value) -> bool {
     line["TASK"] == "HEARTBEAT"
 }
 
@@ -72,8 +72,8 @@ fn ack() -> Value {
     json!({"STATUS": "ACK"})
 }
 
-/// A master as the course's document has it: QUERY or NO_TASK, ACK.
-pub(super) fn official(queue: &Queue, line: &Value) -> Value {
+/// Answers a line as the course's document specifies for a master: with QUERY, NO_TASK or ACK.
+pub(super) fn official(queue: &FakeTaskQueue, line: &Value) -> Value {
     if is_alive(line) {
         queue.next()
     } else if is_status(line) {
@@ -85,23 +85,23 @@ pub(super) fn official(queue: &Queue, line: &Value) -> Value {
     }
 }
 
-/// Serves a kept connection.
-fn keep(queue: &Queue, talk: &mut Talk) {
-    while let Some(line) = talk.hear() {
-        talk.say(&official(queue, &line));
+/// Serves a persistent connection.
+fn serve_persistent(queue: &FakeTaskQueue, conn: &mut PeerConn) {
+    while let Some(line) = conn.receive() {
+        conn.send_json(&official(queue, &line));
     }
 }
 
-pub(super) fn start_worker(masters: &[&FakePeer], options: &[&str]) -> Process {
+pub(super) fn start_worker(masters: &[&FakePeer], options: &[&str]) -> TestProcess {
     let addresses: Vec<String> = masters.iter().map(|master| master.address()).collect();
     let mut all = options.to_vec();
     for address in &addresses[1..] {
         all.extend(["--master", address]);
     }
-    Process::spawn(&mut worker_command(&addresses[0], "w", &[&["--interval", "0.2"], &all[..]].concat()))
+    TestProcess::spawn(&mut worker_command(&addresses[0], "w", &[&["--interval", "0.2"], &all[..]].concat()))
 }
 
-/// The STATUS lines say each user's task done, none twice.
+/// Asserts that the worker has reported exactly `tasks` results, all of them OK.
 fn assert_done_once(master: &FakePeer, tasks: usize) {
     watch(Duration::from_millis(400), || assert_eq!(master.count(is_status), tasks, "{:#?}", master.lines()));
     assert_eq!(master.count(is_ok), tasks, "{:#?}", master.lines());
@@ -109,17 +109,17 @@ fn assert_done_once(master: &FakePeer, tasks: usize) {
 
 #[test]
 fn an_official_master_that_is_asked_on_a_kept_connection() {
-    let queue = ten();
+    let queue = ten_tasks();
     let serves = queue.clone();
-    let master = FakePeer::start(free_port(), "MASTER_1", true, move |talk| keep(&serves, talk));
+    let master = FakePeer::start(free_port(), "MASTER_1", true, move |conn| serve_persistent(&serves, conn));
     let worker = start_worker(&[&master], &[]);
     master.wait_count("STATUS OK", 10, is_ok);
     assert_done_once(&master, 10);
-    // It asks again and again, in official keys only once it knows whom it speaks to.
+    // The worker keeps asking, and uses only the official keys once it has recognised the master's dialect.
     let before = master.count(is_alive);
     master.wait_count("ALIVE", before + 3, is_alive);
     let lines = master.lines();
-    // Some masters call their workers, and take no other way.
+    // Some masters reach their workers only by connecting to them.
     let official = ["WORKER", "WORKER_HOST", "WORKER_PORT", "WORKER_UUID", "port"];
     assert_eq!(keys(lines.last().expect("some")), official);
     let reports: Vec<&Value> = lines.iter().filter(|line| is_status(line)).collect();
@@ -131,9 +131,13 @@ fn an_official_master_that_is_asked_on_a_kept_connection() {
         lines.len(),
         "and says nothing else"
     );
-    // One connection for the cycle: nobody reconnects to a master that keeps it.
-    let mut connections: Vec<usize> =
-        master.noted().iter().filter(|noted| !is_beat(&noted.line)).map(|noted| noted.connection).collect();
+    // The worker must not reconnect as long as the master keeps the connection open.
+    let mut connections: Vec<usize> = master
+        .recorded()
+        .iter()
+        .filter(|recorded| !is_heartbeat(&recorded.line))
+        .map(|recorded| recorded.connection)
+        .collect();
     connections.dedup();
     assert_eq!(connections.len(), 1);
     queue.push(json!("late"));
@@ -143,11 +147,11 @@ fn an_official_master_that_is_asked_on_a_kept_connection() {
 
 #[test]
 fn a_master_that_closes_after_each_answer() {
-    let queue = ten();
+    let queue = ten_tasks();
     let serves = queue.clone();
-    let master = FakePeer::start(free_port(), "MASTER_1", true, move |talk| {
-        if let Some(line) = talk.hear() {
-            talk.say(&official(&serves, &line));
+    let master = FakePeer::start(free_port(), "MASTER_1", true, move |conn| {
+        if let Some(line) = conn.receive() {
+            conn.send_json(&official(&serves, &line));
         }
     });
     let worker = start_worker(&[&master], &[]);
@@ -155,10 +159,10 @@ fn a_master_that_closes_after_each_answer() {
     assert_done_once(&master, 10);
     let before = master.count(is_alive);
     master.wait_count("ALIVE", before + 3, is_alive);
-    // Nobody is flooded: an idle worker asks once an interval.
-    let begun = Instant::now();
+    // The master is not flooded: an idle worker asks once per interval.
+    let started = Instant::now();
     master.wait_count("ALIVE", master.count(is_alive) + 8, is_alive);
-    assert!(begun.elapsed() >= Duration::from_secs(1), "eight ALIVE in {:?}", begun.elapsed());
+    assert!(started.elapsed() >= Duration::from_secs(1), "eight ALIVE in {:?}", started.elapsed());
     queue.push(json!("late"));
     master.wait_count("STATUS OK", 11, is_ok);
     let log = worker.stderr.text();
@@ -167,21 +171,21 @@ fn a_master_that_closes_after_each_answer() {
 
 #[test]
 fn a_master_that_pushes_and_says_neither_ack_nor_no_task() {
-    let queue = ten();
+    let queue = ten_tasks();
     let serves = queue.clone();
-    let master = FakePeer::start(free_port(), "SERVER_1", true, move |talk| {
-        let Some(first) = talk.hear() else { return };
+    let master = FakePeer::start(free_port(), "SERVER_1", true, move |conn| {
+        let Some(first) = conn.receive() else { return };
         assert!(is_alive(&first), "{first}");
         loop {
             match serves.pop() {
-                Some(user) => talk.say(&json!({"TASK": "QUERY", "USER": user})),
-                // Idle, it says so now and then, as recorded.
-                None => talk.say(&json!({"TASK": "KEEPALIVE"})),
+                Some(user) => conn.send_json(&json!({"TASK": "QUERY", "USER": user})),
+                // When idle, the master sends an occasional KEEPALIVE, as in the recording.
+                None => conn.send_json(&json!({"TASK": "KEEPALIVE"})),
             }
-            match talk.hear_within(DEADLINE) {
-                Heard::Line(line) if is_ok(&line) || line["STATUS"] == "PONG" => {}
-                Heard::Line(line) if is_alive(&line) => {}
-                Heard::Closed => return,
+            match conn.receive_within(DEADLINE) {
+                StudentRead::Line(line) if is_ok(&line) || line["STATUS"] == "PONG" => {}
+                StudentRead::Line(line) if is_alive(&line) => {}
+                StudentRead::Closed => return,
                 other => panic!("{other:?}"),
             }
             sleep(Duration::from_millis(50));
@@ -199,14 +203,14 @@ fn a_master_that_pushes_and_says_neither_ack_nor_no_task() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_master_that_pushes_after_a_long_silence() {
-    let master = FakePeer::start(free_port(), "SERVER_1", true, move |talk| {
-        let Some(first) = talk.hear() else { return };
+    let master = FakePeer::start(free_port(), "SERVER_1", true, move |conn| {
+        let Some(first) = conn.receive() else { return };
         assert!(is_alive(&first), "{first}");
-        // Longer than the worker waits for an answer.
-        let heard = talk.hear_within(Duration::from_secs(7));
-        assert_eq!(heard, Heard::Nothing, "it waits for what is pushed");
-        talk.say(&json!({"TASK": "QUERY", "USER": "1"}));
-        while talk.hear().is_some() {}
+        // Stay silent for longer than the worker's answer timeout.
+        let received = conn.receive_within(Duration::from_secs(7));
+        assert_eq!(received, StudentRead::TimedOut, "it waits for what is pushed");
+        conn.send_json(&json!({"TASK": "QUERY", "USER": "1"}));
+        while conn.receive().is_some() {}
     });
     let worker = start_worker(&[&master], &[]);
     master.wait_count("STATUS OK", 1, is_ok);
@@ -216,15 +220,15 @@ fn a_master_that_pushes_after_a_long_silence() {
 
 #[test]
 fn a_master_that_acknowledges_alive_and_wants_a_request() {
-    let queue = ten();
+    let queue = ten_tasks();
     let serves = queue.clone();
-    let master = FakePeer::master("MASTER_1", move |talk, line| {
+    let master = FakePeer::master("MASTER_1", move |conn, line| {
         let answer = match &line {
             line if is_alive(line) || is_status(line) => ack(),
             line if is_request(line) => serves.next(),
             other => panic!("{other}"),
         };
-        talk.say(&answer);
+        conn.send_json(&answer);
     });
     let _worker = start_worker(&[&master], &[]);
     master.wait_count("STATUS OK", 10, is_ok);
@@ -239,13 +243,13 @@ fn a_master_that_acknowledges_alive_and_wants_a_request() {
 }
 
 #[test]
-fn the_same_with_one_message_a_connection() {
-    let queue = Queue::of([json!("1"), json!("2")]);
+fn a_master_that_wants_a_request_and_takes_one_message_per_connection() {
+    let queue = FakeTaskQueue::of([json!("1"), json!("2")]);
     let serves = queue.clone();
-    let master = FakePeer::start(free_port(), "MASTER_1", true, move |talk| {
-        let Some(line) = talk.hear() else { return };
+    let master = FakePeer::start(free_port(), "MASTER_1", true, move |conn| {
+        let Some(line) = conn.receive() else { return };
         let answer = if is_request(&line) { serves.next() } else { ack() };
-        talk.say(&answer);
+        conn.send_json(&answer);
     });
     let _worker = start_worker(&[&master], &[]);
     master.wait_count("STATUS OK", 2, is_ok);
@@ -256,13 +260,13 @@ fn the_same_with_one_message_a_connection() {
 #[ignore = "slow: takes 10 s or more"]
 fn a_master_that_never_acknowledges_a_status() {
     for closes in [false, true] {
-        let queue = Queue::of([json!("1"), json!("2")]);
+        let queue = FakeTaskQueue::of([json!("1"), json!("2")]);
         let serves = queue.clone();
-        let master = FakePeer::start(free_port(), "MASTER_1", true, move |talk| {
-            while let Some(line) = talk.hear() {
+        let master = FakePeer::start(free_port(), "MASTER_1", true, move |conn| {
+            while let Some(line) = conn.receive() {
                 if is_alive(&line) {
                     let answer = serves.next();
-                    talk.say(&answer);
+                    conn.send_json(&answer);
                 } else if closes {
                     return;
                 }
@@ -279,9 +283,9 @@ fn a_master_that_never_acknowledges_a_status() {
 
 #[test]
 fn a_master_in_lower_case_that_reads_nothing_else() {
-    let queue = ten();
+    let queue = ten_tasks();
     let serves = queue.clone();
-    let master = FakePeer::master("master_1", move |talk, line| {
+    let master = FakePeer::master("master_1", move |conn, line| {
         assert!(line["worker_uuid"].is_string(), "{line}");
         let answer = match (line["worker"].as_str(), line["status"].as_str()) {
             (Some("alive"), _) => {
@@ -290,7 +294,7 @@ fn a_master_in_lower_case_that_reads_nothing_else() {
             (None, Some("ok")) if line["task"] == "query" => json!({"status": "ack"}),
             _ => panic!("{line}"),
         };
-        talk.say(&answer);
+        conn.send_json(&answer);
     });
     let _worker = start_worker(&[&master], &[]);
     let is_done = |line: &Value| line["status"] == "ok";
@@ -302,17 +306,18 @@ fn a_master_in_lower_case_that_reads_nothing_else() {
 
 #[test]
 fn a_master_that_reads_known_keys_only_and_answers_what_it_does_not_know_with_nothing() {
-    // As a chain of `if message.get(...) ==` does, the task before the status and the worker last.
-    let queue = ten();
+    // The master checks keys like a chain of `if message.get(...) ==`: first the task, then the status, and the worker
+    // last.
+    let queue = ten_tasks();
     let serves = queue.clone();
-    let master = FakePeer::master("MASTER_1", move |talk, line| {
+    let master = FakePeer::master("MASTER_1", move |conn, line| {
         let worker = line.get("WORKER");
         let status = line.get("STATUS");
         if worker == Some(&json!("ALIVE")) {
             let answer = serves.next();
-            talk.say(&answer);
+            conn.send_json(&answer);
         } else if status == Some(&json!("OK")) || status == Some(&json!("NOK")) {
-            talk.say(&ack());
+            conn.send_json(&ack());
         }
     });
     let _worker = start_worker(&[&master], &[]);
@@ -322,11 +327,11 @@ fn a_master_that_reads_known_keys_only_and_answers_what_it_does_not_know_with_no
 
 #[test]
 fn a_master_that_never_sends_a_newline() {
-    let queue = Queue::of([json!("1"), json!("2")]);
+    let queue = FakeTaskQueue::of([json!("1"), json!("2")]);
     let serves = queue.clone();
-    let master = FakePeer::master("MASTER_1", move |talk, line| {
+    let master = FakePeer::master("MASTER_1", move |conn, line| {
         let answer = official(&serves, &line).to_string();
-        talk.send(&answer);
+        conn.send(&answer);
     });
     let _worker = start_worker(&[&master], &[]);
     master.wait_count("STATUS OK", 2, is_ok);
@@ -335,9 +340,9 @@ fn a_master_that_never_sends_a_newline() {
 
 #[test]
 fn users_in_a_list_are_looked_up_and_nonsense_is_nok() {
-    let queue = Queue::of([json!(["1", "2"]), json!({"no": "user"}), json!(7)]);
+    let queue = FakeTaskQueue::of([json!(["1", "2"]), json!({"no": "user"}), json!(7)]);
     let serves = queue.clone();
-    let master = FakePeer::start(free_port(), "MASTER_1", true, move |talk| keep(&serves, talk));
+    let master = FakePeer::start(free_port(), "MASTER_1", true, move |conn| serve_persistent(&serves, conn));
     let _worker = start_worker(&[&master], &[]);
     master.wait_count("STATUS", 3, is_status);
     let words: Vec<Value> = master.lines().into_iter().filter(is_status).map(|line| line["STATUS"].clone()).collect();
@@ -347,13 +352,13 @@ fn users_in_a_list_are_looked_up_and_nonsense_is_nok() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_master_that_answers_no_heartbeats_is_served_all_the_same() {
-    let queue = ten();
+    let queue = ten_tasks();
     let serves = queue.clone();
-    let master = FakePeer::start(free_port(), "MASTER_1", false, move |talk| keep(&serves, talk));
+    let master = FakePeer::start(free_port(), "MASTER_1", false, move |conn| serve_persistent(&serves, conn));
     let worker = start_worker(&[&master], &["--timeout", "1"]);
-    master.wait_count("HEARTBEAT", 1, is_beat);
+    master.wait_count("HEARTBEAT", 1, is_heartbeat);
     master.wait_count("STATUS OK", 10, is_ok);
-    // Much longer than the timeout: silence of heartbeats alone says nothing of such a master.
+    // Wait much longer than the timeout. Unanswered heartbeats alone do not show that such a master is down.
     watch(Duration::from_secs(3), || assert!(!worker.stderr.text().contains("FALLBACK"), "{}", worker.stderr.text()));
     assert!(
         master.count(|line| line["type"] == "get_loan_status") <= 1,
@@ -366,11 +371,11 @@ fn a_master_that_answers_no_heartbeats_is_served_all_the_same() {
 
 #[test]
 fn heartbeats_of_sprint_1_come_every_interval_with_a_sender() {
-    let queue = Queue::default();
-    let master = FakePeer::start(free_port(), "MASTER_1", true, move |talk| keep(&queue, talk));
+    let queue = FakeTaskQueue::default();
+    let master = FakePeer::start(free_port(), "MASTER_1", true, move |conn| serve_persistent(&queue, conn));
     let _worker = start_worker(&[&master], &[]);
-    master.wait_count("HEARTBEAT", 10, is_beat);
-    let beats: Vec<Value> = master.noted().into_iter().map(|noted| noted.line).filter(is_beat).collect();
+    master.wait_count("HEARTBEAT", 10, is_heartbeat);
+    let beats: Vec<Value> = master.recorded().into_iter().map(|recorded| recorded.line).filter(is_heartbeat).collect();
     let last = beats.last().expect("ten");
     let all = ["SERVER_UUID", "TASK", "WORKER_HOST", "WORKER_PORT", "WORKER_UUID"];
     assert_eq!(keys(last), all, "in the form of the answer: {last}");
@@ -380,15 +385,15 @@ fn heartbeats_of_sprint_1_come_every_interval_with_a_sender() {
 
 #[test]
 fn the_second_master_is_served_when_the_first_one_dies() {
-    let ones = Queue::of([json!("1")]);
-    let twos = Queue::of([json!("2")]);
+    let ones = FakeTaskQueue::of([json!("1")]);
+    let twos = FakeTaskQueue::of([json!("2")]);
     let first = ones.clone();
     let second = twos.clone();
-    let one = FakePeer::start(free_port(), "MASTER_1", true, move |talk| keep(&first, talk));
-    let two = FakePeer::start(free_port(), "MASTER_2", true, move |talk| keep(&second, talk));
+    let one = FakePeer::start(free_port(), "MASTER_1", true, move |conn| serve_persistent(&first, conn));
+    let two = FakePeer::start(free_port(), "MASTER_2", true, move |conn| serve_persistent(&second, conn));
     let worker = start_worker(&[&one, &two], &["--timeout", "1"]);
     one.wait_count("STATUS OK", 1, is_ok);
-    assert!(two.noted().is_empty(), "one master at a time");
+    assert!(two.recorded().is_empty(), "one master at a time");
     let address = one.address();
     drop(one);
     two.wait_count("STATUS OK", 1, is_ok);
@@ -401,16 +406,16 @@ fn the_second_master_is_served_when_the_first_one_dies() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_master_that_is_silent_is_given_up_for_one_that_answers() {
-    let queue = Queue::of([json!("2")]);
+    let queue = FakeTaskQueue::of([json!("2")]);
     let serves = queue.clone();
-    let mute = FakePeer::start(free_port(), "MASTER_1", false, |talk| while talk.hear().is_some() {});
-    let two = FakePeer::start(free_port(), "MASTER_2", true, move |talk| keep(&serves, talk));
+    let mute = FakePeer::start(free_port(), "MASTER_1", false, |conn| while conn.receive().is_some() {});
+    let two = FakePeer::start(free_port(), "MASTER_2", true, move |conn| serve_persistent(&serves, conn));
     let worker = start_worker(&[&mute, &two], &[]);
     two.wait_count("STATUS OK", 1, is_ok);
     wait_log(&worker, &["FALLBACK", &mute.address(), "5 s"]);
 }
 
-/// Two neighbouring ports on which nobody listens.
+/// Returns two consecutive free ports.
 fn port_and_next() -> (u16, u16) {
     loop {
         let port = free_port();
@@ -424,27 +429,27 @@ fn port_and_next() -> (u16, u16) {
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_master_that_serves_workers_on_the_port_after_its_own_is_served_there_and_found_by_discovery_too() {
     for discovered in [false, true] {
-        let queue = ten();
+        let queue = ten_tasks();
         let (port, next) = port_and_next();
         let serves = queue.clone();
-        // Masters speak on the first port; workers have a room of their own, where nobody answers heartbeats.
-        let front = FakePeer::start(port, "MASTER_1", true, |talk| {
-            while let Some(line) = talk.hear() {
+        // The first port is for masters. Workers have their own port, on which heartbeats are not answered.
+        let front = FakePeer::start(port, "MASTER_1", true, |conn| {
+            while let Some(line) = conn.receive() {
                 assert_eq!(line["TASK"], "HEARTBEAT", "here is nothing for workers");
             }
         });
-        let room = FakePeer::start(next, "MASTER_1", false, move |talk| {
-            while let Some(line) = talk.hear() {
+        let room = FakePeer::start(next, "MASTER_1", false, move |conn| {
+            while let Some(line) = conn.receive() {
                 if line["TYPE"] != "ELECTION_ACK" {
-                    talk.say(&official(&serves, &line));
+                    conn.send_json(&official(&serves, &line));
                 }
             }
         });
         let udp = free_port();
-        let _beacon = discovered.then(|| Beacon::start(udp, Some(reply("MASTER_1", next))));
+        let _beacon = discovered.then(|| DiscoveryResponder::start(udp, Some(reply("MASTER_1", next))));
         let worker = if discovered { start_discovering(udp) } else { start_worker(&[&room], &[]) };
         room.wait_count("STATUS OK", 10, is_ok);
-        assert!(front.noted().is_empty(), "{:?}", front.noted());
+        assert!(front.recorded().is_empty(), "{:?}", front.recorded());
         assert!(!worker.stderr.text().contains("FALLBACK"), "{}", worker.stderr.text());
     }
 }

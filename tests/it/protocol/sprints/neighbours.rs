@@ -1,20 +1,19 @@
-//! Our master and neighbours of other teams that speak otherwise than the course's documents: it asks them for workers
-//! all the same.
+//! Our master still borrows from other teams' masters whose dialect differs from the course's documents.
 
 use serde_json::{Value, json};
 
-use super::loans::{BUSY, lender, order_to};
+use super::loans::{BUSY, lender, wait_for_move};
 use super::{alive, submit, wait_log};
-use crate::support::fake_peer::{FakePeer, Talk};
-use crate::support::farm::Master;
+use crate::support::fake_peer::{FakePeer, PeerConn};
+use crate::support::farm::TestMaster;
 use crate::support::ports::free_port;
 use crate::support::student::one_shot;
 use crate::support::timeouts::EXPIRING;
 use crate::support::{wait_for, wait_until};
 
-/// A master of ours that knows this neighbour by its address alone, and has more to do than it can.
-fn saturated(neighbour: &FakePeer, options: &[&str]) -> Master {
-    let master = Master::start(&[&BUSY[..], &["--peer", &neighbour.address()], options].concat());
+/// Starts our master with only this neighbour's address, and saturates it.
+fn saturated(neighbour: &FakePeer, options: &[&str]) -> TestMaster {
+    let master = TestMaster::start(&[&BUSY[..], &["--peer", &neighbour.address()], options].concat());
     (0..4).for_each(|nth| drop(submit(&master, Value::from(format!("user-{nth}")))));
     master
 }
@@ -23,36 +22,39 @@ fn is_request(line: &Value) -> bool {
     line["type"] == "request_help"
 }
 
-/// A neighbour that knows `request_help` and refuses it.
-fn refuses(talk: &mut Talk) {
-    while let Some(line) = talk.hear() {
+/// Acts as a neighbour that understands `request_help` and always refuses.
+fn refuses(conn: &mut PeerConn) {
+    while let Some(line) = conn.receive() {
         if is_request(&line) {
-            let mark = &line["request_id"];
-            talk.say(&json!({"type": "response_rejected", "request_id": mark, "payload": {"reason": "high_load"}}));
+            let request_id = &line["request_id"];
+            conn.send_json(
+                &json!({"type": "response_rejected", "request_id": request_id, "payload": {"reason": "high_load"}}),
+            );
         }
     }
 }
 
-/// What a neighbour replies to a line.
-type Reply = fn(&Value) -> Option<Value>;
+/// Computes a neighbour's reply to a line.
+type NeighbourReplyFn = fn(&Value) -> Option<Value>;
 
 /// Whether a neighbour understands a line.
-type Knows = fn(&Value) -> bool;
+type UnderstandsFn = fn(&Value) -> bool;
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_neighbour_is_asked_for_workers_whatever_it_replies_to_a_heartbeat() {
-    let replies: [(Reply, &str); 5] = [
+    let replies: [(NeighbourReplyFn, &str); 5] = [
         (|_| Some(json!({"SERVER_UUID": "B", "TASK": "HEARTBEAT", "RESPONSE": "INVALID_REQUEST"})), "B"),
         (|_| Some(json!({"TASK": "HEARTBEAT", "RESPONSE": "ERROR", "ERROR": "UNKNOWN_MASTER"})), ""),
         (|_| Some(json!({"STATUS": "NOK"})), ""),
-        // As the course's own example may be read: with the SERVER_UUID of who asks.
+        // This reply echoes the sender's SERVER_UUID, which is one reading of the course's example.
         (|line| Some(json!({"SERVER_UUID": line["SERVER_UUID"], "TASK": "HEARTBEAT", "RESPONSE": "ALIVE"})), ""),
         (|_| None, ""),
     ];
     for (nth, (reply, name)) in replies.into_iter().enumerate() {
         let neighbour = FakePeer::replying(free_port(), "B", reply, refuses);
-        // A neighbour that ignores heartbeats is asked only after they have timed out.
+        // Use a short timeout, because a neighbour that ignores heartbeats is only asked for workers after they time
+        // out.
         let master = saturated(&neighbour, &EXPIRING);
         neighbour.wait_count("request_help", 1, is_request);
         if nth == 4 {
@@ -66,7 +68,7 @@ fn a_neighbour_is_asked_for_workers_whatever_it_replies_to_a_heartbeat() {
 }
 
 #[test]
-fn a_neighbour_is_told_the_name_of_who_asks_as_its_master_id() {
+fn a_request_for_help_has_the_requesters_name_as_its_master_id() {
     let neighbour = FakePeer::start(free_port(), "B", true, refuses);
     let master = saturated(&neighbour, &[]);
     neighbour.wait_count("request_help", 1, is_request);
@@ -85,15 +87,16 @@ fn a_neighbour_that_knows_another_form_is_asked_in_that_one_and_it_is_remembered
     let no = json!({"SERVER_UUID": "B", "RESPONSE": "UNAVAILABLE"});
     let upper_no = json!({"TYPE": "RESPONSE_REJECTED", "PAYLOAD": {"REASON": "HIGH_LOAD"}});
     let error = json!({"TASK": "", "RESPONSE": "ERROR", "DETAIL": "unknown message"});
-    // What it knows, its answer to that, and what it says to anything else; `None`: it closes the connection.
-    let cases: [(Knows, Value, Option<Value>); 3] =
+    // Each case has the request form that the neighbour understands, its answer to that, and its answer to anything
+    // else. `None` closes the connection.
+    let cases: [(UnderstandsFn, Value, Option<Value>); 3] =
         [(older, no.clone(), None), (older, no, Some(error)), (upper, upper_no, None)];
     for (knows, answer, otherwise) in cases {
-        let neighbour = FakePeer::start(free_port(), "B", true, move |talk: &mut Talk| {
-            while let Some(line) = talk.hear() {
+        let neighbour = FakePeer::start(free_port(), "B", true, move |conn: &mut PeerConn| {
+            while let Some(line) = conn.receive() {
                 match (knows(&line), &otherwise) {
-                    (true, _) => talk.say(&answer),
-                    (false, Some(otherwise)) => talk.say(otherwise),
+                    (true, _) => conn.send_json(&answer),
+                    (false, Some(otherwise)) => conn.send_json(otherwise),
                     (false, None) => return,
                 }
             }
@@ -111,9 +114,9 @@ fn a_neighbour_that_knows_another_form_is_asked_in_that_one_and_it_is_remembered
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn a_neighbour_that_says_nothing_to_what_it_does_not_know_is_asked_in_the_next_form_later() {
-    let neighbour = FakePeer::master("B", |talk, line| {
+    let neighbour = FakePeer::master("B", |conn, line| {
         if line["TASK"] == "WORKER_REQUEST" {
-            talk.say(&json!({"SERVER_UUID": "B", "RESPONSE": "UNAVAILABLE"}));
+            conn.send_json(&json!({"SERVER_UUID": "B", "RESPONSE": "UNAVAILABLE"}));
         }
     });
     let _master = saturated(&neighbour, &[]);
@@ -122,17 +125,17 @@ fn a_neighbour_that_says_nothing_to_what_it_does_not_know_is_asked_in_the_next_f
 }
 
 #[test]
-fn a_worker_is_told_to_go_in_the_form_of_the_master_that_asked_for_it() {
+fn a_worker_is_redirected_in_the_dialect_of_the_master_that_asked_for_it() {
     let master = lender(&["W"], &[]);
     let request = json!({"TYPE": "REQUEST_HELP", "REQUEST_ID": "r1", "PAYLOAD": {
         "MASTER_ID": "A", "MASTER_ADDRESS": "127.0.0.1:9999", "CURRENT_LOAD": 9, "CAPACITY": 1, "WORKERS_NEEDED": 1,
     }});
     assert_eq!(one_shot(master.node.port, &request)["TYPE"], "RESPONSE_ACCEPTED");
-    let order = order_to(&master, &alive("W"));
+    let order = wait_for_move(&master, &alive("W"));
     assert_eq!(order["TYPE"], "COMMAND_REDIRECT", "{order}");
     assert_eq!(order["PAYLOAD"]["NEW_MASTER_ADDRESS"], "127.0.0.1:9999", "{order}");
 
-    // The letter case is that of the worker.
+    // The redirect uses the worker's letter case, not the requester's.
     let lower = json!({"task": "worker_request", "requestor_info": {"ip": "127.0.0.1", "port": 9999}});
     let to = json!({"ip": "127.0.0.1", "port": 9999});
     for (asks, order) in [
@@ -141,11 +144,11 @@ fn a_worker_is_told_to_go_in_the_form_of_the_master_that_asked_for_it() {
     ] {
         let master = lender(&["W"], &[]);
         assert_eq!(one_shot(master.node.port, &lower)["response"], "available");
-        let told = wait_for("an order to go", || {
+        let redirect_message = wait_for("an order to go", || {
             let answer = one_shot(master.node.port, &asks);
             (answer["TASK"] != "NO_TASK" && answer["task"] != "no_task").then_some(answer)
         });
-        assert_eq!(told, order);
+        assert_eq!(redirect_message, order);
         wait_until("the loan to go on", || master.ask(&json!({"TASK": "LOANS"}))["LOANS"][0]["STATUS"] == "ACTIVE");
     }
 }

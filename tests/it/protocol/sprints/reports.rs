@@ -1,5 +1,4 @@
-//! The reports of real masters to real supervisors: good ones, over plain TCP and TLS, and bad ones, which disturb
-//! nothing.
+//! Real masters report to the course's supervisor, over plain TCP and TLS. A broken supervisor must not disturb them.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -12,90 +11,90 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::{Value, json};
 
-use crate::support::farm::{Master, worker};
+use crate::support::farm::{TestMaster, worker};
 use crate::support::ports::free_port;
-use crate::support::process::{NodeProcess, Process, fails};
-use crate::support::server::{ManualServer, Server};
+use crate::support::process::{NodeProcess, TestProcess, fails};
+use crate::support::server::{ManualServer, TestServer};
 use crate::support::{wait_for, wait_until, watch};
 
 /// A little more than the time between two reports.
 const TWO_REPORTS: Duration = Duration::from_millis(11_500);
 
-/// Longer than any answer takes on a busy machine, and far shorter than a report may take.
+/// A limit for answers: longer than any takes on a busy machine, and far shorter than the timeout of a report.
 const FAST: Duration = Duration::from_secs(2);
 
-/// What a supervisor got on one connection, up to its end.
-struct Got {
+/// The report that a supervisor received on one connection.
+struct ReceivedReport {
     at: Instant,
     report: Value,
 }
 
-/// A supervisor that reads reports: each connection up to its end, one object a connection.
-struct Supervisor {
-    server: Server,
-    got: Arc<Mutex<Vec<Got>>>,
+/// A supervisor that reads one report from each connection.
+struct FakeSupervisor {
+    server: TestServer,
+    received: Arc<Mutex<Vec<ReceivedReport>>>,
 }
 
-impl Supervisor {
-    fn start() -> Supervisor {
-        let got = Arc::<Mutex<Vec<Got>>>::default();
-        let book = Arc::clone(&got);
-        let server = Server::start(move |stream| {
+impl FakeSupervisor {
+    fn start() -> FakeSupervisor {
+        let received = Arc::<Mutex<Vec<ReceivedReport>>>::default();
+        let sink = Arc::clone(&received);
+        let server = TestServer::start(move |stream| {
             let at = Instant::now();
             let report = object(&std::io::read_to_string(stream).expect("a report and its end"));
-            book.lock().expect("no holder panics").push(Got { at, report });
+            sink.lock().expect("no holder panics").push(ReceivedReport { at, report });
         });
-        Supervisor { server, got }
+        FakeSupervisor { server, received }
     }
 
-    /// The reports of the master with this id so far.
+    /// The reports received so far from the given master.
     fn reports_of(&self, server_id: &str) -> Vec<(Instant, Value)> {
-        let got = self.got.lock().expect("no holder panics");
+        let got = self.received.lock().expect("no holder panics");
         let its = got.iter().filter(|got| got.report["server_uuid"] == server_id);
         its.map(|got| (got.at, got.report.clone())).collect()
     }
 
-    /// The next report of this master, from now on.
+    /// Waits for a new report from the given master.
     fn next_of(&self, server_id: &str) -> Value {
         let before = self.reports_of(server_id).len();
         wait_for("the next report", || self.reports_of(server_id).get(before).map(|(_, report)| report.clone()))
     }
 }
 
-/// The one object of a connection: one line.
+/// Parses the contents of a connection, which must be exactly one line of JSON.
 fn object(text: &str) -> Value {
     assert!(text.ends_with('\n') && text.matches('\n').count() == 1, "one line: {text:?}");
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
-/// The events about its supervisor that a node with `--output json` has told.
-fn news(node: &NodeProcess) -> Vec<Value> {
+/// The supervisor events that a node with `--output json` has printed.
+fn supervisor_events(node: &NodeProcess) -> Vec<Value> {
     let lines = node.process.stdout.lines();
     let events = lines.iter().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     events.filter(|it| it["event"].as_str().is_some_and(|kind| kind.starts_with("supervisor"))).collect()
 }
 
 fn kinds(node: &NodeProcess) -> Vec<String> {
-    news(node).iter().map(|event| event["event"].as_str().expect("a kind").to_owned()).collect()
+    supervisor_events(node).iter().map(|event| event["event"].as_str().expect("a kind").to_owned()).collect()
 }
 
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn two_masters_report_every_ten_seconds_what_they_say_of_themselves() {
-    let supervisor = Supervisor::start();
+    let supervisor = FakeSupervisor::start();
     let quick = ["--interval", "0.2", "--hold", "0.1", "--cooldown", "0"];
     let to = supervisor.server.address();
-    let beta = Master::start(&[&quick[..], &["--name", "beta", "--supervisor", &to]].concat());
+    let beta = TestMaster::start(&[&quick[..], &["--name", "beta", "--supervisor", &to]].concat());
     let peer = beta.address();
     let capacity = ["--capacity", "5", "--retry-pause", "0", "--attempts", "1"];
     let of_alpha = ["--peer", &peer, "--supervisor", &to];
-    let alpha = Master::start(&[&quick[..], &capacity, &of_alpha].concat());
+    let alpha = TestMaster::start(&[&quick[..], &capacity, &of_alpha].concat());
     let ids = (alpha.node.server_id(), beta.node.server_id());
-    let _workers: Vec<Process> = [(&alpha, "a1"), (&beta, "b1"), (&beta, "b2"), (&beta, "b3")]
+    let _workers: Vec<TestProcess> = [(&alpha, "a1"), (&beta, "b1"), (&beta, "b2"), (&beta, "b3")]
         .map(|(master, name)| worker(master, name, &["--slots", "1"]))
         .into();
 
-    // Three that end well, one that does not, and then more than the capacity, for longer than the test goes on.
+    // Submit three jobs that succeed and one that fails, and then more than the capacity, which outlast the test.
     for _ in 0..3 {
         let job = alpha.submit("sleep", json!({"ms": 1}));
         assert_eq!(alpha.result(&job)["STATUS"], "OK");
@@ -105,7 +104,7 @@ fn two_masters_report_every_ten_seconds_what_they_say_of_themselves() {
     for _ in 0..20 {
         alpha.submit("sleep", json!({"ms": 600_000}));
     }
-    let loans = |master: &Master| master.ask(&json!({"TASK": "LOANS"}));
+    let loans = |master: &TestMaster| master.ask(&json!({"TASK": "LOANS"}));
     wait_until("alpha to borrow, and beta to have lent", || {
         let inward = loans(&alpha);
         let outward = loans(&beta);
@@ -165,9 +164,9 @@ fn two_masters_report_every_ten_seconds_what_they_say_of_themselves() {
         let neighbours = report["performance"]["neighbors"].as_array().expect("a list");
         assert_eq!(neighbours.len(), 1, "{report}");
         assert_eq!((&neighbours[0]["server_uuid"], &neighbours[0]["status"]), (&json!(neighbour), &json!("available")));
-        let heard = neighbours[0]["last_heartbeat"].as_str().expect("a time");
-        assert!(heard.len() == 20 && heard.ends_with('Z'), "{heard}");
-        assert!(heard <= report["timestamp"].as_str().expect("a time"), "{report}");
+        let received = neighbours[0]["last_heartbeat"].as_str().expect("a time");
+        assert!(received.len() == 20 && received.ends_with('Z'), "{received}");
+        assert!(received <= report["timestamp"].as_str().expect("a time"), "{report}");
         assert_eq!((&report["role"], &report["task"]), (&json!("master"), &json!("performance_report")));
         let system = &report["performance"]["system"];
         assert!(system["memory"]["total_mb"].as_u64().is_some_and(|total| total > 0), "{system}");
@@ -186,15 +185,15 @@ fn two_masters_report_every_ten_seconds_what_they_say_of_themselves() {
     assert!(of_alpha.len() >= 2, "one at the start, and the next");
 }
 
-/// An authority, and a supervisor's certificate of it.
-struct Authority {
+/// A certificate authority, and a supervisor certificate signed by it.
+struct TestCa {
     file: PathBuf,
     config: Arc<ServerConfig>,
 }
 
-impl Authority {
-    /// Its certificate stands in `directory`; it vouches for `name`.
-    fn new(directory: &Path, file: &str, name: &str) -> Authority {
+impl TestCa {
+    /// Writes the authority's certificate to `directory`, and issues a server certificate for `name`.
+    fn new(directory: &Path, file: &str, name: &str) -> TestCa {
         let mut params = CertificateParams::new(Vec::new()).expect("no names");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, file);
@@ -212,36 +211,36 @@ impl Authority {
             .with_no_client_auth()
             .with_single_cert(vec![CertificateDer::from(leaf.der().to_vec())], key)
             .expect("a certificate and its key");
-        Authority { file: path, config: Arc::new(config) }
+        TestCa { file: path, config: Arc::new(config) }
     }
 }
 
-/// What a supervisor over TLS got on one connection: the name that was asked for, and the report or why there was none.
-type Secret = (Option<String>, Result<Value, String>);
+/// The result of one TLS connection to a supervisor: the requested server name, and the report or an error.
+type TlsReport = (Option<String>, Result<Value, String>);
 
-/// A supervisor over TLS.
-fn secret_supervisor(config: &Arc<ServerConfig>) -> (u16, Arc<Mutex<Vec<Secret>>>) {
-    let got: Arc<Mutex<Vec<Secret>>> = Arc::default();
-    let book = Arc::clone(&got);
+/// Starts a fake TLS supervisor. Returns its port and the results of its connections.
+fn tls_supervisor(config: &Arc<ServerConfig>) -> (u16, Arc<Mutex<Vec<TlsReport>>>) {
+    let got: Arc<Mutex<Vec<TlsReport>>> = Arc::default();
+    let sink = Arc::clone(&got);
     let config = Arc::clone(config);
-    let server = Server::start(move |stream| {
+    let server = TestServer::start(move |stream| {
         let mut stream = StreamOwned::new(ServerConnection::new(Arc::clone(&config)).expect("a config"), stream);
         let mut text = String::new();
-        // Fails where the other side ends without close_notify.
+        // The read fails if the peer closes without close_notify.
         let read = stream.read_to_string(&mut text);
         let name = stream.conn.server_name().map(str::to_owned);
         let outcome = read.map(|_| object(&text)).map_err(|error| error.to_string());
-        book.lock().expect("no holder panics").push((name, outcome));
+        sink.lock().expect("no holder panics").push((name, outcome));
     });
     (server.forever().port, got)
 }
 
 #[test]
-fn reports_go_over_tls_to_whom_the_authority_vouches_for_and_to_nobody_else() {
+fn reports_go_over_tls_only_to_a_supervisor_with_a_trusted_certificate() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let authority = Authority::new(directory.path(), "ca.pem", "localhost");
-    let other = Authority::new(directory.path(), "other.pem", "localhost");
-    let (port, got) = secret_supervisor(&authority.config);
+    let authority = TestCa::new(directory.path(), "ca.pem", "localhost");
+    let other = TestCa::new(directory.path(), "other.pem", "localhost");
+    let (port, got) = tls_supervisor(&authority.config);
     let start = |target: String, ca: &Path| {
         let ca = ca.to_str().expect("temporary directories have plain names");
         NodeProcess::start(&["--output", "json", "--supervisor", &target, "--supervisor-ca", ca])
@@ -266,7 +265,7 @@ fn reports_go_over_tls_to_whom_the_authority_vouches_for_and_to_nobody_else() {
     ] {
         let refused = start(target, ca);
         wait_until("the news", || kinds(&refused) == ["supervisor_unreachable"]);
-        let detail = news(&refused)[0]["detail"].as_str().expect("a sentence").to_owned();
+        let detail = supervisor_events(&refused)[0]["detail"].as_str().expect("a sentence").to_owned();
         assert!(detail.contains(told), "{detail}");
         refused.assert_healthy();
     }
@@ -275,7 +274,7 @@ fn reports_go_over_tls_to_whom_the_authority_vouches_for_and_to_nobody_else() {
 }
 
 #[test]
-fn what_cannot_be_trusted_or_understood_is_refused_at_the_start() {
+fn invalid_supervisor_options_are_refused_at_the_start() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let file = directory.path().join("ca.pem");
     std::fs::write(&file, "no certificate").expect("the directory can be written");
@@ -294,19 +293,19 @@ fn what_cannot_be_trusted_or_understood_is_refused_at_the_start() {
 
 #[test]
 #[ignore = "slow: takes 10 s or more"]
-fn supervisors_that_are_absent_silent_or_rude_disturb_nothing_and_are_told_of_once() {
+fn absent_silent_or_broken_supervisors_disturb_nothing_and_are_logged_once() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let authority = Authority::new(directory.path(), "ca.pem", "127.0.0.1");
+    let authority = TestCa::new(directory.path(), "ca.pem", "127.0.0.1");
     let ca = authority.file.to_str().expect("a plain name");
-    // Kept open, and never accepted from.
+    // This listener stays open, but never accepts a connection.
     let deaf = ManualServer::start();
     let deaf_port = deaf.port;
-    let rude = Server::start(|_| {}).forever().port;
+    let rude = TestServer::start(|_| {}).forever().port;
     let kept = Mutex::new(Vec::new());
     let silent =
-        Server::start(move |stream| kept.lock().expect("no holder panics").push(stream.try_clone())).forever().port;
-    let garbage = Server::start(|mut stream| {
-        // It says something that is no TLS, and reads what it is told.
+        TestServer::start(move |stream| kept.lock().expect("no holder panics").push(stream.try_clone())).forever().port;
+    let garbage = TestServer::start(|mut stream| {
+        // This server sends something other than TLS, and then reads its input.
         let _ = std::io::Write::write_all(&mut stream, b"220 mail ready\r\n");
         let _ = stream.read_to_end(&mut Vec::new());
     });
@@ -335,15 +334,15 @@ fn supervisors_that_are_absent_silent_or_rude_disturb_nothing_and_are_told_of_on
     watch(TWO_REPORTS, || {
         for client in &mut clients {
             let asked = Instant::now();
-            // Not the bare one, which the edge answers: the core is asked.
+            // The ID makes the core answer. A bare heartbeat would be answered by the session.
             assert_eq!(client.ask(r#"{"TASK":"HEARTBEAT","ID":"x"}"#)["RESPONSE"], "ALIVE");
             slowest = slowest.max(asked.elapsed());
         }
     });
     assert!(slowest < FAST, "an answer took {slowest:?}");
     for (what, node, expected) in &nodes {
-        // A name may be looked up for longer than a report may take.
+        // Name resolution may take longer than the timeout of a report.
         wait_until(&format!("the news of the one that is {what}"), || !kinds(node).is_empty());
-        assert_eq!(kinds(node), [*expected], "{what}: {:?}", news(node));
+        assert_eq!(kinds(node), [*expected], "{what}: {:?}", supervisor_events(node));
     }
 }

@@ -1,16 +1,16 @@
-//! `node class supervisor` with the reports of teams and of real masters.
+//! Tests `node class supervisor` with reports from student programs and from real masters.
 
 use std::io::BufRead;
 use std::net::Shutdown;
 
 use serde_json::{Value, json};
 
-use crate::support::process::Process;
-use crate::support::site::{Site, says};
+use crate::support::process::TestProcess;
+use crate::support::site::{SecuredDir, wait_for_stderr};
 use crate::support::wait_for;
-use crate::support::web::{Wire, get, post, request, send, text_of};
+use crate::support::web::{HttpConn, get, post, request, request_text, send};
 
-pub(crate) fn supervisor(site: &Site, options: &str) -> (Process, u16) {
+pub(crate) fn supervisor(site: &SecuredDir, options: &str) -> (TestProcess, u16) {
     let mut process = site.spawn(&format!("supervisor --port 0 {options}"));
     let port = process.logged_port("on");
     (process, port)
@@ -28,7 +28,7 @@ fn farm(port: u16, id: &str) -> Value {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn reports_are_taken_in_any_framing_and_never_answered() {
-    let (process, port) = supervisor(&Site::new(), "");
+    let (process, port) = supervisor(&SecuredDir::new(), "");
     let [a, b, c, d] = ["a", "b", "ç", "d"].map(report);
     let mut sender = send(port, "");
     format!("{a}\r\n{b}{c}{d}").bytes().for_each(|byte| sender.send([byte]));
@@ -40,17 +40,17 @@ fn reports_are_taken_in_any_framing_and_never_answered() {
     assert_eq!(request(port, "POST /any", &["Host: lab.test"], &report("http").to_string()).status, 200);
     for id in ["a", "b", "ç", "d", "open", "pretty", "after a mistake", "http"] {
         assert_eq!(farm(port, id)["waiting"], 7);
-        says(&process, &format!("{id} reports from 127.0.0.1"));
+        wait_for_stderr(&process, &format!("{id} reports from 127.0.0.1"));
     }
-    says(&process, "report from 127.0.0.1 refused: invalid JSON");
+    wait_for_stderr(&process, "report from 127.0.0.1 refused: invalid JSON");
     assert!(post(port, "/", &json!({})).text().contains("server_uuid"));
     send(port, report(&"x".repeat(70_000)).to_string());
-    says(&process, "longer than 64 KiB");
+    wait_for_stderr(&process, "longer than 64 KiB");
 }
 
 #[test]
 fn masters_report_plainly_and_over_tls_and_mismatches_are_shown() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     site.ok("cert --dir other");
     let (process, port) = supervisor(&site, "--tls-cert certs/localhost.pem --tls-key certs/localhost.key");
     let (plain, plain_port) = supervisor(&site, "");
@@ -61,13 +61,13 @@ fn masters_report_plainly_and_over_tls_and_mismatches_are_shown() {
         let farm = farm(port, &master.server_id());
         assert!(farm["status"] == "ALIVE" && farm["capacity"] == 33 && farm["cpu"].is_u64(), "{farm}");
     }
-    says(&process, "does not trust");
-    says(&plain, "the supervisor has no --tls-cert");
+    wait_for_stderr(&process, "does not trust");
+    wait_for_stderr(&plain, "the supervisor has no --tls-cert");
 }
 
 #[test]
 fn the_page_is_served_but_not_to_other_sites() {
-    let (_process, port) = supervisor(&Site::new(), "--http-host class.test");
+    let (_process, port) = supervisor(&SecuredDir::new(), "--http-host class.test");
     for (what, field, status) in [
         ("GET /", "Host: class.test", 200),
         ("GET /assets/icon.svg", "Accept: */*", 200),
@@ -85,8 +85,8 @@ fn the_page_is_served_but_not_to_other_sites() {
 
 #[test]
 fn a_viewer_gets_a_snapshot_and_then_patches() {
-    let (_process, port) = supervisor(&Site::new(), "");
-    let mut viewer = send(port, text_of("GET /cluster/stream", &[], ""));
+    let (_process, port) = supervisor(&SecuredDir::new(), "");
+    let mut viewer = send(port, request_text("GET /cluster/stream", &[], ""));
     assert_eq!(viewer.head().field("content-type"), Some("text/event-stream"));
     send(port, report("new").to_string());
     let mut lines = viewer.0.lines().map(Result::unwrap).take(60);
@@ -95,14 +95,14 @@ fn a_viewer_gets_a_snapshot_and_then_patches() {
     }
 }
 
-// Other systems allow a process fewer sockets.
+// Linux only, because other systems allow a process fewer sockets.
 #[cfg(target_os = "linux")]
 #[test]
 fn many_and_slow_viewers_do_not_keep_reports_out() {
-    let (_process, port) = supervisor(&Site::new(), "");
+    let (_process, port) = supervisor(&SecuredDir::new(), "");
     let mut slow: Vec<_> = (0..260).map(|_| send(port, "GET / HT")).collect();
-    let mut viewers: Vec<_> = (0..260).map(|_| send(port, text_of("GET /cluster/stream", &[], ""))).collect();
-    assert_eq!(viewers.iter_mut().map(Wire::head).filter(|reply| reply.status == 503).count(), 4);
+    let mut viewers: Vec<_> = (0..260).map(|_| send(port, request_text("GET /cluster/stream", &[], ""))).collect();
+    assert_eq!(viewers.iter_mut().map(HttpConn::head).filter(|reply| reply.status == 503).count(), 4);
     send(port, report("late").to_string());
     assert_eq!(farm(port, "late")["waiting"], 7);
     assert_eq!(slow[0].rest(), "", "the oldest connection made room");
@@ -111,7 +111,7 @@ fn many_and_slow_viewers_do_not_keep_reports_out() {
 #[cfg(unix)]
 #[test]
 fn exit_codes_are_those_of_a_node() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let (mut process, port) = supervisor(&site, "");
     site.fails(&format!("supervisor --port {port}"), 3, "port taken");
     site.fails(&format!("supervisor --port {port} --host 0.0.0.0"), 2, "add --insecure");

@@ -1,14 +1,14 @@
-//! The traps of course-protocol.md, "How 2026/1 implementations differ", each with its test. Those that stand
+//! A test for each pitfall in course-protocol.md, "How 2026/1 implementations differ". These pitfalls are tested
 //! elsewhere:
 //!
-//! | trap | test |
+//! | pitfall | test |
 //! | --- | --- |
 //! | the lender's own port number, where several peers are at the requester's host | `core::loans::address`, `who_says_nothing_is_where_it_is_known_to_be` |
-//! | a redirect that is queued, pushed, dialled; a register that is answered by nothing, by ACK; a notice that is answered by nothing, by ACK | `replay` |
-//! | one message a connection; pushed tasks; masters and workers in lower case; no newline; TASK REQUEST; keep-alive | `workers`, `masters` |
-//! | FIND_MASTER; names that are not in the order of their numbers | `discovery` |
+//! | redirects that are queued, pushed or sent to the worker's port; registrations and return notices with or without an ACK | `replay` |
+//! | one message per connection; pushed tasks; masters and workers in lower case; no newline; TASK REQUEST; keep-alive | `workers`, `masters` |
+//! | FIND_MASTER; master names whose alphabetical and numerical orders differ | `discovery` |
 //! | an unknown type; a neighbour that never answers | `loans`, `s3_ct09`, `s3_ct07` |
-//! | two lines back to back | every test here: `Student` panics where anything stands behind the first line of a `recv` |
+//! | two lines back to back | every test here: `StudentConn` panics if a `recv` returns more than one line |
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::{Arc, Mutex};
@@ -16,43 +16,43 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::loans::{BUSY, lender, order_to, register};
+use super::loans::{BUSY, lender, register, wait_for_move};
 use super::{alive, status, submit, wait_log};
-use crate::support::fake_peer::{FakePeer, Talk};
-use crate::support::farm::Master;
+use crate::support::fake_peer::{FakePeer, PeerConn};
+use crate::support::farm::TestMaster;
 use crate::support::ports::free_port;
-use crate::support::student::{Heard, Student, one_shot, python};
+use crate::support::student::{StudentConn, StudentRead, one_shot, python_json};
 use crate::support::wait_until;
 
-/// A request with these fields in its payload.
-fn asks(payload: Value) -> Value {
+/// Builds a `request_help` message with the given payload.
+fn help_request(payload: Value) -> Value {
     json!({"type": "request_help", "request_id": "r", "payload": payload})
 }
 
-/// A foreign master that answers heartbeats and says nothing else.
+/// A third-party master that answers heartbeats and nothing else.
 fn silent(name: &str) -> FakePeer {
     FakePeer::master(name, |_, _| {})
 }
 
 #[test]
-fn the_address_of_the_requester_is_found_in_each_way_in_which_it_is_said() {
-    let said: [Value; 6] = [
+fn the_requesters_address_is_recognised_in_every_format() {
+    let output: [Value; 6] = [
         json!({"master_id": "A", "workers_needed": 1, "master_address": "127.0.0.1:9999"}),
         json!({"master_id": "A", "workers_needed": 1, "master_host": "127.0.0.1", "master_port": 9999}),
         json!({"master_id": "A", "workers_needed": 1, "host": "127.0.0.1", "port": 9999}),
         json!({"master_id": "A", "workers_needed": 1, "target_host": "127.0.0.1", "target_port": "9999"}),
         json!({"master_id": "A", "workers_needed": 1, "reply_address": "127.0.0.1:9999"}),
-        // A port, and the host of the connection.
+        // Only a port is given, so the host is taken from the connection.
         json!({"master_id": "A", "workers_needed": 1, "master_port": 9999}),
     ];
-    for payload in said {
+    for payload in output {
         let master = lender(&["B1"], &[]);
-        let answer = one_shot(master.node.port, &asks(payload.clone()));
+        let answer = one_shot(master.node.port, &help_request(payload.clone()));
         assert_eq!(answer["type"], "response_accepted", "{payload}: {answer}");
-        let order = order_to(&master, &alive("B1"));
+        let order = wait_for_move(&master, &alive("B1"));
         assert_eq!(order["payload"]["new_master_address"], "127.0.0.1:9999", "{payload}");
         assert!(
-            order["request_id"].as_str().is_some_and(|mark| !mark.is_empty()),
+            order["request_id"].as_str().is_some_and(|request_id| !request_id.is_empty()),
             "official, and some insist: {order}"
         );
     }
@@ -61,26 +61,26 @@ fn the_address_of_the_requester_is_found_in_each_way_in_which_it_is_said() {
 #[test]
 fn a_requester_that_says_no_address_is_looked_up_by_its_master_id() {
     let peer = silent("Master_A");
-    let told = format!("{},dialect=2026-1", peer.address());
-    let master = lender(&["B1"], &["--peer", &told]);
+    let peer_option = format!("{},dialect=2026-1", peer.address());
+    let master = lender(&["B1"], &["--peer", &peer_option]);
     master.node.wait_status(&peer.address(), "ALIVE");
-    let answer = one_shot(master.node.port, &asks(json!({"master_id": "Master_A", "workers_needed": 1})));
+    let answer = one_shot(master.node.port, &help_request(json!({"master_id": "Master_A", "workers_needed": 1})));
     assert_eq!(answer["type"], "response_accepted", "{answer}");
-    assert_eq!(order_to(&master, &alive("B1"))["payload"]["new_master_address"], peer.address());
+    assert_eq!(wait_for_move(&master, &alive("B1"))["payload"]["new_master_address"], peer.address());
 }
 
 #[test]
-fn a_request_without_a_mark_in_upper_case_with_other_keys_or_without_its_newline_is_answered_in_its_form() {
+fn a_request_without_an_id_in_upper_case_with_other_keys_or_without_its_newline_is_answered_in_its_form() {
     let one = |line: &str| {
         let master = lender(&["B1"], &[]);
-        let mut student = Student::connect(master.node.port);
+        let mut student = StudentConn::connect(master.node.port);
         student.send(line);
-        student.hear()
+        student.receive()
     };
     let plain = json!({"type": "request_help", "payload": {
         "master_id": "A", "workers_needed": 1, "master_address": "127.0.0.1:9999", "mood": {"x": [1]},
     }, "colour": "red"});
-    let answer = one(&format!("{}\n", python(&plain)));
+    let answer = one(&format!("{}\n", python_json(&plain)));
     assert_eq!((&answer["type"], answer.get("request_id")), (&json!("response_accepted"), None), "{answer}");
 
     let upper = r#"{"TYPE": "REQUEST_HELP", "REQUEST_ID": "77", "PAYLOAD": {"MASTER_ID": "A", "CURRENT_LOAD": 9, "CAPACITY": 3, "WORKERS_NEEDED": 1, "MASTER_ADDRESS": "127.0.0.1:9999"}}"#;
@@ -92,18 +92,18 @@ fn a_request_without_a_mark_in_upper_case_with_other_keys_or_without_its_newline
         "master_uuid": "A", "master_name": "ana", "master_host": "127.0.0.1", "master_port": 9999,
         "saturation_threshold": 10, "release_threshold": 6, "current_load": 12, "workers_needed": 1,
     }});
-    // The last object of a program that forgets its newline.
-    let answer = one(&python(&family));
+    // Send the request without a trailing newline, as some programs do.
+    let answer = one(&python_json(&family));
     assert_eq!((&answer["type"], &answer["request_id"]), (&json!("response_accepted"), &json!("78")), "{answer}");
     let detail = &answer["payload"]["worker_details"][0];
     assert_eq!((&detail["id"], &detail["worker_uuid"]), (&json!("B1"), &json!("B1")), "{answer}");
 }
 
 #[test]
-fn an_order_bears_the_keys_of_every_family() {
+fn a_redirect_has_the_keys_of_every_dialect() {
     let master = lender(&["B1"], &[]);
-    one_shot(master.node.port, &asks(json!({"master_id": "A", "master_address": "127.0.0.1:9999"})));
-    let order = order_to(&master, &alive("B1"));
+    one_shot(master.node.port, &help_request(json!({"master_id": "A", "master_address": "127.0.0.1:9999"})));
+    let order = wait_for_move(&master, &alive("B1"));
     let payload = &order["payload"];
     assert_eq!((&payload["new_master_host"], &payload["new_master_port"]), (&json!("127.0.0.1"), &json!(9999)));
     assert_eq!((&payload["new_master_id"], &payload["new_master_uuid"]), (&json!("A"), &json!("A")), "{order}");
@@ -112,27 +112,31 @@ fn an_order_bears_the_keys_of_every_family() {
 #[test]
 fn register_and_alive_at_once_get_one_answer_and_register_alone_gets_a_task_or_none() {
     let owner = silent("Master_B");
-    let master = Master::start(&BUSY);
+    let master = TestMaster::start(&BUSY);
     let both = json!({"type": "register_temporary_worker", "request_id": "r1", "payload": {
         "worker_id": "B1", "original_master_address": owner.address(),
     }});
     let borrowed = json!({"WORKER": "ALIVE", "WORKER_UUID": "B1", "SERVER_UUID": owner.address()});
-    let mut student = Student::connect(master.node.port);
-    student.send(&format!("{}\n{}\n", python(&both), python(&borrowed)));
-    assert_eq!(student.hear()["TASK"], "NO_TASK");
-    assert_eq!(student.hear_within(Duration::from_millis(600)), Heard::Nothing, "ALIVE was answered, and nothing else");
+    let mut student = StudentConn::connect(master.node.port);
+    student.send(&format!("{}\n{}\n", python_json(&both), python_json(&borrowed)));
+    assert_eq!(student.receive()["TASK"], "NO_TASK");
+    assert_eq!(
+        student.receive_within(Duration::from_millis(600)),
+        StudentRead::TimedOut,
+        "ALIVE was answered, and nothing else"
+    );
     student.close();
 
-    // One that takes what comes for the answer to its registration.
+    // This worker treats whatever arrives next as the answer to its registration.
     submit(&master, json!("user-1"));
     let flat = json!({"type": "register_temporary_worker", "request_id": "r2", "WORKER_UUID": "B2",
         "ORIGINAL_MASTER_HOST": "127.0.0.1", "ORIGINAL_MASTER_PORT": owner.port});
-    let mut student = Student::connect(master.node.port);
+    let mut student = StudentConn::connect(master.node.port);
     let answer = student.ask(&flat);
     assert_eq!((&answer["TASK"], &answer["USER"]), (&json!("QUERY"), &json!("user-1")), "{answer}");
     assert_eq!(student.ask(&status("OK", "B2"))["STATUS"], "ACK");
 
-    // One that waits for its ACK, and goes home without it.
+    // This worker waits for an ACK, and would go home without one.
     let answer = one_shot(master.node.port, &register(&owner));
     assert_eq!(
         (&answer["STATUS"], &answer["WORKER_UUID"], &answer["request_id"]),
@@ -143,55 +147,57 @@ fn register_and_alive_at_once_get_one_answer_and_register_alone_gets_a_task_or_n
 #[test]
 fn a_register_that_waits_for_nothing_does_not_take_the_worker_away_from_its_next_connection() {
     let owner = silent("Master_B");
-    let master = Master::start(&BUSY);
+    let master = TestMaster::start(&BUSY);
     let line = json!({"type": "register_temporary_worker", "request_id": "r1", "payload": {
         "worker_id": "B1", "original_master_address": owner.address(),
     }});
-    let mut first = Student::connect(master.node.port);
-    first.say(&line);
+    let mut first = StudentConn::connect(master.node.port);
+    first.send_json(&line);
     let borrowed = json!({"WORKER": "ALIVE", "WORKER_UUID": "B1", "SERVER_UUID": owner.address()});
-    let mut second = Student::connect(master.node.port);
+    let mut second = StudentConn::connect(master.node.port);
     assert_eq!(second.ask(&borrowed)["TASK"], "NO_TASK");
-    // Longer than a registration waits for what follows it.
+    // Wait longer than the master waits for a message to follow a registration.
     assert_eq!(
-        first.hear_within(Duration::from_millis(800)),
-        Heard::Nothing,
+        first.receive_within(Duration::from_millis(800)),
+        StudentRead::TimedOut,
         "its answer would be lost, or taken for another"
     );
 }
 
 #[test]
-fn a_worker_that_says_where_it_listens_is_called_and_where_it_does_not_answer_told_at_its_next_alive() {
+fn a_redirect_goes_to_the_workers_port_or_else_answers_its_next_alive() {
     let listens = |worker: &str, host: &str, port: u16| json!({"WORKER": "ALIVE", "WORKER_UUID": worker, "WORKER_HOST": host, "WORKER_PORT": port});
-    let heard: Arc<Mutex<Vec<Value>>> = Arc::default();
+    let received: Arc<Mutex<Vec<Value>>> = Arc::default();
     let port = free_port();
-    let noted = Arc::clone(&heard);
-    let called = FakePeer::start(port, "B1", false, move |talk: &mut Talk| {
-        while let Some(line) = talk.hear() {
-            talk.say(&json!({"STATUS": "ACK", "WORKER_UUID": "B1", "request_id": line["request_id"]}));
-            noted.lock().expect("no holder of this lock panics").push(line);
+    let recorded = Arc::clone(&received);
+    let called = FakePeer::start(port, "B1", false, move |conn: &mut PeerConn| {
+        while let Some(line) = conn.receive() {
+            conn.send_json(&json!({"STATUS": "ACK", "WORKER_UUID": "B1", "request_id": line["request_id"]}));
+            recorded.lock().expect("no holder of this lock panics").push(line);
         }
     });
-    let master = Master::start(&["--keep", "0", "--interval", "0.2"]);
-    let mut student = Student::connect(master.node.port);
+    let master = TestMaster::start(&["--keep", "0", "--interval", "0.2"]);
+    let mut student = StudentConn::connect(master.node.port);
     assert_eq!(student.ask(&listens("B1", "127.0.0.1", called.port))["TASK"], "NO_TASK");
-    let answer = one_shot(master.node.port, &asks(json!({"master_id": "A", "master_address": "127.0.0.1:9999"})));
+    let answer =
+        one_shot(master.node.port, &help_request(json!({"master_id": "A", "master_address": "127.0.0.1:9999"})));
     assert_eq!(answer["type"], "response_accepted", "{answer}");
-    wait_until("the worker to be called", || !heard.lock().expect("no holder of this lock panics").is_empty());
-    let order = heard.lock().expect("no holder of this lock panics")[0].clone();
+    wait_until("the worker to be called", || !received.lock().expect("no holder of this lock panics").is_empty());
+    let order = received.lock().expect("no holder of this lock panics")[0].clone();
     assert_eq!(order["payload"]["new_master_address"], "127.0.0.1:9999", "{order}");
     wait_until("the worker to have gone", || super::workers::shown(&master, "B1").is_none());
 
-    // Nobody listens there, and then: a host that is not its own is never called.
+    // First nothing listens at the announced port. Then the worker announces another host, to which the master must
+    // never connect.
     let other = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port is free");
     let nobody = other.local_addr().expect("it is bound").port();
     drop(other);
     for (host, port) in [("127.0.0.1", nobody), ("203.0.113.7", 9)] {
-        let master = Master::start(&["--keep", "0", "--interval", "0.2"]);
+        let master = TestMaster::start(&["--keep", "0", "--interval", "0.2"]);
         let alive = listens("B2", host, port);
         assert_eq!(one_shot(master.node.port, &alive)["TASK"], "NO_TASK");
-        one_shot(master.node.port, &asks(json!({"master_id": "A", "master_address": "127.0.0.1:9999"})));
-        assert_eq!(order_to(&master, &alive)["type"], "command_redirect", "{host}");
+        one_shot(master.node.port, &help_request(json!({"master_id": "A", "master_address": "127.0.0.1:9999"})));
+        assert_eq!(wait_for_move(&master, &alive)["type"], "command_redirect", "{host}");
         if host == "127.0.0.1" {
             wait_log(&master.node.process, &["worker B2 could not be reached with its order to go"]);
         } else {
@@ -203,22 +209,22 @@ fn a_worker_that_says_where_it_listens_is_called_and_where_it_does_not_answer_to
     }
 }
 
-/// Saturates a master of ours that knows a lender which answers notices so, and promises so many workers of which one
-/// comes. Returns them when that one was sent home.
-fn loan_with(offered: usize, answer: Option<Value>) -> (Master, FakePeer) {
-    let owner = FakePeer::master("Master_B", move |talk, line| {
-        let mark = line["request_id"].clone();
+/// Saturates our master, whose lender offers `offered` workers and replies to return notices with `answer`. One worker
+/// arrives. Returns both masters once that worker has been sent home.
+fn loan_with(offered: usize, answer: Option<Value>) -> (TestMaster, FakePeer) {
+    let owner = FakePeer::master("Master_B", move |conn, line| {
+        let request_id = line["request_id"].clone();
         if line["type"] == "request_help" {
-            talk.say(&json!({"type": "response_accepted", "request_id": mark, "payload": {
+            conn.send_json(&json!({"type": "response_accepted", "request_id": request_id, "payload": {
                 "workers_offered": offered, "worker_details": [{"id": "B1", "address": "127.0.0.1:7001"}],
             }}));
         } else if let Some(answer) = answer.clone().filter(|_| line["type"] == "notify_worker_returned") {
-            let answer = python(&answer).replace("\"MARK\"", &python(&mark));
-            talk.send(&format!("{answer}\n"));
+            let answer = python_json(&answer).replace("\"MARK\"", &python_json(&request_id));
+            conn.send(&format!("{answer}\n"));
         }
     });
-    let told = format!("{},dialect=2026-1", owner.address());
-    let master = Master::start(&[&BUSY[..], &["--peer", &told]].concat());
+    let peer_option = format!("{},dialect=2026-1", owner.address());
+    let master = TestMaster::start(&[&BUSY[..], &["--peer", &peer_option]].concat());
     master.node.wait_status(&owner.address(), "ALIVE");
     let jobs: Vec<String> = (0..3).map(|nth| submit(&master, Value::from(format!("user-{nth}")))).collect();
     owner.wait_count("request_help", 1, |line| line["type"] == "request_help");
@@ -254,12 +260,12 @@ fn a_notice_is_answered_by_nothing_by_ack_or_by_an_envelope_and_workers_that_nev
 }
 
 #[test]
-fn a_notice_to_our_master_is_acknowledged_with_its_mark_and_one_without_is_not() {
+fn a_notice_to_our_master_is_acknowledged_only_if_it_has_a_request_id() {
     let master = lender(&[], &[]);
-    let mut student = Student::connect(master.node.port);
+    let mut student = StudentConn::connect(master.node.port);
     let marked = json!({"type": "notify_worker_returned", "request_id": "n1", "payload": {"worker_id": "B1"}});
     assert_eq!(student.ask(&marked), json!({"STATUS": "ACK", "request_id": "n1"}));
-    student.say(&json!({"type": "notify_worker_returned", "payload": {"worker_id": "B1"}}));
-    assert_eq!(student.hear_within(Duration::from_millis(300)), Heard::Nothing);
+    student.send_json(&json!({"type": "notify_worker_returned", "payload": {"worker_id": "B1"}}));
+    assert_eq!(student.receive_within(Duration::from_millis(300)), StudentRead::TimedOut);
     wait_log(&master.node.process, &["notify_worker_returned", "n1"]);
 }

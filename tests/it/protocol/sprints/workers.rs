@@ -1,4 +1,4 @@
-//! Our master with workers of other teams.
+//! Tests our master against various styles of third-party worker.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};
@@ -10,14 +10,14 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::{alive, status, submit, wait_log};
-use crate::support::farm::{Master, worker};
+use crate::support::farm::{TestMaster, worker};
 use crate::support::ports::free_port;
-use crate::support::student::{Heard, Student, one_shot};
+use crate::support::student::{StudentConn, StudentRead, one_shot};
 use crate::support::wait::sleep;
 use crate::support::wait_until;
 
-/// A foreign worker as `WORKERS` shows it.
-pub(super) fn shown(master: &Master, worker: &str) -> Option<Value> {
+/// A third-party worker's entry in `WORKERS`.
+pub(super) fn shown(master: &TestMaster, worker: &str) -> Option<Value> {
     master.node.list("WORKERS").into_iter().find(|shown| shown["WORKER_UUID"] == worker)
 }
 
@@ -28,9 +28,9 @@ fn is_ack(line: &Value, worker: &str) -> bool {
 
 #[test]
 fn s2_ct01_a_local_worker_gets_a_query_with_its_user() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     submit(&master, json!("11111111111"));
-    let mut student = Student::connect(master.node.port);
+    let mut student = StudentConn::connect(master.node.port);
     assert_eq!(student.ask(&alive("W-A1")), json!({"TASK": "QUERY", "USER": "11111111111"}));
     let shown = shown(&master, "W-A1").expect("the farm knows it");
     assert_eq!((&shown["STATUS"], &shown["NATIVE"], shown.get("OWNER")), (&json!("BUSY"), &json!(false), None));
@@ -38,12 +38,12 @@ fn s2_ct01_a_local_worker_gets_a_query_with_its_user() {
 
 #[test]
 fn s2_ct02_a_borrowed_worker_is_served_as_well_however_it_names_its_owner() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let owners = ["Master_B", "0b7c1c7e-5a0e-4a35-9a4c-6d9f9f6d2e11", "192.168.0.17", "192.168.0.17:5000"];
     for (nth, owner) in owners.into_iter().enumerate() {
         let job = submit(&master, json!(nth.to_string()));
         let id = format!("W-B{nth}");
-        let mut student = Student::connect(master.node.port);
+        let mut student = StudentConn::connect(master.node.port);
         let borrowed = json!({"WORKER": "ALIVE", "WORKER_UUID": id, "SERVER_UUID": owner});
         assert_eq!(student.ask(&borrowed), json!({"TASK": "QUERY", "USER": nth.to_string()}));
         assert_eq!(shown(&master, &id).expect("the farm knows it")["OWNER"], owner);
@@ -55,8 +55,8 @@ fn s2_ct02_a_borrowed_worker_is_served_as_well_however_it_names_its_owner() {
 
 #[test]
 fn s2_ct03_an_empty_queue_is_no_task() {
-    let master = Master::start(&[]);
-    let mut student = Student::connect(master.node.port);
+    let master = TestMaster::start(&[]);
+    let mut student = StudentConn::connect(master.node.port);
     for _ in 0..3 {
         assert_eq!(student.ask(&alive("W-A1")), json!({"TASK": "NO_TASK"}));
     }
@@ -64,9 +64,9 @@ fn s2_ct03_an_empty_queue_is_no_task() {
 
 #[test]
 fn s2_ct04_ok_is_acknowledged_and_ends_the_job() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let job = submit(&master, json!("1"));
-    let mut student = Student::connect(master.node.port);
+    let mut student = StudentConn::connect(master.node.port);
     student.ask(&alive("W-A1"));
     assert!(is_ack(&student.ask(&status("OK", "W-A1")), "W-A1"));
     let result = master.result(&job);
@@ -77,9 +77,9 @@ fn s2_ct04_ok_is_acknowledged_and_ends_the_job() {
 
 #[test]
 fn s2_ct05_nok_is_acknowledged_and_recorded() {
-    let master = Master::start(&["--attempts", "2", "--retry-pause", "0"]);
+    let master = TestMaster::start(&["--attempts", "2", "--retry-pause", "0"]);
     let job = submit(&master, json!("1"));
-    let mut student = Student::connect(master.node.port);
+    let mut student = StudentConn::connect(master.node.port);
     for _ in 0..2 {
         assert_eq!(student.ask(&alive("W-A1"))["TASK"], "QUERY");
         assert!(is_ack(&student.ask(&status("NOK", "W-A1")), "W-A1"));
@@ -90,8 +90,8 @@ fn s2_ct05_nok_is_acknowledged_and_recorded() {
     assert_eq!(shown(&master, "W-A1").expect("the farm knows it")["FAILED"], 2);
 }
 
-/// A worker that asks on one connection, kept open, until so many tasks are done. Returns the users that it served.
-fn pull(student: &mut Student, worker: &Value, tasks: usize) -> Vec<Value> {
+/// Plays a worker that polls on one persistent connection until it has done `tasks` tasks. Returns their users.
+fn pull(student: &mut StudentConn, worker: &Value, tasks: usize) -> Vec<Value> {
     let id = worker["WORKER_UUID"].as_str().expect("an id").to_owned();
     let mut users = Vec::new();
     while users.len() < tasks {
@@ -109,8 +109,8 @@ fn pull(student: &mut Student, worker: &Value, tasks: usize) -> Vec<Value> {
 
 #[test]
 fn a_worker_that_pulls_on_a_kept_connection_gets_one_task_after_the_other() {
-    let master = Master::start(&[]);
-    let mut student = Student::connect(master.node.port);
+    let master = TestMaster::start(&[]);
+    let mut student = StudentConn::connect(master.node.port);
     assert_eq!(student.ask(&alive("W-1")), json!({"TASK": "NO_TASK"}));
     let jobs: Vec<String> = (0..10).map(|user| submit(&master, json!(user))).collect();
     assert_eq!(pull(&mut student, &alive("W-1"), 10), (0..10).map(Value::from).collect::<Vec<_>>());
@@ -121,7 +121,7 @@ fn a_worker_that_pulls_on_a_kept_connection_gets_one_task_after_the_other() {
 
 #[test]
 fn one_message_a_connection_and_the_status_on_a_new_one() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let jobs: Vec<String> = (0..5).map(|user| submit(&master, json!(user))).collect();
     for job in &jobs {
         assert_eq!(one_shot(master.node.port, &alive("W-1"))["TASK"], "QUERY");
@@ -132,8 +132,8 @@ fn one_message_a_connection_and_the_status_on_a_new_one() {
 }
 
 #[test]
-fn what_two_such_workers_report_is_not_mixed_up() {
-    let master = Master::start(&[]);
+fn the_results_of_two_workers_with_one_message_per_connection_are_not_mixed_up() {
+    let master = TestMaster::start(&[]);
     let one = submit(&master, json!("1"));
     let two = submit(&master, json!("2"));
     assert_eq!(one_shot(master.node.port, &alive("W-1"))["USER"], "1");
@@ -148,27 +148,27 @@ fn what_two_such_workers_report_is_not_mixed_up() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_worker_that_waits_in_silence_is_pushed_its_tasks() {
-    let master = Master::start(&[]);
-    let mut student = Student::connect(master.node.port);
-    student.say(&alive("W-1"));
-    assert_eq!(student.hear(), json!({"TASK": "NO_TASK"}));
+    let master = TestMaster::start(&[]);
+    let mut student = StudentConn::connect(master.node.port);
+    student.send_json(&alive("W-1"));
+    assert_eq!(student.receive(), json!({"TASK": "NO_TASK"}));
     let jobs: Vec<String> = (0..3).map(|user| submit(&master, json!(user))).collect();
     for (user, job) in jobs.iter().enumerate() {
-        assert_eq!(student.hear(), json!({"TASK": "QUERY", "USER": user}), "it says nothing, and a task comes");
-        assert_eq!(student.hear_within(Duration::from_millis(300)), Heard::Nothing, "one at a time");
-        student.say(&status("OK", "W-1"));
-        assert!(is_ack(&student.hear(), "W-1"));
+        assert_eq!(student.receive(), json!({"TASK": "QUERY", "USER": user}), "it says nothing, and a task comes");
+        assert_eq!(student.receive_within(Duration::from_millis(300)), StudentRead::TimedOut, "one at a time");
+        student.send_json(&status("OK", "W-1"));
+        assert!(is_ack(&student.receive(), "W-1"));
         assert_eq!(master.result(job)["STATUS"], "OK");
     }
-    assert_eq!(student.hear_within(Duration::from_millis(500)), Heard::Nothing);
+    assert_eq!(student.receive_within(Duration::from_millis(500)), StudentRead::TimedOut);
 }
 
 #[test]
 fn the_family_of_task_request_gets_its_ack_first() {
-    let master = Master::start(&[]);
-    let mut student = Student::connect(master.node.port);
+    let master = TestMaster::start(&[]);
+    let mut student = StudentConn::connect(master.node.port);
     let request = json!({"TASK": "REQUEST", "WORKER_UUID": "W-1"});
-    // It does not look at the answer to its ALIVE, only whether there is one.
+    // This worker only checks that its ALIVE is answered, and ignores the content.
     assert_eq!(student.ask(&alive("W-1")), json!({"TASK": "NO_TASK"}), "nobody can know yet");
     assert_eq!(student.ask(&request), json!({"TASK": "NO_TASK"}));
     let job = submit(&master, json!("7"));
@@ -177,8 +177,8 @@ fn the_family_of_task_request_gets_its_ack_first() {
     assert_eq!(master.result(&job)["STATUS"], "OK");
     assert!(is_ack(&student.ask(&alive("W-1")), "W-1"), "from now on ALIVE is acknowledged");
     assert_eq!(student.ask(&request), json!({"TASK": "NO_TASK"}));
-    // On a new connection, too, and without saying who it is.
-    let mut again = Student::connect(master.node.port);
+    // The request also works on a new connection, and without a worker id.
+    let mut again = StudentConn::connect(master.node.port);
     assert!(is_ack(&again.ask(&alive("W-1")), "W-1"));
     submit(&master, json!("8"));
     assert_eq!(again.ask(&json!({"TASK": "REQUEST"})), json!({"TASK": "QUERY", "USER": "8"}));
@@ -186,18 +186,18 @@ fn the_family_of_task_request_gets_its_ack_first() {
 
 #[test]
 fn a_keepalive_of_the_worker_and_a_pong_disturb_nothing() {
-    let master = Master::start(&[]);
-    let mut student = Student::connect(master.node.port);
+    let master = TestMaster::start(&[]);
+    let mut student = StudentConn::connect(master.node.port);
     assert_eq!(student.ask(&alive("W-1")), json!({"TASK": "NO_TASK"}));
-    student.say(&json!({"STATUS": "PONG", "WORKER_UUID": "W-1"}));
-    assert_eq!(student.hear_within(Duration::from_millis(300)), Heard::Nothing, "a PONG is never answered");
+    student.send_json(&json!({"STATUS": "PONG", "WORKER_UUID": "W-1"}));
+    assert_eq!(student.receive_within(Duration::from_millis(300)), StudentRead::TimedOut, "a PONG is never answered");
     assert_eq!(student.ask(&alive("W-1")), json!({"TASK": "NO_TASK"}));
 }
 
 #[test]
 fn the_family_in_lower_case_is_answered_in_lower_case() {
-    let master = Master::start(&[]);
-    let mut student = Student::connect(master.node.port);
+    let master = TestMaster::start(&[]);
+    let mut student = StudentConn::connect(master.node.port);
     let lower = json!({"worker": "alive", "worker_uuid": "w-1"});
     assert_eq!(student.ask(&lower), json!({"task": "no_task"}));
     let job = submit(&master, json!("7"));
@@ -209,9 +209,9 @@ fn the_family_in_lower_case_is_answered_in_lower_case() {
 
 #[test]
 fn a_list_of_users_and_what_a_status_adds_pass_as_they_are() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let job = submit(&master, json!(["111", "222"]));
-    let mut student = Student::connect(master.node.port);
+    let mut student = StudentConn::connect(master.node.port);
     assert_eq!(student.ask(&alive("W-1")), json!({"TASK": "QUERY", "USER": ["111", "222"]}));
     let report = json!({"WORKER_UUID": "W-1", "TASK": "QUERY", "STATUS": "OK", "CPF": "111", "SALDO": "25.000"});
     assert!(is_ack(&student.ask(&report), "W-1"));
@@ -220,13 +220,13 @@ fn a_list_of_users_and_what_a_status_adds_pass_as_they_are() {
 
 #[test]
 fn a_status_that_does_not_say_whose_it_is_belongs_to_its_connection() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let job = submit(&master, json!("1"));
-    let mut student = Student::connect(master.node.port);
+    let mut student = StudentConn::connect(master.node.port);
     student.ask(&alive("W-1"));
     assert!(is_ack(&student.ask(&json!({"STATUS": "OK", "TASK": "QUERY"})), "W-1"));
     assert_eq!(master.result(&job)["WORKER_UUID"], "W-1");
-    // On a new connection nobody can tell; it is acknowledged all the same, or the worker would hang.
+    // On a new connection the sender is unknown. The status is acknowledged anyway, or the worker would hang.
     submit(&master, json!("2"));
     assert_eq!(one_shot(master.node.port, &alive("W-1"))["TASK"], "QUERY");
     assert_eq!(one_shot(master.node.port, &json!({"STATUS": "OK", "TASK": "QUERY"}))["STATUS"], "ACK");
@@ -235,21 +235,22 @@ fn a_status_that_does_not_say_whose_it_is_belongs_to_its_connection() {
 
 #[test]
 fn lines_that_never_get_their_newline_are_served() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let job = submit(&master, json!("1"));
-    let mut student = Student::connect(master.node.port);
+    let mut student = StudentConn::connect(master.node.port);
     student.send(r#"{"WORKER": "ALIVE", "WORKER_UUID": "W-1"}"#);
-    assert_eq!(student.hear(), json!({"TASK": "QUERY", "USER": "1"}));
+    assert_eq!(student.receive(), json!({"TASK": "QUERY", "USER": "1"}));
     student.send(r#"{"STATUS": "OK", "TASK": "QUERY", "WORKER_UUID": "W-1"}"#);
-    assert!(is_ack(&student.hear(), "W-1"));
+    assert!(is_ack(&student.receive(), "W-1"));
     assert_eq!(master.result(&job)["STATUS"], "OK");
 }
 
 #[test]
 fn heartbeat_and_alive_at_once_are_answered_both_and_in_order() {
-    // As recorded (2026-1-dialled): each connection begins with a heartbeat, and the worker hears before it goes on.
-    let master = Master::start(&[]);
-    let mut student = Student::connect(master.node.port);
+    // As in the recording 2026-1-dialled, each connection begins with a heartbeat, and the worker reads the answer
+    // before it continues.
+    let master = TestMaster::start(&[]);
+    let mut student = StudentConn::connect(master.node.port);
     let beat = student.ask(&json!({"SERVER_UUID": "W-1", "TASK": "HEARTBEAT"}));
     assert_eq!((&beat["TASK"], &beat["RESPONSE"]), (&json!("HEARTBEAT"), &json!("ALIVE")));
     assert_eq!(beat["SERVER_UUID"], master.node.server_id(), "always with our own");
@@ -258,18 +259,18 @@ fn heartbeat_and_alive_at_once_are_answered_both_and_in_order() {
 
 #[test]
 fn a_worker_that_restarts_with_a_task_gets_the_same_task_again() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let job = submit(&master, json!("1"));
     assert_eq!(one_shot(master.node.port, &alive("W-1"))["USER"], "1");
-    let mut student = Student::connect(master.node.port);
+    let mut student = StudentConn::connect(master.node.port);
     assert_eq!(student.ask(&alive("W-1"))["USER"], "1");
     assert!(is_ack(&student.ask(&status("OK", "W-1")), "W-1"));
     let result = master.result(&job);
     assert_eq!((&result["STATUS"], &result["ATTEMPT"]), (&json!("OK"), &json!(1)));
 }
 
-/// A foreign worker on a thread: serves until told to stop, and notes whom it served.
-fn spawn_foreign(
+/// Runs a third-party worker on a thread until `stop` is set. It records the users of its tasks in `served`.
+fn spawn_third_party(
     port: u16,
     me: Value,
     kept: bool,
@@ -278,7 +279,7 @@ fn spawn_foreign(
 ) -> thread::JoinHandle<()> {
     thread::spawn(move || {
         let id = me["WORKER_UUID"].as_str().expect("an id").to_owned();
-        let mut kept = kept.then(|| Student::connect(port));
+        let mut kept = kept.then(|| StudentConn::connect(port));
         let mut ask = |line: &Value| match &mut kept {
             Some(student) => student.ask(line),
             None => one_shot(port, line),
@@ -298,13 +299,13 @@ fn spawn_foreign(
 }
 
 #[test]
-fn two_foreign_workers_and_a_native_one_share_a_queue_and_the_log_says_who_did_what() {
-    let master = Master::start(&[]);
+fn two_third_party_workers_and_a_native_one_share_a_queue_and_the_log_says_who_did_what() {
+    let master = TestMaster::start(&[]);
     let stop = Arc::new(AtomicBool::new(false));
     let served = Arc::new(Mutex::new(Vec::new()));
     let borrowed = json!({"WORKER": "ALIVE", "WORKER_UUID": "W-B9", "SERVER_UUID": "Master_B"});
     let spawn =
-        |me: Value, kept: bool| spawn_foreign(master.node.port, me, kept, Arc::clone(&stop), Arc::clone(&served));
+        |me: Value, kept: bool| spawn_third_party(master.node.port, me, kept, Arc::clone(&stop), Arc::clone(&served));
     let threads = [spawn(alive("W-A1"), true), spawn(borrowed, false)];
     let _native = worker(&master, "native", &["--slots", "1"]);
     for id in ["W-A1", "W-B9"] {
@@ -312,10 +313,11 @@ fn two_foreign_workers_and_a_native_one_share_a_queue_and_the_log_says_who_did_w
     }
     let mut jobs: Vec<String> = Vec::new();
     let mut by: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    // A worker that polls may miss a whole round.
+    // Repeat until every worker has had a job, because a polling worker may miss a whole round.
     wait_until("everybody to have had a part", || {
         let users: Vec<String> = (jobs.len()..jobs.len() + 30).map(|user| format!("user-{user}")).collect();
-        // All at once, so that they wait. Else the native worker, which need not poll, would get each of them.
+        // Submit the jobs all at once, so that they queue up. Otherwise the native worker, which need not poll, would
+        // get every one.
         let mut client = master.node.client();
         let line = |user| format!("{}\n", json!({"TASK": "SUBMIT", "SERVICE": "query", "PARAMS": {"USER": user}}));
         client.send(users.iter().map(line).collect::<String>().as_bytes()).expect("the master reads");
@@ -342,8 +344,9 @@ fn two_foreign_workers_and_a_native_one_share_a_queue_and_the_log_says_who_did_w
     }
     let lines = master.node.process.stderr.lines();
     for job in &jobs {
-        let told = lines.iter().filter(|line| line.contains("JOB_ENDED") && line.contains(&format!("{job} "))).count();
-        assert_eq!(told, 1, "{job} is told once");
+        let logged =
+            lines.iter().filter(|line| line.contains("JOB_ENDED") && line.contains(&format!("{job} "))).count();
+        assert_eq!(logged, 1, "{job} is told once");
     }
     let mut foreign: Vec<&String> = ["W-A1", "W-B9"].iter().flat_map(|id| &by[*id]).collect();
     let mut served = served.lock().unwrap().clone();
@@ -354,8 +357,8 @@ fn two_foreign_workers_and_a_native_one_share_a_queue_and_the_log_says_who_did_w
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_worker_that_does_not_say_who_it_is_stands_in_the_log_and_gets_an_error() {
-    let master = Master::start(&[]);
+fn a_worker_without_an_id_is_logged_and_gets_an_error() {
+    let master = TestMaster::start(&[]);
     submit(&master, json!("1"));
     let lines = [
         json!({"WORKER": "ALIVE"}),
@@ -367,17 +370,17 @@ fn a_worker_that_does_not_say_who_it_is_stands_in_the_log_and_gets_an_error() {
         json!({"WORKER": "ALIVE", "WORKER_UUID": ""}),
         json!({"WORKER": "ALIVE", "WORKER_HOST": "127.0.0.1", "WORKER_PORT": 5001}),
     ];
-    // A worker of ours reads errors.
+    // A native worker understands error answers.
     let native = one_shot(master.node.port, &json!({"WORKER": "ALIVE", "NAME": "anna", "SLOTS": 4, "WAIT": true}));
     assert_eq!(native["ERROR"], "MISSING_FIELD", "{native}");
     assert!(native["DETAIL"].as_str().is_some_and(|detail| detail.contains("WORKER_UUID")), "{native}");
     for line in &lines {
-        let mut student = Student::connect(master.node.port);
-        // A line a second is shown, so that nobody floods the log: said again until it is.
+        let mut student = StudentConn::connect(master.node.port);
+        // Only one such line per second is logged, to prevent flooding, so repeat it until it appears.
         wait_until(&format!("{line} in the log"), || {
-            student = Student::connect(master.node.port);
-            student.say(line);
-            let begin = crate::support::student::python(line);
+            student = StudentConn::connect(master.node.port);
+            student.send_json(line);
+            let begin = crate::support::student::python_json(line);
             sleep(Duration::from_millis(50));
             let shown = |shown: &String| {
                 shown.contains("WARN")
@@ -387,28 +390,28 @@ fn a_worker_that_does_not_say_who_it_is_stands_in_the_log_and_gets_an_error() {
             };
             master.node.process.stderr.lines().iter().any(shown)
         });
-        assert_eq!(student.hear()["ERROR"], "MISSING_FIELD", "{line}");
+        assert_eq!(student.receive()["ERROR"], "MISSING_FIELD", "{line}");
     }
-    // A flood on one connection and on many is a few lines, and the node is well.
-    let told = || master.node.process.stderr.lines().iter().filter(|line| line.contains("is ignored")).count();
-    let before = told();
-    let begun = std::time::Instant::now();
+    // A flood on one connection or on many causes only a few log lines, and the node stays healthy.
+    let logged = || master.node.process.stderr.lines().iter().filter(|line| line.contains("is ignored")).count();
+    let before = logged();
+    let started = std::time::Instant::now();
     let mut flooder = master.node.client();
     flooder.send(&b"{\"WORKER\": \"ALIVE\"}\n".repeat(2000)).unwrap();
     for _ in 0..20 {
         assert_eq!(flooder.json()["ERROR"], "MISSING_FIELD");
     }
     for _ in 0..100 {
-        Student::connect(master.node.port).say(&lines[0]);
+        StudentConn::connect(master.node.port).send_json(&lines[0]);
     }
     assert_eq!(flooder.ask(r#"{"WORKER":"ALIVE","WORKER_UUID":"W-1"}"#)["TASK"], "QUERY");
-    let most = usize::try_from(begun.elapsed().as_secs()).expect("some seconds") + 2;
-    assert!(told() - before <= most, "{} lines in {:?}", told() - before, begun.elapsed());
+    let most = usize::try_from(started.elapsed().as_secs()).expect("some seconds") + 2;
+    assert!(logged() - before <= most, "{} lines in {:?}", logged() - before, started.elapsed());
 }
 
 #[test]
 fn a_worker_that_listens_on_a_port_of_its_own_is_served_on_the_connection_that_it_opened() {
-    let master = Master::start(&[]);
+    let master = TestMaster::start(&[]);
     let own = TcpListener::bind((Ipv4Addr::LOCALHOST, free_port())).expect("the port is free");
     own.set_nonblocking(true).expect("a listener can be made not to block");
     let port = own.local_addr().expect("it is bound").port();
@@ -421,7 +424,7 @@ fn a_worker_that_listens_on_a_port_of_its_own_is_served_on_the_connection_that_i
         let id = format!("W-{}", nth + 1);
         let lower = me["worker"].is_string();
         let job = submit(&master, json!("1"));
-        // One message on each connection: whoever has a port of its own need not keep one.
+        // Use one connection per message, because a worker with its own port need not keep a connection open.
         let task = one_shot(master.node.port, me);
         assert_eq!(task[if lower { "task" } else { "TASK" }], if lower { "query" } else { "QUERY" }, "{task}");
         let ack = one_shot(master.node.port, &status("OK", &id));
@@ -429,7 +432,7 @@ fn a_worker_that_listens_on_a_port_of_its_own_is_served_on_the_connection_that_i
         let result = master.result(&job);
         assert_eq!((&result["STATUS"], &result["WORKER_UUID"]), (&json!("OK"), &json!(id)), "{result}");
     }
-    // An address inside a payload proves nothing: nobody is called there.
+    // An address in a payload is not trusted, so the master must not connect to it.
     let called = own.accept();
     assert!(called.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock));
 }

@@ -1,12 +1,12 @@
-//! What our node says against what was recorded in its place.
+//! Compares our node's messages with the recorded ones that they replace.
 
 use serde_json::Value;
 
-/// What only the recorded program says, and no document names.
-const OWN: [&str; 2] = ["CPF", "SALDO"];
+/// Keys that only the recorded program sends, and that no document mentions.
+const UNDOCUMENTED_KEYS: [&str; 2] = ["CPF", "SALDO"];
 
-/// What must be the same, word for word, once the names and addresses of the recording are replaced.
-const SAME: [&str; 16] = [
+/// Keys whose values must match exactly, once the names and addresses of the recording are replaced.
+const EXACT_KEYS: [&str; 16] = [
     "TASK",
     "RESPONSE",
     "type",
@@ -25,19 +25,19 @@ const SAME: [&str; 16] = [
     "workers_offered",
 ];
 
-/// Panics unless `ours` has all that `recorded` has, in the same types, and the same words where words matter.
-/// `answers`: it answers a request whose mark it has to echo.
-pub(crate) fn serves(recorded: &Value, ours: &Value, answers: bool, context: &str) {
+/// Panics unless `ours` has all keys of `recorded`, with the same types, and with the same values where they matter.
+/// `answers` means that it is an answer, which must echo the `request_id`.
+pub(crate) fn assert_covers(recorded: &Value, ours: &Value, answers: bool, context: &str) {
     match (recorded, ours) {
         (Value::Object(recorded), Value::Object(members)) => {
-            for (key, value) in recorded.iter().filter(|(key, _)| !OWN.contains(&key.as_str())) {
+            for (key, value) in recorded.iter().filter(|(key, _)| !UNDOCUMENTED_KEYS.contains(&key.as_str())) {
                 let Some(own) = members.get(key) else { panic!("{context}: `{key}` is missing in {ours}") };
-                let same = SAME.contains(&key.as_str()) || (key == "request_id" && answers);
+                let same = EXACT_KEYS.contains(&key.as_str()) || (key == "request_id" && answers);
                 let same = same || (key == "STATUS" && value == "ACK");
                 if same {
                     assert_eq!(own, value, "{context}: `{key}` in {ours}");
                 }
-                serves(value, own, answers, context);
+                assert_covers(value, own, answers, context);
             }
         }
         (Value::Array(recorded), Value::Array(items)) => {
@@ -51,7 +51,7 @@ pub(crate) fn serves(recorded: &Value, ours: &Value, answers: bool, context: &st
                 if recorded.is_string() {
                     assert_eq!(recorded, &own, "{context}: {ours}");
                 }
-                serves(recorded, &own, answers, context);
+                assert_covers(recorded, &own, answers, context);
             }
         }
         (recorded, ours) => {

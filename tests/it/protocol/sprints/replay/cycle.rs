@@ -1,5 +1,5 @@
-//! The worker cycle of the recordings `2025-2-pushed`, `2026-1-dialled` and `2026-1-queued` at its full length: each
-//! pair of a worker and a master by itself, without the loans, with our node in the place of either.
+//! Replays the full worker cycle of the recordings `2025-2-pushed`, `2026-1-dialled` and `2026-1-queued`. Each pair of
+//! a worker and a master runs separately, without the loans, and our node replaces either side.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -7,19 +7,19 @@ use std::thread;
 use mutirao::wire::{Body, decode, decode_datagram};
 use serde_json::{Value, json};
 
-use super::recording::{Record, Recording, is_order};
-use super::stage::{Cast, Stage};
-use crate::support::farm::{Master, worker_command};
-use crate::support::process::Process;
-use crate::support::student::python;
+use super::player::{RecordingPlayer, ReplaySetup};
+use super::recording::{Recording, RecordingEntry, is_move_command};
+use crate::support::farm::{TestMaster, worker_command};
+use crate::support::process::TestProcess;
+use crate::support::student::python_json;
 
-/// The lines between workers and masters in their order. An idle exchange is kept at most three times in a row.
-const TALKS: &str = include_str!("../../../../fixtures/worker_talks.ndjson");
+/// The recorded messages between workers and masters, in order. Consecutive idle exchanges are trimmed to three.
+const EXCHANGES: &str = include_str!("../../../../fixtures/worker_talks.ndjson");
 
-/// What each worker and each master told each other, as `worker` and `master`.
+/// One recording for each pair of a worker and a master, with the parties renamed to `worker` and `master`.
 fn pairs() -> Vec<(String, Recording)> {
     let mut pairs: BTreeMap<String, String> = BTreeMap::new();
-    for line in TALKS.lines() {
+    for line in EXCHANGES.lines() {
         let mut entry: Value = line.parse().expect("a fixture is JSON lines");
         let name = format!("{} {} {}", entry["file"], entry["worker"], entry["master"]);
         let [from, to] = if entry["dir"] == "c>s" { ["worker", "master"] } else { ["master", "worker"] };
@@ -27,14 +27,15 @@ fn pairs() -> Vec<(String, Recording)> {
         entry["to"] = json!(to);
         *pairs.entry(name).or_default() += &format!("{entry}\n");
     }
-    let is_of_loan = |record: &Record, later: &[Record]| {
-        let is_answered_by_order = record.kind == "ALIVE" && later.first().is_some_and(|next| is_order(&next.kind));
-        is_order(&record.kind) || is_answered_by_order || record.raw.contains("request_id")
+    let is_of_loan = |record: &RecordingEntry, later: &[RecordingEntry]| {
+        let is_answered_by_order =
+            record.kind == "ALIVE" && later.first().is_some_and(|next| is_move_command(&next.kind));
+        is_move_command(&record.kind) || is_answered_by_order || record.raw.contains("request_id")
     };
     pairs.into_iter().map(|(name, text)| (name, Recording::read(&text).without(is_of_loan))).collect()
 }
 
-/// Plays all pairs at once. `play` returns how many tasks were done.
+/// Replays all worker-master pairs concurrently. `play` returns the number of completed tasks.
 fn play_all(play: fn(Recording) -> usize) {
     let spawn = |(name, recording)| thread::Builder::new().name(name).spawn(move || play(recording)).expect("a thread");
     let plays: Vec<_> = pairs().into_iter().map(spawn).collect();
@@ -43,26 +44,26 @@ fn play_all(play: fn(Recording) -> usize) {
     assert!(done.len() >= 10 && done.iter().sum::<usize>() >= 40, "{done:?}");
 }
 
-fn cast<'r>(recording: &'r Recording, place: &'r str, names: Vec<(&'r str, String)>) -> Cast<'r> {
-    Cast { recording, place, names, asks_again: false, one_message: false, exact: place == "master" }
+fn setup<'r>(recording: &'r Recording, our_role: &'r str, names: Vec<(&'r str, String)>) -> ReplaySetup<'r> {
+    ReplaySetup { recording, our_role, names, asks_again: false, one_message: false, exact: our_role == "master" }
 }
 
-fn reports(recording: &Recording) -> Vec<&Record> {
+fn reports(recording: &Recording) -> Vec<&RecordingEntry> {
     recording.records.iter().filter(|record| record.kind == "STATUS").collect()
 }
 
 #[test]
 fn recorded_workers_understand_our_master() {
     play_all(|recording| {
-        // Our master says no KEEPALIVE, and gives the next task only when the last one is reported.
+        // Our master sends no KEEPALIVE, and assigns the next task only after the previous one is reported.
         let recording = recording
             .without(|record, _| record.kind == "KEEPALIVE")
             .without(|record, later| record.kind == "QUERY" && later.first().is_none_or(|next| next.kind != "STATUS"));
-        let master = Master::start(&["--attempts", "1"]);
-        let mut stage = Stage::new(cast(&recording, "master", Vec::new()));
-        stage.ours_is_at(master.node.port);
+        let master = TestMaster::start(&["--attempts", "1"]);
+        let mut player = RecordingPlayer::new(setup(&recording, "master", Vec::new()));
+        player.set_our_port(master.node.port);
         let mut jobs = Vec::new();
-        stage.play(&mut |user| jobs.push(master.submit("query", json!({ "USER": user }))));
+        player.play(&mut |user| jobs.push(master.submit("query", json!({ "USER": user }))));
         assert_eq!(jobs.len(), reports(&recording).len());
         for (job, report) in jobs.iter().zip(reports(&recording)) {
             let result = master.result(job);
@@ -75,23 +76,24 @@ fn recorded_workers_understand_our_master() {
 #[test]
 fn our_worker_understands_recorded_masters() {
     play_all(|recording| {
-        // This worker is told its master, so it holds no election, and it is not lent.
+        // This worker has a configured master, so it holds no election, and it is not lent.
         let mut recording = recording.without(|record, _| record.kind.starts_with("ELECTION_ACK")).with_ends("master");
         for alive in recording.records.iter_mut().filter(|record| record.kind == "ALIVE") {
             alive.line.as_object_mut().expect("an object").remove("SERVER_UUID");
-            alive.raw = python(&alive.line) + "\n";
+            alive.raw = python_json(&alive.line) + "\n";
         }
-        let name = recording.said("worker", "ALIVE").and_then(|alive| alive.line["WORKER_UUID"].as_str());
-        let mut stage = Stage::new(cast(&recording, "worker", vec![(name.expect("it has a name"), String::new())]));
+        let name = recording.first_sent("worker", "ALIVE").and_then(|alive| alive.line["WORKER_UUID"].as_str());
+        let mut player =
+            RecordingPlayer::new(setup(&recording, "worker", vec![(name.expect("it has a name"), String::new())]));
         let options = ["--interval", "0.2", "--timeout", "60"];
-        let worker = Process::spawn(&mut worker_command(&stage.address("master"), "w", &options));
-        stage.play(&mut |_| ());
+        let worker = TestProcess::spawn(&mut worker_command(&player.address("master"), "w", &options));
+        player.play(&mut |_| ());
         assert!(!worker.stderr.text().contains("FALLBACK"), "{}", worker.stderr.text());
         reports(&recording).len()
     });
 }
 
-/// Every different line of the worker cycle, and every datagram of discovery.
+/// Every distinct recorded message of the worker cycle, and every discovery datagram.
 const CYCLE: &str = include_str!("../../../../fixtures/cycle.ndjson");
 
 #[test]

@@ -1,40 +1,40 @@
-//! What was recorded: who said what to whom, on which connection, in its causal order.
+//! A recording: the messages with their sender, receiver and connection, in causal order.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-/// One thing that happened.
+/// A recorded message, or the end of a connection.
 #[derive(Clone, Debug)]
-pub(crate) struct Record {
-    /// On which connection of the recording.
+pub(crate) struct RecordingEntry {
+    /// The number of the connection in the recording.
     pub(crate) conn: u64,
-    /// Who said it, or closed the connection.
+    /// The party that sent the message or closed the connection.
     pub(crate) from: String,
-    /// To whom; empty where it is the end of the connection.
+    /// The receiver. Empty for the end of a connection.
     pub(crate) to: String,
-    /// The exact text, newline included; empty where it is the end of the connection.
+    /// The exact text, including the newline. Empty for the end of a connection.
     pub(crate) raw: String,
-    /// The same as JSON.
+    /// The message, parsed as JSON.
     pub(crate) line: Value,
-    /// Its kind, as [`kind`] tells.
+    /// The type of the message, as [`kind`] returns it.
     pub(crate) kind: String,
 }
 
-impl Record {
-    /// The end of a connection.
-    fn end(conn: u64, by: &str) -> Record {
+impl RecordingEntry {
+    /// Creates an entry for `by` closing a connection.
+    fn end(conn: u64, by: &str) -> RecordingEntry {
         let kind = "end".to_owned();
-        Record { conn, from: by.to_owned(), to: String::new(), raw: String::new(), line: Value::Null, kind }
+        RecordingEntry { conn, from: by.to_owned(), to: String::new(), raw: String::new(), line: Value::Null, kind }
     }
 }
 
 /// A trimmed recording: `fixtures/NAME.ndjson`.
 pub(crate) struct Recording {
-    pub(crate) records: Vec<Record>,
-    /// Who has opened each connection.
+    pub(crate) records: Vec<RecordingEntry>,
+    /// The party that opened each connection.
     pub(crate) openers: BTreeMap<u64, String>,
-    /// Where each party listens, as it was recorded.
+    /// The recorded listening addresses of each party.
     pub(crate) addresses: BTreeMap<String, Vec<(String, u16)>>,
 }
 
@@ -46,23 +46,30 @@ impl Recording {
             let text = |key: &str| entry[key].as_str().map(str::to_owned).unwrap_or_default();
             let conn = entry["conn"].as_u64().expect("a connection has a number");
             if entry["ev"] == "close" {
-                recording.records.push(Record::end(conn, &text("by")));
+                recording.records.push(RecordingEntry::end(conn, &text("by")));
                 continue;
             }
             let raw = text("raw");
-            let said: Value = serde_json::from_str(&raw).expect("what was said is JSON");
-            let kind = kind(&said);
-            if let (Some(ip), Some(port)) = (said["WORKER_HOST"].as_str(), said["WORKER_PORT"].as_u64()) {
+            let parsed: Value = serde_json::from_str(&raw).expect("what was said is JSON");
+            let kind = kind(&parsed);
+            if let (Some(ip), Some(port)) = (parsed["WORKER_HOST"].as_str(), parsed["WORKER_PORT"].as_u64()) {
                 recording.listens(&text("from"), ip, u16::try_from(port).expect("a port"));
             }
             if entry["dir"] == "c>s" {
                 recording.openers.entry(conn).or_insert_with(|| text("from"));
                 let address = text("dst");
-                // Recordings in which no line names an address have none.
+                // The address is missing in recordings in which no message mentions one.
                 let (ip, port) = address.rsplit_once(':').unwrap_or(("", "0"));
                 recording.listens(&text("to"), ip, port.parse().expect("a port"));
             }
-            recording.records.push(Record { conn, from: text("from"), to: text("to"), raw, line: said, kind });
+            recording.records.push(RecordingEntry {
+                conn,
+                from: text("from"),
+                to: text("to"),
+                raw,
+                line: parsed,
+                kind,
+            });
         }
         recording
     }
@@ -74,19 +81,20 @@ impl Recording {
         }
     }
 
-    /// Leaves out the records for which `is` holds. It also gets the later ones of the same connection.
-    pub(crate) fn without(mut self, is: impl Fn(&Record, &[Record]) -> bool) -> Recording {
+    /// Removes the records that match the predicate, which also receives the later records of the same connection.
+    pub(crate) fn without(mut self, should_drop: impl Fn(&RecordingEntry, &[RecordingEntry]) -> bool) -> Recording {
         let all = std::mem::take(&mut self.records);
         for (at, record) in all.iter().enumerate() {
-            let later: Vec<Record> = all[at + 1..].iter().filter(|next| next.conn == record.conn).cloned().collect();
-            if !is(record, &later) {
+            let later: Vec<RecordingEntry> =
+                all[at + 1..].iter().filter(|next| next.conn == record.conn).cloned().collect();
+            if !should_drop(record, &later) {
                 self.records.push(record.clone());
             }
         }
         self
     }
 
-    /// Lets `master` close a connection of the worker cycle where the recorded worker went on with a new one.
+    /// Makes `master` close a connection wherever the recorded worker switched to a new one.
     pub(crate) fn with_ends(mut self, master: &str) -> Recording {
         let mut current = None;
         let mut ended = Vec::new();
@@ -94,7 +102,7 @@ impl Recording {
             if record.kind == "ALIVE"
                 && let Some(left) = current.replace(record.conn).filter(|conn| *conn != record.conn)
             {
-                self.records.push(Record::end(left, master));
+                self.records.push(RecordingEntry::end(left, master));
                 ended.push(left);
             }
             if !ended.contains(&record.conn) {
@@ -104,13 +112,13 @@ impl Recording {
         self
     }
 
-    /// The first line of this kind that somebody said to anybody.
-    pub(crate) fn said(&self, from: &str, kind: &str) -> Option<&Record> {
+    /// The first message of this kind that `from` sent.
+    pub(crate) fn first_sent(&self, from: &str, kind: &str) -> Option<&RecordingEntry> {
         self.records.iter().find(|record| record.from == from && record.kind == kind)
     }
 }
 
-/// What a line is, in one word: the words by which its generation tells lines apart.
+/// The type of a message, taken from the keys by which its generation distinguishes messages.
 pub(crate) fn kind(line: &Value) -> String {
     let word = |key: &str| line[key].as_str();
     let kind = match (word("type"), word("TASK"), word("RESPONSE"), word("STATUS"), word("WORKER"), word("TYPE")) {
@@ -128,7 +136,7 @@ pub(crate) fn kind(line: &Value) -> String {
     kind.to_owned()
 }
 
-/// Whether somebody is told to go elsewhere by it.
-pub(crate) fn is_order(kind: &str) -> bool {
+/// Whether a message of this kind tells a worker to move to another master.
+pub(crate) fn is_move_command(kind: &str) -> bool {
     ["REDIRECT", "RETURN", "command_redirect", "command_release"].contains(&kind)
 }

@@ -1,45 +1,45 @@
-//! What is written down while clients call: one history for each setting and each lease.
+//! Records the clients' calls: one history for each setting and each lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::check::{Call, Checked};
+use super::check::{LinearizabilityStats, RecordedCall};
 use super::lease::{self, check_lease};
 use super::register::{self, check_setting};
 
-/// The histories of a run, and what clients share while they make them.
+/// The histories of a run, and the state that clients share while recording them.
 #[derive(Default)]
-pub(crate) struct Book {
+pub(crate) struct HistoryRecorder {
     clock: AtomicU64,
     values: AtomicU64,
-    settings: Mutex<BTreeMap<&'static str, Vec<register::Seen>>>,
-    leases: Mutex<BTreeMap<&'static str, Vec<lease::Seen>>>,
+    settings: Mutex<BTreeMap<&'static str, Vec<register::RegisterCall>>>,
+    leases: Mutex<BTreeMap<&'static str, Vec<lease::LeaseCall>>>,
     orphans: Mutex<BTreeSet<String>>,
-    /// How often each answer came.
+    /// The number of answers of each kind.
     answers: Mutex<BTreeMap<String, u64>>,
 }
 
-impl Book {
-    /// The next instant.
+impl HistoryRecorder {
+    /// The next timestamp of the logical clock.
     pub(crate) fn now(&self) -> u64 {
         self.clock.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// A number that was never given before.
+    /// Returns a new unique number.
     pub(crate) fn unique(&self) -> u64 {
         self.values.fetch_add(1, Ordering::SeqCst)
     }
 
-    pub(crate) fn setting(&self, name: &'static str, call: register::Seen) {
+    pub(crate) fn setting(&self, name: &'static str, call: register::RegisterCall) {
         self.settings.lock().expect("no holder panics").entry(name).or_default().push(call);
     }
 
-    pub(crate) fn lease(&self, name: &'static str, call: lease::Seen) {
+    pub(crate) fn lease(&self, name: &'static str, call: lease::LeaseCall) {
         self.leases.lock().expect("no holder panics").entry(name).or_default().push(call);
     }
 
-    /// This holder may hold a lease and does not know it: whoever finds it may release it.
+    /// Records that this holder may hold a lease without knowing it, so that any client may release that lease.
     pub(crate) fn orphan(&self, holder: &str) {
         self.orphans.lock().expect("no holder panics").insert(holder.to_owned());
     }
@@ -48,17 +48,15 @@ impl Book {
         self.orphans.lock().expect("no holder panics").contains(holder)
     }
 
-    /// Counts an answer.
     pub(crate) fn count(&self, answer: &str) {
         *self.answers.lock().expect("no holder panics").entry(answer.to_owned()).or_default() += 1;
     }
 
-    /// How often this answer came.
-    pub(crate) fn counted(&self, answer: &str) -> u64 {
+    pub(crate) fn answer_count(&self, answer: &str) -> u64 {
         self.answers.lock().expect("no holder panics").get(answer).copied().unwrap_or(0)
     }
 
-    /// The answers and how often each came.
+    /// Formats the answer counts for display.
     pub(crate) fn answers(&self) -> String {
         let answers = self.answers.lock().expect("no holder panics");
         let words: Vec<String> = answers.iter().map(|(answer, count)| format!("{answer} {count}")).collect();
@@ -66,8 +64,8 @@ impl Book {
     }
 
     /// Checks all histories. The error shows the first window that is not linearizable.
-    pub(crate) fn check(self) -> Result<Checked, String> {
-        let mut all = Checked::default();
+    pub(crate) fn check(self) -> Result<LinearizabilityStats, String> {
+        let mut all = LinearizabilityStats::default();
         for (name, calls) in self.settings.into_inner().expect("no holder panics") {
             all.add(check_setting(calls).map_err(|error| format!("the setting {name}: {error}"))?);
         }
@@ -78,7 +76,7 @@ impl Book {
     }
 }
 
-/// A call that was answered, or was not.
-pub(crate) fn call<O, R>(client: usize, op: O, begun: u64, answer: Option<(u64, R)>) -> Call<O, R> {
-    Call { client: Some(client), op, begun, answer }
+/// Builds the record of a call, with its answer if there was one.
+pub(crate) fn call<O, R>(client: usize, op: O, started: u64, answer: Option<(u64, R)>) -> RecordedCall<O, R> {
+    RecordedCall { client: Some(client), op, started, answer }
 }

@@ -1,26 +1,26 @@
-//! A master of another cluster gets the address of a dead member.
+//! Tests what happens when a master from another cluster takes over the address of a dead member.
 
 use crate::support::ports::free_port;
-use crate::support::site::{Site, says};
+use crate::support::site::{SecuredDir, wait_for_stderr};
 use crate::support::{NodeProcess, wait_until};
 
-/// Starts a master with the shared secret, whose state is in the directory `name`.
-fn master(site: &Site, name: &str, port: u16, options: &str) -> NodeProcess {
+/// Starts a master with the shared secret, using `name` as its data directory.
+fn master(site: &SecuredDir, name: &str, port: u16, options: &str) -> NodeProcess {
     let line = format!("--port {port} --name {name} --data-dir {name} --secret-file secret --interval 0.2 {options}");
     NodeProcess::listening(site.spawn(&line), port).expect("the port is free")
 }
 
-/// What a command prints, whether it succeeds or not.
-fn ask(site: &Site, node: &NodeProcess, line: &str) -> String {
+/// Runs a command and returns its output, whether it succeeds or not.
+fn ask(site: &SecuredDir, node: &NodeProcess, line: &str) -> String {
     let output = site.command(&format!("{line} --to {} --secret-file secret", node.address())).output().unwrap();
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn waits_for_key(site: &Site, node: &NodeProcess, key: &str) {
+fn waits_for_key(site: &SecuredDir, node: &NodeProcess, key: &str) {
     wait_until(key, || ask(site, node, "keys").contains(key));
 }
 
-fn is_revoked(site: &Site, node: &NodeProcess, token: &str) -> bool {
+fn is_revoked(site: &SecuredDir, node: &NodeProcess, token: &str) -> bool {
     !site.command(&format!("jobs --to {} --token-file {token}", node.address())).output().unwrap().status.success()
 }
 
@@ -29,7 +29,7 @@ fn peer(port: u16) -> String {
 }
 
 /// Starts `live` with these options, and a second member at the port `reused`, which is then killed.
-fn cluster_with_dead_member(site: &Site, options: &str, reused: u16) -> NodeProcess {
+fn cluster_with_dead_member(site: &SecuredDir, options: &str, reused: u16) -> NodeProcess {
     let live = master(site, "live", free_port(), options);
     let mut dead = master(site, "dead", reused, &peer(live.port));
     wait_until("a group of two", || ask(site, &live, "members").matches("ALIVE").count() == 2);
@@ -43,7 +43,7 @@ fn cluster_with_dead_member(site: &Site, options: &str, reused: u16) -> NodeProc
 #[ignore = "extended suite: .ci/run ignored"]
 fn another_cluster_at_a_remembered_or_configured_address_shares_nothing_until_it_is_joined_on_purpose() {
     for is_configured in [false, true] {
-        let site = Site::new();
+        let site = SecuredDir::new();
         let reused = free_port();
         let options = if is_configured { peer(reused) } else { String::new() };
         let mut live = cluster_with_dead_member(&site, &options, reused);
@@ -56,11 +56,11 @@ fn another_cluster_at_a_remembered_or_configured_address_shares_nothing_until_it
         }
         let stranger = master(&site, "stranger", reused, &peer(trial.port));
         waits_for_key(&site, &stranger, "of-trial");
-        says(&live.process, "belongs to another cluster");
+        wait_for_stderr(&live.process, "belongs to another cluster");
 
         live.process.kill();
         let live = master(&site, "live", live.port, &options);
-        says(&live.process, "belongs to another cluster");
+        wait_for_stderr(&live.process, "belongs to another cluster");
         assert!(ask(&site, &live, "nodes --json").contains("belongs to another cluster"));
         assert!(!ask(&site, &stranger, "nodes").contains(&live.address()));
         assert!(!ask(&site, &live, "keys").contains("of-trial") && !ask(&site, &stranger, "keys").contains("of-live"));
@@ -83,14 +83,14 @@ fn another_cluster_at_a_remembered_or_configured_address_shares_nothing_until_it
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_lone_master_is_refused_if_it_has_values_of_its_own_and_accepted_when_it_is_fresh() {
-    let site = Site::new();
+    let site = SecuredDir::new();
     let reused = free_port();
     let mut live = cluster_with_dead_member(&site, "", reused);
     live.process.kill();
     let mut lone = master(&site, "lone", reused, "");
     ask(&site, &lone, "publish of-lone 1");
     let live = master(&site, "live", live.port, "");
-    says(&live.process, "it has shared values of its own");
+    wait_for_stderr(&live.process, "it has shared values of its own");
     lone.process.kill();
     let fresh = master(&site, "lone", reused, "--fresh");
     waits_for_key(&site, &fresh, "of-live");

@@ -8,38 +8,38 @@ use rustix::process::Signal;
 
 use crate::support::files::files;
 use crate::support::ports::free_port;
-use crate::support::site::{Site, says};
-use crate::support::web::{Message, get, request};
+use crate::support::site::{SecuredDir, wait_for_stderr};
+use crate::support::web::{HttpMessage, get, request};
 use crate::support::{NodeProcess, wait_for, wait_until};
 
 const KEY: &str = "--seal-key-file key";
 
-/// Part of every name and text of users here.
-const MARK: &str = "zebrafish";
+/// A word in every user-supplied name and text of these tests, by which plain text can be found on disk.
+const MARKER: &str = "zebrafish";
 
-/// Longer than two chunks.
+/// A text that is longer than two encrypted chunks.
 fn long_text() -> String {
-    (0..12_000).map(|line| format!("{MARK} {line}\n")).collect()
+    (0..12_000).map(|line| format!("{MARKER} {line}\n")).collect()
 }
 
-/// The files below a directory with their content, without those that each start changes.
+/// Reads all files below a directory, except those that change on every start.
 fn stored(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = files(dir).into_iter().filter(|path| !path.ends_with("lock") && !path.ends_with("mark"));
     paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()
 }
 
-/// A protected master with its state under `data`.
-struct Vault {
-    site: Site,
+/// A master with a cluster secret, which keeps its state in `data`.
+struct EncryptedMaster {
+    site: SecuredDir,
     port: u16,
     token: String,
 }
 
-impl Vault {
-    fn new() -> Vault {
-        let site = Site::new();
+impl EncryptedMaster {
+    fn new() -> EncryptedMaster {
+        let site = SecuredDir::new();
         site.ok("secret key");
-        Vault { port: free_port(), token: site.token("admin", "--role admin"), site }
+        EncryptedMaster { port: free_port(), token: site.token("admin", "--role admin"), site }
     }
 
     fn line(&self, options: &str) -> String {
@@ -56,18 +56,18 @@ impl Vault {
         fs::read_dir(self.site.path("data")).unwrap().next().unwrap().unwrap().path()
     }
 
-    /// `{}` in the line stands for the options that reach the master.
+    /// Runs a command. `{}` in the line stands for the options that reach the master.
     fn run(&self, line: &str) -> String {
         self.site.ok(&line.replace("{}", &format!("--to 127.0.0.1:{} --token-file admin", self.port)))
     }
 
-    fn http(&self, what: &str, fields: &[&str], body: &str) -> Message {
+    fn http(&self, what: &str, fields: &[&str], body: &str) -> HttpMessage {
         request(self.port, what, &[fields, &[&format!("Authorization: Bearer {}", self.token)]].concat(), body)
     }
 
-    /// Puts something into every store. `tag` is part of all names. A worker runs with `options`.
+    /// Writes data to every store, with `tag` in all names. `options` are passed to the worker that this needs.
     fn fill(&self, tag: &str, options: &str) {
-        let name = format!("{MARK}-{tag}");
+        let name = format!("{MARKER}-{tag}");
         let text = long_text();
         let master = format!("--master 127.0.0.1:{} --secret-file secret", self.port);
         let mut worker = self.site.spawn(&format!("worker {master} --allow-exec --data-dir worker {options}"));
@@ -88,9 +88,10 @@ impl Vault {
         worker.wait();
     }
 
-    /// Checks that all of [`Vault::fill`] is there, and continues its upload by `more` bytes.
+    /// Checks that all data written by [`EncryptedMaster::fill`] is intact, and extends its partial upload by `more`
+    /// bytes.
     fn check(&self, tag: &str, more: usize) {
-        let name = format!("{MARK}-{tag}");
+        let name = format!("{MARKER}-{tag}");
         let text = long_text();
         self.run(&format!("result {{}} --key {name} --save-dir saved"));
         assert!(fs::read_to_string(self.site.path(&format!("saved/{name}.out"))).unwrap() == text);
@@ -114,14 +115,15 @@ impl Vault {
         }
     }
 
-    /// The stores in which a name or the content of a file is readable.
-    fn readable(&self) -> Vec<String> {
-        let words = [MARK, "shell", "\"format\":1", "FORMAT", "tokens", "\"KEY\"", "grupo_08", "127.0.0.1:"];
+    /// The stores that have plain text in a file name or in a file's contents.
+    fn plaintext_stores(&self) -> Vec<String> {
+        let words = [MARKER, "shell", "\"format\":1", "FORMAT", "tokens", "\"KEY\"", "grupo_08", "127.0.0.1:"];
         let dir = self.dir();
         let mut found = Vec::new();
         for (path, content) in stored(&dir) {
             let name = path.strip_prefix(&dir).unwrap().to_str().unwrap();
-            if name.contains(MARK) || words.iter().any(|word| memchr::memmem::find(&content, word.as_bytes()).is_some())
+            if name.contains(MARKER)
+                || words.iter().any(|word| memchr::memmem::find(&content, word.as_bytes()).is_some())
             {
                 found.push(name.split(['/', '.']).next().unwrap().to_owned());
             }
@@ -130,10 +132,10 @@ impl Vault {
         found
     }
 
-    fn worker_is_readable(&self) -> bool {
+    fn worker_has_plaintext(&self) -> bool {
         let files = stored(&self.site.path("worker"));
         assert!(!files.is_empty());
-        files.values().any(|it| [MARK, "server_id"].iter().any(|word| String::from_utf8_lossy(it).contains(word)))
+        files.values().any(|it| [MARKER, "server_id"].iter().any(|word| String::from_utf8_lossy(it).contains(word)))
     }
 }
 
@@ -145,29 +147,29 @@ fn stop(mut node: NodeProcess) {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn no_plain_text_is_stored_after_a_conversion_and_all_data_comes_back() {
-    let vault = Vault::new();
+    let vault = EncryptedMaster::new();
     let node = vault.start("");
     let id = node.server_id();
     vault.fill("old", "");
     stop(node);
-    // Only peers would make a node write these three.
-    let book = include_str!("../../fixtures/course-format-1.json");
-    fs::write(vault.dir().join("course.json"), book).unwrap();
+    // A node only writes these three files if it has peers, so write them by hand.
+    let course_state = include_str!("../../fixtures/course-format-1.json");
+    fs::write(vault.dir().join("course.json"), course_state).unwrap();
     fs::write(vault.dir().join("dialects.json"), r#"{"format":1,"dialects":{"127.0.0.1:1":"seed"}}"#).unwrap();
     fs::write(vault.dir().join("favours.json"), r#"{"format":1,"peers":{}}"#).unwrap();
     let all = [
         "boot", "course", "dialects", "favours", "files", "group", "history", "identity", "jobs", "passes", "revoked",
         "values",
     ];
-    assert_eq!((vault.readable(), vault.worker_is_readable()), (all.map(String::from).into(), true));
-    fs::write(vault.dir().join(".course.json.tmp"), book).unwrap();
+    assert_eq!((vault.plaintext_stores(), vault.worker_has_plaintext()), (all.map(String::from).into(), true));
+    fs::write(vault.dir().join(".course.json.tmp"), course_state).unwrap();
 
     let node = vault.start(KEY);
     assert_eq!(node.server_id(), id);
     vault.check("old", 5);
     vault.fill("new", KEY);
     stop(node);
-    assert_eq!((vault.readable(), vault.worker_is_readable()), (vec![], false));
+    assert_eq!((vault.plaintext_stores(), vault.worker_has_plaintext()), (vec![], false));
 
     let mut node = vault.start(KEY);
     vault.check("old", 1 << 20);
@@ -175,14 +177,14 @@ fn no_plain_text_is_stored_after_a_conversion_and_all_data_comes_back() {
     let node = vault.start(&format!("{KEY} --unseal"));
     vault.check("new", 1 << 20);
     stop(node);
-    assert_eq!(vault.readable(), all);
+    assert_eq!(vault.plaintext_stores(), all);
     assert_eq!(vault.start("").server_id(), id);
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_conversion_survives_kills() {
-    let vault = Vault::new();
+    let vault = EncryptedMaster::new();
     let node = vault.start("");
     vault.fill("a", "");
     stop(node);
@@ -190,12 +192,13 @@ fn a_conversion_survives_kills() {
     let stage = vault.dir().join("converting");
     let identity = vault.dir().join("identity.json");
     for round in 0..rounds {
-        // Each round ends at another point: when a part of the copy appears, or at the commit.
-        let was_sealed = fs::read_to_string(&identity).unwrap().contains("sealed");
+        // Each round kills the node at a different point: when some part of the converted copy appears, or at the
+        // commit.
+        let was_encrypted = fs::read_to_string(&identity).unwrap().contains("sealed");
         let before = fs::read(&identity).unwrap();
         let part = ["jobs", "files", "none"][round % 3];
         let was_there = stage.join(part).exists();
-        let mut node = vault.site.spawn(&vault.line(&format!("{KEY} --unseal={was_sealed}")));
+        let mut node = vault.site.spawn(&vault.line(&format!("{KEY} --unseal={was_encrypted}")));
         let end = std::time::Instant::now() + crate::support::wait::DEADLINE;
         while (was_there || !stage.join(part).exists()) && fs::read(&identity).unwrap() == before {
             assert!(std::time::Instant::now() < end, "{}", node.stderr.text());
@@ -206,39 +209,39 @@ fn a_conversion_survives_kills() {
     let node = vault.start(KEY);
     vault.check("a", 1 << 20);
     stop(node);
-    assert_eq!((vault.readable(), stage.exists()), (vec![], false));
+    assert_eq!((vault.plaintext_stores(), stage.exists()), (vec![], false));
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_wrong_key_differs_from_damage_and_neither_changes_anything() {
-    let vault = Vault::new();
+    let vault = EncryptedMaster::new();
     let site = &vault.site;
     let node = vault.start("");
     vault.fill("a", "");
     stop(node);
     let dir = vault.dir();
     let plain = stored(&vault.dir());
-    // It takes no room, but its copy would.
-    let huge = dir.join(format!("files/{MARK}-a/in.huge.file"));
+    // The file takes no disk space, but its copy would.
+    let huge = dir.join(format!("files/{MARKER}-a/in.huge.file"));
     fs::File::create(&huge).unwrap().set_len(15 << 40).unwrap();
     site.fails(&vault.line(KEY), 5, "the disk has no room for a copy");
     fs::remove_file(huge).unwrap();
     assert!(stored(&dir) == plain);
     stop(vault.start(KEY));
-    let sealed = stored(&dir);
+    let encrypted = stored(&dir);
     site.fails(&vault.line(""), 5, "key missing");
     assert!(!site.fails(&vault.line("--seal-key-file secret"), 5, "wrong key").contains("damaged"));
     site.fails(&vault.line("--unseal"), 2, "--unseal needs --seal-key-file");
     site.fails(&vault.line("--seal-key-file absent"), 2, "--seal-key-file absent");
-    assert!(stored(&dir) == sealed);
+    assert!(stored(&dir) == encrypted);
 
     for name in ["identity.json", "boot.json", "jobs/", "group/", "values/", "revoked.json"] {
-        let (path, good) = sealed.iter().find(|(path, _)| path.starts_with(dir.join(name))).unwrap();
+        let (path, good) = encrypted.iter().find(|(path, _)| path.starts_with(dir.join(name))).unwrap();
         let mut flipped = good.clone();
         let at = if name == "identity.json" { 99 } else { 30 };
         flipped[at] ^= 1;
-        // Plain data is refused too. A plain identity.json would begin a conversion, which finds sealed data.
+        // Plain data is refused too. A plain identity.json would start a conversion, which then finds encrypted data.
         for bad in [&flipped, &plain[path]] {
             fs::write(path, bad).unwrap();
             let code = if name == "revoked.json" { 1 } else { 5 };
@@ -255,12 +258,12 @@ fn a_wrong_key_differs_from_damage_and_neither_changes_anything() {
         bytes[at] ^= 1;
         fs::write(path, bytes).unwrap();
     }
-    let reply = vault.http(&format!("GET /files/{MARK}-a/{MARK}-a"), &[], "");
+    let reply = vault.http(&format!("GET /files/{MARKER}-a/{MARKER}-a"), &[], "");
     assert!(reply.status == 507 && reply.text().contains("damaged"), "{}", reply.text());
     let id = node.server_id();
     stop(node);
 
-    // With the key, --fresh keeps the revoked tokens. Without it, it is the way out after losing the key.
+    // With the key, --fresh keeps the revoked tokens. Without the key, --fresh is the way to recover from losing it.
     let node = vault.start(&format!("{KEY} --fresh"));
     assert_ne!(node.server_id(), id);
     site.fails(&format!("jobs --to {} --token-file a.token", node.address()), 1, "revoked");
@@ -270,23 +273,23 @@ fn a_wrong_key_differs_from_damage_and_neither_changes_anything() {
 
 #[test]
 fn the_key_is_rotated_while_the_node_runs_or_is_stopped() {
-    let vault = Vault::new();
+    let vault = EncryptedMaster::new();
     let site = &vault.site;
     let mut node = vault.start(KEY);
     vault.run("publish {} a before");
     let backup = fs::read(vault.dir().join("identity.json")).unwrap();
     fs::rename(site.path("key"), site.path("old")).unwrap();
     fs::write(site.path("key"), "short").unwrap();
-    says(&node.process, "stays in use");
+    wait_for_stderr(&node.process, "stays in use");
     fs::remove_file(site.path("key")).unwrap();
     site.ok("secret key");
-    says(&node.process, "switched to key");
+    wait_for_stderr(&node.process, "switched to key");
     vault.run("publish {} b after");
     vault.run("submit {} later.run 1");
     node.process.kill();
     site.fails(&vault.line("--seal-key-file old"), 5, "wrong key");
 
-    // The old key with the old keyring does not open what came later.
+    // The old key with the old keyring cannot decrypt data that was written later.
     let current = fs::read(vault.dir().join("identity.json")).unwrap();
     fs::write(vault.dir().join("identity.json"), backup).unwrap();
     site.fails(&vault.line("--seal-key-file old"), 5, "damaged");
@@ -299,13 +302,13 @@ fn the_key_is_rotated_while_the_node_runs_or_is_stopped() {
     stop(vault.start("--config node.toml"));
     fs::remove_dir_all(site.path("key.accepted")).unwrap();
     let process =
-        crate::support::process::Process::spawn(site.command(&vault.line("")).env("NODE_SEAL_KEY_FILE", "key"));
+        crate::support::process::TestProcess::spawn(site.command(&vault.line("")).env("NODE_SEAL_KEY_FILE", "key"));
     let _node = NodeProcess::listening(process, vault.port).unwrap();
     assert_eq!([vault.run("read {} a").trim(), vault.run("read {} b").trim()], ["before", "after"]);
 }
 
 #[test]
-fn a_library_node_is_sealed_too() {
+fn a_library_node_is_encrypted_too() {
     let dir = tempfile::tempdir().unwrap();
     let port = free_port();
     let start = |key: &str| {
@@ -322,8 +325,8 @@ fn a_library_node_is_sealed_too() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_proxy_seals_its_key_and_keeps_its_cookies() {
-    let site = Site::new();
+fn a_proxy_encrypts_its_key_and_keeps_its_cookies() {
+    let site = SecuredDir::new();
     let backend = NodeProcess::start(&[]);
     site.ok("secret key");
     let line = |dir: &str, options: &str, port: u16| {

@@ -1,5 +1,5 @@
-//! What the command of a confined neighbour can do on the machine of an owner, who has an ordinary account. In the mode
-//! `plain` it gets no namespaces, and in `docker` no `pidfd_getfd` either.
+//! Tests what a neighbour's sandboxed command can do on a machine whose owner has an ordinary account. In the mode
+//! `plain` the sandbox has no namespaces, and in `docker` no `pidfd_getfd` either.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -9,27 +9,27 @@ use std::process::Command;
 use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempDir};
 
-use crate::support::farm::{Master, worker};
-use crate::support::process::{NodeProcess, Process, command, exits, fails, succeeds};
+use crate::support::farm::{TestMaster, worker};
+use crate::support::process::{NodeProcess, TestProcess, command, exits, fails, succeeds};
 use crate::support::slots::{wait_why, why};
 use crate::support::wait::{GUEST_DEADLINE, wait_within};
 
 const PYTHON: &str = "/usr/bin/python3";
-/// Like the accounts of LDAP, this one is not in `/etc/passwd`.
+/// The owner's user id. Like an LDAP account, it is not in `/etc/passwd`.
 const OWNER: u32 = 61020;
 const MODES: [&str; 2] = ["plain", "namespaces"];
 
-/// A lender with one worker, and a confined neighbour without any.
-struct Desk {
-    worker: Process,
-    borrower: Master,
-    lender: Master,
+/// A lender with one worker, and a sandboxed neighbour without any.
+struct SandboxFixture {
+    worker: TestProcess,
+    borrower: TestMaster,
+    lender: TestMaster,
     home: TempDir,
     _shm: NamedTempFile,
 }
 
-impl Desk {
-    fn start(mode: &str, landlock: &str, options: &str) -> Desk {
+impl SandboxFixture {
+    fn start(mode: &str, landlock: &str, options: &str) -> SandboxFixture {
         let home = tempfile::tempdir().unwrap();
         let shm = NamedTempFile::new_in("/dev/shm").unwrap();
         let path = |name: &str| format!("{}/{name}", home.path().display());
@@ -38,14 +38,14 @@ impl Desk {
         for (file, role) in [("worker.token", "worker"), ("neighbour.token", "neighbour --confined")] {
             fs::write(path(file), admin(&format!("admin token --secret-file secret --role {role}"))).unwrap();
         }
-        let lender = Master::start(&["--name", "desk", "--secret-file", &path("secret")]);
+        let lender = TestMaster::start(&["--name", "desk", "--secret-file", &path("secret")]);
         let neighbour = format!("{},token-file={}", lender.address(), path("neighbour.token"));
-        let borrower = Master::start(&["--neighbour", &neighbour]);
+        let borrower = TestMaster::start(&["--neighbour", &neighbour]);
         for dir in ["shared", "tmp"] {
             fs::create_dir(path(dir)).unwrap();
         }
         fs::write(path("shared/test.py"), include_str!("../../fixtures/confinement.py")).unwrap();
-        // Another account may not reach the directory of the build.
+        // Copy the binary, because the other account may not have access to the build directory.
         succeeds(Command::new("cp").args([env!("CARGO_BIN_EXE_mutirao"), &path("mutirao")]));
         let mut owner = Command::new(PYTHON);
         owner.args(["shared/test.py", "plant"]).arg(shm.path()).arg(mode).current_dir(&home).env_clear();
@@ -60,26 +60,26 @@ impl Desk {
             owner.uid(OWNER).gid(OWNER);
         }
         owner.envs([crate::support::process::IGNORE_LOAD]);
-        Desk { worker: Process::spawn(&mut owner), borrower, lender, home, _shm: shm }
+        SandboxFixture { worker: TestProcess::spawn(&mut owner), borrower, lender, home, _shm: shm }
     }
 
     fn path(&self, name: &str) -> String {
         format!("{}/{name}", self.home.path().display())
     }
 
-    fn submit(&self, to: &Master, options: &str, line: &str) -> Command {
+    fn submit(&self, to: &TestMaster, options: &str, line: &str) -> Command {
         let wait = format!("--wait={}", GUEST_DEADLINE.as_secs());
         let mut submit = command(["submit", "--to", &to.address(), &wait, "shell.run"]);
         submit.args(options.split_whitespace()).args(["--", "sh", "-c", line]).current_dir(&self.home);
         submit
     }
 
-    /// What a command of the neighbour prints.
+    /// Runs a command as the neighbour, and returns its output.
     fn guest(&self, options: &str, line: &str) -> String {
         succeeds(&mut self.submit(&self.borrower, options, line))
     }
 
-    /// What a command of the owner prints.
+    /// Runs a command as the owner, and returns its output.
     fn own(&self, line: &str) -> String {
         succeeds(&mut self.submit(&self.lender, "--secret-file secret", line))
     }
@@ -92,8 +92,9 @@ impl Desk {
         self.script(&format!("probe {}", self.path("shared/planted")))
     }
 
-    /// The probes that work for a confined command. It ends with 0, but fails because it was denied the owner's files.
-    fn reached(&self, to: &Master, options: &str) -> Value {
+    /// The probes that succeed inside the sandbox. The command exits with 0, but its job fails because it was denied
+    /// the owner's files.
+    fn reached(&self, to: &TestMaster, options: &str) -> Value {
         let (printed, error) = exits(1, &mut self.submit(to, options, &self.probe()));
         assert!(error.contains("was denied"), "{error}");
         parsed(&printed)["worked"].take()
@@ -117,34 +118,37 @@ fn a_guest_can_work_and_reaches_nothing_of_the_owner_with_any_version_of_landloc
         (private, "newest"),
         ("docker", "newest"),
     ] {
-        let desk = Desk::start(mode, landlock, "");
-        assert_eq!(desk.reached(&desk.borrower, ""), json!([]), "{mode} {landlock}");
-        assert_eq!(desk.guest("", &desk.script("work")), "works\n");
-        // The second command finds nothing of the first.
+        let fixture = SandboxFixture::start(mode, landlock, "");
+        assert_eq!(fixture.reached(&fixture.borrower, ""), json!([]), "{mode} {landlock}");
+        assert_eq!(fixture.guest("", &fixture.script("work")), "works\n");
+        // Run twice, to check that the second command sees nothing left by the first.
         for _ in 0..if mode == private { 2 } else { 0 } {
-            assert_eq!(desk.guest("", &desk.script("private")), "works\n");
+            assert_eq!(fixture.guest("", &fixture.script("private")), "works\n");
         }
-        desk.guest("--needs gpu", &desk.script("start_cuda"));
+        fixture.guest("--needs gpu", &fixture.script("start_cuda"));
         let open =
             "for it in nvidia0 nvidia1 nvidiactl; do (: <>$it) 2>&- && echo $it; done; head -c4 /proc/self/status";
-        assert_eq!(desk.guest("--needs gpu", &format!("cd {}; {open}", desk.path("dev"))), "nvidia0\nnvidiactl\nName");
-        assert_eq!(fs::read_dir(desk.path("tmp")).unwrap().count(), 0, "homes are deleted");
-        // This shows that the confinement has refused the probes, and nothing else.
-        assert_eq!(parsed(&desk.own(&desk.probe()))["refused"], json!([]));
+        assert_eq!(
+            fixture.guest("--needs gpu", &format!("cd {}; {open}", fixture.path("dev"))),
+            "nvidia0\nnvidiactl\nName"
+        );
+        assert_eq!(fs::read_dir(fixture.path("tmp")).unwrap().count(), 0, "homes are deleted");
+        // This shows that it was the sandbox, and nothing else, that refused the probes.
+        assert_eq!(parsed(&fixture.own(&fixture.probe()))["refused"], json!([]));
     }
 }
 
 #[test]
 #[ignore = "needs Landlock and python3"]
-fn an_owner_can_confine_all_commands_and_allow_the_network_but_only_guests_yield() {
+fn an_owner_can_sandbox_all_commands_and_allow_the_network_but_only_guests_yield() {
     for mode in MODES {
-        let desk = Desk::start(mode, "1", "--confine --guest-network");
-        assert_eq!(desk.reached(&desk.lender, "--secret-file secret"), json!(["tcp", "udp"]));
-        assert!(desk.guest("", "chrt -p $$").contains("SCHED_IDLE"));
-        assert!(desk.own("chrt -p $$").contains("SCHED_OTHER"));
-        desk.guest("", "while grep -qsv 'nice 19' /proc/self/autogroup; do sleep 0.1; done");
+        let fixture = SandboxFixture::start(mode, "1", "--confine --guest-network");
+        assert_eq!(fixture.reached(&fixture.lender, "--secret-file secret"), json!(["tcp", "udp"]));
+        assert!(fixture.guest("", "chrt -p $$").contains("SCHED_IDLE"));
+        assert!(fixture.own("chrt -p $$").contains("SCHED_OTHER"));
+        fixture.guest("", "while grep -qsv 'nice 19' /proc/self/autogroup; do sleep 0.1; done");
         let session = |id: u32| fs::read_to_string(format!("/proc/{id}/autogroup")).ok();
-        assert_eq!(session(desk.worker.id()), session(std::process::id()));
+        assert_eq!(session(fixture.worker.id()), session(std::process::id()));
     }
 }
 
@@ -152,7 +156,7 @@ fn an_owner_can_confine_all_commands_and_allow_the_network_but_only_guests_yield
 #[ignore = "needs Landlock and python3"]
 fn a_guest_is_stopped_above_each_limit() {
     for (mode, landlock) in [("plain", "1"), ("plain", "newest"), ("namespaces", "newest")] {
-        let desk = Desk::start(mode, landlock, "--guest-limit memory=30M,disk=1M,processes=8");
+        let fixture = SandboxFixture::start(mode, landlock, "--guest-limit memory=30M,disk=1M,processes=8");
         for (line, why) in [
             ("python3 -c 'x = b\"x\" * (60 << 20); import signal; signal.pause()'", "of memory"),
             ("head -c 2M /dev/urandom >big", "on the disk"),
@@ -166,26 +170,27 @@ fn a_guest_is_stopped_above_each_limit() {
             ("for n in $(seq 9); do sleep 1000 & done", "more than 8 processes"),
         ] {
             let params = json!({"line": format!("{line}; sleep 1000")});
-            let job = desk.borrower.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params}));
-            let end = desk.borrower.guest_result(job["JOB_ID"].as_str().unwrap()).to_string();
+            let job = fixture.borrower.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params}));
+            let end = fixture.borrower.guest_result(job["JOB_ID"].as_str().unwrap()).to_string();
             assert!(end.contains(why) && end.contains("--guest-limit"), "{line}: {end}");
         }
-        assert_eq!(fs::read_dir(desk.path("tmp")).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(fixture.path("tmp")).unwrap().count(), 0);
     }
 }
 
 #[test]
 #[ignore = "needs Landlock and python3"]
-fn a_shared_program_may_look_for_its_own_place_but_a_hidden_listing_counts() {
+fn a_shared_program_may_locate_itself_but_a_hidden_listing_is_a_violation() {
     let tools = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o755)).tempdir().unwrap();
     let above = tools.path().display();
     let bin = format!("{above}/bin");
     succeeds(Command::new("install").args(["-D", "-t", &bin, "/bin/cat", "/bin/ls"]));
     for mode in MODES {
-        let desk = Desk::start(mode, "newest", &format!("--share {bin}"));
-        assert_eq!(desk.guest("", &format!("{bin}/cat {above} 2>&-; echo done")), "done\n");
+        let fixture = SandboxFixture::start(mode, "newest", &format!("--share {bin}"));
+        assert_eq!(fixture.guest("", &format!("{bin}/cat {above} 2>&-; echo done")), "done\n");
         for program in [format!("{bin}/ls"), "/bin/cat".into()] {
-            let (_, error) = exits(1, &mut desk.submit(&desk.borrower, "", &format!("{program} {above} 2>&-; true")));
+            let (_, error) =
+                exits(1, &mut fixture.submit(&fixture.borrower, "", &format!("{program} {above} 2>&-; true")));
             assert!(error.contains("was denied"), "{error}");
         }
     }
@@ -194,54 +199,55 @@ fn a_shared_program_may_look_for_its_own_place_but_a_hidden_listing_counts() {
 #[test]
 #[ignore = "needs Landlock and python3"]
 fn a_guest_and_its_setup_have_the_time_zone_and_the_locale_of_their_master() {
-    let mut desk = Desk::start("namespaces", "newest", "");
-    let port = desk.borrower.node.port;
-    desk.borrower.node.process.kill();
-    let neighbour = format!("{},token-file={}", desk.lender.address(), desk.path("neighbour.token"));
+    let mut fixture = SandboxFixture::start("namespaces", "newest", "");
+    let port = fixture.borrower.node.port;
+    fixture.borrower.node.process.kill();
+    let neighbour = format!("{},token-file={}", fixture.lender.address(), fixture.path("neighbour.token"));
     let mut master = command(["--port", &port.to_string(), "--neighbour", &neighbour, "--data-dir"]);
-    master.arg(desk.borrower.directory()).env_clear().envs([("TZ", "BRT3"), ("LANG", "C.UTF-8")]);
-    desk.borrower.node = NodeProcess::listening(Process::spawn(&mut master), port).unwrap();
+    master.arg(fixture.borrower.directory()).env_clear().envs([("TZ", "BRT3"), ("LANG", "C.UTF-8")]);
+    fixture.borrower.node = NodeProcess::listening(TestProcess::spawn(&mut master), port).unwrap();
 
     let line = "date -d @0 +%H; printf ação | wc -m";
-    fs::write(desk.path("line"), format!("exec >made; {line}")).unwrap();
-    assert_eq!(desk.guest("", line), "21\n4\n");
-    assert_eq!(desk.guest("--input line --setup sh<line", "cat made"), "21\n4\n");
-    assert_eq!(desk.guest("--env TZ=UTC --env LANG=C", line), "00\n6\n");
-    assert_eq!(desk.own(line), "09\n6\n");
+    fs::write(fixture.path("line"), format!("exec >made; {line}")).unwrap();
+    assert_eq!(fixture.guest("", line), "21\n4\n");
+    assert_eq!(fixture.guest("--input line --setup sh<line", "cat made"), "21\n4\n");
+    assert_eq!(fixture.guest("--env TZ=UTC --env LANG=C", line), "00\n6\n");
+    assert_eq!(fixture.own(line), "09\n6\n");
 }
 
 #[test]
 #[ignore = "needs Landlock and python3"]
 fn files_come_back_but_not_those_behind_links() {
     for mode in MODES {
-        let desk = Desk::start(mode, "1", "");
-        fs::write(desk.path("output"), "abc").unwrap();
-        let line = format!("tr a-z A-Z <$INPUT >$OUTPUT; ln -s {} stolen; touch ~/cache", desk.path("private/diary"));
-        let (_, error) = exits(1, &mut desk.submit(&desk.borrower, "--input output --output-dir back", &line));
+        let fixture = SandboxFixture::start(mode, "1", "");
+        fs::write(fixture.path("output"), "abc").unwrap();
+        let line =
+            format!("tr a-z A-Z <$INPUT >$OUTPUT; ln -s {} stolen; touch ~/cache", fixture.path("private/diary"));
+        let (_, error) = exits(1, &mut fixture.submit(&fixture.borrower, "--input output --output-dir back", &line));
         assert!(error.contains("left behind: \"stolen\""), "{error}");
         let back =
-            fs::read_dir(desk.path("back")).unwrap().map(|file| fs::read_to_string(file.unwrap().path()).unwrap());
+            fs::read_dir(fixture.path("back")).unwrap().map(|file| fs::read_to_string(file.unwrap().path()).unwrap());
         assert_eq!(Vec::from_iter(back), ["ABC"]);
     }
 }
 
 #[test]
 #[ignore = "needs Landlock and python3"]
-fn what_confinement_would_spoil_runs_at_home() {
+fn jobs_that_the_sandbox_would_break_run_at_home() {
     for mode in MODES {
-        let desk = Desk::start(mode, "newest", "");
-        let home = &desk.borrower;
+        let fixture = SandboxFixture::start(mode, "newest", "");
+        let home = &fixture.borrower;
         let _worker = worker(home, "own", &["--allow-exec", "--slots", "1"]);
-        let gate = format!("until test -e {}; do sleep 0.02; done", desk.path("gate"));
+        let gate = format!("until test -e {}; do sleep 0.02; done", fixture.path("gate"));
         succeeds(home.node.command("submit --local shell.run").args(["--", "sh", "-c", &gate]));
         home.wait_worker("own", "BUSY");
         let submit = |params: Value| {
             let job = home.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "BATCH": "b"}));
             job["JOB_ID"].as_str().unwrap().to_owned()
         };
-        fs::write(desk.path(".settings"), "a\n").unwrap();
-        let harmless = json!({"line": "cat /etc/shadow 2>&-; wc -l <data", "dir": desk.path("shared")});
-        let diary = desk.path("private/diary");
+        fs::write(fixture.path(".settings"), "a\n").unwrap();
+        let harmless = json!({"line": "cat /etc/shadow 2>&-; wc -l <data", "dir": fixture.path("shared")});
+        let diary = fixture.path("private/diary");
         let jobs = [
             (json!({"line": format!("wc -l <{diary}")}), "it ran confined"),
             (json!({"line": format!("cat {diary} | wc -l")}), "was denied"),
@@ -249,11 +255,11 @@ fn what_confinement_would_spoil_runs_at_home() {
             (json!({"line": format!("if test -e {diary}; then cat {diary}; fi | wc -l")}), "was denied"),
             (json!({"line": format!("cd /tmp; (test -r ..{diary} && cat {diary}) | wc -l")}), "was denied"),
             (json!({"line": format!("echo {diary}* | grep -v '[*]' | wc -l")}), "was denied"),
-            (json!({"line": format!("cat {} 2>&- | wc -l", desk.path(".settings"))}), ".settings"),
-            (json!({"line": "ls | grep diary | wc -l", "dir": desk.path("private")}), "is not shared"),
+            (json!({"line": format!("cat {} 2>&- | wc -l", fixture.path(".settings"))}), ".settings"),
+            (json!({"line": "ls | grep diary | wc -l", "dir": fixture.path("private")}), "is not shared"),
         ];
         let jobs = jobs.map(|(params, reason)| {
-            // After a success, a failure on an unconfined worker would count as the job's own.
+            // After a success, a failure on a worker without a sandbox would count as the job's own fault.
             assert_eq!(home.guest_result(&submit(harmless.clone()))["RESULT"]["STDOUT"], "1\n");
             let job = submit(params);
             wait_within(GUEST_DEADLINE, reason, || {
@@ -263,7 +269,7 @@ fn what_confinement_would_spoil_runs_at_home() {
             });
             job
         });
-        fs::write(desk.path("gate"), "").unwrap();
+        fs::write(fixture.path("gate"), "").unwrap();
         for job in jobs {
             assert_eq!(home.result(&job)["RESULT"]["STDOUT"], "1\n");
         }
@@ -273,11 +279,11 @@ fn what_confinement_would_spoil_runs_at_home() {
 #[test]
 #[ignore = "needs python3"]
 fn without_landlock_commands_are_lent_only_if_the_owner_says_so() {
-    let desk = Desk::start("plain", "0", "");
-    let job = desk.borrower.submit("shell", json!({"line": "true"}));
-    wait_why(&desk.borrower, &job, "has no worker that can confine commands");
-    assert_eq!(Desk::start("plain", "0", "--lend-unconfined").guest("", "echo $PASSWORD"), "the owner's\n");
-    assert_eq!(Desk::start("plain", "0", "--confine").worker.wait().0.code(), Some(2));
+    let fixture = SandboxFixture::start("plain", "0", "");
+    let job = fixture.borrower.submit("shell", json!({"line": "true"}));
+    wait_why(&fixture.borrower, &job, "has no worker that can confine commands");
+    assert_eq!(SandboxFixture::start("plain", "0", "--lend-unconfined").guest("", "echo $PASSWORD"), "the owner's\n");
+    assert_eq!(SandboxFixture::start("plain", "0", "--confine").worker.wait().0.code(), Some(2));
 }
 
 #[test]
@@ -290,11 +296,14 @@ fn the_state_of_a_worker_cannot_be_shared() {
 
 #[test]
 #[ignore = "needs Landlock and python3"]
-fn a_command_is_told_whether_it_is_confined_whatever_its_job_says() {
-    let desk = Desk::start("plain", "newest", "");
+fn a_command_learns_whether_it_is_sandboxed_whatever_its_job_says() {
+    let fixture = SandboxFixture::start("plain", "newest", "");
     let line = "echo $JOB_CONFINED";
-    assert_eq!(desk.guest("--env JOB_CONFINED=0", line), "1\n");
-    assert_eq!(succeeds(&mut desk.submit(&desk.lender, "--secret-file secret --env JOB_CONFINED=1", line)), "0\n");
+    assert_eq!(fixture.guest("--env JOB_CONFINED=0", line), "1\n");
+    assert_eq!(
+        succeeds(&mut fixture.submit(&fixture.lender, "--secret-file secret --env JOB_CONFINED=1", line)),
+        "0\n"
+    );
 }
 
 const WARNING: &str = "mutirao: warning: the sandbox";
@@ -303,11 +312,12 @@ const WARNING: &str = "mutirao: warning: the sandbox";
 #[ignore = "needs Landlock and python3"]
 fn every_hidden_denial_is_named_when_the_job_cannot_be_rerun() {
     for mode in MODES {
-        let desk = Desk::start(mode, "newest", "");
-        desk.own("cp /bin/sh private/sh");
-        let said = |options, line: &str| {
-            let line = format!("P={}; S={}; ({line}) 2>/dev/null; true", desk.path("private"), desk.path("shared"));
-            exits(0, &mut desk.submit(&desk.borrower, options, &line)).1
+        let fixture = SandboxFixture::start(mode, "newest", "");
+        fixture.own("cp /bin/sh private/sh");
+        let output_of = |options, line: &str| {
+            let line =
+                format!("P={}; S={}; ({line}) 2>/dev/null; true", fixture.path("private"), fixture.path("shared"));
+            exits(0, &mut fixture.submit(&fixture.borrower, options, &line)).1
         };
         let connect = "python3 -c 'import socket; socket.create_connection((\"127.0.0.1\", 5432))'";
         for (line, named) in [
@@ -326,30 +336,31 @@ fn every_hidden_denial_is_named_when_the_job_cannot_be_rerun() {
             ("python3 -c 'import os; os.setxattr(\".\", \"user.a\", b\"\")'", "setxattr"),
             (connect, "a connection"),
         ] {
-            let errors = said("", line);
+            let errors = output_of("", line);
             assert!(errors.contains(WARNING) && errors.contains(named), "{mode}: {line}: {errors}");
         }
-        let errors = said("", &format!("cat /proc/{}/fd/77", desk.worker.id()));
+        let errors = output_of("", &format!("cat /proc/{}/fd/77", fixture.worker.id()));
         assert!(!errors.contains("diary"), "a message reveals the owner's open file: {errors}");
         let harmless = "cat /etc/shadow /etc/missing; mkdir -p $S a; fallocate -l 9 a/f; cp -a a b; ls -l b; rm -r a";
-        assert!(!said("", harmless).contains(WARNING), "{mode}");
-        // The second job finds the setup done.
-        fs::write(desk.path("line"), "cat /proc/cmdline 2>&- >made; true").unwrap();
+        assert!(!output_of("", harmless).contains(WARNING), "{mode}");
+        // The second job reuses the completed setup.
+        fs::write(fixture.path("line"), "cat /proc/cmdline 2>&- >made; true").unwrap();
         for _ in 0..2 {
-            assert!(said("--input line --setup sh<line", "cat made").contains("/proc/cmdline"), "{mode}");
+            assert!(output_of("--input line --setup sh<line", "cat made").contains("/proc/cmdline"), "{mode}");
         }
     }
 }
 
 #[test]
 #[ignore = "needs Landlock and python3"]
-fn a_guest_in_doubt_is_not_repeated_with_one_attempt_or_with_a_network() {
+fn a_guest_with_a_violation_is_not_rerun_with_one_attempt_or_with_a_network() {
     for (terms, options) in [("", "--attempts 1"), ("--guest-network", "")] {
-        let desk = Desk::start("namespaces", "newest", terms);
-        let _worker = worker(&desk.borrower, "own", &["--allow-exec", "--slots", "1"]);
-        succeeds(desk.borrower.node.command("submit --local shell.run").args(["--", "sleep", "1000"]));
-        desk.borrower.wait_worker("own", "BUSY");
-        let (printed, errors) = exits(0, &mut desk.submit(&desk.borrower, options, "cat /proc/cmdline 2>&- | wc -l"));
+        let fixture = SandboxFixture::start("namespaces", "newest", terms);
+        let _worker = worker(&fixture.borrower, "own", &["--allow-exec", "--slots", "1"]);
+        succeeds(fixture.borrower.node.command("submit --local shell.run").args(["--", "sleep", "1000"]));
+        fixture.borrower.wait_worker("own", "BUSY");
+        let (printed, errors) =
+            exits(0, &mut fixture.submit(&fixture.borrower, options, "cat /proc/cmdline 2>&- | wc -l"));
         assert!(printed == "0\n" && errors.contains(WARNING), "{printed} {errors}");
     }
 }
@@ -369,12 +380,12 @@ signal.pthread_sigmask(signal.SIG_BLOCK, [14]); os.listdir()'"
         )
     };
     for mode in MODES {
-        let desk = Desk::start(mode, "newest", "--confine");
-        let submit = |restarts| desk.submit(&desk.lender, "--secret-file secret", &script(restarts));
+        let fixture = SandboxFixture::start(mode, "newest", "--confine");
+        let submit = |restarts| fixture.submit(&fixture.lender, "--secret-file secret", &script(restarts));
         assert!(!exits(0, &mut submit(1)).1.contains(WARNING));
         let end = submit(0).output().unwrap();
         let errors = String::from_utf8_lossy(&end.stderr);
-        // Older kernels can interrupt a call without a trace, which leaves only the warning.
+        // On older kernels an interrupted system call may go undetected, in which case there is only the warning.
         assert!(errors.contains("SIGALRM") && end.status.success() != errors.contains("SA_RESTART"), "{errors}");
     }
 }

@@ -1,4 +1,4 @@
-//! An executor under test, and programs to try it with.
+//! A test harness for the service executor, with helpers for writing service programs.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,17 +14,17 @@ use serde_json::Value;
 
 use crate::support::{DEADLINE, wait_for};
 
-/// Everything that an executor reports.
+/// Records the outcomes, output and service offers that an executor reports.
 #[derive(Default)]
-pub(crate) struct Reports {
+pub(crate) struct ExecutorReports {
     finished: Mutex<BTreeMap<RunId, Vec<Outcome>>>,
     printed: Mutex<Vec<(RunId, Stream, Vec<u8>)>>,
     offers: Mutex<Vec<Vec<String>>>,
-    /// Something was printed by a run that had ended.
+    /// Whether a run printed something after it had ended.
     is_late: AtomicBool,
 }
 
-impl Report for Reports {
+impl Report for ExecutorReports {
     fn finished(&self, run: RunId, outcome: Outcome) {
         self.finished.lock().unwrap().entry(run).or_default().push(outcome);
     }
@@ -43,39 +43,39 @@ impl Report for Reports {
     }
 }
 
-/// An executor, what it reports, and a directory for manifests.
-pub(crate) struct Bench {
+/// An executor under test, with its recorded reports and a directory for manifests.
+pub(crate) struct ExecutorHarness {
     pub(crate) executor: Option<Executor>,
-    pub(crate) reports: Arc<Reports>,
-    pub(crate) place: tempfile::TempDir,
+    pub(crate) reports: Arc<ExecutorReports>,
+    pub(crate) dir: tempfile::TempDir,
     pub(crate) next: AtomicU64,
 }
 
-impl Bench {
-    pub(crate) fn with(config: ExecutorConfig) -> Bench {
-        let reports = Arc::new(Reports::default());
+impl ExecutorHarness {
+    pub(crate) fn with(config: ExecutorConfig) -> ExecutorHarness {
+        let reports = Arc::new(ExecutorReports::default());
         let executor = Executor::start(config, Arc::clone(&reports) as Arc<dyn Report>).unwrap();
-        let place = tempfile::tempdir().unwrap();
-        Bench { executor: Some(executor), reports, place, next: AtomicU64::new(1) }
+        let dir = tempfile::tempdir().unwrap();
+        ExecutorHarness { executor: Some(executor), reports, dir, next: AtomicU64::new(1) }
     }
 
-    pub(crate) fn builtin() -> Bench {
-        Bench::with(ExecutorConfig::default())
+    pub(crate) fn builtin() -> ExecutorHarness {
+        ExecutorHarness::with(ExecutorConfig::default())
     }
 
-    pub(crate) fn shell() -> Bench {
-        Bench::with(ExecutorConfig { allow_exec: true, ..ExecutorConfig::default() })
+    pub(crate) fn shell() -> ExecutorHarness {
+        ExecutorHarness::with(ExecutorConfig { allow_exec: true, ..ExecutorConfig::default() })
     }
 
-    /// With these files in its directory, `NAME.toml` being manifests.
-    pub(crate) fn programs(files: &[(&str, &str)]) -> Bench {
-        let place = tempfile::tempdir().unwrap();
-        files.iter().for_each(|(file, text)| put(place.path(), file, text));
+    /// Starts an executor with these files in its services directory. Files named `NAME.toml` are manifests.
+    pub(crate) fn programs(files: &[(&str, &str)]) -> ExecutorHarness {
+        let dir = tempfile::tempdir().unwrap();
+        files.iter().for_each(|(file, text)| put(dir.path(), file, text));
         let rescan = Duration::from_millis(20);
-        let directory = Some(place.path().to_owned());
-        let mut bench = Bench::with(ExecutorConfig { directory, rescan, ..ExecutorConfig::default() });
-        bench.place = place;
-        bench
+        let directory = Some(dir.path().to_owned());
+        let mut harness = ExecutorHarness::with(ExecutorConfig { directory, rescan, ..ExecutorConfig::default() });
+        harness.dir = dir;
+        harness
     }
 
     pub(crate) fn executor(&self) -> &Executor {
@@ -83,14 +83,14 @@ impl Bench {
     }
 
     pub(crate) fn file(&self, name: &str) -> PathBuf {
-        self.place.path().join(name)
+        self.dir.path().join(name)
     }
 
     pub(crate) fn put(&self, name: &str, text: &str) {
-        put(self.place.path(), name, text);
+        put(self.dir.path(), name, text);
     }
 
-    /// What a file holds, once a program has written a whole line to it.
+    /// Waits until a program has written a whole line to this file, and returns it.
     pub(crate) fn line_of(&self, name: &str) -> String {
         wait_for(name, || {
             let text = fs::read_to_string(self.file(name)).unwrap_or_default();
@@ -122,12 +122,12 @@ impl Bench {
         self.reports.finished.lock().unwrap().get(&run).map(|outcomes| outcomes[0].clone())
     }
 
-    pub(crate) fn end_of(&self, run: RunId) -> Outcome {
+    pub(crate) fn wait_outcome(&self, run: RunId) -> Outcome {
         wait_for(&format!("the end of {run:?}"), || self.ended(run))
     }
 
     pub(crate) fn call(&self, what: &str, params: Value) -> Outcome {
-        self.end_of(self.begin(what, params, DEADLINE))
+        self.wait_outcome(self.begin(what, params, DEADLINE))
     }
 
     pub(crate) fn ok(&self, what: &str, params: Value) -> Value {
@@ -146,7 +146,7 @@ impl Bench {
         printed.iter().filter(|(of, on, _)| (*of, *on) == (run, stream)).flat_map(|(_, _, data)| data.clone()).collect()
     }
 
-    /// The length of [`Bench::printed_bytes`], cheap enough for a probe.
+    /// The length of [`ExecutorHarness::printed_bytes`], without copying, so that it is cheap to poll.
     pub(crate) fn printed_len(&self, run: RunId, stream: Stream) -> usize {
         let printed = self.reports.printed.lock().unwrap();
         printed.iter().filter(|(of, on, _)| (*of, *on) == (run, stream)).map(|(_, _, data)| data.len()).sum()
@@ -161,7 +161,7 @@ impl Bench {
     }
 }
 
-impl Drop for Bench {
+impl Drop for ExecutorHarness {
     fn drop(&mut self) {
         drop(self.executor.take());
         if std::thread::panicking() {
@@ -176,11 +176,11 @@ impl Drop for Bench {
     }
 }
 
-pub(crate) fn put(place: &Path, name: &str, text: &str) {
-    // In one step, so that no look meets half a file.
-    let half = place.join(format!(".{name}.new"));
+pub(crate) fn put(dir: &Path, name: &str, text: &str) {
+    // Replace the file atomically, so that a rescan never sees half of it.
+    let half = dir.join(format!(".{name}.new"));
     fs::write(&half, text).unwrap();
-    fs::rename(half, place.join(name)).unwrap();
+    fs::rename(half, dir.join(name)).unwrap();
 }
 
 pub(crate) fn failed(outcome: Outcome) -> (String, Option<Value>, bool) {
@@ -194,12 +194,12 @@ pub(crate) fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// A manifest of the program `run.sh`.
+/// Builds a service manifest for the program `run.sh`.
 pub(crate) fn manifest(name: &str, more: &str) -> String {
     format!("name = \"{name}\"\ncommand = [\"sh\", \"run.sh\"]\nmethods = [\"run\", \"ping\"]\n{more}\n")
 }
 
-/// A program in shell that reads requests; `body` has `$id` and `$line`, and `answer JSON`.
+/// A shell program that reads requests. `body` can use `$id`, `$line` and the function `answer JSON`.
 pub(crate) fn program(body: &str) -> String {
     format!(
         "echo $$ >> pids\nanswer() {{ printf '{{\"ID\":\"%s\",\"RESULT\":%s}}\\n' \"$id\" \"$1\"; }}\n\
@@ -207,9 +207,9 @@ pub(crate) fn program(body: &str) -> String {
     )
 }
 
-/// Whether a process of this number lives and is no zombie.
+/// Whether a process with this id exists and is not a zombie.
 #[cfg(target_os = "linux")]
-pub(crate) fn lives(pid: &str) -> bool {
+pub(crate) fn is_alive(pid: &str) -> bool {
     let stat = fs::read_to_string(format!("/proc/{}/stat", pid.trim())).unwrap_or_default();
     stat.rsplit_once(')').is_some_and(|(_, fields)| !fields.trim_start().starts_with(['Z', 'X']))
 }

@@ -1,34 +1,36 @@
-//! The terms of a machine: `node loan pause` and `--lend-hours`. Alpha has the jobs, and beta owns the worker `desk`.
+//! A machine's lending policy: `node loan pause` and `--lend-hours`. Alpha has the jobs, and beta owns the worker
+//! `desk`.
 
 use std::fs;
 
 use serde_json::json;
 
-use crate::support::farm::Master;
-use crate::support::process::Process;
-use crate::support::site::{Site, says};
+use crate::support::farm::TestMaster;
+use crate::support::process::TestProcess;
+use crate::support::site::{SecuredDir, wait_for_stderr};
 use crate::support::slots::wait_why;
 use crate::support::wait_until;
 
-struct Desk {
-    site: Site,
-    alpha: Master,
-    beta: Master,
+struct PolicyFixture {
+    site: SecuredDir,
+    alpha: TestMaster,
+    beta: TestMaster,
 }
 
-impl Desk {
-    fn new(options: &[&str]) -> Desk {
-        let beta = Master::start(&[&["--name", "beta"], options].concat());
-        let alpha = Master::start(&[&["--peer", &beta.address()], options].concat());
-        Desk { site: Site::new(), alpha, beta }
+impl PolicyFixture {
+    fn new(options: &[&str]) -> PolicyFixture {
+        let beta = TestMaster::start(&[&["--name", "beta"], options].concat());
+        let alpha = TestMaster::start(&[&["--peer", &beta.address()], options].concat());
+        PolicyFixture { site: SecuredDir::new(), alpha, beta }
     }
 
-    fn worker(&self, options: &str) -> Process {
+    fn worker(&self, options: &str) -> TestProcess {
         let line = format!("worker --master {} --name desk --slots 1 --allow-exec {options}", self.beta.address());
-        Process::spawn(self.site.command(&line).env("TZ", "UTC"))
+        TestProcess::spawn(self.site.command(&line).env("TZ", "UTC"))
     }
 
-    /// Submits a job with one attempt, which ends only if it finds the checkpoint that it writes when it is stopped.
+    /// Submits a single-attempt job that writes a checkpoint when it is stopped, and only succeeds when it restarts
+    /// from that checkpoint.
     fn submit(&self) -> String {
         let began = self.site.path("began").display().to_string();
         let line = format!(
@@ -52,8 +54,8 @@ impl Desk {
     }
 
     fn wait_explained(&self, why: &str) {
-        let is_told = || self.beta.worker("desk").is_some_and(|desk| desk["REASON"].to_string().contains(why));
-        wait_until("the master to know the terms", is_told);
+        let is_reported = || self.beta.worker("desk").is_some_and(|desk| desk["REASON"].to_string().contains(why));
+        wait_until("the master to know the terms", is_reported);
         for command in ["why desk", "loan ls", "member ls"] {
             let text = self.site.ok(&format!("{command} --to {}", self.beta.address()));
             assert!(text.contains(&format!("not lent: {why}")), "{text}");
@@ -63,7 +65,7 @@ impl Desk {
 
 #[test]
 fn a_pause_sends_a_guest_home_with_its_checkpoint_and_outlasts_a_restart() {
-    let desk = Desk::new(&[]);
+    let desk = PolicyFixture::new(&[]);
     let mut worker = desk.worker("");
     let job = desk.submit();
     desk.pause_once_begun();
@@ -71,7 +73,7 @@ fn a_pause_sends_a_guest_home_with_its_checkpoint_and_outlasts_a_restart() {
     worker.signal(rustix::process::Signal::TERM);
     worker.wait();
     let again = desk.worker("");
-    says(&again, "WORKER_JOINED");
+    wait_for_stderr(&again, "WORKER_JOINED");
     desk.wait_explained("the owner has paused");
     assert_eq!(desk.beta.result(&desk.beta.submit("sleep", json!({"ms": 1})))["STATUS"], "OK");
     desk.resume_and_finish(&job);
@@ -80,10 +82,11 @@ fn a_pause_sends_a_guest_home_with_its_checkpoint_and_outlasts_a_restart() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_pause_brings_home_a_worker_that_is_lent_whole() {
-    let desk = Desk::new(&["--capacity", "2", "--release", "1", "--hold", "0.1", "--keep", "0", "--cooldown", "0"]);
+    let desk =
+        PolicyFixture::new(&["--capacity", "2", "--release", "1", "--hold", "0.1", "--keep", "0", "--cooldown", "0"]);
     let _worker = desk.worker("");
     let job = desk.submit();
-    // These saturate alpha.
+    // These jobs saturate alpha.
     for _ in 0..3 {
         desk.alpha.submit("shell", json!({"line": "true"}));
     }
@@ -96,7 +99,7 @@ fn a_pause_brings_home_a_worker_that_is_lent_whole() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_pause_needs_no_master() {
-    let mut desk = Desk::new(&[]);
+    let mut desk = PolicyFixture::new(&[]);
     let _worker = desk.worker("");
     desk.submit();
     wait_until("the guest to begin", || desk.site.path("began").exists());
@@ -107,7 +110,7 @@ fn a_pause_needs_no_master() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn no_guest_starts_outside_the_hours() {
-    let desk = Desk::new(&[]);
+    let desk = PolicyFixture::new(&[]);
     let hour = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600;
     let _worker = desk.worker(&format!("--lend-hours {}-{}", (hour + 2) % 24, (hour + 23) % 24));
     wait_why(&desk.alpha, &desk.submit(), "the owner lends only from");
@@ -118,7 +121,7 @@ fn no_guest_starts_outside_the_hours() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn after_loan_end_a_worker_is_not_lent_until_it_is_resumed() {
-    let desk = Desk::new(&["--grace", "0.1"]);
+    let desk = PolicyFixture::new(&["--grace", "0.1"]);
     let _worker = desk.worker("");
     let job = desk.submit();
     wait_until("the guest to begin", || desk.site.path("began").exists());
