@@ -1,4 +1,4 @@
-//! What the errors [`Error`](crate::Error) and [`StartError`](crate::StartError) consist of.
+//! The types contained in [`Error`](crate::Error) and [`StartError`](crate::StartError).
 
 #[doc(inline)]
 pub use mutirao_builders::errors::{

@@ -1,7 +1,7 @@
-//! mutirão: masters that each own a farm of workers and lend workers to a neighbour whose queue overflows. They talk
-//! in lines of JSON that anyone can type into netcat.
+//! mutirão is a job scheduler in which each master has its own workers, and lends them to neighbours whose queues
+//! overflow. Nodes communicate in lines of JSON, simple enough to type into netcat.
 //!
-//! This is the library behind the command line. A program can run a master or a worker itself, offer services, and give
+//! This is the library behind the command line. A program can embed a master or a worker, offer services, and submit
 //! jobs to any master:
 //!
 //! ```
@@ -27,21 +27,21 @@
 //! # }
 //! ```
 //!
-//! [`Master`] and [`Worker`] build nodes, with the defaults of the command line. [`Client`] also calls services,
-//! follows what jobs print, reads events and takes locks. [`Member`] joins a cluster only to know its nodes and share
+//! [`Master`] and [`Worker`] build nodes with the same defaults as the command line. [`Client`] can also call services,
+//! stream job output, read events and take locks. [`Member`] joins a cluster only to discover its nodes and share
 //! values. `docs/library.md` has an example of each.
 //!
-//! The feature `cli` is the command line with its dependencies. It is on by default; programs that only use the library
-//! turn it off.
+//! The `cli` feature enables the command line and its dependencies. It is on by default, so turn it off if you only use
+//! the library.
 
 #![warn(missing_docs)]
 
-// This package is the facade and the command line. All other code is in `crates/`: `docs/contributing/architecture.md`
-// has the map.
+// This package contains the library's facade and the command line. All other code is in `crates/`; see
+// `docs/contributing/architecture.md`.
 //
-// The facade names each public item, and nothing else belongs to the library. Programs of version 0.1 use the modules
-// below, as tests, benchmarks and fuzz targets do, so they stay public. The documentation shows them with
-// `--cfg internals`.
+// The public API consists of exactly the items that this facade re-exports. The modules below stay public because
+// programs written for version 0.1 use them, as do tests, benchmarks and fuzz targets. Build the documentation with
+// `--cfg internals` to see them.
 
 #[cfg(feature = "cli")]
 #[cfg_attr(not(internals), doc(hidden))]
@@ -92,7 +92,7 @@ pub use mutirao_wire::{
 #[doc(no_inline)]
 pub use serde_json::{Value, json};
 
-/// The examples of the page are tests.
+/// Runs the examples in `docs/library.md` as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../docs/library.md")]
 struct LibraryPage;

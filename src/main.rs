@@ -1,4 +1,4 @@
-//! The program `mutirao`: hands over to the command line.
+//! The entry point of the `mutirao` executable.
 
 fn main() -> std::process::ExitCode {
     mutirao::cli::main()

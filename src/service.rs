@@ -1,4 +1,4 @@
-//! The executor of services.
+//! The executor that runs a node's services.
 
 #[doc(inline)]
 pub use mutirao_service::{

@@ -1,4 +1,4 @@
-//! What [`Setup`](crate::Setup) consists of.
+//! The settings types that make up a [`Setup`](crate::Setup).
 
 #[doc(inline)]
 pub use mutirao_builders::settings::{

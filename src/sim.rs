@@ -1,4 +1,4 @@
-//! The simulator.
+//! The deterministic cluster simulator.
 
 #[doc(inline)]
 pub use mutirao_sim::{

@@ -1,9 +1,9 @@
-//! State of a node that survives a restart.
+//! A node's persistent state.
 
 #[doc(inline)]
 pub use mutirao_store::{LogWriter, Owner, SealError, SealKey, StateDir, StateError, Writer, age, default_base};
 
-/// The stored state of the group.
+/// The persistent state of the consensus group.
 pub mod group {
     #[doc(inline)]
     pub use mutirao_store::group::{GroupNote, GroupStore, GroupWriter, describe};

@@ -1,4 +1,4 @@
-//! Lines, messages, limits, errors and dialects.
+//! The wire protocol: line framing, messages, limits, errors and dialects.
 
 #[doc(inline)]
 pub use mutirao_wire::{
@@ -32,13 +32,13 @@ pub use mutirao_wire::{
     encode_datagram, encode_report, is_valid_name, quote,
 };
 
-/// What a batch lacks.
+/// Types that describe the jobs missing from a batch.
 pub mod batch {
     #[doc(inline)]
     pub use mutirao_wire::batch::{Gaps, OpenMark, Part};
 }
 
-/// Messages of generation 2026/2.
+/// Messages of the course's 2026/2 protocol.
 pub mod course {
     #[doc(inline)]
     pub use mutirao_wire::course::{
@@ -64,7 +64,7 @@ pub mod fleet {
     };
 }
 
-/// Messages of gossip.
+/// Messages of the gossip protocol.
 pub mod gossip {
     #[doc(inline)]
     pub use mutirao_wire::gossip::{
@@ -81,7 +81,7 @@ pub mod shared {
     };
 }
 
-/// Messages of the dialect that calls itself version 1.0.
+/// Messages of the dialect that identifies itself as version 1.0.
 pub mod version1 {
     #[doc(inline)]
     pub use mutirao_wire::version1::Line;

@@ -1,6 +1,6 @@
-//! The program `node`: a launcher for `mutirao` that leaves to Node.js what is meant for it.
+//! The program `node`: a launcher for `mutirao` that forwards Node.js command lines to Node.js.
 
-// The source is included, because naming the library would link all of it.
+// Include the source file directly, because importing it from the library would link the whole library.
 #[path = "../cli/launcher.rs"]
 #[allow(unreachable_pub, reason = "the library publishes the same module")]
 mod launcher;

@@ -17,13 +17,13 @@ use mutirao_wire::{
 use super::submit::work::{Target, parse_json};
 use crate::cli::exit;
 use crate::cli::node_args::{RequestArgs, ToArgs};
-use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::output::table::{self, Columns};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
+use crate::cli::output::table::{self, TableColumns};
 
 /// Options of `node call`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
-#[command(mut_arg("patience", |arg| arg.default_value("5").help(PATIENCE)))]
+#[command(mut_arg("patience", |arg| arg.default_value("5").help(TIMEOUT_HELP)))]
 pub(crate) struct CallArgs {
     /// Service and method to call, and its parameters as any JSON value; without them, the available services are
     /// listed. The first argument may be HOST:PORT, the same as --to
@@ -42,7 +42,8 @@ pub(crate) struct CallArgs {
     request: RequestArgs,
 }
 
-const PATIENCE: &str = "How long to wait for a connection, and for the node's answer after the time limit of the call";
+const TIMEOUT_HELP: &str =
+    "How long to wait for a connection, and for the node's answer after the time limit of the call";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -59,27 +60,28 @@ the output, standard error says how much is missing, and the exit code is 1. To
 get all output:
   node submit --wait shell.run -- COMMAND";
 
-/// Calls and prints the result, or lists the available services.
+/// Makes the call and prints its result, or lists the available services.
 pub(crate) fn run(args: &CallArgs) -> u8 {
-    let (to, wanted) = match args.read() {
+    let (to, wanted) = match args.parse_words() {
         Ok(read) => read,
         Err(why) => return exit::error(exit::USAGE, why),
     };
     let mut open =
-        |address: &Address| Box::new(credentials::connection(address, to.patience.0)) as Box<dyn Conversation>;
-    let mut first = open(&to.first_there());
+        |address: &Address| Box::new(credentials::connection(address, to.timeout.0)) as Box<dyn Conversation>;
+    let mut first = open(&to.first_reachable());
     match wanted {
-        Some(call) if args.all => broadcast(first.as_mut(), call, args.request.form()),
-        wanted => conclude(call(first, wanted, &mut open), args.request.form()),
+        Some(call) if args.all => broadcast(first.as_mut(), call, args.request.style()),
+        wanted => format_reply(call(first, wanted, &mut open), args.request.style()),
     }
     .print()
 }
 
 impl CallArgs {
-    /// The node to ask, and the call. The parser cannot read the arguments, because the first one may be left out.
-    fn read(&self) -> Result<(ToArgs, Option<Call>), String> {
+    /// Parses the positional arguments into the target node and the call. clap cannot do this, because the leading
+    /// address is optional.
+    fn parse_words(&self) -> Result<(ToArgs, Option<Call>), String> {
         let mut words = &self.words[..];
-        let to = self.request.to.or_first_of(&mut words, true)?;
+        let to = self.request.to.or_leading_address(&mut words, true)?;
         let (target, params) = match words {
             [] if self.all => return Err("--all needs SERVICE.METHOD".to_owned()),
             [] => return Ok((to, None)),
@@ -93,75 +95,75 @@ impl CallArgs {
             target.parse().map_err(|why| format!("invalid SERVICE.METHOD '{target}': {why}"))?;
         let params =
             params.map_or(Ok(Json::null()), |text| parse_json(text)).map_err(|why| format!("invalid PARAMS: {why}"))?;
-        let timeout = self.timeout.map_or(DEFAULT_CALL, |span| span.0);
+        let timeout = self.timeout.map_or(DEFAULT_CALL, |duration| duration.0);
         Ok((to, Some(Call { service, method, params, timeout, hops: 0, ignored: None })))
     }
 }
 
-/// Calls all nodes. It is a failure if the result of any is missing.
-fn broadcast(talk: &mut dyn Conversation, call: Call, form: Form) -> CommandOutput {
+/// Calls the method on all nodes. The command fails if any node's result is missing.
+fn broadcast(channel: &mut dyn Conversation, call: Call, style: OutputStyle) -> CommandOutput {
     let Call { service, method, params, timeout, .. } = call;
     let request = Broadcast { service, method, params, timeout, role: None, local: false, ignored: None };
-    let (lines, answer): (_, BroadcastAnswer) = match question(talk, Body::Broadcast(Box::new(request)), timeout) {
-        Ok(told) => told,
+    let (lines, answer): (_, BroadcastAnswer) = match question(channel, Body::Broadcast(Box::new(request)), timeout) {
+        Ok(messages) => messages,
         Err(error) => return CommandOutput::error(error),
     };
     let mut out = String::new();
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for node in answer.results {
         match node.error {
-            Some(error) => faults.push(printable(&format!("{}: {error}", node.server_id))),
+            Some(error) => errors.push(printable(&format!("{}: {error}", node.server_id))),
             None => {
                 out +=
-                    &format!("{} {}\n", node.server_id, form.value(node.result.as_ref().map_or("null", Json::as_str)))
+                    &format!("{} {}\n", node.server_id, style.value(node.result.as_ref().map_or("null", Json::as_str)))
             }
         }
     }
-    faults.extend((out.is_empty() && faults.is_empty()).then(|| "no node offers this method".to_owned()));
-    faults.extend((answer.omitted > 0).then(|| format!("{} results did not fit into the answer", answer.omitted)));
-    let out = if form.json { form.value(&lines.concat()) + "\n" } else { out };
-    CommandOutput { out, ..CommandOutput::default() }.with_faults(faults)
+    errors.extend((out.is_empty() && errors.is_empty()).then(|| "no node offers this method".to_owned()));
+    errors.extend((answer.omitted > 0).then(|| format!("{} results did not fit into the answer", answer.omitted)));
+    let out = if style.json { style.value(&lines.concat()) + "\n" } else { out };
+    CommandOutput { out, ..CommandOutput::default() }.with_errors(errors)
 }
 
 fn call(
-    mut talk: Box<dyn Conversation>,
+    mut channel: Box<dyn Conversation>,
     wanted: Option<Call>,
     open: &mut dyn FnMut(&Address) -> Box<dyn Conversation>,
 ) -> Result<(Box<dyn Conversation>, Reply), AskError> {
     let Some(call) = wanted else {
-        return ask(talk.as_mut(), Body::Calls, Duration::ZERO).map(|reply| (talk, reply));
+        return ask(channel.as_mut(), Body::Calls, Duration::ZERO).map(|reply| (channel, reply));
     };
-    let answered = follow(talk.as_mut(), open, &mut |talk, hops| {
-        ask(talk, Body::Call(Box::new(Call { hops, ..call.clone() })), call.timeout)
+    let answered = follow(channel.as_mut(), open, &mut |channel, hops| {
+        ask(channel, Body::Call(Box::new(Call { hops, ..call.clone() })), call.timeout)
     });
-    answered.map(|(other, reply)| (other.unwrap_or(talk), reply))
+    answered.map(|(other, reply)| (other.unwrap_or(channel), reply))
 }
 
-fn conclude(outcome: Result<(Box<dyn Conversation>, Reply), AskError>, form: Form) -> CommandOutput {
-    let (talk, reply) = match outcome {
+fn format_reply(outcome: Result<(Box<dyn Conversation>, Reply), AskError>, style: OutputStyle) -> CommandOutput {
+    let (channel, reply) = match outcome {
         Ok(answered) => answered,
         Err(error) => return CommandOutput::error(error),
     };
     match &reply.message.body {
         Body::CallAnswer(answer) => {
-            let text = if form.json { &reply.line } else { answer.result.as_str() };
-            CommandOutput::line(form.value(text), exit::OK).with_faults(command_result::left_out(&answer.result))
+            let text = if style.json { &reply.line } else { answer.result.as_str() };
+            CommandOutput::line(style.value(text), exit::OK).with_errors(command_result::left_out(&answer.result))
         }
-        Body::CallsAnswer { .. } if form.json => CommandOutput::line(form.value(&reply.line), exit::OK),
-        Body::CallsAnswer { instances, .. } => CommandOutput::line(offers(instances, form), exit::OK),
-        _ => CommandOutput::error(unexpected(talk.address(), &reply.line)),
+        Body::CallsAnswer { .. } if style.json => CommandOutput::line(style.value(&reply.line), exit::OK),
+        Body::CallsAnswer { instances, .. } => CommandOutput::line(offers(instances, style), exit::OK),
+        _ => CommandOutput::error(unexpected(channel.address(), &reply.line)),
     }
 }
 
 /// Columns of the service list, with one row for each service of each provider.
-const OFFERS: Columns =
-    Columns { titles: &["SERVICE", "METHODS", "WHERE", "BY"], numbers: &[], dispensable: &[2], coloured: None };
+const OFFERS: TableColumns =
+    TableColumns { titles: &["SERVICE", "METHODS", "WHERE", "BY"], numbers: &[], droppable: &[2], coloured: None };
 
-/// The same, if a service has a version or a description.
-const DESCRIBED_OFFERS: Columns =
-    Columns { titles: &["SERVICE", "METHODS", "WHERE", "BY", "VERSION", "DESCRIPTION"], ..OFFERS };
+/// The columns used if any service has a version or a description.
+const DESCRIBED_OFFERS: TableColumns =
+    TableColumns { titles: &["SERVICE", "METHODS", "WHERE", "BY", "VERSION", "DESCRIPTION"], ..OFFERS };
 
-fn offers(instances: &[Instance], form: Form) -> String {
+fn offers(instances: &[Instance], style: OutputStyle) -> String {
     let mut rows: Vec<[String; 6]> = Vec::new();
     for instance in instances {
         let by = table::name_and_id(Some(&instance.name), Some(instance.server_id.tag()));
@@ -177,13 +179,13 @@ fn offers(instances: &[Instance], form: Form) -> String {
     }
     rows.order();
     if rows.iter().any(|[.., version, description]| !version.is_empty() || !description.is_empty()) {
-        return table::grid(&DESCRIBED_OFFERS, &rows, form.room()).join("\n");
+        return table::grid(&DESCRIBED_OFFERS, &rows, style.viewport()).join("\n");
     }
     let rows: Vec<[String; 4]> = rows.into_iter().map(|[plain @ .., _, _]| plain).collect();
-    table::grid(&OFFERS, &rows, form.room()).join("\n")
+    table::grid(&OFFERS, &rows, style.viewport()).join("\n")
 }
 
-/// Methods as `list, read*`; a star marks those that are safe to repeat.
+/// Formats a service's methods as in `list, read*`, where an asterisk marks an idempotent method.
 fn methods(offer: &ServiceOffer) -> String {
     if offer.methods.is_empty() {
         return "(any)".to_owned();
@@ -201,20 +203,22 @@ mod tests {
 
     use super::*;
 
-    const PLAIN: Form = Form { json: false, terminal: false, colour: false };
+    const PLAIN: OutputStyle = OutputStyle { json: false, terminal: false, colour: false };
 
     #[derive(Parser, Debug)]
-    struct Line {
+    struct CallCommandLine {
         #[command(flatten)]
         call: CallArgs,
     }
 
-    fn run(words: &[&str], acts: impl IntoIterator<Item = Act>) -> (CommandOutput, Vec<Body>) {
-        let args = Line::try_parse_from(["call"].iter().chain(words)).unwrap_or_else(|error| panic!("{error}")).call;
-        let script = Script::new("a:1", acts);
-        let (to, wanted) = args.read().unwrap();
+    fn run(words: &[&str], steps: impl IntoIterator<Item = Act>) -> (CommandOutput, Vec<Body>) {
+        let args = CallCommandLine::try_parse_from(["call"].iter().chain(words))
+            .unwrap_or_else(|error| panic!("{error}"))
+            .call;
+        let script = Script::new("a:1", steps);
+        let (to, wanted) = args.parse_words().unwrap();
         let outcome = call(Box::new(script.at(&to.to)), wanted, &mut |address| Box::new(script.at(address)));
-        (conclude(outcome, PLAIN), script.told())
+        (format_reply(outcome, PLAIN), script.told())
     }
 
     fn result(json: &str) -> Act {
@@ -226,9 +230,9 @@ mod tests {
     #[test]
     fn a_call_prints_its_result_wherever_it_was_served() {
         let words = ["a:1", "primes.count", "{\"TO\":10}", "--timeout", "2"];
-        let (shown, told) = run(&words, [redirect("b:1", 1), result("4")]);
+        let (shown, messages) = run(&words, [redirect("b:1", 1), result("4")]);
         assert_eq!((shown.out.as_str(), shown.code), ("4\n", exit::OK));
-        let calls: Vec<_> = told
+        let calls: Vec<_> = messages
             .iter()
             .map(|body| match body {
                 Body::Call(call) => (call.params.as_str(), call.timeout.as_secs(), call.hops),
@@ -240,8 +244,8 @@ mod tests {
 
     #[test]
     fn a_call_whose_answer_is_lost_is_not_repeated() {
-        let (shown, told) = run(&["a:1", "x"], [Act::Close]);
-        assert_eq!((shown.code, told.len()), (exit::FAILURE, 1));
+        let (shown, messages) = run(&["a:1", "x"], [Act::Close]);
+        assert_eq!((shown.code, messages.len()), (exit::FAILURE, 1));
     }
 
     #[test]
@@ -252,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_service_it_tells_who_offers_what() {
+    fn without_a_service_it_lists_the_services_and_their_providers() {
         let name = |text: &str| ServiceName::new(text).unwrap();
         let offer = |service: &str, methods: &[&str], idempotent: &[&str]| ServiceOffer {
             name: name(service),
@@ -263,8 +267,8 @@ mod tests {
         let services = vec![offer("files", &["list", "read"], &["read"]), offer("any", &[], &[])];
         let instance = Instance { server_id: server_id.clone(), name: "w1".to_owned(), place: Place::Worker, services };
         let listing = |instances| Act::Say(Body::CallsAnswer { server_id: server_id.clone(), instances });
-        let (shown, told) = run(&["a:1"], [listing(vec![instance])]);
-        assert_eq!(told, [Body::Calls]);
+        let (shown, messages) = run(&["a:1"], [listing(vec![instance])]);
+        assert_eq!(messages, [Body::Calls]);
         let lines: Vec<String> =
             shown.out.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         assert_eq!(
@@ -284,8 +288,8 @@ mod tests {
             (&["--all"], "needs SERVICE.METHOD"),
             (&["x", "1", "2"], "unexpected argument"),
         ] {
-            let line = Line::try_parse_from(["call"].iter().chain(words)).map_err(|error| error.to_string());
-            let error = line.and_then(|line| line.call.read()).unwrap_err();
+            let line = CallCommandLine::try_parse_from(["call"].iter().chain(words)).map_err(|error| error.to_string());
+            let error = line.and_then(|line| line.call.parse_words()).unwrap_err();
             assert!(error.contains(what), "{words:?}: {error}");
         }
     }

@@ -1,5 +1,5 @@
-//! Generates `docs/commands.md` from the parser's definitions: every command with its arguments and options; and the
-//! words of the launcher. Tests check that both files are up to date.
+//! Generates the command reference `docs/commands.md` and the launcher's word list from the parser's definitions. Tests
+//! check that both files are up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -9,13 +9,13 @@ use std::path::Path;
 use clap::{Arg, Command};
 use mutirao_cli_support::ProgramName;
 
-use super::old_spellings::{Change, SPELLINGS};
+use super::old_spellings::{OptionChange, SPELLINGS};
 use super::{credentials, exit, help};
 
 /// If this variable is set, the test writes the page instead of comparing it.
-const WRITE: &str = "MUTIRAO_WRITE_COMMANDS";
+const WRITE_VARIABLE: &str = "MUTIRAO_WRITE_COMMANDS";
 
-const BEGIN: &str = "\
+const INTRODUCTION: &str = "\
 # Commands
 
 Every command, option, default and exit code. `node` and `mutirao` accept the same ones; `node help COMMAND` shows them in a terminal.
@@ -25,15 +25,15 @@ The defaults shown apply to standalone masters and workers. [A lab](labs.md) ove
 
 ";
 
-const SHARED: &str = "Shared options";
+const SHARED_HEADING: &str = "Shared options";
 
-/// The options of most commands that ask a node, besides the credentials.
-const MOST_HAVE: [&str; 3] = ["to", "timeout", "json"];
+/// The options, other than credentials, shared by most commands that contact a node.
+const COMMON_OPTIONS: [&str; 3] = ["to", "timeout", "json"];
 
-/// The section that describes an option, by the option's row.
-type Described = BTreeMap<String, String>;
+/// Maps an option's table row to the section that describes it.
+type SectionsByRow = BTreeMap<String, String>;
 
-const HEAD: &str = "| argument or option | environment | default | meaning |\n|---|---|---|---|\n";
+const TABLE_HEADER: &str = "| argument or option | environment | default | meaning |\n|---|---|---|---|\n";
 
 const SOURCES: &str = "\
 ## Configuration file
@@ -87,12 +87,12 @@ With `--json`, commands that query a node print its raw responses; [protocol.md]
 
 ";
 
-const END: &str = "
+const EXIT_CODE_NOTES: &str = "
 `node submit --wait shell.run -- COMMAND` and `node lock run NAME -- COMMAND` exit with the code of the command, or with 128 plus the signal
 number. `node lock run` exits with 127 if the command does not exist, and with 126 if it cannot be run.
 ";
 
-const OLD: &str = "
+const OLD_SPELLINGS_INTRO: &str = "
 ## Old spellings
 
 Commands from earlier releases still work, with the same options, output and exit codes. The help does not list them, and they print no
@@ -109,17 +109,17 @@ fn page() -> String {
     let mut command = super::command(ProgramName::Node);
     // Arguments can only be printed after the definitions are built.
     command.build();
-    let mut page = BEGIN.to_owned();
+    let mut page = INTRODUCTION.to_owned();
     page += "| command | what it does |\n|---|---|\n| [`node`](#node) | Start a master |\n";
-    for (path, command) in below("", &command) {
+    for (path, command) in subcommands("", &command) {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         let _ = writeln!(page, "| [`node {path}`](#{}) | {} |", anchor(&path), cell(&about));
     }
-    let mut described = Described::new();
+    let mut described = SectionsByRow::new();
     page += &shared_options(&command, &mut described);
     page += "## node\n\nStarts a master.\n\n```text\nnode [OPTIONS]\n```\n\n";
     page += &options("node", &command, &mut described);
-    for (path, command) in below("", &command) {
+    for (path, command) in subcommands("", &command) {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         let usage = command.clone().render_usage().to_string();
         let _ = write!(page, "## {path}\n\n{about}.\n\n```text\n{}\n```\n\n", usage.trim_start_matches("Usage: "));
@@ -137,14 +137,14 @@ fn page() -> String {
     for (code, meaning) in exit::all().iter() {
         page += &format!("| {code} | {meaning} |\n");
     }
-    page + END + &old_spellings()
+    page + EXIT_CODE_NOTES + &old_spellings()
 }
 
 /// All subcommands of a command, each with its path.
-fn below<'a>(path: &str, command: &'a Command) -> Vec<(String, &'a Command)> {
-    let each = help::shown(command).into_iter().flat_map(|command| {
+fn subcommands<'a>(path: &str, command: &'a Command) -> Vec<(String, &'a Command)> {
+    let each = help::visible_subcommands(command).into_iter().flat_map(|command| {
         let path = format!("{path}{}", command.get_name());
-        let inner = below(&format!("{path} "), command);
+        let inner = subcommands(&format!("{path} "), command);
         [(path, command)].into_iter().chain(inner)
     });
     each.collect()
@@ -154,24 +154,25 @@ fn anchor(heading: &str) -> String {
     heading.to_lowercase().replace(' ', "-")
 }
 
-/// The section with the options that most commands have, as `batch ls` defines them.
-fn shared_options(program: &Command, described: &mut Described) -> String {
+/// Renders the section on shared options, using the definitions of `batch ls`.
+fn shared_options(program: &Command, described: &mut SectionsByRow) -> String {
     let typical = program.find_subcommand("batch").unwrap().find_subcommand("ls").unwrap();
     let is_shared = |arg: &&Arg| {
-        arg.get_help_heading() == Some(credentials::HEADING) || MOST_HAVE.contains(&arg.get_long().unwrap_or_default())
+        arg.get_help_heading() == Some(credentials::HEADING)
+            || COMMON_OPTIONS.contains(&arg.get_long().unwrap_or_default())
     };
     let rows: Vec<String> = typical.get_arguments().filter(is_shared).map(row).collect();
-    described.extend(rows.iter().map(|row| (row.clone(), SHARED.to_owned())));
+    described.extend(rows.iter().map(|row| (row.clone(), SHARED_HEADING.to_owned())));
     format!(
-        "\n## {SHARED}\n\n{HEAD}{}\nOn a machine in a lab, commands find the master and their credentials without these options. \
+        "\n## {SHARED_HEADING}\n\n{TABLE_HEADER}{}\nOn a machine in a lab, commands find the master and their credentials without these options. \
          Command-line credentials take precedence, then `NODE_TOKEN_FILE`, `NODE_TOKEN` and `NODE_SECRET_FILE`.\n\n",
         rows.concat()
     )
 }
 
-/// The arguments and options of a command, with one table for each heading. Options that an earlier section describes
-/// are only named.
-fn options(path: &str, command: &Command, described: &mut Described) -> String {
+/// Renders a command's arguments and options, with one table per heading. Options described in an earlier section are
+/// only listed by name.
+fn options(path: &str, command: &Command, described: &mut SectionsByRow) -> String {
     let is_shown = |arg: &&Arg| !arg.is_hide_set() && !["help", "version"].contains(&arg.get_id().as_str());
     let mut tables: Vec<(Option<&str>, String)> = Vec::new();
     let mut elsewhere = BTreeMap::<String, Vec<String>>::new();
@@ -194,7 +195,7 @@ fn options(path: &str, command: &Command, described: &mut Described) -> String {
         if let Some(heading) = heading {
             let _ = write!(text, "**{heading}**\n\n");
         }
-        let _ = writeln!(text, "{HEAD}{rows}");
+        let _ = writeln!(text, "{TABLE_HEADER}{rows}");
     }
     for (section, names) in elsewhere {
         let _ = write!(text, "From [{section}](#{}): `{}`\n\n", anchor(&section), names.join(" "));
@@ -207,7 +208,7 @@ fn row(arg: &Arg) -> String {
     let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
     let (mut meaning, mut default) = match help.split_once(" [default") {
         Some((meaning, rest)) => {
-            // The sentence may go on after the default.
+            // The help text may continue after the default.
             let (default, after) = rest.rsplit_once(']').unwrap_or((rest, ""));
             (format!("{meaning}{after}"), default.trim_start_matches(':').trim().to_owned())
         }
@@ -219,7 +220,7 @@ fn row(arg: &Arg) -> String {
     if default.is_empty() && arg.get_num_args().is_some_and(|count| count.takes_values()) {
         default = filled.join(" ");
     }
-    // The possible values of a flag are only words for true and false.
+    // Don't list the possible values of a flag, which are just spellings of true and false.
     let is_flag = arg.get_num_args().is_some_and(|count| count.min_values() == 0);
     let values = if is_flag || arg.is_hide_possible_values_set() { Vec::new() } else { arg.get_possible_values() };
     let values: Vec<String> = values
@@ -242,13 +243,13 @@ fn cell(text: &str) -> String {
 
 /// The table of old spellings.
 fn old_spellings() -> String {
-    let mut text = OLD.to_owned();
+    let mut text = OLD_SPELLINGS_INTRO.to_owned();
     for row in SPELLINGS {
-        let change = |change: &Change| match *change {
-            Change::Renamed(old, new) => Some(format!("`--{old}` is `--{new}`")),
-            Change::Moved(old, command) => Some(format!("`--{old}` belongs to `{command}`")),
-            Change::Always(old) => Some(format!("`--{old}` is not needed")),
-            Change::Hidden(_) | Change::Required(..) => None,
+        let change = |change: &OptionChange| match *change {
+            OptionChange::Renamed(old, new) => Some(format!("`--{old}` is `--{new}`")),
+            OptionChange::Moved(old, command) => Some(format!("`--{old}` belongs to `{command}`")),
+            OptionChange::Always(old) => Some(format!("`--{old}` is not needed")),
+            OptionChange::Hidden(_) | OptionChange::Required(..) => None,
         };
         let changes: Vec<String> = row.changes.iter().filter_map(change).collect();
         let shown = row.new.trim_end_matches(" --as-before");
@@ -258,7 +259,7 @@ fn old_spellings() -> String {
 }
 
 #[test]
-fn the_page_is_that_of_the_definitions() {
+fn the_page_matches_the_definitions() {
     compare("docs/commands.md", &page());
 }
 
@@ -271,7 +272,7 @@ fn no_option_is_described_twice() {
 }
 
 #[test]
-fn words_after_a_default_belong_to_the_meaning() {
+fn text_after_a_default_is_part_of_the_description() {
     let arg = Arg::new("keep").long("keep").num_args(0).help("Workers to keep [default: 1]. Only whole ones");
     assert_eq!(row(&arg), "| `--keep` |  | 1 | Workers to keep. Only whole ones |\n");
 }
@@ -288,16 +289,16 @@ fn the_launcher_knows_all_first_words() {
     compare("src/cli/launcher_words.txt", &String::from_iter(words));
 }
 
-/// Checks that a generated file has this text, or writes it.
+/// Asserts that a generated file is up to date, after rewriting it if `MUTIRAO_WRITE_COMMANDS` is set.
 fn compare(file: &str, page: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
-    if std::env::var_os(WRITE).is_some() {
+    if std::env::var_os(WRITE_VARIABLE).is_some() {
         fs::write(&path, page).unwrap();
     }
     let written = fs::read_to_string(&path).unwrap_or_default();
     let different = page.lines().zip(written.lines().chain(std::iter::repeat(""))).find(|(new, old)| new != old);
     assert!(
         different.is_none() && page.lines().count() == written.lines().count(),
-        "{file} is not what the definitions say: {different:?}. To write it anew: {WRITE}=1 cargo test --lib commands_page"
+        "{file} is not what the definitions say: {different:?}. To write it anew: {WRITE_VARIABLE}=1 cargo test --lib commands_page"
     );
 }

@@ -1,14 +1,14 @@
 //! Checks that the parser still has every command, argument and option of the releases in `tests/compatibility`.
 //!
-//! The `flags.txt` of a release has a line for each command, such as `node job ls`, and below it an indented line for
-//! each argument and option: its form as the help shows it, and notes, with two spaces between them.
+//! Each release's `flags.txt` has one line per command, such as `node job ls`, followed by one indented line per
+//! argument or option. That line has the syntax as shown in the help, and then notes, separated by two spaces.
 //!
 //! ```text
 //!    -p, --port <PORT>  [default: 8000]  [env: NODE_PORT]  [values: 80, 8000]  [hidden]
 //! ```
 //!
-//! [`declared_lines`] makes such lines from the parser's definitions, and [`Item::keeps`] compares them with the
-//! recorded ones. Whatever else differs is an error, unless [`DIFFERENCES`] has it.
+//! [`declared_lines`] generates such lines from the parser's definitions, and [`ArgSignature::is_compatible_with`]
+//! compares them with the recorded ones. Any other difference is an error, unless it is listed in [`DIFFERENCES`].
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -21,79 +21,86 @@ use mutirao_cli_support::ProgramName;
 
 use super::old_spellings::{self, SPELLINGS};
 
-/// If this variable names a file, a test writes the list of this version to it.
-const WRITE: &str = "MUTIRAO_WRITE_FLAGS";
+/// If this variable is set to a path, a test writes the current version's flag list there.
+const WRITE_VARIABLE: &str = "MUTIRAO_WRITE_FLAGS";
 
-/// A recorded line that the parser has in another form, which accepts all that the recorded one accepted.
-struct Difference {
+/// A recorded line that the parser now declares differently, in a form that accepts everything the recorded one did.
+struct AllowedDifference {
     commands: &'static [&'static str],
     recorded: &'static str,
-    /// What must hold instead. `None` if the parser has no such argument.
-    now: Option<&'static str>,
+    /// The line expected instead. `None` if the parser no longer has this argument.
+    current: Option<&'static str>,
 }
 
-const DIFFERENCES: &[Difference] = &[
-    // The file of a token still wins over a member with its name.
-    Difference { commands: &["admin revoke", "token revoke"], recorded: "[FILE]", now: Some("[NAME|FILE]") },
-    // The address can be left out, and `--to` has its default. `tests/it` runs these commands with their old arguments.
-    Difference {
+const DIFFERENCES: &[AllowedDifference] = &[
+    // A token file still takes precedence over a member of the same name.
+    AllowedDifference { commands: &["admin revoke", "token revoke"], recorded: "[FILE]", current: Some("[NAME|FILE]") },
+    // The address is now optional, and its default has moved to `--to`. `tests/it` runs these commands with their old
+    // arguments.
+    AllowedDifference {
         commands: &["status", "call", "send", "loans"],
         recorded: "--to <HOST:PORT>",
-        now: Some("--to <HOST:PORT>  [default: 127.0.0.1:9101]  [env: NODE_TO]"),
+        current: Some("--to <HOST:PORT>  [default: 127.0.0.1:9101]  [env: NODE_TO]"),
     },
-    Difference { commands: &["status"], recorded: "<HOST:PORT>", now: Some("[HOST:PORT]") },
-    Difference {
+    AllowedDifference { commands: &["status"], recorded: "<HOST:PORT>", current: Some("[HOST:PORT]") },
+    AllowedDifference {
         commands: &["status"],
         recorded: "<HOST:PORT>  [default: 127.0.0.1:9101, or the node in NODE_TO]",
-        now: Some("[HOST:PORT]"),
+        current: Some("[HOST:PORT]"),
     },
-    Difference {
+    AllowedDifference {
         commands: &["loans"],
         recorded: "[HOST:PORT]  [default: 127.0.0.1:9101]  [env: NODE_TO=]",
-        now: Some("[HOST:PORT]"),
+        current: Some("[HOST:PORT]"),
     },
-    // These commands take one list of words, whose first may be the address.
-    Difference { commands: &["call", "send"], recorded: "<HOST:PORT>", now: None },
-    Difference { commands: &["call"], recorded: "[SERVICE.METHOD]", now: Some("[SERVICE.METHOD] [PARAMS]...") },
-    Difference { commands: &["call"], recorded: "[PARAMS]  [default: null]", now: None },
-    // A command may have several words.
-    Difference { commands: &["man"], recorded: "[SUBCOMMAND]", now: Some("[SUBCOMMAND]...") },
-    Difference {
+    // These commands now take a single list of words, which may start with the address.
+    AllowedDifference { commands: &["call", "send"], recorded: "<HOST:PORT>", current: None },
+    AllowedDifference {
+        commands: &["call"],
+        recorded: "[SERVICE.METHOD]",
+        current: Some("[SERVICE.METHOD] [PARAMS]..."),
+    },
+    AllowedDifference { commands: &["call"], recorded: "[PARAMS]  [default: null]", current: None },
+    // A subcommand name can now have several words.
+    AllowedDifference { commands: &["man"], recorded: "[SUBCOMMAND]", current: Some("[SUBCOMMAND]...") },
+    AllowedDifference {
         commands: &["man"],
         recorded: "[SUBCOMMAND]  [default: the program itself]",
-        now: Some("[SUBCOMMAND]..."),
+        current: Some("[SUBCOMMAND]..."),
     },
     // Only the name in the help differs.
-    Difference { commands: &["scale"], recorded: "<COPIES>", now: Some("<INSTANCES>") },
-    // These lists were read from the help, which hides these values and has a table of TOML in an example.
-    Difference {
+    AllowedDifference { commands: &["scale"], recorded: "<COPIES>", current: Some("<INSTANCES>") },
+    // These lines are artefacts of scraping the help, which hides these values and has a TOML table header in an
+    // example.
+    AllowedDifference {
         commands: &["partner", "class partner"],
         recorded: "--generation <NAME>",
-        now: Some("--generation <NAME>  [values: auto, seed, 2025-2, 2026-1, 2026-2]"),
+        current: Some("--generation <NAME>  [values: auto, seed, 2025-2, 2026-1, 2026-2]"),
     },
-    Difference { commands: &["apply"], recorded: "[services.web]", now: None },
-    Difference { commands: &["app apply"], recorded: "[apps.web]", now: None },
+    AllowedDifference { commands: &["apply"], recorded: "[services.web]", current: None },
+    AllowedDifference { commands: &["app apply"], recorded: "[apps.web]", current: None },
 ];
 
-/// An argument or option.
+/// The parsed description of an argument or option in `flags.txt`.
 #[derive(Debug, Default)]
-struct Item<'a> {
-    /// Such as `-p`.
+struct ArgSignature<'a> {
+    /// The short name, such as `-p`.
     short: Option<&'a str>,
-    /// Such as `--port`. An argument has none.
+    /// The long name, such as `--port`. A positional argument has none.
     long: Option<&'a str>,
-    /// Such as `<PORT>`, `[=<BOOL>]` or `[FILE]...`.
+    /// The value placeholder, such as `<PORT>`, `[=<BOOL>]` or `[FILE]...`.
     value: &'a str,
-    /// The note up to the end of its value. `None` also for a default that is only described, since words may change.
+    /// The `default` note, up to the end of its value. Also `None` for a default described in prose, because the
+    /// wording may change.
     default: Option<&'a str>,
     variable: Option<&'a str>,
     values: BTreeSet<&'a str>,
     is_hidden: bool,
 }
 
-impl<'a> Item<'a> {
-    fn read(line: &'a str) -> Item<'a> {
-        let mut item = Item::default();
+impl<'a> ArgSignature<'a> {
+    fn parse(line: &'a str) -> ArgSignature<'a> {
+        let mut item = ArgSignature::default();
         let mut parts = line.split("  ");
         let mut form = parts.next().unwrap_or_default();
         if let Some((short, rest)) = form.split_once(", ").filter(|_| form.starts_with('-')) {
@@ -109,7 +116,7 @@ impl<'a> Item<'a> {
         for note in parts.map(|part| part.trim_matches(['[', ']'])) {
             match note.split_once(": ") {
                 Some(("default" | "default without a number", text)) => {
-                    // In `600, or twice --timeout` and `60 % of --capacity`, the number counts.
+                    // In defaults such as `600, or twice --timeout` and `60 % of --capacity`, compare only the number.
                     let value = text.split([',', ';', '%']).next().unwrap_or_default().trim_end();
                     let end = note.len() - text.len() + value.len();
                     item.default = (!value.contains(' ')).then(|| &note[..end]);
@@ -123,9 +130,9 @@ impl<'a> Item<'a> {
         item
     }
 
-    /// Whether this is the recorded item. It may have gained a short name, more possible values, and further
-    /// alternatives at the end of `<A|B>`. An argument may have become optional.
-    fn keeps(&self, recorded: &Item) -> bool {
+    /// Whether this signature is backward compatible with `recorded`. It may have gained a short name, more possible
+    /// values or more alternatives at the end of `<A|B>`, and an argument may have become optional.
+    fn is_compatible_with(&self, recorded: &ArgSignature) -> bool {
         let alternatives = recorded.value.strip_suffix('>').map(|begun| format!("{begun}|"));
         let has_more_alternatives = alternatives.is_some_and(|begun| self.value.starts_with(&begun));
         let is_now_optional = self.long.is_none() && self.value == recorded.value.replace('<', "[").replace('>', "]");
@@ -136,32 +143,33 @@ impl<'a> Item<'a> {
             && self.variable == recorded.variable
             && self.values.is_superset(&recorded.values)
             && self.values.is_empty() == recorded.values.is_empty()
-            // An option that has moved to another command is still declared, but hidden and refused.
+            // A newly hidden option is a break: options that moved to another command are still declared, but hidden
+            // and rejected.
             && (!self.is_hidden || recorded.is_hidden)
     }
 }
 
-/// The definitions with which the program parses a command line that begins with these words.
+/// The parser definition for the command with these words.
 fn definitions(words: &str) -> Option<Command> {
-    static DECLARED: LazyLock<Command> = LazyLock::new(super::declared);
-    // Without any argument of its old meaning, `join` takes an invitation.
+    static DECLARED: LazyLock<Command> = LazyLock::new(super::declared_tree);
+    // Add an option of the old `join`, which would otherwise be parsed as joining with an invitation.
     let words = if words == "join" { "join --json" } else { words };
     let mut words: Vec<OsString> = words.split_whitespace().map(OsString::from).collect();
     let old = old_spellings::rewrite(&mut words, &DECLARED);
-    // Finishing the whole tree for each command would take seconds in all.
+    // Build only the relevant subtree, because building the whole tree for every command would take seconds.
     let tree = match words.first() {
         Some(first) => Command::new("node").subcommand(DECLARED.find_subcommand(first)?.clone()),
         None => DECLARED.clone(),
     };
-    let tree = super::finished(ProgramName::Node, tree, old, super::Scope::All);
+    let tree = super::finish_tree(ProgramName::Node, tree, old, super::CommandScope::All);
     let mut path = words.iter().take_while(|word| !word.to_string_lossy().starts_with("--"));
     let mut command = path.try_fold(&tree, |command, word| command.find_subcommand(word))?.clone();
-    // This adds `--help`, and what follows from the types of the values.
+    // Building adds `--help` and the settings implied by the value types.
     command.build();
     Some(command)
 }
 
-/// The notes of an argument or option, each behind two spaces.
+/// Formats the notes for an argument or option, each preceded by two spaces.
 fn notes(arg: &Arg) -> String {
     let mut notes = Vec::new();
     let defaults: Vec<_> = arg.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
@@ -185,7 +193,7 @@ fn notes(arg: &Arg) -> String {
     notes.iter().map(|note| format!("  [{note}]")).collect()
 }
 
-/// A line for each argument of a command, in their order, and one for each name of each option.
+/// One line per positional argument, in order, followed by one line per option name or alias.
 fn declared_lines(command: &Command) -> Vec<String> {
     let mut arguments: Vec<&Arg> = command.get_positionals().collect();
     arguments.sort_by_key(|arg| arg.get_index());
@@ -201,10 +209,12 @@ fn declared_lines(command: &Command) -> Vec<String> {
     lines
 }
 
-/// The list of this version. It also has the old spellings, and what the help hides.
+/// The current version's flag list, including old spellings and hidden options.
 fn declared_list() -> String {
     let mut paths = vec![String::new()];
-    super::each_command("", &mut super::declared(), super::Scope::All, &mut |path, _| paths.push(path.to_owned()));
+    super::visit_commands("", &mut super::declared_tree(), super::CommandScope::All, &mut |path, _| {
+        paths.push(path.to_owned())
+    });
     let mut commands: BTreeSet<String> = paths.iter().cloned().collect();
     for row in SPELLINGS {
         let below = paths.iter().filter_map(|path| path.strip_prefix(row.command()));
@@ -222,7 +232,7 @@ fn declared_list() -> String {
     list
 }
 
-/// The commands of a list, each without `node` and with its lines.
+/// Parses a flag list into commands (without the leading `node`) and their lines.
 fn commands(list: &str) -> Vec<(&str, Vec<&str>)> {
     let mut commands = Vec::new();
     for line in list.lines() {
@@ -234,8 +244,8 @@ fn commands(list: &str) -> Vec<(&str, Vec<&str>)> {
     commands
 }
 
-/// What a list has and the parser has not, as a sentence for each command or line.
-fn breaks(list: &str) -> Vec<String> {
+/// Describes each command or line of a recorded list that the parser no longer supports.
+fn breaking_changes(list: &str) -> Vec<String> {
     let mut breaks = Vec::new();
     for (words, recorded) in commands(list) {
         let Some(command) = definitions(words) else {
@@ -243,16 +253,16 @@ fn breaks(list: &str) -> Vec<String> {
             continue;
         };
         let declared = declared_lines(&command);
-        // An option is found by its name, an argument by its place.
-        let mut arguments = declared.iter().filter(|line| Item::read(line).long.is_none());
+        // Options are matched by name, and positional arguments by position.
+        let mut arguments = declared.iter().filter(|line| ArgSignature::parse(line).long.is_none());
         for line in recorded.into_iter().filter_map(|line| expected(words, line)) {
-            let item = Item::read(line);
+            let item = ArgSignature::parse(line);
             let now = match item.long {
-                Some(_) => declared.iter().find(|line| Item::read(line).long == item.long),
+                Some(_) => declared.iter().find(|line| ArgSignature::parse(line).long == item.long),
                 None => arguments.next(),
             };
             match now {
-                Some(now) if Item::read(now).keeps(&item) => {}
+                Some(now) if ArgSignature::parse(now).is_compatible_with(&item) => {}
                 Some(now) => breaks.push(format!("node {words}: `{line}` has become `{now}`")),
                 None => breaks.push(format!("node {words}: `{line}` is gone")),
             }
@@ -261,13 +271,13 @@ fn breaks(list: &str) -> Vec<String> {
     breaks
 }
 
-/// The line that must hold today for a recorded one.
+/// The line that the current parser must support in place of a recorded one, after applying the allowed differences.
 fn expected<'a>(words: &str, line: &'a str) -> Option<&'a str> {
     let known = DIFFERENCES.iter().find(|it| it.commands.contains(&words) && it.recorded == line);
-    known.map_or(Some(line), |difference| difference.now)
+    known.map_or(Some(line), |difference| difference.current)
 }
 
-/// The name and the list of each release.
+/// The name and flag list of each recorded release.
 fn releases() -> Vec<(String, String)> {
     let records = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility");
     let entries = fs::read_dir(records).unwrap().map(Result::unwrap).filter(|entry| entry.path().is_dir());
@@ -285,7 +295,7 @@ fn releases() -> Vec<(String, String)> {
 fn every_command_and_option_of_earlier_releases_is_still_there() {
     let mut found = Vec::new();
     for (release, list) in releases() {
-        found.extend(breaks(&list).iter().map(|what| format!("{release}: {what}")));
+        found.extend(breaking_changes(&list).iter().map(|what| format!("{release}: {what}")));
     }
     assert!(found.is_empty(), "scripts of earlier releases would break:\n{}", found.join("\n"));
 }
@@ -303,9 +313,9 @@ fn every_listed_difference_is_about_a_recorded_line() {
 }
 
 #[test]
-fn each_kind_of_break_is_noticed() {
-    let check = |words: &str, line: &str| breaks(&format!("node {words}\n   {line}"));
-    // A line that holds, and a change of it that does not.
+fn each_kind_of_breaking_change_is_detected() {
+    let check = |words: &str, line: &str| breaking_changes(&format!("node {words}\n   {line}"));
+    // Each case has a valid line, and an edit that makes it incompatible.
     for (words, line, from, to) in [
         ("job ls", "--json", "json", "yaml"),
         ("status", "--wait <SECONDS>  [default: 5]", "5", "6"),
@@ -323,7 +333,7 @@ fn each_kind_of_break_is_noticed() {
         assert_eq!(check(words, line), [""; 0]);
         assert_eq!(check(words, &line.replace(from, to)).len(), 1, "{words}: {line} with `{to}`");
     }
-    assert_eq!(breaks("node job fly"), ["node job fly: the command is gone"]);
+    assert_eq!(breaking_changes("node job fly"), ["node job fly: the command is gone"]);
 }
 
 #[test]
@@ -332,8 +342,8 @@ fn the_list_of_this_version_can_be_recorded() {
     for command in ["node\n", "node job ls\n", "node jobs\n", "node manifest create\n", "node member group\n"] {
         assert!(list.contains(command), "{command}");
     }
-    assert_eq!(breaks(&list), [""; 0]);
-    if let Some(file) = env::var_os(WRITE) {
+    assert_eq!(breaking_changes(&list), [""; 0]);
+    if let Some(file) = env::var_os(WRITE_VARIABLE) {
         fs::write(file, list).unwrap();
     }
 }

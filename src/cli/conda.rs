@@ -1,5 +1,5 @@
-//! `node tool conda`, and the progress of `--conda`. Long steps are shown on standard error: in place on a terminal, and
-//! otherwise as a line now and then.
+//! `node tool conda`, and progress reporting for `--conda`. Long steps are shown on standard error, as a spinner on a
+//! terminal and as periodic lines otherwise.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,12 +15,12 @@ use serde_json::json;
 use super::exit;
 use super::output::command_output::CommandOutput;
 
-/// Whether this command sends a bundle. Its transfers are then steps too.
+/// Whether this command uploads a conda bundle, in which case its transfers are reported as steps too.
 pub(crate) static SENDS_BUNDLE: AtomicBool = AtomicBool::new(false);
 
-/// The seconds before the first line about a step, and between further ones.
-const FIRST_LINE: u64 = 1;
-const NEXT_LINE: u64 = 10;
+/// The delay before a step's first progress line, and the interval between later ones.
+const FIRST_LINE_SECS: u64 = 1;
+const LINE_INTERVAL_SECS: u64 = 10;
 
 /// Options of `node tool conda`.
 #[derive(Args, Debug)]
@@ -38,7 +38,7 @@ pub(crate) struct CondaArgs {
     solve_again: bool,
 }
 
-/// Prints where the bundle is, what it holds and what it needs. Returns the exit code.
+/// Prepares a conda bundle, and prints its path, packages and requirements. Returns the exit code.
 pub(crate) fn run(args: &CondaArgs) -> u8 {
     match prepare(&args.file, args.python.as_deref(), args.solve_again) {
         Ok(bundle) => {
@@ -50,13 +50,13 @@ pub(crate) fn run(args: &CondaArgs) -> u8 {
     }
 }
 
-/// Like [`mutirao_conda::prepare`], and shows its progress.
+/// Calls [`mutirao_conda::prepare`] with progress reporting.
 pub(crate) fn prepare(path: &Path, python: Option<&str>, solve_again: bool) -> io::Result<Bundle> {
     mutirao_conda::prepare(path, python, solve_again, Reporter { line: |line| eprintln!("{line}"), step: show_step })
 }
 
 fn show_step(what: &str) -> StepDisplay<'_> {
-    let lines = Lines::begin();
+    let lines = ProgressLines::begin();
     let bar = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
     Box::new(move |measure| {
         let text = || match measure() {
@@ -67,7 +67,7 @@ fn show_step(what: &str) -> StepDisplay<'_> {
             }
         };
         if bar.is_hidden() {
-            lines.tell(text);
+            lines.print_if_due(text);
         } else {
             bar.set_message(text());
             bar.tick();
@@ -75,23 +75,23 @@ fn show_step(what: &str) -> StepDisplay<'_> {
     })
 }
 
-/// The progress of one step where there is no terminal.
-pub(crate) struct Lines {
+/// Prints a step's progress as periodic lines, for use without a terminal.
+pub(crate) struct ProgressLines {
     start: Instant,
-    /// In seconds from the start.
+    /// When the next line is due, in seconds since the start.
     due: AtomicU64,
 }
 
-impl Lines {
-    pub(crate) fn begin() -> Lines {
-        Lines { start: Instant::now(), due: FIRST_LINE.into() }
+impl ProgressLines {
+    pub(crate) fn begin() -> ProgressLines {
+        ProgressLines { start: Instant::now(), due: FIRST_LINE_SECS.into() }
     }
 
     /// Prints the text if a line is due.
-    pub(crate) fn tell(&self, text: impl FnOnce() -> String) {
+    pub(crate) fn print_if_due(&self, text: impl FnOnce() -> String) {
         let seconds = self.start.elapsed().as_secs();
         if seconds >= self.due.load(Ordering::Relaxed) {
-            self.due.store(seconds + NEXT_LINE, Ordering::Relaxed);
+            self.due.store(seconds + LINE_INTERVAL_SECS, Ordering::Relaxed);
             eprintln!("{} ({seconds} s)", text());
         }
     }

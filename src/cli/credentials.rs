@@ -1,5 +1,5 @@
-//! The token and the certificates of commands that ask a node. They are loaded once, before the command runs, and all
-//! its connections use them.
+//! The token and certificate options of commands that contact a node. They are loaded once, before the command runs,
+//! and are used for all its connections.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ use crate::cli::{lab, node_args, path};
 /// The heading of these options in the help.
 pub(crate) const HEADING: &str = "Credentials";
 
-/// Lifetime of a token that is made for one connection. The clock of the node may be ahead by almost this much.
+/// The lifetime of a token issued for a single connection. It also bounds how far the node's clock may be ahead.
 const SHORT_TTL: Duration = Duration::from_secs(600);
 
 #[derive(Args, Debug, Default)]
@@ -64,7 +64,7 @@ pub(crate) struct CredentialArgs {
 }
 
 impl CredentialArgs {
-    /// Adds these options to all commands that ask a node, which are those with `--to`.
+    /// Adds the credential options to every command that contacts a node, that is, every command with `--to`.
     pub(crate) fn add_to(command: Command) -> Command {
         let options = CredentialArgs::augment_args(Command::new(HEADING));
         CredentialArgs::add_from(&options, command)
@@ -78,10 +78,10 @@ impl CredentialArgs {
         command.args(options.get_arguments())
     }
 
-    /// The options of the chosen command. `None` if it asks no node.
-    pub(crate) fn of(command: &Command, matches: &ArgMatches) -> Option<CredentialArgs> {
+    /// Extracts the credential options of the invoked subcommand. Returns `None` if it does not contact a node.
+    pub(crate) fn from_matches(command: &Command, matches: &ArgMatches) -> Option<CredentialArgs> {
         if let Some((name, below)) = matches.subcommand() {
-            let mut args = CredentialArgs::of(command.find_subcommand(name)?, below)?;
+            let mut args = CredentialArgs::from_matches(command.find_subcommand(name)?, below)?;
             args.asks_others |= ["class", "proxy", "send", "load"].contains(&name);
             return Some(args);
         }
@@ -89,35 +89,35 @@ impl CredentialArgs {
         let typed = ["token_file", "secret_file"].map(|id| matches.value_source(id) == Some(ValueSource::CommandLine));
         Some(CredentialArgs {
             typed,
-            asked: node_args::asked(matches),
+            asked: node_args::target_addresses(matches),
             ..CredentialArgs::from_arg_matches(matches).ok()?
         })
     }
 
-    /// Only what the lab of this machine has stored for a master.
+    /// Arguments that use only the credentials that this machine's lab has stored for a master.
     pub(crate) fn stored_for(master: Address) -> CredentialArgs {
         CredentialArgs { asked: vec![master], ..CredentialArgs::default() }
     }
 
-    /// Reads the files, for [`current`].
+    /// Reads the credential files, and makes the result available through [`current`].
     pub(crate) fn load(mut self) -> Result<(), OptionError> {
-        check(self.typed != [true; 2], || BOTH.to_owned())?;
+        check(self.typed != [true; 2], || TOKEN_AND_SECRET_ERROR.to_owned())?;
         check(self.tls_cert.is_none() || self.tls_ca.is_some(), || {
             "--tls-cert needs --tls-ca, to check the certificate of the node".to_owned()
         })?;
-        // These commands have no log, but some of them run for longer than their credentials last.
+        // Set up a logger for expiry warnings: these commands have no log, but some outlive their credentials.
         let _: Result<(), log::SetLoggerError> = env_logger::Builder::new()
             .filter_module(expiry::LOG, log::LevelFilter::Warn)
             .format(|out, record| writeln!(out, "warning: {}", record.args()))
             .try_init();
         let files = [&self.token_file, &self.secret_file, &self.tls_key].into_iter().flatten();
-        // A pipe can be read only once.
+        // Read only regular files, because a pipe can be read only once.
         CREDENTIALS_IN_USE
             .get_or_init(|| files.filter(|path| path.is_file()).filter_map(|path| fs::read(path).ok()).collect());
         let mut login = self.login()?;
         let tries_unknown = !self.asks_others && login.is_none() && self.tls_ca.is_none();
         if let Some((authority, token)) = lab::stored::credentials_for(&self.asked, tries_unknown) {
-            // The stored token must not go to a server that another authority vouches for.
+            // Only send the stored token to servers certified by the lab's own CA.
             let trusted = self.tls_ca.get_or_insert(authority.clone());
             if login.is_none() && fs::read(trusted).ok() == fs::read(authority).ok() {
                 login = CredentialArgs::login_with(Some(token), None)?;
@@ -128,7 +128,7 @@ impl CredentialArgs {
         Ok(())
     }
 
-    /// The login of a command that has these options for itself, and has read the secret.
+    /// Builds the login for a command that declares its own credential options and has already read the secret.
     pub(crate) fn login_with(
         token_file: Option<PathBuf>,
         secret: Option<Secret>,
@@ -146,7 +146,7 @@ impl CredentialArgs {
             let token = Token::new(token);
             match check_for_client(&token) {
                 Ok(()) => return Ok(Some(Login::File(follow_token(token, None)?))),
-                // It may be the password of another program, which no node should see.
+                // The variable may hold another program's password, which must not be sent to a node.
                 Err(error) => eprintln!("warning: ignoring NODE_TOKEN: {error}"),
             }
         }
@@ -159,7 +159,8 @@ fn admin_login(secret: Secret) -> Login {
     Login::Renewed(Arc::new(move || secret.issue(&request).expect("the request is valid")))
 }
 
-pub(crate) const BOTH: &str = "--token-file takes the place of --secret-file; expected only one of them";
+pub(crate) const TOKEN_AND_SECRET_ERROR: &str =
+    "--token-file takes the place of --secret-file; expected only one of them";
 
 /// Loads the files of `--tls-cert`, `--tls-key` and `--tls-ca`. `None` if there are none.
 pub(crate) fn certificates(
@@ -174,26 +175,26 @@ pub(crate) fn certificates(
 }
 
 pub(crate) fn read_secret(path: &Path) -> Result<Secret, OptionError> {
-    Secret::watch(path).map_err(|error| unusable("--secret-file", path, &error))
+    Secret::watch(path).map_err(|error| secret_error("--secret-file", path, &error))
 }
 
 pub(crate) fn read_seal_key(path: &Path) -> Result<SealKey, OptionError> {
-    SealKey::read(path).map_err(|error| unusable("--seal-key-file", path, &error))
+    SealKey::read(path).map_err(|error| secret_error("--seal-key-file", path, &error))
 }
 
-fn unusable(option: &str, path: &Path, error: &SecretError) -> OptionError {
+fn secret_error(option: &str, path: &Path, error: &SecretError) -> OptionError {
     match error {
         SecretError::File(..) => OptionError(format!("{option} {error}")),
         _ => OptionError(format!("{option} {}: {error}", path.display())),
     }
 }
 
-/// Follows a token that was read from this file, if from any.
+/// Watches the file that a token was read from, if any, for replacements.
 pub(crate) fn follow_token(token: Token, path: Option<PathBuf>) -> Result<TokenFile, OptionError> {
     TokenFile::follow(token, path).map_err(|error| OptionError(format!("cannot watch the token: {error}")))
 }
 
-/// Refuses what is no token, and the token of a neighbour.
+/// Rejects invalid tokens and neighbour tokens.
 fn check_for_client(token: &Token) -> Result<(), TokenError> {
     match AnyClaims::inspect(token)? {
         AnyClaims::User(_) => Ok(()),
@@ -207,14 +208,14 @@ fn read_client_token(option: &str, path: &Path) -> Result<Token, OptionError> {
     Ok(token)
 }
 
-/// Like [`read_any_token`], and also refuses the token of a neighbour or a user.
+/// Like [`read_any_token`], but rejects neighbour and user tokens.
 pub(crate) fn read_token(option: &str, path: &Path) -> Result<(Token, Claims), OptionError> {
     let (token, _) = read_any_token(option, path)?;
     let claims = inspect(&token).map_err(|error| OptionError(format!("{option} {}: {error}", path.display())))?;
     Ok((token, claims))
 }
 
-/// Reads a token. Anything else is refused, so that a secret in the wrong option is not sent anywhere.
+/// Reads a token from a file. Any other content is rejected, so that a secret passed to the wrong option is never sent.
 pub(crate) fn read_any_token(option: &str, path: &Path) -> Result<(Token, AnyClaims), OptionError> {
     check(AnyClaims::inspect(&Token::new(path.to_string_lossy())).is_err(), || {
         format!("{option}: expected the name of a file, not the token itself: other users can see command lines")

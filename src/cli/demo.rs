@@ -10,7 +10,7 @@ use mutirao_demo::{Kill, Options, Rule};
 use mutirao_proxy::Algorithm;
 
 use super::class::course;
-use super::node::run_args::LendingRule;
+use super::node::run_args::LendingRuleArg;
 
 /// Options of `node demo`.
 #[derive(Args, Debug)]
@@ -29,7 +29,7 @@ pub(super) struct DemoArgs {
 
     /// Lending rule for the final measurement, or for --page
     #[arg(long, value_enum, value_name = "RULE", default_value = "slots")]
-    lending: LendingRule,
+    lending: LendingRuleArg,
 }
 
 /// Options of `node tool cluster`.
@@ -54,7 +54,7 @@ pub(super) struct ClusterArgs {
 
     /// When the masters borrow, and what they lend
     #[arg(long, value_enum, value_name = "RULE", default_value = "slots")]
-    lending: LendingRule,
+    lending: LendingRuleArg,
 
     /// Kill this node (like kill -9) this long after the jobs are submitted; can be repeated
     #[arg(long, value_name = "NAME@SECONDS")]
@@ -144,31 +144,31 @@ struct WebArgs {
     command: Option<String>,
 
     /// Path for health checks
-    #[arg(long, value_name = "PATH", default_value = "/health", value_parser = path)]
+    #[arg(long, value_name = "PATH", default_value = "/health", value_parser = parse_health_path)]
     health_path: String,
 
     /// Time between health checks; a server that fails three in a row is replaced
-    #[arg(long, value_name = "SECONDS", default_value = "2", value_parser = span)]
+    #[arg(long, value_name = "SECONDS", default_value = "2", value_parser = parse_duration_arg)]
     health_interval: Span,
 
     /// Time limit of a health check
-    #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = span)]
+    #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = parse_duration_arg)]
     health_timeout: Span,
 
     /// Time for a new server to become healthy
-    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = span)]
+    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = parse_duration_arg)]
     start_timeout: Span,
 
     /// Time for running requests to finish, and then for a server to end
-    #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = span)]
+    #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = parse_duration_arg)]
     grace: Span,
 }
 
-fn span(text: &str) -> Result<Span, String> {
+fn parse_duration_arg(text: &str) -> Result<Span, String> {
     Span::within(Duration::from_millis(50), Duration::from_secs(3600), "50ms to 1h")(text)
 }
 
-fn path(text: &str) -> Result<String, &'static str> {
+fn parse_health_path(text: &str) -> Result<String, &'static str> {
     let is_path = text.starts_with('/') && text.bytes().all(|byte| byte.is_ascii_graphic());
     is_path.then(|| text.to_owned()).ok_or("expected a path such as /health")
 }
@@ -194,10 +194,10 @@ pub(super) struct DemoServer {
     server_id: Option<String>,
 }
 
-fn rule(lending: LendingRule) -> Rule {
+fn rule(lending: LendingRuleArg) -> Rule {
     match lending {
-        LendingRule::Slots => Rule::Slots,
-        LendingRule::Threshold => Rule::Threshold,
+        LendingRuleArg::Slots => Rule::Slots,
+        LendingRuleArg::Threshold => Rule::Threshold,
     }
 }
 
@@ -213,10 +213,10 @@ impl DemoArgs {
     }
 }
 
-/// The options of `node tool cluster` that `node demo --web` stands for.
+/// The `node tool cluster` options that `node demo --web` is shorthand for.
 const WEB_DEMO: &[&str] = &["--nodes", "2"];
 
-/// The options of another command, as if these had been typed.
+/// Parses `typed` as the arguments of another command.
 fn options<T: Args>(typed: &[&str]) -> T {
     let matches = T::augment_args(clap::Command::new("demo").no_binary_name(true)).get_matches_from(typed);
     T::from_arg_matches(&matches).expect("the other options have defaults")
@@ -290,13 +290,14 @@ mod tests {
     use super::*;
 
     #[derive(Parser, Debug)]
-    struct Line {
+    struct ClusterCommandLine {
         #[command(flatten)]
         cluster: ClusterArgs,
     }
 
     fn parsed(line: &str) -> Result<ClusterArgs, clap::Error> {
-        Line::try_parse_from(["cluster"].into_iter().chain(line.split_whitespace())).map(|line| line.cluster)
+        ClusterCommandLine::try_parse_from(["cluster"].into_iter().chain(line.split_whitespace()))
+            .map(|line| line.cluster)
     }
 
     fn refused(line: &str) -> String {
@@ -341,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_is_called_with_options_that_node_takes() {
+    fn every_planned_node_gets_valid_options() {
         for line in ["", "--masters 1 --workers 1", "--masters 5 --lending threshold", "--masters 9"] {
             let mut plan = Plan::new(&parsed(&format!("--port 9101 {line}")).unwrap().options()).unwrap();
             plan.choose_ports().unwrap();

@@ -1,4 +1,4 @@
-//! Exit codes, each with one meaning.
+//! The program's exit codes. Each code has exactly one meaning.
 //!
 //! `node submit --wait shell.run -- command` and `node lock run name -- command` instead exit with the code of the
 //! command, or with 128 plus the signal number. If something else failed, they report it on standard error.

@@ -1,4 +1,4 @@
-//! `node history`: searches the ended jobs and past events of all masters.
+//! `node history`: searches the finished jobs and past events of all masters.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use mutirao_wire::{Body, HISTORY_PAGE, HistoryAnswer, HistoryKind, HistoryQuery,
 
 use crate::cli::exit;
 use crate::cli::node_args::{NodeArgs, is_plain_address};
-use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::submit::work::parse_service;
 
 /// Options of `node history`.
@@ -63,24 +63,31 @@ fn parse_kind(text: &str) -> Result<HistoryKind, String> {
         .ok_or_else(|| format!("expected one of {}", HistoryKind::ALL.map(HistoryKind::as_str).join(", ")))
 }
 
-/// Searches and prints the entries. What is missing is said on standard error.
+/// Searches the history and prints the entries. Gaps in the results are reported on standard error.
 pub(crate) fn run(args: HistoryArgs) -> u8 {
     let HistoryArgs { about, node, service, worker, state, kind, limit, json } = args;
     if let Some(address) = about.as_deref().filter(|word| is_plain_address(word)) {
         eprintln!("note: {address} is searched for; to ask the node at this address, write --to {address}");
     }
     let query = HistoryQuery { about, service, worker, state, kind, ..HistoryQuery::default() };
-    CommandOutput::answer(search(&mut node.to().open(), &query, limit), Form::here(json), |all| listing(&all)).print()
+    CommandOutput::answer(search(&mut node.to().open(), &query, limit), OutputStyle::for_stdout(json), |all| {
+        listing(&all)
+    })
+    .print()
 }
 
-/// Joins pages until they have `limit` entries.
-fn search(talk: &mut dyn Conversation, query: &HistoryQuery, mut limit: u32) -> Result<Told<HistoryAnswer>, AskError> {
+/// Fetches pages until there are `limit` entries or no more pages.
+fn search(
+    channel: &mut dyn Conversation,
+    query: &HistoryQuery,
+    mut limit: u32,
+) -> Result<Told<HistoryAnswer>, AskError> {
     let mut lines = Vec::new();
     let mut all = HistoryAnswer::default();
     while limit > 0 {
         let query = HistoryQuery { limit: Some(limit.min(HISTORY_PAGE)), before: all.next, ..query.clone() };
-        // The master waits this long for its peers.
-        let (line, page) = question::<HistoryAnswer>(talk, Body::History(Box::new(query)), Duration::from_secs(2))?;
+        // Allow extra time, because the master waits up to two seconds for its peers.
+        let (line, page) = question::<HistoryAnswer>(channel, Body::History(Box::new(query)), Duration::from_secs(2))?;
         limit = if page.next.is_some() { limit.saturating_sub(page.entries.len().max(1) as u32) } else { 0 };
         lines.extend(line);
         all.entries.extend(page.entries);

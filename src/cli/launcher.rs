@@ -1,9 +1,9 @@
-//! The program `node`: a small launcher, because Node.js has the same name.
+//! The `node` executable. It is only a small launcher, because Node.js uses the same name.
 //!
-//! It runs `mutirao`, which is installed in the same directory or found on the PATH. Command lines for Node.js go to
+//! The launcher runs `mutirao` from the same directory or from the PATH. Command lines meant for Node.js are passed to
 //! the next `node` on the PATH, so that `npm` and scripts keep working.
 //!
-//! The first argument decides:
+//! The target is chosen by the first argument:
 //!
 //! | first argument | program |
 //! |---|---|
@@ -21,16 +21,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
-/// Exit code of a shell for a missing command.
+/// The shell's exit code for a command that was not found.
 const NOT_FOUND: u8 = 127;
 
-/// The first words that `mutirao` knows, one on each line: commands, their old spellings, and the options of a master.
-/// A test of `commands_page.rs` writes the file.
+/// The first arguments that `mutirao` accepts, one per line: commands, their old spellings, and master options. A test
+/// in `commands_page.rs` generates the file.
 const WORDS: &str = include_str!("launcher_words.txt");
 
-/// The commands that the launcher has always taken. This list never grows: `node app` may have started `app.js` before
-/// `app` was a command, so a script overrides each later one.
-const FIRST_COMMANDS: &str = "\
+/// The commands that have always gone to `mutirao`. This list never grows: `node app` may have started `app.js` before
+/// `app` became a command, so a script takes precedence over every newer command.
+const ORIGINAL_COMMANDS: &str = "\
     apply backend batch bury call cancel cert check cluster collector compare completions demo doctor drain each elect export generate \
     get help history jobs join keys kick lead lease leave listen load loans logs man manifest members nodes partner proxy ps publish queue read \
     recover release remove replay resolve result resume run scale secret send set simulate status stop submit supervisor token top \
@@ -38,42 +38,42 @@ const FIRST_COMMANDS: &str = "\
 
 /// The program that a command line is meant for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Meant {
+enum TargetProgram {
     Mutirao,
     /// Node.js, if it is installed.
     NodeJs,
 }
 
-/// Replaces this process by the right program.
+/// Replaces this process with `mutirao` or Node.js, depending on the arguments.
 pub fn main() -> ExitCode {
     let arguments: Vec<OsString> = env::args_os().skip(1).collect();
     let own = env::current_exe().unwrap_or_else(|_| PathBuf::from("node"));
-    if meant(arguments.first().map(OsString::as_os_str), |path| path.exists()) == Meant::NodeJs
+    if target_program(arguments.first().map(OsString::as_os_str), |path| path.exists()) == TargetProgram::NodeJs
         && let Some(node_js) = next_node(&own, &env::var_os("PATH").unwrap_or_default())
         && !refuses_option(&node_js, &arguments)
     {
-        let error = become_program(&node_js, &arguments);
+        let error = exec_program(&node_js, &arguments);
         return failed(&format!("cannot start Node.js, {}: {error}", node_js.display()));
     }
     let name = format!("mutirao{}", env::consts::EXE_SUFFIX);
     let beside = own.with_file_name(&name);
     let program = if beside.exists() { beside } else { PathBuf::from(&name) };
-    let error = become_program(&program, &arguments);
+    let error = exec_program(&program, &arguments);
     failed(&format!(
         "cannot start {}: {error}; this `node` only starts the program `mutirao`, which must be in the same directory or on the PATH",
         program.display()
     ))
 }
 
-/// Whether Node.js does not know the first option. It is asked, because its options are many and differ between
-/// versions. A command line that names a script is for Node.js in any case.
+/// Whether Node.js rejects the first option. Node.js itself is asked, because it has many options and they vary by
+/// version. A command line that names a script always goes to Node.js.
 fn refuses_option(node_js: &Path, arguments: &[OsString]) -> bool {
     let is_option = |word: &&OsString| word.len() > 2 && word.to_string_lossy().starts_with('-');
     let Some(option) = arguments.first().filter(is_option) else { return false };
     if arguments.iter().any(|word| word.to_string_lossy().ends_with("js")) {
         return false;
     }
-    // With `--version` it only reads its options, and runs nothing.
+    // With `--version`, Node.js only parses its options and runs nothing.
     let answer = Command::new(node_js).arg(option).arg("--version").stdin(Stdio::null()).output();
     answer.is_ok_and(|answer| String::from_utf8_lossy(&answer.stderr).contains("bad option"))
 }
@@ -88,31 +88,31 @@ fn has(words: &str, word: &str) -> bool {
 }
 
 /// Chooses the program by the first argument. `exists` checks whether a file exists.
-fn meant(first: Option<&OsStr>, exists: impl Fn(&Path) -> bool) -> Meant {
-    let Some(first) = first else { return Meant::Mutirao };
+fn target_program(first: Option<&OsStr>, exists: impl Fn(&Path) -> bool) -> TargetProgram {
+    let Some(first) = first else { return TargetProgram::Mutirao };
     let word = first.to_string_lossy();
     if word.starts_with("--") {
         let name = word.split('=').next().unwrap_or_default();
-        return if name == "--help" || has(WORDS, name) { Meant::Mutirao } else { Meant::NodeJs };
+        return if name == "--help" || has(WORDS, name) { TargetProgram::Mutirao } else { TargetProgram::NodeJs };
     }
     if word.starts_with('-') {
-        return if ["-h", "-V"].contains(&&*word) { Meant::Mutirao } else { Meant::NodeJs };
+        return if ["-h", "-V"].contains(&&*word) { TargetProgram::Mutirao } else { TargetProgram::NodeJs };
     }
-    if has(FIRST_COMMANDS, &word) {
-        return Meant::Mutirao;
+    if has(ORIGINAL_COMMANDS, &word) {
+        return TargetProgram::Mutirao;
     }
     // Node.js also accepts a module name without its extension.
-    let endings = match has(WORDS, &word) {
-        // A directory or a file that is merely called `backup` is no script.
+    let suffixes = match has(WORDS, &word) {
+        // For a known command such as `backup`, a plain file or directory of that name does not count as a script.
         true => [".js", ".mjs", ".cjs", "/index.js", "/package.json"],
         false => ["", ".js", ".mjs", ".cjs", ".json"],
     };
-    let is_script = endings.iter().any(|ending| {
+    let is_script = suffixes.iter().any(|suffix| {
         let mut path = first.to_owned();
-        path.push(ending);
+        path.push(suffix);
         exists(Path::new(&path))
     });
-    if is_script { Meant::NodeJs } else { Meant::Mutirao }
+    if is_script { TargetProgram::NodeJs } else { TargetProgram::Mutirao }
 }
 
 /// The next `node` on the PATH after this one. Several installed copies of this launcher call each other in this order,
@@ -122,9 +122,9 @@ fn next_node(own: &Path, path: &OsStr) -> Option<PathBuf> {
     let name = format!("node{}", env::consts::EXE_SUFFIX);
     let candidates: Vec<PathBuf> =
         env::split_paths(path).map(|directory| directory.join(&name)).filter(|file| is_program(file)).collect();
-    let behind = candidates.iter().position(|file| same(file)).map_or(0, |at| at + 1);
-    // A directory may be on the PATH twice. Going back to it would never end.
-    candidates[behind..].iter().find(|file| !same(file) && !candidates[..behind].contains(file)).cloned()
+    let start = candidates.iter().position(|file| same(file)).map_or(0, |at| at + 1);
+    // Skip earlier entries, because a directory that appears on the PATH twice would cause an infinite loop.
+    candidates[start..].iter().find(|file| !same(file) && !candidates[..start].contains(file)).cloned()
 }
 
 #[cfg(unix)]
@@ -138,10 +138,10 @@ fn is_program(file: &Path) -> bool {
     file.is_file()
 }
 
-/// Replaces this process by `program`. The new process keeps the name by which this one was called, so that commands it
-/// prints can be pasted even if `node` is not on the PATH. Returns only on failure.
+/// Replaces this process with `program`, preserving `argv[0]` so that suggested commands can be pasted even if `node`
+/// is not on the PATH. Returns only on failure.
 #[cfg(unix)]
-fn become_program(program: &Path, arguments: &[OsString]) -> io::Error {
+fn exec_program(program: &Path, arguments: &[OsString]) -> io::Error {
     use std::os::unix::process::CommandExt;
     let name = std::env::args_os().next().unwrap_or_else(|| "node".into());
     Command::new(program).arg0(name).args(arguments).exec()
@@ -150,14 +150,14 @@ fn become_program(program: &Path, arguments: &[OsString]) -> io::Error {
 /// Runs a program and exits with its code. Returns only if it cannot be started. The two act as one process: the
 /// program decides what Ctrl-C does, and it dies when this process is killed.
 #[cfg(windows)]
-fn become_program(program: &Path, arguments: &[OsString]) -> io::Error {
+fn exec_program(program: &Path, arguments: &[OsString]) -> io::Error {
     use std::os::windows::io::AsRawHandle;
 
     use win32job::{ExtendedLimitInfo, Job};
 
     let run = || {
         ctrlc::set_handler(|| ()).map_err(io::Error::other)?;
-        // What the program starts, such as a browser, stays outside of the job.
+        // Processes that the program starts, such as a browser, stay outside the job object.
         let job =
             Job::create_with_limit_info(ExtendedLimitInfo::new().limit_kill_on_job_close().limit_silent_breakaway_ok());
         let job = job.map_err(io::Error::other)?;
@@ -167,7 +167,7 @@ fn become_program(program: &Path, arguments: &[OsString]) -> io::Error {
         child.wait()
     };
     match run() {
-        Ok(status) => std::process::exit(status.code().unwrap_or(1)),
+        Ok(status) => std::process::exit(status.exit_code().unwrap_or(1)),
         Err(error) => error,
     }
 }
@@ -176,15 +176,15 @@ fn become_program(program: &Path, arguments: &[OsString]) -> io::Error {
 mod tests {
     use super::*;
 
-    fn of(line: &str) -> Meant {
+    fn of(line: &str) -> TargetProgram {
         let files = ["server.js", "app/index.js", "server", "demo", "demo.js", "build.mjs", "job", "master.cjs"];
-        meant(line.split(' ').next().filter(|word| !word.is_empty()).map(OsStr::new), |path| {
+        target_program(line.split(' ').next().filter(|word| !word.is_empty()).map(OsStr::new), |path| {
             files.iter().any(|file| Path::new(file) == path)
         })
     }
 
     #[test]
-    fn what_is_ours_stays_ours() {
+    fn our_commands_and_options_go_to_mutirao() {
         for line in [
             "",
             "--help",
@@ -198,12 +198,12 @@ mod tests {
             "worker --master a:1",
             "sumbit x",
         ] {
-            assert_eq!(of(line), Meant::Mutirao, "{line}");
+            assert_eq!(of(line), TargetProgram::Mutirao, "{line}");
         }
     }
 
     #[test]
-    fn scripts_and_foreign_options_are_for_node_js() {
+    fn scripts_and_unknown_options_go_to_node_js() {
         for line in [
             "server.js",
             "server --port 9101",
@@ -217,13 +217,13 @@ mod tests {
             "--version",
             "--inspect=0 x.js",
         ] {
-            assert_eq!(of(line), Meant::NodeJs, "{line}");
+            assert_eq!(of(line), TargetProgram::NodeJs, "{line}");
         }
     }
 
     #[cfg(unix)]
     #[test]
-    fn the_next_node_on_the_path_is_the_one_behind_this_one() {
+    fn the_search_for_node_continues_after_this_launcher() {
         use std::os::unix::fs::PermissionsExt;
         let base = tempfile::tempdir().unwrap();
         let place = |name: &str, mode: u32| {

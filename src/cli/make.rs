@@ -1,7 +1,7 @@
-//! `node make`: becomes GNU make, with a hook that turns each line of a recipe into `node submit --wait`.
+//! `node make`: executes GNU make with a hook that turns each recipe line into `node submit --wait`.
 //!
-//! Setting `SHELL` on the command line would hide the Makefile's own. The hook instead puts a script before the final
-//! `.SHELLFLAGS`, so the Makefile's shell runs that script with the whole original command as its arguments.
+//! Setting `SHELL` on the command line would override the Makefile's own setting. Instead, the hook prepends a script
+//! to the final `.SHELLFLAGS`, so the Makefile's shell runs that script with the original command as its arguments.
 
 use std::error::Error;
 use std::ffi::OsString;
@@ -18,28 +18,28 @@ use mutirao_os::{Commit, Stamp, replace_private};
 use mutirao_wire::shell;
 use mutirao_wire::terminal::{checksum, is_inherited, is_listed};
 
-/// Make expands `GPATH` once, after it has read all makefiles, and sub-makes inherit it. Jobs inherit no variable that
-/// begins with `MUTIRAO_`, so a make inside a job has no hook.
+/// The hook, which is injected through `GPATH` because make expands that variable once, after reading all makefiles,
+/// and sub-makes inherit it. Jobs do not inherit `MUTIRAO_*` variables, so a make inside a job is not hooked.
 const HOOK: &str = "$(if $(filter $(MUTIRAO_MAKE_SCRIPT),$(.SHELLFLAGS)),,\
     $(eval export MUTIRAO_MAKE_TARGET = $$@)\
     $(eval override .SHELLFLAGS = $$(if $$(filter sh bash dash ksh zsh,$$(notdir $$(SHELL))),\
     $(MUTIRAO_MAKE_SCRIPT) $$(SHELL) )$(value .SHELLFLAGS)))";
 
-/// A line is not repeated, because it may have changed the shared directory.
+/// The script that submits a recipe line. A line is never retried, because it may have changed the shared directory.
 const SCRIPT: &str = r#"exec "$MUTIRAO_MAKE_PROGRAM" submit --for-make --wait --cancel-on-interrupt --inherit-env \
     --attempts 1 --job-timeout none --workdir "$PWD" -- "$@"
 "#;
 
-const TARGET: &str = "MUTIRAO_MAKE_TARGET";
+const TARGET_VARIABLE: &str = "MUTIRAO_MAKE_TARGET";
 
-/// The directory in which `node make` was typed.
-const TOP: &str = "MUTIRAO_MAKE_TOP";
+/// The environment variable that holds the directory in which `node make` was run.
+const TOP_DIR_VARIABLE: &str = "MUTIRAO_MAKE_TOP";
 
-/// The fingerprints of the terminal's variables that jobs do not inherit.
-const OMITTED: &str = "MUTIRAO_MAKE_OMITTED";
+/// The environment variable that holds fingerprints of the terminal's variables that jobs do not inherit.
+const OMITTED_VARIABLE: &str = "MUTIRAO_MAKE_OMITTED";
 
 /// Each machine has its own copy of these directories.
-const UNSHARED: [&str; 7] = ["/tmp", "/var", "/run", "/dev/shm", "/etc", "/opt", "/usr"];
+const MACHINE_LOCAL_DIRS: [&str; 7] = ["/tmp", "/var", "/run", "/dev/shm", "/etc", "/opt", "/usr"];
 
 /// Options of `node make`.
 #[derive(Args, Debug)]
@@ -65,7 +65,8 @@ pub(crate) fn run(args: &MakeArgs) -> Result<u8, Box<dyn Error>> {
     if cfg!(windows) || !version.stdout.starts_with(b"GNU Make") || version.stdout.starts_with(b"GNU Make 3") {
         Err("expected GNU make 4 or later on the PATH, on Linux or macOS")?;
     }
-    // Only on macOS is the temporary directory private. The path must have no blank, unlike the state directory there.
+    // Fall back to the temporary directory only on macOS, where it is private. The state directory cannot be used
+    // there, because its path contains a space.
     let dir = mutirao_os::local_directory().or(cfg!(target_os = "macos").then(env::temp_dir));
     let dir = dir.ok_or("cannot create a private directory in /var/tmp or /tmp")?;
     let name = format!("mutirao-make-{:08x}", checksum(SCRIPT));
@@ -75,13 +76,13 @@ pub(crate) fn run(args: &MakeArgs) -> Result<u8, Box<dyn Error>> {
         .env("MUTIRAO_MAKE_HOOK", HOOK)
         .env("MUTIRAO_MAKE_SCRIPT", dir.join(name))
         .env("MUTIRAO_MAKE_PROGRAM", env::current_exe()?)
-        .env(TOP, env::current_dir()?)
-        .env(OMITTED, Vec::from_iter(omitted().map(|variable| fingerprint(&variable))).join(" "));
-    Err(format!("cannot run make: {}", become_command(&mut make)))?
+        .env(TOP_DIR_VARIABLE, env::current_dir()?)
+        .env(OMITTED_VARIABLE, Vec::from_iter(omitted().map(|variable| fingerprint(&variable))).join(" "));
+    Err(format!("cannot run make: {}", exec_command(&mut make)))?
 }
 
 /// Replaces this process. It returns only if that fails.
-fn become_command(command: &mut Command) -> io::Error {
+fn exec_command(command: &mut Command) -> io::Error {
     #[cfg(unix)]
     return std::os::unix::process::CommandExt::exec(command);
     #[cfg(not(unix))]
@@ -98,19 +99,19 @@ fn fingerprint((name, value): &(String, String)) -> String {
     format!("{:08x}", checksum(format!("{name}={value}")))
 }
 
-/// The variables that the Makefile exports although `--inherit-env` leaves them out, such as `TMPDIR`.
-pub(crate) fn further_variables() -> Vec<(String, String)> {
-    let of_terminal = env::var(OMITTED).unwrap_or_default();
-    omitted().filter(|variable| !is_listed(&of_terminal, &fingerprint(variable))).collect()
+/// The variables exported by the Makefile that `--inherit-env` would omit, such as `TMPDIR`.
+pub(crate) fn makefile_exports() -> Vec<(String, String)> {
+    let terminal_fingerprints = env::var(OMITTED_VARIABLE).unwrap_or_default();
+    omitted().filter(|variable| !is_listed(&terminal_fingerprints, &fingerprint(variable))).collect()
 }
 
-/// Whether a line must run on this machine. `projects` are the directories that the workers are expected to share.
-fn stays_here(line: &str, projects: &[PathBuf]) -> bool {
+/// Whether a recipe line must run locally. `projects` are the directories that the workers are assumed to share.
+fn must_run_locally(line: &str, projects: &[PathBuf]) -> bool {
     let is_unshared = |word: &String| {
         let path = Path::new(word);
         let is_program = Stamp::at(path).is_ok_and(|stamp| stamp.kind.is_file() && stamp.mode & 0o111 != 0);
         let is_installed = is_program && path.starts_with("/usr") || path.starts_with("/usr/include");
-        UNSHARED.iter().any(|dir| path.starts_with(dir))
+        MACHINE_LOCAL_DIRS.iter().any(|dir| path.starts_with(dir))
             && !projects.iter().any(|dir| path.starts_with(dir))
             && !is_installed
             && !mutirao_os::is_on_network(path)
@@ -123,34 +124,37 @@ fn stays_here(line: &str, projects: &[PathBuf]) -> bool {
         || line.len() > mutirao_wire::MAX_JSON_BYTES / 2
 }
 
-/// The file that a line of a recipe is to make.
+/// The target file of the recipe being run.
 #[derive(Clone)]
-pub(crate) struct Target {
+pub(crate) struct MakeTarget {
     path: PathBuf,
     before: Option<Stamp>,
 }
 
-impl Target {
-    /// Returns the target if this command becomes a job. Otherwise this process becomes the command.
-    pub(crate) fn unless_local(command: &[String]) -> io::Result<Target> {
+impl MakeTarget {
+    /// Returns the target if the command should run as a job. Otherwise executes the command locally, replacing this
+    /// process.
+    pub(crate) fn target_or_exec(command: &[String]) -> io::Result<MakeTarget> {
         let [program, flags @ .., line] = command else { return Err(io::Error::other("expected a shell and a line")) };
-        let projects = Vec::from_iter(env::var_os(TOP).map(PathBuf::from).into_iter().chain(env::current_dir()));
-        // Make runs a simple command without its default shell, whose `echo` would read backslashes differently.
+        let projects =
+            Vec::from_iter(env::var_os(TOP_DIR_VARIABLE).map(PathBuf::from).into_iter().chain(env::current_dir()));
+        // Make normally bypasses its default shell for simple commands. Mimic that for `echo`, whose shell builtin
+        // treats backslashes differently.
         let is_plain_echo =
             program == "/bin/sh" && flags.len() == 1 && line.starts_with("echo ") && shell::is_simple(line);
         // `$(shell ...)` has no target.
-        if let Some(path) = env::var_os(TARGET).filter(|path| !path.is_empty()).map(PathBuf::from)
+        if let Some(path) = env::var_os(TARGET_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from)
             && !is_plain_echo
-            && !stays_here(line, &projects)
+            && !must_run_locally(line, &projects)
         {
-            return Ok(Target { before: Stamp::at(&path).ok(), path });
+            return Ok(MakeTarget { before: Stamp::at(&path).ok(), path });
         }
         let line = if is_plain_echo { format!("exec {line}") } else { line.clone() };
-        Err(become_command(Command::new(program).args(flags).arg(line).env_remove(TARGET)))
+        Err(exec_command(Command::new(program).args(flags).arg(line).env_remove(TARGET_VARIABLE)))
     }
 
-    /// The creation time and the inode of the file, if the line has written it so far. Asking also makes
-    /// NFS drop its cached attributes, without which make could take the target for unchanged.
+    /// The target's creation time and inode, if the recipe line has written it. This also refreshes the NFS attribute
+    /// cache, without which make might consider the target unchanged.
     pub(crate) fn written(&self) -> Option<(Option<SystemTime>, (u64, u64))> {
         let _: io::Result<_> = Path::new(".").join(&self.path).with_file_name("").read_dir();
         let metadata = self.path.is_file().then(|| File::open(&self.path)?.metadata())?.ok()?;
@@ -158,8 +162,8 @@ impl Target {
         (Some(stamp) != self.before).then(|| (metadata.created().ok(), stamp.id))
     }
 
-    /// Renames a file that a stopped job has written, so that the next make does not take it for complete.
-    pub(crate) fn set_aside(&self) {
+    /// Renames a target written by an interrupted job, so that the next make run does not treat it as up to date.
+    pub(crate) fn move_aside(&self) {
         if self.written().is_none() {
             return;
         }
@@ -179,7 +183,7 @@ mod tests {
 
     #[test]
     fn only_lines_that_depend_on_this_machine_stay_here() {
-        let stays = |line| stays_here(line, &["/tmp/project".into()]);
+        let stays = |line| must_run_locally(line, &["/tmp/project".into()]);
         let local = ["cd a && make all", "sort a >/tmp/sorted", "install a /usr/local/bin", "cat $TMPDIR/a"];
         assert_eq!(local.map(stays), [true; 4]);
         let remote = ["/usr/bin/env cc -I/usr/include /tmp/project/a.c", "cat /data/a >/dev/null", "./remake.sh"];

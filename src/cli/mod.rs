@@ -1,19 +1,19 @@
-//! The command line. Each subcommand has a module with its arguments and its output; none of them contains logic of the
-//! node.
+//! The command-line interface. Each subcommand has a module that defines its arguments and output. Node logic does not
+//! belong here.
 //!
-//! [`tree`] declares the commands, and [`old_spellings`] what they were called before. Each first word of a
-//! command has the file or directory of its name. `node` has `master` and `worker`, `lock` has `schedule` too, and
-//! `lab` has `up`, `down`, `invite` and `join`.
-//! `output` prints text, tables and JSON for all of them.
+//! [`tree`] declares the commands, and [`old_spellings`] maps their former names. Each top-level command has a module
+//! of the same name, except that `master` and `worker` are in `node`, `schedule` is in `lock`, and `up`, `down`,
+//! `invite` and `join` are in `lab`. `output` prints text, tables and JSON for all of them.
 //!
-//! The crates `locks`, `demo`, `mqtt` and `batch` have the logic of the larger commands, and `cli-support` what they
-//! share with this module.
+//! The larger commands are implemented in the crates `locks`, `demo`, `mqtt` and `batch`. Code that they share with
+//! this module is in `cli-support`.
 
 // The macros must come before the modules that use them.
 #[macro_use]
 mod stderr;
 
 mod admin;
+mod all_masters;
 mod app;
 mod batch;
 mod call;
@@ -27,7 +27,6 @@ mod credentials;
 mod demo;
 mod doctor;
 mod each;
-mod everywhere;
 pub mod exit;
 mod help;
 mod history;
@@ -67,11 +66,11 @@ use std::{env, mem};
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser};
 use credentials::CredentialArgs;
-use help::screens::{self, Detail};
+use help::screens::{self, HelpDetail};
 use mutirao_cli_support::ProgramName;
 use node::{option_source, options};
 use old_spellings::Spelling;
-use tree::Command;
+use tree::RootCommand;
 
 /// A node that monitors its peers, and tools to query nodes.
 #[derive(Debug, Parser)]
@@ -81,7 +80,7 @@ struct Cli {
     run: options::RunArgs,
 
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<RootCommand>,
 
     #[arg(skip)]
     credentials: Option<CredentialArgs>,
@@ -97,35 +96,35 @@ fn run_command() -> u8 {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     mutirao_process::arenas::restart_if_limited();
     #[cfg(unix)]
-    survive_the_file_size_limit();
-    let called = ProgramName::called();
+    catch_sigxfsz();
+    let program_name = ProgramName::called();
     lab::stored::load();
-    let cli = match parse(called, env::args_os()) {
+    let cli = match parse(program_name, env::args_os()) {
         Ok(cli) => cli,
         Err(error) => return print_parser_message(&error),
     };
-    let command = cli.command.unwrap_or_else(|| Command::Master(Box::new(cli.run)));
-    if matches!(command, Command::Master(_) | Command::Worker(_)) {
+    let command = cli.command.unwrap_or_else(|| RootCommand::Master(Box::new(cli.run)));
+    if matches!(command, RootCommand::Master(_) | RootCommand::Worker(_)) {
         option_source::warn_of_service_link();
     }
     if let Some(Err(error)) = cli.credentials.map(CredentialArgs::load) {
-        return exit::error(exit::USAGE, option_source::with_places(&error.0, None));
+        return exit::error(exit::USAGE, option_source::with_sources(&error.0, None));
     }
-    // Reaping would take the exit status of its reload command from `node proxy export`.
+    // Reaping orphans would steal the exit status of the reload command that `node proxy export` runs.
     #[cfg(target_os = "linux")]
     if !command.waits_for_children() {
         mutirao_process::tree::adopt_orphans();
     }
-    command.run(called)
+    command.run(program_name)
 }
 
-/// Lets a write beyond `ulimit -f` fail with an error instead of ending the process. The signal gets a handler, because
-/// children would inherit that it is ignored.
+/// Makes writes beyond `ulimit -f` return an error instead of killing the process. This installs a handler rather than
+/// ignoring SIGXFSZ, because child processes would inherit an ignored signal.
 #[cfg(unix)]
-fn survive_the_file_size_limit() {
+fn catch_sigxfsz() {
     use signal_hook::consts::SIGXFSZ;
     if !mutirao_os::is_ignored(SIGXFSZ) {
-        // Without the handler, everything below the limit still works.
+        // Ignore errors: without the handler, writes below the limit still work.
         let _: std::io::Result<_> = signal_hook::flag::register(SIGXFSZ, std::sync::Arc::default());
     }
 }
@@ -138,74 +137,81 @@ fn print_parser_message(error: &clap::Error) -> u8 {
     if failed { exit::USAGE } else { exit::OK }
 }
 
-/// Definitions of the command line for one of the program names, as the help shows them.
+/// Builds the complete command tree for a program name, as shown in the help.
 fn command(name: ProgramName) -> clap::Command {
-    finished(name, declared(), None, Scope::All)
+    finish_tree(name, declared_tree(), None, CommandScope::All)
 }
 
-/// Which commands get their final options and their help. Doing that for all would be most of the time of a short
-/// command.
+/// Selects the commands whose options and help are fully built. Building all of them would dominate the run time of a
+/// short command.
 #[derive(Clone, Copy)]
-enum Scope<'a> {
+enum CommandScope<'a> {
     All,
-    /// The command with this first word, and those below it.
+    /// One top-level command and its subcommands.
     Command(&'a str),
-    /// None: the options are those of a master.
+    /// No subcommand, so the options are those of a master.
     Root,
 }
 
-impl Scope<'_> {
+impl CommandScope<'_> {
     fn includes(self, command: &clap::Command) -> bool {
         match self {
-            Scope::All => true,
-            Scope::Command(word) => command.get_name() == word,
-            Scope::Root => false,
+            CommandScope::All => true,
+            CommandScope::Command(word) => command.get_name() == word,
+            CommandScope::Root => false,
         }
     }
 }
 
-/// The tree with the options that the commands declare.
-fn declared() -> clap::Command {
+/// The command tree with its declared options, before help texts and aliases are added.
+fn declared_tree() -> clap::Command {
     CredentialArgs::add_to(Cli::command())
 }
 
-/// Adds the texts of the help and the names of the options. `old` is the old spelling that was typed.
-fn finished(name: ProgramName, tree: clap::Command, old: Option<&Spelling>, scope: Scope<'_>) -> clap::Command {
+/// Adds help texts, option aliases and stored defaults to the tree. `old` is the legacy command spelling that the user
+/// typed, if any.
+fn finish_tree(
+    name: ProgramName,
+    tree: clap::Command,
+    old: Option<&Spelling>,
+    scope: CommandScope<'_>,
+) -> clap::Command {
     let mut tree = tree
         .name(name.as_str())
         .bin_name(name.as_str())
         .long_about(help::long_about())
-        .after_long_help(help::after(name));
-    each_command("", &mut tree, scope, &mut |path, command| {
-        old_spellings::name_options(path, command, old);
+        .after_long_help(help::after_long_help(name));
+    visit_commands("", &mut tree, scope, &mut |path, command| {
+        old_spellings::apply_option_changes(path, command, old);
         lab::stored::set_defaults(path, command);
         help::describe(name, path, command);
     });
     tree
 }
 
-/// Visits the commands in `scope` below this one, each after its own subcommands. `above` is empty or ends with a space.
-fn each_command(
-    above: &str,
+/// Visits the subcommands in `scope` in post-order. `prefix` is the parent's path, and is either empty or ends with a
+/// space.
+fn visit_commands(
+    prefix: &str,
     command: &mut clap::Command,
-    scope: Scope<'_>,
+    scope: CommandScope<'_>,
     visit: &mut dyn FnMut(&str, &mut clap::Command),
 ) {
     for subcommand in command.get_subcommands_mut().filter(|subcommand| scope.includes(subcommand)) {
-        let path = format!("{above}{}", subcommand.get_name());
-        each_command(&format!("{path} "), subcommand, Scope::All, visit);
+        let path = format!("{prefix}{}", subcommand.get_name());
+        visit_commands(&format!("{path} "), subcommand, CommandScope::All, visit);
         visit(&path, subcommand);
     }
 }
 
-/// Ignores environment variables that nobody has set on purpose: empty ones, since many tools pass unset variables as
-/// empty ones, and service links. Reads those of [`originals`] where ours are not set.
-fn without_foreign_variables(command: clap::Command) -> clap::Command {
+/// Ignores environment variables that were not set on purpose: empty ones, which many tools pass for unset variables,
+/// and container service links. Falls back to the variables in [`originals`] where ours are unset.
+fn without_stray_variables(command: clap::Command) -> clap::Command {
     let is_link = |arg: &clap::Arg, value: &OsStr| {
         let variable = arg.get_env().and_then(OsStr::to_str).unwrap_or_default();
         value.to_str().is_some_and(|value| option_source::is_service_link(variable, value))
     };
-    let command = command.mut_args(|arg| match arg.get_env().and_then(originals::variable_instead_of) {
+    let command = command.mut_args(|arg| match arg.get_env().and_then(originals::fallback_variable) {
         Some(theirs) => arg.env(theirs),
         None => arg,
     });
@@ -217,7 +223,7 @@ fn without_foreign_variables(command: clap::Command) -> clap::Command {
 
 fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
     submit::files::show_transfers();
-    let tree = declared();
+    let tree = declared_tree();
     let mut args: Vec<OsString> = args.into_iter().collect();
     let mut arguments = args.split_off(args.len().min(1));
     let old = old_spellings::rewrite(&mut arguments, &tree);
@@ -226,19 +232,19 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
     let mut args = submit::job_args::without_statuses(args);
     let typed: Vec<String> = args.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     let finish = |tree, scope| {
-        let mut definitions = without_foreign_variables(finished(name, tree, old, scope));
-        each_command("", &mut definitions, scope, &mut |_, command| {
-            *command = without_foreign_variables(mem::take(command));
+        let mut definitions = without_stray_variables(finish_tree(name, tree, old, scope));
+        visit_commands("", &mut definitions, scope, &mut |_, command| {
+            *command = without_stray_variables(mem::take(command));
         });
         definitions
     };
     let first_word = typed.get(1).filter(|word| tree.find_subcommand(word).is_some());
-    let mut definitions = finish(tree, first_word.map_or(Scope::Root, |word| Scope::Command(word)));
-    let define = || finish(declared(), Scope::All);
+    let mut definitions = finish(tree, first_word.map_or(CommandScope::Root, |word| CommandScope::Command(word)));
+    let define = || finish(declared_tree(), CommandScope::All);
     if first_word.is_some_and(|word| word == "each")
         && let Some(each) = definitions.find_subcommand("each")
     {
-        let words = each::words::Words::sort(&args.split_off(2), each);
+        let words = each::argv::EachArgv::split(&args.split_off(2), each);
         let words = words.map_err(|what| clap::Error::raw(ErrorKind::UnknownArgument, what + "\n"))?;
         words.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
         args.extend(words.into_arguments());
@@ -246,10 +252,10 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
     let mut parsed = definitions.try_get_matches_from_mut(&args);
     if parsed.as_ref().is_err_and(|error| error.kind() == ErrorKind::DisplayHelp) {
         let flag = args.iter().find(|word| *word == "-h" || *word == "--help");
-        let detail = if flag.is_some_and(|flag| flag == "--help") { Detail::Long } else { Detail::Short };
+        let detail = if flag.is_some_and(|flag| flag == "--help") { HelpDetail::Long } else { HelpDetail::Short };
         parsed = screens::install(define(), detail).try_get_matches_from(&args);
     } else if parsed.is_err() && first_word.is_none() {
-        // The suggestions for an unknown word cover all commands.
+        // Parse again with the full tree, so that suggestions for an unknown word cover all commands.
         definitions = define();
         parsed = definitions.try_get_matches_from_mut(&args);
     }
@@ -259,13 +265,17 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
         }
         let definitions = define();
         let error = submit::hints::with_separator_tip(error, &typed);
-        node_args::with_address_tip(option_source::name_variable(error, &definitions, &typed), &definitions, &typed)
+        node_args::with_address_tip(
+            option_source::with_variable_name(error, &definitions, &typed),
+            &definitions,
+            &typed,
+        )
     };
     let mut matches = parsed.map_err(explained)?;
     if let Some(why) = node_args::misplaced_address(&matches, old.is_some()) {
         return Err(clap::Error::raw(ErrorKind::ArgumentConflict, why).format(&mut define()));
     }
-    let credentials = CredentialArgs::of(&definitions, &matches);
+    let credentials = CredentialArgs::from_matches(&definitions, &matches);
     let cli = Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut define()))?;
     Ok(Cli { credentials, ..cli })
 }
@@ -279,13 +289,13 @@ mod tests {
     }
 
     #[test]
-    fn the_definitions_are_sound_under_both_names() {
+    fn the_definitions_are_valid_under_both_names() {
         command(ProgramName::Node).debug_assert();
         command(ProgramName::Mutirao).debug_assert();
     }
 
     #[test]
-    fn every_option_is_an_environment_variable_of_its_name() {
+    fn every_option_has_a_matching_environment_variable() {
         let command = command(ProgramName::Node);
         let options = command.get_arguments().filter(|arg| !["help", "version"].contains(&arg.get_id().as_str()));
         let mut count = 0;
@@ -298,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_option_is_refused_with_the_one_that_was_meant() {
+    fn an_unknown_option_is_rejected_with_a_suggestion() {
         let error = parsed("node --intervall 2").unwrap_err();
         assert_eq!(error.kind(), ErrorKind::UnknownArgument);
         assert!(error.to_string().contains("--interval"), "{error}");
@@ -307,8 +317,8 @@ mod tests {
     #[test]
     fn options_of_a_node_are_refused_before_a_subcommand() {
         assert!(parsed("node --port 1 status 127.0.0.1:1").is_err());
-        assert!(matches!(parsed("node status 127.0.0.1:1").unwrap().command, Some(Command::Status(_))));
-        assert!(matches!(parsed("node worker --port 1").unwrap().command, Some(Command::Worker(_))));
+        assert!(matches!(parsed("node status 127.0.0.1:1").unwrap().command, Some(RootCommand::Status(_))));
+        assert!(matches!(parsed("node worker --port 1").unwrap().command, Some(RootCommand::Worker(_))));
     }
 
     #[test]
@@ -351,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_has_examples_and_each_of_them_is_understood() {
+    fn every_command_has_examples_that_parse() {
         fn check(path: &str, command: &clap::Command) {
             for command in command.get_subcommands() {
                 let path = format!("{path} {}", command.get_name());
@@ -370,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn examples_of_subcommands_stand_under_the_name_that_was_called() {
+    fn subcommand_examples_use_the_invoked_program_name() {
         for name in [ProgramName::Node, ProgramName::Mutirao] {
             let mut command = command(name);
             for subcommand in ["submit", "call", "worker"] {
@@ -385,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn help_teaches_under_the_name_that_was_called() {
+    fn help_uses_the_invoked_program_name() {
         let help = command(ProgramName::Mutirao).render_long_help().to_string();
         for part in
             ["Usage: mutirao", "mutirao --port 9101 --peer", "NODE_CPU_THRESHOLD", "Exit codes:", "nc -w 1 127.0.0.1"]

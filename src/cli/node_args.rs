@@ -1,5 +1,5 @@
-//! Selects the node that a command asks. All such commands accept `--to HOST:PORT` or a list of masters, and read
-//! `NODE_TO`. Those without other arguments also accept a plain address, and so do `call` and `tool send`.
+//! Selects the node that a command connects to. All such commands accept `--to` with one or more masters, and read
+//! `NODE_TO`. Commands without other arguments also accept a positional address, as do `call` and `tool send`.
 
 use std::net::SocketAddr;
 use std::str::FromStr;
@@ -19,33 +19,34 @@ use mutirao_client::question::{AGREEMENT, Answer, question};
 use mutirao_wire::{Address, AddressError, Body};
 use serde_json::Value;
 
-use super::output::command_output::{CommandOutput, Form};
+use super::output::command_output::{CommandOutput, OutputStyle};
 
-/// Node to ask if none is given.
+/// The node to connect to if none is given.
 pub(super) const DEFAULT_NODE: &str = "127.0.0.1:9101";
 
-const TWO_NODES: &str = "HOST:PORT and --to both name a node; expected only one of them";
+const TWO_NODES_ERROR: &str = "HOST:PORT and --to both name a node; expected only one of them";
 
-/// How long each of several nodes may take to answer when the first one that is there is chosen.
-const CHOICE_PATIENCE: Duration = Duration::from_secs(3);
+/// The timeout for each node when choosing the first reachable one of several.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One value of `--to`: masters, separated by commas or spaces. It is never empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Named(pub(super) Vec<Address>);
+pub(super) struct AddressList(pub(super) Vec<Address>);
 
-impl FromStr for Named {
+impl FromStr for AddressList {
     type Err = AddressError;
 
-    fn from_str(text: &str) -> Result<Named, AddressError> {
-        parse_addresses(text).map(Named)
+    fn from_str(text: &str) -> Result<AddressList, AddressError> {
+        parse_addresses(text).map(AddressList)
     }
 }
 
-/// Reads `--to`, where a host alone has the default port. Elsewhere such a word could be anything else.
-pub(super) fn with_default_port(text: &str) -> Result<Named, AddressError> {
+/// Parses `--to`, where a bare host name gets the default port. In other arguments, such a word could mean something
+/// else.
+pub(super) fn with_default_port(text: &str) -> Result<AddressList, AddressError> {
     let (_, port) = DEFAULT_NODE.rsplit_once(':').expect("it has a port");
     let complete = |word: &str| {
-        // A number alone is a port of this machine.
+        // A bare number is a local port, not a host.
         let is_host = word.ends_with(']') || !(word.contains(':') || word.bytes().all(|byte| byte.is_ascii_digit()));
         if is_host { format!("{word}:{port}") } else { word.to_owned() }
     };
@@ -57,25 +58,25 @@ struct TypedTo {
     /// Master to connect to; on a machine in a lab, the default is the lab's master. Repeat it or use commas to list
     /// fallbacks in the same cluster
     #[arg(long, env = "NODE_TO", value_name = "HOST:PORT", default_value = DEFAULT_NODE, value_parser = with_default_port)]
-    to: Vec<Named>,
+    to: Vec<AddressList>,
 
     /// Connection timeout; also applies to each reply that is expected immediately
     #[arg(long, value_name = "SECONDS", default_value = "10")]
     patience: Span,
 }
 
-/// The nodes that a command asks.
+/// The target nodes of a command, and its request timeout.
 #[derive(Clone, Debug)]
 pub(super) struct ToArgs {
-    /// The first one that was named.
+    /// The first node that was named.
     pub(super) to: Address,
-    pub(super) patience: Span,
-    /// All that are known, shared by the connections of the command.
+    pub(super) timeout: Span,
+    /// All known masters, shared by the command's connections.
     masters: Masters,
     /// Whether `--to` was on the command line.
-    is_typed: bool,
-    /// Whether nothing has named a master: neither `--to`, nor its variable, nor a lab.
-    is_usual: bool,
+    is_explicit: bool,
+    /// Whether the built-in default address is used, because neither `--to`, its variable nor a lab names a master.
+    is_fallback: bool,
 }
 
 impl Args for ToArgs {
@@ -90,12 +91,12 @@ impl Args for ToArgs {
 
 impl FromArgMatches for ToArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<ToArgs, clap::Error> {
-        let TypedTo { to, patience } = TypedTo::from_arg_matches(matches)?;
-        let named = Named(to.into_iter().flat_map(|named| named.0).collect());
+        let TypedTo { to, patience: timeout } = TypedTo::from_arg_matches(matches)?;
+        let named = AddressList(to.into_iter().flat_map(|named| named.0).collect());
         let is_default =
             matches.try_contains_id("to").is_ok() && matches.value_source("to") == Some(ValueSource::DefaultValue);
-        let is_usual = is_default && !super::lab::stored::names_masters();
-        Ok(ToArgs { is_typed: is_typed(matches, "to"), is_usual, ..ToArgs::of(named, patience) })
+        let is_fallback = is_default && !super::lab::stored::is_default_target();
+        Ok(ToArgs { is_explicit: is_explicit(matches, "to"), is_fallback, ..ToArgs::new(named, timeout) })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -104,50 +105,50 @@ impl FromArgMatches for ToArgs {
 }
 
 impl ToArgs {
-    pub(super) fn of(Named(all): Named, patience: Span) -> ToArgs {
+    pub(super) fn new(AddressList(all): AddressList, timeout: Span) -> ToArgs {
         let to = all[0].clone();
-        ToArgs { masters: Masters::new(to.clone(), all), to, patience, is_typed: false, is_usual: false }
+        ToArgs { masters: Masters::new(to.clone(), all), to, timeout, is_explicit: false, is_fallback: false }
     }
 
-    /// Whether the address is only the usual one, which nobody has chosen.
-    pub(super) fn is_usual(&self) -> bool {
-        self.is_usual
+    /// Whether the address is just the built-in default.
+    pub(super) fn is_fallback(&self) -> bool {
+        self.is_fallback
     }
 
-    /// For a command whose arguments may begin with the address: removes that, and returns the node to ask.
-    /// `is_call`: see [`leading_address`].
-    pub(super) fn or_first_of(&self, words: &mut &[String], is_call: bool) -> Result<ToArgs, &'static str> {
-        let Some(named) = leading_address(words, is_call, self.is_typed) else { return Ok(self.clone()) };
+    /// Returns the target, taking it from the front of `words` if they start with an address. See [`leading_address`]
+    /// for `is_call`.
+    pub(super) fn or_leading_address(&self, words: &mut &[String], is_call: bool) -> Result<ToArgs, &'static str> {
+        let Some(named) = leading_address(words, is_call, self.is_explicit) else { return Ok(self.clone()) };
         *words = &words[1..];
-        if self.is_typed { Err(TWO_NODES) } else { Ok(ToArgs::of(named, self.patience)) }
+        if self.is_explicit { Err(TWO_NODES_ERROR) } else { Ok(ToArgs::new(named, self.timeout)) }
     }
 
-    /// The address for a command that talks to one node. Of several, it is the first one that is there.
-    pub(super) fn first_there(&self) -> Address {
-        let mut talk = self.masters.connection(CHOICE_PATIENCE, Credentials::default());
+    /// The address for a command that talks to one node. If several were given, it is the first reachable one.
+    pub(super) fn first_reachable(&self) -> Address {
+        let mut connection = self.masters.connection(PROBE_TIMEOUT, Credentials::default());
         if self.masters.are_several() {
-            // If none is there, the command reports that of the first.
-            let _: Result<(), _> = talk.connect();
+            // If none is reachable, the command itself reports the error for the first.
+            let _: Result<(), _> = connection.connect();
         }
-        talk.address().clone()
+        connection.address().clone()
     }
 
-    /// For a command about the node itself, which no other one can answer in its place.
+    /// Restricts the command to the first named node, for requests that no other node can answer on its behalf.
     pub(super) fn only_first(&self) -> ToArgs {
-        ToArgs::of(Named(vec![self.to.clone()]), self.patience)
+        ToArgs::new(AddressList(vec![self.to.clone()]), self.timeout)
     }
 
-    /// A conversation with the first node that is there. It does not connect yet.
+    /// Creates a lazy connection to the first reachable node.
     pub(super) fn open(&self) -> Connection {
         self.open_at(&self.to)
     }
 
-    /// Like [`ToArgs::open`], beginning with this master.
+    /// Like [`ToArgs::open`], but tries `master` first.
     pub(super) fn open_at(&self, master: &Address) -> Connection {
-        credentials::connection(master, self.patience.0).among(&self.masters)
+        credentials::connection(master, self.timeout.0).among(&self.masters)
     }
 
-    /// A conversation with the first master that is there, which has been asked for the others.
+    /// Connects to the first reachable master, and asks it for the other masters.
     pub(super) fn join(&self) -> Result<Connection, AskError> {
         self.open().join(None)
     }
@@ -165,13 +166,14 @@ pub(super) struct RequestArgs {
 }
 
 impl RequestArgs {
-    pub(super) fn form(&self) -> Form {
-        Form::here(self.json)
+    pub(super) fn style(&self) -> OutputStyle {
+        OutputStyle::for_stdout(self.json)
     }
 
-    /// Sends a request that the group may have to agree on, and prints the answer. Returns the exit code.
+    /// Sends a request that may need consensus, and prints the response. Returns the exit code.
     pub(super) fn ask_group<T: Answer>(&self, body: Body, text: impl FnOnce(T) -> String) -> u8 {
-        CommandOutput::answer(question(&mut self.to.open(), body, AGREEMENT), Form::here(self.json), text).print()
+        CommandOutput::answer(question(&mut self.to.open(), body, AGREEMENT), OutputStyle::for_stdout(self.json), text)
+            .print()
     }
 }
 
@@ -180,60 +182,60 @@ impl RequestArgs {
 pub(super) struct NodeArgs {
     /// Master to connect to; same as --to
     #[arg(value_name = "HOST:PORT")]
-    address: Option<Named>,
+    address: Option<AddressList>,
 
     #[command(flatten)]
     to: ToArgs,
 }
 
 impl NodeArgs {
-    /// The node to ask, from either argument.
+    /// The target node, from the positional address or `--to`.
     pub(super) fn to(&self) -> ToArgs {
-        self.address.clone().map_or_else(|| self.to.clone(), |named| ToArgs::of(named, self.to.patience))
+        self.address.clone().map_or_else(|| self.to.clone(), |named| ToArgs::new(named, self.to.timeout))
     }
 }
 
-/// The address with which the words of `call` or the lines of `tool send` begin. A number is a port, unless `--to` names
-/// the node. In a call it can also be a service, which is followed by JSON or by nothing.
-fn leading_address(words: &[String], is_call: bool, has_to: bool) -> Option<Named> {
+/// Parses a leading address in the arguments of `call` or `tool send`. A bare number is a port, unless `--to` was
+/// given. In `call`, it is a service name if JSON or nothing follows it.
+fn leading_address(words: &[String], is_call: bool, has_to: bool) -> Option<AddressList> {
     let first = words.first()?;
     let is_service = || is_call && words.get(1).is_none_or(|next| serde_json::from_str::<Value>(next).is_ok());
     if !first.contains(':') && (has_to || is_service()) { None } else { first.parse().ok() }
 }
 
-/// The masters that a command asks, wherever its line names them.
-pub(super) fn asked(matches: &ArgMatches) -> Vec<Address> {
+/// The masters that a command targets, whether given by `--to` or positionally.
+pub(super) fn target_addresses(matches: &ArgMatches) -> Vec<Address> {
     let leading = |id, is_call| {
         let words: Vec<String> = matches.try_get_many::<String>(id).ok()??.cloned().collect();
         leading_address(&words, is_call, false)
     };
     let address = matches.try_get_raw("address").ok().flatten().and_then(|mut raw| raw.next()?.to_str()?.parse().ok());
-    let to = matches.try_get_many::<Named>("to").ok().flatten().into_iter().flatten();
+    let to = matches.try_get_many::<AddressList>("to").ok().flatten().into_iter().flatten();
     match address.or_else(|| leading("words", true)).or_else(|| leading("lines", false)) {
-        Some(named) if !is_typed(matches, "to") => named.0,
+        Some(named) if !is_explicit(matches, "to") => named.0,
         _ => to.flat_map(|named| named.0.clone()).collect(),
     }
 }
 
-fn is_typed(matches: &ArgMatches, id: &str) -> bool {
+fn is_explicit(matches: &ArgMatches, id: &str) -> bool {
     matches.try_contains_id(id).is_ok() && matches.value_source(id) == Some(ValueSource::CommandLine)
 }
 
-/// Whether a word was surely meant as an address. A key such as `user:42` only has the form of one.
+/// Whether a word is unambiguously an address, unlike a key such as `user:42`.
 pub(super) fn is_plain_address(word: &str) -> bool {
     word.replacen("localhost:", "127.0.0.1:", 1).parse::<SocketAddr>().is_ok()
 }
 
-/// Why the command line is refused, if it names a node twice, or has an address where the command expects a name. Old
-/// spellings have always taken that as the name.
+/// Returns an error message if the command line gives the target twice, or has an address where a name is expected. Old
+/// spellings still accept an address as a name.
 pub(super) fn misplaced_address(mut matches: &ArgMatches, is_old: bool) -> Option<String> {
     while let Some((_, below)) = matches.subcommand() {
         matches = below;
     }
-    if is_typed(matches, "to") {
-        return is_typed(matches, "address").then(|| TWO_NODES.to_owned());
+    if is_explicit(matches, "to") {
+        return is_explicit(matches, "address").then(|| TWO_NODES_ERROR.to_owned());
     }
-    // These arguments take any text, and so the parser does not refuse an address.
+    // These arguments accept any text, so the parser itself would not reject an address.
     let mut names = ["prefix", "setting", "job_id"].into_iter().filter_map(|id| matches.try_get_raw(id).ok()??.next());
     let name = names.next()?.to_str()?;
     (!is_old && is_plain_address(name)).then(|| {
@@ -243,7 +245,7 @@ pub(super) fn misplaced_address(mut matches: &ArgMatches, is_old: bool) -> Optio
     })
 }
 
-/// Tells of `--to` if the parser has refused an address, and the command has that option.
+/// Suggests `--to` if the parser rejected an address and the command has that option.
 pub(super) fn with_address_tip(mut error: clap::Error, tree: &Command, typed: &[String]) -> clap::Error {
     let command = typed.iter().skip(1).fold(tree, |command, word| command.find_subcommand(word).unwrap_or(command));
     let refused = [ContextKind::InvalidValue, ContextKind::InvalidArg].into_iter().filter_map(|kind| error.get(kind));
@@ -261,7 +263,7 @@ mod tests {
     use crate::cli::tests::parsed;
 
     #[test]
-    fn an_address_in_the_place_of_a_name_is_answered_with_to() {
+    fn an_address_given_as_a_name_suggests_the_to_option() {
         for command in ["value ls", "value watch", "setting ls", "app ls", "queue ls", "batch ls", "job show"] {
             let error = parsed(&format!("node {command} 127.0.0.1:9102")).unwrap_err().to_string();
             assert!(error.contains("write --to 127.0.0.1:9102"), "{command}: {error}");
@@ -312,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leading_number_is_a_port_unless_it_can_be_meant_otherwise() {
+    fn a_leading_number_is_a_port_unless_it_is_ambiguous() {
         let is_port = |line: &str, is_call, has_to| {
             super::leading_address(&Vec::from_iter(line.split(' ').map(str::to_owned)), is_call, has_to).is_some()
         };

@@ -1,11 +1,11 @@
-//! The spellings of earlier releases. They keep their meaning, and neither the help nor a warning mentions them, except
+//! Keeps the command and option names of earlier releases working. They appear in neither the help nor warnings, except
 //! for `each --results`, which means something else in GNU parallel.
 //!
-//! An old command is a row of [`SPELLINGS`]: its words are replaced by those of a command of [`super::tree`], and by
-//! the options that give that command its old meaning. There is no second implementation.
+//! Each old command is a row in [`SPELLINGS`]. It is rewritten to a command in [`super::tree`], plus any options needed
+//! to restore the old behaviour, so there is only one implementation.
 //!
-//! The structs of the commands declare their options as the old spellings have them. A row also says how the options
-//! of its new spelling differ. These changes are made unless the old words were typed, so `OLD --help` is still true.
+//! The argument structs declare options under their old names, and each row lists how the new spelling differs. Those
+//! changes are not applied when the old command is used, so `OLD --help` stays accurate.
 
 use std::ffi::OsString;
 use std::mem;
@@ -13,30 +13,30 @@ use std::mem;
 use clap::builder::UnknownArgumentValueParser;
 use clap::{Arg, Command};
 
-use Change::{Always, Hidden, Moved, Renamed, Required};
+use OptionChange::{Always, Hidden, Moved, Renamed, Required};
 
-/// How an option of the new spelling differs from the old one. Each begins with the old name, without its dashes.
+/// How an option of the new spelling differs from the old one. Each variant starts with the old name, without dashes.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Change {
-    /// It has this name now. The old one is still accepted, unless another option has taken it.
+pub(super) enum OptionChange {
+    /// The option has a new name. The old one is still accepted, unless another option has taken it.
     Renamed(&'static str, &'static str),
-    /// It belongs to this other command now, and is refused.
+    /// The option now belongs to another command, and is refused here.
     Moved(&'static str, &'static str),
-    /// It is accepted, but the help does not show it.
+    /// The option is accepted, but hidden from the help.
     Hidden(&'static str),
     /// This flag is always set.
     Always(&'static str),
-    /// This argument can no longer be left out. It gets this description.
+    /// The argument is now required, and gets this help text.
     Required(&'static str, &'static str),
 }
 
-/// An old command, and what it stands for. Both are the same if only options have changed.
+/// Maps an old command to its replacement. The two are identical if only the options have changed.
 #[derive(Debug)]
 pub(super) struct Spelling {
     pub(super) old: &'static str,
-    /// The words of the new command, and then the options that give it the old meaning.
+    /// The new command, followed by any options that restore the old behaviour.
     pub(super) new: &'static str,
-    pub(super) changes: &'static [Change],
+    pub(super) changes: &'static [OptionChange],
 }
 
 const fn row(old: &'static str, new: &'static str) -> Spelling {
@@ -45,7 +45,7 @@ const fn row(old: &'static str, new: &'static str) -> Spelling {
 
 const OUTPUT_DIR: &str = "output-dir";
 
-/// Of the rows whose old words begin a command line, the first one counts.
+/// All old spellings. If several match the start of a command line, the first one wins.
 pub(super) const SPELLINGS: &[Spelling] = &[
     row("coordinator", "master"),
     row("status", "status").with(&[Renamed("wait", "timeout")]),
@@ -132,7 +132,7 @@ pub(super) const SPELLINGS: &[Spelling] = &[
 ];
 
 impl Spelling {
-    const fn with(self, changes: &'static [Change]) -> Spelling {
+    const fn with(self, changes: &'static [OptionChange]) -> Spelling {
         Spelling { changes, ..self }
     }
 
@@ -141,29 +141,29 @@ impl Spelling {
         self.new.split(" --").next().unwrap_or_default()
     }
 
-    /// Whether these arguments begin with the old words. An old command that is now a noun, such as `batch`, is only
-    /// meant if neither a subcommand nor a request for help follows.
-    fn is_typed(&self, arguments: &[OsString], tree: &Command) -> bool {
+    /// Whether the arguments start with this old command. If it has become a command group, like `batch`, it only
+    /// matches when no subcommand or help flag follows.
+    fn matches_args(&self, arguments: &[OsString], tree: &Command) -> bool {
         let count = self.old.split(' ').count();
         let begins = self.old.split(' ').eq(arguments.iter().take(count));
-        let noun = tree.find_subcommand(self.old).filter(|noun| noun.has_subcommands());
-        let goes_on = |(noun, next): (&Command, &OsString)| {
-            noun.find_subcommand(next).is_some() || next == "-h" || next == "--help"
+        let group = tree.find_subcommand(self.old).filter(|group| group.has_subcommands());
+        let continues = |(group, next): (&Command, &OsString)| {
+            group.find_subcommand(next).is_some() || next == "-h" || next == "--help"
         };
-        let is_new = self.old == self.new || self.old == "join" && !super::lab::join::names_a_group(arguments);
-        begins && !is_new && !noun.zip(arguments.get(count)).is_some_and(goes_on)
+        let is_new = self.old == self.new || self.old == "join" && !super::lab::join::is_legacy_member_join(arguments);
+        begins && !is_new && !group.zip(arguments.get(count)).is_some_and(continues)
     }
 }
 
 /// Replaces an old spelling at the beginning of `arguments`, and returns its row.
 pub(super) fn rewrite(arguments: &mut Vec<OsString>, tree: &Command) -> Option<&'static Spelling> {
-    let row = SPELLINGS.iter().find(|row| row.is_typed(arguments, tree))?;
+    let row = SPELLINGS.iter().find(|row| row.matches_args(arguments, tree))?;
     arguments.splice(..row.old.split(' ').count(), row.new.split(' ').map(OsString::from));
     Some(row)
 }
 
-/// Gives the command at `path` the options of its new spelling, unless `typed` is an old spelling of it.
-pub(super) fn name_options(path: &str, command: &mut Command, typed: Option<&Spelling>) {
+/// Applies the new spelling's option changes to the command at `path`, unless the user `typed` its old spelling.
+pub(super) fn apply_option_changes(path: &str, command: &mut Command, typed: Option<&Spelling>) {
     if typed.is_some_and(|row| row.command() == path) {
         // `backend` alone must not start a proxy.
         if command.has_subcommands() {
@@ -172,15 +172,15 @@ pub(super) fn name_options(path: &str, command: &mut Command, typed: Option<&Spe
         return;
     }
     let rows = SPELLINGS.iter().filter(|row| row.command() == path);
-    let mut changes: Vec<Change> = rows.flat_map(|row| row.changes).copied().collect();
-    // Where `--timeout` has always limited the work itself, the patience for answers keeps its name.
+    let mut changes: Vec<OptionChange> = rows.flat_map(|row| row.changes).copied().collect();
+    // In commands where `--timeout` has always limited the work itself, `--patience` keeps its name.
     if command.get_arguments().all(|arg| arg.get_long() != Some("timeout")) {
         changes.push(Renamed("patience", "timeout"));
     }
-    *command = mem::take(command).mut_args(|arg| with_letter(changed(arg, &changes)));
+    *command = mem::take(command).mut_args(|arg| with_short_flag(changed(arg, &changes)));
 }
 
-fn changed(arg: Arg, changes: &[Change]) -> Arg {
+fn changed(arg: Arg, changes: &[OptionChange]) -> Arg {
     let name = arg.get_long().unwrap_or(arg.get_id().as_str());
     let is_taken = |old: &str| changes.iter().any(|change| matches!(change, Renamed(_, new) if *new == old));
     match changes.iter().copied().find(|change| change.option() == name) {
@@ -197,7 +197,7 @@ fn changed(arg: Arg, changes: &[Change]) -> Arg {
 }
 
 /// Adds the short names that mean the same in every command: `-f` streams, and `-o` writes a file.
-fn with_letter(arg: Arg) -> Arg {
+fn with_short_flag(arg: Arg) -> Arg {
     let is_file = arg.get_value_names().is_some_and(|names| names == ["FILE"]);
     match arg.get_long() {
         Some("follow") => arg.short('f'),
@@ -206,7 +206,7 @@ fn with_letter(arg: Arg) -> Arg {
     }
 }
 
-impl Change {
+impl OptionChange {
     /// The old name of the option.
     pub(super) fn option(self) -> &'static str {
         let (Renamed(old, _) | Moved(old, _) | Hidden(old) | Always(old) | Required(old, _)) = self;
@@ -221,7 +221,7 @@ mod tests {
     use super::*;
     use crate::cli::tests::parsed;
 
-    /// What the parser makes of a command line, as text that can be compared.
+    /// Parses a command line and formats the result as text for comparison.
     fn meaning(line: &str) -> String {
         format!("{:?}", parsed(&format!("node {line}")).unwrap_or_else(|error| panic!("{line}: {error}")))
     }
@@ -230,7 +230,7 @@ mod tests {
         path.split(' ').fold(tree, |command, word| command.find_subcommand(word).expect(path))
     }
 
-    /// The arguments that a command cannot do without.
+    /// Sample values for a command's required arguments.
     fn needed(path: &str) -> &'static str {
         match path {
             "job show" | "job cancel" | "job retry" | "job bury" => "a-1-1",
@@ -264,7 +264,7 @@ mod tests {
 
     #[test]
     fn every_change_names_an_option_that_the_old_spelling_shows_in_its_help() {
-        let tree = crate::cli::declared();
+        let tree = crate::cli::declared_tree();
         for row in SPELLINGS {
             let help = parsed(&format!("node {} --help", row.old)).unwrap_err();
             assert_eq!(help.kind(), clap::error::ErrorKind::DisplayHelp, "{row:?}");

@@ -1,7 +1,9 @@
-//! The options and variables of the programs that this one descends from. `docs/coming-from.md` lists them for users.
+//! Compatibility with the options and environment variables of the programs that mutirão is derived from.
+//! `docs/coming-from.md` lists them.
 //!
-//! A master or worker accepts those options, and the variables that can only be meant for it. Variables with common
-//! names may be meant for another program, so they only get a warning with our name. The help shows none of them.
+//! Masters and workers accept those options, and any variables that are clearly meant for them. Variables with generic
+//! names might be meant for another program, so they only trigger a warning that names our equivalent. None of them
+//! appears in the help.
 
 use std::env;
 use std::ffi::{OsStr, OsString};
@@ -9,25 +11,25 @@ use std::ffi::{OsStr, OsString};
 use mutirao_cli_support::options::OptionError;
 use mutirao_os::PROGRAM;
 
-use super::node::option_source::{is_typed, typed};
-use Original::{Common, Flag, Secret, Valued, Variable};
+use super::node::option_source::{command_line, is_on_command_line};
+use OriginalKind::{Common, Flag, Secret, Valued, Variable};
 
 #[derive(Clone, Copy)]
-enum Original {
+enum OriginalKind {
     /// An option with a value.
     Valued,
-    /// An option that stands for ours with this value.
+    /// A flag that maps to our option with this value.
     Flag(&'static str),
-    /// A variable that counts unless ours is set.
+    /// A variable that is used unless our equivalent is set.
     Variable,
-    /// A variable that is not read.
+    /// A variable with a generic name, which is ignored with a warning.
     Common,
-    /// A variable with a secret, which is not read. A node that it was meant to protect does not start.
+    /// A variable that holds a secret. It is ignored, and a node that would otherwise be unprotected refuses to start.
     Secret,
 }
 
-/// Their name, what it is, and our option. A worker has `master` in the place of `peer`.
-const NAMES: &[(&str, Original, &str)] = &[
+/// Each row has the original program's name, its kind, and our option. A worker has `master` instead of `peer`.
+const NAMES: &[(&str, OriginalKind, &str)] = &[
     ("--node-id", Valued, "name"),
     ("--address", Valued, "host"),
     ("--coord", Valued, "peer"),
@@ -68,11 +70,11 @@ pub(super) fn long_options() -> impl Iterator<Item = &'static str> {
     NAMES.iter().map(|row| row.0).filter(|name| name.starts_with("--"))
 }
 
-/// Replaces their options by ours, if these arguments start a master or a worker.
+/// Replaces the original programs' options with ours, if these arguments start a master or a worker.
 pub(super) fn rewrite(arguments: &mut [OsString]) {
     let first = arguments.first().and_then(|word| word.to_str()).unwrap_or_default();
     let is_worker = first == "worker";
-    // As the first word, `-v` usually asks for the version.
+    // Don't rewrite a leading `-v`, which usually means `--version`.
     if !(is_worker || first == "master" || first.starts_with("--")) {
         return;
     }
@@ -94,23 +96,24 @@ pub(super) fn rewrite(arguments: &mut [OsString]) {
     }
 }
 
-/// DiNC names its registry by a URL.
+/// Strips the URL syntax with which the original program DiNC names its registry.
 fn without_scheme(peer: &str) -> String {
     peer.trim_end_matches('/').replace("http://", "")
 }
 
-/// Their variable that is set in the place of ours, which is not.
-pub(super) fn variable_instead_of(ours: &OsStr) -> Option<&'static str> {
+/// The original program's variable to read instead of `ours`, if it is set and ours is not.
+pub(super) fn fallback_variable(ours: &OsStr) -> Option<&'static str> {
     let accepted = NAMES.iter().filter(|row| matches!(row.1, Variable) && is_set(row.0));
     accepted.map(|row| (row.0, variable_for(row.2))).find(|(_, own)| ours == &**own && !is_set(own)).map(|row| row.0)
 }
 
-/// Warns of their variables that a starting node ignores. `is_protected`: it has a secret or a token.
+/// Warns about variables of the original programs that a starting node ignores. `is_protected` means that it has a
+/// secret or a token.
 ///
 /// # Errors
-/// The node would be open, although a variable holds a secret for it.
+/// Fails if the node would run without authentication although a variable holds a secret for it.
 pub(super) fn check_variables(is_worker: bool, is_protected: bool) -> Result<(), OptionError> {
-    let typed = typed();
+    let typed = command_line();
     for (name, kind, ours) in NAMES.iter().filter(|row| is_set(row.0)) {
         let ours = for_role(ours, is_worker);
         let variable = variable_for(ours);
@@ -126,7 +129,7 @@ pub(super) fn check_variables(is_worker: bool, is_protected: bool) -> Result<(),
             Common if ours == "secret-file" && !is_protected => {
                 eprintln!("warning: ignoring {name}: this node asks for no tokens; --secret-file protects it");
             }
-            Common if ours != "secret-file" && !is_typed(ours, &typed) && !is_set(&variable) => {
+            Common if ours != "secret-file" && !is_on_command_line(ours, &typed) && !is_set(&variable) => {
                 eprintln!("warning: ignoring {name}: here that is --{ours}, or {variable}");
             }
             _ => {}
@@ -144,7 +147,7 @@ mod tests {
     use crate::cli::tests::parsed;
 
     #[test]
-    fn their_options_mean_ours() {
+    fn original_options_map_to_ours() {
         let meaning = |line| format!("{:?}", parsed(&format!("node {line}")).unwrap_or_else(|error| panic!("{error}")));
         for (theirs, ours) in [
             ("coordinator --node-id a --address ::1 -v", "master --name a --host ::1 --log-level debug"),

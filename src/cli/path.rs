@@ -1,5 +1,5 @@
-//! Paths in options. `~/` means the home directory everywhere. A shell replaces it in `--data-dir ~/x`, but not in
-//! `--data-dir=~/x`, in variables or in files.
+//! Expands `~/` in path options. A shell expands it in `--data-dir ~/x`, but not in `--data-dir=~/x`, environment
+//! variables or configuration files.
 
 use std::env;
 use std::path::{Component, Path, PathBuf};
@@ -9,17 +9,17 @@ use serde::{Deserialize, Deserializer, de};
 
 /// Parses a path from the command line or the environment.
 pub(super) fn parser() -> impl TypedValueParser<Value = PathBuf> {
-    PathBufValueParser::new().try_map(|path| with_home(path, env::home_dir()))
+    PathBufValueParser::new().try_map(|path| expand_tilde(path, env::home_dir()))
 }
 
 /// Reads a path from TOML.
 pub(super) fn toml<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<PathBuf>, D::Error> {
-    with_home(PathBuf::deserialize(deserializer)?, env::home_dir()).map(Some).map_err(de::Error::custom)
+    expand_tilde(PathBuf::deserialize(deserializer)?, env::home_dir()).map(Some).map_err(de::Error::custom)
 }
 
 /// Reads one path or a list of paths from TOML.
 pub(super) fn toml_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<PathBuf>>, D::Error> {
-    let read = |text: String| with_home(text.into(), env::home_dir()).map_err(de::Error::custom);
+    let read = |text: String| expand_tilde(text.into(), env::home_dir()).map_err(de::Error::custom);
     super::node::shared_options::one_or_more(deserializer)?
         .map(|texts| texts.into_iter().map(read).collect())
         .transpose()
@@ -27,7 +27,7 @@ pub(super) fn toml_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Op
 
 /// Replaces a leading `~` by `home`. A path that exists as written is kept: release 0.1 created directories named `~`,
 /// which may contain state.
-pub(super) fn with_home(path: PathBuf, home: Option<PathBuf>) -> Result<PathBuf, String> {
+pub(super) fn expand_tilde(path: PathBuf, home: Option<PathBuf>) -> Result<PathBuf, String> {
     let mut parts = path.components();
     let Some(Component::Normal(first)) = parts.next() else { return Ok(path) };
     let first = first.to_string_lossy();
@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn a_leading_tilde_is_the_home_directory_and_others_are_names() {
-        let read = |path: &str| with_home(path.into(), Some("/home/ana".into())).map(|path| path.display().to_string());
+        let read =
+            |path: &str| expand_tilde(path.into(), Some("/home/ana".into())).map(|path| path.display().to_string());
         for (written, meant) in [
             ("~", "/home/ana"),
             ("~/", "/home/ana"),
@@ -66,6 +67,6 @@ mod tests {
             assert_eq!(read(written).as_deref(), Ok(meant), "{written}");
         }
         assert!(read("~rui/state").unwrap_err().contains("instead of `~rui`"));
-        assert!(with_home("~/a".into(), None).unwrap_err().contains("full path"));
+        assert!(expand_tilde("~/a".into(), None).unwrap_err().contains("full path"));
     }
 }

@@ -17,10 +17,10 @@ use mutirao_wire::{
 use serde_json::json;
 
 use super::batch::{grouped, jobs};
-use crate::cli::everywhere::{Part, Scope, lines};
+use crate::cli::all_masters::{MasterAnswer, MasterScopeArgs, lines};
 use crate::cli::node_args::{RequestArgs, ToArgs};
-use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::output::table::{Columns, grid};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
+use crate::cli::output::table::{TableColumns, grid};
 
 /// Options of `node queue`.
 #[derive(Args, Debug)]
@@ -35,26 +35,30 @@ pub(crate) struct QueueArgs {
 
     /// Maximum running jobs per master; 0 pauses the queue, none removes the limit
     #[arg(long, value_name = "COUNT", requires = "name", value_parser = parse_limit)]
-    limit: Option<Limit>,
+    limit: Option<QueueLimitArg>,
 
     #[command(flatten)]
     request: RequestArgs,
 
     #[command(flatten)]
-    scope: Scope,
+    scope: MasterScopeArgs,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Limit(Option<u32>);
+struct QueueLimitArg(Option<u32>);
 
-fn parse_limit(text: &str) -> Result<Limit, &'static str> {
-    (text != "none").then(|| text.parse()).transpose().map(Limit).map_err(|_| "expected a number of jobs, or none")
+fn parse_limit(text: &str) -> Result<QueueLimitArg, &'static str> {
+    (text != "none")
+        .then(|| text.parse())
+        .transpose()
+        .map(QueueLimitArg)
+        .map_err(|_| "expected a number of jobs, or none")
 }
 
 /// Makes the changes, if any, and prints the queues.
 pub(crate) fn run(args: &QueueArgs) -> Result<u8, Box<dyn Error>> {
     let to = &args.request.to;
-    let form = Form::here(args.request.json);
+    let style = OutputStyle::for_stdout(args.request.json);
     let is_set = args.weight.is_some() || args.limit.is_some();
     if let Some(name) = args.name.as_ref().filter(|_| is_set) {
         let mut client = Client::over(to.open());
@@ -66,26 +70,27 @@ pub(crate) fn run(args: &QueueArgs) -> Result<u8, Box<dyn Error>> {
             (weight, Some(limit)) => client.publish(&key, json!({"WEIGHT": weight, "LIMIT": limit}).to_string()),
         }?;
     }
-    let parts = args.scope.gather(to, |talk| known(talk, args.name.as_ref()))?.noted();
+    let parts = args.scope.gather(to, |connection| fetch_queues(connection, args.name.as_ref()))?.report_unreachable();
     let mut all = summed(to, &parts)?;
     if let Some(name) = args.name.as_ref().filter(|_| all.is_empty() && !is_set && !args.scope.as_before) {
-        return Err(unknown(name).into());
+        return Err(not_found(name).into());
     }
     all.retain(is_used);
     let text = |queues: Vec<QueueView>| match &args.name {
         Some(name) if queues.is_empty() => format!("{name} has no open jobs, weight 1 and no limit"),
-        _ => table(&queues, form),
+        _ => table(&queues, style),
     };
-    Ok(CommandOutput::answer(Ok((lines(&parts), all)), form, text).print())
+    Ok(CommandOutput::answer(Ok((lines(&parts), all)), style, text).print())
 }
 
-/// The error about a queue that no master has.
-pub(super) fn unknown(name: &ServiceName) -> String {
+/// The error message for a queue that no master knows.
+pub(super) fn not_found(name: &ServiceName) -> String {
     format!("there is no queue `{name}`; `{PROGRAM} queue ls` lists those in use")
 }
 
-/// Each queue once, with the open jobs of all masters. Its weight and limit are those that the first master knows.
-fn summed(to: &ToArgs, parts: &[Part<Told<Vec<QueueView>>>]) -> Result<Vec<QueueView>, AskError> {
+/// Merges the masters' queues by name, summing their unfinished jobs. The weight and limit come from the first master
+/// that lists the queue.
+fn summed(to: &ToArgs, parts: &[MasterAnswer<Told<Vec<QueueView>>>]) -> Result<Vec<QueueView>, AskError> {
     let mut all = SortedMap::<&ServiceName, QueueView>::new();
     for queue in parts.iter().flat_map(|part| &part.answer.1) {
         let Some(known) = all.get_mut(&queue.name) else {
@@ -96,7 +101,7 @@ fn summed(to: &ToArgs, parts: &[Part<Told<Vec<QueueView>>>]) -> Result<Vec<Queue
         known.counts.queued = known.counts.queued.saturating_add(queue.counts.queued);
         known.counts.running = known.counts.running.saturating_add(queue.counts.running);
     }
-    // The second copy of a job is DELAYED at another master, and must not count.
+    // A job's replica is DELAYED on another master, and must not be counted.
     for queue in all.values_mut().filter(|queue| parts.len() > 1 && queue.counts.delayed > 0) {
         let name = Some(queue.name.clone());
         let delayed =
@@ -107,30 +112,33 @@ fn summed(to: &ToArgs, parts: &[Part<Told<Vec<QueueView>>>]) -> Result<Vec<Queue
     Ok(all.into_values().collect())
 }
 
-/// Asks a master for one queue, or for all that it knows.
-pub(super) fn known(talk: &mut dyn Conversation, name: Option<&ServiceName>) -> Result<Told<Vec<QueueView>>, AskError> {
+/// Fetches one queue, or all queues, from a master.
+pub(super) fn fetch_queues(
+    connection: &mut dyn Conversation,
+    name: Option<&ServiceName>,
+) -> Result<Told<Vec<QueueView>>, AskError> {
     let page = |after| Body::Queues(Box::new(NamesQuery { name: name.cloned(), after }));
-    let (lines, pages) = all_pages::<QueuesAnswer>(talk, Duration::ZERO, page)?;
+    let (lines, pages) = all_pages::<QueuesAnswer>(connection, Duration::ZERO, page)?;
     Ok((lines, pages.into_iter().flat_map(|page| page.queues).collect()))
 }
 
-/// Whether a queue has open jobs, a weight or a limit. The others are not listed, because every past batch has one.
+/// Whether a queue has unfinished jobs, a weight or a limit. Other queues are not listed, because every past batch
+/// leaves one behind.
 pub(super) fn is_used(queue: &QueueView) -> bool {
     queue.share != Share::default() || grouped(&queue.counts)[..2] != [0, 0]
 }
 
-const QUEUES: Columns = Columns {
+const QUEUES: TableColumns = TableColumns {
     titles: &["QUEUE", "WEIGHT", "LIMIT", "WAITING", "RUNNING"],
     numbers: &[1, 2, 3, 4],
-    dispensable: &[],
+    droppable: &[],
     coloured: None,
 };
 
-/// Formats the queues.
-pub(crate) fn table(queues: &[QueueView], form: Form) -> String {
+pub(crate) fn table(queues: &[QueueView], style: OutputStyle) -> String {
     let row = |QueueView { name, share, counts, .. }: &QueueView| {
         let limit = share.limit.map_or_else(|| "-".to_owned(), |limit| limit.to_string());
         [name.to_string(), share.weight.to_string(), limit, grouped(counts)[0].to_string(), counts.running.to_string()]
     };
-    grid(&QUEUES, &queues.iter().map(row).collect::<Vec<_>>(), form.room()).join("\n")
+    grid(&QUEUES, &queues.iter().map(row).collect::<Vec<_>>(), style.viewport()).join("\n")
 }

@@ -1,5 +1,5 @@
-//! Walks all commands of the declaration and all messages of the source, and checks the rules that they share. What
-//! needs a running cluster is checked in `tests/it/cli/everywhere.rs`.
+//! Tests the conventions that all commands and messages share, by walking the command tree and the source. Rules that
+//! need a running cluster are tested in `tests/it/cli/everywhere.rs`.
 
 use std::fs;
 use std::path::Path;
@@ -9,23 +9,28 @@ use mutirao_cli_support::ProgramName;
 
 use super::old_spellings::SPELLINGS;
 
-/// The commands that ask no node of a cluster: they start one, work on files, or test any program. A new command that
-/// is not listed here must follow the rules of those that ask.
-const ASK_NO_NODE: &str = "up, down, invite, join, master, worker, demo, make, help, batch undo, job undo, trash, loan pause, loan resume, \
+/// The commands that do not query a cluster node, because they start one, work on files, or test other programs. Any
+/// command not listed here must follow the conventions for client commands.
+const NON_CLIENT_COMMANDS: &str = "up, down, invite, join, master, worker, demo, make, help, batch undo, job undo, trash, loan pause, loan resume, \
     admin setup, admin secret, admin token, admin cert, admin restore, \
     class, tool conda, tool load, tool simulate, tool cluster, tool webserver, tool completions, tool man, tool python";
 
-/// These ask a proxy, for which the master in `NODE_TO` would be the wrong address.
-const ASK_A_PROXY: [&str; 4] = ["proxy ls", "proxy add", "proxy drain", "proxy rm"];
+/// The commands that query a proxy, for which the master in `NODE_TO` would be the wrong address.
+const PROXY_COMMANDS: [&str; 4] = ["proxy ls", "proxy add", "proxy drain", "proxy rm"];
 
-/// Each command that has no subcommands, with its words.
+/// All leaf commands, each with its path.
 fn leaves() -> Vec<(String, Command)> {
     let mut leaves = Vec::new();
-    super::each_command("", &mut super::command(ProgramName::Node), super::Scope::All, &mut |path, command| {
-        if !command.has_subcommands() {
-            leaves.push((path.to_owned(), command.clone()));
-        }
-    });
+    super::visit_commands(
+        "",
+        &mut super::command(ProgramName::Node),
+        super::CommandScope::All,
+        &mut |path, command| {
+            if !command.has_subcommands() {
+                leaves.push((path.to_owned(), command.clone()));
+            }
+        },
+    );
     leaves
 }
 
@@ -34,15 +39,15 @@ fn option<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
 }
 
 #[test]
-fn every_command_that_asks_a_node_takes_to_its_variable_and_json() {
+fn every_client_command_accepts_a_target_and_json() {
     let mut count = 0;
     for (path, command) in leaves() {
-        if ASK_NO_NODE.split(", ").any(|words| format!("{path} ").starts_with(&format!("{words} "))) {
+        if NON_CLIENT_COMMANDS.split(", ").any(|words| format!("{path} ").starts_with(&format!("{words} "))) {
             continue;
         }
         let to = option(&command, "to").unwrap_or_else(|| panic!("`{path}` lacks --to"));
         let variable = to.get_env().and_then(|name| name.to_str());
-        assert_eq!(variable, Some("NODE_TO").filter(|_| !ASK_A_PROXY.contains(&path.as_str())), "{path}");
+        assert_eq!(variable, Some("NODE_TO").filter(|_| !PROXY_COMMANDS.contains(&path.as_str())), "{path}");
         assert_eq!(to.get_default_values().len(), 1, "`{path}` has no default for --to");
         for name in ["json", "token-file"] {
             assert!(option(&command, name).is_some(), "`{path}` lacks --{name}");
@@ -90,7 +95,7 @@ fn no_message_names_an_old_spelling() {
     for dir in ["src", "crates"] {
         lines_of(&Path::new(env!("CARGO_MANIFEST_DIR")).join(dir), &mut lines);
     }
-    // A changed first line would make every exported file differ, and reload its server.
+    // Exempt the header of exported files. Changing it would rewrite every such file and reload its server.
     lines.retain(|(_, line)| !line.contains("# Written by"));
     let names_one = |line: &str| {
         let mut named =

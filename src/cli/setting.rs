@@ -58,8 +58,8 @@ pub(crate) fn run(command: SettingsCommand) -> u8 {
     request.ask_group(Body::Settings(Box::new(query)), |answer| listing(&answer))
 }
 
-/// Converts a typed value: a number with its unit, JSON, or else a string. The unit is removed because older nodes do
-/// not know it.
+/// Parses a setting's value as a number with a unit, as JSON, or else as a string. Units are converted here because
+/// older nodes do not understand them.
 fn value(name: &str, text: &str) -> Json {
     match (text, SettingName::parse(name).and_then(|name| name.with_unit(text))) {
         ("default", _) => Json::null(),
@@ -68,7 +68,7 @@ fn value(name: &str, text: &str) -> Json {
     }
 }
 
-/// Gives a time without a unit the unit of seconds.
+/// Interprets a duration without a unit as seconds.
 fn in_seconds(name: &str, text: String) -> String {
     let is_time = SettingName::parse(name).is_some_and(|name| name.unit() == "ms");
     if is_time && text.trim().parse::<f64>().is_ok() { format!("{}s", text.trim()) } else { text }
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_has_a_unit_or_counts_milliseconds_which_is_said() {
+    fn a_time_without_a_unit_is_in_milliseconds_and_gets_a_note() {
         assert_eq!((value("hold", "1.5s").as_str(), value("hold", "2").as_str()), ("1500", "2"));
         assert_eq!(hint("hold", "2").unwrap(), "note: 2 without a unit is 2 ms; for 2 seconds: set hold 2s");
         for (name, text) in [("hold", "2s"), ("hold", "0"), ("hold", "default"), ("capacity", "2"), ("other", "2")] {
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn the_listing_tells_what_is_agreed_on_and_what_is_not() {
+    fn the_listing_distinguishes_shared_and_unset_settings() {
         let setting = |name: &str, value: Option<&str>| Setting {
             name: name.to_owned(),
             value: value.and_then(Json::new),

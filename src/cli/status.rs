@@ -1,4 +1,4 @@
-//! `node status`: shows one node and its registry.
+//! `node status`: shows a node's identity, load and peers.
 
 use std::time::{Duration, Instant};
 
@@ -19,14 +19,14 @@ use serde_json::{Value, json};
 
 use crate::cli::node::view::millis;
 use crate::cli::node_args::NodeArgs;
-use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::output::table::{self, PeerRow, Room, rtt_text};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
+use crate::cli::output::table::{self, PeerRow, Viewport, rtt_text};
 
 /// Maximum number of registry entries that are requested, in case a peer repeats its pages forever.
 const MAX_ENTRIES: usize = if cfg!(test) { 1000 } else { 100_000 };
 
 /// Time limit for the answer to `HELLO`. Other implementations often ignore unknown tasks.
-const HELLO_WITHIN: Duration = Duration::from_secs(2);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Options of `node status`.
 #[derive(Args, Debug)]
@@ -42,37 +42,37 @@ pub(crate) struct StatusArgs {
 
 /// Queries the node and prints the report. Fails if the node does not answer.
 pub(crate) fn run(args: &StatusArgs) -> u8 {
-    let form = Form::here(args.json);
+    let style = OutputStyle::for_stdout(args.json);
     let to = args.node.to();
-    let address = to.first_there();
-    match Report::ask(&address, to.patience.0) {
-        Ok(report) if args.json => CommandOutput::from(form.value(&report.json().to_string())),
-        Ok(report) => CommandOutput::from(report.text(&address, form.room())),
+    let address = to.first_reachable();
+    match NodeReport::fetch(&address, to.timeout.0) {
+        Ok(report) if args.json => CommandOutput::from(style.value(&report.json().to_string())),
+        Ok(report) => CommandOutput::from(report.text(&address, style.viewport())),
         Err(error) => CommandOutput::error(error),
     }
     .print()
 }
 
-/// The answers of the peer.
-// There is only one, so its size does not matter.
+/// The information collected from the queried node.
+// Only one report exists at a time, so the size of its variants does not matter.
 #[allow(clippy::large_enum_variant)]
 #[derive(Debug)]
-enum Report {
+enum NodeReport {
     /// A native node.
     Native {
         hello: Told<HelloAnswer>,
         load: Told<LoadAnswer>,
-        /// `None` if the node takes no part in elections.
+        /// The node's consensus state, or `None` if it takes no part in elections.
         group: Option<Told<ElectAnswer>>,
         nodes: Told<Vec<NodeEntry>>,
         neighbours: Vec<wire::guests::NeighbourView>,
         rtt: Duration,
     },
     /// A peer that only knows `HEARTBEAT`.
-    Foreign { heartbeat: Value, rtt: Duration },
+    ThirdParty { heartbeat: Value, rtt: Duration },
 }
 
-/// Why there is no report.
+/// An error while querying a node's status.
 #[derive(Debug, thiserror::Error)]
 enum StatusError {
     #[error(transparent)]
@@ -83,17 +83,21 @@ enum StatusError {
     UnknownProtocol(Address, String),
 }
 
-impl Report {
-    fn ask(address: &Address, wait: Duration) -> Result<Report, StatusError> {
-        let mut client = credentials::connection(address, wait.min(HELLO_WITHIN));
+impl NodeReport {
+    fn fetch(address: &Address, wait: Duration) -> Result<NodeReport, StatusError> {
+        let mut client = credentials::connection(address, wait.min(HELLO_TIMEOUT));
         let started = Instant::now();
         match client.ask(r#"{"TASK":"HELLO"}"#) {
             Ok(answer) => {
                 let rtt = started.elapsed();
                 if let Ok(Message { body: Body::HelloAnswer(hello), .. }) = wire::decode(answer.as_bytes()) {
-                    // The next connection must not wait for the end of this one.
+                    // Close this connection, so that the next one does not have to wait for it.
                     drop(client);
-                    return Report::native(&mut credentials::connection(address, wait), (vec![answer], *hello), rtt);
+                    return NodeReport::native(
+                        &mut credentials::connection(address, wait),
+                        (vec![answer], *hello),
+                        rtt,
+                    );
                 }
             }
             // Many programs ignore unknown tasks or close the connection.
@@ -102,10 +106,10 @@ impl Report {
         }
         // Reuse an open connection, since some programs serve only one at a time.
         client.patience = wait;
-        Report::foreign(address, client)
+        NodeReport::third_party(address, client)
     }
 
-    fn native(node: &mut Connection, hello: Told<HelloAnswer>, rtt: Duration) -> Result<Report, StatusError> {
+    fn native(node: &mut Connection, hello: Told<HelloAnswer>, rtt: Duration) -> Result<NodeReport, StatusError> {
         let load = question(node, Body::Load, Duration::ZERO)?;
         // Workers and very old nodes refuse this request.
         let group = mutirao_client::question::elect(node).ok();
@@ -121,12 +125,12 @@ impl Report {
             Err(Some(error)) => Err(StatusError::Ask(error)),
             Ok(()) | Err(None) => {
                 let neighbours = crate::cli::loan::guests::neighbours(node);
-                Ok(Report::Native { hello, load, group, nodes: (lines, nodes), neighbours, rtt })
+                Ok(NodeReport::Native { hello, load, group, nodes: (lines, nodes), neighbours, rtt })
             }
         }
     }
 
-    fn foreign(address: &Address, mut client: Connection) -> Result<Report, StatusError> {
+    fn third_party(address: &Address, mut client: Connection) -> Result<NodeReport, StatusError> {
         let started = Instant::now();
         // All versions of the classroom protocol accept this: some need `SERVER_UUID`, the others ignore it.
         let answer = client.ask(r#"{"TASK":"HEARTBEAT","SERVER_UUID":"mutirao-status"}"#)?;
@@ -135,13 +139,13 @@ impl Report {
         if heartbeat["RESPONSE"] != "ALIVE" {
             return Err(StatusError::UnknownProtocol(address.clone(), excerpt(&answer)));
         }
-        Ok(Report::Foreign { heartbeat, rtt })
+        Ok(NodeReport::ThirdParty { heartbeat, rtt })
     }
 
     fn json(&self) -> Value {
         let value = |line: &String| serde_json::from_str::<Value>(line).unwrap_or(Value::Null);
         match self {
-            Report::Native { hello, load, group, nodes, neighbours, rtt } => {
+            NodeReport::Native { hello, load, group, nodes, neighbours, rtt } => {
                 let [hello, load] = [&hello.0, &load.0].map(|lines| lines.first().map(value));
                 let group = group.as_ref().and_then(|(lines, _)| lines.first().map(value));
                 let entries = |line| value(line)["NODES"].as_array().cloned().unwrap_or_default();
@@ -150,15 +154,15 @@ impl Report {
                 json!({"native": true, "hello": hello, "load": load, "group": group, "nodes": nodes,
                     "neighbours": neighbours, "rtt_ms": millis(*rtt)})
             }
-            Report::Foreign { heartbeat, rtt } => {
+            NodeReport::ThirdParty { heartbeat, rtt } => {
                 json!({"native": false, "heartbeat": heartbeat, "rtt_ms": millis(*rtt)})
             }
         }
     }
 
-    fn text(&self, address: &Address, room: Room) -> String {
+    fn text(&self, address: &Address, viewport: Viewport) -> String {
         match self {
-            Report::Native { hello, load, group, nodes, neighbours, rtt } => {
+            NodeReport::Native { hello, load, group, nodes, neighbours, rtt } => {
                 let mut text = native_text(address, &hello.1, &load.1, *rtt);
                 text += &format!("\n  peers      {}, asked every {}", nodes.1.len(), age_text(hello.1.interval));
                 text += &format!(", TIMEOUT after {}", age_text(hello.1.timeout));
@@ -169,10 +173,10 @@ impl Report {
                 text.extend(invited.map(|view| format!("\n  neighbour  {}", view.sentence())));
                 let circles = crate::cli::loan::guests::circles(neighbours);
                 text.extend(circles.iter().map(|sentence| format!("\n  circle     {sentence}")));
-                text += &further_text(&hello.1);
-                [printable(&text)].into_iter().chain(peers(&nodes.1, room)).collect::<Vec<_>>().join("\n")
+                text += &extra_text(&hello.1);
+                [printable(&text)].into_iter().chain(peers(&nodes.1, viewport)).collect::<Vec<_>>().join("\n")
             }
-            Report::Foreign { heartbeat, rtt } => {
+            NodeReport::ThirdParty { heartbeat, rtt } => {
                 let id = ["SERVER_ID", "SERVER_UUID"].into_iter().find_map(|key| heartbeat[key].as_str());
                 format!(
                     "{address}  ALIVE\n  id         {}\n  round trip {}\n  It answers HEARTBEAT but not HELLO, so it runs \
@@ -185,7 +189,7 @@ impl Report {
     }
 }
 
-/// Who a node is, and its load.
+/// Formats a native node's identity and load.
 fn native_text(address: &Address, hello: &HelloAnswer, own: &LoadAnswer, rtt: Duration) -> String {
     let HelloAnswer { presence: who, version, dialects, uptime, heartbeats, .. } = hello;
     let LoadReport { cpu, memory, pending, running, workers, saturated } = own.load;
@@ -230,8 +234,8 @@ fn native_text(address: &Address, hello: &HelloAnswer, own: &LoadAnswer, rtt: Du
     .join("\n")
 }
 
-/// The supervisor and the services of a node, if it has any.
-fn further_text(hello: &HelloAnswer) -> String {
+/// Formats the lines about a node's course supervisor and services, if it has any.
+fn extra_text(hello: &HelloAnswer) -> String {
     let mut text = String::new();
     if let Some(supervisor) = &hello.supervisor {
         let reached = match hello.supervisor_reached {
@@ -248,17 +252,18 @@ fn further_text(hello: &HelloAnswer) -> String {
     text
 }
 
-/// The table of peers, and the reasons of those that do not answer.
-pub(crate) fn peers(nodes: &[NodeEntry], room: Room) -> Vec<String> {
+/// Formats the peer table, followed by the reason for each unavailable peer.
+pub(crate) fn peers(nodes: &[NodeEntry], viewport: Viewport) -> Vec<String> {
     if nodes.is_empty() {
         return Vec::new();
     }
     let rows: Vec<PeerRow> = nodes.iter().map(|node| table::peer_row(node, Duration::ZERO)).collect();
     let is_out = |node: &NodeEntry| node.status != Status::Alive || shown::is_drained(node);
-    let troubles = nodes.iter().filter(|node| is_out(node) && !node.reason.is_empty());
-    let reasons: Vec<String> = troubles.map(|node| printable(&format!("{}: {}", node.address, node.reason))).collect();
+    let unavailable = nodes.iter().filter(|node| is_out(node) && !node.reason.is_empty());
+    let reasons: Vec<String> =
+        unavailable.map(|node| printable(&format!("{}: {}", node.address, node.reason))).collect();
     let gap = (!reasons.is_empty()).then(String::new);
-    [String::new()].into_iter().chain(table::peers(&rows, room)).chain(gap).chain(reasons).collect()
+    [String::new()].into_iter().chain(table::peers(&rows, viewport)).chain(gap).chain(reasons).collect()
 }
 
 /// Summarises the answer to `ELECT`: the leader, and how many voters may fail.
@@ -296,7 +301,7 @@ mod tests {
     use crate::cli::node::view::tests::entry;
 
     const WAIT: Duration = Duration::from_secs(20);
-    const ROOM: Room = Room { width: 120, height: u16::MAX, colour: false };
+    const VIEWPORT: Viewport = Viewport { width: 120, height: u16::MAX, colour: false };
 
     fn hello() -> Value {
         json!({"TASK":"HELLO","RESPONSE":"OK","SERVER_ID":"ab12cd34-0000-4000-8000-000000000000","NAME":"alpha",
@@ -352,7 +357,7 @@ mod tests {
         assert_eq!(group_text(&none), "none; no group yet: it has just started");
     }
 
-    /// A line with a page of the registry.
+    /// Encodes one page of a `NODES` response.
     fn page(keys: impl IntoIterator<Item = String>, timeout: &str, more: bool) -> String {
         let node = |key: String| {
             let status = if key == timeout { Status::Timeout } else { Status::Alive };
@@ -391,8 +396,8 @@ mod tests {
     #[test]
     fn a_native_node_is_shown_with_all_pages_of_its_registry() {
         let address = native();
-        let report = Report::ask(&address, WAIT).unwrap();
-        let text = report.text(&address, ROOM);
+        let report = NodeReport::fetch(&address, WAIT).unwrap();
+        let text = report.text(&address, VIEWPORT);
         for part in [
             "alpha ab12cd34",
             "master of group default",
@@ -415,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_knows_only_heartbeats_is_shown_as_what_it_is() {
+    fn a_peer_that_knows_only_heartbeats_is_shown_as_third_party() {
         let address = peer(|mut stream| {
             let mut line = String::new();
             stream.read_line(&mut line).unwrap();
@@ -426,24 +431,24 @@ mod tests {
                     .unwrap();
             }
         });
-        let report = Report::ask(&address, WAIT).unwrap();
-        let text = report.text(&address, ROOM);
+        let report = NodeReport::fetch(&address, WAIT).unwrap();
+        let text = report.text(&address, VIEWPORT);
         assert!(text.contains("id         S1") && text.contains("not HELLO"), "{text}");
         assert_eq!(report.json()["native"], false);
     }
 
     #[test]
-    fn what_is_no_node_is_an_error_with_its_words() {
+    fn an_unknown_protocol_is_an_error_that_quotes_the_answer() {
         let address = peer(|mut stream| {
             stream.read_line(&mut String::new()).unwrap();
             stream.get_mut().write_all(b"220 mail ready\x1b[2J\n").unwrap();
         });
-        let error = Report::ask(&address, WAIT).unwrap_err().to_string();
+        let error = NodeReport::fetch(&address, WAIT).unwrap_err().to_string();
         assert!(error.contains("speaks another protocol") && error.contains("220 mail ready\\u001b"), "{error}");
     }
 
     #[test]
-    fn a_registry_that_goes_in_circles_ends() {
+    fn paging_through_an_endless_registry_stops() {
         let mut count = 0;
         let address = peer(move |mut stream| {
             let mut line = String::new();
@@ -463,7 +468,7 @@ mod tests {
                 }
             }
         });
-        let report = Report::ask(&address, WAIT).unwrap();
+        let report = NodeReport::fetch(&address, WAIT).unwrap();
         assert_eq!(report.json()["nodes"].as_array().unwrap().len(), MAX_ENTRIES);
     }
 }

@@ -1,5 +1,5 @@
-//! Replaces the standard library's macros for standard error, which panic if it is a closed pipe. A command must still
-//! save its files and give its exit code then, as behind `2>&1 | head`.
+//! Non-panicking replacements for `eprint!` and `eprintln!`. The standard macros panic on a closed pipe, as with
+//! `2>&1 | head`, but a command must still save its files and return its exit code.
 
 macro_rules! eprint {
     ($($text:tt)*) => {{

@@ -1,8 +1,8 @@
-//! Words the mistakes in a TOML file for people who do not know the types of Rust.
+//! Rewords TOML errors for users who do not know Rust's types.
 
 use mutirao_wire::text::{printable, typographic_quote};
 
-/// Replaces the type at the end of a message by a description with an example.
+/// Replaces the Rust type at the end of an error message with a plain description and an example.
 pub(super) fn in_plain_words(message: &str) -> String {
     let Some((found, expected)) = message.rsplit_once(", expected ") else { return message.to_owned() };
     let plain = match expected {
@@ -22,18 +22,18 @@ pub(super) fn in_plain_words(message: &str) -> String {
     format!("{}, expected {plain}", found.replace("type: sequence", "type: list").replace("type: map", "type: table"))
 }
 
-/// Names the line and the key of a mistake in a file of services, but no value, which may be a secret.
+/// Describes an error in an apps file by line and key, without quoting the value, which may be a secret.
 pub(super) fn without_values(mut error: toml::de::Error, text: &str) -> String {
     let at = error.span().map_or(0, |span| span.start);
     let before = text.get(..at).unwrap_or_default();
     let line = before.split('\n').count();
-    // Without its input, an error of a type names the keys that lead to it.
+    // Without its input text, a type error prints the path of keys instead.
     error.set_input(None);
     let whole = error.to_string();
     let keys = whole.trim_end().rsplit_once("\nin `").map(|(_, keys)| keys.trim_end_matches('`'));
     let key = keys.or_else(|| Some(before.rsplit('\n').next()?.split_once('=')?.0.trim())).map(printable);
     let message = typographic_quote(text, at).unwrap_or_else(|| in_plain_words(error.message()));
-    // What comes before that quotes the value.
+    // Keep only the part after "expected", because the part before it quotes the value.
     let expected = message.rsplit_once("expected ").filter(|_| keys.is_some() && !message.starts_with("unknown field"));
     match (key, expected) {
         (Some(key), Some((_, expected))) => {

@@ -9,7 +9,7 @@ use mutirao_client::user_files::trash::{self, Item};
 use mutirao_wire::text::{bytes_text, one_line};
 use serde_json::json;
 
-use crate::cli::output::command_output::Form;
+use crate::cli::output::command_output::OutputStyle;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TrashCommand {
@@ -23,10 +23,12 @@ pub(crate) enum TrashCommand {
     Empty,
 }
 
-/// Returns the exit code.
+/// Lists or empties the trash, and returns the exit code.
 pub(crate) fn run(command: &TrashCommand) -> io::Result<u8> {
     let TrashCommand::Ls { json } = *command else {
-        return Ok(Form::here(false).either(format!("freed {}", bytes_text(trash::empty()?)), &json!({})).print());
+        return Ok(OutputStyle::for_stdout(false)
+            .text_or_json(format!("freed {}", bytes_text(trash::empty()?)), &json!({}))
+            .print());
     };
     let mut lines = Vec::new();
     let mut files = Vec::new();
@@ -39,5 +41,5 @@ pub(crate) fn run(command: &TrashCommand) -> io::Result<u8> {
     }
     let size = trash::size();
     lines.push(format!("the trash holds {}", bytes_text(size)));
-    Ok(Form::here(json).either(lines.join("\n"), &json!({"FILES": files, "BYTES": size})).print())
+    Ok(OutputStyle::for_stdout(json).text_or_json(lines.join("\n"), &json!({"FILES": files, "BYTES": size})).print())
 }

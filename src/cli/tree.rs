@@ -1,9 +1,8 @@
-//! The tree of commands, and the function behind each of them.
+//! Declares the command tree, and dispatches each command to its implementation.
 //!
-//! This is the only declaration of the commands: the help, the completions, the man page, `docs/commands.md` and the
-//! words of the launcher derive from it. The first word is a verb for every day or a noun, and nouns use the same
-//! subcommands for the same things: `ls`, `show`, `set`, `run`, `rm`. Earlier spellings are in
-//! [`super::old_spellings`].
+//! The help, completions, man page, `docs/commands.md` and the launcher's word list are all generated from this
+//! declaration. A top-level command is either a frequently used verb or a noun, and nouns share the same subcommands:
+//! `ls`, `show`, `set`, `run`, `rm`. Former names are in [`super::old_spellings`].
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -17,7 +16,7 @@ use super::{
 };
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Command {
+pub(super) enum RootCommand {
     /// Start a lab in the background, or change this machine's options
     Up(lab::up::UpArgs),
     /// Stop this machine's master and worker, keeping their data
@@ -52,7 +51,7 @@ pub(super) enum Command {
     Call(call::CallArgs),
     /// Manage jobs
     #[command(subcommand)]
-    Job(Job),
+    Job(JobCommand),
     /// Manage batches of jobs
     #[command(subcommand)]
     Batch(batch::BatchCommand),
@@ -61,16 +60,16 @@ pub(super) enum Command {
     Trash(trash::TrashCommand),
     /// Manage queue weights and concurrency limits
     #[command(subcommand)]
-    Queue(Queue),
+    Queue(QueueCommand),
     /// Deploy long-running programs
     #[command(subcommand)]
     App(app::AppCommand),
     /// Run commands under a distributed lock
     #[command(subcommand)]
-    Lock(Lock),
+    Lock(LockCommand),
     /// Run commands on a schedule, like cron
     #[command(subcommand)]
-    Schedule(Schedule),
+    Schedule(ScheduleCommand),
     /// Use the shared key-value store
     #[command(subcommand)]
     Value(value::ValuesCommand),
@@ -79,21 +78,21 @@ pub(super) enum Command {
     Setting(setting::SettingsCommand),
     /// Manage masters and workers
     #[command(subcommand)]
-    Member(Member),
+    Member(MemberCommand),
     /// Manage lent and borrowed workers
     #[command(subcommand)]
-    Loan(Loan),
+    Loan(LoanCommand),
     /// Start a load balancer, or manage one
     Proxy(Box<Proxy>),
     /// Install, secure and back up a cluster
     #[command(subcommand)]
-    Admin(Admin),
+    Admin(AdminCommand),
     /// Test and monitor students' programs
     #[command(subcommand)]
-    Class(Class),
+    Class(ClassCommand),
     /// Debugging, benchmarking and shell tools
     #[command(subcommand)]
-    Tool(Tool),
+    Tool(ToolCommand),
     /// Show help for a command, or the options of a master
     #[command(hide = true)]
     Help {
@@ -104,7 +103,7 @@ pub(super) enum Command {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Job {
+pub(super) enum JobCommand {
     /// List jobs with their commands, times and exit codes
     Ls(job::ls::JobsArgs),
     /// Show the status or result of a job
@@ -116,7 +115,7 @@ pub(super) enum Job {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Queue {
+pub(super) enum QueueCommand {
     /// List the queues with their weights, limits and jobs
     Ls(queue::QueueArgs),
     /// Set the weight or the limit of a queue
@@ -126,17 +125,17 @@ pub(super) enum Queue {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Lock {
+pub(super) enum LockCommand {
     /// List the locks with their holders
-    Ls(lock::lease::ListArgs),
+    Ls(lock::lease::LeaseListArgs),
     /// Run a command under a lock, on one machine of the cluster at a time
     Run(lock::run::HolderArgs),
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Schedule {
+pub(super) enum ScheduleCommand {
     /// List the schedules with their next run, their last run and its result
-    Ls(lock::lease::ListArgs),
+    Ls(lock::lease::LeaseListArgs),
     /// Run a command on a schedule, on one of the machines where this is started
     #[command(mut_group("schedule", |times| times.required(true)), mut_arg("wait", |wait| wait.hide(true)))]
     #[command(after_long_help = lock::run::SCHEDULE_HELP)]
@@ -146,9 +145,9 @@ pub(super) enum Schedule {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Member {
+pub(super) enum MemberCommand {
     /// List the masters and workers of the cluster
-    Ls(member::ls::ListArgs),
+    Ls(member::ls::MemberListArgs),
     #[command(flatten)]
     Control(member::drain::ControlCommand),
     #[command(flatten)]
@@ -164,7 +163,7 @@ pub(super) enum Member {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Loan {
+pub(super) enum LoanCommand {
     /// List the workers and slots that are lent and borrowed
     Ls(loan::LoansArgs),
     /// End a loan, returning the worker to its own master
@@ -195,7 +194,7 @@ enum ProxyCommand {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Admin {
+pub(super) enum AdminCommand {
     /// Generate a secured cluster's configuration and installation steps
     Setup(admin::setup::SetupArgs),
     /// Generate a cluster secret
@@ -217,9 +216,9 @@ pub(super) enum Admin {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Class {
+pub(super) enum ClassCommand {
     /// Run the course's tests against a master or worker
-    Check(class::check::CheckArgs),
+    Check(class::check::ClassCheckArgs),
     /// Act as a master or worker to develop your own program against
     Partner(class::partner::PartnerArgs),
     /// Manage the team manifests of 2026/2
@@ -242,7 +241,7 @@ pub(super) enum Class {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Tool {
+pub(super) enum ToolCommand {
     /// Send lines to a node and print its responses
     Send(tool::send::SendArgs),
     /// Connect a program to a master through standard input and output
@@ -265,87 +264,105 @@ fn failed(error: Box<dyn Error>) -> u8 {
     exit::error(exit::FAILURE, error)
 }
 
-impl Command {
-    /// Whether the command takes the exit status of a child process by itself, so that no other code may reap it.
+impl RootCommand {
+    /// Whether the command waits for its own child processes, which other code must then not reap.
     #[cfg(target_os = "linux")]
     pub(super) fn waits_for_children(&self) -> bool {
-        matches!(self, Command::Up(_) | Command::Join(_) | Command::Make(_))
-            || matches!(self, Command::Proxy(proxy) if matches!(proxy.command, Some(ProxyCommand::Export(_))))
+        matches!(self, RootCommand::Up(_) | RootCommand::Join(_) | RootCommand::Make(_))
+            || matches!(self, RootCommand::Proxy(proxy) if matches!(proxy.command, Some(ProxyCommand::Export(_))))
     }
 
     /// Runs the command, and returns the exit code.
-    pub(super) fn run(self, called: ProgramName) -> u8 {
+    pub(super) fn run(self, invoked_as: ProgramName) -> u8 {
         match self {
-            Command::Up(args) => lab::finish(lab::up::up(&args)),
-            Command::Down(args) if args.leave => lab::finish(lab::leave::run(&args)),
-            Command::Down(_) => lab::finish(lab::up::down()),
-            Command::Invite(args) => lab::finish(lab::invite::run(&args)),
-            Command::Join(args) => lab::finish(lab::join::run(&args)),
-            Command::Master(args) => node::run::run(*args),
-            Command::Worker(args) => node::worker::run(*args),
-            Command::Demo(args) => args.run(),
-            Command::Status(args) => status::run(&args),
-            Command::Top(args) => top::run(&args),
-            Command::Why(args) => why::run(&args),
-            Command::History(args) => history::run(args),
-            Command::Doctor(args) => doctor::run(&args),
-            Command::Submit(args) => submit::run(args).unwrap_or_else(submit::progress::Failure::report),
-            Command::Each(args) => each::run(args).unwrap_or_else(submit::progress::Failure::report),
-            Command::Make(args) => make::run(&args).unwrap_or_else(|error| exit::error(exit::FAILURE, error)),
-            Command::Call(args) => call::run(&args),
-            Command::Job(Job::Ls(args)) => job::ls::run(&args),
-            Command::Job(Job::Show(args)) => job::show::run(&args),
-            Command::Job(Job::Change(command)) => job::change::run(command),
-            Command::Job(Job::Undo(args)) => args.run(),
-            Command::Trash(command) => trash::run(&command).unwrap_or_else(|error| exit::error(exit::FAILURE, error)),
-            Command::Batch(command) => batch::run(command).unwrap_or_else(failed),
-            Command::Queue(Queue::Ls(args) | Queue::Set(args)) => queue::run(&args).unwrap_or_else(failed),
-            Command::App(command) => app::run(command).unwrap_or_else(failed),
-            Command::Lock(Lock::Ls(args)) => lock::lease::list(&args, lock::lease::Kind::Lock),
-            Command::Lock(Lock::Run(args)) | Command::Schedule(Schedule::Run(args)) => lock::run::run(args),
-            Command::Schedule(Schedule::Ls(args)) => lock::lease::list(&args, lock::lease::Kind::Schedule),
-            Command::Schedule(Schedule::Reset(args)) => lock::lease::run_reset(&args),
-            Command::Value(command) => value::run(&command),
-            Command::Setting(command) => setting::run(command),
-            Command::Member(Member::Ls(args)) => member::ls::run(&args),
-            Command::Member(Member::Control(command)) => member::drain::run(command),
-            Command::Member(Member::Group(command)) => member::group::run(command),
-            Command::Member(Member::Resolve(args)) => member::masters::resolve(&args),
-            Command::Member(Member::Masters(args)) => member::masters::list(&args),
-            Command::Member(Member::Workers(args)) => member::workers::run(&args),
-            Command::Loan(Loan::Ls(args)) => loan::run(&args),
-            Command::Loan(Loan::Pause(args)) => loan::pause::pause(&args),
-            Command::Loan(Loan::Resume) => loan::pause::resume(),
-            Command::Loan(Loan::End(args)) => member::drain::run(member::drain::ControlCommand::Release(args)),
-            Command::Proxy(args) => match args.command {
+            RootCommand::Up(args) => lab::finish(lab::up::up(&args)),
+            RootCommand::Down(args) if args.leave => lab::finish(lab::leave::run(&args)),
+            RootCommand::Down(_) => lab::finish(lab::up::down()),
+            RootCommand::Invite(args) => lab::finish(lab::invite::run(&args)),
+            RootCommand::Join(args) => lab::finish(lab::join::run(&args)),
+            RootCommand::Master(args) => node::run::run(*args),
+            RootCommand::Worker(args) => node::worker::run(*args),
+            RootCommand::Demo(args) => args.run(),
+            RootCommand::Status(args) => status::run(&args),
+            RootCommand::Top(args) => top::run(&args),
+            RootCommand::Why(args) => why::run(&args),
+            RootCommand::History(args) => history::run(args),
+            RootCommand::Doctor(args) => doctor::run(&args),
+            RootCommand::Submit(args) => submit::run(args).unwrap_or_else(submit::progress::SubmitCommandError::report),
+            RootCommand::Each(args) => each::run(args).unwrap_or_else(submit::progress::SubmitCommandError::report),
+            RootCommand::Make(args) => make::run(&args).unwrap_or_else(|error| exit::error(exit::FAILURE, error)),
+            RootCommand::Call(args) => call::run(&args),
+            RootCommand::Job(JobCommand::Ls(args)) => job::ls::run(&args),
+            RootCommand::Job(JobCommand::Show(args)) => job::show::run(&args),
+            RootCommand::Job(JobCommand::Change(command)) => job::change::run(command),
+            RootCommand::Job(JobCommand::Undo(args)) => args.run(),
+            RootCommand::Trash(command) => {
+                trash::run(&command).unwrap_or_else(|error| exit::error(exit::FAILURE, error))
+            }
+            RootCommand::Batch(command) => batch::run(command).unwrap_or_else(failed),
+            RootCommand::Queue(QueueCommand::Ls(args) | QueueCommand::Set(args)) => {
+                queue::run(&args).unwrap_or_else(failed)
+            }
+            RootCommand::App(command) => app::run(command).unwrap_or_else(failed),
+            RootCommand::Lock(LockCommand::Ls(args)) => lock::lease::list(&args, lock::lease::LeaseKind::Lock),
+            RootCommand::Lock(LockCommand::Run(args)) | RootCommand::Schedule(ScheduleCommand::Run(args)) => {
+                lock::run::run(args)
+            }
+            RootCommand::Schedule(ScheduleCommand::Ls(args)) => {
+                lock::lease::list(&args, lock::lease::LeaseKind::Schedule)
+            }
+            RootCommand::Schedule(ScheduleCommand::Reset(args)) => lock::lease::run_reset(&args),
+            RootCommand::Value(command) => value::run(&command),
+            RootCommand::Setting(command) => setting::run(command),
+            RootCommand::Member(MemberCommand::Ls(args)) => member::ls::run(&args),
+            RootCommand::Member(MemberCommand::Control(command)) => member::drain::run(command),
+            RootCommand::Member(MemberCommand::Group(command)) => member::group::run(command),
+            RootCommand::Member(MemberCommand::Resolve(args)) => member::masters::resolve(&args),
+            RootCommand::Member(MemberCommand::Masters(args)) => member::masters::list(&args),
+            RootCommand::Member(MemberCommand::Workers(args)) => member::workers::run(&args),
+            RootCommand::Loan(LoanCommand::Ls(args)) => loan::run(&args),
+            RootCommand::Loan(LoanCommand::Pause(args)) => loan::pause::pause(&args),
+            RootCommand::Loan(LoanCommand::Resume) => loan::pause::resume(),
+            RootCommand::Loan(LoanCommand::End(args)) => {
+                member::drain::run(member::drain::ControlCommand::Release(args))
+            }
+            RootCommand::Proxy(args) => match args.command {
                 None => proxy::run(&args.start),
                 Some(ProxyCommand::Backend(command)) => proxy::backend::run(command),
                 Some(ProxyCommand::Export(args)) => proxy::export::run(&args),
             },
-            Command::Admin(Admin::Setup(args)) => admin::setup::run(&args),
-            Command::Admin(Admin::Secret { file }) => admin::token::secret(&file),
-            Command::Admin(Admin::Token(args)) => admin::token::run(args),
-            Command::Admin(Admin::Revoke(args)) => admin::token::run_revoke(args),
-            Command::Admin(Admin::Cert(args)) => admin::cert::run(&args),
-            Command::Admin(Admin::Backup(args)) => admin::backup::backup(&args),
-            Command::Admin(Admin::Restore(args)) => admin::backup::restore(&args),
-            Command::Class(Class::Check(args)) => class::check::run(args),
-            Command::Class(Class::Partner(args)) => class::partner::run(args),
-            Command::Class(Class::Manifest(command)) => class::course::finish(class::course::manifest::run(command)),
-            Command::Class(Class::Generate(args)) => class::course::finish(class::course::generate::generate(args)),
-            Command::Class(Class::Compare(args)) => class::course::finish(class::course::generate::compare(args)),
-            Command::Class(Class::Supervisor(args) | Class::Collector(args)) => class::supervisor::run(args),
-            Command::Class(Class::Record(args)) => class::record::run(&args).err().unwrap_or(exit::OK),
-            Command::Class(Class::Replay(args)) => class::replay::run(args).err().unwrap_or(exit::OK),
-            Command::Tool(Tool::Send(args)) => tool::send::run(&args),
-            Command::Tool(Tool::Bridge(args)) => tool::bridge::run(&args).unwrap_or_else(failed),
-            Command::Tool(Tool::Conda(args)) => super::conda::run(&args),
-            Command::Tool(Tool::Load(args)) => tool::load::run(&args),
-            Command::Tool(Tool::Simulate(args)) => tool::simulate::run(&args),
-            Command::Tool(Tool::Cluster(args)) => demo::run(&args),
-            Command::Tool(Tool::Webserver(server)) => server.run(),
-            Command::Tool(Tool::Describe(command)) => help::run(command, called),
-            Command::Help { topic } => help::help(&topic, called),
+            RootCommand::Admin(AdminCommand::Setup(args)) => admin::setup::run(&args),
+            RootCommand::Admin(AdminCommand::Secret { file }) => admin::token::secret(&file),
+            RootCommand::Admin(AdminCommand::Token(args)) => admin::token::run(args),
+            RootCommand::Admin(AdminCommand::Revoke(args)) => admin::token::run_revoke(args),
+            RootCommand::Admin(AdminCommand::Cert(args)) => admin::cert::run(&args),
+            RootCommand::Admin(AdminCommand::Backup(args)) => admin::backup::backup(&args),
+            RootCommand::Admin(AdminCommand::Restore(args)) => admin::backup::restore(&args),
+            RootCommand::Class(ClassCommand::Check(args)) => class::check::run(args),
+            RootCommand::Class(ClassCommand::Partner(args)) => class::partner::run(args),
+            RootCommand::Class(ClassCommand::Manifest(command)) => {
+                class::course::finish(class::course::manifest::run(command))
+            }
+            RootCommand::Class(ClassCommand::Generate(args)) => {
+                class::course::finish(class::course::generate::generate(args))
+            }
+            RootCommand::Class(ClassCommand::Compare(args)) => {
+                class::course::finish(class::course::generate::compare(args))
+            }
+            RootCommand::Class(ClassCommand::Supervisor(args) | ClassCommand::Collector(args)) => {
+                class::supervisor::run(args)
+            }
+            RootCommand::Class(ClassCommand::Record(args)) => class::record::run(&args).err().unwrap_or(exit::OK),
+            RootCommand::Class(ClassCommand::Replay(args)) => class::replay::run(args).err().unwrap_or(exit::OK),
+            RootCommand::Tool(ToolCommand::Send(args)) => tool::send::run(&args),
+            RootCommand::Tool(ToolCommand::Bridge(args)) => tool::bridge::run(&args).unwrap_or_else(failed),
+            RootCommand::Tool(ToolCommand::Conda(args)) => super::conda::run(&args),
+            RootCommand::Tool(ToolCommand::Load(args)) => tool::load::run(&args),
+            RootCommand::Tool(ToolCommand::Simulate(args)) => tool::simulate::run(&args),
+            RootCommand::Tool(ToolCommand::Cluster(args)) => demo::run(&args),
+            RootCommand::Tool(ToolCommand::Webserver(server)) => server.run(),
+            RootCommand::Tool(ToolCommand::Describe(command)) => help::run(command, invoked_as),
+            RootCommand::Help { topic } => help::help(&topic, invoked_as),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `node batch undo` and `node job undo`: restore the user's files from the trash. Neither asks a master.
+//! `node batch undo` and `node job undo`: restore the user's files from the trash, without contacting a master.
 
 use std::num::NonZeroUsize;
 
@@ -13,10 +13,10 @@ use mutirao_wire::{JobId, ServiceName};
 use serde_json::json;
 
 use crate::cli::exit;
-use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::submit::work::parse_job_id;
 
-const SHARED: &str = "jobs that ran in a shared directory wrote there themselves, and undo cannot cover that";
+const SHARED_DIR_NOTE: &str = "jobs that ran in a shared directory wrote there themselves, and undo cannot cover that";
 
 /// Options of `node batch undo`.
 #[derive(Args, Debug)]
@@ -68,7 +68,7 @@ impl JobUndoArgs {
 }
 
 impl UndoArgs {
-    /// The exit code is 0 only if all files are as they were.
+    /// Undoes the target's file changes. The exit code is 0 only if every file was restored.
     fn run(&self, target: Target<'_>) -> u8 {
         let (noun, name) = match target {
             Target::Batch(name, _) => ("batch", name),
@@ -84,14 +84,14 @@ impl UndoArgs {
                 format!("its files were saved from {dir:?}; type this command there")
             }
             Err(UndoError::NoRecord(None)) => format!(
-                "no command in this directory has saved its files in the last 30 days, or the trash was emptied since; {SHARED}"
+                "no command in this directory has saved its files in the last 30 days, or the trash was emptied since; {SHARED_DIR_NOTE}"
             ),
             Err(error) => error.to_string(),
         };
         exit::error(exit::FAILURE, format!("cannot undo {noun} {name}, so nothing was changed: {why}"))
     }
 
-    /// `command` is the one that was typed, without options.
+    /// Formats the undo report. `command` is the invoked command without its options, for use in hints.
     fn show(&self, report: &Report, target: Target<'_>, command: &str) -> CommandOutput {
         let Report { removed, edited, lost, failed, .. } = report;
         let restored = report.restored.iter().filter(|it| it.version != Version::Directory);
@@ -108,12 +108,12 @@ impl UndoArgs {
         }
         let texts = |paths: &[std::path::PathBuf]| Vec::from_iter(paths.iter().map(|path| path.display().to_string()));
         let fields = json!({"RESTORED": texts(&restored), "REMOVED": texts(removed), "EDITED": texts(edited), "LOST": texts(lost)});
-        let mut faults = Vec::from_iter(report.ran_in_shared_directory.then(|| SHARED.to_owned()));
-        faults.extend(edited.iter().map(|path| format!("{} was edited since, and stays as it is", some_of([path]))));
-        faults.extend(
+        let mut errors = Vec::from_iter(report.ran_in_shared_directory.then(|| SHARED_DIR_NOTE.to_owned()));
+        errors.extend(edited.iter().map(|path| format!("{} was edited since, and stays as it is", some_of([path]))));
+        errors.extend(
             (!lost.is_empty()).then(|| format!("the earlier versions of {} are no longer kept", some_of(lost))),
         );
-        faults.extend(failed.iter().map(|(path, error)| format!("cannot restore {}: {error}", some_of([path]))));
-        Form::here(self.json).either(lines.join("\n"), &fields).with_faults(faults)
+        errors.extend(failed.iter().map(|(path, error)| format!("cannot restore {}: {error}", some_of([path]))));
+        OutputStyle::for_stdout(self.json).text_or_json(lines.join("\n"), &fields).with_errors(errors)
     }
 }

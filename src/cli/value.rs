@@ -1,4 +1,4 @@
-//! `node value set`, `show`, `watch` and `ls`: the values that all masters share.
+//! `node value set`, `show`, `watch` and `ls`: access the key-value store shared by all masters.
 
 use std::error::Error;
 use std::ffi::OsString;
@@ -18,13 +18,13 @@ use mutirao_wire::time::age_text;
 
 use crate::cli::exit;
 use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::{CommandOutput, Form, print, unwritten};
-use crate::cli::output::table::{Columns, grid};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle, print, report_write_error};
+use crate::cli::output::table::{TableColumns, grid};
 
-const KEYS: Columns = Columns {
+const KEYS: TableColumns = TableColumns {
     titles: &["KEY", "SIZE", "EXPIRES IN", "WRITTEN BY"],
     numbers: &[1, 2],
-    dispensable: &[3, 2],
+    droppable: &[3, 2],
     coloured: None,
 };
 
@@ -51,7 +51,7 @@ pub(crate) enum ValuesCommand {
         delete: bool,
 
         #[command(flatten)]
-        common: Common,
+        common: ValueCommonArgs,
     },
     /// Print a shared value; a pipe or file gets its exact bytes
     #[command(name = "show")]
@@ -61,7 +61,7 @@ pub(crate) enum ValuesCommand {
         key: String,
 
         #[command(flatten)]
-        common: Common,
+        common: ValueCommonArgs,
     },
     /// Delete a shared value
     Rm {
@@ -70,7 +70,7 @@ pub(crate) enum ValuesCommand {
         key: String,
 
         #[command(flatten)]
-        common: Common,
+        common: ValueCommonArgs,
     },
     /// Print the shared values, and then each change until Ctrl-C
     Watch(Selection),
@@ -85,11 +85,11 @@ pub(crate) struct Selection {
     prefix: Option<String>,
 
     #[command(flatten)]
-    common: Common,
+    common: ValueCommonArgs,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Common {
+pub(crate) struct ValueCommonArgs {
     #[command(flatten)]
     to: ToArgs,
 
@@ -98,8 +98,8 @@ pub(crate) struct Common {
     json: bool,
 }
 
-/// The exit code, or a failure at run time.
-type Outcome = Result<u8, Box<dyn Error>>;
+/// The command's exit code, or a runtime error.
+type ValueCommandResult = Result<u8, Box<dyn Error>>;
 
 pub(crate) fn run(command: &ValuesCommand) -> u8 {
     use ValuesCommand::{Keys, Publish, Read, Rm, Watch};
@@ -109,16 +109,16 @@ pub(crate) fn run(command: &ValuesCommand) -> u8 {
     | Watch(Selection { common, .. })
     | Keys(Selection { common, .. })) = command;
     let client = &mut Client::over(common.to.open());
-    let form = Form::here(common.json);
+    let style = OutputStyle::for_stdout(common.json);
     let outcome = match command {
         Publish { key, value, ttl, .. } => match value.as_ref().map(load).transpose() {
-            Ok(value) => publish(client, key, value.as_deref(), *ttl, form),
+            Ok(value) => publish(client, key, value.as_deref(), *ttl, style),
             Err(error) => return exit::error(exit::USAGE, error),
         },
-        Rm { key, .. } => existing(client, key).and_then(|_| publish(client, key, None, None, form)),
-        Read { key, .. } => read(client, key, form),
-        Watch(selection) => watch(client, selection.prefix.as_deref().unwrap_or_default(), form),
-        Keys(selection) => keys(client, selection.prefix.as_deref().unwrap_or_default(), form),
+        Rm { key, .. } => existing(client, key).and_then(|_| publish(client, key, None, None, style)),
+        Read { key, .. } => read(client, key, style),
+        Watch(selection) => watch(client, selection.prefix.as_deref().unwrap_or_default(), style),
+        Keys(selection) => keys(client, selection.prefix.as_deref().unwrap_or_default(), style),
     };
     outcome.unwrap_or_else(|error| exit::error(exit::FAILURE, error))
 }
@@ -128,7 +128,8 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
     (Duration::from_millis(1)..=MAX_TTL).contains(&ttl).then_some(ttl).ok_or_else(|| "expected 1ms to 365d".to_owned())
 }
 
-/// The bytes that the argument VALUE stands for.
+/// Resolves the VALUE argument to bytes: `@FILE` reads a file, `@-` reads standard input, and `@@` escapes a literal
+/// `@`.
 fn load(argument: &OsString) -> Result<Vec<u8>, String> {
     let text = argument.to_string_lossy();
     let mut value = Vec::new();
@@ -143,10 +144,16 @@ fn load(argument: &OsString) -> Result<Vec<u8>, String> {
     if value.len() > MAX_VALUE_BYTES { Err(AskError::ValueTooLong.to_string()) } else { Ok(value) }
 }
 
-fn publish(client: &mut Client, key: &str, value: Option<&[u8]>, ttl: Option<Duration>, form: Form) -> Outcome {
+fn publish(
+    client: &mut Client,
+    key: &str,
+    value: Option<&[u8]>,
+    ttl: Option<Duration>,
+    style: OutputStyle,
+) -> ValueCommandResult {
     let (line, _) = client.write(key, value, ttl)?;
     let text = match value {
-        _ if form.json => form.value(&line),
+        _ if style.json => style.value(&line),
         Some(value) => format!("published {key} ({})", bytes_text(value.len() as u64)),
         None => format!("deleted {key}"),
     };
@@ -157,34 +164,34 @@ fn existing(client: &mut Client, key: &str) -> Result<Entry, Box<dyn Error>> {
     Ok(client.entry(key)?.ok_or_else(|| format!("`{key}` has no value; `{PROGRAM} value ls` lists the keys"))?)
 }
 
-fn read(client: &mut Client, key: &str, form: Form) -> Outcome {
+fn read(client: &mut Client, key: &str, style: OutputStyle) -> ValueCommandResult {
     let entry = existing(client, key)?;
     let value = entry.value.as_deref().unwrap_or_default();
     let text = match str::from_utf8(value) {
-        _ if form.json => json(Body::ReadAnswer(Box::new(entry)), form),
-        _ if !form.terminal => return Ok(print(value, exit::OK)),
+        _ if style.json => json(Body::ReadAnswer(Box::new(entry)), style),
+        _ if !style.terminal => return Ok(print(value, exit::OK)),
         Ok(text) => text.lines().map(|line| printable(&line.replace('\t', "    ")) + "\n").collect(),
         Err(_) => format!("({} of binary data; redirect it to a file or a pipe)\n", bytes_text(entry.size)),
     };
     Ok(print(text.as_bytes(), exit::OK))
 }
 
-fn keys(client: &mut Client, prefix: &str, form: Form) -> Outcome {
+fn keys(client: &mut Client, prefix: &str, style: OutputStyle) -> ValueCommandResult {
     let entries = client.keys(prefix)?.into_iter();
     let row = |Entry { key, size, ttl, version, .. }| {
         [key, bytes_text(size), ttl.map_or_else(|| "-".to_owned(), age_text), version.node.short().to_owned()]
     };
-    let text = if form.json {
-        entries.map(|entry| json(Body::ReadAnswer(Box::new(entry)), form)).collect()
-    } else if form.terminal {
-        grid(&KEYS, &entries.map(row).collect::<Vec<_>>(), form.room()).join("\n") + "\n"
+    let text = if style.json {
+        entries.map(|entry| json(Body::ReadAnswer(Box::new(entry)), style)).collect()
+    } else if style.terminal {
+        grid(&KEYS, &entries.map(row).collect::<Vec<_>>(), style.viewport()).join("\n") + "\n"
     } else {
         entries.map(|entry| entry.key + "\n").collect()
     };
     Ok(print(text.as_bytes(), exit::OK))
 }
 
-fn watch(client: &Client, prefix: &str, form: Form) -> Outcome {
+fn watch(client: &Client, prefix: &str, style: OutputStyle) -> ValueCommandResult {
     let mut is_lost = false;
     for change in client.watch(prefix)? {
         if change.is_ok() && std::mem::take(&mut is_lost) {
@@ -197,7 +204,7 @@ fn watch(client: &Client, prefix: &str, form: Form) -> Outcome {
                 is_lost = true;
                 continue;
             }
-            Ok(change) if form.json => json(Body::Change(Box::new(change)), form),
+            Ok(change) if style.json => json(Body::Change(Box::new(change)), style),
             Ok(Change::Current) => continue,
             Ok(Change::Removed { key, .. }) => format!("{key} removed\n"),
             Ok(Change::Published(Entry { key, size, value, .. })) => match value.as_deref().map(str::from_utf8) {
@@ -206,12 +213,12 @@ fn watch(client: &Client, prefix: &str, form: Form) -> Outcome {
             },
         };
         if let Err(error) = io::stdout().write_all(line.as_bytes()) {
-            return Ok(unwritten(&error, exit::OK));
+            return Ok(report_write_error(&error, exit::OK));
         }
     }
     Ok(exit::FAILURE)
 }
 
-fn json(body: Body, form: Form) -> String {
-    form.value(&Form::encoded(body)) + "\n"
+fn json(body: Body, style: OutputStyle) -> String {
+    style.value(&OutputStyle::encoded(body)) + "\n"
 }

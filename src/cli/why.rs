@@ -1,5 +1,5 @@
-//! `node why`: explains why a job waits, a worker is not lent, a peer is TIMEOUT, or a loan or an app is in its
-//! state; or lists the latest decisions. Names and abbreviated ids are looked up in the lists of the node.
+//! `node why`: explains the state of a job, worker, peer, loan or app, such as why a job is waiting. Without an
+//! argument, it lists the latest decisions. Names and abbreviated ids are resolved through the node's listings.
 
 use std::time::Duration;
 
@@ -18,16 +18,16 @@ use mutirao_wire::{
     NodesQuery, ServerId, ServiceName, WhyAnswer, WhyQuery, quote,
 };
 
-use crate::cli::everywhere::{Scope, gather};
-use crate::cli::lab::attendance;
+use crate::cli::all_masters::{MasterScopeArgs, gather};
+use crate::cli::lab::presence;
 use crate::cli::lock::lease;
 use crate::cli::member::group;
 use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::{app, batch, loan};
 
 /// Longest text of a decision that is shown, in characters.
-const LONGEST: usize = 2048;
+const MAX_DECISION_CHARS: usize = 2048;
 
 /// Options of `node why`.
 #[derive(Args, Debug)]
@@ -41,7 +41,7 @@ pub(crate) struct WhyArgs {
     what: Option<String>,
 
     #[command(flatten)]
-    scope: Scope,
+    scope: MasterScopeArgs,
 
     /// Print the raw JSON responses, one per line
     #[arg(long)]
@@ -50,12 +50,12 @@ pub(crate) struct WhyArgs {
 
 /// Sends the query and prints the explanation.
 pub(crate) fn run(args: &WhyArgs) -> u8 {
-    let form = Form::here(args.json);
+    let style = OutputStyle::for_stdout(args.json);
     let Some(what) = &args.what else {
-        return args.scope.sections(&args.to, form, |talk| latest(talk).map(told)).print();
+        return args.scope.sections(&args.to, style, |channel| latest(channel).map(render)).print();
     };
     let mut node = args.to.open();
-    let found = if args.scope.local { about(&mut node, what) } else { about_anywhere(&mut node, what) };
+    let found = if args.scope.local { explain_object(&mut node, what) } else { explain_anywhere(&mut node, what) };
     let found = found.map(|found| with_batch_and_app(&mut node, what, found));
     match found.map(|found| with_lab(&mut node, what, found, args.json)) {
         Ok(found) if found.is_empty() => {
@@ -65,12 +65,12 @@ pub(crate) fn run(args: &WhyArgs) -> u8 {
                 ErrorAnswer::new("WHY", ErrorCode::NotFound, text),
             ))
         }
-        found => CommandOutput::answer(found.map(told), form, |text| text),
+        found => CommandOutput::answer(found.map(render), style, |text| text),
     }
     .print()
 }
 
-fn told(found: Vec<Explanation>) -> Told<String> {
+fn render(found: Vec<Explanation>) -> Told<String> {
     let text = text(&found);
     (found.into_iter().map(|explanation| explanation.line).collect(), text)
 }
@@ -78,48 +78,50 @@ fn told(found: Vec<Explanation>) -> Told<String> {
 /// A node's explanation for one object.
 #[derive(Debug)]
 struct Explanation {
-    /// Type of the object, as shown to people.
+    /// The kind of object, as shown to the user.
     kind: &'static str,
-    /// The unchanged answer line.
+    /// The raw response line.
     line: String,
     /// Why the object is in its state. `None` when the latest decisions were asked for.
     why: Option<String>,
-    /// The decisions about it.
+    /// The node's recorded decisions about the object.
     decisions: Vec<Decision>,
 }
 
-/// Explains `what` at this node, or else at the master that has a job of this id or key, or else at any other.
-fn about_anywhere(talk: &mut Connection, what: &str) -> Result<Vec<Explanation>, AskError> {
-    let here = about(talk, what);
+/// Explains `what`, trying this node first, then the master that holds a job with that id or key, then all other
+/// masters.
+fn explain_anywhere(channel: &mut Connection, what: &str) -> Result<Vec<Explanation>, AskError> {
+    let here = explain_object(channel, what);
     if here.as_ref().map_or_else(|error| !error.is_away(), |found| !found.is_empty()) {
         return here;
     }
     for job in [JobId::new(what).map(JobRef::Id), parse_key(what).ok().map(JobRef::Key)].into_iter().flatten() {
-        if let Search::Found(_) = talk.find(&job) {
-            return about(talk, what);
+        if let Search::Found(_) = channel.find(&job) {
+            return explain_object(channel, what);
         }
     }
-    let own = talk.address().clone();
-    let elsewhere = |other: &mut Connection| if *other.address() == own { Ok(Vec::new()) } else { about(other, what) };
-    if talk.masters().are_several()
-        && let Ok(all) = gather(talk, elsewhere)
-        && let Some(part) = all.noted().into_iter().find(|part| !part.answer.is_empty())
+    let own = channel.address().clone();
+    let elsewhere =
+        |other: &mut Connection| if *other.address() == own { Ok(Vec::new()) } else { explain_object(other, what) };
+    if channel.masters().are_several()
+        && let Ok(all) = gather(channel, elsewhere)
+        && let Some(part) = all.report_unreachable().into_iter().find(|part| !part.answer.is_empty())
     {
-        talk.move_to(&part.address);
+        channel.move_to(&part.address);
         return Ok(part.answer);
     }
     here
 }
 
-/// Adds the batch and the app of this name. The app needs a majority of the masters, for which the question about a job
-/// does not wait.
-fn with_batch_and_app(talk: &mut Connection, what: &str, mut found: Vec<Explanation>) -> Vec<Explanation> {
-    let name = ServiceName::new(what).filter(|_| found.iter().all(|told| told.kind != "job"));
-    if let Some((line, text)) = name.as_ref().and_then(|name| batch::explain(talk, name)) {
+/// Adds the batch and the app with this name. They are skipped if a job was found, because looking up an app waits for
+/// a majority of the masters.
+fn with_batch_and_app(channel: &mut Connection, what: &str, mut found: Vec<Explanation>) -> Vec<Explanation> {
+    let name = ServiceName::new(what).filter(|_| found.iter().all(|explanation| explanation.kind != "job"));
+    if let Some((line, text)) = name.as_ref().and_then(|name| batch::explain(channel, name)) {
         found.push(Explanation { kind: "batch", line, why: Some(text.replace('\n', "\n  ")), decisions: Vec::new() });
     }
-    match name.map_or(Ok(None), |name| app::why::explain(talk, &name)) {
-        Ok(told) => found.extend(told.map(|(answers, lines)| Explanation {
+    match name.map_or(Ok(None), |name| app::why::explain(channel, &name)) {
+        Ok(explanation) => found.extend(explanation.map(|(answers, lines)| Explanation {
             kind: "app",
             line: answers.join("\n"),
             why: Some(lines.join("\n  ")),
@@ -133,27 +135,27 @@ fn with_batch_and_app(talk: &mut Connection, what: &str, mut found: Vec<Explanat
     found
 }
 
-/// Adds the member of a lab that has this name. For people, it also names the absent machines if a job waits.
-fn with_lab(talk: &mut Connection, what: &str, mut found: Vec<Explanation>, is_json: bool) -> Vec<Explanation> {
-    let lab = attendance::ask(talk.address(), talk.patience);
-    let is_about_work = !is_json && found.iter().any(|told| matches!(told.kind, "job" | "batch"));
-    let is_missed = |member: &LabMember| member.absent && member.is_machine();
-    let lacks_workers = is_about_work && lab.members.iter().any(is_missed) && has_waiting_jobs(talk);
-    let namesakes = Vec::from_iter(lab.members.iter().filter(|member| member.name_in_circle() == Some(what)));
-    if found.is_empty() && !namesakes.is_empty() && lab.members.iter().all(|member| member.name != what) {
+/// Adds the lab member with this name. In text output, it also lists the absent machines if jobs are waiting.
+fn with_lab(channel: &mut Connection, what: &str, mut found: Vec<Explanation>, is_json: bool) -> Vec<Explanation> {
+    let lab = presence::fetch(channel.address(), channel.patience);
+    let is_about_work = !is_json && found.iter().any(|explanation| matches!(explanation.kind, "job" | "batch"));
+    let is_absent = |member: &LabMember| member.absent && member.is_machine();
+    let lacks_workers = is_about_work && lab.members.iter().any(is_absent) && has_waiting_jobs(channel);
+    let circle_matches = Vec::from_iter(lab.members.iter().filter(|member| member.name_in_circle() == Some(what)));
+    if found.is_empty() && !circle_matches.is_empty() && lab.members.iter().all(|member| member.name != what) {
         let explain = |member: &LabMember| {
-            let links = neighbours(talk, &member.name).unwrap_or_default();
-            with_lab(talk, &member.name, links, is_json)
+            let links = neighbours(channel, &member.name).unwrap_or_default();
+            with_lab(channel, &member.name, links, is_json)
         };
-        return namesakes.into_iter().flat_map(explain).collect();
+        return circle_matches.into_iter().flat_map(explain).collect();
     }
     let is_unexplained = found.is_empty();
     for member in &lab.members {
         let is_named =
-            what == member.name || what == member.worker_name() || !what.is_empty() && is(what, &member.worker);
+            what == member.name || what == member.worker_name() || !what.is_empty() && matches_id(what, &member.worker);
         let version = lab.other_version(member);
-        let has_news = is_unexplained || member.absent || version.is_some();
-        if is_named && has_news || lacks_workers && is_missed(member) {
+        let is_noteworthy = is_unexplained || member.absent || version.is_some();
+        if is_named && is_noteworthy || lacks_workers && is_absent(member) {
             let why = [lab.presence(member)].into_iter().chain(version).collect::<Vec<_>>().join("; ");
             let line = serde_json::json!(member).to_string();
             found.push(Explanation { kind: "member", line, why: Some(why), decisions: Vec::new() });
@@ -162,14 +164,14 @@ fn with_lab(talk: &mut Connection, what: &str, mut found: Vec<Explanation>, is_j
     found
 }
 
-fn has_waiting_jobs(talk: &mut Connection) -> bool {
-    let answer = ask(talk, Body::Stats, Duration::ZERO).map(|answer| answer.message.body);
+fn has_waiting_jobs(channel: &mut Connection) -> bool {
+    let answer = ask(channel, Body::Stats, Duration::ZERO).map(|answer| answer.message.body);
     matches!(answer, Ok(Body::StatsAnswer(stats)) if stats.services.iter().any(|service| service.waiting > 0))
 }
 
 /// Tries each kind of object that `what` can name. Nodes know full ids and most names; abbreviations are looked up in
 /// the node's lists.
-fn about(talk: &mut dyn Conversation, what: &str) -> Result<Vec<Explanation>, AskError> {
+fn explain_object(channel: &mut dyn Conversation, what: &str) -> Result<Vec<Explanation>, AskError> {
     let direct = [
         ("job", JobId::new(what).map(JobRef::Id).map(WhyQuery::Job)),
         ("job", parse_key(what).ok().map(JobRef::Key).map(WhyQuery::Job)),
@@ -177,32 +179,32 @@ fn about(talk: &mut dyn Conversation, what: &str) -> Result<Vec<Explanation>, As
         ("peer", (1..=MAX_ID_BYTES).contains(&what.len()).then(|| WhyQuery::Peer(what.to_owned()))),
         ("loan", LoanId::new(what).map(WhyQuery::Loan)),
     ];
-    let direct = direct.into_iter().filter_map(|(kind, query)| Some(Match { kind, queries: vec![query?] }));
-    let mut found = each(talk, direct.collect())?;
+    let direct = direct.into_iter().filter_map(|(kind, query)| Some(ObjectMatch { kind, queries: vec![query?] }));
+    let mut found = explain_matches(channel, direct.collect())?;
     if found.is_empty() {
-        let listed = find(talk, what)?;
-        found = each(talk, listed)?;
+        let listed = find(channel, what)?;
+        found = explain_matches(channel, listed)?;
     }
-    found.extend(leases(talk, what)?);
+    found.extend(leases(channel, what)?);
     if found.is_empty() {
-        found.extend(group(talk, what)?);
-        found.extend(neighbours(talk, what)?);
+        found.extend(group(channel, what)?);
+        found.extend(neighbours(channel, what)?);
     }
     Ok(found)
 }
 
 /// Explains each object, with the first of its queries that the node can answer.
-fn each(talk: &mut dyn Conversation, all: Vec<Match>) -> Result<Vec<Explanation>, AskError> {
+fn explain_matches(channel: &mut dyn Conversation, all: Vec<ObjectMatch>) -> Result<Vec<Explanation>, AskError> {
     let mut found = Vec::new();
-    for Match { kind, queries } in all {
+    for ObjectMatch { kind, queries } in all {
         for query in queries {
-            match question(talk, Body::Why(Box::new(query)), Duration::ZERO) {
+            match question(channel, Body::Why(Box::new(query)), Duration::ZERO) {
                 Ok((lines, WhyAnswer { why, decisions, .. })) => {
                     found.push(Explanation { kind, line: lines.concat(), why, decisions });
                     break;
                 }
                 Err(AskError::Refused(_, error)) if error.code == ErrorCode::NotFound => {}
-                // The token of a user may ask only about jobs.
+                // User tokens may only query jobs, so skip the other kinds.
                 Err(AskError::Refused(_, error)) if error.code == ErrorCode::Forbidden && kind != "job" => {}
                 Err(error) => return Err(error),
             }
@@ -212,11 +214,11 @@ fn each(talk: &mut dyn Conversation, all: Vec<Match>) -> Result<Vec<Explanation>
 }
 
 /// All pages of the latest decisions.
-fn latest(talk: &mut dyn Conversation) -> Result<Vec<Explanation>, AskError> {
+fn latest(channel: &mut dyn Conversation) -> Result<Vec<Explanation>, AskError> {
     let latest = |before| Body::Why(Box::new(WhyQuery::Latest { before }));
-    let (lines, pages) = all_pages::<WhyAnswer>(talk, Duration::ZERO, latest)?;
-    let told = |(line, WhyAnswer { why, decisions, .. })| Explanation { kind: "", line, why, decisions };
-    Ok(lines.into_iter().zip(pages).map(told).collect())
+    let (lines, pages) = all_pages::<WhyAnswer>(channel, Duration::ZERO, latest)?;
+    let explanation = |(line, WhyAnswer { why, decisions, .. })| Explanation { kind: "", line, why, decisions };
+    Ok(lines.into_iter().zip(pages).map(explanation).collect())
 }
 
 fn text(found: &[Explanation]) -> String {
@@ -235,74 +237,76 @@ fn text(found: &[Explanation]) -> String {
 
 fn line(decision: &Decision, named: bool) -> String {
     let Decision { seq, age, about, text } = decision;
-    let about = if named { String::new() } else { format!("{}: ", quote(about, LONGEST)) };
-    format!("  {seq}, {} s ago: {about}{}", Seconds(*age), quote(text, LONGEST))
+    let about = if named { String::new() } else { format!("{}: ", quote(about, MAX_DECISION_CHARS)) };
+    format!("  {seq}, {} s ago: {about}{}", Seconds(*age), quote(text, MAX_DECISION_CHARS))
 }
 
-/// Fewest characters of an abbreviated id.
-const BEGINNING: usize = 4;
+/// The minimum length of an abbreviated id.
+const MIN_ID_PREFIX: usize = 4;
 
-/// An object that the word may refer to.
+/// An object that the user's search term may refer to.
 #[derive(Debug, PartialEq, Eq)]
-struct Match {
-    /// Type of the object, as shown to people.
+struct ObjectMatch {
+    /// The kind of object, as shown to the user.
     kind: &'static str,
     /// Queries about the object. The first one that the node can answer is used.
     queries: Vec<WhyQuery>,
 }
 
 /// Finds all workers, peers, members and loans that match the word. Lists that the node refuses are skipped.
-fn find(talk: &mut dyn Conversation, word: &str) -> Result<Vec<Match>, AskError> {
-    // Tables mark shortened cells with this character.
+fn find(channel: &mut dyn Conversation, word: &str) -> Result<Vec<ObjectMatch>, AskError> {
+    // Strip the ellipsis that tables add to truncated cells, in case the user pasted one.
     let word = word.trim_end_matches('…');
-    let mut found: Vec<Match> = Vec::new();
+    let mut found: Vec<ObjectMatch> = Vec::new();
     let mut add = |kind, queries: Vec<WhyQuery>| {
         // An object may be in several lists.
         if !found.iter().any(|known| known.queries.first() == queries.first()) {
-            found.push(Match { kind, queries });
+            found.push(ObjectMatch { kind, queries });
         }
     };
-    for worker in known(mutirao_client::question::farm(talk))?.map(|(_, workers)| workers).unwrap_or_default() {
-        if is(word, worker.worker.as_str()) || word == worker.name {
+    for worker in
+        unless_refused(mutirao_client::question::farm(channel))?.map(|(_, workers)| workers).unwrap_or_default()
+    {
+        if matches_id(word, worker.worker.as_str()) || word == worker.name {
             add("worker", vec![WhyQuery::Worker(worker.worker)]);
         }
     }
-    for (id, queries) in known(nodes(talk))?.unwrap_or_default() {
-        if is(word, id.as_str()) {
+    for (id, queries) in unless_refused(nodes(channel))?.unwrap_or_default() {
+        if matches_id(word, id.as_str()) {
             add("peer", queries);
         }
     }
-    if let Some((_, group)) = known(mutirao_client::question::elect(talk))? {
+    if let Some((_, group)) = unless_refused(mutirao_client::question::elect(channel))? {
         for member in group.voters.iter().chain(&group.learners) {
-            if is(word, member.server_id.as_str()) || word == member.name {
+            if matches_id(word, member.server_id.as_str()) || word == member.name {
                 add("peer", peer(&member.server_id, &member.address));
             }
         }
     }
-    for loan in known(loan::pages(talk))?.map(|(_, answer)| answer.loans).unwrap_or_default() {
+    for loan in unless_refused(loan::fetch_all(channel))?.map(|(_, answer)| answer.loans).unwrap_or_default() {
         let LoanView { loan_id, worker, peer, .. } = loan;
-        if is(word, loan_id.as_str()) {
+        if matches_id(word, loan_id.as_str()) {
             add("loan", vec![WhyQuery::Loan(loan_id)]);
         }
-        if is(word, worker.as_str()) {
+        if matches_id(word, worker.as_str()) {
             add("worker", vec![WhyQuery::Worker(worker)]);
         }
-        if is(word, &peer) {
+        if matches_id(word, &peer) {
             add("peer", vec![WhyQuery::Peer(peer)]);
         }
     }
     Ok(found)
 }
 
-/// Queries about a master. The node may know it only by its address.
+/// The queries for a peer, by id and by address, because the node may only know its address.
 fn peer(id: &ServerId, address: &Address) -> Vec<WhyQuery> {
     vec![WhyQuery::Peer(id.as_str().to_owned()), WhyQuery::Peer(address.to_string())]
 }
 
 /// This node and every peer in its registry, with the queries about each.
-fn nodes(talk: &mut dyn Conversation) -> Result<Vec<(ServerId, Vec<WhyQuery>)>, AskError> {
+fn nodes(channel: &mut dyn Conversation) -> Result<Vec<(ServerId, Vec<WhyQuery>)>, AskError> {
     let page = |after| Body::Nodes(Box::new(NodesQuery { after, ..NodesQuery::default() }));
-    let (_, pages) = all_pages::<NodesAnswer>(talk, Duration::ZERO, page)?;
+    let (_, pages) = all_pages::<NodesAnswer>(channel, Duration::ZERO, page)?;
     let own = pages.first().map(|page| page.server_id.clone());
     let own = own.map(|own| (own.clone(), vec![WhyQuery::Peer(own.as_str().to_owned()), WhyQuery::Worker(own)]));
     let nodes = pages.into_iter().flat_map(|page| page.nodes);
@@ -311,58 +315,58 @@ fn nodes(talk: &mut dyn Conversation) -> Result<Vec<(ServerId, Vec<WhyQuery>)>, 
 }
 
 /// Leases with this name or holder, each with its state.
-fn leases(talk: &mut dyn Conversation, word: &str) -> Result<Vec<Explanation>, AskError> {
-    let Some((lines, leases)) = known(lease::leases(talk, true))? else { return Ok(Vec::new()) };
+fn leases(channel: &mut dyn Conversation, word: &str) -> Result<Vec<Explanation>, AskError> {
+    let Some((lines, leases)) = unless_refused(lease::leases(channel, true))? else { return Ok(Vec::new()) };
     let line = lines.last().cloned().unwrap_or_default();
     let named = leases.iter().filter(|lease| lease.name == word || lease.holder.as_deref() == Some(word));
-    let told = |Lease { name, holder, fence, .. }: &Lease| {
+    let explanation = |Lease { name, holder, fence, .. }: &Lease| {
         let why = match holder {
             Some(holder) => format!("`{name}` is held by {holder}, fence {fence}"),
             None => format!("`{name}` is free; its last fence was {fence}"),
         };
         Explanation { kind: "lock", line: line.clone(), why: Some(why), decisions: Vec::new() }
     };
-    Ok(named.map(told).collect())
+    Ok(named.map(explanation).collect())
 }
 
 /// The group of a master, if the word is the name or id of the group.
-fn group(talk: &mut dyn Conversation, word: &str) -> Result<Option<Explanation>, AskError> {
-    let Some((lines, group)) = known(mutirao_client::question::elect(talk))? else { return Ok(None) };
-    let named = word == group.group || group.group_id.as_ref().is_some_and(|id| is(word, id.as_str()));
-    let why = [Some(group::who_leads(&group)), group.reason].into_iter().flatten().collect::<Vec<_>>().join("; ");
+fn group(channel: &mut dyn Conversation, word: &str) -> Result<Option<Explanation>, AskError> {
+    let Some((lines, group)) = unless_refused(mutirao_client::question::elect(channel))? else { return Ok(None) };
+    let named = word == group.group || group.group_id.as_ref().is_some_and(|id| matches_id(word, id.as_str()));
+    let why = [Some(group::leader_line(&group)), group.reason].into_iter().flatten().collect::<Vec<_>>().join("; ");
     Ok(named.then(|| Explanation { kind: "members", line: lines.concat(), why: Some(why), decisions: Vec::new() }))
 }
 
 /// Finds the neighbours with this name or address, and says for each whether it is connected.
-fn neighbours(talk: &mut dyn Conversation, word: &str) -> Result<Vec<Explanation>, AskError> {
+fn neighbours(channel: &mut dyn Conversation, word: &str) -> Result<Vec<Explanation>, AskError> {
     let query = Body::Guests(Box::new(GuestsQuery::RUNNING));
-    let Some((lines, answer)) = known(question::<GuestsAnswer>(talk, query, Duration::ZERO))? else {
+    let Some((lines, answer)) = unless_refused(question::<GuestsAnswer>(channel, query, Duration::ZERO))? else {
         return Ok(Vec::new());
     };
     let is_named = |view: &&NeighbourView| {
-        names_neighbour(word, &view.name) || view.address.as_ref().is_some_and(|address| word == address.to_string())
+        matches_neighbour(word, &view.name) || view.address.as_ref().is_some_and(|address| word == address.to_string())
     };
-    let told = |view: &NeighbourView| {
+    let explanation = |view: &NeighbourView| {
         let why = format!("{}; its jobs here: {}, our jobs there: {}", view.sentence(), view.running, view.borrowed);
         Explanation { kind: "neighbour", line: lines.concat(), why: Some(why), decisions: Vec::new() }
     };
-    Ok(answer.neighbours.iter().filter(is_named).map(told).collect())
+    Ok(answer.neighbours.iter().filter(is_named).map(explanation).collect())
 }
 
-/// Lists show a neighbour as `desk (mesa)` if we call it desk and it calls itself mesa. The user may type either name,
-/// or the whole text.
-fn names_neighbour(word: &str, shown: &str) -> bool {
+/// Whether `word` matches a neighbour's display name. In `desk (mesa)`, `desk` is our name for it and `mesa` is its
+/// own. Either name or the whole text matches.
+fn matches_neighbour(word: &str, shown: &str) -> bool {
     let both = shown.strip_suffix(')').and_then(|shown| shown.split_once(" ("));
     word == shown || both.is_some_and(|(ours, own)| word == ours || word == own)
 }
 
 /// Whether the word is an id or a long enough prefix of it.
-fn is(word: &str, id: &str) -> bool {
-    word == id || (word.len() >= BEGINNING && id.starts_with(word))
+fn matches_id(word: &str, id: &str) -> bool {
+    word == id || (word.len() >= MIN_ID_PREFIX && id.starts_with(word))
 }
 
 /// The answer of a node; `None` if the node refuses the request, as a worker does for loans.
-fn known<T>(outcome: Result<T, AskError>) -> Result<Option<T>, AskError> {
+fn unless_refused<T>(outcome: Result<T, AskError>) -> Result<Option<T>, AskError> {
     match outcome {
         Ok(answer) => Ok(Some(answer)),
         Err(AskError::Refused(..)) => Ok(None),
@@ -393,18 +397,18 @@ mod tests {
     const ID: &str = "3fa9c1d2-0000-4000-8000-000000000000";
 
     #[test]
-    fn the_beginning_of_an_id_is_enough_but_not_a_letter_of_it() {
-        assert!(is("3fa9c1d2", ID) && is("3fa9", ID) && is("w1", "w1"));
-        assert!(!is("3fa", ID) && !is("", ID) && !is("c1d2", ID) && !is("w", "w1"));
+    fn an_id_prefix_matches_only_if_it_is_long_enough() {
+        assert!(matches_id("3fa9c1d2", ID) && matches_id("3fa9", ID) && matches_id("w1", "w1"));
+        assert!(!matches_id("3fa", ID) && !matches_id("", ID) && !matches_id("c1d2", ID) && !matches_id("w", "w1"));
     }
 
     #[test]
     fn a_neighbour_is_found_by_each_name_that_lists_show() {
         for word in ["desk", "mesa", "desk (mesa)"] {
-            assert!(names_neighbour(word, "desk (mesa)"), "{word}");
+            assert!(matches_neighbour(word, "desk (mesa)"), "{word}");
         }
-        assert!(names_neighbour("desk", "desk"));
-        assert!(!names_neighbour("des", "desk (mesa)"));
+        assert!(matches_neighbour("desk", "desk"));
+        assert!(!matches_neighbour("des", "desk (mesa)"));
     }
 
     #[test]
@@ -415,7 +419,7 @@ mod tests {
         let mut script = Script::new("a:1", [refuse(), own, refuse(), refuse()]);
         let found = find(&mut script, "3fa9c1d2…").unwrap();
         let queries = vec![WhyQuery::Peer(ID.to_owned()), WhyQuery::Worker(ServerId::new(ID).unwrap())];
-        assert_eq!(found, [Match { kind: "peer", queries }]);
+        assert_eq!(found, [ObjectMatch { kind: "peer", queries }]);
     }
 
     #[test]
@@ -425,15 +429,15 @@ mod tests {
             let holder = holder.map(str::to_owned);
             Lease { name, holder, fence: 7, ttl: Duration::from_secs(10), tick: 0 }
         };
-        let told = |word| {
+        let explanation = |word| {
             let leases = vec![lease("backup", Some("m1-1")), lease("web", None)];
             let page = Body::LeasesAnswer(Box::new(LeasesAnswer { index: 9, local: true, leases, more: false }));
             let found = super::leases(&mut Script::new("a:1", [Act::Say(page)]), word).unwrap();
-            found.into_iter().map(|told| told.why.unwrap()).collect::<Vec<_>>()
+            found.into_iter().map(|explanation| explanation.why.unwrap()).collect::<Vec<_>>()
         };
-        assert_eq!(told("backup"), ["`backup` is held by m1-1, fence 7"]);
-        assert_eq!(told("m1-1"), told("backup"));
-        assert_eq!(told("web"), ["`web` is free; its last fence was 7"]);
-        assert!(told("back").is_empty());
+        assert_eq!(explanation("backup"), ["`backup` is held by m1-1, fence 7"]);
+        assert_eq!(explanation("m1-1"), explanation("backup"));
+        assert_eq!(explanation("web"), ["`web` is free; its last fence was 7"]);
+        assert!(explanation("back").is_empty());
     }
 }

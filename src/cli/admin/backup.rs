@@ -1,4 +1,5 @@
-//! `node admin backup` and `node admin restore`: the state of one master in a file, and the credentials of its lab.
+//! `node admin backup` and `node admin restore`: save a master's state and its lab's credentials to a file, and restore
+//! them.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Seek};
@@ -15,10 +16,10 @@ use mutirao_store::{Owner, StateDir, default_base};
 use serde_json::json;
 
 use crate::cli::credentials::read_seal_key;
-use crate::cli::lab::backup::OwnMaster;
+use crate::cli::lab::backup::LocalLabMaster;
 use crate::cli::node::option_source::read_file;
 use crate::cli::node::options::RunArgs;
-use crate::cli::node::run::Failure;
+use crate::cli::node::run::NodeRunError;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::{exit, lab, path};
 
@@ -74,7 +75,7 @@ pub(crate) fn backup(args: &BackupArgs) -> u8 {
                     "warning: this master keeps its jobs in memory (--durability memory), so the backup lacks them"
                 );
             }
-            let sealed = match label.sealed {
+            let encryption_note = match label.sealed {
                 true if label.has_credentials => "; its jobs are sealed, and need the --seal-key-file",
                 true => "; it is sealed, and useless without the --seal-key-file",
                 false => "",
@@ -91,16 +92,18 @@ pub(crate) fn backup(args: &BackupArgs) -> u8 {
                 }
                 _ => "",
             };
-            let text =
-                format!("saved the master at {master} to {name} ({bytes} bytes){sealed}{}", PROGRAM.substitute(lab));
+            let text = format!(
+                "saved the master at {master} to {name} ({bytes} bytes){encryption_note}{}",
+                PROGRAM.substitute(lab)
+            );
             let fields = json!({"ADDRESS": master, "FILE": name.to_string(), "BYTES": bytes, "SEALED": label.sealed, "SECRET": label.has_credentials});
-            args.request.form().either(text, &fields).print()
+            args.request.style().text_or_json(text, &fields).print()
         }
         Err(error) => exit::error(exit::FAILURE, format!("no backup was made, and {name} is unchanged: {error}")),
     }
 }
 
-/// Fetches and checks a backup beside its file, and then gives it that name. Returns its label and size.
+/// Downloads a backup to a temporary file, verifies it, and renames it to the target. Returns its label and size.
 fn download(args: &BackupArgs) -> io::Result<(Label, u64)> {
     if fs::metadata(&args.file).is_ok_and(|it| !it.is_file()) {
         return Err(io::Error::other("it exists and is not a regular file"));
@@ -111,7 +114,7 @@ fn download(args: &BackupArgs) -> io::Result<(Label, u64)> {
     part.rewind()?;
     let incomplete = |error| io::Error::other(format!("what the master sent is no backup: {error}; try again"));
     let contents = Contents::read(BufReader::new(&part)).map_err(incomplete)?;
-    let own = OwnMaster::find().filter(|own| contents.is_of(&own.dir));
+    let own = LocalLabMaster::find().filter(|own| contents.is_of(&own.dir));
     let mut label = contents.label;
     if own.is_some() || lab::stored::credentials_for(std::slice::from_ref(&args.request.to.to), false).is_some() {
         let files = match own {
@@ -124,7 +127,7 @@ fn download(args: &BackupArgs) -> io::Result<(Label, u64)> {
     }
     let bytes = part.as_file().metadata()?.len();
     part.as_file().sync_all()?;
-    // A daily backup to the same file must not fill the trash.
+    // Treat a previous backup as a replaceable output, so that daily backups to the same file do not fill the trash.
     let is_backup = fs::File::open(&args.file).is_ok_and(|old| Contents::read(BufReader::new(old)).is_ok());
     let retention = if is_backup { Retention::Output } else { Retention::Trash };
     UserFiles::default().rename(&real(part.path()), &real_parent(&args.file), retention)?;
@@ -133,7 +136,7 @@ fn download(args: &BackupArgs) -> io::Result<(Label, u64)> {
 }
 
 pub(crate) fn restore(args: &RestoreArgs) -> u8 {
-    match put_in_place(args) {
+    match restore_backup(args) {
         Ok(report) => {
             println!("{report}");
             exit::OK
@@ -142,12 +145,12 @@ pub(crate) fn restore(args: &RestoreArgs) -> u8 {
     }
 }
 
-fn refusal(text: String) -> Failure {
-    Failure::Place { text, code: exit::FAILURE }
+fn refusal(text: String) -> NodeRunError {
+    NodeRunError::StateDir { text, code: exit::FAILURE }
 }
 
 impl RestoreArgs {
-    fn failed(&self, error: io::Error) -> Failure {
+    fn failed(&self, error: io::Error) -> NodeRunError {
         refusal(format!("cannot restore {}: {error}. Nothing was deleted", self.file.display()))
     }
 
@@ -156,23 +159,23 @@ impl RestoreArgs {
     }
 }
 
-/// Restores the backup where the master will look for its state. Returns what the user should know or do next.
-fn put_in_place(args: &RestoreArgs) -> Result<String, Failure> {
+/// Restores a backup into the master's state directory. Returns a message with the next steps for the user.
+fn restore_backup(args: &RestoreArgs) -> Result<String, NodeRunError> {
     let contents = args.open().and_then(Contents::read).map_err(|error| args.failed(error))?;
     let label = &contents.label;
-    let config: Option<RunArgs> = args.config.as_deref().map(read_file).transpose().map_err(Failure::Options)?;
+    let config: Option<RunArgs> = args.config.as_deref().map(read_file).transpose().map_err(NodeRunError::Options)?;
     let config = config.unwrap_or_default();
     let port = args.port.or(config.port).unwrap_or(label.address.port());
     let owner = |port| Owner::Master(SocketAddr::new(label.address.ip(), port));
-    let own = OwnMaster::find();
+    let own = LocalLabMaster::find();
     let data_dir = args.data_dir.clone().or(config.data_dir);
     let other_dir = data_dir.as_deref().filter(|dir| !own.as_ref().is_some_and(|own| own.is_at(dir)));
-    let is_beside_lab = args.config.is_some() || other_dir.is_some() && own.as_ref().is_some_and(OwnMaster::is_up);
+    let is_beside_lab = args.config.is_some() || other_dir.is_some() && own.as_ref().is_some_and(LocalLabMaster::is_up);
     if label.has_credentials && !is_beside_lab {
         let state = |base: &Path, port| restore_state(args, base, owner(port)).map_err(Box::from);
         let outcome = lab::backup::restore(&contents, args.port, other_dir, state);
         return outcome.map_err(|error| {
-            error.downcast::<Failure>().map_or_else(|other| refusal(other.to_string()), |known| *known)
+            error.downcast::<NodeRunError>().map_or_else(|other| refusal(other.to_string()), |known| *known)
         });
     }
     let base = data_dir.clone().map_or_else(default_base, Ok).map_err(StartError::State)?;
@@ -205,13 +208,13 @@ fn put_in_place(args: &RestoreArgs) -> Result<String, Failure> {
     Ok(format!("start the master as before, with --port {port}{key}; `{PROGRAM} up` does not use this directory"))
 }
 
-/// Puts the state of the master below `base`, and says so.
-fn restore_state(args: &RestoreArgs, base: &Path, owner: Owner<'_>) -> Result<(), Failure> {
-    let key = args.seal_key_file.as_deref().map(read_seal_key).transpose().map_err(Failure::Options)?;
+/// Restores the master's state below `base`, and prints a report.
+fn restore_state(args: &RestoreArgs, base: &Path, owner: Owner<'_>) -> Result<(), NodeRunError> {
+    let key = args.seal_key_file.as_deref().map(read_seal_key).transpose().map_err(NodeRunError::Options)?;
     let dir = StateDir::find_for_restore(base, owner).map_err(|error| match error {
         mutirao_store::StateError::InUse { dir, .. } => {
             let text = format!("a master is running on {}; stop it first. Nothing was changed", dir.display());
-            Failure::Place { text, code: exit::STATE_IN_USE }
+            NodeRunError::StateDir { text, code: exit::STATE_IN_USE }
         }
         error => StartError::State(error).into(),
     })?;

@@ -1,4 +1,5 @@
-//! `node admin cert`: creates a certificate authority (CA) and the certificates of a cluster. It only adds files.
+//! `node admin cert`: creates a certificate authority (CA) and a cluster's certificates. Existing files are never
+//! overwritten.
 
 use std::fs;
 use std::path::PathBuf;
@@ -30,7 +31,7 @@ pub(crate) struct CertArgs {
     days: u32,
 }
 
-/// The hosts of one master; at least one.
+/// A non-empty list of one master's host names and addresses.
 #[derive(Clone, Debug)]
 struct Hosts(Vec<String>);
 
@@ -48,11 +49,11 @@ fn parse_hosts(text: &str) -> Result<Hosts, &'static str> {
     if is_taken { Err("ca, worker and client name other files; expected another name first") } else { Ok(hosts) }
 }
 
-/// Creates what is missing, and prints how to use it.
+/// Creates any missing certificates, and prints usage instructions.
 pub(crate) fn run(args: &CertArgs) -> u8 {
     let mut out = String::new();
-    let fault = args.create(&mut out).err().map(|error| error.to_string());
-    CommandOutput { out, ..CommandOutput::default() }.with_faults(fault).print()
+    let failure = args.create(&mut out).err().map(|error| error.to_string());
+    CommandOutput { out, ..CommandOutput::default() }.with_errors(failure).print()
 }
 
 impl CertArgs {
@@ -62,7 +63,8 @@ impl CertArgs {
         for master in &self.masters {
             wanted.push((master.file(), names_of_master(&master.0)));
         }
-        // A worker only calls, so one certificate serves on every machine. Its own port is for local queries.
+        // A worker only makes outgoing connections, so one certificate works on every machine. Its own port is for
+        // local queries.
         wanted.extend([("worker".to_owned(), LOOPBACK.to_vec()), ("client".to_owned(), Vec::new())]);
         let mut paths = wanted.iter().map(|(name, _)| certificates::files(&self.dir, name)).map(|[pem, _]| pem);
         let signed = paths.find(|pem| pem.exists());

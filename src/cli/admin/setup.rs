@@ -1,4 +1,5 @@
-//! `node admin setup`: writes a directory for each machine of a protected cluster, which `install.sh` installs there.
+//! `node admin setup`: generates a directory of credentials and configuration for each machine of a secured cluster.
+//! `install.sh` installs it on that machine.
 //!
 //! ```text
 //!   DIR/secret, ca.pem, ca.key, admin.env     stay with the administrator
@@ -6,9 +7,9 @@
 //!                    master/, worker/, proxy/ the credentials of each role, with its unit and configuration beside them
 //! ```
 //!
-//! It only adds files. With `--renew`, those that it can make again move to `DIR/replaced-N` first; the secret, the CA
-//! and the configurations are never among them. Authorities that were added to a machine's `ca.pem` stay in it, and the
-//! report names every other file whose changes are lost.
+//! Existing files are never overwritten. With `--renew`, files that can be regenerated are first moved to
+//! `DIR/replaced-N`; this never includes the secret, the CA or the configurations. Extra CAs in a machine's `ca.pem`
+//! are kept, and the report lists every other file whose edits are lost.
 
 use std::cell::RefCell;
 use std::fs::{self, DirBuilder};
@@ -80,7 +81,8 @@ pub(crate) struct SetupArgs {
     days: u32,
 }
 
-/// Accepts only hosts that a certificate can name. None of their characters means anything in a path or in TOML.
+/// Parses a machine's address. Only hosts that are valid in a certificate are accepted, which also makes them safe to
+/// use in paths and TOML.
 fn parse_machine(text: &str) -> Result<Advertise, String> {
     let Advertise { host, port } = text.parse()?;
     let canonical = server_name(&host)?.to_str().trim_end_matches('.').parse::<Host>();
@@ -88,26 +90,27 @@ fn parse_machine(text: &str) -> Result<Advertise, String> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Role {
+enum SetupRole {
     Master,
     Worker,
     Proxy,
 }
 
-/// The roles, with the directories of their credentials.
-const ROLES: [(Role, &str); 3] = [(Role::Master, "master"), (Role::Worker, "worker"), (Role::Proxy, "proxy")];
+/// Each role and the name of its credentials directory.
+const ROLES: [(SetupRole, &str); 3] =
+    [(SetupRole::Master, "master"), (SetupRole::Worker, "worker"), (SetupRole::Proxy, "proxy")];
 
-struct Machine {
+struct SetupMachine {
     address: Address,
-    roles: SortedSet<Role>,
-    /// Whether the command line names it.
+    roles: SortedSet<SetupRole>,
+    /// Whether the machine is named on the command line.
     is_named: bool,
 }
 
-/// The machines of the cluster. The key is the name of the directory that holds the files for a machine.
-type Machines = SortedMap<String, Machine>;
+/// The cluster's machines, keyed by the name of their directory.
+type Machines = SortedMap<String, SetupMachine>;
 
-/// Writes what is missing, and prints how to install it.
+/// Generates any missing files, and prints installation instructions.
 pub(crate) fn run(args: &SetupArgs) -> u8 {
     args.create().map_or_else(CommandOutput::error, CommandOutput::from).print()
 }
@@ -118,7 +121,7 @@ impl SetupArgs {
         let mut machines = stored_machines(&dir)?;
         let earlier = machines.keys().next().map(|name| dir.join(name));
         self.add_named(&mut machines)?;
-        let masters = machines.values().filter(|machine| machine.roles.contains(&Role::Master));
+        let masters = machines.values().filter(|machine| machine.roles.contains(&SetupRole::Master));
         let masters: Vec<Address> = masters.map(|machine| machine.address.clone()).collect();
         if masters.is_empty() {
             Err(format!("{} has no master; name at least one HOST after it. Nothing was written", dir.display()))?;
@@ -129,7 +132,7 @@ impl SetupArgs {
         let replaced = unused.filter(|_| self.renew);
         let has_ipv6 = machines.values().any(|machine| machine.address.socket().is_some_and(|it| it.is_ipv6()));
         let notes = RefCell::default();
-        let cluster = Cluster { dir, replaced, keys, masters, has_ipv6, days: self.days, notes };
+        let cluster = ClusterWriter { dir, replaced, keys, masters, has_ipv6, days: self.days, notes };
         let mut report = String::new();
         let mut expires = Duration::MAX;
         for (index, (name, machine)) in machines.iter().enumerate() {
@@ -142,16 +145,16 @@ impl SetupArgs {
     }
 
     fn add_named(&self, machines: &mut Machines) -> Outcome<()> {
-        let masters = self.masters.iter().flat_map(|named| [(named, Role::Master), (named, Role::Worker)]);
-        let workers = self.worker.iter().map(|named| (named, Role::Worker));
-        let proxies = self.proxy.iter().map(|named| (named, Role::Proxy));
+        let masters = self.masters.iter().flat_map(|named| [(named, SetupRole::Master), (named, SetupRole::Worker)]);
+        let workers = self.worker.iter().map(|named| (named, SetupRole::Worker));
+        let proxies = self.proxy.iter().map(|named| (named, SetupRole::Proxy));
         for (Advertise { host, port }, role) in masters.chain(workers).chain(proxies) {
             let address = Address { host: host.clone(), port: port.unwrap_or(9101) };
-            // `scp` would take a colon for the end of a host.
+            // Avoid colons, which `scp` would interpret as the end of a host name.
             let name = format!("mutirao-{host}").replace(':', "_");
-            let new = Machine { address: address.clone(), roles: SortedSet::new(), is_named: true };
+            let new = SetupMachine { address: address.clone(), roles: SortedSet::new(), is_named: true };
             let machine = machines.entry(name).or_insert(new);
-            if port.is_some() && role == Role::Proxy {
+            if port.is_some() && role == SetupRole::Proxy {
                 Err(format!("--proxy {address}: expected no port; that is set in mutirao-proxy.env"))?;
             }
             if port.is_some() && machine.address != address {
@@ -164,7 +167,7 @@ impl SetupArgs {
     }
 }
 
-/// The machines that earlier runs have written.
+/// Loads the machines that previous runs set up in `dir`.
 fn stored_machines(dir: &Path) -> Outcome<Machines> {
     let mut machines = Machines::new();
     let entries = match fs::read_dir(dir) {
@@ -177,19 +180,20 @@ fn stored_machines(dir: &Path) -> Outcome<Machines> {
         if name.starts_with("mutirao-") && file.exists() {
             let address = read(&file)?.trim().parse().map_err(|error| format!("{}: {error}", file.display()))?;
             let roles = ROLES.iter().filter(|(_, folder)| file.with_file_name(folder).exists());
-            machines.insert(name, Machine { address, roles: roles.map(|(role, _)| *role).collect(), is_named: false });
+            machines
+                .insert(name, SetupMachine { address, roles: roles.map(|(role, _)| *role).collect(), is_named: false });
         }
     }
     Ok(machines)
 }
 
-/// What the files of all machines are made from.
-struct Cluster {
+/// The cluster-wide data from which each machine's files are generated.
+struct ClusterWriter {
     dir: PathBuf,
-    /// With `--renew`, where the previous files go.
+    /// The directory to which `--renew` moves the old files.
     replaced: Option<PathBuf>,
     keys: Keys,
-    /// At least one.
+    /// The addresses of all masters. There is at least one.
     masters: Vec<Address>,
     has_ipv6: bool,
     days: u32,
@@ -197,9 +201,9 @@ struct Cluster {
     notes: RefCell<String>,
 }
 
-impl Cluster {
-    /// Writes the directory `name`. Returns when its first token or certificate expires, as the time since 1970.
-    fn write_machine(&self, name: &str, machine: &Machine, index: usize) -> Outcome<Duration> {
+impl ClusterWriter {
+    /// Writes a machine's directory. Returns the earliest expiry of its tokens and certificates, as a Unix time.
+    fn write_machine(&self, name: &str, machine: &SetupMachine, index: usize) -> Outcome<Duration> {
         let file = |file: &str| Path::new(name).join(file);
         let host = machine.address.host.to_string();
         // A worker prefers the master of its own machine. The other workers are spread over the masters.
@@ -211,31 +215,32 @@ impl Cluster {
         let mut expires = Duration::MAX;
         for (role, folder) in ROLES.iter().filter(|(role, _)| machine.roles.contains(role)) {
             let folder = file(folder);
-            self.put_authorities(&folder.join("ca.pem"))?;
+            self.put_ca_bundle(&folder.join("ca.pem"))?;
             match role {
-                Role::Master => {
+                SetupRole::Master => {
                     self.put(&folder.join("secret"), &read(&self.dir.join("secret"))?)?;
                     expires = expires.min(self.put_certificate(&folder, &host)?);
                     self.put(&file("mutirao.service"), MASTER_UNIT)?;
-                    self.add(&file("mutirao.toml"), &self.master_config(&machine.address, &masters[1..]))?;
+                    self.write_if_missing(&file("mutirao.toml"), &self.master_config(&machine.address, &masters[1..]))?;
                 }
-                Role::Worker => {
+                SetupRole::Worker => {
                     expires = expires.min(self.put_token(&folder, TokenRole::Worker, &host)?);
                     self.put(&file("mutirao-worker.service"), WORKER_UNIT)?;
-                    self.add(&file("mutirao-worker.toml"), &worker_config(&host, &masters))?;
+                    self.write_if_missing(&file("mutirao-worker.toml"), &worker_config(&host, &masters))?;
                 }
-                Role::Proxy => {
+                SetupRole::Proxy => {
                     expires = expires.min(self.put_token(&folder, TokenRole::Client, &host)?);
                     self.put(&file("mutirao-proxy.service"), PROXY_UNIT)?;
-                    self.add(&file("mutirao-proxy.env"), &self.proxy_config(&machine.address, &masters))?;
+                    self.write_if_missing(&file("mutirao-proxy.env"), &self.proxy_config(&machine.address, &masters))?;
                 }
             }
         }
         Ok(expires)
     }
 
-    /// Writes the authorities of the cluster, followed by those that only this file has, such as a neighbour's.
-    fn put_authorities(&self, file: &Path) -> Outcome<()> {
+    /// Writes the cluster's CA certificates to `file`, keeping any extra ones that it already has, such as a
+    /// neighbour's.
+    fn put_ca_bundle(&self, file: &Path) -> Outcome<()> {
         let common = self.dir.join("ca.pem");
         let path = self.dir.join(file);
         let mut text = read(&common)?;
@@ -247,14 +252,18 @@ impl Cluster {
                 text = format!("{}\n{pem}\n", text.trim_end());
             }
             if !added.is_empty() {
-                *self.notes.borrow_mut() +=
-                    &format!("{} still trusts authorities that are not in {}.\n", word(&path), word(&common));
+                *self.notes.borrow_mut() += &format!(
+                    "{} still trusts authorities that are not in {}.\n",
+                    quoted_path(&path),
+                    quoted_path(&common)
+                );
             }
         }
         self.renew(file, &text).map(drop)
     }
 
-    /// Returns when the certificate in the folder or the CA expires.
+    /// Writes a master's certificate and key if needed. Returns the earlier of the certificate's and the CA's expiry
+    /// times.
     fn put_certificate(&self, folder: &Path, host: &str) -> Outcome<Duration> {
         let files = ["cert.pem", "cert.key"].map(|file| folder.join(file));
         let present = files.iter().filter(|file| self.dir.join(file).exists()).count();
@@ -269,7 +278,7 @@ impl Cluster {
         Ok(Duration::from_secs(lifetimes.iter().map(|lifetime| lifetime.expires).min().unwrap_or_default()))
     }
 
-    /// Returns when the token in the folder expires, which may be one of an earlier run.
+    /// Writes a token if needed. Returns the expiry time of the token in `folder`, which may be from a previous run.
     fn put_token(&self, folder: &Path, role: TokenRole, host: &str) -> Outcome<Duration> {
         let ttl = Duration::from_secs(86_400) * self.days;
         let request = literal!(TokenRequest { subject: Some(format!("{host:.64}")), ttl, ..TokenRequest::new(role) });
@@ -279,8 +288,9 @@ impl Cluster {
         Ok(Duration::from_secs(claims.expires))
     }
 
-    /// The address to listen on. That of a machine may belong to a router in front of it, so it is not used itself.
-    fn listener(&self, own: &Address) -> String {
+    /// The address to listen on. The machine's own address is not used, because it may belong to a router in front of
+    /// it.
+    fn listen_host(&self, own: &Address) -> String {
         match (own.is_loopback(), self.has_ipv6) {
             (true, _) => own.host.to_string(),
             (false, true) => "::".to_owned(),
@@ -289,7 +299,8 @@ impl Cluster {
     }
 
     fn master_config(&self, own: &Address, peers: &[Address]) -> String {
-        // Gossip sends no packets to a name, so such a master tells the address of its connections instead.
+        // Gossip cannot send packets to a host name, so a master known by name advertises the address of its
+        // connections instead.
         let advertise = own.socket().map(|_| format!("advertise = \"{own}\"\n")).unwrap_or_default();
         format!(
             r#"# Options of the master; `mutirao help options` lists all.
@@ -302,7 +313,7 @@ data-dir = "/var/lib/mutirao"
 {protection}"#,
             protection = toml_lines(master_options(|file| format!("/etc/mutirao/master/{file}"))),
             name = own.host.to_string(),
-            listener = self.listener(own),
+            listener = self.listen_host(own),
             port = own.port,
             peers = toml_list(peers),
             expect = self.masters.len().min(5),
@@ -315,18 +326,18 @@ data-dir = "/var/lib/mutirao"
             "# Options of the proxy; `mutirao help proxy` lists all.\n\
              OPTIONS=\"--service web --host {} --port 8000{registries} \
              --tls-ca /etc/mutirao/proxy/ca.pem --token-file /etc/mutirao/proxy/token\"\n",
-            self.listener(own)
+            self.listen_host(own)
         )
     }
 
-    /// Writes the variables for the administrator's commands. Returns the end of the report.
+    /// Writes `admin.env`, the environment for the administrator's commands. Returns the final part of the report.
     fn write_for_admin(&self, expires: Duration) -> Outcome<String> {
         let masters: Vec<String> = self.masters.iter().map(Address::to_string).collect();
         let variables = format!(
             "export NODE_TO={}\nexport NODE_SECRET_FILE={}\nexport NODE_TLS_CA={}\n",
             shell_word(&masters.join(",")),
-            word(&self.dir.join("secret")),
-            word(&self.dir.join("ca.pem"))
+            quoted_path(&self.dir.join("secret")),
+            quoted_path(&self.dir.join("ca.pem"))
         );
         self.put(Path::new("admin.env"), &variables)?;
         let mut notes = self.notes.take();
@@ -334,7 +345,7 @@ data-dir = "/var/lib/mutirao"
             notes += &format!(
                 "All tokens and certificates are new, also any that you had put there yourself.\n\
                  The previous files are in {}.\n\n",
-                word(replaced)
+                quoted_path(replaced)
             );
         }
         let program = ProgramName::typed();
@@ -342,14 +353,14 @@ data-dir = "/var/lib/mutirao"
             "{notes}To use the cluster from here:\n  . {}\n  {program} member ls\n\n\
              The first token or certificate expires at {}. Before that:\n  {program} admin setup {dir} --renew\n\n\
              Keep {dir} private, and keep a copy: it has the secret and the key of the CA.",
-            word(&self.dir.join("admin.env")),
+            quoted_path(&self.dir.join("admin.env")),
             Iso8601(expires),
-            dir = word(&self.dir),
+            dir = quoted_path(&self.dir),
         ))
     }
 
     /// The commands that install the directory `name` on its machine.
-    fn commands(&self, name: &str, machine: &Machine) -> Outcome<String> {
+    fn commands(&self, name: &str, machine: &SetupMachine) -> Outcome<String> {
         let roles = ROLES.iter().filter(|(role, _)| machine.roles.contains(role));
         let roles: Vec<&str> = roles.map(|(_, name)| *name).collect();
         let host = machine.address.host.to_string();
@@ -359,26 +370,26 @@ data-dir = "/var/lib/mutirao"
         Ok(format!(
             "To install {host} ({}):\n  scp -rp {} {}\n  scp {} {}\n  ssh -t {host} {}\n\n",
             roles.join(", "),
-            word(&self.dir.join(name)),
+            quoted_path(&self.dir.join(name)),
             shell_word(&remote),
-            word(&program),
+            quoted_path(&program),
             shell_word(&format!("{remote}{name}/mutirao")),
             shell_word(&format!("sudo sh {folder}/install.sh && rm -r {folder}")),
         ))
     }
 
-    /// Like [`Cluster::renew`], for a file that seldom changes. The report names it if it is replaced, because somebody
-    /// may have edited it.
+    /// Like [`ClusterWriter::renew`], for a file that rarely changes. A replacement is noted in the report, in case
+    /// someone had edited the file.
     fn put(&self, file: &Path, text: &str) -> Outcome<()> {
         if self.renew(file, text)? {
-            let path = word(&self.dir.join(file));
+            let path = quoted_path(&self.dir.join(file));
             *self.notes.borrow_mut() += &format!("{path} is replaced. If you had edited it, edit it again.\n");
         }
         Ok(())
     }
 
-    /// Like [`Cluster::add`], but with `--renew` a file with another content is moved away first. Returns whether it
-    /// was.
+    /// Like [`ClusterWriter::write_if_missing`], but with `--renew`, an existing file with different content is first
+    /// moved aside. Returns whether that happened.
     fn renew(&self, file: &Path, text: &str) -> Outcome<bool> {
         let path = self.dir.join(file);
         let differs = || fs::read(&path).is_ok_and(|present| present != text.as_bytes());
@@ -388,12 +399,12 @@ data-dir = "/var/lib/mutirao"
             create_private_dir(kept.parent().unwrap_or(replaced))?;
             fs::rename(&path, kept).map_err(|error| format!("cannot move {}: {error}", path.display()))?;
         }
-        self.add(file, text)?;
+        self.write_if_missing(file, text)?;
         Ok(replaced.is_some())
     }
 
     /// Writes a private file under the directory of the cluster, unless it exists.
-    fn add(&self, file: &Path, text: &str) -> Outcome<()> {
+    fn write_if_missing(&self, file: &Path, text: &str) -> Outcome<()> {
         let path = self.dir.join(file);
         if !path.exists() {
             create_private_dir(path.parent().unwrap_or(&self.dir))?;
@@ -403,7 +414,7 @@ data-dir = "/var/lib/mutirao"
     }
 }
 
-/// The certificates in a PEM file, each decoded and as text. Anything else in it is left out.
+/// Extracts the certificates from PEM text, each in both DER and PEM form. Other content is ignored.
 fn certificates(text: &str) -> Vec<(CertificateDer<'static>, String)> {
     let decode = |piece: &str| {
         let pem = &piece[piece.rfind("-----BEGIN CERTIFICATE-----")?..];
@@ -413,7 +424,7 @@ fn certificates(text: &str) -> Vec<(CertificateDer<'static>, String)> {
 }
 
 fn worker_config(host: &str, masters: &[Address]) -> String {
-    // A name has at most 64 bytes.
+    // Truncate the host, because node names are limited to 64 bytes.
     format!(
         r#"# Options of the worker; `mutirao help worker` lists all.
 name = "{host:.57}-worker"
@@ -433,7 +444,7 @@ fn toml_list(addresses: &[Address]) -> toml::Value {
     addresses.iter().map(Address::to_string).collect::<Vec<_>>().into()
 }
 
-fn word(path: &Path) -> String {
+fn quoted_path(path: &Path) -> String {
     shell_word(&path.to_string_lossy())
 }
 

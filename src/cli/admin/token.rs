@@ -1,4 +1,5 @@
-//! `node admin secret`, `node admin token` and `node admin revoke`. Only the last one asks a node.
+//! `node admin secret`, `node admin token` and `node admin revoke`: create secrets, and issue and revoke tokens. Only
+//! `revoke` contacts a node.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -18,29 +19,32 @@ use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::{exit, lab, path};
 
-type Outcome = Result<u8, Box<dyn std::error::Error>>;
+type TokenCommandResult = Result<u8, Box<dyn std::error::Error>>;
 
-/// The default lifetime of the token of a neighbour. Its renewal needs people of two clusters.
+/// The default lifetime of a neighbour's token. It is long because renewing it involves the operators of two clusters.
 const NEIGHBOUR_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 
-const NAMES: &str = "; on a master of a lab, a name from `node invite --list` works too";
+const NAME_HINT: &str = "; on a master of a lab, a name from `node invite --list` works too";
 
-/// `--role`.
+/// The value of `--role`.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Role {
-    Own(TokenRole),
+enum RoleArg {
+    Standard(TokenRole),
     Neighbour,
     User,
 }
 
-impl FromStr for Role {
+impl FromStr for RoleArg {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Role, &'static str> {
+    fn from_str(text: &str) -> Result<RoleArg, &'static str> {
         match text {
-            "neighbour" => Ok(Role::Neighbour),
-            "user" => Ok(Role::User),
-            _ => text.parse().map(Role::Own).map_err(|_| "expected the role admin, client, user, worker or neighbour"),
+            "neighbour" => Ok(RoleArg::Neighbour),
+            "user" => Ok(RoleArg::User),
+            _ => text
+                .parse()
+                .map(RoleArg::Standard)
+                .map_err(|_| "expected the role admin, client, user, worker or neighbour"),
         }
     }
 }
@@ -56,7 +60,7 @@ pub(crate) struct TokenArgs {
     /// cluster; worker runs jobs; neighbour lets a master of another cluster borrow and lend slots; user is a client
     /// that sees and changes only its own data, and needs --subject
     #[arg(long, value_name = "admin|client|worker|neighbour|user", required = true)]
-    role: Option<Role>,
+    role: Option<RoleArg>,
 
     /// How long the token is valid, in seconds or as 15m, 12h, 90d; at most 3650d. A neighbour gets 365d [default: 24h]
     #[arg(long, value_name = "SECONDS", value_parser = parse_ttl)]
@@ -104,64 +108,69 @@ pub(crate) struct RevokeArgs {
 }
 
 pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
-    // `+90d` has always been accepted here.
+    // Accept a leading `+`, as in `+90d`, for backward compatibility.
     parse_duration(text.strip_prefix('+').unwrap_or(text)).ok_or_else(|| Span::EXPECTED.to_owned())
 }
 
-/// Prints a new token, or revokes one.
+/// Issues a token and prints it.
 pub(crate) fn run(args: TokenArgs) -> u8 {
     issue(args).unwrap_or_else(|error| exit::error(exit::USAGE, error))
 }
 
-/// Revokes a token.
+/// Revokes a token, or a lab member given by name.
 pub(crate) fn run_revoke(args: RevokeArgs) -> u8 {
-    // A directory may happen to have the name of a member.
+    // Treat the argument as a member name unless it is a token file. A directory may happen to have the same name as a
+    // member.
     let name = args.file.as_deref().filter(|file| !file.is_file() || read_any_token("FILE", file).is_err());
-    if let Some(name) = name.and_then(Path::to_str).filter(|name| lab::invite::knows(name)) {
+    if let Some(name) = name.and_then(Path::to_str).filter(|name| lab::invite::is_known_name(name)) {
         return lab::finish(lab::invite::revoke(name, args.keep_jobs, &args.request));
     }
     revoke(args).unwrap_or_else(|error| exit::error(exit::USAGE, error))
 }
 
-fn issue(args: TokenArgs) -> Outcome {
+fn issue(args: TokenArgs) -> TokenCommandResult {
     let (path, role) = args.secret_file.zip(args.role).expect("the parser demands both");
     let default = match role {
-        Role::Own(_) | Role::Neighbour if !args.prefix.is_empty() => {
+        RoleArg::Standard(_) | RoleArg::Neighbour if !args.prefix.is_empty() => {
             return Err("--prefix is only for --role user".into());
         }
-        Role::User if args.subject.is_none() => return Err("--role user needs --subject NAME".into()),
-        Role::Own(_) | Role::User if args.slots.is_some() => return Err("--slots is only for --role neighbour".into()),
-        Role::Own(_) | Role::User if args.confined => return Err("--confined is only for --role neighbour".into()),
-        Role::Own(role) => TokenRequest::new(role),
-        Role::User => TokenRequest::new(TokenRole::Client),
-        Role::Neighbour => literal!(TokenRequest { ttl: NEIGHBOUR_TTL, ..TokenRequest::new(TokenRole::Client) }),
+        RoleArg::User if args.subject.is_none() => return Err("--role user needs --subject NAME".into()),
+        RoleArg::Standard(_) | RoleArg::User if args.slots.is_some() => {
+            return Err("--slots is only for --role neighbour".into());
+        }
+        RoleArg::Standard(_) | RoleArg::User if args.confined => {
+            return Err("--confined is only for --role neighbour".into());
+        }
+        RoleArg::Standard(role) => TokenRequest::new(role),
+        RoleArg::User => TokenRequest::new(TokenRole::Client),
+        RoleArg::Neighbour => literal!(TokenRequest { ttl: NEIGHBOUR_TTL, ..TokenRequest::new(TokenRole::Client) }),
     };
     let ttl = args.ttl.unwrap_or(default.ttl);
     let request = literal!(TokenRequest { subject: args.subject, ttl, methods: args.method, ..default });
     let secret = read_secret(&path)?;
     let token = match role {
-        Role::Own(_) => secret.issue(&request)?,
-        Role::User => secret.issue_to_user(&request, args.prefix)?,
-        Role::Neighbour => secret.issue_to_neighbour(&request, args.slots, args.confined)?,
+        RoleArg::Standard(_) => secret.issue(&request)?,
+        RoleArg::User => secret.issue_to_user(&request, args.prefix)?,
+        RoleArg::Neighbour => secret.issue_to_neighbour(&request, args.slots, args.confined)?,
     };
     let claims = AnyClaims::inspect(&token)?;
-    // The id is what revokes a token that was given away or lost.
+    // Print the id, which is needed to revoke the token once it has been handed out or lost.
     let mut err = format!("token id: {}\n", claims.id());
     err += &format!("valid until: {}\n", Iso8601(Duration::from_secs(claims.expires())));
-    if role == Role::Neighbour {
+    if role == RoleArg::Neighbour {
         err += "the other cluster starts its master with: --neighbour HOST:PORT,token-file=FILE\n";
     }
     Ok(CommandOutput { err, ..CommandOutput::line(token.expose(), exit::OK) }.print())
 }
 
-fn revoke(RevokeArgs { file, id, request, .. }: RevokeArgs) -> Outcome {
+fn revoke(RevokeArgs { file, id, request, .. }: RevokeArgs) -> TokenCommandResult {
     let claims = match file {
         Some(path) if path == Path::new("-") => {
             let text = io::read_to_string(Decoder::new(io::stdin()).take(MAX_LINE_BYTES as u64))?;
             Some(AnyClaims::inspect(&Token::new(text))?)
         }
         Some(path) => {
-            Some(read_any_token("FILE", &path).map_err(|error| format!("{error}{}", PROGRAM.substitute(NAMES)))?.1)
+            Some(read_any_token("FILE", &path).map_err(|error| format!("{error}{}", PROGRAM.substitute(NAME_HINT)))?.1)
         }
         None => None,
     };
@@ -171,7 +180,7 @@ fn revoke(RevokeArgs { file, id, request, .. }: RevokeArgs) -> Outcome {
     Ok(request.ask_group(Body::Auth(Box::new(Auth::Revoke { token_id, expires })), |_: AuthAnswer| done))
 }
 
-/// Creates the file of a new secret.
+/// Generates a new secret and writes it to `path`.
 pub(crate) fn secret(path: &Path) -> u8 {
     match Secret::create(path) {
         Ok(_) => {

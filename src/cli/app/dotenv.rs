@@ -1,13 +1,13 @@
-//! Reads the files of `--env-file` as the dotenv libraries do, except that nothing is expanded. An error never quotes
-//! the file, which holds secrets.
+//! Parses `--env-file` files like the dotenv libraries, but without variable expansion. Errors never include the file's
+//! content, which may be secret.
 
 use mutirao_sorted::SortedMap;
 
-pub(super) fn is_variable(name: &str) -> bool {
+pub(super) fn is_valid_variable_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
-/// The variables of a file. Of two with one name, the last counts.
+/// Parses the variables in a file. If a name is repeated, the last value wins.
 pub(super) fn parse(text: &str) -> Result<SortedMap<String, String>, String> {
     let mut variables = SortedMap::new();
     let mut lines = text.lines().zip(1..);
@@ -16,21 +16,21 @@ pub(super) fn parse(text: &str) -> Result<SortedMap<String, String>, String> {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let wrong = |what: &str| format!("line {number}: {what}");
+        let line_error = |what: &str| format!("line {number}: {what}");
         let (name, rest) = line.split_once('=').unwrap_or_default();
         let ([name] | ["export", name]) = Vec::from_iter(name.split_whitespace())[..] else {
-            return Err(wrong("expected NAME=VALUE"));
+            return Err(line_error("expected NAME=VALUE"));
         };
-        if !is_variable(name) {
-            return Err(wrong("expected NAME=VALUE, with a name of letters, digits and `_`"));
+        if !is_valid_variable_name(name) {
+            return Err(line_error("expected NAME=VALUE, with a name of letters, digits and `_`"));
         }
-        variables.insert(name.to_owned(), value(rest, lines.by_ref().map(|(line, _)| line)).map_err(wrong)?);
+        variables.insert(name.to_owned(), parse_value(rest, lines.by_ref().map(|(line, _)| line)).map_err(line_error)?);
     }
     Ok(variables)
 }
 
-/// The value that follows a `=`. One in quotes may go on in the `next` lines.
-fn value<'a>(text: &str, mut next: impl Iterator<Item = &'a str>) -> Result<String, &'static str> {
+/// Parses the value after a `=`. A quoted value may continue on the `next` lines.
+fn parse_value<'a>(text: &str, mut next: impl Iterator<Item = &'a str>) -> Result<String, &'static str> {
     let comment = text.match_indices('#').map(|(at, _)| at).find(|at| text[..*at].ends_with([' ', '\t']));
     let plain = text[..comment.unwrap_or(text.len())].trim().to_owned();
     let Some(quote) = plain.chars().next().filter(|first| matches!(first, '"' | '\'')) else { return Ok(plain) };
@@ -42,7 +42,8 @@ fn value<'a>(text: &str, mut next: impl Iterator<Item = &'a str>) -> Result<Stri
     loop {
         let is_escaped = |at: usize| has_escapes && (at - line[..at].trim_end_matches('\\').len()) % 2 == 1;
         let quotes = Vec::from_iter(line.match_indices(quote).map(|(at, _)| at).filter(|at| !is_escaped(*at)));
-        // Only blanks or a comment follow the closing quote. Others are part of the value, as in "{"colour":"#fff"}".
+        // The closing quote is followed only by blanks or a comment. Other quotes are part of the value, as in
+        // "{"colour":"#fff"}".
         let closes = |at: &&usize| match &line[**at + 1..] {
             rest if rest.starts_with('#') => !rest.contains(quote),
             rest => rest.trim().is_empty() || rest.trim_start().starts_with('#'),
@@ -50,7 +51,7 @@ fn value<'a>(text: &str, mut next: impl Iterator<Item = &'a str>) -> Result<Stri
         match quotes.iter().find(closes) {
             Some(at) if inner.is_empty() || *at == quotes[0] => break inner.push_str(&line[..*at]),
             None if quotes.is_empty() => inner.extend([line, "\n"]),
-            // Such as "Ana" <ana@shop.example>.
+            // The value only starts with a quoted part, as in "Ana" <ana@shop.example>.
             None if inner.is_empty() && quotes.len() % 2 == 1 && !line[..quotes[0]].contains('#') => return Ok(plain),
             _ => return Err("the quotes of this value do not match"),
         }
@@ -68,7 +69,8 @@ fn value<'a>(text: &str, mut next: impl Iterator<Item = &'a str>) -> Result<Stri
     }
 }
 
-/// `None` if some backslash begins no escape. The text is then a path or a pattern, and all of it is meant as written.
+/// Resolves backslash escapes. Returns `None` if a backslash starts no valid escape: the text is then a path or a
+/// pattern, to be taken literally.
 fn unescaped(text: &str) -> Option<String> {
     let mut letters = text.chars();
     let mut value = String::new();
@@ -116,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_doubtful_line_is_refused_by_its_number_alone() {
+    fn an_ambiguous_line_is_rejected_without_quoting_it() {
         for line in [
             "hunter2",
             "hunter.2=a",

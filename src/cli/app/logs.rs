@@ -1,4 +1,4 @@
-//! `node app logs`: prints each line of an app once, and says how many are missing wherever some are.
+//! `node app logs`: prints an app's output without duplicates, and marks each gap with the number of missing lines.
 
 use std::io::{self, Write};
 use std::thread::sleep;
@@ -17,14 +17,15 @@ use serde_json::json;
 use super::settings::parse_name;
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
-use crate::cli::output::command_output::unwritten;
+use crate::cli::output::command_output::report_write_error;
 
-/// The whole log has fewer pages, but an app may print faster than they are read.
-const PAGES: usize = 64;
+/// The maximum number of pages to read in one pass. The whole log has fewer, but an app may print faster than they are
+/// read.
+const MAX_PAGES: usize = 64;
 
-/// The pause between two questions for new lines, and how long a new leader may take to collect the old ones.
-const PAUSE: Duration = Duration::from_millis(100);
-const COLLECTED_WITHIN: Duration = Duration::from_secs(5);
+/// The interval between polls for new lines, and how long a new leader may take to collect the old ones.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const COLLECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args, Debug)]
 #[command(mut_arg("json", |arg| arg.help("Print each line as JSON")))]
@@ -50,56 +51,57 @@ pub(crate) struct LogsArgs {
 }
 
 /// Reads the log of an app from its beginning.
-pub(super) struct Reader {
+pub(super) struct AppLogReader {
     query: AppLogs,
-    /// `SEQ` and `NTH` of the last line, by session and index. A new leader repeats lines.
+    /// The `SEQ` and `NTH` of the last line seen, by session and instance index. They are used to skip lines that a new
+    /// leader repeats.
     seen: SortedMap<(u64, u32), (u64, u64)>,
     /// Whether lines are shown as JSON.
     json: bool,
 }
 
-impl Reader {
-    pub(super) fn new(name: &AppName) -> Reader {
-        Reader {
+impl AppLogReader {
+    pub(super) fn new(name: &AppName) -> AppLogReader {
+        AppLogReader {
             query: literal!(AppLogs { name: name.clone(), term: 0, through: 0 }),
             seen: SortedMap::new(),
             json: false,
         }
     }
 
-    /// The next page, without its lines. These are added to `shown`, each with its index.
-    fn page(&mut self, master: &mut Connection, shown: &mut Vec<(u32, String)>) -> Result<AppLines, AskError> {
+    /// Fetches the next page, and moves its lines to `shown`, each with its instance index.
+    fn fetch_page(&mut self, master: &mut Connection, shown: &mut Vec<(u32, String)>) -> Result<AppLines, AskError> {
         let (_, mut page) = question::<AppLines>(master, Body::FleetLogs(Box::new(self.query.clone())), AGREEMENT)?;
         self.query.term = page.term;
         self.query.through = page.through;
-        shown.extend(page.lines.drain(..).filter_map(|line| Some((line.index, self.show(&line)?))));
+        shown.extend(page.lines.drain(..).filter_map(|line| Some((line.index, self.format_line(&line)?))));
         Ok(page)
     }
 
-    /// All lines that the leader has, each with its index. Waits up to `patience` for those that it still collects, and
-    /// also returns whether some may be missing.
-    pub(super) fn all(
+    /// Fetches all lines from the leader, each with its instance index. Waits up to `timeout` for lines that the leader
+    /// is still collecting, and also returns whether some may be missing.
+    pub(super) fn fetch_all(
         &mut self,
         master: &mut Connection,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(Vec<(u32, String)>, bool), AskError> {
-        let until = Instant::now() + patience;
+        let until = Instant::now() + timeout;
         let mut shown = Vec::new();
         let mut pages = 0;
         loop {
-            let page = self.page(master, &mut shown)?;
-            if page.more && pages < PAGES {
+            let page = self.fetch_page(master, &mut shown)?;
+            if page.more && pages < MAX_PAGES {
                 pages += 1;
             } else if page.collecting && Instant::now() < until {
-                sleep(PAUSE);
+                sleep(POLL_INTERVAL);
             } else {
                 return Ok((shown, page.collecting));
             }
         }
     }
 
-    /// The text of a line, after a note on those that are missing before it. `None` if it was shown before.
-    fn show(&mut self, LogLine { name, index, session, seq, nth, text, .. }: &LogLine) -> Option<String> {
+    /// Formats a line, preceded by a note if lines are missing before it. Returns `None` for a duplicate.
+    fn format_line(&mut self, LogLine { name, index, session, seq, nth, text, .. }: &LogLine) -> Option<String> {
         let (last_seq, last_nth) = self.seen.entry((*session, *index)).or_default();
         if seq <= last_seq {
             return None;
@@ -120,7 +122,7 @@ impl Reader {
     }
 }
 
-/// The last `tail` lines of one index, or of all.
+/// Keeps the last `tail` lines of the instance `index`, or of all instances.
 pub(super) fn select(lines: Vec<(u32, String)>, index: Option<u32>, tail: Option<usize>) -> Vec<String> {
     let wanted = lines.into_iter().filter(|(own, _)| index.is_none_or(|index| index == *own));
     let mut lines: Vec<String> = wanted.map(|(_, text)| text).collect();
@@ -129,10 +131,10 @@ pub(super) fn select(lines: Vec<(u32, String)>, index: Option<u32>, tail: Option
 
 pub(super) fn logs(args: &LogsArgs) -> Result<u8, AskError> {
     let mut master = args.request.to.open();
-    let mut reader = Reader { json: args.request.json, ..Reader::new(&args.name) };
-    let patience = if args.follow && args.tail.is_none() { Duration::ZERO } else { COLLECTED_WITHIN };
-    let (first, is_incomplete) = reader.all(&mut master, patience)?;
-    if is_incomplete && !patience.is_zero() {
+    let mut reader = AppLogReader { json: args.request.json, ..AppLogReader::new(&args.name) };
+    let timeout = if args.follow && args.tail.is_none() { Duration::ZERO } else { COLLECT_TIMEOUT };
+    let (first, is_incomplete) = reader.fetch_all(&mut master, timeout)?;
+    if is_incomplete && !timeout.is_zero() {
         eprintln!("warning: lines may be missing, because not all workers have sent theirs to the new leader yet");
     }
     let mut lines = select(first, args.index, args.tail);
@@ -140,16 +142,16 @@ pub(super) fn logs(args: &LogsArgs) -> Result<u8, AskError> {
     let mut has_more = true;
     loop {
         if let Err(error) = lines.iter().try_for_each(|line| writeln!(io::stdout(), "{line}")) {
-            return Ok(unwritten(&error, exit::OK));
+            return Ok(report_write_error(&error, exit::OK));
         }
         if !args.follow {
             return Ok(exit::OK);
         }
         if !has_more {
-            sleep(PAUSE);
+            sleep(POLL_INTERVAL);
         }
         let mut next = Vec::new();
-        match reader.page(&mut master, &mut next) {
+        match reader.fetch_page(&mut master, &mut next) {
             Ok(page) => {
                 has_more = page.more;
                 is_failing = false;
@@ -174,9 +176,16 @@ mod tests {
     #[test]
     fn missing_lines_are_counted_for_each_instance_and_repeated_ones_are_skipped() {
         let name = AppName::new("web").unwrap();
-        let mut reader = Reader::new(&name);
+        let mut reader = AppLogReader::new(&name);
         let mut show = |index, seq, nth| {
-            reader.show(&literal!(LogLine { name: name.clone(), index, session: 7, seq, nth, text: "x".to_owned() }))
+            reader.format_line(&literal!(LogLine {
+                name: name.clone(),
+                index,
+                session: 7,
+                seq,
+                nth,
+                text: "x".to_owned()
+            }))
         };
         assert_eq!(show(0, 4, 4).unwrap(), "web.0 | [3 lines are no longer kept]\nweb.0 | x");
         assert_eq!(show(1, 5, 1).unwrap(), "web.1 | x");

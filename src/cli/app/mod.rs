@@ -1,4 +1,4 @@
-//! `node app run`, `ls`, `scale`, `rm`, `apply` and `logs`: apps that the group keeps running.
+//! `node app run`, `ls`, `scale`, `rm`, `apply` and `logs`: manage apps, the programs that the cluster keeps running.
 
 mod dotenv;
 mod logs;
@@ -22,22 +22,22 @@ use mutirao_wire::text::printable;
 use mutirao_wire::time::Seconds;
 use mutirao_wire::{AppName, Body, literal};
 use serde_json::json;
-use settings::{Settings, Wish, parse_name};
+use settings::{AppSettingsArgs, PreparedApp, parse_name};
 
 use crate::cli::node_args::RequestArgs;
-use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::{exit, path};
 
 /// How long a command waits for a worker, and for a master that may be restarting.
-const NO_WORKER: Duration = Duration::from_secs(3);
-const AWAY: Duration = Duration::from_secs(60);
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(3);
+const MASTER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Follows a rollback, because such a program fails beside its old instance.
-const OWN_PORT: &str = "a program that always listens on the same port needs --port";
+/// A hint shown after a rollback, because a program with a fixed port fails while its old instance is running.
+const FIXED_PORT_HINT: &str = "a program that always listens on the same port needs --port";
 
 #[derive(Args, Debug)]
 #[command(mut_arg("json", |arg| arg.help("Print a line of JSON with the state of each app")))]
-pub(crate) struct ChangeArgs {
+pub(crate) struct AppChangeArgs {
     /// Return as soon as the group has stored the change
     #[arg(long, short)]
     detach: bool,
@@ -49,7 +49,7 @@ pub(crate) struct ChangeArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum AppCommand {
     /// Keep a command running on the workers, or start a rolling update
-    #[command(after_long_help = RUN)]
+    #[command(after_long_help = RUN_HELP)]
     Run {
         /// Name of the app
         #[arg(value_parser = parse_name)]
@@ -60,10 +60,10 @@ pub(crate) enum AppCommand {
         update: bool,
 
         #[command(flatten)]
-        args: ChangeArgs,
+        args: AppChangeArgs,
 
         #[command(flatten)]
-        settings: Box<Settings>,
+        settings: Box<AppSettingsArgs>,
     },
     /// Change the number of instances of an app
     #[command(after_long_help = "Examples:\n  node app scale web 5")]
@@ -77,7 +77,7 @@ pub(crate) enum AppCommand {
         copies: u32,
 
         #[command(flatten)]
-        args: ChangeArgs,
+        args: AppChangeArgs,
     },
     /// Stop all instances of an app, and remove it
     #[command(after_long_help = "Examples:\n  node app rm web")]
@@ -88,10 +88,10 @@ pub(crate) enum AppCommand {
         name: AppName,
 
         #[command(flatten)]
-        args: ChangeArgs,
+        args: AppChangeArgs,
     },
     /// Make the running apps match a file, and show the changes
-    #[command(after_long_help = APPLY)]
+    #[command(after_long_help = APPLY_HELP)]
     Apply {
         /// The apps (TOML)
         #[arg(value_parser = path::parser())]
@@ -106,7 +106,7 @@ pub(crate) enum AppCommand {
         prune: bool,
 
         #[command(flatten)]
-        args: ChangeArgs,
+        args: AppChangeArgs,
     },
     /// List app instances, and why any are not running
     #[command(after_long_help = "Examples:\n  node app ls\n  node app ls web --json")]
@@ -124,7 +124,7 @@ pub(crate) enum AppCommand {
     Logs(logs::LogsArgs),
 }
 
-const RUN: &str = "\
+const RUN_HELP: &str = "\
 Examples:
   node app run web --instances 3 --keep-running --health http://:PORT/health -- ./web.py
   node app run web --update -- ./web.py --new
@@ -139,7 +139,7 @@ The command waits until all instances are ready. The exit code is 1 if one fails
 or an update is rolled back, and 6 if no worker takes them. The group keeps
 trying until `node app rm`.";
 
-const APPLY: &str = "\
+const APPLY_HELP: &str = "\
 Examples:
   node app apply apps.toml --dry-run
   node app apply apps.toml --prune
@@ -151,14 +151,14 @@ The file has a table for each app. Its keys are the options of `node app run`:
     instances = 3
     health = \"http://:PORT/health\"";
 
-type Outcome = Result<u8, Box<dyn Error>>;
+type AppCommandResult = Result<u8, Box<dyn Error>>;
 
-pub(crate) fn run(command: AppCommand) -> Outcome {
+pub(crate) fn run(command: AppCommand) -> AppCommandResult {
     let (change, args) = match command {
         AppCommand::Run { name, update, args, settings } => match settings.declaration(name, update, "".as_ref()) {
-            Ok((wish, archive)) => {
-                let change = if update { AppChange::Update(wish) } else { AppChange::Run(wish) };
-                return carry_out(vec![change], archive.as_slice(), &args);
+            Ok((declaration, archive)) => {
+                let change = if update { AppChange::Update(declaration) } else { AppChange::Run(declaration) };
+                return apply_changes(vec![change], archive.as_slice(), &args);
             }
             Err(why) => return Ok(exit::error(exit::USAGE, why)),
         },
@@ -166,90 +166,93 @@ pub(crate) fn run(command: AppCommand) -> Outcome {
         AppCommand::Stop { name, args } => (AppChange::Stop { name }, args),
         AppCommand::Apply { file, dry_run, prune, args } => {
             return match settings::read_apps(&file) {
-                Ok(wishes) => apply(wishes, dry_run, prune, &args),
+                Ok(declarations) => apply(declarations, dry_run, prune, &args),
                 Err(why) => Ok(exit::error(exit::USAGE, format!("{}: {why}", file.display()))),
             };
         }
         AppCommand::Ps { name, request } => {
-            let apps = show::apps(&mut request.to.open(), name.as_ref());
-            let form = Form::here(request.json);
+            let apps = show::fetch_apps(&mut request.to.open(), name.as_ref());
+            let style = OutputStyle::for_stdout(request.json);
             let text = |apps: Vec<AppView>| match name {
                 Some(name) if apps.is_empty() => {
                     CommandOutput::error(format!("there is no app `{name}`; `{PROGRAM} app ls` lists them"))
                 }
-                _ => show::table(&apps, form).into(),
+                _ => show::table(&apps, style).into(),
             };
-            return Ok(CommandOutput::answer(apps, form, text).print());
+            return Ok(CommandOutput::answer(apps, style, text).print());
         }
         AppCommand::Logs(args) => return Ok(logs::logs(&args)?),
     };
-    carry_out(vec![change], &[], &args)
+    apply_changes(vec![change], &[], &args)
 }
 
-impl ChangeArgs {
-    /// Prints what has become of an app. `state` is the word for programs.
-    fn say(&self, name: &AppName, state: &str, text: String) -> u8 {
-        self.request.form().either(&text, &json!({"NAME": name.as_str(), "STATE": state, "DETAIL": text})).print()
+impl AppChangeArgs {
+    /// Prints the outcome for an app. `state` is its machine-readable form.
+    fn report(&self, name: &AppName, state: &str, text: String) -> u8 {
+        self.request
+            .style()
+            .text_or_json(&text, &json!({"NAME": name.as_str(), "STATE": state, "DETAIL": text}))
+            .print()
     }
 }
 
-fn ask(master: &mut Connection, change: &AppChange) -> Result<AppChanged, AskError> {
+fn send_change(master: &mut Connection, change: &AppChange) -> Result<AppChanged, AskError> {
     Ok(question(master, Body::FleetChange(Box::new(change.clone())), AGREEMENT)?.1)
 }
 
-/// Nothing is changed before the leader has checked every app of the file.
-fn apply(wishes: Vec<Wish>, dry_run: bool, prune: bool, args: &ChangeArgs) -> Outcome {
+/// Applies the apps declared in a file. Nothing is changed until the leader has validated all of them.
+fn apply(declarations: Vec<PreparedApp>, dry_run: bool, prune: bool, args: &AppChangeArgs) -> AppCommandResult {
     let mut master = args.request.to.open();
     let mut changes = Vec::new();
-    let mut others = show::apps(&mut master, None)?.1;
+    let mut others = show::fetch_apps(&mut master, None)?.1;
     let mut archives = Vec::new();
-    for (wish, archive) in wishes {
-        // Also for an unchanged app, in case the masters have lost its files.
+    for (declaration, archive) in declarations {
+        // Send the files even for an unchanged app, in case the masters have lost them.
         archives.extend(archive);
-        let check = AppChange::Apply(literal!(Declaration { dry_run: true, ..wish.clone() }));
-        let lines = ask(&mut master, &check).map_err(|error| format!("{}: {error}", wish.name))?.changes;
-        let is_new = others.extract_if(.., |app| app.name == wish.name).count() == 0;
+        let check = AppChange::Apply(literal!(Declaration { dry_run: true, ..declaration.clone() }));
+        let lines = send_change(&mut master, &check).map_err(|error| format!("{}: {error}", declaration.name))?.changes;
+        let is_new = others.extract_if(.., |app| app.name == declaration.name).count() == 0;
         let verdict = match (is_new, lines.is_empty()) {
             (true, _) => "new",
             (false, true) => "unchanged",
             (false, false) => "changed",
         };
         let details: String = lines.iter().map(|line| format!("\n  {}", printable(line))).collect();
-        args.say(&wish.name, verdict, format!("{}: {verdict}{details}", wish.name));
-        changes.extend((!lines.is_empty()).then_some(AppChange::Apply(wish)));
+        args.report(&declaration.name, verdict, format!("{}: {verdict}{details}", declaration.name));
+        changes.extend((!lines.is_empty()).then_some(AppChange::Apply(declaration)));
     }
     for AppView { name, .. } in others {
-        args.say(
+        args.report(
             &name,
             "unlisted",
             format!("{name}: not in the file, {}", if prune { "so it is stopped" } else { "--prune would stop it" }),
         );
         changes.extend(prune.then_some(AppChange::Stop { name }));
     }
-    if dry_run { Ok(exit::OK) } else { carry_out(changes, &archives, args) }
+    if dry_run { Ok(exit::OK) } else { apply_changes(changes, &archives, args) }
 }
 
 /// Fails if a master would ignore a setting. Older masters skip the fields that they do not know.
 fn check_versions(master: &mut Connection, changes: &[AppChange]) -> Result<(), Box<dyn Error>> {
     for change in changes {
-        let Some(wish) = change.wish().filter(|wish| wish.is_newer()) else { continue };
-        let check = literal!(Declaration { dry_run: true, ..wish.clone() });
+        let Some(declaration) = change.wish().filter(|declaration| declaration.is_newer()) else { continue };
+        let check = literal!(Declaration { dry_run: true, ..declaration.clone() });
         let is_update = matches!(change, AppChange::Update(_));
-        if !ask(master, &if is_update { AppChange::Update(check) } else { AppChange::Apply(check) })?.newer {
+        if !send_change(master, &if is_update { AppChange::Update(check) } else { AppChange::Apply(check) })?.newer {
             let why = "a master runs an older version, which would ignore an option; nothing was changed";
-            return Err(format!("{}: {why}; update the masters first", wish.name).into());
+            return Err(format!("{}: {why}; update the masters first", declaration.name).into());
         }
     }
     Ok(())
 }
 
-/// Says what the default costs, unless the user has decided about `--keep-running`.
-fn tell_risk(change: &AppChange) {
-    if let AppChange::Run(wish) | AppChange::Apply(wish) = change
-        && wish.keep_running.is_none()
+/// Warns that the app stops without a majority of masters, unless the user has set `--keep-running` either way.
+fn warn_about_lease(change: &AppChange) {
+    if let AppChange::Run(declaration) | AppChange::Apply(declaration) = change
+        && declaration.keep_running.is_none()
     {
-        let silence = Seconds(wish.lease.unwrap_or(DEFAULT_LEASE) / 10 * 7);
-        let name = &wish.name;
+        let silence = Seconds(declaration.lease.unwrap_or(DEFAULT_LEASE) / 10 * 7);
+        let name = &declaration.name;
         eprintln!(
             "note: {name} stops after {silence} s without a majority of the masters; --keep-running prevents that"
         );
@@ -257,19 +260,19 @@ fn tell_risk(change: &AppChange) {
 }
 
 /// Sends the inputs, makes the changes, and waits for their results.
-fn carry_out(changes: Vec<AppChange>, archives: &[Archive], args: &ChangeArgs) -> Outcome {
+fn apply_changes(changes: Vec<AppChange>, archives: &[Archive], args: &AppChangeArgs) -> AppCommandResult {
     let mut master = args.request.to.open();
     let mut codes = Vec::new();
     check_versions(&mut master, &changes)?;
     let holds: Result<Vec<_>, _> = archives.iter().map(|archive| archive.send(&mut master)).collect();
     let holds = holds.map_err(|error| format!("the inputs were not sent, and nothing was changed: {error}"))?;
-    let revisions = changes.iter().map(|change| Ok(ask(&mut master, change)?.revision));
+    let revisions = changes.iter().map(|change| Ok(send_change(&mut master, change)?.revision));
     let revisions = revisions.collect::<Result<Vec<u64>, AskError>>()?;
     drop(holds);
     for (change, revision) in changes.iter().zip(revisions) {
-        tell_risk(change);
+        warn_about_lease(change);
         codes.push(match args.detach {
-            true => args.say(
+            true => args.report(
                 change.name(),
                 "stored",
                 format!("{}: the change is stored; `{PROGRAM} app ls` shows how it goes", change.name()),
@@ -280,17 +283,17 @@ fn carry_out(changes: Vec<AppChange>, archives: &[Archive], args: &ChangeArgs) -
     Ok(codes.into_iter().filter(|code| *code != exit::OK).min().unwrap_or(exit::OK))
 }
 
-/// Waits until an app is settled or has failed, and tells its progress on standard error.
-fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &ChangeArgs) -> Result<u8, AskError> {
-    let mut told = String::new();
+/// Waits until an app has settled or failed, and reports its progress on standard error.
+fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &AppChangeArgs) -> Result<u8, AskError> {
+    let mut last_summary = String::new();
     let mut answered = Instant::now();
     let mut placed = Instant::now();
     let mut restarts = None;
     loop {
-        let app = match show::apps(master, Some(name)).map(|(_, mut apps)| apps.pop()) {
+        let app = match show::fetch_apps(master, Some(name)).map(|(_, mut apps)| apps.pop()) {
             Ok(Some(app)) => app,
-            Ok(None) => return Ok(args.say(name, "removed", format!("{name} is stopped"))),
-            Err(error) if error.retry_reading() && answered.elapsed() < AWAY => {
+            Ok(None) => return Ok(args.report(name, "removed", format!("{name} is stopped"))),
+            Err(error) if error.retry_reading() && answered.elapsed() < MASTER_TIMEOUT => {
                 master.hang_up();
                 sleep(Duration::from_millis(250));
                 placed = Instant::now();
@@ -302,39 +305,40 @@ fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &C
         let summary = show::summary(&app);
         let wanted = || app.instances.iter().filter(|it| it.revision == revision && it.index < app.copies);
         let current = || wanted().map(|it| (it.index, &it.report));
-        let trouble = |state| {
+        let problem = |state| {
             let (index, report) = current().find(|(_, report)| report.state == state && report.reason.is_some())?;
             Some(format!("{name}.{index}: {}", printable(report.reason.as_ref()?)))
         };
-        // Earlier failures of an app that is only scaled are no news.
+        // Ignore failures from before this change, which an app that is only being scaled may have.
         let count: u64 = current().map(|(_, report)| u64::from(report.restarts)).sum();
         let has_failed = count > *restarts.get_or_insert(count) || current().any(|(_, it)| it.failures > 1);
         let more = format!("`{PROGRAM} app logs {name}` shows its output");
         if app.revision < revision {
-            return Ok(exit::error(exit::FAILURE, format!("{summary}; {more}; {OWN_PORT}")));
+            return Ok(exit::error(exit::FAILURE, format!("{summary}; {more}; {FIXED_PORT_HINT}")));
         } else if app.revision > revision {
             return Ok(exit::error(exit::FAILURE, format!("{name} was changed again meanwhile")));
         } else if app.settled {
-            return Ok(args.say(name, "ready", summary));
-        } else if let Some(why) = trouble(InstanceState::Backoff).filter(|_| has_failed && !app.updating) {
+            return Ok(args.report(name, "ready", summary));
+        } else if let Some(why) = problem(InstanceState::Backoff).filter(|_| has_failed && !app.updating) {
             return Ok(exit::error(
                 exit::FAILURE,
                 format!("{why}; it is restarted until `{PROGRAM} app rm {name}`; {more}"),
             ));
         }
-        match trouble(InstanceState::Pending) {
-            Some(why) if placed.elapsed() >= NO_WORKER => {
+        match problem(InstanceState::Pending) {
+            Some(why) if placed.elapsed() >= PLACEMENT_TIMEOUT => {
                 return Ok(exit::error(exit::UNFINISHED, format!("{why}; it starts when a worker takes it")));
             }
             Some(_) => {}
             None => placed = Instant::now(),
         }
-        // When all instances are ready, this summary is about to be printed as the result, so it is not shown twice.
+        // Skip the progress line once all instances are ready, because the same summary is about to be printed as the
+        // result.
         let ready = current().filter(|(_, report)| report.state == InstanceState::Ready).count();
         let is_complete = ready == app.instances.len() && ready == app.copies as usize && !app.updating;
-        if told != summary && !is_complete {
+        if last_summary != summary && !is_complete {
             eprintln!("{summary}");
-            told = summary;
+            last_summary = summary;
         }
         sleep(Duration::from_millis(100));
     }

@@ -14,15 +14,15 @@ use mutirao_wire::apps::{Declaration, Environment, MAX_APP_NAME, MAX_INSTANCES, 
 use mutirao_wire::{AppName, LEASE_TTL, MAX_SLOTS, Needs, literal, text};
 use serde::Deserialize;
 
-use super::dotenv::{self, is_variable};
+use super::dotenv::{self, is_valid_variable_name};
 use crate::cli::{path, toml_error};
 
-/// The settings of an app as the masters get them, and the files that they name.
-pub(super) type Wish = (Declaration, Option<Archive>);
+/// An app's declaration as sent to the masters, and the archive of its input files.
+pub(super) type PreparedApp = (Declaration, Option<Archive>);
 
 #[derive(Args, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
-pub(crate) struct Settings {
+pub(crate) struct AppSettingsArgs {
     /// Number of instances, 0 to 100 [default: 1]
     #[arg(long, value_name = "COUNT")]
     #[serde(alias = "instances")]
@@ -97,9 +97,9 @@ pub(super) fn parse_name(text: &str) -> Result<AppName, String> {
     name.ok_or_else(|| format!("expected 1 to {MAX_APP_NAME} letters, digits, `_` and `-`"))
 }
 
-impl Settings {
-    /// Checks the settings, and reads the inputs and the file of variables, whose paths are relative to `base`.
-    pub(super) fn declaration(self, name: AppName, update: bool, base: &Path) -> Result<Wish, String> {
+impl AppSettingsArgs {
+    /// Validates the settings, and reads the inputs and the env file. Their paths are relative to `base`.
+    pub(super) fn declaration(self, name: AppName, update: bool, base: &Path) -> Result<PreparedApp, String> {
         if self.command.is_empty() && !update {
             return Err(format!("the command is missing, as in `{PROGRAM} app run {name} -- ./server`"));
         }
@@ -113,11 +113,11 @@ impl Settings {
         let needs = Some(self.needs).filter(|names| !names.is_empty());
         let needs = needs.map(|names| if names == ["none"] { Vec::new() } else { names });
         Needs::default().with_named(needs.iter().flatten()).map_err(|why| format!("needs: {why}"))?;
-        let within = |option: &str, span: Option<Span>, least: Duration| match span {
-            Some(span) if !(least..=LEASE_TTL.1).contains(&span.0) => {
-                Err(format!("{option} is {span}; expected {least:?} to 1 h"))
+        let within = |option: &str, duration: Option<Span>, least: Duration| match duration {
+            Some(duration) if !(least..=LEASE_TTL.1).contains(&duration.0) => {
+                Err(format!("{option} is {duration}; expected {least:?} to 1 h"))
             }
-            _ => Ok(span.map(|span| span.0)),
+            _ => Ok(duration.map(|duration| duration.0)),
         };
         let mut variables = SortedMap::new();
         if let Some(file) = &self.env_file {
@@ -127,11 +127,11 @@ impl Settings {
         }
         variables.extend(self.env);
         let has_env = self.env_file.is_some() || !variables.is_empty();
-        // The instance gets this PORT anyway.
+        // Drop a PORT variable that equals `--port`, because the instance gets that value anyway.
         variables.retain(|name, value| {
             name != "PORT" || self.port.is_none_or(|port| port == 0 || value.parse() != Ok(port))
         });
-        if let Some(name) = variables.keys().find(|name| !is_variable(name)) {
+        if let Some(name) = variables.keys().find(|name| !is_valid_variable_name(name)) {
             return Err(format!("env has {name:?}; expected a name of letters, digits and `_`"));
         }
         let env: Vec<String> = variables.iter().map(|(name, value)| format!("{name}={value}")).collect();
@@ -181,19 +181,19 @@ fn read(file: &Path) -> Result<String, String> {
     text::decode(fs::read(file).map_err(|error| format!("cannot read the file: {error}"))?)
 }
 
-/// Reads the file of `node app apply`.
-pub(super) fn read_apps(file: &Path) -> Result<Vec<Wish>, String> {
+/// Parses the TOML file given to `node app apply`.
+pub(super) fn read_apps(file: &Path) -> Result<Vec<PreparedApp>, String> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct AppsFile {
         #[serde(alias = "services")]
-        apps: SortedMap<String, Settings>,
+        apps: SortedMap<String, AppSettingsArgs>,
     }
     let text = read(file)?;
     let declared: AppsFile = toml::from_str(&text).map_err(|error| toml_error::without_values(error, &text))?;
-    let declaration = |(name, settings): (String, Settings)| {
-        let wish = parse_name(&name).and_then(|name| settings.declaration(name, false, file.parent().unwrap_or(file)));
-        wish.map_err(|why| format!("app {name:?}: {why}"))
+    let declaration = |(name, settings): (String, AppSettingsArgs)| {
+        let app = parse_name(&name).and_then(|name| settings.declaration(name, false, file.parent().unwrap_or(file)));
+        app.map_err(|why| format!("app {name:?}: {why}"))
     };
     declared.apps.into_iter().map(declaration).collect()
 }

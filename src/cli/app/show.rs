@@ -1,4 +1,4 @@
-//! `node app ls`.
+//! `node app ls`: fetches the state of apps and formats it as a table.
 
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
@@ -9,17 +9,17 @@ use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{AppName, Body, literal};
 
-use crate::cli::output::command_output::Form;
-use crate::cli::output::table::{Columns, grid};
+use crate::cli::output::command_output::OutputStyle;
+use crate::cli::output::table::{TableColumns, grid};
 
-/// Asks for one app, or for all.
-pub(super) fn apps(master: &mut Connection, name: Option<&AppName>) -> Result<Told<Vec<AppView>>, AskError> {
+/// Fetches the named app, or all apps.
+pub(super) fn fetch_apps(master: &mut Connection, name: Option<&AppName>) -> Result<Told<Vec<AppView>>, AskError> {
     let page = |after| Body::Fleet(Box::new(literal!(AppsQuery { name: name.cloned(), after })));
     let (lines, pages) = all_pages::<AppsAnswer>(master, AGREEMENT, page)?;
     Ok((lines, pages.into_iter().flat_map(|page| page.services).collect()))
 }
 
-/// One line about an app.
+/// A one-line summary of an app's state.
 pub(super) fn summary(AppView { name, copies, revision, updating, note, instances, .. }: &AppView) -> String {
     let counts = |it: &&InstanceView| it.report.state == InstanceState::Ready && it.revision == *revision;
     let mut text = match (instances.iter().filter(counts).count(), copies) {
@@ -34,15 +34,16 @@ pub(super) fn summary(AppView { name, copies, revision, updating, note, instance
     text
 }
 
-const INSTANCES: Columns = Columns {
+const INSTANCES: TableColumns = TableColumns {
     titles: &["INSTANCE", "REV", "STATE", "FOR", "WORKER", "ADDRESS", "RESTARTS"],
     numbers: &[1, 3, 6],
-    dispensable: &[3, 1],
+    droppable: &[3, 1],
     coloured: None,
 };
 
-/// The summaries, the table of all instances, and their reasons, which are too long for a column.
-pub(super) fn table(apps: &[AppView], form: Form) -> String {
+/// Formats the app summaries, a table of all instances, and then each instance's status reason, which would not fit in
+/// a column.
+pub(super) fn table(apps: &[AppView], style: OutputStyle) -> String {
     if apps.is_empty() {
         return format!("no apps; `{PROGRAM} app run` starts one");
     }
@@ -68,7 +69,7 @@ pub(super) fn table(apps: &[AppView], form: Form) -> String {
             ]);
         }
     }
-    let table = if rows.is_empty() { Vec::new() } else { grid(&INSTANCES, &rows, form.room()) };
+    let table = if rows.is_empty() { Vec::new() } else { grid(&INSTANCES, &rows, style.viewport()) };
     let parts = [apps.iter().map(summary).collect(), table, reasons];
     parts.iter().filter(|lines| !lines.is_empty()).map(|lines| lines.join("\n")).collect::<Vec<_>>().join("\n\n")
 }

@@ -1,4 +1,4 @@
-//! `node why` for an app: its state, what is wrong and what to do, its recent incidents, and its last words.
+//! `node why` for an app: its state, what is wrong and how to fix it, its recent incidents, and its last output lines.
 
 use std::time::Duration;
 
@@ -13,22 +13,22 @@ use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{AppName, Body, HistoryAnswer, HistoryKind, HistoryQuery};
 
-use super::logs::{Reader, select};
-use super::show::{apps, summary};
+use super::logs::{AppLogReader, select};
+use super::show::{fetch_apps, summary};
 
-/// How many incidents are shown, and how many lines of a failing instance.
-const INCIDENTS: u32 = 10;
+/// The maximum number of incidents to show, and of output lines from a failing instance.
+const MAX_INCIDENTS: u32 = 10;
 const LAST_LINES: usize = 10;
 
 /// An instance that has been ready for this time no longer counts as failing.
-const RECOVERED: Duration = Duration::from_secs(10);
+const RECOVERY_TIME: Duration = Duration::from_secs(10);
 
-/// The lines that explain an app. `None` if there is none of this name, and none was stopped lately.
+/// Explains an app's state. Returns `None` if no app of this name exists or was stopped recently.
 pub(crate) fn explain(master: &mut Connection, name: &AppName) -> Result<Option<Told<Vec<String>>>, AskError> {
-    let (mut answers, found) = apps(master, Some(name))?;
-    // A token may be allowed to see the apps, but not their output.
-    let printed = Reader::new(name).all(master, Duration::ZERO).ok().map(|(lines, _)| lines);
-    let query = HistoryQuery { service: Some(name.clone()), limit: Some(INCIDENTS), ..HistoryQuery::default() };
+    let (mut answers, found) = fetch_apps(master, Some(name))?;
+    // Ignore errors, because a token may be allowed to list apps but not to read their output.
+    let printed = AppLogReader::new(name).fetch_all(master, Duration::ZERO).ok().map(|(lines, _)| lines);
+    let query = HistoryQuery { service: Some(name.clone()), limit: Some(MAX_INCIDENTS), ..HistoryQuery::default() };
     let mut lines = match (found.first(), &printed) {
         (Some(app), _) => vec![summary(app)],
         (None, Some(_)) => {
@@ -38,18 +38,19 @@ pub(crate) fn explain(master: &mut Connection, name: &AppName) -> Result<Option<
     };
     lines.extend(found.iter().flat_map(|app| &app.warning).map(|text| format!("Warning: {}.", one_line(text))));
     let instances = found.first().map_or(&[][..], |app| &app.instances);
-    lines.extend(instances.iter().filter_map(|instance| trouble(name, instance)).map(|text| one_line(&text)));
-    // The master waits this long for its peers.
-    if let Ok((told, past)) = question::<HistoryAnswer>(master, Body::History(Box::new(query)), Duration::from_secs(2))
+    lines.extend(instances.iter().filter_map(|instance| describe_problem(name, instance)).map(|text| one_line(&text)));
+    // Allow extra time, because the master waits up to two seconds for its peers.
+    if let Ok((history_lines, past)) =
+        question::<HistoryAnswer>(master, Body::History(Box::new(query)), Duration::from_secs(2))
     {
-        answers.extend(told);
+        answers.extend(history_lines);
         let incidents = past.entries.iter().filter(|entry| entry.kind != HistoryKind::Job);
         lines.extend(incidents.map(|entry| format!("{} ago: {}", age_text(entry.age), one_line(&entry.detail))));
         let unreached = past.unreached.iter().map(|master| one_line(&master.name));
         lines.extend(unreached.map(|master| format!("The history of {master} could not be searched.")));
     }
     let is_failing = |InstanceView { report, .. }: &&InstanceView| {
-        report.failures > 0 && (report.state != InstanceState::Ready || report.age < RECOVERED)
+        report.failures > 0 && (report.state != InstanceState::Ready || report.age < RECOVERY_TIME)
     };
     if let Some((instance, printed)) = instances.iter().find(is_failing).zip(printed) {
         lines.push(format!("The last lines of {name}.{}:", instance.index));
@@ -59,8 +60,8 @@ pub(crate) fn explain(master: &mut Connection, name: &AppName) -> Result<Option<
     Ok(Some((answers, lines)))
 }
 
-/// What is wrong with an instance, and the remedy. `None` if nothing is.
-fn trouble(name: &AppName, InstanceView { index, worker, report, .. }: &InstanceView) -> Option<String> {
+/// Describes an instance's problem and its remedy. `None` if there is no problem.
+fn describe_problem(name: &AppName, InstanceView { index, worker, report, .. }: &InstanceView) -> Option<String> {
     let worker = worker.as_deref().unwrap_or("no worker");
     let reason = report.reason.as_deref();
     let why = reason.map(|reason| format!(": {reason}")).unwrap_or_default();

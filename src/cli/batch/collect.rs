@@ -1,5 +1,5 @@
-//! Collects the outputs of many jobs, for `node each` and `node batch results`. Each output is printed in one piece, or
-//! written to a folder that is named after its job. Failed jobs are named on standard error.
+//! Collects job outputs for `node each` and `node batch results`. Each output is either printed without interleaving or
+//! written to a folder named after its job. Failed jobs are reported on standard error.
 
 use std::fs;
 use std::io::{self, Write};
@@ -30,17 +30,18 @@ use serde_json::json;
 
 use crate::cli::exit;
 use crate::cli::node_args::{RequestArgs, ToArgs};
-use crate::cli::output::command_output::Form;
-use crate::cli::output::tagged::Tagged;
+use crate::cli::output::command_output::OutputStyle;
+use crate::cli::output::tagged::TaggedWriter;
 use crate::cli::submit::paths::unsent_note;
-use crate::cli::submit::progress::{over_bar, show};
+use crate::cli::submit::progress::{print_over_bar, show};
 
-/// Prints the numbers on standard error, and returns the exit code.
-pub(crate) fn report(tally: Tally) -> u8 {
-    report_with_unsaved(tally, 0)
+/// Prints the job counts on standard error, and returns the exit code.
+pub(crate) fn report(counts: Tally) -> u8 {
+    report_with_unsaved(counts, 0)
 }
 
-/// `unsaved`: how many of the successful jobs have outputs that were not saved or merged.
+/// Prints the job counts and returns the exit code. `unsaved` is the number of successful jobs whose outputs were not
+/// saved or merged.
 fn report_with_unsaved(Tally { ok, failed, unfinished }: Tally, unsaved: usize) -> u8 {
     let rest = if unfinished > 0 { format!(", {unfinished} have not ended yet") } else { String::new() };
     let not_saved = if unsaved > 0 { format!(" ({unsaved} not saved)") } else { String::new() };
@@ -52,7 +53,7 @@ fn report_with_unsaved(Tally { ok, failed, unfinished }: Tally, unsaved: usize) 
     }
 }
 
-/// Prints what the user must be told about saved files, and returns the exit code.
+/// Prints the notes, warnings and errors from saving files, and returns the exit code.
 pub(crate) fn print_report(Report { notes, warnings, errors }: Report) -> u8 {
     for note in notes {
         eprintln!("note: {note}");
@@ -63,62 +64,62 @@ pub(crate) fn print_report(Report { notes, warnings, errors }: Report) -> u8 {
     errors.into_iter().fold(exit::OK, |_, error| exit::error(exit::FAILURE, error))
 }
 
-/// The exit code when results are missing. Jobs whose master is away have not failed.
-pub(crate) fn code_of(error: &ResultsError) -> u8 {
+/// The exit code for an error that left results missing. Jobs on an unavailable master count as unfinished, not failed.
+pub(crate) fn exit_code_for(error: &ResultsError) -> u8 {
     if matches!(error, ResultsError::Lost(_)) { exit::UNFINISHED } else { exit::FAILURE }
 }
 
-/// Where the outputs of a batch come from, and where they go.
-pub(crate) struct Collector<'a> {
+/// Fetches the outputs of a batch's jobs, and prints or saves them.
+pub(crate) struct BatchCollector<'a> {
     to: &'a ToArgs,
     batch: &'a BatchName,
     dir: Option<&'a Path>,
-    /// Counts the ended jobs.
+    /// The progress bar, which counts finished jobs.
     pub(crate) bar: ProgressBar,
-    /// Whether the user has not got all of some output.
+    /// Whether some output was not delivered completely.
     pub(crate) is_incomplete: bool,
     /// Whether an output could not be fetched or saved, so that trying again may help.
     pub(crate) is_unsaved: bool,
-    /// Whether a job has ended that is not OK.
+    /// Whether any job finished unsuccessfully.
     pub(crate) has_failure: bool,
     /// Whether each job is printed as a line of JSON, in place of its output.
     json: bool,
-    lacks_dir: bool,
-    /// Why the last job that lacked a directory or its environment has not started.
-    refusal: Option<String>,
-    /// The note about a file that a failed job has not found.
-    unsent: Option<String>,
+    has_missing_dir: bool,
+    /// Why the last job with a missing directory or environment could not start.
+    last_start_failure: Option<String>,
+    /// A hint about a file that a failed job could not find.
+    unsent_note: Option<String>,
     pub(crate) can_retry: bool,
-    /// Whether the jobs come from `each --update`, which runs the failed ones again when it is repeated.
+    /// Whether the jobs come from `each --update`, in which case repeating the command reruns the failed ones.
     pub(crate) is_update: bool,
-    /// What precedes each line that the next job has printed.
+    /// The prefix for each output line of the next job.
     pub(crate) tag: Vec<u8>,
-    /// With `--output .`, the merge of each run that these jobs may belong to.
+    /// The output merges (`--output .`) of the runs that these jobs may belong to.
     pub(crate) merges: Vec<Arc<Merge>>,
-    /// Whether it merges only the jobs that an earlier command has left for later.
+    /// Whether to merge only the jobs that an earlier command postponed.
     pub(crate) merges_only_awaited: bool,
-    /// The commands whose edits these jobs may be.
+    /// The in-place edit records of the commands that these jobs may belong to.
     pub(crate) edits: Vec<Arc<Edits>>,
     /// Whether any job has files to save.
     pub(crate) saves_files: bool,
-    /// How many jobs have been shown, and how many of the successful ones are not wholly saved.
+    /// The number of jobs collected so far, and the number of successful ones whose files were not fully saved.
     shown: u64,
     unsaved: usize,
     has_warned_of_parent: bool,
     links: Links,
     saved: Saved,
-    /// Whether a failed job has paths of `--output`.
+    /// Whether saving a job's `--output` paths was postponed because the job failed.
     has_postponed: bool,
-    /// Whether the user has been warned of files that have stayed on a worker.
-    has_warned: bool,
+    /// Whether the user has been warned about files left behind on a worker.
+    has_warned_of_left_behind: bool,
     /// How many jobs have written files that stay on the master.
     with_files: usize,
     /// How many jobs have not run because their setup has failed.
-    unprepared: usize,
+    setup_failures: usize,
 }
 
-impl<'a> Collector<'a> {
-    /// Creates `dir`, so that a wrong one shows before any work is done. Without it, outputs are printed.
+impl<'a> BatchCollector<'a> {
+    /// Creates `dir` up front, so that a bad path fails before any work is done. Without `dir`, outputs are printed.
     pub(crate) fn new(
         RequestArgs { to, json }: &'a RequestArgs,
         batch: &'a BatchName,
@@ -127,7 +128,7 @@ impl<'a> Collector<'a> {
         bar: ProgressBar,
     ) -> Result<Self, String> {
         dir.map_or(Ok(()), |dir| saved.make_dir(dir).map_err(|error| unwritten(dir, &error)))?;
-        Ok(Collector {
+        Ok(BatchCollector {
             to,
             batch,
             dir,
@@ -136,9 +137,9 @@ impl<'a> Collector<'a> {
             is_incomplete: false,
             is_unsaved: false,
             has_failure: false,
-            lacks_dir: false,
-            refusal: None,
-            unsent: None,
+            has_missing_dir: false,
+            last_start_failure: None,
+            unsent_note: None,
             can_retry: false,
             is_update: false,
             tag: Vec::new(),
@@ -152,34 +153,34 @@ impl<'a> Collector<'a> {
             links: Links::default(),
             saved,
             has_postponed: false,
-            has_warned: false,
+            has_warned_of_left_behind: false,
             with_files: 0,
-            unprepared: 0,
+            setup_failures: 0,
         })
     }
 
-    /// Waits for the jobs, at most `until` then. Returns the exit code.
+    /// Collects the jobs, waiting no later than `until`. Returns the exit code.
     pub(crate) fn run(mut self, jobs: &Receiver<(JobId, Work)>, until: Option<Instant>) -> u8 {
         let total = jobs.len() as u64;
         let outcome = results(jobs, Exchange::patient(&self.to.open(), show), until, &mut |jobs, _| {
             jobs.iter().filter(|job| job.ended).try_for_each(|job| self.show(job))
         });
         self.report_saving();
-        self.conclude(outcome, Some(total))
+        self.finish(outcome, Some(total))
     }
 
-    /// Prints or saves the output of an ended job. Fails only if standard output does.
+    /// Prints or saves the output of a finished job. Only errors on standard output are returned.
     pub(crate) fn show(&mut self, job: &Outcome<'_, Work>) -> io::Result<()> {
         self.bar.inc(1);
         self.shown += 1;
         self.has_failure |= job.status != "OK";
-        let is_unprepared = job.cause == Cause::SetupFailed;
-        self.unprepared += usize::from(is_unprepared);
-        // All jobs have the output of the same setup.
-        let mut is_repeated = is_unprepared && self.unprepared > 1;
+        let has_setup_failed = job.cause == Cause::SetupFailed;
+        self.setup_failures += usize::from(has_setup_failed);
+        // Print a failed setup's output only once, because it is the same for all jobs.
+        let mut is_repeated = has_setup_failed && self.setup_failures > 1;
         if matches!(job.cause, Cause::NoEnvironment | Cause::NoDirectory) {
-            is_repeated = self.refusal.as_deref() == job.reason;
-            self.refusal = job.reason.map(str::to_owned);
+            is_repeated = self.last_start_failure.as_deref() == job.reason;
+            self.last_start_failure = job.reason.map(str::to_owned);
         }
         let is_saved = self.dir.is_some() || !self.merges.is_empty() || !job.about.outputs.is_empty();
         self.with_files += usize::from(!is_saved && job.result.and_then(Attached::of).is_some_and(|it| it.count > 0));
@@ -194,12 +195,12 @@ impl<'a> Collector<'a> {
         self.unsaved += usize::from(job.status == "OK" && !matches!(saved, Ok(true)));
         let is_reported = saved.map_err(|error| self.report_error(job, &error)).is_err();
         if self.json {
-            self.bar.suspend(|| writeln!(io::stdout(), "{}", Form::here(true).value(&json_line(job))))?;
+            self.bar.suspend(|| writeln!(io::stdout(), "{}", OutputStyle::for_stdout(true).value(&json_line(job))))?;
         } else if !is_saved && job.status == "OK" && job.about.is_shell && job.result.and_then(printed) == Some(0) {
             return Ok(());
         }
         self.bar.clone().suspend(|| {
-            let mut out = Printed(None);
+            let mut out = TrackedStdout(None);
             let outputs =
                 outputs.unwrap_or_else(|| self.links.outputs_of(&self.to.open_at(job.master), job.id, job.result));
             let is_printed = self.dir.is_none() && !self.json && !is_repeated;
@@ -215,15 +216,15 @@ impl<'a> Collector<'a> {
             }
             if job.status != "OK" && !is_repeated {
                 eprintln!("{}", one_line(&format!("{} {} ({})", job.id, status(job), job.about.text)));
-                self.lacks_dir |= job.cause == Cause::NoDirectory;
-                self.unsent = self.unsent.take().or_else(|| unsent_note(job.result, job.reason, &[]));
+                self.has_missing_dir |= job.cause == Cause::NoDirectory;
+                self.unsent_note = self.unsent_note.take().or_else(|| unsent_note(job.result, job.reason, &[]));
                 self.can_retry |= matches!(job.status, "NOK" | "BURIED") && job.cause != Cause::NoEnvironment;
             }
             Ok(())
         })
     }
 
-    /// Merges or saves the files of an ended job. Returns false if it has failed, or cannot be merged.
+    /// Merges or saves the files of a finished job. Returns false if the job failed or cannot be merged.
     fn save(&self, job: &Outcome<'_, Work>, outputs: &JobOutputs) -> io::Result<bool> {
         let saved = &self.saved.for_job(job.id);
         let is_ok = job.status == "OK";
@@ -231,7 +232,7 @@ impl<'a> Collector<'a> {
         let in_project = || {
             let merge = self.merges.iter().find(|merge| !self.merges_only_awaited || merge.awaits(job.id));
             let ended = Ended { id: job.id, is_ok, line, outputs };
-            // What a failed job has written must not replace a good file.
+            // A failed job's output must not replace a good file.
             let edited = merge.map_or(Ok(is_ok.then(Vec::new)), |merge| merge.apply(&ended, saved))?;
             edited.map(|edited| save_named(outputs, &job.about.outputs, saved).map(|()| edited)).transpose()
         };
@@ -248,18 +249,19 @@ impl<'a> Collector<'a> {
         is_saved.and_then(|is_saved| in_folder.map(|()| is_saved))
     }
 
-    /// Whether this job stands for an input whose edits an earlier run has applied.
+    /// Whether this job was skipped because an earlier run already applied its edits.
     pub(crate) fn is_skipped(&self, job: &JobId) -> bool {
         self.edits.iter().any(|edits| edits.is_skipped(job))
     }
 
     fn report_error(&mut self, job: &Outcome<'_, Work>, error: &io::Error) {
-        over_bar(&format!("error: job {}: {error}", job.id));
+        print_over_bar(&format!("error: job {}: {error}", job.id));
         self.is_incomplete = true;
         self.is_unsaved |= job.result.is_some_and(|result| result.member(LEFT_BEHIND_FIELD).is_none());
     }
 
-    /// Says how the saved files differ from those of a local loop. Call it after the last job.
+    /// Reports how the saved files differ from what running the jobs locally would have produced. Call it after the
+    /// last job.
     pub(crate) fn report_saving(&mut self) {
         let batch = self.batch.as_str();
         let reports =
@@ -268,55 +270,55 @@ impl<'a> Collector<'a> {
         self.is_incomplete |= codes.iter().any(|code| *code != exit::OK);
     }
 
-    /// Whether it has stopped before it has saved the files of all jobs. `total`: their number, if that is known.
+    /// Whether collection stopped before the files of all jobs were saved. `total` is the number of jobs, if known.
     pub(crate) fn has_left_unsaved(&self, total: Option<u64>) -> bool {
         self.saves_files && total != Some(self.shown)
     }
 
-    /// Warns once. A merge fails instead.
+    /// Warns once about a job that wrote to its parent directory. With a merge, that is an error instead.
     fn warn_of_parent(&mut self, job: &Outcome<'_, Work>) {
         if !self.has_warned_of_parent
             && self.merges.is_empty()
             && let Some(warning) = job.result.and_then(|result| parent_warning(job.id, result))
         {
-            over_bar(&format!("warning: {warning}"));
+            print_over_bar(&format!("warning: {warning}"));
             self.has_warned_of_parent = true;
         }
     }
 
-    /// Warns once. With `--output-dir` or `--output .` it is an error instead.
+    /// Warns once about files left behind on a worker. With `--output-dir` or `--output .`, that is an error instead.
     fn warn_of_left_behind(&mut self, job: &Outcome<'_, Work>) {
         let has_left = job.result.is_some_and(|result| result.as_str().contains(LEFT_BEHIND_FIELD));
         if has_left
-            && !self.has_warned
+            && !self.has_warned_of_left_behind
             && self.dir.is_none()
             && self.merges.is_empty()
             && let Some(text) = left_behind(&self.links.outputs_of(&self.to.open_at(job.master), job.id, job.result))
         {
             self.bar.suspend(|| eprintln!("warning: job {}: {text}", job.id));
-            self.has_warned = true;
+            self.has_warned_of_left_behind = true;
         }
     }
 
-    /// Whoever reads `DIR/*/stdout` would mix these results with those of another run.
-    fn warn_of_other_folders(&self, tally: Tally) {
+    /// Warns if the output directory has folders from another run, which `DIR/*/stdout` would mix with these results.
+    fn warn_of_other_folders(&self, counts: Tally) {
         let Some(dir) = self.dir else { return };
         let folders = fs::read_dir(dir).into_iter().flatten().flatten().filter(|it| it.path().join("exit").exists());
         let visible = folders.filter(|it| !it.file_name().as_encoded_bytes().starts_with(b"."));
-        let others = visible.count().saturating_sub(tally.ok + tally.failed + tally.unfinished);
+        let others = visible.count().saturating_sub(counts.ok + counts.failed + counts.unfinished);
         if others > 0 {
             eprintln!("warning: {} also has the folders of {others} other jobs", dir.display());
         }
     }
 
-    /// Says how the jobs have ended, and returns the exit code. `total`: their number, if that is known.
-    pub(crate) fn conclude(&self, outcome: Result<Tally, ResultsError>, total: Option<u64>) -> u8 {
+    /// Prints the final summary and hints, and returns the exit code. `total` is the number of jobs, if known.
+    pub(crate) fn finish(&self, outcome: Result<Tally, ResultsError>, total: Option<u64>) -> u8 {
         let batch = self.batch;
         self.bar.finish_and_clear();
         let code = match outcome {
-            Ok(tally) => {
-                self.warn_of_other_folders(tally);
-                report_with_unsaved(tally, self.unsaved)
+            Ok(counts) => {
+                self.warn_of_other_folders(counts);
+                report_with_unsaved(counts, self.unsaved)
             }
             Err(ResultsError::Output(error)) if self.has_left_unsaved(total) => exit::error(
                 exit::FAILURE,
@@ -332,12 +334,13 @@ impl<'a> Collector<'a> {
                 )
             }
             Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => exit::OK,
-            Err(error) => {
-                exit::error(code_of(&error), format!("{error}; to try again: {PROGRAM} batch results {batch} --wait"))
-            }
+            Err(error) => exit::error(
+                exit_code_for(&error),
+                format!("{error}; to try again: {PROGRAM} batch results {batch} --wait"),
+            ),
         };
-        if self.unprepared > 1 {
-            eprintln!("{} jobs have not run, because their setup has failed on every worker", self.unprepared);
+        if self.setup_failures > 1 {
+            eprintln!("{} jobs have not run, because their setup has failed on every worker", self.setup_failures);
         }
         if self.with_files > 0 {
             eprintln!(
@@ -346,16 +349,16 @@ impl<'a> Collector<'a> {
                 self.with_files
             );
         }
-        if let Some(note) = &self.unsent {
+        if let Some(note) = &self.unsent_note {
             eprintln!("{note}");
         }
-        if self.lacks_dir {
+        if self.has_missing_dir {
             eprintln!(
                 "a worker lacks the directory; with `{PROGRAM} each --input . --output .` the files travel with the \
                  jobs, and with `--workdir .` the commands run in the worker's own directory"
             );
         } else if self.can_retry && self.is_update {
-            // `batch retry` would run the old files, also after the user has corrected them.
+            // Don't suggest `batch retry`, which would use the old input files even after the user has fixed them.
             eprintln!("to run the failed jobs again, with your files as they are then: repeat this command");
         } else if self.can_retry {
             let wait = if self.has_postponed || !self.merges.is_empty() { " --wait" } else { "" };
@@ -365,7 +368,7 @@ impl<'a> Collector<'a> {
     }
 }
 
-/// An ended job with its `RESULT` unchanged, which has only the end of a long output.
+/// Formats a finished job as JSON with its raw `RESULT`, which holds only the end of a long output.
 fn json_line(job: &Outcome<'_, Work>) -> String {
     let fields =
         json!({"JOB_ID": job.id.as_str(), "COMMAND": job.about.text, "STATUS": job.status, "REASON": job.reason});
@@ -374,19 +377,19 @@ fn json_line(job: &Outcome<'_, Work>) -> String {
 }
 
 fn print(job: &Outcome<'_, Work>, outputs: &JobOutputs, tag: &[u8], out: &mut dyn Write) -> io::Result<()> {
-    let printed = write(job, outputs, Stream::Out, &mut Tagged::new(tag, out));
-    printed.and(write(job, outputs, Stream::Err, &mut Tagged::new(tag, &mut io::stderr())))
+    let printed = write(job, outputs, Stream::Out, &mut TaggedWriter::new(tag, out));
+    printed.and(write(job, outputs, Stream::Err, &mut TaggedWriter::new(tag, &mut io::stderr())))
 }
 
-/// Standard output with its last error, which tells a closed pipe from a failed download.
-struct Printed(Option<io::Error>);
+/// A writer for standard output that keeps its last error, to distinguish a closed pipe from a failed download.
+struct TrackedStdout(Option<io::Error>);
 
-impl Write for Printed {
+impl Write for TrackedStdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         io::stdout().write_all(bytes).map(|()| bytes.len()).map_err(|error| self.0.insert(error).kind().into())
     }
 
-    /// The owner flushes standard output after each job.
+    /// Does nothing, because the collector flushes standard output after each job.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }

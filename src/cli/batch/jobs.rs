@@ -1,5 +1,5 @@
-//! Gathers jobs and batches from all masters of the cluster. The jobs of a batch may be at several of them, and a job
-//! with two copies counts once.
+//! Gathers jobs and batches from all masters of the cluster. A batch may be spread over several masters, and a
+//! replicated job counts once.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,36 +18,40 @@ use mutirao_wire::{
     ServiceName, literal,
 };
 
-use crate::cli::everywhere::{Gathered, Part, gather};
+use crate::cli::all_masters::{Gathered, MasterAnswer, gather};
 use crate::cli::job::ls::each_page_of_records;
-use crate::cli::output::command_output::Form;
+use crate::cli::output::command_output::OutputStyle;
 
-/// The jobs of a batch, oldest first, each with the master at which it has come furthest. Their results are left out.
-pub(super) fn jobs(talk: &Connection, name: &ServiceName) -> Result<Gathered<Vec<(Address, JobRecord)>>, AskError> {
-    matching(talk, &literal!(RecordsQuery { batch: Some(name.clone()), ..RecordsQuery::default() }))
+/// A batch's jobs, oldest first, each with the master where it has progressed furthest. Results are omitted.
+pub(super) fn jobs(
+    connection: &Connection,
+    name: &ServiceName,
+) -> Result<Gathered<Vec<(Address, JobRecord)>>, AskError> {
+    matching(connection, &literal!(RecordsQuery { batch: Some(name.clone()), ..RecordsQuery::default() }))
 }
 
-/// The same for any jobs.
+/// The jobs that match a query, oldest first, each with its master. Results are left out.
 pub(crate) fn matching(
-    talk: &Connection,
+    connection: &Connection,
     query: &RecordsQuery,
 ) -> Result<Gathered<Vec<(Address, JobRecord)>>, AskError> {
-    let Gathered { found, away } = records(talk, query, false)?;
-    let with_master =
-        |Part { address, answer, .. }: Part<Vec<JobRecord>>| answer.into_iter().map(move |job| (address.clone(), job));
+    let Gathered { found, unreachable } = records(connection, query, false)?;
+    let with_master = |MasterAnswer { address, answer, .. }: MasterAnswer<Vec<JobRecord>>| {
+        answer.into_iter().map(move |job| (address.clone(), job))
+    };
     let by_age = |(_, job): &(Address, JobRecord)| job.view.age;
-    Ok(Gathered { found: oldest_first(found.into_iter().map(with_master), by_age), away })
+    Ok(Gathered { found: oldest_first(found.into_iter().map(with_master), by_age), unreachable })
 }
 
-/// The jobs that match. A job with two copies is listed only for the master at which it has come furthest.
+/// The matching jobs of each master. A replicated job is listed only for the master where it has progressed furthest.
 pub(crate) fn records(
-    talk: &Connection,
+    connection: &Connection,
     query: &RecordsQuery,
     with_results: bool,
-) -> Result<Gathered<Vec<Part<Vec<JobRecord>>>>, AskError> {
-    let mut all = gather(talk, |talk| {
+) -> Result<Gathered<Vec<MasterAnswer<Vec<JobRecord>>>>, AskError> {
+    let mut all = gather(connection, |connection| {
         let mut jobs = Vec::new();
-        each_page_of_records(talk, query, |_, _, mut page| {
+        each_page_of_records(connection, query, |_, _, mut page| {
             page.jobs.iter_mut().filter(|_| !with_results).for_each(|job| job.view.result = None);
             jobs.append(&mut page.jobs);
             Ok::<(), AskError>(())
@@ -71,22 +75,28 @@ pub(crate) fn records(
     Ok(all)
 }
 
-/// A line about a job of the batch that no worker can run, unless the user knows its reason already.
-pub(super) fn news_of_queued(talk: &Connection, name: &ServiceName) -> Option<String> {
-    newest(talk, name, JobStatus::Queued).find_map(|job| news_of_stuck(&job.view, job.facts().cause(), talk.masters()))
+/// A note about a queued job that no worker can run, unless the reason has already been shown.
+pub(super) fn queued_job_note(connection: &Connection, name: &ServiceName) -> Option<String> {
+    newest(connection, name, JobStatus::Queued)
+        .find_map(|job| news_of_stuck(&job.view, job.facts().cause(), connection.masters()))
 }
 
 /// The newest job of the batch with this status at each master.
-pub(super) fn newest(talk: &Connection, name: &ServiceName, status: JobStatus) -> impl Iterator<Item = JobRecord> {
+pub(super) fn newest(
+    connection: &Connection,
+    name: &ServiceName,
+    status: JobStatus,
+) -> impl Iterator<Item = JobRecord> {
     let batch = Some(name.clone());
     let status = Some(status);
     let query = Box::new(literal!(RecordsQuery { batch, status, newest: Some(1), ..RecordsQuery::default() }));
-    let pages = talk.survey(|talk| question::<RecordsAnswer>(talk, Body::Records(query.clone()), Duration::ZERO));
+    let pages = connection
+        .survey(|connection| question::<RecordsAnswer>(connection, Body::Records(query.clone()), Duration::ZERO));
     pages.into_iter().filter_map(|(_, page)| page.ok()?.1.jobs.into_iter().next())
 }
 
-/// Merges lists by the age of their entries, and keeps the order within each. Sorting would not, because the pages of a
-/// list are made at different moments.
+/// Merges lists by the age of their entries, preserving the order within each list. Sorting would not preserve it,
+/// because each page's ages are measured at a different time.
 pub(crate) fn oldest_first<T>(
     lists: impl Iterator<Item = impl Iterator<Item = T>>,
     age: impl Fn(&T) -> Option<Duration>,
@@ -99,47 +109,54 @@ pub(crate) fn oldest_first<T>(
     std::iter::from_fn(next).collect()
 }
 
-/// The progress of this batch or of all, with the answer that one master would give if it had all jobs.
-pub(crate) fn views(talk: &Connection, name: Option<&ServiceName>) -> Result<Gathered<Told<Vec<BatchView>>>, AskError> {
-    let census = Census::take(talk, name)?;
+/// Fetches the progress of one batch or all batches, together with the response that a single master holding all jobs
+/// would give.
+pub(crate) fn views(
+    connection: &Connection,
+    name: Option<&ServiceName>,
+) -> Result<Gathered<Told<Vec<BatchView>>>, AskError> {
+    let summary = Census::take(connection, name)?;
     if let Some(name) = name {
-        tell_whose(&census, name);
+        print_owner_notes(&summary, name);
     }
-    views_of(talk, census)
+    merged_views(connection, summary)
 }
 
-/// Says who else has jobs in a batch, or a batch of its name. A command says that only once.
-pub(super) fn tell_whose(census: &Census, name: &ServiceName) {
-    static TOLD: Mutex<Vec<ServiceName>> = Mutex::new(Vec::new());
-    let mut told = TOLD.lock().unwrap_or_else(PoisonError::into_inner);
-    if !told.contains(name) && census.holders().next().is_some() {
-        told.push(name.clone());
-        census.notes(name).iter().for_each(|note| eprintln!("{note}"));
+/// Notes which other users have jobs in this batch, or a batch of the same name. This is printed once per command.
+pub(super) fn print_owner_notes(summary: &Census, name: &ServiceName) {
+    static REPORTED: Mutex<Vec<ServiceName>> = Mutex::new(Vec::new());
+    let mut reported = REPORTED.lock().unwrap_or_else(PoisonError::into_inner);
+    if !reported.contains(name) && summary.holders().next().is_some() {
+        reported.push(name.clone());
+        summary.notes(name).iter().for_each(|note| eprintln!("{note}"));
     }
 }
 
-/// The same from the answers of the masters.
-pub(super) fn views_of(talk: &Connection, census: Census) -> Result<Gathered<Told<Vec<BatchView>>>, AskError> {
+/// Builds the merged progress of each batch from the masters' answers.
+pub(super) fn merged_views(
+    connection: &Connection,
+    summary: Census,
+) -> Result<Gathered<Told<Vec<BatchView>>>, AskError> {
     let mut batches = Vec::new();
-    for (mut batch, holders) in census.merged() {
+    for (mut batch, holders) in summary.merged() {
         if holders.len() > 1 {
-            let mut jobs = jobs(talk, &batch.name)?;
-            if jobs.away.len() > census.away.len() {
-                return Err(jobs.away.remove(0));
+            let mut jobs = jobs(connection, &batch.name)?;
+            if jobs.unreachable.len() > summary.away.len() {
+                return Err(jobs.unreachable.remove(0));
             }
             batch.counts = counts(jobs.found.iter().map(|(_, job)| job.view.status));
         }
-        let is_complete = batch.gaps == Default::default() && super::open(&batch.counts) == 0;
+        let is_complete = batch.gaps == Default::default() && super::unfinished(&batch.counts) == 0;
         batch.is_complete = holders.iter().all(|holder| holder.has_records).then_some(is_complete);
         batches.push(batch);
     }
-    let lines = match &census.answers[..] {
+    let lines = match &summary.answers[..] {
         [only] => only.lines.clone(),
-        _ => {
-            Form::pages(&batches, false, |batches, more| Body::BatchesAnswer(Box::new(BatchesAnswer { batches, more })))
-        }
+        _ => OutputStyle::pages(&batches, false, |batches, more| {
+            Body::BatchesAnswer(Box::new(BatchesAnswer { batches, more }))
+        }),
     };
-    Ok(Gathered { found: (lines, batches), away: census.away })
+    Ok(Gathered { found: (lines, batches), unreachable: summary.away })
 }
 
 fn counts(statuses: impl Iterator<Item = JobStatus>) -> JobCounts {

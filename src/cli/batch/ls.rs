@@ -1,4 +1,4 @@
-//! `node batch ls`: the batches of all masters, each with its progress and the room that it takes.
+//! `node batch ls`: the batches of all masters, each with its progress and its size.
 
 use std::collections::BTreeMap;
 
@@ -13,39 +13,40 @@ use serde_json::Value;
 
 use super::{grouped, jobs, remaining, total};
 use crate::cli::node_args::RequestArgs;
-use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::output::table::{Columns, grid};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
+use crate::cli::output::table::{TableColumns, grid};
 
-const BATCHES: Columns = Columns {
+const BATCHES: TableColumns = TableColumns {
     titles: &["BATCH", "JOBS", "WAITING", "RUNNING", "OK", "FAILED", "CANCELLED", "AGE", "LEFT", "SIZE", "OWNER"],
     numbers: &[1, 2, 3, 4, 5, 6, 7, 8, 9],
-    dispensable: &[6, 7, 2],
+    droppable: &[6, 7, 2],
     coloured: None,
 };
 
 /// Prints the list, and returns the exit code.
 pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> u8 {
-    let form = Form::here(request.json);
+    let style = OutputStyle::for_stdout(request.json);
     let gather = || {
-        let talk = request.to.join()?;
-        let mut census = Census::take(&talk, None)?;
+        let connection = request.to.join()?;
+        let mut summary = Census::take(&connection, None)?;
         if let Some(owner) = owner {
-            for answer in &mut census.answers {
+            for answer in &mut summary.answers {
                 if answer.batches.iter().any(|batch| batch.owners.is_empty()) {
                     eprintln!("note: batches at {} whose owner is not known are left out", answer.address);
                 }
                 answer.batches.retain(|batch| batch.owners.contains(owner));
                 let page = |batches, more| Body::BatchesAnswer(Box::new(BatchesAnswer { batches, more }));
-                answer.lines = Form::pages(&answer.batches, false, page);
+                answer.lines = OutputStyle::pages(&answer.batches, false, page);
             }
         }
-        let sizes = sizes(&census);
-        let (lines, batches) = jobs::views_of(&talk, census)?.noted();
+        let sizes = sizes(&summary);
+        let (lines, batches) = jobs::merged_views(&connection, summary)?.report_unreachable();
         Ok::<_, AskError>((lines.iter().map(|line| with_sizes(line, &sizes)).collect(), (batches, sizes)))
     };
     let table = |(mut batches, sizes): (Vec<BatchView>, BTreeMap<BatchName, u64>)| {
         let has_owners = batches.iter().any(|batch| !batch.owners.is_empty());
-        let columns = Columns { titles: &BATCHES.titles[..BATCHES.titles.len() - usize::from(!has_owners)], ..BATCHES };
+        let columns =
+            TableColumns { titles: &BATCHES.titles[..BATCHES.titles.len() - usize::from(!has_owners)], ..BATCHES };
         let row = |batch: &BatchView| {
             let size = sizes.get(&batch.name).map(|bytes| indicatif::HumanBytes(*bytes).to_string());
             let mut row = vec![batch.name.to_string(), total(&batch.counts).to_string()];
@@ -60,19 +61,19 @@ pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> u8 {
         }
         batches.iter().filter_map(BatchView::warning).for_each(|warning| eprintln!("{warning}"));
         batches.order_by_key(|batch| std::cmp::Reverse(batch.age));
-        grid(&columns, &batches.iter().map(row).collect::<Vec<_>>(), form.room()).join("\n")
+        grid(&columns, &batches.iter().map(row).collect::<Vec<_>>(), style.viewport()).join("\n")
     };
-    CommandOutput::answer(gather(), form, table).print()
+    CommandOutput::answer(gather(), style, table).print()
 }
 
-/// The bytes of each batch at all its masters, if they all tell.
-fn sizes(census: &Census) -> BTreeMap<BatchName, u64> {
+/// The total size of each batch in bytes, if all of its masters report one.
+fn sizes(summary: &Census) -> BTreeMap<BatchName, u64> {
     let size = |(batch, holders): (BatchView, Vec<&Holding>)| {
         let request = Body::Batch(Box::new(BatchQuery { wants_size: true, ..BatchQuery::of(&batch.name) }));
-        let add = |sum: u64, holder: &&Holding| sum.checked_add(census.ask(&holder.address, &request).ok()?.bytes?);
+        let add = |sum: u64, holder: &&Holding| sum.checked_add(summary.ask(&holder.address, &request).ok()?.bytes?);
         Some((batch.name, holders.iter().try_fold(0, add)?))
     };
-    census.merged().into_iter().filter_map(size).collect()
+    summary.merged().into_iter().filter_map(size).collect()
 }
 
 /// Adds `BYTES` to each batch in an answer to BATCHES.

@@ -2,8 +2,8 @@
 
 pub(super) mod collect;
 pub(super) mod jobs;
-mod lacks;
 mod ls;
+mod missing;
 mod results;
 pub(super) mod retried;
 pub(super) mod table;
@@ -31,15 +31,15 @@ use mutirao_wire::time::age_text;
 use mutirao_wire::{Address, BatchView, Body, JobCounts, JobId, JobRecord, JobStatus, ServiceName, Stream, quote};
 
 use super::job::change::{RETRIED, change_many, ids};
-use super::job::ls::work_text;
-use super::submit::interruption::tell_of_unsaved;
+use super::job::ls::command_text;
+use super::submit::interruption::warn_on_interrupt;
 use super::submit::work::{WaitLimit, runs_command};
-use crate::cli::everywhere::Gathered;
+use crate::cli::all_masters::Gathered;
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::CommandOutput;
-use lacks::Lacks;
 use ls::list;
+use missing::BatchCompleteness;
 
 /// Options of `node batch show`.
 #[derive(Args, Debug)]
@@ -49,7 +49,7 @@ pub(crate) struct ShowArgs {
     name: Option<ServiceName>,
 
     #[command(flatten)]
-    wait: Wait,
+    wait: BatchWaitArgs,
 
     #[command(flatten)]
     request: RequestArgs,
@@ -70,27 +70,27 @@ pub(crate) enum BatchCommand {
     /// Retry a batch's failed jobs, optionally with new limits or inputs
     Retry {
         #[command(flatten)]
-        batch: Batch,
+        batch: BatchArgs,
         /// Retry NOK and BURIED jobs; this is the default
         #[arg(long = "failed")]
         _failed: bool,
         #[command(flatten)]
         changes: super::job::retry::RetryArgs,
         #[command(flatten)]
-        wait: Wait,
+        wait: BatchWaitArgs,
     },
     /// Cancel a batch's waiting and running jobs
-    Cancel(Batch),
+    Cancel(BatchArgs),
     /// Mark a batch as fully submitted
-    Close(Batch),
+    Close(BatchArgs),
     /// Remove a batch with its jobs, results and files; running jobs are stopped
-    Rm(Batch),
+    Rm(BatchArgs),
     /// Restore your files to what they were before a batch's latest run
     Undo(super::undo::BatchUndoArgs),
     /// Print or save the results of a batch's finished jobs
     Results {
         #[command(flatten)]
-        batch: Batch,
+        batch: BatchArgs,
         /// Save each job's results in DIR/JOB_ID; the files are stdout, stderr, exit, status and command
         #[arg(long, value_parser = crate::cli::path::parser())]
         dir: Option<PathBuf>,
@@ -106,12 +106,12 @@ pub(crate) enum BatchCommand {
         #[arg(long, requires = "table")]
         bom: bool,
         #[command(flatten)]
-        wait: Wait,
+        wait: BatchWaitArgs,
     },
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Batch {
+pub(crate) struct BatchArgs {
     /// The name of the batch; in a lab, USER__NAME refers to another user's batch
     #[arg(value_parser = parse_name)]
     name: ServiceName,
@@ -120,7 +120,7 @@ pub(crate) struct Batch {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Wait {
+pub(crate) struct BatchWaitArgs {
     /// Wait for all jobs to finish; with a value, at most this long. The exit code is 0 only if the batch is complete
     /// and every job succeeded
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, requires = "name",
@@ -128,27 +128,28 @@ pub(crate) struct Wait {
     wait: Option<WaitLimit>,
 }
 
-impl Wait {
-    /// When the waiting ends; `None` for never.
-    fn until(&self) -> Option<Instant> {
+impl BatchWaitArgs {
+    /// The deadline for waiting, or `None` to wait indefinitely.
+    fn deadline(&self) -> Option<Instant> {
         Instant::now().checked_add(self.wait.map_or(Some(Duration::ZERO), |limit| limit.0)?)
     }
 }
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type BatchCommandResult<T> = Result<T, Box<dyn Error>>;
 
 /// Runs the command, and returns its exit code.
-pub(crate) fn run(command: BatchCommand) -> Outcome<u8> {
+pub(crate) fn run(command: BatchCommand) -> BatchCommandResult<u8> {
     match command {
-        BatchCommand::Show(ShowArgs { name: Some(name), wait, request }) => Batch { name, request }.follow(&wait),
+        BatchCommand::Show(ShowArgs { name: Some(name), wait, request }) => BatchArgs { name, request }.follow(&wait),
         BatchCommand::Show(args) => Ok(list(&args.request, None)),
         BatchCommand::Ls { owner, request } => Ok(list(&request, owner.as_ref())),
         BatchCommand::Retry { batch, changes, wait, .. } => {
             let failed = batch.jobs(|status| status.is_ended() && status != JobStatus::Ok)?;
-            let code = changes.many(&batch.request.to, failed).shown(RETRIED, batch.request.form()).print();
+            let code =
+                changes.retry_many(&batch.request.to, failed).into_output(RETRIED, batch.request.style()).print();
             if code == exit::OK && wait.wait.is_some() {
                 if !Saved::postponed().is_empty() || Merge::earlier().next().is_some() {
-                    tell_of_unsaved("repeat this command".to_owned())?;
+                    warn_on_interrupt("repeat this command".to_owned())?;
                 }
                 Ok(batch.follow(&wait)?.max(batch.save_retried()?))
             } else {
@@ -156,156 +157,163 @@ pub(crate) fn run(command: BatchCommand) -> Outcome<u8> {
             }
         }
         BatchCommand::Cancel(batch) => {
-            // The newest first: otherwise each freed slot would start a job that is about to be cancelled.
+            // Cancel the newest jobs first. Otherwise each freed slot would start a job that is about to be cancelled.
             let open = batch.jobs(|status| !status.is_ended())?.into_iter().rev();
-            Ok(change_many(&batch.request.to, ids(open), Body::Cancel).shown("cancelled", batch.request.form()).print())
+            Ok(change_many(&batch.request.to, ids(open), Body::Cancel)
+                .into_output("cancelled", batch.request.style())
+                .print())
         }
         BatchCommand::Close(batch) => batch.change(Client::close_batch, "closed"),
         BatchCommand::Undo(args) => Ok(args.run()),
         BatchCommand::Rm(batch) => batch.change(Client::remove_batch, "removed"),
         BatchCommand::Results { batch, table: true, bom, wait, .. } => {
-            let until = wait.until();
-            let (jobs, lacks) = batch.all_jobs(until)?;
+            let until = wait.deadline();
+            let (jobs, gaps) = batch.all_jobs(until)?;
             let first = std::cell::Cell::new(Some(jobs));
             let list = || first.take().map_or_else(|| batch.jobs(|_| true), Ok);
-            table::print(&batch.request.to, list, until, bom).map(|code| lacks.report(code))
+            table::print(&batch.request.to, list, until, bom).map(|code| gaps.report(code))
         }
-        BatchCommand::Results { batch, dir, save, wait, .. } => batch.results(dir.as_deref(), save, wait.until()),
+        BatchCommand::Results { batch, dir, save, wait, .. } => batch.results(dir.as_deref(), save, wait.deadline()),
     }
 }
 
-/// The error about a batch that no master has.
-pub(super) fn unknown(name: &ServiceName) -> String {
+/// The error message for a batch that no master knows.
+pub(super) fn not_found(name: &ServiceName) -> String {
     format!("the cluster has no batch `{name}`; `{PROGRAM} batch ls` lists its batches")
 }
 
-impl Batch {
-    fn unknown(&self) -> Box<dyn Error> {
-        unknown(&self.name).into()
+impl BatchArgs {
+    fn not_found(&self) -> Box<dyn Error> {
+        not_found(&self.name).into()
     }
 
     fn change(
         &self,
         change: fn(&mut Client, &ServiceName) -> Result<(), mutirao_client::Error>,
         done: &str,
-    ) -> Outcome<u8> {
-        let talk = self.request.to.join()?;
-        jobs::tell_whose(&Census::take(&talk, Some(&self.name))?, &self.name);
-        change(&mut Client::over(talk), &self.name)?;
+    ) -> BatchCommandResult<u8> {
+        let connection = self.request.to.join()?;
+        jobs::print_owner_notes(&Census::take(&connection, Some(&self.name))?, &self.name);
+        change(&mut Client::over(connection), &self.name)?;
         let fields = serde_json::json!({"BATCH": self.name.as_str(), done.to_uppercase(): true});
-        Ok(self.request.form().either(format!("{}: {done}", self.name), &fields).print())
+        Ok(self.request.style().text_or_json(format!("{}: {done}", self.name), &fields).print())
     }
 
-    /// Each job with a wanted status and its master, oldest first.
-    fn jobs(&self, wanted: fn(JobStatus) -> bool) -> Outcome<Vec<(Address, JobRecord)>> {
-        let talk = self.request.to.join()?;
-        let until = Instant::now() + talk.patience;
-        let mut all = jobs::jobs(&talk, &self.name)?;
-        // The master that has the batch may just be restarting.
-        while all.found.is_empty() && !all.away.is_empty() && Instant::now() < until {
+    /// The batch's jobs whose status matches `wanted`, oldest first, each with its master.
+    fn jobs(&self, wanted: fn(JobStatus) -> bool) -> BatchCommandResult<Vec<(Address, JobRecord)>> {
+        let connection = self.request.to.join()?;
+        let until = Instant::now() + connection.patience;
+        let mut all = jobs::jobs(&connection, &self.name)?;
+        // Retry for a while, because the master that holds the batch may be restarting.
+        while all.found.is_empty() && !all.unreachable.is_empty() && Instant::now() < until {
             sleep(Duration::from_millis(200));
-            all = jobs::jobs(&talk, &self.name)?;
+            all = jobs::jobs(&connection, &self.name)?;
         }
-        let mut jobs = all.noted();
+        let mut jobs = all.report_unreachable();
         if jobs.is_empty() {
-            return Err(self.unknown());
+            return Err(self.not_found());
         }
         if jobs.iter().any(|(_, job)| job.options.owner.is_some()) {
-            jobs::tell_whose(&Census::take(&talk, Some(&self.name))?, &self.name);
+            jobs::print_owner_notes(&Census::take(&connection, Some(&self.name))?, &self.name);
         }
         jobs.retain(|(_, job)| wanted(job.view.status));
         Ok(jobs)
     }
 
-    /// Prints the progress, after waiting if that was asked for. Masters may restart or be lost meanwhile.
-    fn follow(&self, wait: &Wait) -> Outcome<u8> {
-        let talk = self.request.to.join()?;
-        let began = Instant::now();
-        let until = wait.until();
+    /// Prints the batch's progress, after waiting for it to finish if requested. Tolerates masters restarting or
+    /// failing during the wait.
+    fn follow(&self, wait: &BatchWaitArgs) -> BatchCommandResult<u8> {
+        let connection = self.request.to.join()?;
+        let started_at = Instant::now();
+        let until = wait.deadline();
         let bar = ProgressBar::new_spinner();
-        // The most jobs that the batch has had. Those that are missing are at a master that is away, or forgotten.
-        let mut most = 0;
-        let mut told_failure = None;
-        let mut explained = began;
-        let mut told_lacks = Lacks::default();
-        let (lines, batch, lacks) = loop {
-            let asked = Instant::now();
-            let is_over = until.is_some_and(|until| until <= asked);
-            talk.look_around();
-            match jobs::views(&talk, Some(&self.name)) {
-                Ok(Gathered { found: (lines, mut batches), away }) => {
+        // The highest job count seen. Any missing jobs are on an offline master, or have expired.
+        let mut max_count = 0;
+        let mut reported_failure = None;
+        let mut explained = started_at;
+        let mut reported_gaps = BatchCompleteness::default();
+        let (lines, batch, gaps) = loop {
+            let polled_at = Instant::now();
+            let is_expired = until.is_some_and(|until| until <= polled_at);
+            connection.look_around();
+            match jobs::views(&connection, Some(&self.name)) {
+                Ok(Gathered { found: (lines, mut batches), unreachable }) => {
                     let batch = batches.pop();
                     let count = batch.as_ref().map_or(0, |batch| total(&batch.counts));
-                    // A master that knows what its batches lack may also have removed jobs on purpose.
-                    most =
-                        if batch.as_ref().is_some_and(|it| it.is_complete.is_some()) { count } else { most.max(count) };
-                    let lacks = Lacks::of(batch.as_ref(), &away);
-                    let may_be_away = count < most || (count == 0 && began.elapsed() < AWAY);
-                    let is_open = batch.as_ref().is_some_and(|batch| open(&batch.counts) > 0);
-                    if is_over || !(is_open || lacks.may_end || (may_be_away && !away.is_empty())) {
-                        let batch = Gathered { found: batch, away }.noted();
-                        break (lines, batch.ok_or_else(|| self.unknown())?, lacks);
+                    // If the masters track missing jobs themselves, trust the current count, because jobs may have been
+                    // removed on purpose.
+                    max_count = if batch.as_ref().is_some_and(|it| it.is_complete.is_some()) {
+                        count
+                    } else {
+                        max_count.max(count)
+                    };
+                    let gaps = BatchCompleteness::new(batch.as_ref(), &unreachable);
+                    let may_be_unavailable = count < max_count || (count == 0 && started_at.elapsed() < AWAY);
+                    let is_open = batch.as_ref().is_some_and(|batch| unfinished(&batch.counts) > 0);
+                    if is_expired || !(is_open || gaps.may_arrive || (may_be_unavailable && !unreachable.is_empty())) {
+                        let batch = Gathered { found: batch, unreachable }.report_unreachable();
+                        break (lines, batch.ok_or_else(|| self.not_found())?, gaps);
                     }
-                    bar.suspend(|| lacks.tell_if_new(&mut told_lacks));
+                    bar.suspend(|| gaps.report_if_changed(&mut reported_gaps));
                     bar.set_message(batch.as_ref().map(progress).unwrap_or_default());
                     if batch.as_ref().is_none_or(|batch| batch.counts.running > 0 || batch.counts.queued == 0) {
-                        explained = asked;
+                        explained = polled_at;
                     } else if explained.elapsed() >= WATCH_EVERY {
-                        explained = asked;
-                        if let Some(line) = jobs::news_of_queued(&talk, &self.name) {
+                        explained = polled_at;
+                        if let Some(line) = jobs::queued_job_note(&connection, &self.name) {
                             bar.suspend(|| eprintln!("{line}"));
                         }
                     }
                     let failure =
                         batch.filter(|batch| batch.cause() == Some(Cause::AwaitsRetry)).and_then(|batch| batch.held);
-                    if failure != told_failure
+                    if failure != reported_failure
                         && let Some(why) = &failure
                     {
                         bar.suspend(|| eprintln!("batch {} {}", self.name, printable(why)));
                     }
-                    told_failure = failure;
+                    reported_failure = failure;
                 }
-                Err(error) if !is_over && error.retry() => bar.set_message(error.to_string()),
+                Err(error) if !is_expired && error.retry() => bar.set_message(error.to_string()),
                 Err(error) => return Err(error.into()),
             }
-            // A batch at several masters is costly to count.
-            let pause = (began.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(500));
-            sleep(pause.max(asked.elapsed().min(Duration::from_secs(2))));
+            // Poll less often over time, because counting a batch across several masters is expensive.
+            let pause = (started_at.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(500));
+            sleep(pause.max(polled_at.elapsed().min(Duration::from_secs(2))));
         };
         bar.finish_and_clear();
         let code = match &batch.counts {
             counts if wait.wait.is_none() || counts.ok == total(counts) => exit::OK,
-            counts if open(counts) > 0 => exit::UNFINISHED,
+            counts if unfinished(counts) > 0 => exit::UNFINISHED,
             _ => exit::FAILURE,
         };
-        let shown = CommandOutput::answer(Ok((lines, &batch)), self.request.form(), describe);
+        let shown = CommandOutput::answer(Ok((lines, &batch)), self.request.style(), describe);
         let code = match wait.wait {
             Some(_) if code == exit::OK && batch.gaps.cut > 0 => exit::FAILURE,
-            Some(_) => lacks.code(code),
+            Some(_) => gaps.exit_code(code),
             None => code,
         };
-        let missing = most - total(&batch.counts);
+        let missing = max_count - total(&batch.counts);
         let fault =
             (missing > 0).then(|| format!("{missing} jobs of the batch are forgotten, or at a master that is away"));
-        Ok(CommandOutput { code, ..shown }.with_faults(fault).print())
+        Ok(CommandOutput { code, ..shown }.with_errors(fault).print())
     }
 }
 
-/// The numbers of jobs that wait, run, are OK, have failed and are cancelled.
+/// The counts of waiting, running, successful, failed and cancelled jobs.
 pub(crate) fn grouped(counts: &JobCounts) -> [u64; 5] {
     let JobCounts { delayed, queued, running, ok, nok, cancelled, buried } = *counts;
     [delayed.saturating_add(queued), running, ok, nok.saturating_add(buried), cancelled]
 }
 
-fn open(counts: &JobCounts) -> u64 {
+fn unfinished(counts: &JobCounts) -> u64 {
     grouped(counts)[0].saturating_add(counts.running)
 }
 
 fn remaining(batch: &BatchView) -> Option<String> {
-    batch.remaining.filter(|_| open(&batch.counts) > 0).map(age_text)
+    batch.remaining.filter(|_| unfinished(&batch.counts) > 0).map(age_text)
 }
 
-/// `photos: 40 of 100 ended (56 waiting, 4 running, 40 OK), about 2 min left`.
+/// Formats a progress line such as `photos: 40 of 100 ended (56 waiting, 4 running, 40 OK), about 2 min left`.
 fn progress(batch: &BatchView) -> String {
     let groups = grouped(&batch.counts).into_iter().zip(["waiting", "running", "OK", "failed", "cancelled"]);
     let groups: Vec<_> =
@@ -313,14 +321,19 @@ fn progress(batch: &BatchView) -> String {
     let left = remaining(batch).map(|time| format!(", about {time} left")).unwrap_or_default();
     let total = total(&batch.counts);
     let traffic = batch.traffic.suffix();
-    format!("{}: {} of {total} ended ({}){left}{traffic}", batch.name, total - open(&batch.counts), groups.join(", "))
+    format!(
+        "{}: {} of {total} ended ({}){left}{traffic}",
+        batch.name,
+        total - unfinished(&batch.counts),
+        groups.join(", ")
+    )
 }
 
-/// The progress of a batch, why its jobs are held, and what it lacks, each on a line.
+/// Describes a batch's progress, why its jobs are held, and which jobs are missing, one item per line.
 fn describe(batch: &BatchView) -> String {
     let mut lines = vec![progress(batch)];
     lines.extend(batch.held.as_ref().map(|why| format!("it {}", printable(why))));
-    lines.extend(batch.gaps.describe(batch.name.as_str()).iter().map(|lack| format!("incomplete: {lack}")));
+    lines.extend(batch.gaps.describe(batch.name.as_str()).iter().map(|gap| format!("incomplete: {gap}")));
     lines.extend(batch.warning());
     if batch.gaps.cut > 0 {
         let advice = format!("`{PROGRAM} batch results {} --output-dir DIR` names them", batch.name);
@@ -329,17 +342,23 @@ fn describe(batch: &BatchView) -> String {
     lines.join("\n")
 }
 
-/// For `node why`: the answer about a batch and the explanation of its state. `None` if there is no such batch.
-pub(super) fn explain(talk: &mutirao_client::connection::Connection, name: &ServiceName) -> Option<(String, String)> {
-    let (lines, mut batches) = jobs::views(talk, Some(name)).ok()?.found;
+/// Explains a batch's state for `node why`. Returns the raw response and the explanation, or `None` if there is no such
+/// batch.
+pub(super) fn explain(
+    connection: &mutirao_client::connection::Connection,
+    name: &ServiceName,
+) -> Option<(String, String)> {
+    let (lines, mut batches) = jobs::views(connection, Some(name)).ok()?.found;
     let mut text = describe(&batches.pop()?);
     for status in [JobStatus::Queued, JobStatus::Nok, JobStatus::Buried, JobStatus::Cancelled] {
-        if let Some(job) = jobs::newest(talk, name, status).next() {
+        if let Some(job) = jobs::newest(connection, name, status).next() {
             let reason = printable(job.view.reason.as_deref().unwrap_or_default());
             text += &format!("\njob {} is {}: {reason}", job.view.job_id, status.as_str());
             if matches!(status, JobStatus::Nok | JobStatus::Buried) && runs_command(&job.view) {
-                text += &format!("\n  command: {}", quote(&work_text(&job), 200));
-                text.extend(last_complaint(talk, &job.view.job_id).map(|line| format!("\n  last error: {line}")));
+                text += &format!("\n  command: {}", quote(&command_text(&job), 200));
+                text.extend(
+                    last_stderr_line(connection, &job.view.job_id).map(|line| format!("\n  last error: {line}")),
+                );
             }
         }
     }
@@ -347,8 +366,8 @@ pub(super) fn explain(talk: &mutirao_client::connection::Connection, name: &Serv
 }
 
 /// The last line that a command has printed on standard error, made safe for a terminal.
-fn last_complaint(talk: &mutirao_client::connection::Connection, job: &JobId) -> Option<String> {
-    let result = Client::over(talk.another()).status(job, Duration::ZERO).ok()?.result?;
+fn last_stderr_line(connection: &mutirao_client::connection::Connection, job: &JobId) -> Option<String> {
+    let result = Client::over(connection.another()).status(job, Duration::ZERO).ok()?.result?;
     let (bytes, _) = command_result::stream(&result, Stream::Err)?;
     String::from_utf8_lossy(&bytes).lines().rfind(|line| !line.trim().is_empty()).map(|line| quote(line, 200))
 }

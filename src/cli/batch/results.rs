@@ -1,4 +1,5 @@
-//! `node batch results`: prints the outputs of ended jobs, and saves the files of `--output` that are still to be fetched.
+//! `node batch results`: prints the outputs of finished jobs, and saves any `--output` files that have not been fetched
+//! yet.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,58 +13,66 @@ use mutirao_files::listing::unescape;
 use mutirao_wire::JobRecord;
 use mutirao_wire::command::CommandSpec;
 
-use super::collect::Collector;
-use super::{Batch, Outcome, work_text};
-use crate::cli::submit::interruption::tell_of_unsaved;
+use super::collect::BatchCollector;
+use super::{BatchArgs, BatchCommandResult, command_text};
+use crate::cli::submit::interruption::warn_on_interrupt;
 use crate::cli::submit::progress::progress_bar;
 use crate::cli::submit::work::runs_command;
 
-impl Batch {
-    /// Returns the exit code. `saves_all`: also the files that no command in this directory has left unsaved.
-    pub(super) fn results(&self, dir: Option<&Path>, saves_all: bool, until: Option<Instant>) -> Outcome<u8> {
-        let (all, lacks) = self.all_jobs(until)?;
+impl BatchArgs {
+    /// Prints or saves the results, and returns the exit code. With `saves_all`, every `--output` file is saved, not
+    /// only those that an earlier command in this directory left unsaved.
+    pub(super) fn results(
+        &self,
+        dir: Option<&Path>,
+        saves_all: bool,
+        until: Option<Instant>,
+    ) -> BatchCommandResult<u8> {
+        let (all, gaps) = self.all_jobs(until)?;
         let all = mutirao_batch::table::in_input_order(all);
-        // Whoever names a directory expects no files elsewhere.
+        // A user who specifies a directory expects no files anywhere else.
         let saves = saves_all || dir.is_none();
         let awaits_any = |merge: &Merge| saves && all.iter().any(|job| merge.awaits(&job.view.job_id));
         let merges = Vec::from_iter(Merge::earlier().filter(awaits_any).map(Arc::new));
         let mut postponed = Saved::postponed();
-        let mut places = Vec::from_iter(dir.or((!merges.is_empty()).then_some(Path::new("."))).map(Path::to_owned));
+        let mut destinations =
+            Vec::from_iter(dir.or((!merges.is_empty()).then_some(Path::new("."))).map(Path::to_owned));
         let (add, jobs) = crossbeam_channel::unbounded();
         for job in all {
             let outputs = match postponed.remove(job.view.job_id.as_str()) {
-                // Only the jobs of `each` have a row.
+                // Only jobs submitted by `node each` have an input row.
                 Some(unsaved) if saves && job.options.row.is_some() => {
-                    places.extend(unsaved.iter().map(|unsaved| PathBuf::from(&unsaved.place)));
+                    destinations.extend(unsaved.iter().map(|unsaved| PathBuf::from(&unsaved.place)));
                     unsaved.into_iter().map(|unsaved| unsaved.path.into()).collect()
                 }
                 _ if saves_all && merges.is_empty() => named_outputs(&job)?,
                 _ => Vec::new(),
             };
-            let work = Work { text: work_text(&job), is_shell: runs_command(&job.view), has_files: true, outputs };
+            let work = Work { text: command_text(&job), is_shell: runs_command(&job.view), has_files: true, outputs };
             add.send((job.view.job_id, work))?;
         }
         drop(add);
-        places.sort();
-        places.dedup();
-        let saves_files = saves_all || !places.is_empty();
+        destinations.sort();
+        destinations.dedup();
+        let saves_files = saves_all || !destinations.is_empty();
         if saves_files {
-            tell_of_unsaved("repeat this command".to_owned())?;
+            warn_on_interrupt("repeat this command".to_owned())?;
         }
-        let saved = Saved::new(Some(&self.name), places, false);
-        let mut collector = Collector::new(&self.request, &self.name, dir, saved.clone(), progress_bar(jobs.len()))?;
+        let saved = Saved::new(Some(&self.name), destinations, false);
+        let mut collector =
+            BatchCollector::new(&self.request, &self.name, dir, saved.clone(), progress_bar(jobs.len()))?;
         collector.saves_files = saves_files;
         collector.edits = Edits::awaiting().into_iter().map(Arc::new).collect();
         collector.merges = merges;
         collector.merges_only_awaited = true;
         let code = collector.run(&jobs, until);
         saved.report();
-        Ok(lacks.report(code))
+        Ok(gaps.report(code))
     }
 }
 
-/// The paths are below the current directory, whatever the master says.
-fn named_outputs(job: &JobRecord) -> Outcome<Vec<PathBuf>> {
+/// The `--output` paths of a job. They are always below the current directory, whatever the master sends.
+fn named_outputs(job: &JobRecord) -> BatchCommandResult<Vec<PathBuf>> {
     let spec = job.params.as_ref().map(CommandSpec::parse).unwrap_or_default();
     let paths: Option<Vec<_>> = spec.outputs.iter().map(|path| unescape(path)?.to_path().ok()).collect();
     let advice = "names no files with --output, so nothing was saved; --output-dir DIR saves all files";

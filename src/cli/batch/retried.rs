@@ -1,4 +1,4 @@
-//! Saves the files of `--output` that a command has left unsaved because their jobs had failed, once a retry has succeeded.
+//! After a successful retry, saves the `--output` files that were skipped when their jobs first failed.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use mutirao_wire::command::CommandSpec;
 use mutirao_wire::{JobRecord, JobStatus, Json};
 
 use super::collect::print_report;
-use super::{Batch, Outcome};
+use super::{BatchArgs, BatchCommandResult};
 use crate::cli::exit;
-use crate::cli::submit::files::Saving;
+use crate::cli::submit::files::OutputSaver;
 
-impl Batch {
-    /// Returns the exit code.
-    pub(super) fn save_retried(&self) -> Outcome<u8> {
+impl BatchArgs {
+    /// Saves the postponed outputs of jobs that have now succeeded, and returns the exit code.
+    pub(super) fn save_retried(&self) -> BatchCommandResult<u8> {
         let postponed = Saved::postponed();
         let merges = Vec::from_iter(Merge::earlier());
         if postponed.is_empty() && merges.is_empty() {
@@ -29,11 +29,11 @@ impl Batch {
         let unsaved_of = |job: &JobRecord| postponed.get(job.view.job_id.as_str()).map_or(&[][..], Vec::as_slice);
         let mut jobs = self.jobs(|status| status == JobStatus::Ok)?;
         jobs.retain(|(_, job)| merge_of(job).is_some() || !unsaved_of(job).is_empty());
-        let mut places =
+        let mut destinations =
             Vec::from_iter(jobs.iter().flat_map(|(_, job)| unsaved_of(job)).map(|it| PathBuf::from(&it.place)));
-        places.extend(jobs.iter().any(|(_, job)| merge_of(job).is_some()).then(|| PathBuf::from(".")));
-        places.dedup();
-        let saved = Saved::new(Some(&self.name), places, false);
+        destinations.extend(jobs.iter().any(|(_, job)| merge_of(job).is_some()).then(|| PathBuf::from(".")));
+        destinations.dedup();
+        let saved = Saved::new(Some(&self.name), destinations, false);
         let edits = Edits::awaiting();
         let mut links = Links::default();
         let mut code = exit::OK;
@@ -52,10 +52,12 @@ impl Batch {
                 else {
                     return Ok(None);
                 };
-                // Only the jobs of `each` have a row.
+                // Only jobs submitted by `node each` have an input row.
                 match job.options.row {
                     Some(_) => save_named(outputs, files, saved)?,
-                    None => _ = Saving { files, dir: None, inputs: None, saved, edits: None }.save(outputs, &view)?,
+                    None => {
+                        _ = OutputSaver { files, dir: None, inputs: None, saved, edits: None }.save(outputs, &view)?
+                    }
                 }
                 Ok(Some(edited))
             };
@@ -68,7 +70,7 @@ impl Batch {
     }
 }
 
-/// Says how to get the files of `--output`, if any of these retried jobs has some.
+/// Prints a note on how to fetch the `--output` files, if any of the retried jobs has them.
 pub(crate) fn note_unsaved<'a>(mut jobs: impl Iterator<Item = &'a JobRecord>) {
     let has_outputs = |params: &Json| {
         let spec = CommandSpec::parse(params);

@@ -1,5 +1,4 @@
-//! `node batch results --table`: fetches the outputs of a batch, and prints the table that `mutirao_batch::table`
-//! makes.
+//! `node batch results --table`: fetches a batch's outputs and prints them as a table, using `mutirao_batch::table`.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -14,23 +13,23 @@ use mutirao_client::engine::saving::{Links, copy_result};
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, JobRecord, Stream};
 
-use super::collect::{code_of, report};
+use super::collect::{exit_code_for, report};
 use crate::cli::exit;
-use crate::cli::job::ls::work_text;
+use crate::cli::job::ls::command_text;
 use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::unwritten;
+use crate::cli::output::command_output::report_write_error;
 use crate::cli::submit::progress::show;
 use crate::cli::submit::work::runs_command;
 
-/// How much of an output is fetched, in bytes. A longer JSON object counts as text.
-const MAX_OUTPUT: usize = 1 << 20;
+/// The maximum number of bytes fetched per output. A longer JSON object is treated as text.
+const MAX_OUTPUT_BYTES: usize = 1 << 20;
 
-type Listed = Result<Vec<(Address, JobRecord)>, Box<dyn Error>>;
+type JobListResult = Result<Vec<(Address, JobRecord)>, Box<dyn Error>>;
 
-/// Prints the table of the jobs that `list` gives, after waiting for them at most `until` then. Returns the exit code.
+/// Prints the table of the jobs that `list` returns, waiting for them no later than `until`. Returns the exit code.
 pub(super) fn print(
     to: &ToArgs,
-    list: impl Fn() -> Listed,
+    list: impl Fn() -> JobListResult,
     until: Option<Instant>,
     has_bom: bool,
 ) -> Result<u8, Box<dyn Error>> {
@@ -39,12 +38,12 @@ pub(super) fn print(
     jobs.iter().enumerate().try_for_each(move |(row, job)| add.send((job.view.job_id.clone(), row)))?;
     let mut table = Table::default();
     table.has_bom = has_bom;
-    let mut buffer = vec![0; MAX_OUTPUT];
+    let mut buffer = vec![0; MAX_OUTPUT_BYTES];
     // The rows of the jobs that have ended since they were listed.
     let mut outdated = Vec::new();
     let mut is_incomplete = false;
     let mut links = Links::default();
-    let tally = results(&rows, Exchange::patient(&to.open(), show), until, &mut |outcomes, _| {
+    let counts = results(&rows, Exchange::patient(&to.open(), show), until, &mut |outcomes, _| {
         for outcome in outcomes.iter().filter(|outcome| outcome.ended) {
             let job = &jobs[*outcome.about];
             if job.view.status.as_str() != outcome.status {
@@ -54,8 +53,8 @@ pub(super) fn print(
             let outputs = links.outputs_of(&to.open_at(outcome.master), outcome.id, outcome.result);
             let fetched = outcome.result.map_or(Ok(()), |_| copy_result(&outputs, &mut output));
             let length = output.position() as usize;
-            // A full buffer ends the download with an error.
-            if let Some(error) = fetched.err().filter(|_| length < MAX_OUTPUT) {
+            // Ignore the error if the buffer is full, because that is how the download of a long output stops.
+            if let Some(error) = fetched.err().filter(|_| length < MAX_OUTPUT_BYTES) {
                 eprintln!("error: job {}: {error}", outcome.id);
                 is_incomplete = true;
             }
@@ -64,26 +63,26 @@ pub(super) fn print(
                 let row = outcome.about + 1;
                 eprintln!("{}", one_line(&format!("row {row}, job {}: {}{reason}", outcome.id, outcome.status)));
             }
-            // The object that counts is the last one, so only the end of a long output may have one.
-            if length == MAX_OUTPUT
+            // The table uses the last JSON object in the output, so keep the end of a long output.
+            if length == MAX_OUTPUT_BYTES
                 && let Some((end, _)) = outcome.result.and_then(|it| stream(it, Stream::Out))
             {
                 let end = [b"\n{ left out\n...", end.as_slice()].concat();
-                buffer.splice(MAX_OUTPUT.saturating_sub(end.len()).., end);
+                buffer.splice(MAX_OUTPUT_BYTES.saturating_sub(end.len()).., end);
             }
             let output = &buffer[..length];
             let text = serde_json::from_slice::<Option<String>>(output).ok().filter(|_| !runs_command(&job.view));
             let output = text.map_or_else(|| output.to_vec(), |text| text.unwrap_or_default().into_bytes());
-            table.add(*outcome.about, exit_of(job, outcome), output);
+            table.add(*outcome.about, job_exit_code(job, outcome), output);
         }
         Ok(())
     });
-    let tally = match tally {
-        Ok(tally) => tally,
-        Err(error) => return Ok(exit::error(code_of(&error), format!("{error}; no table was written"))),
+    let counts = match counts {
+        Ok(counts) => counts,
+        Err(error) => return Ok(exit::error(exit_code_for(&error), format!("{error}; no table was written"))),
     };
     if !outdated.is_empty() {
-        // Only records have the duration and the worker's name.
+        // Fetch the records again, because only they include the duration and the worker's name.
         let mut newer: BTreeMap<_, _> = list()?.into_iter().map(|(_, job)| (job.view.job_id.clone(), job)).collect();
         for row in outdated {
             if let Some(record) = newer.remove(&jobs[row].view.job_id) {
@@ -91,8 +90,8 @@ pub(super) fn print(
             }
         }
     }
-    if let Err(error) = table.write(&jobs, work_text, &mut BufWriter::new(io::stdout().lock())) {
-        return Ok(unwritten(&error, if tally.failed > 0 { exit::FAILURE } else { exit::OK }));
+    if let Err(error) = table.write(&jobs, command_text, &mut BufWriter::new(io::stdout().lock())) {
+        return Ok(report_write_error(&error, if counts.failed > 0 { exit::FAILURE } else { exit::OK }));
     }
     if table.shortened > 0 {
         eprintln!(
@@ -106,12 +105,13 @@ pub(super) fn print(
             "note: {missing} inputs have no row: their jobs were not accepted, are forgotten, or cannot be reached"
         );
     }
-    let code = report(tally);
+    let code = report(counts);
     Ok(if is_incomplete || table.shortened + missing > 0 { exit::FAILURE } else { code })
 }
 
-/// The exit code of a command, unless it was stopped or never started. Another service has 0 or 1.
-fn exit_of(job: &JobRecord, outcome: &Outcome<'_, usize>) -> Option<u8> {
+/// A job's exit code for the table. `None` if its command was stopped or never started. Jobs that run no command get 0
+/// or 1.
+fn job_exit_code(job: &JobRecord, outcome: &Outcome<'_, usize>) -> Option<u8> {
     if !runs_command(&job.view) {
         return Some(u8::from(outcome.status != "OK"));
     }

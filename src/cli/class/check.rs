@@ -1,4 +1,5 @@
-//! `node class check`: the arguments of the conformance checker, the choice of cases, and the exit code.
+//! `node class check`: parses the conformance checker's arguments, selects and runs the cases, and computes the exit
+//! code.
 
 use std::io::Write;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -25,9 +26,9 @@ const EXAMPLES: &str = "Examples:
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = WARNING, after_long_help = format!("{WARNING}\n\n{EXAMPLES}"))]
-pub(crate) struct CheckArgs {
+pub(crate) struct ClassCheckArgs {
     /// Where the checked master listens. With --as worker: where the checker listens for the worker
-    #[arg(value_name = "HOST:PORT", required_unless_present_any = ["list", "print_manifest"], value_parser = socket)]
+    #[arg(value_name = "HOST:PORT", required_unless_present_any = ["list", "print_manifest"], value_parser = parse_socket_address)]
     target: Option<SocketAddr>,
     /// Cases such as S2-CT01, or groups such as S2 and R [default: all of the role and generation]
     #[arg(value_name = "CASE")]
@@ -46,10 +47,10 @@ pub(crate) struct CheckArgs {
     #[arg(long, requires = "neighbour")]
     print_manifest: bool,
     /// Listen here as a neighbour that the checked master is configured with; can be repeated
-    #[arg(long, alias = "neighbor", value_name = "HOST:PORT", value_parser = socket)]
+    #[arg(long, alias = "neighbor", value_name = "HOST:PORT", value_parser = parse_socket_address)]
     neighbour: Vec<SocketAddr>,
     /// Listen here as the supervisor or collector that the checked master reports to
-    #[arg(long, alias = "collector", value_name = "HOST:PORT", value_parser = socket)]
+    #[arg(long, alias = "collector", value_name = "HOST:PORT", value_parser = parse_socket_address)]
     supervisor: Option<SocketAddr>,
     /// UDP port on which the checked master answers searches, or the checked worker searches
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
@@ -58,13 +59,13 @@ pub(crate) struct CheckArgs {
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     worker_port: Option<u16>,
     /// Time limit for an answer
-    #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = limit)]
+    #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = parse_timeout)]
     timeout: Duration,
     /// Time limit for what the program does by itself, such as to connect, report or release a worker
-    #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = limit)]
+    #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = parse_timeout)]
     wait: Duration,
     /// Time limit for the whole check [default: 3m, or six times a longer --within or --timeout]
-    #[arg(long, value_name = "SECONDS", value_parser = limit)]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_timeout)]
     time_limit: Option<Duration>,
     /// The same number gives the same ids [default: random]
     #[arg(long, value_name = "NUMBER")]
@@ -80,24 +81,25 @@ pub(crate) struct CheckArgs {
     verbose: bool,
 }
 
-fn limit(text: &str) -> Result<Duration, String> {
-    Span::within(Duration::from_millis(100), Duration::from_secs(3600), "100ms to 1h")(text).map(|span| span.0)
+fn parse_timeout(text: &str) -> Result<Duration, String> {
+    Span::within(Duration::from_millis(100), Duration::from_secs(3600), "100ms to 1h")(text).map(|duration| duration.0)
 }
 
-/// A bare port means loopback. IPv4 is preferred, because few classroom programs listen on IPv6.
-fn socket(text: &str) -> Result<SocketAddr, String> {
+/// Resolves an address, treating a bare port as loopback. IPv4 is preferred, because few student programs listen on
+/// IPv6.
+fn parse_socket_address(text: &str) -> Result<SocketAddr, String> {
     let address = Address::typed(text).map_err(|error| error.to_string())?;
     let found = address.to_string().to_socket_addrs().map_err(|error| error.to_string())?;
     found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| "the name has no address".to_owned())
 }
 
-/// A closed pipe does not stop the check, which may have workers to give back.
+/// Ignores write errors: a closed pipe must not stop the check, which may still have borrowed workers to return.
 fn print(text: &str) {
     let _ = std::io::stdout().write_all(text.as_bytes());
 }
 
-pub(crate) fn run(args: CheckArgs) -> u8 {
-    let CheckArgs { role, generation, supervisor, discovery, timeout, wait, format, lang, verbose, .. } = args;
+pub(crate) fn run(args: ClassCheckArgs) -> u8 {
+    let ClassCheckArgs { role, generation, supervisor, discovery, timeout, wait, format, lang, verbose, .. } = args;
     if args.print_manifest {
         let masters: Vec<Address> = args.neighbour.into_iter().take(2).map(Address::of).collect();
         print(&format!("{:#}\n", manifest(&masters, supervisor.map(Address::of))));
@@ -147,18 +149,18 @@ pub(crate) fn run(args: CheckArgs) -> u8 {
         Ok(run) => run,
         Err(cause) => return exit::error(exit::FAILURE, lang.explain(&cause).join(" ")),
     };
-    // A case of another generation is reported only if its name selects nothing else.
+    // A case from another protocol generation is only kept if the name that selected it matches no applicable case.
     let applies = |case: &Case| case.generations.contains(&run.generation());
-    let mut idle_names = args.cases;
-    idle_names.retain(|name| !chosen.iter().any(|case| applies(case) && case.is_named(name)));
-    chosen.retain(|case| applies(case) || idle_names.iter().any(|name| case.is_named(name)));
+    let mut unmatched_names = args.cases;
+    unmatched_names.retain(|name| !chosen.iter().any(|case| applies(case) && case.is_named(name)));
+    chosen.retain(|case| applies(case) || unmatched_names.iter().any(|name| case.is_named(name)));
     let progress = move |text: String| print(if format == Format::Text { &text } else { "" });
     let first_heading = lang.heading(&run);
     progress(format!("{first_heading}\n\n"));
     let results = run.check_all(&chosen, move |run, result, earlier| {
         progress(lang.text(run, result, if verbose { &[] } else { earlier }, verbose));
     });
-    // A worker shows its generation only during a loan, long after the first line.
+    // Print the heading again if it has changed: a worker's protocol generation only becomes known during a loan.
     if lang.heading(&run) != first_heading {
         progress(format!("\n{}\n", lang.heading(&run)));
     }

@@ -1,5 +1,5 @@
-//! `node class record`: the conversation goes to standard error as it happens, and its diagram to standard output at
-//! the end.
+//! `node class record`: prints the relayed messages to standard error as they pass, and their diagram to standard
+//! output at the end.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
@@ -16,7 +16,7 @@ use mutirao_wire::Address;
 use crate::cli::{exit, path};
 
 /// Bytes of NDJSON that are kept in memory for the diagram.
-const MAX_KEPT: usize = 32 << 20;
+const MAX_KEPT_BYTES: usize = 32 << 20;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
@@ -43,20 +43,20 @@ pub(crate) struct ListenArgs {
     read: Option<PathBuf>,
     /// Format of the sequence diagram
     #[arg(long, value_name = "FORM", default_value = "text")]
-    diagram: Form,
+    diagram: DiagramFormat,
     /// Do not fold repeats, and draw who closes each connection
     #[arg(long)]
     all: bool,
 }
 
 #[derive(Clone, Debug, clap::ValueEnum)]
-enum Form {
+enum DiagramFormat {
     Text,
     Mermaid,
     Svg,
 }
 
-/// The error is an exit code, whose cause has been printed.
+/// Records or reads traffic, and prints its diagram. On failure, prints the error and returns the exit code.
 pub(crate) fn run(args: &ListenArgs) -> Result<(), u8> {
     let records = match &args.read {
         Some(file) => recording::read(file).map_err(|error| exit::error(exit::USAGE, error))?,
@@ -65,9 +65,9 @@ pub(crate) fn run(args: &ListenArgs) -> Result<(), u8> {
     let diagram =
         Diagram::of(&records, args.all).ok_or_else(|| exit::error(exit::FAILURE, "no message was recorded"))?;
     let text = match args.diagram {
-        Form::Text => diagram.text(),
-        Form::Mermaid => diagram.mermaid(),
-        Form::Svg => diagram.svg(),
+        DiagramFormat::Text => diagram.text(),
+        DiagramFormat::Mermaid => diagram.mermaid(),
+        DiagramFormat::Svg => diagram.svg(),
     };
     match io::stdout().write_all(text.as_bytes()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(exit::error(exit::FAILURE, error)),
@@ -75,7 +75,7 @@ pub(crate) fn run(args: &ListenArgs) -> Result<(), u8> {
     }
 }
 
-/// Listens, and says where.
+/// Binds the listener and prints its address.
 pub(crate) fn bind(host: IpAddr, port: u16) -> Result<TcpListener, u8> {
     let bound = TcpListener::bind((host, port)).and_then(|listener| Ok((listener.local_addr()?, listener)));
     let (address, listener) = bound.map_err(|error| {
@@ -86,7 +86,7 @@ pub(crate) fn bind(host: IpAddr, port: u16) -> Result<TcpListener, u8> {
     Ok(listener)
 }
 
-/// A new file that only its owner can read, since a conversation may hold tokens.
+/// Creates a file that only its owner can read, because a recording may contain tokens.
 fn create(path: &Path) -> Result<File, u8> {
     let mut options = File::options();
     #[cfg(unix)]
@@ -99,14 +99,14 @@ fn record(args: &ListenArgs, to: Address) -> Result<Vec<Record>, u8> {
     if !args.host.is_loopback() && !args.insecure {
         return Err(exit::error(exit::USAGE, format!("this --host opens {to} to other machines; add --insecure")));
     }
-    // Only an address of this machine can be bound.
+    // If the target host can be bound, it is this machine.
     if to.port == args.port && TcpListener::bind(format!("{}:0", to.host)).is_ok() {
         return Err(exit::error(exit::USAGE, "the relay could call itself; choose a --port other than that of --to"));
     }
     let stop = interrupts(false).map_err(|error| exit::error(exit::FAILURE, error))?;
     let listener = bind(args.host, args.port)?;
     let mut file = args.out.as_deref().map(create).transpose()?;
-    // Without a buffer, no record of a line that was passed on is lost at Ctrl-C.
+    // The channel is unbuffered, so Ctrl-C cannot lose the record of a line that was already forwarded.
     let (sender, records) = crossbeam_channel::bounded(0);
     std::thread::spawn(move || relay::serve(&listener, &to, &sender));
     let mut kept = Vec::new();
@@ -118,9 +118,9 @@ fn record(args: &ListenArgs, to: Address) -> Result<Vec<Record>, u8> {
         written.map_err(|error| exit::error(exit::FAILURE, format!("the recording is incomplete: {error}")))?;
         let _ = writeln!(io::stderr(), "{}", record.line());
         size = size.saturating_add(line.len());
-        kept.extend((size <= MAX_KEPT).then_some(record));
+        kept.extend((size <= MAX_KEPT_BYTES).then_some(record));
     }
-    if size > MAX_KEPT {
+    if size > MAX_KEPT_BYTES {
         eprintln!("the diagram shows the first {} records; --read draws a whole recording", kept.len());
     }
     Ok(kept)

@@ -1,4 +1,5 @@
-//! `node class replay`: plays one side of a recording, and fails if the live program differs from the other side.
+//! `node class replay`: replays one side of a recording against a live program, and fails if that program's messages
+//! differ from the recorded ones.
 
 use std::io::{self, Write};
 use std::net::IpAddr;
@@ -52,7 +53,7 @@ pub(crate) struct ReplayArgs {
     strict: bool,
 }
 
-/// The error is an exit code, whose cause has been printed.
+/// Runs the replay. On failure, prints the error and returns the exit code.
 pub(crate) fn run(args: ReplayArgs) -> Result<(), u8> {
     let names = [args.client.as_deref(), args.server.as_deref()];
     let chosen = read(&args.file).and_then(|records| script(&records, names, &args.conn));
@@ -61,15 +62,15 @@ pub(crate) fn run(args: ReplayArgs) -> Result<(), u8> {
         Some(to) => Side::Client(to),
         None => {
             let listener = record::bind(args.host, args.port.unwrap_or_default())?;
-            let (sender, callers) = crossbeam_channel::bounded(0);
+            let (sender, connections) = crossbeam_channel::bounded(0);
             std::thread::spawn(move || listener.incoming().map_while(Result::ok).try_for_each(|new| sender.send(new)));
-            Side::Server(callers)
+            Side::Server(connections)
         }
     };
-    let say = |line: &str| drop(writeln!(io::stdout(), "{line}"));
+    let print_line = |line: &str| drop(writeln!(io::stdout(), "{line}"));
     let replay = Replay { side, timeout: args.timeout.0, pace: args.pace, strict: args.strict };
     let differences =
-        replay.play(&steps, say).map_err(|error| exit::error(exit::FAILURE, format!("{pair}: {error}")))?;
-    say(&format!("{pair}: played to the end; differences: {differences}"));
+        replay.play(&steps, print_line).map_err(|error| exit::error(exit::FAILURE, format!("{pair}: {error}")))?;
+    print_line(&format!("{pair}: played to the end; differences: {differences}"));
     if differences == 0 { Ok(()) } else { Err(exit::FAILURE) }
 }

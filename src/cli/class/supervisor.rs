@@ -1,5 +1,5 @@
-//! `node class supervisor` and `node class collector`, which differ in their port: show the farms that report on the
-//! dashboard, until Ctrl-C.
+//! `node class supervisor` and `node class collector`, which differ in their port. They show the reporting farms on a
+//! dashboard until Ctrl-C.
 
 use std::path::PathBuf;
 
@@ -12,8 +12,8 @@ use mutirao_http::Sites;
 use mutirao_runtime as runtime;
 
 use crate::cli::node::console::Console;
-use crate::cli::node::options::{LogLevel, Output};
-use crate::cli::node::run::Failure;
+use crate::cli::node::options::{LogLevelArg, OutputArg};
+use crate::cli::node::run::NodeRunError;
 use crate::cli::{credentials, exit, path};
 
 const EXAMPLES: &str = "\
@@ -58,21 +58,24 @@ pub(crate) fn run(args: SupervisorArgs) -> u8 {
     serve(args).unwrap_or_else(|failure| exit::error(failure.exit_code(), failure))
 }
 
-fn serve(args: SupervisorArgs) -> Result<u8, Failure> {
+fn serve(args: SupervisorArgs) -> Result<u8, NodeRunError> {
     let host = args.host.0;
     let risk = "anybody who reaches this address can report and watch";
     let open = !host.to_canonical().is_loopback();
     check(!open || args.insecure, || format!("--host {host}: {risk}; add --insecure if you trust this network"))
-        .map_err(Failure::Options)?;
-    let certificates = credentials::certificates(args.tls_cert, args.tls_key, None, false).map_err(Failure::Options)?;
-    let stop = interrupts(false).map_err(Failure::Console)?;
+        .map_err(NodeRunError::Options)?;
+    let certificates =
+        credentials::certificates(args.tls_cert, args.tls_key, None, false).map_err(NodeRunError::Options)?;
+    let stop = interrupts(false).map_err(NodeRunError::Console)?;
     let listener = listen((host, args.port).into())?;
     let unusable =
-        |error| Failure::Options(OptionError(format!("cannot write to the directory for the reports: {error}")));
+        |error| NodeRunError::Options(OptionError(format!("cannot write to the directory for the reports: {error}")));
     let files = args.out.as_deref().map(runtime::class::open_files).transpose().map_err(unusable)?;
     let address = listener.local_addr().to_string();
-    // At other levels, lines that differ only in a number count as repeats, such as those of two addresses.
-    let console = Console::start(Output::None, LogLevel::Debug, false, &address).map_err(Failure::Console)?;
+    // Use the debug level. Other levels suppress lines that differ only in a number, such as lines about two different
+    // addresses.
+    let console =
+        Console::start(OutputArg::None, LogLevelArg::Debug, false, &address).map_err(NodeRunError::Console)?;
     let page = if host.is_unspecified() { &format!("localhost:{}", listener.local_addr().port()) } else { &address };
     log::info!("listening for reports on {address}; the page is http://{page}/");
     if open {

@@ -1,4 +1,4 @@
-//! Judges what `node doctor` has seen. Each warning and each problem has a solution.
+//! Evaluates the observations of `node doctor`. Every warning and problem comes with a solution.
 
 use std::fmt::Display;
 
@@ -14,16 +14,16 @@ use mutirao_wire::non_voters::{NonVoter, NonVoterCause};
 use mutirao_wire::{Address, ErrorCode, NodeEntry, ServerId, Status};
 use serde::Serialize;
 
-use super::Visit;
+use super::NodeProbe;
 
-/// Seconds by which two clocks may differ. Clocks that follow NTP are far closer.
+/// The maximum acceptable clock skew, in seconds. Clocks synchronised by NTP are far closer.
 const MAX_SKEW: f64 = 1.0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "UPPERCASE")]
-pub(super) enum Level {
+pub(super) enum FindingLevel {
     Ok,
-    /// It may be intended, or could not be checked.
+    /// The condition may be intentional, or could not be checked.
     Warning,
     Problem,
 }
@@ -31,25 +31,31 @@ pub(super) enum Level {
 /// The result of one check. `node` and `check` are set when it is reported.
 #[derive(Serialize)]
 #[serde(rename_all = "UPPERCASE")]
-pub(crate) struct Finding {
+pub(crate) struct DoctorFinding {
     pub(super) node: String,
     pub(super) check: &'static str,
-    pub(super) level: Level,
+    pub(super) level: FindingLevel,
     pub(super) detail: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) solution: Option<String>,
 }
 
-pub(crate) fn ok(detail: impl Display) -> Finding {
-    Finding { node: String::new(), check: "", level: Level::Ok, detail: detail.to_string(), solution: None }
+pub(crate) fn ok(detail: impl Display) -> DoctorFinding {
+    DoctorFinding {
+        node: String::new(),
+        check: "",
+        level: FindingLevel::Ok,
+        detail: detail.to_string(),
+        solution: None,
+    }
 }
 
-pub(crate) fn warning(detail: impl Display, solution: &'static str) -> Finding {
-    Finding { level: Level::Warning, solution: Some(PROGRAM.substitute(solution)), ..ok(detail) }
+pub(crate) fn warning(detail: impl Display, solution: &'static str) -> DoctorFinding {
+    DoctorFinding { level: FindingLevel::Warning, solution: Some(PROGRAM.substitute(solution)), ..ok(detail) }
 }
 
-/// What this machine can lend. A system that has no sandbox is not faulty.
-pub(super) fn sandbox(sandbox: &Sandbox) -> Finding {
+/// Reports this machine's sandbox support for guest jobs. A system without any sandbox is not treated as faulty.
+pub(super) fn sandbox(sandbox: &Sandbox) -> DoctorFinding {
     match sandbox {
         Sandbox::Complete | Sandbox::Unsupported(_) => ok(sandbox),
         Sandbox::WithoutNamespaces(_) => warning(sandbox, ALLOW_NAMESPACES),
@@ -60,14 +66,14 @@ pub(super) fn sandbox(sandbox: &Sandbox) -> Finding {
     }
 }
 
-pub(crate) fn problem(detail: impl Display, solution: &'static str) -> Finding {
-    Finding { level: Level::Problem, ..warning(detail, solution) }
+pub(crate) fn problem(detail: impl Display, solution: &'static str) -> DoctorFinding {
+    DoctorFinding { level: FindingLevel::Problem, ..warning(detail, solution) }
 }
 
-/// Whether a neighbour is connected, and whether it should be confined. It may just be switched off, so its absence is
-/// only a warning.
-pub(super) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = Finding> + use<> {
-    let (reconnect, confine) = match view.is_called {
+/// Reports whether a neighbour is connected, and whether its jobs should be sandboxed. It may just be switched off, so
+/// its absence is only a warning.
+pub(super) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = DoctorFinding> + use<> {
+    let (reconnect, sandbox_advice) = match view.is_called {
         true => (
             "check that it runs and can be reached; if it refuses this master, ask its owner for a new invitation or token",
             "add `,confined=yes` to its --neighbour",
@@ -80,12 +86,12 @@ pub(super) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = Finding> +
     let state = format!("neighbour {}", view.sentence());
     let rights = format!("commands of neighbour {} can read and change all that the workers' users can", view.name);
     let link = if view.is_connected { ok(state) } else { warning(state, reconnect) };
-    [link].into_iter().chain(view.is_unconfined.then(|| warning(rights, confine)))
+    [link].into_iter().chain(view.is_unconfined.then(|| warning(rights, sandbox_advice)))
 }
 
-/// The absent members of a lab and those with another version, each with the name of its check. Machines are also
-/// switched off on purpose, so their absence is a problem only if it concerns most of them.
-pub(super) fn lab(lab: &Attendance) -> Vec<(&'static str, Finding)> {
+/// Reports lab members that are absent or run a different version, each with the name of its check. Machines may be
+/// switched off on purpose, so absence is only a problem if most of them are absent.
+pub(super) fn lab(lab: &Attendance) -> Vec<(&'static str, DoctorFinding)> {
     let mut found = Vec::new();
     let machines = || lab.members.iter().filter(|member| member.is_machine());
     let all = machines().count();
@@ -99,31 +105,28 @@ pub(super) fn lab(lab: &Attendance) -> Vec<(&'static str, Finding)> {
     let start = "switch it on and type `node up` there; if it is gone for good, `node admin revoke NAME`";
     let upgrade = "upgrade the older one, and type `node up` there";
     for member in &lab.members {
-        // In a circle, somebody is always off.
+        // Don't warn about circle members, because some of them are always offline.
         if member.absent && member.circle.is_none() {
             found.push(("members", warning(lab.presence(member), start)));
         }
-        if let Some(trouble) = member.trouble.as_ref()
+        if let Some(error) = member.trouble.as_ref()
             && member.is_machine()
             && !member.absent
         {
-            found.push(("slurm", slurm(&member.name, trouble)));
+            found.push(("slurm", slurm(&member.name, error)));
         }
         found.extend(lab.other_version(member).map(|detail| ("version", warning(detail, upgrade))));
     }
     found
 }
 
-/// What has gone wrong with the allocations of a login node.
-fn slurm(name: &str, trouble: &str) -> Finding {
-    problem(
-        format!("Slurm on {name}: {trouble}"),
-        "correct that, and type `node up` on the login node to end its pause",
-    )
+/// Reports an error with a login node's Slurm allocations.
+fn slurm(name: &str, error: &str) -> DoctorFinding {
+    problem(format!("Slurm on {name}: {error}"), "correct that, and type `node up` on the login node to end its pause")
 }
 
 /// A peer that does not vote is a concern only if it elects a leader of its own under the same group name.
-pub(super) fn non_voter(NonVoter { name, address, cause, reason }: &NonVoter) -> Finding {
+pub(super) fn non_voter(NonVoter { name, address, cause, reason }: &NonVoter) -> DoctorFinding {
     let detail = format!("{name} at {address} does not vote: {reason}");
     match cause {
         NonVoterCause::HeartbeatsOnly => warning(
@@ -137,15 +140,15 @@ pub(super) fn non_voter(NonVoter { name, address, cause, reason }: &NonVoter) ->
     }
 }
 
-pub(super) fn unfinished() -> Finding {
+pub(super) fn timed_out() -> DoctorFinding {
     problem("some checks did not end in time", "allow more time with --timeout")
 }
 
-pub(super) fn out_of_reach() -> Finding {
+pub(super) fn remote_loopback() -> DoctorFinding {
     warning("not checked: this is a loopback address of the node's machine", "run `node doctor` on that machine")
 }
 
-pub(super) fn unanswered(error: &AskError) -> Finding {
+pub(super) fn unanswered(error: &AskError) -> DoctorFinding {
     if error.is_code(&ErrorCode::UnknownTask) {
         warning("not checked: it runs a version without gossip", "upgrade it")
     } else if error.is_denied() {
@@ -157,33 +160,34 @@ pub(super) fn unanswered(error: &AskError) -> Finding {
     }
 }
 
-pub(super) fn unlisted(error: &AskError) -> Finding {
+pub(super) fn peer_list_failed(error: &AskError) -> DoctorFinding {
     let solution = if error.is_denied() { "give its secret in --secret-file, or a client token" } else { "try again" };
     problem(format!("not checked: {error}"), solution)
 }
 
-/// `who_is_at` asks an address for its id. `is_on_network`: other machines are involved.
+/// Checks a node's advertised address. `fetch_id` asks an address for its node id. `is_on_network` means that other
+/// machines are involved.
 pub(super) fn address(
     node: &DoctorAnswer,
     is_on_network: bool,
-    who_is_at: impl FnOnce(&Address) -> Result<ServerId, AskError>,
-) -> Finding {
-    let told = format!("others are told {}", node.address);
+    fetch_id: impl FnOnce(&Address) -> Result<ServerId, AskError>,
+) -> DoctorFinding {
+    let advertised = format!("others are told {}", node.address);
     if node.address.is_wildcard() || (node.address.is_loopback() && is_on_network) {
         let solution = "set --host or --advertise to its address in the network";
-        return problem(format!("{told}, which other machines cannot use"), solution);
+        return problem(format!("{advertised}, which other machines cannot use"), solution);
     }
-    match who_is_at(&node.address) {
-        Ok(id) if id == node.server_id => ok(format!("{told}, and it answers there")),
-        Ok(id) => problem(format!("{told}, but that is another node, {}", id.tag()), "correct its --advertise"),
+    match fetch_id(&node.address) {
+        Ok(id) if id == node.server_id => ok(format!("{advertised}, and it answers there")),
+        Ok(id) => problem(format!("{advertised}, but that is another node, {}", id.tag()), "correct its --advertise"),
         Err(error) => {
-            problem(format!("{told}, but: {error}"), "correct its --advertise, or allow and forward that port")
+            problem(format!("{advertised}, but: {error}"), "correct its --advertise, or allow and forward that port")
         }
     }
 }
 
-/// Compares a peer that answers here with its entry in the registry of `node`.
-pub(super) fn link(entry: &NodeEntry, node: &Visit, peer: &Visit) -> Finding {
+/// Compares a peer that is reachable from this machine with its entry in the registry of `node`.
+pub(super) fn link(entry: &NodeEntry, node: &NodeProbe, peer: &NodeProbe) -> DoctorFinding {
     let seen = format!("{} has it as {}", node.at, entry.status.as_str());
     match (entry.server_id.as_ref().filter(|id| **id != peer.answer.server_id), entry.status) {
         (None, Status::Alive) => ok(seen),
@@ -198,7 +202,7 @@ pub(super) fn link(entry: &NodeEntry, node: &Visit, peer: &Visit) -> Finding {
     }
 }
 
-pub(super) fn udp_state(state: UdpState) -> Finding {
+pub(super) fn udp_state(state: UdpState) -> DoctorFinding {
     let detail = state.explanation();
     match state {
         UdpState::On | UdpState::Off | UdpState::Worker => ok(detail),
@@ -211,8 +215,8 @@ pub(super) fn udp_state(state: UdpState) -> Finding {
     }
 }
 
-/// `largest` measures the longest datagram that the node answers.
-pub(super) fn echoes(node: &DoctorAnswer, largest: impl FnOnce() -> Option<usize>) -> Finding {
+/// Evaluates UDP connectivity. `largest` returns the size of the largest datagram that the node answers.
+pub(super) fn echoes(node: &DoctorAnswer, largest: impl FnOnce() -> Option<usize>) -> DoctorFinding {
     if node.address.socket().is_none() {
         return warning("TCP only, because packets are not sent to host names", "give --advertise an IP address");
     }
@@ -229,8 +233,8 @@ pub(super) fn echoes(node: &DoctorAnswer, largest: impl FnOnce() -> Option<usize
     }
 }
 
-/// A clock is `ahead` seconds ahead of that of `other`, give or take `error`.
-pub(super) fn clock(ahead: f64, error: f64, other: impl Display) -> Finding {
+/// Evaluates a clock that is `ahead` seconds ahead of the clock of `other`, with an uncertainty of `error` seconds.
+pub(super) fn clock(ahead: f64, error: f64, other: impl Display) -> DoctorFinding {
     if ahead.abs() <= MAX_SKEW + error {
         return ok(format!("within {:.3} s of {other}", ahead.abs() + error));
     }
@@ -238,32 +242,34 @@ pub(super) fn clock(ahead: f64, error: f64, other: impl Display) -> Finding {
     problem(detail, "synchronise both clocks with NTP; tokens, schedules and shared values depend on them")
 }
 
-/// `None` if there is nothing to judge.
-pub(super) fn disk(disk: &DiskAnswer) -> Option<Finding> {
-    let make_room = "free space on the disk of its state directory; the node goes on by itself";
+/// Evaluates a node's disk. Returns `None` if it reports neither a problem nor its free space.
+pub(super) fn disk(disk: &DiskAnswer) -> Option<DoctorFinding> {
+    let free_space = "free space on the disk of its state directory; the node goes on by itself";
     Some(match disk.free {
-        Some(free) if free < FULL_BELOW => problem(format!("the disk is full: {} KiB are free", free >> 10), make_room),
+        Some(free) if free < FULL_BELOW => {
+            problem(format!("the disk is full: {} KiB are free", free >> 10), free_space)
+        }
         _ if !disk.writes => problem(
             "the disk refuses to write, or is very slow",
             "see `node job ls --summary` and its log for the error, then free space or repair the disk",
         ),
-        _ if disk.files_wait => problem("jobs wait, because the disk has no room for their files", make_room),
+        _ if disk.files_wait => problem("jobs wait, because the disk has no room for their files", free_space),
         Some(free) if free < LOW_BELOW => {
-            warning(format!("only {} MiB are free, so it takes no files of jobs", free >> 20), make_room)
+            warning(format!("only {} MiB are free, so it takes no files of jobs", free >> 20), free_space)
         }
         Some(_) => ok("it has room, and no write fails"),
         None => return None,
     })
 }
 
-/// `None` unless a worker of this master has no room.
-pub(super) fn disks_of_workers(disk: &DiskAnswer) -> Option<Finding> {
+/// Reports a problem if a worker of this master has a full disk.
+pub(super) fn worker_disks(disk: &DiskAnswer) -> Option<DoctorFinding> {
     let solution = "free space on that worker, which `node why JOB` names; it goes on by itself";
     disk.worker_is_full.then(|| problem("a worker hands jobs back, because its disk is full", solution))
 }
 
-/// `None` unless results are about to expire early.
-pub(super) fn retention(disk: &DiskAnswer) -> Option<Finding> {
+/// Warns if results are about to expire early.
+pub(super) fn retention(disk: &DiskAnswer) -> Option<DoctorFinding> {
     const WARN_FROM_PERCENT: u64 = 80;
     let (percent, limit) = (disk.kept_bytes_percent, "half of --max-bytes")
         .max((disk.kept_jobs_percent, "--keep-results, or --max-jobs for batches"));
@@ -272,21 +278,21 @@ pub(super) fn retention(disk: &DiskAnswer) -> Option<Finding> {
     (percent >= WARN_FROM_PERCENT).then(|| warning(detail, solution))
 }
 
-pub(super) fn lost_outputs(jobs: u64) -> Finding {
+pub(super) fn lost_outputs(jobs: u64) -> DoctorFinding {
     problem(
         format!("the outputs of {jobs} jobs are missing from its store of files"),
         "run them again with --update, or remove their batches, which `node batch ls` names",
     )
 }
 
-/// A worker on which jobs fail, as its master describes it.
-pub(super) fn failing(reason: String) -> Finding {
+/// Warns about a worker on which jobs keep failing, using its master's description.
+pub(super) fn failing_worker(reason: String) -> DoctorFinding {
     warning(reason, "correct that machine or the jobs; `node member resume NAME` then tries the worker again at once")
 }
 
-/// A finding for each credential that must be renewed, or else one for the next that expires. `now`: seconds since
-/// 1970.
-pub(super) fn expiry(lifetimes: &[Lifetime], now: u64) -> Vec<Finding> {
+/// Returns a finding for each credential that needs renewal or, if there are none, for the next one to expire. `now` is
+/// in Unix seconds.
+pub(super) fn expiry(lifetimes: &[Lifetime], now: u64) -> Vec<DoctorFinding> {
     let judge = |it: &Lifetime| match it.urgency(now) {
         Urgency::Distant => None,
         Urgency::Soon | Urgency::Imminent => Some(warning(it.describe(now), it.remedy())),
@@ -299,7 +305,7 @@ pub(super) fn expiry(lifetimes: &[Lifetime], now: u64) -> Vec<Finding> {
     }
 }
 
-pub(super) fn own_secrets(secrets: &[Bits]) -> Finding {
+pub(super) fn own_secrets(secrets: &[Bits]) -> DoctorFinding {
     match &secrets.iter().map(|it| format!("{:016x}", it.0)).collect::<Vec<_>>()[..] {
         [] => ok("has no secret"),
         [only] => ok(format!("uses the secret with the fingerprint {only}")),
@@ -309,8 +315,8 @@ pub(super) fn own_secrets(secrets: &[Bits]) -> Finding {
     }
 }
 
-/// Two nodes work together if each accepts the secret that the other uses.
-pub(super) fn secrets(node: &Visit, peer: &Visit) -> Finding {
+/// Compares the secrets of two nodes. They are compatible if each accepts the secret that the other uses.
+pub(super) fn secrets(node: &NodeProbe, peer: &NodeProbe) -> DoctorFinding {
     let ours = &node.answer.secrets;
     let theirs = &peer.answer.secrets;
     let accepts = |one: &[Bits], other: &[Bits]| other.first().is_some_and(|used| one.contains(used));
@@ -330,24 +336,24 @@ mod tests {
 
     #[test]
     fn a_loopback_address_is_wrong_on_a_network_and_a_wildcard_everywhere() {
-        let level = |told: &str, is_on_network| {
+        let level = |advertised: &str, is_on_network| {
             let server_id = ServerId::new("a").unwrap();
-            let told = told.parse().unwrap();
+            let advertised = advertised.parse().unwrap();
             let node = DoctorAnswer {
                 server_id,
-                address: told,
+                address: advertised,
                 clock: Default::default(),
                 udp: UdpState::On,
                 secrets: Vec::new(),
             };
             address(&node, is_on_network, |_| Ok(node.server_id.clone())).level
         };
-        assert_eq!([level("127.0.0.1:1", false), level("192.0.2.1:1", true)], [Level::Ok; 2]);
-        assert_eq!([level("127.0.0.1:1", true), level("0.0.0.0:1", false)], [Level::Problem; 2]);
+        assert_eq!([level("127.0.0.1:1", false), level("192.0.2.1:1", true)], [FindingLevel::Ok; 2]);
+        assert_eq!([level("127.0.0.1:1", true), level("0.0.0.0:1", false)], [FindingLevel::Problem; 2]);
     }
 
     #[test]
-    fn the_loopback_peer_of_another_machine_is_not_looked_for_here() {
+    fn a_loopback_peer_of_a_remote_node_is_not_probed() {
         use mutirao_client::question::Answer;
         fn read<T: Answer>(task: &str) -> T {
             let line = serde_json::json!({
@@ -357,14 +363,14 @@ mod tests {
             T::of(mutirao_wire::decode(line.to_string().as_bytes()).unwrap().body).unwrap()
         }
         let answer = read::<DoctorAnswer>("DOCTOR");
-        let (found, told) = crossbeam_channel::unbounded();
-        let node = Visit { at: answer.address.clone(), answer, ahead: 0.0, error: 0.0 };
-        let doctor = super::super::Doctor { wait: Default::default(), found };
+        let (found, receiver) = crossbeam_channel::unbounded();
+        let node = NodeProbe { at: answer.address.clone(), answer, clock_offset: 0.0, clock_uncertainty: 0.0 };
+        let doctor = super::super::Doctor { timeout: Default::default(), found };
         doctor.check_peer(&read::<mutirao_wire::NodesAnswer>("NODES").nodes[0], &node);
-        assert_eq!(told.try_iter().map(|it| it.solution).collect::<Vec<_>>(), [out_of_reach().solution]);
+        assert_eq!(receiver.try_iter().map(|it| it.solution).collect::<Vec<_>>(), [remote_loopback().solution]);
     }
 
-    const ROOMY: DiskAnswer = DiskAnswer {
+    const HEALTHY_DISK: DiskAnswer = DiskAnswer {
         writes: true,
         free: Some(1 << 40),
         files_wait: false,
@@ -374,29 +380,32 @@ mod tests {
     };
 
     #[test]
-    fn jobs_that_wait_for_room_are_a_problem_on_a_master_and_on_a_worker() {
-        let low = DiskAnswer { free: Some(100 << 20), ..ROOMY };
+    fn jobs_waiting_for_disk_space_are_a_problem_on_a_master_and_on_a_worker() {
+        let low = DiskAnswer { free: Some(100 << 20), ..HEALTHY_DISK };
         assert_eq!(disk(&low).unwrap().detail, "only 100 MiB are free, so it takes no files of jobs");
-        for answer in [low, ROOMY] {
-            assert!(disks_of_workers(&answer).is_none());
+        for answer in [low, HEALTHY_DISK] {
+            assert!(worker_disks(&answer).is_none());
             let waiting = disk(&DiskAnswer { files_wait: true, ..answer }).unwrap();
-            assert!(waiting.level == Level::Problem && waiting.detail.starts_with("jobs wait"));
+            assert!(waiting.level == FindingLevel::Problem && waiting.detail.starts_with("jobs wait"));
         }
-        let worker = disks_of_workers(&DiskAnswer { worker_is_full: true, ..ROOMY }).unwrap();
-        assert!(worker.level == Level::Problem && worker.solution.unwrap().contains("node why JOB"));
+        let worker = worker_disks(&DiskAnswer { worker_is_full: true, ..HEALTHY_DISK }).unwrap();
+        assert!(worker.level == FindingLevel::Problem && worker.solution.unwrap().contains("node why JOB"));
     }
 
     #[test]
     fn a_disk_is_a_problem_when_it_is_full_or_refuses_to_write() {
-        let level = |writes, free| disk(&DiskAnswer { writes, free, ..ROOMY }).map(|finding| finding.level);
+        let level = |writes, free| disk(&DiskAnswer { writes, free, ..HEALTHY_DISK }).map(|finding| finding.level);
         let broken = [level(true, Some(0)), level(false, Some(1 << 40)), level(false, None)];
-        assert_eq!(broken, [Some(Level::Problem); 3]);
-        assert_eq!([level(true, Some(5 << 20)), level(true, Some(1 << 40))], [Some(Level::Warning), Some(Level::Ok)]);
+        assert_eq!(broken, [Some(FindingLevel::Problem); 3]);
+        assert_eq!(
+            [level(true, Some(5 << 20)), level(true, Some(1 << 40))],
+            [Some(FindingLevel::Warning), Some(FindingLevel::Ok)]
+        );
         assert_eq!(level(true, None), None);
     }
 
     #[test]
     fn a_slow_answer_is_not_taken_for_a_wrong_clock() {
-        assert_eq!([0.1, 0.7].map(|error| clock(-1.5, error, "").level), [Level::Problem, Level::Ok]);
+        assert_eq!([0.1, 0.7].map(|error| clock(-1.5, error, "").level), [FindingLevel::Problem, FindingLevel::Ok]);
     }
 }

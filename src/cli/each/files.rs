@@ -1,4 +1,4 @@
-//! The options of `node each` for files, and what their placeholders make of them for each job.
+//! The file options of `node each`, and the expansion of their placeholders for each job.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -21,13 +21,13 @@ use mutirao_files::{Name, Object, listing};
 use mutirao_wire::{JobId, Json};
 
 use super::EachArgs;
-use super::earlier::values_of;
+use super::resume::values_of;
 use crate::cli::submit::files::ExcludeArgs;
 use crate::cli::submit::job_args::check_patterns;
 
 /// The options of `node each` for files.
 #[derive(Args, Debug)]
-pub(super) struct FileArgs {
+pub(super) struct EachFileArgs {
     /// Send this file or directory with the jobs; each then runs in its own directory. A placeholder such as {} selects
     /// a different path per job; can be repeated
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), conflicts_with = "workdir")]
@@ -47,31 +47,31 @@ pub(super) struct FileArgs {
     pub(super) output: Vec<PathBuf>,
 }
 
-impl FileArgs {
-    /// `args` are all options, which include these.
-    pub(super) fn paths(&self, args: &EachArgs, inputs: &Inputs) -> Result<Paths, String> {
+impl EachFileArgs {
+    /// Resolves the file options. `args` is the full command line that they belong to.
+    pub(super) fn paths(&self, args: &EachArgs, inputs: &Inputs) -> Result<BatchPaths, String> {
         let job = &args.job;
         let output_dir = args.results.as_deref();
         let template = |path: &Path| inputs.path(path.as_os_str().as_encoded_bytes());
         let fixed_start =
             |path: &PathBuf| path.iter().take_while(|part| !part.as_encoded_bytes().contains(&b'{')).collect();
-        let places = self.output.iter().map(fixed_start).chain(output_dir.map(Path::to_owned));
-        let (shared, own) = shared_and_own(&self.input, inputs);
-        let (shared_datasets, own_datasets) = shared_and_own(&self.dataset, inputs);
+        let destinations = self.output.iter().map(fixed_start).chain(output_dir.map(Path::to_owned));
+        let (shared, own) = split_shared_paths(&self.input, inputs);
+        let (shared_datasets, own_datasets) = split_shared_paths(&self.dataset, inputs);
         let is_here = |path: &PathBuf| path.components().eq([Component::CurDir]);
-        let mut saved = Saved::new(job.options().batch.as_ref(), places, job.update);
+        let mut saved = Saved::new(job.options().batch.as_ref(), destinations, job.update);
         let command = args.command_digest();
         saved.merging_command = self.output.iter().any(is_here).then_some(command);
         let updated = job.update.then(|| job.options().batch.map(|batch| batch.to_string())).flatten();
-        // This may roll back the files of a killed command, so it comes before any of them is read.
+        // Open the tracker before reading any files, because doing so may roll back the edits of a killed command.
         let open_edits = || Arc::new(Edits::open(command, updated, args.again, (!args.dry_run).then_some(&saved)));
-        Ok(Paths {
+        Ok(BatchPaths {
             merge: saved.merging_command.map(|_| Arc::default()),
             edits: (!self.output.is_empty()).then(open_edits),
             saved,
             incidental: Incidental::default(),
-            is_continued: false,
-            are_sent: !self.input.is_empty()
+            is_resumed: false,
+            transfers_files: !self.input.is_empty()
                 || !self.output.is_empty()
                 || shared_datasets.iter().any(|path| path.is_relative()),
             shared,
@@ -89,65 +89,65 @@ impl FileArgs {
     }
 }
 
-/// The paths that are the same for all jobs, and those with a placeholder.
-fn shared_and_own(paths: &[PathBuf], inputs: &Inputs) -> (Vec<PathBuf>, Vec<PathTemplate>) {
+/// Splits paths into those shared by all jobs and per-job templates that contain a placeholder.
+fn split_shared_paths(paths: &[PathBuf], inputs: &Inputs) -> (Vec<PathBuf>, Vec<PathTemplate>) {
     let mut shared = Vec::new();
     let mut own = Vec::new();
     for path in paths {
-        // A file may have braces in its name, but one that is named `{}` is the remains of a mistake.
+        // A file may have braces in its name, but one named `{}` is a leftover from a mistake.
         let is_literal = path.exists() && !path.to_string_lossy().contains("{}");
         match inputs.path(path.as_os_str().as_encoded_bytes()) {
             _ if is_literal => shared.push(path.clone()),
-            fixed if fixed.is_fixed() => shared.extend(fixed.fill(0, &[], as_it_is).into_iter().map(path_of)),
+            fixed if fixed.is_fixed() => shared.extend(fixed.fill(0, &[], append_raw).into_iter().map(path_from_bytes)),
             template => own.push(template),
         }
     }
     (shared, own)
 }
 
-/// The files of a batch.
-pub(super) struct Paths {
+/// The input, output, dataset and checkpoint paths of a batch.
+pub(super) struct BatchPaths {
     pub(super) saved: Saved,
-    /// Present with any `--output`.
+    /// The record of in-place edits. Present with any `--output`.
     pub(super) edits: Option<Arc<Edits>>,
-    /// Present with `--output .`, which is not among `outputs`.
+    /// The merge for `--output .`, which is not listed in `outputs`.
     pub(super) merge: Option<Arc<Merge>>,
-    /// What does not count among the inputs of all jobs.
+    /// The files under the shared input paths that do not count as inputs, such as saved outputs.
     incidental: Incidental,
-    /// Whether jobs of an interrupted run may be kept, which have not seen the edits since then.
-    pub(super) is_continued: bool,
-    /// Whether files travel, so that each job runs in a directory of its own.
-    pub(super) are_sent: bool,
-    /// The inputs of all jobs.
+    /// Whether the run resumes an interrupted one, whose jobs have not seen later edits.
+    pub(super) is_resumed: bool,
+    /// Whether files are transferred, so that each job runs in its own directory.
+    pub(super) transfers_files: bool,
+    /// The input paths shared by all jobs.
     shared: Vec<PathBuf>,
     inputs: Vec<PathTemplate>,
     shared_datasets: Vec<PathBuf>,
-    /// What was found at those paths.
+    /// The datasets found at `shared_datasets`.
     datasets: Datasets,
     own_datasets: Vec<PathTemplate>,
     outputs: Vec<PathTemplate>,
     take: Vec<PathTemplate>,
     pub(super) checkpoints: Vec<PathTemplate>,
     exclusions: Exclusions,
-    /// The hashes of the paths of all outputs so far, each with the number of its input.
+    /// Maps the hash of each output path seen so far to its input number, to detect two jobs writing the same file.
     targets: HashMap<u128, u64>,
     has_warned: bool,
 }
 
 /// The files of one job.
-pub(super) struct JobFiles {
-    /// `None` if it has only those of all jobs.
+pub(super) struct EachJobFiles {
+    /// The job's own input files. `None` if it only has the shared ones.
     pub(super) inputs: Option<files::Inputs>,
-    /// The paths at which its outputs are saved.
+    /// The local paths to which the job's outputs are saved.
     pub(super) outputs: Vec<Vec<u8>>,
     pub(super) take: Vec<String>,
-    /// Whether an output replaces one of its own inputs.
+    /// Whether one of the job's outputs overwrites one of its own inputs.
     pub(super) is_in_place: bool,
-    /// What does not count among its own inputs.
+    /// The files under the job's own input paths that do not count as inputs.
     pub(super) incidental: Incidental,
 }
 
-impl Paths {
+impl BatchPaths {
     pub(super) fn shared_inputs(&mut self) -> Result<files::Inputs, String> {
         let mut inputs =
             files::Inputs::for_many(&self.shared, &self.shared_datasets, Naming::AsTyped, &self.exclusions)?;
@@ -155,35 +155,39 @@ impl Paths {
         Ok(inputs)
     }
 
-    /// The paths of the datasets that only the job of this input has.
+    /// The dataset paths that are specific to this input's job.
     pub(super) fn own_datasets(&self, input: &Input) -> Vec<PathBuf> {
         self.own_datasets
             .iter()
-            .flat_map(|path| path.fill(input.number, &input.values, as_it_is))
-            .map(path_of)
+            .flat_map(|path| path.fill(input.number, &input.values, append_raw))
+            .map(path_from_bytes)
             .collect()
     }
 
-    /// All datasets of the job for an input.
+    /// All datasets for this input's job, both shared and specific.
     pub(super) fn datasets_of(&self, input: &Input) -> Result<Datasets, String> {
         let own = self.own_datasets(input);
-        if !self.are_sent && own.iter().any(|path| path.is_relative()) {
+        if !self.transfers_files && own.iter().any(|path| path.is_relative()) {
             return Err("--dataset: expected an absolute path, like that of the first input".to_owned());
         }
         self.datasets.clone().with(&own).map_err(|error| format!("--dataset {error}"))
     }
 
     fn inputs_of(&self, input: &Input) -> Vec<PathBuf> {
-        self.inputs.iter().flat_map(|path| path.fill(input.number, &input.values, as_it_is)).map(path_of).collect()
+        self.inputs
+            .iter()
+            .flat_map(|path| path.fill(input.number, &input.values, append_raw))
+            .map(path_from_bytes)
+            .collect()
     }
 
-    /// Whether a saved output may be found among the inputs of all jobs.
+    /// Whether outputs might be saved inside a shared input directory.
     pub(super) fn may_save_into_inputs(&self) -> bool {
         !self.outputs.is_empty() && self.shared.iter().any(|path| path.is_dir())
     }
 
     pub(super) fn outputs_of(&self, input: &Input) -> Vec<Vec<u8>> {
-        self.outputs.iter().flat_map(|path| path.fill(input.number, &input.values, as_it_is)).collect()
+        self.outputs.iter().flat_map(|path| path.fill(input.number, &input.values, append_raw)).collect()
     }
 
     pub(super) fn checkpoints_of(&self, input: &Input) -> Result<Vec<String>, String> {
@@ -191,11 +195,11 @@ impl Paths {
             let path = String::from_utf8(path).map_err(|_| "--checkpoint: expected a path in UTF-8")?;
             parse_checkpoint(&path).map_err(|why| format!("--checkpoint {path:?}: {why}"))
         };
-        self.checkpoints.iter().flat_map(|path| path.fill(input.number, &input.values, as_it_is)).map(parse).collect()
+        self.checkpoints.iter().flat_map(|path| path.fill(input.number, &input.values, append_raw)).map(parse).collect()
     }
 
-    /// The outputs that a command must write, as `PARAMS` names them.
-    pub(super) fn expected(&self, input: &Input) -> Result<Vec<String>, String> {
+    /// The outputs that this input's command must write, in the form used in `PARAMS`.
+    pub(super) fn expected_outputs(&self, input: &Input) -> Result<Vec<String>, String> {
         let expected = |path: PathBuf| match name_in_job(&path) {
             name if name.is_empty() || path.as_os_str() == "-" => {
                 Err(format!("--output {}: expected the path of a file; --output-dir saves all files", path.display()))
@@ -203,24 +207,29 @@ impl Paths {
             name => Ok(listing::escape(&name)),
         };
         let whole = self.merge.is_some().then(|| Ok(WHOLE_DIRECTORY.to_owned()));
-        self.outputs_of(input).into_iter().map(path_of).map(expected).chain(whole).collect()
+        self.outputs_of(input).into_iter().map(path_from_bytes).map(expected).chain(whole).collect()
     }
 
-    /// Those of them that it may find up to date, as a formatter or `make` does: what `--input` names too, and `{}`. Any
-    /// other output that is among the inputs is left from an earlier run.
-    pub(super) fn in_place(&self, input: &Input) -> Vec<String> {
-        let outputs = self.outputs_of(input).into_iter().map(|path| name_in_job(&path_of(path)));
+    /// The outputs that the command may leave unchanged, as a formatter or `make` does: those also named by `--input`,
+    /// and `{}`. Any other output found among the inputs is left over from an earlier run.
+    pub(super) fn in_place_outputs(&self, input: &Input) -> Vec<String> {
+        let outputs = self.outputs_of(input).into_iter().map(|path| name_in_job(&path_from_bytes(path)));
         outputs.filter(|name| self.is_in_place(input, name)).map(|name| listing::escape(&name)).collect()
     }
 
     fn is_in_place(&self, input: &Input, output: &Name) -> bool {
-        let value = if let [only] = &input.values[..] { Some(path_of(only.clone())) } else { None };
+        let value = if let [only] = &input.values[..] { Some(path_from_bytes(only.clone())) } else { None };
         self.inputs_of(input).iter().chain(&self.shared).chain(&value).any(|path| name_in_job(path) == *output)
     }
 
-    /// The earlier job that has edited the files of this input already. `own` are the inputs that only its job gets.
-    /// Call it once for each input.
-    pub(super) fn done_by(&self, input: &Input, own: Option<&files::Inputs>, has_dependencies: bool) -> Option<JobId> {
+    /// Returns the earlier job that has already applied this input's edits, if any. `own` holds the input files
+    /// specific to this job. Call it once per input.
+    pub(super) fn already_applied_by(
+        &self,
+        input: &Input,
+        own: Option<&files::Inputs>,
+        has_dependencies: bool,
+    ) -> Option<JobId> {
         let edits = self.edits.as_ref()?;
         let targets = if self.merge.is_some() {
             Vec::from_iter(
@@ -228,11 +237,11 @@ impl Paths {
                     .values
                     .iter()
                     .cloned()
-                    .map(path_of)
+                    .map(path_from_bytes)
                     .filter(|path| Name::of_path(path).is_some_and(|it| !it.is_empty())),
             )
         } else {
-            let outputs = self.outputs_of(input).into_iter().map(path_of);
+            let outputs = self.outputs_of(input).into_iter().map(path_from_bytes);
             Vec::from_iter(
                 outputs
                     .filter(|path| self.is_in_place(input, &name_in_job(path)) || own.is_some_and(|own| own.has(path))),
@@ -247,23 +256,24 @@ impl Paths {
             .skips(Candidate { number: *number, values, line, targets, own_inputs: own, has_dependencies }, &self.saved)
     }
 
-    /// The files that count for a job only because it names them. `own` comes from [`Paths::files_of`].
-    pub(super) fn named(&self, input: &Input, params: &Json, own: &Incidental) -> Vec<(Name, PathBuf)> {
-        let outputs = self.outputs_of(input).into_iter().map(path_of);
+    /// The otherwise ignored files that count as inputs because the job's command names them. `own` comes from
+    /// [`BatchPaths::files_of`].
+    pub(super) fn referenced_files(&self, input: &Input, params: &Json, own: &Incidental) -> Vec<(Name, PathBuf)> {
+        let outputs = self.outputs_of(input).into_iter().map(path_from_bytes);
         let outputs = outputs.filter(|path| !(self.is_in_place(input, &name_in_job(path)) && path.is_file()));
         let outputs =
             Vec::from_iter(outputs.map(|path| name_in_job(&path)).chain(self.merge.is_some().then(Name::default)));
         [&self.incidental, own].map(|files| files.named(params, &outputs, &self.saved)).concat()
     }
 
-    /// See [`Saved::expect`].
+    /// Registers the outputs of this input with [`Saved::expect`].
     pub(super) fn expect_outputs(&self, input: &Input) {
-        for path in self.outputs_of(input).into_iter().map(path_of) {
-            self.saved.expect(&path, !self.is_continued && self.is_in_place(input, &name_in_job(&path)));
+        for path in self.outputs_of(input).into_iter().map(path_from_bytes) {
+            self.saved.expect(&path, !self.is_resumed && self.is_in_place(input, &name_in_job(&path)));
         }
     }
 
-    /// Warns once if a command has the path of a file that its job has under another name.
+    /// Warns once if a command refers to a file by a path that differs from its name in the job's directory.
     fn warn_if_elsewhere(&mut self, path: &Path, line: &str) {
         if !self.has_warned && Name::of_path(path).is_none() && line.contains(&*path.to_string_lossy()) {
             self.has_warned = true;
@@ -276,11 +286,11 @@ impl Paths {
         }
     }
 
-    /// Finds the files of the job for an input. Call it once for each.
-    pub(super) fn files_of(&mut self, input: &Input) -> Result<JobFiles, String> {
+    /// Resolves the files for an input's job. Call it once per input.
+    pub(super) fn files_of(&mut self, input: &Input) -> Result<EachJobFiles, String> {
         let Input { number, values, .. } = input;
         let outputs = self.outputs_of(input);
-        for path in outputs.iter().cloned().map(path_of) {
+        for path in outputs.iter().cloned().map(path_from_bytes) {
             let parts = PathBuf::from_iter(path.components().filter(|part| *part != Component::CurDir));
             let hash = Object::of(parts.as_os_str().as_encoded_bytes()).hash;
             let key = u128::from_le_bytes(*hash.first_chunk().expect("a hash has 32 bytes"));
@@ -290,7 +300,7 @@ impl Paths {
             }
         }
         let paths = self.inputs_of(input);
-        for path in paths.iter().cloned().chain(outputs.iter().cloned().map(path_of)) {
+        for path in paths.iter().cloned().chain(outputs.iter().cloned().map(path_from_bytes)) {
             self.warn_if_elsewhere(&path, &input.line);
         }
         let datasets = self.own_datasets(input);
@@ -302,19 +312,20 @@ impl Paths {
             merge.add_inputs(own);
         }
         let is_in_place =
-            inputs.as_ref().is_some_and(|inputs| outputs.iter().any(|path| inputs.has(&path_of(path.clone()))));
-        let take = self.take.iter().flat_map(|pattern| pattern.fill(*number, values, as_text));
+            inputs.as_ref().is_some_and(|inputs| outputs.iter().any(|path| inputs.has(&path_from_bytes(path.clone()))));
+        let take = self.take.iter().flat_map(|pattern| pattern.fill(*number, values, append_escaped));
         let take = Vec::from_iter(take.map(|pattern| String::from_utf8_lossy(&pattern).into_owned()));
-        check_patterns(&take).map(|()| JobFiles { inputs, outputs, take, is_in_place, incidental })
+        check_patterns(&take).map(|()| EachJobFiles { inputs, outputs, take, is_in_place, incidental })
     }
 }
 
-fn as_it_is(path: &mut Vec<u8>, value: &[u8]) {
+fn append_raw(path: &mut Vec<u8>, value: &[u8]) {
     path.extend_from_slice(value);
 }
 
-/// Adds a value to a pattern, so that it matches only itself. A pattern is text, so `?` stands for a byte that is not.
-fn as_text(pattern: &mut Vec<u8>, value: &[u8]) {
+/// Appends a value to a pattern, escaped so that it matches only itself. Patterns are text, so bytes that are not valid
+/// UTF-8 become `?`.
+fn append_escaped(pattern: &mut Vec<u8>, value: &[u8]) {
     for chunk in value.utf8_chunks() {
         for byte in chunk.valid().bytes() {
             pattern.extend(Pattern::SPECIAL.as_bytes().contains(&byte).then_some(b'\\'));
@@ -324,8 +335,8 @@ fn as_text(pattern: &mut Vec<u8>, value: &[u8]) {
     }
 }
 
-/// The path with these bytes.
-pub(super) fn path_of(bytes: Vec<u8>) -> PathBuf {
+/// Converts raw bytes to a path. The conversion is lossy except on Unix.
+pub(super) fn path_from_bytes(bytes: Vec<u8>) -> PathBuf {
     #[cfg(unix)]
     let text: &OsStr = std::os::unix::ffi::OsStrExt::from_bytes(&bytes);
     #[cfg(not(unix))]

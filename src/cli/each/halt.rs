@@ -1,26 +1,26 @@
-//! `node each --halt`: decides when a batch ends early, and with which exit code. Both are as in GNU parallel.
+//! `node each --halt`: decides when a batch stops early and with which exit code, following GNU parallel.
 
 use std::str::FromStr;
 
 use mutirao_client::engine::results::Tally;
 
-/// The highest exit code that is a number of failed jobs. It also stands for more.
-const MOST_COUNTED: usize = 101;
+/// The cap on an exit code that counts failed jobs.
+const MAX_FAILURE_CODE: usize = 101;
 
 const EXPECTED: &str = "expected never, or now or soon with fail, success or done, as in now,fail=1 or soon,fail=20%";
 
-/// What becomes of the running jobs.
+/// What happens to running jobs when the batch halts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum When {
+pub(crate) enum HaltMode {
     Never,
-    /// They finish.
+    /// Running jobs are allowed to finish.
     Soon,
-    /// They are cancelled.
+    /// Running jobs are cancelled.
     Now,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Counted {
+enum HaltCondition {
     Fail,
     Success,
     Done,
@@ -28,63 +28,63 @@ enum Counted {
 
 /// A value of `--halt`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Halt {
-    pub(crate) when: When,
-    counted: Counted,
+pub(crate) struct HaltPolicy {
+    pub(crate) when: HaltMode,
+    condition: HaltCondition,
     limit: usize,
-    /// Whether the limit is a share of all inputs, so that these must be counted first.
+    /// Whether the limit is a percentage of all inputs, which must then be counted up front.
     pub(crate) is_percent: bool,
 }
 
-impl FromStr for Halt {
+impl FromStr for HaltPolicy {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Halt, &'static str> {
-        let (when, counted, limit) = match text.split([',', '=']).collect::<Vec<_>>()[..] {
-            ["never" | "0"] => (When::Never, "fail", "1"),
-            ["1"] => (When::Soon, "fail", "1"),
-            ["2"] => (When::Now, "fail", "1"),
-            ["-1"] => (When::Soon, "success", "1"),
-            ["-2"] => (When::Now, "success", "1"),
-            [share] if share.ends_with('%') => (When::Soon, "fail", share),
-            ["soon", counted, limit] => (When::Soon, counted, limit),
-            ["now", counted, limit] => (When::Now, counted, limit),
+    fn from_str(text: &str) -> Result<HaltPolicy, &'static str> {
+        let (when, condition, limit) = match text.split([',', '=']).collect::<Vec<_>>()[..] {
+            ["never" | "0"] => (HaltMode::Never, "fail", "1"),
+            ["1"] => (HaltMode::Soon, "fail", "1"),
+            ["2"] => (HaltMode::Now, "fail", "1"),
+            ["-1"] => (HaltMode::Soon, "success", "1"),
+            ["-2"] => (HaltMode::Now, "success", "1"),
+            [share] if share.ends_with('%') => (HaltMode::Soon, "fail", share),
+            ["soon", condition, limit] => (HaltMode::Soon, condition, limit),
+            ["now", condition, limit] => (HaltMode::Now, condition, limit),
             _ => return Err(EXPECTED),
         };
-        let counted = match counted {
-            "fail" => Counted::Fail,
-            "success" => Counted::Success,
-            "done" => Counted::Done,
+        let condition = match condition {
+            "fail" => HaltCondition::Fail,
+            "success" => HaltCondition::Success,
+            "done" => HaltCondition::Done,
             _ => return Err(EXPECTED),
         };
         let is_percent = limit.ends_with('%');
         let limit = limit.strip_suffix('%').unwrap_or(limit).parse().ok();
         let limit = limit.filter(|limit| *limit > 0 && (!is_percent || *limit <= 100));
-        Ok(Halt { when, counted, limit: limit.ok_or("expected a number from 1, or 1% to 100%")?, is_percent })
+        Ok(HaltPolicy { when, condition, limit: limit.ok_or("expected a number from 1, or 1% to 100%")?, is_percent })
     }
 }
 
-impl Halt {
-    /// The exit code if the batch ends with the job that has just ended with `code`. `tally` includes that job, and
-    /// `total` is the number of inputs, which only a share needs.
-    pub(crate) fn check(self, tally: Tally, code: u8, total: usize) -> Option<u8> {
-        let count = match self.counted {
-            Counted::Fail => tally.failed,
-            Counted::Success => tally.ok,
-            Counted::Done => tally.ok + tally.failed,
+impl HaltPolicy {
+    /// Returns the exit code if the batch should halt after the job that just exited with `code`. `counts` includes
+    /// that job. `total` is the number of inputs, which is only needed for a percentage.
+    pub(crate) fn check(self, counts: Tally, code: u8, total: usize) -> Option<u8> {
+        let count = match self.condition {
+            HaltCondition::Fail => counts.failed,
+            HaltCondition::Success => counts.ok,
+            HaltCondition::Done => counts.ok + counts.failed,
         };
         let limit = if self.is_percent { total.saturating_mul(self.limit).div_ceil(100) } else { self.limit };
-        (self.when != When::Never && count >= limit).then(|| match self.counted {
-            Counted::Success => 0,
+        (self.when != HaltMode::Never && count >= limit).then(|| match self.condition {
+            HaltCondition::Success => 0,
             _ if self.limit == 1 && !self.is_percent => code,
-            _ => self.code(tally, total),
+            _ => self.code(counts, total),
         })
     }
 
-    /// The number or the share of the failed jobs, as an exit code.
-    pub(crate) fn code(self, tally: Tally, total: usize) -> u8 {
-        let failed = if self.is_percent { (tally.failed * 100).div_ceil(total.max(1)) } else { tally.failed };
-        failed.min(MOST_COUNTED) as u8
+    /// The exit code that encodes the number or percentage of failed jobs.
+    pub(crate) fn code(self, counts: Tally, total: usize) -> u8 {
+        let failed = if self.is_percent { (counts.failed * 100).div_ceil(total.max(1)) } else { counts.failed };
+        failed.min(MAX_FAILURE_CODE) as u8
     }
 }
 
@@ -92,17 +92,17 @@ impl Halt {
 mod tests {
     use super::*;
 
-    /// How many of six jobs run one after the other, and the exit code.
+    /// Runs six jobs in sequence under a halt policy. Returns how many ran, and the exit code.
     fn run(halt: &str) -> (usize, u8) {
-        let halt: Halt = halt.parse().unwrap();
-        let mut tally = Tally::default();
+        let halt: HaltPolicy = halt.parse().unwrap();
+        let mut counts = Tally::default();
         for code in [3, 0, 5, 0, 7, 9] {
-            *(if code == 0 { &mut tally.ok } else { &mut tally.failed }) += 1;
-            if let Some(code) = halt.check(tally, code, 6) {
-                return (tally.ok + tally.failed, code);
+            *(if code == 0 { &mut counts.ok } else { &mut counts.failed }) += 1;
+            if let Some(code) = halt.check(counts, code, 6) {
+                return (counts.ok + counts.failed, code);
             }
         }
-        (6, halt.code(tally, 6))
+        (6, halt.code(counts, 6))
     }
 
     #[test]
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn other_values_are_refused() {
         for halt in ["", "now", "fail=1", "now,fail=0", "now,fail=101%", "now,lost=1", "now,fail=x"] {
-            assert!(halt.parse::<Halt>().is_err(), "{halt}");
+            assert!(halt.parse::<HaltPolicy>().is_err(), "{halt}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The arguments of `node each` that say what to run, and for which inputs.
+//! The arguments of `node each` that specify the command and its inputs.
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal};
@@ -33,12 +33,12 @@ pub(crate) struct InputArgs {
 }
 
 impl InputArgs {
-    /// The inputs, which are read as they are asked for. Every error is a mistake in the command or in its inputs.
+    /// Opens the inputs for lazy reading. All errors are user errors in the command or its inputs.
     pub(super) fn open(&self, shell: Shell, parallel: &ParallelArgs) -> Result<Inputs, String> {
         let layout = parallel.layout(self.null);
         let mut command = Command { line: self.command.as_deref().unwrap_or_default(), shell };
         let mut lists = Vec::from_iter(parallel.arg_file.iter().flat_map(|file| [FILES.into(), file.clone()]));
-        // Without a command, the parser puts the first separator in its place.
+        // If the command was omitted, clap has parsed the first separator as the command.
         if is_separator(command.line.as_bytes()) {
             lists.push(std::mem::take(&mut command.line).into());
         }

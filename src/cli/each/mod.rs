@@ -1,20 +1,20 @@
-//! `node each`: runs a command for each input, as one batch. Jobs are submitted as their inputs arrive, and the same
-//! command continues a run that was interrupted.
+//! `node each`: runs a command once per input, as one batch. Jobs are submitted as their inputs arrive, and repeating
+//! the command resumes an interrupted run.
 //!
 //! ```text
-//!   thread that reads ──inputs──> thread that submits ──accepted jobs──> thread that collects (outputs)
-//!                                          ^───────────── news, for -j and --halt ─────────┘
+//!   reader thread ──inputs──> submitter thread ──accepted jobs──> collector thread (outputs)
+//!                                    ^────── feedback, for -j and --halt ──────┘
 //! ```
 
-mod earlier;
+pub(super) mod argv;
 mod files;
 pub(super) mod halt;
 mod inputs;
 mod jobs;
 pub(super) mod outputs;
 mod parallel;
-mod supply;
-pub(super) mod words;
+mod resume;
+mod source;
 
 use std::env;
 use std::io::{self, Write};
@@ -31,20 +31,20 @@ use mutirao_wire::{BatchName, Json};
 use serde_json::json;
 
 use super::submit::job_args::JobSettings;
-use super::submit::progress::{Failure, Watch, preview};
-use crate::cli::batch::collect::Collector;
+use super::submit::progress::{SubmitCommandError, SubmitMonitor, preview};
+use crate::cli::batch::collect::BatchCollector;
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output;
-use crate::cli::output::tagged::Tagged;
-use earlier::Arriving;
-use files::{FileArgs, Paths};
-use halt::{Halt, When};
+use crate::cli::output::tagged::TaggedWriter;
+use files::{BatchPaths, EachFileArgs};
+use halt::{HaltMode, HaltPolicy};
 use inputs::InputArgs;
-use jobs::Template;
-use outputs::Outputs;
+use jobs::JobTemplate;
+use outputs::EachCollector;
 use parallel::{ParallelArgs, parse_jobs};
-use supply::Jobs;
+use resume::InputStream;
+use source::EachJobSource;
 
 /// Options of `node each`.
 #[derive(Args, Debug)]
@@ -82,7 +82,7 @@ pub(crate) struct EachArgs {
     /// When to stop early; now or soon, then fail, success or done with a number or a percentage, as in now,fail=1; or
     /// never
     #[arg(long, value_name = "WHEN", alias = "halt-on-error", allow_negative_numbers = true)]
-    halt: Option<Halt>,
+    halt: Option<HaltPolicy>,
 
     /// Print the commands instead of running them; with --update, show what would be kept, run and removed
     #[arg(long, alias = "dryrun")]
@@ -99,7 +99,7 @@ pub(crate) struct EachArgs {
     request: RequestArgs,
 
     #[command(flatten)]
-    files: FileArgs,
+    files: EachFileArgs,
 
     #[command(flatten)]
     parallel: ParallelArgs,
@@ -133,46 +133,48 @@ After Ctrl-C the accepted jobs keep running. To resume, run the same command
 within 20 hours (or later, with --batch and --input): it submits the remaining
 jobs and prints all outputs. To stop the jobs, use node batch cancel.";
 
-/// The inputs in their order. An error is the last item.
-type Inputs = Box<dyn Iterator<Item = Result<Input, String>> + Send>;
+/// An iterator over the inputs, in order. It ends after the first error.
+type InputIter = Box<dyn Iterator<Item = Result<Input, String>> + Send>;
 
 /// Submits the jobs and collects their outputs. Returns the exit code.
-pub(crate) fn run(mut args: EachArgs) -> Result<u8, Failure> {
+pub(crate) fn run(mut args: EachArgs) -> Result<u8, SubmitCommandError> {
     parallel::translate(&mut args);
     if !args.dry_run {
-        args.job.go_to_predecessors(&mut args.request.to).map_err(Failure::Other)?;
+        args.job.target_dependency_master(&mut args.request.to).map_err(SubmitCommandError::Other)?;
     }
-    args.job.complete(&mut args.files.input, &args.files.dataset).map_err(Failure::Usage)?;
-    let (mut inputs, total, mut paths) = args.open().map_err(Failure::unsent)?;
+    args.job.complete(&mut args.files.input, &args.files.dataset).map_err(SubmitCommandError::Usage)?;
+    let (mut inputs, total, mut paths) = args.open().map_err(SubmitCommandError::unsent)?;
     if args.dry_run && !args.job.update {
         return Ok(print_commands(inputs, &args));
     }
-    args.job.prepare_conda().map_err(Failure::Other)?;
+    args.job.prepare_conda().map_err(SubmitCommandError::Other)?;
     let mut plan = args.plan(total, &mut paths)?;
-    let mut template = Template::new(&args, paths, &plan)?;
-    let Some(first) = inputs.next().transpose().map_err(Failure::unsent)? else { return args.end_without_inputs() };
+    let mut template = JobTemplate::new(&args, paths, &plan)?;
+    let Some(first) = inputs.next().transpose().map_err(SubmitCommandError::unsent)? else {
+        return args.end_without_inputs();
+    };
     if args.dry_run {
         let jobs = [Ok(first)].into_iter().chain(inputs).map(|input| template.job(input?));
-        return preview(plan, jobs.map(|job| Ok(job.map_err(Failure::unsent)?.0)), args.request.json);
+        return preview(plan, jobs.map(|job| Ok(job.map_err(SubmitCommandError::unsent)?.0)), args.request.json);
     }
     let first_job = template.check_first(&first, &mut plan)?;
-    let mut inputs = Arriving::start(first, inputs)?;
-    earlier::resume(&mut plan, &template, &first_job, &mut inputs)?;
-    template.paths.is_continued = plan.is_continued();
+    let mut inputs = InputStream::start(first, inputs)?;
+    resume::resume(&mut plan, &template, &first_job, &mut inputs)?;
+    template.paths.is_resumed = plan.is_continued();
     let batch = template.name_batch(&mut plan)?;
-    let (outputs, news) = Outputs::new(&args, &batch, &plan, &template.paths, template.dir.is_some())?;
+    let (outputs, feedback) = EachCollector::new(&args, &batch, &plan, &template.paths, template.dir.is_some())?;
     let run = plan.start()?;
     let watch = watch(&run, &batch, &outputs.collector)?;
     let saved = template.paths.saved.clone();
-    let mut jobs = Jobs::new(template, &batch, inputs, news, outputs.collector.bar.clone());
+    let mut jobs = EachJobSource::new(template, &batch, inputs, feedback, outputs.collector.bar.clone());
     let (summary, ending) = run.submit_all(&mut jobs, &|progress| watch.update(progress), |jobs| outputs.run(jobs))?;
-    let code = jobs.conclude(summary, ending, &watch);
+    let code = jobs.finish(summary, ending, &watch);
     saved.report();
     code
 }
 
-/// Says whether the run continues another one, and from now on why it waits.
-fn watch(run: &Run, batch: &BatchName, collector: &Collector<'_>) -> Result<Watch, Failure> {
+/// Reports whether the run resumes an earlier one, and starts reporting why it is waiting.
+fn watch(run: &Run, batch: &BatchName, collector: &BatchCollector<'_>) -> Result<SubmitMonitor, SubmitCommandError> {
     if run.plan.is_continued() {
         let age = age_text(run.plan.record.age);
         eprintln!(
@@ -186,17 +188,17 @@ fn watch(run: &Run, batch: &BatchName, collector: &Collector<'_>) -> Result<Watc
     let saving = if collector.saves_files { ", and saves the outputs that are still missing" } else { "" };
     let rest =
         format!("the same command{limit} continues the batch{saving}; to end its jobs: {PROGRAM} batch cancel {batch}");
-    Watch::start(run, rest, &collector.bar)
+    SubmitMonitor::start(run, rest, &collector.bar)
 }
 
 impl EachArgs {
-    fn plan(&self, total: Option<usize>, paths: &mut Paths) -> Result<Plan, Failure> {
+    fn plan(&self, total: Option<usize>, paths: &mut BatchPaths) -> Result<Plan, SubmitCommandError> {
         let mut plan =
             self.job.plan(&self.request.to, self.again, !self.files.input.is_empty() || !self.files.dataset.is_empty());
         plan.total = total;
         plan.wait = if self.detach { None } else { Some(None) };
-        if paths.are_sent || self.job.bundle.is_some() {
-            let mut inputs = paths.shared_inputs().map_err(Failure::Other)?;
+        if paths.transfers_files || self.job.bundle.is_some() {
+            let mut inputs = paths.shared_inputs().map_err(SubmitCommandError::Other)?;
             if let Some(bundle) = &self.job.bundle {
                 bundle.send_with(&mut inputs)?;
             }
@@ -206,43 +208,45 @@ impl EachArgs {
         Ok(plan)
     }
 
-    /// Stands for what the jobs do to their files. Limits, the batch and the master may change when a run is repeated.
+    /// A digest of what the jobs do to their files. It excludes limits, the batch and the master, which may change when
+    /// a run is repeated.
     fn command_digest(&self) -> u64 {
         let setup = self.job.setup(self.shell()).ok().flatten().map(|setup| setup.command);
         digest([json!([self.inputs.command, self.job.env, setup]).to_string()])
     }
 
-    fn end_without_inputs(&self) -> Result<u8, Failure> {
+    fn end_without_inputs(&self) -> Result<u8, SubmitCommandError> {
         if self.job.update {
-            return Err(Failure::EmptyUpdate);
+            return Err(SubmitCommandError::EmptyUpdate);
         }
         eprintln!("note: there is no input, so nothing was run");
         Ok(exit::OK)
     }
 
-    /// What precedes each line of output for this input.
+    /// The prefix for each output line of this input.
     fn tag(&self, input: &Input) -> Vec<u8> {
         if self.parallel.tag { [input.values.join(&b' '), vec![b'\t']].concat() } else { Vec::new() }
     }
 
     fn halts(&self) -> bool {
-        self.halt.is_some_and(|halt| halt.when != When::Never)
+        self.halt.is_some_and(|halt| halt.when != HaltMode::Never)
     }
 
-    /// How many jobs may have been begun and not have ended. A halt must be able to take them all back.
-    fn most_open(&self) -> Option<usize> {
-        self.jobs.filter(|most| *most > 0).or(self.halts().then_some(mutirao_client::engine::pipeline::WINDOW))
+    /// The maximum number of submitted jobs that may be unfinished. A halt must be able to withdraw them all.
+    fn max_in_flight(&self) -> Option<usize> {
+        self.jobs.filter(|limit| *limit > 0).or(self.halts().then_some(mutirao_client::engine::pipeline::WINDOW))
     }
 
-    /// A master on another machine is taken to have workers on Unix, since that is the usual lab.
+    /// The shell for the commands. A master on another machine is assumed to have Unix workers, as most labs do.
     fn shell(&self) -> Shell {
         let is_local_windows = cfg!(windows) && self.request.to.to.is_loopback();
         let inherited = self.job.inherited_shell().and(Some(Shell::Bash));
         self.shell.or(inherited).unwrap_or(if is_local_windows { Shell::Cmd } else { Shell::Sh })
     }
 
-    /// The inputs, and their number if that is known. A percentage of `--halt` needs it, so then all are read first.
-    fn open(&self) -> Result<(Inputs, Option<usize>, Paths), String> {
+    /// Opens the inputs, and returns their number if known. A `--halt` percentage needs that number, so all inputs are
+    /// then read first.
+    fn open(&self) -> Result<(InputIter, Option<usize>, BatchPaths), String> {
         let mut inputs = self.inputs.open(self.shell(), &self.parallel)?;
         if self.dry_run && !self.job.update && !self.request.json {
             inputs.quote_in_place();
@@ -251,37 +255,39 @@ impl EachArgs {
         paths.checkpoints = self.job.checkpoint.iter().map(|path| inputs.path(path.as_bytes())).collect();
         let total = inputs.total().and_then(|total| usize::try_from(total).ok());
         let mut inputs = inputs.peekable();
-        // With a placeholder, only a value tells whether the path of a dataset is relative.
+        // If a dataset path has a placeholder, only an actual input shows whether the path is relative.
         if !self.files.dataset.is_empty()
             && let Some(Ok(first)) = inputs.peek()
         {
-            paths.are_sent |= paths.own_datasets(first).iter().any(|path| path.is_relative());
+            paths.transfers_files |= paths.own_datasets(first).iter().any(|path| path.is_relative());
         }
         if total.is_some() || !self.halt.is_some_and(|halt| halt.is_percent) {
             return Ok((Box::new(inputs), total, paths));
         }
-        let mut shelf = Shelf::default();
+        let mut spill = Shelf::default();
         let mut count = 0;
         for input in inputs {
             let Input { number, line, row, values } = input?;
-            shelf.put(number, &(line, row.as_str().to_owned(), values));
+            spill.put(number, &(line, row.as_str().to_owned(), values));
             count = number;
         }
         let again = move |number| {
             let (line, row, values) =
-                shelf.take(number).map_err(|error| error.to_string())?.ok_or("an input was lost")?;
+                spill.take(number).map_err(|error| error.to_string())?.ok_or("an input was lost")?;
             Ok(Input { number, line, row: Json::trusted(row), values })
         };
         Ok((Box::new((1..=count).map(again)), usize::try_from(count).ok(), paths))
     }
 
-    /// The directory in which the commands run, unless each has its own. A relative one is meant from here if it exists
-    /// here, and otherwise from the worker's own.
-    fn directory(&self, paths: &Paths) -> Result<Option<String>, &'static str> {
+    /// The directory in which the commands run, unless each job has its own. A relative path is resolved against the
+    /// current directory if it exists there, and otherwise against the worker's.
+    fn directory(&self, paths: &BatchPaths) -> Result<Option<String>, &'static str> {
         let here = match self.workdir.as_deref() {
             None if !self.job.checkpoint.is_empty() => return Ok(None),
-            Some(_) if paths.are_sent => return Err("--workdir goes only with a --dataset whose path is absolute"),
-            None if paths.are_sent || self.job.options().after.is_some() => return Ok(None),
+            Some(_) if paths.transfers_files => {
+                return Err("--workdir goes only with a --dataset whose path is absolute");
+            }
+            None if paths.transfers_files || self.job.options().after.is_some() => return Ok(None),
             None => env::current_dir(),
             Some(dir) => return super::submit::paths::workdir(dir).map(Some),
         };
@@ -291,12 +297,12 @@ impl EachArgs {
 }
 
 /// Prints each command on a line, and returns the exit code.
-fn print_commands(inputs: Inputs, args: &EachArgs) -> u8 {
+fn print_commands(inputs: InputIter, args: &EachArgs) -> u8 {
     let line = |input: Input| if args.request.json { json!({"COMMAND": input.line}).to_string() } else { input.line };
     for input in inputs {
-        match input.map(|input| writeln!(Tagged::new(&args.tag(&input), &mut io::stdout()), "{}", line(input))) {
+        match input.map(|input| writeln!(TaggedWriter::new(&args.tag(&input), &mut io::stdout()), "{}", line(input))) {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => return command_output::unwritten(&error, exit::OK),
+            Ok(Err(error)) => return command_output::report_write_error(&error, exit::OK),
             Err(what) => return exit::error(exit::USAGE, what),
         }
     }

@@ -1,5 +1,5 @@
-//! Follows the accepted jobs of `node each` to their ends: passes on their outputs, with `-k` in the order of the
-//! inputs, and tells the thread that submits when it may go on and when `--halt` stops it.
+//! Waits for the accepted jobs of `node each` and prints their outputs, in input order with `-k`. It also tells the
+//! submitting thread when it may continue and when `--halt` stops it.
 
 use std::io;
 use std::sync::Arc;
@@ -17,27 +17,27 @@ use mutirao_wire::{Address, BatchName, Body, JobId, Json};
 use serde::{Deserialize, Serialize};
 
 use super::EachArgs;
-use super::files::Paths;
-use super::halt::When;
-use crate::cli::batch::collect::Collector;
+use super::files::BatchPaths;
+use super::halt::HaltMode;
+use crate::cli::batch::collect::BatchCollector;
 use crate::cli::exit;
 use crate::cli::job::change::change_many;
-use crate::cli::submit::progress::{Failure, over_bar, progress_bar, show};
+use crate::cli::submit::progress::{SubmitCommandError, print_over_bar, progress_bar, show};
 
-/// The number of an input, from 1, its command, the paths of its outputs, and its prefix for `--tag`.
-pub(super) type Numbered = (u64, String, Vec<Vec<u8>>, Vec<u8>);
+/// An input's 1-based number, command, output paths and `--tag` prefix.
+pub(super) type InputInfo = (u64, String, Vec<Vec<u8>>, Vec<u8>);
 
-/// What the thread that submits must know.
-pub(super) enum News {
-    /// The job of this input has ended.
+/// A message from the collecting thread to the submitting thread.
+pub(super) enum CollectorFeedback {
+    /// The job for this input number has finished.
     Ended(u64),
-    /// The job of this input has ended, and no further job may start.
-    Halt(u64, When),
+    /// The job for this input number has triggered `--halt`, so no more jobs may start.
+    Halt(u64, HaltMode),
 }
 
-/// An ended job whose output waits for those of earlier inputs.
+/// A finished job whose output is held back until those of earlier inputs have been printed.
 #[derive(Deserialize, Serialize)]
-struct Early {
+struct BufferedOutput {
     master: String,
     id: String,
     command: String,
@@ -49,57 +49,58 @@ struct Early {
     cause: String,
 }
 
-/// The settings and the state of the thread that collects.
-pub(super) struct Outputs<'a> {
+/// The state of the thread that collects outputs.
+pub(super) struct EachCollector<'a> {
     args: &'a EachArgs,
-    pub(super) collector: Collector<'a>,
+    pub(super) collector: BatchCollector<'a>,
     /// The number of inputs, or 0 if it is not known.
     total: usize,
     has_files: bool,
-    /// Gets news only if the number of open jobs is limited. It is closed when nothing is collected any more.
-    news: Sender<News>,
+    /// The channel to the submitting thread, used only if the number of unfinished jobs is limited. It closes when
+    /// collection stops.
+    feedback: Sender<CollectorFeedback>,
 }
 
-/// How the collecting has ended.
-pub(super) struct Ending {
-    /// The exit code.
+/// The result of collecting the outputs.
+pub(super) struct CollectOutcome {
     pub(super) code: u8,
-    /// Whether the same command should begin anew instead of continuing.
-    pub(super) is_over: bool,
+    /// Whether the run is finished, so that repeating the command starts a new run instead of resuming.
+    pub(super) is_finished: bool,
     /// Whether the outputs of all accepted jobs have arrived.
-    pub(super) is_whole: bool,
+    pub(super) is_complete: bool,
 }
 
-/// How far the jobs have come.
+/// The progress of collecting the outputs.
 #[derive(Default)]
-struct Course {
-    tally: Tally,
+struct CollectProgress {
+    counts: Tally,
     /// The exit code, once `--halt` has stopped the batch.
     halted: Option<u8>,
-    /// Jobs that were put aside before they started, and are still to be cancelled.
-    put_aside: Vec<(Address, JobId)>,
-    early: Shelf<Early>,
+    /// Jobs that were buried before they started, and still have to be cancelled.
+    buried: Vec<(Address, JobId)>,
+    buffered: Shelf<BufferedOutput>,
     /// The inputs up to this number have been printed.
     printed: u64,
     highest: u64,
 }
 
-impl<'a> Outputs<'a> {
-    /// Also returns where its news arrive. Fails if the directory for the outputs cannot be made. `is_shared`: the jobs
-    /// run in a directory of the user.
+impl<'a> EachCollector<'a> {
+    /// Creates the collector and the receiver for its feedback. Fails if the output directory cannot be created.
+    /// `is_shared` means that the jobs run in one of the user's directories.
     pub(super) fn new(
         args: &'a EachArgs,
         batch: &'a BatchName,
         plan: &Plan,
-        paths: &Paths,
+        paths: &BatchPaths,
         is_shared: bool,
-    ) -> Result<(Self, Receiver<News>), Failure> {
+    ) -> Result<(Self, Receiver<CollectorFeedback>), SubmitCommandError> {
         let total = plan.total.unwrap_or_default();
         let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total) };
-        // The log must know its run before the first directory is made.
+        // The change log must know the run before the first directory is created.
         paths.saved.files.start_run(batch, &plan.record.run, is_shared);
-        let mut collector = Collector::new(&args.request, batch, args.results.as_deref(), paths.saved.clone(), bar)
-            .map_err(Failure::Other)?;
+        let mut collector =
+            BatchCollector::new(&args.request, batch, args.results.as_deref(), paths.saved.clone(), bar)
+                .map_err(SubmitCommandError::Other)?;
         if let Some((merge, shared)) = paths.merge.as_ref().zip(plan.shared.as_ref()) {
             merge.start(&plan.record.run, shared, &plan.content);
             collector.merges.push(Arc::clone(merge));
@@ -111,87 +112,87 @@ impl<'a> Outputs<'a> {
         }
         collector.is_update = args.job.update;
         let has_files = plan.shared.is_some() || plan.options.files.is_some() || plan.options.checkpoint.is_some();
-        let (news, heard) = unbounded();
-        Ok((Outputs { args, collector, total, has_files, news }, heard))
+        let (feedback, receiver) = unbounded();
+        Ok((EachCollector { args, collector, total, has_files, feedback }, receiver))
     }
 
-    pub(super) fn run(mut self, jobs: &Backlog<Numbered>) -> Ending {
-        let mut course = Course::default();
+    pub(super) fn run(mut self, jobs: &Backlog<InputInfo>) -> CollectOutcome {
+        let mut progress = CollectProgress::default();
         let mut exchange = Exchange::patient(&self.args.request.to.open(), show);
-        exchange.may_gather = self.args.most_open().is_none();
+        exchange.may_gather = self.args.max_in_flight().is_none();
         let outcome = results(jobs, exchange, None, &mut |ended, _| {
             self.collector.bar.set_length(jobs.count().max(self.total as u64));
-            ended.iter().try_for_each(|job| self.take(job, &mut course))
+            ended.iter().try_for_each(|job| self.on_job_end(job, &mut progress))
         });
         if jobs.count() == 0 {
-            return Ending { code: exit::OK, is_over: true, is_whole: false };
+            return CollectOutcome { code: exit::OK, is_finished: true, is_complete: false };
         }
-        let outcome = outcome.and_then(|_| Ok(self.print_early(&mut course, true)?)).map(|()| course.tally);
-        // If this fails they stay BURIED, and do not run either.
-        change_many(&self.args.request.to, course.put_aside, Body::Cancel);
+        let outcome = outcome.and_then(|_| Ok(self.print_buffered(&mut progress, true)?)).map(|()| progress.counts);
+        // If cancelling fails, the jobs stay BURIED and still do not run.
+        change_many(&self.args.request.to, progress.buried, Body::Cancel);
         let total = (self.total > 0).then_some(self.total as u64);
-        let is_over = match &outcome {
+        let is_finished = match &outcome {
             Err(ResultsError::Output(error)) => {
                 error.kind() == io::ErrorKind::BrokenPipe
                     && !self.collector.has_left_unsaved(total)
                     && !self.collector.is_unsaved
             }
-            other => other.is_ok() && !self.collector.is_unsaved && course.halted.is_none_or(|code| code == exit::OK),
+            other => other.is_ok() && !self.collector.is_unsaved && progress.halted.is_none_or(|code| code == exit::OK),
         };
         self.collector.report_saving();
-        let is_whole = outcome.is_ok() && !self.collector.is_incomplete;
-        // A retry would leave out the inputs that were not started.
-        self.collector.can_retry &= course.halted.is_none();
-        self.collector.has_failure |= course.tally.failed > 0;
-        let code = self.collector.conclude(outcome, total);
+        let is_complete = outcome.is_ok() && !self.collector.is_incomplete;
+        // Don't suggest a retry after a halt, because it would omit the inputs that were never started.
+        self.collector.can_retry &= progress.halted.is_none();
+        self.collector.has_failure |= progress.counts.failed > 0;
+        let code = self.collector.finish(outcome, total);
         let code = match self.args.halt {
-            Some(halt) if is_whole => course.halted.unwrap_or_else(|| halt.code(course.tally, self.total)),
+            Some(halt) if is_complete => progress.halted.unwrap_or_else(|| halt.code(progress.counts, self.total)),
             _ => code,
         };
-        Ending { code, is_over, is_whole }
+        CollectOutcome { code, is_finished, is_complete }
     }
 
-    fn take(&mut self, job: &Outcome<'_, Numbered>, course: &mut Course) -> io::Result<()> {
+    fn on_job_end(&mut self, job: &Outcome<'_, InputInfo>, progress: &mut CollectProgress) -> io::Result<()> {
         let (number, command, outputs, tag) = job.about;
-        let is_put_aside = job.cause == Cause::BuriedOnRequest && job.result.is_none();
-        if course.halted.is_some() && (is_put_aside || job.status == "CANCELLED") {
-            if is_put_aside {
-                course.put_aside.push((job.master.clone(), job.id.clone()));
+        let is_buried = job.cause == Cause::BuriedOnRequest && job.result.is_none();
+        if progress.halted.is_some() && (is_buried || job.status == "CANCELLED") {
+            if is_buried {
+                progress.buried.push((job.master.clone(), job.id.clone()));
             }
             return Ok(());
         }
         let forgotten;
         let mut job = job;
-        // The edits of a skipped job are in place, also if its master no longer has it.
+        // Treat a skipped job as successful: its edits are already applied, even if its master no longer has the job.
         if job.status != "OK" && self.collector.is_skipped(job.id) {
             forgotten = Outcome { status: "OK", result: None, reason: None, cause: Cause::default(), ..*job };
             job = &forgotten;
         }
         let is_ok = job.status == "OK";
-        *(if is_ok { &mut course.tally.ok } else { &mut course.tally.failed }) += 1;
-        if let (Some(halt), None) = (self.args.halt, course.halted) {
+        *(if is_ok { &mut progress.counts.ok } else { &mut progress.counts.failed }) += 1;
+        if let (Some(halt), None) = (self.args.halt, progress.halted) {
             let failure = || job.result.and_then(exit_code).filter(|code| *code != 0).unwrap_or(exit::FAILURE);
-            course.halted = halt.check(course.tally, if is_ok { exit::OK } else { failure() }, self.total);
-            if course.halted.is_some() {
-                let _: Result<(), _> = self.news.send(News::Halt(*number, halt.when));
-                let running = if halt.when == When::Now { "are cancelled" } else { "may finish" };
-                over_bar(&format!(
+            progress.halted = halt.check(progress.counts, if is_ok { exit::OK } else { failure() }, self.total);
+            if progress.halted.is_some() {
+                let _: Result<(), _> = self.feedback.send(CollectorFeedback::Halt(*number, halt.when));
+                let running = if halt.when == HaltMode::Now { "are cancelled" } else { "may finish" };
+                print_over_bar(&format!(
                     "halting after input {number}: no more jobs are started, and the running ones {running}"
                 ));
             }
         }
-        if self.args.most_open().is_some() {
-            let _: Result<(), _> = self.news.send(News::Ended(*number));
+        if self.args.max_in_flight().is_some() {
+            let _: Result<(), _> = self.feedback.send(CollectorFeedback::Ended(*number));
         }
-        if !self.args.keep_order || *number == course.printed + 1 {
-            course.printed += 1;
+        if !self.args.keep_order || *number == progress.printed + 1 {
+            progress.printed += 1;
             let Outcome { master, id, status, ended, result, reason, cause, .. } = *job;
-            let about = &self.work(command.clone(), outputs.clone());
+            let about = &self.describe_job(command.clone(), outputs.clone());
             self.collector.tag.clone_from(tag);
             self.collector.show(&Outcome { master, id, about, status, ended, result, reason, cause })?;
-            return self.print_early(course, false);
+            return self.print_buffered(progress, false);
         }
-        let early = Early {
+        let buffered = BufferedOutput {
             master: job.master.to_string(),
             id: job.id.to_string(),
             command: command.clone(),
@@ -202,23 +203,23 @@ impl<'a> Outputs<'a> {
             reason: job.reason.map(str::to_owned),
             cause: job.cause.as_str().to_owned(),
         };
-        course.early.put(*number, &early);
-        course.highest = course.highest.max(*number);
+        progress.buffered.put(*number, &buffered);
+        progress.highest = progress.highest.max(*number);
         Ok(())
     }
 
-    /// Prints the outputs whose turn has come. At the end, inputs without a job are passed over.
-    fn print_early(&mut self, course: &mut Course, is_at_end: bool) -> io::Result<()> {
-        while course.printed < course.highest {
-            match course.early.take(course.printed + 1)? {
+    /// Prints the buffered outputs that are next in input order. At the end, inputs without a job are skipped.
+    fn print_buffered(&mut self, progress: &mut CollectProgress, is_at_end: bool) -> io::Result<()> {
+        while progress.printed < progress.highest {
+            match progress.buffered.take(progress.printed + 1)? {
                 None if is_at_end => {}
                 None => break,
-                Some(Early { master, id, command, outputs, tag, status, result, reason, cause }) => {
+                Some(BufferedOutput { master, id, command, outputs, tag, status, result, reason, cause }) => {
                     self.collector.tag = tag;
                     self.collector.show(&Outcome {
                         master: &master.parse().map_err(io::Error::other)?,
                         id: &JobId::new(id).ok_or(io::ErrorKind::InvalidData)?,
-                        about: &self.work(command, outputs),
+                        about: &self.describe_job(command, outputs),
                         status: &status,
                         ended: true,
                         result: result.and_then(Json::new).as_ref(),
@@ -227,13 +228,13 @@ impl<'a> Outputs<'a> {
                     })?
                 }
             }
-            course.printed += 1;
+            progress.printed += 1;
         }
         Ok(())
     }
 
-    fn work(&self, text: String, outputs: Vec<Vec<u8>>) -> Work {
-        let outputs = outputs.into_iter().map(super::files::path_of).collect();
+    fn describe_job(&self, text: String, outputs: Vec<Vec<u8>>) -> Work {
+        let outputs = outputs.into_iter().map(super::files::path_from_bytes).collect();
         Work { text, is_shell: true, has_files: self.has_files, outputs }
     }
 }

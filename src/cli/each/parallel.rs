@@ -1,5 +1,5 @@
-//! GNU parallel's options in `node each`: those that work as they do there, those that mean something else and get a
-//! warning, and those that are refused with our equivalent. The short help shows none of them.
+//! GNU parallel compatibility for `node each`. Some options work the same way, some behave differently and print a
+//! warning, and the rest are rejected with a suggested equivalent. None of them appears in the short help.
 
 use std::ffi::OsString;
 use std::num::NonZero;
@@ -118,19 +118,20 @@ pub(super) fn check_supported(word: &str) -> Result<(), String> {
     }
 }
 
-/// The warning if this word is `--results`, which the parser does not tell from `--output-dir`.
+/// Returns a warning if `word` is `--results`. This checks the raw word, because the parser treats it as an alias of
+/// `--output-dir`.
 pub(super) fn results_warning(word: &str) -> Option<String> {
     let warning = "--results writes DIR/JOB_ID/stdout, not DIR/1/VALUE/stdout as in GNU parallel; --output-dir does \
                    the same without this warning";
     (word.split('=').next() == Some("--results")).then(|| warning.to_owned())
 }
 
-/// Sets our equivalents of the options, and warns about what GNU parallel would do differently.
+/// Translates GNU parallel options into their native equivalents, and warns where the behaviour differs.
 pub(super) fn translate(args: &mut EachArgs) {
     args.jobs = args.jobs.or(args.parallel.max_procs);
     args.job.attempts = args.job.attempts.or(args.parallel.retries);
     args.job.retry_on_exit |= args.parallel.retries.is_some();
-    // A longer delay is hardly meant as a gap between starts.
+    // A longer delay is unlikely to be meant as a gap between starts.
     if !args.detach && args.job.delay.is_some_and(|delay| !delay.0.is_zero() && delay.0 <= Duration::from_secs(60)) {
         eprintln!(
             "warning: --delay postpones all jobs alike, whereas GNU parallel staggers them; -j limits how many \
@@ -146,7 +147,7 @@ pub(super) fn translate(args: &mut EachArgs) {
 }
 
 impl ParallelArgs {
-    /// `null`: whether `-0` is given.
+    /// Describes how inputs are split and grouped. `null` is true if `-0` was given.
     pub(super) fn layout(&self, null: bool) -> Layout {
         Layout {
             null,
@@ -160,7 +161,8 @@ impl ParallelArgs {
     }
 }
 
-/// Parses `-j`, where 0 is no limit. `+2` and `200%` ask for all there is; `-2` and `50%` refer to this machine's cores.
+/// Parses `-j`, where 0 means no limit. `+2` and `200%` also mean no limit; `-2` and `50%` are relative to this
+/// machine's cores.
 pub(super) fn parse_jobs(text: &str) -> Result<usize, &'static str> {
     let number = |digits: &str| digits.parse::<usize>().map_err(|_| "expected a number such as 4, +0, -1 or 50%");
     let cores = thread::available_parallelism().map_or(1, NonZero::get);

@@ -1,13 +1,13 @@
-//! The options that most uses of a command need, from `common_options.txt`. `-h` shows only these, and `--help` lists
-//! them first. Commands are identified by their path, such as `job ls`.
+//! Each command's most commonly used options, as listed in `common_options.txt`. `-h` shows only these, and `--help`
+//! lists them first. Commands are identified by their path, such as `job ls`.
 
 use clap::{Arg, Command};
 use mutirao_sorted::Order;
 
 const TABLE: &str = include_str!("common_options.txt");
 
-/// The heading of the other options that have none of their own.
-const MORE: &str = "More options";
+/// The default heading for the less common options.
+const MORE_HEADING: &str = "More options";
 
 /// The names that the table lists for a command, each with its summary, which may be empty.
 fn listed(path: &str) -> Vec<(&'static str, &'static str)> {
@@ -23,7 +23,7 @@ fn position(listed: &[(&str, &str)], arg: &Arg) -> Option<usize> {
 
 /// The positional arguments and common options of a command that has been built, each with its summary if it has one.
 /// For a command that is not in the table, the common options are those without a heading.
-pub(super) fn of<'a>(path: &str, command: &'a Command) -> Vec<(&'a Arg, Option<&'static str>)> {
+pub(super) fn for_command<'a>(path: &str, command: &'a Command) -> Vec<(&'a Arg, Option<&'static str>)> {
     let listed = listed(path);
     let is_common = |option: &Arg| {
         if listed.is_empty() {
@@ -49,7 +49,7 @@ pub(super) fn put_first(path: &str, command: Command) -> Command {
         _ if option.is_positional() => option,
         Some(place) => option.help_heading(None).display_order(place),
         None if option.get_help_heading().is_some() => option,
-        None => option.help_heading(MORE),
+        None => option.help_heading(MORE_HEADING),
     })
 }
 
@@ -58,16 +58,16 @@ mod tests {
     use mutirao_cli_support::ProgramName;
 
     use super::*;
-    use crate::cli::{Scope, each_command};
+    use crate::cli::{CommandScope, visit_commands};
 
     #[test]
     fn every_listed_name_exists_and_no_command_has_more_than_ten_common_options() {
         let mut tree = crate::cli::command(ProgramName::Node);
         tree.build();
         let mut sections = 0;
-        each_command("", &mut tree, Scope::All, &mut |path, command| {
+        visit_commands("", &mut tree, CommandScope::All, &mut |path, command| {
             let listed = listed(path);
-            let common = of(path, command);
+            let common = for_command(path, command);
             let found = common.iter().filter_map(|(arg, _)| position(&listed, arg)).count();
             assert_eq!(found, listed.len(), "{path} lacks one of {listed:?}");
             let options = common.iter().filter(|(arg, _)| !arg.is_positional()).count();

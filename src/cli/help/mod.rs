@@ -1,5 +1,5 @@
-//! `node help`, `tool completions` and `tool man`, which are generated from the parser's definitions; the texts that
-//! surround the options in `--help` and the man page; and the two names of the program.
+//! `node help`, `node tool completions` and `node tool man`, all generated from the parser's definitions. This module
+//! also has the text before and after the options in `--help` and the man page.
 
 mod common_options;
 pub(super) mod screens;
@@ -44,42 +44,42 @@ pub(super) enum HelpCommand {
     Python,
 }
 
-/// Prints the description for the program name `called`, or for the one that `--as` names.
-pub(super) fn run(command: HelpCommand, called: ProgramName) -> u8 {
+/// Prints the completions, man page or Python module. The program is named `invoked_as` unless `--as` overrides that.
+pub(super) fn run(command: HelpCommand, invoked_as: ProgramName) -> u8 {
     match command {
         HelpCommand::Completions { shell, name } => {
-            let name = name.unwrap_or(called);
+            let name = name.unwrap_or(invoked_as);
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut super::command(name), name.as_str(), &mut script);
             print(&script, exit::OK)
         }
-        HelpCommand::Man { subcommand, name } => page(&subcommand, super::command(name.unwrap_or(called)))
+        HelpCommand::Man { subcommand, name } => man_page(&subcommand, super::command(name.unwrap_or(invoked_as)))
             .map_or_else(|unknown| exit::error(exit::USAGE, unknown), |page| print(&page, exit::OK)),
         HelpCommand::Python => print(mutirao_service::PYTHON_MODULE.as_bytes(), exit::OK),
     }
 }
 
 /// Prints the `--help` of a command, the options of a master, or the overview.
-pub(super) fn help(topic: &[String], called: ProgramName) -> u8 {
+pub(super) fn help(topic: &[String], invoked_as: ProgramName) -> u8 {
     let topic: Vec<&str> = topic.iter().map(String::as_str).collect();
     if topic == ["options"] {
-        let printed = options(called).print_help();
+        let printed = options(invoked_as).print_help();
         return if printed.is_ok() { exit::OK } else { exit::FAILURE };
     }
     let help = if topic.is_empty() { "-h" } else { "--help" };
-    let line = [&[called.as_str()], &topic[..], &[help]].concat();
+    let line = [&[invoked_as.as_str()], &topic[..], &[help]].concat();
     // The parser reports a request for help as an error that holds the text.
-    super::parse(called, line.into_iter().map(OsString::from))
+    super::parse(invoked_as, line.into_iter().map(OsString::from))
         .map_or_else(|error| super::print_parser_message(&error), |_| exit::USAGE)
 }
 
-/// Only the options of a master, without the commands.
+/// A command with only the master's options and no subcommands, for `node help options`.
 fn options(name: ProgramName) -> Command {
     let name = name.as_str();
     RunArgs::augment_args(Command::new(name))
         .about("Options of a master")
         .disable_help_flag(true)
-        // The text below explains the names of the variables once for all options.
+        // Hide the environment variables, because the footer explains their naming once for all options.
         .mut_args(|option| option.hide_env(true))
         .override_usage(format!("{name} [OPTIONS]"))
         .after_help(format!(
@@ -88,8 +88,8 @@ fn options(name: ProgramName) -> Command {
         ))
 }
 
-/// The commands that the help shows below this one, in its order.
-pub(super) fn shown(command: &Command) -> Vec<&Command> {
+/// A command's visible subcommands, in display order.
+pub(super) fn visible_subcommands(command: &Command) -> Vec<&Command> {
     let mut shown: Vec<&Command> = command.get_subcommands().filter(|command| !command.is_hide_set()).collect();
     shown.order_by_key(|command| command.get_display_order());
     shown
@@ -105,7 +105,7 @@ pub(super) fn long_about() -> &'static str {
 }
 
 /// Part of the man page after the options.
-pub(super) fn after(name: ProgramName) -> String {
+pub(super) fn after_long_help(name: ProgramName) -> String {
     let reference = reference(name);
     let name = name.as_str();
     format!(
@@ -170,7 +170,7 @@ Examples:
     )
 }
 
-/// Where options come from, where state is kept, and the exit codes: the end of the man page and of `master --help`.
+/// The closing sections of the man page and of `master --help`: option sources, state directories and exit codes.
 fn reference(name: ProgramName) -> String {
     let name = name.as_str();
     let codes: String = exit::all().iter().map(|(code, meaning)| format!("  {code:>3}  {meaning}\n")).collect();
@@ -203,13 +203,14 @@ Exit codes:
     )
 }
 
-/// Gives the command at `path` its place in lists, the order of its options, and its examples under the called name. A
-/// noun shows the first example of each of its subcommands, which must have been described before.
+/// Sets the display order, option order and examples of the command at `path`, using the invoked program name. A
+/// command group shows the first example of each subcommand, so those must be described first.
 pub(super) fn describe(name: ProgramName, path: &str, command: &mut Command) {
     let first_of = |below: &Command| Some(format!("\n  {}", first_example(&below.get_after_long_help()?.to_string())?));
-    let of_subcommands = || format!("Examples:{}", shown(command).into_iter().filter_map(first_of).collect::<String>());
+    let subcommand_examples =
+        || format!("Examples:{}", visible_subcommands(command).into_iter().filter_map(first_of).collect::<String>());
     let own = command.get_after_long_help().map(ToString::to_string);
-    let text = own.or_else(|| examples(path)).unwrap_or_else(of_subcommands);
+    let text = own.or_else(|| examples(path)).unwrap_or_else(subcommand_examples);
     let mut text =
         text.replace("  node ", &format!("  {} ", name.as_str())).replace("| node ", &format!("| {} ", name.as_str()));
     if path == "master" {
@@ -217,15 +218,15 @@ pub(super) fn describe(name: ProgramName, path: &str, command: &mut Command) {
     }
     let example = first_example(&text).map(|example| format!("Example: {example}"));
     let first = ["ls", "show"].iter().position(|word| *word == command.get_name());
-    let place = first.unwrap_or(command.get_display_order() + 2);
+    let order = first.unwrap_or(command.get_display_order() + 2);
     *command = common_options::put_first(path, mem::take(command))
-        .display_order(place)
+        .display_order(order)
         .help_template(TEMPLATE)
         .before_help(example.unwrap_or_default())
         .after_long_help(text);
 }
 
-/// The commands among the examples of a help text, without the remarks beside them.
+/// Extracts the example commands from a help text, without their trailing remarks.
 fn example_commands(help: &str) -> impl Iterator<Item = &str> {
     let lines = help.split_once("Examples:\n").unwrap_or_default().1.lines();
     let commands = lines.map_while(|line| line.strip_prefix("  ")?.split("   ").next());
@@ -236,16 +237,16 @@ fn first_example(help: &str) -> Option<&str> {
     example_commands(help).next()
 }
 
-/// The man page of the command with these words, in roff: `node tool man | man -l -`.
-fn page(words: &[String], mut tree: Command) -> Result<Vec<u8>, String> {
+/// Renders the man page for a subcommand as roff, for use as in `node tool man | man -l -`.
+fn man_page(words: &[String], mut tree: Command) -> Result<Vec<u8>, String> {
     let mut words: Vec<OsString> = words.iter().map(OsString::from).collect();
     old_spellings::rewrite(&mut words, &tree);
-    // This also sets the displayed names, such as `node-job-ls`, as git does.
+    // Building also sets the git-style display names, such as `node-job-ls`.
     tree.build();
     let mut command = &tree;
     for word in words.iter().map(|word| word.to_string_lossy()).take_while(|word| !word.starts_with("--")) {
         command = command.find_subcommand(&*word).ok_or_else(|| {
-            let known: Vec<&str> = shown(command).into_iter().map(Command::get_name).collect();
+            let known: Vec<&str> = visible_subcommands(command).into_iter().map(Command::get_name).collect();
             format!("no subcommand `{word}`; expected one of {}", known.join(", "))
         })?;
     }
@@ -255,7 +256,7 @@ fn page(words: &[String], mut tree: Command) -> Result<Vec<u8>, String> {
     Ok(page)
 }
 
-/// Examples in `--help` for commands that do not define their own: `= COMMAND`, and then the text.
+/// The `--help` examples for commands that do not define their own. Each section starts with a line `= COMMAND`.
 const EXAMPLES: &str = include_str!("examples.txt");
 
 /// The examples of a command, such as `job ls`.
@@ -263,7 +264,7 @@ fn examples(command: &str) -> Option<String> {
     section(EXAMPLES, command).map(|examples| format!("Examples:\n{examples}"))
 }
 
-/// The text that follows the line `= COMMAND` in a file with such sections.
+/// Returns the section of `file` that starts with the line `= COMMAND`.
 fn section(file: &'static str, command: &str) -> Option<&'static str> {
     let mut sections = file.split("\n= ").filter_map(|section| section.split_once('\n'));
     sections.find(|(name, _)| name.trim_end() == command).map(|(_, text)| text.trim_end())
@@ -295,8 +296,8 @@ mod tests {
     }
 
     #[test]
-    fn help_shows_examples_under_the_name_and_every_exit_code() {
-        let text = after(ProgramName::Mutirao);
+    fn help_uses_the_program_name_and_lists_every_exit_code() {
+        let text = after_long_help(ProgramName::Mutirao);
         assert!(text.contains("mutirao --port 9101 --peer 127.0.0.1:9102"));
         // The parser would wrap longer lines.
         assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
@@ -306,12 +307,12 @@ mod tests {
     }
 
     fn text(subcommand: Option<&str>, name: ProgramName) -> String {
-        String::from_utf8(page(&Vec::from_iter(subcommand.map(str::to_owned)), crate::cli::command(name)).unwrap())
+        String::from_utf8(man_page(&Vec::from_iter(subcommand.map(str::to_owned)), crate::cli::command(name)).unwrap())
             .unwrap()
     }
 
     #[test]
-    fn both_names_have_a_page_that_tells_options_examples_and_exit_codes() {
+    fn both_program_names_have_a_man_page_with_options_examples_and_exit_codes() {
         for name in [ProgramName::Node, ProgramName::Mutirao] {
             let page = text(None, name);
             assert!(page.contains(&format!(".TH {} 1", name.as_str())), "{page}");
@@ -324,7 +325,7 @@ mod tests {
     #[test]
     fn subcommands_have_pages_and_unknown_ones_are_named() {
         assert!(text(Some("send"), ProgramName::Mutirao).contains("mutirao\\-tool\\-send"));
-        let error = page(&["fly".to_owned()], crate::cli::command(ProgramName::Node)).unwrap_err();
+        let error = man_page(&["fly".to_owned()], crate::cli::command(ProgramName::Node)).unwrap_err();
         assert!(error.contains("`fly`") && error.contains("status"), "{error}");
     }
 }

@@ -1,24 +1,25 @@
-//! The help screens that the parser cannot lay out: `-h` of every command, which fits a terminal of 80 by 24, and the
-//! program's `--help`, which groups the commands by audience. All text derives from the parser's definitions.
+//! Custom help layouts that clap cannot produce: each command's `-h`, which fits an 80 by 24 terminal, and the
+//! top-level `--help`, which groups commands by audience. All text comes from the parser's definitions.
 
 use std::mem;
 
 use clap::builder::styling::Styles;
 use clap::{Arg, Command};
 
-use super::{common_options, shown};
-use crate::cli::{Scope, each_command};
+use super::{common_options, visible_subcommands};
+use crate::cli::{CommandScope, visit_commands};
 
-/// Columns and lines of the smallest terminal.
+/// The size of the smallest supported terminal.
 const WIDTH: usize = 80;
 const HEIGHT: usize = 24;
 
-/// A longer label stands on its own line, so that it does not narrow all descriptions.
+/// The maximum width of the label column. A longer label gets its own line, so that it does not squeeze all
+/// descriptions.
 const MAX_LABEL: usize = 26;
 
 const MAX_EXAMPLES: usize = 3;
 
-/// The task, the audience and the commands of each group.
+/// The command groups in the top-level help, each with its title, audience and commands.
 const GROUPS: [(&str, &str, &[&str]); 6] = [
     ("Run jobs", "lab members", &["each", "submit", "make", "job", "batch", "why", "trash"]),
     ("Set up a lab", "machine owners", &["up", "down", "invite", "join", "loan"]),
@@ -28,22 +29,22 @@ const GROUPS: [(&str, &str, &[&str]); 6] = [
     ("Administer", "administrators", &["member", "queue", "setting", "admin"]),
 ];
 
-/// How much a screen or a description says.
+/// The level of detail of a help screen or description.
 #[derive(Clone, Copy, PartialEq)]
-pub(in crate::cli) enum Detail {
+pub(in crate::cli) enum HelpDetail {
     Short,
     Long,
 }
 
 /// A label and its description.
-type Row = (String, String);
+type HelpRow = (String, String);
 
 /// Replaces the parser's help with these screens. This builds every command, so call it only when help is wanted.
-pub(in crate::cli) fn install(mut tree: Command, detail: Detail) -> Command {
+pub(in crate::cli) fn install(mut tree: Command, detail: HelpDetail) -> Command {
     tree.build();
-    if detail == Detail::Short {
+    if detail == HelpDetail::Short {
         let name = tree.get_name().to_owned();
-        each_command("", &mut tree, Scope::All, &mut |path, command| {
+        visit_commands("", &mut tree, CommandScope::All, &mut |path, command| {
             let screen = command_screen(&name, path, command);
             *command = mem::take(command).override_help(screen);
         });
@@ -52,12 +53,12 @@ pub(in crate::cli) fn install(mut tree: Command, detail: Detail) -> Command {
     tree.override_help(screen)
 }
 
-fn overview(tree: &Command, detail: Detail) -> String {
+fn overview(tree: &Command, detail: HelpDetail) -> String {
     let name = tree.get_name();
     let mut options = option_rows("master", tree, detail);
     let (commands, more) = match detail {
-        Detail::Short => {
-            // These are enough for two masters to monitor each other.
+        HelpDetail::Short => {
+            // The first four options are enough for two masters to monitor each other.
             options.truncate(4);
             let groups = GROUPS.map(|(task, _, words)| (task.to_owned(), words.join(", ")));
             (
@@ -65,7 +66,7 @@ fn overview(tree: &Command, detail: Detail) -> String {
                 format!("See '{name} COMMAND -h' for one command, or '{name} --help' for all."),
             )
         }
-        Detail::Long => {
+        HelpDetail::Long => {
             let groups = GROUPS.map(|(task, audience, words)| {
                 let commands = words.iter().filter_map(|word| tree.find_subcommand(word));
                 table(&format!("{task} (for {audience})"), &commands.map(command_row).collect::<Vec<_>>())
@@ -97,14 +98,14 @@ Run jobs across your machines, and borrow idle workers from neighbouring labs
     )
 }
 
-/// The `-h` of a command. It shortens the descriptions if they leave no room for an example.
+/// Renders a command's `-h`. Descriptions are shortened if they would leave no space for an example.
 fn command_screen(name: &str, path: &str, command: &mut Command) -> String {
     let about = textwrap::fill(&about(command), WIDTH);
     let usage = command.render_usage().to_string();
     let usage =
         textwrap::fill(&usage, textwrap::Options::new(WIDTH).word_splitter(textwrap::WordSplitter::NoHyphenation));
     let head = format!("{about}\n\n{}\n\n{}\n", usage.replacen("Usage:", &heading("Usage"), 1), heading("Examples"));
-    let commands = table("Commands", &shown(command).into_iter().map(command_row).collect::<Vec<_>>());
+    let commands = table("Commands", &visible_subcommands(command).into_iter().map(command_row).collect::<Vec<_>>());
     let tail = |detail| {
         let rows = option_rows(path, command, detail);
         let has_arguments = command.get_positionals().any(|arg| !arg.is_hide_set());
@@ -112,13 +113,13 @@ fn command_screen(name: &str, path: &str, command: &mut Command) -> String {
         let topic = if rows.is_empty() && command.has_subcommands() { " COMMAND" } else { "" };
         format!("\n{commands}{options}See '{name} {path}{topic} --help' for all options and details.\n")
     };
-    let room = |tail: &str| HEIGHT.saturating_sub(head.lines().count() + tail.lines().count());
-    let long = tail(Detail::Long);
-    let tail = if room(&long) > 0 { long } else { tail(Detail::Short) };
+    let spare_lines = |tail: &str| HEIGHT.saturating_sub(head.lines().count() + tail.lines().count());
+    let long = tail(HelpDetail::Long);
+    let tail = if spare_lines(&long) > 0 { long } else { tail(HelpDetail::Short) };
     let help = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
     let examples =
         super::example_commands(&help).filter(|example| example.starts_with(name) && example.len() + 2 <= WIDTH);
-    let examples: Vec<&str> = examples.take(room(&tail).clamp(1, MAX_EXAMPLES)).collect();
+    let examples: Vec<&str> = examples.take(spare_lines(&tail).clamp(1, MAX_EXAMPLES)).collect();
     format!("{head}  {}\n{tail}", examples.join("\n  "))
 }
 
@@ -126,15 +127,15 @@ fn about(command: &Command) -> String {
     command.get_about().map(ToString::to_string).unwrap_or_default()
 }
 
-fn command_row(command: &Command) -> Row {
-    let below: Vec<&str> = shown(command).into_iter().map(Command::get_name).collect();
+fn command_row(command: &Command) -> HelpRow {
+    let below: Vec<&str> = visible_subcommands(command).into_iter().map(Command::get_name).collect();
     let below = if below.is_empty() { String::new() } else { format!(": {}", below.join(", ")) };
     // The padding aligns the tables of all groups.
     (format!("{:8}", command.get_name()), about(command) + &below)
 }
 
-fn option_rows(path: &str, command: &Command, detail: Detail) -> Vec<Row> {
-    let common = common_options::of(path, command).into_iter();
+fn option_rows(path: &str, command: &Command, detail: HelpDetail) -> Vec<HelpRow> {
+    let common = common_options::for_command(path, command).into_iter();
     common.map(|(arg, summary)| (label(arg), description(arg, summary, detail))).collect()
 }
 
@@ -148,7 +149,7 @@ fn label(arg: &Arg) -> String {
     arg.get_short().map(|letter| format!("-{letter}, ")).unwrap_or_default() + &syntax
 }
 
-fn description(arg: &Arg, summary: Option<&str>, detail: Detail) -> String {
+fn description(arg: &Arg, summary: Option<&str>, detail: HelpDetail) -> String {
     if arg.get_env().is_some_and(|variable| variable == "NODE_TO") {
         return "Master [default: your lab's, or 127.0.0.1:9101]".to_owned();
     }
@@ -158,7 +159,7 @@ fn description(arg: &Arg, summary: Option<&str>, detail: Detail) -> String {
         None => (help.as_str(), None),
     };
     let clause_end = ["; ", ". "].iter().filter_map(|end| help.find(end)).min().unwrap_or(help.len());
-    let mut text = summary.unwrap_or(if detail == Detail::Long { help } else { &help[..clause_end] }).to_owned();
+    let mut text = summary.unwrap_or(if detail == HelpDetail::Long { help } else { &help[..clause_end] }).to_owned();
     if arg.get_num_args().is_none_or(|count| count.min_values() == 0) {
         return text;
     }
@@ -167,7 +168,7 @@ fn description(arg: &Arg, summary: Option<&str>, detail: Detail) -> String {
     if summary.is_none() && !values.is_empty() && !arg.is_hide_possible_values_set() {
         text += &format!(" [values: {}]", values.join(", "));
     }
-    let is_complete = summary.is_none() && detail == Detail::Long;
+    let is_complete = summary.is_none() && detail == HelpDetail::Long;
     if let Some(default) = written_default.or_else(|| arg.get_default_values().first()?.to_str())
         && (is_complete || !default.contains(' '))
     {
@@ -182,8 +183,8 @@ fn heading(text: &str) -> String {
     format!("{style}{text}:{style:#}")
 }
 
-/// Two columns under a heading, and an empty line. Without rows, it is empty.
-fn table(title: &str, rows: &[Row]) -> String {
+/// Renders a two-column table under a heading, followed by a blank line. Returns an empty string if there are no rows.
+fn table(title: &str, rows: &[HelpRow]) -> String {
     if rows.is_empty() {
         return String::new();
     }
@@ -210,9 +211,11 @@ mod tests {
 
     #[test]
     fn every_short_help_fits_a_terminal_and_has_an_example() {
-        let mut tree = install(crate::cli::command(ProgramName::Mutirao), Detail::Short);
+        let mut tree = install(crate::cli::command(ProgramName::Mutirao), HelpDetail::Short);
         let mut screens = vec![tree.render_help().to_string()];
-        each_command("", &mut tree, Scope::All, &mut |_, command| screens.push(command.render_help().to_string()));
+        visit_commands("", &mut tree, CommandScope::All, &mut |_, command| {
+            screens.push(command.render_help().to_string())
+        });
         screens.retain(|screen| {
             let fits = screen.lines().count() <= HEIGHT && screen.lines().all(|line| line.chars().count() <= WIDTH);
             !fits || !screen.contains("\nExamples:\n  mutirao ")
@@ -224,10 +227,10 @@ mod tests {
     fn every_command_is_in_exactly_one_group() {
         let tree = crate::cli::command(ProgramName::Node);
         let grouped = GROUPS.map(|(_, _, words)| words).concat();
-        assert_eq!(grouped.len(), shown(&tree).len());
+        assert_eq!(grouped.len(), visible_subcommands(&tree).len());
         assert!(grouped.len() <= 31);
         let text = help("node --help");
-        for command in shown(&tree) {
+        for command in visible_subcommands(&tree) {
             assert!(text.contains(&format!("\n  {:8}  ", command.get_name())), "{}: {text}", command.get_name());
         }
     }

@@ -1,4 +1,4 @@
-//! `node job cancel`, `bury` and `retry`: cancel a job, put it aside, or queue buried and failed jobs again.
+//! `node job cancel`, `bury` and `retry`: cancel a job, dead-letter it, or requeue buried and failed jobs.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -18,15 +18,15 @@ use mutirao_wire::{
 use serde_json::json;
 
 use super::retry::RetryArgs;
+use crate::cli::all_masters::MasterScopeArgs;
 use crate::cli::batch::jobs;
-use crate::cli::everywhere::Scope;
 use crate::cli::node_args::{RequestArgs, ToArgs};
-use crate::cli::output::command_output::{CommandOutput, Form, status_line};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle, status_line};
 use crate::cli::submit::work::{JobArgs, parse_job_id};
 
 /// Options of `node job cancel` and `node job bury`.
 #[derive(Args, Debug)]
-pub(crate) struct ChangeArgs {
+pub(crate) struct JobChangeArgs {
     #[command(flatten)]
     job: JobArgs,
 
@@ -38,9 +38,9 @@ pub(crate) struct ChangeArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum ChangeCommand {
     /// Cancel a job
-    Cancel(ChangeArgs),
+    Cancel(JobChangeArgs),
     /// Put a waiting job aside until it is retried
-    Bury(ChangeArgs),
+    Bury(JobChangeArgs),
     /// Retry a failed or buried job, optionally with new limits or inputs
     #[command(name = "retry", mut_arg("local", |arg| arg.help("With --all: only this master's jobs")))]
     Kick {
@@ -60,7 +60,7 @@ pub(crate) enum ChangeCommand {
         changes: RetryArgs,
 
         #[command(flatten)]
-        scope: Scope,
+        scope: MasterScopeArgs,
 
         #[command(flatten)]
         request: RequestArgs,
@@ -73,73 +73,79 @@ pub(crate) fn run(command: ChangeCommand) -> u8 {
         ChangeCommand::Cancel(args) => (Body::Cancel, args.job.job(), args.request),
         ChangeCommand::Bury(args) => (Body::Bury, args.job.job(), args.request),
         ChangeCommand::Kick { job_id: Some(id), changes, request, .. } => {
-            return changes.one(&JobRef::Id(id), &request).print();
+            return changes.retry_one(&JobRef::Id(id), &request).print();
         }
         ChangeCommand::Kick { key: Some(key), changes, request, .. } => {
-            return changes.one(&JobRef::Key(key), &request).print();
+            return changes.retry_one(&JobRef::Key(key), &request).print();
         }
         ChangeCommand::Kick { changes, request, scope, .. } => {
-            let changed = if scope.local { all_here(&mut request.to.open()) } else { all(&request.to, &changes) };
-            return changed.shown(if scope.as_before { "kicked" } else { RETRIED }, request.form()).print();
+            let changed =
+                if scope.local { retry_all_local(&mut request.to.open()) } else { retry_all(&request.to, &changes) };
+            return changed.into_output(if scope.as_before { "kicked" } else { RETRIED }, request.style()).print();
         }
     };
-    send_change(&mut request.to.open(), change, &job, Form::here(request.json)).print()
+    send_change(&mut request.to.open(), change, &job, OutputStyle::for_stdout(request.json)).print()
 }
 
-/// Changes a job at the master that has it, and shows it as it is now.
-fn send_change(talk: &mut dyn Conversation, change: fn(JobRef) -> Body, job: &JobRef, form: Form) -> CommandOutput {
-    let outcome = ask_about(talk, job, &change(job.clone())).and_then(|reply| reply.read(talk.address()));
-    CommandOutput::answer(outcome.map(|(line, answer)| (vec![line], answer)), form, |it: JobAnswer| status_line(&it))
+/// Sends a change to the master that holds the job, and formats the job's new status.
+fn send_change(
+    connection: &mut dyn Conversation,
+    change: fn(JobRef) -> Body,
+    job: &JobRef,
+    style: OutputStyle,
+) -> CommandOutput {
+    let outcome = ask_about(connection, job, &change(job.clone())).and_then(|reply| reply.read(connection.address()));
+    CommandOutput::answer(outcome.map(|(line, answer)| (vec![line], answer)), style, |it: JobAnswer| status_line(&it))
 }
 
-/// What is said of jobs that were retried.
+/// The wording for jobs that were retried.
 pub(crate) const RETRIED: &str = "queued again";
 
-/// How many jobs were changed, and why others may not be.
-pub(crate) struct Changed {
+/// The result of changing many jobs: the number changed, and any errors.
+pub(crate) struct BulkChange {
     pub(crate) count: u64,
-    pub(crate) faults: Vec<String>,
+    pub(crate) errors: Vec<String>,
 }
 
-impl Changed {
-    /// Gives `change` the jobs of one master after the other, and the count to which it adds.
-    pub(super) fn at_each_master<T>(
+impl BulkChange {
+    /// Calls `change` once per master, with that master's jobs and the counter to increment.
+    pub(super) fn per_master<T>(
         mut jobs: Vec<(Address, T)>,
         change: impl Fn(&Address, Vec<T>, &mut u64) -> Result<(), String>,
-    ) -> Changed {
-        let mut changed = Changed { count: 0, faults: Vec::new() };
+    ) -> BulkChange {
+        let mut changed = BulkChange { count: 0, errors: Vec::new() };
         while let Some(master) = jobs.first().map(|(master, _)| master.clone()) {
             let here = jobs.extract_if(.., |(at, _)| *at == master).map(|(_, job)| job).collect();
-            if let Err(fault) = change(&master, here, &mut changed.count) {
-                changed.faults.push(format!("{fault}; the other jobs may be unchanged"));
+            if let Err(failure) = change(&master, here, &mut changed.count) {
+                changed.errors.push(format!("{failure}; the other jobs may be unchanged"));
             }
         }
         changed
     }
 
-    /// Says how many jobs are `done`.
-    pub(crate) fn shown(self, done: &str, form: Form) -> CommandOutput {
-        form.either(format!("{} {done}", self.count), &json!({"CHANGED": self.count})).with_faults(self.faults)
+    /// Reports the number of changed jobs, with `done` as the verb.
+    pub(crate) fn into_output(self, done: &str, style: OutputStyle) -> CommandOutput {
+        style.text_or_json(format!("{} {done}", self.count), &json!({"CHANGED": self.count})).with_errors(self.errors)
     }
 }
 
-/// Retries the buried jobs of all masters. A job with two copies is retried at one of them.
-fn all(to: &ToArgs, changes: &RetryArgs) -> Changed {
+/// Retries the buried jobs of all masters. A replicated job is retried at only one of them.
+fn retry_all(to: &ToArgs, changes: &RetryArgs) -> BulkChange {
     let buried = literal!(RecordsQuery { status: Some(JobStatus::Buried), ..RecordsQuery::default() });
-    match to.join().and_then(|talk| jobs::matching(&talk, &buried)) {
-        Ok(jobs) => changes.many(to, jobs.noted()),
-        Err(error) => Changed { count: 0, faults: vec![error.to_string()] },
+    match to.join().and_then(|connection| jobs::matching(&connection, &buried)) {
+        Ok(jobs) => changes.retry_many(to, jobs.report_unreachable()),
+        Err(error) => BulkChange { count: 0, errors: vec![error.to_string()] },
     }
 }
 
-/// Retries the buried jobs of one master, which may be too old to have records. Jobs that were retried or cancelled in
-/// the meantime are skipped.
-fn all_here(talk: &mut dyn Conversation) -> Changed {
+/// Retries one master's buried jobs, without using `RECORDS`, which older masters lack. Jobs that were retried or
+/// cancelled in the meantime are skipped.
+fn retry_all_local(connection: &mut dyn Conversation) -> BulkChange {
     let mut kicked = 0_u64;
     let buried = JobsQuery { status: Some(JobStatus::Buried), ..JobsQuery::default() };
-    let outcome: Result<(), AskError> = each_page_of_jobs(talk, buried, |talk, _, page| {
+    let outcome: Result<(), AskError> = each_page_of_jobs(connection, buried, |connection, _, page| {
         for job in page.jobs.iter().flatten() {
-            match ask(talk, Body::Kick(JobRef::Id(job.job_id.clone())), Duration::ZERO) {
+            match ask(connection, Body::Kick(JobRef::Id(job.job_id.clone())), Duration::ZERO) {
                 Ok(_) => kicked += 1,
                 Err(error) if error.is_code(&ErrorCode::NotFound) || error.is_code(&ErrorCode::WrongState) => {}
                 Err(error) => return Err(error),
@@ -147,7 +153,7 @@ fn all_here(talk: &mut dyn Conversation) -> Changed {
         }
         Ok(())
     });
-    Changed { count: kicked, faults: outcome.err().iter().map(ToString::to_string).collect() }
+    BulkChange { count: kicked, errors: outcome.err().iter().map(ToString::to_string).collect() }
 }
 
 /// The ids of these jobs, each with its master.
@@ -156,14 +162,14 @@ pub(crate) fn ids(jobs: impl Iterator<Item = (Address, JobRecord)>) -> Vec<(Addr
 }
 
 /// Buries or cancels many jobs, each at its master. Jobs that have changed in the meantime are skipped.
-pub(crate) fn change_many(to: &ToArgs, jobs: Vec<(Address, JobId)>, change: fn(JobRef) -> Body) -> Changed {
-    Changed::at_each_master(jobs, |master, ids, count| {
+pub(crate) fn change_many(to: &ToArgs, jobs: Vec<(Address, JobId)>, change: fn(JobRef) -> Body) -> BulkChange {
+    BulkChange::per_master(jobs, |master, ids, count| {
         change_at(to, master, &Vec::from_iter(ids.into_iter().map(JobRef::Id).map(change)), count)
     })
 }
 
-/// Sends the changes without waiting for each answer. If the master goes away, only a CANCEL is sent again, since a
-/// second KICK could run a job once more.
+/// Sends pipelined changes to one master. If the connection fails, only `CANCEL` is resent, because a duplicate `KICK`
+/// could run a job again.
 pub(super) fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed: &mut u64) -> Result<(), String> {
     let request = |job: usize| line(&Message { id: RequestId::new(job.to_string()), body: changes[job].clone() });
     let find = |id: &RequestId| id.as_str().parse().ok().filter(|job| *job < changes.len());
@@ -171,7 +177,7 @@ pub(super) fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed
     exchange.move_to(master);
     let mut open = vec![true; changes.len()];
     let mut answered = Instant::now();
-    let mut fault = None;
+    let mut failure = None;
     let mut elsewhere = Vec::new();
     while !exchange.jobs.is_done() {
         let answers = exchange.turn(&request, &find).map_err(|error| error.to_string())?;
@@ -186,7 +192,7 @@ pub(super) fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed
                     elsewhere.push(&changes[job]);
                 }
                 Body::Error(error) if matches!(error.code, ErrorCode::NotFound | ErrorCode::WrongState) => {}
-                Body::Error(error) => fault = Some(refusal(exchange.address(), &error)),
+                Body::Error(error) => failure = Some(refusal(exchange.address(), &error)),
                 Body::JobAnswer(answer) if is_cancel && answer.job.status != JobStatus::Cancelled => {}
                 _ => *changed += 1,
             }
@@ -203,15 +209,15 @@ pub(super) fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed
             _ => return Err(exchange.jobs.last_trouble),
         }
     }
-    // The copies of a lost master's jobs may be at more than one other master.
-    let mut talk = exchange.client.another();
+    // The replicas of a lost master's jobs may be spread over several other masters.
+    let mut connection = exchange.client.another();
     for change in elsewhere {
         let Body::Cancel(job) = change else { continue };
-        let reply = ask_about(&mut talk, job, change).map_err(|error| error.to_string())?;
+        let reply = ask_about(&mut connection, job, change).map_err(|error| error.to_string())?;
         *changed +=
             u64::from(matches!(reply.message.body, Body::JobAnswer(it) if it.job.status == JobStatus::Cancelled));
     }
-    fault.map_or(Ok(()), Err)
+    failure.map_or(Ok(()), Err)
 }
 
 #[cfg(test)]
@@ -224,10 +230,10 @@ mod tests {
     use crate::cli::job::ls::tests::answer;
     use crate::cli::output::command_output::tests::job;
 
-    const PLAIN: Form = Form { json: false, terminal: false, colour: false };
+    const PLAIN: OutputStyle = OutputStyle { json: false, terminal: false, colour: false };
 
     #[test]
-    fn the_job_is_told_as_it_stands_and_another_answer_is_an_error() {
+    fn the_current_status_is_shown_and_an_unexpected_answer_is_an_error() {
         let answer = JobAnswer { task: JobTask::Cancel, duplicate: false, job: job(JobStatus::Cancelled) };
         let mut script = Script::new("a:1", [Act::Say(Body::JobAnswer(Box::new(answer))), Act::Say(Body::NoTask)]);
         let job = JobRef::Id(JobId::new("a-1-1").unwrap());
@@ -251,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn all_pages_of_buried_jobs_are_kicked_but_those_that_are_none_any_more() {
+    fn all_pages_of_buried_jobs_are_retried_except_jobs_no_longer_buried() {
         let acts = [
             page(&["a-1-1", "a-1-2"], true),
             done(),
@@ -261,17 +267,20 @@ mod tests {
             done(),
         ];
         let mut script = Script::new("a:1", acts);
-        assert_eq!(all_here(&mut script).shown("kicked", PLAIN), CommandOutput::line("2 kicked", exit::OK));
-        let told = script.told();
-        assert!(matches!(&told[0], Body::Jobs(query) if query.status == Some(JobStatus::Buried)));
-        assert_eq!(told.iter().filter(|body| matches!(body, Body::Kick(_))).count(), 4);
+        assert_eq!(
+            retry_all_local(&mut script).into_output("kicked", PLAIN),
+            CommandOutput::line("2 kicked", exit::OK)
+        );
+        let sent = script.told();
+        assert!(matches!(&sent[0], Body::Jobs(query) if query.status == Some(JobStatus::Buried)));
+        assert_eq!(sent.iter().filter(|body| matches!(body, Body::Kick(_))).count(), 4);
     }
 
     #[test]
-    fn what_was_kicked_before_an_error_is_told() {
+    fn jobs_retried_before_an_error_are_reported() {
         let mut script =
             Script::new("a:1", [page(&["a-1-1", "a-1-2"], false), done(), refused(ErrorCode::StoreFailed)]);
-        let shown = all_here(&mut script).shown("kicked", PLAIN);
+        let shown = retry_all_local(&mut script).into_output("kicked", PLAIN);
         assert_eq!((shown.out.as_str(), shown.code), ("1 kicked\n", exit::FAILURE));
         assert!(shown.err.contains("STORE_FAILED"), "{}", shown.err);
     }

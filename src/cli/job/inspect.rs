@@ -1,4 +1,4 @@
-//! The parts of `node job show` that look into a job: its files, its provenance and its reproduction.
+//! The parts of `node job show` that inspect a job: its files, its provenance and how to reproduce it.
 
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -19,12 +19,12 @@ use mutirao_wire::time::age_text;
 use mutirao_wire::{JobRecord, JobRef, JobStatus, RecordsQuery, quote};
 use serde_json::json;
 
-use super::ls::work_text;
-use crate::cli::output::command_output::{CommandOutput, Form};
+use super::ls::command_text;
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::submit::work::runs_command;
 
 /// How many inputs are listed with their hashes.
-const LISTED_INPUTS: usize = 20;
+const MAX_LISTED_INPUTS: usize = 20;
 
 /// The options that show something else than the result.
 #[derive(Args, Debug)]
@@ -49,10 +49,17 @@ impl InspectArgs {
         self.files || self.file.is_some() || self.reproduce.is_some()
     }
 
-    pub(super) fn run(&self, master: Connection, job: &JobRef, follows: bool, dir: Option<&Path>, form: Form) -> u8 {
+    pub(super) fn run(
+        &self,
+        master: Connection,
+        job: &JobRef,
+        follows: bool,
+        dir: Option<&Path>,
+        style: OutputStyle,
+    ) -> u8 {
         let shown = JobDirectory::open(master, job).and_then(|mut job| match &self.reproduce {
-            Some(dir) => reproduce(&mut job, dir, form),
-            None => self.show_files(&mut job, follows, dir, form),
+            Some(dir) => reproduce(&mut job, dir, style),
+            None => self.show_files(&mut job, follows, dir, style),
         });
         match shown {
             Err(error) if error.kind() != ErrorKind::BrokenPipe => CommandOutput::error(error).print(),
@@ -65,20 +72,20 @@ impl InspectArgs {
         files: &mut JobDirectory,
         follows: bool,
         dir: Option<&Path>,
-        form: Form,
+        style: OutputStyle,
     ) -> io::Result<CommandOutput> {
         let name = Name::of_path(self.file.as_deref().unwrap_or(Path::new(".")));
         let name = name.ok_or_else(|| io::Error::other("--file: expected a relative path without `..`"))?;
         let mut shown = CommandOutput::default();
         if follows && !name.is_empty() {
             files.follow(&name, &mut io::stdout())?;
-            shown = shown.with_faults((files.job.status != JobStatus::Ok).then(|| job_line(&files.job)));
+            shown = shown.with_errors((files.job.status != JobStatus::Ok).then(|| job_line(&files.job)));
         }
         if let Some(dir) = dir {
             files.save(&name, dir)?;
-        } else if form.json {
+        } else if style.json {
             let all = files.list()?.into_iter().map(|(name, size)| json!({"PATH": name.to_string(), "BYTES": size}));
-            shown = form.value(&json!({"FILES": Vec::from_iter(all)}).to_string()).into();
+            shown = style.value(&json!({"FILES": Vec::from_iter(all)}).to_string()).into();
         } else if name.is_empty() {
             for (name, size) in files.list()? {
                 let size = size.map_or("-".to_owned(), |size| size.to_string());
@@ -91,7 +98,11 @@ impl InspectArgs {
     }
 }
 
-fn reproduce(JobDirectory { master, job, .. }: &mut JobDirectory, dir: &Path, form: Form) -> io::Result<CommandOutput> {
+fn reproduce(
+    JobDirectory { master, job, .. }: &mut JobDirectory,
+    dir: &Path,
+    style: OutputStyle,
+) -> io::Result<CommandOutput> {
     let record = record_of(master, &job.job_id, RecordsQuery::default());
     let record = &record.ok_or_else(|| io::Error::other("the master has no record of the job"))?;
     let mut provenance = Provenance::of(record);
@@ -99,13 +110,14 @@ fn reproduce(JobDirectory { master, job, .. }: &mut JobDirectory, dir: &Path, fo
     let reproduction = Reproduction {
         record,
         provenance: &provenance,
-        heading: &facts(record, &provenance),
+        heading: &summary_lines(record, &provenance),
         conda_installer: mutirao_service::CONDA_INSTALLER,
         thread_variables: &mutirao_process::THREAD_VARIABLES,
     };
     let gaps = reproduction.write(master, dir)?;
     let script = dir.join(SCRIPT).display().to_string();
-    let shown = form.either(format!("to run the job here: sh {}", shell_word(&script)), &json!({"SCRIPT": script}));
+    let shown =
+        style.text_or_json(format!("to run the job here: sh {}", shell_word(&script)), &json!({"SCRIPT": script}));
     Ok(CommandOutput { err: gaps.iter().map(|gap| format!("warning: {gap}\n")).collect(), ..shown })
 }
 
@@ -113,8 +125,8 @@ fn row(label: &str, text: &str) -> String {
     format!("{:<11}{}", format!("{label}:"), one_line(text))
 }
 
-/// What ran, where, when and with which software.
-fn facts(record: &JobRecord, provenance: &Provenance) -> Vec<String> {
+/// Summarises a job's command, machine, time and software.
+fn summary_lines(record: &JobRecord, provenance: &Provenance) -> Vec<String> {
     let job = &record.view;
     let machine = job.worker.as_ref().map(|id| match &record.worker_name {
         Some(name) => format!("{name} ({id})"),
@@ -130,7 +142,7 @@ fn facts(record: &JobRecord, provenance: &Provenance) -> Vec<String> {
     });
     let mut facts = vec![
         ("job", format!("{}, attempt {}", job.job_id, job.attempt)),
-        (if runs_command(job) { "command" } else { "params" }, work_text(record)),
+        (if runs_command(job) { "command" } else { "params" }, command_text(record)),
         ("machine", machine.unwrap_or_default()),
         ("time", time.unwrap_or_default()),
     ];
@@ -138,18 +150,18 @@ fn facts(record: &JobRecord, provenance: &Provenance) -> Vec<String> {
     facts.iter().filter(|(_, text)| !text.is_empty()).map(|(label, text)| row(label, &quote(text, 300))).collect()
 }
 
-/// Lists what produced the result of a job. Standard output is reserved for that result.
+/// Prints a job's provenance to standard error, because standard output is reserved for its result.
 pub(super) fn show_provenance(master: &Connection, record: &JobRecord) {
     let mut provenance = Provenance::of(record);
     let loaded = provenance.load_inputs(master, record);
-    let mut lines = facts(record, &provenance);
+    let mut lines = summary_lines(record, &provenance);
     let mut hashes = provenance.hashes();
-    lines.extend(hashes.by_ref().take(LISTED_INPUTS).map(|(name, hash)| row("input", &format!("{hash} {name}"))));
+    lines.extend(hashes.by_ref().take(MAX_LISTED_INPUTS).map(|(name, hash)| row("input", &format!("{hash} {name}"))));
     if let more @ 1.. = hashes.count() {
         lines.push(row("inputs", &format!("{more} more; --reproduce lists all")));
     }
     lines.extend(provenance.is_outdated.then(|| row("inputs", OUTDATED)));
     lines.extend(loaded.err().map(|error| row("inputs", &format!("not known: {error}"))));
-    // This may go to a closed pipe.
+    // Ignore errors, because standard error may be a closed pipe.
     let _: io::Result<()> = writeln!(io::stderr(), "{}", lines.join("\n"));
 }

@@ -22,11 +22,11 @@ use mutirao_wire::{
 use serde_json::value::RawValue;
 
 use crate::cli::admin::token::parse_ttl;
+use crate::cli::all_masters::{MasterScopeArgs, gather};
 use crate::cli::batch::{self, jobs};
-use crate::cli::everywhere::{Scope, gather};
 use crate::cli::loan::guests;
 use crate::cli::node_args::{NodeArgs, ToArgs};
-use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::output::table::fit;
 use crate::cli::submit::work::{parse_service, runs_command};
 use crate::cli::{exit, queue};
@@ -78,7 +78,7 @@ pub(crate) struct JobsArgs {
     summary: bool,
 
     #[command(flatten)]
-    scope: Scope,
+    scope: MasterScopeArgs,
 
     /// Print JSON with all fields, one line per page
     #[arg(long)]
@@ -107,97 +107,110 @@ impl JobsArgs {
     }
 }
 
-/// Prints the jobs or their numbers, and returns the exit code.
+/// Prints the job list or the job counts, and returns the exit code.
 pub(crate) fn run(args: &JobsArgs) -> u8 {
     let to = args.node.to();
-    let form = Form::here(args.json);
+    let style = OutputStyle::for_stdout(args.json);
     if args.summary || (!args.list && args.query() == RecordsQuery::default()) {
-        return args.scope.sections(&to, form, |talk| overview(talk, form, args.scope)).print();
+        return args.scope.sections(&to, style, |connection| overview(connection, style, args.scope)).print();
     }
-    match list(args, &to, form, &mut io::stdout().lock()) {
+    match list(args, &to, style, &mut io::stdout().lock()) {
         Ok(()) => exit::OK,
-        Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => exit::OK,
+        Err(JobListError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => exit::OK,
         Err(failure) => CommandOutput::error(failure).print(),
     }
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+enum JobListError {
     #[error(transparent)]
     Ask(#[from] AskError),
     #[error("standard output: {0}")]
     Output(#[from] io::Error),
     #[error("this master has an older version, which filters only by --status and --service")]
-    Older,
+    MasterTooOld,
     #[error("{0}")]
     Unknown(String),
 }
 
-fn list(args: &JobsArgs, to: &ToArgs, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
-    let mut talk = if args.scope.local { to.open() } else { to.join()? };
+fn list(args: &JobsArgs, to: &ToArgs, style: OutputStyle, out: &mut dyn Write) -> Result<(), JobListError> {
+    let mut connection = if args.scope.local { to.open() } else { to.join()? };
     if !args.scope.as_before {
         check_names(args, to)?;
     }
-    match talk.masters().are_several() && !args.scope.local {
-        true => show_all(&talk, &args.query(), form, out)?,
-        false => show(args, &mut talk, form, out)?,
+    match connection.masters().are_several() && !args.scope.local {
+        true => show_all(&connection, &args.query(), style, out)?,
+        false => show(args, &mut connection, style, out)?,
     }
-    if args.scope.as_before { Ok(()) } else { show_guests(args, &mut talk, form, out) }
+    if args.scope.as_before { Ok(()) } else { show_guests(args, &mut connection, style, out) }
 }
 
-/// Lists the jobs of neighbours, if there are any. With `--json`, they are one more page, whose `JOBS` are empty.
-fn show_guests(args: &JobsArgs, talk: &mut Connection, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
+/// Lists the guest jobs from neighbours, if any. With `--json`, they form an extra page with an empty `JOBS` list.
+fn show_guests(
+    args: &JobsArgs,
+    connection: &mut Connection,
+    style: OutputStyle,
+    out: &mut dyn Write,
+) -> Result<(), JobListError> {
     let query = args.query();
-    let all = match talk.masters().are_several() && !args.scope.local {
+    let all = match connection.masters().are_several() && !args.scope.local {
         true => {
-            let parts = gather(talk, |talk| Ok(guests::matching(talk, &query)))?.found;
+            let parts = gather(connection, |connection| Ok(guests::matching(connection, &query)))?.found;
             parts.into_iter().flat_map(|part| part.answer).collect()
         }
-        false => guests::matching(talk, &query),
+        false => guests::matching(connection, &query),
     };
     if all.is_empty() {
         return Ok(());
     }
-    if !form.json {
-        return Ok(writeln!(out, "\n{}", guests::table(&all, form))?);
+    if !style.json {
+        return Ok(writeln!(out, "\n{}", guests::table(&all, style))?);
     }
     let list = Vec::from_iter(all.iter().map(|guest| guest.to_text())).join(",");
-    Ok(writeln!(out, "{}", form.value(&format!(r#"{{"JOBS":[],"MORE":false,"GUESTS":[{list}]}}"#)))?)
+    Ok(writeln!(out, "{}", style.value(&format!(r#"{{"JOBS":[],"MORE":false,"GUESTS":[{list}]}}"#)))?)
 }
 
-/// Fails if the batch or queue that was named does not exist, which an empty list would hide.
-fn check_names(args: &JobsArgs, to: &ToArgs) -> Result<(), Failure> {
-    let lacks = |has: &(dyn Fn(&mut Connection) -> Result<bool, AskError> + Sync)| {
-        args.scope.gather(to, has).is_ok_and(|all| all.away.is_empty() && all.found.iter().all(|part| !part.answer))
+/// Fails if the given batch or queue does not exist, instead of silently printing an empty list.
+fn check_names(args: &JobsArgs, to: &ToArgs) -> Result<(), JobListError> {
+    let is_unknown = |has: &(dyn Fn(&mut Connection) -> Result<bool, AskError> + Sync)| {
+        args.scope
+            .gather(to, has)
+            .is_ok_and(|all| all.unreachable.is_empty() && all.found.iter().all(|part| !part.answer))
     };
-    let has_batch = |talk: &mut Connection| {
+    let has_batch = |connection: &mut Connection| {
         let query = Body::Batches(Box::new(NamesQuery { name: args.batch.clone(), after: None }));
-        Ok(!question::<BatchesAnswer>(talk, query, Duration::ZERO)?.1.batches.is_empty())
+        Ok(!question::<BatchesAnswer>(connection, query, Duration::ZERO)?.1.batches.is_empty())
     };
-    let has_queue = |talk: &mut Connection| Ok(!queue::known(talk, args.queue.as_ref())?.1.is_empty());
+    let has_queue =
+        |connection: &mut Connection| Ok(!queue::fetch_queues(connection, args.queue.as_ref())?.1.is_empty());
     match (&args.batch, &args.queue) {
-        (Some(name), _) if lacks(&has_batch) => Err(Failure::Unknown(batch::unknown(name))),
-        (_, Some(name)) if lacks(&has_queue) => Err(Failure::Unknown(queue::unknown(name))),
+        (Some(name), _) if is_unknown(&has_batch) => Err(JobListError::Unknown(batch::not_found(name))),
+        (_, Some(name)) if is_unknown(&has_queue) => Err(JobListError::Unknown(queue::not_found(name))),
         _ => Ok(()),
     }
 }
 
 /// Lists the jobs of several masters, oldest first. With `--json`, each master has its own pages.
-fn show_all(talk: &Connection, query: &RecordsQuery, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
-    let mut all = jobs::records(talk, query, form.json)?;
-    if all.away.is_empty() {
-        // The master that runs such a job has answered, so the filter has left out the job itself.
+fn show_all(
+    connection: &Connection,
+    query: &RecordsQuery,
+    style: OutputStyle,
+    out: &mut dyn Write,
+) -> Result<(), JobListError> {
+    let mut all = jobs::records(connection, query, style.json)?;
+    if all.unreachable.is_empty() {
+        // Drop standby replicas: all masters have answered, so the filter must have excluded the job itself.
         for part in &mut all.found {
             part.answer.retain(|job| !is_standby(&job.facts()));
         }
     }
-    let parts = all.noted();
+    let parts = all.report_unreachable();
     let mut out = io::BufWriter::new(out);
-    if form.json {
+    if style.json {
         let answer = |jobs, more| Body::RecordsAnswer(Box::new(literal!(RecordsAnswer { jobs, more })));
         for part in &parts {
-            for page in Form::pages(&part.answer, false, answer) {
-                writeln!(out, "{}", form.value(&part.signed(&page)))?;
+            for page in OutputStyle::pages(&part.answer, false, answer) {
+                writeln!(out, "{}", style.value(&part.with_master_key(&page)))?;
             }
         }
         return Ok(out.flush()?);
@@ -206,96 +219,110 @@ fn show_all(talk: &Connection, query: &RecordsQuery, form: Form, out: &mut dyn W
     let jobs = jobs::oldest_first(lists, |(_, job)| job.view.age);
     let rows = || jobs.iter().map(|(master, job)| cells(&job.view, Some(job), master));
     let columns = columns(&rows().take(JOBS_PAGE).collect::<Vec<_>>());
-    let width = form.room().width;
+    let width = style.viewport().width;
     for cells in [TITLES.map(str::to_owned)].into_iter().chain(rows()) {
         writeln!(out, "{}", row(&cells, width, &columns))?;
     }
     Ok(out.flush()?)
 }
 
-/// The columns for these first jobs, each with its width.
-fn columns(jobs: &[Cells]) -> Vec<(usize, usize)> {
+/// Chooses the columns and their widths from the first page of jobs.
+fn columns(jobs: &[JobRow]) -> Vec<(usize, usize)> {
     let longest = |at: usize| jobs.iter().map(|cells| cells[at].chars().count()).max().unwrap_or_default();
     let shown = WIDTHS.into_iter().enumerate().filter(|(at, _)| !OPTIONAL.contains(at) || longest(*at) > 0);
-    shown.map(|(at, width)| (at, if NAMES.contains(&at) { longest(at).clamp(width, 24) } else { width })).collect()
+    shown
+        .map(|(at, width)| (at, if NAME_COLUMNS.contains(&at) { longest(at).clamp(width, 24) } else { width }))
+        .collect()
 }
 
-/// Lists the jobs of one master, each page as it arrives.
-fn show(args: &JobsArgs, talk: &mut dyn Conversation, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
+/// Lists one master's jobs, printing each page as it arrives.
+fn show(
+    args: &JobsArgs,
+    connection: &mut dyn Conversation,
+    style: OutputStyle,
+    out: &mut dyn Write,
+) -> Result<(), JobListError> {
     let simple =
         literal!(RecordsQuery { status: args.status, service: args.service.clone(), ..RecordsQuery::default() });
     let query = args.query();
-    let counts =
-        args.json.then(|| question::<JobsAnswer>(talk, Body::Jobs(Box::default()), Duration::ZERO)).transpose()?;
-    let width = form.room().width;
+    let counts = args
+        .json
+        .then(|| question::<JobsAnswer>(connection, Body::Jobs(Box::default()), Duration::ZERO))
+        .transpose()?;
+    let width = style.viewport().width;
     let mut titles = Some(TITLES.map(str::to_owned));
     let mut shown = None;
-    let mut print = |line: String, jobs: &mut dyn Iterator<Item = Cells>| {
-        let jobs: Vec<Cells> = jobs.collect();
+    let mut print = |line: String, jobs: &mut dyn Iterator<Item = JobRow>| {
+        let jobs: Vec<JobRow> = jobs.collect();
         let shown = shown.get_or_insert_with(|| columns(&jobs));
         let text: String = match args.json {
-            true => form.value(&line) + "\n",
+            true => style.value(&line) + "\n",
             false => titles.take().into_iter().chain(jobs).map(|cells| row(&cells, width, shown) + "\n").collect(),
         };
         Ok(out.write_all(text.as_bytes())?)
     };
-    let listed = each_page_of_records(talk, &query, |_, line, page| {
-        let line = counts.as_ref().and_then(|(counts, _)| joined(&counts.concat(), &line, page.more)).unwrap_or(line);
+    let listed = each_page_of_records(connection, &query, |_, line, page| {
+        let line =
+            counts.as_ref().and_then(|(counts, _)| merge_json(&counts.concat(), &line, page.more)).unwrap_or(line);
         print(line, &mut page.jobs.iter().map(|job| cells(&job.view, Some(job), "")))
     });
     match listed {
-        Err(Failure::Ask(error)) if error.is_code(&ErrorCode::UnknownTask) => {}
+        Err(JobListError::Ask(error)) if error.is_code(&ErrorCode::UnknownTask) => {}
         listed => return listed,
     }
     if query != simple {
-        return Err(Failure::Older);
+        return Err(JobListError::MasterTooOld);
     }
     let query = JobsQuery { list: true, status: query.status, service: query.service, after: None };
-    each_page_of_jobs(talk, query, |_, line, page| {
+    each_page_of_jobs(connection, query, |_, line, page| {
         print(line, &mut page.jobs.iter().flatten().map(|job| cells(job, None, "")))
     })
 }
 
 /// Requests all pages of the records that match.
 pub(crate) fn each_page_of_records<E: From<AskError>>(
-    talk: &mut dyn Conversation,
+    connection: &mut dyn Conversation,
     query: &RecordsQuery,
     take: impl FnMut(&mut dyn Conversation, String, RecordsAnswer) -> Result<(), E>,
 ) -> Result<(), E> {
     each_page(
-        talk,
+        connection,
         Duration::ZERO,
         |after| Body::Records(Box::new(literal!(RecordsQuery { after, ..query.clone() }))),
         take,
     )
 }
 
-/// The answer to JOBS with a page of records as its list, so that scripts find the same keys at any master.
-fn joined(counts: &str, records: &str, more: bool) -> Option<String> {
+/// Embeds a page of records in a `JOBS` response, so that scripts see the same keys whatever the master's version.
+fn merge_json(counts: &str, records: &str, more: bool) -> Option<String> {
     let records: SortedMap<&str, &RawValue> = serde_json::from_str(records).ok()?;
     Some(format!("{},\"JOBS\":{},\"MORE\":{more}}}", counts.trim_end().strip_suffix('}')?, records.get("JOBS")?))
 }
 
 /// The number of jobs by status, and the queues if any are in use.
-fn overview(talk: &mut dyn Conversation, form: Form, scope: Scope) -> Result<Told<String>, AskError> {
-    let (lines, answer) = question(talk, Body::Jobs(Box::default()), Duration::ZERO)?;
+fn overview(
+    connection: &mut dyn Conversation,
+    style: OutputStyle,
+    scope: MasterScopeArgs,
+) -> Result<Told<String>, AskError> {
+    let (lines, answer) = question(connection, Body::Jobs(Box::default()), Duration::ZERO)?;
     let mut text = summary(&answer, if scope.as_before { "kick" } else { "job retry" });
-    if form.json {
+    if style.json {
         return Ok((lines, text));
     }
-    let (_, mut queues) = match queue::known(talk, None) {
+    let (_, mut queues) = match queue::fetch_queues(connection, None) {
         Err(error) if error.is_code(&ErrorCode::UnknownTask) => return Ok((lines, text)),
         queues => queues?,
     };
     queues.retain(queue::is_used);
     if queues.iter().any(|queue| queue.share != Share::default() || queue.name.as_str() != DEFAULT_QUEUE) {
-        text += &format!("\n\n{}", queue::table(&queues, form));
+        text += &format!("\n\n{}", queue::table(&queues, style));
     }
     Ok((lines, text))
 }
 
 /// The command of a job as it would be typed, or else its parameters. Empty if the master has not kept them.
-pub(crate) fn work_text(job: &JobRecord) -> String {
+pub(crate) fn command_text(job: &JobRecord) -> String {
     let Some(params) = &job.params else { return String::new() };
     let spec = if runs_command(&job.view) { CommandSpec::parse(params) } else { CommandSpec::default() };
     let words = Vec::from_iter(spec.command.iter().map(String::as_str));
@@ -327,12 +354,12 @@ fn summary(answer: &JobsAnswer, retry: &str) -> String {
     }
     lines.push(format!("open      {open:>10}   of {}", answer.max_jobs));
     lines.push(format!("bytes     {:>10}   of {}", bytes_text(answer.bytes), bytes_text(answer.max_bytes)));
-    let trouble = answer.disk.as_ref().map(|disk| format!("   {}", printable(disk))).unwrap_or_default();
-    lines.push(format!("durable   {:>10}{trouble}", answer.durability.as_str()));
+    let problem = answer.disk.as_ref().map(|disk| format!("   {}", printable(disk))).unwrap_or_default();
+    lines.push(format!("durable   {:>10}{problem}", answer.durability.as_str()));
     lines.join("\n")
 }
 
-type Cells = [String; 16];
+type JobRow = [String; 16];
 
 const TITLES: [&str; 16] = [
     "JOB_ID",
@@ -357,17 +384,17 @@ const TITLES: [&str; 16] = [
 /// the rest of its line.
 const WIDTHS: [usize; 15] = [16, 9, 14, 7, 6, 8, 10, 8, 6, 11, 4, 8, 8, 33, 24];
 
-/// The columns with names, which are as wide as the first page needs.
-const NAMES: [usize; 3] = [5, 11, 12];
+/// The columns that hold names. Their width is fitted to the first page.
+const NAME_COLUMNS: [usize; 3] = [5, 11, 12];
 
-/// The columns that are shown only if a job of the first page has a value for them.
+/// The columns that are only shown if some job on the first page has a value for them.
 const OPTIONAL: [usize; 5] = [8, 9, 11, 12, 13];
 
 /// The columns that a narrow terminal omits, in this order, to leave room for the command.
-const DISPENSABLE: [usize; 7] = [4, 3, 2, 6, 8, 9, 12];
+const DROPPABLE: [usize; 7] = [4, 3, 2, 6, 8, 9, 12];
 
-/// The row of a job. An older master has no records.
-fn cells(job: &JobView, record: Option<&JobRecord>, master: &str) -> Cells {
+/// Builds a job's table row. `record` is `None` for older masters.
+fn cells(job: &JobView, record: Option<&JobRecord>, master: &str) -> JobRow {
     let target = match (&job.service, &job.method) {
         (Some(service), Some(method)) => format!("{service}.{method}"),
         (Some(service), None) => service.to_string(),
@@ -391,14 +418,14 @@ fn cells(job: &JobView, record: Option<&JobRecord>, master: &str) -> Cells {
         record.and_then(|it| it.options.owner.clone()).unwrap_or_default(),
         master.to_owned(),
         record.and_then(|it| it.traffic.describe()).unwrap_or_default(),
-        record.map(|it| quote(&work_text(it), 200)).unwrap_or_default(),
+        record.map(|it| quote(&command_text(it), 200)).unwrap_or_default(),
         job.reason.clone().unwrap_or_default(),
     ]
 }
 
-fn row(cells: &Cells, width: u16, columns: &[(usize, usize)]) -> String {
+fn row(cells: &JobRow, width: u16, columns: &[(usize, usize)]) -> String {
     let mut shown = columns.to_vec();
-    for column in DISPENSABLE {
+    for column in DROPPABLE {
         if shown.iter().map(|(_, width)| width + 2).sum::<usize>() > width.into() {
             shown.retain(|(at, _)| *at != column);
         }
@@ -416,10 +443,10 @@ pub(crate) mod tests {
     use super::*;
     use crate::cli::output::command_output::tests::job;
 
-    const PLAIN: Form = Form { json: false, terminal: false, colour: false };
+    const PLAIN: OutputStyle = OutputStyle { json: false, terminal: false, colour: false };
 
     #[derive(Parser, Debug)]
-    struct Line {
+    struct JobsCommandLine {
         #[command(flatten)]
         jobs: JobsArgs,
     }
@@ -447,20 +474,22 @@ pub(crate) mod tests {
         }
     }
 
-    fn say(answer: JobsAnswer) -> Act {
+    fn reply(answer: JobsAnswer) -> Act {
         Act::Say(Body::JobsAnswer(Box::new(answer)))
     }
 
-    fn run(words: &[&str], acts: impl IntoIterator<Item = Act>) -> (String, Vec<JobsQuery>) {
-        let args = Line::try_parse_from(["jobs"].iter().chain(words)).unwrap_or_else(|error| panic!("{error}")).jobs;
-        // The master has an older version. Tests with processes cover the present one.
+    fn run(words: &[&str], steps: impl IntoIterator<Item = Act>) -> (String, Vec<JobsQuery>) {
+        let args = JobsCommandLine::try_parse_from(["jobs"].iter().chain(words))
+            .unwrap_or_else(|error| panic!("{error}"))
+            .jobs;
+        // Simulate an older master. The integration tests cover the current version.
         let unknown = Body::Error(Box::new(ErrorAnswer::new("", ErrorCode::UnknownTask, "unknown")));
-        let mut acts = Vec::from_iter(acts);
-        acts.insert(usize::from(words.is_empty()), Act::Say(unknown));
-        let mut script = Script::new("a:1", acts);
+        let mut steps = Vec::from_iter(steps);
+        steps.insert(usize::from(words.is_empty()), Act::Say(unknown));
+        let mut script = Script::new("a:1", steps);
         let mut out = Vec::new();
         match words {
-            [] => out = overview(&mut script, PLAIN, Scope::default()).unwrap().1.into(),
+            [] => out = overview(&mut script, PLAIN, MasterScopeArgs::default()).unwrap().1.into(),
             _ => show(&args, &mut script, PLAIN, &mut out).unwrap(),
         }
         let asked = script.told().into_iter().filter_map(|body| match body {
@@ -472,8 +501,8 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_queue_is_told_by_status_with_its_oldest_and_its_limits() {
-        let (out, asked) = run(&[], [say(JobsAnswer { jobs: None, ..answer(&[], JobStatus::Ok, false) })]);
+    fn the_summary_shows_counts_by_status_the_oldest_job_and_the_limits() {
+        let (out, asked) = run(&[], [reply(JobsAnswer { jobs: None, ..answer(&[], JobStatus::Ok, false) })]);
         assert_eq!(asked, [JobsQuery::default()]);
         let lines: Vec<String> =
             out.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
@@ -496,8 +525,8 @@ pub(crate) mod tests {
     #[test]
     fn a_listing_goes_through_all_pages() {
         let pages = [
-            say(answer(&["a-1-1", "a-1-2"], JobStatus::Queued, true)),
-            say(answer(&["a-1-3"], JobStatus::Queued, false)),
+            reply(answer(&["a-1-1", "a-1-2"], JobStatus::Queued, true)),
+            reply(answer(&["a-1-3"], JobStatus::Queued, false)),
         ];
         let (out, asked) = run(&["--status", "queued", "--service", "sleep"], pages);
         assert_eq!(
@@ -525,17 +554,17 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_node_that_says_more_and_does_not_go_on_is_left() {
-        let circle = (0..9).map(|_| say(answer(&["a-1-1"], JobStatus::Ok, true)));
+    fn paging_stops_if_a_node_announces_more_but_does_not_advance() {
+        let circle = (0..9).map(|_| reply(answer(&["a-1-1"], JobStatus::Ok, true)));
         let (_, asked) = run(&["--list"], circle);
         assert_eq!(asked.len(), 2);
-        let (_, asked) = run(&["--list"], [say(answer(&[], JobStatus::Ok, true))]);
+        let (_, asked) = run(&["--list"], [reply(answer(&[], JobStatus::Ok, true))]);
         assert_eq!(asked.len(), 1);
     }
 
     #[test]
-    fn an_unknown_status_is_refused_with_those_that_are() {
-        let error = Line::try_parse_from(["jobs", "--status", "lost"]).unwrap_err().to_string();
+    fn an_unknown_status_is_refused_with_the_valid_ones() {
+        let error = JobsCommandLine::try_parse_from(["jobs", "--status", "lost"]).unwrap_err().to_string();
         assert!(error.contains("QUEUED") && error.contains("BURIED"), "{error}");
     }
 }

@@ -1,4 +1,5 @@
-//! What `node job retry` and `node batch retry` share: the options that change jobs, and the note about what stays.
+//! Code shared by `node job retry` and `node batch retry`: the options that modify retried jobs, and the notes about
+//! files that stay unchanged.
 
 use std::path::PathBuf;
 
@@ -13,7 +14,7 @@ use mutirao_wire::command::Summary;
 use mutirao_wire::sentences::shown;
 use mutirao_wire::{Address, JobRecord, JobRef, JobStatus, MAX_SLOTS, Retry, RetryOptions, literal};
 
-use super::change::{Changed, change_at};
+use super::change::{BulkChange, change_at};
 use crate::cli::batch::retried::note_unsaved;
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::CommandOutput;
@@ -49,16 +50,16 @@ pub(crate) struct RetryArgs {
 }
 
 impl RetryArgs {
-    /// The ids of the options.
+    /// The clap ids of the retry options.
     pub(super) const ALL: [&str; 5] = ["cancelled", "slots", "memory", "job_timeout", "input"];
 
     fn options(&self, cancelled: bool) -> RetryOptions {
-        let timeout = self.job_timeout.map(|span| span.0);
+        let timeout = self.job_timeout.map(|duration| duration.0);
         literal!(RetryOptions { cancelled, slots: self.slots, memory: self.memory, timeout })
     }
 
-    /// Retries one job, and shows it as it is now.
-    pub(super) fn one(&self, job: &JobRef, request: &RequestArgs) -> CommandOutput {
+    /// Retries one job, and formats its new status.
+    pub(super) fn retry_one(&self, job: &JobRef, request: &RequestArgs) -> CommandOutput {
         let mut master = request.to.open();
         let exclusions = match self.exclude.exclusions(master.another(), None) {
             Ok(exclusions) => exclusions,
@@ -66,8 +67,8 @@ impl RetryArgs {
         };
         match retry(&mut master, job, &self.options(self.cancelled), &self.input, &exclusions) {
             Ok(Retried { line, job, before }) => {
-                self.note_what_stays(before.iter());
-                CommandOutput::answer(Ok((vec![line], &job)), request.form(), job_line)
+                self.note_unchanged_files(before.iter());
+                CommandOutput::answer(Ok((vec![line], &job)), request.style(), job_line)
             }
             Err(ref error @ mutirao_client::Error::Refused(_, ref answer)) if shown::is_cancelled(answer) => {
                 CommandOutput::error(format!("{error}; --cancelled retries it"))
@@ -77,16 +78,16 @@ impl RetryArgs {
     }
 
     /// Retries these ended jobs, each at its master. Jobs that have changed in the meantime are skipped.
-    pub(crate) fn many(&self, to: &ToArgs, mut jobs: Vec<(Address, JobRecord)>) -> Changed {
+    pub(crate) fn retry_many(&self, to: &ToArgs, mut jobs: Vec<(Address, JobRecord)>) -> BulkChange {
         let left_out = jobs.extract_if(.., |(_, job)| is_cancelled(job) && !self.cancelled).count();
         if left_out > 0 {
             eprintln!("note: cancelled jobs are left out ({left_out}); --cancelled retries them too");
         }
-        self.note_what_stays(jobs.iter().map(|(_, job)| job));
-        Changed::at_each_master(jobs, |master, jobs, count| self.at(to, master, &jobs, count))
+        self.note_unchanged_files(jobs.iter().map(|(_, job)| job));
+        BulkChange::per_master(jobs, |master, jobs, count| self.retry_at(to, master, &jobs, count))
     }
 
-    fn at(&self, to: &ToArgs, master: &Address, jobs: &[JobRecord], count: &mut u64) -> Result<(), String> {
+    fn retry_at(&self, to: &ToArgs, master: &Address, jobs: &[JobRecord], count: &mut u64) -> Result<(), String> {
         if self.input.iter().any(|path| is_dash(path)) {
             return Err("--input - is only for a single job; expected a file or a directory".to_owned());
         }
@@ -96,17 +97,18 @@ impl RetryArgs {
             files: None,
             tree: false,
         }));
-        let mut talk = to.open_at(master);
-        let exclusions = self.exclude.exclusions(talk.another(), None)?;
-        let upload = || amend(&mut talk, &self.input, &exclusions, jobs.iter().zip(&mut retries));
+        let mut connection = to.open_at(master);
+        let exclusions = self.exclude.exclusions(connection.another(), None)?;
+        let upload = || amend(&mut connection, &self.input, &exclusions, jobs.iter().zip(&mut retries));
         let _hold = (!self.input.is_empty()).then(upload).transpose().map_err(|error| format!("--input: {error}"))?;
         change_at(to, master, &Vec::from_iter(retries.into_iter().map(request)), count)
     }
 
-    fn note_what_stays<'a>(&self, mut jobs: impl Iterator<Item = &'a JobRecord> + Clone) {
+    fn note_unchanged_files<'a>(&self, mut jobs: impl Iterator<Item = &'a JobRecord> + Clone) {
         note_unsaved(jobs.clone());
         if self.input.is_empty() {
-            // Records do not tell whether a job has inputs, but a command with `dir` has none.
+            // Records do not say whether a job has input files, so assume that it does unless it is a command with
+            // `dir`.
             if jobs
                 .any(|job| !runs_command(&job.view) || job.params.as_ref().is_none_or(|it| !Summary::of(it).states_dir))
             {

@@ -22,14 +22,14 @@ use super::inspect::{InspectArgs, show_provenance};
 use super::job_output::OutputWriter;
 use crate::cli::exit;
 use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::{self, CommandOutput, Form};
-use crate::cli::submit::files::Saving;
-use crate::cli::submit::interruption::tell_of_unsaved;
+use crate::cli::output::command_output::{self, CommandOutput, OutputStyle};
+use crate::cli::submit::files::OutputSaver;
+use crate::cli::submit::interruption::warn_on_interrupt;
 use crate::cli::submit::work::{JobArgs, WaitLimit, runs_command};
 
-/// How often a followed job is asked for its report: while it runs, and otherwise.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-const LOOK_SELDOM: Duration = Duration::from_secs(2);
+/// How often a followed job's progress report is polled while the job is running, and while it is not.
+const RUNNING_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Options of `node job show`.
 #[derive(Args, Debug)]
@@ -76,22 +76,22 @@ pub(crate) fn run(args: &ResultArgs) -> u8 {
         return exit::error(exit::USAGE, "--output needs --wait");
     }
     if (!args.save.is_empty() || args.save_dir.is_some())
-        && let Err(error) = tell_of_unsaved("repeat this command".to_owned())
+        && let Err(error) = warn_on_interrupt("repeat this command".to_owned())
     {
         return exit::error(exit::FAILURE, error);
     }
     if args.inspect.is_given() {
         let dir = args.save_dir.as_deref();
-        return args.inspect.run(args.to.open(), &args.job.job(), args.output, dir, Form::here(args.json));
+        return args.inspect.run(args.to.open(), &args.job.job(), args.output, dir, OutputStyle::for_stdout(args.json));
     }
-    let printed = Arc::new(Mutex::new(OutputWriter::from_now_on()));
+    let printed = Arc::new(Mutex::new(OutputWriter::for_existing_job()));
     let mut master = args.to.open();
     if args.output && !args.as_before {
         follow_reports(&mut master, &args.job.job(), &printed);
     }
-    let outcome = ask_for(args, &mut master, &mut |output| lock(&printed).write(output), &mut sleep);
+    let outcome = fetch_job(args, &mut master, &mut |output| lock(&printed).write(output), &mut sleep);
     let mut printed = lock(&printed);
-    let faults = printed.finish(outcome.as_ref().ok());
+    let errors = printed.finish(outcome.as_ref().ok());
     let short = literal!(RecordsQuery { newest: Some(1), ..RecordsQuery::default() });
     if !args.json
         && let Ok(reply) = &outcome
@@ -104,18 +104,18 @@ pub(crate) fn run(args: &ResultArgs) -> u8 {
         }
         show_packages(&master, &record);
     }
-    let saving = Saving {
+    let saving = OutputSaver {
         files: &args.save,
         dir: args.save_dir.as_deref(),
         inputs: None,
         saved: &Default::default(),
         edits: None,
     };
-    let rest = |outcome, streamed| conclude(args, outcome, streamed);
-    saving.conclude(&master, outcome, args.json, printed.any(), rest).with_faults(faults).print()
+    let rest = |outcome, streamed| format_result(args, outcome, streamed);
+    saving.finish(&master, outcome, args.json, printed.has_output(), rest).with_errors(errors).print()
 }
 
-/// Lists the conda packages of a job that has any. Standard output is reserved for its result.
+/// Prints a job's conda packages, if any, to standard error, because standard output is reserved for its result.
 fn show_packages(master: &Connection, record: &JobRecord) {
     if record.options.needs.named().iter().any(|(name, _)| name.as_str() == conda::NEED) {
         match packages_of(master, &record.view.job_id) {
@@ -125,7 +125,7 @@ fn show_packages(master: &Connection, record: &JobRecord) {
     }
 }
 
-/// Explains why a running command has printed nothing, once that is suspicious.
+/// Returns a hint about output buffering, once a command has run long enough that having no output would be surprising.
 fn buffering_hint(record: &JobRecord) -> Option<&'static str> {
     let spec = CommandSpec::parse(record.params.as_ref()?);
     let words = shell::words(spec.texts());
@@ -133,8 +133,8 @@ fn buffering_hint(record: &JobRecord) -> Option<&'static str> {
         || spec.resident.is_some()
         || words.iter().chain(spec.env.keys()).any(|word| word == "-u" || word.starts_with("PYTHONUNBUFFERED"));
     let names_python = words.iter().any(|word| word.contains("python") || word.ends_with(".py"));
-    let patience = Duration::from_secs(if names_python { 2 } else { 30 });
-    (!is_unbuffered && record.view.status == JobStatus::Running && record.duration? >= patience).then_some(
+    let threshold = Duration::from_secs(if names_python { 2 } else { 30 });
+    (!is_unbuffered && record.view.status == JobStatus::Running && record.duration? >= threshold).then_some(
         "the job has printed nothing on standard output so far. Python and many other programs buffer it; for Python, \
          use `python -u` or submit with `--env PYTHONUNBUFFERED=1`",
     )
@@ -144,8 +144,8 @@ fn lock(printed: &Mutex<OutputWriter>) -> MutexGuard<'_, OutputWriter> {
     printed.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Writes what a command has printed so far, and then its further reports for as long as `printed` exists. Errors are
-/// left to the wait for the job, which meets them too.
+/// Writes a command's output so far, and then polls its reports for as long as `printed` exists. Errors are ignored,
+/// because the code that waits for the job hits them too.
 fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<OutputWriter>>) {
     let reply = ask_about(master, job, &status_query(job.clone(), None));
     let Ok((_, JobAnswer { job, .. })) = reply.and_then(|reply| reply.read(master.address())) else { return };
@@ -153,7 +153,7 @@ fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<Out
         return;
     }
     let query = literal!(RecordsQuery { output: true, ..RecordsQuery::default() });
-    // Masters that show no time limit show no reports either.
+    // A master that is too old to report a job's timeout provides no progress reports either.
     let first = record_of(master, &job.job_id, query.clone()).filter(|it| it.timeout.is_some());
     let Some(first) = first.filter(|it| runs_command(&it.view) && !it.result_omitted) else {
         if job.status == JobStatus::Running {
@@ -168,17 +168,17 @@ fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<Out
         lock(printed).write_report(first.view.attempt, report);
     }
     let printed = Arc::downgrade(printed);
-    let mut talk = master.another();
+    let mut connection = master.another();
     thread::spawn(move || {
         let mut has_hinted = false;
         while let Some(printed) = printed.upgrade() {
-            let record = record_of(&mut talk, &job.job_id, query.clone());
+            let record = record_of(&mut connection, &job.job_id, query.clone());
             if record.as_ref().is_none_or(|record| is_standby(&record.facts())) {
-                talk.find(&JobRef::Id(job.job_id.clone()));
+                connection.find(&JobRef::Id(job.job_id.clone()));
             }
             let hint = record.as_ref().and_then(buffering_hint);
             let Some(view) = record.map(|record| record.view).filter(|view| view.status == JobStatus::Running) else {
-                sleep(LOOK_SELDOM);
+                sleep(IDLE_POLL_INTERVAL);
                 continue;
             };
             if let Some(report) = &view.result {
@@ -190,51 +190,52 @@ fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<Out
             {
                 eprintln!("note: {hint}");
             }
-            sleep(LOOK_EVERY);
+            sleep(RUNNING_POLL_INTERVAL);
         }
     });
 }
 
-fn ask_for(
+fn fetch_job(
     args: &ResultArgs,
-    talk: &mut dyn Conversation,
+    connection: &mut dyn Conversation,
     print: &mut dyn FnMut(&JobOutput),
     pause: &mut dyn FnMut(Duration),
 ) -> Result<Reply, AskError> {
     let job = args.job.job();
     let wait = args.wait.or(args.output.then_some(WaitLimit(None)));
-    let Some(wait) = wait else { return ask_about(talk, &job, &status_query(job.clone(), None)) };
+    let Some(wait) = wait else { return ask_about(connection, &job, &status_query(job.clone(), None)) };
     let until = wait.0.map(|wait| Instant::now() + wait);
     let output = if args.output { Watch::Bytes } else { Watch::No };
     let mut waiting = Waiting { until, output, print, told: None, pause, tell: |text| eprintln!("{text}") };
-    waiting.run(talk, waiting.query(job))
+    waiting.run(connection, waiting.query(job))
 }
 
-fn conclude(args: &ResultArgs, outcome: Result<Reply, AskError>, streamed: bool) -> CommandOutput {
+fn format_result(args: &ResultArgs, outcome: Result<Reply, AskError>, streamed: bool) -> CommandOutput {
     let (line, answer) = match outcome.and_then(|reply| reply.read::<JobAnswer>(&args.to.to)) {
         Ok(read) => read,
         Err(error) => return CommandOutput::error(error),
     };
-    let show = |is_command| command_output::job(&answer, &line, Form::here(args.json), is_command, streamed);
+    let show =
+        |is_command| command_output::job(&answer, &line, OutputStyle::for_stdout(args.json), is_command, streamed);
     let shown = show(runs_command(&answer.job));
     let has_output = answer.job.result.as_ref().is_some_and(|result| result.member("STDOUT").is_some());
     if args.output && !args.as_before && has_output {
-        // Followed output is not printed once more as JSON.
+        // The output has already been streamed, so don't print it again as JSON.
         return CommandOutput { code: shown.code, ..show(true) };
     }
     let is_command = has_output && answer.job.result.as_ref().is_some_and(|result| result.member("STDERR").is_some());
-    if is_command && !args.json && Form::here(false).terminal {
+    if is_command && !args.json && OutputStyle::for_stdout(false).terminal {
         let printed = show(true);
         let [out, err] = [(&printed.bytes[0], &printed.out), (&printed.bytes[1], &printed.err)]
             .map(|(bytes, text)| for_terminal(&(readable(bytes) + text)));
-        // The exit code of this program does not tell that of the command, so the reason must.
+        // This program's exit code is not the command's here, so print the reason, which contains it.
         let reason = if printed.err.ends_with(&shown.err) { "" } else { &shown.err };
         return CommandOutput { out: out + &err + reason, code: shown.code, ..CommandOutput::default() };
     }
     shown
 }
 
-/// Whole lines that cannot steer a terminal. Of a line that a progress bar has drawn many times, the last state stays.
+/// Sanitises text for a terminal. Of a line that a progress bar has redrawn many times, only the last state is kept.
 fn for_terminal(text: &str) -> String {
     let line = |line: &str| {
         let last = line.rsplit('\r').find(|state| !state.is_empty()).unwrap_or_default();
@@ -255,20 +256,20 @@ mod tests {
     use crate::cli::output::command_output::tests::job;
 
     #[derive(Parser, Debug)]
-    struct Line {
+    struct ShowCommandLine {
         #[command(flatten)]
         result: ResultArgs,
     }
 
     fn parsed(words: &[&str]) -> Result<ResultArgs, clap::Error> {
-        Line::try_parse_from(["result"].iter().chain(words)).map(|line| line.result)
+        ShowCommandLine::try_parse_from(["result"].iter().chain(words)).map(|line| line.result)
     }
 
-    fn run(words: &[&str], acts: impl IntoIterator<Item = Act>) -> (CommandOutput, Vec<Body>) {
+    fn run(words: &[&str], steps: impl IntoIterator<Item = Act>) -> (CommandOutput, Vec<Body>) {
         let args = parsed(words).unwrap();
-        let mut script = Script::new("127.0.0.1:9101", acts);
-        let outcome = ask_for(&args, &mut script, &mut |_| {}, &mut |_| {});
-        (conclude(&args, outcome, false), script.told())
+        let mut script = Script::new("127.0.0.1:9101", steps);
+        let outcome = fetch_job(&args, &mut script, &mut |_| {}, &mut |_| {});
+        (format_result(&args, outcome, false), script.told())
     }
 
     fn answer(job: JobView) -> Act {
@@ -276,20 +277,20 @@ mod tests {
     }
 
     #[test]
-    fn a_job_is_named_by_id_or_key_and_by_one_of_them() {
-        let told = |words: &[&str]| match run(words, [answer(job(JobStatus::Ok))]).1.remove(0) {
+    fn a_job_is_named_by_either_id_or_key() {
+        let sent = |words: &[&str]| match run(words, [answer(job(JobStatus::Ok))]).1.remove(0) {
             Body::Result(query) => query.job,
             other => panic!("{other:?}"),
         };
-        assert!(matches!(told(&["a-1-1"]), JobRef::Id(id) if id.as_str() == "a-1-1"));
-        assert!(matches!(told(&["--key", "k 1"]), JobRef::Key(key) if key == "k 1"));
+        assert!(matches!(sent(&["a-1-1"]), JobRef::Id(id) if id.as_str() == "a-1-1"));
+        assert!(matches!(sent(&["--key", "k 1"]), JobRef::Key(key) if key == "k 1"));
         assert!(parsed(&[]).is_err() && parsed(&["a-1-1", "--key", "k"]).is_err() && parsed(&["a b"]).is_err());
         let old = parsed(&["a-1-1", "--output", "--as-before"]).unwrap();
         assert_eq!(super::run(&old), exit::USAGE, "output is of waiting");
     }
 
     #[test]
-    fn a_result_a_status_and_an_error_end_each_in_its_way() {
+    fn a_result_a_status_and_an_error_have_different_exit_codes() {
         let done = JobView { result: Json::new("{\"n\":7}"), ..job(JobStatus::Ok) };
         let (shown, _) = run(&["a-1-1"], [answer(done)]);
         assert_eq!((shown.out.as_str(), shown.code), ("{\"n\":7}\n", exit::OK));
@@ -302,15 +303,15 @@ mod tests {
     }
 
     #[test]
-    fn waiting_asks_until_the_end_and_a_command_lends_its_exit_code() {
+    fn waiting_polls_until_the_end_and_returns_the_exit_code_of_the_command() {
         let ran = JobView {
             service: ServiceName::new("shell"),
             method: ServiceName::new("run"),
             result: Json::new(r#"{"EXIT":4,"STDOUT":"x"}"#),
             ..job(JobStatus::Nok)
         };
-        let acts = [answer(job(JobStatus::Running)), Act::Close, answer(ran)];
-        let (shown, told) = run(&["a-1-1", "--wait", "--output"], acts);
-        assert_eq!((shown.out.as_str(), shown.code, told.len()), ("x", 4, 3));
+        let steps = [answer(job(JobStatus::Running)), Act::Close, answer(ran)];
+        let (shown, sent) = run(&["a-1-1", "--wait", "--output"], steps);
+        assert_eq!((shown.out.as_str(), shown.code, sent.len()), ("x", 4, 3));
     }
 }

@@ -1,7 +1,7 @@
-//! What `node admin backup` and `node admin restore` do for a lab.
+//! The lab-specific parts of `node admin backup` and `node admin restore`.
 //!
-//! Credentials are read from the disk of this machine, so no token can fetch them. A restore deletes nothing, and can be
-//! repeated after an error.
+//! Credentials are read from the local disk, so they cannot be fetched remotely with any token. A restore never deletes
+//! anything, and can be repeated after an error.
 
 use std::fs;
 use std::net::TcpListener;
@@ -18,54 +18,54 @@ use mutirao_store::backup::{Contents, LabFiles};
 use mutirao_supervisor::SUPERVISOR;
 use mutirao_supervisor::machine::Machine;
 
-use super::join::set_aside;
+use super::join::move_aside;
 use super::up::{self, UpArgs};
 use crate::cli::exit;
-use crate::cli::node::run::Failure;
+use crate::cli::node::run::NodeRunError;
 
-/// A backup has these files of a home, and its JSON files. Others are of use only while processes run, or are the
-/// owner's, such as a seal key.
-const SAVED: [&str; 9] =
+/// The files of the lab directory that are backed up in addition to its JSON files. The others only matter while
+/// processes run, or belong to the owner, such as an encryption key.
+const BACKED_UP_FILES: [&str; 9] =
     ["secret", "seed", "ca.pem", "ca.key", "cert.pem", "cert.key", "token", "client.token", "answered"];
 
-/// These would be wrong on another machine, so a backup lacks them.
-const OF_THIS_MACHINE: [&str; 2] = ["about.json", "host.json"];
+/// The files left out of a backup because they would be wrong on another machine.
+const MACHINE_SPECIFIC_FILES: [&str; 2] = ["about.json", "host.json"];
 
 /// The master of a lab on this machine.
-pub(crate) struct OwnMaster {
+pub(crate) struct LocalLabMaster {
     home: Home,
-    /// Where it has its state, or would create it.
+    /// The directory where the master keeps its state, or would create it.
     pub(crate) dir: PathBuf,
     pub(crate) has_state: bool,
 }
 
-impl OwnMaster {
-    /// `None` if this machine is no master of a lab, or its files cannot be read.
-    pub(crate) fn find() -> Option<OwnMaster> {
+impl LocalLabMaster {
+    /// Returns `None` if this machine is not a lab master, or if its files cannot be read.
+    pub(crate) fn find() -> Option<LocalLabMaster> {
         let home = Home::find().ok()?;
         let machine: Machine = home.load().ok()?;
-        (machine.exists() && machine.role == Role::Master).then(|| OwnMaster::of(home, &machine))
+        (machine.exists() && machine.role == Role::Master).then(|| LocalLabMaster::new(home, &machine))
     }
 
-    fn of(home: Home, machine: &Machine) -> OwnMaster {
+    fn new(home: Home, machine: &Machine) -> LocalLabMaster {
         let state = machine.state(&home, Role::Master);
         let has_state = state.is_some();
-        OwnMaster { dir: state.unwrap_or_else(|| machine.data_dir(&home, Role::Master)), has_state, home }
+        LocalLabMaster { dir: state.unwrap_or_else(|| machine.data_dir(&home, Role::Master)), has_state, home }
     }
 
     pub(crate) fn is_up(&self) -> bool {
         is_up(&self.home)
     }
 
-    /// Whether `--data-dir` with this path leads to its state.
+    /// Whether passing `path` as `--data-dir` would select this master's state.
     pub(crate) fn is_at(&self, path: &Path) -> bool {
         let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
         real(&self.dir).ancestors().take(1 + usize::from(self.has_state)).any(|dir| dir == real(path))
     }
 
-    /// Its credentials, members and options, and what it has from neighbours.
+    /// The files to back up: the lab's credentials, members and options, and its credentials for neighbours.
     pub(crate) fn files(&self) -> Outcome<LabFiles> {
-        let _editing = self.home.edit()?;
+        let _lock = self.home.edit()?;
         let roster: Roster = self.home.load()?;
         let mut folders = vec![String::new()];
         folders.extend(roster.inviters.keys().map(|fingerprint| format!("neighbours/{fingerprint}/")));
@@ -73,8 +73,8 @@ impl OwnMaster {
         for folder in folders.iter().filter(|folder| self.home.path(folder).exists()) {
             for entry in fs::read_dir(self.home.path(folder))? {
                 let name = entry?.file_name().to_string_lossy().into_owned();
-                if name.ends_with(".json") && !OF_THIS_MACHINE.contains(&name.as_str())
-                    || SAVED.contains(&name.as_str())
+                if name.ends_with(".json") && !MACHINE_SPECIFIC_FILES.contains(&name.as_str())
+                    || BACKED_UP_FILES.contains(&name.as_str())
                 {
                     let path = format!("{folder}{name}");
                     files.insert(path.clone(), self.home.read(&path)?);
@@ -95,9 +95,9 @@ fn is_up(home: &Home) -> bool {
     [SUPERVISOR, "master", "worker"].iter().any(|name| home.is_running(name))
 }
 
-/// Makes this machine the master that a backup with credentials was made on, and starts it unless it was that master
-/// already. `port` and `data_dir` replace its options. `restore_state` puts the jobs in place, given the directory and
-/// the port. Prints each step, and returns the rest of the report.
+/// Restores a lab master on this machine from a backup that includes credentials, and starts it unless this machine
+/// already was that master. `port` and `data_dir` override the saved options. `restore_state` restores the jobs, given
+/// the directory and the port. Prints each step, and returns the rest of the report.
 pub(crate) fn restore(
     backup: &Contents,
     port: Option<u16>,
@@ -106,21 +106,21 @@ pub(crate) fn restore(
 ) -> Outcome<String> {
     let home = Home::find()?;
     home.create()?;
-    let turn = home.wait_for("command")?;
+    let lock = home.wait_for("command")?;
     if is_up(&home) {
         let text = format!("this machine is up; type `{PROGRAM} down` first. Nothing was changed");
-        Err(Failure::Place { text, code: exit::STATE_IN_USE })?;
+        Err(NodeRunError::StateDir { text, code: exit::STATE_IN_USE })?;
     }
     let scratch = tempfile::tempdir_in(&home.0)?;
     let saved = Home(scratch.path().to_owned());
     write_missing(&saved, &backup.lab)?;
-    let mut card = current_card(&saved, Role::Master)?;
-    let is_same_master = home.load::<Card>().is_ok_and(|own| own.key == card.key);
+    let mut profile = current_card(&saved, Role::Master)?;
+    let is_same_master = home.load::<Card>().is_ok_and(|own| own.key == profile.key);
     let present = home.load::<Machine>().ok().filter(|machine| is_same_master && machine.exists());
     let is_new = present.is_none();
     let mut machine = present.map_or_else(|| saved.load(), Ok)?;
     drop(scratch);
-    if card.ask(Some(&card.id()), &Request::default()).is_ok() {
+    if profile.ask(Some(&profile.id()), &Request::default()).is_ok() {
         Err(format!(
             "{} still runs on another machine; type `{PROGRAM} down` there first. Nothing was changed",
             machine.name
@@ -128,21 +128,21 @@ pub(crate) fn restore(
     }
     adapt(&mut machine, port, data_dir)?;
     if !is_same_master && home.path(Card::FILE).exists() {
-        print!("{}", set_aside(&home)?);
+        print!("{}", move_aside(&home)?);
     }
-    restore_state(&OwnMaster::of(home.clone(), &machine).dir, machine.bind().port())?;
+    restore_state(&LocalLabMaster::new(home.clone(), &machine).dir, machine.bind().port())?;
     write_missing(&home, &backup.lab)?;
-    // `up` keeps the stored variables only for a machine that counts as up.
+    // Mark a newly restored machine as up, because `up` would otherwise replace its stored variables.
     machine.is_up = is_new;
     home.save(&machine)?;
-    drop(turn);
+    drop(lock);
     if !is_new {
         return Ok(format!("The lab keeps its present members and options. `{PROGRAM} up` starts it."));
     }
     let report = up::up(&UpArgs::default()).map_err(|error| {
         format!("the lab is restored, but is not up: {error}. Correct that, and type `{PROGRAM} up`")
     })?;
-    let known = card.masters.get(&card.id()).map(|addresses| addresses.join(", ")).unwrap_or_default();
+    let known = profile.masters.get(&profile.id()).map(|addresses| addresses.join(", ")).unwrap_or_default();
     Ok(format!(
         "{report}\n\nMembers return by themselves if this machine has one of the former addresses: {known}.\n\
          Otherwise, type this on each of them: {PROGRAM} up --master {}\n\
@@ -151,7 +151,7 @@ pub(crate) fn restore(
     ))
 }
 
-/// Fits the options of the saved machine to this one.
+/// Adapts the backed-up options to this machine.
 fn adapt(machine: &mut Machine, port: Option<u16>, data_dir: Option<&Path>) -> Outcome<()> {
     if let Some(port) = port {
         machine.master.insert("port".to_owned(), vec![port.to_string()]);
@@ -168,7 +168,8 @@ fn adapt(machine: &mut Machine, port: Option<u16>, data_dir: Option<&Path>) -> O
     Ok(())
 }
 
-/// Writes the files that a home lacks or that are damaged. Those that it has are newer, and know of later revocations.
+/// Writes the files that are missing or damaged in the lab directory. Intact files are kept, because they are newer and
+/// include later revocations.
 fn write_missing(home: &Home, files: &LabFiles) -> Outcome<()> {
     for (name, text) in files.iter() {
         let present = home.read(name).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! What `join`, `invite --list`, `admin revoke` and `doctor` do and say about circles.
+//! The circle-related behaviour and output of `join`, `invite --list`, `admin revoke` and `doctor`.
 
 use mutirao_cli_support::ProgramName;
 use mutirao_lab::circles::{self, CircleView, MemberView, PairState};
@@ -12,12 +12,12 @@ use mutirao_sorted::SortedSet;
 use mutirao_wire::guests::NeighbourView;
 
 use super::usage;
-use crate::cli::doctor::findings::{Finding, ok, warning};
+use crate::cli::doctor::findings::{DoctorFinding, ok, warning};
 
-/// The most names in one finding.
+/// The maximum number of names listed in one finding.
 const MAX_NAMED: usize = 8;
 
-/// Warns of each name in `--trust-circle` that no circle of this master has. It may be mistyped.
+/// Warns about each `--trust-circle` name that matches none of this master's circles, since it may be a typo.
 pub(super) fn warn_of_unknown(home: &Home, trusted: &[String]) -> Outcome<()> {
     let known = circles::overview(home)?;
     for name in trusted.iter().flat_map(|names| names.split(',')) {
@@ -28,11 +28,11 @@ pub(super) fn warn_of_unknown(home: &Home, trusted: &[String]) -> Outcome<()> {
     Ok(())
 }
 
-/// What `join` says.
-pub(super) fn welcome(circle: &CircleView) -> String {
+/// The message that `join` prints after joining a circle.
+pub(super) fn join_message(circle: &CircleView) -> String {
     let CircleView { name, founder, own_name, .. } = circle;
     let program = ProgramName::typed();
-    let terms = match super::health::sandbox() {
+    let sandbox_note = match super::health::sandbox() {
         Sandbox::Complete | Sandbox::WithoutNamespaces(_) => "Their commands run here only confined.".to_owned(),
         Sandbox::Broken(_) => "Their commands do not run here, because the sandbox does not work.".to_owned(),
         Sandbox::Unsupported(_) => {
@@ -42,7 +42,7 @@ pub(super) fn welcome(circle: &CircleView) -> String {
     format!(
         "Joined the circle {name} as {own_name}. Its {} members lend to each other.\n\
          The founder, {founder}, decides who else joins, and each of them becomes your neighbour.\n\
-         {terms} `{program} loan pause` frees this machine.\n\
+         {sandbox_note} `{program} loan pause` frees this machine.\n\
          `{program} admin revoke NAME` refuses one member, and `{program} admin revoke @{name}` leaves the circle.\n",
         circle.members.len() + 1
     )
@@ -64,7 +64,7 @@ pub(super) fn rows(circle: &CircleView) -> Vec<[String; 3]> {
 }
 
 /// The circles, and the members of circles, that have this full or short name.
-pub(super) fn named<'a>(all: &'a [CircleView], name: &str) -> Vec<(&'a CircleView, Option<&'a MemberView>)> {
+pub(super) fn find_by_name<'a>(all: &'a [CircleView], name: &str) -> Vec<(&'a CircleView, Option<&'a MemberView>)> {
     let mut found = Vec::new();
     for circle in all {
         if name.strip_prefix('@').unwrap_or(name) == circle.name {
@@ -77,26 +77,27 @@ pub(super) fn named<'a>(all: &'a [CircleView], name: &str) -> Vec<(&'a CircleVie
     found
 }
 
-/// How far `admin revoke` has got.
-pub(super) enum Revocation {
-    /// With this report.
+/// The result of the circle-related step of `admin revoke`.
+pub(super) enum CircleRevocation {
+    /// The revocation is complete. Contains the report for the user.
     Done(String),
-    /// What an invitation has brought under this name is still to be revoked.
+    /// The name refers to an invited member or neighbour, which still has to be revoked.
     Invited(String),
 }
 
-/// Revokes the circle or the member of a circle with this name. An invited member or neighbour that has it comes first.
-pub(super) fn revoke(home: &Home, name: &str) -> Outcome<Revocation> {
+/// Revokes the circle or circle member with this name. An invited member or neighbour of the same name takes
+/// precedence.
+pub(super) fn revoke(home: &Home, name: &str) -> Outcome<CircleRevocation> {
     let all = circles::overview(home)?;
     let is_invited = home.load::<Roster>()?.without_circles().names().any(|(known, _)| known == name)
-        || home.load::<Offers>()?.invitations.values().any(|offer| offer.name == name && offer.check(now()).is_ok());
-    let found = if is_invited { Vec::new() } else { named(&all, name) };
+        || home.load::<Offers>()?.invitations.values().any(|entry| entry.name == name && entry.check(now()).is_ok());
+    let found = if is_invited { Vec::new() } else { find_by_name(&all, name) };
     let report = match found[..] {
-        [] => return Ok(Revocation::Invited(name.to_owned())),
+        [] => return Ok(CircleRevocation::Invited(name.to_owned())),
         [(circle, None)] => leave(home, circle)?,
         [(circle, Some(member))] if circle.is_founder => remove(home, circle, member)?,
         [(_, Some(MemberView { state: PairState::Invited, neighbour: Some(name), .. }))] => {
-            return Ok(Revocation::Invited(name.clone()));
+            return Ok(CircleRevocation::Invited(name.clone()));
         }
         [(_, Some(member))] => {
             circles::refuse(home, &Roster::default(), Some(&member.lab))?;
@@ -113,15 +114,15 @@ pub(super) fn revoke(home: &Home, name: &str) -> Outcome<Revocation> {
             Err(usage(format!("{name} has several meanings; expected {}", Vec::from_iter(names).join(" or "))))?
         }
     };
-    Ok(Revocation::Done(report))
+    Ok(CircleRevocation::Done(report))
 }
 
 fn leave(home: &Home, circle: &CircleView) -> Outcome<String> {
     circles::leave(home, circle)?;
-    let _editing = home.edit()?;
-    let mut offers: Offers = home.load()?;
-    offers.invitations.values_mut().filter(|offer| offer.is_for(circle)).for_each(|offer| offer.uses = 0);
-    home.save(&offers)?;
+    let _lock = home.edit()?;
+    let mut issued: Offers = home.load()?;
+    issued.invitations.values_mut().filter(|entry| entry.is_for(circle)).for_each(|entry| entry.uses = 0);
+    home.save(&issued)?;
     Ok(match circle.is_founder {
         true => format!("ended the circle {} for all its members", circle.name),
         false => format!("left the circle {}", circle.name),
@@ -134,18 +135,19 @@ fn remove(home: &Home, circle: &CircleView, member: &MemberView) -> Outcome<Stri
     if let (PairState::Invited, Some(name)) = (member.state, &member.neighbour) {
         report += &format!(". It stays your neighbour {name}");
     }
-    let offers: Offers = home.load()?;
-    for offer in offers.invitations.values().filter(|offer| offer.is_for(circle) && offer.check(now()).is_ok()) {
+    let issued: Offers = home.load()?;
+    for entry in issued.invitations.values().filter(|entry| entry.is_for(circle) && entry.check(now()).is_ok()) {
         let program = ProgramName::typed();
         report += &format!(
             "\nAny other lab can still use an open invitation; `{program} admin revoke {}` ends it",
-            offer.name
+            entry.name
         );
     }
     Ok(report)
 }
 
-/// Keeps circles from bringing back the neighbours in `ended`. Returns what a founder has to know about that.
+/// Prevents circles from reintroducing the neighbours in `ended`. Returns a note if they remain in a circle that this
+/// lab founded.
 pub(super) fn keep_revoked(home: &Home, ended: &Roster) -> Outcome<String> {
     circles::refuse(home, ended, None)?;
     let founded = circles::overview(home)?.into_iter().filter(|circle| circle.is_founder);
@@ -154,13 +156,13 @@ pub(super) fn keep_revoked(home: &Home, ended: &Roster) -> Outcome<String> {
         .concat())
 }
 
-/// The pairs of a circle that cannot lend to each other.
-pub(super) fn findings(circle: &CircleView) -> Vec<Finding> {
+/// The `doctor` findings for a circle, such as labs that cannot reach each other.
+pub(super) fn findings(circle: &CircleView) -> Vec<DoctorFinding> {
     let with_state = |state| circle.members.iter().filter(move |member| member.state == state);
     let own = with_state(PairState::NoPort).map(|member| format!("{} and {}", circle.own_name, member.name));
     let pairs = own.chain(circle.without_port.iter().map(|(one, other)| format!("{one} and {other}")));
     let mut found = Vec::new();
-    if let Some(pairs) = some_of(pairs.collect()) {
+    if let Some(pairs) = abbreviated_list(pairs.collect()) {
         found.push(warning(
             format!(
                 "circle {}: these pairs have no reachable port, and cannot lend to each other: {pairs}",
@@ -169,7 +171,8 @@ pub(super) fn findings(circle: &CircleView) -> Vec<Finding> {
             "one of each pair opens its port, or forwards one and types `node up --advertise HOST:PORT`",
         ));
     }
-    if let Some(names) = some_of(with_state(PairState::Unreached).map(|member| member.name.clone()).collect()) {
+    if let Some(names) = abbreviated_list(with_state(PairState::Unreached).map(|member| member.name.clone()).collect())
+    {
         found.push(warning(
             format!("circle {}: this lab has not reached {names} yet", circle.name),
             "they are probably off; if not, one of each pair needs a reachable port. `node invite --list` names all",
@@ -187,13 +190,14 @@ pub(super) fn findings(circle: &CircleView) -> Vec<Finding> {
     found
 }
 
-/// One finding for each circle among the neighbours of a master. Somebody is always off, so that alone is no warning.
-pub(crate) fn connections(neighbours: &[NeighbourView]) -> Vec<Finding> {
+/// One finding for each circle among a master's neighbours. Some members are always offline, so that alone is not a
+/// warning.
+pub(crate) fn connections(neighbours: &[NeighbourView]) -> Vec<DoctorFinding> {
     let finding = |circle: &String| {
         let members = neighbours.iter().filter(|view| view.circle.as_ref() == Some(circle));
         let (connected, others): (Vec<_>, Vec<_>) = members.partition(|view| view.is_connected);
         let mut detail = format!("circle {circle}: connected neighbours: {}", connected.len());
-        if let Some(names) = some_of(others.iter().map(|view| view.name.clone()).collect()) {
+        if let Some(names) = abbreviated_list(others.iter().map(|view| view.name.clone()).collect()) {
             detail += &format!("; off or out of reach: {names}");
         }
         if connected.is_empty() {
@@ -205,8 +209,8 @@ pub(crate) fn connections(neighbours: &[NeighbourView]) -> Vec<Finding> {
     SortedSet::from_iter(neighbours.iter().filter_map(|view| view.circle.as_ref())).into_iter().map(finding).collect()
 }
 
-/// The first few, and how many more there are. `None` if there are none.
-fn some_of(mut names: Vec<String>) -> Option<String> {
+/// Lists the first few names and the number of remaining ones. `None` if there are no names.
+fn abbreviated_list(mut names: Vec<String>) -> Option<String> {
     if names.len() > MAX_NAMED {
         let more = names.split_off(MAX_NAMED).len();
         names.push(format!("and {more} more"));

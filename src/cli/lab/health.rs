@@ -1,4 +1,4 @@
-//! What `node doctor` finds in the files of this machine's lab, without asking a node.
+//! The `node doctor` checks that only read this machine's lab directory, without querying a node.
 
 use mutirao_lab::circles::{lost, overview};
 use mutirao_lab::home::Home;
@@ -7,15 +7,15 @@ use mutirao_process::confine::Sandbox;
 use mutirao_supervisor::machine::Machine;
 use mutirao_supervisor::{SUPERVISOR, lifetime, slurm, waiting};
 
-use crate::cli::doctor::findings::{Finding, ok, problem, warning};
+use crate::cli::doctor::findings::{DoctorFinding, ok, problem, warning};
 
-/// How well a worker of this account can confine commands.
+/// Probes how well a worker of this account can sandbox commands.
 pub(crate) fn sandbox() -> Sandbox {
     Sandbox::probe(Home::find().ok().map(|home| home.0).as_slice())
 }
 
-/// Nothing, unless this machine should be running nodes.
-pub(crate) fn findings() -> Vec<Finding> {
+/// The findings about this machine. Empty unless it should be running nodes.
+pub(crate) fn findings() -> Vec<DoctorFinding> {
     let Ok(home) = Home::find() else { return Vec::new() };
     let machine: Machine = home.load().unwrap_or_default();
     let mut found = Vec::new();

@@ -1,4 +1,5 @@
-//! `node invite`, and `node admin revoke NAME`, which undoes it. Both work on the files of a master of the lab.
+//! `node invite` and its inverse, `node admin revoke NAME`. Both must run on a master, because they edit its lab
+//! directory.
 
 use std::time::Duration;
 
@@ -20,15 +21,15 @@ use mutirao_wire::shell::shell_word;
 use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MembersAction, MembersDone, ServerId};
 use serde_json::json;
 
-use super::circles::{self, Revocation};
+use super::circles::{self, CircleRevocation};
 use super::usage;
 use crate::cli::admin::token::parse_ttl;
 use crate::cli::node_args::RequestArgs;
-use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::output::table::{Columns, grid};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
+use crate::cli::output::table::{TableColumns, grid};
 
-/// A master listens only on IPv4 unless it is told otherwise.
-pub(super) const ONLY_IPV6: &str = "On a network with only IPv6, the master needs `node up --host ::`";
+/// A hint for IPv6-only networks, since a master only listens on IPv4 by default.
+pub(super) const IPV6_HINT: &str = "On a network with only IPv6, the master needs `node up --host ::`";
 
 /// Options of `node invite`.
 #[derive(Args, Debug)]
@@ -66,11 +67,11 @@ pub(crate) struct InviteArgs {
     json: bool,
 }
 
-/// The files of this machine, if it is a master of a lab.
-fn at_master() -> Outcome<(Home, Machine)> {
+/// Loads the lab directory and the machine configuration. Fails unless this machine is a lab master.
+fn require_master() -> Outcome<(Home, Machine)> {
     let home = Home::find()?;
     let machine: Machine = home.load()?;
-    super::login_node::refuse_elsewhere(&home, "invite")?;
+    super::login_node::reject_if_on_other_node(&home, "invite")?;
     match machine.role {
         _ if !machine.exists() => Err(format!("this machine has no lab yet; `{PROGRAM} up` starts one"))?,
         Role::Master => Ok((home, machine)),
@@ -79,12 +80,18 @@ fn at_master() -> Outcome<(Home, Machine)> {
 }
 
 pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
-    let (home, machine) = at_master()?;
-    let _editing = home.edit()?;
+    let (home, machine) = require_master()?;
+    let _lock = home.edit()?;
     let roster: Roster = home.load()?;
-    let mut offers: Offers = home.load()?;
+    let mut issued: Offers = home.load()?;
     if args.list {
-        return Ok(list(&roster.without_circles(), &overview(&home)?, lost(&home)?, &offers, Form::here(args.json)));
+        return Ok(list(
+            &roster.without_circles(),
+            &overview(&home)?,
+            lost(&home)?,
+            &issued,
+            OutputStyle::for_stdout(args.json),
+        ));
     }
     if !home.is_running("master") {
         Err(format!("the master of this machine is not running, so nobody could join; `{PROGRAM} up` starts it"))?;
@@ -104,19 +111,19 @@ pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
         Err(usage(format!("{name} is the name of a {} of this lab; expected another one", other.as_str())))?;
     }
     let expires = now() + args.ttl.as_secs() + 1;
-    // Those that have ended stay for a while, so that a latecomer learns why it is refused.
-    offers.invitations.retain(|_, offer| now() < offer.expires + 30 * DAY);
+    // Expired invitations are kept for a while, so that a latecomer is told why it is refused.
+    issued.invitations.retain(|_, entry| now() < entry.expires + 30 * DAY);
     let circle = args.circle.as_ref().map(|circle| found(&home, circle)).transpose()?;
     let key = if circle.is_some() { offer_key(&secret) } else { id };
-    offers.invitations.insert(key, Offer { role, name: name.clone(), uses: args.uses, expires, circle });
-    home.save(&offers)?;
+    issued.invitations.insert(key, Offer { role, name: name.clone(), uses: args.uses, expires, circle });
+    home.save(&issued)?;
 
     let mut addresses = machine.addresses();
     let address = addresses.remove(0);
     if address.is_loopback() {
         eprintln!(
             "warning: the master has only the address {address}, which other machines cannot reach. {}",
-            PROGRAM.substitute(ONLY_IPV6)
+            PROGRAM.substitute(IPV6_HINT)
         );
     }
     let ips = addresses.iter().filter(|it| it.port == address.port).filter_map(|it| Some(it.socket()?.ip())).collect();
@@ -128,82 +135,83 @@ pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
     let err = format!("Type this on the new {joiner}. It works {times}, until {until}; keep it private.\n");
     let line = format!("{} join {}", ProgramName::typed(), shell_word(&invitation));
     let fields = json!({"INVITATION": invitation, "ROLE": role, "NAME": name, "USES": args.uses, "EXPIRES": until});
-    Ok(CommandOutput { err, ..Form::here(args.json).either(line, &fields) })
+    Ok(CommandOutput { err, ..OutputStyle::for_stdout(args.json).text_or_json(line, &fields) })
 }
 
 fn list(
     roster: &Roster,
     joined: &[CircleView],
     lost: Vec<(String, String)>,
-    offers: &Offers,
-    form: Form,
+    issued: &Offers,
+    style: OutputStyle,
 ) -> CommandOutput {
-    const COLUMNS: Columns =
-        Columns { titles: &["NAME", "ROLE", "STATE"], numbers: &[], dispensable: &[], coloured: None };
+    const COLUMNS: TableColumns =
+        TableColumns { titles: &["NAME", "ROLE", "STATE"], numbers: &[], droppable: &[], coloured: None };
     let mut rows: Vec<_> =
         roster.names().map(|(name, role)| [name, role.as_str(), "joined"].map(str::to_owned)).collect();
     rows.order_by(Ord::cmp);
     rows.extend(joined.iter().flat_map(circles::rows));
     rows.extend(lost.into_iter().map(|(name, why)| [format!("@{name}"), "circle".to_owned(), why]));
-    for offer in offers.invitations.values().filter(|offer| offer.check(now()).is_ok()) {
-        let circle = joined.iter().find(|circle| offer.is_for(circle));
+    for entry in issued.invitations.values().filter(|entry| entry.check(now()).is_ok()) {
+        let circle = joined.iter().find(|circle| entry.is_for(circle));
         let to = circle.map(|circle| format!(" to @{}", circle.name)).unwrap_or_default();
         let state =
-            format!("invited{to} until {}, uses left: {}", Iso8601(Duration::from_secs(offer.expires)), offer.uses);
-        rows.push([offer.name.clone(), offer.role.as_str().to_owned(), state]);
+            format!("invited{to} until {}, uses left: {}", Iso8601(Duration::from_secs(entry.expires)), entry.uses);
+        rows.push([entry.name.clone(), entry.role.as_str().to_owned(), state]);
     }
     let fields: Vec<_> =
         rows.iter().map(|[name, role, state]| json!({"NAME": name, "ROLE": role, "STATE": state})).collect();
-    form.either(grid(&COLUMNS, &rows, form.room()).join("\n"), &json!({"MEMBERS": fields}))
+    style.text_or_json(grid(&COLUMNS, &rows, style.viewport()).join("\n"), &json!({"MEMBERS": fields}))
 }
 
-/// Whether a member, a neighbour, a circle or an invitation of this machine's lab has this name, or had it.
-pub(crate) fn knows(name: &str) -> bool {
-    let look = || -> Outcome<bool> {
-        let (home, _) = at_master()?;
+/// Whether this is the name of a current or former member, neighbour, circle or invitation in this machine's lab.
+pub(crate) fn is_known_name(name: &str) -> bool {
+    let lookup = || -> Outcome<bool> {
+        let (home, _) = require_master()?;
         let roster: Roster = home.load()?;
         Ok(roster.members.values().any(|it| it.name == name)
             || roster.inviters.values().any(|it| it.name == name)
-            || !circles::named(&overview(&home)?, name).is_empty()
+            || !circles::find_by_name(&overview(&home)?, name).is_empty()
             || home.load::<Offers>()?.invitations.values().any(|it| it.name == name))
     };
-    look().unwrap_or(false)
+    lookup().unwrap_or(false)
 }
 
-/// Has a master leave its group. One that is only removed would come back while the previous secret is accepted.
-fn make_leave(card: &mut Card, id: &str, request: &RequestArgs) -> Outcome<()> {
-    card.ask(Some(id), &Request::default())?;
-    let address = card.routes.get(id).ok_or("it cannot be reached")?.parse()?;
-    let mut talk = credentials::connection(&address, request.to.patience.0);
-    question::<MembersDone>(&mut talk, Body::Members(Box::new(MembersAction::Leave)), AGREEMENT)?;
+/// Tells a master to leave its group. If it were only removed, it would rejoin while the previous secret is still
+/// accepted.
+fn request_leave(profile: &mut Card, id: &str, request: &RequestArgs) -> Outcome<()> {
+    profile.ask(Some(id), &Request::default())?;
+    let address = profile.routes.get(id).ok_or("it cannot be reached")?.parse()?;
+    let mut connection = credentials::connection(&address, request.to.timeout.0);
+    question::<MembersDone>(&mut connection, Body::Members(Box::new(MembersAction::Leave)), AGREEMENT)?;
     Ok(())
 }
 
-/// Ends everything that has this name. After an error it can be repeated.
+/// Revokes everything with this name. It is safe to repeat after an error.
 pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Outcome<CommandOutput> {
-    let (home, machine) = at_master()?;
+    let (home, machine) = require_master()?;
     let name = &*match circles::revoke(&home, name)? {
-        Revocation::Done(report) => return Ok(request.form().either(report, &json!({"REVOKED": name}))),
-        Revocation::Invited(name) => name,
+        CircleRevocation::Done(report) => return Ok(request.style().text_or_json(report, &json!({"REVOKED": name}))),
+        CircleRevocation::Invited(name) => name,
     };
-    let mut card = renewal::current_card(&home, Role::Master)?;
-    let mut talk = request.to.open();
+    let mut profile = renewal::current_card(&home, Role::Master)?;
+    let mut connection = request.to.open();
     let mut report = format!("revoked {name}");
     let ended = home.load::<Roster>()?.meant_by(name);
     for (other, role) in ended.names().filter(|(other, _)| *other != name) {
         report += &format!(", and its {} {other}", if role == Role::Neighbour { "other name" } else { "clone" });
     }
-    if ended.members.contains_key(&card.id()) {
+    if ended.members.contains_key(&profile.id()) {
         Err(format!("{name} is this machine; revoke it on another master, or type `{PROGRAM} down --leave`"))?;
     }
     for (id, member) in ended.members.iter() {
         if member.role != Role::Master {
             let revoke = Auth::Revoke { token_id: id.clone(), expires: None };
-            question::<AuthAnswer>(&mut talk, Body::Auth(Box::new(revoke)), AGREEMENT)?;
+            question::<AuthAnswer>(&mut connection, Body::Auth(Box::new(revoke)), AGREEMENT)?;
         } else if let Some(server_id) = ServerId::new(name).filter(|_| !member.revoked) {
             let remove = Body::Members(Box::new(MembersAction::Remove { server_id, force: true }));
-            if make_leave(&mut card, id, request).is_err()
-                && let Err(error) = question::<MembersDone>(&mut talk, remove, AGREEMENT)
+            if request_leave(&mut profile, id, request).is_err()
+                && let Err(error) = question::<MembersDone>(&mut connection, remove, AGREEMENT)
             {
                 eprintln!("warning: {name} may still count as a member of the group: {error}");
             }
@@ -218,11 +226,11 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Out
                    token` must be made again"
         );
     }
-    let mut output = request.form().either(report, &json!({"REVOKED": name}));
-    let people = ended.members.values().filter(|member| matches!(member.role, Role::Client | Role::Worker));
-    for name in SortedSet::from_iter(people.map(|member| member.name.as_str())) {
-        // Jobs under the name of this account may well be its own.
-        output = super::revoked_jobs::settle(name, keeps_jobs || name == machine.person(), &request.to, output);
+    let mut output = request.style().text_or_json(report, &json!({"REVOKED": name}));
+    let users = ended.members.values().filter(|member| matches!(member.role, Role::Client | Role::Worker));
+    for name in SortedSet::from_iter(users.map(|member| member.name.as_str())) {
+        // Keep the jobs if the name is also that of this account, because they may be the account's own.
+        output = super::revoked_jobs::cancel_or_keep(name, keeps_jobs || name == machine.person(), &request.to, output);
     }
     Ok(output)
 }

@@ -1,7 +1,7 @@
-//! `node join INVITATION`.
+//! `node join INVITATION`: redeems an invitation to join a lab, become its neighbour or join a circle.
 //!
-//! Options are checked before the invitation is used. If anything fails later, the same line can be typed again on this
-//! machine, because its key follows from the invitation and a stored random number.
+//! Options are checked before the invitation is redeemed. If anything fails later, the same command can be run again on
+//! this machine, because its key is derived from the invitation and a stored random seed.
 
 use std::ffi::OsString;
 use std::{fs, io};
@@ -23,8 +23,8 @@ use mutirao_supervisor::machine::Machine;
 use mutirao_wire::Address;
 
 use super::health::sandbox;
-use super::invite::ONLY_IPV6;
-use super::up::{Change, UpArgs};
+use super::invite::IPV6_HINT;
+use super::up::{MachineChange, UpArgs};
 use super::usage;
 
 /// Options of `node join`.
@@ -39,8 +39,9 @@ pub(crate) struct JoinArgs {
     up: UpArgs,
 }
 
-/// Whether these arguments of `node join` are for `node member join`: an address or its options, and no invitation.
-pub(crate) fn names_a_group(arguments: &[OsString]) -> bool {
+/// Whether these `node join` arguments are the old spelling of `node member join`, that is, they contain an address or
+/// one of its options, but no invitation.
+pub(crate) fn is_legacy_member_join(arguments: &[OsString]) -> bool {
     let is_address = |word: &str| word.parse::<Address>().is_ok();
     let is_invitation =
         |word: &str| word == "-" || word.split_once('/').is_some_and(|(address, _)| is_address(address));
@@ -54,20 +55,20 @@ pub(crate) fn run(args: &JoinArgs) -> Outcome<String> {
     let text = if args.invitation == "-" { io::stdin().lines().next().transpose()? } else { None };
     let text = text.as_deref().unwrap_or(&args.invitation).split_whitespace().last().unwrap_or_default();
     let invitation: Invitation = text.trim_matches('\'').parse().map_err(|why: String| usage(why))?;
-    let mut change = Change::begin()?;
+    let mut change = MachineChange::begin()?;
     if !args.up.master.is_empty() {
         Err(usage("--master: put the address before the `/` of the invitation"))?;
     }
     change.check_clone()?;
     let own: Card = change.home.load()?;
-    let news = match invitation.role {
-        Role::Neighbour => as_neighbour(&mut change, &args.up, &invitation, &own)?,
-        _ => as_member(&mut change, &args.up, &invitation, &own)?,
+    let message = match invitation.role {
+        Role::Neighbour => join_as_neighbour(&mut change, &args.up, &invitation, &own)?,
+        _ => join_as_member(&mut change, &args.up, &invitation, &own)?,
     };
-    change.commit(&args.up, &news)
+    change.commit(&args.up, &message)
 }
 
-/// The key of this machine for an invitation.
+/// Derives this machine's private key for an invitation.
 fn key_for(home: &Home, invitation: &Invitation) -> Outcome<String> {
     if home.read("seed")?.is_empty() {
         home.write("seed", &(nonce() + &nonce()))?;
@@ -75,43 +76,44 @@ fn key_for(home: &Home, invitation: &Invitation) -> Outcome<String> {
     Ok(fingerprint((home.read("seed")? + &invitation.fingerprint + &invitation.secret).as_bytes()))
 }
 
-/// Shows the invitation to its master. `previous`: the card that this machine has from the same lab.
-fn redeem(change: &Change, invitation: &Invitation, previous: Option<&Card>) -> Outcome<(Card, Answer)> {
+/// Presents the invitation to the master that issued it. `previous` is this machine's existing profile for the same
+/// lab.
+fn redeem(change: &MachineChange, invitation: &Invitation, previous: Option<&Card>) -> Outcome<(Card, Answer)> {
     let key = key_for(&change.home, invitation)?;
-    let mut card = Card { fingerprint: invitation.fingerprint.clone(), key, ..Card::default() };
-    card.masters.insert(String::new(), invitation.addresses());
+    let mut profile = Card { fingerprint: invitation.fingerprint.clone(), key, ..Card::default() };
+    profile.masters.insert(String::new(), invitation.addresses());
     let addresses = change.machine.addresses().into_iter().filter(|_| invitation.role == Role::Master);
     let introduction =
         if invitation.role == Role::Neighbour { neighbours::introduction(&change.home)? } else { Request::default() };
     let request = Request {
         invitation: invitation.secret.clone(),
         name: change.machine.shown_name(),
-        previous_key: previous.map(|card| card.key.clone()).filter(|key| !key.is_empty()),
+        previous_key: previous.map(|profile| profile.key.clone()).filter(|key| !key.is_empty()),
         addresses: addresses.map(|address| address.to_string()).collect(),
         called: change.home.load::<Roster>()?.caller(&invitation.fingerprint).is_some(),
         ..introduction
     };
-    match card.ask(None, &request) {
+    match profile.ask(None, &request) {
         Ok(answer) => {
-            card.keep(&answer.master, &invitation.address.to_string());
-            Ok((card, answer))
+            profile.keep(&answer.master, &invitation.address.to_string());
+            Ok((profile, answer))
         }
         Err(CredentialError::Unreached(why)) => Err(format!(
             "cannot reach the lab: {why}. Nothing was changed, and the invitation can be tried again. If the master has \
              another address from here, put that before the `/`. {}",
-            PROGRAM.substitute(ONLY_IPV6)
+            PROGRAM.substitute(IPV6_HINT)
         ))?,
         Err(refusal) => Err(format!("{refusal}. Nothing was changed"))?,
     }
 }
 
-fn as_member(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &Card) -> Outcome<String> {
+fn join_as_member(change: &mut MachineChange, args: &UpArgs, invitation: &Invitation, own: &Card) -> Outcome<String> {
     let role = invitation.role;
     let before = change.before.clone();
     let is_same_lab = own.fingerprint == invitation.fingerprint;
     let is_repeated = own.key == key_for(&change.home, invitation)?;
-    let starts_anew = before.exists() && (!is_same_lab || role < before.role);
-    if before.is_up && !is_repeated && (starts_anew || before.role == Role::Master) {
+    let starts_fresh = before.exists() && (!is_same_lab || role < before.role);
+    if before.is_up && !is_repeated && (starts_fresh || before.role == Role::Master) {
         Err(format!(
             "this machine is already a {} of {}. To make it a {} instead, type `{PROGRAM} down --leave` and join \
              again. To keep both labs and lend to each other, use `{PROGRAM} invite --neighbour NAME`. The invitation \
@@ -121,7 +123,7 @@ fn as_member(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &
             role.as_str(),
         ))?;
     }
-    if starts_anew {
+    if starts_fresh {
         change.machine = before.without_lab();
         change.before = Machine::default();
     }
@@ -129,45 +131,45 @@ fn as_member(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &
     if role == Role::Master {
         change.avoid_taken_port();
     }
-    // A worker that joins again keeps what its owner has allowed.
-    if role == Role::Worker && (starts_anew || !before.exists() || before.role < Role::Worker) {
+    // Only enable forwarding by default for a new worker. A worker that rejoins keeps its previous setting.
+    if role == Role::Worker && (starts_fresh || !before.exists() || before.role < Role::Worker) {
         change.machine.worker.entry("forward".to_owned()).or_insert(vec!["true".to_owned()]);
     }
     change.prepare(&args.given)?;
     let replaces_own = is_same_lab && !may_be_shared(&change.home);
-    let (mut card, answer) = redeem(change, invitation, replaces_own.then_some(own))?;
-    let mut news = format!("Joined the lab {} as the {} {}.\n", answer.lab, role.as_str(), answer.name);
-    if starts_anew || !is_same_lab && !own.key.is_empty() {
-        news += &set_aside(&change.home)?;
+    let (mut profile, answer) = redeem(change, invitation, replaces_own.then_some(own))?;
+    let mut message = format!("Joined the lab {} as the {} {}.\n", answer.lab, role.as_str(), answer.name);
+    if starts_fresh || !is_same_lab && !own.key.is_empty() {
+        message += &move_aside(&change.home)?;
     }
     if role >= Role::Worker {
         let unless = if sandbox().obstacle().is_none() { ", unless you add --confine" } else { "" };
-        news += &format!("The lab's users can run any command here as your account{unless}.\n");
+        message += &format!("The lab's users can run any command here as your account{unless}.\n");
     }
     if role == Role::Worker && change.machine.worker.get("forward").is_some_and(|values| *values == ["true"]) {
-        news += "The worker opens a port to forward large inputs within the lab, unless you add --forward=false.\n";
+        message += "The worker opens a port to forward large inputs within the lab, unless you add --forward=false.\n";
     }
     change.machine.own.remove("name");
     change.machine.name.clone_from(&answer.name);
     change.machine.inviter.clone_from(&answer.master);
-    let editing = change.home.edit()?;
-    renewal::store(&change.home, role, &mut card, answer)?;
-    drop(editing);
-    // This finds the routes to the other masters. Without them the machine works with the one that has invited it.
+    let lock = change.home.edit()?;
+    renewal::store(&change.home, role, &mut profile, answer)?;
+    drop(lock);
+    // Discover routes to the other masters. If that fails, the machine just uses the master that invited it.
     let _: Result<(), _> = renewal::renew(&change.home, role, &Request::default());
     if !is_repeated {
         note_origin(&change.home)?;
-        // Clones of this disk may have the same id, and with an invitation for several even the same key.
+        // Clones of this disk may have the same worker id and, with a multi-use invitation, even the same key.
         clones::forget_worker_id(&change.home, &change.machine)?;
         if role == Role::Worker && !before.is_up {
             clones::check(&change.home, &mut change.machine)?;
         }
     }
-    Ok(news)
+    Ok(message)
 }
 
-/// Moves the files of the previous lab out of the way. Returns a sentence that says where they are.
-pub(super) fn set_aside(home: &Home) -> Outcome<String> {
+/// Moves the files of the previous lab out of the way. Returns a message that says where they are.
+pub(super) fn move_aside(home: &Home) -> Outcome<String> {
     let mut places = (1..).map(|number| Home(home.0.with_extension(format!("before-{number}"))));
     let aside = places.find(|place| !place.0.exists()).expect("the numbers are unlimited");
     aside.create()?;
@@ -179,7 +181,12 @@ pub(super) fn set_aside(home: &Home) -> Outcome<String> {
     Ok(format!("What this machine had before is now in {}.\n", aside.0.display()))
 }
 
-fn as_neighbour(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &Card) -> Outcome<String> {
+fn join_as_neighbour(
+    change: &mut MachineChange,
+    args: &UpArgs,
+    invitation: &Invitation,
+    own: &Card,
+) -> Outcome<String> {
     if own.fingerprint == invitation.fingerprint {
         Err(format!(
             "this invitation is for another lab, but this machine belongs to the one that has made it. It was not \
@@ -195,25 +202,25 @@ fn as_neighbour(change: &mut Change, args: &UpArgs, invitation: &Invitation, own
     change.avoid_taken_port();
     change.prepare(&args.given)?;
     let theirs = change.home.of_neighbour(&invitation.fingerprint);
-    let (mut card, answer) = redeem(change, invitation, Some(&theirs.load()?))?;
-    change.found_if_new()?;
+    let (mut profile, answer) = redeem(change, invitation, Some(&theirs.load()?))?;
+    change.create_lab_if_new()?;
     if let Some(offered) = &answer.circle {
         renewal::renew_own(&change.home, &change.machine.user, &change.machine.addresses())?;
-        return Ok(super::circles::welcome(&circles::join(&change.home, card, &invitation.secret, offered)?));
+        return Ok(super::circles::join_message(&circles::join(&change.home, profile, &invitation.secret, offered)?));
     }
-    let _editing = change.home.edit()?;
+    let _lock = change.home.edit()?;
     let mut roster: Roster = change.home.load()?;
     let lab = &invitation.fingerprint;
     roster.end_introduced(lab);
     let known = roster.called(lab).or(roster.caller(lab)).map(str::to_owned);
-    let is_namesake = |member: &Member| member.is_unknown_lab() && !member.revoked && member.name == answer.lab;
-    if known.is_none() && roster.members.values().any(is_namesake) {
+    let has_same_name = |member: &Member| member.is_unknown_lab() && !member.revoked && member.name == answer.lab;
+    if known.is_none() && roster.members.values().any(has_same_name) {
         Err(neighbours::already(&answer.lab))?;
     }
     roster.part_from(lab);
     let version = roster.inviters.get(lab).map_or(0, |earlier| earlier.version + 1);
     let name = known.unwrap_or_else(|| roster.free_name(&answer.lab));
-    let terms = match sandbox() {
+    let sandbox_note = match sandbox() {
         Sandbox::Complete | Sandbox::WithoutNamespaces(_) => "Its commands run here only confined.",
         Sandbox::Broken(_) => "Its commands do not run here, because the sandbox does not work.",
         Sandbox::Unsupported(_) => {
@@ -221,17 +228,17 @@ fn as_neighbour(change: &mut Change, args: &UpArgs, invitation: &Invitation, own
         }
     };
     let program = ProgramName::typed();
-    let news = format!(
+    let message = format!(
         "The lab {name} is now a neighbour, and knows you as {}. You lend to each other.\n\
-         {terms} `{program} loan pause` frees this machine, and `{program} admin revoke {name}` ends it.\n",
+         {sandbox_note} `{program} loan pause` frees this machine, and `{program} admin revoke {name}` ends it.\n",
         answer.name
     );
     roster
         .inviters
-        .insert(invitation.fingerprint.clone(), Inviter { name, version, card: Some(card.clone()), circle: None });
+        .insert(invitation.fingerprint.clone(), Inviter { name, version, card: Some(profile.clone()), circle: None });
     change.home.save(&roster)?;
     theirs.create()?;
-    let _editing_theirs = theirs.edit()?;
-    renewal::store(&theirs, Role::Neighbour, &mut card, answer)?;
-    Ok(news)
+    let _their_lock = theirs.edit()?;
+    renewal::store(&theirs, Role::Neighbour, &mut profile, answer)?;
+    Ok(message)
 }

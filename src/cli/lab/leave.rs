@@ -1,4 +1,4 @@
-//! `node down --leave`: tells the lab, stops the nodes, and sets their data aside.
+//! `node down --leave`: notifies the lab, stops the nodes, and moves their data aside.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use mutirao_os::PROGRAM;
 use mutirao_supervisor::machine::Machine;
 use mutirao_wire::{Body, JobsAnswer, MembersAction, MembersDone};
 
-use super::join::set_aside;
-use super::up::Change;
+use super::join::move_aside;
+use super::up::MachineChange;
 use crate::cli::credentials::CredentialArgs;
 
 /// Options of `node down`.
@@ -30,11 +30,11 @@ pub(crate) struct LeaveArgs {
 }
 
 pub(crate) fn run(args: &LeaveArgs) -> Outcome<String> {
-    let mut change = Change::begin()?;
+    let mut change = MachineChange::begin()?;
     let home = &change.home.clone();
     let role = change.machine.role;
     if !change.machine.exists() {
-        super::login_node::refuse_elsewhere(home, "down --leave")?;
+        super::login_node::reject_if_on_other_node(home, "down --leave")?;
         return Ok("this machine is in no lab".to_owned());
     }
     // A clone must not end the membership of its original.
@@ -57,14 +57,15 @@ pub(crate) fn run(args: &LeaveArgs) -> Outcome<String> {
     } else if is_member && let Err(error) = renewal::resign(home, role) {
         eprintln!("warning: the lab does not know it yet ({error}); type `{program} admin revoke {name}` on a master");
     }
-    // With the same seed, an invitation that has uses left would lead to the key that has just ended.
+    // Remove the seed too, or an invitation with remaining uses would produce the key that was just revoked.
     ["seed", "token", "client.token"].into_iter().for_each(|file| home.remove(file));
-    let kept = set_aside(home)?;
+    let kept = move_aside(home)?;
     home.save(&change.machine.without_lab())?;
     Ok(format!("This machine has left its lab. {kept}`{program} up` starts a new lab, and `{program} join` joins one."))
 }
 
-/// Takes a master out of its group, so that the others keep their majority. Fails if the lab still needs it.
+/// Removes this master from its consensus group, so that the others keep their quorum. Fails if the lab still depends
+/// on it.
 fn retire_master(home: &Home, machine: &Machine, force: bool) -> Outcome<()> {
     if renewal::renew(home, Role::Master, &Request::default()) == Err(CredentialError::Revoked) {
         return Ok(());
@@ -81,15 +82,15 @@ fn retire_master(home: &Home, machine: &Machine, force: bool) -> Outcome<()> {
         return Ok(());
     }
     CredentialArgs::stored_for(machine.local_address()).load()?;
-    let mut talk = credentials::connection(&machine.local_address(), AGREEMENT);
-    let counts = question::<JobsAnswer>(&mut talk, Body::Jobs(Box::default()), Duration::ZERO)?.1.counts;
+    let mut connection = credentials::connection(&machine.local_address(), AGREEMENT);
+    let counts = question::<JobsAnswer>(&mut connection, Body::Jobs(Box::default()), Duration::ZERO)?.1.counts;
     if counts.delayed + counts.queued + counts.running > 0 && !force {
         Err(format!(
             "this master has unfinished jobs, which `{PROGRAM} job ls --local` lists; wait for them or cancel them"
         ))?;
     }
     if !is_last {
-        question::<MembersDone>(&mut talk, Body::Members(Box::new(MembersAction::Leave)), AGREEMENT)?;
+        question::<MembersDone>(&mut connection, Body::Members(Box::new(MembersAction::Leave)), AGREEMENT)?;
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! A cluster has several login nodes with one home directory, and users land on any of them. Only one runs the lab.
+//! Detects that the user's lab runs on a different login node. HPC clusters often have several login nodes that share a
+//! home directory, and users may land on any of them.
 
 use mutirao_lab::Outcome;
 use mutirao_lab::home::{Home, host_name};
@@ -8,8 +9,9 @@ use mutirao_supervisor::machine::Machine;
 
 use super::usage;
 
-/// The host that has `--slurm`, and whether it is up, if this machine shares its home and has no lab of its own.
-pub(super) fn elsewhere(home: &Home) -> Option<(String, bool)> {
+/// If this machine has no lab, returns the host with `--slurm` that shares its home directory, and whether that host is
+/// up.
+pub(super) fn other_login_node(home: &Home) -> Option<(String, bool)> {
     if std::env::var_os(CHOICE).is_some() || home.load::<Machine>().ok()?.exists() {
         return None;
     }
@@ -20,9 +22,9 @@ pub(super) fn elsewhere(home: &Home) -> Option<(String, bool)> {
     home.of_other_hosts().into_iter().filter_map(login_node).max_by_key(|(_, is_up)| *is_up)
 }
 
-/// Fails if this `command` belongs on another login node.
-pub(super) fn refuse_elsewhere(home: &Home, command: &str) -> Outcome<()> {
-    let Some((host, _)) = elsewhere(home) else { return Ok(()) };
+/// Fails if `command` should be run on another login node.
+pub(super) fn reject_if_on_other_node(home: &Home, command: &str) -> Outcome<()> {
+    let Some((host, _)) = other_login_node(home) else { return Ok(()) };
     let own = host_name();
     Err(usage(format!(
         "your lab is on the login node {host}; type `{PROGRAM} {command}` there. If that host is gone for good, type \
@@ -30,9 +32,9 @@ pub(super) fn refuse_elsewhere(home: &Home, command: &str) -> Outcome<()> {
     )))?
 }
 
-/// Whether this is a login node, so that a program must not fall back to running its jobs here.
-pub(crate) fn is_here() -> bool {
+/// Whether this machine is a login node, on which programs must not fall back to running jobs locally.
+pub(crate) fn is_login_node() -> bool {
     let has_slurm = |home: &Home| home.load::<Machine>().is_ok_and(|machine| machine.most_allocations().is_some());
     let is_allowed = ["SLURM_JOB_ID", "MUTIRAO_IGNORE_SLURM"].iter().any(|name| std::env::var_os(name).is_some());
-    !is_allowed && Home::find().is_ok_and(|home| has_slurm(&home) || elsewhere(&home).is_some())
+    !is_allowed && Home::find().is_ok_and(|home| has_slurm(&home) || other_login_node(&home).is_some())
 }

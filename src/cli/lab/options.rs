@@ -1,6 +1,7 @@
-//! The options of `node up` and `node join`: those of masters and workers, and to which node each of them goes.
+//! The master and worker options accepted by `node up` and `node join`, and which node each one is passed to.
 //!
-//! They are taken from the definitions of these commands, so a new option of a node needs nothing here.
+//! The options are taken from the definitions of `node master` and `node worker`, so a new node option needs no change
+//! here.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -12,23 +13,25 @@ use mutirao_supervisor::WorkerOptions;
 use mutirao_supervisor::machine::{Machine, Values};
 
 use super::usage;
-use crate::cli::node::options::{Options, RunArgs, complete};
+use crate::cli::node::options::{NodeOptions, RunArgs, complete};
 use crate::cli::node::worker::WorkerArgs;
 use crate::cli::node::{run, worker};
 
-/// A lab sets these itself, or they would undo its protection or lose its data at each start.
-const WITHHELD: &str = "secret-file token-file tls-ca tls-cert tls-key tls-client-auth master config output fresh \
+/// The options that users cannot set: the lab sets them itself, or they would weaken its security or lose its data at
+/// each start.
+const RESERVED_OPTIONS: &str = "secret-file token-file tls-ca tls-cert tls-key tls-client-auth master config output fresh \
     ephemeral insecure allow-exec-from-anybody";
 
-/// The help shows only these.
-const EVERYDAY: &str = "port advertise slots has lend-hours lend-when lend-slots desktop owner share confine guest-network \
+/// The node options that the help shows.
+const VISIBLE_OPTIONS: &str = "port advertise slots has lend-hours lend-when lend-slots desktop owner share confine guest-network \
     trust-circle forward end-when-idle end-after";
 
-/// Of the options that both nodes have, these go only to the master if there is one, and the next only to the worker.
+/// Of the options that both nodes have, `FOR_MASTER` go only to the master if there is one, and `FOR_WORKER` only to
+/// the worker.
 const FOR_MASTER: &str = "port host discovery allow-open http-host http-origin";
 const FOR_WORKER: &str = "allow-exec services";
 
-fn lists(list: &str, name: &str) -> bool {
+fn contains_word(list: &str, name: &str) -> bool {
     list.split(' ').any(|word| word == name)
 }
 
@@ -44,12 +47,12 @@ pub(super) fn variables() -> Vec<OsString> {
     commands.iter().flat_map(Command::get_arguments).filter_map(Arg::get_env).map(OsString::from).collect()
 }
 
-fn has(command: &Command, name: &str) -> bool {
+fn has_option(command: &Command, name: &str) -> bool {
     command.get_arguments().any(|arg| arg.get_long() == Some(name))
 }
 
 /// The options that concern the whole machine.
-fn own() -> [Arg; 5] {
+fn machine_options() -> [Arg; 5] {
     let name = Arg::new("name").long("name").value_name("NAME").value_parser(parse_name);
     let data_dir = Arg::new("data_dir").long("data-dir").value_name("DIR").value_parser(crate::cli::path::parser());
     let autostart = Arg::new("autostart").long("autostart").value_name("BOOL");
@@ -70,34 +73,36 @@ fn own() -> [Arg; 5] {
 
 fn add_options(command: Command) -> Command {
     let unset = Arg::new("unset").long("unset").value_name("OPTION").action(ArgAction::Append);
-    let mut command = command.args(own()).arg(unset.help("Reset an option, such as lend-hours, to its default"));
+    let mut command =
+        command.args(machine_options()).arg(unset.help("Reset an option, such as lend-hours, to its default"));
     for arg in [Role::Master, Role::Worker].map(definitions).iter().flat_map(Command::get_arguments) {
         let name = arg.get_long().unwrap_or_default();
-        if !lists(WITHHELD, name) && !has(&command, name) {
-            command =
-                command.arg(arg.clone().help_heading(None::<&str>).display_order(100).hide(!lists(EVERYDAY, name)));
+        if !contains_word(RESERVED_OPTIONS, name) && !has_option(&command, name) {
+            command = command.arg(
+                arg.clone().help_heading(None::<&str>).display_order(100).hide(!contains_word(VISIBLE_OPTIONS, name)),
+            );
         }
     }
-    crate::cli::without_foreign_variables(command)
+    crate::cli::without_stray_variables(command)
 }
 
-/// The options that were typed, or set by variables. Paths are absolute.
+/// The options given on the command line or through environment variables. Paths are made absolute.
 #[derive(Debug, Default)]
-pub(super) struct Given(Values);
+pub(super) struct GivenNodeOptions(Values);
 
-impl Args for Given {
+impl Args for GivenNodeOptions {
     fn augment_args(command: Command) -> Command {
-        // Defining them would slow down the start of every other command.
+        // Define the options lazily, because that would slow down the start of every other command.
         command.defer(add_options)
     }
 
     fn augment_args_for_update(command: Command) -> Command {
-        Given::augment_args(command)
+        GivenNodeOptions::augment_args(command)
     }
 }
 
-impl FromArgMatches for Given {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Given, clap::Error> {
+impl FromArgMatches for GivenNodeOptions {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<GivenNodeOptions, clap::Error> {
         let mut given = Values::new();
         for arg in add_options(Command::new("up")).get_arguments() {
             let id = arg.get_id().as_str();
@@ -110,25 +115,25 @@ impl FromArgMatches for Given {
             };
             given.insert(arg.get_long().unwrap_or_default().to_owned(), values);
         }
-        Ok(Given(given))
+        Ok(GivenNodeOptions(given))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        Given::from_arg_matches(matches).map(|new| *self = new)
+        GivenNodeOptions::from_arg_matches(matches).map(|new| *self = new)
     }
 }
 
-impl Given {
-    pub(super) fn concerns_slurm(&self) -> bool {
+impl GivenNodeOptions {
+    pub(super) fn has_slurm_option(&self) -> bool {
         self.0.contains_key("slurm") || self.0.contains_key("sbatch")
     }
 
-    /// Changes these options of a machine. Fails if it runs no node that has one of them.
+    /// Applies these options to a machine's configuration. Fails if an option applies to none of its nodes.
     pub(super) fn apply(&self, machine: &mut Machine) -> Outcome<()> {
         for name in self.0.get("unset").into_iter().flatten() {
             if name == "env" {
                 mutirao_supervisor::variables::forget_named(machine);
-            } else if !has(&add_options(Command::new("up")), name) {
+            } else if !has_option(&add_options(Command::new("up")), name) {
                 Err(usage(format!("--unset {name}: expected the name of an option, such as lend-hours")))?;
             }
             for values in [&mut machine.master, &mut machine.worker, &mut machine.own] {
@@ -137,27 +142,29 @@ impl Given {
         }
         let [master, worker] = [Role::Master, Role::Worker].map(definitions);
         for (name, values) in self.0.iter().filter(|(name, _)| *name != "unset") {
-            let for_master = machine.role == Role::Master && has(&master, name) && !lists(FOR_WORKER, name);
-            let for_worker =
-                machine.role >= Role::Worker && has(&worker, name) && !(for_master && lists(FOR_MASTER, name));
-            let places = match (for_master, for_worker) {
-                _ if own().iter().any(|arg| arg.get_long() == Some(name)) => vec![&mut machine.own],
+            let for_master =
+                machine.role == Role::Master && has_option(&master, name) && !contains_word(FOR_WORKER, name);
+            let for_worker = machine.role >= Role::Worker
+                && has_option(&worker, name)
+                && !(for_master && contains_word(FOR_MASTER, name));
+            let targets = match (for_master, for_worker) {
+                _ if machine_options().iter().any(|arg| arg.get_long() == Some(name)) => vec![&mut machine.own],
                 (true, true) => vec![&mut machine.master, &mut machine.worker],
                 (true, false) => vec![&mut machine.master],
                 (false, true) => vec![&mut machine.worker],
                 (false, false) => Err(usage(format!("--{name} has no effect on a {}", machine.role.as_str())))?,
             };
-            for place in places {
-                place.insert(name.clone(), values.clone());
+            for target in targets {
+                target.insert(name.clone(), values.clone());
             }
         }
         Ok(())
     }
 }
 
-/// Checks the options of a machine as its nodes would, before any of them is stopped or an invitation is used.
+/// Validates a machine's options as its nodes would, before any node is stopped or an invitation is redeemed.
 pub(super) fn check(machine: &Machine) -> Outcome<()> {
-    // Some options are allowed only with a secret, and a machine that joins has none yet.
+    // Use a temporary secret, because some options require one and a joining machine has none yet.
     let scratch = tempfile::tempdir()?;
     let secret = scratch.path().join("secret");
     mutirao_auth::Secret::create(&secret)?;
@@ -171,12 +178,12 @@ pub(super) fn check(machine: &Machine) -> Outcome<()> {
 }
 
 pub(super) fn parse_worker(words: Vec<String>) -> Outcome<WorkerOptions> {
-    let Options { setup, ends, .. } = resolve(Role::Worker, words)?;
-    Ok(WorkerOptions { setup, ends })
+    let NodeOptions { setup, lifetime, .. } = resolve(Role::Worker, words)?;
+    Ok(WorkerOptions { setup, ends: lifetime })
 }
 
-/// Reads the command line of a node, without regard to variables.
-fn resolve(node: Role, words: Vec<String>) -> Outcome<Options> {
+/// Parses a node's command line, ignoring environment variables.
+fn resolve(node: Role, words: Vec<String>) -> Outcome<NodeOptions> {
     let matches = definitions(node).mut_args(|arg| arg.env(None::<&str>)).try_get_matches_from(words)?;
     Ok(match node {
         Role::Master => run::options(RunArgs::from_arg_matches(&matches)?)?,
@@ -190,7 +197,7 @@ mod tests {
 
     fn up(machine: &mut Machine, line: &str) -> Result<(), String> {
         let matches = add_options(Command::new("up")).try_get_matches_from(line.split(' ')).unwrap();
-        let applied = Given::from_arg_matches(&matches).unwrap().apply(machine);
+        let applied = GivenNodeOptions::from_arg_matches(&matches).unwrap().apply(machine);
         applied.and_then(|()| check(machine)).map_err(|error| error.to_string())
     }
 

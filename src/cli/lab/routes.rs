@@ -1,4 +1,4 @@
-//! Takes the new address of a master from the user.
+//! Records a master's new address that the user has given with `--master`.
 
 use mutirao_lab::home::Home;
 use mutirao_lab::roster::{Role, Roster};
@@ -7,10 +7,11 @@ use mutirao_os::PROGRAM;
 use mutirao_supervisor::machine::Machine;
 
 use super::usage;
-use crate::cli::node_args::Named;
+use crate::cli::node_args::AddressList;
 
-/// `--master`. Fails unless a master of this machine's lab, or of a neighbour that it calls, answers at each address.
-pub(super) fn learn(home: &Home, machine: &Machine, typed: &[Named]) -> Outcome<()> {
+/// Handles `--master`. Fails unless each address belongs to a master of this machine's lab, or of a neighbour that it
+/// connects to.
+pub(super) fn learn(home: &Home, machine: &Machine, typed: &[AddressList]) -> Outcome<()> {
     for address in typed.iter().flat_map(|named| &named.0) {
         if !machine.exists() {
             Err(usage(format!(

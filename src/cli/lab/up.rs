@@ -1,7 +1,7 @@
-//! `node up` and `node down`.
+//! `node up` and `node down`: configure, start and stop this machine's lab nodes.
 //!
-//! `up` returns when the nodes run with the new options, or have said for which jobs these wait. If a node fails to
-//! start with them, the previous ones are put back.
+//! `up` returns once the nodes run with the new options, or have reported which jobs are delaying them. If a node fails
+//! to start, the previous options are restored.
 
 use std::net::TcpListener;
 use std::path::PathBuf;
@@ -24,12 +24,13 @@ use mutirao_supervisor::{SUPERVISOR, autostart, clones, launch, lifetime, local_
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::spelling::spelled;
 
-use super::options::{self, Given};
+use super::options::{self, GivenNodeOptions};
 use super::{CLI, login_node, usage};
-use crate::cli::node::run::Failure;
-use crate::cli::node_args::{Named, with_default_port};
+use crate::cli::node::run::NodeRunError;
+use crate::cli::node_args::{AddressList, with_default_port};
 
-const WAITING: &str = "waiting for running jobs; those that take longer than --grace are stopped and queued again";
+const WAITING_NOTICE: &str =
+    "waiting for running jobs; those that take longer than --grace are stopped and queued again";
 
 /// Options of `node up`.
 #[derive(Args, Debug, Default)]
@@ -63,10 +64,10 @@ pub(crate) struct UpArgs {
 
     /// New address of a lab master or a neighbour; its fingerprint must match
     #[arg(long, value_name = "HOST:PORT", value_parser = with_default_port)]
-    pub(super) master: Vec<Named>,
+    pub(super) master: Vec<AddressList>,
 
     #[command(flatten)]
-    pub(super) given: Given,
+    pub(super) given: GivenNodeOptions,
 }
 
 pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
@@ -81,13 +82,13 @@ pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
         let master = args.for_master.as_deref().unwrap_or_default();
         return slurm::allocation::run(&Home(dir.clone()), master, args.allocation_kind.unwrap_or(0));
     }
-    let mut change = Change::begin()?;
-    login_node::refuse_elsewhere(&change.home, "up")?;
+    let mut change = MachineChange::begin()?;
+    login_node::reject_if_on_other_node(&change.home, "up")?;
     super::routes::learn(&change.home, &change.machine, &args.master)?;
     change.check_clone()?;
-    change.mind_other_hosts()?;
+    change.check_other_hosts()?;
     change.prepare(&args.given)?;
-    change.found_if_new()?;
+    change.create_lab_if_new()?;
     if change.before.exists()
         && let Err(error) = renewal::renew(&change.home, change.machine.role, &Request::default())
     {
@@ -102,29 +103,30 @@ pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
     change.commit(args, "")
 }
 
-/// A change of this machine. Only one command makes one at a time.
-pub(super) struct Change {
+/// A pending change to this machine's configuration. A lock ensures that only one command makes a change at a time.
+pub(super) struct MachineChange {
     pub(super) home: Home,
     pub(super) before: Machine,
     pub(super) machine: Machine,
-    turn: fs::File,
+    lock: fs::File,
 }
 
-impl Change {
-    pub(super) fn begin() -> Outcome<Change> {
+impl MachineChange {
+    pub(super) fn begin() -> Outcome<MachineChange> {
         let home = Home::find()?;
         home.create()?;
-        let turn = home.wait_for("command")?;
+        let lock = home.wait_for("command")?;
         let before: Machine = home.load()?;
-        Ok(Change { home, machine: before.clone(), before, turn })
+        Ok(MachineChange { home, machine: before.clone(), before, lock })
     }
 
-    /// Takes and checks the options. Nothing is stored yet.
-    pub(super) fn prepare(&mut self, given: &Given) -> Outcome<()> {
-        let Change { home, before, machine, .. } = self;
+    /// Applies and validates the options. Nothing is stored yet.
+    pub(super) fn prepare(&mut self, given: &GivenNodeOptions) -> Outcome<()> {
+        let MachineChange { home, before, machine, .. } = self;
         given.apply(machine)?;
         if machine.role == Role::Master && !(before.exists() && before.role == Role::Master) {
-            // This is stored and no default, so that a master from an earlier release keeps its limit.
+            // This limit is stored instead of being a default, so that a master from an earlier release keeps its old
+            // limit.
             machine.master.entry("max-file-bytes".to_owned()).or_insert(vec!["1T".to_owned()]);
         }
         machine.withholds_variables |= !before.exists();
@@ -145,17 +147,17 @@ impl Change {
         }
         let keeps_port = before.role == Role::Master && before.bind().port() == machine.bind().port();
         if machine.role == Role::Master && !(keeps_port && (home.is_running(SUPERVISOR) || home.is_running("master"))) {
-            let port = listen(machine.bind()).map_err(Failure::Start)?.local_addr().port();
+            let port = listen(machine.bind()).map_err(NodeRunError::Start)?.local_addr().port();
             machine.master.insert("port".to_owned(), vec![port.to_string()]);
         }
         options::check(machine)?;
-        match slurm::prepare(home, machine, given.concerns_slurm()) {
+        match slurm::prepare(home, machine, given.has_slurm_option()) {
             Err(error) if error.is::<slurm::InvalidOptions>() => Err(usage(error.to_string()))?,
             outcome => outcome,
         }
     }
 
-    /// Makes sure that this machine does not act for another one. A running supervisor sees to that itself.
+    /// Checks that this machine is not a clone using another's identity. A running supervisor checks that itself.
     pub(super) fn check_clone(&mut self) -> Outcome<()> {
         if self.machine.exists() && !self.home.is_running(SUPERVISOR) {
             clones::check(&self.home, &mut self.machine)?;
@@ -163,13 +165,13 @@ impl Change {
         Ok(())
     }
 
-    /// Keeps a machine that may only have been renamed from founding a second lab.
-    fn mind_other_hosts(&self) -> Outcome<()> {
+    /// Prevents a machine that may just have been renamed from accidentally creating a second lab.
+    fn check_other_hosts(&self) -> Outcome<()> {
         let has_left_a_lab = self.home.0.with_extension("before-1").exists();
         if self.before.exists() || has_left_a_lab || env::var_os(CHOICE).is_some() {
             return Ok(());
         }
-        if let Some(hint) = hint_at_earlier_name(&self.home, "up") {
+        if let Some(hint) = renamed_host_hint(&self.home, "up") {
             let own = host_name();
             Err(usage(format!(
                 "{hint}. To add this machine to that lab, use `{PROGRAM} invite` there. For a separate lab, type \
@@ -182,11 +184,11 @@ impl Change {
         Ok(())
     }
 
-    /// Refuses to take the master away from where busy workers will deliver their results.
-    fn mind_busy_workers(&self) -> Outcome<()> {
+    /// Refuses to change the master's address while busy workers still need it to deliver their results.
+    fn check_busy_workers(&self) -> Outcome<()> {
         let [old, new] = [self.before.bind(), self.machine.bind()];
         let stays = old == new || old.port() == new.port() && new.ip().is_unspecified();
-        // The worker of this machine learns the new address by itself.
+        // Ignore this machine's own worker, which picks up the new address automatically.
         let own = waiting::worker_id(&self.home, &self.before).unwrap_or_default();
         if !stays
             && self.home.is_running("master")
@@ -198,36 +200,36 @@ impl Change {
         Ok(())
     }
 
-    /// Lets a new master take any port if the usual one is taken.
+    /// Makes a new master use any free port if the default one is taken.
     pub(super) fn avoid_taken_port(&mut self) {
         if !self.machine.master.contains_key("port") && TcpListener::bind(self.machine.bind()).is_err() {
             self.machine.master.insert("port".to_owned(), vec!["0".to_owned()]);
         }
     }
 
-    pub(super) fn found_if_new(&self) -> Outcome<()> {
+    pub(super) fn create_lab_if_new(&self) -> Outcome<()> {
         if self.before.exists() || self.home.path("card.json").exists() && self.home.path("secret").exists() {
             return Ok(());
         }
         renewal::found(&self.home, &self.machine.name)
     }
 
-    /// Stores the change, and waits for the nodes. Returns the report, which begins with `news`.
-    pub(super) fn commit(mut self, args: &UpArgs, news: &str) -> Outcome<String> {
+    /// Stores the change and waits for the nodes. Returns the report, which starts with `preamble`.
+    pub(super) fn commit(mut self, args: &UpArgs, preamble: &str) -> Outcome<String> {
         if !args.now {
-            self.mind_busy_workers()?;
+            self.check_busy_workers()?;
         }
         let keeps_variables = self.before.is_up && !args.foreground;
         variables::take(&mut self.machine, &args.env, keeps_variables);
-        if let Some(note) = slurm::take_modules(&mut self.machine, !keeps_variables || args.given.concerns_slurm()) {
+        if let Some(note) = slurm::take_modules(&mut self.machine, !keeps_variables || args.given.has_slurm_option()) {
             eprintln!("{note}");
         }
-        if args.given.concerns_slurm() && slurm::asks_for_signal(&self.machine) {
+        if args.given.has_slurm_option() && slurm::asks_for_signal(&self.machine) {
             eprintln!(
                 "note: jobs do not get the --signal of --sbatch; submit with --stop-within to get an early SIGTERM"
             );
         }
-        let Change { home, before, machine, .. } = &self;
+        let MachineChange { home, before, machine, .. } = &self;
         if args.foreground && home.is_running(SUPERVISOR) {
             Err(usage(format!("--foreground: this machine is up already; type `{PROGRAM} down` first")))?;
         }
@@ -238,7 +240,7 @@ impl Change {
             }
         }
         if !before.is_up {
-            // An interrupted `down` may have left a supervisor that is about to end.
+            // Wait for any supervisor that is still exiting after an interrupted `down`.
             drop(home.wait_for(SUPERVISOR)?);
         }
         let logged = fs::metadata(home.path("log")).map_or(0, |file| file.len() as usize);
@@ -246,7 +248,7 @@ impl Change {
         machine.nodes().iter().for_each(|node| waiting::forget(home, *node));
         if home.is_running(SUPERVISOR) && !machine.has_program_of(before) {
             if machine.wants_autostart() {
-                // Otherwise systemd would start the previous program again.
+                // Update the unit first, or systemd would restart the old executable.
                 autostart::install_unit(home, machine);
             }
             launch::dismiss(home, machine);
@@ -259,13 +261,13 @@ impl Change {
         }
         if machine.role < Role::Worker {
             return Ok(format!(
-                "{news}Commands on this machine go to the lab at {}.",
+                "{preamble}Commands on this machine go to the lab at {}.",
                 machine.masters(home)?.join(", ")
             ));
         }
         if args.foreground {
-            println!("{news}{}", self.report("It runs until Ctrl-C.", true)?);
-            self.turn.unlock()?;
+            println!("{preamble}{}", self.report("It runs until Ctrl-C.", true)?);
+            self.lock.unlock()?;
             mutirao_supervisor::run(home, CLI, true)?;
             return Ok(lifetime::report(home)?.unwrap_or_else(|| "stopped".to_owned()));
         }
@@ -276,7 +278,7 @@ impl Change {
                     let log = fs::read(home.path("log"))?;
                     let log = String::from_utf8_lossy(log.get(logged..).unwrap_or(&log));
                     let cause = log.lines().find_map(|line| line.strip_prefix("error: ")).unwrap_or("it has crashed");
-                    let state = self.undo()?;
+                    let state = self.roll_back()?;
                     Err(format!("{error}: {cause}. {state}; see {}", home.path("log").display()))?;
                 }
                 outcome => outcome?,
@@ -304,11 +306,11 @@ impl Change {
                 ProgramName::typed()
             );
         }
-        Ok(format!("{news}{}", self.report(&survives, cfg!(windows))?))
+        Ok(format!("{preamble}{}", self.report(&survives, cfg!(windows))?))
     }
 
-    /// Goes back to the previous options, or else stops. Returns a sentence that says which.
-    fn undo(&self) -> Outcome<&'static str> {
+    /// Restores the previous options, or else shuts down. Returns a message that says which.
+    fn roll_back(&self) -> Outcome<&'static str> {
         let Machine { master, worker, own, environment, named_variables, umask, .. } = self.before.clone();
         let previous = Machine { master, worker, own, environment, named_variables, umask, ..self.machine.clone() };
         if self.before.is_up && self.before.role == previous.role {
@@ -318,7 +320,7 @@ impl Change {
     }
 
     fn report(&self, survives: &str, inherits_variables: bool) -> Outcome<String> {
-        let Change { home, machine, .. } = self;
+        let MachineChange { home, machine, .. } = self;
         let differing = variables::differing(machine).join(", ");
         if !differing.is_empty() {
             eprintln!(
@@ -329,7 +331,7 @@ impl Change {
         let word = |name: &str| shell_word(&home.path(name).to_string_lossy());
         let master = machine.masters(home)?.into_iter().next().unwrap_or_default();
         let in_allocations =
-            machine.most_allocations().map(|most| format!("workers in Slurm's allocations (at most {most})"));
+            machine.most_allocations().map(|max| format!("workers in Slurm's allocations (at most {max})"));
         let workers = in_allocations.as_deref().unwrap_or("a worker");
         let what = match machine.role {
             Role::Master => format!("a master on port {} and {workers}", machine.bind().port()),
@@ -380,8 +382,9 @@ impl Change {
     }
 }
 
-/// Says how to type a `command` for the directory of another host, if this machine may have had that name.
-fn hint_at_earlier_name(home: &Home, command: &str) -> Option<String> {
+/// If this machine may have been renamed, returns a hint on how to run `command` with the lab directory of its previous
+/// host name.
+fn renamed_host_hint(home: &Home, command: &str) -> Option<String> {
     let others = home.of_other_hosts();
     let hosts = Vec::from_iter(others.iter().filter(|other| other.may_be_own()).filter_map(Home::host));
     let name = if hosts.len() > 1 { "NAME" } else { hosts.first()? };
@@ -394,19 +397,19 @@ fn hint_at_earlier_name(home: &Home, command: &str) -> Option<String> {
 pub(crate) fn down() -> Outcome<String> {
     let home = Home::find()?;
     if !home.load::<Machine>()?.exists() {
-        if let Some((host, false)) = login_node::elsewhere(&home) {
+        if let Some((host, false)) = login_node::other_login_node(&home) {
             return Ok(format!("your lab on {host} is down already"));
         }
-        login_node::refuse_elsewhere(&home, "down")?;
-        if let Some(hint) = hint_at_earlier_name(&home, "down") {
+        login_node::reject_if_on_other_node(&home, "down")?;
+        if let Some(hint) = renamed_host_hint(&home, "down") {
             return Ok(format!("nothing was stopped: {hint}"));
         }
         return Ok(format!("nothing is running that `{PROGRAM} up` or `{PROGRAM} join` has started"));
     }
-    let change = Change::begin()?;
+    let change = MachineChange::begin()?;
     thread::spawn(|| {
         thread::sleep(POLL * 15);
-        eprintln!("{WAITING}");
+        eprintln!("{WAITING_NOTICE}");
     });
     mutirao_supervisor::shut_down(&change.home, change.machine)?;
     let program = ProgramName::typed();

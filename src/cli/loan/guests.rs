@@ -1,6 +1,6 @@
-//! Asks a master for its neighbours and their jobs, for the commands that show them beside other things.
+//! Fetches and formats a master's neighbours and their guest jobs, for the commands that include them in their output.
 //!
-//! A master that is too old or refuses the token has none to show.
+//! If a master is too old or refuses the token, the lists are empty.
 
 use std::time::Duration;
 
@@ -13,47 +13,47 @@ use mutirao_wire::text::{bytes_text, one_line};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, JobStatus, RecordsQuery};
 
-use crate::cli::output::command_output::Form;
-use crate::cli::output::table::{self, Columns};
+use crate::cli::output::command_output::OutputStyle;
+use crate::cli::output::table::{self, TableColumns};
 
-const GUESTS: Columns = Columns {
+const GUESTS: TableColumns = TableColumns {
     titles: &["GUEST", "STATUS", "NEIGHBOUR", "USER", "WORKER", "STARTED", "DURATION", "CPU", "MEMORY", "COMMAND"],
     numbers: &[5, 6, 7, 8],
-    dispensable: &[5, 6, 0],
+    droppable: &[5, 6, 0],
     coloured: None,
 };
 
-pub(crate) fn neighbours(talk: &mut dyn Conversation) -> Vec<NeighbourView> {
-    let answer = question::<GuestsAnswer>(talk, Body::Guests(Box::new(GuestsQuery::RUNNING)), Duration::ZERO);
+pub(crate) fn neighbours(connection: &mut dyn Conversation) -> Vec<NeighbourView> {
+    let answer = question::<GuestsAnswer>(connection, Body::Guests(Box::new(GuestsQuery::RUNNING)), Duration::ZERO);
     answer.map(|(_, answer)| answer.neighbours).unwrap_or_default()
 }
 
-/// The guests that have `ended`, or else those that run.
-pub(crate) fn list(talk: &mut dyn Conversation, ended: bool) -> Vec<GuestView> {
+/// Fetches the finished guest jobs if `ended` is set, and the running ones otherwise.
+pub(crate) fn list(connection: &mut dyn Conversation, ended: bool) -> Vec<GuestView> {
     let page = |from: Option<u64>| Body::Guests(Box::new(GuestsQuery { guests: true, ended, from: from.unwrap_or(0) }));
-    let (_, pages) = all_pages::<GuestsAnswer>(talk, Duration::ZERO, page).unwrap_or_default();
+    let (_, pages) = all_pages::<GuestsAnswer>(connection, Duration::ZERO, page).unwrap_or_default();
     pages.into_iter().flat_map(|page| page.guests).collect()
 }
 
-/// The guests that pass the filters of `node job ls`. They have no batch and no queue here.
-pub(crate) fn matching(talk: &mut dyn Conversation, query: &RecordsQuery) -> Vec<GuestView> {
+/// The guest jobs that match the filters of `node job ls`. Guests never match a batch, queue or owner filter.
+pub(crate) fn matching(connection: &mut dyn Conversation, query: &RecordsQuery) -> Vec<GuestView> {
     if query.batch.is_some() || query.queue.is_some() || query.owner.is_some() {
         return Vec::new();
     }
-    let mut all = if query.status == Some(JobStatus::Running) { Vec::new() } else { list(talk, true) };
-    all.extend(list(talk, false));
+    let mut all = if query.status == Some(JobStatus::Running) { Vec::new() } else { list(connection, true) };
+    all.extend(list(connection, false));
     all.retain(|guest| {
         let names = [&guest.worker_name, guest.worker.as_str(), guest.worker.tag()];
         query.status.is_none_or(|status| status == guest.status())
             && query.service.as_ref().is_none_or(|service| *service == guest.service)
             && query.worker.as_deref().is_none_or(|worker| names.contains(&worker))
-            && query.max_age.is_none_or(|most| guest.age + guest.duration <= most)
-            && query.min_age.is_none_or(|least| guest.age + guest.duration >= least)
+            && query.max_age.is_none_or(|max| guest.age + guest.duration <= max)
+            && query.min_age.is_none_or(|min| guest.age + guest.duration >= min)
     });
     all
 }
 
-pub(crate) fn table(guests: &[GuestView], form: Form) -> String {
+pub(crate) fn table(guests: &[GuestView], style: OutputStyle) -> String {
     let row = |guest: &GuestView| {
         let cells = [
             guest.attempt.job_id.to_string(),
@@ -69,10 +69,10 @@ pub(crate) fn table(guests: &[GuestView], form: Form) -> String {
         ];
         cells.map(|cell| one_line(&cell))
     };
-    table::grid(&GUESTS, &Vec::from_iter(guests.iter().map(row)), form.room()).join("\n")
+    table::grid(&GUESTS, &Vec::from_iter(guests.iter().map(row)), style.viewport()).join("\n")
 }
 
-/// One sentence for each circle among these neighbours, in place of one for each member.
+/// Summarises these neighbours with one line per circle rather than one per member.
 pub(crate) fn circles(neighbours: &[NeighbourView]) -> Vec<String> {
     let mut connected = SortedMap::<&String, SortedSet<&String>>::new();
     for view in neighbours {

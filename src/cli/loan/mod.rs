@@ -22,12 +22,12 @@ use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
 
-use crate::cli::everywhere::{Gathered, Part, Scope};
+use crate::cli::all_masters::{Gathered, MasterAnswer, MasterScopeArgs};
 use crate::cli::exit;
 use crate::cli::node::view::{event_text, json, unix_now};
 use crate::cli::node_args::{NodeArgs, ToArgs};
-use crate::cli::output::command_output::{Form, unwritten};
-use crate::cli::output::table::{self, Columns};
+use crate::cli::output::command_output::{OutputStyle, report_write_error};
+use crate::cli::output::table::{self, TableColumns};
 
 /// Options of `node loan ls`.
 #[derive(Args, Debug)]
@@ -46,14 +46,14 @@ pub(crate) struct LoansArgs {
 
     /// Output format
     #[arg(long, value_enum, value_name = "FORM", default_value = "text")]
-    output: Shape,
+    output: LoanOutputFormat,
 
     /// Print JSON
     #[arg(long, conflicts_with = "output")]
     json: bool,
 
     #[command(flatten)]
-    scope: Scope,
+    scope: MasterScopeArgs,
 }
 
 const EXAMPLES: &str = "\
@@ -74,16 +74,16 @@ null if the master does not answer.";
 
 /// `--output` of `node loan ls`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Shape {
+enum LoanOutputFormat {
     /// For people
     Text,
     /// For programs
     Json,
 }
 
-/// Number of own workers here, own workers that are lent, and borrowed workers.
+/// A master's counts of local, lent and borrowed workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Counts {
+struct LoanWorkerCounts {
     local: u64,
     lent: u64,
     borrowed: u64,
@@ -92,38 +92,41 @@ struct Counts {
 /// Requests the loans and prints them.
 pub(crate) fn run(args: &LoansArgs) -> u8 {
     let to = args.node.to();
-    let form = Form::here(args.json || args.output == Shape::Json);
+    let style = OutputStyle::for_stdout(args.json || args.output == LoanOutputFormat::Json);
     if args.follow {
-        return follow_all(&to, args.scope, if form.json { Shape::Json } else { Shape::Text });
+        return follow_all(&to, args.scope, if style.json { LoanOutputFormat::Json } else { LoanOutputFormat::Text });
     }
-    let current = |talk: &mut Connection| {
-        pages(talk).map(|(lines, answer)| (lines, listing(&answer, form) + &remarks(talk, form)))
+    let current = |connection: &mut Connection| {
+        fetch_all(connection).map(|(lines, answer)| (lines, listing(&answer, style) + &footer(connection, style)))
     };
-    let account = |talk: &mut Connection| match totals::pages(talk)? {
+    let account = |connection: &mut Connection| match totals::fetch_all(connection)? {
         Some((lines, account)) => Ok((lines, totals::listing(account))),
         None => {
             let why = "it keeps no account of favours, because it runs an older version; upgrade it";
-            Err(AskError::Refused(talk.address().clone(), ErrorAnswer::new("", ErrorCode::NotFound, why)))
+            Err(AskError::Refused(connection.address().clone(), ErrorAnswer::new("", ErrorCode::NotFound, why)))
         }
     };
-    args.scope.sections(&to, form, |talk| if args.totals { account(talk) } else { current(talk) }).print()
+    args.scope
+        .sections(&to, style, |connection| if args.totals { account(connection) } else { current(connection) })
+        .print()
 }
 
-/// What stands below the loans: the jobs of neighbours, and the workers that are not lent, each with the reason.
-fn remarks(talk: &mut dyn Conversation, form: Form) -> String {
-    let guests = guests::list(talk, false);
-    let workers = farm(talk).map(|(_, workers)| workers).unwrap_or_default();
-    let withheld =
+/// The text below the loan table: neighbours' jobs, and the workers that are not lent, each with the reason.
+fn footer(connection: &mut dyn Conversation, style: OutputStyle) -> String {
+    let guests = guests::list(connection, false);
+    let workers = farm(connection).map(|(_, workers)| workers).unwrap_or_default();
+    let not_lent =
         workers.iter().filter_map(|it| Some(format!("{} is not lent: {}", it.name, shown::remark(it, NOT_LENT)?)));
-    let table = (!guests.is_empty()).then(|| format!("\n\n{}", guests::table(&guests, form)));
-    withheld.map(|line| format!("\n{}", one_line(&line))).chain(table).collect()
+    let table = (!guests.is_empty()).then(|| format!("\n\n{}", guests::table(&guests, style)));
+    not_lent.map(|line| format!("\n{}", one_line(&line))).chain(table).collect()
 }
 
-/// Follows each master that answers now, on a thread of its own. Returns the exit code of the first one that ends.
-fn follow_all(to: &ToArgs, scope: Scope, shape: Shape) -> u8 {
+/// Follows the events of every reachable master, each on its own thread. Returns the exit code of the first thread to
+/// finish.
+fn follow_all(to: &ToArgs, scope: MasterScopeArgs, format: LoanOutputFormat) -> u8 {
     let masters = match scope.local {
-        true => Ok(vec![Part { address: to.first_there(), name: String::new(), answer: () }]),
-        false => scope.gather(to, |talk| pages(talk).map(drop)).map(Gathered::noted),
+        true => Ok(vec![MasterAnswer { address: to.first_reachable(), name: String::new(), answer: () }]),
+        false => scope.gather(to, |connection| fetch_all(connection).map(drop)).map(Gathered::report_unreachable),
     };
     let masters = match masters {
         Ok(masters) => masters,
@@ -131,23 +134,24 @@ fn follow_all(to: &ToArgs, scope: Scope, shape: Shape) -> u8 {
     };
     let (ended, codes) = crossbeam_channel::unbounded();
     for master in masters {
-        let mut node = credentials::connection(&master.address, to.patience.0);
+        let mut node = credentials::connection(&master.address, to.timeout.0);
         let ended = ended.clone();
-        thread::spawn(move || ended.send(follow(shape, &master, &mut node)));
+        thread::spawn(move || ended.send(follow(format, &master, &mut node)));
     }
     drop(ended);
     codes.recv().unwrap_or(exit::FAILURE)
 }
 
 /// Requests all pages. Returns all loans, with the counts of the last page.
-pub(crate) fn pages(talk: &mut dyn Conversation) -> Result<Told<LoansAnswer>, AskError> {
+pub(crate) fn fetch_all(connection: &mut dyn Conversation) -> Result<Told<LoansAnswer>, AskError> {
     let mut replies = Vec::new();
     let mut loans: Vec<LoanView> = Vec::new();
     loop {
         let after: Option<LoanId> = loans.last().map(|last| last.loan_id.clone());
-        let (line, mut answer) = question::<LoansAnswer>(talk, Body::Loans { after: after.clone() }, Duration::ZERO)?;
+        let (line, mut answer) =
+            question::<LoansAnswer>(connection, Body::Loans { after: after.clone() }, Duration::ZERO)?;
         loans.append(&mut answer.loans);
-        // Without progress this would loop forever.
+        // Stop if the cursor has not advanced, to avoid an infinite loop.
         let more = answer.more && loans.last().map(|last| &last.loan_id) > after.as_ref();
         replies.extend(line);
         if !more {
@@ -156,23 +160,23 @@ pub(crate) fn pages(talk: &mut dyn Conversation) -> Result<Told<LoansAnswer>, As
     }
 }
 
-const LOANS: Columns = Columns {
+const LOANS: TableColumns = TableColumns {
     titles: &["LOAN", "WAY", "WORKER", "PEER", "STATUS", "EPOCH", "LEASE", "AGE", "DONE", "REASON"],
     numbers: &[6, 7, 8],
-    dispensable: &[5, 9, 6, 7, 8],
+    droppable: &[5, 9, 6, 7, 8],
     coloured: Some((4, colour)),
 };
 
 fn colour(status: &str) -> Color {
     match status {
-        "ACTIVE" => table::WELL,
-        "ENDED" => table::OVER,
+        "ACTIVE" => table::HEALTHY,
+        "ENDED" => table::ENDED,
         _ => table::UNUSUAL,
     }
 }
 
-/// The counts, why the master does or does not ask for workers, and the loans.
-fn listing(answer: &LoansAnswer, form: Form) -> String {
+/// Formats the worker counts, the reason why the master is or is not requesting workers, and the loan table.
+fn listing(answer: &LoansAnswer, style: OutputStyle) -> String {
     let LoansAnswer { local, lent, borrowed, asks, .. } = answer;
     let mut lines = vec![format!("local {local}, lent {lent}, borrowed {borrowed}"), one_line(asks)];
     if answer.loans.is_empty() {
@@ -181,7 +185,7 @@ fn listing(answer: &LoansAnswer, form: Form) -> String {
     }
     lines.push(String::new());
     let rows: Vec<[String; 10]> = answer.loans.iter().map(row).collect();
-    lines.extend(table::grid(&LOANS, &rows, form.room()));
+    lines.extend(table::grid(&LOANS, &rows, style.viewport()));
     lines.join("\n")
 }
 
@@ -192,9 +196,9 @@ fn row(loan: &LoanView) -> [String; 10] {
         None if loan.status == LoanState::Ended || loan.is_of_slots() => String::new(),
         None => "open".to_owned(),
     };
-    // Only a loan of 2026/2 has a UUID as its id, and its epoch is one number.
-    let is_of_course = loan.loan_id.as_str().parse::<uuid::Uuid>().is_ok();
-    let epoch = loan.epoch.map(|epoch| if is_of_course { epoch.counter.to_string() } else { epoch.to_string() });
+    // Only loans under the course's 2026/2 protocol have a UUID as their id, and their epoch is a single number.
+    let is_course_loan = loan.loan_id.as_str().parse::<uuid::Uuid>().is_ok();
+    let epoch = loan.epoch.map(|epoch| if is_course_loan { epoch.counter.to_string() } else { epoch.to_string() });
     [
         loan.loan_id.to_string(),
         if loan.out { "OUT" } else { "IN" }.to_owned(),
@@ -211,51 +215,50 @@ fn row(loan: &LoanView) -> [String; 10] {
 }
 
 /// Prints events until standard output is closed or the credentials are refused. Returns the exit code.
-fn follow(shape: Shape, master: &Part<()>, node: &mut Connection) -> u8 {
+fn follow(format: LoanOutputFormat, master: &MasterAnswer<()>, node: &mut Connection) -> u8 {
     let address = &master.address;
     let mut following = EventStream::new(address.clone(), credentials::current());
     loop {
-        let line = match (following.next(Duration::from_secs(1)), shape) {
+        let line = match (following.next(Duration::from_secs(1)), format) {
             (StreamEvent::Nothing, _) => continue,
             (StreamEvent::Event(event), _) if !event.kind.is_about_farm() => continue,
-            (StreamEvent::Event(event), _) => told(&event, counts(node), shape),
+            (StreamEvent::Event(event), _) => event_line(&event, fetch_counts(node), format),
             (StreamEvent::Lost(error), _) if error.is_denied() => return exit::error(exit::FAILURE, error),
             // With JSON output, only events go to standard output.
-            (StreamEvent::Begun, Shape::Json) => {
+            (StreamEvent::Begun, LoanOutputFormat::Json) => {
                 eprintln!("following {address}");
                 continue;
             }
-            (StreamEvent::Lost(error), Shape::Json) => {
+            (StreamEvent::Lost(error), LoanOutputFormat::Json) => {
                 eprintln!("{}; tries again", one_line(&error.to_string()));
                 continue;
             }
-            (StreamEvent::Begun, Shape::Text) => match counts(node) {
+            (StreamEvent::Begun, LoanOutputFormat::Text) => match fetch_counts(node) {
                 Some(now) => format!("{} following {address}  [{}]", clock(), now.text()),
                 None => format!("{} following {address}", clock()),
             },
-            (StreamEvent::Lost(error), Shape::Text) => {
+            (StreamEvent::Lost(error), LoanOutputFormat::Text) => {
                 format!("{} {}; tries again", clock(), one_line(&error.to_string()))
             }
         };
-        let line = match shape {
-            Shape::Json => master.signed(&line),
-            Shape::Text if master.name.is_empty() => line,
-            Shape::Text => line.replacen(' ', &format!(" {} ", one_line(&master.name)), 1),
+        let line = match format {
+            LoanOutputFormat::Json => master.with_master_key(&line),
+            LoanOutputFormat::Text if master.name.is_empty() => line,
+            LoanOutputFormat::Text => line.replacen(' ', &format!(" {} ", one_line(&master.name)), 1),
         };
         if let Err(error) = writeln!(io::stdout(), "{line}") {
-            return unwritten(&error, exit::OK);
+            return report_write_error(&error, exit::OK);
         }
     }
 }
 
-/// Requests the current counts.
-fn counts(talk: &mut dyn Conversation) -> Option<Counts> {
+fn fetch_counts(connection: &mut dyn Conversation) -> Option<LoanWorkerCounts> {
     let (_, LoansAnswer { local, lent, borrowed, .. }) =
-        question(talk, Body::Loans { after: None }, Duration::ZERO).ok()?;
-    Some(Counts { local, lent, borrowed })
+        question(connection, Body::Loans { after: None }, Duration::ZERO).ok()?;
+    Some(LoanWorkerCounts { local, lent, borrowed })
 }
 
-impl Counts {
+impl LoanWorkerCounts {
     fn text(self) -> String {
         format!("local {}, lent {}, borrowed {}", self.local, self.lent, self.borrowed)
     }
@@ -270,7 +273,7 @@ fn clock() -> String {
 }
 
 #[derive(serde::Serialize)]
-struct JsonEvent<'a> {
+struct LoanEventJson<'a> {
     event: String,
     time: f64,
     seq: u64,
@@ -282,9 +285,9 @@ struct JsonEvent<'a> {
 }
 
 /// An event on one line, followed by the counts.
-fn told(event: &Event, counts: Option<Counts>, shape: Shape) -> String {
-    if shape == Shape::Json {
-        return json(&JsonEvent {
+fn event_line(event: &Event, counts: Option<LoanWorkerCounts>, format: LoanOutputFormat) -> String {
+    if format == LoanOutputFormat::Json {
+        return json(&LoanEventJson {
             event: event.kind.as_str().to_ascii_lowercase(),
             time: unix_now(),
             seq: event.seq,
@@ -308,10 +311,10 @@ mod tests {
 
     use super::*;
 
-    const PLAIN: Form = Form { json: false, terminal: false, colour: false };
+    const PLAIN: OutputStyle = OutputStyle { json: false, terminal: false, colour: false };
 
     #[derive(Parser, Debug)]
-    struct Line {
+    struct LoansCommandLine {
         #[command(flatten)]
         loans: LoansArgs,
     }
@@ -344,27 +347,28 @@ mod tests {
 
     #[test]
     fn arguments_have_their_defaults_and_their_forms() {
-        let parsed = |words: &[&str]| Line::try_parse_from(["loans"].iter().chain(words)).map(|line| line.loans);
+        let parsed =
+            |words: &[&str]| LoansCommandLine::try_parse_from(["loans"].iter().chain(words)).map(|line| line.loans);
         let plain = parsed(&["b:9102"]).unwrap();
         assert_eq!(
             (plain.node.to().to.to_string().as_str(), plain.follow, plain.output),
-            ("b:9102", false, Shape::Text)
+            ("b:9102", false, LoanOutputFormat::Text)
         );
-        assert_eq!(parsed(&["--follow", "--output", "json", "b:1"]).unwrap().output, Shape::Json);
+        assert_eq!(parsed(&["--follow", "--output", "json", "b:1"]).unwrap().output, LoanOutputFormat::Json);
         assert!(parsed(&["--output", "xml"]).is_err() && parsed(&["lab"]).is_err());
     }
 
     #[test]
-    fn all_pages_are_asked_for_and_a_circle_is_left() {
+    fn all_pages_are_fetched_and_a_paging_loop_is_broken() {
         let mut script = Script::new("a:1", [page(&["a-1", "a-2"], true), page(&["a-3"], false)]);
-        let (replies, all) = pages(&mut script).unwrap();
+        let (replies, all) = fetch_all(&mut script).unwrap();
         assert_eq!((replies.len(), all.loans.len(), all.borrowed), (2, 3, 2));
         assert_eq!(script.told()[1], Body::Loans { after: LoanId::new("a-2") });
         let mut script = Script::new("a:1", (0..9).map(|_| page(&["a-1"], true)));
-        pages(&mut script).unwrap();
+        fetch_all(&mut script).unwrap();
         assert_eq!(script.told().len(), 2);
         let mut script = Script::new("a:1", [page(&[], true)]);
-        assert_eq!(pages(&mut script).unwrap().1.loans.len(), 0);
+        assert_eq!(fetch_all(&mut script).unwrap().1.loans.len(), 0);
     }
 
     #[test]
@@ -395,26 +399,30 @@ mod tests {
             address: None,
             detail: detail.to_owned(),
         };
-        let counts = Some(Counts { local: 3, lent: 0, borrowed: 1 });
-        let text = told(&event, counts, Shape::Text);
+        let counts = Some(LoanWorkerCounts { local: 3, lent: 0, borrowed: 1 });
+        let text = event_line(&event, counts, LoanOutputFormat::Text);
         let (time, rest) = text.split_once(' ').unwrap();
         assert!(time.len() == 13 && time.ends_with('Z'), "{time}");
         assert_eq!(
             rest,
             "WORKER_BORROWED: w1 of m2 works here, lease 4.9 s; 1 worker borrowed in total  [local 3, lent 0, borrowed 1]"
         );
-        assert!(told(&event, None, Shape::Text).ends_with("0 borrowed"), "the node's own where it cannot be asked");
-        let line: serde_json::Value = serde_json::from_str(&told(&event, counts, Shape::Json)).unwrap();
+        assert!(
+            event_line(&event, None, LoanOutputFormat::Text).ends_with("0 borrowed"),
+            "the node's own where it cannot be asked"
+        );
+        let line: serde_json::Value =
+            serde_json::from_str(&event_line(&event, counts, LoanOutputFormat::Json)).unwrap();
         assert_eq!(
             (&line["event"], &line["borrowed"], &line["seq"]),
             (&"worker_borrowed".into(), &1.into(), &7.into())
         );
-        let line: serde_json::Value = serde_json::from_str(&told(&event, None, Shape::Json)).unwrap();
+        let line: serde_json::Value = serde_json::from_str(&event_line(&event, None, LoanOutputFormat::Json)).unwrap();
         assert!(line["local"].is_null() && line.get("lent").is_some());
     }
 
     #[test]
-    fn only_counts_are_taken_for_counts() {
+    fn only_real_counts_are_stripped_from_an_event() {
         for kept in [
             "",
             "a; b",
@@ -428,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_peers_and_leaders_are_no_loans() {
+    fn job_peer_and_leader_events_are_not_loan_events() {
         let all: Vec<EventKind> = EventKind::ALL.into_iter().filter(|kind| kind.is_about_farm()).collect();
         assert_eq!(all.len(), 15);
         assert!(!all.contains(&EventKind::JobEnded) && !all.contains(&EventKind::PeerAlive));

@@ -1,6 +1,8 @@
-//! `node loan pause` and `node loan resume`: tell the workers of this user on this machine, through a file.
+//! `node loan pause` and `node loan resume`: pause and resume lending on this user's local workers, by writing a file
+//! that they poll.
 //!
-//! A worker is called free only if it has said so itself. The list of processes shows who has not answered.
+//! A worker is only reported as free if it has confirmed that itself. The process list reveals workers that have not
+//! answered.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -20,12 +22,12 @@ use crate::cli::admin::token::parse_ttl;
 use crate::cli::exit;
 use crate::cli::output::command_output::CommandOutput;
 
-/// Workers look at the file once a second. Even one that the list of processes does not show has answered by then.
-const USUALLY_WITHIN: Duration = Duration::from_millis(1300);
-const SILENT_AFTER: Duration = Duration::from_secs(10);
+/// Workers poll the file once a second, so even one that is not in the process list has answered after this time.
+const MIN_WAIT: Duration = Duration::from_millis(1300);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longer than the default of `--max-stop-within`.
-const STOPPED_WITHIN: Duration = Duration::from_secs(70);
+/// How long to wait for guest jobs to stop. It exceeds the default of `--max-stop-within`.
+const GUEST_STOP_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// Options of `node loan pause`.
 #[derive(Args, Debug)]
@@ -43,51 +45,51 @@ fn parse_end(text: &str) -> Result<Timestamp, String> {
         .ok_or("too long; leave it out for a pause without an end")?)
 }
 
-/// Pauses lending, and waits until the guests have gone. The exit code is 1 if a worker has not confirmed that.
+/// Pauses lending, and waits for guest jobs to stop. The exit code is 1 if a worker does not confirm.
 pub(crate) fn pause(args: &PauseArgs) -> u8 {
     let end = args.end.map(|end| end.to_zoned_datetime(TimeZone::system()).strftime("%Y-%m-%d %H:%M").to_string());
     let reason = format!("the owner has paused lending until {}", end.as_deref().unwrap_or("`node loan resume`"));
-    tell(args.end.map(|end| end.as_second().cast_unsigned()), reason, true)
+    notify_workers(args.end.map(|end| end.as_second().cast_unsigned()), reason, true)
 }
 
-/// Ends a pause. The exit code is 1 if a worker has not confirmed that.
+/// Resumes lending. The exit code is 1 if a worker does not confirm.
 pub(crate) fn resume() -> u8 {
-    tell(Some(0), String::new(), false)
+    notify_workers(Some(0), String::new(), false)
 }
 
-fn tell(until: Option<u64>, reason: String, is_pause: bool) -> u8 {
+fn notify_workers(until: Option<u64>, reason: String, is_pause: bool) -> u8 {
     let dir = match state_directory() {
         Ok(base) => PauseDir::under(&base),
         Err(name) => return exit::error(exit::FAILURE, format!("{name} is not set; nothing has changed")),
     };
-    let order = Pause { id: wall_clock().as_micros() as u64, until, reason };
-    if let Err(error) = dir.order(&order) {
+    let request = Pause { id: wall_clock().as_micros() as u64, until, reason };
+    if let Err(error) = dir.order(&request) {
         return exit::error(
             exit::FAILURE,
             format!("cannot write to {}: {error}; nothing has changed", dir.0.display()),
         );
     }
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let (mut answers, silent) = loop {
         thread::sleep(Duration::from_millis(200));
-        let answers = dir.answers(order.id);
-        let mut silent = workers();
+        let answers = dir.answers(request.id);
+        let mut silent = worker_processes();
         silent.retain(|(process, _)| answers.iter().all(|answer| answer.process != *process));
-        let patience = if is_pause && answers.iter().any(|answer| answer.has_guests) {
-            STOPPED_WITHIN
+        let timeout = if is_pause && answers.iter().any(|answer| answer.has_guests) {
+            GUEST_STOP_TIMEOUT
         } else if silent.iter().any(|(_, is_own)| *is_own) {
-            SILENT_AFTER
+            ANSWER_TIMEOUT
         } else {
-            USUALLY_WITHIN
+            MIN_WAIT
         };
-        if begun.elapsed() >= patience {
+        if started_at.elapsed() >= timeout {
             break (answers, silent);
         }
     };
-    // Answers that stay do no harm, because each names its order.
+    // Leftover answers are harmless, because each one names the request that it answers.
     let _ = dir.stop_listening();
     answers.order_by(|one, other| one.name.cmp(&other.name));
-    report(&answers, &silent, is_pause.then_some(&order.reason)).print()
+    report(&answers, &silent, is_pause.then_some(&request.reason)).print()
 }
 
 fn report(answers: &[Answer], silent: &[(u32, bool)], pause: Option<&String>) -> CommandOutput {
@@ -122,8 +124,8 @@ fn report(answers: &[Answer], silent: &[(u32, bool)], pause: Option<&String>) ->
     CommandOutput { err: silent.iter().map(note).collect(), ..CommandOutput::line(lines.join("\n"), code) }
 }
 
-/// The ids of the workers' processes, each with whether it has the same directory for state as this one.
-fn workers() -> Vec<(u32, bool)> {
+/// The process ids of the workers on this machine, each with whether it uses the same state directory as this process.
+fn worker_processes() -> Vec<(u32, bool)> {
     let wanted =
         ProcessRefreshKind::nothing().without_tasks().with_cmd(UpdateKind::Always).with_environ(UpdateKind::Always);
     let mut system = System::new();

@@ -10,46 +10,48 @@ use mutirao_wire::Body;
 use mutirao_wire::favours::{Favours, TotalsAnswer, TotalsQuery};
 use mutirao_wire::text::one_line;
 
-/// What a master says to the question for its totals.
-enum Said {
+/// A master's reply to a query for its totals.
+enum TotalsReply {
     Totals(TotalsAnswer),
     /// An older version ignores `TOTALS`, and lists its loans.
     Loans,
 }
 
-impl mutirao_client::question::Answer for Said {
-    fn of(body: Body) -> Option<Said> {
+impl mutirao_client::question::Answer for TotalsReply {
+    fn of(body: Body) -> Option<TotalsReply> {
         match body {
-            Body::TotalsAnswer(answer) => Some(Said::Totals(*answer)),
-            Body::LoansAnswer(_) => Some(Said::Loans),
+            Body::TotalsAnswer(answer) => Some(TotalsReply::Totals(*answer)),
+            Body::LoansAnswer(_) => Some(TotalsReply::Loans),
             _ => None,
         }
     }
 }
 
-/// Requests all pages. `None`: the master is of a version that keeps no account.
-pub(crate) fn pages(talk: &mut dyn Conversation) -> Result<Option<Told<Vec<Favours>>>, AskError> {
+/// Fetches all pages. Returns `None` if the master is too old to track lending credit.
+pub(crate) fn fetch_all(connection: &mut dyn Conversation) -> Result<Option<Told<Vec<Favours>>>, AskError> {
     let mut replies = Vec::new();
     let mut all: Vec<Favours> = Vec::new();
     loop {
         let after = all.last().map(|last| last.peer.clone());
         let request = Body::Totals(Box::new(TotalsQuery::after(after.clone())));
-        let (line, Said::Totals(mut page)) = question(talk, request, Duration::ZERO)? else { return Ok(None) };
+        let (line, TotalsReply::Totals(mut page)) = question(connection, request, Duration::ZERO)? else {
+            return Ok(None);
+        };
         all.append(&mut page.totals);
         replies.extend(line);
-        // Without progress this would loop forever.
+        // Also stop if the cursor has not advanced, to avoid an infinite loop.
         if !page.more || all.last().map(|last| &last.peer) <= after.as_ref() {
             return Ok(Some((replies, all)));
         }
     }
 }
 
-/// A line for each partner, the one with the most slot time first.
+/// Formats one line per lending partner, sorted by descending slot time.
 pub(super) fn listing(mut account: Vec<Favours>) -> String {
     if account.is_empty() {
         return "nothing lent or borrowed yet".to_owned();
     }
-    account.order_by_key(|favours| Reverse(favours.exchanged()));
+    account.order_by_key(|credit| Reverse(credit.exchanged()));
     let line = |Favours { peer, name, lent, borrowed, .. }: &Favours| {
         let is_ambiguous = name.is_empty() || account.iter().any(|other| other.name == *name && other.peer != *peer);
         let who = if is_ambiguous { format!("{name} {}", peer.tag()) } else { name.clone() };
@@ -58,7 +60,7 @@ pub(super) fn listing(mut account: Vec<Favours>) -> String {
     account.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// Rounds down. Long times stay in hours, the usual unit of computing time.
+/// Formats slot time, rounding down. The largest unit is hours, as is usual for compute time.
 pub(crate) fn slot_time(time: Duration) -> String {
     match time.as_secs() {
         0 if time.subsec_millis() > 0 => format!("{} ms", time.subsec_millis()),
@@ -75,7 +77,7 @@ mod tests {
 
     use super::*;
 
-    fn favours(peer: &str, name: &str, lent_ms: u64, borrowed_ms: u64) -> Favours {
+    fn credit(peer: &str, name: &str, lent_ms: u64, borrowed_ms: u64) -> Favours {
         Favours {
             peer: ServerId::new(peer).unwrap(),
             name: name.to_owned(),
@@ -87,17 +89,17 @@ mod tests {
     }
 
     fn page(peer: &str, more: bool) -> Act {
-        let totals = vec![favours(peer, peer, 1, 1)];
+        let totals = vec![credit(peer, peer, 1, 1)];
         Act::Say(Body::TotalsAnswer(Box::new(TotalsAnswer { server_id: ServerId::new("m").unwrap(), totals, more })))
     }
 
     #[test]
     fn each_partner_has_a_line_with_units_that_suit_it() {
         let account = vec![
-            favours("C", "twin", 250, 0),
-            favours("B", "beta", 41 * 3_600_000, 12 * 3_600_000),
-            favours("D", "twin", 119_999, 7_199_000),
-            favours("E", "\x1b[2J\nx", 0, 0),
+            credit("C", "twin", 250, 0),
+            credit("B", "beta", 41 * 3_600_000, 12 * 3_600_000),
+            credit("D", "twin", 119_999, 7_199_000),
+            credit("E", "\x1b[2J\nx", 0, 0),
         ];
         let expected = [
             "beta: lent 41 h, borrowed 12 h",
@@ -109,12 +111,12 @@ mod tests {
     }
 
     #[test]
-    fn all_pages_are_asked_for_and_a_circle_is_left() {
+    fn all_pages_are_fetched_and_a_paging_loop_is_broken() {
         let mut script = Script::new("a:1", [page("A", true), page("B", false)]);
-        assert_eq!(pages(&mut script).unwrap().unwrap().1.len(), 2);
+        assert_eq!(fetch_all(&mut script).unwrap().unwrap().1.len(), 2);
         assert_eq!(script.told()[1], Body::Totals(Box::new(TotalsQuery::after(ServerId::new("A")))));
         let mut script = Script::new("a:1", (0..9).map(|_| page("A", true)));
-        pages(&mut script).unwrap();
+        fetch_all(&mut script).unwrap();
         assert_eq!(script.told().len(), 2);
     }
 
@@ -122,6 +124,6 @@ mod tests {
     fn an_older_master_is_recognised_by_its_list_of_loans() {
         let line = br#"{"TASK":"LOANS","RESPONSE":"OK","SERVER_ID":"m","LOCAL":0,"LENT":0,"BORROWED":0,"LOANS":[]}"#;
         let mut script = Script::new("a:1", [Act::Say(decode(line).unwrap().body)]);
-        assert!(pages(&mut script).unwrap().is_none());
+        assert!(fetch_all(&mut script).unwrap().is_none());
     }
 }

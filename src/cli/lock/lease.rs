@@ -1,4 +1,5 @@
-//! `node lock ls`, `schedule ls` and `schedule reset`. A lock and a schedule are both a named lease of the group.
+//! `node lock ls`, `schedule ls` and `schedule reset`. Locks and schedules are both named leases in the consensus
+//! group.
 
 use std::time::Duration;
 
@@ -14,15 +15,15 @@ use mutirao_wire::text::printable;
 use mutirao_wire::{Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest, LeasesAnswer};
 use serde_json::json;
 
-use super::timetables::{self, Timetables};
+use super::schedules::{self, ScheduleStatuses};
 use crate::cli::node::view::unix_now;
 use crate::cli::node_args::{NodeArgs, RequestArgs};
-use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::output::table::{self, Columns};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
+use crate::cli::output::table::{self, TableColumns};
 
 /// Options of `node lock ls` and `node schedule ls`.
 #[derive(Args, Debug)]
-pub(crate) struct ListArgs {
+pub(crate) struct LeaseListArgs {
     /// Read this node's own copy, which may be out of date, instead of asking the majority
     #[arg(long)]
     local: bool,
@@ -51,57 +52,58 @@ pub(crate) struct ResetArgs {
 
 /// What a named lease is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum LeaseKind {
     Lock,
     Schedule,
 }
 
 /// Resets a schedule, and prints what has changed.
 pub(crate) fn run_reset(args: &ResetArgs) -> u8 {
-    let shown = |text: String| args.request.form().either(&text, &json!({"NAME": args.name, "DETAIL": text}));
+    let shown = |text: String| args.request.style().text_or_json(&text, &json!({"NAME": args.name, "DETAIL": text}));
     reset(&mut args.request.to.open(), &args.name, unix_now() as u64).map_or_else(CommandOutput::error, shown).print()
 }
 
 /// Prints the leases of this kind.
-pub(crate) fn list(args: &ListArgs, kind: Kind) -> u8 {
+pub(crate) fn list(args: &LeaseListArgs, kind: LeaseKind) -> u8 {
     let to = args.node.to();
     let local = args.local;
-    let form = Form::here(args.json);
-    let mut talk = to.open();
-    let mut timetables = Timetables::new();
-    let mut outcome = leases(&mut talk, local);
+    let style = OutputStyle::for_stdout(args.json);
+    let mut connection = to.open();
+    let mut schedules = ScheduleStatuses::new();
+    let mut outcome = leases(&mut connection, local);
     if let Ok((lines, leases)) = &mut outcome {
-        match timetables::read(&mut Client::over(talk), leases) {
-            Ok(found) => timetables = found,
+        match schedules::read(&mut Client::over(connection), leases) {
+            Ok(found) => schedules = found,
             // Older masters have no shared values.
             Err(error) if error.is_code(&ErrorCode::UnknownTask) => {}
             Err(error) => eprintln!("warning: schedules and results are not shown: {error}"),
         }
         for line in lines.iter_mut() {
-            *line = timetables::add_to(line, &timetables);
+            *line = schedules::add_to(line, &schedules);
         }
         let count = leases.len();
-        let is_schedule = |lease: &Lease| lease.tick > 0 || timetables.contains_key(&lease.name);
-        // The leader keeps the leases of instances for itself; `node app ls` shows those.
-        leases
-            .retain(|lease| !is_reserved(&lease.name) && (args.all || is_schedule(lease) == (kind == Kind::Schedule)));
+        let is_schedule = |lease: &Lease| lease.tick > 0 || schedules.contains_key(&lease.name);
+        // Hide the internal leases of app instances, which `node app ls` shows instead.
+        leases.retain(|lease| {
+            !is_reserved(&lease.name) && (args.all || is_schedule(lease) == (kind == LeaseKind::Schedule))
+        });
         if leases.len() < count {
             for line in lines.iter_mut() {
-                *line = with_only(line, leases);
+                *line = filter_page(line, leases);
             }
         }
-        timetables.retain(|name, _| leases.iter().any(|lease| lease.name == *name));
+        schedules.retain(|name, _| leases.iter().any(|lease| lease.name == *name));
     }
     let text = |leases: Vec<Lease>| match kind {
-        _ if !leases.is_empty() || args.all => listing(&leases, &timetables, form),
-        Kind::Lock => format!("no locks: {PROGRAM} lock run NAME -- COMMAND takes one"),
-        Kind::Schedule => format!("no schedules: {PROGRAM} schedule run NAME --every 1h -- COMMAND starts one"),
+        _ if !leases.is_empty() || args.all => listing(&leases, &schedules, style),
+        LeaseKind::Lock => format!("no locks: {PROGRAM} lock run NAME -- COMMAND takes one"),
+        LeaseKind::Schedule => format!("no schedules: {PROGRAM} schedule run NAME --every 1h -- COMMAND starts one"),
     };
-    CommandOutput::answer(outcome, form, text).print()
+    CommandOutput::answer(outcome, style, text).print()
 }
 
-/// A page of the node's answer without the leases that are not in `kept`.
-fn with_only(line: &str, kept: &[Lease]) -> String {
+/// Filters a JSON response page down to the leases in `kept`.
+fn filter_page(line: &str, kept: &[Lease]) -> String {
     let mut page: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
     if let Some(leases) = page.get_mut("LEASES").and_then(serde_json::Value::as_array_mut) {
         leases.retain(|lease| kept.iter().any(|kept| lease["NAME"] == kept.name));
@@ -109,7 +111,7 @@ fn with_only(line: &str, kept: &[Lease]) -> String {
     page.to_string()
 }
 
-/// Why a timetable was not reset.
+/// Why a schedule could not be reset.
 #[derive(Debug, thiserror::Error)]
 enum ResetError {
     #[error("there is no schedule `{}`; `{PROGRAM} schedule ls` lists them", printable(.0))]
@@ -117,41 +119,41 @@ enum ResetError {
     #[error(
         "the leader runs version 0.1, which cannot reset a schedule; update it first, or use another name for the schedule"
     )]
-    Old,
+    LeaderTooOld,
     #[error(transparent)]
     Ask(#[from] AskError),
 }
 
-/// Resets a timetable whose last tick is in the future. `unix`: current time in seconds since 1970, which becomes the
-/// last tick.
-fn reset(talk: &mut dyn Conversation, name: &str, unix: u64) -> Result<String, ResetError> {
-    let (_, leases) = leases(talk, false)?;
+/// Resets a schedule whose last tick is in the future. `unix` is the current time in seconds since 1970, which becomes
+/// the last tick.
+fn reset(connection: &mut dyn Conversation, name: &str, unix: u64) -> Result<String, ResetError> {
+    let (_, leases) = leases(connection, false)?;
     let lease = leases.into_iter().find(|lease| lease.name == name);
     let lease = lease.ok_or_else(|| ResetError::Unknown(name.to_owned()))?;
     let shown = printable(name);
     if lease.tick <= unix {
         return Ok(format!("nothing to reset: no run of `{shown}` is claimed in the future"));
     }
-    let mut say = |action| {
+    let mut send = |action| {
         let request = LeaseRequest { name: name.to_owned(), action };
-        question(talk, Body::Lease(Box::new(request)), AGREEMENT).map(|(_, lease): Told<Lease>| lease)
+        question(connection, Body::Lease(Box::new(request)), AGREEMENT).map(|(_, lease): Told<Lease>| lease)
     };
-    // A tick can only be changed by the holder of the lease. If there is a holder, its grant is used, and it learns of
-    // the change when it renews. Otherwise a short lease is taken.
+    // Only the lease holder can change the tick. If there is a holder, act under its grant; it sees the change at its
+    // next renewal. Otherwise acquire a short lease.
     let (holder, fence, is_ours) = match lease.holder {
         Some(holder) => (holder, lease.fence, false),
         None => {
             let holder = format!("reset-{}", uuid::Uuid::new_v4().simple());
             let acquire = LeaseAction::Acquire { holder: holder.clone(), ttl: DEFAULT_LEASE_TTL, wait: Duration::ZERO };
-            (holder, say(acquire)?.fence, true)
+            (holder, send(acquire)?.fence, true)
         }
     };
-    let done = say(LeaseAction::Tick { holder: holder.clone(), fence, tick: unix, back: true });
+    let done = send(LeaseAction::Tick { holder: holder.clone(), fence, tick: unix, back: true });
     if is_ours {
-        say(LeaseAction::Release { holder, fence })?;
+        send(LeaseAction::Release { holder, fence })?;
     }
     match done {
-        Err(error) if error.is_code(&ErrorCode::Claimed) => Err(ResetError::Old),
+        Err(error) if error.is_code(&ErrorCode::Claimed) => Err(ResetError::LeaderTooOld),
         Err(error) => Err(error.into()),
         Ok(_) => {
             let ahead = Span(Duration::from_secs(lease.tick - unix));
@@ -161,40 +163,40 @@ fn reset(talk: &mut dyn Conversation, name: &str, unix: u64) -> Result<String, R
 }
 
 /// Requests all pages of the list of leases.
-pub(crate) fn leases(talk: &mut dyn Conversation, local: bool) -> Result<Told<Vec<Lease>>, AskError> {
+pub(crate) fn leases(connection: &mut dyn Conversation, local: bool) -> Result<Told<Vec<Lease>>, AskError> {
     let page = |after| Body::LeaseQuestion { local, after };
-    let (lines, pages) = all_pages::<LeasesAnswer>(talk, AGREEMENT, page)?;
+    let (lines, pages) = all_pages::<LeasesAnswer>(connection, AGREEMENT, page)?;
     Ok((lines, pages.into_iter().flat_map(|page| page.leases).collect()))
 }
 
-const LEASES: Columns = Columns {
+const LEASES: TableColumns = TableColumns {
     titles: &["NAME", "HOLDER", "FENCE", "TTL", "TICK"],
     numbers: &[2, 3, 4],
-    dispensable: &[3, 4],
+    droppable: &[3, 4],
     coloured: None,
 };
 
-const TIMETABLES: Columns = Columns {
+const SCHEDULES: TableColumns = TableColumns {
     titles: &["NAME", "HOLDER", "FENCE", "TTL", "TICK", "SCHEDULE", "NEXT RUN", "LAST RUN", "RESULT"],
-    dispensable: &[3, 4, 2, 5, 1],
+    droppable: &[3, 4, 2, 5, 1],
     ..LEASES
 };
 
-const OWNED: Columns = Columns {
+const SCHEDULES_WITH_OWNER: TableColumns = TableColumns {
     titles: &["NAME", "HOLDER", "FENCE", "TTL", "TICK", "SCHEDULE", "NEXT RUN", "LAST RUN", "RESULT", "OWNER"],
-    ..TIMETABLES
+    ..SCHEDULES
 };
 
-fn listing(leases: &[Lease], timetables: &Timetables, form: Form) -> String {
+fn listing(leases: &[Lease], schedules: &ScheduleStatuses, style: OutputStyle) -> String {
     if leases.is_empty() {
         return format!("no locks: {PROGRAM} lock run NAME -- COMMAND takes one");
     }
     let zone = TimeZone::try_system().unwrap_or(TimeZone::UTC);
-    let cells = |lease: &Lease| timetables.get(&lease.name).map(|it| it.cells(&zone)).unwrap_or_default();
-    let owner = |lease: &Lease| timetables.get(&lease.name).and_then(|it| it.owner.clone()).unwrap_or_default();
+    let cells = |lease: &Lease| schedules.get(&lease.name).map(|it| it.cells(&zone)).unwrap_or_default();
+    let owner = |lease: &Lease| schedules.get(&lease.name).and_then(|it| it.owner.clone()).unwrap_or_default();
     let rows: Vec<_> = leases.iter().map(|lease| [&row(lease)[..], &cells(lease), &[owner(lease)]].concat()).collect();
-    let columns = if timetables.values().any(|it| it.owner.is_some()) { &OWNED } else { &TIMETABLES };
-    table::grid(if timetables.is_empty() { &LEASES } else { columns }, &rows, form.room()).join("\n")
+    let columns = if schedules.values().any(|it| it.owner.is_some()) { &SCHEDULES_WITH_OWNER } else { &SCHEDULES };
+    table::grid(if schedules.is_empty() { &LEASES } else { columns }, &rows, style.viewport()).join("\n")
 }
 
 fn row(lease: &Lease) -> [String; 5] {
@@ -221,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn all_pages_are_asked_for_and_a_circle_is_left() {
+    fn all_pages_are_fetched_and_a_paging_loop_is_broken() {
         let mut script = Script::new("a:1", [page(&["a", "b"], true), page(&["c"], false)]);
         assert_eq!(leases(&mut script, true).unwrap().1.len(), 3);
         assert_eq!(script.told()[1], Body::LeaseQuestion { local: true, after: Some("b".to_owned()) });
@@ -233,26 +235,26 @@ mod tests {
     }
 
     #[test]
-    fn a_timetable_is_reset_under_the_grant_of_its_holder_or_a_short_one() {
+    fn a_schedule_is_reset_under_the_current_lease_or_a_short_new_one() {
         let found = |holder, tick| {
             let leases = vec![lease("report", holder, tick)];
             Act::Say(Body::LeasesAnswer(Box::new(LeasesAnswer { index: 9, local: false, leases, more: false })))
         };
         let done = || Act::Say(Body::LeaseAnswer(Box::new(lease("report", None, 0))));
         let asked = |script: &Script| -> Vec<String> {
-            let told = script.told().into_iter().filter_map(|body| match body {
+            let sent = script.told().into_iter().filter_map(|body| match body {
                 Body::Lease(request) => Some(request.action),
                 _ => None,
             });
-            told.map(|action| match action {
+            sent.map(|action| match action {
                 LeaseAction::Tick { holder, fence: 7, tick: 100, back: true } if holder == "me" => "BACK".to_owned(),
                 action => action.word().to_owned(),
             })
             .collect()
         };
         let mut held = Script::new("a:1", [found(Some("me"), 3700), done()]);
-        let said = reset(&mut held, "report", 100).unwrap();
-        assert!(said.contains("3600 s in the future"), "{said}");
+        let message = reset(&mut held, "report", 100).unwrap();
+        assert!(message.contains("3600 s in the future"), "{message}");
         assert_eq!(asked(&held), ["BACK"]);
         let mut free = Script::new("a:1", [found(None, 3700), done(), done(), done()]);
         reset(&mut free, "report", 100).unwrap();
@@ -269,12 +271,13 @@ mod tests {
     }
 
     #[test]
-    fn the_listing_tells_who_holds_what() {
-        let form = Form { json: false, terminal: false, colour: false };
-        let text = listing(&[lease("backup", Some("me"), 0), lease("report", None, 60)], &Timetables::new(), form);
+    fn the_listing_shows_each_lease_and_its_holder() {
+        let style = OutputStyle { json: false, terminal: false, colour: false };
+        let text =
+            listing(&[lease("backup", Some("me"), 0), lease("report", None, 60)], &ScheduleStatuses::new(), style);
         let lines: Vec<String> =
             text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         assert_eq!(lines, ["NAME HOLDER FENCE TTL TICK", "backup me 7 1.5 s", "report (free) 7 1.5 s 60"]);
-        assert!(listing(&[], &Timetables::new(), form).contains("no locks"));
+        assert!(listing(&[], &ScheduleStatuses::new(), style).contains("no locks"));
     }
 }

@@ -1,5 +1,5 @@
-//! `node lock` and `node schedule`. Both rest on a named lease of the group.
+//! `node lock` and `node schedule`. Both are built on named leases held in the consensus group.
 
 pub(super) mod lease;
 pub(super) mod run;
-pub(super) mod timetables;
+pub(super) mod schedules;

@@ -8,10 +8,10 @@ use mutirao_cli_support::option_types::{Label, Span};
 use mutirao_locks::{Missed, Options};
 use mutirao_wire::LEASE_TTL;
 
-use crate::cli::node_args::Named;
+use crate::cli::node_args::AddressList;
 
 /// Longest interval of a schedule.
-const LONGEST_EVERY: Duration = Duration::from_secs(366 * 86_400);
+const MAX_INTERVAL: Duration = Duration::from_secs(366 * 86_400);
 
 /// Options of `node lock run` and `node schedule run`.
 #[derive(Args, Debug)]
@@ -30,7 +30,7 @@ pub(crate) struct HolderArgs {
     /// Master to connect to; on a machine in a lab, the default is the lab's master. Repeat it or use commas or spaces
     /// to list fallbacks. Other members of its group are also tried
     #[arg(long, env = "NODE_TO", value_name = "HOST:PORT", default_value = "127.0.0.1:9101", value_parser = crate::cli::node_args::with_default_port)]
-    to: Vec<Named>,
+    to: Vec<AddressList>,
 
     /// How long the lease lasts without a renewal, 1 s to 1 h. If a machine fails, another one takes over after this
     /// time at the latest
@@ -146,9 +146,9 @@ leading master rejects runs that are more than an hour ahead of its own clock,
 and drops such runs if they were recorded before.";
 
 fn parse_every(text: &str) -> Result<Span, String> {
-    let span: Span = text.parse()?;
-    let whole = span.0.subsec_nanos() == 0 && (Duration::from_secs(1)..=LONGEST_EVERY).contains(&span.0);
-    if whole { Ok(span) } else { Err(format!("{span}: expected whole seconds, 1 s to a year")) }
+    let duration: Span = text.parse()?;
+    let whole = duration.0.subsec_nanos() == 0 && (Duration::from_secs(1)..=MAX_INTERVAL).contains(&duration.0);
+    if whole { Ok(duration) } else { Err(format!("{duration}: expected whole seconds, 1 s to a year")) }
 }
 
 /// Runs the command whenever this process holds the lease.

@@ -1,4 +1,4 @@
-//! `node member drain`, `member resume` and `loan end`: decide about one worker or master.
+//! `node member drain`, `member resume` and `loan end`: commands that control one worker or master.
 
 use std::error::Error;
 use std::thread::sleep;
@@ -14,17 +14,17 @@ use mutirao_wire::{
     Address, Body, Control, ControlAction, ControlAnswer, FailingAnswer, FailingQuery, LoanState, ServerId,
 };
 
-use crate::cli::everywhere::{Scope, gather};
-use crate::cli::node_args::{Named, RequestArgs, ToArgs};
-use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::all_masters::{MasterScopeArgs, gather};
+use crate::cli::node_args::{AddressList, RequestArgs, ToArgs};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::submit::work::WaitLimit;
 use crate::cli::{exit, loan};
 
-/// How long the master may be unreachable while `--wait` waits. It may be restarting.
-const AWAY: Duration = Duration::from_secs(60);
+/// How long `--wait` tolerates an unreachable master, which may be restarting.
+const MASTER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The shortest time between two lines about the progress.
-const TELL_EVERY: Duration = Duration::from_secs(1);
+/// The minimum interval between progress lines.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
 pub(crate) struct ControlArgs {
@@ -36,7 +36,7 @@ pub(crate) struct ControlArgs {
     request: RequestArgs,
 
     #[command(flatten)]
-    scope: Scope,
+    scope: MasterScopeArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -70,7 +70,7 @@ A drained master also hands over its workers and its leadership. A drain lasts
 until `node member resume`, even across restarts. If --wait times out, the exit
 code is 6 and the drain continues.";
 
-/// Sends the request, and prints what happens now.
+/// Sends the control request, and prints its outcome.
 pub(crate) fn run(command: ControlCommand) -> u8 {
     let (action, ControlArgs { mut worker, request, scope }, wait) = match command {
         ControlCommand::Drain { args, wait } => (ControlAction::Drain, args, wait),
@@ -78,53 +78,55 @@ pub(crate) fn run(command: ControlCommand) -> u8 {
         ControlCommand::Release(args) => (ControlAction::Release, args, None),
     };
     let mut to = request.to;
-    let retried = (action == ControlAction::Resume && !scope.local).then(|| try_again(&to, &worker)).flatten();
+    let retried = (action == ControlAction::Resume && !scope.local).then(|| resume_failing(&to, &worker)).flatten();
     if !scope.local {
         match locate(&to, action, &worker) {
             Ok(Some((master, id))) => {
-                to = ToArgs::of(Named(vec![master]), to.patience);
+                to = ToArgs::new(AddressList(vec![master]), to.timeout);
                 worker = id;
             }
             Ok(None) => {}
             Err(error) => return exit::error(exit::FAILURE, error),
         }
     }
-    let mut outcome = ask(&mut to.open(), action, &worker).or_else(|error| retried.ok_or(error));
+    let mut outcome = send_control(&mut to.open(), action, &worker).or_else(|error| retried.ok_or(error));
     if let Some(WaitLimit(limit)) = wait {
-        outcome = outcome.and_then(|(_, answer)| await_safety(&to, answer, limit));
+        outcome = outcome.and_then(|(_, answer)| wait_until_drained(&to, answer, limit));
     }
-    let is_late = wait.is_some() && outcome.as_ref().is_ok_and(|(_, answer)| !answer.safe);
-    let shown = CommandOutput::answer(outcome, Form::here(request.json), |answer| printable(&answer.detail));
-    CommandOutput { code: if is_late { exit::UNFINISHED } else { shown.code }, ..shown }.print()
+    let timed_out = wait.is_some() && outcome.as_ref().is_ok_and(|(_, answer)| !answer.safe);
+    let shown =
+        CommandOutput::answer(outcome, OutputStyle::for_stdout(request.json), |answer| printable(&answer.detail));
+    CommandOutput { code: if timed_out { exit::UNFINISHED } else { shown.code }, ..shown }.print()
 }
 
-/// Resumes a worker at each master whose jobs have failed there, because each judges it by itself. Returns one answer.
-fn try_again(to: &ToArgs, word: &ServerId) -> Option<Told<ControlAnswer>> {
-    let resume = |talk: &mut Connection| {
+/// Resumes a worker on every master whose jobs have failed there, because each master tracks failures separately.
+/// Returns one of the answers.
+fn resume_failing(to: &ToArgs, word: &ServerId) -> Option<Told<ControlAnswer>> {
+    let resume = |connection: &mut Connection| {
         let query = Body::Failing(Box::new(FailingQuery { failing: true }));
-        let (_, failing) = question::<FailingAnswer>(talk, query, Duration::ZERO)?;
+        let (_, failing) = question::<FailingAnswer>(connection, query, Duration::ZERO)?;
         let named = failing.workers.iter().find(|it| it.is_called(word.as_str()));
-        named.map(|it| ask(talk, ControlAction::Resume, &it.worker)).transpose()
+        named.map(|it| send_control(connection, ControlAction::Resume, &it.worker)).transpose()
     };
     gather(&to.join().ok()?, resume).ok()?.found.into_iter().find_map(|part| part.answer)
 }
 
-/// Finds the worker that a word means, and the master to ask about it. `None` if it is no worker of a master that
-/// answers: the named node then knows whether it is a master, or a drained worker that is gone.
+/// Resolves a name or id to a worker and the master responsible for it. Returns `None` if no reachable master has such
+/// a worker; the named node then knows whether it is a master or a drained worker that has gone.
 fn locate(to: &ToArgs, action: ControlAction, word: &ServerId) -> Result<Option<(Address, ServerId)>, Box<dyn Error>> {
     let names = |id: &ServerId| [id.as_str(), id.tag()].contains(&word.as_str());
     let is_release = action == ControlAction::Release;
-    let matching = |talk: &mut Connection| {
-        let workers = farm(talk)?.1.into_iter().filter(|it| names(&it.worker) || it.name == word.as_str());
-        let open = loan::pages(talk)?.1.loans.into_iter().filter(|it| it.status != LoanState::Ended);
+    let matching = |connection: &mut Connection| {
+        let workers = farm(connection)?.1.into_iter().filter(|it| names(&it.worker) || it.name == word.as_str());
+        let open = loan::fetch_all(connection)?.1.loans.into_iter().filter(|it| it.status != LoanState::Ended);
         let lent =
             open.filter(|it| (it.out && names(&it.worker)) || (is_release && it.loan_id.as_str() == word.as_str()));
         Ok(workers.map(|it| it.worker).chain(lent.map(|it| it.worker)).collect::<SortedSet<_>>())
     };
-    // A token may allow the change but not the lists, and then the named master decides.
+    // The token may permit the change but not listing workers. In that case, let the target master resolve the name.
     let Ok(all) = gather(&to.join()?, matching) else { return Ok(None) };
-    let mut parts = all.noted();
-    // Names are unique only within a farm, so the master that was named comes first.
+    let mut parts = all.report_unreachable();
+    // Worker names are only unique per master, so prefer a match on the target master.
     if parts[0].address == to.to && !parts[0].answer.is_empty() {
         parts.truncate(1);
     }
@@ -138,37 +140,48 @@ fn locate(to: &ToArgs, action: ControlAction, word: &ServerId) -> Result<Option<
     }
 }
 
-fn ask(master: &mut Connection, action: ControlAction, node: &ServerId) -> Result<Told<ControlAnswer>, AskError> {
+fn send_control(
+    master: &mut Connection,
+    action: ControlAction,
+    node: &ServerId,
+) -> Result<Told<ControlAnswer>, AskError> {
     question(master, Body::Control(Box::new(Control { action, worker: node.clone() })), Duration::ZERO)
 }
 
-/// Asks until the drained node can be switched off or the time is over, and tells on standard error what it waits for.
-fn await_safety(to: &ToArgs, drained: ControlAnswer, limit: Option<Duration>) -> Result<Told<ControlAnswer>, AskError> {
+/// Polls until the drained node can be switched off or the time limit expires, and reports on standard error what it is
+/// waiting for.
+fn wait_until_drained(
+    to: &ToArgs,
+    drained: ControlAnswer,
+    limit: Option<Duration>,
+) -> Result<Told<ControlAnswer>, AskError> {
     eprintln!("{}", printable(&drained.detail));
     let mut master = to.open();
     if let Some(address) = drained.address {
-        master = mutirao_cli_support::credentials::connection(&address, to.patience.0);
-        // That master may not have heard of its drain yet.
-        ask(&mut master, ControlAction::Drain, &drained.worker)?;
+        master = mutirao_cli_support::credentials::connection(&address, to.timeout.0);
+        // Repeat the request, because that master may not know yet that it is being drained.
+        send_control(&mut master, ControlAction::Drain, &drained.worker)?;
     }
-    let began = Instant::now();
-    let mut answered = began;
-    let mut told = None::<(String, Instant)>;
+    let started_at = Instant::now();
+    let mut answered = started_at;
+    let mut last_report = None::<(String, Instant)>;
     loop {
-        let is_over = limit.is_some_and(|limit| began.elapsed() >= limit);
-        let state = match ask(&mut master, ControlAction::Check, &drained.worker) {
-            Ok(last) if last.1.safe || is_over => return Ok(last),
+        let is_expired = limit.is_some_and(|limit| started_at.elapsed() >= limit);
+        let state = match send_control(&mut master, ControlAction::Check, &drained.worker) {
+            Ok(last) if last.1.safe || is_expired => return Ok(last),
             Ok((_, answer)) => {
                 answered = Instant::now();
                 printable(&answer.detail)
             }
-            Err(error) if error.retry_reading() && !is_over && answered.elapsed() < AWAY => error.to_string(),
+            Err(error) if error.retry_reading() && !is_expired && answered.elapsed() < MASTER_TIMEOUT => {
+                error.to_string()
+            }
             Err(error) => return Err(error),
         };
-        if told.as_ref().is_none_or(|(last, at)| *last != state && at.elapsed() >= TELL_EVERY) {
+        if last_report.as_ref().is_none_or(|(last, at)| *last != state && at.elapsed() >= PROGRESS_INTERVAL) {
             eprintln!("{state}");
-            told = Some((state, Instant::now()));
+            last_report = Some((state, Instant::now()));
         }
-        sleep((began.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(250)));
+        sleep((started_at.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(250)));
     }
 }

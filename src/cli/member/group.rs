@@ -11,8 +11,8 @@ use serde_json::json;
 
 use crate::cli::exit;
 use crate::cli::node_args::{NodeArgs, RequestArgs};
-use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::output::table::{self, Columns, name_and_id};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
+use crate::cli::output::table::{self, TableColumns, name_and_id};
 
 /// Options of `node member group` and `node member leave`.
 #[derive(Args, Debug)]
@@ -97,7 +97,9 @@ pub(crate) fn run(command: GroupCommand) -> u8 {
         GroupCommand::Recover { confirm: Some(confirm), args } => (args.request(), MembersAction::Recover { confirm }),
         GroupCommand::Recover { confirm: None, args } => {
             let to = args.node.to().only_first();
-            let shown = CommandOutput::answer(elect(&mut to.open()), Form::here(false), |it| warning(&it, &to.to));
+            let shown = CommandOutput::answer(elect(&mut to.open()), OutputStyle::for_stdout(false), |it| {
+                recovery_warning(&it, &to.to)
+            });
             if !args.json || shown.out.is_empty() {
                 return shown.print();
             }
@@ -118,16 +120,16 @@ fn parse_group_id(text: &str) -> Result<GroupId, &'static str> {
 
 /// Shows the leader and the members of the group.
 fn members(args: &NodeGroupArgs) -> u8 {
-    let form = Form::here(args.json);
-    CommandOutput::answer(elect(&mut args.node.to().open()), form, |answer| {
+    let style = OutputStyle::for_stdout(args.json);
+    CommandOutput::answer(elect(&mut args.node.to().open()), style, |answer| {
         let code = if answer.quorum { exit::OK } else { exit::FAILURE };
-        CommandOutput::line(listing(&answer, form), code)
+        CommandOutput::line(listing(&answer, style), code)
     })
     .print()
 }
 
 /// Explains the consequences of a recovery and how to confirm it.
-fn warning(answer: &ElectAnswer, at: &Address) -> CommandOutput {
+fn recovery_warning(answer: &ElectAnswer, at: &Address) -> CommandOutput {
     let Some(group_id) = &answer.group_id else {
         return CommandOutput::error("this node has no group to recover");
     };
@@ -151,23 +153,23 @@ fn warning(answer: &ElectAnswer, at: &Address) -> CommandOutput {
     CommandOutput::line(printable(&text), exit::FAILURE)
 }
 
-const MEMBERS: Columns = Columns {
+const MEMBERS: TableColumns = TableColumns {
     titles: &["NO", "NAME/ID", "ADDRESS", "STATUS", "PART"],
     numbers: &[0],
-    dispensable: &[2],
+    droppable: &[2],
     coloured: Some((3, colour)),
 };
 
 fn colour(status: &str) -> Color {
     match Status::parse(status) {
-        Some(Status::Alive) => table::WELL,
+        Some(Status::Alive) => table::HEALTHY,
         Some(Status::Timeout) => table::BROKEN,
         _ => table::UNUSUAL,
     }
 }
 
 /// One sentence about the leader of the group.
-pub(crate) fn who_leads(answer: &ElectAnswer) -> String {
+pub(crate) fn leader_line(answer: &ElectAnswer) -> String {
     let name = one_line(&answer.group);
     let Some(id) = &answer.group_id else { return format!("no group `{name}` yet") };
     let id = id.short();
@@ -179,9 +181,9 @@ pub(crate) fn who_leads(answer: &ElectAnswer) -> String {
     }
 }
 
-/// Who leads, and what the group lacks.
-pub(crate) fn standing(answer: &ElectAnswer) -> Vec<String> {
-    let mut lines = vec![who_leads(answer)];
+/// The lines that describe the group's leader and any problems.
+pub(crate) fn status_lines(answer: &ElectAnswer) -> Vec<String> {
+    let mut lines = vec![leader_line(answer)];
     lines.extend(answer.reason.as_deref().map(one_line));
     let waiting: Vec<String> = answer.learners.iter().map(|member| one_line(&member.name)).collect();
     if answer.leader.is_some() && answer.spare == 0 && !waiting.is_empty() {
@@ -190,36 +192,36 @@ pub(crate) fn standing(answer: &ElectAnswer) -> Vec<String> {
     lines
 }
 
-/// Each master of the group with its part in it.
-pub(crate) fn parts(answer: &ElectAnswer) -> impl Iterator<Item = (&Member, &'static str)> {
-    let part = |member: &Member, votes: bool| match (&answer.leader, votes) {
+/// Each master of the group with its role: leader, voter or learner.
+pub(crate) fn roles(answer: &ElectAnswer) -> impl Iterator<Item = (&Member, &'static str)> {
+    let role = |member: &Member, votes: bool| match (&answer.leader, votes) {
         (Some(leader), _) if leader.raft_id == member.raft_id => "leads",
         (_, true) => "votes",
         (_, false) => "learns",
     };
     let voters = answer.voters.iter().map(|member| (member, true));
     let all = voters.chain(answer.learners.iter().map(|member| (member, false)));
-    all.map(move |(member, votes)| (member, part(member, votes)))
+    all.map(move |(member, votes)| (member, role(member, votes)))
 }
 
-/// Formats the group for people.
-fn listing(answer: &ElectAnswer, form: Form) -> String {
-    let mut lines = standing(answer);
-    let rows: Vec<[String; 5]> = parts(answer).map(|(member, part)| row(member, part)).collect();
+/// Formats the group for display.
+fn listing(answer: &ElectAnswer, style: OutputStyle) -> String {
+    let mut lines = status_lines(answer);
+    let rows: Vec<[String; 5]> = roles(answer).map(|(member, role)| row(member, role)).collect();
     if !rows.is_empty() {
         lines.push(String::new());
-        lines.extend(table::grid(&MEMBERS, &rows, form.room()));
+        lines.extend(table::grid(&MEMBERS, &rows, style.viewport()));
     }
     lines.join("\n")
 }
 
-fn row(member: &Member, part: &str) -> [String; 5] {
+fn row(member: &Member, role: &str) -> [String; 5] {
     [
         member.raft_id.to_string(),
         name_and_id(Some(&member.name), Some(member.server_id.tag())),
         member.address.to_string(),
         member.status.as_str().to_owned(),
-        part.to_owned(),
+        role.to_owned(),
     ]
 }
 
@@ -229,7 +231,7 @@ mod tests {
 
     use super::*;
 
-    const PLAIN: Form = Form { json: false, terminal: false, colour: false };
+    const PLAIN: OutputStyle = OutputStyle { json: false, terminal: false, colour: false };
 
     fn member(nth: u64, status: Status) -> Member {
         Member {
@@ -272,13 +274,13 @@ mod tests {
     }
 
     #[test]
-    fn recovering_needs_the_id_of_what_is_given_up() {
+    fn recovery_needs_the_id_of_the_abandoned_group() {
         let at = "127.0.0.1:9101".parse().unwrap();
-        let shown = warning(&answer(None, &[Status::Alive, Status::Timeout, Status::Timeout]), &at);
+        let shown = recovery_warning(&answer(None, &[Status::Alive, Status::Timeout, Status::Timeout]), &at);
         assert_eq!(shown.code, exit::FAILURE);
         assert!(shown.out.contains("Missing: m2, m3."), "{}", shown.out);
         assert!(shown.out.contains("node member recover --to 127.0.0.1:9101 --confirm 3fa9c1d2-aaaa"), "{}", shown.out);
-        let sound = warning(&answer(Some(1), &[Status::Alive]), &at);
+        let sound = recovery_warning(&answer(Some(1), &[Status::Alive]), &at);
         assert!(sound.out.is_empty() && sound.err.contains("there is nothing to recover"), "{sound:?}");
     }
 }

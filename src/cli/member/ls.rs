@@ -26,21 +26,21 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::masters;
-use crate::cli::everywhere::{Gathered, Part, Scope};
-use crate::cli::lab::attendance;
+use crate::cli::all_masters::{Gathered, MasterAnswer, MasterScopeArgs};
+use crate::cli::lab::presence;
 use crate::cli::member::{group, workers};
 use crate::cli::node_args::{NodeArgs, ToArgs};
-use crate::cli::output::command_output::{CommandOutput, Form, unwritten};
-use crate::cli::output::table::{self, Columns, name_and_id};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle, report_write_error};
+use crate::cli::output::table::{self, TableColumns, name_and_id};
 use crate::cli::submit::work::parse_service;
 use crate::cli::{exit, loan};
 
-/// Time between two looks of `--follow`.
+/// The polling interval of `--follow`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Options of `node member ls`.
 #[derive(Args, Debug)]
-pub(crate) struct ListArgs {
+pub(crate) struct MemberListArgs {
     #[command(flatten)]
     node: NodeArgs,
 
@@ -53,34 +53,35 @@ pub(crate) struct ListArgs {
     follow: bool,
 
     #[command(flatten)]
-    scope: Scope,
+    scope: MasterScopeArgs,
 
     /// Print one JSON object with all members
     #[arg(long)]
     json: bool,
 }
 
-/// What one master knows.
-struct View {
+/// The members, loans and neighbours that one master reports.
+struct MasterListing {
     masters: Vec<NodeEntry>,
     workers: Vec<WorkerView>,
     loans: Vec<LoanView>,
     group: Option<ElectAnswer>,
     neighbours: Vec<NeighbourView>,
-    favours: Vec<Favours>,
+    credits: Vec<Favours>,
 }
 
-/// A master or worker. What is not known of it is `None` or empty.
+/// A row for a master, worker or neighbour. Unknown values are `None` or empty.
 #[derive(Default, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-struct Member {
+struct MemberRow {
     name: String,
     server_id: String,
     role: &'static str,
     /// For a worker that does not speak the native dialect: `2026/2` or `foreign`.
     kind: Option<&'static str>,
-    /// For a master of the group: `leads`, `votes` or `learns`.
-    part: Option<&'static str>,
+    /// A master's role in the consensus group: `leads`, `votes` or `learns`.
+    #[serde(rename = "PART")]
+    group_role: Option<&'static str>,
     /// The name of the master that a worker belongs to.
     farm: Option<String>,
     lent_to: Option<String>,
@@ -95,98 +96,105 @@ struct Member {
     services: Vec<String>,
     has: String,
     tag: Option<String>,
-    /// Only in a lab.
+    /// The program version, which is only known in a lab.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<String>,
-    /// Only for a member of a circle.
+    /// The extra fields of a circle member.
     #[serde(flatten)]
-    in_circle: Option<circles::InCircle>,
-    /// Why it gets no jobs, or who uses its slots.
+    in_circle: Option<circles::CircleMemberStats>,
+    /// Why the member gets no jobs, or who is using its slots.
     reason: String,
 }
 
 /// Prints the members, and returns the exit code.
-pub(crate) fn run(args: &ListArgs) -> u8 {
+pub(crate) fn run(args: &MemberListArgs) -> u8 {
     let to = args.node.to();
     match args.follow {
         true => follow(&to, args.scope, args.service.as_ref()),
-        false => list(&to, args.scope, args.service.as_ref(), Form::here(args.json)).print(),
+        false => list(&to, args.scope, args.service.as_ref(), OutputStyle::for_stdout(args.json)).print(),
     }
 }
 
-/// The table. The exit code is 1 if the group has lost its majority.
-fn list(to: &ToArgs, scope: Scope, service: Option<&ServiceName>, form: Form) -> CommandOutput {
-    let all = match scope.gather(to, |talk| view(talk, service)) {
+/// Builds the member table. The exit code is 1 if the group has lost its quorum.
+fn list(to: &ToArgs, scope: MasterScopeArgs, service: Option<&ServiceName>, style: OutputStyle) -> CommandOutput {
+    let all = match scope.gather(to, |connection| fetch_listing(connection, service)) {
         Ok(all) => all,
         Err(error) => return CommandOutput::error(error),
     };
-    let unreached: Vec<String> = all.away.iter().map(ToString::to_string).collect();
-    let parts = all.noted();
+    let unreached: Vec<String> = all.unreachable.iter().map(ToString::to_string).collect();
+    let parts = all.report_unreachable();
     let group = parts[0].answer.group.as_ref();
     let mut members = merged(&parts, service);
     if service.is_none() {
-        add_lab(&mut members, &attendance::ask(&parts[0].address, to.patience.0));
+        add_lab(&mut members, &presence::fetch(&parts[0].address, to.timeout.0));
     }
-    circles::add_favours(&mut members, &parts);
-    // Version 0.1 has no shared values, and the token of a user does not show them.
+    circles::add_credits(&mut members, &parts);
+    // Ignore errors: version 0.1 has no shared values, and user tokens cannot read them.
     let _: Result<(), AskError> = add_tags(&mut to.open(), &mut members);
     let has_lost_majority = group.is_some_and(|group| group.group_id.is_some() && !group.quorum);
     let fields = json!({"QUORUM": group.is_some_and(|group| group.quorum), "MEMBERS": members, "UNREACHED": unreached});
-    let shown = form.either(listing(group, &members, form), &fields);
+    let shown = style.text_or_json(listing(group, &members, style), &fields);
     CommandOutput { code: if has_lost_majority { exit::FAILURE } else { exit::OK }, ..shown }
 }
 
-/// Prints each member, and then each change of its status. Whether a worker has a job is no such change.
-fn follow(to: &ToArgs, scope: Scope, service: Option<&ServiceName>) -> u8 {
-    let line = |member: Member| {
+/// Prints each member, and then each change of its status. Switching between idle and busy does not count as a change.
+fn follow(to: &ToArgs, scope: MasterScopeArgs, service: Option<&ServiceName>) -> u8 {
+    let line = |member: MemberRow| {
         let status = if matches!(member.status, "IDLE" | "BUSY") { "ALIVE" } else { member.status };
         ((member.farm.or(member.address).unwrap_or_default(), member.name), status)
     };
-    let look = || {
-        let Gathered { found, .. } = scope.gather(to, |talk| view(talk, service))?;
+    let poll = || {
+        let Gathered { found, .. } = scope.gather(to, |connection| fetch_listing(connection, service))?;
         let mut members = merged(&found, service);
         if service.is_none() {
-            add_lab(&mut members, &attendance::ask(&found[0].address, to.patience.0));
+            add_lab(&mut members, &presence::fetch(&found[0].address, to.timeout.0));
         }
         Ok(members.into_iter().map(line).collect::<SortedMap<_, _>>())
     };
-    match look() {
-        Ok(_) => unwritten(&masters::watch(WATCH_INTERVAL, look), exit::OK),
+    match poll() {
+        Ok(_) => report_write_error(&masters::watch(WATCH_INTERVAL, poll), exit::OK),
         Err(error) => exit::error(exit::FAILURE, error),
     }
 }
 
-fn view(talk: &mut Connection, service: Option<&ServiceName>) -> Result<View, AskError> {
-    Ok(View {
-        workers: farm(talk)?.1,
-        masters: masters::entries(talk, service)?.1,
-        loans: loan::pages(talk).map(|(_, answer)| answer.loans).unwrap_or_default(),
-        favours: loan::totals::pages(talk).ok().flatten().map(|(_, account)| account).unwrap_or_default(),
-        group: elect(talk).ok().map(|(_, group)| group),
-        neighbours: if service.is_none() { loan::guests::neighbours(talk) } else { Vec::new() },
+fn fetch_listing(connection: &mut Connection, service: Option<&ServiceName>) -> Result<MasterListing, AskError> {
+    Ok(MasterListing {
+        workers: farm(connection)?.1,
+        masters: masters::entries(connection, service)?.1,
+        loans: loan::fetch_all(connection).map(|(_, answer)| answer.loans).unwrap_or_default(),
+        credits: loan::totals::fetch_all(connection).ok().flatten().map(|(_, account)| account).unwrap_or_default(),
+        group: elect(connection).ok().map(|(_, group)| group),
+        neighbours: if service.is_none() { loan::guests::neighbours(connection) } else { Vec::new() },
     })
 }
 
 /// Adds the absent members of a lab, and the versions and last contacts of the others.
-fn add_lab(rows: &mut Vec<Member>, lab: &Attendance) {
+fn add_lab(rows: &mut Vec<MemberRow>, lab: &Attendance) {
     for member in &lab.members {
-        let is_own = |row: &Member| match row.role {
+        let is_own = |row: &MemberRow| match row.role {
             "worker" => member.has_worker(&row.server_id, &row.name),
             "neighbour" => member.is_neighbour(&row.name),
             _ => member.role == LabRole::Master && row.name == member.name,
         };
         let role = if member.is_machine() { "worker" } else { "neighbour" };
-        let in_circle = member.circle.as_deref().map(|circle| circles::InCircle::new(circle, 0));
+        let in_circle = member.circle.as_deref().map(|circle| circles::CircleMemberStats::new(circle, 0));
         if (member.absent || in_circle.is_some()) && !rows.iter().any(|row| row.role == role && is_own(row)) {
             let name = member.worker_name();
             let status = if member.absent { ABSENT } else { "AWAY" };
-            rows.push(Member { name, server_id: member.worker.clone(), role, status, in_circle, ..Member::default() });
+            rows.push(MemberRow {
+                name,
+                server_id: member.worker.clone(),
+                role,
+                status,
+                in_circle,
+                ..MemberRow::default()
+            });
         }
         for row in rows.iter_mut().filter(|row| is_own(row)) {
             let mut reasons = vec![std::mem::take(&mut row.reason)];
             if member.absent && row.last_seen_ms.is_none() {
                 row.last_seen_ms = lab.age(member).map(|age| age.as_millis() as u64);
-                // A narrow table has no room for the last contact.
+                // Repeat the last contact in the notes, because a narrow table omits that column.
                 reasons.push(lab.presence(member));
             }
             if member.absent && row.in_circle.is_some() && row.status == "AWAY" {
@@ -202,33 +210,34 @@ fn add_lab(rows: &mut Vec<Member>, lab: &Attendance) {
     }
 }
 
-fn add_tags(talk: &mut Connection, members: &mut [Member]) -> Result<(), AskError> {
+fn add_tags(connection: &mut Connection, members: &mut [MemberRow]) -> Result<(), AskError> {
     let keys = |after| Body::Keys(Box::new(Keys { prefix: TAG_PREFIX.to_owned(), after }));
-    let (_, pages) = all_pages::<KeyPage>(talk, Duration::ZERO, keys)?;
+    let (_, pages) = all_pages::<KeyPage>(connection, Duration::ZERO, keys)?;
     for Entry { key, .. } in pages.into_iter().flat_map(|page| page.keys) {
         if let Some(member) = members.iter_mut().find(|member| key.strip_prefix(TAG_PREFIX) == Some(&member.server_id))
         {
             let read = Body::Read(Box::new(Read { key, offset: 0, whole: false }));
-            let (_, entry) = question::<Entry>(talk, read, Duration::ZERO)?;
+            let (_, entry) = question::<Entry>(connection, read, Duration::ZERO)?;
             member.tag = entry.value.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         }
     }
     Ok(())
 }
 
-/// Each member once: a master is followed by its workers, and guests from elsewhere come last.
-fn merged(parts: &[Part<View>], service: Option<&ServiceName>) -> Vec<Member> {
+/// Merges the masters' lists so that each member appears once. Each master is followed by its workers, and workers
+/// borrowed from elsewhere come last.
+fn merged(parts: &[MasterAnswer<MasterListing>], service: Option<&ServiceName>) -> Vec<MemberRow> {
     let mut masters = masters(parts, service.is_none());
     let name_of = |word: &str| {
         let master = masters.iter().find(|it| it.server_id == word || it.address.as_deref() == Some(word));
-        // A master of the classroom has only an id.
+        // A classroom master has only an id, and no name.
         master.map(|master| master.name.as_str()).filter(|name| !name.is_empty()).unwrap_or(word).to_owned()
     };
-    let mut workers = SortedMap::<&ServerId, Member>::new();
-    for Part { name, answer, .. } in parts {
+    let mut workers = SortedMap::<&ServerId, MemberRow>::new();
+    for MasterAnswer { name, answer, .. } in parts {
         let is_wanted = |worker: &&WorkerView| service.is_none_or(|service| worker.services.contains(service));
         for view in answer.workers.iter().filter(is_wanted) {
-            let member = Member {
+            let member = MemberRow {
                 farm: Some(view.owner.as_deref().map_or_else(|| name.clone(), name_of)),
                 lent_to: view.owner.as_ref().map(|_| name.clone()),
                 ..worker(view, &answer.loans)
@@ -239,21 +248,21 @@ fn merged(parts: &[Part<View>], service: Option<&ServiceName>) -> Vec<Member> {
             }
         }
     }
-    // Only its loan tells of a worker whose borrower was not asked.
-    for Part { name, answer, .. } in parts.iter().filter(|_| service.is_none()) {
+    // A lent worker whose borrower was not queried is only known from its loan.
+    for MasterAnswer { name, answer, .. } in parts.iter().filter(|_| service.is_none()) {
         for loan in answer.loans.iter().filter(|loan| loan.out && loan.status != LoanState::Ended) {
-            workers.entry(&loan.worker).or_insert_with(|| Member {
+            workers.entry(&loan.worker).or_insert_with(|| MemberRow {
                 name: loan.worker.tag().to_owned(),
                 server_id: loan.worker.to_string(),
                 role: "worker",
                 farm: Some(name.clone()),
                 lent_to: Some(name_of(&loan.peer)),
                 status: "LENT",
-                ..Member::default()
+                ..MemberRow::default()
             });
         }
     }
-    let mut workers: Vec<Member> = workers.into_values().collect();
+    let mut workers: Vec<MemberRow> = workers.into_values().collect();
     workers.order_by(|one, other| one.name.cmp(&other.name));
     masters.order_by(|one, other| one.name.cmp(&other.name));
     let mut all = Vec::new();
@@ -267,40 +276,39 @@ fn merged(parts: &[Part<View>], service: Option<&ServiceName>) -> Vec<Member> {
     all
 }
 
-/// The masters that any of those asked knows. With `absent_ones`, also the members of the group that none has heard
-/// from.
-fn masters(parts: &[Part<View>], absent_ones: bool) -> Vec<Member> {
+/// The masters known to any queried master. With `absent_ones`, also the group members that none of them has seen.
+fn masters(parts: &[MasterAnswer<MasterListing>], absent_ones: bool) -> Vec<MemberRow> {
     let mut entries: Vec<&NodeEntry> = parts.iter().flat_map(|part| &part.answer.masters).collect();
-    // The freshest entry of a master is its own.
+    // Sort the freshest entries first, so that a master's own entry wins.
     entries.order_by_key(|entry| entry.last_seen.unwrap_or(Duration::MAX));
-    let mut all = Vec::<Member>::new();
+    let mut all = Vec::<MemberRow>::new();
     for entry in entries.into_iter().filter(|entry| entry.role != Some(Role::Worker)) {
         let mut member = master(entry);
-        let is_same = |known: &&mut Member| match entry.server_id {
+        let is_same = |known: &&mut MemberRow| match entry.server_id {
             Some(_) => known.server_id == member.server_id,
             None => known.address == member.address,
         };
         match all.iter_mut().find(is_same) {
-            // Only the others say that a master is drained.
+            // A master's drained state only appears in other masters' entries for it.
             Some(known) if shown::is_drained(entry) => known.reason = std::mem::take(&mut member.reason),
             Some(_) => {}
             None => all.push(member),
         }
     }
-    for (member, part) in parts[0].answer.group.iter().flat_map(group::parts) {
+    for (member, part) in parts[0].answer.group.iter().flat_map(group::roles) {
         match all.iter_mut().find(|known| known.server_id == member.server_id.as_str()) {
-            Some(known) => known.part = Some(part),
+            Some(known) => known.group_role = Some(part),
             None if absent_ones => {
                 let address = Some(member.address.to_string());
                 all.retain(|known| !known.server_id.is_empty() || known.address != address);
-                all.push(Member {
+                all.push(MemberRow {
                     name: member.name.clone(),
                     server_id: member.server_id.to_string(),
                     role: "master",
-                    part: Some(part),
+                    group_role: Some(part),
                     address,
                     status: member.status.as_str(),
-                    ..Member::default()
+                    ..MemberRow::default()
                 });
             }
             None => {}
@@ -309,10 +317,10 @@ fn masters(parts: &[Part<View>], absent_ones: bool) -> Vec<Member> {
     all
 }
 
-fn master(entry: &NodeEntry) -> Member {
+fn master(entry: &NodeEntry) -> MemberRow {
     let is_out = entry.status != Status::Alive || shown::is_drained(entry);
     let load = entry.load.as_ref().filter(|_| entry.status == Status::Alive);
-    Member {
+    MemberRow {
         name: entry.name.clone().unwrap_or_default(),
         server_id: entry.server_id.as_ref().map(ToString::to_string).unwrap_or_default(),
         role: "master",
@@ -322,13 +330,13 @@ fn master(entry: &NodeEntry) -> Member {
         waiting: load.map(|load| load.pending),
         last_seen_ms: entry.last_seen.map(|age| age.as_millis() as u64),
         reason: if is_out { entry.reason.clone() } else { String::new() },
-        ..Member::default()
+        ..MemberRow::default()
     }
 }
 
-/// A neighbour of the master with this name.
-fn neighbour(view: &NeighbourView, master: &str) -> Member {
-    Member {
+/// Builds the row for a neighbour of `master`.
+fn neighbour(view: &NeighbourView, master: &str) -> MemberRow {
+    MemberRow {
         name: view.name.clone(),
         role: "neighbour",
         farm: Some(master.to_owned()),
@@ -336,22 +344,22 @@ fn neighbour(view: &NeighbourView, master: &str) -> Member {
         status: if view.is_connected { "ALIVE" } else { "AWAY" },
         running: view.is_connected.then_some(view.running.into()),
         reason: view.reason.clone(),
-        in_circle: view.circle.as_deref().map(|circle| circles::InCircle::new(circle, view.borrowed)),
-        ..Member::default()
+        in_circle: view.circle.as_deref().map(|circle| circles::CircleMemberStats::new(circle, view.borrowed)),
+        ..MemberRow::default()
     }
 }
 
-fn worker(view: &WorkerView, loans: &[LoanView]) -> Member {
+fn worker(view: &WorkerView, loans: &[LoanView]) -> MemberRow {
     let (why, has) = shown::reason_and_stock(view);
-    let trouble = Some(why).filter(|_| !matches!(view.status, WorkerState::Idle | WorkerState::Busy));
-    let withheld = shown::remark(view, NOT_LENT).map(|why| format!("not lent: {why}"));
-    let trouble = trouble.or(withheld.as_deref());
+    let problem = Some(why).filter(|_| !matches!(view.status, WorkerState::Idle | WorkerState::Busy));
+    let not_lent = shown::remark(view, NOT_LENT).map(|why| format!("not lent: {why}"));
+    let problem = problem.or(not_lent.as_deref());
     let lent_slots = loans.iter().filter(|loan| loan.is_of_slots() && loan.worker == view.worker);
-    Member {
+    MemberRow {
         name: view.name.clone(),
         server_id: view.worker.to_string(),
         role: "worker",
-        kind: workers::foreign_kind(view),
+        kind: workers::protocol_label(view),
         address: shown::remark(view, AT_HOST).map(str::to_owned),
         status: view.status.as_str(),
         running: Some(view.running.into()),
@@ -361,31 +369,31 @@ fn worker(view: &WorkerView, loans: &[LoanView]) -> Member {
         last_seen_ms: Some(view.last_seen.as_millis() as u64),
         services: view.services.iter().map(ToString::to_string).collect(),
         has: has.to_owned(),
-        reason: trouble.into_iter().chain(lent_slots.map(|loan| loan.reason.as_str())).collect::<Vec<_>>().join("; "),
-        ..Member::default()
+        reason: problem.into_iter().chain(lent_slots.map(|loan| loan.reason.as_str())).collect::<Vec<_>>().join("; "),
+        ..MemberRow::default()
     }
 }
 
-const MEMBERS: Columns = Columns {
+const MEMBERS: TableColumns = TableColumns {
     titles: &[
         "NAME/ID", "ROLE", "FARM", "ADDRESS", "STATUS", "RUNNING", "WAITING", "DONE", "FAILED", "SEEN", "SERVICES",
         "HAS", "TAG",
     ],
     numbers: &[5, 6, 7, 8, 9],
-    dispensable: &[11, 9, 10, 8, 7, 2, 12, 3, 6],
+    droppable: &[11, 9, 10, 8, 7, 2, 12, 3, 6],
     coloured: Some((4, colour)),
 };
 
 fn colour(status: &str) -> Color {
     match status {
-        "ALIVE" | "IDLE" | "BUSY" => table::WELL,
+        "ALIVE" | "IDLE" | "BUSY" => table::HEALTHY,
         "TIMEOUT" | "QUARANTINED" | ABSENT => table::BROKEN,
-        "LEFT" => table::OVER,
+        "LEFT" => table::ENDED,
         _ => table::UNUSUAL,
     }
 }
 
-impl Member {
+impl MemberRow {
     fn title(&self) -> String {
         let id = ServerId::new(self.server_id.as_str());
         name_and_id(Some(self.name.as_str()).filter(|name| !name.is_empty()), id.as_ref().map(ServerId::tag))
@@ -393,7 +401,7 @@ impl Member {
 
     fn row(&self) -> [String; 13] {
         let number = |count: Option<u64>| count.map(|count| count.to_string()).unwrap_or_default();
-        let more = self.part.map(str::to_owned).or_else(|| Some(format!("lent to {}", self.lent_to.as_ref()?)));
+        let more = self.group_role.map(str::to_owned).or_else(|| Some(format!("lent to {}", self.lent_to.as_ref()?)));
         [
             self.title() + &self.kind.map(|kind| format!(" ({kind})")).unwrap_or_default(),
             more.map_or_else(|| self.role.to_owned(), |more| format!("{}, {more}", self.role)),
@@ -412,14 +420,14 @@ impl Member {
     }
 }
 
-/// The state of the group, the table, and the reasons, which are too long for a column.
-fn listing(group: Option<&ElectAnswer>, all: &[Member], form: Form) -> String {
+/// Formats the group's status, the member table, and then each member's status reason, which would not fit in a column.
+fn listing(group: Option<&ElectAnswer>, all: &[MemberRow], style: OutputStyle) -> String {
     if all.is_empty() {
         return format!("no member offers this service; `{PROGRAM} member resolve` also finds backends");
     }
     let others = || all.iter().filter(|member| member.in_circle.is_none());
-    let rows: Vec<_> = others().map(Member::row).collect();
-    let reason = |member: &Member| {
+    let rows: Vec<_> = others().map(MemberRow::row).collect();
+    let reason = |member: &MemberRow| {
         let who = member.address.clone().filter(|_| member.name.is_empty()).unwrap_or_else(|| member.title());
         (!member.reason.is_empty()).then(|| one_line(&format!("{who}: {}", member.reason)))
     };
@@ -428,8 +436,9 @@ fn listing(group: Option<&ElectAnswer>, all: &[Member], form: Form) -> String {
         notes.push("no workers yet: start one with node worker --master HOST:PORT".to_owned());
     }
     let has_tags = all.iter().any(|member| member.tag.is_some());
-    let columns = Columns { titles: &MEMBERS.titles[..MEMBERS.titles.len() - usize::from(!has_tags)], ..MEMBERS };
-    let paragraphs = [group.map(group::standing).unwrap_or_default(), table::grid(&columns, &rows, form.room()), notes];
-    let paragraphs = paragraphs.into_iter().chain(circles::paragraphs(all, form));
+    let columns = TableColumns { titles: &MEMBERS.titles[..MEMBERS.titles.len() - usize::from(!has_tags)], ..MEMBERS };
+    let paragraphs =
+        [group.map(group::status_lines).unwrap_or_default(), table::grid(&columns, &rows, style.viewport()), notes];
+    let paragraphs = paragraphs.into_iter().chain(circles::paragraphs(all, style));
     paragraphs.filter(|lines| !lines.is_empty()).map(|lines| lines.join("\n")).collect::<Vec<_>>().join("\n\n")
 }

@@ -1,5 +1,5 @@
-//! `node member masters` and `node member resolve`: the registry of a master together with that master, for people and
-//! for scripts.
+//! `node member masters`, which lists a master and its peers, and `node member resolve`, which looks up the addresses
+//! of a service or master.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -18,11 +18,11 @@ use mutirao_wire::{Body, HelloAnswer, NodeEntry, NodesAnswer, NodesOffering, Nod
 use serde_json::json;
 
 use crate::cli::node_args::{NodeArgs, RequestArgs};
-use crate::cli::output::command_output::{CommandOutput, Form, unwritten};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle, report_write_error};
 use crate::cli::submit::work::parse_service;
 use crate::cli::{exit, status};
 
-/// Time between two requests of `--watch`. Events would not tell of changed services.
+/// The polling interval of `--watch`. Events cannot be used, because they do not report changed services.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Args, Debug)]
@@ -54,21 +54,21 @@ pub(crate) struct ResolveArgs {
 
 pub(crate) fn list(args: &NodesArgs) -> u8 {
     let mut node = args.node.to().open();
-    let form = Form::here(args.json);
-    let table = |nodes: Vec<NodeEntry>| match status::peers(&nodes, form.room()).get(1..) {
+    let style = OutputStyle::for_stdout(args.json);
+    let table = |nodes: Vec<NodeEntry>| match status::peers(&nodes, style.viewport()).get(1..) {
         Some(lines) => lines.join("\n"),
         None => format!("no master offers this service; `{PROGRAM} member resolve` also finds backends"),
     };
     match entries(&mut node, args.service.as_ref()) {
         Ok(_) if args.watch => {
             let row = |it: NodeEntry| ((it.address, it.name.unwrap_or(it.key)), it.status.as_str());
-            let look = || {
+            let poll = || {
                 let (_, all) = entries(&mut node, args.service.as_ref()).inspect_err(|_| node.hang_up())?;
                 Ok(all.into_iter().map(row).collect())
             };
-            unwritten(&watch(WATCH_INTERVAL, look), exit::OK)
+            report_write_error(&watch(WATCH_INTERVAL, poll), exit::OK)
         }
-        outcome => CommandOutput::answer(outcome, form, table).print(),
+        outcome => CommandOutput::answer(outcome, style, table).print(),
     }
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn resolve(ResolveArgs { name, request }: &ResolveArgs) -> u8 {
         }
         Ok(found) => {
             let found = Vec::from_iter(found);
-            request.form().either(found.join("\n"), &json!({"NAME": name, "ADDRESSES": found}))
+            request.style().text_or_json(found.join("\n"), &json!({"NAME": name, "ADDRESSES": found}))
         }
         Err(error) => CommandOutput::error(error),
     };
@@ -92,7 +92,7 @@ fn addresses(node: &mut Connection, name: &str) -> Result<SortedSet<String>, Ask
     let mut found = SortedSet::new();
     if let Some(service) = ServiceName::new(name) {
         found.extend(instances(node, &service, &[], None)?.iter().map(|it| it.target.address.to_string()));
-        // A connection speaks either HTTP or lines.
+        // Reconnect, because a connection cannot switch from HTTP to the line protocol.
         node.hang_up();
         if found.is_empty() {
             found.extend(entries(node, Some(&service))?.1.iter().filter_map(healthy));
@@ -104,7 +104,7 @@ fn addresses(node: &mut Connection, name: &str) -> Result<SortedSet<String>, Ask
     Ok(found)
 }
 
-/// The node and its registry, ordered by address.
+/// Fetches the entries of the node itself and of its peers, sorted by address.
 pub(super) fn entries(node: &mut Connection, service: Option<&ServiceName>) -> Result<Told<Vec<NodeEntry>>, AskError> {
     let (lines, pages) = all_pages::<NodesAnswer>(node, Duration::ZERO, |after| {
         let query = NodesQuery { after, ..NodesQuery::default() };
@@ -121,16 +121,16 @@ pub(super) fn entries(node: &mut Connection, service: Option<&ServiceName>) -> R
     Ok((lines, all))
 }
 
-/// Prints the changes of what `look` finds: the status of each node, by its place and name. Ends only if standard
-/// output cannot be written. A node that is no longer listed is printed as `REMOVED`.
+/// Calls `poll` repeatedly and prints each change in a node's status, keyed by location and name. A node that is no
+/// longer listed is printed as `REMOVED`. Returns only if standard output cannot be written.
 pub(super) fn watch<P: Display + Ord>(
     interval: Duration,
-    mut look: impl FnMut() -> Result<SortedMap<(P, String), &'static str>, AskError>,
+    mut poll: impl FnMut() -> Result<SortedMap<(P, String), &'static str>, AskError>,
 ) -> io::Error {
     let mut shown = SortedMap::new();
     let mut is_failing = false;
     loop {
-        match look() {
+        match poll() {
             Ok(current) => {
                 let removed = shown.keys().filter(|who| !current.contains_key(*who)).map(|who| (who, &"REMOVED"));
                 let changed = current.iter().filter(|(who, status)| shown.get(*who) != Some(*status));

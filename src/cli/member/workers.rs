@@ -13,8 +13,8 @@ use mutirao_wire::{NodeEntry, ServerId, WorkerState, WorkerView};
 
 use crate::cli::loan;
 use crate::cli::node_args::NodeArgs;
-use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::output::table::{self, Columns, name_and_id};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
+use crate::cli::output::table::{self, TableColumns, name_and_id};
 
 /// Options of `node member workers`.
 #[derive(Args, Debug)]
@@ -29,41 +29,42 @@ pub(crate) struct WorkersArgs {
 
 /// Requests the workers and prints them.
 pub(crate) fn run(args: &WorkersArgs) -> u8 {
-    let form = Form::here(args.json);
+    let style = OutputStyle::for_stdout(args.json);
     let mut node = args.node.to().open();
     let workers = farm(&mut node);
-    CommandOutput::answer(workers, form, |workers| listing(&workers, form) + &slot_loans(&mut node)).print()
+    CommandOutput::answer(workers, style, |workers| listing(&workers, style) + &slot_loans(&mut node)).print()
 }
 
-/// A paragraph about lent and borrowed slots, or nothing. The table shows neither whose jobs a worker runs, nor the
-/// workers of other masters whose slots are borrowed.
-fn slot_loans(talk: &mut dyn Conversation) -> String {
-    let all = loan::pages(talk).map(|(_, answer)| answer.loans).unwrap_or_default();
+/// Describes any lent and borrowed slots. The table shows neither whose jobs a worker is running nor other masters'
+/// workers whose slots are borrowed.
+fn slot_loans(connection: &mut dyn Conversation) -> String {
+    let all = loan::fetch_all(connection).map(|(_, answer)| answer.loans).unwrap_or_default();
     let lines: Vec<String> = all.iter().filter(|loan| loan.is_of_slots()).map(|loan| one_line(&loan.reason)).collect();
     if lines.is_empty() { String::new() } else { format!("\n\n{}", lines.join("\n")) }
 }
 
-const FARM: Columns = Columns {
+const FARM: TableColumns = TableColumns {
     titles: &["NAME/ID", "STATUS", "RUNNING", "DONE", "FAILED", "SEEN", "SERVICES", "OWNER"],
     numbers: &[2, 3, 4, 5],
-    dispensable: &[7, 5, 4, 3, 6],
+    droppable: &[7, 5, 4, 3, 6],
     coloured: Some((1, colour)),
 };
 
-const WITH_STOCKS: Columns = Columns {
+const WITH_RESOURCES: TableColumns = TableColumns {
     titles: &["NAME/ID", "STATUS", "RUNNING", "DONE", "FAILED", "SEEN", "SERVICES", "OWNER", "HAS"],
-    dispensable: &[7, 5, 4, 3, 6, 8],
+    droppable: &[7, 5, 4, 3, 6, 8],
     ..FARM
 };
 
-/// Columns in the live table of a master. There, a narrow terminal omits the owner last.
-pub(crate) const LIVE: Columns = Columns {
+/// The worker columns of a master's live display. On a narrow terminal, the owner column is dropped last.
+pub(crate) const LIVE: TableColumns = TableColumns {
     titles: &["WORKER", "STATUS", "RUNNING", "DONE", "FAILED", "SEEN", "SERVICES", "OWNER"],
-    dispensable: &[5, 6, 4, 3, 7],
+    droppable: &[5, 6, 4, 3, 7],
     ..FARM
 };
 
-/// Row of a worker in the live table. Its owner is shown by name if it is among `peers`. `since` is added to its ages.
+/// Builds a worker's row for the live display. Its lender is shown by name if it is in `peers`. `since` is the age of
+/// the data.
 pub(crate) fn live_row(worker: &WorkerView, peers: &[NodeEntry], since: Duration) -> [String; 8] {
     let mut cells = row(worker, since);
     if let Some(owner) = worker.owner.as_deref().and_then(ServerId::new) {
@@ -75,25 +76,25 @@ pub(crate) fn live_row(worker: &WorkerView, peers: &[NodeEntry], since: Duration
 
 fn colour(status: &str) -> Color {
     match WorkerState::parse(status) {
-        Some(WorkerState::Idle | WorkerState::Busy) => table::WELL,
+        Some(WorkerState::Idle | WorkerState::Busy) => table::HEALTHY,
         Some(WorkerState::Quarantined) => table::BROKEN,
         Some(WorkerState::Draining | WorkerState::Away) | None => table::UNUSUAL,
     }
 }
 
-fn listing(workers: &[WorkerView], form: Form) -> String {
+fn listing(workers: &[WorkerView], style: OutputStyle) -> String {
     if workers.is_empty() {
         return "no workers yet: start one with node worker --master HOST:PORT".to_owned();
     }
     let mut rows: Vec<Vec<String>> = workers.iter().map(|worker| row(worker, Duration::ZERO).into()).collect();
-    let has_stocks = workers.iter().any(|worker| !reason_and_stock(worker).1.is_empty());
-    for (row, worker) in rows.iter_mut().zip(workers).filter(|_| has_stocks) {
+    let has_resources = workers.iter().any(|worker| !reason_and_stock(worker).1.is_empty());
+    for (row, worker) in rows.iter_mut().zip(workers).filter(|_| has_resources) {
         row.push(reason_and_stock(worker).1.to_owned());
     }
-    let mut lines = table::grid(if has_stocks { &WITH_STOCKS } else { &FARM }, &rows, form.room());
+    let mut lines = table::grid(if has_resources { &WITH_RESOURCES } else { &FARM }, &rows, style.viewport());
     // Explain why a worker gets no jobs.
-    let troubles = workers.iter().filter(|worker| !matches!(worker.status, WorkerState::Idle | WorkerState::Busy));
-    let reasons: Vec<String> = troubles
+    let unavailable = workers.iter().filter(|worker| !matches!(worker.status, WorkerState::Idle | WorkerState::Busy));
+    let reasons: Vec<String> = unavailable
         .filter(|worker| !worker.reason.is_empty())
         .map(|worker| {
             one_line(&format!(
@@ -110,19 +111,19 @@ fn listing(workers: &[WorkerView], form: Form) -> String {
     lines.join("\n")
 }
 
-/// What a worker speaks, unless that is the native dialect.
-pub(crate) fn foreign_kind(worker: &WorkerView) -> Option<&'static str> {
-    // A worker of 2026/2 may be one of ours, and the master cannot tell. No other foreign worker has this service.
-    let is_of_course = matches!(&worker.services[..], [only] if only.as_str() == mutirao_wire::course::SUM_RANGE);
-    (!worker.native).then_some(if is_of_course { "2026/2" } else { "foreign" })
+/// A label for the worker's protocol, unless it is the native one.
+pub(crate) fn protocol_label(worker: &WorkerView) -> Option<&'static str> {
+    // A 2026/2 worker may be this program, but the master cannot tell. No other third-party worker offers this service.
+    let is_course_worker = matches!(&worker.services[..], [only] if only.as_str() == mutirao_wire::course::SUM_RANGE);
+    (!worker.native).then_some(if is_course_worker { "2026/2" } else { "foreign" })
 }
 
-/// Row of a worker. `since` is added to its ages.
+/// Builds a worker's table row. `since` is the age of the data, and is added to the last-seen time.
 fn row(worker: &WorkerView, since: Duration) -> [String; 8] {
     let services: Vec<&str> = worker.services.iter().map(|service| service.as_str()).collect();
     let id = name_and_id(Some(&worker.name), Some(worker.worker.tag()));
     [
-        foreign_kind(worker).map_or_else(|| id.clone(), |kind| format!("{id} ({kind})")),
+        protocol_label(worker).map_or_else(|| id.clone(), |kind| format!("{id} ({kind})")),
         worker.status.as_str().to_owned(),
         format!("{}/{}", worker.running, worker.slots),
         worker.done.to_string(),
@@ -140,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    const PLAIN: Form = Form { json: false, terminal: false, colour: false };
+    const PLAIN: OutputStyle = OutputStyle { json: false, terminal: false, colour: false };
 
     fn worker(id: &str, status: WorkerState) -> WorkerView {
         WorkerView {
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn all_pages_are_asked_for_and_a_circle_is_left() {
+    fn all_pages_are_fetched_and_a_paging_loop_is_broken() {
         let mut script = Script::new("a:1", [page(&["w1", "w2"], true), page(&["w3"], false)]);
         assert_eq!(farm(&mut script).unwrap().1.len(), 3);
         assert_eq!(script.told()[1], Body::Workers { after: ServerId::new("w2") });
@@ -178,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn the_farm_is_a_table_with_the_reasons_of_those_that_get_no_work() {
+    fn the_table_is_followed_by_the_reasons_of_unavailable_workers() {
         let text = listing(&[worker("w1", WorkerState::Busy), worker("w9", WorkerState::Quarantined)], PLAIN);
         let lines: Vec<String> =
             text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();

@@ -1,5 +1,5 @@
-//! The console: one thread owns standard output and standard error, so that a stopped terminal or an unread pipe never
-//! blocks the event loop.
+//! A node's console output. A dedicated thread writes to standard output and standard error, so that a suspended
+//! terminal or a full pipe never blocks the event loop.
 
 use std::env;
 use std::io::{self, IsTerminal, Write};
@@ -17,34 +17,35 @@ use mutirao_wire::sentences::shown;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, Event, EventKind, HistoryEntry, Iso8601, LoadAnswer, NodeEntry, Status};
 
-use super::detail::Detail;
-use super::options::{LogLevel, Output};
+use super::detail::TableDetail;
+use super::options::{LogLevelArg, OutputArg};
 use super::repeats::without_numbers;
-use super::screen::{Form, Item, Screen};
-use super::view::{self, Sightings, Situation, View};
-use crate::cli::output::table::{Room, terminal_size};
+use super::screen::{ConsoleItem, ConsoleMode, ConsoleScreen};
+use super::view::{self, ConsoleView, LastSeenTimes, NodeCondition};
+use crate::cli::output::table::{Viewport, terminal_size};
 
 /// Capacity of the queue for the console thread. It holds a burst of a thousand peers that time out at once.
-const WAITING: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 
-/// Time limit for writing the remaining lines at the end.
-const FLUSH_WITHIN: Duration = Duration::from_millis(300);
+/// How long to wait for the remaining lines to be written at shutdown.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The most peers for which a terminal shows the line `registry: {...}`. With more, it would tell too little.
+/// The maximum number of peers for which a terminal shows the `registry: {...}` line. With more, the line would show
+/// too little to be useful.
 const MAX_PEERS_IN_A_LINE: usize = 8;
 
-/// Short id of the node for log lines, once it is known. A process runs one node.
+/// The node's short id, added to log lines once it is known. A process only runs one node.
 static SHORT_ID: OnceLock<String> = OnceLock::new();
 
 /// Sends items to the console thread. Used by the watcher and the logger.
 #[derive(Clone)]
-struct Feed {
-    items: Sender<Option<Item>>,
+struct ConsoleSender {
+    items: Sender<Option<ConsoleItem>>,
     dropped: Arc<AtomicU64>,
 }
 
-impl Feed {
-    fn offer(&self, item: Item) {
+impl ConsoleSender {
+    fn try_send(&self, item: ConsoleItem) {
         if self.items.try_send(Some(item)).is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
@@ -53,81 +54,81 @@ impl Feed {
 
 /// The console of a running node.
 pub(crate) struct Console {
-    feed: Feed,
-    form: Form,
-    /// Whether the node is a worker.
-    worker: bool,
-    /// Whether the registry is shown.
-    registry: bool,
-    /// Whether it is shown only when a peer or its status has changed, so that it does not fill a log file.
+    sender: ConsoleSender,
+    mode: ConsoleMode,
+    is_worker: bool,
+    /// Whether the peer registry is shown.
+    shows_registry: bool,
+    /// Whether the registry is only shown when a peer or its status changes, so that it does not fill a log file.
     only_changes: bool,
-    /// Whether a short line of text stands above the live table after each such change.
+    /// Whether a short line is printed above the live table whenever a peer or its status changes.
     adds_line: bool,
-    detail: Detail,
-    /// The peers as they were last shown in one of these ways.
+    detail: TableDetail,
+    /// The peers and their statuses as last shown, for detecting changes.
     shown: Option<Vec<(String, Status)>>,
-    sightings: Sightings,
+    last_seen: LastSeenTimes,
     /// The workers of a master, to be shown with its registry.
     farm: Option<FarmView>,
-    /// Whether leaders, terms and majorities are shown. They are of no interest until somebody uses agreement.
+    /// Whether leaders, terms and majorities are shown. They are irrelevant until something uses consensus.
     shows_group: bool,
-    /// The latest event about the leader or the majority that was not shown.
-    withheld: Option<(Event, Option<HistoryEntry>)>,
-    /// Set if events are told in short sentences, with the address for the commands that these suggest.
-    story: Option<(Story, Address)>,
+    /// The latest leader or quorum event that has been held back.
+    deferred_event: Option<(Event, Option<HistoryEntry>)>,
+    /// Set if events are described in short sentences. The address is used in the commands that they suggest.
+    formatter: Option<(Story, Address)>,
     /// Whether the node serves other machines without authentication.
     pub(crate) is_open: bool,
-    /// The last reason for which nothing is borrowed, without its numbers.
-    no_help: Option<String>,
-    situation: Situation,
+    /// The last logged reason for not borrowing, with its numbers masked so that repeats can be detected.
+    no_borrow_reason: Option<String>,
+    condition: NodeCondition,
     ended: Receiver<()>,
 }
 
 impl Console {
-    /// Starts the thread and redirects the log to it. `address` is where the node listens. A `worker` writes its
-    /// registry to a pipe only if the options ask for it.
-    pub(crate) fn start(output: Output, level: LogLevel, worker: bool, address: &str) -> io::Result<Console> {
-        let form = form(output, io::stdout().is_terminal(), io::stderr().is_terminal(), ansi_works());
-        let live = matches!(form, Form::Table { live: true, .. });
+    /// Spawns the console thread and redirects the log to it. `address` is the node's listening address. A worker only
+    /// writes its registry to a pipe if the options request it.
+    pub(crate) fn start(output: OutputArg, level: LogLevelArg, is_worker: bool, address: &str) -> io::Result<Console> {
+        let mode = choose_mode(output, io::stdout().is_terminal(), io::stderr().is_terminal(), supports_ansi());
+        let live = matches!(mode, ConsoleMode::Table { live: true, .. });
         let colour = live && env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        let room = move || {
+        let viewport = move || {
             let (width, height) = if live { terminal_size() } else { (u16::MAX, u16::MAX) };
-            Room { width, height, colour }
+            Viewport { width, height, colour }
         };
-        let screen = Screen::new(form, address.to_owned(), io::stdout(), io::stderr(), room);
+        let screen = ConsoleScreen::new(mode, address.to_owned(), io::stdout(), io::stderr(), viewport);
         // At log level `debug`, repeated messages are shown, too.
-        let screen = if level < LogLevel::Debug { screen.without_repeats() } else { screen };
-        let console = Console::over(screen, form, WAITING)?;
-        let tells_story =
-            output == Output::Auto && level == LogLevel::Info && matches!(form, Form::Table { shared: true, .. });
-        let story = if tells_story {
+        let screen = if level < LogLevelArg::Debug { screen.without_repeats() } else { screen };
+        let console = Console::with_screen(screen, mode, QUEUE_CAPACITY)?;
+        let uses_short_messages = output == OutputArg::Auto
+            && level == LogLevelArg::Info
+            && matches!(mode, ConsoleMode::Table { shared: true, .. });
+        let formatter = if uses_short_messages {
             address.parse().ok().map(|at: Address| (Story::default(), at.for_this_machine()))
         } else {
             None
         };
-        start_log(level, tells_story, console.feed.clone());
-        let registry = match form {
-            Form::None => false,
-            Form::Text => !worker || output == Output::Text,
-            Form::Json | Form::Table { .. } => true,
+        start_log(level, uses_short_messages, console.sender.clone());
+        let shows_registry = match mode {
+            ConsoleMode::None => false,
+            ConsoleMode::Text => !is_worker || output == OutputArg::Text,
+            ConsoleMode::Json | ConsoleMode::Table { .. } => true,
         };
-        let shows_group = form == Form::Json || level >= LogLevel::Debug;
-        let only_changes = output == Output::Auto && is_logged();
-        let adapts = live && output == Output::Auto;
-        let detail = if adapts { Detail::Heartbeats } else { Detail::Fixed };
+        let shows_group = mode == ConsoleMode::Json || level >= LogLevelArg::Debug;
+        let only_changes = output == OutputArg::Auto && is_stdout_logged();
+        let adapts = live && output == OutputArg::Auto;
+        let detail = if adapts { TableDetail::Heartbeats } else { TableDetail::Fixed };
         Ok(Console {
-            worker,
-            registry,
+            is_worker,
+            shows_registry,
             only_changes,
-            adds_line: adapts && !worker,
+            adds_line: adapts && !is_worker,
             detail,
             shows_group,
-            story,
+            formatter,
             ..console
         })
     }
 
-    fn over<O, E>(screen: Screen<O, E>, form: Form, waiting: usize) -> io::Result<Console>
+    fn with_screen<O, E>(screen: ConsoleScreen<O, E>, mode: ConsoleMode, waiting: usize) -> io::Result<Console>
     where
         O: Write + Send + 'static,
         E: Write + Send + 'static,
@@ -137,62 +138,63 @@ impl Console {
         let dropped = Arc::new(AtomicU64::new(0));
         let counter = Arc::clone(&dropped);
         thread::Builder::new().name("console".to_owned()).spawn(move || {
-            show_until_end(screen, &shown, &counter);
+            run_console(screen, &shown, &counter);
             // Wakes the thread that waits in `finish`.
             drop(end);
         })?;
-        let feed = Feed { items, dropped };
-        let sightings = Sightings::default();
+        let sender = ConsoleSender { items, dropped };
+        let last_seen = LastSeenTimes::default();
         Ok(Console {
-            feed,
-            form,
-            worker: false,
-            registry: true,
+            sender,
+            mode,
+            is_worker: false,
+            shows_registry: true,
             only_changes: false,
             adds_line: false,
-            detail: Detail::Fixed,
+            detail: TableDetail::Fixed,
             shown: None,
-            sightings,
+            last_seen,
             farm: None,
             shows_group: false,
-            withheld: None,
-            story: None,
+            deferred_event: None,
+            formatter: None,
             is_open: false,
-            no_help: None,
-            situation: Situation::default(),
+            no_borrow_reason: None,
+            condition: NodeCondition::default(),
             ended,
         })
     }
 
-    /// Prints that the node listens, and adds its id to all further log lines.
+    /// Prints the listening address, and adds the node's id to all later log lines.
     pub(crate) fn announce(&self, identity: &Identity, address: &str) {
         let short = identity.server_id.short();
-        // Only tests run a second node in one process. It keeps the id of the first.
+        // Setting the id only fails in tests that run several nodes in one process, where the first id is kept.
         let _ = SHORT_ID.set(short.to_owned());
-        let line = match self.form {
-            Form::None => return log::info!("listening on {address}"),
-            Form::Json => format!("{}\n", view::listening_json(identity, address, view::unix_now())),
-            Form::Text | Form::Table { .. } => format!("[{short}] Listening on {address}\n"),
+        let line = match self.mode {
+            ConsoleMode::None => return log::info!("listening on {address}"),
+            ConsoleMode::Json => format!("{}\n", view::listening_json(identity, address, view::unix_now())),
+            ConsoleMode::Text | ConsoleMode::Table { .. } => format!("[{short}] Listening on {address}\n"),
         };
-        self.feed.offer(Item::Out(line));
+        self.sender.try_send(ConsoleItem::Out(line));
     }
 
     /// Whether a peer or its status has changed since the last call.
-    fn have_changed(&mut self, nodes: &[NodeEntry]) -> bool {
+    fn peers_changed(&mut self, nodes: &[NodeEntry]) -> bool {
         let peers = Some(nodes.iter().map(|node| (node.key.clone(), node.status)).collect());
         std::mem::replace(&mut self.shown, peers) != self.shown
     }
 
-    /// Whether an event about the group is of no interest yet. Keeps one that still tells how the group stands.
-    fn withhold(&mut self, event: &Event, entry: &Option<HistoryEntry>) -> bool {
+    /// Returns whether this is a group event that should be hidden for now. The last one that still describes the
+    /// group's state is kept for later.
+    fn defer_group_event(&mut self, event: &Event, entry: &Option<HistoryEntry>) -> bool {
         match event.kind {
-            // A new member hears of its leader before it knows any name.
+            // A new member learns of its leader before it knows any names.
             EventKind::Leader if event.server_id.is_none() => {}
-            EventKind::Leader | EventKind::QuorumLost => self.withheld = Some((event.clone(), entry.clone())),
+            EventKind::Leader | EventKind::QuorumLost => self.deferred_event = Some((event.clone(), entry.clone())),
             EventKind::QuorumBack => {
-                self.withheld = self.withheld.take().filter(|(it, _)| it.kind == EventKind::Leader)
+                self.deferred_event = self.deferred_event.take().filter(|(it, _)| it.kind == EventKind::Leader)
             }
-            EventKind::GroupLeft | EventKind::MemberAdmitted => self.withheld = None,
+            EventKind::GroupLeft | EventKind::MemberAdmitted => self.deferred_event = None,
             EventKind::GroupJoined | EventKind::MemberRemoved => {}
             _ => return false,
         }
@@ -200,35 +202,40 @@ impl Console {
     }
 
     fn show_event(&mut self, event: &Event, entry: Option<HistoryEntry>) {
-        self.situation.note(event);
-        if self.form == Form::Json {
-            return self.feed.offer(Item::Out(format!("{}\n", view::event_json(event, view::unix_now()))));
+        self.condition.on_event(event);
+        if self.mode == ConsoleMode::Json {
+            return self.sender.try_send(ConsoleItem::Out(format!("{}\n", view::event_json(event, view::unix_now()))));
         }
-        let is_idle = self.detail == Detail::Heartbeats;
-        // Without work the load has no consequences, and a new peer is announced again when it answers.
+        let is_idle = self.detail == TableDetail::Heartbeats;
+        // Hide noise on an idle node: its CPU load has no effect, and a new peer is announced again once it answers.
         let is_noise = is_idle && matches!(event.kind, EventKind::Hot | EventKind::Cool | EventKind::PeerLearnt);
         // `GroupsMeet` is already logged as a warning, so it would appear twice.
         if matches!(event.kind, EventKind::JobEnded | EventKind::GroupsMeet) || is_noise {
             return log::debug!("{}", view::event_text(event));
         }
-        if !self.shows_group && self.withhold(event, &entry) {
+        if !self.shows_group && self.defer_group_event(event, &entry) {
             return;
         }
         if event.kind.is_change() {
-            // Most log messages of a worker are about reaching its master. After such a change, repeated messages are
-            // shown again.
+            // A state change resets repeat suppression for its subject. When a worker's connection changes, reset it
+            // for all messages, since most are about reaching its master.
             let moves = matches!(event.kind, EventKind::WorkerJoined | EventKind::WorkerLost | EventKind::WorkerLeft);
-            let about = if self.worker && moves { String::new() } else { view::subject(event) };
-            self.feed.offer(Item::Changed(about));
+            let about = if self.is_worker && moves { String::new() } else { view::subject(event) };
+            self.sender.try_send(ConsoleItem::Changed(about));
         }
-        // Without a majority the operator has to act.
+        // Losing the quorum is a warning, because the operator has to intervene.
         let level = if event.kind == EventKind::QuorumLost { log::Level::Warn } else { log::Level::Info };
-        if let Some(((story, address), entry)) = self.story.as_mut().zip(entry) {
-            let lines =
-                if self.worker { Vec::from_iter(Story::of_worker(&entry)) } else { story.of_master(&entry, address) };
-            return lines.iter().for_each(|line| self.feed.offer(Item::Story(log_line(level, one_line(line)))));
+        if let Some(((story, address), entry)) = self.formatter.as_mut().zip(entry) {
+            let lines = if self.is_worker {
+                Vec::from_iter(Story::of_worker(&entry))
+            } else {
+                story.of_master(&entry, address)
+            };
+            return lines
+                .iter()
+                .for_each(|line| self.sender.try_send(ConsoleItem::UnfilteredLog(log_line(level, one_line(line)))));
         }
-        // Two nodes that greet each other need not explain through which protocol.
+        // On an idle node, omit which protocol discovered the peer.
         if is_idle && event.kind == EventKind::PeerAlive && shown::is_from_gossip(event) {
             return log::info!("{}", view::event_text(&Event { detail: String::new(), ..event.clone() }));
         }
@@ -237,40 +244,40 @@ impl Console {
 
     /// Writes the remaining items, for at most 0.3 s, and ends the thread.
     pub(crate) fn finish(self) {
-        if self.feed.items.send_timeout(None, FLUSH_WITHIN).is_ok() {
-            // After a timeout the streams are not being read, so nothing more can be written.
-            let _: Result<(), RecvTimeoutError> = self.ended.recv_timeout(FLUSH_WITHIN);
+        if self.sender.items.send_timeout(None, FLUSH_TIMEOUT).is_ok() {
+            // A timeout means that nobody is reading the output, so give up.
+            let _: Result<(), RecvTimeoutError> = self.ended.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 }
 
 impl Watcher for Console {
     fn registry(&mut self, identity: &Identity, load: &LoadAnswer, group: Option<GroupStanding>, nodes: &[NodeEntry]) {
-        if !self.registry || (self.only_changes && !self.have_changed(nodes)) {
+        if !self.shows_registry || (self.only_changes && !self.peers_changed(nodes)) {
             return;
         }
         let unix = view::unix_now();
-        let mut view = View {
+        let mut view = ConsoleView {
             identity: identity.clone(),
             load: load.clone(),
             group: group.filter(|_| self.shows_group),
             farm: self.farm.take(),
             nodes: nodes.to_vec(),
-            seen: self.sightings.of(nodes, unix),
-            taken: Instant::now(),
+            seen: self.last_seen.update(nodes, unix),
+            taken_at: Instant::now(),
             unix,
             detail: self.detail,
             is_open: self.is_open,
-            situation: self.situation.clone(),
+            condition: self.condition.clone(),
         };
-        self.detail = self.detail.grown(&view);
+        self.detail = self.detail.updated(&view);
         view.detail = self.detail;
-        let has_line = self.adds_line && nodes.len() <= MAX_PEERS_IN_A_LINE && self.have_changed(nodes);
+        let has_line = self.adds_line && nodes.len() <= MAX_PEERS_IN_A_LINE && self.peers_changed(nodes);
         let line = has_line.then(|| view::short_line(&view));
-        self.feed.offer(Item::Registry(Box::new(view)));
-        // The line comes second, so that the previous table is never drawn below it.
+        self.sender.try_send(ConsoleItem::Registry(Box::new(view)));
+        // Send the line after the new table, so that the old table is never redrawn below it.
         if let Some(line) = line {
-            self.feed.offer(Item::Row(line));
+            self.sender.try_send(ConsoleItem::Row(line));
         }
     }
 
@@ -279,26 +286,26 @@ impl Watcher for Console {
     }
 
     fn doubles(&mut self, addresses: Vec<Address>) {
-        self.situation.doubles = addresses;
+        self.condition.duplicate_ids = addresses;
     }
 
     fn no_help(&mut self, why: Option<String>) {
-        let before = std::mem::replace(&mut self.no_help, why.as_deref().map(without_numbers));
+        let before = std::mem::replace(&mut self.no_borrow_reason, why.as_deref().map(without_numbers));
         if let Some(why) = why
-            && before != self.no_help
-            && !self.story.as_ref().is_some_and(|(story, _)| story.has_told_refusal())
+            && before != self.no_borrow_reason
+            && !self.formatter.as_ref().is_some_and(|(story, _)| story.has_told_refusal())
         {
             log::info!("jobs wait, and nothing is borrowed: {why}");
         }
     }
 
     fn is_live(&self) -> bool {
-        matches!(self.form, Form::Table { live: true, .. })
+        matches!(self.mode, ConsoleMode::Table { live: true, .. })
     }
 
     fn agreement_is_used(&mut self) {
         self.shows_group = true;
-        if let Some((event, entry)) = self.withheld.take() {
+        if let Some((event, entry)) = self.deferred_event.take() {
             self.show_event(&event, entry);
         }
     }
@@ -312,38 +319,42 @@ impl Watcher for Console {
     }
 }
 
-fn show_until_end<O: Write, E: Write>(mut screen: Screen<O, E>, items: &Receiver<Option<Item>>, dropped: &AtomicU64) {
+fn run_console<O: Write, E: Write>(
+    mut screen: ConsoleScreen<O, E>,
+    items: &Receiver<Option<ConsoleItem>>,
+    dropped: &AtomicU64,
+) {
     loop {
-        let received = match screen.patience() {
-            Some(patience) => items.recv_timeout(patience),
+        let received = match screen.refresh_timeout() {
+            Some(timeout) => items.recv_timeout(timeout),
             None => items.recv().map_err(|_| RecvTimeoutError::Disconnected),
         };
         match received {
             Ok(Some(item)) => screen.show(item),
-            Err(RecvTimeoutError::Timeout) => screen.show(Item::Refresh),
+            Err(RecvTimeoutError::Timeout) => screen.show(ConsoleItem::Refresh),
             Ok(None) | Err(RecvTimeoutError::Disconnected) => return,
         }
         let count = dropped.swap(0, Ordering::Relaxed);
         if count > 0 {
-            screen.dropped(count);
+            screen.report_dropped(count);
         }
     }
 }
 
-fn form(output: Output, out_is_terminal: bool, err_is_terminal: bool, ansi: bool) -> Form {
+fn choose_mode(output: OutputArg, out_is_terminal: bool, err_is_terminal: bool, ansi: bool) -> ConsoleMode {
     let live = out_is_terminal && ansi;
     match output {
-        Output::Json => Form::Json,
-        Output::None => Form::None,
-        Output::Text => Form::Text,
-        Output::Auto if !live => Form::Text,
-        Output::Auto | Output::Table => Form::Table { live, shared: live && err_is_terminal },
+        OutputArg::Json => ConsoleMode::Json,
+        OutputArg::None => ConsoleMode::None,
+        OutputArg::Text => ConsoleMode::Text,
+        OutputArg::Auto if !live => ConsoleMode::Text,
+        OutputArg::Auto | OutputArg::Table => ConsoleMode::Table { live, shared: live && err_is_terminal },
     }
 }
 
 /// Whether standard output is a file, or the journal of systemd.
 #[cfg(unix)]
-fn is_logged() -> bool {
+fn is_stdout_logged() -> bool {
     use std::os::unix::fs::MetadataExt;
 
     let Ok(out) = std::fs::metadata("/dev/stdout") else { return false };
@@ -351,26 +362,27 @@ fn is_logged() -> bool {
 }
 
 #[cfg(not(unix))]
-fn is_logged() -> bool {
+fn is_stdout_logged() -> bool {
     false
 }
 
 /// Whether the terminal supports the escape sequences of the live table.
-fn ansi_works() -> bool {
-    // The old Windows console does not support them and sets none of these variables. Newer terminals set one.
+fn supports_ansi() -> bool {
+    // The legacy Windows console has no ANSI support and sets none of these variables. Newer terminals set at least
+    // one.
     let known = if cfg!(windows) { ["WT_SESSION", "TERM"].as_slice() } else { &["TERM"] };
     known.iter().filter_map(env::var_os).any(|value| !value.is_empty() && value != "dumb")
 }
 
 /// Sends the log to the console. Libraries log only warnings, unless the level is `trace`.
-fn start_log(level: LogLevel, hides_protocol: bool, feed: Feed) {
-    let filter = filter_of(level);
-    let libraries = if level == LogLevel::Trace { filter } else { filter.min(log::LevelFilter::Warn) };
+fn start_log(level: LogLevelArg, hides_protocol: bool, sender: ConsoleSender) {
+    let filter = level_filter(level);
+    let libraries = if level == LogLevelArg::Trace { filter } else { filter.min(log::LevelFilter::Warn) };
     // This fails only if a logger is already installed, for example by a test.
     let _: Result<(), log::SetLoggerError> = env_logger::Builder::new()
         .filter_level(libraries)
         .filter_module(env!("CARGO_PKG_NAME"), filter)
-        .target(env_logger::Target::Pipe(Box::new(feed)))
+        .target(env_logger::Target::Pipe(Box::new(sender)))
         .write_style(env_logger::WriteStyle::Never)
         .format(move |line, record| {
             if hides_protocol && shown::is_protocol_line(&record.args().to_string()) {
@@ -381,7 +393,7 @@ fn start_log(level: LogLevel, hides_protocol: bool, feed: Feed) {
         .try_init();
 }
 
-/// A line of the log, with its newline.
+/// Formats a log line, including its newline.
 fn log_line(level: log::Level, text: impl std::fmt::Display) -> String {
     let time = Iso8601(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
     match SHORT_ID.get() {
@@ -391,10 +403,10 @@ fn log_line(level: log::Level, text: impl std::fmt::Display) -> String {
 }
 
 /// The target of the logger. Each write is a complete record.
-impl Write for Feed {
+impl Write for ConsoleSender {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if !bytes.is_empty() {
-            self.offer(Item::Log(bytes.to_vec()));
+            self.try_send(ConsoleItem::Log(bytes.to_vec()));
         }
         Ok(bytes.len())
     }
@@ -404,16 +416,15 @@ impl Write for Feed {
     }
 }
 
-/// The level as the logging library names it.
-pub(crate) fn filter_of(level: LogLevel) -> log::LevelFilter {
+pub(crate) fn level_filter(level: LogLevelArg) -> log::LevelFilter {
     use log::LevelFilter;
     match level {
-        LogLevel::Off => LevelFilter::Off,
-        LogLevel::Error => LevelFilter::Error,
-        LogLevel::Warn => LevelFilter::Warn,
-        LogLevel::Info => LevelFilter::Info,
-        LogLevel::Debug => LevelFilter::Debug,
-        LogLevel::Trace => LevelFilter::Trace,
+        LogLevelArg::Off => LevelFilter::Off,
+        LogLevelArg::Error => LevelFilter::Error,
+        LogLevelArg::Warn => LevelFilter::Warn,
+        LogLevelArg::Info => LevelFilter::Info,
+        LogLevelArg::Debug => LevelFilter::Debug,
+        LogLevelArg::Trace => LevelFilter::Trace,
     }
 }
 
@@ -428,16 +439,16 @@ mod tests {
 
     /// A stream that blocks until it is opened.
     #[derive(Clone, Default)]
-    struct Gate(Arc<Inner>);
+    struct BlockedStream(Arc<BlockedStreamState>);
 
     #[derive(Default)]
-    struct Inner {
+    struct BlockedStreamState {
         /// Whether the stream is open, and what was written.
         state: Mutex<(bool, Vec<u8>)>,
         opened: Condvar,
     }
 
-    impl Gate {
+    impl BlockedStream {
         fn open(&self) {
             self.0.state.lock().unwrap().0 = true;
             self.0.opened.notify_all();
@@ -447,7 +458,7 @@ mod tests {
         }
     }
 
-    impl Write for Gate {
+    impl Write for BlockedStream {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             let mut state = self.0.opened.wait_while(self.0.state.lock().unwrap(), |state| !state.0).unwrap();
             state.1.extend_from_slice(bytes);
@@ -458,36 +469,36 @@ mod tests {
         }
     }
 
-    fn console(gate: &Gate, waiting: usize) -> Console {
-        let room = || Room { width: 80, height: 24, colour: false };
-        let screen = Screen::new(Form::Text, String::new(), gate.clone(), gate.clone(), room);
-        Console::over(screen, Form::Text, waiting).unwrap()
+    fn console(stream: &BlockedStream, waiting: usize) -> Console {
+        let viewport = || Viewport { width: 80, height: 24, colour: false };
+        let screen = ConsoleScreen::new(ConsoleMode::Text, String::new(), stream.clone(), stream.clone(), viewport);
+        Console::with_screen(screen, ConsoleMode::Text, waiting).unwrap()
     }
 
     #[test]
-    fn a_stream_that_nobody_reads_holds_up_neither_the_node_nor_its_end() {
-        let gate = Gate::default();
-        let mut stuck = console(&gate, 4);
+    fn a_blocked_stream_delays_neither_the_node_nor_its_shutdown() {
+        let stream = BlockedStream::default();
+        let mut stuck = console(&stream, 4);
         let view = view(vec![]);
         // Offers far more items than fit. If a call blocked, this test would not end.
         for _ in 0..1000 {
             stuck.registry(&view.identity, &view.load, view.group, &view.nodes);
         }
         stuck.finish();
-        gate.open();
+        stream.open();
     }
 
     #[test]
-    fn what_was_left_out_is_counted() {
-        let gate = Gate::default();
-        let mut slow = console(&gate, 4);
+    fn dropped_lines_are_counted() {
+        let stream = BlockedStream::default();
+        let mut slow = console(&stream, 4);
         let view = view(vec![]);
         for _ in 0..1000 {
             slow.registry(&view.identity, &view.load, view.group, &view.nodes);
         }
-        gate.open();
+        stream.open();
         slow.finish();
-        let text = gate.text();
+        let text = stream.text();
         let shown = text.matches("registry").count();
         let left_out: usize =
             text.lines().filter_map(|line| line.split_once(" lines were left out")?.0.parse::<usize>().ok()).sum();
@@ -496,22 +507,22 @@ mod tests {
     }
 
     #[test]
-    fn above_a_live_table_the_line_of_the_registry_takes_one_row_for_each_change() {
-        let gate = Gate::default();
-        gate.open();
-        let room = || Room { width: 80, height: 24, colour: false };
-        let form = Form::Table { live: true, shared: true };
-        let screen = Screen::new(form, String::new(), gate.clone(), gate.clone(), room);
-        let mut console = Console { adds_line: true, ..Console::over(screen, form, 64).unwrap() };
+    fn each_registry_change_prints_one_row_above_the_live_table() {
+        let stream = BlockedStream::default();
+        stream.open();
+        let viewport = || Viewport { width: 80, height: 24, colour: false };
+        let mode = ConsoleMode::Table { live: true, shared: true };
+        let screen = ConsoleScreen::new(mode, String::new(), stream.clone(), stream.clone(), viewport);
+        let mut console = Console { adds_line: true, ..Console::with_screen(screen, mode, 64).unwrap() };
         for status in [Status::Alive, Status::Alive, Status::Left, Status::Left] {
             let view = view(vec![entry("S1", "a:1", status)]);
             console.registry(&view.identity, &view.load, view.group, &view.nodes);
         }
         let many = view(vec![entry("lab:9102", "lab:9102", Status::Unknown); 8]);
         console.registry(&many.identity, &many.load, many.group, &many.nodes);
-        console.feed.items.send(None).unwrap();
+        console.sender.items.send(None).unwrap();
         assert!(console.ended.recv().is_err());
-        let text = gate.text();
+        let text = stream.text();
         let lines: Vec<&str> = text.lines().filter_map(|line| line.find("[ab12cd34] ").map(|at| &line[at..])).collect();
         let [alive, left, cut] = lines[..] else { panic!("{text}") };
         assert_eq!(alive, r#"[ab12cd34] registry: {"beta":"ALIVE"}"#);
@@ -520,23 +531,23 @@ mod tests {
     }
 
     #[test]
-    fn the_node_announces_itself_in_the_seeds_words() {
-        let gate = Gate::default();
-        gate.open();
-        let console = console(&gate, 4);
+    fn the_node_prints_its_listening_line_in_the_seed_format() {
+        let stream = BlockedStream::default();
+        stream.open();
+        let console = console(&stream, 4);
         let server_id = ServerId::new("ab12cd34-0000-4000-8000-000000000001").unwrap();
         console.announce(&Identity { server_id, name: "a".to_owned() }, "127.0.0.1:9101");
         console.finish();
-        assert_eq!(gate.text(), "[ab12cd34] Listening on 127.0.0.1:9101\n");
+        assert_eq!(stream.text(), "[ab12cd34] Listening on 127.0.0.1:9101\n");
     }
 
     #[test]
-    fn the_form_follows_the_terminal_unless_it_is_asked_for() {
-        assert_eq!(form(Output::Auto, true, true, true), Form::Table { live: true, shared: true });
-        assert_eq!(form(Output::Auto, false, true, true), Form::Text);
-        assert_eq!(form(Output::Auto, true, true, false), Form::Text);
-        assert_eq!(form(Output::Table, false, true, true), Form::Table { live: false, shared: false });
-        assert_eq!(form(Output::Json, true, true, true), Form::Json);
-        assert_eq!(form(Output::None, true, true, true), Form::None);
+    fn the_mode_follows_the_terminal_unless_it_is_chosen() {
+        assert_eq!(choose_mode(OutputArg::Auto, true, true, true), ConsoleMode::Table { live: true, shared: true });
+        assert_eq!(choose_mode(OutputArg::Auto, false, true, true), ConsoleMode::Text);
+        assert_eq!(choose_mode(OutputArg::Auto, true, true, false), ConsoleMode::Text);
+        assert_eq!(choose_mode(OutputArg::Table, false, true, true), ConsoleMode::Table { live: false, shared: false });
+        assert_eq!(choose_mode(OutputArg::Json, true, true, true), ConsoleMode::Json);
+        assert_eq!(choose_mode(OutputArg::None, true, true, true), ConsoleMode::None);
     }
 }

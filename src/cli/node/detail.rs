@@ -1,44 +1,48 @@
-//! How much the live table says. On a terminal it begins with what heartbeats need, and grows when work appears.
+//! The level of detail of the live table. On a terminal, it starts with heartbeats only and grows once there is work.
 
 use mutirao_state_machine::LoadConfig;
 use mutirao_wire::{Address, Host, LoadReport, NodeEntry, Status};
 
 use super::remote_peers::source_for;
-use super::view::View;
+use super::view::ConsoleView;
 
-/// Peers whose reasons stand below the table. `node status` has all of them.
+/// The maximum number of peers whose reasons are shown below the table. `node status` shows all of them.
 const MAX_REASONS: usize = 3;
 
-/// How much the live table says.
+/// The level of detail of the live table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Detail {
-    /// Only which peers answer.
+pub(crate) enum TableDetail {
+    /// Show only which peers answer.
     Heartbeats,
-    /// Also the load and the workers, with notes that explain their words.
+    /// Also show the load and the workers, with a legend.
     Work,
-    /// Every column and no notes, whatever the node does.
+    /// Always show every column, without a legend.
     Fixed,
 }
 
-impl Detail {
-    /// The detail for this view. It never shrinks again, so that the table does not jump between two jobs.
-    pub(crate) fn grown(self, view: &View) -> Detail {
+impl TableDetail {
+    /// The level of detail for this view. It never decreases, so that the layout does not change between jobs.
+    pub(crate) fn updated(self, view: &ConsoleView) -> TableDetail {
         let is_used = |load: &LoadReport| load.workers > 0 || load.pending > 0 || load.running > 0;
         let has_work = is_used(&view.load.load) || view.nodes.iter().filter_map(|it| it.load.as_ref()).any(is_used);
         let has_workers = view.farm.as_ref().is_none_or(|farm| farm.lent > 0 || !farm.workers.is_empty());
         let usual = LoadConfig::default();
         let has_threshold = view.load.capacity != usual.capacity || view.load.cpu_threshold != usual.cpu_threshold;
-        if self == Detail::Heartbeats && (has_work || has_workers || has_threshold) { Detail::Work } else { self }
+        if self == TableDetail::Heartbeats && (has_work || has_workers || has_threshold) {
+            TableDetail::Work
+        } else {
+            self
+        }
     }
 }
 
-/// Why the first peers that do not answer are silent, in a few lines each. That a peer has left needs no reason. `own` is
-/// where this node listens.
-pub(crate) fn reasons(view: &View, own: &str, width: u16) -> Vec<String> {
+/// Explains why the first few unresponsive peers are not answering. Peers that have left are skipped. `own` is this
+/// node's listening address.
+pub(crate) fn reasons(view: &ConsoleView, own: &str, width: u16) -> Vec<String> {
     let is_silent = |entry: &&NodeEntry| matches!(entry.status, Status::Unknown | Status::Timeout);
     let lines = |entry: &NodeEntry| {
         let address = format!("{}: ", entry.address);
-        // The error of a connection names the address again.
+        // Remove the address from the reason, because connection errors repeat it.
         let text = format!("{address}{}", entry.reason.replace(&address, ""));
         let mut lines = match text.split_once("; ") {
             Some((what, why)) if text.chars().count() > usize::from(width) => {
@@ -54,8 +58,8 @@ pub(crate) fn reasons(view: &View, own: &str, width: u16) -> Vec<String> {
     view.nodes.iter().filter(is_silent).take(MAX_REASONS).flat_map(lines).collect()
 }
 
-/// The options without which a master on another machine does not answer this one.
-fn missing_options(view: &View, peer: &NodeEntry, own: &str) -> Option<String> {
+/// The options that a remote master would need in order to answer this one.
+fn missing_options(view: &ConsoleView, peer: &NodeEntry, own: &str) -> Option<String> {
     let own: Address = own.parse().ok()?;
     if peer.status != Status::Unknown || peer.address.is_loopback() || view.farm.is_none() {
         return None;
@@ -70,8 +74,8 @@ fn missing_options(view: &View, peer: &NodeEntry, own: &str) -> Option<String> {
     Some(format!("--peer {}", Address { host, ..own }))
 }
 
-/// Explains each word of the `shown` lines that does not explain itself.
-pub(crate) fn legend(view: &View, shown: &[String]) -> Vec<String> {
+/// Builds the legend for the terms that appear in the `shown` lines.
+pub(crate) fn legend(view: &ConsoleView, shown: &[String]) -> Vec<String> {
     let threshold = view.load.cpu_threshold.get() / 10;
     let result = if view.farm.is_some() { ", so clients may be sent to a peer" } else { "" };
     let words = [

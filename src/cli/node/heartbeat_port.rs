@@ -1,8 +1,8 @@
-//! Answers the heartbeats of peers on other machines, for a node that itself listens on loopback only.
+//! Answers heartbeats from remote peers on behalf of a node that only listens on loopback.
 //!
-//! It gets the node's id and name and the addresses of the peers, and nothing else. It has sockets and threads of its
-//! own, so no line that arrives here can reach the node. Connections from other addresses are closed unread, and every
-//! task but `HEARTBEAT` is refused.
+//! This listener only knows the node's id and name and the peers' addresses. It has its own sockets and threads, so
+//! nothing that it receives can reach the node. Connections from other addresses are closed without being read, and all
+//! requests except `HEARTBEAT` are refused.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -17,22 +17,23 @@ use mutirao_wire::third_party::HeartbeatDetails;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Decoded, Edge, ErrorAnswer, ErrorCode, HeartbeatAnswer, Message, Prepared};
 
-/// The most connections of one peer. A further one replaces the oldest, because many programs never close theirs.
+/// The maximum number of connections per peer. A new one evicts the oldest, because many programs never close their
+/// connections.
 const MAX_CONNECTIONS: usize = 16;
 
-/// A connection is closed after this many lines that are no heartbeats, so that no exchange of errors lasts.
+/// A connection is closed after this many non-heartbeat lines, which prevents an endless exchange of errors.
 const MAX_REFUSALS: u32 = 8;
 
 /// A connection is closed if it neither sends nor reads for this long.
-const IDLE: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Short enough to stay whole where another node quotes it.
+/// The refusal for any other request. It is short enough not to be truncated when another node quotes it.
 const ONLY_HEARTBEATS: &str = "it answers only HEARTBEAT unless started with --host 0.0.0.0 --insecure";
 
-/// What all listening sockets share.
+/// The state shared by all listening sockets.
 pub(super) struct HeartbeatPort {
     identity: Identity,
-    /// The addresses that may call, each with its open connections, oldest first.
+    /// The addresses that may connect, each with its open connections, oldest first.
     peers: Mutex<SortedMap<IpAddr, Vec<Arc<TcpStream>>>>,
 }
 
@@ -50,15 +51,15 @@ impl HeartbeatPort {
         }
     }
 
-    /// Listens at this address until the process ends, and returns it with the actual port.
+    /// Listens on `address` until the process exits. Returns the bound address.
     pub(super) fn listen(self: &Arc<Self>, address: SocketAddr) -> io::Result<SocketAddr> {
         let listener = TcpListener::bind(address)?;
         let bound = listener.local_addr()?;
         let port = Arc::clone(self);
         thread::Builder::new().name("heartbeats".to_owned()).spawn(move || {
             loop {
-                if listener.accept().and_then(|(stream, caller)| port.admit(stream, caller.ip())).is_err() {
-                    // Descriptors or threads are used up for now.
+                if listener.accept().and_then(|(stream, remote)| port.admit(stream, remote.ip())).is_err() {
+                    // Back off, because the process has run out of file descriptors or threads.
                     thread::sleep(Duration::from_millis(100));
                 }
             }
@@ -66,44 +67,44 @@ impl HeartbeatPort {
         Ok(bound)
     }
 
-    fn admit(self: &Arc<Self>, stream: TcpStream, caller: IpAddr) -> io::Result<()> {
+    fn admit(self: &Arc<Self>, stream: TcpStream, remote: IpAddr) -> io::Result<()> {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(open) = peers.get_mut(&caller) else { return Ok(()) };
-        // The thread of a connection holds the second reference.
+        let Some(open) = peers.get_mut(&remote) else { return Ok(()) };
+        // Drop finished connections. A live connection's thread holds a second reference.
         open.retain(|stream| Arc::strong_count(stream) > 1);
         if open.len() >= MAX_CONNECTIONS {
-            hang_up(&open.remove(0));
+            disconnect(&open.remove(0));
         }
         let stream = Arc::new(stream);
         open.push(Arc::clone(&stream));
         let identity = self.identity.clone();
         thread::Builder::new().name("heartbeats".to_owned()).spawn(move || {
-            // Whatever has failed, the peer calls again.
+            // After any error, the peer simply reconnects.
             let _: io::Result<()> = serve(&stream, &identity);
-            hang_up(&stream);
+            disconnect(&stream);
         })?;
         Ok(())
     }
 }
 
-fn hang_up(stream: &TcpStream) {
-    // This fails only if the other side has gone first.
+fn disconnect(stream: &TcpStream) {
+    // This only fails if the peer has already disconnected.
     let _: io::Result<()> = stream.shutdown(std::net::Shutdown::Both);
 }
 
 fn serve(mut stream: &TcpStream, identity: &Identity) -> io::Result<()> {
-    stream.set_write_timeout(Some(IDLE))?;
+    stream.set_write_timeout(Some(IDLE_TIMEOUT))?;
     let prepared = Prepared::new(&identity.server_id);
     let opened = Instant::now();
     let now = || Time::ZERO + opened.elapsed();
-    let mut edge = Edge::inbound();
+    let mut codec = Edge::inbound();
     let mut buffer = [0; 1024];
     let mut refusals = 0;
     let mut is_open = true;
     while is_open && refusals < MAX_REFUSALS {
-        let patience = edge.deadline().map(|due| due.since(now()) + Duration::from_millis(1));
-        stream.set_read_timeout(Some(patience.unwrap_or(IDLE)))?;
-        let is_due = |kind| matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut) && patience.is_some();
+        let timeout = codec.deadline().map(|due| due.since(now()) + Duration::from_millis(1));
+        stream.set_read_timeout(Some(timeout.unwrap_or(IDLE_TIMEOUT)))?;
+        let is_due = |kind| matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut) && timeout.is_some();
         let count = match stream.read(&mut buffer) {
             Err(error) if is_due(error.kind()) || error.kind() == ErrorKind::Interrupted => None,
             outcome => Some(outcome?),
@@ -113,9 +114,9 @@ fn serve(mut stream: &TcpStream, identity: &Identity) -> io::Result<()> {
         let mut out = Vec::new();
         loop {
             let decoded = match count {
-                None => edge.expire(&prepared, now(), &mut out),
-                Some(0) => edge.finish(&prepared, now(), &mut out),
-                Some(_) => edge.poll(&prepared, &mut input, now(), &mut out),
+                None => codec.expire(&prepared, now(), &mut out),
+                Some(0) => codec.finish(&prepared, now(), &mut out),
+                Some(_) => codec.poll(&prepared, &mut input, now(), &mut out),
             };
             match decoded {
                 None => break,
@@ -123,12 +124,12 @@ fn serve(mut stream: &TcpStream, identity: &Identity) -> io::Result<()> {
                 Some(Decoded::Message(request)) => {
                     refusals += u32::from(!matches!(request.body, Body::Heartbeat(_)));
                     if let Some(body) = answer(&request.body, identity) {
-                        edge.render(&Message { id: request.id, body }, &mut out);
+                        codec.render(&Message { id: request.id, body }, &mut out);
                     }
                 }
                 Some(Decoded::Refused(error) | Decoded::Ignored { refusal: Some(error), .. }) => {
                     refusals += 1;
-                    edge.render(&error, &mut out);
+                    codec.render(&error, &mut out);
                 }
                 Some(Decoded::Ignored { .. } | Decoded::Stray { .. }) => refusals += 1,
             }
@@ -141,11 +142,11 @@ fn serve(mut stream: &TcpStream, identity: &Identity) -> io::Result<()> {
 fn answer(request: &Body, identity: &Identity) -> Option<Body> {
     match request {
         Body::Heartbeat(heartbeat) => {
-            // With a presence, the caller would expect this node to take part in elections and loans.
+            // Omit the presence, or the peer would expect this node to take part in elections and loans.
             let alive =
                 Body::HeartbeatAnswer(HeartbeatAnswer { server_id: identity.server_id.clone(), presence: None });
             let details = HeartbeatDetails { name: Some(identity.name.clone()), is_course: false };
-            // Foreign programs may compare the whole line.
+            // Third-party programs may compare the whole line, so only native peers get the extra details.
             Some(if heartbeat.presence.is_some() { alive.with(Extra::Heartbeat(details)) } else { alive })
         }
         Body::Error(_) | Body::HeartbeatAnswer(_) | Body::StatusAck(_) | Body::LoanAnswer(_) => None,
@@ -167,7 +168,7 @@ mod tests {
         port.listen("127.0.0.1:0".parse().unwrap()).unwrap()
     }
 
-    /// The next line after this text. It is empty if the connection ends instead.
+    /// Sends `text` and returns the response line, which is empty if the connection closes.
     fn ask(mut stream: &TcpStream, text: &str) -> String {
         let mut line = String::new();
         let _ = stream.write_all(text.as_bytes()).and_then(|()| BufReader::new(stream).read_line(&mut line));

@@ -1,10 +1,11 @@
 //! Runs a master or a worker: its options, its start, and what it writes to the console.
 
-mod confinement;
 pub(super) mod console;
 pub(super) mod detail;
-pub(super) mod ends;
+mod guest_limits;
 mod heartbeat_port;
+mod lending_policy;
+pub(super) mod lifetime;
 mod neighbours;
 pub(super) mod option_source;
 pub(super) mod options;
@@ -14,6 +15,5 @@ pub(super) mod run;
 pub(super) mod run_args;
 pub(super) mod screen;
 pub(super) mod shared_options;
-mod terms;
 pub(super) mod view;
 pub(super) mod worker;

@@ -1,4 +1,4 @@
-//! `--neighbour`: checks its values, and reads the files that they name.
+//! Parses and validates the values of `--neighbour`, and reads the files that they refer to.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -13,26 +13,27 @@ use mutirao_transport::{CertificateFiles, Certificates};
 use mutirao_wire::{Address, MAX_NAME_BYTES, Token, literal, quote};
 
 use crate::cli::credentials::{follow_token, read_any_token};
-use crate::cli::path::with_home;
+use crate::cli::path::expand_tilde;
 
-const PARTS: &str = "token-file=FILE, slots=COUNT, method=PATTERN, confined=yes, ca=FILE, cert=FILE or key=FILE";
+const EXPECTED_SETTINGS: &str =
+    "token-file=FILE, slots=COUNT, method=PATTERN, confined=yes, ca=FILE, cert=FILE or key=FILE";
 
-/// An error shows only this much of an unknown part, which may be a token.
+/// Errors only quote this many bytes of an unknown setting, in case it is a token.
 const SHOWN_BYTES: usize = 20;
 
-/// The parts of one value, behind its address.
+/// The `key=value` settings that follow the address in a `--neighbour` value.
 #[derive(Debug, Default, PartialEq)]
-struct Parts {
+struct NeighbourSpec {
     token_file: Option<PathBuf>,
     slots: Option<u32>,
     methods: Vec<String>,
-    confined: Option<bool>,
+    sandboxed: Option<bool>,
     ca: Option<PathBuf>,
     cert: Option<PathBuf>,
     key: Option<PathBuf>,
 }
 
-/// Reads all values of the option. `peers` and `own`: the peers and the certificates of this master.
+/// Parses all `--neighbour` values. `peers` and `own` are this master's peers and certificates.
 pub(super) fn read(
     values: &[String],
     peers: &[Peer],
@@ -40,29 +41,29 @@ pub(super) fn read(
 ) -> Result<(Vec<Neighbour>, Vec<NeighbourLogin>), OptionError> {
     let mut neighbours: Vec<Neighbour> = Vec::new();
     let mut logins = Vec::new();
-    // An empty NODE_NEIGHBOUR names none.
+    // Skip empty values, which come from an empty `NODE_NEIGHBOUR`.
     for value in values.iter().filter(|value| !value.is_empty()) {
         let (address, rest) = value.split_once(',').unwrap_or((value, ""));
         check(AnyClaims::inspect(&Token::new(address)).is_err(), || {
             "--neighbour: expected HOST:PORT,token-file=FILE, not the token itself".to_owned()
         })?;
         let Peer { address, .. } = address.parse().map_err(|error| OptionError(format!("--neighbour: {error}")))?;
-        let wrong = |what: String| OptionError(format!("--neighbour {address}: {what}"));
+        let invalid = |what: String| OptionError(format!("--neighbour {address}: {what}"));
         if neighbours.iter().any(|known| known.address == address) {
-            return Err(wrong("given twice; expected once".to_owned()));
+            return Err(invalid("given twice; expected once".to_owned()));
         }
         if peers.iter().any(|peer| peer.address == address) {
-            return Err(wrong(
+            return Err(invalid(
                 "it is also a peer, which belongs to this cluster; expected only one of the two".to_owned(),
             ));
         }
-        let parts = Parts::parse(rest).map_err(wrong)?;
-        logins.push(parts.login(&address, own).map_err(|error| wrong(error.0))?);
+        let parts = NeighbourSpec::parse(rest).map_err(invalid)?;
+        logins.push(parts.login(&address, own).map_err(|error| invalid(error.0))?);
         let grant = Grant {
             name: name_of(&address),
             slots: parts.slots,
             methods: parts.methods,
-            confined: parts.confined == Some(true),
+            confined: parts.sandboxed == Some(true),
             circle: None,
         };
         neighbours.push(Neighbour { address, grant });
@@ -70,23 +71,24 @@ pub(super) fn read(
     Ok((neighbours, logins))
 }
 
-/// The address, without the middle of a host name that is too long for a name.
+/// Derives a neighbour's name from its address, cutting out the middle if it is too long.
 fn name_of(address: &Address) -> String {
     let text = address.to_string();
     match text.len().checked_sub(MAX_NAME_BYTES) {
-        // Host names are ASCII.
+        // Slicing by bytes is safe, because host names are ASCII.
         Some(extra) => [&text[..MAX_NAME_BYTES / 2], &text[MAX_NAME_BYTES / 2 + extra..]].concat(),
         None => text,
     }
 }
 
-impl Parts {
-    fn parse(text: &str) -> Result<Parts, String> {
-        let mut parts = Parts::default();
+impl NeighbourSpec {
+    fn parse(text: &str) -> Result<NeighbourSpec, String> {
+        let mut parts = NeighbourSpec::default();
         for part in text.split(',').filter(|part| !part.is_empty()) {
-            let unknown = || format!("`{}` is unknown or has no value; expected {PARTS}", quote(part, SHOWN_BYTES));
+            let unknown =
+                || format!("`{}` is unknown or has no value; expected {EXPECTED_SETTINGS}", quote(part, SHOWN_BYTES));
             let (key, value) = part.split_once('=').filter(|(_, value)| !value.is_empty()).ok_or_else(unknown)?;
-            let path = || with_home(value.into(), env::home_dir());
+            let path = || expand_tilde(value.into(), env::home_dir());
             let is_repeated = match key {
                 "token-file" => parts.token_file.replace(path()?).is_some(),
                 "ca" => parts.ca.replace(path()?).is_some(),
@@ -96,7 +98,7 @@ impl Parts {
                     let slots = value.parse().map_err(|_| format!("{part}: expected a whole number, 0 or more"))?;
                     parts.slots.replace(slots).is_some()
                 }
-                "confined" if matches!(value, "yes" | "no") => parts.confined.replace(value == "yes").is_some(),
+                "confined" if matches!(value, "yes" | "no") => parts.sandboxed.replace(value == "yes").is_some(),
                 "method" => {
                     parts.methods.push(value.to_owned());
                     false
@@ -107,7 +109,7 @@ impl Parts {
                 return Err(format!("{key}= is given twice; expected once"));
             }
         }
-        // The patterns follow the rules of those in a token.
+        // Validate the method patterns by the same rules as those in a token.
         let request = literal!(TokenRequest { methods: parts.methods.clone(), ..TokenRequest::new(TokenRole::Client) });
         request.claims(0).map_err(|error| error.to_string())?;
         Ok(parts)
@@ -129,13 +131,13 @@ impl Parts {
             return Ok(own.filter(|own| self.ca.is_none() && own.has_authority()).cloned());
         };
         let loaded = CertificateFiles { identity, authority: Some(authority), clients_optional: false }.load();
-        // The error begins with the option for such a file, as in `--tls-ca FILE`.
+        // Rewrite an error that starts with `--tls-ca FILE` to use this option's syntax, `ca=FILE`.
         let renamed = |error: String| error.strip_prefix("--tls-").map(|it| it.replacen(' ', "=", 1)).unwrap_or(error);
         loaded.map(Some).map_err(|error| OptionError(renamed(error.to_string())))
     }
 }
 
-/// Reads a token. Any other role is refused, because it would give this master rights that nobody meant to give.
+/// Reads a neighbour token. Other roles are rejected, because they would give this master unintended rights.
 fn read_token(file: &Path) -> Result<Token, OptionError> {
     let (token, claims) = read_any_token("token-file", file)?;
     check(matches!(claims, AnyClaims::Neighbour(_)), || {

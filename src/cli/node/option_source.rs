@@ -1,7 +1,7 @@
-//! Reads the configuration file, and finds where an option was set. Users check the command line first, so an error
-//! names the environment variable or the line of the file if a bad value comes from there.
+//! Reads the configuration file, and tracks where each option was set. If a bad value comes from an environment
+//! variable or the file, the error says so, because users look at the command line first.
 //!
-//! The configuration file: TOML with the names of the options as keys.
+//! The configuration file is TOML, with option names as keys:
 //!
 //! ```toml
 //! port = 9101
@@ -28,28 +28,30 @@ use super::shared_options::SharedArgs;
 use crate::cli::toml_error;
 
 /// Option variable that Kubernetes and Docker also set, for a service named `node`.
-const LINKED: &str = "NODE_PORT";
+const SERVICE_LINK_VARIABLE: &str = "NODE_PORT";
 
 /// Whether a variable holds a service link such as `tcp://10.0.0.11:80` instead of a port.
 ///
 /// Kubernetes sets such a variable in each container of a namespace with a service named `node`. The node ignores it.
 pub(crate) fn is_service_link(variable: &str, value: &str) -> bool {
     let is_link = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.starts_with(scheme));
-    variable == LINKED && is_link
+    variable == SERVICE_LINK_VARIABLE && is_link
 }
 
 /// Warns about an ignored service link.
 pub(crate) fn warn_of_service_link() {
-    if let Some(value) = env::var(LINKED).ok().filter(|value| is_service_link(LINKED, value)) {
+    if let Some(value) =
+        env::var(SERVICE_LINK_VARIABLE).ok().filter(|value| is_service_link(SERVICE_LINK_VARIABLE, value))
+    {
         eprintln!(
-            "warning: ignoring {LINKED}={value}: Kubernetes or Docker sets this variable for a service named `node`. To \
-             choose a port: --port 9101, or {LINKED}=9101"
+            "warning: ignoring {SERVICE_LINK_VARIABLE}={value}: Kubernetes or Docker sets this variable for a service named `node`. To \
+             choose a port: --port 9101, or {SERVICE_LINK_VARIABLE}=9101"
         );
     }
 }
 
-/// Adds the environment variable to an error about a value that was not typed.
-pub(crate) fn name_variable(mut error: clap::Error, command: &clap::Command, typed: &[String]) -> clap::Error {
+/// Adds the environment variable's name to a parse error, if the bad value came from the environment.
+pub(crate) fn with_variable_name(mut error: clap::Error, command: &clap::Command, typed: &[String]) -> clap::Error {
     let [option, value] = [ContextKind::InvalidArg, ContextKind::InvalidValue].map(|kind| text_of(&error, kind));
     // Arguments can only be printed after the definitions are built.
     let mut built = command.clone();
@@ -80,13 +82,13 @@ fn text_of(error: &clap::Error, kind: ContextKind) -> Option<String> {
 fn variable_of(command: &clap::Command, option: &str, value: &str, typed: &[String]) -> Option<String> {
     let own = command.get_arguments().find(|arg| arg.to_string() == option).and_then(|arg| {
         let variable = arg.get_env()?.to_str()?;
-        let given = is_typed(arg.get_long()?, typed);
+        let given = is_on_command_line(arg.get_long()?, typed);
         (!given && env::var(variable).is_ok_and(|held| held == value)).then(|| variable.to_owned())
     });
     own.or_else(|| command.get_subcommands().find_map(|command| variable_of(command, option, value, typed)))
 }
 
-pub(crate) fn is_typed(option: &str, typed: &[String]) -> bool {
+pub(crate) fn is_on_command_line(option: &str, typed: &[String]) -> bool {
     let is_it = |word: &String| {
         word.strip_prefix("--")
             .and_then(|word| word.strip_prefix(option))
@@ -104,18 +106,18 @@ pub(crate) fn time_after_wait(typed: &[String]) -> Option<&str> {
 }
 
 /// The command line as text, with replacement characters for invalid UTF-8.
-pub(crate) fn typed() -> Vec<String> {
+pub(crate) fn command_line() -> Vec<String> {
     env::args_os().map(|word| word.to_string_lossy().into_owned()).collect()
 }
 
-/// Adds to an error where the options that it names were set, unless they were typed.
-pub(crate) fn with_places(error: &str, config: Option<&Path>) -> String {
+/// Appends the source of each option mentioned in `error`, unless it was given on the command line.
+pub(crate) fn with_sources(error: &str, config: Option<&Path>) -> String {
     let variable = |name: &str| env::var_os(name).is_some_and(|value| !value.is_empty());
     let line = |key: &str| {
         let file = config?;
         Some(format!("line {} of {}", line_of(file, key)?, file.display()))
     };
-    explain(error, &typed(), &variable, &line)
+    explain(error, &command_line(), &variable, &line)
 }
 
 fn explain(
@@ -127,29 +129,29 @@ fn explain(
     let is_part = |c: char| c.is_ascii_lowercase() || c == '-';
     let named = error.split("--").skip(1).map(|rest| rest.split(|c| !is_part(c)).next().unwrap_or_default());
     let mut seen = SortedSet::new();
-    let mut places = Vec::new();
+    let mut sources = Vec::new();
     for option in named.filter(|option| !option.is_empty()) {
-        if !seen.insert(option) || is_typed(option, typed) {
+        if !seen.insert(option) || is_on_command_line(option, typed) {
             continue;
         }
         let variable = format!("NODE_{}", option.to_uppercase().replace('-', "_"));
         if is_set(&variable) {
-            places.push(format!("--{option} comes from the environment variable {variable}"));
+            sources.push(format!("--{option} comes from the environment variable {variable}"));
         } else if let Some(line) = line(option) {
-            places.push(format!("--{option} comes from {line}"));
+            sources.push(format!("--{option} comes from {line}"));
         }
     }
-    if places.is_empty() { error.to_owned() } else { format!("{error} ({})", places.join("; ")) }
+    if sources.is_empty() { error.to_owned() } else { format!("{error} ({})", sources.join("; ")) }
 }
 
 /// Reads the options of a master or a worker from the file. Errors name the file, the line and the key.
 pub(crate) fn read_file<T: DeserializeOwned + AsMut<SharedArgs>>(path: &Path) -> Result<T, OptionError> {
-    let wrong = |what: String| OptionError(format!("--config {}: {what}", path.display()));
-    let bytes = fs::read(path).map_err(|error| wrong(format!("cannot read the file: {error}")))?;
-    text::decode(bytes).and_then(|text| parse(&text)).map_err(wrong)
+    let invalid = |what: String| OptionError(format!("--config {}: {what}", path.display()));
+    let bytes = fs::read(path).map_err(|error| invalid(format!("cannot read the file: {error}")))?;
+    text::decode(bytes).and_then(|text| parse(&text)).map_err(invalid)
 }
 
-/// Line number of a key in the file, from 1.
+/// The 1-based line number of a key in the file.
 fn line_of(path: &Path, key: &str) -> Option<usize> {
     let text = text::decode(fs::read(path).ok()?).ok()?;
     let is_key =
@@ -158,7 +160,7 @@ fn line_of(path: &Path, key: &str) -> Option<usize> {
 }
 
 fn parse<T: DeserializeOwned + AsMut<SharedArgs>>(text: &str) -> Result<T, String> {
-    // With `serde(flatten)`, errors would lose their line. So the shared options are read apart from the others.
+    // Deserialise the shared options separately, because `serde(flatten)` would lose the line numbers in errors.
     let shared = SharedArgs::augment_args(clap::Command::new("shared"));
     let read = DeTable::parse(text).and_then(|all| {
         let mut own = all.clone();
@@ -175,7 +177,7 @@ fn parse<T: DeserializeOwned + AsMut<SharedArgs>>(text: &str) -> Result<T, Strin
 
 /// Describes a mistake in the TOML `text`, with its line.
 pub(crate) fn explain_toml(mut error: toml::de::Error, text: &str) -> String {
-    // The error quotes its line, which may hold a URL with a password.
+    // Mask credentials in URLs, because the error quotes the offending line.
     let hide = |line: &str| match (line.find("://"), line.rfind('@')) {
         (Some(from), Some(to)) if from < to => [&line[..from], &"*".repeat(to - from), &line[to..]].concat(),
         _ => line.to_owned(),
@@ -195,7 +197,7 @@ mod tests {
     use mutirao_cli_support::option_types::{Bytes, Discovery};
 
     use super::*;
-    use crate::cli::node::options::{LogLevel, Output, RunArgs};
+    use crate::cli::node::options::{LogLevelArg, OutputArg, RunArgs};
     use crate::cli::node::worker::WorkerArgs;
 
     fn words(line: &str) -> Vec<String> {
@@ -205,23 +207,23 @@ mod tests {
     #[test]
     fn an_error_names_the_place_of_each_option_that_was_not_typed() {
         let error = "--interval 6 s is not below --timeout 6 s; or --forget";
-        let told = |typed| {
+        let explained = |typed| {
             let line = |key: &str| (key == "timeout").then(|| "line 3 of node.toml".to_owned());
             explain(error, &words(typed), &|name| name == "NODE_INTERVAL", &line)
         };
         assert_eq!(
-            told("node"),
+            explained("node"),
             format!(
                 "{error} (--interval comes from the environment variable NODE_INTERVAL; --timeout comes from line 3 of \
                  node.toml)"
             )
         );
-        assert_eq!(told("node --interval=6 --timeout 6"), error);
-        assert!(told("node --intervals 6").contains("NODE_INTERVAL"));
+        assert_eq!(explained("node --interval=6 --timeout 6"), error);
+        assert!(explained("node --intervals 6").contains("NODE_INTERVAL"));
     }
 
     #[test]
-    fn a_link_to_a_service_is_told_from_a_port() {
+    fn a_service_link_is_distinguished_from_a_port() {
         assert!(is_service_link("NODE_PORT", "tcp://10.0.0.11:80"));
         assert!(!is_service_link("NODE_PORT", "9101") && !is_service_link("NODE_PORT", "http"));
         assert!(!is_service_link("NODE_SUPERVISOR", "tcp://10.0.0.11:80"));
@@ -284,8 +286,8 @@ mod tests {
         assert_eq!(args.interval, Some(Span(Duration::from_millis(500))));
         assert_eq!(args.peer.as_ref().map(|peers| peers.iter().map(|peers| peers.0.len()).sum()), Some(2));
         assert_eq!((args.max_bytes, args.discovery), (Some(Bytes(2 << 30)), Some(Discovery(Some(5000)))));
-        assert_eq!((args.log_level, args.output), (Some(LogLevel::Debug), Some(Output::Json)));
-        // A key that is missing here would be `None`. Only the path of the file itself may be.
+        assert_eq!((args.log_level, args.output), (Some(LogLevelArg::Debug), Some(OutputArg::Json)));
+        // Any option missing from the test file would show up as `None`. Only `config` itself is allowed to.
         let debug = format!("{args:?}");
         assert_eq!(debug.matches("None").count(), 2, "only `config`, the shared `token_file`: {debug}");
     }
@@ -325,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_may_be_saved_by_windows_and_what_is_wrong_with_it_is_named() {
+    fn windows_encodings_are_accepted_and_errors_are_explained() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("node.toml");
         let read = |bytes: &[u8]| {
@@ -343,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_not_there_is_named() {
+    fn a_missing_file_is_reported_by_name() {
         let error = read_file::<RunArgs>(Path::new("/nowhere/node.toml")).unwrap_err().0;
         assert!(error.starts_with("--config /nowhere/node.toml: cannot read the file"), "{error}");
     }

@@ -1,4 +1,4 @@
-//! Options of a node: defaults and consistency checks.
+//! Resolves a node's options by applying defaults and checking them for consistency.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -18,47 +18,44 @@ use mutirao_transport::Certificates;
 use mutirao_wire::{Address, Dialect, Durability, Permille, Role, literal};
 
 use super::neighbours;
-use super::run_args::{LendTo, LendingRule};
-pub(crate) use super::run_args::{LogLevel, Output, RunArgs, complete};
+use super::run_args::{LendTo, LendingRuleArg};
+pub(crate) use super::run_args::{LogLevelArg, OutputArg, RunArgs, complete};
 use crate::cli::class::course::team::Team;
 
 /// Shortest and longest `--interval`.
-const INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(3600));
-/// Longest `--timeout`.
+const INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(3600));
 const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// Longest `--hold`.
 const MAX_HOLD: Duration = Duration::from_secs(3600);
-/// Largest `--capacity`.
 const MAX_CAPACITY: u64 = 1_000_000_000;
 
 /// All options of a node, with defaults filled in and checked against each other.
-pub(crate) struct Options {
-    /// Settings of the node, without TLS for the supervisor.
+pub(crate) struct NodeOptions {
+    /// The node's configuration, except for the TLS settings of `--supervisor`.
     pub(crate) setup: Setup,
     /// Whether other machines can use the node without authentication, which requires `--insecure`.
     pub(crate) open: bool,
-    /// Whether it has only the options with which it answers the heartbeats of peers on other machines.
+    /// Whether only the options of the course's first sprint are set. The node then answers heartbeats from other
+    /// machines.
     pub(crate) is_first_sprint: bool,
-    /// Supervisor that gets the reports of this master.
+    /// The course supervisor that this master reports to.
     pub(crate) supervisor: Option<Supervisor>,
     /// File with CA certificates for the supervisor, in addition to those of the system.
     pub(crate) supervisor_ca: Option<PathBuf>,
-    /// The bridge to an MQTT broker.
+    /// The options of the MQTT bridge.
     pub(crate) mqtt: Option<MqttOptions>,
-    /// When a worker ends by itself.
-    pub(crate) ends: Option<mutirao_core::Ends>,
-    /// The manifests of teams that were read.
+    /// The limits after which a worker stops by itself.
+    pub(crate) lifetime: Option<mutirao_core::Ends>,
+    /// The paths of the team manifests that were read.
     pub(crate) manifests: Vec<PathBuf>,
-    /// How much to log.
-    pub(crate) log_level: LogLevel,
-    /// Form of the output.
-    pub(crate) output: Output,
+    pub(crate) log_level: LogLevelArg,
+    pub(crate) output: OutputArg,
 }
 
-impl Options {
-    /// Fills in the defaults of a master, or of this worker, and checks all options, each alone and in combination.
-    pub(crate) fn resolve(mut args: RunArgs, worker: Option<WorkerConfig>) -> Result<Options, OptionError> {
-        let team = if worker.is_none() { Team::of_master(&mut args)? } else { Team::default() };
+impl NodeOptions {
+    /// Applies the defaults for a master, or for `worker` if given, and validates the options individually and in
+    /// combination.
+    pub(crate) fn resolve(mut args: RunArgs, worker: Option<WorkerConfig>) -> Result<NodeOptions, OptionError> {
+        let team = if worker.is_none() { Team::for_master(&mut args)? } else { Team::default() };
         let is_first_sprint = super::remote_peers::is_first_sprint(&args);
         let default = Config::default();
         let host = args.host.map_or(default.bind.ip(), |host| host.0);
@@ -90,9 +87,9 @@ impl Options {
             format!("--allow-exec on --host {host} needs --secret-file, even with TLS")
         })?;
 
-        let interval = args.interval.map_or(default.interval, |span| span.0);
-        let timeout = args.timeout.map_or(default.timeout, |span| span.0);
-        let range = INTERVAL.0..=INTERVAL.1;
+        let interval = args.interval.map_or(default.interval, |duration| duration.0);
+        let timeout = args.timeout.map_or(default.timeout, |duration| duration.0);
+        let range = INTERVAL_RANGE.0..=INTERVAL_RANGE.1;
         check(range.contains(&interval), || format!("--interval {}: expected 10 ms to 1 h", Span(interval)))?;
         check(timeout <= MAX_TIMEOUT, || format!("--timeout {}: expected at most 24 h", Span(timeout)))?;
         check(interval < timeout, || {
@@ -103,23 +100,23 @@ impl Options {
                 Span(timeout)
             )
         })?;
-        let forget_owner = args.forget_owner.map_or(Duration::from_secs(60).max(timeout * 2), |span| span.0);
+        let forget_owner = args.forget_owner.map_or(Duration::from_secs(60).max(timeout * 2), |duration| duration.0);
         check(forget_owner > timeout && forget_owner <= Duration::from_secs(48 * 3600), || {
             let given = Span(forget_owner);
             let timeout = Span(timeout);
             format!("--forget-owner {given}: expected more than --timeout {timeout}, at most 48 h")
         })?;
-        let forget = args.forget.map_or(Duration::from_secs(600).max(timeout * 2), |span| span.0);
+        let forget = args.forget.map_or(Duration::from_secs(600).max(timeout * 2), |duration| duration.0);
         check(forget > timeout, || {
             format!("--forget {} is not above --timeout {}; expected more", Span(forget), Span(timeout))
         })?;
 
-        let election = args.election.map_or(AgreementConfig::default().election, |span| span.0);
+        let election = args.election.map_or(AgreementConfig::default().election, |duration| duration.0);
         let agreement = AgreementConfig { expect: args.expect, heartbeat: election / 5, election };
         agreement.check().map_err(|error| OptionError(format!("--{error}")))?;
 
-        let loans = loans(&args)?;
-        let slots = slots(&args);
+        let loans = loan_config(&args)?;
+        let slots = slot_config(&args);
         let capacity = args.capacity.unwrap_or(100);
         check((1..=MAX_CAPACITY).contains(&capacity), || {
             format!("--capacity {capacity}: expected 1 to {MAX_CAPACITY} jobs")
@@ -128,7 +125,7 @@ impl Options {
         check((1..=capacity).contains(&release), || {
             format!("--release {release}: expected 1 to --capacity {capacity} jobs")
         })?;
-        let hold = args.hold.map_or(Duration::from_secs(2), |span| span.0);
+        let hold = args.hold.map_or(Duration::from_secs(2), |duration| duration.0);
         check(hold <= MAX_HOLD, || format!("--hold {}: expected at most 1 h", Span(hold)))?;
         let cpu_threshold = args.cpu_threshold.map_or(Permille::new(700), |percent| percent.0);
 
@@ -140,13 +137,13 @@ impl Options {
         let state = match (ephemeral, args.data_dir.clone()) {
             (true, _) => StatePlace::Memory,
             (false, Some(dir)) => StatePlace::Under(dir),
-            // Port 0 gets a different port at each start, so state stored by port would not be found again. That of a
-            // worker is found by its name.
+            // With port 0, a master gets a new port at each start and could not find its stored state again. A worker's
+            // state is found by name instead.
             (false, None) if bind.port() == 0 && worker.is_none() => StatePlace::Memory,
             (false, None) => StatePlace::Default,
         };
 
-        let mut queue = queue(&args)?;
+        let mut queue = queue_config(&args)?;
         if state == StatePlace::Memory {
             check(args.durability.is_none_or(|durable| durable.0 == Durability::Memory), || {
                 format!(
@@ -171,20 +168,22 @@ impl Options {
             check(tls, || format!("--supervisor-ca {} {needs}", path.display()))?;
         }
 
-        let peers = peers("--peer", args.peer.unwrap_or_default())?;
+        let peers = merge_peers("--peer", args.peer.unwrap_or_default())?;
         let named = args.neighbour.as_deref().unwrap_or_default();
         let (neighbours, logins) = neighbours::read(named, &peers, security.certificates.as_ref())?;
         let hint = |peer: &Peer| PeerHint { older: peer.dialect == Some(Dialect::Gen2025_2), workers: peer.workers };
         let hints = peers.iter().map(|peer| (peer.address.clone(), hint(peer)));
-        let log_level = args.log_level.unwrap_or(LogLevel::Info);
-        let output = args.output.unwrap_or(Output::Auto);
+        let log_level = args.log_level.unwrap_or(LogLevelArg::Info);
+        let output = args.output.unwrap_or(OutputArg::Auto);
         let config = Config {
             interval,
             timeout,
             peers: peers.iter().map(|peer| peer.address.clone()).collect(),
             hints: hints.filter(|(_, hint)| *hint != PeerHint::default()).collect(),
             bind,
-            advertise: args.advertise.map(|told| Address { host: told.host, port: told.port.unwrap_or(0) }),
+            advertise: args
+                .advertise
+                .map(|advertised| Address { host: advertised.host, port: advertised.port.unwrap_or(0) }),
             role: if worker.is_some() { Role::Worker } else { Role::Master },
             group: args.group.map_or_else(|| "default".to_owned(), |label| label.0),
             forget,
@@ -193,13 +192,13 @@ impl Options {
             load: LoadConfig { capacity, release, hold, cpu_threshold },
             queue,
             // Events for ended jobs are logged at `debug` level and always written as JSON.
-            tell_ends: output == Output::Json || log_level >= LogLevel::Debug,
+            tell_ends: output == OutputArg::Json || log_level >= LogLevelArg::Debug,
             commands_for_anybody: false,
             worker,
         };
         let mut services = ExecutorConfig { directory: args.services, allow_exec, ..ExecutorConfig::default() };
         if config.worker.is_none() {
-            // The workers of a master run the jobs.
+            // A master only offers the system service, because its workers run the jobs.
             services.services = vec![Box::new(System::new())];
         }
         let mut setup = literal!(Setup {
@@ -207,7 +206,7 @@ impl Options {
             state,
             fresh,
             agreement,
-            stop_grace: args.grace.map_or(Duration::ZERO, |span| span.0),
+            stop_grace: args.grace.map_or(Duration::ZERO, |duration| duration.0),
             loans,
             discovery: args.discovery.and_then(|discovery| discovery.0),
             security: literal!(Security {
@@ -226,32 +225,32 @@ impl Options {
         setup.protocols.set_neighbour_logins(logins);
         setup.check().map_err(|error| OptionError(error.to_string()))?;
         let RunArgs { supervisor, supervisor_ca, .. } = args;
-        let options = Options {
+        let options = NodeOptions {
             setup,
             open,
             is_first_sprint,
             supervisor,
             supervisor_ca,
             mqtt,
-            ends: None,
+            lifetime: None,
             manifests: Vec::new(),
             log_level,
             output,
         };
-        Ok(options.knowing(&peers, team))
+        Ok(options.with_peer_info(&peers, team))
     }
 
-    /// Adds what the operator has said about other nodes: their protocols, and the manifests.
-    pub(crate) fn knowing(mut self, peers: &[Peer], team: Team) -> Options {
+    /// Adds the operator's information about other nodes: their protocols and the team manifests.
+    pub(crate) fn with_peer_info(mut self, peers: &[Peer], team: Team) -> NodeOptions {
         self.setup.dialects = peers.iter().filter_map(|peer| Some((peer.address.clone(), peer.dialect?))).collect();
-        let speakers = peers.iter().filter(|peer| peer.speaks_course).map(|peer| peer.address.clone()).collect();
+        let course_peers = peers.iter().filter(|peer| peer.speaks_course).map(|peer| peer.address.clone()).collect();
         self.setup.protocols.set_course(team.settings);
-        self.setup.protocols.set_speakers(speakers);
-        Options { manifests: team.files, ..self }
+        self.setup.protocols.set_speakers(course_peers);
+        NodeOptions { manifests: team.files, ..self }
     }
 
-    /// Completes an advertised address without port by that on which the node listens.
-    pub(crate) fn listens_on(&mut self, port: u16) {
+    /// Fills in the listening port if the advertised address has none.
+    pub(crate) fn set_bound_port(&mut self, port: u16) {
         let advertised = self.setup.config.advertise.as_mut().filter(|address| address.port == 0);
         if let Some(address) = advertised {
             address.port = port;
@@ -260,9 +259,9 @@ impl Options {
 }
 
 /// Options for lending and borrowing. The core checks their ranges.
-fn loans(args: &RunArgs) -> Result<LoanConfig, OptionError> {
+fn loan_config(args: &RunArgs) -> Result<LoanConfig, OptionError> {
     let default = LoanConfig::default();
-    let span = |given: Option<Span>, default: Duration| given.map_or(default, |span| span.0);
+    let duration = |given: Option<Span>, default: Duration| given.map_or(default, |duration| duration.0);
     let loans = LoanConfig {
         lend: match args.lend.unwrap_or(LendTo::Everyone) {
             LendTo::Everyone => Lend::Everyone,
@@ -271,22 +270,23 @@ fn loans(args: &RunArgs) -> Result<LoanConfig, OptionError> {
         },
         keep: args.keep.unwrap_or(default.keep),
         cap: args.cap,
-        cooldown: span(args.cooldown, default.cooldown),
-        lease: span(args.lease, default.lease),
-        grace: span(args.grace, default.grace),
-        match_timeout: span(args.match_timeout, default.match_timeout),
+        cooldown: duration(args.cooldown, default.cooldown),
+        lease: duration(args.lease, default.lease),
+        grace: duration(args.grace, default.grace),
+        match_timeout: duration(args.match_timeout, default.match_timeout),
         ..default
     };
     loans.check().map_err(|error| OptionError(format!("--{error}")))?;
     Ok(loans)
 }
 
-/// The rule of lending, and which options were set, because some defaults apply only to whole workers.
-fn slots(args: &RunArgs) -> SlotConfig {
+/// Builds the slot lending configuration. It records which options were set explicitly, because some defaults only
+/// apply to whole-worker loans.
+fn slot_config(args: &RunArgs) -> SlotConfig {
     SlotConfig {
         rule: args.lending.map(|rule| match rule {
-            LendingRule::Slots => Rule::Slots,
-            LendingRule::Threshold => Rule::Threshold,
+            LendingRuleArg::Slots => Rule::Slots,
+            LendingRuleArg::Threshold => Rule::Threshold,
         }),
         sets_threshold: args.capacity.is_some() || args.release.is_some() || args.hold.is_some(),
         sets_keep: args.keep.is_some(),
@@ -298,18 +298,18 @@ fn slots(args: &RunArgs) -> SlotConfig {
 }
 
 /// Options for the queue of a master. The core checks their ranges.
-fn queue(args: &RunArgs) -> Result<QueueConfig, OptionError> {
+fn queue_config(args: &RunArgs) -> Result<QueueConfig, OptionError> {
     let default = QueueConfig::default();
-    let span = |given: Option<Span>, default: Duration| given.map_or(default, |span| span.0);
+    let duration = |given: Option<Span>, default: Duration| given.map_or(default, |duration| duration.0);
     let queue = QueueConfig {
         durability: args.durability.map_or(default.durability, |durable| durable.0),
         max_jobs: args.max_jobs.unwrap_or(default.max_jobs),
         max_bytes: args.max_bytes.map_or(default.max_bytes, |bytes| bytes.0),
         attempts: args.attempts.unwrap_or(default.attempts),
-        job_timeout: span(args.job_timeout.map(|limit| limit.0), default.job_timeout),
-        retry_pause: span(args.retry_pause, default.retry_pause),
+        job_timeout: duration(args.job_timeout.map(|limit| limit.0), default.job_timeout),
+        retry_pause: duration(args.retry_pause, default.retry_pause),
         keep_results: args.keep_results.unwrap_or(default.keep_results),
-        keep_for: span(args.keep_for, default.keep_for),
+        keep_for: duration(args.keep_for, default.keep_for),
     };
     queue.check().map_err(|error| OptionError(format!("--{error}")))?;
     Ok(queue)
@@ -317,7 +317,7 @@ fn queue(args: &RunArgs) -> Result<QueueConfig, OptionError> {
 
 /// Merges all `--peer` values, so that each address occurs once. Different dialects or worker ports for one address are
 /// an error.
-pub(crate) fn peers(option: &str, values: Vec<Peers>) -> Result<Vec<Peer>, OptionError> {
+pub(crate) fn merge_peers(option: &str, values: Vec<Peers>) -> Result<Vec<Peer>, OptionError> {
     let mut peers: Vec<Peer> = Vec::new();
     for peer in values.into_iter().flat_map(|value| value.0) {
         match peers.iter_mut().find(|known| known.address == peer.address) {
@@ -350,7 +350,7 @@ fn mqtt_options(args: &RunArgs) -> mutirao_mqtt::Given {
         discovery: args.mqtt_discovery.clone(),
         method: args.mqtt_method.clone(),
         switches: args.mqtt_switches,
-        forget: args.mqtt_forget.map(|span| span.0),
+        forget: args.mqtt_forget.map(|duration| duration.0),
     }
 }
 
@@ -361,14 +361,17 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct MasterCommandLine {
         #[command(flatten)]
         run: RunArgs,
     }
 
-    fn resolved(line: &str) -> Result<Options, OptionError> {
+    fn resolved(line: &str) -> Result<NodeOptions, OptionError> {
         let words = std::iter::once("node").chain(line.split_whitespace());
-        Options::resolve(Line::try_parse_from(words).unwrap_or_else(|error| panic!("{line}: {error}")).run, None)
+        NodeOptions::resolve(
+            MasterCommandLine::try_parse_from(words).unwrap_or_else(|error| panic!("{line}: {error}")).run,
+            None,
+        )
     }
 
     fn resolve(line: &str) -> Result<Setup, OptionError> {
@@ -408,15 +411,17 @@ mod tests {
             "keep-for",
             "discovery",
         ] {
-            let error =
-                Line::try_parse_from(["node", &format!("--{option}"), "-1"]).map(|_| ()).unwrap_err().to_string();
+            let error = MasterCommandLine::try_parse_from(["node", &format!("--{option}"), "-1"])
+                .map(|_| ())
+                .unwrap_err()
+                .to_string();
             assert!(error.contains("invalid value '-1'") && error.contains("expected"), "--{option}: {error}");
         }
     }
 
     #[test]
     fn defaults_are_those_of_the_documentation() {
-        let Options { setup, open, .. } = resolved("").unwrap();
+        let NodeOptions { setup, open, .. } = resolved("").unwrap();
         let config = &setup.config;
         assert_eq!(config.bind, "127.0.0.1:9101".parse().unwrap());
         assert_eq!((config.interval, config.timeout), (Duration::from_secs(2), Duration::from_secs(6)));
@@ -466,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn the_queue_is_as_the_options_say() {
+    fn queue_options_are_applied() {
         let line = "--durability os --max-jobs 5 --max-bytes 2G --attempts 7 --job-timeout 1m --retry-pause 0 \
                     --keep-results 0 --keep-for 1h";
         let queue = resolve(line).unwrap().config.queue;
@@ -489,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn discovery_is_off_or_on_a_port_which_is_5000_unless_said() {
+    fn discovery_is_off_or_uses_a_port_that_defaults_to_5000() {
         let port = |line: &str| resolve(line).unwrap().discovery;
         assert_eq!(port("--discovery"), Some(5000));
         assert_eq!(port("--discovery --port 1"), Some(5000));
@@ -498,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn a_supervisor_is_nobody_unless_named() {
+    fn there_is_no_supervisor_by_default() {
         let supervisor = |line: &str| resolve(line).map(|setup| setup.config.supervisor);
         assert_eq!(supervisor(""), Ok(None));
         assert_eq!(supervisor("--supervisor lab:8000"), Ok(Some("lab:8000".parse().unwrap())));
@@ -506,14 +511,14 @@ mod tests {
     }
 
     #[test]
-    fn commands_may_be_offered_where_only_this_machine_reaches() {
+    fn commands_may_be_allowed_on_loopback() {
         assert!(resolve("--allow-exec").unwrap().services.allow_exec);
         assert!(resolve("--allow-exec --insecure").unwrap().services.allow_exec, "the address is not open");
         assert!(!resolve("--host 0.0.0.0 --insecure --allow-exec=false").unwrap().services.allow_exec);
     }
 
     #[test]
-    fn bad_words_are_refused_by_the_parser_with_what_was_expected() {
+    fn parse_errors_say_what_was_expected() {
         for (line, what) in [
             (["--peer", "127.0.0.1"], "has no port"),
             (["--interval", "soon"], "expected seconds"),
@@ -530,14 +535,14 @@ mod tests {
             (["--discovery", "0"], "expected a UDP port from 1 to 65535"),
             (["--intervall", "2"], "--interval"),
         ] {
-            let error = Line::try_parse_from(["node"].into_iter().chain(line)).map(|_| ()).unwrap_err();
+            let error = MasterCommandLine::try_parse_from(["node"].into_iter().chain(line)).map(|_| ()).unwrap_err();
             assert_eq!(error.exit_code(), i32::from(crate::cli::exit::USAGE));
             assert!(error.to_string().contains(what), "{line:?}: {error}");
         }
     }
 
     #[test]
-    fn an_open_address_wants_insecure_and_a_loopback_one_does_not() {
+    fn only_a_public_address_requires_insecure() {
         assert!(resolved("--host 0.0.0.0 --insecure").unwrap().open);
         for host in ["127.0.0.2", "::1", "localhost", "::ffff:127.0.0.1"] {
             assert!(!resolved(&format!("--host {host}")).unwrap().open, "{host}");
@@ -545,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_chance_keeps_no_state_unless_told_where() {
+    fn a_random_port_keeps_no_state_without_a_data_directory() {
         assert_eq!(resolve("--port 0").unwrap().state, StatePlace::Memory);
         assert_eq!(resolve("--port 0 --data-dir d").unwrap().state, StatePlace::Under("d".into()));
         assert_eq!(resolve("--ephemeral --data-dir d").unwrap().state, StatePlace::Memory);
@@ -564,7 +569,7 @@ mod tests {
     fn an_advertised_host_without_port_takes_the_bound_one() {
         let advertised = |line: &str| {
             let mut options = resolved(line).unwrap();
-            options.listens_on(4000);
+            options.set_bound_port(4000);
             options.setup.config.advertise.map(|address| address.to_string())
         };
         assert_eq!(advertised("--port 0 --advertise lab").as_deref(), Some("lab:4000"));
@@ -573,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_named_twice_is_called_once() {
+    fn a_peer_named_twice_is_listed_once() {
         let setup = resolve("--peer a:1 --peer b:2,dialect=seed --peer a:1,dialect=native").unwrap();
         assert_eq!(setup.config.peers.len(), 2);
         assert_eq!(setup.dialects[0], ("a:1".parse().unwrap(), Dialect::Native));
@@ -589,8 +594,8 @@ mod tests {
     }
 
     #[test]
-    fn the_source_that_counts_more_wins_option_by_option() {
-        let args = |line: &str| Line::try_parse_from(line.split_whitespace()).unwrap().run;
+    fn the_source_with_higher_priority_wins_for_each_option() {
+        let args = |line: &str| MasterCommandLine::try_parse_from(line.split_whitespace()).unwrap().run;
         let upper = args("node --port 1 --ephemeral=false --peer a:1");
         let lower = args("node --port 2 --ephemeral --peer b:2 --interval 1");
         let merged = upper.or(lower);

@@ -1,8 +1,8 @@
-//! What a master on loopback does about a `--peer` on another machine, which cannot call it there.
+//! Handles a master that listens on loopback but has a `--peer` on another machine, which cannot reach it there.
 //!
-//! It prints the command that opens it to the network. If it has only the options of the first sprint, it also opens a
-//! [`HeartbeatPort`]. A thread follows the names of the peers and the routes to them, because a laptop may join its
-//! network after the start.
+//! The master prints the command that would open it to the network. If it only has the options of the course's first
+//! sprint, it also opens a [`HeartbeatPort`]. A thread keeps resolving the peers and the routes to them, because a
+//! laptop may join its network after the start.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::time::Duration;
@@ -17,18 +17,18 @@ use super::heartbeat_port::HeartbeatPort;
 use super::options::RunArgs;
 use super::run::command_without;
 
-/// Time between two looks at names and routes.
-const LOOK_AGAIN: Duration = Duration::from_secs(3);
+/// How often peer names and routes are resolved again.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Whether nothing is set but `--port`, `--peer`, `--interval`, `--timeout` and `--name`, in any source. The options
-/// that only choose what is printed do not count.
+/// Whether only `--port`, `--peer`, `--interval`, `--timeout` and `--name` are set, from any source. Output and logging
+/// options are ignored.
 pub(super) fn is_first_sprint(args: &RunArgs) -> bool {
     let args = RunArgs { output: None, log_level: None, ..args.clone() };
     RunArgs { port: None, peer: None, interval: None, timeout: None, name: None, ..args } == RunArgs::default()
 }
 
-/// Starts the thread, if the node has a peer that may be on another machine and listens on loopback at `bound`.
-pub(super) fn attend(setup: &Setup, bound: SocketAddr, identity: &Identity, is_first_sprint: bool) -> io::Result<()> {
+/// Spawns the background thread if the node is bound to loopback and has a peer that may be remote.
+pub(super) fn start(setup: &Setup, bound: SocketAddr, identity: &Identity, is_first_sprint: bool) -> io::Result<()> {
     let peers: Vec<Address> = setup.config.peers.iter().filter(|peer| !peer.is_loopback()).cloned().collect();
     if peers.is_empty() || !Address::of(bound).is_loopback() {
         return Ok(());
@@ -36,15 +36,15 @@ pub(super) fn attend(setup: &Setup, bound: SocketAddr, identity: &Identity, is_f
     let protection = match (setup.security.secret.is_some(), setup.services.allow_exec) {
         (true, _) => "",
         (false, false) => " --insecure",
-        // An open node refuses to run commands.
+        // An unauthenticated node is not allowed to run commands.
         (false, true) => " --insecure --allow-exec=false",
     };
     let identity = identity.clone();
     thread::Builder::new().name("remote-peers".to_owned()).spawn(move || {
         let first = loop {
-            match remote(&peers).first() {
+            match remote_ips(&peers).first() {
                 Some(first) => break *first,
-                None => thread::sleep(LOOK_AGAIN),
+                None => thread::sleep(RESOLVE_INTERVAL),
             }
         };
         let is_replaced = |word: &String| protection.contains(&format!(" {}", word.split('=').next().unwrap_or(word)));
@@ -67,12 +67,12 @@ pub(super) fn attend(setup: &Setup, bound: SocketAddr, identity: &Identity, is_f
     Ok(())
 }
 
-/// Listens at each address from which this machine calls a peer.
+/// Listens on each local address that this machine uses to connect to a peer.
 fn answer_heartbeats(peers: &[Address], port: u16, identity: Identity) -> ! {
     let heartbeats = HeartbeatPort::new(identity);
     let mut is_open = SortedMap::new();
     loop {
-        let remote = remote(peers);
+        let remote = remote_ips(peers);
         heartbeats.allow(&remote);
         for own in remote.into_iter().filter_map(|peer| source_for(peer).ok()) {
             if is_open.get(&own) == Some(&true) {
@@ -87,12 +87,12 @@ fn answer_heartbeats(peers: &[Address], port: u16, identity: Identity) -> ! {
                 log::warn!("cannot answer heartbeats at {address}: {error}; trying again");
             }
         }
-        thread::sleep(LOOK_AGAIN);
+        thread::sleep(RESOLVE_INTERVAL);
     }
 }
 
-/// The addresses of these peers that are not on loopback.
-fn remote(peers: &[Address]) -> Vec<IpAddr> {
+/// Resolves the peers, and returns their non-loopback addresses.
+fn remote_ips(peers: &[Address]) -> Vec<IpAddr> {
     let resolved = peers.iter().flat_map(|peer| peer.to_string().to_socket_addrs()).flatten();
     resolved
         .map(|socket| socket.ip().to_canonical())
@@ -100,7 +100,7 @@ fn remote(peers: &[Address]) -> Vec<IpAddr> {
         .collect()
 }
 
-/// Asks the table of routes. Nothing is sent.
+/// The local address that the routing table selects for this peer. Nothing is sent.
 pub(super) fn source_for(peer: IpAddr) -> io::Result<IpAddr> {
     let socket = UdpSocket::bind((wildcard(peer), 0))?;
     socket.connect((peer, 9))?;
@@ -114,11 +114,12 @@ fn wildcard(like: IpAddr) -> IpAddr {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::node::options::{LogLevel, Output};
+    use crate::cli::node::options::{LogLevelArg, OutputArg};
 
     #[test]
-    fn what_is_printed_does_not_decide_whether_heartbeats_are_answered() {
-        let args = RunArgs { output: Some(Output::Table), log_level: Some(LogLevel::Debug), ..RunArgs::default() };
+    fn output_options_do_not_affect_whether_heartbeats_are_answered() {
+        let args =
+            RunArgs { output: Some(OutputArg::Table), log_level: Some(LogLevelArg::Debug), ..RunArgs::default() };
         assert!(is_first_sprint(&args));
         assert!(!is_first_sprint(&RunArgs { allow_exec: Some(true), ..args }));
     }

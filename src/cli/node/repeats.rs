@@ -1,76 +1,80 @@
-//! Suppresses repeated log messages: each is shown once a minute, then the latest one with the number of suppressed
-//! ones. That summary comes earlier if a new message follows, so that the log stays in order.
+//! Suppresses repeated log messages. Each message is shown once a minute, followed by a summary with the latest repeat
+//! and the number suppressed. A new message flushes the summaries early, so that the log stays in order.
 //!
-//! Two messages are equal if they differ only in their time, in numbers, and in ids of jobs, loans and requests.
-//! Messages about a changed state are always shown. After such a change, messages about the same node are shown again.
+//! Messages count as repeats if they differ only in timestamps, numbers, and job, loan or request ids. State changes
+//! are always shown, and reset the suppression for that node.
 
 use std::time::{Duration, Instant};
 
 use mutirao_sorted::{Order, SortedMap};
 
-/// Time between two equal messages.
-const EVERY: Duration = Duration::from_secs(60);
+/// How long repeats of a message are suppressed.
+const SUPPRESS_PERIOD: Duration = Duration::from_secs(60);
 
 /// Length of the timestamp at the start of a log line, `2026-11-21T23:55:09.839Z `.
-const STAMP: usize = 25;
+const TIMESTAMP_LEN: usize = 25;
 
-/// Limit of remembered messages. Beyond it, messages are not suppressed.
-const MOST: usize = 1000;
+/// The maximum number of distinct messages tracked. Any further messages are not suppressed.
+const MAX_MESSAGES: usize = 1000;
 
-/// Messages of the last minute.
+/// Tracks the last minute's messages to detect repeats.
 #[derive(Debug, Default)]
-pub(crate) struct Repeats {
-    /// Keyed by the message without its time and numbers.
+pub(crate) struct RepeatFilter {
+    /// The recently shown messages, keyed by their text without timestamp and numbers.
     shown: SortedMap<String, Repeat>,
-    /// How many messages were suppressed in all.
+    /// The total number of suppressed messages.
     count: u64,
 }
 
 #[derive(Debug)]
 struct Repeat {
-    /// End of the suppression.
+    /// When the suppression expires.
     until: Instant,
     /// Number of suppressed messages.
-    left_out: u64,
+    suppressed: u64,
     /// The latest suppressed message.
     latest: Vec<u8>,
-    /// Its position among all suppressed messages.
+    /// The position of the latest message among all suppressed messages.
     number: u64,
 }
 
-impl Repeats {
-    /// Whether to show this log line at once.
-    pub(crate) fn admits(&mut self, line: &[u8], now: Instant) -> bool {
-        let message = without_numbers(&String::from_utf8_lossy(line.get(STAMP..).unwrap_or(line)));
+impl RepeatFilter {
+    /// Records a log line, and returns whether to show it now.
+    pub(crate) fn should_show(&mut self, line: &[u8], now: Instant) -> bool {
+        let message = without_numbers(&String::from_utf8_lossy(line.get(TIMESTAMP_LEN..).unwrap_or(line)));
         if let Some(repeat) = self.shown.get_mut(&message).filter(|repeat| now < repeat.until) {
-            repeat.left_out += 1;
+            repeat.suppressed += 1;
             self.count += 1;
             repeat.number = self.count;
             repeat.latest = line.to_vec();
             return false;
         }
-        if self.shown.len() < MOST {
-            self.shown.insert(message, Repeat { until: now + EVERY, left_out: 0, latest: Vec::new(), number: 0 });
+        if self.shown.len() < MAX_MESSAGES {
+            self.shown
+                .insert(message, Repeat { until: now + SUPPRESS_PERIOD, suppressed: 0, latest: Vec::new(), number: 0 });
         }
         true
     }
 
     /// Forgets the messages about a node whose state has changed, and returns summaries of the suppressed ones. `about`
     /// is an id or address as in the log; an empty text means all messages.
-    pub(crate) fn changed(&mut self, about: &str) -> Vec<Vec<u8>> {
+    pub(crate) fn on_state_change(&mut self, about: &str) -> Vec<Vec<u8>> {
         let about = without_numbers(about);
         let lines = self.summaries();
         self.shown.retain(|message, _| !message.contains(&about));
         lines
     }
 
-    /// The summaries, if the minute of any of them is over.
+    /// Returns the summaries if any suppression period has expired.
     pub(crate) fn due(&mut self, now: Instant) -> Vec<Vec<u8>> {
-        self.shown.retain(|_, repeat| now < repeat.until || repeat.left_out > 0);
+        self.shown.retain(|_, repeat| now < repeat.until || repeat.suppressed > 0);
         if self.deadline().is_none_or(|due| now < due) {
             return Vec::new();
         }
-        self.shown.values_mut().filter(|repeat| repeat.left_out > 0).for_each(|repeat| repeat.until = now + EVERY);
+        self.shown
+            .values_mut()
+            .filter(|repeat| repeat.suppressed > 0)
+            .for_each(|repeat| repeat.until = now + SUPPRESS_PERIOD);
         self.summaries()
     }
 
@@ -81,16 +85,17 @@ impl Repeats {
         lines.into_iter().map(|(_, line)| line).collect()
     }
 
-    /// When [`Repeats::due`] next has a summary.
+    /// When [`RepeatFilter::due`] next has a summary.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.shown.values().filter(|repeat| repeat.left_out > 0).map(|repeat| repeat.until).min()
+        self.shown.values().filter(|repeat| repeat.suppressed > 0).map(|repeat| repeat.until).min()
     }
 }
 
 impl Repeat {
-    /// The latest suppressed line with the number of those before it. `None` if nothing was suppressed.
+    /// Takes the latest suppressed line, annotated with the number of earlier repeats. `None` if nothing was
+    /// suppressed.
     fn summary(&mut self) -> Option<Vec<u8>> {
-        let before = std::mem::take(&mut self.left_out).checked_sub(1)?;
+        let before = std::mem::take(&mut self.suppressed).checked_sub(1)?;
         let mut line = std::mem::take(&mut self.latest);
         if before > 0 {
             line.truncate(line.trim_ascii_end().len());
@@ -106,7 +111,7 @@ pub(super) fn without_numbers(message: &str) -> String {
     let mut before = "";
     let words = message.split_whitespace().map(|word| {
         let bare = word.trim_matches(|letter: char| !letter.is_alphanumeric());
-        let changes = is_number(bare) || is_count_of_master(bare) || before == "request_id";
+        let changes = is_number(bare) || is_generated_id(bare) || before == "request_id";
         before = word;
         if changes { word.replacen(bare, "#", 1) } else { word.to_owned() }
     });
@@ -117,8 +122,8 @@ fn is_number(word: &str) -> bool {
     !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
 }
 
-/// An id such as `93d0b36c-1-9`: the short id of a master, followed by numbers.
-fn is_count_of_master(word: &str) -> bool {
+/// Whether `word` is an id such as `93d0b36c-1-9`: a master's short id followed by numbers.
+fn is_generated_id(word: &str) -> bool {
     let Some((master, numbers)) = word.split_once('-') else { return false };
     let hexadecimal = master.len() == 8 && master.bytes().all(|byte| byte.is_ascii_hexdigit());
     hexadecimal && numbers.len() < 24 && numbers.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-')
@@ -132,9 +137,9 @@ mod tests {
         format!("2026-11-21T23:{:02}:{:02}.839Z INFO  [93d0b36c] {text}\n", second / 60, second % 60).into_bytes()
     }
 
-    /// Returns the shown messages, if these messages arrive at the given seconds, until the end of `last`.
+    /// Feeds in each message at its given second, up to second `last`, and returns the lines shown.
     fn shown(messages: &[(u64, String)], last: u64) -> Vec<String> {
-        let mut repeats = Repeats::default();
+        let mut repeats = RepeatFilter::default();
         let begin = Instant::now();
         let mut shown = Vec::new();
         for second in 0..=last {
@@ -142,7 +147,7 @@ mod tests {
             shown.extend(repeats.due(now));
             for (_, text) in messages.iter().filter(|(at, _)| *at == second) {
                 let line = line(second, text);
-                if repeats.admits(&line, now) {
+                if repeats.should_show(&line, now) {
                     shown.push(line);
                 }
             }
@@ -166,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn other_peers_and_other_words_are_other_messages_and_other_jobs_are_not() {
+    fn messages_differ_by_peer_and_wording_but_not_by_job() {
         let texts = ["m2 at a:1 refuses", "m3 at a:2 refuses", "m2 at a:1 agrees", "job 93d0b36c-1-9 is lost"];
         let messages: Vec<_> = texts.iter().map(|text| (0, (*text).to_owned())).collect();
         assert_eq!(shown(&messages, 1).len(), texts.len());
@@ -178,27 +183,31 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_state_makes_what_is_said_of_the_same_peer_news_again() {
-        let mut repeats = Repeats::default();
+    fn a_state_change_ends_the_suppression_for_that_peer() {
+        let mut repeats = RepeatFilter::default();
         let now = Instant::now();
         let alive = line(0, "ALIVE a:1 (12345678): answered");
         let other = line(0, "ALIVE a:2 (2f1e9b3c): answered");
-        assert!(repeats.admits(&alive, now) && repeats.admits(&other, now));
-        assert!(!repeats.admits(&other, now) && !repeats.admits(&alive, now));
-        assert_eq!(repeats.changed("2f1e9b3c"), [other.clone(), alive.clone()], "what was left out is not lost");
-        assert!(repeats.admits(&other, now) && !repeats.admits(&alive, now));
-        repeats.changed("12345678");
-        assert!(repeats.admits(&alive, now), "ids of digits only are found too");
-        repeats.changed("");
-        assert!(repeats.admits(&alive, now) && repeats.admits(&other, now));
+        assert!(repeats.should_show(&alive, now) && repeats.should_show(&other, now));
+        assert!(!repeats.should_show(&other, now) && !repeats.should_show(&alive, now));
+        assert_eq!(
+            repeats.on_state_change("2f1e9b3c"),
+            [other.clone(), alive.clone()],
+            "what was left out is not lost"
+        );
+        assert!(repeats.should_show(&other, now) && !repeats.should_show(&alive, now));
+        repeats.on_state_change("12345678");
+        assert!(repeats.should_show(&alive, now), "ids of digits only are found too");
+        repeats.on_state_change("");
+        assert!(repeats.should_show(&alive, now) && repeats.should_show(&other, now));
     }
 
     #[test]
     fn the_memory_is_bounded() {
-        let mut repeats = Repeats::default();
+        let mut repeats = RepeatFilter::default();
         let now = Instant::now();
-        assert!((0..5000).all(|peer| repeats.admits(&line(0, &format!("peer p{peer} calls")), now)));
-        assert_eq!(repeats.shown.len(), MOST);
-        assert!(repeats.due(now + EVERY).is_empty() && repeats.shown.is_empty());
+        assert!((0..5000).all(|peer| repeats.should_show(&line(0, &format!("peer p{peer} calls")), now)));
+        assert_eq!(repeats.shown.len(), MAX_MESSAGES);
+        assert!(repeats.due(now + SUPPRESS_PERIOD).is_empty() && repeats.shown.is_empty());
     }
 }

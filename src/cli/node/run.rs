@@ -1,8 +1,8 @@
 //! `node` without a subcommand: runs a master. Also contains the start-up that masters and workers share.
 //!
-//! [`Setup`] opens the node. Between its steps, the console tells the user about each: the log goes to it once the port
-//! is there, and the announcement comes when the node has its id. Warnings and errors about the state tell the operator
-//! how to use another.
+//! [`Setup`] opens the node in steps, and the console reports each one: logging starts once the port is bound, and the
+//! node is announced once it has its id. Warnings and errors about the state tell the operator how to choose another
+//! directory.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -26,43 +26,43 @@ use mutirao_wire::shell::shell_word;
 use mutirao_wire::{Address, literal};
 
 use super::console::Console;
-use super::option_source::{read_file, with_places};
-use super::options::{Options, RunArgs};
+use super::option_source::{read_file, with_sources};
+use super::options::{NodeOptions, RunArgs};
 use super::remote_peers;
 use crate::cli::exit;
 use crate::cli::lab::{CLI, stored};
 
 /// Why a node could not start, or why it failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum NodeRunError {
     #[error("{0}")]
     Options(OptionError),
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The state cannot be opened; `text` includes the commands that help.
+    /// The state directory cannot be opened. `text` includes suggested commands to fix that.
     #[error("{text}")]
-    Place { text: String, code: u8 },
+    StateDir { text: String, code: u8 },
     #[error("port taken: your lab listens on port {0}; pick another --port, or stop the lab with `{PROGRAM} down`")]
-    PortOfLab(u16),
+    PortUsedByLab(u16),
     #[error("the console cannot be started: {0}")]
     Console(std::io::Error),
     #[error(transparent)]
     NeverServed(NeverServed),
 }
 
-impl Failure {
+impl NodeRunError {
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
-            Failure::Options(_) | Failure::Start(StartError::Run(RunError::Config(_))) => exit::USAGE,
-            Failure::Start(StartError::PortTaken(_)) | Failure::PortOfLab(_) => exit::PORT_TAKEN,
-            Failure::Start(StartError::State(StateError::InUse { .. } | StateError::InUseElsewhere { .. })) => {
+            NodeRunError::Options(_) | NodeRunError::Start(StartError::Run(RunError::Config(_))) => exit::USAGE,
+            NodeRunError::Start(StartError::PortTaken(_)) | NodeRunError::PortUsedByLab(_) => exit::PORT_TAKEN,
+            NodeRunError::Start(StartError::State(StateError::InUse { .. } | StateError::InUseElsewhere { .. })) => {
                 exit::STATE_IN_USE
             }
-            Failure::Start(StartError::State(_) | StartError::Seal(_) | StartError::Run(RunError::Group(_))) => {
+            NodeRunError::Start(StartError::State(_) | StartError::Seal(_) | StartError::Run(RunError::Group(_))) => {
                 exit::STATE_UNUSABLE
             }
-            Failure::Place { code, .. } => *code,
-            Failure::Start(_) | Failure::Console(_) | Failure::NeverServed(_) => exit::FAILURE,
+            NodeRunError::StateDir { code, .. } => *code,
+            NodeRunError::Start(_) | NodeRunError::Console(_) | NodeRunError::NeverServed(_) => exit::FAILURE,
         }
     }
 }
@@ -72,95 +72,106 @@ pub(crate) fn run(args: RunArgs) -> u8 {
     run_with(args.config.clone(), options(args))
 }
 
-/// Runs a node and reports how it ended. `config`: the configuration file, for errors about options.
-pub(crate) fn run_with(config: Option<PathBuf>, options: Result<Options, Failure>) -> u8 {
+/// Runs a node and returns the exit code. `config` is the configuration file's path, used in errors about options.
+pub(crate) fn run_with(config: Option<PathBuf>, options: Result<NodeOptions, NodeRunError>) -> u8 {
     match options.and_then(run_node) {
         Ok(Stop::Graceful) => exit::OK,
         Ok(Stop::Forced) => exit::INTERRUPTED,
-        Err(failure) => exit::error(failure.exit_code(), with_places(&failure.to_string(), config.as_deref())),
+        Err(failure) => exit::error(failure.exit_code(), with_sources(&failure.to_string(), config.as_deref())),
     }
 }
 
 /// Merges the options of all sources.
-pub(crate) fn options(args: RunArgs) -> Result<Options, Failure> {
-    let file = args.config.as_deref().map(read_file).transpose().map_err(Failure::Options)?;
-    Options::resolve(args.or(file.unwrap_or_default()), None).map_err(Failure::Options)
+pub(crate) fn options(args: RunArgs) -> Result<NodeOptions, NodeRunError> {
+    let file = args.config.as_deref().map(read_file).transpose().map_err(NodeRunError::Options)?;
+    NodeOptions::resolve(args.or(file.unwrap_or_default()), None).map_err(NodeRunError::Options)
 }
 
 /// Runs a master or a worker, depending on the options.
-fn run_node(mut options: Options) -> Result<Stop, Failure> {
+fn run_node(mut options: NodeOptions) -> Result<Stop, NodeRunError> {
     let is_worker = options.setup.config.worker.is_some();
-    let in_use =
-        |error: Box<dyn std::error::Error>| Failure::Place { text: error.to_string(), code: exit::STATE_IN_USE };
-    let (supervised, _claim) = Supervised::claim(is_worker, CLI).map_err(in_use)?.unzip();
+    let in_use = |error: Box<dyn std::error::Error>| NodeRunError::StateDir {
+        text: error.to_string(),
+        code: exit::STATE_IN_USE,
+    };
+    let (supervised, _instance_locks) = Supervised::claim(is_worker, CLI).map_err(in_use)?.unzip();
     let allocated = Allocated::find();
     options.setup.protocols.is_lab = supervised.is_some() || allocated.is_some();
-    let tls = trust(&options)?;
+    let tls = supervisor_tls(&options)?;
     check_services(&options.setup)?;
     let bind = options.setup.config.bind;
     let listener = listen(bind).map_err(|error| match error {
         StartError::PortTaken(_) if supervised.is_none() && stored::listens_on(bind.port()) => {
-            Failure::PortOfLab(bind.port())
+            NodeRunError::PortUsedByLab(bind.port())
         }
         error => error.into(),
     })?;
     let bound = listener.local_addr();
-    options.listens_on(bound.port());
-    let Options { setup, open, is_first_sprint, log_level, output, manifests, mqtt, ends, .. } = options;
+    options.set_bound_port(bound.port());
+    let NodeOptions { setup, open, is_first_sprint, log_level, output, manifests, mqtt, lifetime, .. } = options;
     let home = supervised.as_ref().map(|lab| lab.home.clone());
-    let (tell_ending, ending) = crossbeam_channel::bounded(1);
+    let (exit_reason_sender, exit_reason) = crossbeam_channel::bounded(1);
     let setup = literal!(Setup { tls, ..setup });
     let mut console =
-        Console::start(output, log_level, is_worker, &Address::of(bound).to_string()).map_err(Failure::Console)?;
+        Console::start(output, log_level, is_worker, &Address::of(bound).to_string()).map_err(NodeRunError::Console)?;
     console.is_open = open;
     if !manifests.is_empty() {
         log::info!("manifests: {}", manifests.iter().map(|it| it.to_string_lossy()).collect::<Vec<_>>().join(", "));
     }
-    super::ends::prepare(ends);
-    let name_lasts = setup.name.is_some() || setup.state != StatePlace::Memory;
+    super::lifetime::prepare(lifetime);
+    let has_stable_name = setup.name.is_some() || setup.state != StatePlace::Memory;
     let outcome = open_state(setup, open, is_first_sprint, listener, &console).and_then(|launch| {
         let launch = if is_worker { launch.launcher(mutirao_locks::launch) } else { launch };
         let master = launch.settings.identity.clone();
         let stop = match (mqtt, supervised) {
-            (None, None) if ends.is_none() => launch.run(&mut console),
+            (None, None) if lifetime.is_none() => launch.run(&mut console),
             (mqtt, supervised) => run_beside(launch, &mut console, |node| {
-                node.controls().on_ending(tell_ending);
-                if let Some(ends) = ends {
-                    super::ends::apply(ends, home.as_ref().map(lifetime::used).unwrap_or_default(), &node.controls());
-                    if ends.is_in_allocation {
-                        super::ends::watch_slurm(node.controls())?;
+                node.controls().on_ending(exit_reason_sender);
+                if let Some(lifetime) = lifetime {
+                    super::lifetime::apply(
+                        lifetime,
+                        home.as_ref().map(lifetime::used).unwrap_or_default(),
+                        &node.controls(),
+                    );
+                    if lifetime.is_in_allocation {
+                        super::lifetime::watch_slurm(node.controls())?;
                     }
                 }
                 supervised.map(|lab| lab.start(node.controls())).transpose()?;
                 allocated.map(|allocation| allocation.start(node.controls())).transpose()?;
-                mqtt.map(|mqtt| mutirao_mqtt::start(mqtt, master, name_lasts, node)).transpose()
+                mqtt.map(|mqtt| mutirao_mqtt::start(mqtt, master, has_stable_name, node)).transpose()
             }),
         };
         Ok(stop.map_err(StartError::from)?)
     });
-    let ending = ending.try_recv().ok();
-    if let Some((home, ending)) = home.as_ref().zip(ending.clone())
-        && let Err(error) = lifetime::note_end(home, ending)
+    let exit_reason = exit_reason.try_recv().ok();
+    if let Some((home, exit_reason)) = home.as_ref().zip(exit_reason.clone())
+        && let Err(error) = lifetime::note_end(home, exit_reason)
     {
         log::warn!("lab: cannot note that this worker has ended: {error}");
     }
     // Write pending log lines before the final error.
     console.finish();
-    if let Some(Ending::NeverServed(why)) = ending { Err(Failure::NeverServed(NeverServed(why))) } else { outcome }
+    if let Some(Ending::NeverServed(why)) = exit_reason {
+        Err(NodeRunError::NeverServed(NeverServed(why)))
+    } else {
+        outcome
+    }
 }
 
-/// Opens the state and announces the node, which clients can reach since it listens. `open`: other machines can, too.
+/// Opens the state and announces the node, which is already listening. `open` means that other machines can use it
+/// without authentication.
 fn open_state(
     setup: Setup,
     open: bool,
     is_first_sprint: bool,
     listener: Listener,
     console: &Console,
-) -> Result<Launch, Failure> {
+) -> Result<Launch, NodeRunError> {
     let worker_name = setup.name.as_deref().filter(|_| setup.config.worker.is_some());
     let mut dir = setup.find_state(&listener).map_err(|error| explain(error, worker_name))?;
     if let Some(dir) = &mut dir {
-        mind(dir, setup.fresh)?;
+        hold_state_dir(dir, setup.fresh)?;
     }
     let state = setup.read_state(dir)?;
     let address = Address::of(listener.local_addr()).to_string();
@@ -169,7 +180,7 @@ fn open_state(
         let scheme = if setup.security.certificates.as_ref().is_some_and(|it| it.serves()) { "https" } else { "http" };
         log::info!("dashboard: {scheme}://{}/", Address::of(listener.local_addr()).for_this_machine());
     }
-    remote_peers::attend(&setup, listener.local_addr(), &state.identity, is_first_sprint)
+    remote_peers::start(&setup, listener.local_addr(), &state.identity, is_first_sprint)
         .map_err(|error| StartError::from(RunError::Io(error)))?;
     if open {
         log::warn!("--insecure: other machines can reach {address}, and the node does not authenticate them");
@@ -192,16 +203,16 @@ fn open_state(
 }
 
 /// Checks that the directory of `--services` is readable before the node announces itself.
-pub(crate) fn check_services(setup: &Setup) -> Result<(), Failure> {
+pub(crate) fn check_services(setup: &Setup) -> Result<(), NodeRunError> {
     let Some(path) = &setup.services.directory else { return Ok(()) };
     fs::read_dir(path).map(drop).map_err(|error| {
         let what = "expected a directory with a manifest for each program, such as ./services";
-        Failure::Options(OptionError(format!("--services {}: {error}; {what}", path.display())))
+        NodeRunError::Options(OptionError(format!("--services {}: {error}; {what}", path.display())))
     })
 }
 
 /// TLS settings for the supervisor; `None` for plain TCP or without a supervisor.
-fn trust(options: &Options) -> Result<Option<Tls>, Failure> {
+fn supervisor_tls(options: &NodeOptions) -> Result<Option<Tls>, NodeRunError> {
     let Some(supervisor) = options.supervisor.as_ref().filter(|supervisor| supervisor.tls) else { return Ok(None) };
     let refused = |error: TlsError| match error {
         TlsError::File { .. } => format!("--supervisor-ca {error}"),
@@ -211,27 +222,27 @@ fn trust(options: &Options) -> Result<Option<Tls>, Failure> {
         TlsError::Unusable(_) => format!("--supervisor tls://{}: {error}", supervisor.address),
     };
     let tls = Tls::new(options.supervisor_ca.as_deref());
-    tls.map(Some).map_err(|error| Failure::Options(OptionError(refused(error))))
+    tls.map(Some).map_err(|error| NodeRunError::Options(OptionError(refused(error))))
 }
 
 /// Maximum number of directories that are listed. A shared volume may hold hundreds.
 const MAX_LISTED: usize = 10;
 
-/// Ends this process if another machine takes over the directory, and warns about other state unless it is not wanted
-/// (`fresh`).
-fn mind(dir: &mut StateDir, fresh: bool) -> Result<(), StartError> {
+/// Keeps the state directory's lock renewed, and exits if another machine takes it over. Also warns about other unused
+/// state, unless `fresh` is set.
+fn hold_state_dir(dir: &mut StateDir, fresh: bool) -> Result<(), StartError> {
     dir.keep_marked(|lost| {
         eprintln!("error: {lost}; this node stops at once without writing anything");
         process::exit(exit::STATE_IN_USE.into());
     })?;
     if !fresh {
-        tell_unused(dir);
+        warn_of_unused(dir);
     }
     Ok(())
 }
 
 /// Warns about unused state that the operator may have expected to be used.
-fn tell_unused(dir: &StateDir) {
+fn warn_of_unused(dir: &StateDir) {
     let others = newest_first(dir.unused());
     let Some(newest) = others.first() else { return };
     let what = match dir.age() {
@@ -249,8 +260,8 @@ fn tell_unused(dir: &StateDir) {
     );
 }
 
-/// Adds commands to the error that solve the problem.
-fn explain(error: StateError, worker_name: Option<&str>) -> Failure {
+/// Adds suggested commands to a state directory error.
+fn explain(error: StateError, worker_name: Option<&str>) -> NodeRunError {
     if let (StateError::InUse { dir, pid }, Some(name)) = (&error, worker_name) {
         let process = pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default();
         let text = format!(
@@ -258,7 +269,7 @@ fn explain(error: StateError, worker_name: Option<&str>) -> Failure {
              this one another --name",
             dir.display()
         );
-        return Failure::Place { text, code: exit::STATE_IN_USE };
+        return NodeRunError::StateDir { text, code: exit::STATE_IN_USE };
     }
     match error {
         StateError::Several { dirs } => {
@@ -271,7 +282,7 @@ fn explain(error: StateError, worker_name: Option<&str>) -> Failure {
                 .map(|dir| format!("  {}    # {}\n", command_with(env::args_os(), dir), written(dir)));
             let more = count.saturating_sub(MAX_LISTED);
             let more = if more > 0 { format!("  and {more} older ones in {base}\n") } else { String::new() };
-            Failure::Place {
+            NodeRunError::StateDir {
                 text: format!(
                     "state ambiguous: {count} directories in {base} could belong to this node. Nothing was changed. Choose \
                      one with --data-dir, and always start the node with it:\n{}{more}To start with empty state instead, \
@@ -285,7 +296,10 @@ fn explain(error: StateError, worker_name: Option<&str>) -> Failure {
             let mut beside = (2..).map(|number| dir.with_file_name(format!("node-{number}")));
             let free = beside.find(|place| !place.exists()).expect("the numbers are unlimited");
             let command = command_with(env::args_os(), &free);
-            Failure::Place { text: format!("{error}:\n  {command}\nNothing was changed."), code: exit::STATE_IN_USE }
+            NodeRunError::StateDir {
+                text: format!("{error}:\n  {command}\nNothing was changed."),
+                code: exit::STATE_IN_USE,
+            }
         }
         other => StartError::State(other).into(),
     }
@@ -336,22 +350,22 @@ mod tests {
     fn each_failure_has_its_exit_code() {
         let base = tempfile::tempdir().unwrap();
         let _held = open(&base).unwrap();
-        let in_use = Failure::from(StartError::State(open(&base).unwrap_err()));
+        let in_use = NodeRunError::from(StartError::State(open(&base).unwrap_err()));
         assert_eq!(in_use.exit_code(), exit::STATE_IN_USE);
-        let taken = Failure::from(StartError::PortTaken(BindError::Taken(BIND.parse().unwrap())));
+        let taken = NodeRunError::from(StartError::PortTaken(BindError::Taken(BIND.parse().unwrap())));
         assert_eq!(taken.exit_code(), exit::PORT_TAKEN);
         assert!(taken.to_string().contains("port taken") && taken.to_string().contains("--port"), "{taken}");
         let denied = BindError::Other(BIND.parse().unwrap(), std::io::ErrorKind::PermissionDenied.into());
-        assert_eq!(Failure::from(StartError::Bind(denied)).exit_code(), exit::FAILURE);
+        assert_eq!(NodeRunError::from(StartError::Bind(denied)).exit_code(), exit::FAILURE);
     }
 
     #[test]
-    fn the_command_line_counts_more_than_the_file_and_the_file_more_than_the_default() {
+    fn the_command_line_overrides_the_file_and_the_file_overrides_the_default() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("node.toml");
         fs::write(&file, "port = 9200\ninterval = 1\npeer = ['a:1', 'b:2']\n").unwrap();
         let line = RunArgs { config: Some(file.clone()), port: Some(9300), ..RunArgs::default() };
-        let Ok(Options { setup: Setup { config, .. }, .. }) = options(line) else { panic!("the options are good") };
+        let Ok(NodeOptions { setup: Setup { config, .. }, .. }) = options(line) else { panic!("the options are good") };
         assert_eq!((config.bind.port(), config.interval.as_secs(), config.timeout.as_secs()), (9300, 1, 6));
         assert_eq!(config.peers.len(), 2);
         fs::write(&file, "prot = 9200\n").unwrap();
@@ -363,7 +377,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn a_command_is_the_same_with_another_directory_and_survives_the_shell() {
+    fn a_suggested_command_replaces_the_directory_and_is_shell_quoted() {
         let command = |line: &[&str]| command_with(line.iter().map(OsString::from), Path::new("/v/a b"));
         assert_eq!(command(&["node", "--port", "9101"]), "node --port 9101 --data-dir '/v/a b'");
         let line = ["node", "--data-dir", "/v", "worker", "--name", "Ana's", "--data-dir=/w"];

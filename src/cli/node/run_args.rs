@@ -1,5 +1,4 @@
-//! The options of a master as they are given, on the command line, in the environment or in a file. `options` checks
-//! them.
+//! A master's raw options from the command line, the environment or a file. The `options` module validates them.
 
 use std::path::PathBuf;
 
@@ -14,12 +13,13 @@ use super::shared_options::SharedArgs;
 use crate::cli::path;
 
 /// Value names of options that take a number, so that `-1` is a bad value and not an unknown option.
-const NUMBERS: [&str; 7] = ["BYTES", "COUNT", "JOBS", "PERCENT", "PORT", "SECONDS", "WORKERS"];
+const NUMERIC_VALUE_NAMES: [&str; 7] = ["BYTES", "COUNT", "JOBS", "PERCENT", "PORT", "SECONDS", "WORKERS"];
 
-/// Completes the definition of an option: adds its environment variable, and what its value name implies.
+/// Completes an option's definition with its environment variable, and with the parser settings implied by its value
+/// name.
 pub(crate) fn complete(option: Arg) -> Arg {
     let variable = format!("NODE_{}", option.get_id().as_str().to_uppercase());
-    // The parser refers to this name until the process ends.
+    // Leak the name, because clap needs it for the lifetime of the process.
     let option = option.env(&*variable.leak());
     let value_name = option.get_value_names().and_then(|names| Some(names.first()?.to_string())).unwrap_or_default();
     match value_name.as_str() {
@@ -29,7 +29,7 @@ pub(crate) fn complete(option: Arg) -> Arg {
             .default_missing_value("true")
             .value_parser(BoolishValueParser::new()),
         name => {
-            let is_number = NUMBERS.contains(&name);
+            let is_number = NUMERIC_VALUE_NAMES.contains(&name);
             option.allow_negative_numbers(is_number)
         }
     }
@@ -90,7 +90,7 @@ pub(crate) struct RunArgs {
     /// When this master borrows, and what it lends [default: slots, or threshold if --capacity, --release or --hold
     /// is set]
     #[arg(long, value_enum, value_name = "RULE", help_heading = "Loans")]
-    pub(crate) lending: Option<LendingRule>,
+    pub(crate) lending: Option<LendingRuleArg>,
 
     /// Master in another cluster to share slots with; can be repeated. token-file holds a token from that cluster with
     /// the role neighbour. Optional fields: slots=COUNT and method=PATTERN limit what it may use here; confined=yes
@@ -309,11 +309,11 @@ pub(crate) struct RunArgs {
 
     /// How much to log [default: info]
     #[arg(long, value_name = "LEVEL", ignore_case = true, help_heading = "Output")]
-    pub(crate) log_level: Option<LogLevel>,
+    pub(crate) log_level: Option<LogLevelArg>,
 
     /// Format of the registry on standard output; auto is a table on a terminal, otherwise text [default: auto]
     #[arg(long, value_name = "FORM", help_heading = "Output")]
-    pub(crate) output: Option<Output>,
+    pub(crate) output: Option<OutputArg>,
 
     /// Configuration file (TOML); its keys are the names of these options
     #[arg(long, value_name = "FILE", help_heading = "Output", value_parser = path::parser())]
@@ -324,7 +324,7 @@ pub(crate) struct RunArgs {
 /// `--log-level`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum LogLevel {
+pub(crate) enum LogLevelArg {
     /// Nothing.
     Off,
     /// Failures.
@@ -356,7 +356,7 @@ pub(crate) enum LendTo {
 /// `--lending`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum LendingRule {
+pub(crate) enum LendingRuleArg {
     /// Free slots are lent as soon as a job waits.
     Slots,
     /// Whole workers are lent to a master that is saturated.
@@ -366,7 +366,7 @@ pub(crate) enum LendingRule {
 /// `--output`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Output {
+pub(crate) enum OutputArg {
     /// On a terminal, a table and one short line for each event; otherwise text.
     Auto,
     /// A live table, with detailed events and protocol messages.
@@ -386,7 +386,7 @@ impl AsMut<SharedArgs> for RunArgs {
 }
 
 impl RunArgs {
-    /// Fills options that are not set from a source of lower priority.
+    /// Fills in unset options from a lower-priority source.
     pub(crate) fn or(self, other: RunArgs) -> RunArgs {
         macro_rules! each {
             ($($field:ident),*) => { RunArgs { shared: self.shared.or(other.shared), $($field: self.$field.or(other.$field)),* } };

@@ -1,18 +1,18 @@
-//! Writes to standard output and standard error, on the console thread.
+//! Writes a node's log lines and live table to standard output and standard error. It runs on the console thread.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use super::repeats::Repeats;
-use super::view::{self, View};
-use crate::cli::output::table::{self, Room};
+use super::repeats::RepeatFilter;
+use super::view::{self, ConsoleView};
+use crate::cli::output::table::{self, Viewport};
 
-/// Format of the registry on standard output, chosen at the start.
+/// The format in which the peer registry is written to standard output, chosen at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum ConsoleMode {
     /// Only the log is written.
     None,
-    /// One line of text for each registry.
+    /// One line of text per registry snapshot.
     Text,
     /// JSON lines.
     Json,
@@ -25,137 +25,136 @@ pub(crate) enum Form {
     },
 }
 
-/// An item to show.
+/// A message for the console thread.
 #[derive(Debug)]
-pub(crate) enum Item {
+pub(crate) enum ConsoleItem {
     /// A complete line for standard output, with its newline.
     Out(String),
     /// A line for standard output, without its newline, that is cut to one row of the terminal.
     Row(String),
     /// A complete line for standard error.
     Log(Vec<u8>),
-    /// The same, for a line that is shown even if it repeats an earlier one.
-    Story(String),
-    /// The state of a node has changed, as the next line tells; see [`Repeats::changed`].
+    /// A complete line for standard error that is shown even if it repeats an earlier one.
+    UnfilteredLog(String),
+    /// The state of this node id or address has changed, which resets its repeat suppression. See
+    /// [`RepeatFilter::on_state_change`].
     Changed(String),
-    /// The registry.
-    Registry(Box<View>),
-    /// Time has passed; updates the ages in a live table.
+    /// A new snapshot of the peer registry.
+    Registry(Box<ConsoleView>),
+    /// A timer tick, which updates the ages in the live table.
     Refresh,
 }
 
 /// Standard output and standard error, with the state of the live table.
 ///
-/// After a write error (a closed pipe, a full disk) a stream is no longer used, and the node continues.
-pub(crate) struct Screen<O, E> {
-    form: Form,
+/// After a write error, such as a closed pipe or a full disk, the stream is abandoned and the node keeps running.
+pub(crate) struct ConsoleScreen<O, E> {
+    mode: ConsoleMode,
     /// Address of this node, for the header of the table.
     address: String,
     out: Option<O>,
     err: Option<E>,
     /// Returns the current size of the terminal, which may change at any time.
-    room: Box<dyn Fn() -> Room + Send>,
-    latest: Option<View>,
+    viewport: Box<dyn Fn() -> Viewport + Send>,
+    latest: Option<ConsoleView>,
     /// Number of table lines above the cursor.
     drawn: usize,
     /// Limits repeated log messages to one a minute; `None` shows all.
-    repeats: Option<Repeats>,
+    repeats: Option<RepeatFilter>,
 }
 
-impl<O: Write, E: Write> Screen<O, E> {
-    /// Creates a screen without a table.
+impl<O: Write, E: Write> ConsoleScreen<O, E> {
     pub(crate) fn new(
-        form: Form,
+        mode: ConsoleMode,
         address: String,
         out: O,
         err: E,
-        room: impl Fn() -> Room + Send + 'static,
-    ) -> Screen<O, E> {
+        viewport: impl Fn() -> Viewport + Send + 'static,
+    ) -> ConsoleScreen<O, E> {
         let out = Some(out);
         let err = Some(err);
-        let room = Box::new(room);
-        Screen { form, address, out, err, room, latest: None, drawn: 0, repeats: None }
+        let viewport = Box::new(viewport);
+        ConsoleScreen { mode, address, out, err, viewport, latest: None, drawn: 0, repeats: None }
     }
 
     /// Limits repeated log messages to one a minute.
-    pub(crate) fn without_repeats(self) -> Screen<O, E> {
-        Screen { repeats: Some(Repeats::default()), ..self }
+    pub(crate) fn without_repeats(self) -> ConsoleScreen<O, E> {
+        ConsoleScreen { repeats: Some(RepeatFilter::default()), ..self }
     }
 
-    /// Shows one item.
-    pub(crate) fn show(&mut self, item: Item) {
+    pub(crate) fn show(&mut self, item: ConsoleItem) {
         match item {
-            Item::Out(line) => self.above(|screen| put(&mut screen.out, line.as_bytes())),
-            Item::Row(line) => self.show(Item::Out(table::fit(&line, (self.room)().width) + "\n")),
-            Item::Log(line) => {
+            ConsoleItem::Out(line) => self.write_above_table(|screen| put(&mut screen.out, line.as_bytes())),
+            ConsoleItem::Row(line) => self.show(ConsoleItem::Out(table::fit(&line, (self.viewport)().width) + "\n")),
+            ConsoleItem::Log(line) => {
                 let now = Instant::now();
-                self.log_left_out(now);
-                if self.repeats.as_mut().is_none_or(|repeats| repeats.admits(&line, now)) {
+                self.log_suppressed(now);
+                if self.repeats.as_mut().is_none_or(|repeats| repeats.should_show(&line, now)) {
                     self.log_in_order(&line);
                 }
             }
-            Item::Story(line) => self.log_in_order(line.as_bytes()),
-            Item::Changed(about) => {
-                let left_out = self.repeats.as_mut().map(|repeats| repeats.changed(&about));
-                left_out.iter().flatten().for_each(|line| self.log(line));
+            ConsoleItem::UnfilteredLog(line) => self.log_in_order(line.as_bytes()),
+            ConsoleItem::Changed(about) => {
+                let suppressed = self.repeats.as_mut().map(|repeats| repeats.on_state_change(&about));
+                suppressed.iter().flatten().for_each(|line| self.log(line));
             }
-            Item::Registry(view) => match self.form {
-                Form::None => {}
-                Form::Text => put(&mut self.out, format!("{}\n", view::text_line(&view)).as_bytes()),
-                Form::Json => put(&mut self.out, format!("{}\n", view::json_line(&view)).as_bytes()),
-                Form::Table { live: false, .. } => {
-                    let lines = table::live(&view, &self.address, Room { height: u16::MAX, ..(self.room)() });
+            ConsoleItem::Registry(view) => match self.mode {
+                ConsoleMode::None => {}
+                ConsoleMode::Text => put(&mut self.out, format!("{}\n", view::text_line(&view)).as_bytes()),
+                ConsoleMode::Json => put(&mut self.out, format!("{}\n", view::json_line(&view)).as_bytes()),
+                ConsoleMode::Table { live: false, .. } => {
+                    let lines = table::live(&view, &self.address, Viewport { height: u16::MAX, ..(self.viewport)() });
                     put(&mut self.out, format!("{}\n\n", lines.join("\n")).as_bytes());
                 }
-                Form::Table { live: true, .. } => {
+                ConsoleMode::Table { live: true, .. } => {
                     self.latest = Some(*view);
                     self.redraw();
                 }
             },
-            Item::Refresh => {
-                self.log_left_out(Instant::now());
+            ConsoleItem::Refresh => {
+                self.log_suppressed(Instant::now());
                 self.redraw();
             }
         }
     }
 
     fn log(&mut self, line: &[u8]) {
-        if let Form::Table { shared: true, .. } = self.form {
-            let short = without_origin(line);
-            self.above(|screen| put(&mut screen.err, short.as_deref().map_or(line, str::as_bytes)));
+        if let ConsoleMode::Table { shared: true, .. } = self.mode {
+            let short = shorten_log_line(line);
+            self.write_above_table(|screen| put(&mut screen.err, short.as_deref().map_or(line, str::as_bytes)));
         } else {
             put(&mut self.err, line);
         }
     }
 
-    /// Shows a line after the suppressed ones that came before it.
+    /// Logs a line, after flushing the summaries of any earlier suppressed lines.
     fn log_in_order(&mut self, line: &[u8]) {
-        let left_out = self.repeats.as_mut().map(Repeats::summaries);
-        left_out.iter().flatten().for_each(|line| self.log(line));
+        let suppressed = self.repeats.as_mut().map(RepeatFilter::summaries);
+        suppressed.iter().flatten().for_each(|line| self.log(line));
         self.log(line);
     }
 
-    /// Summarises suppressed messages whose minute is over.
-    fn log_left_out(&mut self, now: Instant) {
-        let left_out = self.repeats.as_mut().map(|repeats| repeats.due(now));
-        left_out.iter().flatten().for_each(|line| self.log(line));
+    /// Summarises suppressed messages whose suppression period has expired.
+    fn log_suppressed(&mut self, now: Instant) {
+        let suppressed = self.repeats.as_mut().map(|repeats| repeats.due(now));
+        suppressed.iter().flatten().for_each(|line| self.log(line));
     }
 
     /// Reports items that were dropped because the streams are read too slowly.
-    pub(crate) fn dropped(&mut self, count: u64) {
+    pub(crate) fn report_dropped(&mut self, count: u64) {
         let line = format!("{count} lines were left out: standard output or standard error is read too slowly\n");
         self.log(line.as_bytes());
     }
 
-    /// How long to wait for the next item before [`Item::Refresh`] is due; `None` waits indefinitely.
-    pub(crate) fn patience(&self) -> Option<Duration> {
-        let left_out = self.repeats.as_ref().and_then(Repeats::deadline);
-        let left_out = left_out.map(|due| due.saturating_duration_since(Instant::now()));
-        (self.drawn > 0).then_some(REFRESH).into_iter().chain(left_out).min()
+    /// How long to wait for the next item before [`ConsoleItem::Refresh`] is due; `None` waits indefinitely.
+    pub(crate) fn refresh_timeout(&self) -> Option<Duration> {
+        let summary_deadline = self.repeats.as_ref().and_then(RepeatFilter::deadline);
+        let summary_deadline = summary_deadline.map(|due| due.saturating_duration_since(Instant::now()));
+        (self.drawn > 0).then_some(REFRESH_INTERVAL).into_iter().chain(summary_deadline).min()
     }
 
-    /// Writes at the position of the table and redraws the table below.
-    fn above(&mut self, write: impl FnOnce(&mut Self)) {
+    /// Erases the live table, calls `write`, and redraws the table below the new output.
+    fn write_above_table(&mut self, write: impl FnOnce(&mut Self)) {
         let up = std::mem::take(&mut self.drawn);
         if up == 0 {
             return write(self);
@@ -167,7 +166,7 @@ impl<O: Write, E: Write> Screen<O, E> {
 
     fn redraw(&mut self) {
         let Some(view) = &self.latest else { return };
-        let lines = table::live(view, &self.address, (self.room)());
+        let lines = table::live(view, &self.address, (self.viewport)());
         // A single write avoids showing a partial table. Line wrapping is turned off so that the number of lines stays
         // correct for the next redraw, even if the terminal has just become narrower.
         let up = if self.drawn > 0 { format!("\x1b[{}A\r", self.drawn) } else { String::new() };
@@ -177,14 +176,14 @@ impl<O: Write, E: Write> Screen<O, E> {
     }
 }
 
-/// Writes to a stream, and gives it up if that fails.
+/// Writes to a stream, and drops the stream if that fails.
 fn put(stream: &mut Option<impl Write>, bytes: &[u8]) {
     stream.take_if(|stream| stream.write_all(bytes).and_then(|()| stream.flush()).is_err());
 }
 
 /// Shortens a log line for a terminal: `23:55:09 WARN text` instead of
 /// `2026-11-21T23:55:09.839Z WARN  [93d0b36c] text`. `INFO` is omitted, too.
-fn without_origin(line: &[u8]) -> Option<String> {
+fn shorten_log_line(line: &[u8]) -> Option<String> {
     let (stamp, rest) = std::str::from_utf8(line).ok()?.split_once("Z ")?;
     let time = stamp.get(11..19)?;
     let (level, text) = rest.split_once(' ')?;
@@ -194,7 +193,7 @@ fn without_origin(line: &[u8]) -> Option<String> {
 }
 
 /// Time between updates of an idle live table.
-pub(crate) const REFRESH: Duration = Duration::from_secs(1);
+pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
@@ -205,12 +204,12 @@ mod tests {
     use super::*;
     use crate::cli::node::view::tests::{entry, view};
 
-    const ROOM: Room = Room { width: 80, height: 24, colour: false };
+    const VIEWPORT: Viewport = Viewport { width: 80, height: 24, colour: false };
 
-    fn shown(form: Form, items: Vec<Item>) -> (String, String) {
+    fn shown(mode: ConsoleMode, items: Vec<ConsoleItem>) -> (String, String) {
         let mut out = Vec::new();
         let mut err = Vec::new();
-        let mut screen = Screen::new(form, "127.0.0.1:9101".to_owned(), &mut out, &mut err, || ROOM);
+        let mut screen = ConsoleScreen::new(mode, "127.0.0.1:9101".to_owned(), &mut out, &mut err, || VIEWPORT);
         for item in items {
             screen.show(item);
         }
@@ -218,14 +217,16 @@ mod tests {
         (String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
     }
 
-    fn registry() -> Item {
-        Item::Registry(Box::new(view(vec![entry("S1", "127.0.0.1:9102", Status::Alive)])))
+    fn registry() -> ConsoleItem {
+        ConsoleItem::Registry(Box::new(view(vec![entry("S1", "127.0.0.1:9102", Status::Alive)])))
     }
 
     #[test]
     fn text_and_json_are_one_line_each() {
-        for (form, start) in [(Form::Text, "[ab12cd34] registry: {"), (Form::Json, "{\"event\":\"registry\"")] {
-            let (out, err) = shown(form, vec![registry(), Item::Refresh, registry()]);
+        for (mode, start) in
+            [(ConsoleMode::Text, "[ab12cd34] registry: {"), (ConsoleMode::Json, "{\"event\":\"registry\"")]
+        {
+            let (out, err) = shown(mode, vec![registry(), ConsoleItem::Refresh, registry()]);
             assert_eq!(out.lines().count(), 2);
             assert!(out.lines().all(|line| line.starts_with(start)), "{out}");
             assert_eq!(err, "");
@@ -234,8 +235,8 @@ mod tests {
 
     #[test]
     fn a_live_table_is_redrawn_in_place_and_logs_scroll_above_it() {
-        let form = Form::Table { live: true, shared: true };
-        let (out, err) = shown(form, vec![registry(), registry(), Item::Log(b"a line\n".to_vec())]);
+        let mode = ConsoleMode::Table { live: true, shared: true };
+        let (out, err) = shown(mode, vec![registry(), registry(), ConsoleItem::Log(b"a line\n".to_vec())]);
         // Six lines are on the screen: two header lines, the titles, one peer, and two about workers. The cursor moves
         // up before the second drawing and before the log line.
         assert_eq!(out.matches("\x1b[6A\r").count(), 2, "{out:?}");
@@ -244,28 +245,29 @@ mod tests {
     }
 
     #[test]
-    fn above_a_table_the_log_leaves_out_what_is_the_same_in_each_line() {
-        let log = |form, line: &str| shown(form, vec![Item::Log(line.as_bytes().to_vec())]).1;
-        let table = Form::Table { live: true, shared: true };
+    fn log_lines_above_a_table_omit_the_date_and_node_id() {
+        let log = |mode, line: &str| shown(mode, vec![ConsoleItem::Log(line.as_bytes().to_vec())]).1;
+        let table = ConsoleMode::Table { live: true, shared: true };
         let line = "2026-11-21T23:55:09.839Z INFO  [93d0b36c] HOT: [x] y\n";
         assert_eq!(log(table, line), "23:55:09 HOT: [x] y\n");
         assert_eq!(log(table, "2026-11-21T23:55:09.839Z WARN  state: new\n"), "23:55:09 WARN state: new\n");
-        assert_eq!(log(Form::Text, line), line);
+        assert_eq!(log(ConsoleMode::Text, line), line);
     }
 
     #[test]
     fn a_message_that_repeats_is_shown_once_until_the_state_changes() {
         let mut out = Vec::new();
         let mut err = Vec::new();
-        let mut screen = Screen::new(Form::None, String::new(), &mut out, &mut err, || ROOM).without_repeats();
-        let line = || Item::Log(b"2026-11-21T23:55:09.839Z INFO  [93d0b36c] nobody answered m2\n".to_vec());
-        assert_eq!(screen.patience(), None);
+        let mut screen =
+            ConsoleScreen::new(ConsoleMode::None, String::new(), &mut out, &mut err, || VIEWPORT).without_repeats();
+        let line = || ConsoleItem::Log(b"2026-11-21T23:55:09.839Z INFO  [93d0b36c] nobody answered m2\n".to_vec());
+        assert_eq!(screen.refresh_timeout(), None);
         (0..4).for_each(|_| screen.show(line()));
         assert!(
-            screen.patience().is_some_and(|patience| patience > Duration::from_secs(50)),
+            screen.refresh_timeout().is_some_and(|timeout| timeout > Duration::from_secs(50)),
             "the count is told later"
         );
-        screen.show(Item::Changed("m2".to_owned()));
+        screen.show(ConsoleItem::Changed("m2".to_owned()));
         screen.show(line());
         screen.show(registry());
         drop(screen);
@@ -280,15 +282,15 @@ mod tests {
 
     #[test]
     fn logs_that_go_elsewhere_leave_the_table_alone() {
-        let form = Form::Table { live: true, shared: false };
-        let (out, _) = shown(form, vec![registry(), Item::Log(b"a line\n".to_vec())]);
+        let mode = ConsoleMode::Table { live: true, shared: false };
+        let (out, _) = shown(mode, vec![registry(), ConsoleItem::Log(b"a line\n".to_vec())]);
         assert_eq!(out.matches("NAME/ID").count(), 1, "{out:?}");
     }
 
     #[test]
     fn a_table_in_a_pipe_has_no_control_characters() {
-        let form = Form::Table { live: false, shared: false };
-        let (out, _) = shown(form, vec![registry(), Item::Refresh]);
+        let mode = ConsoleMode::Table { live: false, shared: false };
+        let (out, _) = shown(mode, vec![registry(), ConsoleItem::Refresh]);
         assert!(!out.contains('\x1b') && out.ends_with("\n\n"), "{out:?}");
     }
 
@@ -306,10 +308,10 @@ mod tests {
         }
         let mut closed = Closed(0);
         let mut err = Vec::new();
-        let mut screen = Screen::new(Form::Text, String::new(), &mut closed, &mut err, || ROOM);
+        let mut screen = ConsoleScreen::new(ConsoleMode::Text, String::new(), &mut closed, &mut err, || VIEWPORT);
         screen.show(registry());
         screen.show(registry());
-        screen.dropped(7);
+        screen.report_dropped(7);
         drop(screen);
         assert_eq!(closed.0, 1);
         assert!(String::from_utf8(err).unwrap().starts_with("7 lines were left out"));
@@ -318,10 +320,11 @@ mod tests {
     #[test]
     fn suppressed_messages_come_in_their_order_before_a_new_one() {
         let mut err = Vec::new();
-        let mut screen = Screen::new(Form::None, String::new(), io::sink(), &mut err, || ROOM).without_repeats();
-        let told = ["request", "refusal", "request", "refusal", "request", "acceptance"];
-        for text in told {
-            screen.show(Item::Log(format!("2026-11-21T23:55:09.839Z {text} \n").into_bytes()));
+        let mut screen =
+            ConsoleScreen::new(ConsoleMode::None, String::new(), io::sink(), &mut err, || VIEWPORT).without_repeats();
+        let messages = ["request", "refusal", "request", "refusal", "request", "acceptance"];
+        for text in messages {
+            screen.show(ConsoleItem::Log(format!("2026-11-21T23:55:09.839Z {text} \n").into_bytes()));
         }
         drop(screen);
         let err = String::from_utf8(err).unwrap();

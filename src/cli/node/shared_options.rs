@@ -1,4 +1,4 @@
-//! The options that masters and workers have in common for the tag, authentication, TLS, HTTP, Redis and the class.
+//! The options shared by masters and workers: the tag, authentication, TLS, HTTP, Redis and the course team.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -17,7 +17,9 @@ use serde::{Deserialize, Deserializer};
 
 use super::option_source;
 use crate::cli::class::course::team::TeamArgs;
-use crate::cli::credentials::{BOTH, certificates, follow_token, read_seal_key, read_secret, read_token};
+use crate::cli::credentials::{
+    TOKEN_AND_SECRET_ERROR, certificates, follow_token, read_seal_key, read_secret, read_token,
+};
 use crate::cli::path;
 
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
@@ -84,7 +86,7 @@ pub(crate) struct SharedArgs {
     /// Redis server in which nodes share cached results, as redis://HOST:PORT/DATABASE, or rediss:// for TLS. It may be
     /// any server of a Redis Cluster
     #[arg(long, value_name = "URL", help_heading = "Cache", hide_env_values = true)]
-    redis_url: Option<Url>,
+    redis_url: Option<RedactedUrl>,
 
     /// File with the password for --redis-url
     #[arg(long, value_name = "FILE", help_heading = "Cache", value_parser = path::parser())]
@@ -118,30 +120,30 @@ enum ClientAuth {
     Optional,
 }
 
-/// It may contain a password, so `Debug` does not show it.
+/// A URL that may contain a password, so its `Debug` output hides it.
 #[derive(Clone, PartialEq, Deserialize)]
-struct Url(String);
+struct RedactedUrl(String);
 
-impl From<String> for Url {
-    fn from(text: String) -> Url {
-        Url(text)
+impl From<String> for RedactedUrl {
+    fn from(text: String) -> RedactedUrl {
+        RedactedUrl(text)
     }
 }
 
-impl fmt::Debug for Url {
+impl fmt::Debug for RedactedUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Url")
     }
 }
 
 impl SharedArgs {
-    /// The files that no confined command may read.
+    /// The files that no sandboxed command may read.
     pub(super) fn credentials(&self) -> impl Iterator<Item = &PathBuf> {
-        let of_cluster = [&self.secret_file, &self.seal_key_file, &self.token_file, &self.tls_key];
-        of_cluster.into_iter().chain([&self.redis_password_file, &self.redis_key]).flatten()
+        let cluster_files = [&self.secret_file, &self.seal_key_file, &self.token_file, &self.tls_key];
+        cluster_files.into_iter().chain([&self.redis_password_file, &self.redis_key]).flatten()
     }
 
-    /// Fills options that are not set from a source of lower priority.
+    /// Fills in unset options from a lower-priority source.
     pub(crate) fn or(self, other: SharedArgs) -> SharedArgs {
         macro_rules! each {
             ($($field:ident),*) => { SharedArgs { $($field: self.$field.or(other.$field)),* } };
@@ -152,9 +154,9 @@ impl SharedArgs {
         }
     }
 
-    /// Checks the options for security, and reads their files.
+    /// Validates the security options, and reads the files that they name.
     pub(crate) fn security(self) -> Result<Security, OptionError> {
-        check(self.secret_file.is_none() || self.token_file.is_none(), || BOTH.to_owned())?;
+        check(self.secret_file.is_none() || self.token_file.is_none(), || TOKEN_AND_SECRET_ERROR.to_owned())?;
         check(self.tls_client_auth.is_none() || self.tls_ca.is_some() && self.tls_cert.is_some(), || {
             "--tls-client-auth has no effect without --tls-ca and --tls-cert".to_owned()
         })?;
@@ -192,7 +194,7 @@ impl SharedArgs {
         }))
     }
 
-    /// Checks the options for Redis. It does not connect.
+    /// Validates the Redis options, without connecting.
     pub(crate) fn redis(&self) -> Result<Option<Redis>, OptionError> {
         let file = self.redis_password_file.as_deref();
         check(self.redis_cert.is_some() == self.redis_key.is_some(), || {
@@ -200,16 +202,21 @@ impl SharedArgs {
         })?;
         let identity = self.redis_cert.as_deref().zip(self.redis_key.as_deref());
         let has_certificates = self.redis_ca.is_some() || identity.is_some();
-        let Some(Url(url)) = &self.redis_url else {
+        let Some(RedactedUrl(url)) = &self.redis_url else {
             check(!has_certificates, || "--redis-ca and --redis-cert need --redis-url".to_owned())?;
             return check(file.is_none(), || "--redis-password-file needs --redis-url".to_owned()).map(|()| None);
         };
-        // The first colon ends the scheme. URLs of Unix sockets have the password in the query.
+        // A second colon before `@` means a password, since the first ends the scheme. Unix socket URLs put the
+        // password in the query.
         let has_password =
             url.rsplit_once('@').is_some_and(|(user, _)| user.matches(':').count() > 1) || url.contains("pass=");
-        check(!has_password || !option_source::is_typed("redis-url", &option_source::typed()), || {
-            "--redis-url contains a password, and other users can see command lines; use --redis-password-file".into()
-        })?;
+        check(
+            !has_password || !option_source::is_on_command_line("redis-url", &option_source::command_line()),
+            || {
+                "--redis-url contains a password, and other users can see command lines; use --redis-password-file"
+                    .into()
+            },
+        )?;
         let password = file.map(|path| read_password("--redis-password-file", path)).transpose()?;
         let secure =
             |redis: Redis| if has_certificates { redis.tls(self.redis_ca.as_deref(), identity) } else { Ok(redis) };
@@ -224,7 +231,7 @@ pub(crate) fn network(text: &str) -> Option<IpNet> {
     text.parse::<IpAddr>().map(|ip| ip.to_canonical().into()).or_else(|_| text.parse()).ok()
 }
 
-/// An origin as browsers send it: in lower case, and without the default port.
+/// Normalises an origin to the form that browsers send: lower case, without the default port.
 fn origin(text: &str) -> Option<String> {
     let text = text.to_ascii_lowercase();
     let (scheme, host) = text.trim_end_matches('/').split_once("://")?;
@@ -236,13 +243,13 @@ fn origin(text: &str) -> Option<String> {
 pub(crate) fn one_or_more<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected a string, or a list of strings")]
-    enum Texts {
+    enum OneOrMore {
         One(String),
         More(Vec<String>),
     }
-    Ok(Some(match Texts::deserialize(from)? {
-        Texts::One(text) => vec![text],
-        Texts::More(texts) => texts,
+    Ok(Some(match OneOrMore::deserialize(from)? {
+        OneOrMore::One(text) => vec![text],
+        OneOrMore::More(texts) => texts,
     }))
 }
 

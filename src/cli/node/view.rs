@@ -9,48 +9,48 @@ use mutirao_wire::sentences::shown;
 use mutirao_wire::{Address, Event, EventKind, LoadAnswer, LoadReport, NodeEntry, Permille, Score};
 use serde::ser::{Serialize, Serializer};
 
-use super::detail::Detail;
+use super::detail::TableDetail;
 
-/// The registry and the load of a node at one moment.
+/// A snapshot of a node's peer registry and load, for display.
 #[derive(Clone, Debug)]
-pub(crate) struct View {
+pub(crate) struct ConsoleView {
     /// The node that owns the registry.
     pub(crate) identity: Identity,
-    /// Load of the node.
     pub(crate) load: LoadAnswer,
-    /// Its role in the group; `None` if it takes no part in elections.
+    /// The node's role in its group; `None` if it takes no part in elections.
     pub(crate) group: Option<GroupStanding>,
-    /// Workers of a master, with ages as of `taken`; `None` for a worker.
+    /// A master's workers, with ages as of `taken_at`. `None` on a worker.
     pub(crate) farm: Option<FarmView>,
-    /// The entries, with ages as of `taken`.
+    /// The registry entries, with ages as of `taken_at`.
     pub(crate) nodes: Vec<NodeEntry>,
-    /// When each entry was last seen, in seconds since 1970; see [`Sightings`].
+    /// When each entry was last seen, in seconds since 1970; see [`LastSeenTimes`].
     pub(crate) seen: Vec<Option<f64>>,
     /// When this view was taken, to update the ages.
-    pub(crate) taken: Instant,
-    /// The same time on the wall clock, in seconds since 1970.
+    pub(crate) taken_at: Instant,
+    /// When this view was taken, in seconds since 1970.
     pub(crate) unix: f64,
-    /// How much a table says of it.
-    pub(crate) detail: Detail,
+    /// The level of detail of the table.
+    pub(crate) detail: TableDetail,
     /// Whether the node serves other machines without authentication.
     pub(crate) is_open: bool,
-    /// What the entries do not tell.
-    pub(crate) situation: Situation,
+    /// Node state that the registry entries do not show.
+    pub(crate) condition: NodeCondition,
 }
 
-/// What a table says about a node besides its registry and its load.
+/// The node state that a table shows in addition to the registry and the load.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Situation {
+pub(crate) struct NodeCondition {
     /// Set while the group has no majority, with the names of the missing voters if they are known.
     pub(crate) missing_voters: Option<Vec<String>>,
-    /// If the registry is empty: the peers that it omits because they answer with this node's id.
-    pub(crate) doubles: Vec<Address>,
+    /// The peers omitted from the registry because they answer with this node's own id. Only set if the registry is
+    /// empty.
+    pub(crate) duplicate_ids: Vec<Address>,
     pub(crate) has_stopped: bool,
 }
 
-impl Situation {
-    /// Follows an event of the node.
-    pub(crate) fn note(&mut self, event: &Event) {
+impl NodeCondition {
+    /// Updates the state from an event of the node.
+    pub(crate) fn on_event(&mut self, event: &Event) {
         match event.kind {
             EventKind::QuorumLost => {
                 let names = shown::missing_voters(&event.detail).unwrap_or_default();
@@ -66,21 +66,22 @@ impl Situation {
 /// Keeps the displayed "last seen" time of a peer stable. Each view calculates it from an age, with small rounding
 /// differences.
 #[derive(Debug, Default)]
-pub(crate) struct Sightings {
+pub(crate) struct LastSeenTimes {
     shown: SortedMap<String, f64>,
 }
 
-impl Sightings {
-    /// Two results that differ by less than this are the same time. Heartbeats are further apart.
-    const SAME: f64 = 0.005;
+impl LastSeenTimes {
+    /// Times that differ by less than this many seconds are treated as equal. Real heartbeats are further apart.
+    const TOLERANCE: f64 = 0.005;
 
     /// When each entry was last seen, for a view taken at `unix`.
-    pub(crate) fn of(&mut self, nodes: &[NodeEntry], unix: f64) -> Vec<Option<f64>> {
+    pub(crate) fn update(&mut self, nodes: &[NodeEntry], unix: f64) -> Vec<Option<f64>> {
         let before = std::mem::take(&mut self.shown);
         let seen = |entry: &NodeEntry| {
-            let reckoned = round(unix - entry.last_seen?.as_secs_f64());
-            let same = before.get(&entry.key).copied().filter(|shown| (shown - reckoned).abs() < Sightings::SAME);
-            Some(same.unwrap_or(reckoned))
+            let computed = round(unix - entry.last_seen?.as_secs_f64());
+            let same =
+                before.get(&entry.key).copied().filter(|shown| (shown - computed).abs() < LastSeenTimes::TOLERANCE);
+            Some(same.unwrap_or(computed))
         };
         let all: Vec<Option<f64>> = nodes.iter().map(seen).collect();
         let known = nodes.iter().zip(&all).filter_map(|(entry, seen)| Some((entry.key.clone(), (*seen)?)));
@@ -111,7 +112,7 @@ fn score(score: Score) -> f64 {
     score.0 as f64 / 1000.0
 }
 
-/// An entry with exactly the keys of the text output.
+/// A registry entry with exactly the keys used in the text output.
 #[derive(serde::Serialize)]
 struct SeedEntry<'a> {
     server_id: Option<&'a str>,
@@ -134,9 +135,9 @@ impl<'a> SeedEntry<'a> {
 }
 
 /// The registry as a JSON object. The key is the id of a peer, or its address while the id is unknown.
-struct Registry<'a>(&'a View);
+struct RegistryText<'a>(&'a ConsoleView);
 
-impl Serialize for Registry<'_> {
+impl Serialize for RegistryText<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let entries = self.0.nodes.iter().zip(&self.0.seen);
         serializer.collect_map(entries.map(|(entry, seen)| (&entry.key, SeedEntry::of(entry, *seen))))
@@ -144,12 +145,12 @@ impl Serialize for Registry<'_> {
 }
 
 /// The registry as text: `[ab12cd34] registry: {...}`, with JSON in the braces.
-pub(crate) fn text_line(view: &View) -> String {
-    format!("[{}] registry: {}", view.identity.server_id.short(), json(&Registry(view)))
+pub(crate) fn text_line(view: &ConsoleView) -> String {
+    format!("[{}] registry: {}", view.identity.server_id.short(), json(&RegistryText(view)))
 }
 
-/// The same line for a terminal, with only the status of each peer: `[ab12cd34] registry: {"beta":"ALIVE"}`.
-pub(crate) fn short_line(view: &View) -> String {
+/// A compact registry line for terminals, with only each peer's status: `[ab12cd34] registry: {"beta":"ALIVE"}`.
+pub(crate) fn short_line(view: &ConsoleView) -> String {
     let pair = |entry: &NodeEntry| {
         let name = entry.name.clone().unwrap_or_else(|| entry.address.to_string());
         format!("{}:{}", json(&name), json(&entry.status.as_str()))
@@ -203,7 +204,7 @@ struct JsonEntry<'a> {
 }
 
 #[derive(serde::Serialize)]
-struct JsonStanding {
+struct JsonGroupRole {
     state: &'static str,
     term: u64,
 }
@@ -216,12 +217,12 @@ struct JsonRegistry<'a> {
     name: &'a str,
     load: JsonOwnLoad,
     /// `null` if the node takes no part in elections.
-    group: Option<JsonStanding>,
+    group: Option<JsonGroupRole>,
     nodes: Vec<JsonEntry<'a>>,
 }
 
 /// The registry and the load as a JSON line: `{"event":"registry",...}`.
-pub(crate) fn json_line(view: &View) -> String {
+pub(crate) fn json_line(view: &ConsoleView) -> String {
     let own = &view.load;
     let nodes = view.nodes.iter().zip(&view.seen).map(|(entry, seen)| JsonEntry {
         seed: SeedEntry::of(entry, *seen),
@@ -249,7 +250,7 @@ pub(crate) fn json_line(view: &View) -> String {
             hold_ms: mutirao_wire::time::micros(own.hold) / 1000,
             cpu_threshold: percent(own.cpu_threshold),
         },
-        group: view.group.map(|group| JsonStanding { state: group.role.as_str(), term: group.term }),
+        group: view.group.map(|group| JsonGroupRole { state: group.role.as_str(), term: group.term }),
         nodes: nodes.collect(),
     })
 }
@@ -270,7 +271,7 @@ pub(crate) fn listening_json(identity: &Identity, address: &str, unix: f64) -> S
 }
 
 #[derive(serde::Serialize)]
-struct JsonEvent<'a> {
+struct NodeEventJson<'a> {
     event: String,
     time: f64,
     seq: u64,
@@ -281,7 +282,7 @@ struct JsonEvent<'a> {
 
 /// An event as a JSON line: `{"event":"peer_alive",...}`.
 pub(crate) fn event_json(event: &Event, unix: f64) -> String {
-    json(&JsonEvent {
+    json(&NodeEventJson {
         event: event.kind.as_str().to_ascii_lowercase(),
         time: unix,
         seq: event.seq,
@@ -314,7 +315,6 @@ pub(crate) fn event_text(event: &Event) -> String {
     text
 }
 
-/// JSON on one line.
 pub(crate) fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("strings, numbers and string keys are always JSON")
 }
@@ -348,9 +348,9 @@ pub(crate) mod tests {
         }
     }
 
-    pub(crate) fn view(nodes: Vec<NodeEntry>) -> View {
+    pub(crate) fn view(nodes: Vec<NodeEntry>) -> ConsoleView {
         let server_id = ServerId::new("ab12cd34-0000-4000-8000-000000000001").unwrap();
-        View {
+        ConsoleView {
             identity: Identity { server_id: server_id.clone(), name: "alpha".to_owned() },
             load: LoadAnswer {
                 server_id,
@@ -364,18 +364,18 @@ pub(crate) mod tests {
             },
             group: Some(GroupStanding { role: GroupRole::Follower, term: 4 }),
             farm: Some(FarmView::default()),
-            seen: Sightings::default().of(&nodes, 1_769_000_001.75),
+            seen: LastSeenTimes::default().update(&nodes, 1_769_000_001.75),
             nodes,
-            taken: Instant::now(),
+            taken_at: Instant::now(),
             unix: 1_769_000_001.75,
-            detail: Detail::Fixed,
+            detail: TableDetail::Fixed,
             is_open: false,
-            situation: Situation::default(),
+            condition: NodeCondition::default(),
         }
     }
 
     #[test]
-    fn the_text_form_is_the_seeds_line_with_json_in_its_braces() {
+    fn the_text_form_is_the_seed_format_with_json_in_its_braces() {
         let view = view(vec![
             entry("127.0.0.1:9103", "127.0.0.1:9103", Status::Unknown),
             entry("2f1e0000-0000-4000-8000-000000000002", "[::1]:9102", Status::Timeout),
@@ -391,14 +391,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn one_sighting_is_shown_with_one_time_and_the_next_with_its_own() {
-        let mut sightings = Sightings::default();
+    fn the_last_seen_time_is_stable_until_the_next_contact() {
+        let mut sightings = LastSeenTimes::default();
         let mut entry = entry("S1", "a:1", Status::Alive);
-        assert_eq!(sightings.of(std::slice::from_ref(&entry), 100.0), [Some(98.5)]);
+        assert_eq!(sightings.update(std::slice::from_ref(&entry), 100.0), [Some(98.5)]);
         entry.last_seen = Some(Duration::from_micros(2_499_100));
-        assert_eq!(sightings.of(std::slice::from_ref(&entry), 101.0), [Some(98.5)]);
+        assert_eq!(sightings.update(std::slice::from_ref(&entry), 101.0), [Some(98.5)]);
         entry.last_seen = Some(Duration::from_millis(500));
-        assert_eq!(sightings.of(std::slice::from_ref(&entry), 102.0), [Some(101.5)]);
+        assert_eq!(sightings.update(std::slice::from_ref(&entry), 102.0), [Some(101.5)]);
     }
 
     #[test]
@@ -432,7 +432,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_event_names_a_uuid_by_its_begin_and_a_stranger_by_all_of_its_name() {
+    fn an_event_shortens_a_uuid_but_shows_a_third_party_id_in_full() {
         let event = |id: &str| Event {
             seq: 1,
             kind: EventKind::LoanRefused,

@@ -14,11 +14,11 @@ use mutirao_wire::needs::Stock;
 use mutirao_wire::{DISCOVERY_PORT, course};
 use serde::Deserialize;
 
+use super::lending_policy::{LendHours, LendWhen, lending_policy, owners, trusted_circles};
 use super::option_source::read_file;
-use super::options::{LogLevel, Options, Output, RunArgs, complete, peers};
-use super::run::{self, Failure};
+use super::options::{LogLevelArg, NodeOptions, OutputArg, RunArgs, complete, merge_peers};
+use super::run::{self, NodeRunError};
 use super::shared_options::SharedArgs;
-use super::terms::{Hours, When, owners, terms, trusted_circles};
 use crate::cli::node_args::DEFAULT_NODE;
 use crate::cli::path;
 
@@ -84,11 +84,11 @@ pub(crate) struct WorkerArgs {
     /// Lend this machine only during these hours; in local time, such as 19-07 or 18:30-08:00. At the end, guests save
     /// their checkpoints and are preempted [default: 0-24]
     #[arg(long, value_name = "FROM-TO", help_heading = "Work")]
-    lend_hours: Option<Hours>,
+    lend_hours: Option<LendHours>,
 
     /// When guest jobs may start [default: always]
     #[arg(long, value_name = "WHEN", ignore_case = true, help_heading = "Work")]
-    lend_when: Option<When>,
+    lend_when: Option<LendWhen>,
 
     /// Maximum slots to lend on this machine; shared by all neighbours, and 0 lends none. Outside a lab, it applies to
     /// all other masters [default: all]
@@ -204,11 +204,11 @@ pub(crate) struct WorkerArgs {
 
     /// How much to log [default: info]
     #[arg(long, value_name = "LEVEL", ignore_case = true, help_heading = "Output")]
-    log_level: Option<LogLevel>,
+    log_level: Option<LogLevelArg>,
 
     /// Format of the registry on standard output; auto is a table on a terminal, otherwise nothing [default: auto]
     #[arg(long, value_name = "FORM", help_heading = "Output")]
-    output: Option<Output>,
+    output: Option<OutputArg>,
 
     /// Configuration file (TOML); its keys are the names of these options
     #[arg(long, value_name = "FILE", help_heading = "Output", value_parser = path::parser())]
@@ -236,7 +236,7 @@ impl AsMut<SharedArgs> for WorkerArgs {
 }
 
 impl WorkerArgs {
-    /// Fills options that are not set from a source of lower priority.
+    /// Fills in unset options from a lower-priority source.
     fn or(self, other: WorkerArgs) -> WorkerArgs {
         macro_rules! each {
             ($($field:ident),*) => { WorkerArgs { shared: self.shared.or(other.shared), $($field: self.$field.or(other.$field)),* } };
@@ -250,9 +250,9 @@ impl WorkerArgs {
         }
     }
 
-    /// Fills in the defaults and checks all options, each alone and in combination.
-    fn resolve(self) -> Result<Options, OptionError> {
-        let mut masters = peers("--master", self.master.unwrap_or_default())?;
+    /// Applies the defaults, and validates the options individually and in combination.
+    fn resolve(self) -> Result<NodeOptions, OptionError> {
+        let mut masters = merge_peers("--master", self.master.unwrap_or_default())?;
         let team = self.shared.team.team(course::Role::Worker, self.name, &masters)?;
         if masters.is_empty() {
             masters.extend(team.home.as_ref().map(|home| Peer::at(home.address())));
@@ -272,7 +272,7 @@ impl WorkerArgs {
         let worker = WorkerConfig {
             masters: masters.iter().map(|master| master.address.clone()).collect(),
             slots: self.slots.unwrap_or(if team.is_enrolled { 1 } else { defaults.slots }),
-            grace: self.grace.or_else(grace_of_unit).map_or(defaults.grace, |span| span.0),
+            grace: self.grace.or_else(systemd_default_grace).map_or(defaults.grace, |duration| duration.0),
         };
         worker.check().map_err(|error| OptionError(format!("--{error}")))?;
         let searches = worker.masters.is_empty();
@@ -280,7 +280,7 @@ impl WorkerArgs {
         check(!searches || discovery.is_some(), || {
             "--discovery=false without --master: the worker could not find a master; change one of them".to_owned()
         })?;
-        let is_unguided = searches && self.discovery.is_none();
+        let uses_defaults = searches && self.discovery.is_none();
         let exec_from_anybody = self.allow_exec_from_anybody == Some(true);
         check(!exec_from_anybody || self.allow_exec == Some(true), || {
             "--allow-exec-from-anybody has no effect without --allow-exec; expected both".to_owned()
@@ -309,29 +309,30 @@ impl WorkerArgs {
             discovery: Some(Discovery(discovery)),
             ..RunArgs::default()
         };
-        let mut options = Options::resolve(args, Some(worker))?;
-        options.setup.protocols.terms = Some(terms(self.lend_hours, self.lend_when, owners(self.desktop, self.owner)?));
-        options.setup.protocols.fallback = DEFAULT_NODE.parse().ok().filter(|_| is_unguided);
-        options.setup.protocols.max_stop_within = self.max_stop_within.map(|span| span.0);
+        let mut options = NodeOptions::resolve(args, Some(worker))?;
+        options.setup.protocols.terms =
+            Some(lending_policy(self.lend_hours, self.lend_when, owners(self.desktop, self.owner)?));
+        options.setup.protocols.fallback = DEFAULT_NODE.parse().ok().filter(|_| uses_defaults);
+        options.setup.protocols.max_stop_within = self.max_stop_within.map(|duration| duration.0);
         let forwards = self.forward.unwrap_or(self.forward_port.is_some());
         options.setup.protocols.forward_port = forwards.then(|| self.forward_port.unwrap_or(0));
-        options.ends = super::ends::of_options(self.end_when_idle, self.end_after, self.max_stop_within)?;
+        options.lifetime = super::lifetime::from_options(self.end_when_idle, self.end_after, self.max_stop_within)?;
         options.setup.config.commands_for_anybody = exec_from_anybody;
         options.setup.protocols.stock =
-            stock(&self.has.unwrap_or_default()).map_err(|why| OptionError(format!("--has: {why}")))?;
+            parse_resources(&self.has.unwrap_or_default()).map_err(|why| OptionError(format!("--has: {why}")))?;
         let memory = options.setup.protocols.stock.memory;
         options.setup.protocols.stock.lend_slots = self.lend_slots;
         options.setup.protocols.stock.trusted_circles = trusted_circles(&self.trust_circle.unwrap_or_default())?;
-        let confinement = Confinement {
+        let sandbox_policy = Confinement {
             is_for_all: self.confine == Some(true),
             shared: self.share.unwrap_or_default(),
             has_network: self.guest_network == Some(true),
             lends_unconfined: self.lend_unconfined == Some(true),
-            limits: super::confinement::limits(&self.guest_limit.unwrap_or_default(), memory, slots)?,
-            default_limits: super::confinement::limits(&[], memory, slots)?,
+            limits: super::guest_limits::limits(&self.guest_limit.unwrap_or_default(), memory, slots)?,
+            default_limits: super::guest_limits::limits(&[], memory, slots)?,
         };
         if options.setup.services.allow_exec {
-            options.setup.services.services.push(confining_shell(confinement, &private).map_err(OptionError)?);
+            options.setup.services.services.push(confining_shell(sandbox_policy, &private).map_err(OptionError)?);
         }
         if let Some(Span(work)) = self.work {
             let services = &mut options.setup.services.services;
@@ -339,12 +340,13 @@ impl WorkerArgs {
             services.push(Box::new(SlowQuery(work)));
             services.push(Box::new(SumRange(work)));
         }
-        Ok(options.knowing(&masters, team))
+        Ok(options.with_peer_info(&masters, team))
     }
 }
 
-/// The default of `--grace` that a unit of systemd sets. Unlike `NODE_GRACE`, it yields to the configuration file.
-fn grace_of_unit() -> Option<Span> {
+/// The default for `--grace` set by the systemd unit. Unlike `NODE_GRACE`, it has lower priority than the configuration
+/// file.
+fn systemd_default_grace() -> Option<Span> {
     std::env::var("MUTIRAO_DEFAULT_GRACE").ok()?.parse().ok()
 }
 
@@ -352,37 +354,37 @@ fn grace_of_unit() -> Option<Span> {
 fn one_or_more<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "a string such as \"gpu=2\", or a list of them")]
-    enum Texts {
+    enum StringOrList {
         One(String),
         More(Vec<String>),
     }
-    Ok(Some(match Texts::deserialize(deserializer)? {
-        Texts::One(text) => vec![text],
-        Texts::More(texts) => texts,
+    Ok(Some(match StringOrList::deserialize(deserializer)? {
+        StringOrList::One(text) => vec![text],
+        StringOrList::More(texts) => texts,
     }))
 }
 
-/// What the values of `--has` say together. An allocation supplies what they leave out.
-fn stock(values: &[String]) -> Result<Stock, String> {
-    let mut stock = Stock::default();
+/// Parses the values of `--has` into the worker's resources. A Slurm allocation supplies any that they omit.
+fn parse_resources(values: &[String]) -> Result<Stock, String> {
+    let mut resources = Stock::default();
     for text in values.iter().flat_map(|value| value.split([',', ' '])).filter(|text| !text.is_empty()) {
         match text.to_ascii_lowercase().strip_prefix("memory") {
             Some("") => return Err("`memory` has no size; expected one as in memory=16G".to_owned()),
             Some(size) if size.starts_with('=') => {
-                stock.memory = parse_memory(&size[1..]).map_err(|expected| format!("memory: {expected}"))?;
+                resources.memory = parse_memory(&size[1..]).map_err(|expected| format!("memory: {expected}"))?;
             }
-            _ => stock.named.add(text)?,
+            _ => resources.named.add(text)?,
         }
     }
     if let Some(Allocation { memory, gpus, .. }) = Allocation::current() {
-        if stock.memory == 0 {
-            stock.memory = *memory;
+        if resources.memory == 0 {
+            resources.memory = *memory;
         }
-        if !gpus.is_empty() && stock.named.all().iter().all(|(name, _)| name.as_str() != "gpu") {
-            stock.named.add(&format!("gpu={}", gpus.len()))?;
+        if !gpus.is_empty() && resources.named.all().iter().all(|(name, _)| name.as_str() != "gpu") {
+            resources.named.add(&format!("gpu={}", gpus.len()))?;
         }
     }
-    check_devices(&stock).map(|()| stock)
+    check_devices(&resources).map(|()| resources)
 }
 
 /// Runs a worker until it is told to stop.
@@ -391,9 +393,9 @@ pub(crate) fn run(args: WorkerArgs) -> u8 {
 }
 
 /// Merges the options of all sources.
-pub(crate) fn options(args: WorkerArgs) -> Result<Options, Failure> {
-    let file = args.config.as_deref().map(read_file).transpose().map_err(Failure::Options)?;
-    args.or(file.unwrap_or_default()).resolve().map_err(Failure::Options)
+pub(crate) fn options(args: WorkerArgs) -> Result<NodeOptions, NodeRunError> {
+    let file = args.config.as_deref().map(read_file).transpose().map_err(NodeRunError::Options)?;
+    args.or(file.unwrap_or_default()).resolve().map_err(NodeRunError::Options)
 }
 
 #[cfg(test)]
@@ -407,20 +409,20 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct WorkerCommandLine {
         #[command(flatten)]
         worker: WorkerArgs,
     }
 
     fn resolve(line: &str) -> Result<Setup, OptionError> {
         let words = std::iter::once("worker").chain(line.split_whitespace());
-        let args = Line::try_parse_from(words).unwrap_or_else(|error| panic!("{line}: {error}")).worker;
+        let args = WorkerCommandLine::try_parse_from(words).unwrap_or_else(|error| panic!("{line}: {error}")).worker;
         args.resolve().map(|options| options.setup)
     }
 
     #[test]
-    fn every_option_is_an_environment_variable_of_its_name() {
-        let command = Line::command();
+    fn every_option_has_a_matching_environment_variable() {
+        let command = WorkerCommandLine::command();
         let mut count = 0;
         for option in command.get_arguments().filter(|arg| arg.get_id() != "help") {
             let name = option.get_long().unwrap().to_uppercase().replace('-', "_");
@@ -445,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_worker_without_directions_tries_the_usual_address() {
+    fn only_a_worker_without_master_or_discovery_options_tries_the_default_address() {
         let fallback = |line| resolve(line).unwrap().protocols.fallback.map(|it| it.to_string());
         assert_eq!(["", "--discovery 5001", "--master a:1"].map(fallback), [Some(DEFAULT_NODE.to_owned()), None, None]);
     }
@@ -487,12 +489,12 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_counts_more_than_the_file() {
+    fn the_command_line_overrides_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("worker.toml");
         std::fs::write(&file, "master = 'a:1'\nslots = 2\nname = 'w'\n").unwrap();
         let line = WorkerArgs { config: Some(file), slots: Some(3), ..WorkerArgs::default() };
-        let Ok(Options { setup, .. }) = options(line) else { panic!("the options are good") };
+        let Ok(NodeOptions { setup, .. }) = options(line) else { panic!("the options are good") };
         let worker = setup.config.worker.unwrap();
         assert_eq!((worker.slots, worker.masters.len(), setup.name.as_deref()), (3, 1, Some("w")));
     }

@@ -9,13 +9,13 @@ use mutirao_wire::text::printable;
 use mutirao_wire::{Body, JobAnswer, JobStatus, Message, encode};
 
 use super::pretty::pretty;
-use super::table::{Room, terminal_size};
+use super::table::{Viewport, terminal_size};
 use crate::cli::exit;
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Form {
-    /// Whether to print only the unchanged answer line.
+pub(crate) struct OutputStyle {
+    /// Whether to print the node's raw JSON response instead of text.
     pub(crate) json: bool,
     /// Whether standard output is a terminal. If so, JSON is indented and control characters are escaped.
     pub(crate) terminal: bool,
@@ -23,43 +23,46 @@ pub(crate) struct Form {
     pub(crate) colour: bool,
 }
 
-impl Form {
+impl OutputStyle {
     /// The format for this process's standard output.
-    pub(crate) fn here(json: bool) -> Form {
+    pub(crate) fn for_stdout(json: bool) -> OutputStyle {
         let terminal = io::stdout().is_terminal();
-        Form { json, terminal, colour: mutirao_cli_support::has_colours() }
+        OutputStyle { json, terminal, colour: mutirao_cli_support::has_colours() }
     }
 
-    /// Room for a table of any length: as wide as the terminal, unlimited in a pipe.
-    pub(crate) fn room(self) -> Room {
-        Room { width: if self.terminal { terminal_size().0 } else { u16::MAX }, height: u16::MAX, colour: self.colour }
+    /// The space for a table of any length: as wide as the terminal, or unlimited in a pipe.
+    pub(crate) fn viewport(self) -> Viewport {
+        Viewport {
+            width: if self.terminal { terminal_size().0 } else { u16::MAX },
+            height: u16::MAX,
+            colour: self.colour,
+        }
     }
 
-    /// The result of a command that has no single answer of a node to print: a text for people, or these fields as
-    /// JSON.
-    pub(crate) fn either(self, text: impl Into<String>, fields: &serde_json::Value) -> CommandOutput {
+    /// The output of a command that has no single node answer to print: `text`, or `fields` with `--json`.
+    pub(crate) fn text_or_json(self, text: impl Into<String>, fields: &serde_json::Value) -> CommandOutput {
         if self.json { self.value(&fields.to_string()) } else { text.into() }.into()
     }
 
-    /// The line of a message that this program has put together, which may be longer than a node would send it.
+    /// Encodes a locally built message as one line, which may be longer than a node would send.
     pub(crate) fn encoded(body: Body) -> String {
         let mut line = Vec::new();
         encode(&Message::plain(body), &mut line);
         String::from_utf8_lossy(line.trim_ascii_end()).into_owned()
     }
 
-    /// Encodes a list as several pages, because one line is cut at 64 KiB. `answer` builds a page from its entries
-    /// and its `MORE` flag. The last page gets `more` as that flag.
+    /// Encodes a list as one or more pages, because a line is limited to 64 KiB. `answer` builds a page from its
+    /// entries and its `MORE` flag, which is `more` for the last page.
     pub(crate) fn pages<T: Clone>(entries: &[T], more: bool, answer: fn(Vec<T>, bool) -> Body) -> Vec<String> {
-        let line = |more| Form::encoded(answer(entries.to_vec(), more));
+        let line = |more| OutputStyle::encoded(answer(entries.to_vec(), more));
         if entries.len() < 2 || line(false).ends_with(r#""MORE":false}"#) {
             return vec![line(more)];
         }
         let (first, second) = entries.split_at(entries.len() / 2);
-        [Form::pages(first, true, answer), Form::pages(second, more, answer)].concat()
+        [OutputStyle::pages(first, true, answer), OutputStyle::pages(second, more, answer)].concat()
     }
 
-    /// Formats a JSON text.
+    /// Pretty-prints JSON on a terminal, and leaves it unchanged otherwise.
     pub(crate) fn value(self, text: &str) -> String {
         if self.terminal { pretty(&printable(text), self.colour) } else { text.to_owned() }
     }
@@ -72,27 +75,26 @@ pub(crate) struct CommandOutput {
     pub(crate) out: String,
     /// Text for standard error.
     pub(crate) err: String,
-    /// The exit code.
     pub(crate) code: u8,
     /// Output of a job that is not UTF-8, for standard output and standard error. It is printed first.
     pub(crate) bytes: [Vec<u8>; 2],
 }
 
 impl CommandOutput {
-    /// Prints one line on standard output and exits with `code`.
+    /// An output of one line on standard output, with exit code `code`.
     pub(crate) fn line(text: impl Into<String>, code: u8) -> CommandOutput {
         CommandOutput { out: text.into() + "\n", code, ..CommandOutput::default() }
     }
 
-    /// The answer of a node: the lines as they came with `--json`, otherwise what `text` makes of it.
+    /// The output for a node's response: its raw lines with `--json`, or else the result of `text`.
     pub(crate) fn answer<T, S: Into<CommandOutput>>(
         outcome: Result<Told<T>, AskError>,
-        form: Form,
+        style: OutputStyle,
         text: impl FnOnce(T) -> S,
     ) -> CommandOutput {
         match outcome {
-            Ok((lines, _)) if form.json => {
-                let lines: Vec<String> = lines.iter().map(|line| form.value(line)).collect();
+            Ok((lines, _)) if style.json => {
+                let lines: Vec<String> = lines.iter().map(|line| style.value(line)).collect();
                 CommandOutput::line(lines.join("\n"), exit::OK)
             }
             Ok((_, answer)) => text(answer).into(),
@@ -100,15 +102,15 @@ impl CommandOutput {
         }
     }
 
-    /// Reports a failure.
+    /// An output that reports `error` and exits with a failure code.
     pub(crate) fn error(error: impl std::fmt::Display) -> CommandOutput {
         CommandOutput { err: format!("error: {error}\n"), code: exit::FAILURE, ..CommandOutput::default() }
     }
 
     /// Adds errors about incomplete output. They turn success into failure.
-    pub(crate) fn with_faults(mut self, faults: impl IntoIterator<Item = String>) -> CommandOutput {
-        for fault in faults {
-            self.err += &format!("error: {fault}\n");
+    pub(crate) fn with_errors(mut self, errors: impl IntoIterator<Item = String>) -> CommandOutput {
+        for error in errors {
+            self.err += &format!("error: {error}\n");
             self.code = if self.code == exit::OK { exit::FAILURE } else { self.code };
         }
         self
@@ -128,11 +130,11 @@ pub(crate) fn print(bytes: &[u8], code: u8) -> u8 {
     io::stdout()
         .write_all(bytes)
         .and_then(|()| io::stdout().flush())
-        .map_or_else(|error| unwritten(&error, code), |()| code)
+        .map_or_else(|error| report_write_error(&error, code), |()| code)
 }
 
 /// Reports that standard output cannot be written. A closed pipe, as with `| head`, is not an error and leaves `code`.
-pub(crate) fn unwritten(error: &io::Error, code: u8) -> u8 {
+pub(crate) fn report_write_error(error: &io::Error, code: u8) -> u8 {
     if error.kind() == io::ErrorKind::BrokenPipe {
         return code;
     }
@@ -149,14 +151,14 @@ impl From<String> for CommandOutput {
 
 /// Output and exit code for a job that was waited for or queried.
 ///
-/// `shell`: the job was a command, so this program exits with its exit code. `streamed`: the output of the job has
+/// `shell` is true if the job is a command, whose exit code is then passed on. `streamed` is true if its output has
 /// already been printed.
-pub(crate) fn job(answer: &JobAnswer, line: &str, form: Form, shell: bool, streamed: bool) -> CommandOutput {
+pub(crate) fn job(answer: &JobAnswer, line: &str, style: OutputStyle, shell: bool, streamed: bool) -> CommandOutput {
     let missing = answer.job.result.as_ref().filter(|_| !streamed).and_then(left_out);
-    ended(answer, line, form, shell, streamed).with_faults(missing)
+    format_job(answer, line, style, shell, streamed).with_errors(missing)
 }
 
-fn ended(answer: &JobAnswer, line: &str, form: Form, shell: bool, streamed: bool) -> CommandOutput {
+fn format_job(answer: &JobAnswer, line: &str, style: OutputStyle, shell: bool, streamed: bool) -> CommandOutput {
     let job = &answer.job;
     let ran = if shell { job.result.as_ref().and_then(CommandResult::of) } else { None };
     let code = match (job.status, &ran) {
@@ -166,8 +168,8 @@ fn ended(answer: &JobAnswer, line: &str, form: Form, shell: bool, streamed: bool
         (JobStatus::Ok, None) => exit::OK,
         _ => exit::FAILURE,
     };
-    if form.json {
-        return CommandOutput::line(form.value(line), code);
+    if style.json {
+        return CommandOutput::line(style.value(line), code);
     }
     if !job.status.is_ended() {
         return CommandOutput::line(status_line(answer), code);
@@ -180,10 +182,11 @@ fn ended(answer: &JobAnswer, line: &str, form: Form, shell: bool, streamed: bool
             text(&ran.out).map_or_else(|bytes| shown.bytes[0] = bytes, |text| shown.out = text);
             text(&ran.err).map_or_else(|bytes| shown.bytes[1] = bytes, |text| shown.err = text);
         }
-        (None, Some(result)) => shown.out = form.value(result.as_str()) + "\n",
+        (None, Some(result)) => shown.out = style.value(result.as_str()) + "\n",
         (None, None) => {}
     }
-    // A command that failed has printed its own error, and its exit code is passed on.
+    // Add no error line for a command that failed by itself, because it has printed its own error and its exit code is
+    // passed on.
     if job.status != JobStatus::Ok
         && !(ran.is_some_and(|ran| ran.is_own_code && ran.code != 0) && job.status == JobStatus::Nok)
     {
@@ -205,7 +208,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    const PLAIN: Form = Form { json: false, terminal: false, colour: false };
+    const PLAIN: OutputStyle = OutputStyle { json: false, terminal: false, colour: false };
 
     pub(crate) use mutirao_client::scripted::job;
 
@@ -216,7 +219,7 @@ pub(crate) mod tests {
             let empty = crate::cli::job::ls::tests::answer(&[], JobStatus::Ok, more);
             Body::JobsAnswer(Box::new(mutirao_wire::JobsAnswer { jobs: Some(jobs), ..empty }))
         };
-        let pages = Form::pages(&jobs, false, answer);
+        let pages = OutputStyle::pages(&jobs, false, answer);
         assert_eq!(pages.concat().matches("JOB_ID").count(), jobs.len());
         let (last, others) = pages.split_last().unwrap();
         assert!(last.ends_with("false}") && !others.is_empty() && others.iter().all(|page| page.ends_with("true}")));
@@ -255,7 +258,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_exit_code_of_a_command_is_ours() {
+    fn the_exit_code_of_a_command_is_passed_on() {
         let shell = |status, result| concluded(status, result, "exit code", true, true).code;
         assert_eq!(shell(JobStatus::Ok, r#"{"EXIT":0}"#), 0);
         assert_eq!(shell(JobStatus::Nok, r#"{"EXIT":7}"#), 7);
@@ -274,7 +277,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_a_result_has_of_a_commands_output_is_unchanged_and_what_it_has_not_is_no_success() {
+    fn command_output_is_printed_unchanged_and_truncation_is_a_failure() {
         let binary = r#"{"EXIT":0,"STDOUT":"\ufffd","STDOUT_BASE64":"/w==","STDERR":"e"}"#;
         let expected = CommandOutput { bytes: [vec![0xff], Vec::new()], ..conclusion("", "e", 0) };
         assert_eq!(concluded(JobStatus::Ok, binary, "", true, false), expected);
@@ -291,14 +294,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn json_is_the_line_as_it_came() {
+    fn json_output_is_the_raw_response() {
         let answer = JobAnswer { task: JobTask::Result, duplicate: false, job: job(JobStatus::Nok) };
-        let form = Form { json: true, ..PLAIN };
-        assert_eq!(super::job(&answer, "{\"A\":1.50}", form, false, false), conclusion("{\"A\":1.50}\n", "", 1));
+        let style = OutputStyle { json: true, ..PLAIN };
+        assert_eq!(super::job(&answer, "{\"A\":1.50}", style, false, false), conclusion("{\"A\":1.50}\n", "", 1));
     }
 
     #[test]
-    fn a_line_about_a_job_tells_attempt_reason_and_duplicate_and_steers_nothing() {
+    fn a_status_line_shows_attempt_reason_and_duplicate_without_control_characters() {
         let job = JobView { attempt: 2, reason: Some("lost\n\u{1b}[2J".to_owned()), ..job(JobStatus::Delayed) };
         let answer = JobAnswer { task: JobTask::Submit, duplicate: true, job };
         assert_eq!(status_line(&answer), "a-1-1 DELAYED, attempt 2: lost \\u001b[2J, submitted before with this key");

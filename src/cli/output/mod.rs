@@ -1,4 +1,4 @@
-//! Prints the answers of commands, as text, tables or JSON.
+//! Formats and prints command output as text, tables or JSON.
 
 pub(super) mod command_output;
 pub(super) mod pretty;

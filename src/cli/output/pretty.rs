@@ -1,9 +1,7 @@
-//! Formats JSON for people: indented, with coloured keys. Order and numbers stay unchanged.
+//! Pretty-prints JSON with indentation and coloured keys, preserving key order and number formatting.
 
-/// Colour of keys.
-const KEY: &str = "\x1b[36m";
-/// Resets the colour.
-const PLAIN: &str = "\x1b[0m";
+const KEY_COLOUR: &str = "\x1b[36m";
+const RESET: &str = "\x1b[0m";
 
 /// Formats `json` over several lines. Invalid JSON is returned unchanged.
 pub(crate) fn pretty(json: &str, colour: bool) -> String {
@@ -42,7 +40,7 @@ pub(crate) fn pretty(json: &str, colour: bool) -> String {
                 new_line(&mut out, depth);
             }
             ':' => out.push_str(": "),
-            '"' if colour && rest.starts_with(':') => out.extend([KEY, token, PLAIN]),
+            '"' if colour && rest.starts_with(':') => out.extend([KEY_COLOUR, token, RESET]),
             _ => out.push_str(token),
         }
     }
@@ -73,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn order_numbers_and_strings_stay_as_they_came() {
+    fn order_numbers_and_strings_are_preserved() {
         let json = r#"{"Z":1.50,"A":[],"s":"a \"b\" {,}: \\","n":{"x":[1,{"y":null}]}}"#;
         let text = pretty(json, false);
         assert_eq!(
@@ -87,11 +85,11 @@ mod tests {
 
     #[test]
     fn keys_are_coloured_and_values_are_not() {
-        assert_eq!(pretty(r#"{"a":"b"}"#, true), format!("{{\n  {KEY}\"a\"{PLAIN}: \"b\"\n}}"));
+        assert_eq!(pretty(r#"{"a":"b"}"#, true), format!("{{\n  {KEY_COLOUR}\"a\"{RESET}: \"b\"\n}}"));
     }
 
     #[test]
-    fn what_is_no_json_stays_as_it_is() {
+    fn invalid_json_is_unchanged() {
         assert_eq!(pretty("HTTP/1.1 400 {", true), "HTTP/1.1 400 {");
     }
 }

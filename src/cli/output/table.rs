@@ -10,12 +10,12 @@ use mutirao_wire::time::age_text;
 use mutirao_wire::{GroupRole, NodeEntry, Permille, Status};
 
 use crate::cli::member::workers;
-use crate::cli::node::detail::{self, Detail};
-use crate::cli::node::view::{View, millis};
+use crate::cli::node::detail::{self, TableDetail};
+use crate::cli::node::view::{ConsoleView, millis};
 
 /// Available space and whether to use colours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Room {
+pub(crate) struct Viewport {
     /// Columns of the terminal.
     pub(crate) width: u16,
     /// Rows of the terminal.
@@ -32,51 +32,50 @@ pub(crate) fn terminal_size() -> (u16, u16) {
 /// One row of the peer table, in the order of [`TITLES`]. Cells with unknown values are empty.
 pub(crate) type PeerRow = [String; 10];
 
-/// The titles of the columns.
 pub(crate) const TITLES: [&str; 10] =
     ["NAME/ID", "ADDRESS", "ROLE", "STATUS", "SEEN", "RTT", "CPU", "PENDING", "SCORE", "LEARNT"];
 
-/// These colours are readable on white and on black, unlike the 16 standard colours. This one means that all is well.
-pub(crate) const WELL: Color = Color::AnsiValue(28);
+/// The colour for healthy states. Unlike the 16 standard colours, those used here are readable on both white and black
+/// backgrounds.
+pub(crate) const HEALTHY: Color = Color::AnsiValue(28);
 /// Colour for failures.
 pub(crate) const BROKEN: Color = Color::AnsiValue(160);
 /// Colour for unusual states.
 pub(crate) const UNUSUAL: Color = Color::AnsiValue(130);
 /// Colour for ended or departed items.
-pub(crate) const OVER: Color = Color::AnsiValue(243);
+pub(crate) const ENDED: Color = Color::AnsiValue(243);
 
 /// Returns the colour for the text of a cell.
 type Colouring = fn(&str) -> Color;
 
 /// The columns of a table.
-pub(crate) struct Columns {
-    /// Their titles.
+pub(crate) struct TableColumns {
     pub(crate) titles: &'static [&'static str],
-    /// Indexes of columns with numbers.
+    /// The indexes of the numeric columns, which are right-aligned.
     pub(crate) numbers: &'static [usize],
-    /// Indexes of the columns that a narrow terminal omits, in this order.
-    pub(crate) dispensable: &'static [usize],
+    /// The indexes of the columns to drop on a narrow terminal, in the order that they are dropped.
+    pub(crate) droppable: &'static [usize],
     /// Index of the coloured column, and its colours.
     pub(crate) coloured: Option<(usize, Colouring)>,
 }
 
 /// Columns of the peer table.
-const PEERS: Columns = Columns {
+const PEERS: TableColumns = TableColumns {
     titles: &TITLES,
     numbers: &[4, 5, 6, 7, 8],
-    dispensable: &[9, 2, 8, 7, 5, 6, 4],
+    droppable: &[9, 2, 8, 7, 5, 6, 4],
     coloured: Some((3, colour)),
 };
 
 /// Columns of the peer table of a node that only exchanges heartbeats.
-const HEARTBEATS: Columns = Columns {
+const HEARTBEATS: TableColumns = TableColumns {
     titles: &["NAME/ID", "ADDRESS", "STATUS", "SEEN"],
     numbers: &[3],
-    dispensable: &[3],
+    droppable: &[3],
     coloured: Some((2, colour)),
 };
 
-/// The row for an entry. `since` is added to its ages.
+/// Builds a peer's table row. `since` is the age of the data, and is added to the last-seen time.
 pub(crate) fn peer_row(entry: &NodeEntry, since: Duration) -> PeerRow {
     let load = entry.load.as_ref();
     [
@@ -93,7 +92,7 @@ pub(crate) fn peer_row(entry: &NodeEntry, since: Duration) -> PeerRow {
     ]
 }
 
-/// `beta 2f1e0000`, or only the known part. If the name equals the id, it is shown once.
+/// Formats a name and short id as in `beta 2f1e0000`, omitting a part that is unknown or a duplicate.
 pub(crate) fn name_and_id(name: Option<&str>, short: Option<&str>) -> String {
     match (name, short) {
         (Some(name), Some(short)) if name != short => format!("{name} {short}"),
@@ -101,35 +100,38 @@ pub(crate) fn name_and_id(name: Option<&str>, short: Option<&str>) -> String {
     }
 }
 
-/// `master`, or `master, leads`.
+/// Formats a role as `master` or `master, leads`.
 pub(crate) fn role_text(role: &str, leads: bool) -> String {
     if leads { format!("{role}, leads") } else { role.to_owned() }
 }
 
-/// `0.42 ms`, `120 ms`.
+/// Formats a round-trip time, such as `0.42 ms` or `120 ms`.
 pub(crate) fn rtt_text(rtt: Duration) -> String {
     let millis = millis(rtt);
     if millis < 100.0 { format!("{millis:.2} ms") } else { format!("{millis:.0} ms") }
 }
 
-/// Rows that stay free above a growing table. The lines of a whole loan fit there.
-const STORY_ROWS: u16 = 8;
+/// The rows kept free for log lines above a growing table. They fit the messages of a whole loan.
+const LOG_ROWS: u16 = 8;
 
-/// The live table of a node, with as much as its [`Detail`] says. At most `room.height - 1` lines.
-pub(crate) fn live(view: &View, address: &str, room: Room) -> Vec<String> {
-    let is_fixed = view.detail == Detail::Fixed;
-    let room =
-        if is_fixed || room.height < 2 * STORY_ROWS { room } else { Room { height: room.height - STORY_ROWS, ..room } };
-    let mut notes = if is_fixed { Vec::new() } else { detail::reasons(view, address, room.width) };
-    // The reasons and an empty line before them get at most a third of the terminal.
-    notes.truncate(usize::from(room.height / 3).saturating_sub(1));
-    let taken = if notes.is_empty() { 0 } else { notes.len() as u16 + 1 };
-    let rest = Room { height: room.height - taken, ..room };
-    let mut lines = match view.detail {
-        Detail::Heartbeats => heartbeats(view, address, rest),
-        Detail::Work | Detail::Fixed => everything(view, address, rest),
+/// The live table of a node, at its level of [`TableDetail`]. It has at most `viewport.height - 1` lines.
+pub(crate) fn live(view: &ConsoleView, address: &str, viewport: Viewport) -> Vec<String> {
+    let is_fixed = view.detail == TableDetail::Fixed;
+    let viewport = if is_fixed || viewport.height < 2 * LOG_ROWS {
+        viewport
+    } else {
+        Viewport { height: viewport.height - LOG_ROWS, ..viewport }
     };
-    if room.colour {
+    let mut notes = if is_fixed { Vec::new() } else { detail::reasons(view, address, viewport.width) };
+    // The reasons and an empty line before them get at most a third of the terminal.
+    notes.truncate(usize::from(viewport.height / 3).saturating_sub(1));
+    let taken = if notes.is_empty() { 0 } else { notes.len() as u16 + 1 };
+    let rest = Viewport { height: viewport.height - taken, ..viewport };
+    let mut lines = match view.detail {
+        TableDetail::Heartbeats => heartbeat_table(view, address, rest),
+        TableDetail::Work | TableDetail::Fixed => full_table(view, address, rest),
+    };
+    if viewport.colour {
         // Bold text separates the table from the log above it.
         lines[0] = format!("\x1b[1m{}\x1b[0m", lines[0]);
     }
@@ -138,44 +140,48 @@ pub(crate) fn live(view: &View, address: &str, room: Room) -> Vec<String> {
     }
     if !notes.is_empty() {
         lines.push(String::new());
-        lines.extend(notes.iter().map(|note| fit(&one_line(note), room.width)));
+        lines.extend(notes.iter().map(|note| fit(&one_line(note), viewport.width)));
     }
-    // If the terminal is too low for everything, keep what comes first.
-    lines.truncate(usize::from(room.height).saturating_sub(1).max(1));
+    // If the terminal is too short, cut off the bottom.
+    lines.truncate(usize::from(viewport.height).saturating_sub(1).max(1));
     lines
 }
 
-/// The identity of a node, and which of its peers answer.
-fn heartbeats(view: &View, address: &str, room: Room) -> Vec<String> {
+/// Renders the minimal table: the node's identity and the status of its peers.
+fn heartbeat_table(view: &ConsoleView, address: &str, viewport: Viewport) -> Vec<String> {
     let row = |entry| {
-        let [name, address, _, status, seen, ..] = peer_row(entry, view.taken.elapsed());
+        let [name, address, _, status, seen, ..] = peer_row(entry, view.taken_at.elapsed());
         [name, address, status, seen]
     };
     let rows: Vec<[String; 4]> = view.nodes.iter().map(row).collect();
     // Reserve rows for the header, the titles and the cursor.
-    let space = usize::from(room.height).saturating_sub(3);
-    let table = if rows.is_empty() { no_peers(view, room) } else { some(&HEARTBEATS, &rows, rows.len(), space, room) };
-    [fit(&header(view, address), room.width)].into_iter().chain(table).collect()
+    let space = usize::from(viewport.height).saturating_sub(3);
+    let table = if rows.is_empty() {
+        no_peers(view, viewport)
+    } else {
+        truncated_grid(&HEARTBEATS, &rows, rows.len(), space, viewport)
+    };
+    [fit(&header(view, address), viewport.width)].into_iter().chain(table).collect()
 }
 
-/// The identity of a node, its load, its peers, and the workers of a master.
-fn everything(view: &View, address: &str, room: Room) -> Vec<String> {
-    let since = view.taken.elapsed();
-    let is_fixed = view.detail == Detail::Fixed;
-    let mut lines = vec![fit(&header(view, address), room.width), load_text(view, room.width)];
-    // Who leads is of no interest until somebody uses agreement.
+/// Renders the full table: the node's identity, load and peers, and a master's workers.
+fn full_table(view: &ConsoleView, address: &str, viewport: Viewport) -> Vec<String> {
+    let since = view.taken_at.elapsed();
+    let is_fixed = view.detail == TableDetail::Fixed;
+    let mut lines = vec![fit(&header(view, address), viewport.width), load_text(view, viewport.width)];
+    // The leader is irrelevant until something uses consensus.
     let shows_leader = is_fixed || view.group.is_some();
     let row = |entry: &NodeEntry| peer_row(&NodeEntry { leads: entry.leads && shows_leader, ..entry.clone() }, since);
     let nodes: Vec<PeerRow> = view.nodes.iter().map(row).collect();
     let Some(farm) = &view.farm else {
         if nodes.is_empty() {
-            let text = if view.situation.has_stopped { "stopped" } else { "looking for a master" };
-            lines.push(fit(text, room.width));
+            let text = if view.condition.has_stopped { "stopped" } else { "looking for a master" };
+            lines.push(fit(text, viewport.width));
             return lines;
         }
         // Reserve a row for the titles and one for the cursor.
-        let space = usize::from(room.height).saturating_sub(lines.len() + 2);
-        lines.extend(some(&PEERS, &nodes, nodes.len(), space, room));
+        let space = usize::from(viewport.height).saturating_sub(lines.len() + 2);
+        lines.extend(truncated_grid(&PEERS, &nodes, nodes.len(), space, viewport));
         return lines;
     };
     let owners = if is_fixed { &[] } else { &view.nodes[..] };
@@ -183,59 +189,66 @@ fn everything(view: &View, address: &str, room: Room) -> Vec<String> {
     let count = workers.len().max(usize::try_from(farm.local + farm.borrowed).unwrap_or(usize::MAX));
     // Also reserve rows for the titles of the workers and an empty line before them. If not everything fits, each list
     // gets at least half.
-    let space = usize::from(room.height).saturating_sub(lines.len() + 4);
+    let space = usize::from(viewport.height).saturating_sub(lines.len() + 4);
     let for_workers = count.max(1).min((space / 2).max(space.saturating_sub(nodes.len().max(1))));
     if nodes.is_empty() {
-        lines.extend(no_peers(view, room));
+        lines.extend(no_peers(view, viewport));
     } else {
-        lines.extend(some(&PEERS, &nodes, nodes.len(), space - for_workers, room));
+        lines.extend(truncated_grid(&PEERS, &nodes, nodes.len(), space - for_workers, viewport));
     }
     if !workers.is_empty() {
         lines.push(String::new());
-        lines.extend(some(&workers::LIVE, &workers, count, for_workers, room));
+        lines.extend(truncated_grid(&workers::LIVE, &workers, count, for_workers, viewport));
     } else if is_fixed || (view.load.load.pending > 0 && farm.lent == 0) {
         lines.push(String::new());
         let wildcard_port = address.strip_prefix("0.0.0.0:").or(address.strip_prefix("[::]:"));
         let address = wildcard_port.map_or_else(|| address.to_owned(), |port| format!("127.0.0.1:{port}"));
-        lines.push(fit(&format!("no workers yet: start one with node worker --master {address}"), room.width));
+        lines.push(fit(&format!("no workers yet: start one with node worker --master {address}"), viewport.width));
     }
     lines
 }
 
-/// The titles and at most `space` lines: the first rows, and the number of omitted ones out of `count`.
-fn some(columns: &Columns, rows: &[impl AsRef<[String]>], count: usize, space: usize, room: Room) -> Vec<String> {
+/// Renders the header and at most `space` more lines. If not all `count` rows fit, the last line says how many are
+/// omitted.
+fn truncated_grid(
+    columns: &TableColumns,
+    rows: &[impl AsRef<[String]>],
+    count: usize,
+    space: usize,
+    viewport: Viewport,
+) -> Vec<String> {
     let shown = if count <= space { rows.len() } else { rows.len().min(space.saturating_sub(1).max(1)) };
-    let mut lines = grid(columns, &rows[..shown], room);
+    let mut lines = grid(columns, &rows[..shown], viewport);
     if shown < count {
-        lines.push(fit(&format!("… and {} more", count - shown), room.width));
+        lines.push(fit(&format!("… and {} more", count - shown), viewport.width));
     }
     lines
 }
 
-/// `alpha ab12cd34  127.0.0.1:9101  leads at term 4`.
-fn header(view: &View, address: &str) -> String {
+/// The header line, such as `alpha ab12cd34 127.0.0.1:9101 leads at term 4`.
+fn header(view: &ConsoleView, address: &str) -> String {
     let who = name_and_id(Some(&view.identity.name), Some(view.identity.server_id.short()));
     // Several peers claim to lead if they are in different groups, or for a moment after an election.
     let leaders: Vec<&NodeEntry> = view.nodes.iter().filter(|node| node.leads).collect();
-    let leader = if leaders.len() == 1 && view.detail != Detail::Fixed { leaders.first() } else { None };
+    let leader = if leaders.len() == 1 && view.detail != TableDetail::Fixed { leaders.first() } else { None };
     let Some(group) = view.group else { return format!("{who}  {address}") };
-    let standing = group_text(group, leader.and_then(|it| it.name.as_deref()));
-    let lost = view.situation.missing_voters.as_ref().map(|names| match names.is_empty() {
+    let role = group_text(group, leader.and_then(|it| it.name.as_deref()));
+    let lost = view.condition.missing_voters.as_ref().map(|names| match names.is_empty() {
         true => "no majority".to_owned(),
         false => format!("no majority without {}", names.join(", ")),
     });
     let group = match (lost, view.detail) {
-        (Some(lost), Detail::Fixed) => format!("{standing}; {lost}"),
+        (Some(lost), TableDetail::Fixed) => format!("{role}; {lost}"),
         (Some(lost), _) => lost,
-        (None, Detail::Heartbeats | Detail::Work) if group.role == GroupRole::Candidate => {
+        (None, TableDetail::Heartbeats | TableDetail::Work) if group.role == GroupRole::Candidate => {
             format!("no leader: asks for votes at term {}", group.term)
         }
-        (None, _) => standing,
+        (None, _) => role,
     };
     format!("{who}  {address}  {group}")
 }
 
-/// `leads at term 4`.
+/// Describes the node's role in its group, such as `leads at term 4`.
 fn group_text(group: GroupStanding, leader: Option<&str>) -> String {
     let does = match group.role {
         GroupRole::Leader => "leads",
@@ -247,8 +260,8 @@ fn group_text(group: GroupStanding, leader: Option<&str>) -> String {
     format!("{does} at term {}", group.term)
 }
 
-/// The most important values come first, because a narrow terminal omits the last ones.
-fn load_text(view: &View, width: u16) -> String {
+/// Formats the node's load. The most important values come first, because a narrow terminal drops the last ones.
+fn load_text(view: &ConsoleView, width: u16) -> String {
     let own = &view.load;
     let mut parts = vec![format!("running {}", own.load.running)];
     if let Some(farm) = &view.farm {
@@ -277,35 +290,35 @@ fn load_text(view: &View, width: u16) -> String {
     fit(&parts.join("  "), width)
 }
 
-/// What takes the place of an empty peer table.
-fn no_peers(view: &View, room: Room) -> Vec<String> {
-    let text = match view.situation.doubles.first() {
+/// The message shown instead of an empty peer table.
+fn no_peers(view: &ConsoleView, viewport: Viewport) -> Vec<String> {
+    let text = match view.condition.duplicate_ids.first() {
         Some(address) => format!("no peers: {address} is this node itself, or runs on a copy of its state"),
         None => "no peers: name one with --peer HOST:PORT".to_owned(),
     };
-    vec![fit(&text, room.width)]
+    vec![fit(&text, viewport.width)]
 }
 
-/// The peer table, no wider than `room.width`.
-pub(crate) fn peers(rows: &[PeerRow], room: Room) -> Vec<String> {
-    grid(&PEERS, rows, room)
+/// The peer table, no wider than the viewport.
+pub(crate) fn peers(rows: &[PeerRow], viewport: Viewport) -> Vec<String> {
+    grid(&PEERS, rows, viewport)
 }
 
-/// A table no wider than `room.width`. Each row needs a cell for each title.
-pub(crate) fn grid(table: &Columns, rows: &[impl AsRef<[String]>], room: Room) -> Vec<String> {
+/// Formats a table no wider than the viewport. Each row needs a cell for each title.
+pub(crate) fn grid(table: &TableColumns, rows: &[impl AsRef<[String]>], viewport: Viewport) -> Vec<String> {
     let mut columns: Vec<usize> = (0..table.titles.len()).collect();
-    let mut dispensable = table.dispensable.iter();
+    let mut dispensable = table.droppable.iter();
     loop {
-        let mut table = build(table, rows, &columns, room);
+        let mut table = build(table, rows, &columns, viewport);
         let widths = table.column_max_content_widths();
         let needed: usize = widths.iter().map(|width| usize::from(*width) + GAP).sum();
-        if needed <= usize::from(room.width) + GAP {
+        if needed <= usize::from(viewport.width) + GAP {
             return table.lines().collect();
         }
         match dispensable.next() {
             Some(column) => columns.retain(|kept| kept != column),
             None => {
-                table.set_width(room.width.max(MIN_WIDTH)).set_content_arrangement(ContentArrangement::Dynamic);
+                table.set_width(viewport.width.max(MIN_WIDTH)).set_content_arrangement(ContentArrangement::Dynamic);
                 return table.lines().collect();
             }
         }
@@ -318,12 +331,12 @@ const GAP: usize = 2;
 /// Narrowest table: below this width, cells cannot hold a single character.
 const MIN_WIDTH: u16 = 16;
 
-fn build(definition: &Columns, rows: &[impl AsRef<[String]>], columns: &[usize], room: Room) -> Table {
+fn build(definition: &TableColumns, rows: &[impl AsRef<[String]>], columns: &[usize], viewport: Viewport) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_truncation_indicator("…");
     table.force_no_tty();
-    if room.colour {
+    if viewport.colour {
         table.enforce_styling();
     }
     let mut titles = Row::from(columns.iter().map(|column| Cell::new(definition.titles[*column])).collect::<Vec<_>>());
@@ -334,7 +347,7 @@ fn build(definition: &Columns, rows: &[impl AsRef<[String]>], columns: &[usize],
             let text = one_line(&row.as_ref()[*column]);
             let cell = Cell::new(&text);
             match definition.coloured {
-                Some((coloured, colour)) if room.colour && coloured == *column => cell.fg(colour(&text)),
+                Some((coloured, colour)) if viewport.colour && coloured == *column => cell.fg(colour(&text)),
                 _ => cell,
             }
         });
@@ -354,14 +367,14 @@ fn build(definition: &Columns, rows: &[impl AsRef<[String]>], columns: &[usize],
 
 fn colour(status: &str) -> Color {
     match Status::parse(status) {
-        Some(Status::Alive) => WELL,
+        Some(Status::Alive) => HEALTHY,
         Some(Status::Timeout) => BROKEN,
-        Some(Status::Left) => OVER,
+        Some(Status::Left) => ENDED,
         Some(Status::Unknown) | None => UNUSUAL,
     }
 }
 
-/// `text`, cut to `width` characters.
+/// Truncates `text` to `width` characters, ending it with an ellipsis.
 pub(crate) fn fit(text: &str, width: u16) -> String {
     let width = usize::from(width);
     match text.char_indices().nth(width) {
@@ -379,16 +392,16 @@ mod tests {
     use super::*;
     use crate::cli::node::view::tests::{entry, view};
 
-    const ROOM: Room = Room { width: 120, height: 24, colour: false };
+    const VIEWPORT: Viewport = Viewport { width: 120, height: 24, colour: false };
 
-    fn many(count: usize) -> View {
+    fn many(count: usize) -> ConsoleView {
         let peer = |n: usize| {
             entry(&format!("2f1e{n:04}-0000-4000-8000-000000000000"), &format!("host-{n}.lab:9102"), Status::Alive)
         };
         view((0..count).map(peer).collect())
     }
 
-    fn with_workers(view: View, count: u64) -> View {
+    fn with_workers(view: ConsoleView, count: u64) -> ConsoleView {
         let worker = |nth: u64| WorkerView {
             worker: ServerId::new(format!("77aa{nth:04}-0000-4000-8000-000000000000")).unwrap(),
             name: format!("w{nth}"),
@@ -404,12 +417,12 @@ mod tests {
             reason: String::new(),
         };
         let farm = FarmView { local: count, workers: (0..count).map(worker).collect(), ..FarmView::default() };
-        View { farm: Some(farm), ..view }
+        ConsoleView { farm: Some(farm), ..view }
     }
 
     #[test]
-    fn the_table_tells_who_where_and_how() {
-        let lines = live(&many(1), "127.0.0.1:9101", ROOM);
+    fn the_table_shows_names_addresses_and_statuses() {
+        let lines = live(&many(1), "127.0.0.1:9101", VIEWPORT);
         assert_eq!(lines[0], "alpha ab12cd34  127.0.0.1:9101  follows at term 4");
         assert_eq!(lines[1], "pending 7  running 0  workers 0  capacity 100  CPU 12.3 %  memory 0.0 %");
         let words = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
@@ -420,18 +433,18 @@ mod tests {
         );
         let mut leader = many(1);
         leader.nodes[0].leads = true;
-        assert!(live(&leader, "x", ROOM)[3].contains("master, leads"));
+        assert!(live(&leader, "x", VIEWPORT)[3].contains("master, leads"));
     }
 
     /// The lines of a node that has just been started on a terminal.
-    fn adapted(view: View) -> Vec<String> {
-        let view = View { detail: Detail::Heartbeats.grown(&view), ..view };
-        live(&view, "h:1", ROOM).iter().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+    fn adapted(view: ConsoleView) -> Vec<String> {
+        let view = ConsoleView { detail: TableDetail::Heartbeats.updated(&view), ..view };
+        live(&view, "h:1", VIEWPORT).iter().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
     }
 
-    /// A hot node without work, whose only peer leads a group that nobody uses.
-    fn idle() -> View {
-        let mut view = View { group: None, ..many(1) };
+    /// A node with high CPU load but no work, whose only peer leads an unused group.
+    fn idle() -> ConsoleView {
+        let mut view = ConsoleView { group: None, ..many(1) };
         view.load.load.pending = 0;
         view.load.hot = true;
         view.nodes[0].leads = true;
@@ -439,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn without_work_the_table_says_only_who_answers_and_why_not() {
+    fn without_work_the_table_shows_only_peer_statuses_and_reasons() {
         let mut view = idle();
         view.nodes.push(entry("lab:9103", "lab:9103", Status::Unknown));
         view.nodes[1].reason = "has never answered; lab:9103: connection refused".to_owned();
@@ -457,11 +470,11 @@ mod tests {
     }
 
     #[test]
-    fn with_work_the_other_words_appear_and_are_explained() {
+    fn with_work_the_table_gains_columns_and_a_legend() {
         let text = adapted(with_workers(idle(), 1)).join("\n");
         assert!(["\nHOT: ", "\nSCORE: ", "\nLEARNT: ", "\nw0"].iter().all(|it| text.contains(it)), "{text}");
         assert!(!text.contains("leads"), "{text}");
-        let text = adapted(View { group: many(0).group, ..with_workers(idle(), 1) }).join("\n");
+        let text = adapted(ConsoleView { group: many(0).group, ..with_workers(idle(), 1) }).join("\n");
         assert!(text.contains("master, leads") && text.contains("\nleads: "), "{text}");
     }
 
@@ -479,9 +492,10 @@ mod tests {
     fn notes_never_make_the_table_higher_or_wider_than_the_terminal() {
         let mut view = with_workers(many(9), 9);
         view.nodes.iter_mut().for_each(|entry| entry.status = Status::Timeout);
-        for detail in [Detail::Heartbeats, Detail::Work] {
+        for detail in [TableDetail::Heartbeats, TableDetail::Work] {
             for height in 2..40 {
-                let lines = live(&View { detail, ..view.clone() }, "x", Room { width: 20, height, colour: false });
+                let lines =
+                    live(&ConsoleView { detail, ..view.clone() }, "x", Viewport { width: 20, height, colour: false });
                 assert!(lines.len() < usize::from(height), "{lines:#?}");
                 assert!(lines.iter().all(|line| line.chars().count() <= 20), "{lines:#?}");
             }
@@ -489,16 +503,16 @@ mod tests {
     }
 
     #[test]
-    fn ids_that_begin_alike_stay_apart() {
+    fn ids_with_a_common_prefix_stay_distinguishable() {
         let peers = ["Worker_B1", "Worker_B2"].map(|id| entry(id, "lab:9102", Status::Alive)).to_vec();
-        let lines = live(&view(peers), "127.0.0.1:9101", Room { width: 60, ..ROOM });
+        let lines = live(&view(peers), "127.0.0.1:9101", Viewport { width: 60, ..VIEWPORT });
         assert!(lines[3].contains("Worker_B1") && lines[4].contains("Worker_B2"), "{lines:#?}");
     }
 
     #[test]
     fn no_line_is_wider_than_the_terminal_and_none_is_split() {
         for width in 16..140 {
-            let lines = live(&with_workers(many(3), 2), "127.0.0.1:9101", Room { width, ..ROOM });
+            let lines = live(&with_workers(many(3), 2), "127.0.0.1:9101", Viewport { width, ..VIEWPORT });
             assert_eq!(lines.len(), 10, "at {width}: {lines:#?}");
             for line in &lines {
                 assert!(line.chars().count() <= usize::from(width), "at {width}: {line:?}");
@@ -508,7 +522,7 @@ mod tests {
 
     #[test]
     fn a_narrow_terminal_keeps_name_address_and_status() {
-        let lines = live(&many(1), "127.0.0.1:9101", Room { width: 60, ..ROOM });
+        let lines = live(&many(1), "127.0.0.1:9101", Viewport { width: 60, ..VIEWPORT });
         for kept in ["NAME/ID", "ADDRESS", "STATUS", "SEEN"] {
             assert!(lines[2].contains(kept), "{kept}: {}", lines[2]);
         }
@@ -516,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn the_workers_of_a_master_stand_below_its_peers_and_are_counted_by_whose_they_are() {
+    fn workers_are_listed_below_the_peers_and_counted_by_owner() {
         let mut view = with_workers(many(1), 3);
         if let Some(farm) = &mut view.farm {
             farm.local = 2;
@@ -524,20 +538,20 @@ mod tests {
             farm.lent = 4;
         }
         view.load.load.saturated = true;
-        let lines = live(&view, "x", Room { width: 80, ..ROOM });
+        let lines = live(&view, "x", Viewport { width: 80, ..VIEWPORT });
         assert_eq!(lines[1], "pending 7  running 0  workers 3 (1 borrowed)  lent 4  SATURATED  capacity 100");
         assert!(lines[4].is_empty() && lines[5].starts_with("WORKER"), "{lines:#?}");
         assert!(lines[6].starts_with("w0") && lines[6].contains("BUSY") && lines[6].contains("1/2"), "{lines:#?}");
         assert_eq!(lines.len(), 9);
-        let worker = View { farm: None, ..view };
-        assert_eq!(live(&worker, "x", ROOM).len(), 4, "a worker has none, and misses none");
-        assert!(live(&many(1), "h:1", ROOM)[5].contains("node worker --master h:1"));
+        let worker = ConsoleView { farm: None, ..view };
+        assert_eq!(live(&worker, "x", VIEWPORT).len(), 4, "a worker has none, and misses none");
+        assert!(live(&many(1), "h:1", VIEWPORT)[5].contains("node worker --master h:1"));
     }
 
     #[test]
-    fn a_low_terminal_says_how_many_peers_and_workers_it_leaves_out() {
+    fn a_short_terminal_shows_how_many_peers_and_workers_are_omitted() {
         let left_out = |nodes, workers, height| {
-            let lines = live(&with_workers(many(nodes), workers), "x", Room { height, ..ROOM });
+            let lines = live(&with_workers(many(nodes), workers), "x", Viewport { height, ..VIEWPORT });
             assert!(lines.len() < usize::from(height), "{lines:#?}");
             lines.into_iter().filter_map(|line| line.strip_prefix("… and ").map(str::to_owned)).collect::<Vec<_>>()
         };
@@ -550,26 +564,27 @@ mod tests {
 
     #[test]
     fn colours_come_only_when_wanted() {
-        let has_colour = |colour| live(&many(1), "x", Room { colour, ..ROOM }).concat().contains('\u{1b}');
+        let has_colour = |colour| live(&many(1), "x", Viewport { colour, ..VIEWPORT }).concat().contains('\u{1b}');
         assert!(has_colour(true) && !has_colour(false));
     }
 
     #[test]
     fn without_peers_the_table_says_how_to_get_one() {
-        assert!(live(&many(0), "x", ROOM)[2].contains("--peer HOST:PORT"));
+        assert!(live(&many(0), "x", VIEWPORT)[2].contains("--peer HOST:PORT"));
     }
 
     #[test]
     fn an_empty_table_asks_for_no_option_that_was_given() {
         let mut clone = many(0);
-        clone.situation.doubles = vec!["127.0.0.1:9102".parse().unwrap()];
+        clone.condition.duplicate_ids = vec!["127.0.0.1:9102".parse().unwrap()];
         assert!(
-            live(&clone, "x", ROOM)[2].starts_with("no peers: 127.0.0.1:9102 is this node itself, or runs on a copy")
+            live(&clone, "x", VIEWPORT)[2]
+                .starts_with("no peers: 127.0.0.1:9102 is this node itself, or runs on a copy")
         );
-        let mut worker = View { farm: None, ..many(0) };
-        assert_eq!(live(&worker, "x", ROOM)[2], "looking for a master");
-        worker.situation.note(&event(EventKind::Stopping, ""));
-        assert_eq!(live(&worker, "x", ROOM)[2], "stopped");
+        let mut worker = ConsoleView { farm: None, ..many(0) };
+        assert_eq!(live(&worker, "x", VIEWPORT)[2], "looking for a master");
+        worker.condition.on_event(&event(EventKind::Stopping, ""));
+        assert_eq!(live(&worker, "x", VIEWPORT)[2], "stopped");
     }
 
     fn event(kind: EventKind, detail: &str) -> Event {
@@ -578,13 +593,14 @@ mod tests {
 
     #[test]
     fn the_header_names_the_missing_voters_until_the_majority_is_back() {
-        let mut view = View { group: Some(GroupStanding { role: GroupRole::Candidate, term: 5 }), ..idle() };
-        view.situation.note(&event(EventKind::QuorumLost, "1 of 2 voters are missing (beta at b:1), and 2 are needed"));
+        let mut view = ConsoleView { group: Some(GroupStanding { role: GroupRole::Candidate, term: 5 }), ..idle() };
+        view.condition
+            .on_event(&event(EventKind::QuorumLost, "1 of 2 voters are missing (beta at b:1), and 2 are needed"));
         let lines = adapted(view.clone());
         assert_eq!(lines[0], "alpha ab12cd34 h:1 no majority without beta");
         assert!(lines.iter().any(|line| line.starts_with("no majority: ")), "{lines:#?}");
-        assert!(live(&view, "x", ROOM)[0].ends_with("stands at term 5; no majority without beta"));
-        view.situation.note(&event(EventKind::QuorumBack, ""));
+        assert!(live(&view, "x", VIEWPORT)[0].ends_with("stands at term 5; no majority without beta"));
+        view.condition.on_event(&event(EventKind::QuorumBack, ""));
         assert_eq!(adapted(view)[0], "alpha ab12cd34 h:1 no leader: asks for votes at term 5");
     }
 

@@ -2,20 +2,20 @@
 
 use std::io::{self, Write};
 
-pub(crate) struct Tagged<'a> {
+pub(crate) struct TaggedWriter<'a> {
     tag: &'a [u8],
     out: &'a mut dyn Write,
     is_within_line: bool,
 }
 
-impl<'a> Tagged<'a> {
-    /// With an empty `tag`, everything passes unchanged.
+impl<'a> TaggedWriter<'a> {
+    /// Creates the writer. With an empty `tag`, output passes through unchanged.
     pub(crate) fn new(tag: &'a [u8], out: &'a mut dyn Write) -> Self {
-        Tagged { tag, out, is_within_line: false }
+        TaggedWriter { tag, out, is_within_line: false }
     }
 }
 
-impl Write for Tagged<'_> {
+impl Write for TaggedWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.tag.is_empty() {
             return self.out.write(bytes);

@@ -1,4 +1,4 @@
-//! `node proxy`: lists and changes the backends of a running proxy, through its routes under `/proxy/`.
+//! `node proxy ls`, `add`, `drain` and `rm`: manage the backends of a running proxy through its `/proxy/` endpoints.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -12,19 +12,19 @@ use mutirao_wire::Address;
 use mutirao_wire::text::printable;
 use serde_json::{Value, json};
 
-use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::output::table::{BROKEN, Columns, UNUSUAL, WELL, grid};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
+use crate::cli::output::table::{BROKEN, HEALTHY, TableColumns, UNUSUAL, grid};
 
-type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
+type BackendCommandResult<T> = Result<T, Box<dyn std::error::Error>>;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-const TABLE: Columns = Columns {
+const TABLE: TableColumns = TableColumns {
     titles: &["BACKEND", "STATE", "WEIGHT", "OPEN", "REQUESTS", "ERRORS", "RETRIES", "P50", "P99", "ROUTES"],
     numbers: &[2, 3, 4, 5, 6, 7, 8],
-    dispensable: &[6, 7, 9, 2, 8, 5],
+    droppable: &[6, 7, 9, 2, 8, 5],
     coloured: Some((1, |state| match state {
-        "healthy" => WELL,
+        "healthy" => HEALTHY,
         "unhealthy" | "ejected" => BROKEN,
         _ => UNUSUAL,
     })),
@@ -33,7 +33,7 @@ const TABLE: Columns = Columns {
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackendCommand {
     /// Show the backends with their state and traffic
-    Ls(ProxyArgs),
+    Ls(ProxyClientArgs),
     /// Add a backend, change its weight, or end its drain
     Add {
         #[command(flatten)]
@@ -62,7 +62,7 @@ pub(crate) enum BackendCommand {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct ProxyArgs {
+pub(crate) struct ProxyClientArgs {
     /// The proxy to ask
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8000", value_parser = Address::typed)]
     to: Address,
@@ -82,33 +82,33 @@ pub(crate) struct BackendArgs {
     url: String,
 
     #[command(flatten)]
-    proxy: ProxyArgs,
+    proxy: ProxyClientArgs,
 }
 
-impl ProxyArgs {
-    fn status(&self) -> Outcome<Value> {
+impl ProxyClientArgs {
+    fn status(&self) -> BackendCommandResult<Value> {
         let status: Value = credentials::connection(&self.to, self.patience.0).get("/proxy/status").map_err(explain)?;
         if status["node_stats"].is_object() { Ok(status) } else { Err(format!("{} is not a proxy", self.to).into()) }
     }
 
     fn output(&self, answer: &Value, text: String) -> String {
-        if self.json { Form::here(true).value(&answer.to_string()) } else { text }
+        if self.json { OutputStyle::for_stdout(true).value(&answer.to_string()) } else { text }
     }
 }
 
 impl BackendArgs {
-    /// Returns the URL as the proxy spells it, and the whole answer.
-    fn change(&self, mut request: Value) -> Outcome<(String, Value)> {
-        let ProxyArgs { to, patience, .. } = &self.proxy;
+    /// Sends a backend change to the proxy. Returns the backend's normalised URL and the full response.
+    fn change(&self, mut request: Value) -> BackendCommandResult<(String, Value)> {
+        let ProxyClientArgs { to, patience: timeout, .. } = &self.proxy;
         request["url"] = json!(self.url);
         let answer: Value =
-            credentials::connection(to, patience.0).post("/proxy/backends", &request).map_err(explain)?;
+            credentials::connection(to, timeout.0).post("/proxy/backends", &request).map_err(explain)?;
         let url = answer["url"].as_str().filter(|_| answer["backend"]["connections"].is_u64());
         Ok((printable(url.ok_or_else(|| format!("{to} is not a proxy"))?), answer))
     }
 }
 
-/// The errors of a connection assume that a node is at its other end.
+/// Rewords a connection error, which assumes that the other end is a node.
 fn explain(error: AskError) -> String {
     match error.to_string() {
         text if text.contains("speaks HTTPS") => "the proxy speaks HTTPS; add --tls-ca FILE".to_owned(),
@@ -126,33 +126,33 @@ pub(crate) fn run(command: BackendCommand) -> u8 {
     outcome.map_or_else(CommandOutput::error, CommandOutput::from).print()
 }
 
-fn add(args: &BackendArgs, weight: Option<u32>, route: Option<&str>) -> Outcome<String> {
+fn add(args: &BackendArgs, weight: Option<u32>, route: Option<&str>) -> BackendCommandResult<String> {
     let (url, answer) = args.change(json!({ "action": "add", "weight": weight, "route": route }))?;
     let note = if answer["backend"]["state"] == "healthy" { "" } else { "; it gets requests once it is healthy" };
     Ok(args.proxy.output(&answer, format!("added {url}{note}")))
 }
 
-fn remove(args: &BackendArgs) -> Outcome<String> {
+fn remove(args: &BackendArgs) -> BackendCommandResult<String> {
     let (url, answer) = args.change(json!({ "action": "remove" }))?;
     let note = running(&answer["backend"]).map(|open| format!("; it still has {open}")).unwrap_or_default();
     Ok(args.proxy.output(&answer, format!("removed {url}{note}")))
 }
 
-/// Succeeds only after it has seen the backend draining and idle, because scripts stop the server next.
-fn drain(args: &BackendArgs, timeout: Option<Span>) -> Outcome<String> {
+/// Drains a backend. It only succeeds once the backend is both draining and idle, because scripts stop the server next.
+fn drain(args: &BackendArgs, timeout: Option<Span>) -> BackendCommandResult<String> {
     let (url, mut answer) = args.change(json!({ "action": "drain" }))?;
-    let began = Instant::now();
-    let mut told = String::new();
+    let started_at = Instant::now();
+    let mut last_report = String::new();
     while answer["backend"]["state"] == "draining" {
         let Some(open) = running(&answer["backend"]) else {
             return Ok(args.proxy.output(&answer, format!("drained {url}; it can be stopped now")));
         };
-        if timeout.is_some_and(|Span(limit)| began.elapsed() >= limit) {
+        if timeout.is_some_and(|Span(limit)| started_at.elapsed() >= limit) {
             return Err(format!("{url} still has {open}; it keeps draining").into());
         }
-        if told != open {
+        if last_report != open {
             eprintln!("waiting: {url} still has {open}");
-            told = open;
+            last_report = open;
         }
         sleep(POLL_INTERVAL);
         let status = args.proxy.status().map_err(|error| format!("{error}; {url} may still have requests"))?;
@@ -162,7 +162,7 @@ fn drain(args: &BackendArgs, timeout: Option<Span>) -> Outcome<String> {
     Err(format!("{url} was {what} meanwhile; it may still have requests").into())
 }
 
-/// What a backend is busy with. `None` if it is idle.
+/// Describes a backend's open connections. `None` if it is idle.
 fn running(report: &Value) -> Option<String> {
     let count = &report["connections"];
     (count != 0)
@@ -186,5 +186,5 @@ fn table(status: &Value) -> String {
     if rows.is_empty() {
         return format!("no backends; `{PROGRAM} proxy add URL` adds one");
     }
-    [grid(&TABLE, &rows, Form::here(false).room()), reasons].concat().join("\n")
+    [grid(&TABLE, &rows, OutputStyle::for_stdout(false).viewport()), reasons].concat().join("\n")
 }

@@ -1,5 +1,5 @@
-//! Makes known when the token and the certificates of the proxy expire: in its metrics, and at its registry nodes,
-//! where `node doctor` finds them.
+//! Reports when the proxy's token and certificates expire, both in its metrics and to its registry nodes, where
+//! `node doctor` picks them up.
 
 use std::time::Duration;
 use std::{io, thread};
@@ -12,11 +12,11 @@ use mutirao_wire::expiry::{ExpiryQuery, Lifetime};
 use mutirao_wire::{Address, Body, Message, encode};
 use serde_json::Value;
 
-/// Time between two reports, and the time limit of one.
+/// The interval between reports, which is also the timeout for each.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Starts the reports, and returns what renders the metrics. `others`: the certificates that are not for the registry.
-/// Fails if the system has no thread for a report.
+/// Spawns the reporting threads, and returns a function that renders the expiry metrics. `others` are the certificates
+/// not used for the registry. Fails if a thread cannot be spawned.
 pub(super) fn publish(
     registries: &[Address],
     credentials: &Credentials,
@@ -39,7 +39,7 @@ pub(super) fn publish(
                     &Message::plain(Body::Expiry(Box::new(ExpiryQuery { expiry: false, own: lifetimes() }))),
                     &mut line,
                 );
-                // The look-ups of services already tell of a registry that does not answer.
+                // Ignore errors, because service discovery already reports an unreachable registry.
                 let _ = connection.post::<Value>("/tasks/doctor", &serde_json::from_slice(&line).unwrap_or_default());
                 thread::sleep(REPORT_INTERVAL);
             }

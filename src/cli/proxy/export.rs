@@ -1,7 +1,7 @@
-//! `node proxy export`: the servers of a service as a section for nginx or HAProxy.
+//! `node proxy export`: writes the servers of a service as a configuration section for nginx or HAProxy.
 //!
-//! Only IP addresses and ports get from the registry into the file. So no registration can add configuration, and no
-//! name that fails to resolve can make the other program refuse the file.
+//! Only IP addresses and ports are copied from the registry into the file. A registration therefore cannot inject
+//! configuration, and an unresolvable name cannot make the file invalid.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -19,15 +19,15 @@ use mutirao_wire::{Address, ServiceName};
 use serde_json::json;
 
 use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::Form;
+use crate::cli::output::command_output::OutputStyle;
 use crate::cli::{exit, path};
 
-const RELOAD_WITHIN: Duration = Duration::from_secs(60);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args, Debug)]
 pub(crate) struct ExportArgs {
     /// The program that reads the section
-    program: Program,
+    program: ExportFormat,
 
     /// The service under which the servers have registered; also the name of the section
     #[arg(long, value_name = "NAME", default_value = "web", value_parser = parse_service)]
@@ -58,7 +58,7 @@ pub(crate) struct ExportArgs {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Program {
+enum ExportFormat {
     Nginx,
     Haproxy,
 }
@@ -71,11 +71,13 @@ pub(crate) fn run(args: &ExportArgs) -> u8 {
     if args.interval.0.is_zero() {
         return exit::error(exit::USAGE, "--interval is 0; expected more");
     }
-    let mut export = Export { args, instances: Vec::new(), sockets: SortedMap::new() };
+    let mut export = Exporter { args, instances: Vec::new(), sockets: SortedMap::new() };
     let outcome = match &args.output {
         None => export.section().map(|section| {
             let backends = Vec::from_iter(SortedSet::from_iter(export.sockets.values().flatten()));
-            Form::here(args.json).either(section.trim_end(), &json!({"BACKENDS": backends, "SECTION": section})).print()
+            OutputStyle::for_stdout(args.json)
+                .text_or_json(section.trim_end(), &json!({"BACKENDS": backends, "SECTION": section}))
+                .print()
         }),
         Some(file) if args.watch => export.watch(file).map(|()| exit::OK),
         Some(file) => export.update(file).map(|()| exit::OK),
@@ -83,15 +85,15 @@ pub(crate) fn run(args: &ExportArgs) -> u8 {
     outcome.unwrap_or_else(|error| exit::error(exit::FAILURE, error))
 }
 
-/// The command, with what it has found last.
-struct Export<'a> {
+/// The state of the export command, with the servers that it last found.
+struct Exporter<'a> {
     args: &'a ExportArgs,
     instances: Vec<Instance>,
-    /// `None` for a name that has never resolved.
+    /// The resolved address of each server. `None` for a name that has never resolved.
     sockets: SortedMap<Address, Option<SocketAddr>>,
 }
 
-impl Export<'_> {
+impl Exporter<'_> {
     fn watch(&mut self, file: &Path) -> Result<(), String> {
         let signals = interrupts(false).map_err(|error| format!("cannot handle signals: {error}"))?;
         let Span(interval) = self.args.interval;
@@ -110,14 +112,14 @@ impl Export<'_> {
         }
     }
 
-    /// Asks the registry. A name that no longer resolves keeps its last address.
+    /// Queries the registry and renders the section. A name that no longer resolves keeps its last address.
     fn section(&mut self) -> Result<String, String> {
         let ExportArgs { program, service, to, .. } = self.args;
         self.instances =
             instances(&mut to.open(), service, &self.instances, None).map_err(|error| error.to_string())?;
         let before = std::mem::take(&mut self.sockets);
         for address in self.instances.iter().map(|instance| &instance.target.address) {
-            // The minimum prefers IPv4, and does not depend on the order of the answers.
+            // Take the smallest address, which prefers IPv4 and is independent of the order of DNS results.
             let found = address.to_string().to_socket_addrs().ok().and_then(Iterator::min);
             if found.is_none() && !before.contains_key(address) {
                 eprintln!("warning: leaving out {address}, because its name does not resolve here");
@@ -132,7 +134,7 @@ impl Export<'_> {
         let section = self.section().map_err(|error| format!("{error}; {shown} is unchanged"))?;
         let unwritten = |error| format!("cannot write {shown}: {error}");
         let (dir, name) = locate(file).map_err(unwritten)?;
-        // This marker makes even a later run retry the reload, although it finds the file up to date.
+        // This marker file records a pending reload, so that a later run retries it even if the file is up to date.
         let reload_due = dir.join(format!(".{name}.reload"));
         if !fs::read(file).is_ok_and(|old| old == section.as_bytes()) {
             if self.args.reload.is_some() {
@@ -159,12 +161,13 @@ fn locate(file: &Path) -> io::Result<(PathBuf, String)> {
     }
 }
 
-/// Runs the command in a shell. What it leaves running stays, because a reload may start a new server process.
+/// Runs the reload command in a shell. Processes that it leaves behind are not killed, because a reload may start a new
+/// server.
 fn reload(command: &str) -> io::Result<()> {
     let (shell, option) = if cfg!(windows) { ("cmd", "/C") } else { ("sh", "-c") };
     let mut child = Command::new(shell).args([option, command]).stdin(Stdio::null()).spawn()?;
-    let began = Instant::now();
-    while began.elapsed() < RELOAD_WITHIN {
+    let started_at = Instant::now();
+    while started_at.elapsed() < RELOAD_TIMEOUT {
         match child.try_wait()? {
             Some(status) if status.success() => return Ok(()),
             Some(status) => return Err(io::Error::other(status.to_string())),
@@ -172,25 +175,25 @@ fn reload(command: &str) -> io::Result<()> {
         }
     }
     child.kill().and_then(|()| child.wait())?;
-    Err(io::Error::other(format!("it did not end within {} s", RELOAD_WITHIN.as_secs())))
+    Err(io::Error::other(format!("it did not end within {} s", RELOAD_TIMEOUT.as_secs())))
 }
 
-fn section(program: Program, service: &ServiceName, servers: &SortedSet<SocketAddr>) -> String {
+fn section(program: ExportFormat, service: &ServiceName, servers: &SortedSet<SocketAddr>) -> String {
     let mut lines = vec!["# Written by `node proxy export`. Changes will be overwritten.".to_owned()];
     if servers.is_empty() {
         lines.push(format!("# The registry lists no healthy server of {service}."));
     }
     match program {
-        Program::Nginx => {
+        ExportFormat::Nginx => {
             lines.push(format!("upstream {service} {{"));
             lines.extend(servers.iter().map(|server| format!("    server {server};")));
-            // nginx refuses an upstream without a server. It never connects to one that is down.
+            // nginx rejects an empty upstream, so add a placeholder marked `down`, which it never connects to.
             if servers.is_empty() {
                 lines.push("    server 127.0.0.1:1 down;".to_owned());
             }
             lines.push("    keepalive 32;\n}".to_owned());
         }
-        Program::Haproxy => {
+        ExportFormat::Haproxy => {
             lines.push(format!("backend {service}\n    mode http"));
             lines.extend(servers.iter().map(|it| format!("    server {}_{} {it} check", it.ip(), it.port())));
         }

@@ -27,9 +27,9 @@ use mutirao_wire::Address;
 use settings::{ForwardingArgs, RouteArgs};
 
 use crate::cli::credentials::{self, CredentialArgs, read_seal_key, read_secret};
-use crate::cli::node::console::{Console, filter_of};
-use crate::cli::node::options::{LogLevel, Output};
-use crate::cli::node::run::Failure;
+use crate::cli::node::console::{Console, level_filter};
+use crate::cli::node::options::{LogLevelArg, OutputArg};
+use crate::cli::node::run::NodeRunError;
 use crate::cli::{exit, lab, path};
 
 const EXAMPLES: &str = "\
@@ -76,7 +76,7 @@ pub(crate) struct ProxyArgs {
 
     /// How much to log
     #[arg(long, value_name = "LEVEL", ignore_case = true, default_value = "info")]
-    log_level: LogLevel,
+    log_level: LogLevelArg,
 
     #[command(flatten, next_help_heading = "Backends")]
     route: RouteArgs,
@@ -131,20 +131,21 @@ pub(crate) fn run(args: &ProxyArgs) -> u8 {
     serve(args).unwrap_or_else(|failure| exit::error(failure.exit_code(), failure))
 }
 
-fn serve(args: &ProxyArgs) -> Result<u8, Failure> {
-    let usage = |text: String| Failure::Options(OptionError(text));
+fn serve(args: &ProxyArgs) -> Result<u8, NodeRunError> {
+    let usage = |text: String| NodeRunError::Options(OptionError(text));
     let tls = credentials::certificates(args.tls_cert.clone(), args.tls_key.clone(), None, false);
-    let tls = tls.map_err(Failure::Options)?;
-    let secret = args.secret_file.as_deref().map(read_secret).transpose().map_err(Failure::Options)?;
-    let credentials = args.registry_credentials(secret.clone()).map_err(Failure::Options)?;
+    let tls = tls.map_err(NodeRunError::Options)?;
+    let secret = args.secret_file.as_deref().map(read_secret).transpose().map_err(NodeRunError::Options)?;
+    let credentials = args.registry_credentials(secret.clone()).map_err(NodeRunError::Options)?;
     let text = args.read_file().map_err(usage)?;
     let config = args.resolve(&text, secret.as_ref()).map_err(usage)?;
-    let stop = interrupts(false).map_err(Failure::Console)?;
+    let stop = interrupts(false).map_err(NodeRunError::Console)?;
     let listener = listen((args.host.0, args.port).into())?;
     let address = listener.local_addr();
-    // At other levels, lines that differ only in a number count as repeats, such as those of two backends.
-    let console = Console::start(Output::None, LogLevel::Debug, false, "").map_err(Failure::Console)?;
-    log::set_max_level(filter_of(args.log_level));
+    // Start at the debug level. Other levels suppress lines that differ only in a number, such as lines about two
+    // different backends.
+    let console = Console::start(OutputArg::None, LogLevelArg::Debug, false, "").map_err(NodeRunError::Console)?;
+    log::set_max_level(level_filter(args.log_level));
     let others = [tls.clone(), config.backend_ca.clone()];
     let shared = Shared::new(config).map_err(|error| usage(error.to_string()))?;
     let run = || -> io::Result<u8> {
@@ -173,7 +174,7 @@ fn serve(args: &ProxyArgs) -> Result<u8, Failure> {
     Ok(ended.unwrap_or_else(|error| exit::error(exit::FAILURE, format!("cannot serve {address}: {error}"))))
 }
 
-/// Lets running requests end, unless a second signal comes.
+/// Waits for in-flight requests to finish, unless a second signal arrives.
 fn finish(relay: Relay, grace: Span, stop: &Receiver<()>) -> io::Result<u8> {
     log::info!("stopping; running requests have {grace} to finish");
     let (end, ended) = bounded::<()>(0);
@@ -185,7 +186,8 @@ fn finish(relay: Relay, grace: Span, stop: &Receiver<()>) -> io::Result<u8> {
 }
 
 impl ProxyArgs {
-    /// The credentials that the options name. Without any, those of this machine's lab, if all registries are its masters.
+    /// The credentials for the registry nodes. If the options give none and all registries are masters of this
+    /// machine's lab, the lab's credentials are used.
     fn registry_credentials(&self, secret: Option<Secret>) -> Result<Credentials, OptionError> {
         let mut login = CredentialArgs::login_with(self.token_file.clone(), secret)?;
         let mut certificates = self.registry_certificates().map_err(OptionError)?;
@@ -200,12 +202,12 @@ impl ProxyArgs {
         Ok(Credentials { login, certificates })
     }
 
-    /// What the proxy trusts and shows when it asks a registry. `None`: it asks without TLS.
+    /// The CA and client certificate for connections to a registry. `None` means no TLS.
     fn registry_certificates(&self) -> Result<Option<Certificates>, String> {
         let Some(authority) = self.tls_ca.clone() else { return Ok(None) };
         let certificate = self.registry_cert.clone().or(self.tls_cert.clone());
         let key = self.registry_key.clone().or(self.tls_key.clone());
-        // The files of the site have been loaded before, so a mistake is in the others.
+        // `--tls-cert` and `--tls-key` were loaded earlier, so any error must concern the registry's files.
         credentials::certificates(certificate, key, Some(authority), false)
             .map_err(|error| error.0.replace("--tls-cert", "--registry-cert").replace("--tls-key", "--registry-key"))
     }
@@ -237,7 +239,7 @@ impl ProxyArgs {
         }
     }
 
-    /// Calls `reload` with each new text of the file, until `stop`.
+    /// Polls the configuration file until `stop` fires, and calls `reload` whenever it changes or on SIGHUP.
     fn watch(
         &self,
         first: String,
@@ -245,17 +247,17 @@ impl ProxyArgs {
         hangup: &AtomicBool,
         reload: impl Fn(String) -> Result<(), String>,
     ) {
-        // A pipe can be read only once.
+        // Only watch regular files, because a pipe can only be read once.
         let Some(path) = self.config.as_ref().filter(|path| path.is_file()) else {
             return stop.recv().unwrap_or_default();
         };
         let mut tried = Ok(first.clone());
         let mut previous = Ok(first);
         while stop.recv_timeout(WATCH_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            let is_asked = hangup.swap(false, Ordering::Relaxed);
+            let is_requested = hangup.swap(false, Ordering::Relaxed);
             let text = self.read_file();
-            // A file that is still changing may be half written.
-            if is_asked || (text != tried && text == previous) {
+            // Wait for two identical reads, because a file that is still changing may be half written.
+            if is_requested || (text != tried && text == previous) {
                 match text.clone().and_then(&reload) {
                     Ok(()) => log::info!("reloaded {}", path.display()),
                     Err(error) => log::error!("the previous configuration stays in use: {error}"),

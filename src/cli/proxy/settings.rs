@@ -1,4 +1,5 @@
-//! The settings of the proxy that are both options and keys of its file. An option is the default for its key.
+//! Proxy settings that can be given both as options and in the configuration file. Each option is the default for the
+//! matching key.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -15,12 +16,12 @@ use crate::cli::node::option_source::explain_toml;
 use crate::cli::node::shared_options::{network, one_or_more};
 use crate::cli::submit::work::parse_service;
 
-/// Gives the key of sticky cookies. It is called only if a route needs it.
-type Key<'a> = &'a dyn Fn() -> Result<Secret, String>;
+/// A function that returns the key for sticky-session cookies. It is only called if a route needs the key.
+type CookieKeyFn<'a> = &'a dyn Fn() -> Result<Secret, String>;
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct File {
+struct ProxyConfigFile {
     forwarding: ForwardingArgs,
     route: Vec<RouteArgs>,
 }
@@ -121,24 +122,28 @@ pub(super) struct ForwardingArgs {
     access_log: Option<bool>,
 }
 
-/// Joins the text of a file, which may be empty, with the options. Backends among the options form the route `default`.
+/// Merges the configuration file's text, which may be empty, with the options. Backends given as options form the
+/// `default` route.
 pub(super) fn resolve(
     text: &str,
     options: &RouteArgs,
     forwarding: &ForwardingArgs,
-    key: Key<'_>,
+    key: CookieKeyFn<'_>,
 ) -> Result<Config, String> {
-    let file: File = toml::from_str(text).map_err(|error| explain_toml(error, text))?;
+    let file: ProxyConfigFile = toml::from_str(text).map_err(|error| explain_toml(error, text))?;
     let mut routes = Vec::new();
     if options.has_backends() {
         routes.push(options.clone().resolve(options, key)?);
     }
     for (route, number) in file.route.into_iter().zip(1..) {
         let route = route.resolve(options, key).map_err(|error| format!("route {number}: {error}"))?;
-        if let Some(twin) =
+        if let Some(duplicate) =
             routes.iter().find(|it| it.name == route.name || (it.host == route.host && it.path == route.path))
         {
-            return Err(format!("route {number} has the same name, or the same host and path, as {:?}", twin.name));
+            return Err(format!(
+                "route {number} has the same name, or the same host and path, as {:?}",
+                duplicate.name
+            ));
         }
         routes.push(route);
     }
@@ -148,7 +153,7 @@ pub(super) fn resolve(
     Ok(Config { forwarding: file.forwarding.resolve(forwarding)?, routes, ..Config::default() })
 }
 
-/// A duration that must not be 0.
+/// Returns the given duration or the default. Fails if it is shorter than a millisecond.
 fn positive(name: &str, span: Option<Span>, default: Duration) -> Result<Duration, String> {
     let duration = Some(span.map_or(default, |span| span.0)).filter(|it| it.as_millis() > 0);
     duration.ok_or_else(|| format!("{name} is too short; expected at least 1ms"))
@@ -159,7 +164,7 @@ impl RouteArgs {
         !self.backends.is_empty() || self.service.is_some()
     }
 
-    fn resolve(self, options: &RouteArgs, key: Key<'_>) -> Result<RouteConfig, String> {
+    fn resolve(self, options: &RouteArgs, key: CookieKeyFn<'_>) -> Result<RouteConfig, String> {
         if !self.has_backends() {
             return Err("it has neither backends nor a service".to_owned());
         }
@@ -179,7 +184,8 @@ impl RouteArgs {
             return Err(format!("health-host {text:?}: expected a name with an optional port, such as shop.example"));
         }
         let backends = self.backends.iter().map(|text| text.parse()).collect::<Result<Vec<Target>, _>>()?;
-        let usual = if backends.iter().all(|it| it.weight == 1) { Algorithm::RoundRobin } else { Algorithm::Weighted };
+        let default =
+            if backends.iter().all(|it| it.weight == 1) { Algorithm::RoundRobin } else { Algorithm::Weighted };
         let name = Some(self.name.clone().unwrap_or(format!("{host}{path}"))).filter(|name| !name.is_empty());
         Ok(RouteConfig {
             name: name.unwrap_or_else(|| "default".to_owned()),
@@ -187,7 +193,7 @@ impl RouteArgs {
             path: path.to_owned(),
             backends,
             service: self.service.as_deref().map(parse_service).transpose().map_err(|it| format!("service: {it}"))?,
-            algorithm: self.algorithm.or(options.algorithm).unwrap_or(usual),
+            algorithm: self.algorithm.or(options.algorithm).unwrap_or(default),
             max_connections: self.max_connections.or(options.max_connections).map(u32::from),
             rewrites_host: self.rewrite_host.or(options.rewrite_host).unwrap_or(false),
             health_host,
@@ -197,8 +203,8 @@ impl RouteArgs {
     }
 
     fn checks(&self, options: &RouteArgs) -> Result<Checks, String> {
-        let usual = Checks::default();
-        let path = self.health_path.clone().or(options.health_path.clone()).or(usual.path).filter(|it| it != "none");
+        let default = Checks::default();
+        let path = self.health_path.clone().or(options.health_path.clone()).or(default.path).filter(|it| it != "none");
         if let Some(path) =
             path.as_ref().filter(|it| !it.starts_with('/') || !it.bytes().all(|it| it.is_ascii_graphic()))
         {
@@ -206,30 +212,33 @@ impl RouteArgs {
         }
         Ok(Checks {
             path,
-            interval: positive("health-interval", self.health_interval.or(options.health_interval), usual.interval)?,
-            timeout: positive("health-timeout", self.health_timeout.or(options.health_timeout), usual.timeout)?,
-            rise: self.health_rise.or(options.health_rise).map_or(usual.rise, u32::from),
-            fall: self.health_fall.or(options.health_fall).map_or(usual.fall, u32::from),
-            slow_start: self.slow_start.or(options.slow_start).map_or(usual.slow_start, |span| span.0),
-            client: usual.client,
+            interval: positive("health-interval", self.health_interval.or(options.health_interval), default.interval)?,
+            timeout: positive("health-timeout", self.health_timeout.or(options.health_timeout), default.timeout)?,
+            rise: self.health_rise.or(options.health_rise).map_or(default.rise, u32::from),
+            fall: self.health_fall.or(options.health_fall).map_or(default.fall, u32::from),
+            slow_start: self.slow_start.or(options.slow_start).map_or(default.slow_start, |duration| duration.0),
+            client: default.client,
         })
     }
 }
 
 impl ForwardingArgs {
     fn resolve(self, options: &ForwardingArgs) -> Result<Forwarding, String> {
-        let usual = Forwarding::default();
+        let default = Forwarding::default();
         let trusted = self.trusted_proxy.or(options.trusted_proxy.clone());
         let connect_timeout = self.connect_timeout.or(options.connect_timeout);
         Ok(Forwarding {
-            connect_timeout: positive("connect-timeout", connect_timeout, usual.connect_timeout)?,
-            timeout: positive("timeout", self.timeout.or(options.timeout), usual.timeout)?,
-            queue_timeout: self.queue_timeout.or(options.queue_timeout).map_or(usual.queue_timeout, |span| span.0),
-            idle_timeout: positive("idle-timeout", self.idle_timeout.or(options.idle_timeout), usual.idle_timeout)?,
-            retries: self.retries.or(options.retries).unwrap_or(usual.retries),
+            connect_timeout: positive("connect-timeout", connect_timeout, default.connect_timeout)?,
+            timeout: positive("timeout", self.timeout.or(options.timeout), default.timeout)?,
+            queue_timeout: self
+                .queue_timeout
+                .or(options.queue_timeout)
+                .map_or(default.queue_timeout, |duration| duration.0),
+            idle_timeout: positive("idle-timeout", self.idle_timeout.or(options.idle_timeout), default.idle_timeout)?,
+            retries: self.retries.or(options.retries).unwrap_or(default.retries),
             trusted_proxies: list("trusted-proxy", trusted, network, "an IP address, or a network such as 10.1.0.0/16")
                 .map_err(|error| error.0)?,
-            access_log: self.access_log.or(options.access_log).unwrap_or(usual.access_log),
+            access_log: self.access_log.or(options.access_log).unwrap_or(default.access_log),
         })
     }
 }
@@ -256,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named_and_passwords_are_not() {
+    fn errors_are_specific_and_never_reveal_passwords() {
         for (line, expected) in [
             ("backend = ['http://u:hunter2@a']", "line 3"),
             ("backends = ['http://u:hunter2=@a']", "password"),

@@ -1,5 +1,5 @@
-//! The options of `node submit` for files, and the saving of outputs. A command that is killed during a download
-//! continues it when it is run again.
+//! The file options of `node submit`, and the code that saves a job's outputs. An interrupted download resumes when the
+//! command is run again.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -32,7 +32,7 @@ use crate::cli::conda;
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::path;
 
-/// Lets transfers show their notes, and a progress bar for each large file if there is a terminal.
+/// Installs the transfer observer, which prints notes and, on a terminal, a progress bar for each large file.
 pub(crate) fn show_transfers() {
     WATCHER.get_or_init(|| Watcher {
         progress: |name, bytes| {
@@ -40,10 +40,10 @@ pub(crate) fn show_transfers() {
             let bar = ProgressBar::new(bytes).with_style(style.expect("the template is valid"));
             let bar = bar.with_message(name.to_owned()).with_finish(ProgressFinish::AndClear);
             if bar.is_hidden() && conda::SENDS_BUNDLE.load(Ordering::Relaxed) {
-                let lines = conda::Lines::begin();
+                let lines = conda::ProgressLines::begin();
                 let total = DecimalBytes(bytes);
                 return Arc::new(move |at| {
-                    lines.tell(|| format!("{}: {} of {total}", bar.message(), DecimalBytes(at)))
+                    lines.print_if_due(|| format!("{}: {} of {total}", bar.message(), DecimalBytes(at)))
                 });
             }
             Arc::new(move |at| bar.set_position(at))
@@ -62,7 +62,7 @@ pub(crate) struct ExcludeArgs {
 }
 
 impl ExcludeArgs {
-    /// `output_dir`: where the command saves outputs.
+    /// Builds the exclusion rules for input files. `output_dir` is the directory in which the command saves outputs.
     pub(crate) fn exclusions(&self, master: Connection, output_dir: Option<&Path>) -> Result<Exclusions, String> {
         let mut exclusions =
             Exclusions::new(&self.exclude, output_dir).map_err(|error| format!("--exclude: {error}"))?;
@@ -74,7 +74,7 @@ impl ExcludeArgs {
 
 /// The options of `node submit` for files.
 #[derive(Args, Debug, Default)]
-pub(crate) struct FileArgs {
+pub(crate) struct SubmitFileArgs {
     /// Send this file or directory with the job; - for standard input; can be repeated. The input runs/a.csv arrives in
     /// the job's directory as a.csv, or as runs/a.csv if the command names that path. A service gets the path in its
     /// request
@@ -103,20 +103,20 @@ pub(crate) struct FileArgs {
     pub(super) output_dir: Option<PathBuf>,
 }
 
-/// Where the outputs of a job go.
-pub(crate) struct Saving<'a> {
+/// Saves a job's outputs to the paths given by `--output` and `--output-dir`.
+pub(crate) struct OutputSaver<'a> {
     pub(crate) files: &'a [PathBuf],
     pub(crate) dir: Option<&'a Path>,
-    /// Those of `files` that were inputs of the job. `None` if only its master can tell.
+    /// The paths in `files` that were also inputs of the job. `None` if only its master knows.
     pub(crate) inputs: Option<&'a [PathBuf]>,
     pub(crate) saved: &'a Saved,
-    /// Present for an update whose job edits its inputs, with the job's command line.
+    /// The edit tracker and the job's command line, for an update whose job edits its inputs.
     pub(crate) edits: Option<(&'a Edits, &'a str)>,
 }
 
-impl FileArgs {
-    pub(crate) fn saving<'a>(&'a self, saved: &'a Saved) -> Saving<'a> {
-        Saving { files: &self.output, dir: self.output_dir.as_deref(), inputs: None, saved, edits: None }
+impl SubmitFileArgs {
+    pub(crate) fn saver<'a>(&'a self, saved: &'a Saved) -> OutputSaver<'a> {
+        OutputSaver { files: &self.output, dir: self.output_dir.as_deref(), inputs: None, saved, edits: None }
     }
 
     /// The paths of `--input` and `--output`.
@@ -124,7 +124,7 @@ impl FileArgs {
         [&self.input[..], &self.output].concat()
     }
 
-    /// Looks at the paths of `--dataset`.
+    /// Scans the paths of `--dataset`.
     pub(crate) fn datasets(&self) -> Result<Datasets, String> {
         Datasets::shared(&self.dataset).map_err(|error| format!("--dataset {error}"))
     }
@@ -135,10 +135,11 @@ impl FileArgs {
             self.exclude.exclusions(master.another(), self.output_dir.as_deref()).map_err(io::Error::other)?;
         let Placement { naming, misplaced } = Placement::of(&self.input, params);
         if let Some(input) = misplaced {
-            eprintln!("warning: {}", super::paths::arrives_at_top(&input));
+            eprintln!("warning: {}", super::paths::flattened_input_note(&input));
         }
         let mut inputs = Inputs::with_datasets(&self.input, &self.dataset, naming, &exclusions)?;
-        // On some disks every file is executable, and `sh job.sh` has always worked on older workers.
+        // Only require file modes if the command contains `./`. Some file systems mark every file as executable, and
+        // `sh job.sh` must keep working on older workers.
         inputs.is_mode_optional = !params.as_str().contains("./");
         self.params_file.as_deref().map_or(Ok(()), |path| inputs.add_params(path))?;
         let is_named = self.input.iter().any(|path| path.file_name().is_some_and(|name| name == PARAMS_FILE));
@@ -148,13 +149,13 @@ impl FileArgs {
         Ok(inputs)
     }
 
-    /// The inputs that this job gets without their directories.
-    pub(super) fn moved(&self, params: &Json) -> Vec<Name> {
+    /// The inputs that are placed at the top of the job's directory, without their parent directories.
+    pub(super) fn flattened_inputs(&self, params: &Json) -> Vec<Name> {
         if Placement::of(&self.input, params).naming == Naming::LastPart { nested(&self.input) } else { Vec::new() }
     }
 
-    /// Whether a job with these inputs runs in a directory of its own.
-    pub(crate) fn are_sent(&self, inputs: &Inputs) -> bool {
+    /// Whether the job transfers files, and therefore runs in its own directory.
+    pub(crate) fn transfers_files(&self, inputs: &Inputs) -> bool {
         !inputs.is_empty() || !self.input.is_empty() || self.has_outputs()
     }
 
@@ -164,12 +165,12 @@ impl FileArgs {
     }
 }
 
-impl Saving<'_> {
+impl OutputSaver<'_> {
     pub(crate) fn is_wanted(&self) -> bool {
         !self.files.is_empty() || self.dir.is_some()
     }
 
-    /// Creates the directories, so that wrong paths show before the job runs.
+    /// Creates the output directories, so that bad paths are detected before the job runs.
     pub(super) fn check(&self) -> io::Result<()> {
         if let Some(path) = self.files.iter().find(|path| name_in_job(path).is_empty()) {
             return Err(at(path)(io::Error::other("expected the path of a file; --output-dir saves all files")));
@@ -178,25 +179,25 @@ impl Saving<'_> {
         dirs.try_for_each(|dir| self.saved.make_dir(dir).map_err(at(dir)))
     }
 
-    /// Saves the outputs of a job that has ended, and prints what was too long for its result. `conclude` makes the
-    /// rest of the command's output, and is told whether the streams of the job have been printed.
-    pub(crate) fn conclude(
+    /// Saves a finished job's outputs, and prints any output that was too long for its result. `render` builds the rest
+    /// of the command's output, and is told whether the job's streams have already been printed.
+    pub(crate) fn finish(
         &self,
         master: &Connection,
         outcome: Result<Reply, AskError>,
         json: bool,
         streamed: bool,
-        conclude: impl FnOnce(Result<Reply, AskError>, bool) -> CommandOutput,
+        render: impl FnOnce(Result<Reply, AskError>, bool) -> CommandOutput,
     ) -> CommandOutput {
         let job = match outcome.as_ref().map(|reply| &reply.message.body) {
             Ok(Body::JobAnswer(answer)) if answer.job.status.is_ended() => answer.job.clone(),
             Ok(Body::JobAnswer(answer)) if self.inputs.is_none() => {
                 let saved = self.save_checkpoint(master, &answer.job);
-                return conclude(outcome, streamed).with_faults(saved.err().map(|error| error.to_string()));
+                return render(outcome, streamed).with_errors(saved.err().map(|error| error.to_string()));
             }
-            _ => return conclude(outcome, streamed),
+            _ => return render(outcome, streamed),
         };
-        let saving = Saving { saved: &self.saved.for_job(&job.job_id), ..*self };
+        let saver = OutputSaver { saved: &self.saved.for_job(&job.job_id), ..*self };
         mutirao_client::engine::terminal::Warnings::default().tell(&job, master, super::progress::show);
         Warnings::default().tell(&job.job_id, job.result.as_ref(), super::progress::show);
         let outputs = JobOutputs::new(master, &job.job_id, job.result.as_ref(), Arc::default());
@@ -208,26 +209,27 @@ impl Saving<'_> {
         let is_cut = !streamed && command_result::left_out(result).is_some();
         let is_stored = || is_long || (is_cut && outputs.tree().is_ok_and(|tree| !tree.is_empty()));
         if !self.is_wanted() && (json || !is_stored()) {
-            let mut shown = conclude(outcome, streamed);
+            let mut shown = render(outcome, streamed);
             if result.member(LEFT_BEHIND_FIELD).is_some() {
                 shown.err.extend(left_behind(&outputs).map(|text| format!("warning: {text}\n")));
             }
             return shown;
         }
-        let mut shown = conclude(outcome, true);
-        // With `--output` alone, the user has named all that is wanted.
+        let mut shown = render(outcome, true);
+        // Files left behind are only an error with `--output-dir`. With `--output` alone, the user has named all wanted
+        // files.
         match left_behind(&outputs) {
-            Some(text) if self.dir.is_some() => shown = shown.with_faults([text]),
+            Some(text) if self.dir.is_some() => shown = shown.with_errors([text]),
             Some(text) => shown.err += &format!("warning: {text}\n"),
             None => {}
         }
-        let saved = saving.save_and_record(&outputs, &job).and_then(|took_result| {
+        let saved = saver.save_and_record(&outputs, &job).and_then(|took_result| {
             if job.status == JobStatus::Ok {
-                saving.saved.remove_leftovers()?;
+                saver.saved.remove_leftovers()?;
             }
             Ok(took_result)
         });
-        saving.saved.report();
+        saver.saved.report();
         let done = saved.and_then(|took_result| {
             let prints = !took_result && !self.files.iter().any(|path| is_dash(path));
             if json {
@@ -244,7 +246,7 @@ impl Saving<'_> {
             }
             if prints { copy_result(&outputs, &mut io::stdout()) } else { Ok(()) }
         });
-        shown.with_faults(done.err().filter(|error| error.kind() != ErrorKind::BrokenPipe).map(|it| it.to_string()))
+        shown.with_errors(done.err().filter(|error| error.kind() != ErrorKind::BrokenPipe).map(|it| it.to_string()))
     }
 
     /// Saves the newest checkpoint of a job that has not ended.
@@ -265,7 +267,7 @@ impl Saving<'_> {
         Ok(())
     }
 
-    /// Like [`Saving::save`], and records what an update has edited.
+    /// Like [`OutputSaver::save`], and records what an update has edited.
     fn save_and_record(&self, outputs: &JobOutputs, job: &JobView) -> io::Result<bool> {
         let Some((edits, line)) = self.edits else { return self.save(outputs, job) };
         let mut took_result = false;
@@ -278,7 +280,8 @@ impl Saving<'_> {
         Ok(took_result)
     }
 
-    /// Returns whether the result, or the standard output of a command, was saved in place of a file.
+    /// Saves the job's outputs. Returns whether its result, or a command's standard output, was saved in place of a
+    /// missing file.
     pub(crate) fn save(&self, outputs: &JobOutputs, job: &JobView) -> io::Result<bool> {
         self.check()?;
         if job.status != JobStatus::Ok {
@@ -286,7 +289,7 @@ impl Saving<'_> {
         }
         let tree = outputs.tree()?;
         let mut all = self.dir.map_or(Ok(()), |dir| outputs.save_all(dir, &Name::default(), &[], self.saved));
-        // What a failed job has written must not replace a good file.
+        // A failed job's output must not replace a good file.
         if job.status != JobStatus::Ok {
             return all.map(|()| false);
         }
@@ -304,8 +307,8 @@ impl Saving<'_> {
             }
         }
         let saved = all.and(outputs.save(found, self.saved));
-        let ours = all_ours(tree, &outputs.result);
-        let own = Vec::from_iter(tree.files().filter(|(name, _)| !ours.contains(name)));
+        let internal = all_ours(tree, &outputs.result);
+        let own = Vec::from_iter(tree.files().filter(|(name, _)| !internal.contains(name)));
         let at_top = Vec::from_iter(own.iter().filter(|(name, _)| name.depth() == 1));
         let hint = own
             .first()
@@ -320,10 +323,10 @@ impl Saving<'_> {
                 return Err(io::Error::other(format!("{paths}: the job wrote no such file, only {names:?}")));
             }
         };
-        // Nothing is lost if an empty file, a device or a pipe gets what the user may have meant.
+        // Guessing which output was meant is harmless if the destination is an empty file, a device or a pipe.
         let has_content = !is_dash(path) && path.metadata().is_ok_and(|it| it.len() > 0);
         let was_input = || self.inputs.map_or_else(|| outputs.had_as_input(path), |inputs| inputs.contains(path));
-        // An update saves what its first run would have saved, unless the job has delivered nothing.
+        // An update may overwrite the file as its first run would have, unless the job produced nothing.
         let is_updated = self.saved.updates(path) && !(at_top.is_empty() && is_empty(&outputs.result));
         if has_content
             && !is_updated

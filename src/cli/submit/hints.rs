@@ -1,10 +1,11 @@
-//! Hints for a command that is passed to `node submit` as if to a shell or to `sbatch`. They never change what runs.
+//! Hints for users who pass a command to `node submit` as they would to a shell or to `sbatch`. Hints never change what
+//! is run.
 
 use std::path::Path;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-/// Adds a tip to a usage error of `submit` that a command without the `--` before it would cause.
+/// Adds a tip to a `submit` usage error that was probably caused by omitting `--` before the command.
 pub(in crate::cli) fn with_separator_tip(mut error: clap::Error, typed: &[String]) -> clap::Error {
     let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
     let is_word_of_command = matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::ValueValidation)
@@ -19,7 +20,7 @@ pub(in crate::cli) fn with_separator_tip(mut error: clap::Error, typed: &[String
     error
 }
 
-/// A note if this command, which runs without a shell, seems to need one.
+/// Returns a note if a command that runs without a shell appears to need one.
 pub(super) fn missing_shell(command: &[String]) -> Option<String> {
     let (word, effect) = match command {
         [line] if line.contains(' ') && !Path::new(line).exists() => (line, "is taken as a program name; to split it"),
@@ -29,13 +30,13 @@ pub(super) fn missing_shell(command: &[String]) -> Option<String> {
     Some(format!("no shell reads this command, so `{word}` {effect}, use --shell sh -- 'COMMAND'"))
 }
 
-/// Programs that give `$NAME` a meaning of their own, and options that are followed by code.
-const READERS_OF_VARIABLES: &str =
+/// Programs that interpret `$NAME` themselves, and options whose argument is code.
+const VARIABLE_INTERPRETERS: &str =
     "sh bash zsh awk gawk mawk sed grep rg jq perl php ssh make envsubst pwsh powershell -c -e";
 
 /// An argument that seems to be meant for a shell, because it has `$NAME` or `${NAME}`.
 fn unexpanded_variable(command: &[String]) -> Option<&String> {
-    let is_reader = |word: &str| READERS_OF_VARIABLES.split(' ').any(|name| word.rsplit('/').next() == Some(name));
+    let is_reader = |word: &str| VARIABLE_INTERPRETERS.split(' ').any(|name| word.rsplit('/').next() == Some(name));
     let is_name = |text: &str| text.trim_start_matches('{').starts_with(|first: char| first.is_ascii_uppercase());
     command.iter().take_while(|word| !is_reader(word)).find(|word| word.split('$').skip(1).any(is_name))
 }

@@ -1,5 +1,5 @@
-//! What Ctrl-C and SIGTERM do to a command that waits for jobs. With `--cancel-on-interrupt`, they and a hangup cancel
-//! the awaited job first.
+//! Handles Ctrl-C and SIGTERM in a command that waits for jobs. With `--cancel-on-interrupt`, these signals and SIGHUP
+//! cancel the job first.
 
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
@@ -13,22 +13,23 @@ use mutirao_os::PROGRAM;
 use mutirao_wire::{Body, ErrorCode, JobRef};
 
 use crate::cli::exit;
-use crate::cli::make::Target;
+use crate::cli::make::MakeTarget;
 
 /// How long a job may take to arrive and be stored. It cannot be cancelled before that.
-const STORED_WITHIN: Duration = Duration::from_secs(5);
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a worker may take to stop a command, including its two seconds of grace.
-pub(super) const STOPPED_WITHIN: Duration = Duration::from_millis(2500);
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// How long an interrupted command may take to exit. Its standard error may be a full pipe, or its master away.
-const EXIT_WITHIN: Duration = Duration::from_secs(5);
+/// How long an interrupted command may take to exit. It could otherwise block on a full standard error pipe or an
+/// unavailable master.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Finishes the files that are being renamed, prints the message, lets `clean_up` run, and ends the process.
+/// Completes any file renames in progress, prints the message, runs `clean_up`, and exits.
 pub(super) fn exit_with(message: &str, clean_up: impl FnOnce()) -> ! {
-    // Without the thread, the steps below still end the process unless they block.
+    // Ignore a failure to spawn the timeout thread. The steps below still exit unless they block.
     let _: io::Result<_> = thread::Builder::new().spawn(|| {
-        thread::sleep(EXIT_WITHIN);
+        thread::sleep(EXIT_TIMEOUT);
         process::exit(exit::INTERRUPTED.into());
     });
     stop_changes();
@@ -38,8 +39,8 @@ pub(super) fn exit_with(message: &str, clean_up: impl FnOnce()) -> ! {
     process::exit(exit::INTERRUPTED.into());
 }
 
-/// From now on, a signal says that outputs may be unsaved. `remedy` is the command that saves them.
-pub(crate) fn tell_of_unsaved(remedy: String) -> io::Result<()> {
+/// Installs a signal handler that warns that outputs may be unsaved. `remedy` is the command that saves them.
+pub(crate) fn warn_on_interrupt(remedy: String) -> io::Result<()> {
     let signals = interrupts(false)?;
     let wait = move || {
         if signals.recv().is_ok() {
@@ -49,21 +50,22 @@ pub(crate) fn tell_of_unsaved(remedy: String) -> io::Result<()> {
     thread::Builder::new().name("interrupt".to_owned()).spawn(wait).map(drop)
 }
 
-/// Starts a thread that waits for a signal. Call it just before the job with this key is sent.
-pub(super) fn watch(mut master: Connection, key: String, target: Option<Target>) -> io::Result<()> {
+/// Spawns a thread that cancels the job with this key when a signal arrives. Call it just before submitting the job.
+pub(super) fn cancel_on_interrupt(mut master: Connection, key: String, target: Option<MakeTarget>) -> io::Result<()> {
     #[cfg(unix)]
     let signals = interrupts(!mutirao_os::is_ignored(signal_hook::consts::SIGHUP))?;
     #[cfg(not(unix))]
     let signals = interrupts(false)?;
     let wait = move || {
         let Ok(()) = signals.recv() else { return };
-        let written = target.as_ref().and_then(Target::written);
+        let written = target.as_ref().and_then(MakeTarget::written);
         let outcome = cancel(&mut master, &JobRef::Key(key.clone()));
         if let Some(target) = target {
-            thread::sleep(STOPPED_WITHIN);
-            // Make has deleted what it saw unless that is precious, but the job may have written the file again since.
+            thread::sleep(STOP_TIMEOUT);
+            // Make deletes an interrupted target unless it is `.PRECIOUS`, but the job may have written the file again
+            // since.
             if target.written() != written {
-                target.set_aside();
+                target.move_aside();
             }
         }
         if let Err(why) = outcome {
@@ -74,22 +76,22 @@ pub(super) fn watch(mut master: Connection, key: String, target: Option<Target>)
     thread::Builder::new().name("interrupt".to_owned()).spawn(wait).map(drop)
 }
 
-/// After a signal, this leaves the end of the process to that thread.
-pub(super) fn yield_to_watch() {
+/// After a signal, blocks so that the signal-handling thread can end the process.
+pub(super) fn yield_to_signal_thread() {
     if is_interrupted() {
         thread::sleep(Duration::from_secs(60));
     }
 }
 
 fn cancel(master: &mut Connection, job: &JobRef) -> Result<(), String> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         let reply = ask_about(master, job, &Body::Cancel(job.clone())).map_err(|error| error.to_string())?;
         let Body::Error(error) = reply.message.body else { return Ok(()) };
         match error.code {
-            // It has just ended by itself.
+            // The job has just finished by itself.
             ErrorCode::WrongState if !error.retry => return Ok(()),
-            _ if began.elapsed() > STORED_WITHIN => return Err(error.detail),
+            _ if started_at.elapsed() > STORE_TIMEOUT => return Err(error.detail),
             _ => thread::sleep(Duration::from_millis(20)),
         }
     }

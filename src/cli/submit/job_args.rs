@@ -1,4 +1,4 @@
-//! The options of a job that `node submit` and `node each` share.
+//! The job options shared by `node submit` and `node each`.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -126,11 +126,11 @@ pub(crate) struct JobSettings {
     local: bool,
 
     /// Start only after this job or batch has succeeded; its outputs become inputs of the new jobs; can be repeated
-    #[arg(long, value_name = "JOB|BATCH", value_parser = parse_predecessor, group = "predecessors")]
+    #[arg(long, value_name = "JOB|BATCH", value_parser = parse_dependency, group = "predecessors")]
     after: Vec<ServiceName>,
 
     /// Like --after, but the dependencies may fail; after/NAME.failed lists those that did not succeed
-    #[arg(long, value_name = "JOB|BATCH", value_parser = parse_predecessor, group = "predecessors")]
+    #[arg(long, value_name = "JOB|BATCH", value_parser = parse_dependency, group = "predecessors")]
     after_any: Vec<ServiceName>,
 
     /// Use only these outputs of the --after jobs; a path, or a pattern with * and **; can be repeated
@@ -138,14 +138,14 @@ pub(crate) struct JobSettings {
     pub(crate) take: Vec<String>,
 
     #[command(flatten)]
-    needs: super::needs_args::JobNeeds,
+    needs: super::needs_args::ParsedNeeds,
 }
 
 impl JobSettings {
-    /// Lets a command with `--after` begin at the master that has the predecessors.
-    pub(crate) fn go_to_predecessors(&self, to: &mut ToArgs) -> Result<(), String> {
+    /// Points a command with `--after` at the master that holds the dependencies.
+    pub(crate) fn target_dependency_master(&self, to: &mut ToArgs) -> Result<(), String> {
         if let Some(after) = self.options().after {
-            to.to = super::after::home_of(to, &after.names)?;
+            to.to = super::after::master_of(to, &after.names)?;
         }
         if !self.take.is_empty() && mutirao_client::files::has_only_plain_files(&to.open_at(&to.to)) {
             return Err(format!("{} runs an earlier release, which would ignore --take; nothing was submitted", to.to));
@@ -153,7 +153,8 @@ impl JobSettings {
         Ok(())
     }
 
-    /// Adds the files of `--setup-input` to the `inputs`, and notes an option that may not do all that it says.
+    /// Adds the files of `--setup-input` to `inputs`, captures the environment for `--inherit-env`, and notes if
+    /// workers may cap `--stop-within`.
     pub(crate) fn complete(&mut self, inputs: &mut Vec<PathBuf>, datasets: &[PathBuf]) -> Result<(), String> {
         if self.inherit_env {
             let mut variables = exported();
@@ -162,28 +163,28 @@ impl JobSettings {
             self.inherited = Some(inherited.map_err(|error| format!("--inherit-env cannot store its key: {error}"))?);
         }
         self.in_place = datasets.iter().filter(|path| path.is_absolute()).cloned().collect();
-        if self.stop_within.is_some_and(|span| span.0 > Duration::from_secs(60)) {
+        if self.stop_within.is_some_and(|duration| duration.0 > Duration::from_secs(60)) {
             eprintln!(
                 "note: a worker cuts --stop-within to 60 s, unless it was started with a longer --max-stop-within"
             );
         }
-        // A predecessor may write them, and a file of the same name here may be an old one.
+        // A dependency may produce the setup's inputs, and a local file of the same name may be outdated.
         if self.options().after.is_some() {
             return Ok(());
         }
         for path in self.setup_input.iter().map(Path::new) {
-            let whole = path.metadata().and_then(|_| std::path::absolute(path));
-            let whole = whole.map_err(|error| format!("--setup-input {}: {error}", path.display()))?;
+            let absolute = path.metadata().and_then(|_| std::path::absolute(path));
+            let absolute = absolute.map_err(|error| format!("--setup-input {}: {error}", path.display()))?;
             let mut known =
                 inputs.iter().chain(datasets.iter().filter(|dataset| dataset.is_absolute() == path.is_absolute()));
-            if !known.any(|input| std::path::absolute(input).is_ok_and(|input| whole.starts_with(input))) {
+            if !known.any(|input| std::path::absolute(input).is_ok_and(|input| absolute.starts_with(input))) {
                 inputs.push(path.to_owned());
             }
         }
         Ok(())
     }
 
-    /// Makes the bundle of `--conda`, if that is given.
+    /// Builds the conda bundle if `--conda` was given.
     pub(crate) fn prepare_conda(&mut self) -> Result<(), String> {
         let Some(file) = &self.conda else { return Ok(()) };
         let bundle = conda::prepare(file, None, self.solve_again);
@@ -192,8 +193,8 @@ impl JobSettings {
         Ok(())
     }
 
-    /// The paths that earlier releases had no options for, in the name of a stored record.
-    pub(crate) fn spelled_paths(&self) -> Spelled {
+    /// The part of a run record's key for the path options that earlier releases did not have.
+    pub(crate) fn run_key_paths(&self) -> Spelled {
         let is_newer = self.checkpoint.len() > 1 || !self.setup_input.is_empty();
         spelled(if is_newer { ", checkpoints: %, setup_input: %" } else { "" }, &[&self.checkpoint, &self.setup_input])
     }
@@ -214,18 +215,20 @@ impl JobSettings {
         plan.inherited.clone_from(&self.inherited);
         plan.misses_edits = self.update && !has_inputs && !again;
         if self.setup.is_some() {
-            // Workers tell the runs of a setup apart by their sets, so jobs without inputs share an empty one.
+            // Workers distinguish runs of a setup by their file sets, so jobs without inputs share an empty set.
             plan.options.files = Some(for_long_output());
         }
         plan
     }
 
-    /// These settings in the name of a stored record. A new option may add to the text only when it is given.
-    pub(crate) fn spelled(&self) -> Spelled {
+    /// These settings as they appear in the key of a stored run record. A new option may only change the text when it
+    /// is given.
+    pub(crate) fn run_key_text(&self) -> Spelled {
         let JobSettings { priority, attempts, retry_on_exit, batch, update, env, queue, copies, .. } = self;
-        let checkpoint = &spelled("%%", &[&self.checkpoint.first().cloned(), &self.spelled_paths()]);
-        let spans = [self.delay, self.timeout, self.stop_within];
-        let [delay, timeout, stop_within] = &spans.map(|span| span.map(|span| spelled("Span(%)", &[&span.0])));
+        let checkpoint = &spelled("%%", &[&self.checkpoint.first().cloned(), &self.run_key_paths()]);
+        let durations = [self.delay, self.timeout, self.stop_within];
+        let [delay, timeout, stop_within] =
+            &durations.map(|duration| duration.map(|duration| spelled("Span(%)", &[&duration.0])));
         let setup = &spelled(if self.setup.is_some() { ", setup: %" } else { "" }, &[&self.setup]);
         let limits = &spelled(
             "priority: %, delay: %, timeout: %, attempts: %, retry_on_exit: %, checkpoint: %, stop_within: %",
@@ -239,7 +242,7 @@ impl JobSettings {
         )
     }
 
-    /// What `--setup` says. Each directory of the user is a project of its own, and so gets its own setups.
+    /// The setup given by `--setup`. Each working directory counts as a separate project with its own setups.
     pub(crate) fn setup(&self, shell: Shell) -> Result<Option<Setup>, String> {
         let Some(line) = &self.setup else { return Ok(None) };
         let once = !self.setup_input.is_empty();
@@ -250,7 +253,7 @@ impl JobSettings {
                 .filter(|path| !self.in_place.iter().any(|dataset| Path::new(path).starts_with(dataset)))
                 .map(|path| String::from_utf8_lossy(&name_in_job(path.as_ref()).to_bytes()).into_owned()),
         );
-        // The name of `.` is empty.
+        // The path `.` maps to an empty name, and means that all inputs count.
         let inputs = (once && !paths.iter().any(String::is_empty)).then_some(paths);
         let command = shell.words().iter().copied().chain([line.as_str()]).map(str::to_owned).collect();
         let project = std::env::current_dir().unwrap_or_default();
@@ -258,12 +261,12 @@ impl JobSettings {
         Ok(Some(Setup { command, name, inputs, once, ..Setup::default() }))
     }
 
-    /// The job settings that the options give, for any target.
+    /// Builds a job for `target` with the settings from these options and no parameters.
     pub(crate) fn defaults(&self, target: &Target) -> Submit {
         Submit {
             priority: self.priority.unwrap_or(DEFAULT_PRIORITY),
-            delay: self.delay.map_or(Duration::ZERO, |span| span.0),
-            timeout: self.timeout.map(|span| span.0),
+            delay: self.delay.map_or(Duration::ZERO, |duration| duration.0),
+            timeout: self.timeout.map(|duration| duration.0),
             attempts: self.attempts,
             ..Submit::new(target.service.clone(), target.method.clone(), Json::null())
         }
@@ -285,7 +288,7 @@ impl JobSettings {
             copies: self.copies,
             local: self.local,
             checkpoint: self.checkpoint.first().cloned(),
-            stop_within: self.stop_within.map(|span| span.0),
+            stop_within: self.stop_within.map(|duration| duration.0),
             after,
             needs: needs.unwrap_or_else(|| self.needs.0.clone()),
             ..JobOptions::default()
@@ -293,18 +296,18 @@ impl JobSettings {
     }
 }
 
-/// The slashes of a placeholder such as `{//}` must stay as they are.
+/// Parses a `--checkpoint` path. A path with placeholders is not normalised, so that `{//}` keeps its slashes.
 fn parse_checkpoint_template(text: &str) -> Result<String, String> {
     parse_checkpoint(text).map(|path| if text.contains('{') { text.to_owned() } else { path })
 }
 
 pub(crate) fn parse_timeout(text: &str) -> Result<Span, String> {
-    let JobTimeout(span) = text.parse()?;
-    let is_valid = (Duration::from_millis(1)..=MAX_JOB_TIME).contains(&span.0);
-    if is_valid { Ok(span) } else { Err(format!("{span}: expected 1 ms to 365 days, or none")) }
+    let JobTimeout(duration) = text.parse()?;
+    let is_valid = (Duration::from_millis(1)..=MAX_JOB_TIME).contains(&duration.0);
+    if is_valid { Ok(duration) } else { Err(format!("{duration}: expected 1 ms to 365 days, or none")) }
 }
 
-/// Tells the user which time limit the master has given to a command that was submitted without one.
+/// Prints the default time limit that the master applied to a command submitted without one.
 pub(crate) fn note_time_limit(master: &mut dyn Conversation, job: &JobId) {
     let short = literal!(RecordsQuery { newest: Some(1), ..RecordsQuery::default() });
     let limit = match record_of(master, job, short).and_then(|record| record.timeout) {
@@ -315,25 +318,25 @@ pub(crate) fn note_time_limit(master: &mut dyn Conversation, job: &JobId) {
     eprintln!("note: the time limit of a command is {limit}; --job-timeout sets another, or none");
 }
 
-/// Whether this is the word that `node submit` prints behind the id of a job.
+/// Whether `word` is a job status, which `node submit` prints after the job id.
 fn is_status(word: &str) -> bool {
     mutirao_wire::JobStatus::ALL.iter().any(|status| status.as_str() == word.trim_end_matches([':', ',']))
 }
 
-/// A name, or the line that `node submit` has printed about a job.
-fn parse_predecessor(text: &str) -> Result<ServiceName, &'static str> {
+/// Parses a dependency: a name, or the line that `node submit` printed for a job.
+fn parse_dependency(text: &str) -> Result<ServiceName, &'static str> {
     let mut words = text.split_whitespace();
     parse_name(words.next().filter(|_| words.next().is_some_and(is_status)).unwrap_or(text))
 }
 
-/// Drops the status that `--after $(node submit ...)` without quotes puts behind the id.
+/// Removes the status words that an unquoted `--after $(node submit ...)` leaves after the job id.
 pub(crate) fn without_statuses(mut words: Vec<std::ffi::OsString>) -> Vec<std::ffi::OsString> {
     let mut at = 2;
     while words.get(at).is_some_and(|word| word != "--") {
         let [option, id, status] = [at - 2, at - 1, at].map(|at| words[at].to_string_lossy());
         let is_after = matches!(&*option, "--after" | "--after-any") || id.starts_with("--after");
         if is_after && id.ends_with(|last: char| last.is_ascii_digit()) && is_status(&status) {
-            // A remark may follow. The usual ones end with one of these words.
+            // The status may be followed by a remark. The common remarks end with one of these words.
             let is_last = |word: &&std::ffi::OsString| ["OK", "ended", "key"].iter().any(|last| *word == last);
             let mut remark = words[at..].iter().take_while(|word| !word.to_string_lossy().starts_with('-'));
             let length = if status.ends_with([':', ',']) { remark.position(|word| is_last(&word)) } else { Some(0) };

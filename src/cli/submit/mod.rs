@@ -36,13 +36,13 @@ use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOutput, Json, Submit, Wat
 
 use super::job::job_output::OutputWriter;
 use crate::cli::batch::collect::print_report;
-use crate::cli::node::option_source::{time_after_wait, typed};
+use crate::cli::node::option_source::{command_line, time_after_wait};
 use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::{self, CommandOutput, Form};
+use crate::cli::output::command_output::{self, CommandOutput, OutputStyle};
 use crate::cli::{exit, make};
-use files::FileArgs;
+use files::SubmitFileArgs;
 use job_args::{JobSettings, check_patterns, note_time_limit};
-use progress::{Failure, preview};
+use progress::{SubmitCommandError, preview};
 use work::{Target, WaitLimit, parse_json};
 
 /// Options of `node submit`.
@@ -123,7 +123,7 @@ pub(crate) struct SubmitArgs {
     pub(crate) json: bool,
 
     #[command(flatten)]
-    pub(crate) files: FileArgs,
+    pub(crate) files: SubmitFileArgs,
 }
 
 const EXAMPLES: &str = "\
@@ -162,26 +162,27 @@ machine sleeps, the command continues; its last 32 MiB are kept. If output is
 missing, standard error says so and the exit code is not 0.";
 
 /// Submits the job or the file, and returns the exit code.
-pub(crate) fn run(mut args: SubmitArgs) -> Result<u8, Failure> {
-    let target = args.for_make.then(|| make::Target::unless_local(&args.command)).transpose();
-    let target = target.map_err(|error| Failure::Other(format!("cannot run the line of the recipe: {error}")))?;
+pub(crate) fn run(mut args: SubmitArgs) -> Result<u8, SubmitCommandError> {
+    let target = args.for_make.then(|| make::MakeTarget::target_or_exec(&args.command)).transpose();
+    let target =
+        target.map_err(|error| SubmitCommandError::Other(format!("cannot run the line of the recipe: {error}")))?;
     if args.for_make {
-        args.job.env.extend(make::further_variables());
+        args.job.env.extend(make::makefile_exports());
     }
     if !args.dry_run {
-        args.job.go_to_predecessors(&mut args.to).map_err(Failure::Other)?;
+        args.job.target_dependency_master(&mut args.to).map_err(SubmitCommandError::Other)?;
     }
-    args.job.complete(&mut args.files.input, &args.files.dataset).map_err(Failure::Usage)?;
-    check_patterns(&args.job.take).map_err(Failure::Usage)?;
-    args.job.prepare_conda().map_err(Failure::Other)?;
+    args.job.complete(&mut args.files.input, &args.files.dataset).map_err(SubmitCommandError::Usage)?;
+    check_patterns(&args.job.take).map_err(SubmitCommandError::Usage)?;
+    args.job.prepare_conda().map_err(SubmitCommandError::Other)?;
     match &args.file {
         Some(file) => job_file::submit(&args, file),
         None => submit_one(&args, target.as_ref()),
     }
 }
 
-fn submit_one(args: &SubmitArgs, target: Option<&make::Target>) -> Result<u8, Failure> {
-    let submit = args.submit().map_err(Failure::Usage)?;
+fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Result<u8, SubmitCommandError> {
+    let submit = args.submit().map_err(SubmitCommandError::Usage)?;
     if !args.for_make {
         warn_of_mistakes(args, &submit);
     }
@@ -214,32 +215,38 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::Target>) -> Result<u8, Fa
     if let Some(batch) = &draft.options.batch {
         saved.files.start_run(batch, &new_key(), draft.files.is_none() && draft.options.after.is_none());
     }
-    // Only now, so that the new directories are no inputs.
-    args.files.saving(saved).check()?;
+    // Create the output directories only now, so that they are not picked up as inputs.
+    args.files.saver(saved).check()?;
     let mut master = plan.prepare_one(&mut draft, args.key.is_some())?;
     args.files.expect_outputs(&mut draft.submit, saved);
-    let mut printed = OutputWriter::of_new_job(draft.options.retry_on_exit);
+    let mut printed = OutputWriter::for_new_job(draft.options.retry_on_exit);
     if args.cancel_on_interrupt {
-        let watched =
-            interruption::watch(master.another(), draft.submit.key.clone().unwrap_or_default(), target.cloned());
-        watched.map_err(|error| Failure::Other(format!("cannot handle signals, so nothing was submitted: {error}")))?;
+        let watched = interruption::cancel_on_interrupt(
+            master.another(),
+            draft.submit.key.clone().unwrap_or_default(),
+            target.cloned(),
+        );
+        watched.map_err(|error| {
+            SubmitCommandError::Other(format!("cannot handle signals, so nothing was submitted: {error}"))
+        })?;
     } else if args.files.has_outputs() {
         let remedy = format!(
             "{PROGRAM} job show --key {} --wait{}",
             shell_word(draft.submit.key.as_deref().unwrap_or_default()),
             args.files.output_options()
         );
-        interruption::tell_of_unsaved(remedy)?;
+        interruption::warn_on_interrupt(remedy)?;
     }
     let outcome = send(args, &draft, &mut master, &mut printed);
-    interruption::yield_to_watch();
+    interruption::yield_to_signal_thread();
     if let Some(target) = target {
         if outcome.as_ref().is_ok_and(has_exited) {
             target.written();
         } else {
-            // Make deletes the target of a killed command, but sees only the exit code of this process.
-            sleep(interruption::STOPPED_WITHIN);
-            target.set_aside();
+            // Move the target aside ourselves. Make deletes the target of a killed command, but here it only sees this
+            // process's exit code.
+            sleep(interruption::STOP_TIMEOUT);
+            target.move_aside();
         }
     }
     if let (Ok(_), Some(batch)) = (&outcome, &draft.options.batch) {
@@ -248,15 +255,15 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::Target>) -> Result<u8, Fa
     if let Ok(reply) = &outcome {
         printed.fetch_rest(&master, reply);
     }
-    let faults = printed.finish(outcome.as_ref().ok());
+    let errors = printed.finish(outcome.as_ref().ok());
     let edits = if among_inputs.is_empty() { None } else { edits.as_ref().map(|edits| (edits, line.as_str())) };
-    let saving = files::Saving { inputs: Some(&among_inputs), edits, ..args.files.saving(saved) };
-    let rest = |outcome, streamed| conclude(args, outcome, streamed);
+    let saving = files::OutputSaver { inputs: Some(&among_inputs), edits, ..args.files.saver(saved) };
+    let rest = |outcome, streamed| format_result(args, outcome, streamed);
     let shown = match args.time_limit() {
-        Some(_) => saving.conclude(&master, outcome, args.json, printed.any(), rest),
+        Some(_) => saving.finish(&master, outcome, args.json, printed.has_output(), rest),
         None => rest(outcome, false),
     };
-    Ok(shown.with_faults(faults).print())
+    Ok(shown.with_errors(errors).print())
 }
 
 fn has_exited(reply: &Reply) -> bool {
@@ -265,7 +272,7 @@ fn has_exited(reply: &Reply) -> bool {
 }
 
 fn warn_of_mistakes(args: &SubmitArgs, submit: &Submit) {
-    if let (Some(time), Some(params)) = (time_after_wait(&typed()), &args.params)
+    if let (Some(time), Some(params)) = (time_after_wait(&command_line()), &args.params)
         && params.as_str() == time
     {
         eprintln!("note: `{time}` is sent as PARAMS, and --wait has no time limit; to set one: --wait={time}");
@@ -287,35 +294,35 @@ fn warn_of_mistakes(args: &SubmitArgs, submit: &Submit) {
     }
 }
 
-/// Checks the paths of the job, and finds its inputs.
-fn draft(args: &SubmitArgs, submit: Submit, plan: &Plan, saved: &Saved) -> Result<Draft, Failure> {
+/// Builds the job draft, checking its paths and collecting its inputs.
+fn draft(args: &SubmitArgs, submit: Submit, plan: &Plan, saved: &Saved) -> Result<Draft, SubmitCommandError> {
     if !args.dry_run {
         WrittenTwice::find(&args.to.open(), &plan.options, &args.files.paths()).check(&submit.params)?;
     }
-    let datasets = args.files.datasets().map_err(Failure::Other)?;
+    let datasets = args.files.datasets().map_err(SubmitCommandError::Other)?;
     let mut inputs = args.files.inputs(&args.to.open(), &submit.params)?;
     args.files.leave_out_saved(&mut inputs, &submit.params, saved)?;
-    // All versions of the only job of a batch have the same input.
+    // Use an empty input key, so that all versions of a batch's single job match each other.
     let mut draft = Draft { input: Some(String::new()), ..Draft::new(submit, plan.options.clone()) };
     let command = CommandOptions {
         inherited: args.job.inherited.as_ref(),
         checkpoints: &args.job.checkpoint,
         datasets: Some(&datasets),
         conda: args.job.bundle.as_deref(),
-        has_files: args.files.are_sent(&inputs),
+        has_files: args.files.transfers_files(&inputs),
         ..CommandOptions::default()
     };
-    command.apply(&mut draft.submit, &mut draft.options).map_err(Failure::Usage)?;
+    command.apply(&mut draft.submit, &mut draft.options).map_err(SubmitCommandError::Usage)?;
     if let Some(bundle) = &args.job.bundle {
         bundle.send_with(&mut inputs)?;
     }
-    let are_sent = args.files.are_sent(&inputs);
+    let are_sent = args.files.transfers_files(&inputs);
     if plan.options.batch.is_some() && (are_sent || plan.options.after.is_some()) {
         draft.content = inputs.digest();
     }
     draft.files = are_sent.then_some(inputs);
     if args.is_shell() && plan.wait.is_none() {
-        // Nobody reads its output now, and a successor would fail on one that is cut.
+        // Nobody is streaming the output, so store it in full: a dependent job would fail on truncated output.
         draft.options.files.get_or_insert_with(for_long_output);
     }
     Ok(draft)
@@ -331,7 +338,8 @@ impl SubmitArgs {
         plan
     }
 
-    /// What earlier updates with this command have edited. `None` if it cannot be one that edits its inputs.
+    /// The record of files that earlier updates with this command edited in place. `None` if this command cannot edit
+    /// its inputs.
     fn edits(&self, submit: &Submit, saved: &Saved) -> Option<Edits> {
         let batch = self.job.options().batch?.to_string();
         let command = digest([submit.params.as_str(), &batch]);
@@ -339,15 +347,15 @@ impl SubmitArgs {
         may_edit.then(|| Edits::open(command, Some(batch), self.again, (!self.dry_run).then_some(saved)))
     }
 
-    /// How the job is waited for, from now on.
-    fn waiting<'a>(&self, print: &'a mut dyn FnMut(&JobOutput), pause: &'a mut dyn FnMut(Duration)) -> Waiting<'a> {
-        // Output that may be saved as a file is fetched afterwards.
+    /// The settings for waiting for the job, with the time limit counted from now.
+    fn waiter<'a>(&self, print: &'a mut dyn FnMut(&JobOutput), pause: &'a mut dyn FnMut(Duration)) -> Waiting<'a> {
+        // Don't stream output that may be saved to a file. It is fetched afterwards.
         let output = if self.is_shell() && !self.files.has_outputs() { Watch::Bytes } else { Watch::No };
         let until = self.time_limit().flatten().map(|wait| Instant::now() + wait);
         Waiting { until, output, print, told: None, pause, tell: |text| eprintln!("{text}") }
     }
 
-    /// Builds the job from the arguments. The error names the argument that does not fit.
+    /// Builds the job from the arguments. The error names the invalid argument.
     fn submit(&self) -> Result<Submit, String> {
         let target = &self.target().ok_or("SERVICE.METHOD is missing")?;
         let params = match (&self.params, self.command.as_slice()) {
@@ -369,7 +377,8 @@ impl SubmitArgs {
             follow: self.follow,
             ..self.job.defaults(target)
         };
-        // The inputs depend on the words in these two options, and the other options on the inputs: see `draft`.
+        // Apply `--env` and `--setup` first, because the inputs depend on them. The other options depend on the inputs:
+        // see `draft`.
         let setup = self.job.setup(self.shell.unwrap_or(Shell::Sh))?;
         let command = CommandOptions { env: &self.job.env, setup: setup.as_ref(), ..CommandOptions::default() };
         command.apply(&mut submit, &mut self.job.options())?;
@@ -389,21 +398,21 @@ impl SubmitArgs {
         self.target.clone().or_else(|| "shell.run".parse().ok().filter(|_| !self.command.is_empty()))
     }
 
-    /// The words that run a command with `--shell`, if that is given.
+    /// Wraps the command in a shell, if `--shell` is given or the command is an inherited shell function.
     fn in_shell(&self, command: &[String]) -> Result<Vec<String>, String> {
         let is_function = self.job.inherited.as_ref().is_some_and(|inherited| inherited.has_function(&command[0]));
         let Some(shell) = self.shell.or(is_function.then_some(Shell::Bash)) else { return Ok(command.to_vec()) };
         let line = match command {
             [line] => line.clone(),
             _ if shell == Shell::Cmd => return Err("--shell cmd takes the command as one argument".to_owned()),
-            // The user's own shell has read these words already.
+            // Quote the words, because the user's own shell has already expanded them.
             words => quoted_line(words),
         };
         Ok(shell.words().iter().map(|word| (*word).to_owned()).chain([line]).collect())
     }
 }
 
-/// Submits the job, and tells the user what its master says of it. `master` goes on with the one that has the job.
+/// Submits the job and prints the master's notes about it. Afterwards, `master` points to the master that has the job.
 fn send(
     args: &SubmitArgs,
     draft: &Draft,
@@ -412,9 +421,9 @@ fn send(
 ) -> Result<Reply, AskError> {
     let waits = args.time_limit().is_some();
     let mut open = |address: &Address| {
-        let mut talk = args.to.open();
-        talk.move_to(address);
-        Box::new(talk) as Box<dyn Conversation>
+        let mut connection = args.to.open();
+        connection.move_to(address);
+        Box::new(connection) as Box<dyn Conversation>
     };
     let note_limit = |master: &mut Connection, id: &JobId| {
         if args.is_shell() && draft.submit.timeout.is_none() {
@@ -427,7 +436,7 @@ fn send(
         if has_software { Advisor::start(master, id, |note| eprintln!("{note}")) } else { None }
     };
     let mut advisors = Vec::new();
-    let mut told = |id: &JobId, master: &Address| {
+    let mut on_accepted = |id: &JobId, master: &Address| {
         if args.for_make {
             return;
         }
@@ -438,7 +447,7 @@ fn send(
     };
     let mut print = |output: &JobOutput| printed.write(output);
     let mut pause = sleep;
-    let mut waiting = Waiting { told: Some(&mut told), ..args.waiting(&mut print, &mut pause) };
+    let mut waiting = Waiting { told: Some(&mut on_accepted), ..args.waiter(&mut print, &mut pause) };
     let (other, reply) = single::send(draft, master, &mut open, &mut waiting, waits)?;
     if let Some(other) = other {
         master.move_to(other.address());
@@ -453,23 +462,23 @@ fn send(
     Ok(reply)
 }
 
-fn conclude(args: &SubmitArgs, outcome: Result<Reply, AskError>, streamed: bool) -> CommandOutput {
-    let form = Form::here(args.json);
+fn format_result(args: &SubmitArgs, outcome: Result<Reply, AskError>, streamed: bool) -> CommandOutput {
+    let style = OutputStyle::for_stdout(args.json);
     let (line, answer) = match outcome.and_then(|reply| reply.read::<JobAnswer>(&args.to.to)) {
         Ok(read) => read,
         Err(error) => return CommandOutput::error(error),
     };
     if args.time_limit().is_some() {
-        let mut shown = command_output::job(&answer, &line, form, args.is_shell(), streamed);
+        let mut shown = command_output::job(&answer, &line, style, args.is_shell(), streamed);
         if args.is_shell() && shown.code != exit::OK {
-            let moved = args.submit().map(|submit| args.files.moved(&submit.params)).unwrap_or_default();
+            let moved = args.submit().map(|submit| args.files.flattened_inputs(&submit.params)).unwrap_or_default();
             let note = paths::unsent_note(answer.job.result.as_ref(), answer.job.reason.as_deref(), &moved);
             shown.err.extend(note.map(|note| note + "\n"));
         }
         return shown;
     }
-    // Without `--wait`, acceptance is success.
-    let text = if args.json { form.value(&line) } else { command_output::status_line(&answer) };
+    // Without `--wait`, the command succeeds as soon as the job is accepted.
+    let text = if args.json { style.value(&line) } else { command_output::status_line(&answer) };
     CommandOutput::line(text, exit::OK)
 }
 
@@ -483,13 +492,13 @@ mod tests {
     use crate::cli::output::command_output::tests::job;
 
     #[derive(Parser, Debug)]
-    struct Line {
+    struct SubmitCommandLine {
         #[command(flatten)]
         submit: SubmitArgs,
     }
 
     fn parsed(words: &[&str]) -> Result<SubmitArgs, clap::Error> {
-        Line::try_parse_from(["submit"].iter().chain(words)).map(|line| line.submit)
+        SubmitCommandLine::try_parse_from(["submit"].iter().chain(words)).map(|line| line.submit)
     }
 
     fn args(words: &[&str]) -> SubmitArgs {
@@ -502,16 +511,16 @@ mod tests {
     }
 
     /// Runs the command against a scripted node. Returns the outcome and the SUBMITs that were sent.
-    fn run(words: &[&str], acts: impl IntoIterator<Item = Act>) -> (CommandOutput, Vec<Submit>) {
+    fn run(words: &[&str], steps: impl IntoIterator<Item = Act>) -> (CommandOutput, Vec<Submit>) {
         let args = args(words);
-        let script = Script::new("127.0.0.1:9101", acts);
+        let script = Script::new("127.0.0.1:9101", steps);
         let submit = args.submit().unwrap();
         let mut open = |address: &Address| Box::new(script.at(address)) as Box<dyn Conversation>;
         let outcome = single::send(
             &Draft::new(submit, args.job.options()),
             &mut script.at(&args.to.to),
             &mut open,
-            &mut args.waiting(&mut |_| {}, &mut |_| {}),
+            &mut args.waiter(&mut |_| {}, &mut |_| {}),
             args.time_limit().is_some(),
         )
         .map(|(_, reply)| reply);
@@ -519,7 +528,7 @@ mod tests {
             Body::Submit(submit) => Some(*submit),
             _ => None,
         });
-        (conclude(&args, outcome, false), sent.collect())
+        (format_result(&args, outcome, false), sent.collect())
     }
 
     #[test]
@@ -552,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_always_has_a_key_and_each_its_own() {
+    fn every_job_gets_a_unique_key() {
         let key = || args(&["a"]).submit().unwrap().key.unwrap();
         let one = key();
         let other = key();
@@ -583,7 +592,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_stands_after_two_dashes_with_its_own_options() {
+    fn a_command_follows_two_dashes_and_keeps_its_own_options() {
         let args = args(&["--wait", "shell.run", "--", "ls", "--all", "-l"]);
         assert_eq!(args.wait, Some(WaitLimit(None)));
         assert_eq!(args.submit().unwrap().params.as_str(), r#"{"command":["ls","--all","-l"]}"#);
@@ -595,21 +604,21 @@ mod tests {
     }
 
     #[test]
-    fn without_waiting_an_accepted_job_is_told_by_id_and_status() {
+    fn without_waiting_an_accepted_job_is_shown_by_id_and_status() {
         let (shown, sent) = run(&["a"], [answer(JobStatus::Queued, None)]);
         assert_eq!((shown.out.as_str(), shown.code), ("a-1-1 QUEUED\n", exit::OK));
         assert_eq!((sent[0].wait, sent[0].output), (None, Watch::No));
     }
 
     #[test]
-    fn a_lost_answer_is_asked_for_again_under_the_same_key() {
+    fn a_submission_is_retried_with_the_same_key_after_a_lost_answer() {
         let (shown, sent) = run(&["a"], [Act::Close, Act::Refuse, Act::Close, answer(JobStatus::Queued, None)]);
         assert_eq!((shown.code, sent.len()), (exit::OK, 3));
         assert!(sent.iter().all(|submit| submit.key == sent[0].key));
         let (shown, sent) = run(&["a"], (0..500).map(|_| Act::Close));
         assert_eq!(shown.code, exit::FAILURE);
-        let doubt = format!("may have been accepted: ask for it with the key `{}`", sent[0].key.as_ref().unwrap());
-        assert!(shown.err.contains("closed the connection") && shown.err.contains(&doubt), "{}", shown.err);
+        let caveat = format!("may have been accepted: ask for it with the key `{}`", sent[0].key.as_ref().unwrap());
+        assert!(shown.err.contains("closed the connection") && shown.err.contains(&caveat), "{}", shown.err);
     }
 
     #[test]
@@ -624,7 +633,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overloaded_master_sends_on_who_follows() {
+    fn an_overloaded_master_redirects_a_client_that_allows_it() {
         let (shown, sent) = run(&["--follow", "a"], [redirect("b:1", 1), answer(JobStatus::Queued, None)]);
         assert_eq!(shown.code, exit::OK);
         assert_eq!(sent.iter().map(|submit| submit.hops).collect::<Vec<_>>(), [0, 1]);

@@ -1,4 +1,4 @@
-//! The options that say what a job needs of its worker. They are checked together while the command line is parsed.
+//! The options for a job's resource requirements. They are validated together during argument parsing.
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, Command, Error, FromArgMatches};
@@ -20,12 +20,12 @@ struct NeedsArgs {
     needs: Vec<String>,
 }
 
-/// What `--slots`, `--memory` and `--needs` say together.
+/// The resource requirements given by `--slots`, `--memory` and `--needs`.
 #[derive(Debug)]
-pub(super) struct JobNeeds(pub(super) Needs);
+pub(super) struct ParsedNeeds(pub(super) Needs);
 
-impl FromArgMatches for JobNeeds {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<JobNeeds, Error> {
+impl FromArgMatches for ParsedNeeds {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<ParsedNeeds, Error> {
         let NeedsArgs { slots, memory, needs } = NeedsArgs::from_arg_matches(matches)?;
         let needs = Needs::default().with_named(needs);
         let mut needs = needs.map_err(|why| Error::raw(ErrorKind::ValueValidation, format!("--needs: {why}\n")))?;
@@ -35,15 +35,15 @@ impl FromArgMatches for JobNeeds {
         if let Some(memory) = memory {
             needs = needs.with_memory(memory);
         }
-        Ok(JobNeeds(needs))
+        Ok(ParsedNeeds(needs))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
-        JobNeeds::from_arg_matches(matches).map(|needs| *self = needs)
+        ParsedNeeds::from_arg_matches(matches).map(|needs| *self = needs)
     }
 }
 
-impl Args for JobNeeds {
+impl Args for ParsedNeeds {
     fn augment_args(command: Command) -> Command {
         NeedsArgs::augment_args(command)
     }

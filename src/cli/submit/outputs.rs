@@ -1,4 +1,4 @@
-//! What `--output` and `--output-dir` of `node submit` mean for the job before it is sent.
+//! Prepares a job for the `--output` and `--output-dir` options of `node submit` before it is sent.
 
 use std::io;
 
@@ -12,15 +12,15 @@ use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::{Json, MAX_JSON_BYTES, Submit, is_shell};
 
-use super::files::FileArgs;
+use super::files::SubmitFileArgs;
 use super::job_args::JobSettings;
 
-impl FileArgs {
+impl SubmitFileArgs {
     pub(super) fn has_outputs(&self) -> bool {
         !self.output.is_empty() || self.output_dir.is_some()
     }
 
-    /// The options with which `node job show` saves the same outputs, each after a space.
+    /// The options that make `node job show` save the same outputs, each preceded by a space.
     pub(super) fn output_options(&self) -> String {
         let options = self
             .output
@@ -34,15 +34,15 @@ impl FileArgs {
         Saved::new(job.options().batch.as_ref(), self.output.iter().chain(&self.output_dir).cloned(), job.update)
     }
 
-    /// Leaves the outputs of the batch out of the inputs, unless the job names them.
+    /// Excludes the batch's saved outputs from the inputs, unless the job refers to them by name.
     pub(super) fn leave_out_saved(&self, inputs: &mut Inputs, params: &Json, saved: &Saved) -> io::Result<()> {
         let outputs = Vec::from_iter(self.output.iter().map(|path| name_in_job(path)));
         let named = inputs.leave_out_saved(saved).named(params, &outputs, saved);
         inputs.add_named(named, saved)
     }
 
-    /// Tells `saved` and the worker which outputs are wanted. Call it after the job was compared, because another
-    /// `--output` does not make it another job.
+    /// Registers the wanted outputs with `saved` and in the job's parameters. Call it after comparing the job with
+    /// earlier ones, because `--output` is not part of a job's identity.
     pub(super) fn expect_outputs(&self, submit: &mut Submit, saved: &Saved) {
         for path in self.output.iter().chain(&self.output_dir) {
             saved.expect(path, self.input.iter().any(|input| name_in_job(input) == name_in_job(path)));
@@ -56,8 +56,8 @@ impl FileArgs {
         let mut without_directories = Vec::new();
         for path in self.output.iter().filter(|path| !is_dash(path)) {
             let name = name_in_job(path);
-            // `mkdir out` fails if the directory is there, and so may a script that was written for an earlier release.
-            // Those releases demanded that the user has made the directory here.
+            // Don't always create an output's directory in advance: `mkdir out` fails if it exists, and so may a script
+            // written for an earlier release. Those releases required the user to create the local directory.
             let is_expected = || named.contains(&name) || path.parent().is_some_and(|dir| saved.has_made(dir));
             if name.depth() > 1 && (named.iter().any(|dir| name.is_below(dir)) || !is_expected()) {
                 without_directories.push(escape(&name));

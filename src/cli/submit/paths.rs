@@ -8,7 +8,7 @@ use mutirao_wire::shell::quoted;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Json, Stream};
 
-/// The directory that `--workdir` means. A relative one counts from here if it exists here.
+/// Resolves `--workdir`. A relative path other than `.` is made absolute if it exists locally.
 pub(crate) fn workdir(typed: &str) -> Result<String, &'static str> {
     if typed == "." || !std::path::Path::new(typed).is_dir() {
         return Ok(typed.to_owned());
@@ -17,7 +17,8 @@ pub(crate) fn workdir(typed: &str) -> Result<String, &'static str> {
     whole.ok_or("the current directory has no name in UTF-8; give --workdir a full path")
 }
 
-/// The C library reports a missing file with the first text, and Python, R and most shells pass it on. Dash has its own.
+/// Error messages for a missing file. The first comes from the C library, via Python, R and most shells, and the second
+/// from dash.
 const NO_SUCH_FILE: [&str; 2] = ["No such file or directory", "Directory nonexistent"];
 
 const DENIED: &str = "Permission denied";
@@ -25,41 +26,40 @@ const DENIED: &str = "Permission denied";
 const OTHER_ACCOUNT: &str = "note: jobs run in the account of their worker, which may have no access to your files; \
     `--input PATH` sends a file along, and `--output PATH` brings one back";
 
-/// Suggests `--input` if a failed command has missed a file that exists in the current directory, and explains a
-/// refusal. `moved`: the inputs that have arrived without their directories.
+/// Suggests `--input` if a failed command could not find a file that exists in the current directory, and explains a
+/// permission error. `moved` lists the inputs that were sent without their directories.
 pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[Name]) -> Option<String> {
     let (errors, _) = result.and_then(|result| command_result::stream(result, Stream::Err)).unwrap_or_default();
-    let complaints = format!("{}\n{}", String::from_utf8_lossy(&errors), reason.unwrap_or_default());
-    let Some(file) = missed_file(&complaints, Path::is_file) else {
-        if let Some(dir) = missed_directory(&complaints, Path::is_dir) {
+    let error_text = format!("{}\n{}", String::from_utf8_lossy(&errors), reason.unwrap_or_default());
+    let Some(file) = missing_file(&error_text, Path::is_file) else {
+        if let Some(dir) = missing_directory(&error_text, Path::is_dir) {
             let dir = quoted(printable(&dir).as_bytes());
             return Some(format!(
                 "note: a job has not found a path in {dir}. If that directory is ignored or not sent, begin the command \
                  with `mkdir -p {dir};`"
             ));
         }
-        return complaints.contains(DENIED).then(|| OTHER_ACCOUNT.to_owned());
+        return error_text.contains(DENIED).then(|| OTHER_ACCOUNT.to_owned());
     };
     let missed = Name::of_path(Path::new(&file))?;
     if let Some(input) = moved.iter().find(|input| missed == **input || missed.is_below(input)) {
-        return Some(format!("note: {}", arrives_at_top(input)));
+        return Some(format!("note: {}", flattened_input_note(input)));
     }
     let file = quoted(printable(&file).as_bytes());
     Some(format!("note: {file} is here, but a job has not found it; `--input {file}` sends it along"))
 }
 
-/// Says where a job finds an input that has lost its directory, and how to keep that.
-pub(super) fn arrives_at_top(input: &Name) -> String {
+/// Explains where a job finds an input that was sent without its parent directories, and how to keep its path.
+pub(super) fn flattened_input_note(input: &Name) -> String {
     let [path, last, top] =
         [input, &input.last(), &input.first()].map(|name| quoted(printable(&name.to_string()).as_bytes()));
     format!("the job gets {path} as {last}; to keep the path, send its directory with `--input {top}`")
 }
 
-/// Looks for the last "No such file" error in the output. Returns the relative path of that file, if `is_here` says
-/// that the user has it.
-fn missed_file(complaints: &str, is_here: impl Fn(&Path) -> bool) -> Option<String> {
+/// Finds the last "No such file" error in the output. Returns that file's relative path if it `exists` locally.
+fn missing_file(error_text: &str, exists: impl Fn(&Path) -> bool) -> Option<String> {
     let (before, after) =
-        complaints.lines().rev().find_map(|line| NO_SUCH_FILE.iter().find_map(|it| line.split_once(it)))?;
+        error_text.lines().rev().find_map(|line| NO_SUCH_FILE.iter().find_map(|it| line.split_once(it)))?;
     let word = match after.strip_prefix(": ") {
         Some(word) => word,
         None => before
@@ -69,16 +69,16 @@ fn missed_file(complaints: &str, is_here: impl Fn(&Path) -> bool) -> Option<Stri
             .next_back()?,
     };
     let path = word.trim_matches(|letter| "'\"‘’:".contains(letter));
-    // Python puts the directory of the job before the name of a script.
+    // Also try each suffix of an absolute path, because Python prefixes a script's name with the job's directory.
     let ends = path.match_indices('/').filter(|_| path.starts_with('/')).map(|(at, _)| &path[at + 1..]);
     let mut relative = [path].into_iter().chain(ends).filter(|path| Name::of_path(Path::new(path)).is_some());
-    relative.find(|path| is_here(Path::new(path))).map(str::to_owned)
+    relative.find(|path| exists(Path::new(path))).map(str::to_owned)
 }
 
-/// Like [`missed_file`], for the directory of a file that a job could not create.
-fn missed_directory(complaints: &str, is_here: impl Fn(&Path) -> bool) -> Option<String> {
+/// Like [`missing_file`], for the directory of a file that a job could not create.
+fn missing_directory(error_text: &str, exists: impl Fn(&Path) -> bool) -> Option<String> {
     let directory_of = |path: &Path| Name::of_path(path).filter(|name| name.depth() > 1)?.parent().to_path().ok();
-    let file = missed_file(complaints, |path| directory_of(path).is_some_and(|dir| is_here(&dir)))?;
+    let file = missing_file(error_text, |path| directory_of(path).is_some_and(|dir| exists(&dir)))?;
     directory_of(Path::new(&file)).map(|dir| dir.display().to_string())
 }
 
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_directory_that_a_job_cannot_write_to_is_named() {
-        let missed = |text| missed_directory(text, |path| path == Path::new("results"));
+        let missed = |text| missing_directory(text, |path| path == Path::new("results"));
         for text in
             ["sh: 1: cannot create results/a: Directory nonexistent", "bash: results/a: No such file or directory"]
         {
@@ -98,8 +98,8 @@ mod tests {
     }
 
     #[test]
-    fn only_the_file_that_a_complaint_is_about_is_named() {
-        let missed = |text| missed_file(text, |path| ["runs/a.csv", "./run.sh"].map(Path::new).contains(&path));
+    fn only_the_file_in_the_error_message_is_named() {
+        let missed = |text| missing_file(text, |path| ["runs/a.csv", "./run.sh"].map(Path::new).contains(&path));
         for text in [
             "cat: runs/a.csv: No such file or directory\n",
             "ls: cannot access 'runs/a.csv': No such file or directory\nfailed\n",

@@ -1,4 +1,4 @@
-//! Arguments that describe work: SERVICE.METHOD, PARAMS, a command after `--`, and the id or key of a job.
+//! Parsers for the arguments that specify a job: SERVICE.METHOD, PARAMS, a command after `--`, and a job id or key.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -30,12 +30,10 @@ impl JobArgs {
     }
 }
 
-/// Parses a job id.
 pub(crate) fn parse_job_id(text: &str) -> Result<JobId, &'static str> {
     JobId::new(text).ok_or("expected the id of a job, such as 3fa9c1d2-7-42")
 }
 
-/// Parses a service name.
 pub(crate) fn parse_service(text: &str) -> Result<ServiceName, &'static str> {
     ServiceName::new(text).ok_or("expected the name of a service: 1 to 64 letters, digits, _ and -")
 }
@@ -51,7 +49,7 @@ impl FromStr for WaitLimit {
         if text == WaitLimit::FOR_EVER {
             return Ok(WaitLimit(None));
         }
-        text.parse::<Span>().map(|span| WaitLimit(Some(span.0)))
+        text.parse::<Span>().map(|duration| WaitLimit(Some(duration.0)))
     }
 }
 
@@ -76,7 +74,7 @@ pub(crate) fn shell_parser() -> impl TypedValueParser<Value = Shell> {
     PossibleValuesParser::new(["sh", "bash", "cmd"]).try_map(|name| Shell::parse(&name))
 }
 
-/// Whether a job is one of `shell.run`.
+/// Whether a job runs `shell.run`.
 pub(crate) fn runs_command(job: &JobView) -> bool {
     job.service.as_ref().zip(job.method.as_ref()).is_some_and(|(service, method)| is_shell(service, method))
 }
@@ -98,11 +96,11 @@ mod tests {
     }
 
     #[test]
-    fn bad_json_is_shown_where_it_is_bad() {
-        let fault = |text: &str| parse_json(text).unwrap_err();
+    fn json_errors_show_their_position() {
+        let failure = |text: &str| parse_json(text).unwrap_err();
         let marked = |text: &str| {
-            let fault = fault(text);
-            let lines: Vec<&str> = fault.lines().collect();
+            let failure = failure(text);
+            let lines: Vec<&str> = failure.lines().collect();
             let at = lines[2].chars().position(|c| c == '^').unwrap();
             (lines[0].to_owned(), lines[1].chars().nth(at))
         };
@@ -110,16 +108,16 @@ mod tests {
         assert_eq!(marked(r#"{"é":x}"#).1, Some('x'), "columns are characters");
         assert_eq!(marked("{\n\"a\": 1\n\"b\": 2}").1, Some('"'));
         assert!(marked("{\n\"a\": 1\n\"b\": 2}").0.contains("line 3, column 1"));
-        assert!(fault("{\"a\":").contains("the text ends inside a value"));
+        assert!(failure("{\"a\":").contains("the text ends inside a value"));
         let long = format!("[{}x{}]", "1,".repeat(500), " ".repeat(500));
         assert_eq!(marked(&long).1, Some('x'));
-        assert!(fault(&long).lines().all(|line| line.chars().count() < 80));
+        assert!(failure(&long).lines().all(|line| line.chars().count() < 80));
         assert!(
-            fault("{“n”: 1}")
+            failure("{“n”: 1}")
                 .contains("not JSON: the typographic quote “ where the plain quote \" is expected at column 2")
         );
-        assert!(fault("").contains("column 1"));
-        assert!(fault("{'a':1}").contains("^"));
+        assert!(failure("").contains("column 1"));
+        assert!(failure("{'a':1}").contains("^"));
     }
 
     #[test]
@@ -137,14 +135,14 @@ mod tests {
     }
 
     #[test]
-    fn waiting_has_a_time_or_none() {
+    fn the_wait_limit_is_optional() {
         assert_eq!("5".parse(), Ok(WaitLimit(Some(Duration::from_secs(5)))));
         assert_eq!(WaitLimit::FOR_EVER.parse(), Ok(WaitLimit(None)));
         assert!("soon".parse::<WaitLimit>().is_err());
     }
 
     #[test]
-    fn a_command_keeps_its_words_apart() {
+    fn a_command_preserves_its_argument_boundaries() {
         let command = ["echo".to_owned(), "a \"b\"".to_owned()];
         assert_eq!(
             mutirao_wire::command::CommandSpec::new(command.to_vec()).to_params().as_str(),

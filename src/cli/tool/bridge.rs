@@ -1,8 +1,8 @@
-//! `node tool bridge`: a connection to a master for a program in another language, over standard input and output.
+//! `node tool bridge`: gives programs in other languages a connection to a master over standard input and output.
 //!
-//! The program writes requests of the protocol, each with an `ID`, and gets one answer for each. The bridge adds what
-//! every client needs: credentials, TLS, files, repetition and failover. `docs/protocol/setup.md` has the
-//! lines. When standard input ends, the jobs that are still awaited are cancelled, except with `--keep-jobs`.
+//! The program writes protocol requests, each with an `ID`, and receives one response per request. The bridge handles
+//! credentials, TLS, file transfers, retries and failover. `docs/protocol/setup.md` specifies the messages. When
+//! standard input closes, outstanding jobs are cancelled unless `--keep-jobs` is given.
 
 use std::error::Error;
 use std::io::{self, BufRead, Write};
@@ -21,7 +21,7 @@ use serde_json::json;
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
 
-/// How many pieces of output may wait for a program that is busy.
+/// The maximum number of output chunks buffered while the program is not reading.
 const MAX_UNREAD: usize = 1024;
 
 /// Options of `node tool bridge`.
@@ -48,12 +48,12 @@ Examples:
 A program starts this as its child process, and writes requests with an ID. When
 standard input ends, the jobs that the program still waits for are cancelled.";
 
-/// Serves a program until its requests end. Returns the exit code.
+/// Runs the bridge until its input ends. Returns the exit code.
 pub(crate) fn run(args: &BridgeArgs) -> Result<u8, Box<dyn Error>> {
     let mut master = args.request.to.open();
     if let Err(error) = master.require(Some(OPTIONS)) {
-        let is_absent = matches!(error, ConnectionError::NobodyListens(_)) && args.request.to.is_usual();
-        if is_absent && crate::cli::lab::login_node::is_here() {
+        let is_absent = matches!(error, ConnectionError::NobodyListens(_)) && args.request.to.is_fallback();
+        if is_absent && crate::cli::lab::login_node::is_login_node() {
             let detail = format!(
                 "the lab of this login node is down; type `{PROGRAM} up`, or set MUTIRAO_IGNORE_SLURM=1 to compute \
                  here"

@@ -92,7 +92,7 @@ pub(crate) fn run(args: &LoadArgs) -> u8 {
     }
 }
 
-/// The exit code, with the report or the error.
+/// Runs the load test. Returns the exit code together with either the report or the error message.
 fn measure(args: &LoadArgs) -> Result<(u8, String), (u8, String)> {
     let plan = plan(args).map_err(|error| (exit::USAGE, error))?;
     let interrupt = interrupts::interrupts(false).map_err(|error| (exit::FAILURE, error.to_string()))?;
@@ -102,13 +102,13 @@ fn measure(args: &LoadArgs) -> Result<(u8, String), (u8, String)> {
     Ok((if report.interrupted { exit::INTERRUPTED } else { code }, text))
 }
 
-/// Errors do not repeat what was typed, because it may hold a secret.
+/// Builds the load test plan. Errors do not echo the arguments, which may contain secrets.
 fn plan(args: &LoadArgs) -> Result<Plan, String> {
     let check = |holds: bool, error: &str| if holds { Ok(()) } else { Err(error.to_owned()) };
     let is_name = |it: &str| !it.is_empty() && it.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
     let is_line = |it: &str| !it.trim().is_empty() && !it.contains(['\r', '\n']);
     let mut url = Url::parse(args.target.as_deref().unwrap_or_default())?;
-    // As in the other commands, --tls-ca turns TLS on for lines.
+    // As in the other commands, `--tls-ca` enables TLS for the line protocol.
     url.origin.tls |= !url.origin.http && args.tls_ca.is_some();
     let needs_http = args.method.is_some() || args.body.is_some() || !args.header.is_empty();
     check(url.origin.http || !needs_http, "--method, --header and --body need a URL such as http://HOST:PORT/")?;

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::cli::exit;
 use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::{Form, unwritten};
+use crate::cli::output::command_output::{OutputStyle, report_write_error};
 use crate::cli::output::pretty::pretty;
 
 /// Options of `node tool send`.
@@ -40,13 +40,13 @@ pub(crate) struct SendArgs {
 
 /// Format of printed answers.
 #[derive(Clone, Copy)]
-struct Style {
+struct AnswerStyle {
     pretty: bool,
     terminal: bool,
     colour: bool,
 }
 
-impl Style {
+impl AnswerStyle {
     fn apply(self, answer: &str) -> String {
         // Escape control characters before adding colours. In a pipe the text stays unchanged.
         let text = if self.terminal { printable(answer) } else { answer.to_owned() };
@@ -56,16 +56,16 @@ impl Style {
 
 /// Sends the lines and prints the answers. Fails if an answer is an error or missing.
 pub(crate) fn run(args: &SendArgs) -> u8 {
-    let Form { terminal, colour, .. } = Form::here(false);
-    let style = Style { pretty: args.pretty || (terminal && !args.json), terminal, colour };
+    let OutputStyle { terminal, colour, .. } = OutputStyle::for_stdout(false);
+    let style = AnswerStyle { pretty: args.pretty || (terminal && !args.json), terminal, colour };
     let mut out = io::stdout().lock();
     let mut lines = &args.lines[..];
-    let to = match args.to.or_first_of(&mut lines, false) {
+    let to = match args.to.or_leading_address(&mut lines, false) {
         Ok(to) => to,
         Err(why) => return exit::error(exit::USAGE, why),
     };
-    let client = Connection::new(to.first_there(), to.patience.0).showing(credentials::current());
-    let mut session = Session { client, style, out: &mut out };
+    let client = Connection::new(to.first_reachable(), to.timeout.0).showing(credentials::current());
+    let mut session = SendSession { client, style, out: &mut out };
     let outcome = if lines.is_empty() {
         session.lines(BufReader::new(Decoder::new(io::stdin())).lines(), args.follow)
     } else {
@@ -74,7 +74,7 @@ pub(crate) fn run(args: &SendArgs) -> u8 {
     match outcome {
         Ok(true) => exit::OK,
         Ok(false) => exit::FAILURE,
-        Err(SendError::Output(error)) => unwritten(&error, exit::OK),
+        Err(SendError::Output(error)) => report_write_error(&error, exit::OK),
         Err(error @ SendError::NotJson(..)) => exit::error(exit::USAGE, error),
         Err(error) => exit::error(exit::FAILURE, error),
     }
@@ -92,28 +92,28 @@ enum SendError {
     Output(io::Error),
 }
 
-struct Session<'a> {
+struct SendSession<'a> {
     client: Connection,
-    style: Style,
+    style: AnswerStyle,
     out: &'a mut dyn Write,
 }
 
-impl Session<'_> {
+impl SendSession<'_> {
     /// Sends each line and prints its answer. Returns whether all requests succeeded.
     fn lines(&mut self, lines: impl Iterator<Item = io::Result<String>>, follow: bool) -> Result<bool, SendError> {
-        let mut fine = true;
+        let mut all_ok = true;
         for line in lines {
             let line = line.map_err(SendError::Input)?;
             if line.trim().is_empty() {
                 continue;
             }
             let answer = self.client.ask(&line_to_send(&line)?)?;
-            fine &= self.print(&answer)?;
+            all_ok &= self.print(&answer)?;
         }
         while follow && let Some(line) = self.client.next_line(None)? {
-            fine &= self.print(&line)?;
+            all_ok &= self.print(&line)?;
         }
-        Ok(fine)
+        Ok(all_ok)
     }
 
     fn print(&mut self, answer: &str) -> Result<bool, SendError> {
@@ -155,13 +155,13 @@ mod tests {
 
     use super::*;
 
-    const RAW: Style = Style { pretty: false, terminal: false, colour: false };
+    const RAW: AnswerStyle = AnswerStyle { pretty: false, terminal: false, colour: false };
 
     fn send(address: &Address, lines: &[&str], follow: bool) -> (Result<bool, SendError>, String) {
         let mut out = Vec::new();
         let client = Connection::new(address.clone(), Duration::from_secs(20));
         let lines = lines.iter().map(|line| Ok((*line).to_owned()));
-        let outcome = Session { client, style: RAW, out: &mut out }.lines(lines, follow);
+        let outcome = SendSession { client, style: RAW, out: &mut out }.lines(lines, follow);
         (outcome, String::from_utf8(out).unwrap())
     }
 
@@ -207,8 +207,8 @@ mod tests {
     }
 
     #[test]
-    fn answers_on_a_terminal_are_indented_and_harmless() {
-        let terminal = Style { pretty: true, terminal: true, colour: false };
+    fn answers_on_a_terminal_are_indented_and_escaped() {
+        let terminal = AnswerStyle { pretty: true, terminal: true, colour: false };
         assert_eq!(terminal.apply("{\"A\":\"\u{9b}2J\"}"), "{\n  \"A\": \"\\u009b2J\"\n}");
         assert_eq!(terminal.apply("\x1b[2J"), "\\u001b[2J");
         assert_eq!(RAW.apply("{\"A\":1}"), "{\"A\":1}");

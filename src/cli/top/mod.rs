@@ -1,4 +1,5 @@
-//! `node top`: the dashboard in a terminal. Only other threads wait for the node, so keys work while it is frozen.
+//! `node top`: a terminal dashboard. Requests run on background threads, so the interface stays responsive if the node
+//! hangs.
 //!
 //! `rows` turns the state of the cluster into lines of text. `view` handles keys and draws.
 
@@ -20,14 +21,14 @@ use mutirao_client::connection::Connection;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event;
 use serde_json::Value;
-use view::{Action, View};
+use view::{KeyAction, TopView};
 
 use crate::cli::exit;
 use crate::cli::node_args::{NodeArgs, ToArgs};
-use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 
 const STATE: &str = "/cluster/state";
-const EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
 pub(crate) struct TopArgs {
@@ -45,11 +46,11 @@ pub(crate) fn run(args: &TopArgs) -> u8 {
     if args.json {
         return open(to).get(STATE).map_or_else(CommandOutput::error, |state: Value| state.to_string().into()).print();
     }
-    let form = Form::here(false);
+    let style = OutputStyle::for_stdout(false);
     let locale = ["LC_ALL", "LC_CTYPE", "LANG"].iter().find_map(|key| env::var(key).ok().filter(|it| !it.is_empty()));
     let unicode = locale.map_or(cfg!(windows), |name| name.to_lowercase().contains("utf"));
-    let mut view = View::new(to.to.to_string(), form.colour, unicode);
-    if !form.terminal || env::var("TERM").is_ok_and(|name| name == "dumb") {
+    let mut view = TopView::new(to.to.to_string(), style.colour, unicode);
+    if !style.terminal || env::var("TERM").is_ok_and(|name| name == "dumb") {
         return open(to).get(STATE).map_or_else(CommandOutput::error, |state| view.text(state).into()).print();
     }
     let outcome = interrupts(true).map_err(Box::from).and_then(|signals| {
@@ -57,7 +58,7 @@ pub(crate) fn run(args: &TopArgs) -> u8 {
         let mut terminal = ratatui::try_init()?;
         let outcome = watch(&mut terminal, &mut view, to, &signals);
         if ratatui::try_restore().and_then(|()| terminal.show_cursor()).is_err() {
-            // The terminal is gone. Its destructor would panic while it reports that.
+            // The terminal is gone. Skip the destructor, which would panic trying to report that.
             std::mem::forget(terminal);
             return Ok(());
         }
@@ -71,12 +72,12 @@ fn open(to: &ToArgs) -> Connection {
     to.open().another()
 }
 
-/// Calls `next` again and again on a thread, until the receiver is dropped.
-fn repeat<T: Send + 'static>(pause: Duration, mut next: impl FnMut() -> T + Send + 'static) -> Receiver<T> {
+/// Calls `next` repeatedly on a background thread, until the returned receiver is dropped.
+fn repeat<T: Send + 'static>(interval: Duration, mut next: impl FnMut() -> T + Send + 'static) -> Receiver<T> {
     let (sender, receiver) = bounded(0);
     thread::spawn(move || {
         while sender.send(next()).is_ok() {
-            sleep(pause);
+            sleep(interval);
         }
     });
     receiver
@@ -84,16 +85,16 @@ fn repeat<T: Send + 'static>(pause: Duration, mut next: impl FnMut() -> T + Send
 
 fn watch(
     terminal: &mut DefaultTerminal,
-    view: &mut View,
+    view: &mut TopView,
     to: &ToArgs,
     signals: &Receiver<()>,
 ) -> Result<(), Box<dyn Error>> {
     let mut node = open(to);
     let first = to.clone();
-    let states = repeat(EVERY, move || {
+    let states = repeat(REFRESH_INTERVAL, move || {
         let state = node.get(STATE);
         if state.is_err() {
-            // Begin at the first node again: a worker may have another master by now.
+            // Reconnect to the original node, because if it is a worker, it may have a different master by now.
             node = open(&first);
         }
         state
@@ -106,25 +107,25 @@ fn watch(
             recv(signals) -> _ => return Ok(()),
             recv(states) -> state => match state? {
                 Ok(state) => view.update(state, Instant::now()),
-                Err(error) if view.heard.is_none() => return Err(error.into()),
+                Err(error) if view.last_update.is_none() => return Err(error.into()),
                 Err(error) => view.failure = Some(error.to_string()),
             },
             recv(reasons) -> text => view.answer = text?,
             recv(events) -> event => match event??.as_key_press_event().and_then(|key| view.press(key)) {
-                Some(Action::Quit) => return Ok(()),
-                Some(Action::Ask(targets)) => {
+                Some(KeyAction::Quit) => return Ok(()),
+                Some(KeyAction::Ask(targets)) => {
                     let mut node = open(to);
-                    reasons = repeat(EVERY, move || explain(&mut node, &targets).unwrap_or_else(|it| vec![it.to_string()]));
+                    reasons = repeat(REFRESH_INTERVAL, move || explain(&mut node, &targets).unwrap_or_else(|it| vec![it.to_string()]));
                 }
-                Some(Action::StopAsking) => reasons = never(),
+                Some(KeyAction::StopAsking) => reasons = never(),
                 None => {}
             },
-            default(EVERY) => {}
+            default(REFRESH_INTERVAL) => {}
         }
     }
 }
 
-/// The reasons in the answers to WHY and JOBS at these targets.
+/// Fetches these `WHY` and `JOBS` URLs, and returns the explanations in their responses.
 fn explain(node: &mut Connection, targets: &[String]) -> Result<Vec<String>, AskError> {
     let mut lines = Vec::new();
     for target in targets {

@@ -1,4 +1,4 @@
-//! Turns the state of a cluster into rows of text. Words say everything; colours only repeat them.
+//! Turns the cluster state into rows of text. All information is in the words, and colours only reinforce it.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use ratatui::style::Color;
 
 use crate::cli::node_args::DEFAULT_NODE;
 
-/// The title of each pane, which stands above the names, and the heads of its other columns.
+/// Each pane's title, which heads its name column, and the headers of its other columns.
 pub(super) const TITLES: [(&str, &str); PANES] = [
     ("ATTENTION", ""),
     ("FARMS", "WORKERS  RUN   WAIT OLDEST CAP/REL STATE"),
@@ -23,110 +23,116 @@ pub(super) const TITLES: [(&str, &str); PANES] = [
 
 pub(super) const PANES: usize = 5;
 
-/// The places of panes in [`TITLES`].
+/// The indexes of the panes in [`TITLES`].
 pub(super) const ATTENTION: usize = 0;
 pub(super) const FARMS: usize = 1;
 pub(super) const WORK: usize = 3;
 pub(super) const EVENTS: usize = 4;
 
 #[derive(Clone, Default)]
-pub(super) struct Row {
-    /// The key of its master and its own key, by which the selection follows it.
+pub(super) struct PaneRow {
+    /// The keys of the row's master and of the row itself. They keep the selection on the row across updates.
     pub(super) key: (String, String),
-    /// Empty if the text takes the whole line.
+    /// The name column. Empty if the text takes the whole line.
     pub(super) name: String,
     pub(super) text: String,
     pub(super) colour: Color,
-    /// What is shown below it on request, if no target has to be asked.
+    /// The explanation shown on request if the row has no HTTP targets.
     pub(super) detail: String,
-    /// The HTTP targets that explain it.
+    /// The HTTP targets that explain the row.
     pub(super) why: Vec<String>,
 }
 
-/// What the rows are made from.
+/// The cluster state and display settings from which rows are built.
 #[derive(Default)]
-pub(super) struct Source {
+pub(super) struct RowSource {
     pub(super) state: State,
-    /// The node that is asked for it.
+    /// The address of the node that provides the state.
     pub(super) address: String,
     /// Whether routine events are listed too.
     pub(super) routine: bool,
     /// Whether the node that sent the state has stopped answering.
     pub(super) lost: bool,
-    /// A part of a name, or empty.
+    /// A substring to filter names by. Empty for no filter.
     pub(super) filter: String,
-    /// The masters whose workers are listed against the default, or hidden against it.
+    /// The masters whose worker lists the user has expanded or collapsed, contrary to the default.
     pub(super) toggled: SortedSet<String>,
 }
 
-impl Source {
-    /// The rows of each pane. `open`: whether farms list their workers by default. `roomy`: whether each remedy
-    /// gets a row of its own.
-    pub(super) fn rows(&self, open: bool, roomy: bool) -> [Vec<Row>; PANES] {
+impl RowSource {
+    /// Builds the rows of each pane. `open` says whether farms list their workers by default, and `show_remedies`
+    /// whether each remedy gets its own row.
+    pub(super) fn rows(&self, open: bool, show_remedies: bool) -> [Vec<PaneRow>; PANES] {
         let mut farms = Vec::new();
         let mut queue = Vec::new();
         let mut masters: Vec<_> = self.state.masters.iter().collect();
         let mut workers: Vec<_> = self.state.workers.iter().collect();
-        masters.sort_by_cached_key(|(_, master)| natural(&master.name));
-        workers.sort_by_cached_key(|(_, worker)| natural(&worker.name));
+        masters.sort_by_cached_key(|(_, master)| natural_sort_key(&master.name));
+        workers.sort_by_cached_key(|(_, worker)| natural_sort_key(&worker.name));
         for (key, master) in masters {
-            let fits = |name: &str| self.fits(name) || self.fits(&master.name);
-            let own: Vec<_> = workers.iter().filter(|(_, it)| it.home == *key && fits(&it.name)).collect();
-            if self.fits(&master.name) || !own.is_empty() {
+            let matches_filter = |name: &str| self.matches_filter(name) || self.matches_filter(&master.name);
+            let own: Vec<_> = workers.iter().filter(|(_, it)| it.home == *key && matches_filter(&it.name)).collect();
+            if self.matches_filter(&master.name) || !own.is_empty() {
                 farms.push(self.master(key, master));
             }
             if open != self.toggled.contains(key) || !self.filter.is_empty() {
                 farms.extend(own.into_iter().map(|(key, worker)| self.worker(key, worker)));
             }
-            for (service, Jobs { waiting, running, failed }) in master.services.iter().filter(|(name, _)| fits(name)) {
+            for (service, Jobs { waiting, running, failed }) in
+                master.services.iter().filter(|(name, _)| matches_filter(name))
+            {
                 let list = |status| self.target(key, &format!("/jobs?status={status}&service"), service);
-                queue.push(Row {
+                queue.push(PaneRow {
                     key: (key.clone(), service.clone()),
                     name: master.name.clone(),
                     text: format!("{failed:>7} {running:>4} {waiting:>6} {service}{}", self.staleness(master)),
                     colour: if *failed > 0 { Color::Yellow } else { Color::Reset },
                     why: ["QUEUED", "DELAYED", "NOK", "BURIED"].into_iter().filter_map(list).collect(),
-                    ..Row::default()
+                    ..PaneRow::default()
                 });
             }
         }
-        [self.attention(roomy), farms, queue, self.work(), self.events()]
+        [self.attention(show_remedies), farms, queue, self.work(), self.events()]
     }
 
-    fn attention(&self, roomy: bool) -> Vec<Row> {
+    fn attention(&self, show_remedies: bool) -> Vec<PaneRow> {
         let mut rows = Vec::new();
         for (key, Concern { urgent, text, remedy, command, to, .. }) in &self.state.attention {
             let to = if to.is_empty() { &self.address } else { to };
             let needs_address = to != DEFAULT_NODE && !command.ends_with("--help");
             let to = if needs_address { format!(" --to {to}") } else { String::new() };
             let remedy = format!("{remedy}: {PROGRAM} {command}{to}");
-            let row = Row {
+            let row = PaneRow {
                 key: (key.clone(), String::new()),
                 text: format!("{} {text}.", if *urgent { "!!" } else { " !" }),
                 colour: if *urgent { Color::Red } else { Color::Yellow },
                 detail: remedy.clone(),
-                ..Row::default()
+                ..PaneRow::default()
             };
             rows.push(row);
-            if roomy {
-                rows.push(Row { key: (key.clone(), "remedy".into()), text: format!("   {remedy}"), ..Row::default() });
+            if show_remedies {
+                rows.push(PaneRow {
+                    key: (key.clone(), "remedy".into()),
+                    text: format!("   {remedy}"),
+                    ..PaneRow::default()
+                });
             }
         }
         rows
     }
 
     /// A row for each app, schedule, batch and queue.
-    fn work(&self) -> Vec<Row> {
+    fn work(&self) -> Vec<PaneRow> {
         let State { apps, schedules, batches, queues, now, .. } = &self.state;
         let mut rows = Vec::new();
         let mut add = |kind: &str, name: &String, jobs: Option<&Jobs>, state: String, is_bad: bool| {
             let figures = jobs.map(|it| format!("{:>7} {:>4} {:>6}", it.failed, it.running, it.waiting));
-            rows.push(Row {
+            rows.push(PaneRow {
                 key: (kind.to_owned(), name.clone()),
                 name: name.clone(),
                 text: format!("{:19} {kind}{state}", figures.unwrap_or_default()),
                 colour: if is_bad { Color::Yellow } else { Color::Reset },
-                ..Row::default()
+                ..PaneRow::default()
             });
         };
         let clause = |text: &str| if text.is_empty() { String::new() } else { format!(", {text}") };
@@ -150,11 +156,11 @@ impl Source {
             };
             add("queue", name, Some(&queue.jobs), state, queue.limit == Some(0));
         }
-        rows.retain(|row| self.fits(&row.name));
+        rows.retain(|row| self.matches_filter(&row.name));
         rows
     }
 
-    fn master(&self, key: &str, master: &Master) -> Row {
+    fn master(&self, key: &str, master: &Master) -> PaneRow {
         let present = || self.state.workers.values().filter(|worker| worker.is_present());
         let count = |own, here| present().filter(|it| (it.home == key, it.at == key) == (own, here)).count();
         let signed = |sign, count| if count > 0 { format!("{sign}{count}") } else { String::new() };
@@ -180,10 +186,17 @@ impl Source {
             false => Color::Red,
         };
         let why = self.target(key, "/tasks/why?peer", &master.id).into_iter().collect();
-        Row { key: (key.to_owned(), String::new()), name: master.name.clone(), text, colour, why, ..Row::default() }
+        PaneRow {
+            key: (key.to_owned(), String::new()),
+            name: master.name.clone(),
+            text,
+            colour,
+            why,
+            ..PaneRow::default()
+        }
     }
 
-    fn worker(&self, key: &str, worker: &Worker) -> Row {
+    fn worker(&self, key: &str, worker: &Worker) -> PaneRow {
         let Worker {
             id,
             name,
@@ -200,11 +213,11 @@ impl Source {
             seen: _,
             tag: _,
         } = worker;
-        let helps = worker.is_lent();
+        let is_lent = worker.is_lent();
         let was = if self.state.masters.get(at).is_some_and(|master| self.is_current(master)) { "" } else { "was " };
         let is_busy = *running > 0 || *instances > 0;
         let (status, colour) = match status.as_str() {
-            "" => (if is_busy { "busy" } else { "idle" }, if helps { Color::Cyan } else { Color::Reset }),
+            "" => (if is_busy { "busy" } else { "idle" }, if is_lent { Color::Cyan } else { Color::Reset }),
             gone @ (LOST | ABSENT) => (gone, Color::Red),
             other => (other, Color::Yellow),
         };
@@ -218,13 +231,22 @@ impl Source {
         text.extend(host.as_ref().map(|host| format!(", at {host}")));
         text.extend(not_lent.as_ref().map(|why| format!(", not lent: {why}")));
         let why = self.target(at, "/tasks/why?worker_uuid", id).into_iter().collect();
-        Row { key: (home.clone(), key.to_owned()), name: format!("  {name}"), text, colour, why, ..Row::default() }
+        PaneRow {
+            key: (home.clone(), key.to_owned()),
+            name: format!("  {name}"),
+            text,
+            colour,
+            why,
+            ..PaneRow::default()
+        }
     }
 
-    fn events(&self) -> Vec<Row> {
+    fn events(&self) -> Vec<PaneRow> {
         let mut events: Vec<_> = self.state.events.iter().collect();
         events.retain(|(_, event)| !event.echo && (self.routine || !event.routine));
-        events.retain(|(_, it)| [self.name(&it.master), self.name(&it.about), &it.text].iter().any(|it| self.fits(it)));
+        events.retain(|(_, it)| {
+            [self.name(&it.master), self.name(&it.about), &it.text].iter().any(|it| self.matches_filter(it))
+        });
         events.order_by_key(|(_, event)| event.time);
         let rows = events.into_iter().rev().map(|(key, event)| {
             let hour = event.time / 3600 % 24;
@@ -234,12 +256,12 @@ impl Source {
             let text = format!("{hour:02}:{minute:02}:{second:02} {sentence}");
             let detail = format!("{} {}", event.kind, event.text);
             let name = if event.master.is_empty() { "-" } else { self.name(&event.master) }.to_owned();
-            Row { key: (event.master.clone(), key.to_string()), name, text, detail, ..Row::default() }
+            PaneRow { key: (event.master.clone(), key.to_string()), name, text, detail, ..PaneRow::default() }
         });
         rows.collect()
     }
 
-    /// The rate in the last complete step, and a bar for each step of the last four minutes.
+    /// Formats a throughput sparkline for the last four minutes, with the rate in the last complete interval.
     pub(super) fn throughput(&self, unicode: bool) -> String {
         let State { now, throughput, .. } = &self.state;
         let ended = |back| throughput.get(&((now / THROUGHPUT_STEP).saturating_sub(back) * THROUGHPUT_STEP));
@@ -261,7 +283,7 @@ impl Source {
             .unwrap_or_default()
     }
 
-    fn fits(&self, text: &str) -> bool {
+    fn matches_filter(&self, text: &str) -> bool {
         self.filter.is_empty() || text.to_lowercase().contains(&self.filter.to_lowercase())
     }
 
@@ -270,7 +292,7 @@ impl Source {
         self.state.masters.get(key).map(|master| &master.name).or_else(worker).map_or("", String::as_str)
     }
 
-    /// A question to the master with this key, if it can be asked.
+    /// Builds the HTTP target for a query to the master with this key, if that master can be queried.
     fn target(&self, key: &str, start: &str, value: &str) -> Option<String> {
         let master = self.state.masters.get(key).filter(|master| master.native && !self.state.viewer.is_empty())?;
         let [value, at] = [value, &master.id].map(|text| utf8_percent_encode(text, NON_ALPHANUMERIC));
@@ -278,8 +300,9 @@ impl Source {
     }
 }
 
-/// Orders names as the page does: whatever their case, and with numbers by their value, so that w2 comes before w10.
-fn natural(name: &str) -> Vec<u8> {
+/// A natural sort key that matches the web dashboard: case-insensitive, with numbers compared by value, so that w2
+/// sorts before w10.
+fn natural_sort_key(name: &str) -> Vec<u8> {
     let name = name.to_lowercase();
     let parts = name.as_bytes().chunk_by(|left, right| left.is_ascii_digit() == right.is_ascii_digit());
     let padding = |part: &[u8]| if part[0].is_ascii_digit() { 20usize.saturating_sub(part.len()) } else { 0 };

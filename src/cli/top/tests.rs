@@ -1,4 +1,4 @@
-//! The screen, drawn into memory.
+//! Tests that draw the `node top` screen into memory.
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +9,9 @@ use ratatui::crossterm::event::KeyCode::{self, *};
 use ratatui::style::Color;
 use serde_json::json;
 
-use super::view::{Action, View};
+use super::view::{KeyAction, TopView};
 
-/// Masters with `each` workers. m0 is overloaded and has borrowed the last worker. m1 is dead.
+/// Builds a cluster with `each` workers per master. m0 is overloaded and has borrowed the last worker, and m1 is dead.
 fn cluster(masters: usize, each: usize) -> State {
     let mut state = json!({"now": 1002, "viewer": "m0", "throughput": {"990": 50, "995": 25}, "events": {
         "1": {"time": 990, "master": "m0", "about": "w1", "kind": "WORKER_JOINED", "text": "hello"},
@@ -32,22 +32,22 @@ fn cluster(masters: usize, each: usize) -> State {
     serde_json::from_value(state).unwrap()
 }
 
-fn view_of(state: State, unicode: bool) -> View {
-    let mut view = View::new("here:1".to_owned(), false, unicode);
+fn view_of(state: State, unicode: bool) -> TopView {
+    let mut view = TopView::new("here:1".to_owned(), false, unicode);
     view.update(state, Instant::now());
     view
 }
 
-/// The words on the screen, some seconds after the state arrived.
-fn draw(view: &mut View, (width, height): (u16, u16), seconds: u64) -> String {
+/// Renders the screen as it looks `seconds` after the last update, with whitespace collapsed.
+fn draw(view: &mut TopView, (width, height): (u16, u16), seconds: u64) -> String {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
-    terminal.draw(|frame| view.draw(frame, view.heard.unwrap() + Duration::from_secs(seconds))).unwrap();
+    terminal.draw(|frame| view.draw(frame, view.last_update.unwrap() + Duration::from_secs(seconds))).unwrap();
     assert!(terminal.backend().buffer().content.iter().all(|cell| cell.fg == Color::Reset), "colours are off");
     terminal.backend().to_string().split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 #[track_caller]
-fn shows(view: &mut View, keys: &[KeyCode], expected: &[&str]) -> String {
+fn shows(view: &mut TopView, keys: &[KeyCode], expected: &[&str]) -> String {
     let mut screen = draw(view, (80, 24), 0);
     for key in keys {
         view.press((*key).into());
@@ -93,12 +93,12 @@ fn a_large_cluster_is_folded_scrolled_and_filtered() {
     let filtered = shows(view, &[Char('/'), Char('W'), Char('1'), Enter], &["w10 ", "hello"]);
     assert!(!filtered.contains("full"));
     shows(view, &[Esc, Tab], &["full"]);
-    let Some(Action::Ask(targets)) = view.press(Enter.into()) else { panic!("nothing is asked") };
+    let Some(KeyAction::Ask(targets)) = view.press(Enter.into()) else { panic!("nothing is asked") };
     assert_eq!(targets[2], "/jobs?status=NOK&service=sleep&at=a%26b");
 }
 
 #[test]
-fn concerns_come_first_with_their_remedy_and_long_lines_end_in_an_ellipsis() {
+fn alerts_come_first_with_their_remedy_and_long_lines_end_in_an_ellipsis() {
     let mut state = serde_json::to_value(cluster(3, 1)).unwrap();
     let text = format!("App mailer keeps crashing: {}", "why ".repeat(30));
     state["attention"]["3:mailer"] =

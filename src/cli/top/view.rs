@@ -1,4 +1,5 @@
-//! The screen of `node top`: panes that scroll, or the reasons for one row. All text passes [`View::safe`].
+//! The screen of `node top`: scrolling panes, or the explanation of one row. All text goes through
+//! [`TopView::sanitise`].
 
 use std::time::Instant;
 
@@ -13,29 +14,29 @@ use ratatui::style::{Color, Stylize};
 use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Wrap};
 
-use super::rows::{ATTENTION, EVENTS, FARMS, PANES, Row, Source, TITLES, WORK, age};
+use super::rows::{ATTENTION, EVENTS, FARMS, PANES, PaneRow, RowSource, TITLES, WORK, age};
 
 /// Seconds without an answer after which the node counts as lost.
-const LOST_AFTER: u64 = 4;
+const LOST_AFTER_SECS: u64 = 4;
 
-/// Columns that the figures and the state of a master need. Names may take the rest.
-const FIGURES: usize = 64;
+/// The width reserved for a master's numbers and state. Names may use the rest.
+const FIGURES_WIDTH: usize = 64;
 
-/// The head of the concerns if there is no room for their remedies.
+/// The heading of the attention pane when there is no space to show remedies.
 const REMEDIES: &str = "(Shift-Tab, then Enter shows the remedy)";
 
-/// What a key asks of the caller.
+/// The action that the caller must take after a key press.
 #[derive(Debug, PartialEq)]
-pub(super) enum Action {
+pub(super) enum KeyAction {
     Quit,
-    /// Keep [`View::answer`] up to date from these HTTP targets.
+    /// Keep [`TopView::answer`] up to date from these HTTP targets.
     Ask(Vec<String>),
     StopAsking,
 }
 
 #[derive(Default)]
 struct Pane {
-    rows: Vec<Row>,
+    rows: Vec<PaneRow>,
     selected: usize,
     /// The first visible row, and how many are visible.
     top: usize,
@@ -43,53 +44,59 @@ struct Pane {
 }
 
 #[derive(Default)]
-pub(super) struct View {
+pub(super) struct TopView {
     colour: bool,
     unicode: bool,
-    source: Source,
-    /// When the state arrived.
-    pub(super) heard: Option<Instant>,
-    /// Why no state has arrived since.
+    source: RowSource,
+    /// When the last state update arrived.
+    pub(super) last_update: Option<Instant>,
+    /// The error of the last poll, if it failed.
     pub(super) failure: Option<String>,
     panes: [Pane; PANES],
     focus: usize,
-    /// Whether keys go into the filter.
+    /// Whether the user is typing a filter.
     typing: bool,
-    /// While the selected row is explained: its key, and how far the explanation is scrolled.
+    /// The key of the row being explained and the explanation's scroll offset, while an explanation is open.
     explained: Option<((String, String), u16)>,
     pub(super) answer: Vec<String>,
 }
 
-impl View {
-    pub(super) fn new(address: String, colour: bool, unicode: bool) -> View {
-        View { source: Source { address, ..Source::default() }, colour, unicode, focus: FARMS, ..View::default() }
+impl TopView {
+    pub(super) fn new(address: String, colour: bool, unicode: bool) -> TopView {
+        TopView {
+            source: RowSource { address, ..RowSource::default() },
+            colour,
+            unicode,
+            focus: FARMS,
+            ..TopView::default()
+        }
     }
 
     pub(super) fn update(&mut self, state: State, now: Instant) {
         self.source.state = state;
-        self.heard = Some(now);
+        self.last_update = Some(now);
         self.failure = None;
     }
 
-    pub(super) fn press(&mut self, key: KeyEvent) -> Option<Action> {
+    pub(super) fn press(&mut self, key: KeyEvent) -> Option<KeyAction> {
         let pane = &mut self.panes[self.focus];
-        let Source { filter, toggled, routine, .. } = &mut self.source;
+        let RowSource { filter, toggled, routine, .. } = &mut self.source;
         let row = pane.rows.get(pane.selected);
         let last = pane.rows.len().saturating_sub(1);
         match (key.code, &mut self.explained) {
-            (code, _) if key.modifiers == KeyModifiers::CONTROL => return code.is_char('c').then_some(Action::Quit),
+            (code, _) if key.modifiers == KeyModifiers::CONTROL => return code.is_char('c').then_some(KeyAction::Quit),
             (KeyCode::Char(letter), _) if self.typing => filter.push(letter),
             (KeyCode::Backspace, _) if self.typing => _ = filter.pop(),
             (KeyCode::Enter, _) if self.typing => self.typing = false,
-            (KeyCode::Char('q'), _) => return Some(Action::Quit),
+            (KeyCode::Char('q'), _) => return Some(KeyAction::Quit),
             (KeyCode::Down | KeyCode::Char('j'), Some((_, scroll))) => *scroll = 999.min(*scroll + 1),
             (KeyCode::Up | KeyCode::Char('k'), Some((_, scroll))) => *scroll = scroll.saturating_sub(1),
-            (_, Some(_)) => return self.explained.take().map(|_| Action::StopAsking),
+            (_, Some(_)) => return self.explained.take().map(|_| KeyAction::StopAsking),
             (KeyCode::Enter, _) => {
                 self.explained = Some((row?.key.clone(), 0));
                 let asks = !row?.why.is_empty();
                 self.answer = vec![if asks { "asking...".to_owned() } else { row?.detail.clone() }];
-                return Some(Action::Ask(row?.why.clone())).filter(|_| asks);
+                return Some(KeyAction::Ask(row?.why.clone())).filter(|_| asks);
             }
             (KeyCode::Char('/') | KeyCode::Esc, _) => (*filter, self.typing) = (String::new(), !key.code.is_esc()),
             (KeyCode::Char('f'), _) => row?.name.trim().clone_into(filter),
@@ -113,7 +120,7 @@ impl View {
         None
     }
 
-    /// Goes this many panes down, again and again until it reaches one that is shown.
+    /// Moves the focus by `step` panes, skipping hidden ones.
     fn move_focus(&mut self, step: usize) {
         self.focus = (self.focus + step) % PANES;
         if !is_shown(self.focus, &self.panes[self.focus].rows) {
@@ -122,11 +129,11 @@ impl View {
     }
 
     pub(super) fn draw(&mut self, frame: &mut Frame<'_>, now: Instant) {
-        let silent = self.heard.map_or(0, |heard| now.duration_since(heard).as_secs());
-        self.source.lost = self.failure.is_some() || silent >= LOST_AFTER;
+        let silent = self.last_update.map_or(0, |last_update| now.duration_since(last_update).as_secs());
+        self.source.lost = self.failure.is_some() || silent >= LOST_AFTER_SECS;
         let [head, body, foot] = Layout::vertical([Length(2), Fill(1), Length(1)]).areas(frame.area());
         let colour = if self.source.lost { Color::Red } else { Color::Reset };
-        let [title, below] = self.head(silent).map(|text| self.line(&self.cut(&text, head), colour));
+        let [title, below] = self.head(silent).map(|text| self.line(&self.truncate_to(&text, head), colour));
         frame.render_widget(Paragraph::new(vec![title.bold(), below]), head);
         let keys = match self.source.filter.as_str() {
             _ if self.explained.is_some() => "q quit  Up/Down scroll  Esc back".to_owned(),
@@ -134,11 +141,11 @@ impl View {
             filter if self.typing => format!("filter: {filter}_  Enter keep  Esc clear"),
             filter => format!("filter: {filter}  Esc clear  q quit  Tab pane  Enter why"),
         };
-        frame.render_widget(self.line(&self.cut(&keys, foot), Color::Reset), foot);
+        frame.render_widget(self.line(&self.truncate_to(&keys, foot), Color::Reset), foot);
         let State { masters, workers, attention, .. } = &self.source.state;
-        let room = usize::from(body.height);
-        let farms_fit = masters.len() + workers.len() + attention.len() * 2 <= room * 2 / 3;
-        let rows = self.source.rows(farms_fit, attention.len() * 2 <= room / 3);
+        let space = usize::from(body.height);
+        let farms_fit = masters.len() + workers.len() + attention.len() * 2 <= space * 2 / 3;
+        let rows = self.source.rows(farms_fit, attention.len() * 2 <= space / 3);
         if !is_shown(self.focus, &rows[self.focus]) {
             self.focus = FARMS;
         }
@@ -150,16 +157,17 @@ impl View {
         frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: true }).scroll((*scroll, 0)), body);
     }
 
-    fn draw_panes(&mut self, frame: &mut Frame<'_>, area: Rect, rows: [Vec<Row>; PANES]) {
-        let room = usize::from(area.height);
-        let width = self.name_width(&rows).min(usize::from(area.width).saturating_sub(FIGURES).max(8));
-        // Each pane gets up to a seventh of the room. The rest goes to those that need it: to the concerns up to half
-        // of the room, then to the pane in focus.
+    fn draw_panes(&mut self, frame: &mut Frame<'_>, area: Rect, rows: [Vec<PaneRow>; PANES]) {
+        let space = usize::from(area.height);
+        let width = self.name_width(&rows).min(usize::from(area.width).saturating_sub(FIGURES_WIDTH).max(8));
+        // Each pane first gets up to a seventh of the height. The rest goes to the attention pane (up to half of the
+        // height), then to the focused pane, then to the others.
         let needs: [usize; PANES] = std::array::from_fn(|nth| rows[nth].len() + usize::from(is_shown(nth, &rows[nth])));
-        let mut heights = needs.map(|need| need.min(room / 7));
-        let claims = [(ATTENTION, room / 2), (self.focus, room)].into_iter().chain((0..PANES).map(|nth| (nth, room)));
-        for (nth, most) in claims {
-            heights[nth] = needs[nth].min(most).min(heights[nth] + room - heights.iter().sum::<usize>());
+        let mut heights = needs.map(|need| need.min(space / 7));
+        let claims =
+            [(ATTENTION, space / 2), (self.focus, space)].into_iter().chain((0..PANES).map(|nth| (nth, space)));
+        for (nth, limit) in claims {
+            heights[nth] = needs[nth].min(limit).min(heights[nth] + space - heights.iter().sum::<usize>());
         }
         let areas: [Rect; PANES] = Layout::vertical(heights.map(|height| Length(height as u16))).areas(area);
         for (nth, rows) in rows.into_iter().enumerate() {
@@ -173,7 +181,7 @@ impl View {
             let mut lines = vec![Line::from(format!("{title:0$}", usize::from(area.width))).reversed()];
             for (at, row) in rows.iter().enumerate().skip(*top).take(*height) {
                 let mark = if (nth, at) == (self.focus, *selected) { '>' } else { ' ' };
-                let line = self.line(&self.cut(&format!("{mark}{}", self.row(row, width)), area), row.colour);
+                let line = self.line(&self.truncate_to(&format!("{mark}{}", self.row(row, width)), area), row.colour);
                 lines.push(if mark == '>' { line.bold() } else { line });
             }
             frame.render_widget(Paragraph::new(lines), areas[nth]);
@@ -196,8 +204,8 @@ impl View {
     }
 
     fn head(&self, silent: u64) -> [String; 2] {
-        let Source { address, state, .. } = &self.source;
-        if self.heard.is_none() {
+        let RowSource { address, state, .. } = &self.source;
+        if self.last_update.is_none() {
             return [format!("{address}  waiting for its first answer"), String::new()];
         }
         if self.source.lost {
@@ -207,7 +215,7 @@ impl View {
             let below = other.map_or(why.to_owned(), |(_, it)| format!("try `{PROGRAM} top {}`; {why}", it.address));
             return [format!("{address} is LOST; this data is {} old; trying again", age(silent)), below];
         }
-        // A master of an older version sends no totals.
+        // Compute the totals here, because older masters do not send them.
         let Totals { alive, workers, lent, waiting, running } = Totals::of(state);
         let mut title =
             format!("{address}  masters: {alive} of {} ALIVE  workers: {workers}, {lent} lent", state.masters.len());
@@ -216,58 +224,59 @@ impl View {
         [title, self.source.throughput(self.unicode)]
     }
 
-    fn name_width(&self, rows: &[Vec<Row>; PANES]) -> usize {
-        rows.iter().flatten().map(|row| Line::from(self.safe(&row.name)).width()).max().unwrap_or(0).clamp(6, 80)
+    fn name_width(&self, rows: &[Vec<PaneRow>; PANES]) -> usize {
+        rows.iter().flatten().map(|row| Line::from(self.sanitise(&row.name)).width()).max().unwrap_or(0).clamp(6, 80)
     }
 
-    /// A name that is wider than `width` loses its middle, because names often differ only at their end.
-    fn row(&self, row: &Row, width: usize) -> String {
+    /// Formats a row. A name wider than `width` is shortened in the middle, because names often differ only at the end.
+    fn row(&self, row: &PaneRow, width: usize) -> String {
         if row.name.is_empty() {
-            return self.safe(&row.text);
+            return self.sanitise(&row.text);
         }
-        let mut name = self.safe(&row.name);
+        let mut name = self.sanitise(&row.name);
         let letters = name.chars().collect::<Vec<_>>();
         let mut half = width / 2;
         while Line::from(name.as_str()).width() > width {
             half = half.min(letters.len() / 2).saturating_sub(1);
             name = letters[..half].iter().chain(&['.', '.']).chain(&letters[letters.len() - half..]).collect();
         }
-        format!("{name}{} {}", " ".repeat(width - Line::from(name.as_str()).width()), self.safe(&row.text))
+        format!("{name}{} {}", " ".repeat(width - Line::from(name.as_str()).width()), self.sanitise(&row.text))
     }
 
-    /// Ends a text that is too wide for the area with an ellipsis.
-    fn cut(&self, text: &str, area: Rect) -> String {
-        let mut text = self.safe(text);
-        let room = usize::from(area.width);
+    /// Truncates text to the width of `area`, ending it with an ellipsis.
+    fn truncate_to(&self, text: &str, area: Rect) -> String {
+        let mut text = self.sanitise(text);
+        let space = usize::from(area.width);
         let width = |text: &str| Line::from(text).width();
-        if width(&text) <= room {
+        if width(&text) <= space {
             return text;
         }
         let ellipsis = if self.unicode { "…" } else { "..." };
-        while width(&text) + width(ellipsis) > room && text.pop().is_some() {}
+        while width(&text) + width(ellipsis) > space && text.pop().is_some() {}
         text + ellipsis
     }
 
     fn line(&self, text: &str, colour: Color) -> Line<'static> {
-        Line::from(self.safe(text)).fg(if self.colour { colour } else { Color::Reset })
+        Line::from(self.sanitise(text)).fg(if self.colour { colour } else { Color::Reset })
     }
 
     /// Escapes control characters, and replaces those that the terminal cannot show.
-    fn safe(&self, text: &str) -> String {
+    fn sanitise(&self, text: &str) -> String {
         one_line(text).replace(|letter: char| !self.unicode && !letter.is_ascii(), "?")
     }
 }
 
-/// The panes that most clusters have nothing for take no room while they are empty.
-fn is_shown(pane: usize, rows: &[Row]) -> bool {
+/// Whether a pane is shown. The attention and work panes, which are empty in most clusters, are hidden while empty.
+fn is_shown(pane: usize, rows: &[PaneRow]) -> bool {
     !rows.is_empty() || !matches!(pane, ATTENTION | WORK)
 }
 
 impl Pane {
-    /// Takes new rows. The selection follows its row, or else its master. At the top it stays, to show new events.
-    fn fill(&mut self, rows: Vec<Row>, height: usize) {
+    /// Replaces the rows. The selection follows its row, or else that row's master. A selection at the top stays there,
+    /// to show new events.
+    fn fill(&mut self, rows: Vec<PaneRow>, height: usize) {
         let old = self.rows.get(self.selected).filter(|_| self.selected > 0);
-        let master = |old: &Row| rows.iter().position(|row| row.key.0 == old.key.0);
+        let master = |old: &PaneRow| rows.iter().position(|row| row.key.0 == old.key.0);
         let selected = old.and_then(|old| rows.iter().position(|row| row.key == old.key).or(master(old))).unwrap_or(0);
         let top = self.top.min(rows.len().saturating_sub(height)).max((selected + 1).saturating_sub(height));
         *self = Pane { rows, selected, top: top.min(selected), height };

@@ -1,7 +1,7 @@
-//! `node class generate` and `node class compare`: the load of the course's test case CT_14.
+//! `node class generate` and `node class compare`: generate the workload for the course's test case CT_14.
 //!
-//! The protocol has no question about a task. So only a native master, where tasks are jobs, can tell when they have
-//! ended.
+//! The protocol cannot query a task's status, so completion can only be tracked on a native master, where tasks are
+//! jobs.
 
 use std::error::Error;
 use std::sync::OnceLock;
@@ -24,17 +24,17 @@ use mutirao_wire::{Address, Body, JobAnswer, JobRef, Permille, ServerId, Workers
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{exchange, identify, imported, probe, read_partly, request, say, shown};
+use super::{exchange, format_answer, identify, imported, print_line, probe, read_lenient, request};
 use crate::cli::node_args::NodeArgs;
 
-type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
+type GenerateResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 const RANGE: Range = Range { start: 1, end: 1000 };
-/// Threads that take turns, so that slow answers do not lower the rate.
+/// The number of sender threads. They send in rotation, so that slow responses do not lower the rate.
 const SENDERS: u32 = 16;
 
 #[derive(Args, Debug)]
-struct Load {
+struct TaskLoadArgs {
     /// Number of tasks, at most 10000
     #[arg(long, value_name = "COUNT", default_value = "200", value_parser = value_parser!(u32).range(1..=10_000))]
     tasks: u32,
@@ -49,7 +49,7 @@ pub(crate) struct GenerateArgs {
     #[command(flatten)]
     node: NodeArgs,
     #[command(flatten)]
-    load: Load,
+    load: TaskLoadArgs,
     /// Gives the ids of the tasks, such as load-0045-0000. A master runs each id only once [default: a random one]
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u32>,
@@ -59,75 +59,83 @@ pub(crate) struct GenerateArgs {
 #[command(after_long_help = "Examples:\n  node class compare\n  node class compare --work 100ms")]
 pub(crate) struct CompareArgs {
     #[command(flatten)]
-    load: Load,
+    load: TaskLoadArgs,
     /// Time that each task takes
     #[arg(long, value_name = "SECONDS", default_value = "1")]
     #[arg(value_parser = Span::within(Duration::ZERO, Duration::from_secs(25), "at most 25 s"))]
     work: Span,
 }
 
-pub(crate) fn generate(GenerateArgs { node, load, seed }: GenerateArgs) -> Outcome<()> {
-    let talk = &mut node.to().open();
+pub(crate) fn generate(GenerateArgs { node, load, seed }: GenerateArgs) -> GenerateResult<()> {
+    let connection = &mut node.to().open();
     let seed = seed.unwrap_or_else(|| Uuid::new_v4().as_fields().0);
-    let listed = imported().into_iter().filter_map(|file| read_partly(&file).ok()).flat_map(|(it, _)| it.masters);
-    let listed =
-        listed.filter(|it| it.address() == *talk.address()).map(|it| it.party).next().unwrap_or_else(Party::unknown);
-    let (master, may_be_native) = match identify(talk, &listed) {
+    let listed = imported().into_iter().filter_map(|file| read_lenient(&file).ok()).flat_map(|(it, _)| it.masters);
+    let listed = listed
+        .filter(|it| it.address() == *connection.address())
+        .map(|it| it.party)
+        .next()
+        .unwrap_or_else(Party::unknown);
+    let (master, may_be_native) = match identify(connection, &listed) {
         Err(error) if error.is_unreachable() => return Err(error.into()),
         // A master may ignore a worker that has not registered.
         Err(_) => (listed, false),
         Ok((answer, line)) => (answer.source.clone(), answer.line() == line.trim_end()),
     };
-    // Only a master that writes byte for byte like a native one is asked. For any other, this is a probe with one more
-    // key.
+    // Only query a master whose output matches a native one byte for byte. To any other master, this request looks like
+    // a probe with one extra key.
     let question = probe(&master).line().replacen('{', r#"{"TASK":"WORKERS","#, 1);
-    let is_native = may_be_native && talk.ask(&question).is_ok_and(|answer| answer.contains("\"WORKERS\":["));
-    talk.hang_up();
-    if is_native && job(talk, seed, 0, Duration::ZERO).is_ok() {
+    let is_native = may_be_native && connection.ask(&question).is_ok_and(|answer| answer.contains("\"WORKERS\":["));
+    connection.hang_up();
+    if is_native && fetch_job(connection, seed, 0, Duration::ZERO).is_ok() {
         return Err(format!("this master already has the tasks of seed {seed}; choose another --seed").into());
     }
-    let started = load.send(talk, &master, seed)?;
-    say(format!("sent {} tasks in {:.1} s, seed {seed}", load.tasks, started.elapsed().as_secs_f64()));
+    let started = load.send(connection, &master, seed)?;
+    print_line(format!("sent {} tasks in {:.1} s, seed {seed}", load.tasks, started.elapsed().as_secs_f64()));
     let unknown = "this master cannot be asked when they end; see tasks_completed at the collector";
-    say(if is_native { load.wait(talk, seed, started)?.1 } else { unknown.to_owned() });
+    print_line(if is_native { load.wait(connection, seed, started)?.1 } else { unknown.to_owned() });
     Ok(())
 }
 
-pub(crate) fn compare(CompareArgs { load, work }: CompareArgs) -> Outcome<()> {
+pub(crate) fn compare(CompareArgs { load, work }: CompareArgs) -> GenerateResult<()> {
     let expected = (work.0 / 2).max(load.every.0) * load.tasks;
-    say(format!("two workers for each master, {work} for each task; this takes about {} s", expected.as_secs() + 1));
-    // The work is waiting, so the runs do not slow each other down.
+    print_line(format!(
+        "two workers for each master, {work} for each task; this takes about {} s",
+        expected.as_secs() + 1
+    ));
+    // The tasks only sleep, so the two runs do not slow each other down.
     let [alone, helped] = thread::scope(|scope| {
         let runs = [(&load, &[7][..]), (&load, &[8, 7])].map(|(load, it)| scope.spawn(move || load.run(it, work.0)));
         runs.map(|run| run.join().expect("a run does not panic"))
     });
     let alone = alone?;
     let helped = helped?;
-    say(format!("without help: {}", alone.1));
-    say(format!("with help:    {}", helped.1));
-    say(format!("with help it took {:.0} % of the time", 100.0 * helped.0 / alone.0));
+    print_line(format!("without help: {}", alone.1));
+    print_line(format!("with help:    {}", helped.1));
+    print_line(format!("with help it took {:.0} % of the time", 100.0 * helped.0 / alone.0));
     Ok(())
 }
 
-impl Load {
-    /// Submits all tasks, and returns when that began. The first failure ends it.
-    fn send(&self, talk: &Connection, master: &Party, seed: u32) -> Outcome<Instant> {
+impl TaskLoadArgs {
+    /// Submits all tasks, stopping at the first failure. Returns the start time.
+    fn send(&self, connection: &Connection, master: &Party, seed: u32) -> GenerateResult<Instant> {
         let started = Instant::now();
         let failure = OnceLock::new();
-        let address = talk.address();
-        let patience = talk.patience;
+        let address = connection.address();
+        let timeout = connection.patience;
         let sender = &|first: u32| {
-            let talk = &mut Connection::new(address.clone(), patience).showing(credentials::current());
+            let connection = &mut Connection::new(address.clone(), timeout).showing(credentials::current());
             for number in (first..self.tasks).step_by(SENDERS as usize).take_while(|_| failure.get().is_none()) {
                 sleep((self.every.0 * number).saturating_sub(started.elapsed()));
                 let id = task_id(seed, number);
                 let task_kind = SUM_RANGE.to_owned();
                 let task =
                     request(master, Payload::Submit { task_id: id.clone(), task_kind, parameters: json!(RANGE) });
-                // The protocol allows three sends of the same bytes.
-                let why = match (0..2).fold(exchange(talk, &task), |last, _| last.or_else(|_| exchange(talk, &task))) {
+                // The protocol allows sending the same request up to three times.
+                let why = match (0..2)
+                    .fold(exchange(connection, &task), |last, _| last.or_else(|_| exchange(connection, &task)))
+                {
                     Ok((answer, _)) if matches!(answer.payload, Payload::Submitted { accepted: true, .. }) => continue,
-                    Ok((answer, line)) => format!("the answer is {}", shown(&answer, &line)),
+                    Ok((answer, line)) => format!("the answer is {}", format_answer(&answer, &line)),
                     Err(error) => error.to_string(),
                 };
                 failure.get_or_init(|| format!("cannot submit {id}: {why}; accepted tasks stay at the master"));
@@ -138,16 +146,17 @@ impl Load {
     }
 
     /// Waits for all tasks and checks their sums. Returns the seconds since `started`, and a summary.
-    fn wait(&self, talk: &mut Connection, seed: u32, started: Instant) -> Outcome<(f64, String)> {
-        let mut own = own_workers(talk)?;
+    fn wait(&self, connection: &mut Connection, seed: u32, started: Instant) -> GenerateResult<(f64, String)> {
+        let mut own = own_workers(connection)?;
         let mut workers = Vec::new();
         let mut note = None;
         let tasks = self.tasks as usize;
         while workers.len() < tasks {
             let number = workers.len() as u32;
-            let job = job(talk, seed, number, Duration::from_secs(5))?.job;
+            let job = fetch_job(connection, seed, number, Duration::from_secs(5))?.job;
             if !job.status.is_ended() {
-                note = note.or_else(|| nobody_offers(talk, &job.job_id).inspect(|note| eprintln!("note: {note}")));
+                note =
+                    note.or_else(|| nobody_offers(connection, &job.job_id).inspect(|note| eprintln!("note: {note}")));
             } else if job.result.is_some_and(|result| result.value()["sum"] == RANGE.sum()) {
                 workers.push(job.worker);
             } else {
@@ -158,14 +167,15 @@ impl Load {
             }
         }
         let seconds = started.elapsed().as_secs_f64();
-        own.extend(own_workers(talk)?);
+        own.extend(own_workers(connection)?);
         let borrowed = workers.iter().flatten().filter(|worker| !own.contains(worker)).count();
         let share = (100 * borrowed + tasks / 2) / tasks;
         Ok((seconds, format!("{tasks} right sums in {seconds:.1} s, {borrowed} ({share} %) by borrowed workers")))
     }
 
-    /// Starts a farm for each group in this process, and gives the load to the last. All nodes speak 2026/2.
-    fn run(&self, groups: &[u8], work: Duration) -> Outcome<(f64, String)> {
+    /// Starts an in-process master with two workers for each group, and submits the tasks to the last one. All nodes
+    /// use the 2026/2 protocol.
+    fn run(&self, groups: &[u8], work: Duration) -> GenerateResult<(f64, String)> {
         let mut nodes = Vec::new();
         let mut masters = Vec::new();
         for name in groups.iter().map(|group| format!("grupo_{group:02}_master_01")) {
@@ -183,9 +193,9 @@ impl Load {
             }
             nodes.push(master);
         }
-        let talk = &mut Connection::new(masters.pop().expect("there is a group"), Duration::from_secs(10));
-        let started = self.send(talk, &Party::unknown(), 1)?;
-        self.wait(talk, 1, started)
+        let connection = &mut Connection::new(masters.pop().expect("there is a group"), Duration::from_secs(10));
+        let started = self.send(connection, &Party::unknown(), 1)?;
+        self.wait(connection, 1, started)
     }
 }
 
@@ -193,13 +203,13 @@ fn task_id(seed: u32, number: u32) -> String {
     format!("load-{seed:04}-{number:04}")
 }
 
-/// The job of a task when it has ended, or after this time.
-fn job(talk: &mut Connection, seed: u32, number: u32, wait: Duration) -> Outcome<JobAnswer> {
+/// Fetches the job of a task, waiting up to `wait` for it to finish.
+fn fetch_job(connection: &mut Connection, seed: u32, number: u32, wait: Duration) -> GenerateResult<JobAnswer> {
     let key = format!("task \"{}\" {}-{}", task_id(seed, number), RANGE.start, RANGE.end);
-    Ok(question(talk, status_query(JobRef::Key(key), Some(wait)), wait)?.1)
+    Ok(question(connection, status_query(JobRef::Key(key), Some(wait)), wait)?.1)
 }
 
-fn own_workers(talk: &mut Connection) -> Outcome<Vec<ServerId>> {
-    let (_, pages) = all_pages::<WorkersAnswer>(talk, Duration::ZERO, |after| Body::Workers { after })?;
+fn own_workers(connection: &mut Connection) -> GenerateResult<Vec<ServerId>> {
+    let (_, pages) = all_pages::<WorkersAnswer>(connection, Duration::ZERO, |after| Body::Workers { after })?;
     Ok(pages.into_iter().flat_map(|page| page.workers).filter(|it| it.owner.is_none()).map(|it| it.worker).collect())
 }

@@ -1,4 +1,5 @@
-//! `node class manifest`: creates, checks and imports the files that teams exchange.
+//! `node class manifest`: creates, checks and imports the manifests in which student teams list their nodes for each
+//! other.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -13,7 +14,7 @@ use mutirao_wire::course::{Manifest, Master, Party};
 use mutirao_wire::{Address, Host};
 use uuid::Uuid;
 
-use super::{identify, import_dir, imported, read, read_partly, say};
+use super::{identify, import_dir, imported, print_line, read, read_lenient};
 use crate::cli::path;
 
 #[derive(Debug, Subcommand)]
@@ -26,13 +27,13 @@ pub(crate) enum ManifestCommand {
     #[command(
         after_long_help = "Examples:\n  node class manifest check grupo_08.json\n  node class manifest check --ask"
     )]
-    Check(CheckArgs),
+    Check(ManifestCheckArgs),
     /// Check manifests, and keep them for all nodes that you start with --group-label on this machine
     #[command(after_long_help = "Examples:\n  node class manifest import grupo_08.json")]
     #[command(mut_arg("files", |files| files.required(true).help("The manifests")))]
     Import {
         #[command(flatten)]
-        check: CheckArgs,
+        check: ManifestCheckArgs,
         /// Import them despite problems, if their entries can be read
         #[arg(long)]
         force: bool,
@@ -62,7 +63,7 @@ pub(crate) struct CreateArgs {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct CheckArgs {
+pub(crate) struct ManifestCheckArgs {
     /// The manifests [default: the imported ones]
     #[arg(value_name = "FILE", value_parser = path::parser())]
     files: Vec<PathBuf>,
@@ -115,11 +116,12 @@ fn create(args: CreateArgs) -> Result<(), String> {
     UserFiles::default()
         .write(&file, 0o666, &mut new.text().as_bytes())
         .map_err(|error| format!("cannot write {}: {error}", file.display()))?;
-    say(format!("wrote {} with the address {host}; give it to the other teams", file.display()));
+    print_line(format!("wrote {} with the address {host}; give it to the other teams", file.display()));
     import(&new)
 }
 
-/// The IPv4 address of the busiest interface. Bridges for containers and tunnels come last, since a class is not there.
+/// The IPv4 address of the busiest interface. Container bridges and tunnels come last, because the classroom network is
+/// not on them.
 fn reachable_host() -> Option<Host> {
     let networks = sysinfo::Networks::new_with_refreshed_list();
     let ranked = networks.iter().flat_map(|(name, network)| {
@@ -130,37 +132,41 @@ fn reachable_host() -> Option<Host> {
     usable.max().map(|it| Host::Ip(it.2))
 }
 
-/// Prints the problems of each file, alone and next to the others and the imported ones. Fails if there are any.
-fn check(args: CheckArgs, force: bool) -> Result<Vec<Manifest>, String> {
+/// Validates each manifest, both alone and against the other given and imported ones. Prints the problems, and fails if
+/// there are any.
+fn check(args: ManifestCheckArgs, force: bool) -> Result<Vec<Manifest>, String> {
     let files = [args.files, imported()].into_iter().find(|files| !files.is_empty());
     let files = files
         .ok_or_else(|| format!("no manifest is imported; name a file, or run `{PROGRAM} class manifest create`"))?;
-    let given = files.iter().map(|file| read_partly(file)).collect::<Result<Vec<_>, _>>()?;
+    let given = files.iter().map(|file| read_lenient(file)).collect::<Result<Vec<_>, _>>()?;
     let mut kept: Vec<Manifest> = imported().iter().flat_map(|file| read(file)).collect();
-    // A new edition shares an id with the old one. Otherwise two teams may have chosen one label.
+    // A new version of a manifest shares a node id with the old one. Without that, two teams may just have chosen the
+    // same label.
     let is_given = |old: &Party| given.iter().flat_map(|it| it.0.parties()).any(|new| new == old);
     kept.retain(|old| !old.parties().any(is_given));
     let mut count = 0;
-    for (at, (file, (manifest, faults))) in files.iter().zip(&given).enumerate() {
+    for (at, (file, (manifest, errors))) in files.iter().zip(&given).enumerate() {
         let others: Vec<&Manifest> = given[..at].iter().map(|it| &it.0).chain(&kept).collect();
-        let mut problems = [faults.clone(), manifest.problems(&others, args.local)].concat();
+        let mut problems = [errors.clone(), manifest.problems(&others, args.local)].concat();
         if kept.iter().any(|it| it.group == manifest.group) {
             problems.push(format!("{} is imported with other ids; import with --force to replace it", manifest.group));
         }
-        problems.extend(manifest.masters.iter().filter(|it| args.ask && !it.address().is_wildcard()).filter_map(ask));
-        count += if force { faults.len() } else { problems.len() };
+        problems.extend(
+            manifest.masters.iter().filter(|it| args.ask && !it.address().is_wildcard()).filter_map(probe_master),
+        );
+        count += if force { errors.len() } else { problems.len() };
         if problems.is_empty() {
             problems.push("ok".to_owned());
         }
         for problem in problems.iter() {
-            say(format!("{}: {problem}", file.display()));
+            print_line(format!("{}: {problem}", file.display()));
         }
     }
     if count == 0 { Ok(given.into_iter().map(|it| it.0).collect()) } else { Err(format!("problems found: {count}")) }
 }
 
-/// The problem, unless the master answers as the manifest lists it.
-fn ask(master: &Master) -> Option<String> {
+/// Checks that a master answers as the manifest lists it, and returns the problem if it does not.
+fn probe_master(master: &Master) -> Option<String> {
     let answer = identify(&mut Connection::new(master.address(), Duration::from_secs(5)), &master.party);
     match answer.map(|(answer, _)| answer.source) {
         Ok(it) if it == master.party => None,
@@ -171,12 +177,12 @@ fn ask(master: &Master) -> Option<String> {
 }
 
 fn import(manifest: &Manifest) -> Result<(), String> {
-    // The label comes from a stranger, and must not lead out of the directory.
+    // The label is untrusted, and must not escape the directory.
     let dir = import_dir()?;
     let name = manifest.group.replace(|c: char| !c.is_ascii_alphanumeric(), "_") + ".json";
     let written =
         mutirao_os::create_dir(&dir).and_then(|()| mutirao_os::replace(&dir, &name, manifest.text().as_bytes()));
     written.map_err(|error| format!("cannot write to {}: {error}", dir.display()))?;
-    say(format!("imported as {}; nodes read it when they start", dir.join(name).display()));
+    print_line(format!("imported as {}; nodes read it when they start", dir.join(name).display()));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Options and commands for generation 2026/2 of the course, and the manifests that they share.
+//! Options and commands for the course's 2026/2 protocol, and the team manifests that they use.
 //!
 //! Imported manifests are kept in `manifests` under the default state directory, one file for each group.
 
@@ -27,7 +27,7 @@ fn import_dir() -> Result<PathBuf, String> {
     default_base().map(|base| base.join("manifests")).map_err(|error| error.to_string())
 }
 
-/// The imported files, ordered by name.
+/// The paths of the imported manifests, sorted by name.
 fn imported() -> Vec<PathBuf> {
     let entries = import_dir().into_iter().flat_map(fs::read_dir).flatten().flatten();
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
@@ -36,20 +36,20 @@ fn imported() -> Vec<PathBuf> {
     files
 }
 
-/// Like [`Manifest::read`]. The error names the file.
-fn read_partly(file: &Path) -> Result<(Manifest, Vec<String>), String> {
+/// Reads a manifest file like [`TeamManifest::read`], adding the file name to any error.
+fn read_lenient(file: &Path) -> Result<(Manifest, Vec<String>), String> {
     let text = fs::read(file).map_err(|error| format!("cannot read the file: {error}")).and_then(text::decode);
     let read = text.and_then(|text| Manifest::read(&text).map_err(|error| format!("this is no manifest: {error}")));
     read.map_err(|error| printable(&format!("{}: {error}", file.display())))
 }
 
-/// Reads a manifest whose entries must all be usable.
+/// Reads a manifest, and fails if any of its entries is invalid.
 fn read(file: &Path) -> Result<Manifest, String> {
-    let (manifest, faults) = read_partly(file)?;
-    if faults.is_empty() { Ok(manifest) } else { Err(printable(&format!("{}: {}", file.display(), faults.join("; ")))) }
+    let (manifest, errors) = read_lenient(file)?;
+    if errors.is_empty() { Ok(manifest) } else { Err(printable(&format!("{}: {}", file.display(), errors.join("; ")))) }
 }
 
-/// A request of a command. It calls itself a worker of the master, because strict masters ignore clients and odd
+/// Builds a request. The sender poses as one of the master's workers, because strict masters ignore clients and unusual
 /// labels.
 fn request(master: &Party, payload: Payload) -> Envelope {
     let id = ServerId::new("load generator").expect("a valid id");
@@ -61,7 +61,8 @@ fn request(master: &Party, payload: Payload) -> Envelope {
     Envelope { message_id, request_id, timestamp_ms, source, destination, payload, digest: Uuid::nil() }
 }
 
-/// The one valid request that changes nothing and needs no registration: the late result of a task that nobody knows.
+/// Builds a harmless probe: a late result for a task that does not exist. It is the only valid request that changes
+/// nothing and needs no registration.
 fn probe(master: &Party) -> Envelope {
     let result = TaskResult {
         task_id: "who-are-you".to_owned(),
@@ -76,42 +77,42 @@ fn probe(master: &Party) -> Envelope {
     request(master, Payload::Result(result))
 }
 
-/// Sends a request on a connection of its own. Returns the answer and its line.
-fn exchange(talk: &mut Connection, request: &Envelope) -> Result<(Envelope, String), ConnectionError> {
-    talk.hang_up();
-    talk.send_bytes((request.line() + "\n").as_bytes())?;
-    let deadline = Instant::now() + talk.patience;
+/// Sends a request on a new connection. Returns the decoded response and its raw line.
+fn exchange(connection: &mut Connection, request: &Envelope) -> Result<(Envelope, String), ConnectionError> {
+    connection.hang_up();
+    connection.send_bytes((request.line() + "\n").as_bytes())?;
+    let deadline = Instant::now() + connection.patience;
     loop {
-        let line = talk.answer(Some(deadline))?;
+        let line = connection.answer(Some(deadline))?;
         let answer = Envelope::decode(line.as_bytes());
         if !matches!(answer.payload, Payload::Heartbeat { .. }) {
-            talk.hang_up();
+            connection.hang_up();
             return Ok((answer, line));
         }
     }
 }
 
-/// The content of an answer, for people.
-fn shown(answer: &Envelope, line: &str) -> String {
+/// Formats the content of an answer for display.
+fn format_answer(answer: &Envelope, line: &str) -> String {
     match &answer.payload {
         Payload::Unreadable { detail, .. } => quote(&format!("not valid in 2026/2 ({detail}): {line}"), 400),
         payload => quote(&payload.json(), 400),
     }
 }
 
-/// Asks a master who it is. Returns its answer and the line. A refusal names the master, too.
-fn identify(talk: &mut Connection, expected: &Party) -> Result<(Envelope, String), ConnectionError> {
-    match exchange(talk, &probe(expected)) {
-        // A master of sprint 1 may know nothing but heartbeats.
+/// Probes a master to learn its identity, which even a refusal includes. Returns the decoded response and its raw line.
+fn identify(connection: &mut Connection, expected: &Party) -> Result<(Envelope, String), ConnectionError> {
+    match exchange(connection, &probe(expected)) {
+        // Fall back to a heartbeat, which may be all that a sprint 1 master understands.
         Err(error) if !error.is_unreachable() => {
-            exchange(talk, &request(expected, Payload::Heartbeat { sequence: 1, assignment_epoch: 0 }))
+            exchange(connection, &request(expected, Payload::Heartbeat { sequence: 1, assignment_epoch: 0 }))
         }
         answer => answer,
     }
 }
 
-/// Prints a line that may quote a stranger.
-fn say(line: String) {
+/// Prints a line, escaping any untrusted text in it.
+fn print_line(line: String) {
     command_output::print((printable(&line) + "\n").as_bytes(), exit::OK);
 }
 

@@ -1,4 +1,4 @@
-//! `--group-label`, `--label` and `--manifest`: finds the node in the manifests, and fills in the options that follow
+//! `--group-label`, `--label` and `--manifest`: looks the node up in the team manifests, and derives its other options
 //! from them.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -38,13 +38,13 @@ pub(crate) struct TeamArgs {
     manifest: Option<Vec<PathBuf>>,
 }
 
-/// What the options and the manifests say about a node.
+/// A node's course settings, derived from the options and the manifests.
 #[derive(Default)]
 pub(crate) struct Team {
     /// Whether the defaults of the course apply.
     pub(crate) is_enrolled: bool,
     pub(crate) name: Option<Label>,
-    /// The entry of this master, or that of this worker's master.
+    /// The manifest entry of this master or, on a worker, of its master.
     pub(crate) home: Option<Master>,
     pub(crate) settings: Settings,
     /// The manifests that were read.
@@ -52,7 +52,7 @@ pub(crate) struct Team {
 }
 
 impl TeamArgs {
-    /// Fills options that are not set from a source of lower priority.
+    /// Fills in unset options from a lower-priority source.
     pub(crate) fn or(self, other: TeamArgs) -> TeamArgs {
         let label = self.label.or(other.label);
         let manifest = self.manifest.or(other.manifest);
@@ -72,12 +72,13 @@ impl TeamArgs {
         };
         let own = || manifests.iter().filter(|it| it.group == group);
         let own_masters = || own().flat_map(|it| &it.masters);
-        let told = own_masters().find(|it| masters.first().is_some_and(|told| told.address == it.address()));
-        let first = told.or(own_masters().next());
+        let specified =
+            own_masters().find(|it| masters.first().is_some_and(|specified| specified.address == it.address()));
+        let first = specified.or(own_masters().next());
         let master = first.map_or_else(|| format!("{group}_master_01"), |it| it.party.to_string());
         team.settings.collector = own().find_map(|it| it.collector.clone()).or(team.settings.collector);
         let full = match label {
-            // Without a name, any number of workers can be started by the same command.
+            // Leave the worker unnamed, so that the same command can start any number of workers.
             None if role == Role::Worker => return Ok(Team { home: first.cloned(), ..team }),
             None => master,
             Some(label) if label.starts_with("worker_") => format!("{master}_{label}"),
@@ -104,7 +105,7 @@ impl TeamArgs {
 }
 
 impl Team {
-    /// Reads these files, and the imported ones of other groups.
+    /// Reads the given manifests, plus the imported manifests of other groups.
     fn read(&mut self, files: Vec<PathBuf>) -> Result<Vec<Manifest>, String> {
         let given: Result<Vec<Manifest>, String> = files.iter().map(|file| super::read(file)).collect();
         let mut manifests = given.map_err(|error| format!("--manifest {error}"))?;
@@ -122,8 +123,8 @@ impl Team {
         Ok(manifests)
     }
 
-    /// The team of a master. Fills in its name, thresholds, peers and addresses.
-    pub(crate) fn of_master(args: &mut RunArgs) -> Result<Team, OptionError> {
+    /// Resolves a master's team, and fills in its name, thresholds, peers and addresses in `args`.
+    pub(crate) fn for_master(args: &mut RunArgs) -> Result<Team, OptionError> {
         let mut team = args.shared.team.team(Role::Master, args.name.take(), &[])?;
         args.name = team.name.clone();
         if team.is_enrolled && args.capacity.is_none() {
@@ -141,11 +142,11 @@ impl Team {
         let port = *args.port.get_or_insert(own.port);
         let listed = format!("the manifest has {} at {address}, and other programs compare that as text", own.party);
         let fix = format!("leave the option out, or change the manifest with `{PROGRAM} class manifest create`");
-        let told = args.advertise.get_or_insert(Advertise { host: address.host.clone(), port: None });
-        check(told.host == address.host && told.port.is_none_or(|port| port == own.port), || {
+        let specified = args.advertise.get_or_insert(Advertise { host: address.host.clone(), port: None });
+        check(specified.host == address.host && specified.port.is_none_or(|port| port == own.port), || {
             format!("--advertise names another address, but {listed}; {fix}")
         })?;
-        check(told.port.unwrap_or(port) == own.port, || {
+        check(specified.port.unwrap_or(port) == own.port, || {
             format!("--port {port}: {listed}; {fix}. If that port is forwarded to this one, add --advertise {address}")
         })?;
         args.host.get_or_insert(match (BindHost::from_str(&own.host), &address.host) {

@@ -1,4 +1,4 @@
-//! The circles in `node member ls`: a table for each, with one line for a member however many masters both labs have.
+//! The circle tables in `node member ls`. Each member lab gets one row, regardless of how many masters either lab has.
 
 use std::time::Duration;
 
@@ -7,76 +7,76 @@ use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use serde::Serialize;
 
-use super::{Member, View, colour};
-use crate::cli::everywhere::Part;
+use super::{MasterListing, MemberRow, colour};
+use crate::cli::all_masters::MasterAnswer;
 use crate::cli::loan::totals::slot_time;
-use crate::cli::output::command_output::Form;
-use crate::cli::output::table::{self, Columns};
+use crate::cli::output::command_output::OutputStyle;
+use crate::cli::output::table::{self, TableColumns};
 
-const COLUMNS: Columns = Columns {
+const COLUMNS: TableColumns = TableColumns {
     titles: &["MEMBER", "ROLE", "ADDRESS", "STATUS", "HERE", "THERE", "LENT", "BORROWED", "SEEN"],
     numbers: &[4, 5, 6, 7, 8],
-    dispensable: &[1, 2, 8],
+    droppable: &[1, 2, 8],
     coloured: Some((3, colour)),
 };
 
 const LEGEND: &str = "HERE: its jobs on our workers. THERE: ours on its. LENT, BORROWED: slot time.";
 
-/// What is known only of a member of a circle.
+/// The fields that only circle members have.
 #[derive(Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub(super) struct InCircle {
+pub(super) struct CircleMemberStats {
     circle: String,
-    /// How many jobs of this master run there.
+    /// How many of this master's jobs are running in the member's lab.
     running_there: u32,
-    /// The slot time between the two labs, over all their masters.
+    /// The slot time lent to and borrowed from the member, summed over all masters.
     lent_ms: u64,
     borrowed_ms: u64,
 }
 
-impl InCircle {
-    pub(super) fn new(circle: &str, running_there: u32) -> InCircle {
-        InCircle { circle: circle.to_owned(), running_there, lent_ms: 0, borrowed_ms: 0 }
+impl CircleMemberStats {
+    pub(super) fn new(circle: &str, running_there: u32) -> CircleMemberStats {
+        CircleMemberStats { circle: circle.to_owned(), running_there, lent_ms: 0, borrowed_ms: 0 }
     }
 }
 
-/// Adds the slot time that all masters have counted.
-pub(super) fn add_favours(members: &mut [Member], parts: &[Part<View>]) {
-    for favours in parts.iter().flat_map(|part| &part.answer.favours) {
+/// Adds each master's lending totals to the rows of the circle members.
+pub(super) fn add_credits(members: &mut [MemberRow], parts: &[MasterAnswer<MasterListing>]) {
+    for credit in parts.iter().flat_map(|part| &part.answer.credits) {
         // The id of a neighbour begins with the name that this lab has given it.
-        let Some((name, _)) = favours.peer.as_str().split_once('/') else { continue };
+        let Some((name, _)) = credit.peer.as_str().split_once('/') else { continue };
         for sums in members.iter_mut().filter(|member| member.name == name).flat_map(|member| &mut member.in_circle) {
-            sums.lent_ms = sums.lent_ms.saturating_add(favours.lent.as_millis() as u64);
-            sums.borrowed_ms = sums.borrowed_ms.saturating_add(favours.borrowed.as_millis() as u64);
+            sums.lent_ms = sums.lent_ms.saturating_add(credit.lent.as_millis() as u64);
+            sums.borrowed_ms = sums.borrowed_ms.saturating_add(credit.borrowed.as_millis() as u64);
         }
     }
 }
 
 /// The entries of one member, one for each pair of masters. The connected ones come first.
-type Links<'a> = Vec<(&'a Member, &'a InCircle)>;
+type MemberEntries<'a> = Vec<(&'a MemberRow, &'a CircleMemberStats)>;
 
-fn is_connected(member: &Member) -> bool {
+fn is_connected(member: &MemberRow) -> bool {
     member.status == "ALIVE"
 }
 
-/// The lines of each circle.
-pub(super) fn paragraphs(all: &[Member], form: Form) -> Vec<Vec<String>> {
+/// Formats one section of output lines per circle.
+pub(super) fn paragraphs(all: &[MemberRow], style: OutputStyle) -> Vec<Vec<String>> {
     let mut entries = Vec::from_iter(all.iter().filter_map(|member| Some((member, member.in_circle.as_ref()?))));
     entries.order_by_key(|(member, _)| !is_connected(member));
-    let mut circles = SortedMap::<&str, SortedMap<&str, Links<'_>>>::new();
-    for (member, facts) in entries {
-        circles.entry(&facts.circle).or_default().entry(&member.name).or_default().push((member, facts));
+    let mut circles = SortedMap::<&str, SortedMap<&str, MemberEntries<'_>>>::new();
+    for (member, stats) in entries {
+        circles.entry(&stats.circle).or_default().entry(&member.name).or_default().push((member, stats));
     }
-    circles.into_iter().map(|(name, members)| paragraph(name, members.into_values().collect(), form)).collect()
+    circles.into_iter().map(|(name, members)| paragraph(name, members.into_values().collect(), style)).collect()
 }
 
-fn paragraph(circle: &str, members: Vec<Links<'_>>, form: Form) -> Vec<String> {
+fn paragraph(circle: &str, members: Vec<MemberEntries<'_>>, style: OutputStyle) -> Vec<String> {
     let (on, off): (Vec<_>, Vec<_>) = members.iter().partition(|links| is_connected(links[0].0));
     let rows = Vec::from_iter(on.iter().chain(&off).map(|links| row(links)));
     let mut lines = vec![one_line(&format!("circle {circle}: {} connected, {} off", on.len(), off.len()))];
-    lines.extend(table::grid(&COLUMNS, &rows, form.room()));
+    lines.extend(table::grid(&COLUMNS, &rows, style.viewport()));
     lines.push(LEGEND.to_owned());
-    // Many members often have the same reason, such as the hours of this machine.
+    // Group members by reason, because many often share one, such as this machine's lending hours.
     let mut reasons = SortedMap::<&str, SortedSet<&str>>::new();
     for (member, _) in members.iter().flatten().filter(|(member, _)| is_connected(member) && !member.reason.is_empty())
     {
@@ -92,17 +92,17 @@ fn paragraph(circle: &str, members: Vec<Links<'_>>, form: Form) -> Vec<String> {
     lines
 }
 
-fn row(links: &[(&Member, &InCircle)]) -> [String; 9] {
-    let (member, facts) = links[0];
+fn row(links: &[(&MemberRow, &CircleMemberStats)]) -> [String; 9] {
+    let (member, stats) = links[0];
     [
         member.name.clone(),
         member.role.to_owned(),
         member.address.clone().unwrap_or_default(),
         member.status.to_owned(),
         links.iter().filter_map(|(member, _)| member.running).sum::<u64>().to_string(),
-        links.iter().map(|(_, facts)| u64::from(facts.running_there)).sum::<u64>().to_string(),
-        slot_time(Duration::from_millis(facts.lent_ms)),
-        slot_time(Duration::from_millis(facts.borrowed_ms)),
+        links.iter().map(|(_, stats)| u64::from(stats.running_there)).sum::<u64>().to_string(),
+        slot_time(Duration::from_millis(stats.lent_ms)),
+        slot_time(Duration::from_millis(stats.borrowed_ms)),
         member.last_seen_ms.map(Duration::from_millis).map(age_text).unwrap_or_default(),
     ]
 }
@@ -113,14 +113,14 @@ mod tests {
 
     #[test]
     fn fifty_members_with_two_masters_each_have_fifty_rows_and_one_note() {
-        let link = |number: u32| Member {
+        let link = |number: u32| MemberRow {
             name: format!("desk-{:02}@physics", number / 2),
             status: if number < 5 { "AWAY" } else { "ALIVE" },
             reason: "this master lends no worker now".to_owned(),
-            in_circle: Some(InCircle { lent_ms: 7_200_000, ..InCircle::new("physics", 1) }),
-            ..Member::default()
+            in_circle: Some(CircleMemberStats { lent_ms: 7_200_000, ..CircleMemberStats::new("physics", 1) }),
+            ..MemberRow::default()
         };
-        let lines = paragraphs(&Vec::from_iter((0..100).map(link)), Form::here(false)).concat();
+        let lines = paragraphs(&Vec::from_iter((0..100).map(link)), OutputStyle::for_stdout(false)).concat();
         assert_eq!((lines.len(), lines[0].as_str()), (54, "circle physics: 48 connected, 2 off"));
         assert!(lines[51].starts_with("desk-01@physics") && lines[51].contains("2 h"), "{}", lines[51]);
         assert_eq!(lines[53], "desk-02@physics and 47 more: this master lends no worker now");

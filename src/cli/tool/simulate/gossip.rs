@@ -10,7 +10,7 @@ use mutirao_sim::gossip;
 
 use crate::cli::exit;
 
-/// The simulated time for each rate of loss.
+/// How long each packet loss rate is simulated.
 const LOSS_TIME: Duration = Duration::from_secs(60);
 
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(super) struct GossipArgs {
     partition: Span,
 }
 
-/// `seeds`: how often the short experiments are repeated.
+/// Runs the gossip experiments. `seeds` is the number of repetitions of the short ones.
 pub(super) fn run(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> u8 {
     if args.partition.0 < Duration::from_secs(60) {
         return exit::error(exit::USAGE, "--partition is too short to be noticed; expected at least 60 seconds");

@@ -1,4 +1,5 @@
-//! `node tool simulate --lending`: prints how close clusters of several sizes come to one pool of all their slots.
+//! `node tool simulate --lending`: compares lending in clusters of various sizes with an ideal single pool of all their
+//! slots.
 
 use std::path::Path;
 
@@ -8,7 +9,7 @@ use mutirao_sim::scale::{self, Figures, Size, Workload};
 
 use crate::cli::exit;
 
-/// The workers of each master, and the slots of each worker.
+/// The number of workers per master, and of slots per worker.
 const WORKERS: usize = 5;
 const SLOTS: u32 = 20;
 
@@ -27,12 +28,12 @@ pub(super) fn run(args: &LendingArgs, plot: Option<&Path>, seed: u64) -> u8 {
     report(args.masters.into(), plot, seed).map_or_else(|error| exit::error(exit::FAILURE, error), |()| exit::OK)
 }
 
-fn report(most: usize, plot: Option<&Path>, seed: u64) -> Result<(), String> {
+fn report(max_masters: usize, plot: Option<&Path>, seed: u64) -> Result<(), String> {
     println!("seed {seed}; messages are those between masters about slots and loans, without heartbeats and gossip");
     println!("                                         time / that of an ideal pool");
     println!("masters   slots  workload        jobs    last result   mean of a job   messages per job");
     let mut rows = Vec::new();
-    for masters in [3, 10, 30, 100].into_iter().filter(|masters| *masters < most).chain([most]) {
+    for masters in [3, 10, 30, 100].into_iter().filter(|masters| *masters < max_masters).chain([max_masters]) {
         let size = Size { masters, workers: WORKERS, slots: SLOTS };
         let mut row = Vec::new();
         for workload in Workload::ALL {

@@ -95,7 +95,7 @@ pub(crate) fn run(args: &SimulateArgs) -> u8 {
     if args.lending.lending {
         return lending::run(&args.lending, args.plot.as_deref(), args.seed);
     }
-    let begun = Instant::now();
+    let started_at = Instant::now();
     if args.log {
         // This only fails if the crate is used as a library and a logger is already installed.
         let _: Result<(), log::SetLoggerError> = env_logger::Builder::new()
@@ -104,12 +104,12 @@ pub(crate) fn run(args: &SimulateArgs) -> u8 {
             .try_init();
     }
     if let Some(scenario) = args.scenario {
-        let told = match scenario {
+        let transcript = match scenario {
             Scenario::SplitVote => sim::scenario::split_vote(args.seed),
             Scenario::Partition => sim::scenario::partition(args.seed),
             Scenario::LostRelease => sim::scenario::lost_release(args.seed),
         };
-        return told
+        return transcript
             .map(|lines| println!("{}", lines.join("\n")))
             .map_or_else(|why| exit::error(exit::FAILURE, why), |()| exit::OK);
     }
@@ -128,7 +128,7 @@ pub(crate) fn run(args: &SimulateArgs) -> u8 {
     let mut next = args.seed;
     let end = args.seed.saturating_add(args.seeds);
     while next < end {
-        let rest = within.map(|within| within.saturating_sub(begun.elapsed()));
+        let rest = within.map(|within| within.saturating_sub(started_at.elapsed()));
         if rest == Some(Duration::ZERO) {
             break;
         }
@@ -136,7 +136,7 @@ pub(crate) fn run(args: &SimulateArgs) -> u8 {
             Ok(part) => part,
             Err(failure) => return exit::error(exit::FAILURE, format!("invariant violated: {failure}")),
         };
-        // A seed that the time limit interrupted counts as run, because part of its simulations ran.
+        // A seed that was interrupted by the time limit still counts, because some of its simulations ran.
         next += part.runs.div_ceil(kinds.len() as u64);
         total += part;
         if next < end {
@@ -170,7 +170,7 @@ pub(crate) fn run(args: &SimulateArgs) -> u8 {
          {healed_ms} ms, {:.1} s: all invariants hold",
         args.seed,
         next.saturating_sub(1),
-        begun.elapsed().as_secs_f64()
+        started_at.elapsed().as_secs_f64()
     );
     exit::OK
 }

@@ -1,5 +1,5 @@
-//! The schedule, next run and last run of each timetable for `node schedule ls`: the records of the holders, checked
-//! against the ledger.
+//! The definition, next run and last run of each schedule, for `node schedule ls`. They come from the records that the
+//! lease holders publish, checked against the ledger.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -11,12 +11,12 @@ use mutirao_wire::Lease;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-/// What is known of a timetable.
+/// The status of one schedule.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub(crate) struct Timetable {
+pub(crate) struct ScheduleStatus {
     schedule: String,
-    /// `None` while no process follows the schedule.
+    /// The time of the next run. `None` while no process runs the schedule.
     next_run: Option<u64>,
     last_run: Option<RunRecord>,
     /// The subject of the token with which the schedule was last published. The master adds it to the record.
@@ -24,13 +24,13 @@ pub(crate) struct Timetable {
     pub(crate) owner: Option<String>,
 }
 
-/// Timetables by the names of their leases.
-pub(crate) type Timetables = SortedMap<String, Timetable>;
+/// The status of each schedule, by lease name.
+pub(crate) type ScheduleStatuses = SortedMap<String, ScheduleStatus>;
 
-impl Timetable {
-    fn new(lease: &Lease, schedule: ScheduleRecord, run: Option<RunRecord>) -> Timetable {
+impl ScheduleStatus {
+    fn new(lease: &Lease, schedule: ScheduleRecord, run: Option<RunRecord>) -> ScheduleStatus {
         let is_in_force = |fence| lease.holder.is_some() && fence == Some(lease.fence);
-        // The ledger knows of a run even if its holder failed before it could publish anything.
+        // Fall back to the ledger, which records a run even if the holder failed before publishing anything.
         let claimed = (lease.tick > 0).then(|| RunRecord { tick: lease.tick, ..RunRecord::default() });
         let mut last_run = run.filter(|run| run.tick >= lease.tick).or(claimed);
         if let Some(run) = &mut last_run {
@@ -39,10 +39,10 @@ impl Timetable {
             run.result.get_or_insert_with(|| state.to_owned());
         }
         let next_run = is_in_force(Some(schedule.fence)).then_some(schedule.next_run);
-        Timetable { schedule: schedule.schedule, next_run, last_run, owner: None }
+        ScheduleStatus { schedule: schedule.schedule, next_run, last_run, owner: None }
     }
 
-    /// Schedule, next run, last run and result, with times in this zone.
+    /// The table cells for the schedule, next run, last run and result, with times in `zone`.
     pub(crate) fn cells(&self, zone: &TimeZone) -> [String; 4] {
         let time = |unix: Option<u64>| {
             let time = Timestamp::from_second(unix?.try_into().ok()?).ok()?.to_zoned_datetime(zone.clone());
@@ -55,10 +55,10 @@ impl Timetable {
     }
 }
 
-/// Reads the records of these leases. Values that are no records are ignored.
-pub(crate) fn read(client: &mut Client, leases: &[Lease]) -> Result<Timetables, AskError> {
+/// Reads the schedule records for these leases, ignoring any that are malformed.
+pub(crate) fn read(client: &mut Client, leases: &[Lease]) -> Result<ScheduleStatuses, AskError> {
     let keys = client.keys(SCHEDULE_PREFIX)?;
-    let mut timetables = Timetables::new();
+    let mut schedules = ScheduleStatuses::new();
     for key in keys.iter().map(|entry| &entry.key) {
         let Some(lease) = leases.iter().find(|lease| key.strip_prefix(SCHEDULE_PREFIX) == Some(&lease.name)) else {
             continue;
@@ -69,24 +69,24 @@ pub(crate) fn read(client: &mut Client, leases: &[Lease]) -> Result<Timetables, 
         let Ok(schedule) = serde_json::from_value(record) else { continue };
         let run = client.read(&format!("{RUN_PREFIX}{}", lease.name))?;
         let run = run.and_then(|value| serde_json::from_slice(&value).ok());
-        timetables.insert(lease.name.clone(), Timetable { owner, ..Timetable::new(lease, schedule, run) });
+        schedules.insert(lease.name.clone(), ScheduleStatus { owner, ..ScheduleStatus::new(lease, schedule, run) });
     }
-    Ok(timetables)
+    Ok(schedules)
 }
 
-/// Adds the fields of their timetables to the leases in an answer. The rest of the line stays as it is.
-pub(crate) fn add_to(line: &str, timetables: &Timetables) -> String {
+/// Adds the schedule fields to each lease in an answer. The rest of the line is unchanged.
+pub(crate) fn add_to(line: &str, schedules: &ScheduleStatuses) -> String {
     #[derive(Deserialize)]
-    struct Page<'a> {
+    struct RawLeasePage<'a> {
         #[serde(rename = "LEASES", borrow)]
         leases: Vec<&'a RawValue>,
     }
     let extended = |lease: &str| {
         let fields: serde_json::Value = serde_json::from_str(lease).ok()?;
-        let more = serde_json::to_string(timetables.get(fields["NAME"].as_str()?)?).ok()?;
+        let more = serde_json::to_string(schedules.get(fields["NAME"].as_str()?)?).ok()?;
         Some(format!("{},{}", lease.strip_suffix('}')?, more.strip_prefix('{')?))
     };
-    let leases = serde_json::from_str::<Page<'_>>(line).map(|page| page.leases).unwrap_or_default();
+    let leases = serde_json::from_str::<RawLeasePage<'_>>(line).map(|page| page.leases).unwrap_or_default();
     leases.iter().fold(line.to_owned(), |line, lease| match extended(lease.get()) {
         Some(longer) => line.replacen(lease.get(), &longer, 1),
         None => line,

@@ -1,5 +1,5 @@
-//! Finds the interrupted run that `node each` continues: one with the same command, options and shared files that has
-//! had any of its inputs. Their order and the times of files do not count.
+//! Finds the interrupted run that `node each` should resume: one with the same command, options and shared files, and
+//! at least one input in common. Input order and file timestamps are ignored.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
@@ -14,86 +14,87 @@ use mutirao_wire::spelling::spelled;
 use mutirao_wire::{After, JobOptions, Submit};
 use uuid::Uuid;
 
-use super::files::path_of;
-use super::jobs::Template;
-use super::{EachArgs, Inputs};
+use super::files::path_from_bytes;
+use super::jobs::JobTemplate;
+use super::{EachArgs, InputIter};
 
-/// How many inputs wait for the thread that submits.
+/// The number of inputs buffered for the submitting thread.
 const READ_AHEAD: usize = 256;
 
-/// How many inputs are read, and how long each is waited for, to find one that an interrupted run has had.
+/// How many inputs to read ahead, and how long to wait for each, when searching for one that belongs to an interrupted
+/// run.
 const LOOK_AHEAD: usize = 100_000;
-const PAUSE: Duration = Duration::from_millis(200);
+const INPUT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The inputs as they arrive.
-pub(super) struct Arriving {
-    /// Those that have been looked at already.
+/// A stream of inputs that supports looking ahead.
+pub(super) struct InputStream {
+    /// The inputs that have already been read ahead.
     pub(super) ahead: VecDeque<Result<Input, String>>,
     pub(super) rest: Receiver<Result<Input, String>>,
 }
 
-/// The values of an input with their names.
+/// The part of an input's JSON row that holds its values and their names.
 pub(super) fn values_of(input: &Input) -> &str {
     input.row.as_str().split_once(',').map_or("", |(_, values)| values)
 }
 
-impl Arriving {
-    /// Reads the inputs after the first one on a thread of their own.
-    pub(super) fn start(first: Input, mut others: Inputs) -> io::Result<Arriving> {
-        let (pass_on, rest) = bounded(READ_AHEAD);
-        let read = move || others.all(|input| pass_on.send(input).is_ok());
+impl InputStream {
+    /// Spawns a thread that reads the remaining inputs.
+    pub(super) fn start(first: Input, mut others: InputIter) -> io::Result<InputStream> {
+        let (sender, rest) = bounded(READ_AHEAD);
+        let read = move || others.all(|input| sender.send(input).is_ok());
         thread::Builder::new().name("inputs".to_owned()).spawn(read)?;
-        Ok(Arriving { ahead: [Ok(first)].into(), rest })
+        Ok(InputStream { ahead: [Ok(first)].into(), rest })
     }
 
-    /// The inputs that arrive at once. They stay to be submitted.
+    /// Peeks at the inputs that are available promptly, without consuming them.
     pub(super) fn look_ahead(&mut self) -> impl Iterator<Item = Input> {
         (0..LOOK_AHEAD).map_while(|nth| {
             if nth == self.ahead.len() {
-                self.ahead.extend(self.rest.recv_timeout(PAUSE));
+                self.ahead.extend(self.rest.recv_timeout(INPUT_TIMEOUT));
             }
             self.ahead.get(nth)?.clone().ok()
         })
     }
 }
 
-/// Lets the plan continue the run to which these inputs belong, if there is one. `first` is the first job.
+/// Makes the plan resume the interrupted run that these inputs belong to, if there is one. `first` is the first job.
 pub(super) fn resume(
     plan: &mut Plan,
-    template: &Template<'_>,
+    template: &JobTemplate<'_>,
     first: &Submit,
-    inputs: &mut Arriving,
+    inputs: &mut InputStream,
 ) -> Result<(), Error> {
-    let Template { args, dir, paths, .. } = template;
+    let JobTemplate { args, dir, paths, .. } = template;
     if args.job.update {
         return Ok(());
     }
     plan.is_private = dir.is_none();
-    let by_position = work_by_position(plan, first);
+    let by_position = legacy_run_key(plan, first);
     if plan.has_record(by_position.as_bytes()) || !has_records(&mut args.request.to.join()?) {
         plan.resume_by_position(by_position.as_bytes());
         return Ok(());
     }
     if let Some((merge, shared)) = paths.merge.as_ref().zip(plan.shared.as_ref()) {
-        // What the interrupted run has merged is no change of its inputs.
-        let mut originals = merge.original_digests(&work(args, dir, &String::new()), shared).into_iter();
-        if let Some(content) = originals.find(|content| plan.has_record(work(args, dir, content).as_bytes())) {
+        // Files merged by the interrupted run do not count as changed inputs.
+        let mut originals = merge.original_digests(&run_key(args, dir, &String::new()), shared).into_iter();
+        if let Some(content) = originals.find(|content| plan.has_record(run_key(args, dir, content).as_bytes())) {
             plan.content = content;
         }
     } else if paths.may_save_into_inputs()
         && let Some(shared) = &plan.shared
     {
-        // What the interrupted run has saved is no change of its inputs.
+        // Files saved by the interrupted run do not count as changed inputs.
         plan.content =
-            shared.digest_without(inputs.look_ahead().flat_map(|input| paths.outputs_of(&input)).map(path_of));
+            shared.digest_without(inputs.look_ahead().flat_map(|input| paths.outputs_of(&input)).map(path_from_bytes));
     }
     let reruns_failed = args.halts() || paths.edits.as_ref().is_some_and(|edits| edits.is_unfinished());
-    plan.resume_by_input(work(args, dir, &plan.content).as_bytes(), reruns_failed, &mut |record| {
+    plan.resume_by_input(run_key(args, dir, &plan.content).as_bytes(), reruns_failed, &mut |record| {
         let mut ahead = inputs.look_ahead().map(|input| digest([values_of(&input)]));
         if !record.is_old() {
             return ahead.any(|input| record.inputs.contains(&input));
         }
-        // A daily job with other inputs starts anew. Either run may have read only a part of them.
+        // A daily job with different inputs starts afresh. Either run may have read only some of its inputs.
         let ahead = HashSet::from_iter(ahead);
         let has_no_new = !record.has_all_inputs || ahead.is_subset(&record.inputs);
         has_no_new
@@ -106,8 +107,8 @@ pub(super) fn resume(
     Ok(())
 }
 
-/// What makes two runs the same. `content` stands for the files of all jobs.
-fn work(EachArgs { inputs, shell, job, files, .. }: &EachArgs, dir: &Option<String>, content: &String) -> String {
+/// The key that identifies equivalent runs. `content` is the digest of the shared input files.
+fn run_key(EachArgs { inputs, shell, job, files, .. }: &EachArgs, dir: &Option<String>, content: &String) -> String {
     let shell = shell.map(|shell| match shell {
         Shell::Sh => spelled("Sh", &[]),
         Shell::Bash => spelled("Bash", &[]),
@@ -115,11 +116,11 @@ fn work(EachArgs { inputs, shell, job, files, .. }: &EachArgs, dir: &Option<Stri
     });
     let template = "FileArgs { input: %, exclude: ExcludeArgs { exclude: % }, output: % }";
     let files = spelled(template, &[&files.input, &files.exclude.exclude, &files.output]);
-    spelled("each (%, %, %, %, %, %)", &[&inputs.command, &shell, dir, &job.spelled(), &files, content]).0
+    spelled("each (%, %, %, %, %, %)", &[&inputs.command, &shell, dir, &job.run_key_text(), &files, content]).0
 }
 
-/// What made two runs the same in earlier releases, whose masters and records know inputs only by their position.
-fn work_by_position(plan: &mut Plan, first: &Submit) -> String {
+/// The run key used by earlier releases, whose masters and records identify inputs only by position.
+fn legacy_run_key(plan: &mut Plan, first: &Submit) -> String {
     let Submit { params, priority, delay, timeout, attempts, .. } = first;
     let JobOptions { batch, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, .. } = &plan.options;
     let after = &plan.options.after.as_deref().map(|After { names, take, any, .. }| {
@@ -134,7 +135,7 @@ fn work_by_position(plan: &mut Plan, first: &Submit) -> String {
          retry_on_exit: %, copies: %, files: None, tree: false, local: %, needs: %, row: None, after: %, owner: None% }",
         &[params, priority, delay, timeout, attempts, batch, queue, retry_on_exit, copies, local, needs, after, newer],
     );
-    // Version 0.2.0 had another name for no files.
+    // Version 0.2.0 used a different placeholder for an empty set of files.
     let oldest = format!("{} {}", work.0, Uuid::NAMESPACE_URL);
     if plan.shared.as_ref().is_none_or(|shared| shared.is_empty()) && plan.has_record(oldest.as_bytes()) {
         return oldest;
@@ -150,17 +151,17 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct EachCommandLine {
         #[command(flatten)]
         each: EachArgs,
     }
 
     #[test]
-    fn records_have_the_names_that_earlier_releases_gave_them() {
+    fn run_keys_match_those_of_earlier_releases() {
         let line = "each cat --shell bash --delay 1.5 --env A=b --input d --after x --batch b";
-        let args = Line::parse_from(line.split(' ')).each;
+        let args = EachCommandLine::parse_from(line.split(' ')).each;
         assert_eq!(
-            work(&args, &None, &"f".to_owned()),
+            run_key(&args, &None, &"f".to_owned()),
             "each (Some(\"cat\"), Some(Bash), None, JobSettings { priority: None, delay: Some(Span(1.5s)), timeout: None, \
              attempts: None, retry_on_exit: false, checkpoint: None, stop_within: None, batch: Some(b), update: false, \
              env: [(\"A\", \"b\")], queue: None, copies: None, local: false, after: [x], after_any: [], take: [], \
@@ -168,7 +169,7 @@ mod tests {
              output: [] }, \"f\")"
         );
         let first = Submit { params: Json::new("[1]").unwrap(), ..args.job.defaults(&"shell".parse().unwrap()) };
-        let by_position = work_by_position(&mut args.job.plan(&args.request.to, false, true), &first);
+        let by_position = legacy_run_key(&mut args.job.plan(&args.request.to, false, true), &first);
         assert_eq!(
             by_position.rsplit_once(' ').unwrap().0,
             "each Submit { service: shell, method: run, params: [1], priority: 4, delay: 1.5s, timeout: None, \

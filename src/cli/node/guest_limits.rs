@@ -1,16 +1,16 @@
-//! `--guest-limit`: what a confined command may use.
+//! `--guest-limit`: the resource limits of a sandboxed command.
 
 use mutirao_batch::fields::parse_memory;
 use mutirao_cli_support::options::OptionError;
 use mutirao_process::confine::Limits;
 
-/// Reads the values of the option, for a worker with `memory` bytes for jobs; 0 stands for all that it may use.
+/// Parses the option's values for a worker with `memory` bytes for jobs, where 0 means all usable memory.
 pub(super) fn limits(values: &[String], memory: u64, slots: u32) -> Result<Limits, OptionError> {
     let memory = if memory == 0 { mutirao_service::usable_memory() } else { memory };
     let mut limits = Limits { usual_memory: memory / 2 / u64::from(slots.max(1)), ..Limits::default() };
     for text in values.iter().flat_map(|value| value.split([',', ' '])).filter(|text| !text.is_empty()) {
-        let wrong = |expected: &str| OptionError(format!("--guest-limit {text}: {expected}"));
-        let bytes = |size| parse_memory(size).map_err(|_| wrong("expected a size such as 500M or 4G"));
+        let invalid = |expected: &str| OptionError(format!("--guest-limit {text}: {expected}"));
+        let bytes = |size| parse_memory(size).map_err(|_| invalid("expected a size such as 500M or 4G"));
         match text.split_once('=') {
             Some(("memory", size)) => {
                 limits.memory = bytes(size)?;
@@ -19,9 +19,9 @@ pub(super) fn limits(values: &[String], memory: u64, slots: u32) -> Result<Limit
             Some(("disk", size)) => limits.disk = bytes(size)?,
             Some(("processes", count)) => {
                 let count = count.parse().ok().filter(|count| *count > 0);
-                limits.processes = count.ok_or_else(|| wrong("expected a whole number, 1 or more"))?;
+                limits.processes = count.ok_or_else(|| invalid("expected a whole number, 1 or more"))?;
             }
-            _ => return Err(wrong("expected memory=SIZE, disk=SIZE or processes=COUNT")),
+            _ => return Err(invalid("expected memory=SIZE, disk=SIZE or processes=COUNT")),
         }
     }
     Ok(limits)
@@ -50,8 +50,8 @@ mod tests {
         assert_eq!(read(""), Ok(Limits { usual_memory: 2 << 30, ..Limits::default() }));
         let given = Limits { memory: 1 << 30, usual_memory: 1 << 30, disk: 5 << 20, processes: 9 };
         assert_eq!(read("memory=1G,disk=5M processes=9"), Ok(given));
-        for wrong in ["memory", "disk=much", "processes=0", "cpu=1"] {
-            assert!(read(wrong).unwrap_err().starts_with(&format!("--guest-limit {wrong}: expected")));
+        for invalid in ["memory", "disk=much", "processes=0", "cpu=1"] {
+            assert!(read(invalid).unwrap_err().starts_with(&format!("--guest-limit {invalid}: expected")));
         }
     }
 }

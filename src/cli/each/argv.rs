@@ -1,7 +1,9 @@
-//! Sorts the arguments of `node each` into its own options, the command and the lists, before the parser sees them.
+//! Splits the arguments of `node each` into its own options, the command and the input lists, before they are passed to
+//! clap.
 //!
-//! As in GNU parallel, options end at the command, which extends to the first list. But earlier releases took options
-//! anywhere around a one-argument command. Such lines keep that meaning, with a warning where they are ambiguous.
+//! As in GNU parallel, options end where the command starts, and the command extends to the first input list. However,
+//! earlier releases accepted options on either side of a single-argument command. Such command lines keep their
+//! meaning, with a warning if they are ambiguous.
 
 use std::ffi::{OsStr, OsString};
 
@@ -13,22 +15,22 @@ use super::parallel;
 
 /// The arguments after `each`.
 #[derive(Default)]
-pub(crate) struct Words {
+pub(crate) struct EachArgv {
     options: Vec<OsString>,
-    /// The command as one argument, and then the lists.
+    /// The command, joined into one argument, followed by the input lists.
     operands: Vec<OsString>,
     /// Whether `--` has ended the options.
     is_literal: bool,
     pub(crate) warnings: Vec<String>,
 }
 
-impl Words {
-    /// `each` has the definitions of the options. Fails for an unsupported option of GNU parallel; all other mistakes
-    /// are left to the parser.
-    pub(crate) fn sort(mut rest: &[OsString], each: &Command) -> Result<Words, String> {
+impl EachArgv {
+    /// Splits the arguments, using the option definitions in `each`. Fails on an unsupported GNU parallel option; all
+    /// other errors are left to clap.
+    pub(crate) fn split(mut rest: &[OsString], each: &Command) -> Result<EachArgv, String> {
         let all = Vec::from_iter(each.get_arguments());
         let own = Vec::from_iter(each.get_arguments().filter(|arg| arg.get_help_heading() != Some(parallel::HEADING)));
-        let mut words = Words::default();
+        let mut words = EachArgv::default();
         rest = words.take_options(rest, &all)?;
         let end = rest.iter().position(|word| is_separator(word.as_encoded_bytes())).unwrap_or(rest.len());
         let (command, lists) = rest.split_at(end);
@@ -57,14 +59,14 @@ impl Words {
 
     /// Takes the leading options, and returns the remaining words.
     fn take_options<'w>(&mut self, mut rest: &'w [OsString], all: &[&Arg]) -> Result<&'w [OsString], String> {
-        while !self.is_literal && rest.first().is_some_and(|word| is_dashed(word)) {
+        while !self.is_literal && rest.first().is_some_and(|word| looks_like_option(word)) {
             rest = self.take_option(rest, all)?;
         }
         Ok(rest)
     }
 
     fn take_option<'w>(&mut self, words: &'w [OsString], all: &[&Arg]) -> Result<&'w [OsString], String> {
-        let length = length_of_option(&words[0], all);
+        let length = option_word_count(&words[0], all);
         let text = words[0].to_string_lossy();
         if length.is_none() {
             parallel::check_supported(&text)?;
@@ -84,16 +86,16 @@ impl Words {
         while let [word, others @ ..] = rest {
             let bytes = word.as_encoded_bytes();
             let is_number = !follows_option && matches!(bytes, [b'-', b'0'..=b'9' | b'.', ..]);
-            // A misspelt `--dry-run` at the end of the line must not become an input.
+            // Treat a trailing `--word` as an option, so that a misspelt `--dry-run` does not become an input.
             let is_trailing = has_plain_value && bytes.starts_with(b"--");
-            follows_option = !self.is_literal && !is_number && (is_trailing || length_of_option(word, own).is_some());
+            follows_option = !self.is_literal && !is_number && (is_trailing || option_word_count(word, own).is_some());
             if follows_option {
                 if !is_trailing && word != "--" {
                     self.warn(&rest[..1], "use it as an input", "put -- before the command");
                 }
                 rest = self.take_option(rest, all)?;
             } else {
-                has_plain_value = !is_separator(bytes) && (has_plain_value || is_number || !is_dashed(word));
+                has_plain_value = !is_separator(bytes) && (has_plain_value || is_number || !looks_like_option(word));
                 self.operands.push(word.clone());
                 rest = others;
             }
@@ -110,32 +112,32 @@ impl Words {
     }
 }
 
-fn is_dashed(word: &OsStr) -> bool {
+fn looks_like_option(word: &OsStr) -> bool {
     matches!(word.as_encoded_bytes(), [b'-', _, ..])
 }
 
 /// Whether `first` is the whole command, and `tail` is meant for `node each`.
 fn is_followed_by_options(first: &OsStr, mut tail: &[OsString], own: &[&Arg]) -> bool {
-    let Some(next) = tail.first().filter(|next| is_dashed(next)) else { return false };
+    let Some(next) = tail.first().filter(|next| looks_like_option(next)) else { return false };
     let first = first.to_string_lossy();
     if first.contains(char::is_whitespace) {
-        // After a quoted line, a misspelt option must remain an error.
+        // After a quoted command, a misspelt option must still be reported as an error.
         let may_be_misspelt = first.contains('{') && next.as_encoded_bytes().starts_with(b"--");
-        return may_be_misspelt || length_of_option(next, own).is_some();
+        return may_be_misspelt || option_word_count(next, own).is_some();
     }
     while let Some(word) = tail.first() {
-        // In `du -h`, nobody asks for our help.
+        // In `du -h`, the `-h` belongs to the command and is not a request for help.
         if word == "-h" || (word == "--" && tail.len() > 1) {
             return false;
         }
-        let Some(rest) = length_of_option(word, own).and_then(|length| tail.get(length..)) else { return false };
+        let Some(rest) = option_word_count(word, own).and_then(|length| tail.get(length..)) else { return false };
         tail = rest;
     }
     true
 }
 
-/// How many words the option has that begins with this one. `None` if it is not among the `known` ones.
-fn length_of_option(word: &OsStr, known: &[&Arg]) -> Option<usize> {
+/// The number of words in the option that starts with `word`. `None` if it is not one of the `known` options.
+fn option_word_count(word: &OsStr, known: &[&Arg]) -> Option<usize> {
     let text = word.to_string_lossy();
     if ["--", "-h", "--help"].contains(&&*text) {
         return Some(1);
@@ -186,7 +188,7 @@ mod tests {
             ("ls ::: -l -k", "-k -- ls ::: -l", 1),
         ] {
             let split = |line: &str| Vec::from_iter(line.split(' ').map(|word| OsString::from(word.replace('_', " "))));
-            let words = Words::sort(&split(line), tree.find_subcommand("each").unwrap()).unwrap();
+            let words = EachArgv::split(&split(line), tree.find_subcommand("each").unwrap()).unwrap();
             assert_eq!(words.warnings.len(), warnings, "{line}");
             assert_eq!(words.into_arguments(), split(expected), "{line}");
         }

@@ -1,0 +1,272 @@
+//! Feeds the jobs of `node each` to the batch engine, as fast as `-j` allows. It stops when the inputs end, an input is
+//! invalid or refused, `--halt` triggers, or the outputs are no longer being read.
+
+use std::collections::BTreeMap;
+use std::{io, thread};
+
+use crossbeam_channel::{Receiver, Select, TryRecvError};
+use indicatif::ProgressBar;
+use mutirao_cli_support::interrupts::is_interrupted;
+use mutirao_client::advisor::Advisor;
+use mutirao_client::connection::Connection;
+use mutirao_client::engine::record::Record;
+use mutirao_client::engine::saving::folder_of;
+use mutirao_client::engine::submitter::Verdict;
+use mutirao_client::engine::{Error, Next, Summary, Supply};
+use mutirao_client::waiting::nobody_offers;
+use mutirao_os::PROGRAM;
+use mutirao_wire::{Address, BatchName, Body, JobId};
+use serde_json::json;
+
+use super::files::{BatchPaths, path_from_bytes};
+use super::halt::HaltMode;
+use super::jobs::JobTemplate;
+use super::outputs::{CollectOutcome, CollectorFeedback, InputInfo};
+use super::resume::InputStream;
+use crate::cli::exit;
+use crate::cli::job::change::change_many;
+use crate::cli::submit::job_args::note_time_limit;
+use crate::cli::submit::progress::{InputProblems, SubmitCommandError, SubmitMonitor, print_over_bar};
+
+pub(super) struct EachJobSource<'a> {
+    template: JobTemplate<'a>,
+    batch: &'a BatchName,
+    /// The remaining inputs, or `None` once reading has stopped.
+    inputs: Option<InputStream>,
+    feedback: Receiver<CollectorFeedback>,
+    progress: InputProgress,
+    bar: ProgressBar,
+}
+
+/// The progress of submitting the inputs.
+#[derive(Default)]
+struct InputProgress {
+    /// The number of the last input that was supplied.
+    last: u64,
+    /// The unfinished jobs by input number, tracked only if their count is limited. Accepted jobs also have their
+    /// master and id.
+    in_flight: BTreeMap<u64, Option<(Address, JobId)>>,
+    halted: Option<HaltMode>,
+    /// The error in the input at which reading stopped.
+    input_error: Option<String>,
+    refused: InputProblems,
+    /// The exit code from printing the batch name, or `None` until it has been printed.
+    announced: Option<u8>,
+    advisor: Option<Advisor>,
+}
+
+impl<'a> EachJobSource<'a> {
+    pub(super) fn new(
+        template: JobTemplate<'a>,
+        batch: &'a BatchName,
+        inputs: InputStream,
+        feedback: Receiver<CollectorFeedback>,
+        bar: ProgressBar,
+    ) -> Self {
+        EachJobSource { template, batch, inputs: Some(inputs), feedback, progress: InputProgress::default(), bar }
+    }
+
+    /// Finishes the run, tells the user about any remaining work, and returns the exit code. `collected` is the
+    /// collector thread's result.
+    pub(super) fn finish(
+        self,
+        sent: Summary<InputInfo>,
+        collected: CollectOutcome,
+        watch: &SubmitMonitor,
+    ) -> Result<u8, SubmitCommandError> {
+        drop(self.progress.advisor);
+        let CollectOutcome { code, is_finished, is_complete } = collected;
+        let code = if sent.is_mixed { code.max(exit::FAILURE) } else { code };
+        self.progress.refused.print("input");
+        sent.outcome.map_err(|error| watch.failure(error))?;
+        if let Some(what) = self.progress.input_error {
+            return Err(SubmitCommandError::Usage(format!("{what}\nerror: {}", watch.unfinished())));
+        } else if self.progress.refused.count > 0 {
+            return Err(SubmitCommandError::Other(watch.unfinished()));
+        } else if is_finished {
+            sent.submitter.record.finish();
+            if let Some(merge) = &self.template.paths.merge {
+                merge.finish();
+            }
+            self.template.paths.edits.iter().for_each(|edits| edits.finish());
+        } else {
+            eprintln!("the same command within 20 h does only what is left");
+        }
+        let is_postponed = self.template.args.detach && !self.template.args.files.output.is_empty();
+        if is_postponed {
+            eprintln!(
+                "to save the files of --output, type in this directory: {PROGRAM} batch results {} --wait",
+                self.batch
+            );
+        }
+        // Postponed paths are kept when leftovers are removed, but the paths of a postponed merge are not known yet.
+        let knows_outputs = is_complete || is_postponed && self.template.paths.merge.is_none();
+        if knows_outputs && self.progress.halted.is_none() {
+            self.template.paths.saved.remove_leftovers()?;
+        }
+        Ok(code.max(self.progress.announced.unwrap_or(exit::OK)))
+    }
+
+    fn can_submit(&self) -> bool {
+        self.template.args.max_in_flight().is_none_or(|limit| self.progress.in_flight.len() < limit)
+    }
+
+    /// Prints the batch name and starts progress reporting, once the first job has been accepted.
+    fn announce(&mut self, job: &JobId, master: &Connection) -> u8 {
+        let args = self.template.args;
+        let batch = self.batch.as_str();
+        eprintln!("batch {batch}");
+        if let Some(note) = nobody_offers(&mut args.request.to.open(), job) {
+            eprintln!("note: {note}");
+        }
+        self.progress.advisor = Advisor::start(master, job, print_over_bar);
+        if !self.bar.is_hidden() {
+            let bar = self.bar.clone();
+            mutirao_client::traffic::follow(master, self.batch, move |traffic| {
+                if !bar.is_finished() && bar.message() != traffic.suffix() {
+                    bar.set_message(traffic.suffix());
+                }
+                !bar.is_finished()
+            });
+        }
+        if args.job.timeout.is_none() {
+            note_time_limit(&mut master.another(), job);
+        }
+        if args.detach { args.request.style().text_or_json(batch, &json!({"BATCH": batch})).print() } else { exit::OK }
+    }
+
+    fn on_feedback(&mut self, feedback: CollectorFeedback, record: &mut Record) {
+        let (CollectorFeedback::Ended(number) | CollectorFeedback::Halt(number, _)) = feedback;
+        self.progress.in_flight.remove(&number);
+        if let CollectorFeedback::Halt(_, when) = feedback {
+            self.progress.halted = Some(when);
+            record.note_halt();
+            self.inputs = None;
+            self.withdraw();
+        }
+    }
+
+    /// Withdraws the accepted jobs after a halt. BURY does not affect jobs that are already running.
+    fn withdraw(&mut self) {
+        let Some(when) = self.progress.halted else { return };
+        let mut jobs: Vec<_> = self.progress.in_flight.values_mut().filter_map(Option::take).collect();
+        if when == HaltMode::Now {
+            // Cancel the newest jobs first. Otherwise each freed slot would start a job that is about to be cancelled.
+            jobs.reverse();
+        }
+        let change = if when == HaltMode::Now { Body::Cancel } else { Body::Bury };
+        let request = &self.template.args.request;
+        eprint!("{}", change_many(&request.to, jobs, change).into_output("withdrawn", request.style()).err);
+    }
+}
+
+impl Supply for EachJobSource<'_> {
+    type About = InputInfo;
+
+    fn next(&mut self) -> io::Result<Next<InputInfo>> {
+        let (true, Some(inputs)) = (self.can_submit(), &mut self.inputs) else { return Ok(Next::Nothing) };
+        let next = inputs.ahead.pop_front().map_or_else(|| inputs.rest.try_recv(), Ok);
+        // Ctrl-C also kills the program that produces the inputs, so the last line may be truncated. Don't submit it;
+        // wait for another thread to exit the process.
+        while is_interrupted() {
+            thread::park();
+        }
+        match next.map(|input| self.template.job(input?)) {
+            Ok(Ok((draft, key_suffix, about))) => {
+                self.progress.last = about.0;
+                if self.template.args.max_in_flight().is_some() {
+                    self.progress.in_flight.insert(about.0, None);
+                }
+                return Ok(Next::Job(Box::new(draft), key_suffix, about));
+            }
+            Ok(Err(what)) => self.progress.input_error = Some(what),
+            Err(TryRecvError::Empty) => return Ok(Next::Nothing),
+            Err(TryRecvError::Disconnected) => {}
+        }
+        self.inputs = None;
+        Ok(if self.progress.input_error.is_some() { Next::Nothing } else { Next::End })
+    }
+
+    fn reject(&mut self, error: Error) {
+        self.progress.input_error = Some(format!("input {}: {error}", self.progress.last));
+        self.inputs = None;
+    }
+
+    fn settle(&mut self, verdicts: &[(InputInfo, Verdict)], master: &Connection) {
+        for ((number, _, outputs, _), verdict) in verdicts {
+            match verdict {
+                Verdict::Accepted(id) => {
+                    let BatchPaths { saved, merge, edits, .. } = &self.template.paths;
+                    edits.iter().for_each(|edits| edits.accept(*number, id, self.template.args.detach));
+                    if self.template.args.detach && !edits.as_ref().is_some_and(|edits| edits.is_skipped(id)) {
+                        saved.postpone(id, &Vec::from_iter(outputs.iter().cloned().map(path_from_bytes)));
+                        merge.iter().for_each(|merge| merge.postpone(id));
+                    }
+                    if self.progress.announced.is_none() {
+                        self.progress.announced = Some(self.announce(id, master));
+                    }
+                    if let Some(open) = self.progress.in_flight.get_mut(number) {
+                        *open = Some((master.address().clone(), id.clone()));
+                    }
+                }
+                Verdict::Refused(why) | Verdict::Unsure(why) => {
+                    // Stop reading: the remaining inputs would be refused too, and may be endless.
+                    self.inputs = None;
+                    self.progress.refused.add(number, why.clone());
+                }
+            }
+        }
+        self.withdraw();
+    }
+
+    fn wait(&mut self) -> bool {
+        let Some(inputs) = &self.inputs else { return false };
+        let mut either = Select::new();
+        either.recv(&self.feedback);
+        if self.can_submit() {
+            if !inputs.ahead.is_empty() {
+                return true;
+            }
+            either.recv(&inputs.rest);
+        }
+        either.ready();
+        true
+    }
+
+    fn is_stopped(&mut self, record: &mut Record) -> bool {
+        loop {
+            match self.feedback.try_recv() {
+                Ok(feedback) => self.on_feedback(feedback, record),
+                Err(TryRecvError::Empty) => return self.progress.halted.is_some(),
+                Err(TryRecvError::Disconnected) => break,
+            }
+        }
+        if self.inputs.take().is_some() {
+            print_over_bar("note: outputs are no longer collected, so further inputs were not read");
+        }
+        true
+    }
+
+    fn keep(&mut self, job: &JobId) {
+        // An update only keeps jobs that received the current version of the files.
+        if let (Some(merge), false) = (&self.template.paths.merge, self.template.args.job.update) {
+            merge.keep(job);
+        }
+    }
+
+    fn forget(&mut self, jobs: &[JobId]) {
+        let Some(dir) = &self.template.args.results else { return };
+        for job in jobs {
+            // A folder that cannot be removed is reported with the results.
+            let _: io::Result<()> = self.template.paths.saved.remove_folder(&folder_of(dir, job));
+        }
+    }
+
+    /// Keeps handling `--halt` feedback until all jobs have finished.
+    fn await_results(&mut self, record: &mut Record) {
+        self.inputs = None;
+        while let Ok(feedback) = self.feedback.recv() {
+            self.on_feedback(feedback, record);
+        }
+    }
+}

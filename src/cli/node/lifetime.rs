@@ -1,0 +1,70 @@
+//! Derives a worker's lifetime limits from `--end-when-idle`, `--end-after` and the end time of its Slurm allocation.
+
+use std::io;
+use std::sync::LazyLock;
+use std::time::{Duration, SystemTime};
+
+use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::options::{OptionError, check};
+use mutirao_core::Ends;
+use mutirao_runtime::inside::Controls;
+use mutirao_service::Allocation;
+use mutirao_wire::MAX_JOB_TIME;
+
+/// The end time of the Slurm allocation, which is queried only once.
+static ALLOCATION_END: LazyLock<Option<SystemTime>> = LazyLock::new(|| {
+    let warn = |why: &String| log::warn!("the end of this allocation is not known ({why}); --end-after states it");
+    Allocation::current()?.end().inspect_err(warn).ok()?
+});
+
+/// The lifetime limits of a worker with these options. `None` if it has none.
+pub(super) fn from_options(
+    when_idle: Option<Span>,
+    after: Option<Span>,
+    max_stop_within: Option<Span>,
+) -> Result<Option<Ends>, OptionError> {
+    let checked = |name: &str, duration: Option<Span>| {
+        let time = duration.map(|duration| duration.0);
+        let is_valid = time.is_none_or(|time| !time.is_zero() && time <= MAX_JOB_TIME);
+        check(is_valid, || format!("{name}: expected a time above 0 and up to 365 days, such as 5m")).map(|()| time)
+    };
+    let lifetime = Ends {
+        when_idle: checked("--end-when-idle", when_idle)?,
+        after: checked("--end-after", after)?,
+        max_stop_within: max_stop_within
+            .map_or(mutirao_wire::checkpoint::DEFAULT_MAX_STOP_WITHIN, |duration| duration.0),
+        is_in_allocation: Allocation::current().is_some(),
+    };
+    Ok((lifetime.when_idle.or(lifetime.after).is_some() || lifetime.is_in_allocation).then_some(lifetime))
+}
+
+/// Passes the lifetime limits to a running worker. `used` is how much of `--end-after` has elapsed.
+pub(crate) fn apply(lifetime: Ends, used: Duration, controls: &Controls) {
+    let allocation_time_left = || ALLOCATION_END.map(|end| end.duration_since(SystemTime::now()).unwrap_or_default());
+    controls.set_ends(Ends {
+        after: lifetime.after.map(|after| after.saturating_sub(used)).or_else(allocation_time_left),
+        ..lifetime
+    });
+}
+
+/// Queries Slurm for the allocation's end time, which may take a while. A worker that connected before knowing it could
+/// get jobs that do not fit.
+pub(super) fn prepare(lifetime: Option<Ends>) {
+    if lifetime.is_some_and(|lifetime| lifetime.after.is_none()) {
+        LazyLock::force(&ALLOCATION_END);
+    }
+}
+
+/// Enforces the allocation's memory limit, and notifies the worker of the SIGCONT that Slurm sends before SIGTERM.
+#[cfg(unix)]
+pub(super) fn watch_slurm(controls: Controls) -> io::Result<()> {
+    Allocation::current().map(Allocation::guard_memory).transpose()?;
+    let mut signals = signal_hook::iterator::Signals::new([signal_hook::consts::SIGCONT])?;
+    let watch = move || signals.forever().for_each(|_| controls.expect_signal());
+    std::thread::Builder::new().name("allocation".into()).spawn(watch).map(drop)
+}
+
+#[cfg(not(unix))]
+pub(super) fn watch_slurm(_controls: Controls) -> io::Result<()> {
+    Ok(())
+}
