@@ -1,23 +1,23 @@
-//! Only `wire/jobs/command` knows the keys in the `PARAMS` of a command.
+//! Checks that only `wire/jobs/command` accesses the keys of a command's `PARAMS` directly.
 
 use std::sync::LazyLock;
 
-use super::{Source, law_holds, sources};
+use super::{SourceFile, assert_rule_holds, sources};
 
-const HOME: &str = "crates/wire/src/jobs/command/";
+const OWNER_DIR: &str = "crates/wire/src/jobs/command/";
 
-/// The starts of paths whose JSON is never a command: other services, and the answers of the proxy's backends.
+/// The path prefixes whose JSON is never a command: other services, and the answers of the proxy's backends.
 const EXEMPT: [&str; 3] = ["crates/service/src/builtin/", "crates/proxy/", "crates/tidy/"];
 
-/// The fields of `CommandSpec`, which are named like their keys.
+/// The keys of a command's `PARAMS`, read from the field names of `CommandSpec`.
 static KEYS: LazyLock<Vec<String>> = LazyLock::new(|| {
-    let files = sources(&[HOME]);
+    let files = sources(&[OWNER_DIR]);
     let declaration = files.iter().find_map(|file| file.text.split_once("pub struct CommandSpec {"));
     let lines = declaration.expect("the struct is declared there").1.lines().take_while(|line| *line != "}");
     lines.filter_map(|line| Some(line.trim().strip_prefix("pub ")?.split_once(':')?.0.to_owned())).collect()
 });
 
-/// What precedes a key that is looked up, inserted or removed.
+/// The method calls that look up, insert or remove a key.
 const ACCESSES: [&str; 7] = [".member(", ".get(", ".get_mut(", ".entry(", ".insert(", ".remove(", ".contains_key("];
 
 /// Whether a line uses this key on some JSON value, or searches or writes JSON text with it.
@@ -32,21 +32,21 @@ fn uses_key(line: &str, key: &str) -> bool {
             && [format!("\\\"{key}\\\""), format!("\"{key}\":")].iter().any(|it| line.contains(it))
 }
 
-/// Whether a line indexes parameters with a key that is not a literal, and so may be one of a command.
-fn hides_key(line: &str) -> bool {
+/// Whether a line indexes parameters with a non-literal key, which could be a command key.
+fn uses_dynamic_key(line: &str) -> bool {
     let accesses = ["params[", "params.value()[", "params.member("];
     accesses.iter().any(|access| line.split(access).skip(1).any(|key| !key.starts_with('"')))
 }
 
-fn raw_commands(source: &Source) -> Vec<String> {
-    if EXEMPT.iter().chain([&HOME]).any(|path| source.path.starts_with(path)) || source.is_of_tests() {
+fn no_raw_command_keys(source: &SourceFile) -> Vec<String> {
+    if EXEMPT.iter().chain([&OWNER_DIR]).any(|path| source.path.starts_with(path)) || source.is_test_module() {
         return Vec::new();
     }
-    // Unlike `Source::code`, this continues after the declaration of a module of tests.
+    // Unlike `SourceFile::code`, this continues past the declaration of a test module.
     let lines = source.text.lines().take_while(|line| !line.ends_with("mod tests {"));
     let code = lines.map(|line| line.split_once("//").map_or(line, |(code, _)| code));
     let has_key = |line: &str| line.contains('"') && KEYS.iter().any(|key| line.contains(key) && uses_key(line, key));
-    let offences = code.filter(|line| hides_key(line) || has_key(line));
+    let offences = code.filter(|line| uses_dynamic_key(line) || has_key(line));
     offences.map(|line| format!("use `CommandSpec` or its `Summary` instead of `{}`", line.trim())).collect()
 }
 
@@ -67,5 +67,5 @@ fn only_one_module_indexes_the_parameters_of_a_command() {
         ("crates/queue/src/tests.rs", bad[0].1),
         ("crates/wire/src/jobs/command/check.rs", bad[0].1),
     ];
-    law_holds(raw_commands, &["src", "crates"], &bad, &good);
+    assert_rule_holds(no_raw_command_keys, &["src", "crates"], &bad, &good);
 }

@@ -1,6 +1,7 @@
-//! House rules that a compiler does not check, each a law with a proof that it bites.
+//! Lints for the project rules that the compiler does not check. Each rule is tested against examples that it must
+//! reject.
 //!
-//! Only tests that read the source as text belong here. The crate uses no other, so it runs in a second.
+//! Only tests that read the source as text belong here. The crate depends on no other, so it runs in a second.
 
 #![cfg(test)]
 
@@ -12,13 +13,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Longest file, in lines, without its tests.
+/// The maximum number of lines in a file, excluding its tests.
 const MAX_LINES: usize = 800;
 
 /// The crates of the state machines.
-const MACHINES: [&str; 8] = ["state-machine", "group", "queue", "farm", "worker", "loans", "peers", "core"];
+const STATE_MACHINE_CRATES: [&str; 8] = ["state-machine", "group", "queue", "farm", "worker", "loans", "peers", "core"];
 
-/// What these crates and `wire` may not know: clocks, chance, threads, sockets, collections in the order of a hash.
+/// The names that state machines and `wire` must not use: clocks, randomness, threads, sockets and hash-ordered
+/// collections.
 const IMPURE: [&str; 17] = [
     "Instant",
     "SystemTime",
@@ -40,21 +42,21 @@ const IMPURE: [&str; 17] = [
 ];
 
 /// One source file of the repository.
-struct Source {
-    /// Its path from the repository's root, with `/`.
+struct SourceFile {
+    /// The path from the repository's root, with `/` as the separator.
     path: String,
     text: String,
 }
 
-impl Source {
-    /// Its lines without comments, and without the module of its tests, which ends the file.
+impl SourceFile {
+    /// The file's lines without comments, and without the test module at its end.
     fn code(&self) -> impl Iterator<Item = &str> {
-        let lines = self.text.lines().take_while(|line| *line != "#[cfg(test)]" && !self.is_of_tests());
+        let lines = self.text.lines().take_while(|line| *line != "#[cfg(test)]" && !self.is_test_module());
         lines.map(|line| line.split_once("//").map_or(line, |(code, _)| code))
     }
 
-    /// Whether it is a module of tests: its parent compiles it for them only.
-    fn is_of_tests(&self) -> bool {
+    /// Whether the whole file is compiled only for tests.
+    fn is_test_module(&self) -> bool {
         ["/tests.rs", "/model.rs"].iter().any(|name| self.path.ends_with(name)) || self.path.contains("/tests/")
     }
 
@@ -62,18 +64,18 @@ impl Source {
         self.path.starts_with(&format!("crates/{name}/src/"))
     }
 
-    fn is_of_a_machine(&self) -> bool {
-        MACHINES.iter().any(|name| self.is_under(name))
+    fn is_state_machine(&self) -> bool {
+        STATE_MACHINE_CRATES.iter().any(|name| self.is_under(name))
     }
 }
 
 /// Every Rust file below these directories of the repository.
-fn sources(directories: &[&str]) -> Vec<Source> {
+fn sources(directories: &[&str]) -> Vec<SourceFile> {
     files_with("rs", directories)
 }
 
 /// Every file with this extension below these directories of the repository.
-fn files_with(wanted: &str, directories: &[&str]) -> Vec<Source> {
+fn files_with(wanted: &str, directories: &[&str]) -> Vec<SourceFile> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the crate is in `crates`");
     let mut waiting: Vec<PathBuf> = directories.iter().map(|directory| root.join(directory)).collect();
     let mut found = Vec::new();
@@ -84,14 +86,14 @@ fn files_with(wanted: &str, directories: &[&str]) -> Vec<Source> {
         } else if path.extension().is_some_and(|extension| extension == wanted) {
             let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
             let name = path.strip_prefix(root).expect("below the root").to_string_lossy().replace('\\', "/");
-            found.push(Source { path: name, text });
+            found.push(SourceFile { path: name, text });
         }
     }
     found.sort_by(|one, other| one.path.cmp(&other.path));
     found
 }
 
-/// Whether `code` has `word` as a word of its own.
+/// Whether `code` contains `word` as a whole word.
 fn has_word(code: &str, word: &str) -> bool {
     let part_of_word = |letter: char| letter.is_alphanumeric() || letter == '_';
     code.match_indices(word).any(|(at, _)| {
@@ -101,36 +103,37 @@ fn has_word(code: &str, word: &str) -> bool {
     })
 }
 
-/// Every break of a law by these files, as `path: what`.
-type Law = fn(&Source) -> Vec<String>;
+/// A rule: returns a description of each violation in a file.
+type LintRule = fn(&SourceFile) -> Vec<String>;
 
-fn breaks(law: Law, files: &[Source]) -> Vec<String> {
-    files.iter().flat_map(|file| law(file).into_iter().map(|what| format!("{}: {what}", file.path))).collect()
+fn violations(rule: LintRule, files: &[SourceFile]) -> Vec<String> {
+    files.iter().flat_map(|file| rule(file).into_iter().map(|what| format!("{}: {what}", file.path))).collect()
 }
 
-/// Asserts that a law holds in the repository and that it sees a break in each of `bad` (path and text).
-fn law_holds(law: Law, directories: &[&str], bad: &[(&str, &str)], good: &[(&str, &str)]) {
-    let file = |(path, text): &(&str, &str)| Source { path: (*path).to_owned(), text: (*text).to_owned() };
+/// Asserts that a rule holds in the repository, rejects each example in `bad` and accepts each in `good` (path and
+/// text).
+fn assert_rule_holds(rule: LintRule, directories: &[&str], bad: &[(&str, &str)], good: &[(&str, &str)]) {
+    let file = |(path, text): &(&str, &str)| SourceFile { path: (*path).to_owned(), text: (*text).to_owned() };
     for case in bad {
-        assert!(!law(&file(case)).is_empty(), "the law does not bite on {case:?}");
+        assert!(!rule(&file(case)).is_empty(), "the law does not bite on {case:?}");
     }
     for case in good {
-        assert_eq!(law(&file(case)), Vec::<String>::new(), "the law bites on what is allowed: {case:?}");
+        assert_eq!(rule(&file(case)), Vec::<String>::new(), "the law bites on what is allowed: {case:?}");
     }
-    let found = breaks(law, &sources(directories));
+    let found = violations(rule, &sources(directories));
     assert!(found.is_empty(), "{found:#?}");
 }
 
 #[test]
-fn the_files_of_the_house_are_found() {
+fn the_source_files_are_found() {
     let found: BTreeSet<String> = sources(&["src", "crates"]).into_iter().map(|source| source.path).collect();
     for path in ["src/lib.rs", "crates/core/src/lib.rs", "crates/wire/src/message.rs", "crates/worker/src/phases.rs"] {
         assert!(found.contains(path), "{path} is not among {found:?}");
     }
 }
 
-fn pure_rooms(source: &Source) -> Vec<String> {
-    if !source.is_of_a_machine() && !source.is_under("wire") && !source.is_under("primitives") {
+fn no_impure_names(source: &SourceFile) -> Vec<String> {
+    if !source.is_state_machine() && !source.is_under("wire") && !source.is_under("primitives") {
         return Vec::new();
     }
     let words =
@@ -139,7 +142,7 @@ fn pure_rooms(source: &Source) -> Vec<String> {
 }
 
 #[test]
-fn core_and_wire_know_no_clock_no_chance_no_thread_no_socket_and_no_hash_order() {
+fn state_machines_and_wire_use_no_clock_randomness_thread_socket_or_hash_order() {
     let bad = [
         ("crates/core/src/node.rs", "let now = std::time::Instant::now();"),
         ("crates/core/src/a/b.rs", "use std::collections::{BTreeMap, HashMap};"),
@@ -154,28 +157,28 @@ fn core_and_wire_know_no_clock_no_chance_no_thread_no_socket_and_no_hash_order()
         ("crates/core/src/node.rs", "fn x() {}\n#[cfg(test)]\nmod tests { use std::collections::HashSet; }"),
         ("crates/core/src/queue/tests.rs", "let begun = Instant::now();"),
     ];
-    law_holds(pure_rooms, &["src", "crates"], &bad, &good);
+    assert_rule_holds(no_impure_names, &["src", "crates"], &bad, &good);
 }
 
-fn no_floats(source: &Source) -> Vec<String> {
+fn no_floats(source: &SourceFile) -> Vec<String> {
     let has_float = |line: &&str| has_word(line, "f32") || has_word(line, "f64");
     let lines = source.code().filter(has_float).map(|line| format!("a float in what decides: `{}`", line.trim()));
-    if source.is_of_a_machine() { lines.collect() } else { Vec::new() }
+    if source.is_state_machine() { lines.collect() } else { Vec::new() }
 }
 
 #[test]
-fn what_decides_computes_without_floats() {
+fn state_machines_use_no_floats() {
     let bad = [("crates/core/src/load.rs", "fn score(cpu: f64) {}"), ("crates/core/src/load.rs", "let x = y as f32;")];
     let good =
         [("crates/wire/src/message.rs", "fn score(cpu: f64) {}"), ("crates/core/src/load.rs", "let leaf64 = 1;")];
-    law_holds(no_floats, &["src", "crates"], &bad, &good);
+    assert_rule_holds(no_floats, &["src", "crates"], &bad, &good);
 }
 
-fn narrow_transfers(source: &Source) -> Vec<String> {
+fn no_reactor_in_transfers(source: &SourceFile) -> Vec<String> {
     if !source.path.starts_with("crates/runtime/src/files/") {
         return Vec::new();
     }
-    // These two functions give the reactor to a closure, which need not name its type.
+    // `in_background` and `run_on_loop` pass the reactor to a closure, which can use it without naming its type.
     let ways = ["Reactor", "in_background", "run_on_loop"];
     let used = ways.iter().filter(|way| source.code().any(|line| has_word(line, way)));
     used.map(|way| format!("`{way}` reaches the whole reactor; use event_loop/transfers.rs")).collect()
@@ -186,12 +189,12 @@ fn transfers_of_files_do_not_see_the_whole_reactor() {
     let path = "crates/runtime/src/files/a.rs";
     let bad = [(path, "impl Reactor {"), (path, "post.run_on_loop(|all| all.stop());")];
     let good = [(path, "impl Transfers<'_> {"), ("crates/runtime/src/event_loop/a.rs", "impl Reactor {")];
-    law_holds(narrow_transfers, &["crates/runtime"], &bad, &good);
+    assert_rule_holds(no_reactor_in_transfers, &["crates/runtime"], &bad, &good);
 }
 
-fn file_size(source: &Source) -> Vec<String> {
+fn file_size(source: &SourceFile) -> Vec<String> {
     let lines = source.text.lines().take_while(|line| *line != "#[cfg(test)]").count();
-    let of_tests = source.is_of_tests() && lines <= 2 * MAX_LINES;
+    let of_tests = source.is_test_module() && lines <= 2 * MAX_LINES;
     if lines > MAX_LINES && !of_tests {
         vec![format!("{lines} lines; at most {MAX_LINES} without tests")]
     } else {
@@ -200,15 +203,15 @@ fn file_size(source: &Source) -> Vec<String> {
 }
 
 #[test]
-fn no_file_is_longer_than_its_idea() {
+fn no_file_exceeds_the_line_limit() {
     let long = "x\n".repeat(MAX_LINES + 1);
     let short = "x\n".repeat(MAX_LINES);
     let tested = format!("{short}#[cfg(test)]\n{long}");
     let good = [("crates/runtime/src/a.rs", short.as_str()), ("crates/runtime/src/a.rs", tested.as_str())];
-    law_holds(file_size, &["src", "crates", "tests"], &[("crates/runtime/src/a.rs", &long)], &good);
+    assert_rule_holds(file_size, &["src", "crates", "tests"], &[("crates/runtime/src/a.rs", &long)], &good);
 }
 
-fn named_rooms(source: &Source) -> Vec<String> {
+fn descriptive_module_names(source: &SourceFile) -> Vec<String> {
     let parts = source.path.split(['/', '.']);
     let nameless = parts.filter(|part| ["utils", "util", "helpers", "misc", "common"].contains(part));
     nameless.map(|part| format!("`{part}` says nothing about what may go in")).collect()
@@ -217,10 +220,15 @@ fn named_rooms(source: &Source) -> Vec<String> {
 #[test]
 fn every_module_has_a_name_that_says_what_it_is() {
     let bad = [("crates/runtime/src/utils.rs", ""), ("src/utils/a.rs", "")];
-    law_holds(named_rooms, &["src", "crates", "tests"], &bad, &[("crates/runtime/src/outils.rs", "")]);
+    assert_rule_holds(
+        descriptive_module_names,
+        &["src", "crates", "tests"],
+        &bad,
+        &[("crates/runtime/src/outils.rs", "")],
+    );
 }
 
-fn reasons_to_ignore(source: &Source) -> Vec<String> {
+fn ignore_needs_reason(source: &SourceFile) -> Vec<String> {
     let attribute = concat!("#[", "ignore");
     let bare = |line: &&str| {
         let reason = line.trim_start().strip_prefix(attribute).map(|rest| rest.trim_start());
@@ -233,11 +241,16 @@ fn reasons_to_ignore(source: &Source) -> Vec<String> {
 fn every_ignored_test_says_why() {
     let bare = concat!("#[", "ignore]");
     let empty = concat!("#[", "ignore = \"\"]");
-    let told = concat!("#[", "ignore = \"needs root\"]");
-    law_holds(reasons_to_ignore, &["src", "crates", "tests"], &[("a.rs", bare), ("a.rs", empty)], &[("a.rs", told)]);
+    let with_reason = concat!("#[", "ignore = \"needs root\"]");
+    assert_rule_holds(
+        ignore_needs_reason,
+        &["src", "crates", "tests"],
+        &[("a.rs", bare), ("a.rs", empty)],
+        &[("a.rs", with_reason)],
+    );
 }
 
-fn no_sleep(source: &Source) -> Vec<String> {
+fn no_sleep(source: &SourceFile) -> Vec<String> {
     let word = concat!("thread::", "sleep");
     let lines = source.text.lines().filter(|line| line.contains(word) && source.path != "tests/support/wait.rs");
     lines.map(|line| format!("a test waits for a condition, not for a time: `{}`", line.trim())).collect()
@@ -247,11 +260,12 @@ fn no_sleep(source: &Source) -> Vec<String> {
 fn only_the_waiting_module_of_the_tests_sleeps() {
     let sleeping = concat!("    std::thread::", "sleep(Duration::from_secs(1));");
     let good = [("tests/a.rs", "fn asleep() {}"), ("tests/support/wait.rs", sleeping)];
-    law_holds(no_sleep, &["tests"], &[("tests/a.rs", sleeping)], &good);
+    assert_rule_holds(no_sleep, &["tests"], &[("tests/a.rs", sleeping)], &good);
 }
 
-/// Only the deadline of a wait may limit a measured time. `tests/slow` and `tests/root` measure on purpose.
-fn no_time_limits(source: &Source) -> Vec<String> {
+/// Forbids asserting an upper bound on elapsed time, other than the deadline of a wait. `tests/slow` and `tests/root`
+/// measure time on purpose.
+fn no_time_limits(source: &SourceFile) -> Vec<String> {
     let measured = [concat!("elapsed", "() <"), concat!("took", " <")];
     let is_assertion = |code: &&str| code.contains("assert!(");
     let is_limit = |code: &&str| measured.iter().any(|words| code.contains(words));
@@ -269,10 +283,10 @@ fn no_test_fails_because_the_machine_is_slow() {
         ("tests/it/a.rs", "assert!(begun.elapsed() >= Duration::from_secs(1));"),
     ];
     let bad = [("tests/it/a.rs", limit), ("crates/runtime/src/tests.rs", range)];
-    law_holds(no_time_limits, &["src", "crates", "tests/it"], &bad, &good);
+    assert_rule_holds(no_time_limits, &["src", "crates", "tests/it"], &bad, &good);
 }
 
-fn nothing_left_open(source: &Source) -> Vec<String> {
+fn no_unfinished_markers(source: &SourceFile) -> Vec<String> {
     let marks = [
         concat!("TO", "DO"),
         concat!("FIX", "ME"),
@@ -291,11 +305,11 @@ fn nothing_is_marked_as_unfinished() {
     let later = concat!("// TO", "DO: later");
     let never = concat!("    to", "do!()");
     let bad = [("src/a.rs", later), ("src/a.rs", never)];
-    law_holds(nothing_left_open, &["src", "crates", "tests"], &bad, &[("src/a.rs", "let todo_list = 1;")]);
+    assert_rule_holds(no_unfinished_markers, &["src", "crates", "tests"], &bad, &[("src/a.rs", "let todo_list = 1;")]);
 }
 
-/// Whether these lines begin with a statement that takes a tuple apart right after it has built it.
-fn packs_values(lines: &[&str]) -> bool {
+/// Whether these lines start with a statement that destructures a tuple literal, assigning several values at once.
+fn destructures_tuple_literal(lines: &[&str]) -> bool {
     let first = lines[0].trim_start();
     if !first.starts_with("let (") && !first.starts_with('(') {
         return false;
@@ -317,7 +331,7 @@ fn packs_values(lines: &[&str]) -> bool {
             '"' => is_text = !is_text,
             _ if is_text => {}
             '(' | '[' | '{' => depth += 1,
-            // A tuple that `else` or a method follows is matched or used, not only taken apart.
+            // Allow a tuple that is followed by `else` or a method call, since it is not merely destructured.
             ')' if depth == 0 => return is_tuple && letters.next() == Some(';'),
             ')' | ']' | '}' => depth -= 1,
             ',' if depth == 0 => is_tuple = true,
@@ -327,9 +341,9 @@ fn packs_values(lines: &[&str]) -> bool {
     false
 }
 
-fn one_value_each(source: &Source) -> Vec<String> {
+fn one_binding_per_let(source: &SourceFile) -> Vec<String> {
     let lines: Vec<&str> = source.text.lines().collect();
-    let packed = (0..lines.len()).filter(|at| packs_values(&lines[*at..]));
+    let packed = (0..lines.len()).filter(|at| destructures_tuple_literal(&lines[*at..]));
     packed.map(|at| format!("line {}: give each value a statement of its own", at + 1)).collect()
 }
 
@@ -348,18 +362,18 @@ fn each_value_has_its_own_let() {
         ("src/a.rs", "let (a, b) = if c { (1, 2) } else { (2, 1) };"),
         ("src/a.rs", "let (Some(a), Some(b)) = (x, y) else { return };"),
     ];
-    law_holds(one_value_each, &["src", "crates", "tests", "benches", "examples"], &bad, &good);
+    assert_rule_holds(one_binding_per_let, &["src", "crates", "tests", "benches", "examples"], &bad, &good);
 }
 
-/// The crates of ours that a crate is built from, directly or through others, and itself.
-fn built_from(name: &str) -> BTreeSet<String> {
+/// A crate and all the workspace crates that it depends on, directly or transitively.
+fn transitive_dependencies(name: &str) -> BTreeSet<String> {
     let mut all = BTreeSet::new();
     let mut waiting = vec![name.to_owned()];
     while let Some(name) = waiting.pop() {
         let path = format!("{}/../{name}/Cargo.toml", env!("CARGO_MANIFEST_DIR"));
         let manifest = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
         let used = manifest.lines().filter_map(|line| line.strip_prefix("mutirao-")?.strip_suffix(".workspace = true"));
-        // The dependencies of tests can form a cycle.
+        // Dev-dependencies can form a cycle.
         if all.insert(name) {
             waiting.extend(used.map(str::to_owned));
         }
@@ -368,7 +382,7 @@ fn built_from(name: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn the_client_is_built_from_nothing_of_a_node() {
+fn the_client_depends_on_no_node_crate() {
     let allowed = [
         "auth",
         "dependency-features",
@@ -381,24 +395,24 @@ fn the_client_is_built_from_nothing_of_a_node() {
         "transport",
         "wire",
     ];
-    let mut others = built_from("batch");
+    let mut others = transitive_dependencies("batch");
     others.retain(|name| !allowed.contains(&name.as_str()));
     assert_eq!(Vec::from_iter(others), ["batch", "cli-support", "client"]);
 }
 
 #[test]
-fn process_trees_are_built_from_nothing_of_a_node() {
+fn the_process_crate_depends_on_no_node_crate() {
     let expected = ["dependency-features", "os", "primitives", "process", "sorted", "wire"];
-    assert_eq!(Vec::from_iter(built_from("process")), expected);
+    assert_eq!(Vec::from_iter(transitive_dependencies("process")), expected);
 }
 
 #[test]
 fn the_lab_is_built_without_the_command_line_and_the_event_loop() {
-    let used = built_from("lab");
+    let used = transitive_dependencies("lab");
     assert!(!used.contains("cli-support") && !used.contains("runtime"), "{used:?}");
 }
 
-fn silent_engine(source: &Source) -> Vec<String> {
+fn no_printing_in_engine(source: &SourceFile) -> Vec<String> {
     let prints = |line: &&str| ["print!", "println!", "stdout()", "stderr()"].iter().any(|word| line.contains(word));
     let lines = source.code().filter(|line| source.path.starts_with("crates/client/src/engine/") && prints(line));
     lines.map(|line| format!("show an `Event` instead of `{}`", line.trim())).collect()
@@ -407,16 +421,21 @@ fn silent_engine(source: &Source) -> Vec<String> {
 #[test]
 fn the_engine_prints_nothing() {
     let line = "eprintln!(\"note\");";
-    law_holds(silent_engine, &["crates"], &[("crates/client/src/engine/run.rs", line)], &[("src/cli/why.rs", line)]);
+    assert_rule_holds(
+        no_printing_in_engine,
+        &["crates"],
+        &[("crates/client/src/engine/run.rs", line)],
+        &[("src/cli/why.rs", line)],
+    );
 }
 
-/// What the text of a refusal, a failure or an event is called.
-const SENTENCES: [&str; 6] = ["detail", "reason", "why", "trouble", "refusal", "error.to_string()"];
+/// The usual variable names for the text of a refusal, a failure or an event.
+const MESSAGE_NAMES: [&str; 6] = ["detail", "reason", "why", "trouble", "refusal", "error.to_string()"];
 
-/// Who may search sentences: the start of a path, and a part of the line.
-const READERS: &[(&str, &str)] = &[
+/// The code that may parse message text: a path prefix, and a substring of the line.
+const MESSAGE_PARSERS: &[(&str, &str)] = &[
     ("crates/wire/src/sentences/", ""),
-    // These read what other programs have written.
+    // These modules parse the output of other programs.
     ("crates/classroom/", ""),
     ("crates/worker/src/course.rs", ""),
     ("crates/runtime/src/files/worker/outputs.rs", "ermission denied"),
@@ -426,17 +445,17 @@ const READERS: &[(&str, &str)] = &[
     // The demo reads the logs of nodes that it has started and named itself.
     ("crates/demo/src/phases.rs", ""),
     ("crates/demo/src/testbed.rs", "dashboard: "),
-    // These only word a message, from a published type that has nothing but the text.
+    // These only compose a message, from a published type that offers nothing but the text.
     ("crates/client/src/ask.rs", "try again"),
     ("crates/core/src/node/statistics.rs", "HAS"),
     ("crates/service/src/inner_call.rs", "IN_CALL"),
     ("crates/store/src/error.rs", "this version reads"),
     ("src/cli/proxy/backend.rs", "speaks HTTPS"),
-    // A test of the source.
+    // This module is itself a test that reads source code.
     ("src/cli/rules.rs", ""),
 ];
 
-fn searches_in_sentences(source: &Source) -> Vec<String> {
+fn no_message_parsing(source: &SourceFile) -> Vec<String> {
     let methods = [
         "contains",
         "starts_with",
@@ -448,7 +467,7 @@ fn searches_in_sentences(source: &Source) -> Vec<String> {
         "find",
         "rfind",
     ];
-    let is_sentence = |receiver: &str| SENTENCES.iter().any(|name| receiver.ends_with(name));
+    let is_message = |receiver: &str| MESSAGE_NAMES.iter().any(|name| receiver.ends_with(name));
     let has_words = |argument: &str| {
         let literal = argument.strip_prefix('"').and_then(|rest| rest.split('"').next()).unwrap_or_default();
         literal.split(' ').filter(|word| word.starts_with(char::is_alphabetic)).count() > 1
@@ -457,22 +476,22 @@ fn searches_in_sentences(source: &Source) -> Vec<String> {
         let mut calls = methods.iter().filter_map(|method| line.split_once(&format!(".{method}(")));
         let is_constant =
             |argument: &str| argument.chars().take(3).all(|letter| letter.is_uppercase() || letter == '_');
-        let compares = |(left, right)| is_sentence(left) && (has_words(right) || is_constant(right));
-        calls.any(|(receiver, argument)| is_sentence(receiver) || has_words(argument))
+        let compares = |(left, right)| is_message(left) && (has_words(right) || is_constant(right));
+        calls.any(|(receiver, argument)| is_message(receiver) || has_words(argument))
             || [" == ", " != "].iter().filter_map(|operator| line.split_once(operator)).any(compares)
     };
     let may_search = |line: &str| {
         line.contains("assert")
-            || READERS.iter().any(|(path, part)| source.path.starts_with(path) && line.contains(part))
+            || MESSAGE_PARSERS.iter().any(|(path, part)| source.path.starts_with(path) && line.contains(part))
     };
-    // Unlike `code`, this goes on after the declaration of a module of tests.
-    let lines = source.text.lines().take_while(|line| !line.ends_with("mod tests {") && !source.is_of_tests());
+    // Unlike `code`, this continues past the declaration of a test module.
+    let lines = source.text.lines().take_while(|line| !line.ends_with("mod tests {") && !source.is_test_module());
     let lines = lines.filter(searches).filter(|line| !source.is_under("tidy") && !may_search(line));
     lines.map(|line| format!("decide by a `Cause`, not by `{}`", line.trim())).collect()
 }
 
 #[test]
-fn only_one_module_reads_sentences() {
+fn only_one_module_parses_message_text() {
     let file = "crates/core/src/node.rs";
     let bad = [
         (file, "if error.detail.ends_with(SLOTS_BUSY) {"),
@@ -481,5 +500,5 @@ fn only_one_module_reads_sentences() {
     ];
     let good =
         [(file, "key.starts_with(PREFIX) && cause == Cause::Busy"), ("crates/wire/src/sentences/mod.rs", bad[0].1)];
-    law_holds(searches_in_sentences, &["src", "crates"], &bad, &good);
+    assert_rule_holds(no_message_parsing, &["src", "crates"], &bad, &good);
 }

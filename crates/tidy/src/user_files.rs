@@ -1,11 +1,11 @@
-//! Only `client/user_files` changes users' files. Other code that runs on a user's machine may change only files of the
-//! program's own, and is listed here with those.
+//! Checks that only `client/user_files` changes users' files. Other code that runs on a user's machine may change only
+//! the program's own files, and is listed here.
 
-use super::{Source, breaks, files_with, has_word, law_holds};
+use super::{SourceFile, assert_rule_holds, files_with, has_word, violations};
 
-const HOME: &str = "crates/client/src/user_files/";
+const OWNER_DIR: &str = "crates/client/src/user_files/";
 
-/// What runs in a user's directory. Nodes have their own directories.
+/// The code that runs in a user's directory. Nodes have their own directories.
 const CLIENTS: [&str; 4] = ["src/cli", "crates/client", "crates/batch", "crates/cli-support"];
 
 const ONLY_IN_TESTS: [&str; 2] = ["src/cli/commands_page.rs", "src/cli/compatibility.rs"];
@@ -32,9 +32,9 @@ const CALLS: [&str; 18] = [
     "set_len(",
 ];
 
-/// The start of a path, and a part of the line.
+/// The code that may change the program's own files: a path prefix, and a substring of the line.
 const OWN_FILES: [(&str, &str); 15] = [
-    // These keep records in the state directory.
+    // These modules keep records in the state directory.
     ("crates/client/src/engine/changes.rs", ""),
     ("crates/client/src/engine/record.rs", ""),
     ("crates/client/src/files/edits/ledger.rs", ""),
@@ -44,19 +44,19 @@ const OWN_FILES: [(&str, &str); 15] = [
     ("src/cli/class/course/manifest.rs", "os::replace(&dir"),
     ("src/cli/lab/", ""),
     ("src/cli/submit/progress.rs", ""),
-    // These are temporary files.
+    // These modules write temporary files.
     ("crates/client/src/engine/relay/files.rs", "File::create(path)"),
     ("crates/client/src/engine/shelf.rs", ""),
     ("src/cli/make.rs", "SCRIPT"),
-    // It only creates a new file.
+    // This only creates a new file.
     ("src/cli/class/record.rs", "File::options()"),
-    // These maintain the configuration of a server, which they have generated.
+    // These modules maintain a server configuration that they generated themselves.
     ("src/cli/admin/setup.rs", "fs::rename(&path, kept)"),
     ("src/cli/proxy/export.rs", ""),
 ];
 
-fn own_changes(source: &Source) -> Vec<String> {
-    if source.path.starts_with(HOME) || source.is_of_tests() || ONLY_IN_TESTS.contains(&source.path.as_str()) {
+fn no_direct_changes(source: &SourceFile) -> Vec<String> {
+    if source.path.starts_with(OWNER_DIR) || source.is_test_module() || ONLY_IN_TESTS.contains(&source.path.as_str()) {
         return Vec::new();
     }
     let is_allowed =
@@ -77,10 +77,10 @@ fn only_one_module_changes_the_files_of_users() {
     ];
     let good =
         [(file, "files.remove(path, old, Retention::Trash)?;"), ("crates/client/src/user_files/mod.rs", bad[0].1)];
-    law_holds(own_changes, &CLIENTS, &bad, &good);
+    assert_rule_holds(no_direct_changes, &CLIENTS, &bad, &good);
 }
 
-/// The same calls in Python.
+/// The Python calls that overwrite, move or delete a file.
 const PYTHON_CALLS: [&str; 10] =
     ["move", "copy2", "copyfile", "copytree", "rmtree", "rename", "unlink", "rmdir", "write_text", "write_bytes"];
 
@@ -88,11 +88,11 @@ const PYTHON_CALLS: [&str; 10] =
 const PYTHON_OWN_FILES: &str = "_answers _calls _exit _freshness _installed _keeper _kit _lasting _local _packages _project \
     _scratch _shared _spies _surroundings _unpack _commands _dispatch _lab _run_blocks _workspace";
 
-fn own_changes_in_python(source: &Source) -> Vec<String> {
+fn no_direct_changes_in_python(source: &SourceFile) -> Vec<String> {
     let module = source.path.rsplit('/').next().unwrap_or_default().trim_end_matches(".py");
     let has_own_files = PYTHON_OWN_FILES.split(' ').any(|own| own == module);
     let changes = |line: &&str| {
-        // Nothing needs to be moved between directories of the package's own.
+        // Moves are forbidden everywhere, because the package never needs to move its own files.
         let moves = ["shutil.move", "os.replace(", "os.rename("].iter().any(|call| line.contains(call));
         let writes = has_word(line, "open") && ["\"w", "\"a\"", "\"ab\"", "+\""].iter().any(|mode| line.contains(mode));
         moves || !has_own_files && (writes || PYTHON_CALLS.iter().any(|call| line.contains(&format!(".{call}("))))
@@ -105,15 +105,15 @@ fn own_changes_in_python(source: &Source) -> Vec<String> {
 #[test]
 fn python_leaves_the_files_of_users_to_the_bridge() {
     let source =
-        |module: &str, text: &str| Source { path: format!("python/mutirao/{module}.py"), text: text.to_owned() };
+        |module: &str, text: &str| SourceFile { path: format!("python/mutirao/{module}.py"), text: text.to_owned() };
     for bad in [
         source("_files", "path.unlink()"),
         source("_files", r#"open(path, "w")"#),
         source("_workspace", "shutil.move(a, b)"),
     ] {
-        assert!(!own_changes_in_python(&bad).is_empty(), "the law does not bite on {}", bad.text);
+        assert!(!no_direct_changes_in_python(&bad).is_empty(), "the law does not bite on {}", bad.text);
     }
     let packages = files_with("py", &["python/mutirao", "python/snakemake_executor_plugin_mutirao"]);
     assert!(packages.len() > 50);
-    assert_eq!(breaks(own_changes_in_python, &packages), [""; 0]);
+    assert_eq!(violations(no_direct_changes_in_python, &packages), [""; 0]);
 }
