@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum, value_parser};
 use mutirao_cli_support::option_types::{self, Span};
 use mutirao_demo::web::{self, WebOptions};
-use mutirao_demo::{Kill, Options, Rule};
+use mutirao_demo::{ClusterOptions, DemoLendingRule, ScheduledKill};
 use mutirao_proxy::Algorithm;
 
 use super::class::course;
@@ -58,7 +58,7 @@ pub(super) struct ClusterArgs {
 
     /// Kill this node (like kill -9) this long after the jobs are submitted; can be repeated
     #[arg(long, value_name = "NAME@SECONDS")]
-    kill: Vec<Kill>,
+    kill: Vec<ScheduledKill>,
 
     /// Port of the first master; the others use the following ones [default: free ports]
     #[arg(long, value_name = "PORT", value_parser = option_types::parse_port)]
@@ -194,10 +194,10 @@ pub(super) struct DemoServer {
     server_id: Option<String>,
 }
 
-fn rule(lending: LendingRuleArg) -> Rule {
+fn rule(lending: LendingRuleArg) -> DemoLendingRule {
     match lending {
-        LendingRuleArg::Slots => Rule::Slots,
-        LendingRuleArg::Threshold => Rule::Threshold,
+        LendingRuleArg::Slots => DemoLendingRule::Slots,
+        LendingRuleArg::Threshold => DemoLendingRule::Threshold,
     }
 }
 
@@ -230,8 +230,8 @@ fn parse_node_timeout(text: &str) -> Result<Duration, &'static str> {
 }
 
 impl ClusterArgs {
-    fn options(&self) -> Options {
-        Options {
+    fn options(&self) -> ClusterOptions {
+        ClusterOptions {
             masters: self.masters,
             workers: self.workers,
             jobs: self.jobs,
@@ -285,7 +285,7 @@ mod tests {
     use std::path::Path;
 
     use clap::Parser;
-    use mutirao_demo::Plan;
+    use mutirao_demo::ClusterPlan;
 
     use super::*;
 
@@ -302,7 +302,7 @@ mod tests {
 
     fn refused(line: &str) -> String {
         match parsed(line) {
-            Ok(args) => Plan::new(&args.options()).unwrap_err(),
+            Ok(args) => ClusterPlan::new(&args.options()).unwrap_err(),
             Err(error) => error.to_string(),
         }
     }
@@ -319,7 +319,7 @@ mod tests {
         assert_eq!((plain.masters, plain.workers, plain.jobs, plain.job_ms), (2, 3, 200, 100));
         assert_eq!((plain.kill.len(), plain.port, plain.limit), (0, None, None));
         let args = parsed("--kill m2@2 --kill w1@500ms --for 1m --jobs 60").unwrap();
-        assert_eq!(args.kill[1], Kill { name: "w1".to_owned(), after: Duration::from_millis(500) });
+        assert_eq!(args.kill[1], ScheduledKill { name: "w1".to_owned(), after: Duration::from_millis(500) });
         assert_eq!((args.options().limit, args.options().jobs), (Some(Duration::from_secs(60)), 60));
         for bad in
             ["--masters 0", "--masters 10", "--workers 0", "--jobs 0", "--job-ms x", "--for soon", "--port 70000"]
@@ -344,9 +344,9 @@ mod tests {
     #[test]
     fn every_planned_node_gets_valid_options() {
         for line in ["", "--masters 1 --workers 1", "--masters 5 --lending threshold", "--masters 9"] {
-            let mut plan = Plan::new(&parsed(&format!("--port 9101 {line}")).unwrap().options()).unwrap();
+            let mut plan = ClusterPlan::new(&parsed(&format!("--port 9101 {line}")).unwrap().options()).unwrap();
             plan.choose_ports().unwrap();
-            for who in plan.all() {
+            for who in plan.nodes() {
                 let words = plan.options(who, Path::new("/tmp/x"));
                 let text = words.join(" ");
                 crate::cli::tests::parsed(&format!("node {text}")).unwrap_or_else(|error| panic!("{text}: {error}"));

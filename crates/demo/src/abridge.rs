@@ -1,12 +1,13 @@
-//! Shortens a line of JSON for display. What remains is copied from the line, in its order, and `...` marks each gap.
+//! Shortens a line of JSON for display. The retained parts are copied verbatim and in order, and `...` marks each
+//! omission.
 
-/// Length of the prefix by which the program shows an id.
-const SHORT_ID: usize = 8;
+/// The number of leading characters shown for an id.
+const SHORT_ID_LEN: usize = 8;
 
-/// Keeps only the members with these keys, at any depth, and the beginning of each UUID. Expects compact JSON, as the
-/// nodes write it.
+/// Keeps only the fields named in `keys`, at any depth, and truncates UUIDs. Expects compact JSON, as written by the
+/// nodes.
 pub(super) fn abridge(json: &str, keys: &[&str]) -> String {
-    if let Some(members) = within(json, '{', '}') {
+    if let Some(members) = strip_delimiters(json, '{', '}') {
         let member = |member: &str| match member.split_once(':') {
             Some((key, value)) if keys.contains(&key.trim_matches('"')) => format!("{key}:{}", abridge(value, keys)),
             _ => "...".to_owned(),
@@ -15,17 +16,17 @@ pub(super) fn abridge(json: &str, keys: &[&str]) -> String {
         kept.dedup();
         return format!("{{{}}}", kept.join(","));
     }
-    if let Some(items) = within(json, '[', ']') {
+    if let Some(items) = strip_delimiters(json, '[', ']') {
         let items: Vec<String> = split(items).into_iter().map(|item| abridge(item, keys)).collect();
         return format!("[{}]", items.join(","));
     }
-    match within(json, '"', '"') {
-        Some(id) if uuid::Uuid::try_parse(id).is_ok() => format!("\"{}...\"", &id[..SHORT_ID]),
+    match strip_delimiters(json, '"', '"') {
+        Some(id) if uuid::Uuid::try_parse(id).is_ok() => format!("\"{}...\"", &id[..SHORT_ID_LEN]),
         _ => json.to_owned(),
     }
 }
 
-fn within(json: &str, open: char, close: char) -> Option<&str> {
+fn strip_delimiters(json: &str, open: char, close: char) -> Option<&str> {
     json.strip_prefix(open)?.strip_suffix(close)
 }
 
@@ -70,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn only_ids_are_cut() {
+    fn only_ids_are_truncated() {
         let line = r#"{"ID":"24f456d2-c165-4905-8696-921d0987fc4c","AT":"127.0.0.1:9101"}"#;
         assert_eq!(abridge(line, &["ID", "AT"]), r#"{"ID":"24f456d2...","AT":"127.0.0.1:9101"}"#);
     }

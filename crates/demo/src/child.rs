@@ -1,4 +1,4 @@
-//! A node of the cluster: a process and its log. It ends with the process that started it, even if that one is killed.
+//! Runs a node as a child process and captures its log. The child exits with its parent, even if the parent is killed.
 
 use std::collections::VecDeque;
 use std::env;
@@ -13,34 +13,40 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use mutirao_process::tree::{self, Rules, Tree};
 
 use crate::plan::NodeIndex;
-use crate::runner::{END, Note};
+use crate::runner::{RunnerEvent, STOP_TIMEOUT};
 
 /// Number of log lines to show if the node dies unexpectedly.
 const LAST_LINES: usize = 12;
 
-/// A running or ended node. Dropping it kills the process.
-pub(super) struct Child {
+/// A handle to a node's process. Dropping it kills the process.
+pub(super) struct NodeProcess {
     tree: Tree,
-    /// Has the exit status once [`Note::Ended`] was sent.
+    /// Receives the exit status before [`RunnerEvent::Exited`] is sent.
     status: Receiver<Option<ExitStatus>>,
-    /// The last lines of its log.
-    last: VecDeque<String>,
-    /// Whether the node was told to end or killed, so that its end is expected.
-    pub(super) told: bool,
+    /// The most recent lines of the node's log.
+    last_lines: VecDeque<String>,
+    /// Whether the node was stopped or killed on purpose, so that its exit is expected.
+    pub(super) is_stopping: bool,
 }
 
-impl Child {
+impl NodeProcess {
     /// Starts a node.
     ///
-    /// Its log is written to the file and sent to `tell` line by line, followed by [`Note::Ended`].
-    pub(super) fn start(who: NodeIndex, options: &[String], log: &Path, tell: Sender<Note>) -> io::Result<Child> {
+    /// The node's log is written to the file `log` and sent to `sender` line by line, followed by
+    /// [`RunnerEvent::Exited`].
+    pub(super) fn start(
+        node: NodeIndex,
+        options: &[String],
+        log: &Path,
+        sender: Sender<RunnerEvent>,
+    ) -> io::Result<NodeProcess> {
         let mut file = File::create(log)?;
         let mut command = Command::new(program()?);
         command.args(options);
         remove_node_variables(&mut command);
         let (errors, writer) = tree::pipe()?;
-        let (tree, ending) = Tree::spawn(&command, [None, None, Some(writer.into())], Rules::with_grace(END))?;
-        let (tell_status, status) = bounded(1);
+        let (tree, ending) = Tree::spawn(&command, [None, None, Some(writer.into())], Rules::with_grace(STOP_TIMEOUT))?;
+        let (status_sender, status) = bounded(1);
         thread::Builder::new().name("log".to_owned()).spawn(move || {
             let mut errors = BufReader::new(errors);
             let mut line = Vec::new();
@@ -50,42 +56,43 @@ impl Child {
                 let text = String::from_utf8_lossy(&line).trim_end().to_owned();
                 line.clear();
                 // If the receiver is gone, continue writing the file.
-                let _ = tell.send(Note::Log { who, line: text });
+                let _ = sender.send(RunnerEvent::Log { node, line: text });
             }
-            let end = ending.wait().inspect_err(|error| drop(tell.send(Note::Log { who, line: error.to_string() })));
-            let _ = tell_status.send(end.ok().and_then(|end| end.status));
-            let _ = tell.send(Note::Ended { who });
+            let end = ending
+                .wait()
+                .inspect_err(|error| drop(sender.send(RunnerEvent::Log { node, line: error.to_string() })));
+            let _ = status_sender.send(end.ok().and_then(|end| end.status));
+            let _ = sender.send(RunnerEvent::Exited { node });
         })?;
-        Ok(Child { tree, status, last: VecDeque::new(), told: false })
+        Ok(NodeProcess { tree, status, last_lines: VecDeque::new(), is_stopping: false })
     }
 
-    /// Remembers a line of its log.
-    pub(super) fn logged(&mut self, line: &str) {
-        if self.last.len() >= LAST_LINES {
-            self.last.pop_front();
+    pub(super) fn record_line(&mut self, line: &str) {
+        if self.last_lines.len() >= LAST_LINES {
+            self.last_lines.pop_front();
         }
-        self.last.push_back(line.to_owned());
+        self.last_lines.push_back(line.to_owned());
     }
 
     /// Kills the node, like `kill -9`.
     pub(super) fn kill(&mut self) {
-        self.told = true;
+        self.is_stopping = true;
         self.tree.stop(Duration::ZERO);
     }
 
-    /// Asks the node to end.
-    pub(super) fn ask_to_end(&mut self) {
-        self.told = true;
-        self.tree.stop(END);
+    /// Asks the node to shut down gracefully.
+    pub(super) fn stop(&mut self) {
+        self.is_stopping = true;
+        self.tree.stop(STOP_TIMEOUT);
     }
 
-    /// Removes an ended node. Returns its exit status and the last lines of its log.
-    pub(super) fn bury(self) -> (Option<ExitStatus>, Vec<String>) {
-        (self.status.try_recv().ok().flatten(), self.last.into())
+    /// Consumes a node that has exited, and returns its exit status and last log lines.
+    pub(super) fn reap(self) -> (Option<ExitStatus>, Vec<String>) {
+        (self.status.try_recv().ok().flatten(), self.last_lines.into())
     }
 }
 
-/// Makes sure that only the planned options apply.
+/// Removes the environment variables that set node options, so that only the planned options apply.
 pub(super) fn remove_node_variables(command: &mut Command) {
     for (name, _) in env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("NODE_")) {
         command.env_remove(name);
@@ -100,8 +107,7 @@ pub(super) fn program() -> io::Result<PathBuf> {
     Ok(if cfg!(target_os = "linux") && !path.exists() { running } else { path })
 }
 
-/// Describes how a process ended.
-pub(super) fn how(status: Option<ExitStatus>) -> String {
+pub(super) fn describe_exit(status: Option<ExitStatus>) -> String {
     let Some(status) = status else { return "unknown exit status".to_owned() };
     match status.code() {
         Some(code) => format!("exit code {code}"),

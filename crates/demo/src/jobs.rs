@@ -14,27 +14,28 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::Target;
 use mutirao_wire::{Address, JobOptions, JobStatus, JobsQuery, Json, Submit};
 
-/// Time limit for a connection and for each answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The timeout for connecting and for each response.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time limit for the master to write the last results to its disk.
-const WRITTEN: Duration = Duration::from_secs(5);
+/// How long to wait for the master to persist the last results.
+const PERSIST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time limit for reaching the master.
-const GIVE_UP: Duration = Duration::from_secs(30);
+/// How long to keep trying to reach the master.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Submits `count` jobs that sleep. Each has a key, so that none runs twice if it has to be sent again. `local` jobs
-/// run only on the master's own workers. Returns the number of accepted jobs, or an error sentence.
+/// Submits `count` sleep jobs. Each has an idempotency key, so resending it does not run it twice. With `local`, they
+/// only run on the master's own workers. Returns the number of accepted jobs.
 pub(super) fn submit_all(address: &Address, count: u32, job: Duration, local: bool) -> Result<u32, String> {
     let Target { service, method } = "sleep.run".parse().expect("it is a valid target");
     let params = Json::new(format!("{{\"ms\":{}}}", job.as_millis())).expect("it is JSON");
     let submit = Submit::new(service, method, params);
     let mut options = JobOptions::default();
     options.local = local;
-    let mut exchange = Exchange::new(0, &mutirao_cli_support::credentials::connection(address, PATIENCE), |_| {});
+    let mut exchange =
+        Exchange::new(0, &mutirao_cli_support::credentials::connection(address, REQUEST_TIMEOUT), |_| {});
     exchange.jobs.begin_slowly();
-    let mut submitter = Submitter::new(exchange, Record::unkept(), GIVE_UP);
-    // A cluster that submits before its workers have started would wait for ever.
+    let mut submitter = Submitter::new(exchange, Record::unkept(), CONNECT_TIMEOUT);
+    // Fail if the queue is full, because waiting would block forever if the workers have not started yet.
     submitter.waits_for_room = false;
     while submitter.added < count as usize || !submitter.is_idle() {
         while submitter.added < count as usize && submitter.has_room() {
@@ -51,52 +52,52 @@ pub(super) fn submit_all(address: &Address, count: u32, job: Duration, local: bo
     Ok(count)
 }
 
-/// Number of jobs of a master by outcome.
+/// A master's job counts by outcome.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Tally {
-    /// Ended OK.
+pub(super) struct DemoJobTotals {
+    /// Jobs that succeeded.
     pub(super) ok: u64,
-    /// Ended otherwise.
+    /// Jobs that finished without success.
     pub(super) failed: u64,
-    /// Waiting or running.
-    pub(super) open: u64,
+    /// Jobs that are waiting or running.
+    pub(super) unfinished: u64,
     /// Number of successful jobs by worker id.
-    pub(super) by: SortedMap<String, u64>,
+    pub(super) by_worker: SortedMap<String, u64>,
 }
 
-/// Counts the listed jobs. `ended`: the master has reported that all have ended. The list shows this only after the
-/// results are on disk, so the count is repeated until then.
-pub(super) fn settled_tally(address: &Address, ended: bool) -> Result<Tally, AskError> {
-    let until = Instant::now() + WRITTEN;
+/// Counts a master's jobs. If `ended` is true, the master has reported that all jobs have finished, so this polls until
+/// the listing agrees. That only happens once the results are on disk.
+pub(super) fn settled_totals(address: &Address, ended: bool) -> Result<DemoJobTotals, AskError> {
+    let until = Instant::now() + PERSIST_TIMEOUT;
     loop {
-        let tally = tally(address.clone())?;
-        if tally.open == 0 || !ended || Instant::now() >= until {
-            return Ok(tally);
+        let totals = count_jobs(address.clone())?;
+        if totals.unfinished == 0 || !ended || Instant::now() >= until {
+            return Ok(totals);
         }
         sleep(Duration::from_millis(50));
     }
 }
 
 /// Counts all listed jobs.
-fn tally(address: Address) -> Result<Tally, AskError> {
-    let mut tally = Tally::default();
-    let mut node = Connection::telling(address, PATIENCE);
+fn count_jobs(address: Address) -> Result<DemoJobTotals, AskError> {
+    let mut totals = DemoJobTotals::default();
+    let mut node = Connection::telling(address, REQUEST_TIMEOUT);
     each_page_of_jobs::<AskError>(&mut node, JobsQuery::default(), |_, _, page| {
         for job in page.jobs.iter().flatten() {
             match job.status {
                 JobStatus::Ok => {
-                    tally.ok += 1;
+                    totals.ok += 1;
                     if let Some(worker) = &job.worker {
-                        *tally.by.entry(worker.to_string()).or_default() += 1;
+                        *totals.by_worker.entry(worker.to_string()).or_default() += 1;
                     }
                 }
-                status if status.is_ended() => tally.failed += 1,
-                _ => tally.open += 1,
+                status if status.is_ended() => totals.failed += 1,
+                _ => totals.unfinished += 1,
             }
         }
         Ok(())
     })?;
-    Ok(tally)
+    Ok(totals)
 }
 
 #[cfg(test)]
@@ -110,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_said_to_have_ended_is_counted_once_that_is_written() {
+    fn jobs_reported_as_finished_are_counted_once_persisted() {
         let mut asked = 0;
         let address = peer(move |mut stream| {
             let mut line = String::new();
@@ -124,19 +125,19 @@ mod tests {
                 stream.get_mut().write_all(format!("{answer}\n").as_bytes()).unwrap();
             }
         });
-        assert_eq!(settled_tally(&address, false).map(|tally| (tally.ok, tally.open)).ok(), Some((0, 1)));
-        assert_eq!(settled_tally(&address, true).map(|tally| (tally.ok, tally.open)).ok(), Some((1, 0)));
+        assert_eq!(settled_totals(&address, false).map(|totals| (totals.ok, totals.unfinished)).ok(), Some((0, 1)));
+        assert_eq!(settled_totals(&address, true).map(|totals| (totals.ok, totals.unfinished)).ok(), Some((1, 0)));
     }
 
     #[test]
-    fn what_was_lost_on_its_way_is_sent_again_under_the_same_keys() {
+    fn lost_submissions_are_resent_with_the_same_keys() {
         let seen = Arc::<Mutex<Vec<String>>>::default();
         let keys = Arc::clone(&seen);
         let mut calls = 0;
         let address = peer(move |mut stream| {
             calls += 1;
             let mut line = String::new();
-            // The first connection fails after two answers, when it has taken a third job.
+            // The first connection drops after acknowledging two jobs and accepting a third.
             for answered in 0.. {
                 line.clear();
                 if stream.read_line(&mut line).unwrap() == 0 {

@@ -1,6 +1,6 @@
-//! `node tool cluster`: starts masters and workers as processes on this machine, and gives the first master more jobs
-//! than it has workers. With `--nodes`, [`web`] runs web servers instead. `node demo` shows the four sprints of the
-//! course, and then measures such a cluster.
+//! Runs whole clusters as local processes. `node tool cluster` starts masters and workers, and gives the first master
+//! more jobs than it has workers. With `--nodes`, [`web`] runs web servers instead. `node demo` demonstrates the
+//! course's four sprints, and then benchmarks such a cluster.
 //!
 //! ```text
 //!   node tool cluster, node demo
@@ -15,8 +15,8 @@
 //!   m1, m2, ..., w1, w2, ...     child: a process that ends with its parent, and its log
 //! ```
 //!
-//! It may use `batch`, `proxy`, `cli-support`, `client` and what is below that. The arguments belong to the command
-//! line.
+//! This crate may use `batch`, `proxy`, `cli-support`, `client` and the crates below them. Arguments are parsed in
+//! `src/cli`.
 
 mod abridge;
 mod child;
@@ -40,43 +40,49 @@ use std::time::Duration;
 use crossbeam_channel::Receiver;
 use mutirao_cli_support::exit;
 use mutirao_cli_support::interrupts::interrupts;
-pub use plan::{Kill, NodeIndex, Options, Plan, Rule};
-use screen::{Screen, Stop};
+pub use plan::{ClusterOptions, ClusterPlan, DemoLendingRule, NodeIndex, ScheduledKill};
+use screen::{DemoAbort, PacedScreen};
 
 /// Runs a cluster and prints what happens.
-pub fn run(options: &Options) -> u8 {
-    match Plan::new(options) {
-        Ok(plan) => with_signals(|signals| runner::run(plan, &mut printer::Printer::here(), signals)),
-        Err(what) => exit::error(exit::USAGE, what),
+pub fn run(options: &ClusterOptions) -> u8 {
+    match ClusterPlan::new(options) {
+        Ok(plan) => with_signals(|signals| runner::run(plan, &mut printer::Printer::stdout(), signals)),
+        Err(message) => exit::error(exit::USAGE, message),
     }
 }
 
-/// Shows the sprints and measures the lending rule, or with `page` runs a cluster for the dashboard.
-pub fn demo(rule: Rule, page: bool) -> u8 {
+/// Runs `node demo`: demonstrates the sprints and benchmarks the lending rule. With `page`, it runs a cluster for the
+/// dashboard instead.
+pub fn demo(rule: DemoLendingRule, page: bool) -> u8 {
     with_signals(|signals| {
         if page {
-            return runner::run(Plan::of_the_page(rule), &mut page::Page(printer::Printer::here()), signals);
+            return runner::run(
+                ClusterPlan::for_dashboard(rule),
+                &mut page::DashboardPresenter(printer::Printer::stdout()),
+                signals,
+            );
         }
         match sprints_and_tour(rule, signals) {
             Ok(code) => code,
-            Err(Stop::Closed) => exit::FAILURE,
-            Err(Stop::Interrupted) => exit::error(exit::FAILURE, "interrupted; all nodes were ended"),
-            Err(Stop::Failed(what)) => exit::error(exit::FAILURE, what),
+            Err(DemoAbort::Closed) => exit::FAILURE,
+            Err(DemoAbort::Interrupted) => exit::error(exit::FAILURE, "interrupted; all nodes were ended"),
+            Err(DemoAbort::Failed(message)) => exit::error(exit::FAILURE, message),
         }
     })
 }
 
-fn sprints_and_tour(rule: Rule, signals: &Receiver<()>) -> Result<u8, Stop> {
-    let mut screen = Screen::here(signals.clone());
-    // The nodes of the sprints end with this statement, so they do not slow the measurement down.
+fn sprints_and_tour(rule: DemoLendingRule, signals: &Receiver<()>) -> Result<u8, DemoAbort> {
+    let mut screen = PacedScreen::stdout(signals.clone());
+    // The sprint nodes are dropped at the end of this statement, so they do not slow down the measurement.
     sprints::show(&mut testbed::Testbed::new(signals.clone())?, &mut screen)?;
-    let plan = Plan::of_the_tour(rule);
+    let plan = ClusterPlan::for_tour(rule);
     let mut tour = tour::Tour::begin(screen, &plan)?;
     let code = runner::run(plan, &mut tour, signals);
-    tour.stop.map_or(Ok(code), Err)
+    tour.aborted.map_or(Ok(code), Err)
 }
 
-/// Runs a command that ends its nodes itself after Ctrl-C. Returns the exit code.
+/// Installs signal handlers and runs `command`, which is responsible for stopping its nodes on Ctrl-C. Returns the exit
+/// code.
 fn with_signals(command: impl FnOnce(&Receiver<()>) -> u8) -> u8 {
     match interrupts(true) {
         Ok(signals) => command(&signals),
@@ -85,6 +91,6 @@ fn with_signals(command: impl FnOnce(&Receiver<()>) -> u8) -> u8 {
 }
 
 /// Formats a duration: `0.31 s`.
-fn seconds(time: Duration) -> String {
+fn format_seconds(time: Duration) -> String {
     format!("{:.2} s", time.as_secs_f64())
 }

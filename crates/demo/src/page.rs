@@ -1,4 +1,4 @@
-//! Output of `node demo --page`: the address of the dashboard, which it also opens in a browser.
+//! The output of `node demo --page`, which prints the dashboard's address and opens it in a browser.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -6,17 +6,17 @@ use std::{env, io, thread};
 
 use mutirao_cli_support::ProgramName;
 
-use crate::plan::{NodeIndex, Plan};
+use crate::plan::{ClusterPlan, NodeIndex};
 use crate::printer::Printer;
-use crate::runner::{Item, Presenter};
+use crate::runner::{OutputItem, Presenter};
 
-pub(super) struct Page(pub(super) Printer);
+pub(super) struct DashboardPresenter(pub(super) Printer);
 
-impl Presenter for Page {
-    fn show(&mut self, plan: &Plan, at: Duration, item: &Item) -> io::Result<()> {
+impl Presenter for DashboardPresenter {
+    fn show(&mut self, plan: &ClusterPlan, at: Duration, item: &OutputItem) -> io::Result<()> {
         match item {
-            Item::Begins { .. } | Item::Said(_) => self.0.show(plan, at, item),
-            Item::Ready => {
+            OutputItem::Starting { .. } | OutputItem::Message(_) => self.0.show(plan, at, item),
+            OutputItem::Ready => {
                 let address = plan.address(NodeIndex(0));
                 open_browser(&format!("http://{address}/"));
                 self.0.bold(&format!("\nThe dashboard is at http://{address}/"))?;
@@ -28,22 +28,23 @@ impl Presenter for Page {
     }
 }
 
-/// Starts the first browser that exists, if any. `BROWSER` lists commands as `PATH` does; `%s` stands for the URL.
+/// Opens `url` in the first available browser, if any. `BROWSER` is a `PATH`-style list of commands, in which `%s`
+/// stands for the URL.
 fn open_browser(url: &str) {
-    let usual = match env::consts::OS {
+    let default_opener = match env::consts::OS {
         "macos" => "open",
         "windows" => "cmd /C start",
-        // Without a display it would start a text browser, which nobody could see.
+        // Without a display, `xdg-open` would start a text browser that nobody could see.
         _ if env::var_os("DISPLAY").or(env::var_os("WAYLAND_DISPLAY")).is_none() => "",
         _ => "xdg-open",
     };
     let chosen = env::var_os("BROWSER").unwrap_or_default();
-    let started = env::split_paths(&chosen).chain([usual.into()]).find_map(|path| {
+    let started = env::split_paths(&chosen).chain([default_opener.into()]).find_map(|path| {
         let line = path.to_str()?;
         let mut words = line.splitn(if path.is_file() { 1 } else { usize::MAX }, ' ').map(|it| it.replace("%s", url));
         let mut command = Command::new(words.next()?);
         command.args(words).args((!line.contains("%s")).then_some(url));
-        // Ctrl-C must not end the browser.
+        // Use a separate process group so that Ctrl-C does not kill the browser.
         #[cfg(unix)]
         std::os::unix::process::CommandExt::process_group(&mut command, 0);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()

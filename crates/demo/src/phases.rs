@@ -1,15 +1,15 @@
-//! Detects the phases of a loan in the logs of the masters, whose timestamps show when they happened.
+//! Detects the phases of a loan, and their timing, from the masters' logs.
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::EventKind;
 use mutirao_wire::sentences::shown::worker_of_success;
 
-use crate::plan::{NodeIndex, Rule};
+use crate::plan::{DemoLendingRule, NodeIndex};
 
-/// Phases of a successful loan, in order. Each rule has some of them.
+/// The phases of a successful loan, in order. Each lending rule uses a subset of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum Phase {
-    /// More jobs wait than the capacity allows.
+pub(super) enum DemoPhase {
+    /// The number of waiting jobs exceeds the master's capacity.
     Saturated,
     /// The master asks a neighbour for workers.
     Asked,
@@ -17,31 +17,31 @@ pub(super) enum Phase {
     Agreed,
     /// The neighbour redirects its workers.
     Redirected,
-    /// The neighbour runs a job of the master on a free slot.
+    /// The neighbour runs one of the master's jobs on a free slot.
     Lent,
-    /// A worker of the neighbour has finished a job.
+    /// One of the neighbour's workers has finished a job.
     Working,
-    /// A borrowed slot is not needed any more.
-    GivenBack,
+    /// A borrowed slot is no longer needed and has been returned.
+    Returned,
     /// The queue is short again.
     Released,
     /// All workers are back at their own masters.
     Home,
 }
 
-impl Phase {
-    /// The phases of a rule, in order.
-    pub(super) fn of(rule: Rule) -> &'static [Phase] {
+impl DemoPhase {
+    /// The phases that occur under a lending rule, in order.
+    pub(super) fn for_rule(rule: DemoLendingRule) -> &'static [DemoPhase] {
         match rule {
-            Rule::Slots => &[Phase::Lent, Phase::Working, Phase::GivenBack],
-            Rule::Threshold => &[
-                Phase::Saturated,
-                Phase::Asked,
-                Phase::Agreed,
-                Phase::Redirected,
-                Phase::Working,
-                Phase::Released,
-                Phase::Home,
+            DemoLendingRule::Slots => &[DemoPhase::Lent, DemoPhase::Working, DemoPhase::Returned],
+            DemoLendingRule::Threshold => &[
+                DemoPhase::Saturated,
+                DemoPhase::Asked,
+                DemoPhase::Agreed,
+                DemoPhase::Redirected,
+                DemoPhase::Working,
+                DemoPhase::Released,
+                DemoPhase::Home,
             ],
         }
     }
@@ -49,50 +49,51 @@ impl Phase {
     /// Name of the phase in the output.
     pub(super) fn as_str(self) -> &'static str {
         match self {
-            Phase::Saturated => "saturated",
-            Phase::Asked => "asked",
-            Phase::Agreed => "agreed",
-            Phase::Redirected => "redirected",
-            Phase::Lent => "lent",
-            Phase::Working => "working there",
-            Phase::GivenBack => "given back",
-            Phase::Released => "released",
-            Phase::Home => "home again",
+            DemoPhase::Saturated => "saturated",
+            DemoPhase::Asked => "asked",
+            DemoPhase::Agreed => "agreed",
+            DemoPhase::Redirected => "redirected",
+            DemoPhase::Lent => "lent",
+            DemoPhase::Working => "working there",
+            DemoPhase::Returned => "given back",
+            DemoPhase::Released => "released",
+            DemoPhase::Home => "home again",
         }
     }
 }
 
-/// First sign of each phase, in milliseconds since 1970, and the owners of the workers.
+/// Tracks when each phase was first seen, in milliseconds since 1970, and each worker's home master.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PhaseTracker {
-    rule: Rule,
-    seen: SortedMap<Phase, u64>,
-    /// Owner of each worker, by the worker's id.
+    rule: DemoLendingRule,
+    seen: SortedMap<DemoPhase, u64>,
+    /// The home master of each worker, by worker id.
     homes: SortedMap<String, NodeIndex>,
-    /// Whether a worker was seen away from its master. Workers that were only told to go do not count as returned.
+    /// Whether a worker was actually seen away from its master. A worker that was redirected but never left does not
+    /// count as having returned.
     was_away: bool,
-    /// Masters whose log has shown no end of a loan since they last lent a worker.
+    /// The masters that have lent a worker and have not logged the end of that loan yet.
     lenders: SortedSet<NodeIndex>,
 }
 
 impl PhaseTracker {
-    /// Creates a tracker that sees only the phases of this rule.
-    pub(super) fn new(rule: Rule) -> PhaseTracker {
+    /// Creates a tracker for the phases of one lending rule.
+    pub(super) fn new(rule: DemoLendingRule) -> PhaseTracker {
         PhaseTracker { rule, ..PhaseTracker::default() }
     }
 
-    /// Records the owner of a worker.
-    pub(super) fn belongs(&mut self, worker: &str, home: NodeIndex) {
+    /// Records the home master of a worker.
+    pub(super) fn set_home(&mut self, worker: &str, home: NodeIndex) {
         self.homes.entry(worker.to_owned()).or_insert(home);
     }
 
     /// Whether a worker belongs to a different master. False for unknown workers.
-    pub(super) fn is_of_another(&self, worker: &str, master: NodeIndex) -> bool {
+    pub(super) fn is_borrowed(&self, worker: &str, master: NodeIndex) -> bool {
         self.homes.get(worker).is_some_and(|home| *home != master)
     }
 
-    /// Processes a log line of a master. Returns the phase if this is its first sign.
-    pub(super) fn line(&mut self, master: NodeIndex, text: &str, at: u64) -> Option<Phase> {
+    /// Processes a master's log line. Returns the loan phase that it shows, unless that phase was seen before.
+    pub(super) fn on_log_line(&mut self, master: NodeIndex, text: &str, at: u64) -> Option<DemoPhase> {
         let word = text.split([':', ' ']).next()?;
         let kind = EventKind::ALL.into_iter().find(|kind| kind.as_str() == word)?;
         if kind == EventKind::WorkerLent {
@@ -102,42 +103,42 @@ impl PhaseTracker {
             self.was_away |= self.lenders.remove(&master);
         }
         let phase = match kind {
-            EventKind::Saturated => Phase::Saturated,
-            EventKind::LoanAsked => Phase::Asked,
+            EventKind::Saturated => DemoPhase::Saturated,
+            EventKind::LoanAsked => DemoPhase::Asked,
             // Both masters log this event. The lender does so first.
-            EventKind::LoanAccepted if text.contains(" lent to ") => Phase::Agreed,
-            EventKind::WorkerLent if self.rule == Rule::Slots => Phase::Lent,
-            EventKind::WorkerLent => Phase::Redirected,
+            EventKind::LoanAccepted if text.contains(" lent to ") => DemoPhase::Agreed,
+            EventKind::WorkerLent if self.rule == DemoLendingRule::Slots => DemoPhase::Lent,
+            EventKind::WorkerLent => DemoPhase::Redirected,
             // The borrower logs this even if the lender has died.
-            EventKind::WorkerReturned if text.contains(" given back to ") => Phase::GivenBack,
-            EventKind::JobEnded if worker_of_success(text).is_some_and(|id| self.is_of_another(id, master)) => {
-                Phase::Working
+            EventKind::WorkerReturned if text.contains(" given back to ") => DemoPhase::Returned,
+            EventKind::JobEnded if worker_of_success(text).is_some_and(|id| self.is_borrowed(id, master)) => {
+                DemoPhase::Working
             }
-            EventKind::Released => Phase::Released,
+            EventKind::Released => DemoPhase::Released,
             _ => return None,
         };
-        self.see(phase, at)
+        self.record(phase, at)
     }
 
-    /// Records that all workers are at their own masters. Returns the phase if this is its first sign. The
-    /// phase also needs the return in the log of the lender, which may arrive later than its polled state.
-    pub(super) fn all_home(&mut self, at: u64) -> Option<Phase> {
-        if self.was_away && self.lenders.is_empty() { self.see(Phase::Home, at) } else { None }
+    /// Records that all workers are back at their own masters, and returns that phase the first time. The lender must
+    /// also have logged the return, which may arrive later than its polled state.
+    pub(super) fn on_all_home(&mut self, at: u64) -> Option<DemoPhase> {
+        if self.was_away && self.lenders.is_empty() { self.record(DemoPhase::Home, at) } else { None }
     }
 
-    /// Records that a node has ended, so that nothing more is expected in its log.
-    pub(super) fn ended(&mut self, who: NodeIndex) {
-        self.lenders.remove(&who);
+    /// Records that a node has exited, so no more log lines are expected from it.
+    pub(super) fn on_node_exit(&mut self, node: NodeIndex) {
+        self.lenders.remove(&node);
     }
 
-    /// Records that a worker is away.
-    pub(super) fn not_home(&mut self) {
+    /// Records that a worker is away from its home master.
+    pub(super) fn on_worker_away(&mut self) {
         self.was_away = true;
-        self.seen.remove(&Phase::Home);
+        self.seen.remove(&DemoPhase::Home);
     }
 
-    fn see(&mut self, phase: Phase, at: u64) -> Option<Phase> {
-        if self.seen.contains_key(&phase) || !Phase::of(self.rule).contains(&phase) {
+    fn record(&mut self, phase: DemoPhase, at: u64) -> Option<DemoPhase> {
+        if self.seen.contains_key(&phase) || !DemoPhase::for_rule(self.rule).contains(&phase) {
             return None;
         }
         self.seen.insert(phase, at);
@@ -145,23 +146,23 @@ impl PhaseTracker {
     }
 
     /// When a phase was first seen.
-    pub(super) fn at(&self, phase: Phase) -> Option<u64> {
+    pub(super) fn seen_at(&self, phase: DemoPhase) -> Option<u64> {
         self.seen.get(&phase).copied()
     }
 
     /// Whether the log has shown the beginning of a loan, but not yet its end.
-    pub(super) fn awaits_end(&self) -> bool {
+    pub(super) fn is_loan_in_progress(&self) -> bool {
         let (first, last) = match self.rule {
-            Rule::Slots => (Phase::Working, Phase::GivenBack),
-            Rule::Threshold => (Phase::Saturated, Phase::Released),
+            DemoLendingRule::Slots => (DemoPhase::Working, DemoPhase::Returned),
+            DemoLendingRule::Threshold => (DemoPhase::Saturated, DemoPhase::Released),
         };
-        let awaits_return = self.rule == Rule::Threshold && !self.lenders.is_empty();
-        awaits_return || (self.at(first).is_some() && self.at(last).is_none())
+        let awaits_return = self.rule == DemoLendingRule::Threshold && !self.lenders.is_empty();
+        awaits_return || (self.seen_at(first).is_some() && self.seen_at(last).is_none())
     }
 
     /// Milliseconds between two phases, if both were seen.
-    pub(super) fn between(&self, from: Phase, to: Phase) -> Option<u64> {
-        Some(self.at(to)?.saturating_sub(self.at(from)?))
+    pub(super) fn between(&self, from: DemoPhase, to: DemoPhase) -> Option<u64> {
+        Some(self.seen_at(to)?.saturating_sub(self.seen_at(from)?))
     }
 }
 
@@ -173,26 +174,26 @@ mod tests {
     const RETURNED: &str = "WORKER_RETURNED (W-4): W-4: loan a-1 to m1: it is home, after 2.0 s";
 
     #[test]
-    fn each_phase_is_seen_once_by_its_line() {
-        let mut story = PhaseTracker::new(Rule::Threshold);
-        story.belongs("W-4", NodeIndex(1));
+    fn each_phase_is_detected_once_from_its_log_line() {
+        let mut story = PhaseTracker::new(DemoLendingRule::Threshold);
+        story.set_home("W-4", NodeIndex(1));
         let lines = [
-            ("SATURATED: 111 waiting, above the capacity of 12 for 0.3 s", Phase::Saturated),
-            ("LOAN_ASKED (790ef0b8): m2 is asked for 25 workers", Phase::Asked),
-            ("LOAN_ACCEPTED (93d0b36c): 2 workers lent to m1", Phase::Agreed),
-            ("WORKER_LENT (W-4): W-4 goes to m1", Phase::Redirected),
-            (DONE, Phase::Working),
-            ("RELEASED: 0 waiting, below the release of 7 for 0.3 s", Phase::Released),
+            ("SATURATED: 111 waiting, above the capacity of 12 for 0.3 s", DemoPhase::Saturated),
+            ("LOAN_ASKED (790ef0b8): m2 is asked for 25 workers", DemoPhase::Asked),
+            ("LOAN_ACCEPTED (93d0b36c): 2 workers lent to m1", DemoPhase::Agreed),
+            ("WORKER_LENT (W-4): W-4 goes to m1", DemoPhase::Redirected),
+            (DONE, DemoPhase::Working),
+            ("RELEASED: 0 waiting, below the release of 7 for 0.3 s", DemoPhase::Released),
         ];
         for (at, (line, phase)) in (10..).zip(lines) {
-            assert_eq!(story.line(NodeIndex(0), line, at), Some(phase));
-            assert_eq!(story.line(NodeIndex(0), line, 99), None);
+            assert_eq!(story.on_log_line(NodeIndex(0), line, at), Some(phase));
+            assert_eq!(story.on_log_line(NodeIndex(0), line, 99), None);
         }
-        assert_eq!(story.all_home(19), None, "those that are told to go are still here");
-        story.line(NodeIndex(0), RETURNED, 19);
-        assert_eq!((story.all_home(20), story.all_home(21)), (Some(Phase::Home), None));
-        assert!(Phase::of(Rule::Threshold).iter().all(|phase| story.at(*phase).is_some()));
-        assert_eq!(story.between(Phase::Saturated, Phase::Working), Some(4));
+        assert_eq!(story.on_all_home(19), None, "those that are told to go are still here");
+        story.on_log_line(NodeIndex(0), RETURNED, 19);
+        assert_eq!((story.on_all_home(20), story.on_all_home(21)), (Some(DemoPhase::Home), None));
+        assert!(DemoPhase::for_rule(DemoLendingRule::Threshold).iter().all(|phase| story.seen_at(*phase).is_some()));
+        assert_eq!(story.between(DemoPhase::Saturated, DemoPhase::Working), Some(4));
         for other in [
             "",
             "LOAN_ACCEPTED (790ef0b8): m2 has promised 2 workers",
@@ -200,68 +201,76 @@ mod tests {
             "it is SATURATED: no",
             "loan message request_help to m2",
         ] {
-            assert_eq!(PhaseTracker::new(Rule::Threshold).line(NodeIndex(0), other, 1), None, "{other}");
+            assert_eq!(
+                PhaseTracker::new(DemoLendingRule::Threshold).on_log_line(NodeIndex(0), other, 1),
+                None,
+                "{other}"
+            );
         }
     }
 
     #[test]
     fn a_loan_of_slots_has_its_own_phases() {
-        let mut story = PhaseTracker::new(Rule::Slots);
-        story.belongs("W-4", NodeIndex(1));
+        let mut story = PhaseTracker::new(DemoLendingRule::Slots);
+        story.set_home("W-4", NodeIndex(1));
         let lines = [
             ("SATURATED: 111 waiting, above the capacity of 100 for 2 s", None, false),
-            ("WORKER_LENT (W-4): free slots of w4 are lent to m1 on loan slots-1", Some(Phase::Lent), false),
-            (DONE, Some(Phase::Working), true),
+            ("WORKER_LENT (W-4): free slots of w4 are lent to m1 on loan slots-1", Some(DemoPhase::Lent), false),
+            (DONE, Some(DemoPhase::Working), true),
             (
                 "WORKER_RETURNED (W-4): the slots of w4 are given back to m2: loan slots-1",
-                Some(Phase::GivenBack),
+                Some(DemoPhase::Returned),
                 false,
             ),
         ];
-        for (line, phase, awaits_end) in lines {
-            assert_eq!((story.line(NodeIndex(0), line, 1), story.awaits_end()), (phase, awaits_end), "{line}");
+        for (line, phase, is_loan_in_progress) in lines {
+            assert_eq!(
+                (story.on_log_line(NodeIndex(0), line, 1), story.is_loan_in_progress()),
+                (phase, is_loan_in_progress),
+                "{line}"
+            );
         }
     }
 
     #[test]
-    fn only_what_workers_of_others_have_done_is_a_sign_that_they_work() {
-        let mut story = PhaseTracker::new(Rule::Threshold);
-        story.belongs("W-4", NodeIndex(1));
-        story.belongs("W-4", NodeIndex(0));
+    fn only_jobs_done_by_borrowed_workers_start_the_working_phase() {
+        let mut story = PhaseTracker::new(DemoLendingRule::Threshold);
+        story.set_home("W-4", NodeIndex(1));
+        story.set_home("W-4", NodeIndex(0));
         for (master, line) in [
             (NodeIndex(1), DONE),
             (NodeIndex(0), "JOB_ENDED: job a (sleep.run) is OK by worker W-5, attempt 1"),
             (NodeIndex(0), "JOB_ENDED: job a (sleep.run) is NOK by worker W-4, attempt 1"),
             (NodeIndex(0), "JOB_ENDED: job a (sleep.run) is CANCELLED"),
         ] {
-            assert_eq!(story.line(master, line, 1), None, "{line}");
+            assert_eq!(story.on_log_line(master, line, 1), None, "{line}");
         }
-        assert_eq!(story.line(NodeIndex(0), DONE, 1), Some(Phase::Working));
+        assert_eq!(story.on_log_line(NodeIndex(0), DONE, 1), Some(DemoPhase::Working));
     }
 
     #[test]
     fn workers_are_home_only_when_their_lender_has_logged_it_or_has_ended() {
         let lender = NodeIndex(1);
-        let mut story = PhaseTracker::new(Rule::Threshold);
-        story.line(lender, "WORKER_LENT (W-4): W-4 goes to m1", 1);
-        story.not_home();
-        story.line(NodeIndex(0), "WORKER_RETURNED (W-4): it has gone home", 2);
-        assert_eq!((story.all_home(3), story.awaits_end()), (None, true));
+        let mut story = PhaseTracker::new(DemoLendingRule::Threshold);
+        story.on_log_line(lender, "WORKER_LENT (W-4): W-4 goes to m1", 1);
+        story.on_worker_away();
+        story.on_log_line(NodeIndex(0), "WORKER_RETURNED (W-4): it has gone home", 2);
+        assert_eq!((story.on_all_home(3), story.is_loan_in_progress()), (None, true));
 
         let mut without_lender = story.clone();
-        without_lender.ended(lender);
-        assert_eq!(without_lender.all_home(4), Some(Phase::Home));
+        without_lender.on_node_exit(lender);
+        assert_eq!(without_lender.on_all_home(4), Some(DemoPhase::Home));
 
-        story.line(lender, RETURNED, 2);
-        assert_eq!((story.all_home(4), story.awaits_end()), (Some(Phase::Home), false));
+        story.on_log_line(lender, RETURNED, 2);
+        assert_eq!((story.on_all_home(4), story.is_loan_in_progress()), (Some(DemoPhase::Home), false));
     }
 
     #[test]
-    fn a_worker_that_goes_again_is_not_home_and_comes_home_again() {
-        let mut story = PhaseTracker::new(Rule::Threshold);
-        story.not_home();
-        assert_eq!(story.all_home(2), Some(Phase::Home));
-        story.not_home();
-        assert_eq!((story.at(Phase::Home), story.all_home(3)), (None, Some(Phase::Home)));
+    fn the_home_phase_repeats_if_a_worker_is_lent_again() {
+        let mut story = PhaseTracker::new(DemoLendingRule::Threshold);
+        story.on_worker_away();
+        assert_eq!(story.on_all_home(2), Some(DemoPhase::Home));
+        story.on_worker_away();
+        assert_eq!((story.seen_at(DemoPhase::Home), story.on_all_home(3)), (None, Some(DemoPhase::Home)));
     }
 }

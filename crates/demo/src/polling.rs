@@ -14,84 +14,79 @@ use mutirao_wire::{
 };
 
 use crate::plan::NodeIndex;
-use crate::runner::Note;
+use crate::runner::RunnerEvent;
 
-/// Polling interval. It is short compared with the time for which a worker is lent.
-const EVERY: Duration = Duration::from_millis(100);
+/// The polling interval, which is short compared with the duration of a loan.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Time limit for an answer of a master.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Number of workers and jobs of a master.
+/// A master's worker and job counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Counts {
-    /// Own workers that are connected.
+pub(super) struct MasterCounts {
+    /// The master's own workers that are connected.
     pub(super) local: u64,
-    /// Own workers that are lent.
+    /// The master's own workers that are lent out.
     pub(super) lent: u64,
-    /// Borrowed workers.
     pub(super) borrowed: u64,
     /// Waiting jobs.
     pub(super) pending: u64,
     /// Running jobs.
     pub(super) running: u64,
-    /// Jobs that ended OK.
+    /// Jobs that succeeded.
     pub(super) done: u64,
-    /// Jobs that ended otherwise.
+    /// Jobs that failed, were cancelled or were buried.
     pub(super) failed: u64,
 }
 
-impl Counts {
-    /// Counts of workers. Each change of these is printed.
-    pub(super) fn places(self) -> (u64, u64, u64) {
+impl MasterCounts {
+    /// The local, lent and borrowed worker counts. Any change in them is printed.
+    pub(super) fn worker_counts(self) -> (u64, u64, u64) {
         (self.local, self.lent, self.borrowed)
     }
 }
 
-/// State of a master.
+/// A snapshot of a master's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct MasterState {
-    /// Id of the master.
     pub(super) id: ServerId,
-    /// Number of its workers and jobs.
-    pub(super) counts: Counts,
-    /// Its answer to LOANS, as it was sent.
+    pub(super) counts: MasterCounts,
+    /// The master's raw answer to LOANS.
     pub(super) loans: String,
     /// Registered workers.
     pub(super) workers: Vec<WorkerView>,
     /// Number of group members including this master; 0 without a group or majority.
     pub(super) members: usize,
-    /// Number of other masters that it sees as ALIVE.
+    /// The number of other masters that this master considers alive.
     pub(super) alive: usize,
 }
 
-/// Sends the state of a master until the receiver is gone.
-pub(super) fn watch(who: NodeIndex, address: Address, tell: Sender<Note>) -> io::Result<()> {
+/// Spawns a thread that polls a master and sends its state until the receiver is dropped.
+pub(super) fn watch(index: NodeIndex, address: Address, sender: Sender<RunnerEvent>) -> io::Result<()> {
     let poll = move || {
-        let mut node = Connection::new(address, PATIENCE);
-        while tell.send(Note::MasterState { who, look: look(&mut node).ok() }).is_ok() {
-            sleep(EVERY);
+        let mut node = Connection::new(address, REQUEST_TIMEOUT);
+        while sender.send(RunnerEvent::MasterState { node: index, state: fetch_state(&mut node).ok() }).is_ok() {
+            sleep(POLL_INTERVAL);
         }
     };
     thread::Builder::new().name("look".to_owned()).spawn(poll).map(drop)
 }
 
-/// Requests all parts of the state.
-fn look(talk: &mut dyn Conversation) -> Result<MasterState, AskError> {
-    let (lines, loans): Told<LoansAnswer> = question(talk, Body::Loans { after: None }, Duration::ZERO)?;
-    let (_, jobs): Told<JobsAnswer> = question(talk, Body::Jobs(Box::default()), Duration::ZERO)?;
-    let (_, workers) = farm(talk)?;
-    let (_, group) = elect(talk)?;
-    let (_, nodes): Told<NodesAnswer> = question(talk, Body::Nodes(Box::default()), Duration::ZERO)?;
-    let of = jobs.counts;
-    let counts = Counts {
+fn fetch_state(channel: &mut dyn Conversation) -> Result<MasterState, AskError> {
+    let (lines, loans): Told<LoansAnswer> = question(channel, Body::Loans { after: None }, Duration::ZERO)?;
+    let (_, jobs): Told<JobsAnswer> = question(channel, Body::Jobs(Box::default()), Duration::ZERO)?;
+    let (_, workers) = farm(channel)?;
+    let (_, group) = elect(channel)?;
+    let (_, nodes): Told<NodesAnswer> = question(channel, Body::Nodes(Box::default()), Duration::ZERO)?;
+    let job_counts = jobs.counts;
+    let counts = MasterCounts {
         local: loans.local,
         lent: loans.lent,
         borrowed: loans.borrowed,
-        pending: of.queued + of.delayed,
-        running: of.running,
-        done: of.ok,
-        failed: of.nok + of.cancelled + of.buried,
+        pending: job_counts.queued + job_counts.delayed,
+        running: job_counts.running,
+        done: job_counts.ok,
+        failed: job_counts.nok + job_counts.cancelled + job_counts.buried,
     };
     let is_master = |node: &&NodeEntry| node.status == Status::Alive && node.role == Some(Role::Master);
     Ok(MasterState {

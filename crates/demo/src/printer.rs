@@ -7,25 +7,25 @@ use mutirao_cli_support::has_colours;
 use mutirao_wire::sentences::shown;
 use mutirao_wire::text::{one_line, printable};
 
-use crate::plan::{NodeIndex, Plan, Rule};
-use crate::polling::Counts;
-use crate::runner::{Item, Presenter, Summary};
-use crate::seconds;
+use crate::format_seconds;
+use crate::plan::{ClusterPlan, DemoLendingRule, NodeIndex};
+use crate::polling::MasterCounts;
+use crate::runner::{OutputItem, Presenter, RunSummary};
 
 /// Colours of the nodes, reused in this order. They are readable on white and on black.
 const COLOURS: [u8; 12] = [30, 162, 28, 130, 27, 160, 98, 64, 133, 31, 131, 243];
 
-/// Bold text, for messages of the cluster itself.
+/// The escape sequence for bold text, used for messages about the cluster as a whole.
 const BOLD: &str = "\x1b[1m";
 
 /// Resets colour and style.
-const PLAIN: &str = "\x1b[0m";
+const RESET: &str = "\x1b[0m";
 
 /// Width of the column for the name of a node.
-const NAME: usize = 7;
+const NAME_WIDTH: usize = 7;
 
-/// Width of the time and the name before the text of a line.
-pub(super) const STAMP: usize = 9 + NAME;
+/// The width of the timestamp and name that prefix each line.
+pub(super) const PREFIX_WIDTH: usize = 9 + NAME_WIDTH;
 
 /// Writes to standard output, with colours on a terminal.
 pub(super) struct Printer {
@@ -35,36 +35,35 @@ pub(super) struct Printer {
 
 impl Printer {
     /// Uses standard output. `NO_COLOR` turns the colours off.
-    pub(super) fn here() -> Printer {
+    pub(super) fn stdout() -> Printer {
         Printer { out: Box::new(io::stdout()), colour: has_colours() }
     }
 
-    /// Prints a line of a node with time and name.
-    fn of_node(&mut self, plan: &Plan, at: Duration, who: NodeIndex, text: &str) -> io::Result<()> {
-        self.named(at, who.0, &plan.name(who), text)
+    /// Prints a node's log line, prefixed with the time and the node's name.
+    fn node_line(&mut self, plan: &ClusterPlan, at: Duration, node: NodeIndex, text: &str) -> io::Result<()> {
+        self.named_line(at, node.0, &plan.name(node), text)
     }
 
-    /// Prints a line of the process with this number and name.
-    pub(super) fn named(&mut self, at: Duration, number: usize, name: &str, text: &str) -> io::Result<()> {
-        self.coloured(number, &stamped(at, name, text))
+    /// Prints a line prefixed with the time and a process name. `number` selects the colour.
+    pub(super) fn named_line(&mut self, at: Duration, number: usize, name: &str, text: &str) -> io::Result<()> {
+        self.coloured(number, &with_prefix(at, name, text))
     }
 
-    /// Prints a line in the colour of the process with this number.
+    /// Prints a line in the colour selected by `number`.
     pub(super) fn coloured(&mut self, number: usize, line: &str) -> io::Result<()> {
         match self.colour {
-            true => self.line(&format!("\x1b[38;5;{}m{line}{PLAIN}", COLOURS[number % COLOURS.len()])),
+            true => self.line(&format!("\x1b[38;5;{}m{line}{RESET}", COLOURS[number % COLOURS.len()])),
             false => self.line(line),
         }
     }
 
-    /// Prints a message of the cluster itself.
-    pub(super) fn of_cluster(&mut self, at: Duration, text: &str) -> io::Result<()> {
-        self.bold(&stamped(at, "----", text))
+    /// Prints a message about the cluster as a whole.
+    pub(super) fn cluster_line(&mut self, at: Duration, text: &str) -> io::Result<()> {
+        self.bold(&with_prefix(at, "----", text))
     }
 
-    /// Prints a bold line.
     pub(super) fn bold(&mut self, line: &str) -> io::Result<()> {
-        if self.colour { self.line(&format!("{BOLD}{line}{PLAIN}")) } else { self.line(line) }
+        if self.colour { self.line(&format!("{BOLD}{line}{RESET}")) } else { self.line(line) }
     }
 
     /// Prints a line unchanged.
@@ -74,13 +73,13 @@ impl Printer {
 }
 
 /// Formats a line as `  1.234 m1      text`.
-pub(super) fn stamped(at: Duration, name: &str, text: &str) -> String {
-    format!("{:>7.3} {name:<NAME$} {}", at.as_secs_f64(), one_line(text))
+pub(super) fn with_prefix(at: Duration, name: &str, text: &str) -> String {
+    format!("{:>7.3} {name:<NAME_WIDTH$} {}", at.as_secs_f64(), one_line(text))
 }
 
 /// Formats the counts of a master.
-fn counts_text(counts: Counts) -> String {
-    let Counts { local, lent, borrowed, pending, running, done, failed } = counts;
+fn counts_text(counts: MasterCounts) -> String {
+    let MasterCounts { local, lent, borrowed, pending, running, done, failed } = counts;
     let failed = if failed > 0 { format!("  failed {failed}") } else { String::new() };
     format!(
         "local {local}  lent {lent}  borrowed {borrowed}  |  pending {pending:>3}  running {running:>2}  done {done:>3}{failed}"
@@ -88,53 +87,56 @@ fn counts_text(counts: Counts) -> String {
 }
 
 /// Whether a log line only reports a successful job. There are thousands of them.
-fn is_common(text: &str) -> bool {
+fn is_job_success(text: &str) -> bool {
     shown::worker_of_success(text).is_some()
 }
 
 /// The output of `node tool cluster`.
 impl Presenter for Printer {
-    fn show(&mut self, plan: &Plan, at: Duration, item: &Item) -> io::Result<()> {
+    fn show(&mut self, plan: &ClusterPlan, at: Duration, item: &OutputItem) -> io::Result<()> {
         match item {
-            Item::Begins { dir } => {
+            OutputItem::Starting { dir } => {
                 for master in plan.masters() {
                     let workers: Vec<String> = plan.workers_of(master).map(|worker| plan.name(worker)).collect();
                     let name = plan.name(master);
                     let address = plan.address(master);
-                    self.of_cluster(at, &format!("{name} at {address}, workers {}", workers.join(" ")))?;
+                    self.cluster_line(at, &format!("{name} at {address}, workers {}", workers.join(" ")))?;
                 }
-                self.of_cluster(at, &format!("state and logs in {}", dir.display()))
+                self.cluster_line(at, &format!("state and logs in {}", dir.display()))
             }
-            Item::Ready => self.of_cluster(at, "all masters see each other, and all workers have registered"),
-            Item::LocalJobsCome | Item::Borrows(_) => Ok(()),
-            Item::JobsCome => {
+            OutputItem::Ready => self.cluster_line(at, "all masters see each other, and all workers have registered"),
+            OutputItem::SubmittingLocal | OutputItem::Borrows(_) => Ok(()),
+            OutputItem::Submitting => {
                 let rule = match plan.rule {
-                    Rule::Slots => "it borrows free slots as soon as a job waits".to_owned(),
-                    Rule::Threshold => format!("it is saturated when more than {} wait", plan.capacity),
+                    DemoLendingRule::Slots => "it borrows free slots as soon as a job waits".to_owned(),
+                    DemoLendingRule::Threshold => format!("it is saturated when more than {} wait", plan.capacity),
                 };
                 let name = plan.name(NodeIndex(0));
-                self.of_cluster(at, &format!("{name} gets {} jobs of {} ms; {rule}", plan.jobs, plan.job.as_millis()))
+                self.cluster_line(
+                    at,
+                    &format!("{name} gets {} jobs of {} ms; {rule}", plan.jobs, plan.job_duration.as_millis()),
+                )
             }
-            Item::Log { text, .. } if is_common(text) => Ok(()),
-            Item::Log { who, level, text } => {
-                let loud =
+            OutputItem::Log { text, .. } if is_job_success(text) => Ok(()),
+            OutputItem::Log { node, level, text } => {
+                let level_prefix =
                     if matches!(level.as_str(), "DEBUG" | "INFO" | "") { String::new() } else { format!("{level} ") };
-                self.of_node(plan, at, *who, &format!("{loud}{text}"))
+                self.node_line(plan, at, *node, &format!("{level_prefix}{text}"))
             }
-            Item::Counts { who, counts } => {
-                self.bold(&stamped(at, &format!("-- {}", plan.name(*who)), &counts_text(*counts)))
+            OutputItem::Counts { node, counts } => {
+                self.bold(&with_prefix(at, &format!("-- {}", plan.name(*node)), &counts_text(*counts)))
             }
-            Item::Phase { phase, who, .. } => {
-                self.of_cluster(at, &format!("{}, seen at {}", phase.as_str(), plan.name(*who)))
+            OutputItem::Phase { phase, node, .. } => {
+                self.cluster_line(at, &format!("{}, seen at {}", phase.as_str(), plan.name(*node)))
             }
-            Item::Said(text) => {
+            OutputItem::Message(text) => {
                 for (nth, line) in text.lines().enumerate() {
-                    let line = if nth == 0 { stamped(at, "----", line) } else { printable(line) };
+                    let line = if nth == 0 { with_prefix(at, "----", line) } else { printable(line) };
                     self.bold(&line)?;
                 }
                 Ok(())
             }
-            Item::Ends(summary) => {
+            OutputItem::Finished(summary) => {
                 self.line("")?;
                 summary_lines(plan, summary).iter().try_for_each(|line| self.line(line))
             }
@@ -142,29 +144,32 @@ impl Presenter for Printer {
     }
 }
 
-/// Summary of a run.
-pub(super) fn summary_lines(plan: &Plan, summary: &Summary) -> Vec<String> {
+/// Formats the summary of a run.
+pub(super) fn summary_lines(plan: &ClusterPlan, summary: &RunSummary) -> Vec<String> {
     let first = plan.name(NodeIndex(0));
     let mut lines = Vec::new();
-    match &summary.tally {
-        Some(tally) => {
-            let open = if tally.open > 0 { format!(", {} not ended", tally.open) } else { String::new() };
-            let outcome = format!("{} jobs: {} OK, {} failed{open}", summary.accepted, tally.ok, tally.failed);
-            let took = seconds(summary.took);
+    match &summary.totals {
+        Some(totals) => {
+            let open = if totals.unfinished > 0 { format!(", {} not ended", totals.unfinished) } else { String::new() };
+            let outcome = format!("{} jobs: {} OK, {} failed{open}", summary.accepted, totals.ok, totals.failed);
+            let took = format_seconds(summary.elapsed);
             let pool = format!("one pool of all {} workers", plan.workers().count());
-            let ideal = seconds(plan.ideal());
-            let by_others = summary.by_others;
-            // The time of a round that was cut short must not look like a gain.
-            match summary.alone.filter(|_| tally.ok == u64::from(plan.all_jobs())) {
+            let ideal = format_seconds(plan.ideal_time());
+            let by_others = summary.on_borrowed;
+            // Only compare the times if all jobs succeeded, or an aborted round would look like a speed-up.
+            match summary.baseline.filter(|_| totals.ok == u64::from(plan.total_jobs())) {
                 Some(alone) => lines.extend([
-                    format!("alone      {}  measured", seconds(alone)),
+                    format!("alone      {}  measured", format_seconds(alone)),
                     format!("with help  {took}  measured; {by_others} of the {} jobs ran on borrowed slots", plan.jobs),
                     format!("ideal      {ideal}  computed for {pool}"),
                     outcome,
                 ]),
-                None if plan.measures_alone => lines.push(outcome),
+                None if plan.measures_baseline => lines.push(outcome),
                 None => lines.extend([
-                    format!("{outcome}, in {took}; alone, the workers of {first} would take {}", seconds(plan.alone())),
+                    format!(
+                        "{outcome}, in {took}; alone, the workers of {first} would take {}",
+                        format_seconds(plan.baseline_time())
+                    ),
                     format!("{by_others} of them were done by workers of other masters"),
                     format!("{pool} would take {ideal}"),
                 ]),
@@ -173,18 +178,18 @@ pub(super) fn summary_lines(plan: &Plan, summary: &Summary) -> Vec<String> {
         None => lines.push(format!("{} jobs are on the disk of {first}, which does not answer", summary.accepted)),
     }
     if !summary.phases.is_empty() {
-        let phases = summary.phases.iter().map(|(phase, at)| format!("{} {}", phase.as_str(), seconds(*at)));
+        let phases = summary.phases.iter().map(|(phase, at)| format!("{} {}", phase.as_str(), format_seconds(*at)));
         lines.push(format!("time after the jobs were submitted: {}", phases.collect::<Vec<_>>().join(", ")));
     }
-    if let Some(time) = summary.help_after {
-        lines.push(format!("{} from saturation to the first job done by a borrowed worker", seconds(time)));
+    if let Some(time) = summary.first_help_delay {
+        lines.push(format!("{} from saturation to the first job done by a borrowed worker", format_seconds(time)));
     }
     lines.push(match summary.away.as_slice() {
         [] => "all workers of running masters are at home".to_owned(),
         away => format!("not at home: {}", away.join(" ")),
     });
-    lines.extend(summary.troubles.iter().map(|trouble| format!("problem: {}", printable(trouble))));
-    lines.push(format!("{} nodes were ended", summary.living));
+    lines.extend(summary.problems.iter().map(|problem| format!("problem: {}", printable(problem))));
+    lines.push(format!("{} nodes were ended", summary.running_nodes));
     lines
 }
 
@@ -192,15 +197,15 @@ pub(super) fn summary_lines(plan: &Plan, summary: &Summary) -> Vec<String> {
 mod tests {
     use std::sync::{Arc, Mutex};
 
-    use super::super::jobs::Tally;
-    use super::super::phases::Phase;
+    use super::super::jobs::DemoJobTotals;
+    use super::super::phases::DemoPhase;
     use super::super::plan::tests::plan;
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Paper(Arc<Mutex<Vec<u8>>>);
+    struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Paper {
+    impl Write for SharedBuffer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().write(bytes)
         }
@@ -209,69 +214,73 @@ mod tests {
         }
     }
 
-    fn shown(colour: bool, items: &[Item]) -> String {
-        let paper = Paper::default();
-        let mut show = Printer { out: Box::new(paper.clone()), colour };
+    fn render(colour: bool, items: &[OutputItem]) -> String {
+        let buffer = SharedBuffer::default();
+        let mut show = Printer { out: Box::new(buffer.clone()), colour };
         let plan = plan();
         for item in items {
             show.show(&plan, Duration::from_millis(1234), item).unwrap();
         }
-        let bytes = paper.0.lock().unwrap().clone();
+        let bytes = buffer.0.lock().unwrap().clone();
         String::from_utf8(bytes).unwrap()
     }
 
-    fn log(who: usize, level: &str, text: &str) -> Item {
-        Item::Log { who: NodeIndex(who), level: level.to_owned(), text: text.to_owned() }
+    fn log(node: usize, level: &str, text: &str) -> OutputItem {
+        OutputItem::Log { node: NodeIndex(node), level: level.to_owned(), text: text.to_owned() }
     }
 
-    const COUNTS: Counts = Counts { local: 3, lent: 0, borrowed: 2, pending: 40, running: 5, done: 15, failed: 0 };
+    const COUNTS: MasterCounts =
+        MasterCounts { local: 3, lent: 0, borrowed: 2, pending: 40, running: 5, done: 15, failed: 0 };
 
     #[test]
-    fn a_line_of_counts_has_where_the_workers_are_and_how_the_jobs_stand() {
-        let text = shown(false, &[Item::Counts { who: NodeIndex(0), counts: COUNTS }]);
+    fn a_counts_line_shows_worker_and_job_counts() {
+        let text = render(false, &[OutputItem::Counts { node: NodeIndex(0), counts: COUNTS }]);
         assert_eq!(text, "  1.234 -- m1   local 3  lent 0  borrowed 2  |  pending  40  running  5  done  15\n");
-        assert!(counts_text(Counts { failed: 2, ..COUNTS }).ends_with("done  15  failed 2"));
+        assert!(counts_text(MasterCounts { failed: 2, ..COUNTS }).ends_with("done  15  failed 2"));
     }
 
     #[test]
-    fn lines_of_logs_bear_time_and_name_and_their_level_only_where_it_is_loud() {
-        let text = shown(false, &[log(0, "INFO", "a\u{1b}[2J"), log(3, "WARN", "b"), log(1, "", "panicked")]);
+    fn log_lines_show_time_and_name_and_only_levels_above_info() {
+        let text = render(false, &[log(0, "INFO", "a\u{1b}[2J"), log(3, "WARN", "b"), log(1, "", "panicked")]);
         assert_eq!(text, "  1.234 m1      a\\u001b[2J\n  1.234 w2      WARN b\n  1.234 m2      panicked\n");
     }
 
     #[test]
     fn each_node_has_its_colour_and_only_where_colours_are_wanted() {
-        let items: Vec<Item> = (0..8).map(|who| log(who, "INFO", "x")).collect();
+        let items: Vec<OutputItem> = (0..8).map(|node| log(node, "INFO", "x")).collect();
         let colours: mutirao_sorted::SortedSet<String> =
-            shown(true, &items).lines().map(|line| line.split_once(' ').unwrap().0.to_owned()).collect();
+            render(true, &items).lines().map(|line| line.split_once(' ').unwrap().0.to_owned()).collect();
         assert_eq!(colours.len(), 8);
-        assert!(!shown(false, &items).contains('\u{1b}'));
+        assert!(!render(false, &items).contains('\u{1b}'));
     }
 
     #[test]
-    fn jobs_that_ended_well_are_not_told_one_by_one() {
+    fn successful_jobs_are_not_printed_individually() {
         let ended =
             |how: &str| log(0, "DEBUG", &format!("JOB_ENDED: job 1-1-1 (sleep.run) is {how} by worker w4, attempt 1"));
-        assert_eq!(shown(false, &[ended("OK")]), "");
-        let failed = shown(false, &[ended("NOK")]);
+        assert_eq!(render(false, &[ended("OK")]), "");
+        let failed = render(false, &[ended("NOK")]);
         assert!(failed.contains("m1      JOB_ENDED: ") && failed.lines().count() == 1, "{failed}");
     }
 
     #[test]
-    fn the_summary_says_what_was_gained_and_what_went_wrong() {
-        let tally = Tally { ok: 198, failed: 1, open: 1, ..Tally::default() };
-        let summary = Summary {
+    fn the_summary_reports_the_speedup_and_any_problems() {
+        let totals = DemoJobTotals { ok: 198, failed: 1, unfinished: 1, ..DemoJobTotals::default() };
+        let summary = RunSummary {
             accepted: 200,
-            tally: Some(tally),
-            by_others: 41,
-            took: Duration::from_millis(4610),
-            alone: None,
-            phases: vec![(Phase::Saturated, Duration::from_millis(330)), (Phase::Home, Duration::from_millis(4600))],
-            help_after: Some(Duration::from_millis(120)),
+            totals: Some(totals),
+            on_borrowed: 41,
+            elapsed: Duration::from_millis(4610),
+            baseline: None,
+            phases: vec![
+                (DemoPhase::Saturated, Duration::from_millis(330)),
+                (DemoPhase::Home, Duration::from_millis(4600)),
+            ],
+            first_help_delay: Some(Duration::from_millis(120)),
             away: vec!["w4".to_owned()],
-            living: 7,
-            troubles: vec!["w5 ended unexpectedly: exit code 1".to_owned()],
-            fine: false,
+            running_nodes: 7,
+            problems: vec!["w5 ended unexpectedly: exit code 1".to_owned()],
+            succeeded: false,
         };
         assert_eq!(
             summary_lines(&plan(), &summary),
@@ -286,22 +295,22 @@ mod tests {
                 "7 nodes were ended",
             ]
         );
-        let dead = Summary { accepted: 9, ..Summary::default() };
+        let dead = RunSummary { accepted: 9, ..RunSummary::default() };
         assert_eq!(summary_lines(&plan(), &dead)[0], "9 jobs are on the disk of m1, which does not answer");
     }
 
     #[test]
     fn times_are_compared_only_if_both_rounds_have_succeeded() {
         let lines = |ok: u64| {
-            let summary = Summary {
+            let summary = RunSummary {
                 accepted: 48,
-                tally: Some(Tally { ok, open: 48 - ok, ..Tally::default() }),
-                by_others: 12,
-                took: Duration::from_millis(850),
-                alone: Some(Duration::from_millis(1620)),
-                ..Summary::default()
+                totals: Some(DemoJobTotals { ok, unfinished: 48 - ok, ..DemoJobTotals::default() }),
+                on_borrowed: 12,
+                elapsed: Duration::from_millis(850),
+                baseline: Some(Duration::from_millis(1620)),
+                ..RunSummary::default()
             };
-            summary_lines(&Plan::of_the_tour(Rule::Slots), &summary)
+            summary_lines(&ClusterPlan::for_tour(DemoLendingRule::Slots), &summary)
         };
         assert_eq!(
             lines(48)[..4],

@@ -1,6 +1,7 @@
-//! Prints the text of `node demo` within 80 columns. On a terminal, it leaves time to read each line before the next.
+//! Prints the output of `node demo`, wrapped to 80 columns. On a terminal, it pauses after each line to give the user
+//! time to read.
 //!
-//! Reading time passes while the demo waits for its nodes, so slow nodes do not add to it.
+//! Time spent waiting for nodes counts towards these pauses, so slow nodes do not make them longer.
 
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
@@ -9,105 +10,107 @@ use crossbeam_channel::Receiver;
 
 use crate::abridge::abridge;
 use crate::printer::Printer;
-use crate::relay::Line;
+use crate::relay::CapturedLine;
 use crate::testbed::NAMES;
 
 /// Width of the output, in characters.
 pub(super) const WIDTH: usize = 80;
 
-/// Reading time for a row.
-const ROW: Duration = Duration::from_millis(240);
+/// The reading pause per printed row.
+const ROW_DELAY: Duration = Duration::from_millis(240);
 
-/// Further reading time at the end of a step.
-const STEP: Duration = Duration::from_millis(1000);
+/// The additional pause at the end of a step.
+const STEP_DELAY: Duration = Duration::from_millis(1000);
 
 /// Width of the column with sender and receiver, as in `demo -> m1`.
-const ROUTE: usize = 10;
+const ROUTE_WIDTH: usize = 10;
 
-/// Why the demo ends early.
+/// The reason why the demo was aborted.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Stop {
+pub(super) enum DemoAbort {
     /// The user has pressed Ctrl-C, or a signal has asked the demo to end.
     Interrupted,
     /// Standard output is closed.
     Closed,
-    /// Something went wrong, in a sentence.
+    /// The demo failed with this message.
     Failed(String),
 }
 
-/// Standard output of the demo.
-pub(super) struct Screen {
+/// Writes the demo's output at reading speed.
+pub(super) struct PacedScreen {
     printer: Printer,
     signals: Receiver<()>,
-    /// When the next row may be printed. `None` in a pipe, which gets no pauses.
+    /// When the next row may be printed. `None` if the output is not a terminal, in which case there are no pauses.
     due: Option<Instant>,
 }
 
-impl Screen {
-    /// Uses standard output. A message in `signals` ends any pause with [`Stop::Interrupted`].
-    pub(super) fn here(signals: Receiver<()>) -> Screen {
-        Screen { printer: Printer::here(), signals, due: io::stdout().is_terminal().then(Instant::now) }
+impl PacedScreen {
+    /// Uses standard output. A message in `signals` ends any pause with [`DemoAbort::Interrupted`].
+    pub(super) fn stdout(signals: Receiver<()>) -> PacedScreen {
+        PacedScreen { printer: Printer::stdout(), signals, due: io::stdout().is_terminal().then(Instant::now) }
     }
 
     /// Prints the next line immediately, without the pause for reading.
-    pub(super) fn skip_pause(&mut self) -> &mut Screen {
+    pub(super) fn skip_pause(&mut self) -> &mut PacedScreen {
         self.due = self.due.map(|_| Instant::now());
         self
     }
 
     /// Ends a step: the next one follows after an empty line and a longer pause.
-    pub(super) fn end_step(&mut self) -> Result<(), Stop> {
-        self.due = self.due.map(|due| due + STEP);
-        self.printer.line("").map_err(|_| Stop::Closed)
+    pub(super) fn end_step(&mut self) -> Result<(), DemoAbort> {
+        self.due = self.due.map(|due| due + STEP_DELAY);
+        self.printer.line("").map_err(|_| DemoAbort::Closed)
     }
 
-    /// Prints bold text.
-    pub(super) fn heading(&mut self, text: &str) -> Result<(), Stop> {
+    pub(super) fn heading(&mut self, text: &str) -> Result<(), DemoAbort> {
         self.print(&wrap(text, 0, &[" "]), Printer::bold)
     }
 
-    /// Prints plain text.
-    pub(super) fn say(&mut self, text: &str) -> Result<(), Stop> {
+    pub(super) fn paragraph(&mut self, text: &str) -> Result<(), DemoAbort> {
         self.print(&wrap(text, 0, &[" "]), Printer::line)
     }
 
-    /// Prints rows as they are, all at once.
-    pub(super) fn rows(&mut self, rows: &[String]) -> Result<(), Stop> {
+    /// Prints rows without wrapping them or pausing between them.
+    pub(super) fn rows(&mut self, rows: &[String]) -> Result<(), DemoAbort> {
         self.print(rows, Printer::line)
     }
 
-    /// Prints rows in the colour with this number.
-    pub(super) fn coloured(&mut self, colour: usize, rows: &[String]) -> Result<(), Stop> {
+    /// Prints rows in the colour with the index `colour`.
+    pub(super) fn coloured(&mut self, colour: usize, rows: &[String]) -> Result<(), DemoAbort> {
         self.print(rows, |printer, row| printer.coloured(colour, row))
     }
 
-    /// Prints the members with these keys of a line of JSON, in the colour of its sender.
-    pub(super) fn json(&mut self, line: &Line, keys: &[&str]) -> Result<(), Stop> {
+    /// Prints a captured JSON line in its sender's colour, showing only the fields in `keys`.
+    pub(super) fn json(&mut self, line: &CapturedLine, keys: &[&str]) -> Result<(), DemoAbort> {
         let route = format!("{} -> {}", line.from, line.to);
-        let text = format!("  {route:<ROUTE$} {}", abridge(&line.text, keys));
-        // Several objects in a list get a row each.
+        let text = format!("  {route:<ROUTE_WIDTH$} {}", abridge(&line.text, keys));
+        // Put each object of an array on its own row.
         let separators: &[&str] = if text.contains("},{") { &["},", "[", ",\"", ","] } else { &[",\"", ","] };
-        let rows = wrap(&text, ROUTE + 4, separators);
+        let rows = wrap(&text, ROUTE_WIDTH + 4, separators);
         match NAMES.iter().position(|name| *name == line.from) {
             Some(colour) => self.coloured(colour, &rows),
             None => self.rows(&rows),
         }
     }
 
-    fn print(&mut self, rows: &[String], print: impl Fn(&mut Printer, &str) -> io::Result<()>) -> Result<(), Stop> {
+    fn print(
+        &mut self,
+        rows: &[String],
+        print: impl Fn(&mut Printer, &str) -> io::Result<()>,
+    ) -> Result<(), DemoAbort> {
         if let Some(due) = self.due {
             if self.signals.recv_deadline(due).is_ok() {
-                return Err(Stop::Interrupted);
+                return Err(DemoAbort::Interrupted);
             }
-            self.due = Some(Instant::now() + rows.iter().map(|_| ROW).sum::<Duration>());
+            self.due = Some(Instant::now() + rows.iter().map(|_| ROW_DELAY).sum::<Duration>());
         }
-        rows.iter().try_for_each(|row| print(&mut self.printer, row)).map_err(|_| Stop::Closed)
+        rows.iter().try_for_each(|row| print(&mut self.printer, row)).map_err(|_| DemoAbort::Closed)
     }
 }
 
-/// Breaks a line into rows of at most [`WIDTH`] characters, and indents all but the first by `indent`, which must be
-/// smaller. A row ends after the first of the `separators` that it contains, as late as possible, or else at the edge.
-/// A quotation mark at the end of a separator begins the next row.
+/// Wraps a line into rows of at most [`WIDTH`] characters. Continuation rows are indented by `indent`, which must be
+/// less than that. A row breaks after the last occurrence of a separator, trying `separators` in order, or at the
+/// margin if there is none. A quotation mark at the end of a separator moves to the next row.
 pub(super) fn wrap(text: &str, indent: usize, separators: &[&str]) -> Vec<String> {
     let mut rows = Vec::new();
     let mut rest = text.to_owned();

@@ -1,7 +1,7 @@
-//! The nodes of the sprints: three masters, each behind a [`Relay`], and a worker. It starts, kills and queries them,
-//! and keeps the lines that they send each other.
+//! The cluster for the sprint demos: three masters, each behind a [`CapturingRelay`], and one worker. The testbed
+//! starts, kills and queries them, and records their traffic.
 //!
-//! Every wait is for a condition, and ends early on Ctrl-C or if a node dies. Dropping the testbed ends all nodes.
+//! All waits poll a condition, and abort on Ctrl-C or if a node dies. Dropping the testbed kills all nodes.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,22 +13,19 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;
 use serde_json::Value;
 
-use crate::child::{Child, how};
+use crate::child::{NodeProcess, describe_exit};
 use crate::plan::NodeIndex;
-use crate::relay::{Line, Relay};
-use crate::runner::{Directory, END, Note};
-use crate::screen::Stop;
+use crate::relay::{CapturedLine, CapturingRelay};
+use crate::runner::{ClusterDir, RunnerEvent, STOP_TIMEOUT};
+use crate::screen::DemoAbort;
 
 /// The first master. Only this one has a short timeout.
 pub(super) const M1: NodeIndex = NodeIndex(0);
-/// The second master.
 pub(super) const M2: NodeIndex = NodeIndex(1);
-/// The third master.
 pub(super) const M3: NodeIndex = NodeIndex(2);
 /// The worker, which belongs to the third master.
 pub(super) const W1: NodeIndex = NodeIndex(3);
 
-/// All masters.
 pub(super) const MASTERS: [NodeIndex; 3] = [M1, M2, M3];
 
 /// Names of the nodes, by index.
@@ -40,77 +37,79 @@ pub(super) const INTERVAL: f64 = 0.5;
 /// Seconds of silence after which the first master marks a peer TIMEOUT.
 pub(super) const TIMEOUT: u64 = 2;
 
-/// A master is saturated when more jobs than this wait.
+/// A master is saturated when more than this many jobs are waiting.
 pub(super) const CAPACITY: u32 = 5;
 
-/// Time limit for each wait. It is also the timeout of the other nodes, so that a busy machine cannot break a loan.
-const LIMIT: Duration = Duration::from_secs(60);
+/// The timeout for each wait. It is also the peer timeout of all nodes except m1, so that a busy machine cannot break a
+/// loan.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time limit for one answer. It bounds the delay after Ctrl-C.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// The timeout for a single request, which bounds how long Ctrl-C takes to act.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Pause between two checks of a condition.
-const TURN: Duration = Duration::from_millis(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
-/// Options for every master. The relays carry no UDP, and the CPU load of one machine says nothing about a single node.
-const MASTER: &str = "--output text --no-udp --cpu-threshold 0 --expect 3 --election 0.5 --hold 0.3 --keep 0";
+/// Options for every master. UDP is off because the relays only carry TCP, and the CPU threshold is off because all
+/// nodes share one machine.
+const MASTER_OPTIONS: &str = "--output text --no-udp --cpu-threshold 0 --expect 3 --election 0.5 --hold 0.3 --keep 0";
 
-/// The running nodes.
+/// The demo's nodes, their relays and the captured traffic.
 pub(super) struct Testbed {
-    children: SortedMap<NodeIndex, Child>,
-    /// One for each master, by index.
-    relays: Vec<Relay>,
-    tell: Sender<Note>,
-    notes: Receiver<Note>,
-    relayed: Receiver<Line>,
-    /// All lines between the nodes so far, oldest first.
-    lines: Vec<Line>,
+    children: SortedMap<NodeIndex, NodeProcess>,
+    /// One relay per master, by index.
+    relays: Vec<CapturingRelay>,
+    sender: Sender<RunnerEvent>,
+    events: Receiver<RunnerEvent>,
+    relayed: Receiver<CapturedLine>,
+    /// All lines captured so far, oldest first.
+    lines: Vec<CapturedLine>,
     signals: Receiver<()>,
-    dir: Directory,
+    dir: ClusterDir,
 }
 
 impl Testbed {
-    /// Reserves the ports of the relays. No node runs yet.
-    pub(super) fn new(signals: Receiver<()>) -> Result<Testbed, Stop> {
+    /// Reserves the relay ports, without starting any node.
+    pub(super) fn new(signals: Receiver<()>) -> Result<Testbed, DemoAbort> {
         let (report, relayed) = unbounded();
-        let relays = MASTERS.iter().map(|master| Relay::reserve(NAMES[master.0], report.clone()));
+        let relays = MASTERS.iter().map(|master| CapturingRelay::reserve(NAMES[master.0], report.clone()));
         let relays = relays.collect::<io::Result<_>>().map_err(failure("open a port on 127.0.0.1"))?;
-        let (tell, notes) = unbounded();
-        let dir = Directory::new(None).map_err(Stop::Failed)?;
-        Ok(Testbed { children: SortedMap::new(), relays, tell, notes, relayed, lines: Vec::new(), signals, dir })
+        let (sender, events) = unbounded();
+        let dir = ClusterDir::new(None).map_err(DemoAbort::Failed)?;
+        Ok(Testbed { children: SortedMap::new(), relays, sender, events, relayed, lines: Vec::new(), signals, dir })
     }
 
     /// Starts a node, with its earlier state if it has run before.
-    pub(super) fn start(&mut self, who: NodeIndex) -> Result<(), Stop> {
-        let name = NAMES[who.0];
-        let limit = LIMIT.as_secs();
-        let role = if who == W1 {
+    pub(super) fn start(&mut self, node: NodeIndex) -> Result<(), DemoAbort> {
+        let name = NAMES[node.0];
+        let limit = WAIT_TIMEOUT.as_secs();
+        let role = if node == W1 {
             format!("worker --master {} --slots 1", self.relays[M3.0].address)
         } else {
-            let own = self.relays[who.0].address;
+            let own = self.relays[node.0].address;
             let others = self.relays.iter().filter(|relay| relay.address != own);
             let peers: Vec<String> = others.map(|relay| format!("--peer {}", relay.address)).collect();
-            format!("{MASTER} --capacity {CAPACITY} --lease {limit} --advertise {own} {}", peers.join(" "))
+            format!("{MASTER_OPTIONS} --capacity {CAPACITY} --lease {limit} --advertise {own} {}", peers.join(" "))
         };
-        let timeout = if who == M1 { TIMEOUT } else { limit };
+        let timeout = if node == M1 { TIMEOUT } else { limit };
         let line = format!("{role} --name {name} --port 0 --interval {INTERVAL} --timeout {timeout} --data-dir");
         let mut options: Vec<String> = line.split(' ').map(str::to_owned).collect();
         options.push(self.dir.path.join(name).to_string_lossy().into_owned());
-        let child = Child::start(who, &options, &self.dir.path.join(format!("{name}.log")), self.tell.clone());
-        self.children.insert(who, child.map_err(failure(&format!("start {name}")))?);
+        let child = NodeProcess::start(node, &options, &self.dir.path.join(format!("{name}.log")), self.sender.clone());
+        self.children.insert(node, child.map_err(failure(&format!("start {name}")))?);
         Ok(())
     }
 
     /// Kills a node like `kill -9`, and waits until it has ended.
-    pub(super) fn kill(&mut self, who: NodeIndex) -> Result<(), Stop> {
-        // The relay closes first. If it accepted connections for a dead master, its peers would try other dialects.
-        if let Some(relay) = self.relays.get_mut(who.0) {
+    pub(super) fn kill(&mut self, node: NodeIndex) -> Result<(), DemoAbort> {
+        // Close the relay first. If it accepted connections for a dead master, that master's peers would try other
+        // dialects.
+        if let Some(relay) = self.relays.get_mut(node.0) {
             relay.close().map_err(failure("keep a port on 127.0.0.1"))?;
         }
-        if let Some(child) = self.children.get_mut(&who) {
+        if let Some(child) = self.children.get_mut(&node) {
             child.kill();
         }
-        self.until("a killed node to end", |nodes| (!nodes.children.contains_key(&who)).then_some(()))
+        self.wait_until("a killed node to end", |nodes| (!nodes.children.contains_key(&node)).then_some(()))
     }
 
     /// The name of the master that advertises this address.
@@ -118,85 +117,90 @@ impl Testbed {
         self.relays.iter().position(|relay| relay.address.to_string() == address).map(|index| NAMES[index])
     }
 
-    /// Asks a master once. Returns the request and the answer, or `None` if it does not answer.
-    pub(super) fn ask(&self, master: NodeIndex, request: &str) -> Option<[Line; 2]> {
+    /// Sends one request to a master. Returns the request and the response, or `None` if there is no response.
+    pub(super) fn request(&self, master: NodeIndex, request: &str) -> Option<[CapturedLine; 2]> {
         let name = NAMES[master.0];
-        let answer = Connection::new(Address::of(self.relays[master.0].target()?), PATIENCE).ask(request).ok()?;
-        Some([Line::parse("demo", name, request)?, Line::parse(name, "demo", &answer)?])
+        let answer =
+            Connection::new(Address::of(self.relays[master.0].target()?), REQUEST_TIMEOUT).ask(request).ok()?;
+        Some([CapturedLine::parse("demo", name, request)?, CapturedLine::parse(name, "demo", &answer)?])
     }
 
-    /// Repeats a request until the answer is the wanted one. Returns the request and that answer.
-    pub(super) fn ask_until(
+    /// Repeats a request until its response satisfies `is_wanted`. Returns the request and that response.
+    pub(super) fn request_until(
         &mut self,
         what: &str,
         master: NodeIndex,
         request: &str,
         is_wanted: impl Fn(&Value) -> bool,
-    ) -> Result<[Line; 2], Stop> {
-        self.until(what, |nodes| nodes.ask(master, request).filter(|[_, answer]| is_wanted(&answer.json)))
+    ) -> Result<[CapturedLine; 2], DemoAbort> {
+        self.wait_until(what, |nodes| nodes.request(master, request).filter(|[_, answer]| is_wanted(&answer.json)))
     }
 
-    /// Waits until one node has sent such a line to another. Returns the first one.
-    pub(super) fn sent(&mut self, what: &str, is_wanted: impl Fn(&Line) -> bool) -> Result<Line, Stop> {
-        self.until(what, |nodes| nodes.lines.iter().find(|line| is_wanted(line)).cloned())
+    /// Waits for a captured line that satisfies `is_wanted`, and returns the first match.
+    pub(super) fn wait_for_line(
+        &mut self,
+        what: &str,
+        is_wanted: impl Fn(&CapturedLine) -> bool,
+    ) -> Result<CapturedLine, DemoAbort> {
+        self.wait_until(what, |nodes| nodes.lines.iter().find(|line| is_wanted(line)).cloned())
     }
 
-    /// All lines between the nodes up to the last wait, oldest first.
-    pub(super) fn lines(&self) -> &[Line] {
+    /// All lines captured up to the last wait, oldest first.
+    pub(super) fn lines(&self) -> &[CapturedLine] {
         &self.lines
     }
 
-    /// Waits until `check` returns something. `what` completes "waited for" in the error.
-    pub(super) fn until<T>(&mut self, what: &str, check: impl Fn(&Testbed) -> Option<T>) -> Result<T, Stop> {
+    /// Polls `check` until it returns `Some`. `what` describes the condition in the timeout error.
+    pub(super) fn wait_until<T>(&mut self, what: &str, check: impl Fn(&Testbed) -> Option<T>) -> Result<T, DemoAbort> {
         let started = Instant::now();
         loop {
             while let Ok(line) = self.relayed.try_recv() {
-                self.keep(line);
+                self.record(line);
             }
-            while let Ok(note) = self.notes.try_recv() {
-                self.handle(note)?;
+            while let Ok(event) = self.events.try_recv() {
+                self.handle(event)?;
             }
             if let Some(found) = check(self) {
                 return Ok(found);
             }
-            if self.signals.recv_timeout(TURN).is_ok() {
-                return Err(Stop::Interrupted);
+            if self.signals.recv_timeout(POLL_INTERVAL).is_ok() {
+                return Err(DemoAbort::Interrupted);
             }
-            if started.elapsed() >= LIMIT {
-                let limit = LIMIT.as_secs();
-                return Err(Stop::Failed(format!(
+            if started.elapsed() >= WAIT_TIMEOUT {
+                let limit = WAIT_TIMEOUT.as_secs();
+                return Err(DemoAbort::Failed(format!(
                     "waited {limit} s for {what}; try again when the machine is less busy"
                 )));
             }
         }
     }
 
-    fn handle(&mut self, note: Note) -> Result<(), Stop> {
-        match note {
-            Note::Log { who, line } => {
-                if let Some(child) = self.children.get_mut(&who) {
-                    child.logged(&line);
+    fn handle(&mut self, event: RunnerEvent) -> Result<(), DemoAbort> {
+        match event {
+            RunnerEvent::Log { node, line } => {
+                if let Some(child) = self.children.get_mut(&node) {
+                    child.record_line(&line);
                 }
-                match (self.relays.get_mut(who.0), own_address(&line)) {
+                match (self.relays.get_mut(node.0), parse_listen_address(&line)) {
                     (Some(relay), Some(address)) => relay.open(address).map_err(failure("listen on 127.0.0.1")),
                     _ => Ok(()),
                 }
             }
-            Note::Ended { who } => {
-                let Some(child) = self.children.remove(&who) else { return Ok(()) };
-                if child.told {
+            RunnerEvent::Exited { node } => {
+                let Some(child) = self.children.remove(&node) else { return Ok(()) };
+                if child.is_stopping {
                     return Ok(());
                 }
-                let (status, log) = child.bury();
+                let (status, log) = child.reap();
                 let last = log.last().map_or(String::new(), |line| format!("; the end of its log: {line}"));
-                Err(Stop::Failed(format!("{} ended unexpectedly: {}{last}", NAMES[who.0], how(status))))
+                Err(DemoAbort::Failed(format!("{} ended unexpectedly: {}{last}", NAMES[node.0], describe_exit(status))))
             }
-            Note::MasterState { .. } | Note::Submitted(_) => Ok(()),
+            RunnerEvent::MasterState { .. } | RunnerEvent::Submitted(_) => Ok(()),
         }
     }
 
-    /// Keeps a line. A caller that has given only its id gets the name from its earlier heartbeats.
-    fn keep(&mut self, mut line: Line) {
+    /// Records a line. A node that only sent its id gets the name from its earlier heartbeats.
+    fn record(&mut self, mut line: CapturedLine) {
         for node in [&mut line.from, &mut line.to].into_iter().filter(|node| !NAMES.contains(&node.as_str())) {
             let heartbeats = self.lines.iter().map(|line| &line.json).filter(|json| json["TASK"] == "HEARTBEAT");
             let name = heartbeats.filter(|json| json["SERVER_ID"] == **node).find_map(|json| json["NAME"].as_str());
@@ -209,27 +213,28 @@ impl Testbed {
 }
 
 impl Drop for Testbed {
-    /// Waits for the nodes, so that none writes to the directory while it is deleted.
+    /// Waits for the nodes to exit, so that none writes to the directory while it is being deleted.
     fn drop(&mut self) {
-        // The ports are not needed again, so it does not matter if one is lost.
+        // Ignore errors, because the ports are no longer needed.
         self.relays.iter_mut().for_each(|relay| drop(relay.close()));
-        self.children.values_mut().for_each(Child::kill);
-        let deadline = Instant::now() + END;
+        self.children.values_mut().for_each(NodeProcess::kill);
+        let deadline = Instant::now() + STOP_TIMEOUT;
         while !self.children.is_empty()
-            && let Ok(note) = self.notes.recv_deadline(deadline)
+            && let Ok(event) = self.events.recv_deadline(deadline)
         {
-            if let Note::Ended { who } = note {
-                self.children.remove(&who);
+            if let RunnerEvent::Exited { node } = event {
+                self.children.remove(&node);
             }
         }
     }
 }
 
-/// The address in the log line with the URL of a node's dashboard. The system chooses the port, so it is never taken.
-fn own_address(line: &str) -> Option<SocketAddr> {
+/// Extracts a node's listening address from the log line with its dashboard URL. Nodes let the operating system choose
+/// the port, which avoids conflicts.
+fn parse_listen_address(line: &str) -> Option<SocketAddr> {
     line.split_once("] dashboard: http://")?.1.trim_end_matches('/').parse().ok()
 }
 
-fn failure(action: &str) -> impl Fn(io::Error) -> Stop {
-    move |error| Stop::Failed(format!("cannot {action}: {error}"))
+fn failure(action: &str) -> impl Fn(io::Error) -> DemoAbort {
+    move |error| DemoAbort::Failed(format!("cannot {action}: {error}"))
 }

@@ -1,4 +1,4 @@
-//! `node tool webserver`: a web server that says who has answered. Each connection has a thread.
+//! `node tool webserver`: a web server whose responses identify the server. Each connection has its own thread.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -16,15 +16,16 @@ use mutirao_http_framing::{Head, Reader};
 use mutirao_wire::time::Time;
 use serde_json::{Map, Value, json};
 
-/// Requests since the start, and running requests. Health checks do not count.
+/// The total and in-flight request counts, excluding health checks.
 static REQUESTS: AtomicU64 = AtomicU64::new(0);
 static RUNNING: AtomicU64 = AtomicU64::new(0);
-/// One for each open connection.
+/// The number of connection threads, one per open connection.
 static THREADS: AtomicU64 = AtomicU64::new(0);
-/// Tells this process from others with the same name.
-static RUN: LazyLock<String> = LazyLock::new(|| uuid::Uuid::new_v4().to_string());
+/// A random id that distinguishes this process from others with the same name.
+static RUN_ID: LazyLock<String> = LazyLock::new(|| uuid::Uuid::new_v4().to_string());
 
-/// Serves at this address, for ever. `id` is the name in every response. Prints errors, and returns the exit code.
+/// Serves HTTP on `address` forever, identifying itself as `id` in every response. On failure, prints the error and
+/// returns the exit code.
 pub fn demo_server(address: SocketAddr, id: Option<String>) -> u8 {
     let id = id.unwrap_or_else(|| uuid::Uuid::new_v4().to_string()[..8].to_owned());
     if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_graphic()) {
@@ -43,7 +44,7 @@ pub fn demo_server(address: SocketAddr, id: Option<String>) -> u8 {
     }
     thread::scope(|scope| {
         for stream in listener.socket.incoming() {
-            let work = |stream| move || counted(&THREADS, || serve(stream, id, url));
+            let work = |stream| move || with_gauge(&THREADS, || serve(stream, id, url));
             if stream.and_then(|stream| thread::Builder::new().spawn_scoped(scope, work(stream))).is_err() {
                 sleep(Duration::from_millis(50));
             }
@@ -52,7 +53,7 @@ pub fn demo_server(address: SocketAddr, id: Option<String>) -> u8 {
     exit::OK
 }
 
-fn counted<T>(gauge: &AtomicU64, work: impl FnOnce() -> T) -> T {
+fn with_gauge<T>(gauge: &AtomicU64, work: impl FnOnce() -> T) -> T {
     gauge.fetch_add(1, Relaxed);
     let result = work();
     gauge.fetch_sub(1, Relaxed);
@@ -60,9 +61,9 @@ fn counted<T>(gauge: &AtomicU64, work: impl FnOnce() -> T) -> T {
 }
 
 fn serve(mut stream: TcpStream, id: &str, url: &str) -> io::Result<()> {
-    // Longer than the proxy keeps an idle connection, so that no request meets one that is closing.
-    let patience = Some(Duration::from_secs(300));
-    stream.set_read_timeout(patience).and(stream.set_write_timeout(patience))?;
+    // The timeout exceeds the proxy's idle timeout, so that no request is sent on a connection that is closing.
+    let timeout = Some(Duration::from_secs(300));
+    stream.set_read_timeout(timeout).and(stream.set_write_timeout(timeout))?;
     let mut reader = Reader::default();
     let mut buffer = [0; 8192];
     let mut open = true;
@@ -90,10 +91,10 @@ fn respond(head: &Head<'_>, id: &str, url: &str) -> Response {
     match head.path {
         "/health" => Response::json(&json!({
             "status": "healthy", "server_id": id, "connections": RUNNING, "requests": REQUESTS, "threads": THREADS,
-            "run": *RUN,
+            "run": *RUN_ID,
         })),
         "/cluster/stats" => Response::json(&stats(id, url)),
-        _ => counted(&RUNNING, || page(head, id)),
+        _ => with_gauge(&RUNNING, || page(head, id)),
     }
 }
 

@@ -1,5 +1,5 @@
-//! `node tool cluster --nodes`: web servers and `node proxy` in front of them, run as a unit. `docs/proxy.md`
-//! describes it for users. This file turns the options into the commands of the members.
+//! `node tool cluster --nodes`: runs web servers and a `node proxy` in front of them as one unit. `docs/proxy.md`
+//! describes it for users. This file turns the options into the command lines of these processes.
 
 mod demo_server;
 mod member;
@@ -15,14 +15,14 @@ pub use demo_server::demo_server;
 use mutirao_cli_support::exit;
 use mutirao_cli_support::option_types::Span;
 use mutirao_runtime::{BindError, Listener};
-use {member::Member, output::Output, supervision::Halt};
+use {member::WebMember, output::MergedOutput, supervision::WebClusterError};
 
 use super::child::{program, remove_node_variables};
 
-/// The servers and their proxy.
+/// Options for the web servers and their proxy.
 #[derive(Debug)]
 pub struct WebOptions {
-    /// Number of web servers, from 1.
+    /// The number of web servers, at least 1.
     pub nodes: u16,
     /// Port of the first server; the others use the following ones.
     pub base_port: u16,
@@ -30,21 +30,21 @@ pub struct WebOptions {
     pub proxy_port: u16,
     /// Let the proxy listen on 0.0.0.0 instead of 127.0.0.1.
     pub public: bool,
-    /// How the proxy chooses a server, as `node proxy --algorithm` names it.
+    /// The load balancing algorithm, as accepted by `node proxy --algorithm`.
     pub algorithm: String,
-    /// Keep each client with one server, by a cookie.
+    /// Whether to pin each client to one server with a cookie.
     pub sticky_sessions: bool,
-    /// Shell command of a server, which must listen on $PORT. `None`: a demo server.
+    /// The shell command that starts a server, which must listen on $PORT. `None` runs the built-in demo server.
     pub command: Option<String>,
     /// Path for health checks.
     pub health_path: String,
     /// Time between health checks; a server that fails three in a row is replaced.
     pub health_interval: Span,
-    /// Time limit of a health check.
+    /// The timeout for a health check.
     pub health_timeout: Span,
-    /// Time for a new server to become healthy.
+    /// How long a new server may take to become healthy.
     pub start_timeout: Span,
-    /// Time for running requests to finish, and then for a server to end.
+    /// The grace period for in-flight requests to finish, and again for a server to exit.
     pub grace: Span,
 }
 
@@ -52,7 +52,7 @@ fn url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
-/// Binds the port that an option names. Otherwise prints the error and returns the exit code.
+/// Binds the address given by `option`. On failure, prints the error and returns the exit code.
 fn listen(option: &str, address: SocketAddr) -> Result<Listener, u8> {
     Listener::bind(address).map_err(|error| match error {
         BindError::Taken(_) => exit::error(exit::PORT_TAKEN, format!("{address} is in use; choose another {option}")),
@@ -61,7 +61,7 @@ fn listen(option: &str, address: SocketAddr) -> Result<Listener, u8> {
 }
 
 impl WebOptions {
-    /// Runs the cluster. Either way the result is the exit code, and errors have been printed.
+    /// Runs the cluster, and prints any errors. Both `Ok` and `Err` contain the exit code.
     pub fn run(&self) -> Result<u8, u8> {
         let WebOptions { nodes, base_port, proxy_port, .. } = self;
         if base_port.checked_add(nodes - 1).is_none() {
@@ -71,12 +71,12 @@ impl WebOptions {
         }
         listen("--proxy-port", (self.host(), *proxy_port).into())?;
         self.ports().try_for_each(|port| listen("--base-port", (Ipv4Addr::LOCALHOST, port).into()).map(drop))?;
-        let output = Output::start().map_err(|error| exit::error(exit::FAILURE, error))?;
+        let output = MergedOutput::start().map_err(|error| exit::error(exit::FAILURE, error))?;
         let ended = supervision::run(self, &output);
         output.finish();
         ended.map_err(|halt| match halt {
-            Halt::Interrupted => exit::INTERRUPTED,
-            Halt::Failed(why) => exit::error(exit::FAILURE, format!("{why}; nothing is left running")),
+            WebClusterError::Interrupted => exit::INTERRUPTED,
+            WebClusterError::Failed(why) => exit::error(exit::FAILURE, format!("{why}; nothing is left running")),
         })
     }
 
@@ -88,7 +88,7 @@ impl WebOptions {
         if self.public { Ipv4Addr::UNSPECIFIED } else { Ipv4Addr::LOCALHOST }
     }
 
-    fn proxy(&self) -> io::Result<Member<'_>> {
+    fn proxy(&self) -> io::Result<WebMember<'_>> {
         let mut command = Command::new(program()?);
         command.arg("proxy").args(self.sticky_sessions.then_some("--sticky-sessions"));
         command.args(["--host", &self.host().to_string(), "--port", &self.proxy_port.to_string()]);
@@ -98,10 +98,10 @@ impl WebOptions {
             command.args([option, &time.0.as_secs_f64().to_string()]);
         }
         remove_node_variables(&mut command);
-        Ok(Member::new(self, (0, "proxy".to_owned()), self.proxy_port, command))
+        Ok(WebMember::new(self, (0, "proxy".to_owned()), self.proxy_port, command))
     }
 
-    fn server(&self, number: usize, port: u16) -> io::Result<Member<'_>> {
+    fn server(&self, number: usize, port: u16) -> io::Result<WebMember<'_>> {
         let name = format!("server-{number}");
         let (shell, option) = if cfg!(windows) { ("cmd", "/C") } else { ("sh", "-c") };
         let mut command = if self.command.is_some() { Command::new(shell) } else { Command::new(program()?) };
@@ -112,9 +112,9 @@ impl WebOptions {
         command.env("PORT", port.to_string()).env("SERVER_ID", &name).env("CLUSTER_MODE", "true");
         command.env("CLUSTER_NODES", serde_json::Value::from_iter(self.ports().map(url)).to_string());
         command.env("LOAD_BALANCING_ALGORITHM", &self.algorithm);
-        // Python holds back output to a pipe unless it is told not to.
+        // Python buffers its output to a pipe unless `PYTHONUNBUFFERED` is set.
         let defaults = [("HEALTH_CHECK_INTERVAL", "30"), ("HEALTH_CHECK_TIMEOUT", "5"), ("PYTHONUNBUFFERED", "1")];
         command.envs(defaults.into_iter().filter(|(name, _)| env::var_os(name).is_none()));
-        Ok(Member::new(self, (number, name), port, command))
+        Ok(WebMember::new(self, (number, name), port, command))
     }
 }

@@ -1,4 +1,5 @@
-//! Prints the lines of all processes. If nobody reads them, they are left out, so that no server has to wait.
+//! Prints the output lines of all processes. If standard output is not being read, lines are dropped so that no server
+//! blocks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -7,40 +8,40 @@ use std::{io, thread};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 
-use crate::printer::{Printer, stamped};
+use crate::printer::{Printer, with_prefix};
 
-/// Marks messages of the cluster itself. It is as wide as the name of a server.
-const OWN: &str = "----    ";
+/// The label for messages about the cluster as a whole, padded to the width of a server name.
+const CLUSTER_LABEL: &str = "----    ";
 
 /// Colour and name of a process.
-pub(super) type Label = (usize, String);
+pub(super) type ProcessLabel = (usize, String);
 
 #[derive(Clone)]
-pub(super) struct Output {
-    lines: Sender<(Instant, Option<Label>, String)>,
-    lost: Arc<AtomicU64>,
+pub(super) struct MergedOutput {
+    lines: Sender<(Instant, Option<ProcessLabel>, String)>,
+    dropped: Arc<AtomicU64>,
     done: Receiver<()>,
 }
 
-impl Output {
-    pub(super) fn start() -> io::Result<Output> {
+impl MergedOutput {
+    pub(super) fn start() -> io::Result<MergedOutput> {
         let (lines, waiting) = bounded(1024);
         let (printing, done) = bounded(0);
-        let output = Output { lines, lost: Arc::default(), done };
-        let lost = Arc::clone(&output.lost);
-        let began = Instant::now();
+        let output = MergedOutput { lines, dropped: Arc::default(), done };
+        let lost = Arc::clone(&output.dropped);
+        let started_at = Instant::now();
         thread::Builder::new().spawn(move || -> io::Result<()> {
-            let mut printer = Printer::here();
+            let mut printer = Printer::stdout();
             let _printing = printing;
             for (at, label, text) in waiting {
                 match label {
-                    Some((colour, name)) => printer.named(at - began, colour, &format!("{name:8}"), &text)?,
-                    None => printer.bold(&stamped(at - began, OWN, &text))?,
+                    Some((colour, name)) => printer.named_line(at - started_at, colour, &format!("{name:8}"), &text)?,
+                    None => printer.bold(&with_prefix(at - started_at, CLUSTER_LABEL, &text))?,
                 }
                 if let count @ 1.. = lost.swap(0, Relaxed) {
-                    printer.bold(&stamped(
-                        at - began,
-                        OWN,
+                    printer.bold(&with_prefix(
+                        at - started_at,
+                        CLUSTER_LABEL,
                         &format!("{count} lines are missing: the output was not read"),
                     ))?;
                 }
@@ -50,20 +51,21 @@ impl Output {
         Ok(output)
     }
 
-    pub(super) fn print(&self, label: Option<Label>, text: String) {
+    pub(super) fn print(&self, label: Option<ProcessLabel>, text: String) {
         let line = (Instant::now(), label, text);
-        // Even a timeout of zero would give up the CPU for each line, which stalls a server on a busy machine.
-        let is_lost = match self.lost.load(Relaxed) {
+        // Use `try_send` while lines are being dropped. Even a zero timeout would yield the CPU for each line, which
+        // stalls a server on a busy machine.
+        let is_lost = match self.dropped.load(Relaxed) {
             0 => self.lines.send_timeout(line, Duration::from_millis(500)).is_err(),
             _ => self.lines.try_send(line).is_err(),
         };
         if is_lost {
-            self.lost.fetch_add(1, Relaxed);
+            self.dropped.fetch_add(1, Relaxed);
         }
     }
 
-    /// Prints a message of the cluster itself.
-    pub(super) fn say(&self, text: impl Into<String>) {
+    /// Prints a message about the cluster as a whole.
+    pub(super) fn announce(&self, text: impl Into<String>) {
         self.print(None, text.into());
     }
 

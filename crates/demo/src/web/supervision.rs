@@ -1,6 +1,7 @@
-//! The order in which the servers and the proxy are started, restarted and stopped.
+//! Orchestrates the startup, rolling restart and shutdown of the web servers and the proxy.
 //!
-//! Each procedure waits only in [`Cluster::until`], which meanwhile looks after all members and hears signals.
+//! Each procedure blocks only in [`WebCluster::wait_until`], which keeps supervising all processes and handling
+//! signals.
 
 use std::net::Ipv4Addr;
 use std::ops::Range;
@@ -17,78 +18,78 @@ use mutirao_sorted::Order;
 use mutirao_wire::Address;
 use serde_json::{Value, json};
 
-use super::{WebOptions, member::Member, output::Output, url};
+use super::{WebOptions, member::WebMember, output::MergedOutput, url};
 
 const TICK: Duration = Duration::from_millis(25);
 
-/// Why a procedure ended early.
-pub(super) enum Halt {
+/// The reason why a startup, restart or shutdown was aborted.
+pub(super) enum WebClusterError {
     Interrupted,
     Failed(String),
 }
 
-impl<E: std::error::Error> From<E> for Halt {
-    fn from(error: E) -> Halt {
-        Halt::Failed(error.to_string())
+impl<E: std::error::Error> From<E> for WebClusterError {
+    fn from(error: E) -> WebClusterError {
+        WebClusterError::Failed(error.to_string())
     }
 }
 
-struct Cluster<'a> {
+struct WebCluster<'a> {
     options: &'a WebOptions,
-    output: &'a Output,
+    output: &'a MergedOutput,
     signals: Receiver<()>,
-    /// The proxy, the servers, and at times a spare server.
-    members: Vec<Member<'a>>,
+    /// The proxy, followed by the servers and, during some rolling restarts, a spare server.
+    members: Vec<WebMember<'a>>,
 }
 
 /// Runs the cluster until it is told to stop, and returns the exit code. No process is left afterwards.
-pub(super) fn run(options: &WebOptions, output: &Output) -> Result<u8, Halt> {
+pub(super) fn run(options: &WebOptions, output: &MergedOutput) -> Result<u8, WebClusterError> {
     let hangup = Arc::new(AtomicBool::new(false));
     #[cfg(unix)]
     signal_hook::flag::register(signal_hook::consts::SIGHUP, Arc::clone(&hangup))?;
-    let mut cluster = Cluster { options, output, signals: interrupts(false)?, members: vec![options.proxy()?] };
+    let mut cluster = WebCluster { options, output, signals: interrupts(false)?, members: vec![options.proxy()?] };
     for (number, port) in (1..).zip(options.ports()) {
         cluster.members.push(options.server(number, port)?);
     }
-    if let Err(failed @ Halt::Failed(_)) = cluster.serve(&hangup) {
-        // A request to stop only cuts the grace time short.
-        let _: Result<(), Halt> = cluster.stop(0..cluster.members.len());
+    if let Err(failed @ WebClusterError::Failed(_)) = cluster.serve(&hangup) {
+        // Ignore interruptions here, which only cut the grace period short.
+        let _: Result<(), WebClusterError> = cluster.stop(0..cluster.members.len());
         return Err(failed);
     }
-    output.say("stopping after the running requests; Ctrl-C stops at once");
+    output.announce("stopping after the running requests; Ctrl-C stops at once");
     cluster.stop(0..1)?;
     cluster.stop(1..cluster.members.len())?;
     Ok(exit::OK)
 }
 
-impl Cluster<'_> {
-    fn serve(&mut self, hangup: &AtomicBool) -> Result<(), Halt> {
+impl WebCluster<'_> {
+    fn serve(&mut self, hangup: &AtomicBool) -> Result<(), WebClusterError> {
         let had_terminal = has_terminal();
         self.start(1..self.members.len())?;
         self.start(0..1)?;
         (1..self.members.len()).try_for_each(|index| self.await_active(index))?;
         let page = url(self.options.proxy_port);
         let id = std::process::id();
-        self.output.say(format!("ready at {page}/ (Ctrl-C stops; kill -HUP {id} restarts the servers in turn)"));
+        self.output.announce(format!("ready at {page}/ (Ctrl-C stops; kill -HUP {id} restarts the servers in turn)"));
         loop {
-            self.until(Duration::MAX, |_| hangup.swap(false, Relaxed))?;
+            self.wait_until(Duration::MAX, |_| hangup.swap(false, Relaxed))?;
             // Closing the terminal also sends SIGHUP.
             if had_terminal && !has_terminal() {
                 return Ok(());
             }
-            match self.roll() {
-                Ok(()) => self.output.say("rolling restart finished"),
-                Err(Halt::Failed(why)) => self.output.say(format!("rolling restart halted: {why}")),
+            match self.rolling_restart() {
+                Ok(()) => self.output.announce("rolling restart finished"),
+                Err(WebClusterError::Failed(why)) => self.output.announce(format!("rolling restart halted: {why}")),
                 interrupted => return interrupted,
             }
         }
     }
 
-    fn roll(&mut self) -> Result<(), Halt> {
-        self.output.say("rolling restart begins");
+    fn rolling_restart(&mut self) -> Result<(), WebClusterError> {
+        self.output.announce("rolling restart begins");
         let spare = usize::from(self.options.nodes) + 1;
         let mut order: Vec<usize> = (1..spare).collect();
-        // Broken servers go first, so that another attempt with a bad release costs no further server.
+        // Restart unhealthy servers first, so that retrying a bad release does not take down another healthy server.
         order.order_by_key(|index| self.members[*index].is_healthy());
         for index in order {
             let status = self.status()?;
@@ -97,15 +98,15 @@ impl Cluster<'_> {
                 let port = Listener::bind((Ipv4Addr::LOCALHOST, 0).into())?.local_addr().port();
                 self.members.push(self.options.server(spare, port)?);
                 self.start(spare..spare + 1)?;
-                self.change("add", spare)?;
+                self.update_backend("add", spare)?;
                 self.await_active(spare)?;
             }
             let was_listed = self.drain(index)?;
             self.stop(index..index + 1)?;
             let started = self.start(index..index + 1);
-            // Also after a failure, so that the proxy uses the server as soon as it recovers.
+            // Re-add the server even after a failure, so that the proxy uses it as soon as it recovers.
             if was_listed {
-                self.change("add", index)?;
+                self.update_backend("add", index)?;
             }
             started?;
             if was_listed {
@@ -115,10 +116,10 @@ impl Cluster<'_> {
         self.remove_spare(spare)
     }
 
-    fn remove_spare(&mut self, index: usize) -> Result<(), Halt> {
+    fn remove_spare(&mut self, index: usize) -> Result<(), WebClusterError> {
         if index < self.members.len() {
             if self.drain(index)? {
-                self.change("remove", index)?;
+                self.update_backend("remove", index)?;
             }
             self.stop(index..index + 1)?;
             self.members.pop();
@@ -127,40 +128,43 @@ impl Cluster<'_> {
     }
 
     /// Starts these members and waits until they are healthy.
-    fn start(&mut self, range: Range<usize>) -> Result<(), Halt> {
-        self.members[range.clone()].iter_mut().for_each(Member::start);
+    fn start(&mut self, range: Range<usize>) -> Result<(), WebClusterError> {
+        self.members[range.clone()].iter_mut().for_each(WebMember::start);
         let failure = |it: &Self| it.members[range.clone()].iter().find_map(|member| member.failure.clone());
-        let healthy = |it: &Self| it.members[range.clone()].iter().all(Member::is_healthy);
-        self.until(Duration::MAX, |it| healthy(it) || failure(it).is_some())?;
-        failure(self).map_or(Ok(()), |why| Err(Halt::Failed(why)))
+        let healthy = |it: &Self| it.members[range.clone()].iter().all(WebMember::is_healthy);
+        self.wait_until(Duration::MAX, |it| healthy(it) || failure(it).is_some())?;
+        failure(self).map_or(Ok(()), |why| Err(WebClusterError::Failed(why)))
     }
 
-    fn stop(&mut self, range: Range<usize>) -> Result<(), Halt> {
-        self.members[range.clone()].iter_mut().for_each(Member::stop);
-        self.until(Duration::MAX, |it| !it.members[range.clone()].iter().any(Member::is_running)).map(drop)
+    fn stop(&mut self, range: Range<usize>) -> Result<(), WebClusterError> {
+        self.members[range.clone()].iter_mut().for_each(WebMember::stop);
+        self.wait_until(Duration::MAX, |it| !it.members[range.clone()].iter().any(WebMember::is_running)).map(drop)
     }
 
-    /// Takes a server out of service and waits for its requests. `false` if somebody else had taken it out.
-    fn drain(&mut self, index: usize) -> Result<bool, Halt> {
+    /// Takes a server out of rotation and waits for its requests to finish. Returns false if it was already out of
+    /// rotation.
+    fn drain(&mut self, index: usize) -> Result<bool, WebClusterError> {
         let name = self.members[index].name().to_owned();
         let url = url(self.members[index].port);
         let was_listed = self.status()?["node_stats"][&url]["state"].as_str().is_some_and(|state| state != "draining");
         if was_listed {
-            self.change("drain", index)?;
+            self.update_backend("drain", index)?;
         }
-        self.output.say(format!("draining {name}"));
+        self.output.announce(format!("draining {name}"));
         let is_idle = |status: Value| status["node_stats"][&url]["connections"].as_u64().unwrap_or(0) == 0;
-        if !self.until(self.options.grace.0, |it| it.status().is_ok_and(is_idle))? {
-            self.output.say(format!("{name} still has connections after --grace {}", self.options.grace));
+        if !self.wait_until(self.options.grace.0, |it| it.status().is_ok_and(is_idle))? {
+            self.output.announce(format!("{name} still has connections after --grace {}", self.options.grace));
         }
         Ok(was_listed)
     }
 
-    fn await_active(&mut self, index: usize) -> Result<(), Halt> {
+    fn await_active(&mut self, index: usize) -> Result<(), WebClusterError> {
         let limit = self.options.start_timeout.0 + 3 * self.options.health_interval.0;
-        match self.until(limit, |it| it.status().is_ok_and(|status| it.is_active(index, &status)))? {
+        match self.wait_until(limit, |it| it.status().is_ok_and(|status| it.is_active(index, &status)))? {
             true => Ok(()),
-            false => Err(Halt::Failed(format!("the proxy does not find {} healthy", self.members[index].name()))),
+            false => {
+                Err(WebClusterError::Failed(format!("the proxy does not find {} healthy", self.members[index].name())))
+            }
         }
     }
 
@@ -170,11 +174,11 @@ impl Cluster<'_> {
             && status["active_nodes"].as_array().is_some_and(|all| all.contains(&url(member.port).into()))
     }
 
-    fn status(&self) -> Result<Value, Halt> {
+    fn status(&self) -> Result<Value, WebClusterError> {
         Ok(self.proxy().get("/proxy/status")?)
     }
 
-    fn change(&self, action: &str, index: usize) -> Result<Value, Halt> {
+    fn update_backend(&self, action: &str, index: usize) -> Result<Value, WebClusterError> {
         Ok(self.proxy().post("/proxy/backends", &json!({"action": action, "url": url(self.members[index].port)}))?)
     }
 
@@ -182,19 +186,19 @@ impl Cluster<'_> {
         Connection::new(Address::of((Ipv4Addr::LOCALHOST, self.options.proxy_port).into()), Duration::from_secs(5))
     }
 
-    /// Supervises all members until the condition holds. `false` if the time ran out before.
-    fn until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) -> Result<bool, Halt> {
-        let began = Instant::now();
+    /// Supervises all members until the condition holds. Returns false on timeout.
+    fn wait_until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) -> Result<bool, WebClusterError> {
+        let started_at = Instant::now();
         loop {
             for member in &mut self.members {
                 member.tick(Instant::now(), self.output);
             }
             let holds = condition(self);
-            if holds || began.elapsed() > limit {
+            if holds || started_at.elapsed() > limit {
                 return Ok(holds);
             }
             if self.signals.recv_timeout(TICK).is_ok() {
-                return Err(Halt::Interrupted);
+                return Err(WebClusterError::Interrupted);
             }
         }
     }

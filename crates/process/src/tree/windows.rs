@@ -223,17 +223,17 @@ impl Ending {
             // A write error only means that the command did not read all input.
             small_thread("command-in", move || drop(pipe.write_all(&bytes)))?;
         }
-        let (tell, pieces) = bounded(1);
+        let (sender, pieces) = bounded(1);
         for (stream, mut pipe) in [Stream::Out, Stream::Err].into_iter().zip(outputs) {
-            let tell = tell.clone();
+            let sender = sender.clone();
             small_thread("command-out", move || {
                 let mut bytes = [0; 8 * 1024];
                 while let Ok(count @ 1..) = pipe.read(&mut bytes)
-                    && tell.send((stream, bytes[..count].to_vec())).is_ok()
+                    && sender.send((stream, bytes[..count].to_vec())).is_ok()
                 {}
             })?;
         }
-        drop(tell);
+        drop(sender);
         while self.child.try_wait()?.is_none() {
             match pieces.recv_timeout(LOOK_AGAIN) {
                 Ok((stream, bytes)) => take(Some((stream, bytes.as_slice()))),

@@ -83,11 +83,11 @@ impl Pipe {
     pub(in crate::holder) const BYTES: usize = 8192;
 
     pub(crate) fn new(mut reader: PipeReader) -> io::Result<Pipe> {
-        let (tell, pieces) = bounded(1);
+        let (sender, pieces) = bounded(1);
         thread::Builder::new().name("instance-pipe".to_owned()).spawn(move || {
             let mut bytes = [0; Pipe::BYTES];
             while let Ok(count @ 1..) = reader.read(&mut bytes)
-                && tell.send(bytes[..count].to_vec()).is_ok()
+                && sender.send(bytes[..count].to_vec()).is_ok()
             {}
         })?;
         Ok(Pipe(pieces))
