@@ -1,4 +1,4 @@
-//! Runs an instance of an app under a guard, so that it outlives neither its lease nor its worker.
+//! Runs an instance of an app under a watchdog, so that it outlives neither its lease nor its worker.
 
 use std::path::{MAIN_SEPARATOR, Path};
 use std::process::Command;
@@ -13,18 +13,18 @@ use mutirao_runtime::instances::{Guarded, Tell};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 
-use crate::holder::output::pass_lines;
+use crate::holder::output::forward_lines;
 use crate::holder::{os, program};
 
-/// Follows the news that a file is missing.
+/// The hint that is appended to messages about a missing file.
 const HINT: &str = "; --input sends files to the workers";
 
-/// An argument with one of these endings is taken for the script of an interpreter.
-const SCRIPTS: [&str; 8] = [".py", ".js", ".mjs", ".sh", ".rb", ".pl", ".php", ".jar"];
+/// An argument with one of these extensions is assumed to be a script.
+const SCRIPT_EXTENSIONS: [&str; 8] = [".py", ".js", ".mjs", ".sh", ".rb", ".pl", ".php", ".jar"];
 
-struct Instance(Tree);
+struct InstanceTree(Tree);
 
-impl Guarded for Instance {
+impl Guarded for InstanceTree {
     fn extend(&mut self, limits: Limits) {
         self.0.extend(lease_of(limits));
     }
@@ -46,9 +46,9 @@ fn lease_of(Limits { term_at, kill_at }: Limits) -> Lease {
     Lease { term_at, kill_at }
 }
 
-/// Starts an instance with this port, under a guard. `files` is the directory with its inputs. Unless it fails, it
+/// Starts an instance with this port, under a watchdog. `files` is the directory with its inputs. Unless it fails, it
 /// reports the output and the end from other threads.
-pub fn launch(launch: &Launch, port: u16, files: Option<&Path>, tell: Tell) -> io::Result<Box<dyn Guarded>> {
+pub fn launch(launch: &Launch, port: u16, files: Option<&Path>, notify: Tell) -> io::Result<Box<dyn Guarded>> {
     let spec = &launch.spec;
     let first = spec.command.first().map_or("", String::as_str);
     let mut dir = files.map_or_else(|| env::current_dir().unwrap_or_default(), Path::to_owned);
@@ -58,10 +58,10 @@ pub fn launch(launch: &Launch, port: u16, files: Option<&Path>, tell: Tell) -> i
         dir.read_dir().map_err(|error| io::Error::other(format!("--workdir {}: {error}{HINT}", dir.display())))?;
     }
     let is_path = |name: &str| name == "PATH" || cfg!(windows) && name.eq_ignore_ascii_case("PATH");
-    let places = spec.env.pairs().find(|(name, _)| is_path(name)).map(|(_, places)| places.into());
-    let places = places.or_else(|| env::var_os("PATH"));
-    let program = program::check_in(first.as_ref(), &dir, places, HINT).map_err(|(_, why)| {
-        // An input has to be repaired where it was sent from, and not in this copy.
+    let search_path = spec.env.pairs().find(|(name, _)| is_path(name)).map(|(_, search_path)| search_path.into());
+    let search_path = search_path.or_else(|| env::var_os("PATH"));
+    let program = program::check_in(first.as_ref(), &dir, search_path, HINT).map_err(|(_, why)| {
+        // Hide the path of the worker's copy, because the user must fix the original input.
         match files {
             Some(files) if dir.join(first).exists() => {
                 io::Error::other(why.replace(&format!("{}{MAIN_SEPARATOR}", files.display()), ""))
@@ -73,19 +73,20 @@ pub fn launch(launch: &Launch, port: u16, files: Option<&Path>, tell: Tell) -> i
     if has_own_dir {
         command.current_dir(&dir).env("PWD", &dir).envs(files.map(|files| ("MUTIRAO_FILES", files)));
     }
-    let is_script = |word: &&String| SCRIPTS.iter().any(|it| word.ends_with(it)) && !word.contains([' ', '=', ':']);
+    let is_script =
+        |word: &&String| SCRIPT_EXTENSIONS.iter().any(|it| word.ends_with(it)) && !word.contains([' ', '=', ':']);
     let script = spec.command.iter().skip(1).find(is_script).map(|word| dir.join(word)).filter(|path| !path.exists());
     let missing = script.map(|path| format!("; its worker has no file {}{HINT}", path.display())).unwrap_or_default();
     command.args(spec.command.iter().skip(1));
-    // Python holds back what it prints to a pipe. The variables of the worker and of the app go before this one.
+    // Python buffers output to a pipe. A value set by the worker or the app takes precedence.
     command.env("PYTHONUNBUFFERED", env::var_os("PYTHONUNBUFFERED").unwrap_or("1".into()));
     command.envs(spec.env.pairs()).envs(launch.variables.iter().cloned()).env("PORT", port.to_string());
-    command.envs(launch.allotment.iter().flat_map(|allotment| mutirao_service::allotment_variables(Some(allotment))));
+    command.envs(launch.allotment.iter().flat_map(|grant| mutirao_service::allotment_variables(Some(grant))));
     let (output, writer) = tree::pipe()?;
     let streams = [None, Some(writer.try_clone()?.into()), Some(writer.into())];
     let lease = (launch.limits != Limits::NONE).then(|| lease_of(launch.limits));
     let memory = spec.needs.memory();
-    let rules = Rules {
+    let tree_options = Rules {
         lease,
         is_measured: memory.is_some(),
         is_detached: true,
@@ -93,27 +94,27 @@ pub fn launch(launch: &Launch, port: u16, files: Option<&Path>, tell: Tell) -> i
         ..Rules::with_grace(spec.stop_within.unwrap_or(GRACE))
     };
     let output = os::Pipe::new(output)?;
-    let (tree, mut ending) = Tree::spawn(&command, streams, rules)?;
-    let print = Arc::clone(&tell);
+    let (tree, mut waiter) = Tree::spawn(&command, streams, tree_options)?;
+    let print = Arc::clone(&notify);
     let (reading, read) = bounded::<()>(0);
     thread::Builder::new().name("instance-output".to_owned()).spawn(move || {
-        pass_lines(output, |lines| print(ProcessNews::Printed(lines)));
+        forward_lines(output, |lines| print(ProcessNews::Printed(lines)));
         drop(reading);
     })?;
     thread::Builder::new().name("instance".to_owned()).spawn(move || {
-        ending.wait_for_first();
-        tell(ProcessNews::Ending);
-        let (cause, how) = match ending.wait() {
+        waiter.wait_for_first();
+        notify(ProcessNews::Ending);
+        let (cause, how) = match waiter.wait() {
             Ok(end) => explain(&end, &missing),
             Err(error) => (Cause::CannotStart, format!("it cannot be started: {error}")),
         };
         let _ = read.recv_timeout(Duration::from_secs(1));
-        tell(ProcessNews::Ended(cause, how));
+        notify(ProcessNews::Ended(cause, how));
     })?;
-    Ok(Box::new(Instance(tree)))
+    Ok(Box::new(InstanceTree(tree)))
 }
 
-/// Says how an instance has ended. `missing` tells of a script that its arguments name and that does not exist.
+/// Describes how an instance ended. `missing` is a note about a script that its arguments name but that does not exist.
 fn explain(end: &End, missing: &str) -> (Cause, String) {
     if let Some(used) = end.excess {
         return (
@@ -122,7 +123,7 @@ fn explain(end: &End, missing: &str) -> (Cause, String) {
         );
     }
     if cfg!(windows) && end.stopped {
-        // Windows gives the exit code 0 to the processes that it ends.
+        // On Windows, a killed process has exit code 0.
         return (Cause::Other, "killed".to_owned());
     }
     let Some(status) = end.status else { return (Cause::Other, "its guard process was killed".to_owned()) };

@@ -1,7 +1,7 @@
-//! Commands that run only while a lease is held: those of `node lock run` and `node schedule run` (`holder`), and the
-//! instances of apps (`app_instance`). The arguments belong to the command line.
+//! Runs commands only while a lease is held: those of `node lock run` and `node schedule run` (`holder`), and app
+//! instances (`app_instance`). Argument parsing is left to the command-line crate.
 //!
-//! It may use `cli-support`, `client` and what is below that. Start reading at `holder/mod.rs`.
+//! This crate may use `cli-support`, `client` and the crates below them. Start reading at `holder/mod.rs`.
 
 mod app_instance;
 mod holder;
@@ -17,7 +17,7 @@ use mutirao_wire::Address;
 
 /// What to run, under which lease, and when.
 #[derive(Debug)]
-pub struct Options {
+pub struct LockOptions {
     /// Name of the lease, 1 to 64 bytes.
     pub name: String,
     /// The program and its arguments.
@@ -26,24 +26,24 @@ pub struct Options {
     pub masters: Vec<Address>,
     /// How long the lease lasts without a renewal, 1 s to 1 h.
     pub ttl: Duration,
-    /// Time between TERM and KILL, at most a quarter of `ttl`. `None`: a tenth.
+    /// The time between TERM and KILL, at most a quarter of `ttl`. The default is a tenth.
     pub grace: Option<Duration>,
     /// How long to wait for the lease. `None`: for ever.
     pub wait: Option<Duration>,
-    /// Interval of a timetable, in whole seconds.
+    /// The interval of a schedule, in whole seconds.
     pub every: Option<Duration>,
-    /// Times of day of a timetable, as `HH:MM[:SS]`.
+    /// The times of day of a schedule, as `HH:MM[:SS]`.
     pub at: Vec<String>,
-    /// Cron expressions of a timetable.
+    /// The cron expressions of a schedule.
     pub cron: Vec<String>,
-    /// Time zone of `at` and `cron`. `None`: that of this machine.
+    /// The time zone for `at` and `cron`. The default is this machine's.
     pub zone: Option<String>,
-    /// How a timetable treats runs that were not started in time.
-    pub missed: Missed,
+    /// How a schedule handles runs that were not started on time.
+    pub missed: MissedRunPolicy,
     /// How long to wait for a connection.
-    pub patience: Duration,
-    /// The words of the command, with which each message begins.
-    pub spelling: &'static str,
+    pub timeout: Duration,
+    /// The name of the subcommand, such as `lock run`, with which each message begins.
+    pub subcommand: &'static str,
     /// Whether messages are lines of JSON.
     pub json: bool,
 }
@@ -51,7 +51,7 @@ pub struct Options {
 /// `--missed`: how to treat ticks that were not run, because nobody held the lease or the command took longer than the
 /// interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, clap::ValueEnum)]
-pub enum Missed {
+pub enum MissedRunPolicy {
     /// Run once, immediately
     Run,
     /// Skip
@@ -59,7 +59,7 @@ pub enum Missed {
 }
 
 /// Runs the command whenever this process holds the lease. Prints errors, and returns the exit code.
-pub fn run(options: &Options) -> u8 {
+pub fn run(options: &LockOptions) -> u8 {
     let grace = options.grace.unwrap_or_else(|| holder::default_grace(options.ttl));
     let longest = holder::longest_grace(options.ttl);
     if grace > longest {

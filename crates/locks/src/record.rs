@@ -1,7 +1,7 @@
-//! What the holder of a schedule publishes for `node schedule ls`: two shared values, each a JSON object.
+//! The records that the holder of a schedule publishes for `node schedule ls`: two shared values, each a JSON object.
 //!
-//! They only inform. The ledger alone decides what runs, so a record that is late, lost or wrong never changes a run.
-//! Times are seconds since 1970.
+//! The records are only informational. The ledger alone decides what runs, so a late, lost or wrong record never
+//! changes a run. Times are in Unix seconds.
 
 pub use mutirao_wire::shared::{RUN_PREFIX, SCHEDULE_PREFIX};
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub struct ScheduleRecord {
     /// The schedule, in words.
     pub schedule: String,
-    /// The grant under which `next_run` is planned.
+    /// The fencing token of the grant under which `next_run` is planned.
     pub fence: u64,
     /// When the next run is due.
     pub next_run: u64,
@@ -22,18 +22,18 @@ pub struct ScheduleRecord {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub struct RunRecord {
-    /// When it was due.
+    /// The time at which the run was due.
     pub tick: u64,
-    /// The grant under which it ran.
+    /// The fencing token of the grant under which the run started.
     pub fence: Option<u64>,
-    /// Name of the holder that ran it.
+    /// The name of the holder that started the run.
     pub holder: Option<String>,
-    /// When it started.
+    /// The start time of the run.
     pub started: Option<u64>,
-    /// How long it ran, in milliseconds.
+    /// The duration of the run, in milliseconds.
     pub duration_ms: Option<u64>,
     /// Exit code as a shell reports it, if the command ended by itself.
     pub exit: Option<u8>,
-    /// How it ended, in words; `None` until then.
+    /// A description of how the run ended, or `None` while it is running.
     pub result: Option<String>,
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use mutirao_cli_support::option_types::{Label, Span};
-use mutirao_locks::{Missed, Options};
+use mutirao_locks::{LockOptions, MissedRunPolicy};
 use mutirao_wire::LEASE_TTL;
 
 use crate::cli::node_args::AddressList;
@@ -63,7 +63,7 @@ pub(crate) struct HolderArgs {
 
     /// How to treat runs that were not started in time; several missed runs count as one
     #[arg(long, value_name = "WHAT", default_value = "run", requires = "schedule")]
-    missed: Missed,
+    missed: MissedRunPolicy,
 
     /// How long to wait for a connection
     #[arg(long, value_name = "SECONDS", default_value = "10")]
@@ -153,13 +153,13 @@ fn parse_every(text: &str) -> Result<Span, String> {
 
 /// Runs the command whenever this process holds the lease.
 pub(crate) fn run(args: HolderArgs) -> u8 {
-    let spelling = match args.every.is_some() || !args.at.is_empty() || !args.cron.is_empty() {
+    let subcommand = match args.every.is_some() || !args.at.is_empty() || !args.cron.is_empty() {
         _ if args.as_before => "elect",
         true => "schedule run",
         false => "lock run",
     };
-    mutirao_locks::run(&Options {
-        spelling,
+    mutirao_locks::run(&LockOptions {
+        subcommand,
         json: args.json,
         name: args.name.0,
         command: args.command,
@@ -172,6 +172,6 @@ pub(crate) fn run(args: HolderArgs) -> u8 {
         cron: args.cron,
         zone: args.zone,
         missed: args.missed,
-        patience: args.patience.0,
+        timeout: args.patience.0,
     })
 }

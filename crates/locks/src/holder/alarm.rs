@@ -11,41 +11,41 @@ use mio::{Events, Poll, Token, Waker};
 use mutirao_runtime as runtime;
 use mutirao_wire::time::Time;
 
-use super::{Moment, os};
+use super::{ClockPair, os};
 
 /// The current time on both clocks.
-pub(super) fn now() -> Moment {
+pub(super) fn now() -> ClockPair {
     // With a clock before 1970, no tick is due.
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
-    Moment { at: mutirao_os::now(), unix }
+    ClockPair { at: mutirao_os::now(), unix }
 }
 
-/// When this process started, if called early. Until then it has only computed, so its CPU time is its age.
-pub(super) fn process_start() -> Moment {
-    // CPU time is inherited over `exec`, so more than loading takes belongs to an earlier program.
+/// Estimates when this process started. Call it early: until the process first blocks, its CPU time equals its age.
+pub(super) fn process_start() -> ClockPair {
+    // CPU time is inherited across `exec`, so anything beyond the loading time belongs to an earlier program.
     const LOADING: Duration = Duration::from_millis(10);
     let age = os::cpu_time().min(LOADING);
     let now = now();
-    Moment { at: now.at - age, unix: now.unix.saturating_sub(age) }
+    ClockPair { at: now.at - age, unix: now.unix.saturating_sub(age) }
 }
 
 /// Shortest time until an alarm rings. It limits the CPU load if something is always due.
-const SOON: Duration = Duration::from_millis(1);
+const MIN_DELAY: Duration = Duration::from_millis(1);
 
-/// Longest wait on systems whose timeouts may stand still while the machine is suspended.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+/// The longest sleep on systems whose timeouts may not advance while the machine is suspended.
+const MAX_SLEEP: Duration = Duration::from_millis(200);
 
 /// Calls a function on its own thread at the chosen time.
-pub(super) struct Alarm {
-    /// When it rings, in microseconds; [`Time::FAR`] if it is not set.
+pub(super) struct AlarmThread {
+    /// The time at which the alarm rings, in microseconds; [`Time::FAR`] if it is not set.
     at: Arc<AtomicU64>,
     /// Tells the thread that the time has changed.
     waker: Waker,
 }
 
-impl Alarm {
+impl AlarmThread {
     /// Creates an alarm that is not set.
-    pub(super) fn new(mut ring: impl FnMut() + Send + 'static) -> io::Result<Alarm> {
+    pub(super) fn new(mut ring: impl FnMut() + Send + 'static) -> io::Result<AlarmThread> {
         let mut poll = Poll::new()?;
         let waker = Waker::new(poll.registry(), Token(0))?;
         let mut timer = runtime::Alarm::new(poll.registry(), Token(1))?;
@@ -58,26 +58,26 @@ impl Alarm {
                 let now = mutirao_os::now();
                 if Time::from_micros(at) <= now {
                     let far = Time::FAR.as_micros();
-                    // If it was set to another time meanwhile, that one counts.
+                    // Do not ring if the alarm was set to another time in the meantime.
                     if due.compare_exchange(at, far, Ordering::SeqCst, Ordering::SeqCst).is_ok() {
                         ring();
                     }
                     continue;
                 }
-                let timeout = timer.arm(Time::from_micros(at), now).map(|left| left.min(LOOK_AGAIN));
-                // An interrupted wait only causes an extra turn.
+                let timeout = timer.arm(Time::from_micros(at), now).map(|left| left.min(MAX_SLEEP));
+                // An interrupted wait only causes an extra iteration.
                 if poll.poll(&mut events, timeout).is_ok() && events.iter().any(|event| event.token() == Token(1)) {
                     timer.rang();
                 }
             }
         };
         thread::Builder::new().name("alarm".to_owned()).spawn(wait)?;
-        Ok(Alarm { at, waker })
+        Ok(AlarmThread { at, waker })
     }
 
     /// Sets the time of the alarm, or turns it off with `None`. A past time rings almost at once.
     pub(super) fn set(&self, at: Option<Time>) {
-        let soon = mutirao_os::now() + SOON;
+        let soon = mutirao_os::now() + MIN_DELAY;
         self.at.store(at.map_or(Time::FAR, |at| at.max(soon)).as_micros(), Ordering::SeqCst);
         if let Err(error) = self.waker.wake() {
             // Cannot happen, because the thread lives as long as this process.
@@ -93,9 +93,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_rings_at_its_time_and_not_when_it_was_set_to_later() {
+    fn the_alarm_fires_on_time_unless_it_is_postponed() {
         let (rings, rang) = unbounded();
-        let alarm = Alarm::new(move || rings.send(mutirao_os::now()).unwrap()).unwrap();
+        let alarm = AlarmThread::new(move || rings.send(mutirao_os::now()).unwrap()).unwrap();
         for pause in [0, 5, 30] {
             let at = mutirao_os::now() + Duration::from_millis(pause);
             alarm.set(Some(at));

@@ -1,15 +1,15 @@
-//! Calculates until when a command may run under a lease.
+//! Computes the deadlines by which a command must stop if its lease is not renewed.
 //!
 //! ```text
 //!   sent        + 1/3          + 65 %     + 75 %     + 77.5 %    + 80 %        + 100 %
 //!    ├────────────┼───────────────┼──────────┼──────────┼───────────┼──────────────┤
 //!    │ renewal    next            TERM       KILL       KILL by     all are        lease may be
-//!    └ is sent    renewal                    by guard   lock run    gone           granted elsewhere
+//!    └ is sent    renewal                  by watchdog  lock run    gone           granted elsewhere
 //! ```
 //!
 //! The percentages are shares of the TTL with the default grace, which is 10 % between TERM and KILL. All times count
-//! from when a renewal was *sent* ([`HeldLease`]), on a clock that includes suspended time. If the guard is hung and
-//! does not kill the command, `node lock run` kills the guard and all processes below it.
+//! from when a renewal was *sent* ([`HeldLease`]), on a clock that includes suspended time. If the watchdog is hung and
+//! does not kill the command, `node lock run` kills the watchdog and all processes below it.
 
 use std::time::Duration;
 
@@ -18,22 +18,22 @@ use mutirao_wire::time::Time;
 
 /// When a command is told to stop, and when it is killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Limits {
-    /// TERM for the process tree, if no renewal has been answered by then.
+pub(super) struct StopDeadlines {
+    /// When the process tree gets TERM, unless a renewal has been confirmed by then.
     pub(super) term_at: Time,
-    /// KILL for the remaining processes.
+    /// When the remaining processes get KILL.
     pub(super) kill_at: Time,
-    /// KILL by `node lock run` for the guard and all processes below it.
+    /// KILL by `node lock run` for the watchdog and all processes below it.
     pub(super) backstop_at: Time,
 }
 
-impl Limits {
+impl StopDeadlines {
     /// The limits for a lease, with `grace` between TERM and KILL. `grace` must not exceed [`longest_grace`].
-    pub(super) fn of(lease: &HeldLease, grace: Duration) -> Limits {
+    pub(super) fn of(lease: &HeldLease, grace: Duration) -> StopDeadlines {
         let gone_by = lease.stop_at();
         let fifth = lease.ends_at().since(gone_by);
         let kill_at = gone_by - fifth / 4;
-        Limits { term_at: kill_at - grace, kill_at, backstop_at: gone_by - fifth / 8 }
+        StopDeadlines { term_at: kill_at - grace, kill_at, backstop_at: gone_by - fifth / 8 }
     }
 }
 
@@ -55,11 +55,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shares_are_those_of_the_picture() {
+    fn the_deadlines_match_the_diagram() {
         let ttl = Duration::from_secs(10);
         let at = |ms: u64| Time::from_micros((5_000 + ms) * 1000);
         let lease = HeldLease::new(at(0), ttl);
-        let limits = Limits::of(&lease, default_grace(ttl));
+        let limits = StopDeadlines::of(&lease, default_grace(ttl));
         assert_eq!((limits.term_at, limits.kill_at, limits.backstop_at), (at(6500), at(7500), at(7750)));
         assert_eq!(lease.stop_at(), at(8000));
     }
@@ -78,7 +78,7 @@ mod tests {
                 // Whole microseconds, like the clock and the options.
                 let grace = Duration::from_micros(grace.as_micros() as u64);
                 prop_assert!(grace <= longest_grace(ttl));
-                let limits = Limits::of(&lease, grace);
+                let limits = StopDeadlines::of(&lease, grace);
                 // A timely renewal has at least a seventh of the TTL before TERM.
                 prop_assert!(limits.term_at.since(lease.renew_at()) >= ttl / 7);
                 prop_assert_eq!(limits.kill_at.since(limits.term_at), grace);

@@ -1,4 +1,4 @@
-//! Cuts what an instance prints into lines.
+//! Splits the output of an app instance into lines.
 
 use std::io;
 use std::time::Duration;
@@ -8,19 +8,19 @@ use super::os::Pipe;
 /// Longer lines are split.
 const LINE_BYTES: usize = 2000;
 
-/// The most lines that are passed together, so that the event loop soon gets to its other work.
-const LINES_AT_ONCE: usize = 256;
+/// The maximum number of lines forwarded in one batch, so that the event loop is not held up.
+const MAX_BATCH_LINES: usize = 256;
 
-/// A line without an end is passed when nothing has followed it for this time.
-const UNENDED: Duration = Duration::from_secs(1);
+/// An unterminated line is forwarded after this much silence.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Passes on the lines of a pipe until it is closed. Those that arrive together are passed together.
-pub(crate) fn pass_lines(mut output: Pipe, tell: impl Fn(Vec<String>)) {
+/// Forwards lines from a pipe until it is closed, batching those that arrive together.
+pub(crate) fn forward_lines(mut output: Pipe, notify: impl Fn(Vec<String>)) {
     let mut buffer = [0; Pipe::BYTES];
-    let mut line = Line::default();
+    let mut line = OutputLineBuffer::default();
     loop {
-        if !line.bytes.is_empty() && output.stays_silent(UNENDED) {
-            tell(vec![line.cut()]);
+        if !line.bytes.is_empty() && output.stays_silent(FLUSH_TIMEOUT) {
+            notify(vec![line.take_line()]);
         }
         let count = match output.read(&mut buffer) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
@@ -29,41 +29,41 @@ pub(crate) fn pass_lines(mut output: Pipe, tell: impl Fn(Vec<String>)) {
         };
         let mut lines = buffer[..count].iter().filter_map(|byte| line.add(*byte)).peekable();
         while lines.peek().is_some() {
-            tell(lines.by_ref().take(LINES_AT_ONCE).collect());
+            notify(lines.by_ref().take(MAX_BATCH_LINES).collect());
         }
     }
     if !line.bytes.is_empty() {
-        tell(vec![line.cut()]);
+        notify(vec![line.take_line()]);
     }
 }
 
 #[derive(Default)]
-struct Line {
+struct OutputLineBuffer {
     bytes: Vec<u8>,
-    /// Its beginning has been passed on, so its end alone is no further line.
-    is_rest: bool,
+    /// Whether the start of this line was already forwarded, so that a lone newline does not produce an empty line.
+    is_continuation: bool,
 }
 
-impl Line {
-    /// Adds a byte, and returns the line that is complete with or before it.
+impl OutputLineBuffer {
+    /// Adds a byte, and returns a line if this completes one or the buffer was full.
     fn add(&mut self, byte: u8) -> Option<String> {
         if byte == b'\n' {
-            let was_cut = self.is_rest;
-            let text = self.cut();
-            self.is_rest = false;
+            let was_cut = self.is_continuation;
+            let text = self.take_line();
+            self.is_continuation = false;
             return Some(text).filter(|text| !was_cut || !text.is_empty());
         }
-        // The further bytes of a character stay with its first.
+        // Do not split inside a UTF-8 character.
         let limit = if byte & 0xc0 == 0x80 { LINE_BYTES + 3 } else { LINE_BYTES };
-        let full = (self.bytes.len() >= limit).then(|| self.cut());
+        let full = (self.bytes.len() >= limit).then(|| self.take_line());
         self.bytes.push(byte);
         full
     }
 
-    fn cut(&mut self) -> String {
+    fn take_line(&mut self) -> String {
         let text = String::from_utf8_lossy(&self.bytes).trim_end_matches('\r').to_owned();
         self.bytes.clear();
-        self.is_rest = true;
+        self.is_continuation = true;
         text
     }
 }
@@ -77,14 +77,14 @@ mod tests {
     #[test]
     fn lines_without_an_end_are_passed_and_long_ones_are_split_between_characters() {
         let (output, mut program) = io::pipe().unwrap();
-        let (sender, told) = crossbeam_channel::unbounded();
-        std::thread::spawn(move || pass_lines(Pipe::new(output).unwrap(), |lines| sender.send(lines).unwrap()));
-        let mut told = told.iter().flatten();
+        let (sender, received) = crossbeam_channel::unbounded();
+        std::thread::spawn(move || forward_lines(Pipe::new(output).unwrap(), |lines| sender.send(lines).unwrap()));
+        let mut received = received.iter().flatten();
         write!(program, "one\r\n\nwaiting").unwrap();
-        assert_eq!(Vec::from_iter(told.by_ref().take(3)), ["one", "", "waiting"]);
+        assert_eq!(Vec::from_iter(received.by_ref().take(3)), ["one", "", "waiting"]);
         let long = "x".repeat(LINE_BYTES - 1) + "é";
         write!(program, "\n{long}rest\n{long}\nlast").unwrap();
         drop(program);
-        assert_eq!(Vec::from_iter(told), [long.as_str(), "rest", &long, "last"]);
+        assert_eq!(Vec::from_iter(received), [long.as_str(), "rest", &long, "last"]);
     }
 }

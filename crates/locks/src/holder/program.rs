@@ -21,30 +21,30 @@ pub(super) fn check(program: &OsStr) -> Result<OsString, (u8, String)> {
     check_in(program, &env::current_dir().unwrap_or_default(), env::var_os("PATH"), "")
 }
 
-/// Like [`check`], for a process with this absolute directory and this `PATH`. The `hint` follows if the file is
-/// missing.
+/// Like [`check`], for a process with this absolute working directory and `PATH`. `hint` is appended to the error if
+/// the file is missing.
 pub(crate) fn check_in(
     program: &OsStr,
     dir: &Path,
-    places: Option<OsString>,
+    search_path: Option<OsString>,
     hint: &str,
 ) -> Result<OsString, (u8, String)> {
     let shown = program.to_string_lossy();
     // Default of the system if PATH is not set.
-    let places = places.unwrap_or_else(|| "/bin:/usr/bin".into());
+    let search_path = search_path.unwrap_or_else(|| "/bin:/usr/bin".into());
     let find = |name: &OsStr| {
-        let files = env::split_paths(&places)
-            .map(|place| os::with_ending(dir.join(place).join(name)))
+        let files = env::split_paths(&search_path)
+            .map(|entry| os::with_extension(dir.join(entry).join(name)))
             .filter(|path| path.is_file());
         files.min_by_key(|file| !is_executable(file))
     };
-    // PATH comes last, because long reasons are cut.
-    let searched = format!("PATH is {}", places.display());
+    // Put `PATH` last in the message, because long reasons are truncated.
+    let searched = format!("PATH is {}", search_path.display());
     let is_path = shown.contains(path::is_separator);
-    let here = os::with_ending(dir.join(program));
-    let path = match if is_path { Some(here.components().collect()) } else { find(program) } {
+    let local = os::with_extension(dir.join(program));
+    let path = match if is_path { Some(local.components().collect()) } else { find(program) } {
         Some(path) => path,
-        None if here.is_file() => {
+        None if local.is_file() => {
             return Err((
                 NOT_FOUND,
                 format!("{shown}: command not found; write ./{shown} for the file in {}", dir.display()),
@@ -66,7 +66,7 @@ pub(crate) fn check_in(
             (None, Some(name)) if find(name.as_ref()).is_none() => {
                 (NOT_FOUND, format!("its first line names the interpreter `{name}`, which is not found; {searched}"))
             }
-            // Windows would search by other rules, and in the directory of this process.
+            // Return the full path on Windows, which would search by different rules, and in this process's directory.
             _ => return Ok(if cfg!(windows) { path.into() } else { program.to_owned() }),
         },
     };
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_run_is_told_with_the_codes_of_a_shell() {
+    fn an_unrunnable_program_is_reported_with_the_exit_codes_of_a_shell() {
         let check = |program: &str| check(OsStr::new(program)).map(drop).map_err(|(code, _)| code);
         assert_eq!((check("sh"), check("/bin/sh")), (Ok(()), Ok(())));
         for missing in ["", "no-such-command-here", "/no/such/file", "./no-such-file"] {

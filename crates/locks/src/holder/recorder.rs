@@ -1,4 +1,4 @@
-//! Publishes the records of a timetable, in order and on a thread of its own, so that no run waits for them.
+//! Publishes a schedule's status records in order, on a background thread so that no run is delayed.
 
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -15,40 +15,40 @@ use mutirao_wire::time::Time;
 use serde::Serialize;
 
 use super::alarm::now;
-use super::runner::say;
-use super::{End, Exit};
+use super::runner::print_message;
+use super::{CommandEnd, ProcessExit};
 use crate::record::{RUN_PREFIX, RunRecord, SCHEDULE_PREFIX, ScheduleRecord};
 
 /// Time limit for each master, and for the last records when the process exits.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Pause after all masters have failed.
-const PAUSE: Duration = Duration::from_millis(500);
+/// The delay before retrying after all masters have failed.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A value to publish at one of these masters.
-struct Write {
+struct PendingRecord {
     key: String,
     value: String,
     nodes: Vec<Address>,
-    /// No attempt begins later, because it could replace the record of the next holder.
+    /// The deadline for attempts. A later write could replace the next holder's record.
     until: Instant,
 }
 
-/// Keeps the records of one timetable up to date.
-pub(super) struct Recorder {
+/// Keeps the published records of one schedule up to date.
+pub(super) struct ScheduleRecorder {
     name: String,
     ttl: Duration,
     schedule: ScheduleRecord,
     /// The run that has not ended, and when it started.
     run: Option<(RunRecord, Time)>,
-    writes: Sender<Write>,
+    writes: Sender<PendingRecord>,
     /// Disconnected when the thread has ended.
     done: Receiver<()>,
 }
 
-impl Recorder {
+impl ScheduleRecorder {
     /// Starts the thread for the lease `name`. `schedule` is the text to show.
-    pub(super) fn start(name: &str, ttl: Duration, schedule: String) -> io::Result<Recorder> {
+    pub(super) fn start(name: &str, ttl: Duration, schedule: String) -> io::Result<ScheduleRecorder> {
         let (writes, queue) = unbounded();
         let (alive, done) = bounded(0);
         let own = (format!("{SCHEDULE_PREFIX}{name}"), schedule.clone());
@@ -57,11 +57,11 @@ impl Recorder {
             drop(alive);
         })?;
         let schedule = ScheduleRecord { schedule, fence: 0, next_run: 0 };
-        Ok(Recorder { name: name.to_owned(), ttl, schedule, run: None, writes, done })
+        Ok(ScheduleRecorder { name: name.to_owned(), ttl, schedule, run: None, writes, done })
     }
 
-    /// Records the next run, if it has changed. Here and below, `nodes` are the masters to try, in order.
-    pub(super) fn planned(&mut self, fence: u64, next_run: u64, nodes: Vec<Address>) {
+    /// Records the next run, if it has changed. `nodes` lists the masters to try, in order.
+    pub(super) fn record_next_run(&mut self, fence: u64, next_run: u64, nodes: Vec<Address>) {
         if (self.schedule.fence, self.schedule.next_run) != (fence, next_run) {
             self.schedule.fence = fence;
             self.schedule.next_run = next_run;
@@ -70,7 +70,7 @@ impl Recorder {
     }
 
     /// Records the start of a run.
-    pub(super) fn started(&mut self, tick: u64, fence: u64, holder: String, nodes: Vec<Address>) {
+    pub(super) fn record_start(&mut self, tick: u64, fence: u64, holder: String, nodes: Vec<Address>) {
         let now = now();
         let fence = Some(fence);
         let holder = Some(holder);
@@ -80,14 +80,14 @@ impl Recorder {
     }
 
     /// Records the result of the run.
-    pub(super) fn ended(&mut self, end: &End, nodes: Vec<Address>) {
+    pub(super) fn record_end(&mut self, end: &CommandEnd, nodes: Vec<Address>) {
         let Some((run, started)) = self.run.take() else { return };
         let (exit, result) = match end {
-            End::Itself(Exit::Code(0)) => (Some(0), "ok".to_owned()),
-            End::Itself(how) => (Some(how.code()), how.to_string()),
-            End::Stopped => (None, "stopped: lease lost".to_owned()),
-            End::GuardLost => (None, "stopped: guard died".to_owned()),
-            End::NotStarted(why) => (None, format!("not started: {why}")),
+            CommandEnd::Exited(ProcessExit::Code(0)) => (Some(0), "ok".to_owned()),
+            CommandEnd::Exited(how) => (Some(how.code()), how.to_string()),
+            CommandEnd::Stopped => (None, "stopped: lease lost".to_owned()),
+            CommandEnd::WatchdogLost => (None, "stopped: guard died".to_owned()),
+            CommandEnd::NotStarted(why) => (None, format!("not started: {why}")),
         };
         let duration_ms = now().at.since(started).as_millis().try_into().ok();
         self.write(RUN_PREFIX, &RunRecord { duration_ms, exit, result: Some(result), ..run }, nodes);
@@ -96,24 +96,25 @@ impl Recorder {
     /// Waits briefly for the records that are not published yet.
     pub(super) fn finish(self) {
         drop(self.writes);
-        let _ = self.done.recv_timeout(PATIENCE);
+        let _ = self.done.recv_timeout(PUBLISH_TIMEOUT);
     }
 
     fn write(&self, prefix: &str, record: &impl Serialize, nodes: Vec<Address>) {
         let value = serde_json::to_string(record).expect("a record has only texts and numbers");
         let key = format!("{prefix}{}", self.name);
-        let _ = self.writes.send(Write { key, value, nodes, until: Instant::now() + self.ttl });
+        let _ = self.writes.send(PendingRecord { key, value, nodes, until: Instant::now() + self.ttl });
     }
 }
 
-/// Publishes the latest value of each key until the queue is closed. `own`: key and text of this process's schedule.
-fn publish_all(queue: &Receiver<Write>, own: (String, String)) {
+/// Publishes the latest value of each key until the queue is closed. `own` is the key and text of this process's
+/// schedule.
+fn publish_all(queue: &Receiver<PendingRecord>, own: (String, String)) {
     let mut pending = SortedMap::new();
     let mut own = Some(own);
     let mut is_open = true;
     let mut has_warned = false;
     while is_open {
-        let first = if pending.is_empty() { queue.recv().map_err(Into::into) } else { queue.recv_timeout(PAUSE) };
+        let first = if pending.is_empty() { queue.recv().map_err(Into::into) } else { queue.recv_timeout(RETRY_DELAY) };
         is_open = !matches!(first, Err(RecvTimeoutError::Disconnected));
         pending.extend(first.into_iter().chain(queue.try_iter()).map(|write| (write.key.clone(), write)));
         pending.retain(|_, write| {
@@ -124,22 +125,24 @@ fn publish_all(queue: &Receiver<Write>, own: (String, String)) {
                     Err(failure) => error = failure.to_string(),
                 }
             }
-            let retries = Instant::now() + PAUSE * 2 < write.until;
+            let retries = Instant::now() + RETRY_DELAY * 2 < write.until;
             if !retries && !std::mem::replace(&mut has_warned, true) {
-                say(&format!("warning: `{PROGRAM} schedule ls` may not show this schedule correctly: {error}"));
+                print_message(&format!(
+                    "warning: `{PROGRAM} schedule ls` may not show this schedule correctly: {error}"
+                ));
             }
             retries
         });
     }
 }
 
-/// Publishes a value. Before the first one, it reports if the previous holder had another schedule than `own`.
-fn publish(node: &Address, write: &Write, own: &mut Option<(String, String)>) -> Result<(), AskError> {
-    let mut client = Client::over(Connection::new(node.clone(), PATIENCE).showing(credentials::current()));
+/// Publishes a value. The first time, it tells the user if the previous holder's schedule differed from `own`.
+fn publish(node: &Address, write: &PendingRecord, own: &mut Option<(String, String)>) -> Result<(), AskError> {
+    let mut client = Client::over(Connection::new(node.clone(), PUBLISH_TIMEOUT).showing(credentials::current()));
     if let Some((key, schedule)) = own {
         let before = client.read(key)?.and_then(|value| serde_json::from_slice::<ScheduleRecord>(&value).ok());
         if let Some(before) = before.filter(|before| before.schedule != *schedule) {
-            say(&format!("the schedule is now `{schedule}`; the previous holder had `{}`", before.schedule));
+            print_message(&format!("the schedule is now `{schedule}`; the previous holder had `{}`", before.schedule));
         }
         *own = None;
     }

@@ -1,4 +1,5 @@
-//! Executes the actions that a candidate requests. Each thread waits for one kind of event.
+//! The I/O driver for the lock state machine: it executes the candidate's outputs, and feeds events back to it. Each
+//! thread waits for one kind of event.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -17,53 +18,55 @@ use mutirao_wire as wire;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, Body, Message};
 
-use super::alarm::{Alarm, now, process_start};
-use super::fellows::Fellows;
-use super::limits::Limits;
-use super::recorder::Recorder;
-use super::requests::Request;
-use super::schedule::{Schedule, vixie_warning};
-use super::state_machine::Candidate;
-use super::{Answer, End, Input, Moment, Options, Output, Plan, os, program};
+use super::alarm::{AlarmThread, now, process_start};
+use super::known_group::KnownGroup;
+use super::limits::StopDeadlines;
+use super::recorder::ScheduleRecorder;
+use super::requests::CandidateRequest;
+use super::schedule::{TickSchedule, vixie_warning};
+use super::state_machine::LockCandidate;
+use super::{
+    CandidateAnswer, CandidateConfig, CandidateInput, CandidateOutput, ClockPair, CommandEnd, LockOptions, os, program,
+};
 
 /// Longest host name in a holder name, in bytes.
 const HOST_BYTES: usize = 64;
 
-/// [`Options::spelling`] and [`Options::json`], for all threads that show messages.
-static VOICE: OnceLock<(&str, bool)> = OnceLock::new();
+/// [`LockOptions::subcommand`] and [`LockOptions::json`], for all threads that show messages.
+static MESSAGE_FORMAT: OnceLock<(&str, bool)> = OnceLock::new();
 
 /// Runs the command whenever the lease is held, until the command ends.
-pub(crate) fn run(options: &Options, grace: Duration) -> u8 {
-    VOICE.get_or_init(|| (options.spelling, options.json));
+pub(crate) fn run(options: &LockOptions, grace: Duration) -> u8 {
+    MESSAGE_FORMAT.get_or_init(|| (options.subcommand, options.json));
     let started = process_start();
     let schedule = if options.at.is_empty() && options.cron.is_empty() {
-        options.every.map(|every| Schedule::Every(every.as_secs()))
+        options.every.map(|every| TickSchedule::Every(every.as_secs()))
     } else {
-        match Schedule::calendar(&options.at, &options.cron, options.zone.as_deref(), started.unix.as_secs()) {
+        match TickSchedule::calendar(&options.at, &options.cron, options.zone.as_deref(), started.unix.as_secs()) {
             Ok(schedule) => Some(schedule),
             Err(error) => return exit::error(exit::USAGE, error),
         }
     };
     for warning in options.cron.iter().filter_map(|text| vixie_warning(text, started.unix.as_secs())) {
-        say(&warning);
+        print_message(&warning);
     }
     let Some(command) = options.command.first() else { return exit::USAGE };
     let program = match program::check(command) {
         Ok(program) => program,
         Err((code, why)) => {
-            say(&why);
+            print_message(&why);
             return code;
         }
     };
     if let Some(word) = program::changes_user(&options.command) {
-        say(&format!(
+        print_message(&format!(
             "warning: `{word}` runs the command as another user, so this process cannot stop it. `{}` stays held while the command runs, but \
              if no master can be reached for {}, another holder may start its own command at the same time. To avoid this, change the user \
              first: {word} ... {} {} ...",
             options.name,
             Span(options.ttl),
             ProgramName::called().as_str(),
-            options.spelling
+            options.subcommand
         ));
     }
     let mut nodes: Vec<Address> = Vec::new();
@@ -72,26 +75,26 @@ pub(crate) fn run(options: &Options, grace: Duration) -> u8 {
             nodes.push(node.clone());
         }
     }
-    let plan = Plan {
+    let config = CandidateConfig {
         name: options.name.clone(),
         ttl: options.ttl,
         grace,
-        holder: holder(),
+        holder: holder_name(),
         timetable: schedule.map(|schedule| (schedule, options.missed)),
         wait: options.wait,
     };
-    match Runner::start(options, program, plan, nodes, started) {
+    match CandidateRunner::start(options, program, config, nodes, started) {
         Ok((runner, events)) => runner.run(&events),
         Err(error) => {
-            say(&format!("error: {error}"));
+            print_message(&format!("error: {error}"));
             exit::FAILURE
         }
     }
 }
 
 /// Shows a message to the user.
-pub(super) fn say(text: &str) {
-    let line = match VOICE.get().copied().unwrap_or_default() {
+pub(super) fn print_message(text: &str) {
+    let line = match MESSAGE_FORMAT.get().copied().unwrap_or_default() {
         (_, true) => serde_json::json!({"DETAIL": text}).to_string(),
         (spelling, false) => format!("{} {spelling}: {text}", ProgramName::called().as_str()),
     };
@@ -100,7 +103,7 @@ pub(super) fn say(text: &str) {
 }
 
 /// Unique name of this process as a holder.
-fn holder() -> String {
+fn holder_name() -> String {
     let mut host = sysinfo::System::host_name().unwrap_or_else(|| "host".to_owned());
     host.retain(|letter| letter.is_ascii_graphic());
     host.truncate(HOST_BYTES);
@@ -109,18 +112,18 @@ fn holder() -> String {
 }
 
 /// A running command.
-struct Running {
+struct LeasedCommand {
     run: u64,
     tree: Tree,
     /// The processes that are known to have changed their user.
     unstoppable: Vec<String>,
-    /// Whether this process killed the guard.
+    /// Whether this process killed the watchdog.
     killed: bool,
 }
 
-struct Runner<'a> {
-    candidate: Candidate,
-    options: &'a Options,
+struct CandidateRunner<'a> {
+    candidate: LockCandidate,
+    options: &'a LockOptions,
     /// The program to start: its name as typed on Unix, and the path at which it was found on Windows.
     program: OsString,
     /// Time between TERM and KILL.
@@ -128,36 +131,36 @@ struct Runner<'a> {
     /// Process group that the command shares with this process if standard input is a terminal, so that the command can
     /// read from it and gets Ctrl-C.
     group: Option<i32>,
-    events: Sender<Input>,
-    alarm: Alarm,
+    events: Sender<CandidateInput>,
+    alarm: AlarmThread,
     /// Open connections that are not in use.
     idle: Arc<Mutex<Vec<Connection>>>,
-    fellows: Arc<Mutex<Fellows>>,
-    running: Option<Running>,
-    /// Only for a timetable.
-    recorder: Option<Recorder>,
+    known_group: Arc<Mutex<KnownGroup>>,
+    running: Option<LeasedCommand>,
+    /// Publishes the runs, if there is a timetable.
+    recorder: Option<ScheduleRecorder>,
 }
 
-impl<'a> Runner<'a> {
+impl<'a> CandidateRunner<'a> {
     fn start(
-        options: &'a Options,
+        options: &'a LockOptions,
         program: OsString,
-        plan: Plan,
+        config: CandidateConfig,
         nodes: Vec<Address>,
-        started: Moment,
-    ) -> io::Result<(Self, Receiver<Input>)> {
-        let (events, told) = unbounded();
+        started: ClockPair,
+    ) -> io::Result<(Self, Receiver<CandidateInput>)> {
+        let (events, inputs) = unbounded();
         let group = os::shared_group();
         os::watch_signals(events.clone(), group.is_some())?;
         let rings = events.clone();
-        let alarm = Alarm::new(move || drop(rings.send(Input::Wake)))?;
-        let schedule = plan.timetable.as_ref().map(|(schedule, _)| schedule.text());
-        let recorder = schedule.map(|text| Recorder::start(&plan.name, plan.ttl, text)).transpose()?;
-        let fellows = Arc::new(Mutex::new(Fellows::new(nodes.clone())));
-        let grace = plan.grace;
-        let candidate = Candidate::new(plan, nodes, started);
+        let alarm = AlarmThread::new(move || drop(rings.send(CandidateInput::Wake)))?;
+        let schedule = config.timetable.as_ref().map(|(schedule, _)| schedule.text());
+        let recorder = schedule.map(|text| ScheduleRecorder::start(&config.name, config.ttl, text)).transpose()?;
+        let known_group = Arc::new(Mutex::new(KnownGroup::new(nodes.clone())));
+        let grace = config.grace;
+        let candidate = LockCandidate::new(config, nodes, started);
         Ok((
-            Runner {
+            CandidateRunner {
                 candidate,
                 options,
                 program,
@@ -166,21 +169,21 @@ impl<'a> Runner<'a> {
                 events,
                 alarm,
                 idle: Arc::default(),
-                fellows,
+                known_group,
                 running: None,
                 recorder,
             },
-            told,
+            inputs,
         ))
     }
 
     /// Runs until the candidate exits. Returns the exit code.
-    fn run(mut self, told: &Receiver<Input>) -> u8 {
-        let mut input = Input::Wake;
+    fn run(mut self, inputs: &Receiver<CandidateInput>) -> u8 {
+        let mut input = CandidateInput::Wake;
         loop {
             self.candidate.handle(input, now());
             while let Some(output) = self.candidate.poll_output() {
-                if let Some(code) = self.carry_out(output) {
+                if let Some(code) = self.execute(output) {
                     if let Some(recorder) = self.recorder {
                         recorder.finish();
                     }
@@ -188,11 +191,11 @@ impl<'a> Runner<'a> {
                 }
             }
             if let (Some(recorder), Some((fence, next))) = (&mut self.recorder, self.candidate.next_run()) {
-                recorder.planned(fence, next, self.candidate.nodes());
+                recorder.record_next_run(fence, next, self.candidate.nodes());
             }
             self.alarm.set(self.candidate.deadline(now()));
-            input = match told.recv() {
-                Ok(Input::Ended { run, end }) => self.ended(run, end),
+            input = match inputs.recv() {
+                Ok(CandidateInput::Ended { run, end }) => self.on_run_ended(run, end),
                 Ok(input) => input,
                 // Cannot happen: this process holds a sender itself.
                 Err(_) => return exit::FAILURE,
@@ -201,42 +204,42 @@ impl<'a> Runner<'a> {
     }
 
     /// Forgets a run whose processes are gone.
-    fn ended(&mut self, run: u64, end: End) -> Input {
-        let Some(running) = self.running.take_if(|running| running.run == run) else { return Input::Wake };
-        self.record_end(run, if running.killed { End::Stopped } else { end })
+    fn on_run_ended(&mut self, run: u64, end: CommandEnd) -> CandidateInput {
+        let Some(running) = self.running.take_if(|running| running.run == run) else { return CandidateInput::Wake };
+        self.record_end(run, if running.killed { CommandEnd::Stopped } else { end })
     }
 
-    fn record_end(&mut self, run: u64, end: End) -> Input {
+    fn record_end(&mut self, run: u64, end: CommandEnd) -> CandidateInput {
         if let Some(recorder) = &mut self.recorder {
-            recorder.ended(&end, self.candidate.nodes());
+            recorder.record_end(&end, self.candidate.nodes());
         }
-        Input::Ended { run, end }
+        CandidateInput::Ended { run, end }
     }
 
-    fn carry_out(&mut self, output: Output) -> Option<u8> {
+    fn execute(&mut self, output: CandidateOutput) -> Option<u8> {
         match output {
-            Output::Ask(question) => self.ask(question),
-            Output::Start { run, fence, holder, tick, limits } => {
+            CandidateOutput::Ask(request) => self.ask(request),
+            CandidateOutput::Start { run, fence, holder, tick, limits } => {
                 let outcome = self.start_command(run, fence, &holder, tick, limits);
                 if let (Some(recorder), Some(tick)) = (&mut self.recorder, tick) {
-                    recorder.started(tick, fence, holder, self.candidate.nodes());
+                    recorder.record_start(tick, fence, holder, self.candidate.nodes());
                 }
                 if let Err(error) = outcome {
                     self.running = None;
-                    let ended = self.record_end(run, End::NotStarted(error.to_string()));
+                    let ended = self.record_end(run, CommandEnd::NotStarted(error.to_string()));
                     self.candidate.handle(ended, now());
                 }
             }
-            Output::Extend(limits) => {
+            CandidateOutput::Extend(limits) => {
                 if let Some(running) = &self.running {
                     running.tree.extend(lease_of(limits));
                 }
                 self.report_unstoppable(false);
             }
-            Output::Pass(signal) => self.running.iter().for_each(|running| running.tree.pass(signal)),
-            Output::Stop { kill_at } => self.running.iter().for_each(|running| running.tree.stop_by(kill_at)),
-            Output::Kill => {
-                // Only the guard can see when such processes end. Without it, they would count as stopped.
+            CandidateOutput::Forward(signal) => self.running.iter().for_each(|running| running.tree.pass(signal)),
+            CandidateOutput::Stop { kill_at } => self.running.iter().for_each(|running| running.tree.stop_by(kill_at)),
+            CandidateOutput::Kill => {
+                // Only the watchdog can see when such processes end. Without it, they would count as stopped.
                 if !self.report_unstoppable(true)
                     && let Some(running) = &mut self.running
                 {
@@ -244,35 +247,35 @@ impl<'a> Runner<'a> {
                     running.tree.abandon_guard();
                 }
             }
-            Output::Say(text) => say(&text),
-            Output::Exit(code) => return Some(code),
+            CandidateOutput::Print(text) => print_message(&text),
+            CandidateOutput::Exit(code) => return Some(code),
         }
         None
     }
 
     /// Sends a request on a new thread, over an open connection if there is one.
-    fn ask(&mut self, question: Request) {
-        let Request { ask, node, body, patience } = question;
-        let connecting = self.options.patience.min(patience);
+    fn ask(&mut self, request: CandidateRequest) {
+        let CandidateRequest { id, node, body, timeout } = request;
+        let connect_timeout = self.options.timeout.min(timeout);
         let events = self.events.clone();
         let idle = Arc::clone(&self.idle);
         let unused = || idle.lock().expect("no holder of this lock panics");
         let known = unused().iter().position(|client| *client.address() == node);
         let client = known.map(|known| unused().swap_remove(known));
         let client =
-            client.unwrap_or_else(|| Connection::abrupt(node, self.options.patience).showing(credentials::current()));
-        let fellows = Arc::clone(&self.fellows);
+            client.unwrap_or_else(|| Connection::abrupt(node, self.options.timeout).showing(credentials::current()));
+        let known_group = Arc::clone(&self.known_group);
         let work = move || {
-            let (answer, client) = put_to_fellow(client, body, connecting, patience, &fellows);
+            let (answer, client) = send_to_member(client, body, connect_timeout, timeout, &known_group);
             let mut idle = idle.lock().expect("no holder of this lock panics");
             let known = |client: &Connection| idle.iter().any(|other| other.address() == client.address());
             let client = client.filter(|client| !known(client));
             idle.extend(client);
-            let _ = events.send(Input::Answered { ask, answer });
+            let _ = events.send(CandidateInput::Answered { request_id: id, answer });
         };
         if let Err(error) = thread::Builder::new().name("ask".to_owned()).spawn(work) {
-            let answer = Answer::Nothing(format!("cannot start a thread: {error}"));
-            self.candidate.handle(Input::Answered { ask, answer }, now());
+            let answer = CandidateAnswer::Failed(format!("cannot start a thread: {error}"));
+            self.candidate.handle(CandidateInput::Answered { request_id: id, answer }, now());
         }
     }
 
@@ -282,7 +285,7 @@ impl<'a> Runner<'a> {
         fence: u64,
         holder: &str,
         tick: Option<u64>,
-        limits: Limits,
+        limits: StopDeadlines,
     ) -> io::Result<()> {
         let mut command = Command::new(&self.program);
         command
@@ -294,105 +297,111 @@ impl<'a> Runner<'a> {
             Some(tick) => command.env("MUTIRAO_TICK", tick.to_string()),
             None => command.env_remove("MUTIRAO_TICK"),
         };
-        let rules = Rules { lease: Some(lease_of(limits)), group: self.group, ..Rules::with_grace(self.grace) };
-        let (tree, ending) = Tree::spawn(&command, os::own_streams()?, rules)?;
+        let tree_options = Rules { lease: Some(lease_of(limits)), group: self.group, ..Rules::with_grace(self.grace) };
+        let (tree, waiter) = Tree::spawn(&command, os::own_streams()?, tree_options)?;
         let events = self.events.clone();
-        let wait = move || drop(events.send(Input::Ended { run, end: end_of(ending.wait()) }));
+        let wait = move || drop(events.send(CandidateInput::Ended { run, end: end_of(waiter.wait()) }));
         thread::Builder::new().name("guard".to_owned()).spawn(wait)?;
-        self.running = Some(Running { run, tree, unstoppable: Vec::new(), killed: false });
+        self.running = Some(LeasedCommand { run, tree, unstoppable: Vec::new(), killed: false });
         Ok(())
     }
 
-    /// Tells the candidate of processes that have changed their user, if they are new or `again` is set. Returns
+    /// Reports processes that have changed their user to the candidate, if they are new or `again` is set. Returns
     /// whether there are any.
     fn report_unstoppable(&mut self, again: bool) -> bool {
         let Some(running) = self.running.as_mut().filter(|_| !os::may_signal_all()) else { return false };
         let found = running.tree.unstoppable();
         if !found.is_empty() && (again || found != running.unstoppable) {
-            self.candidate.handle(Input::Foreign { run: running.run, who: found.join(", ") }, now());
+            self.candidate.handle(CandidateInput::Unstoppable { run: running.run, processes: found.join(", ") }, now());
         }
         running.unstoppable = found;
         !running.unstoppable.is_empty()
     }
 }
 
-fn lease_of(limits: Limits) -> Lease {
+fn lease_of(limits: StopDeadlines) -> Lease {
     Lease { term_at: limits.term_at, kill_at: limits.kill_at }
 }
 
-fn end_of(end: io::Result<tree::End>) -> End {
+fn end_of(end: io::Result<tree::End>) -> CommandEnd {
     match end {
-        Ok(tree::End { stopped: true, .. }) => End::Stopped,
-        Ok(tree::End { status: Some(status), .. }) => End::Itself(os::exit_of(status)),
-        Ok(_) => End::GuardLost,
-        Err(error) => End::NotStarted(error.to_string()),
+        Ok(tree::End { stopped: true, .. }) => CommandEnd::Stopped,
+        Ok(tree::End { status: Some(status), .. }) => CommandEnd::Exited(os::exit_of(status)),
+        Ok(_) => CommandEnd::WatchdogLost,
+        Err(error) => CommandEnd::NotStarted(error.to_string()),
     }
 }
 
-/// Like [`put`], but a node that the user has not named must first show that it is still of the group.
-fn put_to_fellow(
+/// Like [`send_request`], but first verifies that a discovered node still belongs to the group.
+fn send_to_member(
     mut client: Connection,
     body: Body,
-    connecting: Duration,
-    patience: Duration,
-    fellows: &Mutex<Fellows>,
-) -> (Answer, Option<Connection>) {
-    let deadline = Instant::now() + patience;
-    let must_check = fellows.lock().expect("no holder of this lock panics").must_check(client.address());
+    connect_timeout: Duration,
+    timeout: Duration,
+    known_group: &Mutex<KnownGroup>,
+) -> (CandidateAnswer, Option<Connection>) {
+    let deadline = Instant::now() + timeout;
+    let must_check = known_group.lock().expect("no holder of this lock panics").must_check(client.address());
     if must_check && !matches!(body, Body::MembersQuestion) {
-        client = match put(client, Body::MembersQuestion, connecting, deadline, fellows) {
-            (Answer::Members(_), Some(client)) => client,
-            // The refusal of a node that may be a stranger must not end this process.
-            (Answer::Refused(_, why), client) => return (Answer::Nothing(why), client),
+        client = match send_request(client, Body::MembersQuestion, connect_timeout, deadline, known_group) {
+            (CandidateAnswer::Members(_), Some(client)) => client,
+            // A refusal from a node that may belong to another group must not end this process.
+            (CandidateAnswer::Refused(_, why), client) => return (CandidateAnswer::Failed(why), client),
             failure => return failure,
         };
     }
-    put(client, body, connecting, deadline, fellows)
+    send_request(client, body, connect_timeout, deadline, known_group)
 }
 
 /// Sends a request once. Repeating it is up to the candidate. Returns the connection if it can be reused.
-fn put(
+fn send_request(
     mut client: Connection,
     body: Body,
-    connecting: Duration,
+    connect_timeout: Duration,
     deadline: Instant,
-    fellows: &Mutex<Fellows>,
-) -> (Answer, Option<Connection>) {
-    let patience = deadline.saturating_duration_since(Instant::now());
+    known_group: &Mutex<KnownGroup>,
+) -> (CandidateAnswer, Option<Connection>) {
+    let timeout = deadline.saturating_duration_since(Instant::now());
     let line = match line(&Message::plain(body)) {
         Ok(line) => line,
-        Err(error) => return (Answer::Nothing(error.to_string()), Some(client)),
+        Err(error) => return (CandidateAnswer::Failed(error.to_string()), Some(client)),
     };
-    client.patience = connecting;
-    let heard = client.send_bytes(&line).and_then(|()| {
-        client.patience = patience;
+    client.patience = connect_timeout;
+    let received = client.send_bytes(&line).and_then(|()| {
+        client.patience = timeout;
         client.next_line(Some(deadline))
     });
-    match heard {
-        Ok(Some(text)) => (read(client.address(), &text, fellows), Some(client)),
-        Ok(None) => (Answer::Nothing(format!("{} closed the connection without an answer", client.address())), None),
-        Err(ConnectionError::Login(node, error)) => (Answer::Refused(error.code.clone(), refusal(&node, &error)), None),
-        Err(error) => (Answer::Nothing(error.to_string()), None),
+    match received {
+        Ok(Some(text)) => (parse_answer(client.address(), &text, known_group), Some(client)),
+        Ok(None) => {
+            (CandidateAnswer::Failed(format!("{} closed the connection without an answer", client.address())), None)
+        }
+        Err(ConnectionError::Login(node, error)) => {
+            (CandidateAnswer::Refused(error.code.clone(), refusal(&node, &error)), None)
+        }
+        Err(error) => (CandidateAnswer::Failed(error.to_string()), None),
     }
 }
 
 /// Converts an answer for the candidate.
-fn read(node: &Address, text: &str, fellows: &Mutex<Fellows>) -> Answer {
+fn parse_answer(node: &Address, text: &str, known_group: &Mutex<KnownGroup>) -> CandidateAnswer {
     match wire::decode(text.as_bytes()).map(|message| message.body) {
-        Ok(Body::LeaseAnswer(lease)) => Answer::Lease(*lease),
+        Ok(Body::LeaseAnswer(lease)) => CandidateAnswer::Lease(*lease),
         Ok(Body::MembersAnswer(answer)) => {
-            if !fellows.lock().expect("no holder of this lock panics").accept(node, &answer) {
-                return Answer::Nothing(format!(
+            if !known_group.lock().expect("no holder of this lock panics").accept(node, &answer) {
+                return CandidateAnswer::Failed(format!(
                     "{node} was a member, but a master of another group answers there now"
                 ));
             }
-            Answer::Members(answer.members.into_iter().map(|(member, _)| member.address).collect())
+            CandidateAnswer::Members(answer.members.into_iter().map(|(member, _)| member.address).collect())
         }
-        Ok(Body::Error(error)) if error.code == wire::ErrorCode::Held => Answer::Refused(error.code, error.detail),
+        Ok(Body::Error(error)) if error.code == wire::ErrorCode::Held => {
+            CandidateAnswer::Refused(error.code, error.detail)
+        }
         Ok(Body::Error(error)) => {
             let text = refusal(node, &error);
-            Answer::Refused(error.code, text)
+            CandidateAnswer::Refused(error.code, text)
         }
-        _ => Answer::Nothing(format!("{node} sent an unexpected answer")),
+        _ => CandidateAnswer::Failed(format!("{node} sent an unexpected answer")),
     }
 }

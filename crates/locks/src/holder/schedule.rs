@@ -1,4 +1,4 @@
-//! The times at which a timetable is due: multiples of an interval, or cron expressions in a time zone.
+//! Computes when a schedule is due: at multiples of an interval, or according to cron expressions in a time zone.
 //!
 //! Clock changes are treated as in Vixie cron. An expression whose minute or hour begins with `*` follows real time.
 //! Any other one names fixed times of day: a skipped time is due at the end of the gap, a repeated one only the first
@@ -12,24 +12,30 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use mutirao_wire::text::printable;
 
-/// By how many seconds the clocks of holders may differ at most before one of them counts as wrong.
+/// The maximum clock skew between holders, in seconds, before one clock is considered wrong.
 const CLOCK_TOLERANCE: u64 = 60;
 
-/// How many days with runs are compared with those of Vixie cron. Two meanings that differ do so within a year.
+/// How many run dates are compared with those of Vixie cron. If the two interpretations differ, they do so within a
+/// year.
 const COMPARED_DAYS: usize = 366;
 
 /// When runs are due. All times are seconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Schedule {
+pub(super) enum TickSchedule {
     /// At each multiple of this many seconds, at least 1.
     Every(u64),
     /// Whenever one of the expressions matches. `text` is what the user typed.
     Calendar { expressions: Vec<Cron>, zone: TimeZone, text: String },
 }
 
-impl Schedule {
+impl TickSchedule {
     /// Reads the values of `--at`, `--cron` and `--zone`. The error names the option that is wrong.
-    pub(super) fn calendar(at: &[String], cron: &[String], zone: Option<&str>, unix: u64) -> Result<Schedule, String> {
+    pub(super) fn calendar(
+        at: &[String],
+        cron: &[String],
+        zone: Option<&str>,
+        unix: u64,
+    ) -> Result<TickSchedule, String> {
         let zone = find_zone(zone)?;
         let wrong = |option: &str, text: &str, why: String| format!("{option} `{}`: {why}", printable(text));
         let mut expressions = Vec::new();
@@ -39,41 +45,42 @@ impl Schedule {
         }
         for text in cron {
             let example = "expected minute, hour, day, month and weekday, such as '30 2 * * mon-fri'";
-            let parsed = expression(text).map_err(|why| wrong("--cron", text, format!("{why}; {example}")))?;
+            let parsed = parse_cron(text).map_err(|why| wrong("--cron", text, format!("{why}; {example}")))?;
             if next(&parsed, &zone, unix).is_none() {
                 return Err(wrong("--cron", text, "no date matches it".to_owned()));
             }
             expressions.push(parsed);
         }
         let text = [at, cron].concat().join(", ");
-        Ok(Schedule::Calendar { expressions, zone, text })
+        Ok(TickSchedule::Calendar { expressions, zone, text })
     }
 
     /// The first tick after a moment; `u64::MAX` if there is none.
-    pub(super) fn after(&self, unix: u64) -> u64 {
+    pub(super) fn next_tick(&self, unix: u64) -> u64 {
         match self {
-            Schedule::Every(every) => self.begun(unix).saturating_add(*every),
-            Schedule::Calendar { expressions, zone, .. } => {
+            TickSchedule::Every(every) => self.latest_tick(unix).saturating_add(*every),
+            TickSchedule::Calendar { expressions, zone, .. } => {
                 expressions.iter().filter_map(|expression| next(expression, zone, unix)).min().unwrap_or(u64::MAX)
             }
         }
     }
 
-    /// The latest tick that has begun; 0 if there is none.
-    pub(super) fn begun(&self, unix: u64) -> u64 {
-        if let Schedule::Every(every) = self {
+    /// The latest tick at or before `unix`, or 0 if there is none.
+    pub(super) fn latest_tick(&self, unix: u64) -> u64 {
+        if let TickSchedule::Every(every) = self {
             return unix / every * every;
         }
-        // Searching with `after` makes both agree at clock changes. The steps double, since the tick is usually near.
+        // Search with `next_tick`, so that both functions agree at DST changes. The step doubles, since the tick is
+        // usually recent.
         let mut back = 1u64;
-        while back < unix && self.after(unix - back) > unix {
+        while back < unix && self.next_tick(unix - back) > unix {
             back = back.saturating_mul(2);
         }
         let mut low = unix.saturating_sub(back);
         let mut high = unix;
         while low < high {
             let middle = low + (high - low) / 2;
-            match self.after(middle) {
+            match self.next_tick(middle) {
                 tick if tick <= unix => low = tick,
                 _ => high = middle,
             }
@@ -83,24 +90,24 @@ impl Schedule {
 
     /// How many seconds a claimed tick may be ahead of this clock before one of the clocks counts as wrong.
     pub(super) fn tolerance(&self) -> u64 {
-        if let Schedule::Every(every) = self { CLOCK_TOLERANCE.min(*every) } else { CLOCK_TOLERANCE }
+        if let TickSchedule::Every(every) = self { CLOCK_TOLERANCE.min(*every) } else { CLOCK_TOLERANCE }
     }
 
     /// The schedule as `node schedule ls` shows it.
     pub(super) fn text(&self) -> String {
         match self {
-            Schedule::Every(every) if every % 3600 == 0 => format!("every {}h", every / 3600),
-            Schedule::Every(every) if every % 60 == 0 => format!("every {}m", every / 60),
-            Schedule::Every(every) => format!("every {every}s"),
-            Schedule::Calendar { zone, text, .. } => format!("{text} {}", zone.iana_name().unwrap_or("local time")),
+            TickSchedule::Every(every) if every % 3600 == 0 => format!("every {}h", every / 3600),
+            TickSchedule::Every(every) if every % 60 == 0 => format!("every {}m", every / 60),
+            TickSchedule::Every(every) => format!("every {every}s"),
+            TickSchedule::Calendar { zone, text, .. } => format!("{text} {}", zone.iana_name().unwrap_or("local time")),
         }
     }
 }
 
 /// A warning if Vixie cron would run this expression on other days after the time `unix`.
 ///
-/// There, both the day and the weekday must match if either begins with `*`, even if that is a step such as `*/2`. Here
-/// either is enough, unless the weekday begins with `+`.
+/// In Vixie cron, both the day and the weekday must match if either begins with `*`, even in a step such as `*/2`. In
+/// this program either is enough, unless the weekday begins with `+`.
 pub(super) fn vixie_warning(text: &str, unix: u64) -> Option<String> {
     let fields: Vec<&str> = text.split_whitespace().collect();
     let [time @ .., day, month, weekday] = &fields[..] else { return None };
@@ -108,7 +115,7 @@ pub(super) fn vixie_warning(text: &str, unix: u64) -> Option<String> {
         return None;
     }
     let days = |prefix: &str| {
-        let midnights = expression(&format!("0 0 {day} {month} {prefix}{weekday}")).ok()?;
+        let midnights = parse_cron(&format!("0 0 {day} {month} {prefix}{weekday}")).ok()?;
         let after = |tick: &u64| next(&midnights, &TimeZone::UTC, *tick);
         Some(std::iter::successors(Some(unix), after).take(COMPARED_DAYS).collect::<Vec<u64>>())
     };
@@ -141,11 +148,11 @@ fn daily(text: &str) -> Option<Cron> {
     let is_number = |part: &str| (1..=2).contains(&part.len()) && part.bytes().all(|byte| byte.is_ascii_digit());
     let parts: Vec<&str> = text.rsplit(':').collect();
     let is_time = (2..=3).contains(&parts.len()) && parts.iter().all(|part| is_number(part));
-    is_time.then(|| expression(&format!("{} * * *", parts.join(" "))).ok())?
+    is_time.then(|| parse_cron(&format!("{} * * *", parts.join(" "))).ok())?
 }
 
 /// Parses five fields, six with the seconds first, or a name such as `@daily`.
-fn expression(text: &str) -> Result<Cron, String> {
+fn parse_cron(text: &str) -> Result<Cron, String> {
     let fields: Vec<&str> = text.split_whitespace().collect();
     let rule = match fields[..] {
         [name] if name.starts_with('@') => FixedTimeRule::NoWildcard,
@@ -170,8 +177,8 @@ fn next(expression: &Cron, zone: &TimeZone, unix: u64) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Missed;
-    use super::super::timetable::Timetable;
+    use super::super::MissedRunPolicy;
+    use super::super::timetable::TickPlanner;
     use super::*;
 
     fn unix(text: &str) -> u64 {
@@ -179,10 +186,10 @@ mod tests {
     }
 
     /// `text` is a value of `--at` if it has a colon, and else one of `--cron`.
-    fn schedule(text: &str, zone: &str) -> Result<Schedule, String> {
+    fn schedule(text: &str, zone: &str) -> Result<TickSchedule, String> {
         let texts = [text.to_owned()];
         let (at, cron) = texts.split_at(usize::from(text.contains(':')));
-        Schedule::calendar(at, cron, Some(zone), unix("2025-01-01T00:00Z"))
+        TickSchedule::calendar(at, cron, Some(zone), unix("2025-01-01T00:00Z"))
     }
 
     /// The local times of the runs in the `hours` after `from`. The timetable is looked at each minute, once by a
@@ -190,15 +197,19 @@ mod tests {
     fn runs(text: &str, zone: &str, from: &str, hours: u64) -> Vec<String> {
         let schedule = schedule(text, zone).unwrap();
         let from = unix(from);
-        let mut table = Timetable::new(schedule.clone(), Missed::Run, from, from);
+        let mut table = TickPlanner::new(schedule.clone(), MissedRunPolicy::Run, from, from);
         let mut last = from;
         let mut runs = Vec::new();
         for now in (from..=from + hours * 3600).step_by(60) {
             let due = table.due(now);
-            assert_eq!(Timetable::new(schedule.clone(), Missed::Run, last, now).due(now), due, "{text} at {now}");
+            assert_eq!(
+                TickPlanner::new(schedule.clone(), MissedRunPolicy::Run, last, now).due(now),
+                due,
+                "{text} at {now}"
+            );
             if let Some(tick) = due {
                 assert_eq!(tick, now);
-                table.claimed(tick, now);
+                table.on_claimed(tick, now);
                 last = tick;
                 let time = Timestamp::from_second(tick as i64).unwrap().in_tz(zone).unwrap();
                 runs.push(time.strftime("%H:%M%z").to_string());
@@ -240,16 +251,20 @@ mod tests {
             let local = |tick: u64| Timestamp::from_second(tick as i64).unwrap().in_tz(zone).unwrap();
             let year = |text: &str, count: usize| {
                 let schedule = schedule(text, zone).unwrap();
-                let first = schedule.after(unix("2025-01-01T00:00Z"));
+                let first = schedule.next_tick(unix("2025-01-01T00:00Z"));
                 let ticks: Vec<u64> =
-                    std::iter::successors(Some(first), |tick| Some(schedule.after(*tick))).take(count).collect();
+                    std::iter::successors(Some(first), |tick| Some(schedule.next_tick(*tick))).take(count).collect();
                 ticks.windows(2).map(|pair| (pair[0], pair[1])).collect::<Vec<_>>()
             };
             for text in ["00:00", "01:30", "02:00", "02:30", "03:00", "23:59:59"] {
                 let schedule = schedule(text, zone).unwrap();
                 for (tick, next) in year(text, 366) {
                     assert_eq!(local(tick).date().tomorrow().unwrap(), local(next).date(), "{text} {zone}");
-                    assert_eq!((schedule.begun(next - 1), schedule.begun(next)), (tick, next), "{text} {zone}");
+                    assert_eq!(
+                        (schedule.latest_tick(next - 1), schedule.latest_tick(next)),
+                        (tick, next),
+                        "{text} {zone}"
+                    );
                 }
             }
             assert!(year("0 * * * *", 365 * 24).iter().all(|(tick, next)| next - tick == 3600), "{zone}");
@@ -260,10 +275,10 @@ mod tests {
     fn days_that_were_missed_are_one_run_or_none() {
         let last = unix("2025-03-27T02:30+01:00");
         let now = unix("2025-03-30T12:00+02:00");
-        let table = |missed| Timetable::new(schedule("2:30", "Europe/Berlin").unwrap(), missed, last, now);
-        assert_eq!(table(Missed::Run).due(now), Some(unix("2025-03-30T03:00+02:00")));
-        assert_eq!(table(Missed::Skip).due(now), None);
-        assert_eq!(table(Missed::Skip).next(), unix("2025-03-31T02:30+02:00"));
+        let table = |missed| TickPlanner::new(schedule("2:30", "Europe/Berlin").unwrap(), missed, last, now);
+        assert_eq!(table(MissedRunPolicy::Run).due(now), Some(unix("2025-03-30T03:00+02:00")));
+        assert_eq!(table(MissedRunPolicy::Skip).due(now), None);
+        assert_eq!(table(MissedRunPolicy::Skip).next(), unix("2025-03-31T02:30+02:00"));
     }
 
     #[test]
@@ -278,7 +293,7 @@ mod tests {
             assert!(vixie_warning(text, from).unwrap().contains(&format!("write '{other}'")), "{text}");
             assert_eq!(vixie_warning(other, from), None);
         }
-        let first = |text| schedule(text, "UTC").unwrap().after(from);
+        let first = |text| schedule(text, "UTC").unwrap().next_tick(from);
         assert_eq!(first("0 0 1-7 * */7"), unix("2025-01-02T00:00Z"), "our meaning stays");
         assert_eq!(first("0 0 1-7 * +*/7"), unix("2025-01-05T00:00Z"), "the first Sunday");
         for alike in
@@ -290,7 +305,7 @@ mod tests {
 
     #[test]
     fn expressions_mean_what_they_do_in_a_crontab() {
-        let first = |text| schedule(text, "UTC").unwrap().after(unix("2025-01-01T00:00Z"));
+        let first = |text| schedule(text, "UTC").unwrap().next_tick(unix("2025-01-01T00:00Z"));
         assert_eq!(first("0 9 * * sat,7"), unix("2025-01-04T09:00Z"));
         assert_eq!(first("0 9 13 * fri"), unix("2025-01-03T09:00Z"), "the day or the weekday");
         assert_eq!(first("0 0 29 feb *"), unix("2028-02-29T00:00Z"));
@@ -301,6 +316,6 @@ mod tests {
             assert!(schedule(wrong, "UTC").is_err(), "{wrong}");
         }
         assert!(schedule("0 0 30 2 *", "UTC").unwrap_err().contains("no date"));
-        assert_eq!(schedule("02:30", "UTC").unwrap().after(u64::MAX), u64::MAX);
+        assert_eq!(schedule("02:30", "UTC").unwrap().next_tick(u64::MAX), u64::MAX);
     }
 }

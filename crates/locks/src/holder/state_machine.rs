@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!                granted, and confirmed if that took long        command ends
-//!   Waiting ────────────────────────────────────────> Holding ──────────────────> Releasing ──> Over
+//!   Waiting ────────────────────────────────────────> Holding ──────────────────> Releasing ──> Exited
 //!      ^                                                 │ no renewal in time, OVER
 //!      └── new name ──── Stopping (until all are gone) <─┘
 //! ```
@@ -19,131 +19,131 @@ use mutirao_group::HeldLease;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorCode, Lease, LeaseAction};
 
-use super::limits::Limits;
-use super::requests::{Ask, Goal, Requests, request};
-use super::timetable::Timetable;
-use super::{Answer, End, Exit, Input, Moment, Output, Plan};
+use super::limits::StopDeadlines;
+use super::requests::{Goal, HedgedAttempt, HedgedRequests, request};
+use super::timetable::TickPlanner;
+use super::{CandidateAnswer, CandidateConfig, CandidateInput, CandidateOutput, ClockPair, CommandEnd, ProcessExit};
 
 /// How long a node may let a candidate wait for the lease before it answers.
-const WAIT: Duration = Duration::from_secs(4);
+const ACQUIRE_WAIT: Duration = Duration::from_secs(4);
 
 /// Time limit for an answer that does not wait for the lease. It allows for an election.
-const ANSWER: Duration = Duration::from_secs(6);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// If a node is silent for this long, another one is asked as well.
-const SILENCE: Duration = Duration::from_secs(2);
+const HEDGE_AFTER: Duration = Duration::from_secs(2);
 
 /// Time limit for releasing the lease before the process exits.
-const RELEASE: Duration = Duration::from_secs(3);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long after the time limit the master's last answer may come.
-const LAST_ANSWER: Duration = Duration::from_millis(100);
+const FINAL_ANSWER_GRACE: Duration = Duration::from_millis(100);
 
 /// The unit of `WAIT_MS`: a master cannot wait for less.
 const SHORTEST_WAIT: Duration = Duration::from_millis(1);
 
 /// Age at which the list of members is requested again.
-const MEMBERS_AGE: Duration = Duration::from_secs(30);
+const MEMBERS_MAX_AGE: Duration = Duration::from_secs(30);
 
 /// Longest sleep before a tick, since the wall clock may be changed in the meantime.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const MAX_TICK_SLEEP: Duration = Duration::from_secs(5);
 
-/// If a node is silent for this fraction of the TTL, within the limits of `HEDGE`, another one is asked as well.
-const HEDGES: u32 = 15;
-const HEDGE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// The hedge delay, after which another node is also asked, is the TTL divided by this and clamped to `HEDGE_RANGE`.
+const HEDGE_TTL_DIVISOR: u32 = 15;
+const HEDGE_RANGE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// Signals that ask a process to end: HUP, INT, QUIT, TERM.
-const ENDING: [i32; 4] = [1, 2, 3, 15];
+const TERMINATING_SIGNALS: [i32; 4] = [1, 2, 3, 15];
 
-/// State of a candidate; see the module documentation.
+/// A process that competes for a lease, and runs the command while it holds it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Candidate {
-    plan: Plan,
-    asks: Requests,
-    phase: Phase,
+pub(super) struct LockCandidate {
+    config: CandidateConfig,
+    requests: HedgedRequests,
+    phase: CandidatePhase,
     /// Number of holder names used so far.
-    tenure: u64,
+    generation: u64,
     runs: u64,
     /// Exit code, if the process was asked to end.
-    ending: Option<u8>,
+    pending_exit: Option<u8>,
     /// Last message about waiting or failures, to avoid repeating it.
-    said: Option<String>,
+    last_message: Option<String>,
     /// Last failure of a node.
-    trouble: Option<String>,
-    learnt_at: Option<Time>,
+    last_error: Option<String>,
+    members_fetched_at: Option<Time>,
     /// How long the last ACQUIRE asked the node to wait for the lease.
     wait: Duration,
     /// The time limit, while the command has not started under this grant.
-    limit: Option<Limit>,
-    outputs: VecDeque<Output>,
+    limit: Option<AcquireDeadline>,
+    outputs: VecDeque<CandidateOutput>,
 }
 
 /// The time limit of a wait for the lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Limit {
+struct AcquireDeadline {
     until: Time,
-    /// Even a short limit leaves time for one answer.
+    /// The earliest time to give up, so that even a short limit allows for one answer.
     first_answer_by: Time,
-    /// Who holds the lease, as a master has said last.
+    /// The master's latest message about who holds the lease.
     held: Option<String>,
 }
 
-impl Limit {
-    fn new(wait: Duration, now: Time) -> Limit {
-        Limit { until: now + wait, first_answer_by: now + SILENCE, held: None }
+impl AcquireDeadline {
+    fn new(wait: Duration, now: Time) -> AcquireDeadline {
+        AcquireDeadline { until: now + wait, first_answer_by: now + HEDGE_AFTER, held: None }
     }
 }
 
 /// Phase of a candidate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Phase {
-    /// Pursues ACQUIRE.
+enum CandidatePhase {
+    /// Sending ACQUIRE requests.
     Waiting,
-    /// The lease was granted, but the answer came late. Pursues RENEW before it starts the command.
+    /// The lease was granted, but the answer came late, so it is renewed before the command starts.
     Confirming { fence: u64 },
     /// Holds the lease.
-    Holding(Held),
+    Holding(HoldingState),
     /// The lease is lost, but processes of this run still exist.
     Stopping { run: u64, fence: Option<u64>, backstop_at: Option<Time> },
-    /// Pursues RELEASE, then exits with the code.
+    /// Sending RELEASE requests, after which the process exits with `code`.
     Releasing { until: Time, code: u8 },
     /// The process exits.
-    Over,
+    Exited,
 }
 
 /// A lease that this process holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Held {
+struct HoldingState {
     fence: u64,
     lease: HeldLease,
     /// Number of the current run.
     run: Option<u64>,
-    /// From this time on, the guard refuses to start the current run.
+    /// From this time on, the watchdog refuses to start the current run.
     start_by: Option<Time>,
-    table: Option<Timetable>,
+    planner: Option<TickPlanner>,
     /// Whether the user was told that the timetable waits for the clock.
     waits_for_clock: bool,
     /// The tick that is being claimed or run.
     tick: Option<u64>,
     /// Processes of the run that cannot be stopped because they have changed their user.
-    foreign: Option<String>,
+    unstoppable: Option<String>,
 }
 
-impl Candidate {
-    /// Creates a candidate that asks these nodes, at least one. It starts with the first [`Input::Wake`]. Its time
-    /// limit counts from `now`.
-    pub(super) fn new(plan: Plan, nodes: Vec<Address>, now: Moment) -> Candidate {
-        let mut candidate = Candidate {
-            limit: plan.wait.map(|wait| Limit::new(wait, now.at)),
-            plan,
-            asks: Requests::new(nodes),
-            phase: Phase::Waiting,
-            tenure: 0,
+impl LockCandidate {
+    /// Creates a candidate that asks these nodes, at least one. It starts with the first [`CandidateInput::Wake`]. Its
+    /// time limit counts from `now`.
+    pub(super) fn new(config: CandidateConfig, nodes: Vec<Address>, now: ClockPair) -> LockCandidate {
+        let mut candidate = LockCandidate {
+            limit: config.wait.map(|wait| AcquireDeadline::new(wait, now.at)),
+            config,
+            requests: HedgedRequests::new(nodes),
+            phase: CandidatePhase::Waiting,
+            generation: 0,
             runs: 0,
-            ending: None,
-            said: None,
-            trouble: None,
-            learnt_at: None,
+            pending_exit: None,
+            last_message: None,
+            last_error: None,
+            members_fetched_at: None,
             wait: Duration::ZERO,
             outputs: VecDeque::new(),
         };
@@ -152,72 +152,73 @@ impl Candidate {
     }
 
     /// Processes one input.
-    pub(super) fn handle(&mut self, input: Input, now: Moment) {
+    pub(super) fn handle(&mut self, input: CandidateInput, now: ClockPair) {
         match input {
-            Input::Wake => {}
-            Input::Answered { ask, answer } => self.answered(ask, answer, now),
-            Input::Signal { signal, delivered } => self.signalled(signal, delivered, now),
-            Input::Foreign { run, who } => self.foreign(run, &who),
-            Input::Ended { run, end } => self.ended(run, end, now),
+            CandidateInput::Wake => {}
+            CandidateInput::Answered { request_id, answer } => self.on_answer(request_id, answer, now),
+            CandidateInput::Signal { signal, delivered } => self.on_signal(signal, delivered, now),
+            CandidateInput::Unstoppable { run, processes } => self.on_unstoppable(run, &processes),
+            CandidateInput::Ended { run, end } => self.on_run_ended(run, end, now),
         }
-        self.pass_time(now);
+        self.advance(now);
     }
 
     /// The next requested action. Must be called until it returns `None` after each input.
-    pub(super) fn poll_output(&mut self) -> Option<Output> {
+    pub(super) fn poll_output(&mut self) -> Option<CandidateOutput> {
         self.outputs.pop_front()
     }
 
-    /// Latest time for the next [`Input::Wake`].
-    pub(super) fn deadline(&self, now: Moment) -> Option<Time> {
+    /// Latest time for the next [`CandidateInput::Wake`].
+    pub(super) fn deadline(&self, now: ClockPair) -> Option<Time> {
         let own = match &self.phase {
-            Phase::Holding(held) => {
-                let limits = Limits::of(&held.lease, self.plan.grace);
-                let renewal = (!self.asks.pursues(Goal::Renew)).then(|| held.lease.renew_at());
-                let tick = held.table.as_ref().filter(|_| held.tick.is_none()).map(|table| {
-                    let wait = Duration::from_secs(table.next()).saturating_sub(now.unix);
-                    now.at + wait.min(LOOK_AGAIN)
+            CandidatePhase::Holding(held) => {
+                let limits = StopDeadlines::of(&held.lease, self.config.grace);
+                let renewal = (!self.requests.is_active(Goal::Renew)).then(|| held.lease.renew_at());
+                let tick = held.planner.as_ref().filter(|_| held.tick.is_none()).map(|planner| {
+                    let wait = Duration::from_secs(planner.next()).saturating_sub(now.unix);
+                    now.at + wait.min(MAX_TICK_SLEEP)
                 });
                 renewal.into_iter().chain(tick).chain([limits.term_at]).min()
             }
-            Phase::Stopping { backstop_at, .. } => *backstop_at,
-            Phase::Releasing { until, .. } => Some(*until),
-            Phase::Waiting | Phase::Confirming { .. } => self.give_up_at(),
-            Phase::Over => None,
+            CandidatePhase::Stopping { backstop_at, .. } => *backstop_at,
+            CandidatePhase::Releasing { until, .. } => Some(*until),
+            CandidatePhase::Waiting | CandidatePhase::Confirming { .. } => self.give_up_at(),
+            CandidatePhase::Exited => None,
         };
-        own.into_iter().chain(self.asks.deadline()).min()
+        own.into_iter().chain(self.requests.deadline()).min()
     }
 
-    /// The fence and the next tick, while this process holds the lease of a timetable.
+    /// The fencing token and the next tick, while this process holds the lease of a timetable.
     pub(super) fn next_run(&self) -> Option<(u64, u64)> {
-        let Phase::Holding(held) = &self.phase else { return None };
-        Some((held.fence, held.table.as_ref()?.next()))
+        let CandidatePhase::Holding(held) = &self.phase else { return None };
+        Some((held.fence, held.planner.as_ref()?.next()))
     }
 
     /// The known masters, beginning with the last one that answered.
     pub(super) fn nodes(&self) -> Vec<Address> {
-        self.asks.in_turn()
+        self.requests.nodes_in_order()
     }
 
     /// When to give up without an answer.
     fn give_up_at(&self) -> Option<Time> {
         let limit = self.limit.as_ref()?;
         Some(match (&self.phase, &limit.held) {
-            (Phase::Confirming { .. }, _) => limit.until.max(limit.first_answer_by) + SILENCE,
-            (_, Some(_)) => limit.until + LAST_ANSWER,
+            (CandidatePhase::Confirming { .. }, _) => limit.until.max(limit.first_answer_by) + HEDGE_AFTER,
+            (_, Some(_)) => limit.until + FINAL_ANSWER_GRACE,
             (_, None) => limit.until.max(limit.first_answer_by),
         })
     }
 
-    fn give_up(&mut self, now: Moment) {
-        let confirming = if let Phase::Confirming { fence } = self.phase { Some(fence) } else { None };
+    fn give_up(&mut self, now: ClockPair) {
+        let confirming = if let CandidatePhase::Confirming { fence } = self.phase { Some(fence) } else { None };
         let held = self.limit.take().and_then(|limit| limit.held).filter(|_| confirming.is_none());
-        // A command that was stopped may have done part of its work, which scripts must be able to tell.
+        // Use a different exit code if the command has already run, so that scripts can tell that it may have done part
+        // of its work.
         let code = if held.is_some() && self.runs == 0 { exit::NOT_OBTAINED } else { exit::FAILURE };
-        let why = held.or(self.trouble.take()).unwrap_or_else(|| "no master has answered".to_owned());
-        let wait = Span(self.plan.wait.unwrap_or_default());
+        let why = held.or(self.last_error.take()).unwrap_or_else(|| "no master has answered".to_owned());
+        let wait = Span(self.config.wait.unwrap_or_default());
         let again = if self.runs == 0 { "" } else { " again" };
-        self.say(format!("lock not obtained within {wait}: {why}; the command was not started{again}"));
+        self.print(format!("lock not obtained within {wait}: {why}; the command was not started{again}"));
         match confirming {
             Some(fence) => self.release(fence, code, now),
             None => self.exit(code),
@@ -227,77 +228,85 @@ impl Candidate {
     /// Name for the next request. It changes after each grant, because a delayed request with an old name could still
     /// be granted.
     fn holder(&self) -> String {
-        format!("{}-{}", self.plan.holder, self.tenure)
+        format!("{}-{}", self.config.holder, self.generation)
     }
 
-    fn pass_time(&mut self, now: Moment) {
+    fn advance(&mut self, now: ClockPair) {
         let is_late = self.give_up_at().is_some_and(|at| at <= now.at);
         match &mut self.phase {
-            Phase::Waiting | Phase::Confirming { .. } if is_late => self.give_up(now),
-            Phase::Holding(held) => {
+            CandidatePhase::Waiting | CandidatePhase::Confirming { .. } if is_late => self.give_up(now),
+            CandidatePhase::Holding(held) => {
                 let fence = held.fence;
                 let lease = held.lease;
-                if now.at >= Limits::of(&lease, self.plan.grace).term_at {
-                    let why = self.trouble.take().unwrap_or_else(|| "no renewal was answered in time".to_owned());
-                    self.lost(&why, false, now);
+                if now.at >= StopDeadlines::of(&lease, self.config.grace).term_at {
+                    let why = self.last_error.take().unwrap_or_else(|| "no renewal was answered in time".to_owned());
+                    self.on_lease_lost(&why, false, now);
                 } else {
-                    if now.at >= lease.renew_at() && !self.asks.pursues(Goal::Renew) {
+                    if now.at >= lease.renew_at() && !self.requests.is_active(Goal::Renew) {
                         self.renew(fence, now.at);
                     }
-                    self.look_at_timetable(now);
+                    self.claim_due_tick(now);
                 }
             }
-            Phase::Stopping { backstop_at, .. } if backstop_at.is_some_and(|at| at <= now.at) => {
+            CandidatePhase::Stopping { backstop_at, .. } if backstop_at.is_some_and(|at| at <= now.at) => {
                 *backstop_at = None;
-                self.outputs.push_back(Output::Kill);
+                self.outputs.push_back(CandidateOutput::Kill);
             }
-            Phase::Releasing { until, code } if *until <= now.at => {
+            CandidatePhase::Releasing { until, code } if *until <= now.at => {
                 let code = *code;
-                self.say(format!("`{}` could not be released; it becomes free when it expires", self.plan.name));
+                self.print(format!("`{}` could not be released; it becomes free when it expires", self.config.name));
                 self.exit(code);
             }
             _ => {}
         }
-        if self.phase != Phase::Over {
-            let due = self.asks.due(now.at);
-            self.outputs.extend(due.into_iter().map(Output::Ask));
+        if self.phase != CandidatePhase::Exited {
+            let due = self.requests.due(now.at);
+            self.outputs.extend(due.into_iter().map(CandidateOutput::Ask));
         }
     }
 
     fn hedge(&self) -> Duration {
-        (self.plan.ttl / HEDGES).clamp(HEDGE.0, HEDGE.1)
+        (self.config.ttl / HEDGE_TTL_DIVISOR).clamp(HEDGE_RANGE.0, HEDGE_RANGE.1)
     }
 
     fn acquire(&mut self, wait: Duration, now: Time) {
         let wait = self.limit.as_ref().map_or(wait, |limit| wait.min(limit.until.since(now)));
         // With a time limit, a silent master must leave time for the others.
-        let silence = if self.limit.is_some() { SILENCE / 4 } else { SILENCE };
+        let silence = if self.limit.is_some() { HEDGE_AFTER / 4 } else { HEDGE_AFTER };
         self.wait = wait;
-        let action = LeaseAction::Acquire { holder: self.holder(), ttl: self.plan.ttl, wait };
-        self.asks.pursue(Goal::Acquire, request(&self.plan.name, action), wait + silence, wait + ANSWER, now);
+        let action = LeaseAction::Acquire { holder: self.holder(), ttl: self.config.ttl, wait };
+        self.requests.start_goal(
+            Goal::Acquire,
+            request(&self.config.name, action),
+            wait + silence,
+            wait + ANSWER_TIMEOUT,
+            now,
+        );
     }
 
     fn renew(&mut self, fence: u64, now: Time) {
         let action = LeaseAction::Renew { holder: self.holder(), fence };
         let hedge = self.hedge();
-        self.asks.pursue(Goal::Renew, request(&self.plan.name, action), hedge, hedge * 5, now);
+        self.requests.start_goal(Goal::Renew, request(&self.config.name, action), hedge, hedge * 5, now);
     }
 
     fn release_action(&self, fence: u64) -> Body {
-        request(&self.plan.name, LeaseAction::Release { holder: self.holder(), fence })
+        request(&self.config.name, LeaseAction::Release { holder: self.holder(), fence })
     }
 
     /// Claims the next tick if it is due.
-    fn look_at_timetable(&mut self, now: Moment) {
+    fn claim_due_tick(&mut self, now: ClockPair) {
         let holder = self.holder();
         let hedge = self.hedge();
-        let Phase::Holding(held) = &mut self.phase else { return };
-        let (Some(table), None, None, None) = (&mut held.table, held.tick, held.run, self.ending) else { return };
-        let name = &self.plan.name;
-        let Some(tick) = table.due(now.unix.as_secs()) else {
-            if let Some(ahead) = table.ahead(now.unix.as_secs()).filter(|_| !held.waits_for_clock) {
+        let CandidatePhase::Holding(held) = &mut self.phase else { return };
+        let (Some(planner), None, None, None) = (&mut held.planner, held.tick, held.run, self.pending_exit) else {
+            return;
+        };
+        let name = &self.config.name;
+        let Some(tick) = planner.due(now.unix.as_secs()) else {
+            if let Some(ahead) = planner.ahead(now.unix.as_secs()).filter(|_| !held.waits_for_clock) {
                 held.waits_for_clock = true;
-                self.outputs.push_back(Output::Say(format!(
+                self.outputs.push_back(CandidateOutput::Print(format!(
                     "the last tick was claimed by a clock that is {ahead} s ahead of this one; waiting until then, so that \
                      nothing runs twice. This clock was set back, or that of an earlier holder was wrong. To go on at \
                      once, run `node schedule reset {name}`"
@@ -306,35 +315,35 @@ impl Candidate {
             return;
         };
         if std::mem::take(&mut held.waits_for_clock) {
-            self.outputs.push_back(Output::Say(format!("the schedule of `{name}` goes on")));
+            self.outputs.push_back(CandidateOutput::Print(format!("the schedule of `{name}` goes on")));
         }
         held.tick = Some(tick);
         let action = LeaseAction::Tick { holder, fence: held.fence, tick, back: false };
-        self.asks.pursue(Goal::Tick(tick), request(&self.plan.name, action), hedge, hedge * 5, now.at);
+        self.requests.start_goal(Goal::Tick(tick), request(&self.config.name, action), hedge, hedge * 5, now.at);
     }
 
-    fn run_tick(&mut self, tick: u64, now: Moment) {
-        let Phase::Holding(held) = &mut self.phase else { return };
-        if let Some(table) = &mut held.table {
-            table.claimed(tick, now.unix.as_secs());
+    fn run_tick(&mut self, tick: u64, now: ClockPair) {
+        let CandidatePhase::Holding(held) = &mut self.phase else { return };
+        if let Some(planner) = &mut held.planner {
+            planner.on_claimed(tick, now.unix.as_secs());
         }
         self.start(Some(tick), now);
     }
 
     /// Skips a tick that another holder has claimed.
-    fn leave_tick(&mut self, tick: u64, now: Moment) {
-        let Phase::Holding(held) = &mut self.phase else { return };
+    fn skip_tick(&mut self, tick: u64, now: ClockPair) {
+        let CandidatePhase::Holding(held) = &mut self.phase else { return };
         held.tick = None;
-        if let Some(table) = &mut held.table {
-            table.claimed(tick, now.unix.as_secs());
+        if let Some(planner) = &mut held.planner {
+            planner.on_claimed(tick, now.unix.as_secs());
         }
-        self.say(format!("tick {tick} was claimed by another holder; skipping it"));
+        self.print(format!("tick {tick} was claimed by another holder; skipping it"));
     }
 
-    fn start(&mut self, tick: Option<u64>, now: Moment) {
+    fn start(&mut self, tick: Option<u64>, now: ClockPair) {
         let holder = self.holder();
-        let Phase::Holding(held) = &mut self.phase else { return };
-        let limits = Limits::of(&held.lease, self.plan.grace);
+        let CandidatePhase::Holding(held) = &mut self.phase else { return };
+        let limits = StopDeadlines::of(&held.lease, self.config.grace);
         if now.at >= limits.term_at {
             // The remaining time is too short. The lease is about to be given up.
             return;
@@ -344,63 +353,67 @@ impl Candidate {
         held.run = Some(self.runs);
         let run = self.runs;
         let fence = held.fence;
-        self.outputs.push_back(Output::Start { run, fence, holder, tick, limits });
+        self.outputs.push_back(CandidateOutput::Start { run, fence, holder, tick, limits });
     }
 
-    fn say(&mut self, text: String) {
-        self.outputs.push_back(Output::Say(text));
+    fn print(&mut self, text: String) {
+        self.outputs.push_back(CandidateOutput::Print(text));
     }
 
-    fn say_once(&mut self, text: String) {
-        if self.said.as_ref() != Some(&text) {
-            self.said = Some(text.clone());
-            self.say(text);
+    fn print_once(&mut self, text: String) {
+        if self.last_message.as_ref() != Some(&text) {
+            self.last_message = Some(text.clone());
+            self.print(text);
         }
     }
 }
 
 /// Processes answers: their effect on the lease, and whether they settle a request.
-impl Candidate {
-    fn answered(&mut self, number: u64, answer: Answer, now: Moment) {
-        let Some(ask) = self.asks.answered(number) else { return };
-        if ask.goal == Goal::Release && !matches!(self.phase, Phase::Releasing { .. }) {
+impl LockCandidate {
+    fn on_answer(&mut self, number: u64, answer: CandidateAnswer, now: ClockPair) {
+        let Some(attempt) = self.requests.take_attempt(number) else { return };
+        if attempt.goal == Goal::Release && !matches!(self.phase, CandidatePhase::Releasing { .. }) {
             return;
         }
         match answer {
-            Answer::Members(members) => self.asks.learn(members),
+            CandidateAnswer::Members(members) => self.requests.set_discovered(members),
             // The list of members is requested again later.
-            Answer::Nothing(_) | Answer::Refused(..) if ask.goal == Goal::Members => {}
-            Answer::Refused(code, text) if self.settled(&ask, &code, &text, now) => self.served(&ask.node, now),
-            Answer::Nothing(text) | Answer::Refused(_, text) => {
-                self.asks.trouble(&ask, now.at);
-                if self.phase == Phase::Waiting {
-                    self.say_once(format!("{text}; still trying"));
-                }
-                self.trouble = Some(text);
+            CandidateAnswer::Failed(_) | CandidateAnswer::Refused(..) if attempt.goal == Goal::Members => {}
+            CandidateAnswer::Refused(code, text) if self.handle_refusal(&attempt, &code, &text, now) => {
+                self.on_useful_answer(&attempt.node, now)
             }
-            Answer::Lease(lease) => {
-                self.served(&ask.node, now);
-                self.granted(ask.goal, ask.sent, &lease, now);
+            CandidateAnswer::Failed(text) | CandidateAnswer::Refused(_, text) => {
+                self.requests.on_failure(&attempt, now.at);
+                if self.phase == CandidatePhase::Waiting {
+                    self.print_once(format!("{text}; still trying"));
+                }
+                self.last_error = Some(text);
+            }
+            CandidateAnswer::Lease(lease) => {
+                self.on_useful_answer(&attempt.node, now);
+                self.on_lease_answer(attempt.goal, attempt.sent, &lease, now);
             }
         }
     }
 
     /// Handles a useful answer: prefers this node, and sometimes requests the members of the group.
-    fn served(&mut self, node: &Address, now: Moment) {
-        self.asks.prefer(node);
-        self.trouble = None;
-        if self.phase != Phase::Over && self.learnt_at.is_none_or(|at| now.at.since(at) >= MEMBERS_AGE) {
-            self.learnt_at = Some(now.at);
-            let question = self.asks.once(Goal::Members, Body::MembersQuestion, ANSWER, now.at);
-            self.outputs.push_back(Output::Ask(question));
+    fn on_useful_answer(&mut self, node: &Address, now: ClockPair) {
+        self.requests.prefer(node);
+        self.last_error = None;
+        if self.phase != CandidatePhase::Exited
+            && self.members_fetched_at.is_none_or(|at| now.at.since(at) >= MEMBERS_MAX_AGE)
+        {
+            self.members_fetched_at = Some(now.at);
+            let request = self.requests.single_request(Goal::Members, Body::MembersQuestion, ANSWER_TIMEOUT, now.at);
+            self.outputs.push_back(CandidateOutput::Ask(request));
         }
     }
 
-    /// Whether a refusal is a final answer. If not, another node may give a better one.
-    fn settled(&mut self, ask: &Ask, code: &ErrorCode, text: &str, now: Moment) -> bool {
-        let goal = ask.goal;
+    /// Handles a refusal, and returns whether it is final. If not, another node may give a better answer.
+    fn handle_refusal(&mut self, attempt: &HedgedAttempt, code: &ErrorCode, text: &str, now: ClockPair) -> bool {
+        let goal = attempt.goal;
         match (goal, code) {
-            (Goal::Acquire, ErrorCode::Held) if self.phase == Phase::Waiting => {
+            (Goal::Acquire, ErrorCode::Held) if self.phase == CandidatePhase::Waiting => {
                 if let Some(limit) = &mut self.limit {
                     limit.held = Some(text.to_owned());
                     if limit.until.since(now.at) < SHORTEST_WAIT {
@@ -408,42 +421,43 @@ impl Candidate {
                         return true;
                     }
                 }
-                self.say_once(format!("waiting: {text}"));
+                self.print_once(format!("waiting: {text}"));
                 // If the node did not wait as requested, pause before asking again.
-                if !self.wait.is_zero() && now.at.since(ask.sent) < self.wait / 4 {
-                    self.asks.trouble(ask, now.at);
+                if !self.wait.is_zero() && now.at.since(attempt.sent) < self.wait / 4 {
+                    self.requests.on_failure(attempt, now.at);
                 } else {
-                    self.acquire(WAIT, now.at);
+                    self.acquire(ACQUIRE_WAIT, now.at);
                 }
             }
             (Goal::Acquire, ErrorCode::Held) => {}
             (_, ErrorCode::BadField | ErrorCode::MissingField) => {
-                self.say(format!("error: {text}"));
-                self.asks.settle(goal);
+                self.print(format!("error: {text}"));
+                self.requests.finish_goal(goal);
                 match &self.phase {
-                    Phase::Waiting | Phase::Releasing { .. } => self.exit(exit::FAILURE),
-                    _ => self.lost(text, true, now),
+                    CandidatePhase::Waiting | CandidatePhase::Releasing { .. } => self.exit(exit::FAILURE),
+                    _ => self.on_lease_lost(text, true, now),
                 }
             }
-            // A holder goes on until its lease ends, since its token may be replaced in time.
-            (_, ErrorCode::Unauthorized | ErrorCode::Forbidden) if self.phase == Phase::Waiting => {
-                self.say(format!("error: {text}"));
+            // Exit only while waiting. A holder continues until its lease expires, since its token may be replaced in
+            // time.
+            (_, ErrorCode::Unauthorized | ErrorCode::Forbidden) if self.phase == CandidatePhase::Waiting => {
+                self.print(format!("error: {text}"));
                 self.exit(exit::FAILURE);
             }
-            (Goal::Release, ErrorCode::Over) => self.released(),
+            (Goal::Release, ErrorCode::Over) => self.on_released(),
             (Goal::Renew | Goal::Tick(_), ErrorCode::Over) => match &self.phase {
-                Phase::Confirming { .. } => self.again(None, now),
-                Phase::Holding(_) => self.lost(text, true, now),
+                CandidatePhase::Confirming { .. } => self.restart(None, now),
+                CandidatePhase::Holding(_) => self.on_lease_lost(text, true, now),
                 _ => {}
             },
             // Another request for this tick has already succeeded.
-            (Goal::Tick(_), ErrorCode::Claimed) if !self.asks.pursues(goal) => {}
+            (Goal::Tick(_), ErrorCode::Claimed) if !self.requests.is_active(goal) => {}
             (Goal::Tick(tick), ErrorCode::Claimed) => {
                 // Only the holder can claim. If an earlier answer was lost, this process may have claimed the tick
                 // itself.
-                let ours = self.asks.asked(goal) > 1;
-                self.asks.settle(goal);
-                if ours { self.run_tick(tick, now) } else { self.leave_tick(tick, now) }
+                let ours = self.requests.attempts(goal) > 1;
+                self.requests.finish_goal(goal);
+                if ours { self.run_tick(tick, now) } else { self.skip_tick(tick, now) }
             }
             _ => return false,
         }
@@ -451,244 +465,247 @@ impl Candidate {
     }
 
     /// Processes a successful answer about the lease.
-    fn granted(&mut self, goal: Goal, sent: Time, lease: &Lease, now: Moment) {
+    fn on_lease_answer(&mut self, goal: Goal, sent: Time, lease: &Lease, now: ClockPair) {
         let ours = lease.holder.as_deref() == Some(self.holder().as_str());
         match (goal, &mut self.phase) {
-            (Goal::Acquire, Phase::Waiting) if ours => {
-                self.asks.settle(goal);
+            (Goal::Acquire, CandidatePhase::Waiting) if ours => {
+                self.requests.finish_goal(goal);
                 let held = HeldLease::new(sent, lease.ttl);
                 if now.at < held.renew_at() {
                     return self.hold(held, lease, now);
                 }
-                self.phase = Phase::Confirming { fence: lease.fence };
+                self.phase = CandidatePhase::Confirming { fence: lease.fence };
                 self.renew(lease.fence, now.at);
             }
-            (Goal::Renew, Phase::Confirming { fence }) if ours && lease.fence == *fence => {
-                self.asks.settle(goal);
+            (Goal::Renew, CandidatePhase::Confirming { fence }) if ours && lease.fence == *fence => {
+                self.requests.finish_goal(goal);
                 let held = HeldLease::new(sent, lease.ttl);
                 if now.at < held.renew_at() { self.hold(held, lease, now) } else { self.renew(lease.fence, now.at) }
             }
-            (Goal::Renew, Phase::Holding(held)) if ours && lease.fence == held.fence => {
+            (Goal::Renew, CandidatePhase::Holding(held)) if ours && lease.fence == held.fence => {
                 held.lease.renewed(sent, lease.ttl, now.at);
-                if let Some(table) = &mut held.table {
-                    table.renewed(lease.tick, now.unix.as_secs());
+                if let Some(planner) = &mut held.planner {
+                    planner.on_renewed(lease.tick, now.unix.as_secs());
                 }
                 let renewed = held.lease;
                 let runs = held.run.is_some();
                 if now.at < renewed.renew_at() {
-                    self.asks.settle(goal);
+                    self.requests.finish_goal(goal);
                 }
                 if runs {
-                    self.outputs.push_back(Output::Extend(Limits::of(&renewed, self.plan.grace)));
+                    self.outputs.push_back(CandidateOutput::Extend(StopDeadlines::of(&renewed, self.config.grace)));
                 }
             }
-            (Goal::Tick(tick), Phase::Holding(_)) if self.asks.pursues(goal) => {
-                self.asks.settle(goal);
+            (Goal::Tick(tick), CandidatePhase::Holding(_)) if self.requests.is_active(goal) => {
+                self.requests.finish_goal(goal);
                 self.run_tick(tick, now);
             }
-            (Goal::Release, Phase::Releasing { .. }) => self.released(),
+            (Goal::Release, CandidatePhase::Releasing { .. }) => self.on_released(),
             _ => {}
         }
     }
 
-    fn hold(&mut self, held: HeldLease, lease: &Lease, now: Moment) {
-        if self.said.take().is_some() {
-            self.say(format!("holds `{}` with fence {}", self.plan.name, lease.fence));
+    fn hold(&mut self, held: HeldLease, lease: &Lease, now: ClockPair) {
+        if self.last_message.take().is_some() {
+            self.print(format!("holds `{}` with fence {}", self.config.name, lease.fence));
         }
         let unix = now.unix.as_secs();
         self.limit = None;
-        let timetable = self.plan.timetable.clone();
-        let table = timetable.map(|(schedule, missed)| Timetable::new(schedule, missed, lease.tick, unix));
-        let is_table = table.is_some();
-        self.phase = Phase::Holding(Held {
+        let timetable = self.config.timetable.clone();
+        let planner = timetable.map(|(schedule, missed)| TickPlanner::new(schedule, missed, lease.tick, unix));
+        let is_scheduled = planner.is_some();
+        self.phase = CandidatePhase::Holding(HoldingState {
             fence: lease.fence,
             lease: held,
             run: None,
-            table,
+            planner,
             waits_for_clock: false,
             tick: None,
-            foreign: None,
+            unstoppable: None,
             start_by: None,
         });
-        if !is_table {
+        if !is_scheduled {
             self.start(None, now);
         }
     }
 }
 
 /// Handles the end of the lease, of the command, and of the process.
-impl Candidate {
-    /// Handles the loss of the lease. `at_once`: it may already belong to another holder.
-    fn lost(&mut self, why: &str, at_once: bool, now: Moment) {
-        let Phase::Holding(held) = &self.phase else { return };
+impl LockCandidate {
+    /// Handles the loss of the lease. `at_once` means that it may already belong to another holder, so the command is
+    /// killed immediately.
+    fn on_lease_lost(&mut self, why: &str, at_once: bool, now: ClockPair) {
+        let CandidatePhase::Holding(held) = &self.phase else { return };
         let fence = held.fence;
         let run = held.run;
-        let limits = Limits::of(&held.lease, self.plan.grace);
-        let consequence = match (run, &held.foreign) {
-            (Some(_), Some(who)) => format!("; {}", runs_on(who)),
+        let limits = StopDeadlines::of(&held.lease, self.config.grace);
+        let consequence = match (run, &held.unstoppable) {
+            (Some(_), Some(processes)) => format!("; {}", unstoppable_message(processes)),
             (Some(_), None) => "; stopping the command".to_owned(),
             (None, _) => String::new(),
         };
-        self.say(format!("lost `{}` (fence {fence}): {why}{consequence}", self.plan.name));
-        let Some(run) = run else { return self.again(Some(fence), now) };
+        self.print(format!("lost `{}` (fence {fence}): {why}{consequence}", self.config.name));
+        let Some(run) = run else { return self.restart(Some(fence), now) };
         let kill_at = if at_once { now.at } else { limits.kill_at };
-        self.asks.next_tenure();
-        self.outputs.push_back(Output::Stop { kill_at });
+        self.requests.next_generation();
+        self.outputs.push_back(CandidateOutput::Stop { kill_at });
         let backstop_at = if at_once { now.at + limits.backstop_at.since(limits.kill_at) } else { limits.backstop_at };
         // If the lease is certainly lost, it need not be released.
         let fence = (!at_once).then_some(fence);
-        self.phase = Phase::Stopping { run, fence, backstop_at: Some(backstop_at) };
+        self.phase = CandidatePhase::Stopping { run, fence, backstop_at: Some(backstop_at) };
     }
 
     /// Becomes a candidate again, with a new holder name, after the command has ended. `fence`: the grant to release,
     /// if it may still be valid.
-    fn again(&mut self, fence: Option<u64>, now: Moment) {
-        if let (Some(fence), Some(code)) = (fence, self.ending) {
+    fn restart(&mut self, fence: Option<u64>, now: ClockPair) {
+        if let (Some(fence), Some(code)) = (fence, self.pending_exit) {
             return self.release(fence, code, now);
         }
         // Send the release only once. If it gets lost, the lease expires.
         let release = fence.map(|fence| self.release_action(fence));
-        self.asks.next_tenure();
+        self.requests.next_generation();
         if let Some(body) = release {
-            let question = self.asks.once(Goal::Release, body, ANSWER, now.at);
-            self.outputs.push_back(Output::Ask(question));
+            let request = self.requests.single_request(Goal::Release, body, ANSWER_TIMEOUT, now.at);
+            self.outputs.push_back(CandidateOutput::Ask(request));
         }
-        self.tenure += 1;
-        if let Some(code) = self.ending {
+        self.generation += 1;
+        if let Some(code) = self.pending_exit {
             return self.exit(code);
         }
-        self.phase = Phase::Waiting;
-        self.limit = self.limit.take().or(self.plan.wait.map(|wait| Limit::new(wait, now.at)));
+        self.phase = CandidatePhase::Waiting;
+        self.limit = self.limit.take().or(self.config.wait.map(|wait| AcquireDeadline::new(wait, now.at)));
         self.acquire(Duration::ZERO, now.at);
     }
 
     /// Handles processes that cannot be stopped. The command continues until they end, and the lease stays held as long
     /// as it can be renewed.
-    fn foreign(&mut self, run: u64, who: &str) {
-        let name = self.plan.name.clone();
+    fn on_unstoppable(&mut self, run: u64, processes: &str) {
+        let name = self.config.name.clone();
         let text = match &mut self.phase {
-            Phase::Holding(held) if held.run == Some(run) => {
-                held.foreign = Some(who.to_owned());
+            CandidatePhase::Holding(held) if held.run == Some(run) => {
+                held.unstoppable = Some(processes.to_owned());
                 format!(
-                    "warning: process {who} of the command runs as another user, so it cannot be stopped; `{name}` stays held until it has ended"
+                    "warning: process {processes} of the command runs as another user, so it cannot be stopped; `{name}` stays held until it has ended"
                 )
             }
-            Phase::Stopping { run: stopping, backstop_at, .. } if *stopping == run => {
+            CandidatePhase::Stopping { run: stopping, backstop_at, .. } if *stopping == run => {
                 *backstop_at = None;
-                runs_on(who)
+                unstoppable_message(processes)
             }
             _ => return,
         };
-        self.say_once(text);
+        self.print_once(text);
     }
 
-    fn ended(&mut self, run: u64, end: End, now: Moment) {
+    fn on_run_ended(&mut self, run: u64, end: CommandEnd, now: ClockPair) {
         match &mut self.phase {
-            Phase::Stopping { run: stopping, fence, .. } if *stopping == run => {
+            CandidatePhase::Stopping { run: stopping, fence, .. } if *stopping == run => {
                 let fence = *fence;
-                self.again(fence, now);
+                self.restart(fence, now);
             }
-            Phase::Holding(held) if held.run == Some(run) => {
+            CandidatePhase::Holding(held) if held.run == Some(run) => {
                 held.run = None;
-                held.foreign = None;
+                held.unstoppable = None;
                 let fence = held.fence;
                 let tick = held.tick.take();
-                if let (Some(table), Some(tick)) = (&mut held.table, tick) {
-                    table.claimed(tick, now.unix.as_secs());
+                if let (Some(planner), Some(tick)) = (&mut held.planner, tick) {
+                    planner.on_claimed(tick, now.unix.as_secs());
                 }
-                if matches!(end, End::NotStarted(_)) && held.start_by.is_some_and(|limit| now.at >= limit) {
+                if matches!(end, CommandEnd::NotStarted(_)) && held.start_by.is_some_and(|limit| now.at >= limit) {
                     // A stall of this machine is no fault of the command, so it must not end a schedule.
-                    self.say(format!("lost `{}` (fence {fence}) before the command could start", self.plan.name));
-                    return self.again(Some(fence), now);
+                    self.print(format!("lost `{}` (fence {fence}) before the command could start", self.config.name));
+                    return self.restart(Some(fence), now);
                 }
-                self.ended_while_holding(fence, tick, end, now);
+                self.on_exit_while_holding(fence, tick, end, now);
             }
             _ => {}
         }
     }
 
-    fn ended_while_holding(&mut self, fence: u64, tick: Option<u64>, end: End, now: Moment) {
-        let name = self.plan.name.clone();
+    fn on_exit_while_holding(&mut self, fence: u64, tick: Option<u64>, end: CommandEnd, now: ClockPair) {
+        let name = self.config.name.clone();
         let what = tick.map_or_else(|| "the command".to_owned(), |tick| format!("tick {tick}"));
         match (end, tick) {
-            (End::Stopped, _) => {
-                self.say(format!("lost `{name}` (fence {fence}): no renewal was answered in time; {what} was stopped"));
-                self.again(Some(fence), now);
+            (CommandEnd::Stopped, _) => {
+                self.print(format!(
+                    "lost `{name}` (fence {fence}): no renewal was answered in time; {what} was stopped"
+                ));
+                self.restart(Some(fence), now);
             }
-            (End::Itself(how), Some(_)) => {
-                if how != Exit::Code(0) {
-                    self.say(format!("{what}: {how}"));
+            (CommandEnd::Exited(how), Some(_)) => {
+                if how != ProcessExit::Code(0) {
+                    self.print(format!("{what}: {how}"));
                 }
-                self.end_if_asked(fence, now);
+                self.release_if_exiting(fence, now);
             }
-            (End::Itself(how), None) => self.release(fence, how.code(), now),
-            (End::GuardLost, _) => {
-                self.say(format!("{what} was stopped because its guard process died"));
-                if tick.is_some() { self.end_if_asked(fence, now) } else { self.again(Some(fence), now) }
+            (CommandEnd::Exited(how), None) => self.release(fence, how.code(), now),
+            (CommandEnd::WatchdogLost, _) => {
+                self.print(format!("{what} was stopped because its guard process died"));
+                if tick.is_some() { self.release_if_exiting(fence, now) } else { self.restart(Some(fence), now) }
             }
-            (End::NotStarted(why), _) => {
-                self.say(format!("error: cannot start {what}: {why}"));
+            (CommandEnd::NotStarted(why), _) => {
+                self.print(format!("error: cannot start {what}: {why}"));
                 self.release(fence, exit::FAILURE, now);
             }
         }
     }
 
-    fn end_if_asked(&mut self, fence: u64, now: Moment) {
-        if let Some(code) = self.ending {
+    fn release_if_exiting(&mut self, fence: u64, now: ClockPair) {
+        if let Some(code) = self.pending_exit {
             self.release(fence, code, now);
         }
     }
 
-    fn signalled(&mut self, signal: i32, delivered: bool, now: Moment) {
-        let code = ENDING.contains(&signal).then(|| Exit::Signal(signal).code());
+    fn on_signal(&mut self, signal: i32, delivered: bool, now: ClockPair) {
+        let code = TERMINATING_SIGNALS.contains(&signal).then(|| ProcessExit::Signal(signal).code());
         let (fence, runs) = match &self.phase {
-            Phase::Holding(held) => (Some(held.fence), held.run.is_some()),
-            Phase::Confirming { fence } => (Some(*fence), false),
-            Phase::Stopping { .. } => (None, true),
+            CandidatePhase::Holding(held) => (Some(held.fence), held.run.is_some()),
+            CandidatePhase::Confirming { fence } => (Some(*fence), false),
+            CandidatePhase::Stopping { .. } => (None, true),
             _ => (None, false),
         };
         if runs {
             // The command decides whether and when it ends.
-            self.ending = self.ending.or(code);
+            self.pending_exit = self.pending_exit.or(code);
             if !delivered {
-                self.outputs.push_back(Output::Pass(signal));
+                self.outputs.push_back(CandidateOutput::Forward(signal));
             }
             return;
         }
         let Some(code) = code else { return };
         match (&self.phase, fence) {
             // A second signal does not wait for the release.
-            (Phase::Releasing { code, .. }, _) => self.exit(*code),
+            (CandidatePhase::Releasing { code, .. }, _) => self.exit(*code),
             (_, Some(fence)) => self.release(fence, code, now),
             (_, None) => self.exit(code),
         }
     }
 
-    fn release(&mut self, fence: u64, code: u8, now: Moment) {
+    fn release(&mut self, fence: u64, code: u8, now: ClockPair) {
         let body = self.release_action(fence);
         let hedge = self.hedge();
-        self.asks.next_tenure();
-        self.asks.pursue(Goal::Release, body, hedge * 5, ANSWER, now.at);
-        self.phase = Phase::Releasing { until: now.at + RELEASE, code };
+        self.requests.next_generation();
+        self.requests.start_goal(Goal::Release, body, hedge * 5, ANSWER_TIMEOUT, now.at);
+        self.phase = CandidatePhase::Releasing { until: now.at + RELEASE_TIMEOUT, code };
     }
 
-    fn released(&mut self) {
-        if let Phase::Releasing { code, .. } = self.phase {
+    fn on_released(&mut self) {
+        if let CandidatePhase::Releasing { code, .. } = self.phase {
             self.exit(code);
         }
     }
 
     fn exit(&mut self, code: u8) {
-        self.phase = Phase::Over;
-        self.asks.next_tenure();
-        self.outputs.push_back(Output::Exit(code));
+        self.phase = CandidatePhase::Exited;
+        self.requests.next_generation();
+        self.outputs.push_back(CandidateOutput::Exit(code));
     }
 }
 
 /// Message about a command that must stop but cannot be stopped.
-fn runs_on(who: &str) -> String {
+fn unstoppable_message(processes: &str) -> String {
     format!(
-        "process {who} runs as another user and cannot be stopped, so it KEEPS RUNNING: another holder may start its command at the same time; \
+        "process {processes} runs as another user and cannot be stopped, so it KEEPS RUNNING: another holder may start its command at the same time; \
          this process starts nothing until it has ended"
     )
 }

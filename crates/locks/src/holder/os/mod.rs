@@ -1,4 +1,4 @@
-//! What differs between Unix and Windows when a command is found, started and followed. Each file offers the same
+//! Platform-specific code for finding, starting and monitoring a command. The Unix and Windows modules export the same
 //! names.
 
 #[cfg(unix)]

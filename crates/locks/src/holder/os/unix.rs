@@ -17,11 +17,11 @@ use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithOrigin;
 use signal_hook::low_level::siginfo::Cause;
 
-use crate::holder::{Exit, Input};
+use crate::holder::{CandidateInput, ProcessExit};
 
-pub(crate) fn exit_of(status: ExitStatus) -> Exit {
+pub(crate) fn exit_of(status: ExitStatus) -> ProcessExit {
     let code = status.code().and_then(|code| u8::try_from(code & 0xff).ok());
-    status.signal().map_or(Exit::Code(code.unwrap_or(mutirao_cli_support::exit::FAILURE)), Exit::Signal)
+    status.signal().map_or(ProcessExit::Code(code.unwrap_or(mutirao_cli_support::exit::FAILURE)), ProcessExit::Signal)
 }
 
 /// The CPU time that this process has used.
@@ -38,23 +38,23 @@ pub(in crate::holder) fn own_streams() -> io::Result<Streams> {
     ])
 }
 
-/// The process group of this process, if the command shall join it.
+/// This process's process group, if the command should join it.
 pub(in crate::holder) fn shared_group() -> Option<i32> {
     // On other systems, only a process group identifies the process tree, so the command needs its own.
     let shares = cfg!(target_os = "linux") && io::stdin().is_terminal();
     shares.then(|| rustix::process::getpgrp().as_raw_nonzero().get())
 }
 
-/// Receives signals from now on. Signals that were ignored at the start stay ignored. `shares`: the command gets the
-/// signals of the terminal, too.
-pub(in crate::holder) fn watch_signals(events: Sender<Input>, shares: bool) -> io::Result<()> {
+/// Starts forwarding signals to `events`. Signals that were ignored at startup stay ignored. `shares` means that the
+/// command also receives the terminal's signals.
+pub(in crate::holder) fn watch_signals(events: Sender<CandidateInput>, shares: bool) -> io::Result<()> {
     let wanted = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2];
     let wanted = wanted.into_iter().filter(|signal| !mutirao_os::is_ignored(*signal));
     let mut signals = SignalsInfo::<WithOrigin>::new(wanted)?;
     let wait = move || {
         for origin in signals.forever() {
             let delivered = shares && matches!(origin.cause, Cause::Kernel);
-            if events.send(Input::Signal { signal: origin.signal, delivered }).is_err() {
+            if events.send(CandidateInput::Signal { signal: origin.signal, delivered }).is_err() {
                 return;
             }
         }
@@ -81,8 +81,8 @@ pub(in crate::holder) fn why_not_executable(path: &Path) -> String {
     format!("`chmod +x` sets the missing bit of {}", path.display())
 }
 
-/// The file that the path of a program stands for.
-pub(in crate::holder) fn with_ending(path: PathBuf) -> PathBuf {
+/// The file that a program path refers to. On Unix, no extension is added.
+pub(in crate::holder) fn with_extension(path: PathBuf) -> PathBuf {
     path
 }
 
@@ -98,7 +98,7 @@ impl Pipe {
         Ok(Pipe(reader))
     }
 
-    /// Waits for bytes or for the end. Returns true if neither has come within `time`.
+    /// Waits for data or EOF. Returns true if neither arrives within `time`.
     pub(in crate::holder) fn stays_silent(&self, time: Duration) -> bool {
         poll(&mut [PollFd::new(&self.0, PollFlags::IN)], time.try_into().ok().as_ref()) == Ok(0)
     }

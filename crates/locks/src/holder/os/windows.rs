@@ -11,26 +11,26 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Select, Sender, bounded};
 use mutirao_process::tree::Streams;
 
-use crate::holder::{Exit, Input};
+use crate::holder::{CandidateInput, ProcessExit};
 
-/// The number of the signal INT, as which Ctrl-C counts.
+/// The number of SIGINT, as which Ctrl-C is reported.
 const INT: i32 = 2;
 
 /// The exit code of a process that Ctrl-C has ended.
 const STATUS_CONTROL_C_EXIT: i32 = 0xC000_013A_u32.cast_signed();
 
-/// The endings of the files that can be started, in the order in which `cmd.exe` tries them.
+/// The extensions of executable files, in the order in which `cmd.exe` tries them.
 const ENDINGS: [&str; 4] = ["com", "exe", "bat", "cmd"];
 
 /// An exit code that does not fit into a byte becomes 255, so that a failure never becomes a success.
-pub(crate) fn exit_of(status: ExitStatus) -> Exit {
+pub(crate) fn exit_of(status: ExitStatus) -> ProcessExit {
     match status.code() {
-        Some(STATUS_CONTROL_C_EXIT) => Exit::Signal(INT),
-        code => Exit::Code(code.and_then(|code| code.try_into().ok()).unwrap_or(u8::MAX)),
+        Some(STATUS_CONTROL_C_EXIT) => ProcessExit::Signal(INT),
+        code => ProcessExit::Code(code.and_then(|code| code.try_into().ok()).unwrap_or(u8::MAX)),
     }
 }
 
-/// It is not measured here.
+/// Always zero, because CPU time is not measured on Windows.
 pub(in crate::holder) fn cpu_time() -> Duration {
     Duration::ZERO
 }
@@ -43,17 +43,18 @@ pub(in crate::holder) fn own_streams() -> io::Result<Streams> {
     ])
 }
 
-/// The command always shares it, because Ctrl-C cannot be passed on. Its number is not needed.
+/// The command always shares this process's group, because Ctrl-C cannot be forwarded. The group's number is not
+/// needed.
 pub(in crate::holder) fn shared_group() -> Option<i32> {
     Some(0)
 }
 
-pub(in crate::holder) fn watch_signals(events: Sender<Input>, shares: bool) -> io::Result<()> {
-    ctrlc::set_handler(move || drop(events.send(Input::Signal { signal: INT, delivered: shares })))
+pub(in crate::holder) fn watch_signals(events: Sender<CandidateInput>, shares: bool) -> io::Result<()> {
+    ctrlc::set_handler(move || drop(events.send(CandidateInput::Signal { signal: INT, delivered: shares })))
         .map_err(io::Error::other)
 }
 
-/// A job object ends its processes, whatever their user is.
+/// Always true, because a job object kills its processes regardless of their user.
 pub(in crate::holder) fn may_signal_all() -> bool {
     true
 }
@@ -66,8 +67,8 @@ pub(in crate::holder) fn why_not_executable(path: &Path) -> String {
     format!("Windows starts only .com, .exe, .bat and .cmd files, so write the interpreter before {}", path.display())
 }
 
-/// Adds the first ending with which the file exists, unless the path has one.
-pub(in crate::holder) fn with_ending(path: PathBuf) -> PathBuf {
+/// Appends the first executable extension with which the file exists, unless the path already has one.
+pub(in crate::holder) fn with_extension(path: PathBuf) -> PathBuf {
     let mut files = ENDINGS.iter().filter(|_| !is_executable(&path)).map(|ending| {
         let mut file = path.clone();
         file.as_mut_os_string().push(format!(".{ending}"));
@@ -76,7 +77,7 @@ pub(in crate::holder) fn with_ending(path: PathBuf) -> PathBuf {
     files.find(|file| file.is_file()).unwrap_or(path)
 }
 
-/// Pipes cannot be polled here, so a thread reads this one.
+/// A pipe that is read by a thread, because pipes cannot be polled on Windows.
 pub(crate) struct Pipe(Receiver<Vec<u8>>);
 
 impl Pipe {

@@ -1,33 +1,36 @@
-//! Tells whether an address that was learnt from a list of members still leads to that group.
+//! Checks that an address discovered from a member list still belongs to the same consensus group.
 //!
-//! A master of another cluster may have got the address of a dead member, and would grant the same lease a second time.
+//! A master of another cluster may have taken over a dead member's address, and would grant the same lease a second
+//! time.
 
 use mutirao_wire::{Address, GroupId, MembersAnswer, ServerId};
 
-/// The group, as its latest list of members has shown it.
+/// The consensus group, according to its latest member list.
 #[derive(Debug)]
-pub(super) struct Fellows {
-    /// The masters that the user has named. They are always believed.
+pub(super) struct KnownGroup {
+    /// The masters that the user has named, which are always trusted.
     named: Vec<Address>,
     group_id: Option<GroupId>,
-    /// A member that was recovered has a new group id, but keeps its own.
+    /// The members' server ids. A recovered member has a new group id, but keeps its server id.
     members: Vec<ServerId>,
 }
 
-impl Fellows {
-    pub(super) fn new(named: Vec<Address>) -> Fellows {
-        Fellows { named, group_id: None, members: Vec::new() }
+impl KnownGroup {
+    pub(super) fn new(named: Vec<Address>) -> KnownGroup {
+        KnownGroup { named, group_id: None, members: Vec::new() }
     }
 
-    /// Whether the node at this address must show its list of members before it gets a request.
+    /// Whether the member list of the node at this address must be verified before it is sent a request.
     pub(super) fn must_check(&self, node: &Address) -> bool {
         !self.named.contains(node)
     }
 
-    /// Takes the list of the node at this address. Returns `false`, and learns nothing, if it is of another group.
+    /// Updates the group from a node's member list. Returns `false` and changes nothing if the node belongs to another
+    /// group.
     pub(super) fn accept(&mut self, node: &Address, answer: &MembersAnswer) -> bool {
-        let is_fellow = self.group_id.as_ref() == Some(&answer.group_id) || self.members.contains(&answer.server_id);
-        if self.must_check(node) && !is_fellow {
+        let is_same_group =
+            self.group_id.as_ref() == Some(&answer.group_id) || self.members.contains(&answer.server_id);
+        if self.must_check(node) && !is_same_group {
             return false;
         }
         self.group_id = Some(answer.group_id.clone());
@@ -42,7 +45,7 @@ mod tests {
 
     use super::*;
 
-    fn list(speaker: &str, group_id: &str) -> MembersAnswer {
+    fn list(sender: &str, group_id: &str) -> MembersAnswer {
         let member = Member {
             raft_id: RaftId(2),
             server_id: ServerId::new("second").unwrap(),
@@ -51,7 +54,7 @@ mod tests {
             status: Status::Alive,
         };
         MembersAnswer {
-            server_id: ServerId::new(speaker).unwrap(),
+            server_id: ServerId::new(sender).unwrap(),
             group: "default".to_owned(),
             group_id: GroupId::new(group_id).unwrap(),
             index: 1,
@@ -64,7 +67,7 @@ mod tests {
     fn a_learnt_address_counts_only_while_it_leads_to_the_same_group_or_member() {
         let named: Address = "a:1".parse().unwrap();
         let learnt: Address = "b:2".parse().unwrap();
-        let mut fellows = Fellows::new(vec![named.clone()]);
+        let mut fellows = KnownGroup::new(vec![named.clone()]);
         assert!(fellows.accept(&named, &list("first", "00000000-aaaa")));
         assert!(!fellows.accept(&learnt, &list("stranger", "00000000-bbbb")));
         assert!(fellows.accept(&learnt, &list("fresh", "00000000-aaaa")));
