@@ -1,7 +1,7 @@
-//! The master and its own workers as devices of Home Assistant: each has a retained state and a retained discovery
-//! message.
+//! Exposes the master and its own workers as Home Assistant devices, each with a retained state and a retained
+//! discovery message.
 //!
-//! The broker's retained states are also the memory of which workers were announced before this start.
+//! The states retained by the broker also record which workers were announced before this start.
 
 use std::time::{Duration, Instant};
 
@@ -17,65 +17,65 @@ use mutirao_wire::{
 use serde_json::{Map, Value, json};
 
 use crate::options::MqttOptions;
-use crate::outbox::Outbox;
-use crate::packet::Delivery;
+use crate::outbox::MqttOutbox;
+use crate::packet::BrokerMessage;
 use crate::slug;
 
 const MAX_WORKERS: usize = 1000;
 
-/// The CPU and the memory change all the time, and Home Assistant stores every change.
-const MACHINE_EVERY: Duration = Duration::from_secs(10);
+/// How often CPU and memory use are published. They change constantly, and Home Assistant stores every change.
+const MACHINE_LOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy)]
-enum Sensor {
+enum SensorKind {
     Level,
     Percent,
-    /// Grows, and begins at zero again after a restart.
+    /// A counter that resets to zero after a restart.
     Total,
     Text,
     Problem,
     Connected,
 }
 
-/// The field of the state, the name of the entity, and its kind.
-type Row = (&'static str, &'static str, Sensor);
+/// A sensor's state field, entity name and kind.
+type SensorSpec = (&'static str, &'static str, SensorKind);
 
-const MASTER: &[Row] = &[
-    ("WAITING", "Waiting jobs", Sensor::Level),
-    ("RUNNING", "Running jobs", Sensor::Level),
-    ("WORKERS", "Workers", Sensor::Level),
-    ("CPU", "CPU", Sensor::Percent),
-    ("MEMORY", "Memory", Sensor::Percent),
-    ("SATURATED", "Saturated", Sensor::Problem),
-    ("LEADER", "Cluster leader", Sensor::Text),
-    ("CLUSTER_MASTERS", "Cluster masters", Sensor::Level),
-    ("CLUSTER_WORKERS", "Cluster workers", Sensor::Level),
-    ("CLUSTER_WAITING", "Cluster waiting jobs", Sensor::Level),
-    ("CLUSTER_RUNNING", "Cluster running jobs", Sensor::Level),
+const MASTER_SENSORS: &[SensorSpec] = &[
+    ("WAITING", "Waiting jobs", SensorKind::Level),
+    ("RUNNING", "Running jobs", SensorKind::Level),
+    ("WORKERS", "Workers", SensorKind::Level),
+    ("CPU", "CPU", SensorKind::Percent),
+    ("MEMORY", "Memory", SensorKind::Percent),
+    ("SATURATED", "Saturated", SensorKind::Problem),
+    ("LEADER", "Cluster leader", SensorKind::Text),
+    ("CLUSTER_MASTERS", "Cluster masters", SensorKind::Level),
+    ("CLUSTER_WORKERS", "Cluster workers", SensorKind::Level),
+    ("CLUSTER_WAITING", "Cluster waiting jobs", SensorKind::Level),
+    ("CLUSTER_RUNNING", "Cluster running jobs", SensorKind::Level),
 ];
 
-const WORKER: &[Row] = &[
-    ("STATUS", "Status", Sensor::Text),
-    ("CONNECTED", "Connected", Sensor::Connected),
-    ("RUNNING", "Running jobs", Sensor::Level),
-    ("SLOTS", "Slots", Sensor::Level),
-    ("DONE", "Finished jobs", Sensor::Total),
-    ("FAILED", "Failed jobs", Sensor::Total),
+const WORKER_SENSORS: &[SensorSpec] = &[
+    ("STATUS", "Status", SensorKind::Text),
+    ("CONNECTED", "Connected", SensorKind::Connected),
+    ("RUNNING", "Running jobs", SensorKind::Level),
+    ("SLOTS", "Slots", SensorKind::Level),
+    ("DONE", "Finished jobs", SensorKind::Total),
+    ("FAILED", "Failed jobs", SensorKind::Total),
 ];
 
-/// What the node knows at one moment.
-pub(super) struct Snapshot {
+/// A snapshot of the master's load, peers and workers.
+pub(super) struct MasterSnapshot {
     load: LoadReport,
-    /// This master first.
+    /// All known masters, starting with this one.
     masters: Vec<NodeEntry>,
-    /// Without borrowed ones, which their owners announce.
+    /// The master's own workers. Borrowed ones are announced by their lenders.
     workers: SortedMap<ServerId, WorkerView>,
     lent: SortedSet<ServerId>,
     drained: SortedSet<ServerId>,
 }
 
-impl Snapshot {
-    pub(super) fn of(node: CoreView<'_>, now: Time) -> Snapshot {
+impl MasterSnapshot {
+    pub(super) fn capture(node: CoreView<'_>, now: Time) -> MasterSnapshot {
         let mut workers = SortedMap::new();
         let mut after = None;
         while workers.len() < MAX_WORKERS {
@@ -90,41 +90,50 @@ impl Snapshot {
         let lent = loans.filter(|it| it.out && !matches!(it.status, LoanState::Proposed | LoanState::Ended));
         let lent = lent.map(|it| it.worker).collect();
         let drained = node.drained_workers().cloned().collect();
-        Snapshot { load: node.load().load, masters: node.masters(now), workers, lent, drained }
+        MasterSnapshot { load: node.load().load, masters: node.masters(now), workers, lent, drained }
     }
 }
 
-struct Worker {
+struct WorkerDevice {
     name: String,
-    /// When the node last knew it.
-    seen: Instant,
-    /// Whether the node knows it now. A drained worker is known even while it is off.
+    /// When the master last listed this worker.
+    last_seen: Instant,
+    /// Whether the master currently lists this worker. A drained worker is listed even while it is offline.
     is_known: bool,
 }
 
-pub(super) struct Devices {
+pub(super) struct HomeAssistantDevices {
     master: Identity,
     base: String,
     discovery: String,
     switches: bool,
-    forget: Duration,
-    began: Instant,
-    workers: SortedMap<ServerId, Worker>,
-    machine: Option<(Instant, LoadReport)>,
+    forget_after: Duration,
+    started_at: Instant,
+    workers: SortedMap<ServerId, WorkerDevice>,
+    machine_load: Option<(Instant, LoadReport)>,
 }
 
-impl Devices {
-    pub(super) fn new(master: Identity, base: String, options: &MqttOptions) -> Devices {
+impl HomeAssistantDevices {
+    pub(super) fn new(master: Identity, base: String, options: &MqttOptions) -> HomeAssistantDevices {
         let discovery = options.discovery.clone();
         let switches = options.switches;
-        let forget = options.forget;
-        let began = Instant::now();
+        let forget_after = options.forget;
+        let started_at = Instant::now();
         let workers = SortedMap::new();
-        Devices { master, base, discovery, switches, forget, began, workers, machine: None }
+        HomeAssistantDevices {
+            master,
+            base,
+            discovery,
+            switches,
+            forget_after,
+            started_at,
+            workers,
+            machine_load: None,
+        }
     }
 
-    /// Takes the retained state of a worker, so that the worker is removed if it does not come back.
-    pub(super) fn remember(&mut self, state: &[u8]) {
+    /// Registers a worker from its retained state, so that its device is removed if it does not come back.
+    pub(super) fn restore_worker(&mut self, state: &[u8]) {
         let state: Value = serde_json::from_slice(state).unwrap_or_default();
         if let Some(id) = state["WORKER_UUID"].as_str().and_then(ServerId::new) {
             self.add(&id, state["NAME"].as_str().map(|name| quote(name, MAX_NAME_BYTES)));
@@ -134,12 +143,12 @@ impl Devices {
     fn add(&mut self, id: &ServerId, name: Option<String>) {
         if self.workers.len() < MAX_WORKERS && !self.workers.contains_key(id) {
             let name = name.unwrap_or_else(|| id.tag().to_owned());
-            self.workers.insert(id.clone(), Worker { name, seen: self.began, is_known: false });
+            self.workers.insert(id.clone(), WorkerDevice { name, last_seen: self.started_at, is_known: false });
         }
     }
 
-    /// The request for a message to the switch of the worker whose topics have this `level`.
-    pub(super) fn switch(&self, level: &str, message: &Delivery) -> Result<Control, ErrorAnswer> {
+    /// Builds the CONTROL request for a switch message. `level` is the topic level that identifies the worker.
+    pub(super) fn switch(&self, level: &str, message: &BrokerMessage) -> Result<Control, ErrorAnswer> {
         let bad = |detail: &str| Err(ErrorAnswer::new("", ErrorCode::BadField, detail));
         let action = match message.payload.trim_ascii() {
             _ if !self.switches => return Err(forbidden("the switches are off; see --mqtt-switches")),
@@ -150,16 +159,16 @@ impl Devices {
             b"OFF" => ControlAction::Drain,
             _ => return bad("expected ON or OFF"),
         };
-        // Only ids that the node has listed as workers: CONTROL would also take that of a master.
+        // Accept only ids that the node lists as workers, because CONTROL would also accept a master's id.
         let found = self.workers.iter().find(|(id, worker)| worker.is_known && slug(id.tag()) == level);
         let unknown = || ErrorAnswer::new("", ErrorCode::NotFound, format!("no worker `{}` is here", quote(level, 64)));
         found.map(|(id, _)| Control { action, worker: id.clone() }).ok_or_else(unknown)
     }
 
-    /// Publishes what has changed.
-    pub(super) fn update(&mut self, now: &Snapshot, outbox: &mut Outbox) {
-        let state = self.state_of_master(now);
-        let config = self.config("master", &self.base, (&self.master.name, "Master"), MASTER);
+    /// Publishes the device states and discovery messages that have changed.
+    pub(super) fn update(&mut self, now: &MasterSnapshot, outbox: &mut MqttOutbox) {
+        let state = self.master_state(now);
+        let config = self.config("master", &self.base, (&self.master.name, "Master"), MASTER_SENSORS);
         outbox.retain(self.config_topic("master"), config.to_string());
         outbox.retain(format!("{}/state", self.base), state.to_string());
         now.workers.keys().chain(&now.lent).for_each(|id| self.add(id, None));
@@ -173,14 +182,14 @@ impl Devices {
             let is_drained = now.drained.contains(id);
             worker.is_known = view.is_some() || is_lent || is_drained;
             if worker.is_known {
-                worker.seen = Instant::now();
-            } else if worker.seen.elapsed() > self.forget {
+                worker.last_seen = Instant::now();
+            } else if worker.last_seen.elapsed() > self.forget_after {
                 outbox.remove(self.config_topic(&object));
                 outbox.remove(format!("{topic}/state"));
-                outbox.unfollow(&format!("{topic}/set"));
+                outbox.forget_subscription(&format!("{topic}/set"));
                 return false;
             }
-            outbox.follow(format!("{topic}/set"));
+            outbox.subscribe(format!("{topic}/set"));
             if let Some(view) = view {
                 worker.name.clone_from(&view.name);
             }
@@ -195,19 +204,19 @@ impl Devices {
                 "DONE": view.map(|view| view.done),
                 "FAILED": view.map(|view| view.failed),
             });
-            outbox.retain(self.config_topic(&object), self.config_of_worker(&object, &topic, &worker.name).to_string());
+            outbox.retain(self.config_topic(&object), self.worker_config(&object, &topic, &worker.name).to_string());
             outbox.retain(format!("{topic}/state"), state.to_string());
             true
         });
         self.workers = workers;
     }
 
-    fn state_of_master(&mut self, now: &Snapshot) -> Value {
-        self.machine.take_if(|(taken, load)| taken.elapsed() >= MACHINE_EVERY || load.memory.get() == 0);
-        let (_, machine) = self.machine.get_or_insert((Instant::now(), now.load));
+    fn master_state(&mut self, now: &MasterSnapshot) -> Value {
+        self.machine_load.take_if(|(taken, load)| taken.elapsed() >= MACHINE_LOAD_INTERVAL || load.memory.get() == 0);
+        let (_, machine) = self.machine_load.get_or_insert((Instant::now(), now.load));
         let alive = || now.masters.iter().filter(|it| it.status == Status::Alive && it.role != Some(Role::Worker));
-        let sum = |figure: fn(LoadReport) -> u64| {
-            alive().skip(1).filter_map(|it| it.load).map(figure).fold(figure(now.load), u64::saturating_add)
+        let sum = |metric: fn(LoadReport) -> u64| {
+            alive().skip(1).filter_map(|it| it.load).map(metric).fold(metric(now.load), u64::saturating_add)
         };
         json!({
             "SERVER_ID": self.master.server_id.as_str(),
@@ -234,10 +243,10 @@ impl Devices {
         format!("{}_{object}", slug(&self.base))
     }
 
-    fn config_of_worker(&self, object: &str, topic: &str, name: &str) -> Value {
-        let mut config = self.config(object, topic, (name, "Worker"), WORKER);
+    fn worker_config(&self, object: &str, topic: &str, name: &str) -> Value {
+        let mut config = self.config(object, topic, (name, "Worker"), WORKER_SENSORS);
         config["device"]["via_device"] = self.unique_id("master").into();
-        // A component with nothing but its platform removes the entity that an earlier start may have announced.
+        // A component that only has a `platform` key removes the entity, which a previous run may have announced.
         config["components"]["enabled"] = json!({"platform": "switch"});
         if self.switches {
             config["components"]["enabled"] = json!({
@@ -252,20 +261,20 @@ impl Devices {
     }
 
     /// The discovery message of a device with all its sensors.
-    fn config(&self, object: &str, topic: &str, (name, model): (&str, &str), rows: &[Row]) -> Value {
+    fn config(&self, object: &str, topic: &str, (name, model): (&str, &str), rows: &[SensorSpec]) -> Value {
         let id = self.unique_id(object);
         let version = env!("CARGO_PKG_VERSION");
         let components = rows.iter().map(|(field, name, sensor)| {
             let mut entity = match sensor {
-                Sensor::Level => json!({"state_class": "measurement"}),
-                Sensor::Percent => json!({"state_class": "measurement", "unit_of_measurement": "%"}),
-                Sensor::Total => json!({"state_class": "total_increasing"}),
-                Sensor::Text => json!({}),
-                Sensor::Problem => json!({"device_class": "problem"}),
-                Sensor::Connected => json!({"device_class": "connectivity"}),
+                SensorKind::Level => json!({"state_class": "measurement"}),
+                SensorKind::Percent => json!({"state_class": "measurement", "unit_of_measurement": "%"}),
+                SensorKind::Total => json!({"state_class": "total_increasing"}),
+                SensorKind::Text => json!({}),
+                SensorKind::Problem => json!({"device_class": "problem"}),
+                SensorKind::Connected => json!({"device_class": "connectivity"}),
             };
             let (platform, template) = match sensor {
-                Sensor::Problem | Sensor::Connected => ("binary_sensor", on_or_off(field)),
+                SensorKind::Problem | SensorKind::Connected => ("binary_sensor", on_or_off(field)),
                 _ => ("sensor", format!("{{{{ value_json.{field} }}}}")),
             };
             let key = field.to_lowercase();

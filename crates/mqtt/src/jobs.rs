@@ -1,10 +1,11 @@
-//! Turns messages into jobs, and publishes their results.
+//! Submits incoming MQTT messages as jobs, and publishes their results.
 //!
-//! A message is acknowledged when its job is stored or refused. Until then it waits here, and the broker keeps it too.
+//! A message is only acknowledged once its job has been persisted or refused. Until then, both the bridge and the
+//! broker keep it.
 //!
-//! Every job gets a key, so a message that the broker repeats
-//! finds its job again. The keys have a prefix of their own, so that publishers cannot reach the jobs of other clients.
-//! All jobs are in one queue, by which a restarted master finds those whose results it still owes.
+//! Every job gets a key, so a redelivered message maps to the same job. The keys have their own prefix, so publishers
+//! cannot reach other clients' jobs. All jobs go to one queue, where a restarted master finds those whose results it
+//! has yet to publish.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -20,103 +21,107 @@ use mutirao_wire::{
 use serde_json::value::{RawValue, to_raw_value};
 use uuid::Uuid;
 
-use crate::outbox::Outbox;
-use crate::packet::Delivery;
+use crate::outbox::MqttOutbox;
+use crate::packet::BrokerMessage;
 use crate::request;
 
 const QUEUE: &str = "mqtt";
 const KEY_PREFIX: &str = "mqtt:";
 
-/// Jobs whose results are not published yet. More are refused.
+/// The maximum number of jobs whose results are not published yet. Further jobs are refused.
 const MAX_OPEN: usize = 10_000;
 
-/// Jobs that are with the node and wait for the disk.
+/// The maximum number of jobs that have been passed to the node but not yet persisted.
 const MAX_SUBMITTING: usize = 256;
 
-/// The size of the messages that wait before that, each with `OVERHEAD` bytes more. Further ones stay at the broker.
-/// Beyond three quarters of it, no job waits for room in the queue: that is fewer jobs than the broker may send at
-/// once.
+/// The size limit for messages waiting to be submitted, counting `OVERHEAD` extra bytes each. Further messages stay at
+/// the broker. Above three quarters of the limit, no job waits for space in the queue; that is fewer jobs than the
+/// broker may send at once.
 const MAX_WAITING_BYTES: usize = 64 << 20;
 const OVERHEAD: usize = 1024;
 
-/// A job waits at most this long for room in a full queue, and longer than `MOVING` only while others end that often.
-const WAIT_FOR_ROOM: Duration = Duration::from_secs(300);
-const MOVING: Duration = Duration::from_secs(2);
+/// The longest that a job waits for space in a full queue. It gives up earlier if no other job finishes within
+/// `STALL_TIMEOUT`.
+const FULL_QUEUE_TIMEOUT: Duration = Duration::from_secs(300);
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Messages without a key are recognised if the broker repeats them before it has read their acknowledgements, and for
-/// so many messages more, in case it has lost its latest state.
-const REMEMBERED: u64 = 1024;
+/// A redelivered message without a key is recognised until the broker has read its acknowledgement, and for this many
+/// more messages in case the broker lost its latest state.
+const DEDUP_WINDOW: u64 = 1024;
 
-/// The `REQUEST_ID` of the search for earlier jobs. That of a SUBMIT is its number, and that of a RESULT the job's id.
-const SEARCH: &str = "search";
+/// The `REQUEST_ID` of the query for jobs from before this start. `SUBMIT` requests use their sequence number as the
+/// id, and `RESULT` requests use the job id.
+const SEARCH_REQUEST_ID: &str = "search";
 
-/// A message that is not read yet.
-struct Waiting {
-    message: Delivery,
+/// A received message that has not been parsed yet.
+struct QueuedMessage {
+    message: BrokerMessage,
     since: Instant,
-    /// Its key if it has none.
-    invented: Uuid,
+    /// The job key to use if the message has none.
+    generated_key: Uuid,
 }
 
-/// A message whose acknowledgement is not sent yet.
-struct Submitting {
-    /// The publisher's key and the job. `None` once it is answered.
+/// A submitted message that has not been acknowledged to the broker yet.
+struct PendingSubmit {
+    /// The publisher's key and the job. `None` once the node has answered.
     job: Option<(String, SubmitWith)>,
     since: Instant,
     ack: Option<u16>,
 }
 
 #[derive(Default)]
-pub(super) struct Jobs {
+pub(super) struct MqttJobs {
     rights: Option<Rights>,
-    began: Option<Instant>,
-    waiting: VecDeque<Waiting>,
+    started_at: Option<Instant>,
+    waiting: VecDeque<QueuedMessage>,
     waiting_bytes: usize,
-    /// By their numbers. They are acknowledged in this order, as MQTT demands.
-    submitting: SortedMap<u64, Submitting>,
-    next: u64,
-    /// By the numbers of refused ones: the outbox's count of messages with their error. It must be sent before the
-    /// acknowledgement, or a crash would lose the job without a word.
+    /// The pending submissions, by sequence number. They are acknowledged in this order, as MQTT requires.
+    submitting: SortedMap<u64, PendingSubmit>,
+    sequence: u64,
+    /// For each refused submission, the outbox position of its error message. The error must be sent before the
+    /// acknowledgement, or a crash would lose the job silently.
     refusals: SortedMap<u64, usize>,
-    /// The numbers of those that found the node's queue full, and are submitted again.
-    bounced: VecDeque<u64>,
-    /// Whether jobs may wait for room. With MQTT 3.1.1, the broker would soon drop those behind them.
+    /// The sequence numbers of submissions to retry because the node's queue was full.
+    to_retry: VecDeque<u64>,
+    /// Whether the connection uses MQTT 5. Only then may jobs wait for queue space: with 3.1.1, the broker would soon
+    /// drop the messages behind them.
     is_v5: bool,
-    last_end: Option<Instant>,
-    /// Whether the log says that jobs are refused.
+    last_finished_at: Option<Instant>,
+    /// Whether the warning about refused jobs has been logged.
     is_refusing: bool,
-    /// The keys of the jobs that have not ended.
+    /// The publisher's key for each unfinished job.
     open: SortedMap<JobId, String>,
-    /// Those of them for which no request waits at the node.
+    /// The unfinished jobs that have no RESULT request pending at the node.
     unwatched: Vec<JobId>,
-    /// The last message with each packet number: the count of `arrivals` at its time, its checksum and its invented
-    /// key.
+    /// The last message with each packet id: its arrival number, its checksum and its generated key.
     recent: SortedMap<u16, (u64, u32, Uuid)>,
     arrivals: u64,
-    /// Up to which of them the broker has read the acknowledgements, and up to which it will have at its next sign.
-    settled: u64,
-    settling: u64,
+    /// The arrival number up to which the broker has read our acknowledgements, and the number that its next ping
+    /// response will confirm.
+    confirmed: u64,
+    confirming: u64,
 }
 
-impl Jobs {
-    /// Begins with the search for jobs from before this start.
-    pub(super) fn new(rights: Option<Rights>, node: &Inside) -> Jobs {
+impl MqttJobs {
+    /// Creates the tracker, and starts searching for jobs submitted before this start.
+    pub(super) fn new(rights: Option<Rights>, node: &Inside) -> MqttJobs {
         search(node, None);
-        Jobs { rights, began: Some(Instant::now()), ..Jobs::default() }
+        MqttJobs { rights, started_at: Some(Instant::now()), ..MqttJobs::default() }
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.waiting_bytes < MAX_WAITING_BYTES
     }
 
-    pub(super) fn are_acknowledged(&self) -> bool {
+    pub(super) fn all_acknowledged(&self) -> bool {
         self.waiting.is_empty() && self.submitting.is_empty()
     }
 
-    /// Acknowledgements count only on their own connection, and packet numbers only in their session.
-    pub(super) fn connected(&mut self, resumed: bool, is_v5: bool) {
+    /// Handles a new connection. Acknowledgements are only valid on their own connection, and packet ids only in their
+    /// session.
+    pub(super) fn on_connected(&mut self, resumed: bool, is_v5: bool) {
         self.is_v5 = is_v5;
-        self.settling = self.settled;
+        self.confirming = self.confirmed;
         self.submitting.values_mut().for_each(|message| message.ack = None);
         for waiting in &mut self.waiting {
             waiting.message.ack = None;
@@ -126,100 +131,102 @@ impl Jobs {
         }
     }
 
-    /// The broker has read the acknowledgements that were sent before the previous call.
-    pub(super) fn settle(&mut self) {
-        self.settled = self.settling;
-        self.settling = self.arrivals.saturating_sub((self.waiting.len() + self.submitting.len()) as u64);
+    /// Records that the broker has read the acknowledgements sent before the previous call.
+    pub(super) fn confirm_acks(&mut self) {
+        self.confirmed = self.confirming;
+        self.confirming = self.arrivals.saturating_sub((self.waiting.len() + self.submitting.len()) as u64);
     }
 
-    /// The connection is closed in order, so the broker reads all acknowledgements that were sent.
-    pub(super) fn settle_all(&mut self) {
-        self.settle();
-        self.settle();
+    /// Records that the broker will read all acknowledgements sent so far, because the connection is being closed
+    /// cleanly.
+    pub(super) fn confirm_all_acks(&mut self) {
+        self.confirm_acks();
+        self.confirm_acks();
     }
 
-    pub(super) fn deliver(&mut self, message: Delivery) {
+    pub(super) fn on_message(&mut self, message: BrokerMessage) {
         self.waiting_bytes += message.payload.len() + OVERHEAD;
-        let invented = self.invent_key(&message);
-        self.waiting.push_back(Waiting { message, since: Instant::now(), invented });
+        let generated_key = self.generate_key(&message);
+        self.waiting.push_back(QueuedMessage { message, since: Instant::now(), generated_key });
     }
 
-    /// Passes waiting jobs to the node, as far as there is room for them and for their answers.
-    pub(super) fn submit(&mut self, node: &Inside, outbox: &mut Outbox) {
-        if self.is_pressed() {
-            self.submit_again(MAX_SUBMITTING, node);
+    /// Passes waiting jobs to the node, as long as there is capacity for them and their answers.
+    pub(super) fn submit(&mut self, node: &Inside, outbox: &mut MqttOutbox) {
+        if self.is_nearly_full() {
+            self.resubmit(MAX_SUBMITTING, node);
         }
         self.acknowledge(outbox);
         while self.submitting.len() < MAX_SUBMITTING
-            && self.bounced.is_empty()
-            && (self.is_pressed() || !outbox.is_crowded())
+            && self.to_retry.is_empty()
+            && (self.is_nearly_full() || !outbox.is_nearly_full())
             && self.waiting.front().is_some_and(|first| !(self.is_full(outbox) && self.may_wait(first.since)))
             && let Some(waiting) = self.waiting.pop_front()
         {
             self.waiting_bytes -= waiting.message.payload.len() + OVERHEAD;
-            self.next += 1;
+            self.sequence += 1;
             let mut key = None;
             let mut job = None;
-            // An empty message only removes a retained one.
-            match (!waiting.message.payload.is_empty()).then(|| self.read(&waiting, outbox, &mut key)) {
+            // Skip empty messages, which only serve to clear a retained message.
+            match (!waiting.message.payload.is_empty()).then(|| self.parse_job(&waiting, outbox, &mut key)) {
                 Some(Ok(read)) => {
-                    node.send(request(&self.next.to_string(), Body::SubmitWith(Box::new(read.clone()))));
+                    node.send(request(&self.sequence.to_string(), Body::SubmitWith(Box::new(read.clone()))));
                     job = key.zip(Some(read));
                 }
                 Some(Err(error)) => {
-                    self.refuse(self.next, key.as_deref(), ErrorAnswer { task: "SUBMIT".into(), ..error }, outbox)
+                    self.refuse(self.sequence, key.as_deref(), ErrorAnswer { task: "SUBMIT".into(), ..error }, outbox)
                 }
                 None => {}
             }
-            self.submitting.insert(self.next, Submitting { job, since: waiting.since, ack: waiting.message.ack });
+            self.submitting
+                .insert(self.sequence, PendingSubmit { job, since: waiting.since, ack: waiting.message.ack });
             self.acknowledge(outbox);
         }
     }
 
     /// Resubmits up to `count` of the jobs that were refused because the queue was full.
-    fn submit_again(&mut self, count: usize, node: &Inside) {
-        for number in self.bounced.drain(..count.min(self.bounced.len())) {
+    fn resubmit(&mut self, count: usize, node: &Inside) {
+        for number in self.to_retry.drain(..count.min(self.to_retry.len())) {
             if let Some((_, job)) = self.submitting.get(&number).and_then(|message| message.job.clone()) {
                 node.send(request(&number.to_string(), Body::SubmitWith(Box::new(job))));
             }
         }
     }
 
-    fn is_full(&self, outbox: &Outbox) -> bool {
-        self.open.len() + self.submitting.len() + outbox.results >= MAX_OPEN
+    fn is_full(&self, outbox: &MqttOutbox) -> bool {
+        self.open.len() + self.submitting.len() + outbox.pending_results >= MAX_OPEN
     }
 
-    fn is_pressed(&self) -> bool {
+    fn is_nearly_full(&self) -> bool {
         self.waiting_bytes > MAX_WAITING_BYTES / 4 * 3
     }
 
-    /// Whether a job that came at `since` may wait for room instead of being refused.
+    /// Whether a job that arrived at `since` may wait for queue space instead of being refused.
     fn may_wait(&self, since: Instant) -> bool {
-        let is_moving = self.last_end.map_or(since, |end| end.max(since)).elapsed() < MOVING;
-        self.is_v5 && is_moving && !self.is_pressed() && since.elapsed() < WAIT_FOR_ROOM
+        let is_progressing = self.last_finished_at.map_or(since, |end| end.max(since)).elapsed() < STALL_TIMEOUT;
+        self.is_v5 && is_progressing && !self.is_nearly_full() && since.elapsed() < FULL_QUEUE_TIMEOUT
     }
 
-    fn refuse(&mut self, number: u64, key: Option<&str>, error: ErrorAnswer, outbox: &mut Outbox) {
+    fn refuse(&mut self, number: u64, key: Option<&str>, error: ErrorAnswer, outbox: &mut MqttOutbox) {
         if error.code == ErrorCode::QueueFull && !std::mem::replace(&mut self.is_refusing, true) {
             log::warn!("mqtt: the queue is full; jobs are refused with QUEUE_FULL on {}/errors", outbox.base);
         }
         outbox.error(key, error);
-        self.refusals.insert(number, outbox.told);
+        self.refusals.insert(number, outbox.total_queued);
     }
 
-    /// The job in a message. Sets `key` as soon as that is known, so that an error can name it.
-    fn read(
+    /// Parses and authorises the job in a message. Sets `key` as soon as it is known, so that errors can include it.
+    fn parse_job(
         &self,
-        Waiting { message, invented, .. }: &Waiting,
-        outbox: &Outbox,
+        QueuedMessage { message, generated_key, .. }: &QueuedMessage,
+        outbox: &MqttOutbox,
         key: &mut Option<String>,
     ) -> Result<SubmitWith, ErrorAnswer> {
         let (submit, options) = decode(&message.payload, key)?;
         if message.retained {
-            return Err(bad("a retained message is not run; publish jobs without the retain flag"));
+            return Err(bad_field("a retained message is not run; publish jobs without the retain flag"));
         }
         if options.queue.is_some() || options.files.is_some() {
-            return Err(bad("`QUEUE` and `FILES` cannot be used over MQTT"));
+            return Err(bad_field("`QUEUE` and `FILES` cannot be used over MQTT"));
         }
         let service = submit.service.as_str();
         let method = submit.method.as_str();
@@ -230,10 +237,10 @@ impl Jobs {
             let detail = format!("{MAX_OPEN} jobs from MQTT are open; try again when results have come");
             return Err(ErrorAnswer::new("", ErrorCode::QueueFull, detail));
         }
-        let own = key.insert(submit.key.clone().unwrap_or_else(|| invented.to_string()));
+        let own = key.insert(submit.key.clone().unwrap_or_else(|| generated_key.to_string()));
         let key = format!("{KEY_PREFIX}{own}");
         if key.len() > MAX_ID_BYTES {
-            return Err(bad(&format!("`KEY` is longer than {} bytes", MAX_ID_BYTES - KEY_PREFIX.len())));
+            return Err(bad_field(&format!("`KEY` is longer than {} bytes", MAX_ID_BYTES - KEY_PREFIX.len())));
         }
         Ok(SubmitWith {
             submit: Submit { key: Some(key), wait: None, output: Watch::No, follow: false, ..submit },
@@ -241,16 +248,17 @@ impl Jobs {
         })
     }
 
-    /// A new key, unless the broker repeats the message.
-    fn invent_key(&mut self, message: &Delivery) -> Uuid {
+    /// Generates a key for a message, or reuses the previous key if the message is a redelivery.
+    fn generate_key(&mut self, message: &BrokerMessage) -> Uuid {
         let Some(packet) = message.ack else { return Uuid::new_v4() };
         let sum = crc32fast::hash(&message.payload);
-        let is_same = |(arrival, known, _): &&(u64, u32, Uuid)| *known == sum && arrival + REMEMBERED > self.settled;
-        let earlier = self.recent.get(&packet).filter(|_| message.repeated).filter(is_same);
+        let is_same =
+            |(arrival, known, _): &&(u64, u32, Uuid)| *known == sum && arrival + DEDUP_WINDOW > self.confirmed;
+        let earlier = self.recent.get(&packet).filter(|_| message.is_duplicate).filter(is_same);
         let earlier = earlier.map(|(.., key)| *key);
-        // If the message still waits from the last connection, the repetition replaces it.
+        // If the original from the previous connection is still waiting, the redelivery replaces it.
         let mut old = self.waiting.iter().take_while(|waiting| waiting.message.ack.is_none());
-        let at = earlier.and_then(|key| old.position(|waiting| waiting.invented == key));
+        let at = earlier.and_then(|key| old.position(|waiting| waiting.generated_key == key));
         if let Some(replaced) = at.and_then(|at| self.waiting.remove(at)) {
             self.waiting_bytes -= replaced.message.payload.len() + OVERHEAD;
         }
@@ -260,24 +268,26 @@ impl Jobs {
         key
     }
 
-    fn acknowledge(&mut self, outbox: &Outbox) {
-        // Waiting for the outbox must not stop the reading, since its confirmations come behind the jobs.
-        let is_pressed = self.is_pressed();
+    fn acknowledge(&mut self, outbox: &MqttOutbox) {
+        // Waiting for the outbox must not block reading, because the broker's acknowledgements are queued behind the
+        // jobs.
+        let is_nearly_full = self.is_nearly_full();
         while let Some((number, first)) = self.submitting.pop_first_if(|number, first| {
-            first.job.is_none() && (is_pressed || self.refusals.get(number).is_none_or(|told| outbox.has_sent(*told)))
+            first.job.is_none()
+                && (is_nearly_full || self.refusals.get(number).is_none_or(|count| outbox.has_sent(*count)))
         }) {
             self.refusals.remove(&number);
             outbox.acknowledge(first.ack);
         }
     }
 
-    /// Takes the node's answer to the request with this id.
-    pub(super) fn answered(&mut self, id: &str, answer: Body, node: &Inside, outbox: &mut Outbox) {
+    /// Handles the node's answer to the request with this id.
+    pub(super) fn on_answer(&mut self, id: &str, answer: Body, node: &Inside, outbox: &mut MqttOutbox) {
         if let Ok(number) = id.parse()
             && let Some(since) = self.submitting.get(&number).map(|message| message.since)
         {
             if matches!(&answer, Body::Error(error) if error.code == ErrorCode::QueueFull) && self.may_wait(since) {
-                return self.bounced.push_back(number);
+                return self.to_retry.push_back(number);
             }
             let Some((key, _)) = self.submitting.get_mut(&number).and_then(|message| message.job.take()) else {
                 return;
@@ -286,15 +296,15 @@ impl Jobs {
                 Body::JobAnswer(mut accepted) => {
                     accepted.job.result = None;
                     self.follow(accepted.job.job_id.clone(), &key, node);
-                    outbox.tell("accepted", Some(&key), Body::JobAnswer(accepted));
+                    outbox.publish("accepted", Some(&key), Body::JobAnswer(accepted));
                 }
                 Body::Error(error) => self.refuse(number, Some(&key), *error, outbox),
-                other => outbox.tell("errors", Some(&key), other),
+                other => outbox.publish("errors", Some(&key), other),
             }
             return self.acknowledge(outbox);
         }
         if let Body::RecordsAnswer(page) = answer {
-            return self.found(*page, node);
+            return self.on_search_page(*page, node);
         }
         let Some(job) = JobId::new(id).filter(|job| self.open.contains_key(job)) else { return };
         let topic = match &answer {
@@ -302,20 +312,20 @@ impl Jobs {
             Body::Error(error) if !matches!(error.code, ErrorCode::Busy | ErrorCode::Stopping) => "errors",
             _ => return self.unwatched.push(job),
         };
-        outbox.tell(topic, self.open.remove(&job).as_deref(), answer);
-        self.last_end = Some(Instant::now());
+        outbox.publish(topic, self.open.remove(&job).as_deref(), answer);
+        self.last_finished_at = Some(Instant::now());
         self.is_refusing &= !self.open.is_empty();
-        self.submit_again(1, node);
+        self.resubmit(1, node);
     }
 
-    /// Follows the earlier jobs that had not ended when this master started.
-    fn found(&mut self, page: RecordsAnswer, node: &Inside) {
+    /// Watches the earlier jobs that were unfinished when this master started.
+    fn on_search_page(&mut self, page: RecordsAnswer, node: &Inside) {
         for job in &page.jobs {
             let ended_ago = job.started.zip(job.duration).map(|(started, took)| started.saturating_sub(took));
-            let is_owed = !job.view.status.is_ended()
-                || ended_ago.zip(self.began).is_some_and(|(ago, began)| ago < began.elapsed());
+            let needs_result = !job.view.status.is_ended()
+                || ended_ago.zip(self.started_at).is_some_and(|(ago, started_at)| ago < started_at.elapsed());
             let key = job.key.as_deref().and_then(|key| key.strip_prefix(KEY_PREFIX));
-            if let Some(key) = key.filter(|_| is_owed && self.open.len() < MAX_OPEN) {
+            if let Some(key) = key.filter(|_| needs_result && self.open.len() < MAX_OPEN) {
                 self.follow(job.view.job_id.clone(), key, node);
             }
         }
@@ -330,16 +340,16 @@ impl Jobs {
         }
     }
 
-    /// Asks again for the jobs that have outlasted a request, and for room in the queue.
+    /// Retries submissions that found the queue full, and renews RESULT requests that ended before their job did.
     pub(super) fn tick(&mut self, node: &Inside) {
-        self.submit_again(MAX_SUBMITTING, node);
+        self.resubmit(MAX_SUBMITTING, node);
         self.unwatched.drain(..).for_each(|job| watch(&job, node));
     }
 }
 
 fn search(node: &Inside, after: Option<JobId>) {
     let query = literal!(RecordsQuery { queue: QueueName::new(QUEUE), after, ..RecordsQuery::default() });
-    node.send(request(SEARCH, Body::Records(Box::new(query))));
+    node.send(request(SEARCH_REQUEST_ID, Body::Records(Box::new(query))));
 }
 
 fn watch(job: &JobId, node: &Inside) {
@@ -347,11 +357,11 @@ fn watch(job: &JobId, node: &Inside) {
     node.send(request(job.as_str(), Body::Result(Box::new(query))));
 }
 
-fn bad(detail: &str) -> ErrorAnswer {
+fn bad_field(detail: &str) -> ErrorAnswer {
     ErrorAnswer::new("", ErrorCode::BadField, detail)
 }
 
-/// Reads a SUBMIT, which may have several lines and needs no `TASK`.
+/// Decodes a payload as a `SUBMIT` request. It may span several lines and omit `TASK`.
 fn decode(payload: &[u8], key: &mut Option<String>) -> Result<(Submit, JobOptions), ErrorAnswer> {
     if payload.len() > MAX_LINE_BYTES {
         return Err(ErrorAnswer::new("", ErrorCode::LineTooLong, format!("a job has at most {MAX_LINE_BYTES} bytes")));
@@ -366,7 +376,7 @@ fn decode(payload: &[u8], key: &mut Option<String>) -> Result<(Submit, JobOption
         .and_then(|it| serde_json::from_str(it.get()).ok())
         .filter(|it: &String| it.len() <= MAX_ID_BYTES);
     fields.entry("TASK".to_owned()).or_insert_with(|| to_raw_value("SUBMIT").expect("a text is JSON"));
-    // Valid JSON has line breaks only between its tokens.
+    // Replacing line breaks is safe, because valid JSON only has them between tokens.
     let line = serde_json::to_string(&fields).expect("the fields are JSON").replace(['\r', '\n'], " ");
     let body = match wire::decode(line.as_bytes()) {
         Ok(message) => Some(message.body),
@@ -377,6 +387,6 @@ fn decode(payload: &[u8], key: &mut Option<String>) -> Result<(Submit, JobOption
         Some(Body::Submit(submit)) => Ok((*submit, JobOptions::default())),
         Some(Body::SubmitWith(with)) => Ok((with.submit, with.options)),
         Some(Body::Error(error)) => Err(*error),
-        _ => Err(bad("only jobs are accepted over MQTT; expected `SERVICE`, and no other `TASK` than SUBMIT")),
+        _ => Err(bad_field("only jobs are accepted over MQTT; expected `SERVICE`, and no other `TASK` than SUBMIT")),
     }
 }

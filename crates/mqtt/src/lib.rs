@@ -1,17 +1,19 @@
-//! `--mqtt`: a bridge between a master and an MQTT broker, on threads of its own. The event loop never waits for it.
+//! Implements `--mqtt`, a bridge between a master and an MQTT broker. The bridge runs on its own threads and never
+//! blocks the event loop.
 //!
 //! ```text
 //!   broker ── link ──> jobs, devices ── requests ──> node
 //!   broker <── outbox ── jobs, devices <── answers, events, snapshots ── node
 //! ```
 //!
-//! The node believes whatever the bridge asks. So the bridge passes on no message as it is: it builds each request
-//! itself, after checking what the options allow.
+//! The node trusts every request from the bridge. The bridge therefore never forwards a message as is: it builds each
+//! request itself, after checking what the options allow.
 //!
-//! It may use `cli-support`, `client` and what is below that. The arguments belong to the command line.
+//! This crate may use `cli-support`, `client` and the crates below them. Arguments are parsed in `src/cli`.
 
 mod devices;
 mod jobs;
+mod limits;
 mod link;
 mod options;
 mod outbox;
@@ -19,107 +21,118 @@ mod packet;
 mod pings;
 mod refused;
 mod subscriptions;
-mod terms;
 
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use crossbeam_channel::{Receiver, bounded, never, select, tick};
-use devices::{Devices, Snapshot};
-use jobs::Jobs;
-use link::{News, Order, Session};
+use devices::{HomeAssistantDevices, MasterSnapshot};
+use jobs::MqttJobs;
+use link::{BrokerEvent, LinkCommand, MqttSession};
 use mutirao_runtime::inside::{Heard, Inside};
 use mutirao_state_machine::Identity;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId};
-pub use options::{Given, MqttOptions};
-use outbox::Outbox;
-use packet::Delivery;
+pub use options::{MqttOptions, RawMqttOptions};
+use outbox::MqttOutbox;
+use packet::BrokerMessage;
 
-/// How often the states are compared with the node.
+/// How often the published states are refreshed from the node.
 const TICK: Duration = Duration::from_secs(1);
 
-/// How long a stopping master waits for the broker. After that, the last will speaks for it.
-const GOODBYE: Duration = Duration::from_millis(500);
+/// How long a stopping master waits for the broker. After that, the MQTT last will reports it as offline.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The `REQUEST_ID` of every CONTROL.
-const SWITCH: &str = "switch";
+/// The `REQUEST_ID` of the `CONTROL` requests sent for Home Assistant switches.
+const SWITCH_REQUEST_ID: &str = "switch";
 
-/// Requests of switches that wait for the disk. More stay at the broker.
-const MAX_SWITCHING: usize = 64;
+/// The maximum number of switch requests waiting to be persisted. Further messages stay at the broker.
+const MAX_PENDING_SWITCHES: usize = 64;
 
-/// Mosquitto drops the packets for a client beyond 1,000 that its socket has not taken, and sends those jobs again only
-/// on the next connection. So a burst of this many messages is followed by a new connection, as soon as a tick brings
-/// fewer than `LULL` and either all are acknowledged or confirmations seem to be dropped too.
-const BURST: usize = 1000;
-const LULL: usize = 10;
+/// Mosquitto drops a client's packets once 1,000 are queued for its socket, and only redelivers those jobs on the next
+/// connection. The bridge therefore reconnects after a burst of this many messages. It waits for a tick with fewer than
+/// `QUIET_THRESHOLD` messages in which either all jobs are acknowledged or the broker's acknowledgements seem to have
+/// been dropped too.
+const BURST_THRESHOLD: usize = 1000;
+const QUIET_THRESHOLD: usize = 10;
 
-/// Dropping this waits until the bridge has said goodbye, which it does when the node has ended.
-pub struct Running(Receiver<()>);
+/// A handle to the running bridge. Dropping it waits briefly for the bridge to shut down, which it does once the node
+/// has stopped.
+pub struct BridgeHandle(Receiver<()>);
 
-impl Drop for Running {
+impl Drop for BridgeHandle {
     fn drop(&mut self) {
-        let _ = self.0.recv_timeout(2 * GOODBYE);
+        let _ = self.0.recv_timeout(2 * SHUTDOWN_TIMEOUT);
     }
 }
 
-/// Starts the bridge of this master. `name_lasts`: whether the master will have the same name at its next start.
-pub fn start(options: MqttOptions, master: Identity, name_lasts: bool, node: Inside) -> io::Result<Running> {
-    let lasts = name_lasts || options.topic.is_some();
+/// Starts the bridge for this master. `has_stable_name` says whether the master will have the same name after a
+/// restart.
+pub fn start(options: MqttOptions, master: Identity, has_stable_name: bool, node: Inside) -> io::Result<BridgeHandle> {
+    let is_persistent = has_stable_name || options.topic.is_some();
     let base = options.topic.clone().unwrap_or_else(|| format!("mutirao/{}", slug(&master.name)));
-    let birth = format!("{}/status", options.discovery);
-    // The broker keeps only jobs for an absent master. A switch must not act hours later.
+    let birth_topic = format!("{}/status", options.discovery);
+    // Only jobs use QoS 1, so the broker keeps only them for an offline master. A switch must not act hours later.
     let filters = vec![
         (format!("{base}/jobs"), 1),
         (format!("{base}/workers/+/set"), 0),
         (format!("{base}/workers/+/state"), 0),
-        (birth.clone(), 0),
+        (birth_topic.clone(), 0),
     ];
     let broker = options.broker.clone();
     if broker.password.is_some() && broker.tls.is_none() && !broker.address.is_loopback() {
         log::warn!("mqtt: the password reaches {} unencrypted; mqtts:// uses TLS", broker.address);
     }
-    let news = link::start(broker, Session { id: slug(&base), persistent: lasts, base: base.clone(), filters })?;
-    let devices = Devices::new(master, base.clone(), &options);
-    let jobs = Jobs::new(options.rights, &node);
-    let mut bridge =
-        Bridge { node, jobs, devices, outbox: Outbox::new(base), birth, switching: 0, arrived: 0, burst: 0 };
+    let link_events =
+        link::start(broker, MqttSession { id: slug(&base), persistent: is_persistent, base: base.clone(), filters })?;
+    let devices = HomeAssistantDevices::new(master, base.clone(), &options);
+    let jobs = MqttJobs::new(options.rights, &node);
+    let mut bridge = MqttBridge {
+        node,
+        jobs,
+        devices,
+        outbox: MqttOutbox::new(base),
+        birth_topic,
+        pending_switches: 0,
+        arrived: 0,
+        burst: 0,
+    };
     let (running, ended) = bounded::<()>(0);
     thread::Builder::new().name("mqtt".into()).spawn(move || {
-        bridge.serve(&news);
-        bridge.say_goodbye(&news, lasts);
+        bridge.serve(&link_events);
+        bridge.shut_down(&link_events, is_persistent);
         drop(running);
     })?;
-    Ok(Running(ended))
+    Ok(BridgeHandle(ended))
 }
 
-struct Bridge {
+struct MqttBridge {
     node: Inside,
-    jobs: Jobs,
-    devices: Devices,
-    outbox: Outbox,
-    /// The topic on which Home Assistant says that it has started.
-    birth: String,
-    switching: usize,
-    /// The messages with QoS 1 since the last tick, and those of the burst before it.
+    jobs: MqttJobs,
+    devices: HomeAssistantDevices,
+    outbox: MqttOutbox,
+    /// The topic on which Home Assistant announces that it has started.
+    birth_topic: String,
+    pending_switches: usize,
+    /// The number of QoS 1 messages since the last tick, and in the burst before that tick.
     arrived: usize,
     burst: usize,
 }
 
-impl Bridge {
-    /// Returns when the node has ended.
-    fn serve(&mut self, news: &Receiver<News>) {
+impl MqttBridge {
+    /// Runs the bridge until the node stops.
+    fn serve(&mut self, link_events: &Receiver<BrokerEvent>) {
         let ticks = tick(TICK);
-        let nothing = never();
+        let paused = never();
         loop {
-            let has_room = self.jobs.has_room() && self.switching < MAX_SWITCHING;
+            let has_capacity = self.jobs.has_capacity() && self.pending_switches < MAX_PENDING_SWITCHES;
             select! {
-                recv(self.node.heard) -> heard => match heard {
-                    Ok(Heard::Answer(message)) => self.answered(message),
-                    Ok(Heard::Event(event)) => self.outbox.tell("events", None, Body::Event(Box::new(event))),
+                recv(self.node.heard) -> received => match received {
+                    Ok(Heard::Answer(message)) => self.on_answer(message),
+                    Ok(Heard::Event(event)) => self.outbox.publish("events", None, Body::Event(Box::new(event))),
                     Err(_) => return,
                 },
-                recv(if has_room { news } else { &nothing }) -> news => match news {
-                    Ok(news) => self.hear(news),
+                recv(if has_capacity { link_events } else { &paused }) -> link_events => match link_events {
+                    Ok(link_events) => self.on_link_event(link_events),
                     Err(_) => return log::error!("mqtt: the connection has failed for good; restart this master"),
                 },
                 recv(ticks) -> _ => self.tick(),
@@ -129,116 +142,116 @@ impl Bridge {
         }
     }
 
-    fn hear(&mut self, news: News) {
-        match news {
-            News::Up { client, resumed } => {
-                self.jobs.connected(resumed, client.terms.is_v5);
+    fn on_link_event(&mut self, event: BrokerEvent) {
+        match event {
+            BrokerEvent::Up { client, resumed } => {
+                self.jobs.on_connected(resumed, client.limits.is_v5);
                 self.burst = 0;
                 self.outbox.client = Some(client);
             }
-            News::Subscribed => {
+            BrokerEvent::Subscribed => {
                 self.outbox.is_subscribed = true;
                 self.outbox.retain(format!("{}/status", self.outbox.base), "online".to_owned());
-                self.outbox.repeat();
+                self.outbox.republish();
                 self.update();
             }
-            News::Message(message) => self.deliver(message),
-            News::Confirmed { packet, code } => self.outbox.confirmed(packet, code, Instant::now()),
-            News::HasRead(until) => {
-                self.jobs.settle();
-                self.outbox.has_read(until, Instant::now());
+            BrokerEvent::Message(message) => self.on_message(message),
+            BrokerEvent::Confirmed { packet, code } => self.outbox.on_confirmed(packet, code, Instant::now()),
+            BrokerEvent::ReadUpTo(until) => {
+                self.jobs.confirm_acks();
+                self.outbox.on_read_up_to(until, Instant::now());
             }
-            News::Down(code) => self.outbox.disconnected(code, Instant::now()),
+            BrokerEvent::Down(code) => self.outbox.on_disconnected(code, Instant::now()),
         }
     }
 
     fn tick(&mut self) {
         self.jobs.tick(&self.node);
         self.outbox.tick(Instant::now());
-        self.fetch_rest_of_burst();
+        self.reconnect_after_burst();
         self.update();
     }
 
-    fn fetch_rest_of_burst(&mut self) {
+    fn reconnect_after_burst(&mut self) {
         let arrived = std::mem::take(&mut self.arrived);
         self.burst += arrived;
-        let is_done = self.jobs.are_acknowledged();
-        if arrived >= LULL || !(is_done || self.outbox.is_stalled(Instant::now())) {
+        let is_done = self.jobs.all_acknowledged();
+        if arrived >= QUIET_THRESHOLD || !(is_done || self.outbox.is_stalled(Instant::now())) {
             return;
         }
-        // A broker that ends the session with the connection would discard the jobs that it still has.
-        let terms = self.outbox.client.as_ref().map(|client| client.terms);
-        let may_reconnect = terms.is_some_and(|terms| terms.is_v5 && terms.expiry != Some(Duration::ZERO));
-        if std::mem::take(&mut self.burst) >= BURST && may_reconnect {
-            self.jobs.settle_all();
-            self.outbox.close(Order::Reconnect);
+        // Don't reconnect if the session expires on disconnect, because the broker would discard its remaining jobs.
+        let limits = self.outbox.client.as_ref().map(|client| client.limits);
+        let may_reconnect = limits.is_some_and(|limits| limits.is_v5 && limits.expiry != Some(Duration::ZERO));
+        if std::mem::take(&mut self.burst) >= BURST_THRESHOLD && may_reconnect {
+            self.jobs.confirm_all_acks();
+            self.outbox.close(LinkCommand::Reconnect);
         }
     }
 
     fn update(&mut self) {
         if self.outbox.client.is_some()
-            && let Some(snapshot) = self.node.look(Snapshot::of)
+            && let Some(snapshot) = self.node.look(MasterSnapshot::capture)
         {
             self.devices.update(&snapshot, &mut self.outbox);
         }
     }
 
-    fn deliver(&mut self, message: Delivery) {
+    fn on_message(&mut self, message: BrokerMessage) {
         self.arrived += usize::from(message.ack.is_some());
         let own = message.topic.strip_prefix(&self.outbox.base).and_then(|rest| rest.strip_prefix('/'));
         match *own.unwrap_or_default().split('/').collect::<Vec<_>>() {
-            ["jobs"] => return self.jobs.deliver(message),
-            ["workers", _, "state"] if message.retained => self.devices.remember(&message.payload),
+            ["jobs"] => return self.jobs.on_message(message),
+            ["workers", _, "state"] if message.retained => self.devices.restore_worker(&message.payload),
             ["workers", level, "set"] if !message.payload.is_empty() => match self.devices.switch(level, &message) {
                 Ok(control) => {
-                    self.switching += 1;
-                    self.node.send(request(SWITCH, Body::Control(Box::new(control))));
+                    self.pending_switches += 1;
+                    self.node.send(request(SWITCH_REQUEST_ID, Body::Control(Box::new(control))));
                 }
                 Err(error) => self.outbox.error(None, ErrorAnswer { task: "CONTROL".into(), ..error }),
             },
-            _ if message.topic == self.birth && message.payload == b"online" => self.outbox.repeat(),
+            _ if message.topic == self.birth_topic && message.payload == b"online" => self.outbox.republish(),
             _ => {}
         }
         self.outbox.acknowledge(message.ack);
     }
 
-    fn answered(&mut self, Message { id, body }: Message) {
+    fn on_answer(&mut self, Message { id, body }: Message) {
         match (id.as_ref().map_or("", RequestId::as_str), body) {
-            (SWITCH, answer) => {
-                self.switching = self.switching.saturating_sub(1);
+            (SWITCH_REQUEST_ID, answer) => {
+                self.pending_switches = self.pending_switches.saturating_sub(1);
                 match answer {
-                    // Switching on what is on is no error.
+                    // Switching on a worker that is already on is not an error.
                     Body::Error(error) if error.code != ErrorCode::WrongState => self.outbox.error(None, *error),
-                    _ if self.switching == 0 => self.update(),
+                    _ if self.pending_switches == 0 => self.update(),
                     _ => {}
                 }
             }
-            (id, answer) => self.jobs.answered(id, answer, &self.node, &mut self.outbox),
+            (id, answer) => self.jobs.on_answer(id, answer, &self.node, &mut self.outbox),
         }
     }
 
-    /// Publishes what is left. A master that will not come back under the same topic removes its devices.
-    fn say_goodbye(&mut self, news: &Receiver<News>, lasts: bool) {
+    /// Publishes the remaining messages. A master that will not return under the same topic removes its devices.
+    fn shut_down(&mut self, link_events: &Receiver<BrokerEvent>, is_persistent: bool) {
         if self.outbox.client.is_none() && !self.outbox.is_subscribed {
             return;
         }
         self.outbox.retain(format!("{}/status", self.outbox.base), "offline".to_owned());
-        if !lasts {
+        if !is_persistent {
             self.outbox.remove_all();
         }
-        let deadline = Instant::now() + GOODBYE;
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
         loop {
             self.outbox.flush(Instant::now());
             if self.outbox.is_empty() {
-                self.outbox.close(Order::Leave);
+                self.outbox.close(LinkCommand::Shutdown);
             }
-            match news.recv_deadline(deadline) {
-                Ok(News::Confirmed { packet, code }) => self.outbox.confirmed(packet, code, Instant::now()),
-                Ok(News::Up { client, .. }) => self.outbox.client = Some(client),
-                Ok(News::Subscribed) => self.outbox.is_subscribed = true,
-                Ok(News::Down(code)) => self.outbox.disconnected(code, Instant::now()),
-                // A job is not acknowledged, so the broker keeps it for the next start.
-                Ok(News::Message(_) | News::HasRead(_)) => {}
+            match link_events.recv_deadline(deadline) {
+                Ok(BrokerEvent::Confirmed { packet, code }) => self.outbox.on_confirmed(packet, code, Instant::now()),
+                Ok(BrokerEvent::Up { client, .. }) => self.outbox.client = Some(client),
+                Ok(BrokerEvent::Subscribed) => self.outbox.is_subscribed = true,
+                Ok(BrokerEvent::Down(code)) => self.outbox.on_disconnected(code, Instant::now()),
+                // Leave incoming jobs unacknowledged, so that the broker redelivers them after the next start.
+                Ok(BrokerEvent::Message(_) | BrokerEvent::ReadUpTo(_)) => {}
                 Err(_) => return,
             }
         }
@@ -249,7 +262,8 @@ fn request(id: &str, body: Body) -> Message {
     Message { id: RequestId::new(id), body }
 }
 
-/// A text in the characters that Home Assistant allows in ids. If any is replaced, a checksum keeps texts apart.
+/// Converts text to the characters that Home Assistant allows in ids. If any character is replaced, a checksum keeps
+/// the ids distinct.
 fn slug(text: &str) -> String {
     let plain = text.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_");
     if plain == text { plain } else { format!("{plain}_{:08x}", crc32fast::hash(text.as_bytes())) }

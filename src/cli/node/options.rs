@@ -67,7 +67,7 @@ impl NodeOptions {
         let exposed = !host.to_canonical().is_loopback() && !needs_tokens;
         let needs_certificates = security.certificates.as_ref().is_some_and(Certificates::authenticates_clients);
         let open = exposed && !needs_certificates;
-        let mqtt = MqttOptions::of(&mqtt_options(&args), needs_tokens || needs_certificates)?;
+        let mqtt = MqttOptions::from_raw(&mqtt_options(&args), needs_tokens || needs_certificates)?;
         check(!open || args.insecure == Some(true), || {
             format!(
                 "--host {host}: other machines can reach this address, and the node does not authenticate clients; add \
@@ -339,8 +339,8 @@ pub(crate) fn merge_peers(option: &str, values: Vec<Peers>) -> Result<Vec<Peer>,
     Ok(peers)
 }
 
-fn mqtt_options(args: &RunArgs) -> mutirao_mqtt::Given {
-    mutirao_mqtt::Given {
+fn mqtt_options(args: &RunArgs) -> mutirao_mqtt::RawMqttOptions {
+    mutirao_mqtt::RawMqttOptions {
         url: args.mqtt.clone(),
         password_file: args.mqtt_password_file.clone(),
         ca: args.mqtt_ca.clone(),
