@@ -16,14 +16,14 @@ use mutirao_wire::text::printable;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::balance::{Candidate, mix};
-use super::health::{Health, Input, Standing};
-use super::room::Room;
+use super::balance::{BackendCandidate, mix};
+use super::connection_pressure::ConnectionPressure;
+use super::health::{BackendHealth, HealthInput, HealthStatus};
 use super::shared::lock;
-use super::{Checks, Target, checker};
+use super::{BackendTarget, HealthChecks, checker};
 
-/// Percentiles are those of this many latest responses.
-const SAMPLES: usize = 1024;
+/// The number of recent responses from which latency percentiles are computed.
+const LATENCY_SAMPLES: usize = 1024;
 
 /// A server to which requests are forwarded.
 pub(crate) struct Backend {
@@ -31,31 +31,31 @@ pub(crate) struct Backend {
     pub(crate) id: u64,
     pub(crate) url: String,
     pub(crate) host: Host,
-    /// Its own name as a value of `Host`: with the port, unless that is the usual one.
+    /// The backend's own name as a value of `Host`: with the port, unless that is the default.
     pub(crate) authority: String,
-    /// For `https://`.
+    /// The certificates for an `https://` backend.
     pub(crate) tls: Option<Certificates>,
     pub(super) created: Instant,
-    state: Mutex<State>,
-    live: Live,
-    /// Latencies in microseconds, as a ring. 0: none yet.
-    samples: [AtomicU32; SAMPLES],
+    state: Mutex<BackendState>,
+    live: BackendAtomics,
+    /// A ring buffer of latencies in microseconds. 0 marks an unused entry.
+    samples: [AtomicU32; LATENCY_SAMPLES],
     checker: Sender<()>,
 }
 
 #[derive(Default)]
-struct State {
-    health: Health,
+struct BackendState {
+    health: BackendHealth,
     address: Option<SocketAddr>,
-    room: Room,
+    connection_pressure: ConnectionPressure,
     weight: u32,
     server_id: Option<String>,
     threads: Option<u64>,
 }
 
 #[derive(Default)]
-struct Live {
-    /// A copy of [`Health::is_steady`], written under the lock.
+struct BackendAtomics {
+    /// A copy of [`BackendHealth::is_steady`], written under the lock.
     steady: AtomicBool,
     draining: AtomicBool,
     removed: AtomicBool,
@@ -64,9 +64,9 @@ struct Live {
     responses: AtomicU64,
     errors: AtomicU64,
     retries: AtomicU64,
-    /// A moving average in microseconds. 0: none yet.
+    /// The moving average of the latency in microseconds, or 0 before the first sample.
     latency: AtomicU32,
-    /// Thousandths, plus 1. 0: none.
+    /// The registry's score in thousandths, plus 1. 0 means no score.
     score: AtomicU32,
 }
 
@@ -75,27 +75,27 @@ struct Live {
 pub(crate) struct BackendReport {
     /// `unchecked`, `healthy`, `unhealthy`, `ejected` or `draining`.
     pub(crate) state: String,
-    /// Why it gets no requests, or less than its share.
+    /// Why the backend gets no requests, or less than its share.
     pub(crate) reason: Option<String>,
-    /// In the first route that has it.
+    /// The backend's weight in the first route that has it.
     pub(crate) weight: u32,
     /// Running requests and WebSockets.
     pub(crate) connections: u64,
-    /// Requests for which it was chosen.
+    /// Requests for which the backend was chosen.
     pub(crate) requests: u64,
-    /// Failed requests, and responses with a status from 500.
+    /// The number of failed requests and 5xx responses.
     pub(crate) errors: u64,
     pub(crate) retries: u64,
     pub(crate) ejections: u64,
     pub(crate) server_id: Option<String>,
     pub(crate) threads: Option<u64>,
-    /// From the registry; lower is better.
+    /// The load score from the registry; lower is better.
     pub(crate) score: Option<f64>,
     /// `None` before the first response.
     pub(crate) latency_ms: Option<Percentiles>,
 }
 
-/// Milliseconds until the head of a response, over the latest 1,024 responses.
+/// Percentiles of the time to the response headers in milliseconds, over the last 1,024 responses.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Percentiles {
     pub(crate) p50: f64,
@@ -104,13 +104,17 @@ pub(crate) struct Percentiles {
 }
 
 impl Backend {
-    /// Creates a backend and starts its checks. Fails if the system has no thread for them.
-    pub(super) fn start(target: &Target, tls: Option<Certificates>, mut health: Health) -> io::Result<Arc<Backend>> {
+    /// Creates a backend and starts its health check thread. Fails if the thread cannot be spawned.
+    pub(super) fn start(
+        target: &BackendTarget,
+        tls: Option<Certificates>,
+        mut health: BackendHealth,
+    ) -> io::Result<Arc<Backend>> {
         let address = target.address.clone();
         let created = Instant::now();
         let (checker, changes) = bounded(1);
         if health.checks.path.is_none() && address.socket().is_some() {
-            health.handle(Input::CheckPassed, created);
+            health.handle(HealthInput::CheckPassed, created);
         }
         let backend = Arc::new(Backend {
             id: target.url.bytes().fold(0, |hash, byte| mix(hash ^ u64::from(byte))),
@@ -119,9 +123,9 @@ impl Backend {
             authority: address.to_string().trim_end_matches(if target.encrypted { ":443" } else { ":80" }).to_owned(),
             tls,
             created,
-            state: Mutex::new(State { health, address: address.socket(), ..State::default() }),
-            live: Live::default(),
-            samples: [const { AtomicU32::new(0) }; SAMPLES],
+            state: Mutex::new(BackendState { health, address: address.socket(), ..BackendState::default() }),
+            live: BackendAtomics::default(),
+            samples: [const { AtomicU32::new(0) }; LATENCY_SAMPLES],
             checker,
         });
         let weak = Arc::downgrade(&backend);
@@ -129,58 +133,58 @@ impl Backend {
         Ok(backend)
     }
 
-    /// Where to connect. `None` until its name has been looked up.
+    /// The backend's socket address, or `None` until its host name has been resolved.
     pub(crate) fn address(&self) -> Option<SocketAddr> {
         lock(&self.state).address
     }
 
-    /// Whether a connection to `address` may stay open without a request. `unused` counts it and the others of its
-    /// event loop.
-    pub(crate) fn keeps(&self, address: SocketAddr, unused: usize, now: Instant) -> bool {
+    /// Whether an idle connection to `address` may stay open. `unused` is the event loop's number of idle connections
+    /// to this backend, including this one.
+    pub(crate) fn may_keep_idle(&self, address: SocketAddr, unused: usize, now: Instant) -> bool {
         let state = &mut *lock(&self.state);
         !self.is_retired()
             && state.address == Some(address)
-            && !state.room.is_needed(unused, state.health.checks.client.has_service, now)
+            && !state.connection_pressure.must_close_idle(unused, state.health.checks.client.has_service, now)
     }
 
-    /// Notes a new connection, for which others may have to make room.
-    pub(crate) fn called(self: &Arc<Backend>, now: Instant) -> Waiting {
-        lock(&self.state).room.enter(now);
-        Waiting(Arc::clone(self))
+    /// Records a new connection. While it is unanswered, idle connections may be closed to free capacity for it.
+    pub(crate) fn on_connect(self: &Arc<Backend>, now: Instant) -> UnansweredGuard {
+        lock(&self.state).connection_pressure.enter(now);
+        UnansweredGuard(Arc::clone(self))
     }
 
-    /// Whether it is draining or removed, so that idle connections to it should be closed.
+    /// Whether the backend is draining or removed, so that idle connections to it should be closed.
     pub(crate) fn is_retired(&self) -> bool {
         self.live.draining.load(Relaxed) || self.is_removed()
     }
 
-    /// Counts the head of a response.
-    pub(crate) fn responded(&self, status: u16, latency: Duration, now: Instant) {
+    /// Records a response's status and latency.
+    pub(crate) fn record_response(&self, status: u16, latency: Duration, now: Instant) {
         let micros = u32::try_from(latency.as_micros()).unwrap_or(u32::MAX).max(1);
-        self.samples[self.live.responses.fetch_add(1, Relaxed) as usize % SAMPLES].store(micros, Relaxed);
+        self.samples[self.live.responses.fetch_add(1, Relaxed) as usize % LATENCY_SAMPLES].store(micros, Relaxed);
         match status {
-            502..=504 => return self.failed("it answers with status 502, 503 or 504", now),
-            // Quick errors must not make it look fast.
+            502..=504 => return self.record_failure("it answers with status 502, 503 or 504", now),
+            // Leave errors out of the latency, so that failing quickly does not make a backend look fast.
             500.. => drop(self.live.errors.fetch_add(1, Relaxed)),
             _ => {
-                // Two loops may overwrite each other here, which loses only a sample.
+                // Two event loops may race here, but that only loses one sample.
                 let mean = self.live.latency.load(Relaxed);
                 self.live.latency.store(if mean == 0 { micros } else { mean - mean / 4 + micros / 4 }, Relaxed);
             }
         }
         if !self.live.steady.load(Relaxed) {
-            self.handle(Input::RequestSucceeded, now);
+            self.handle(HealthInput::RequestSucceeded, now);
         }
     }
 
     /// Counts a request that failed through the fault of this backend.
-    pub(crate) fn failed(&self, cause: &str, now: Instant) {
+    pub(crate) fn record_failure(&self, cause: &str, now: Instant) {
         self.live.errors.fetch_add(1, Relaxed);
-        self.handle(Input::RequestFailed(cause), now);
+        self.handle(HealthInput::RequestFailed(cause), now);
     }
 
     /// Counts a request that is tried again after it failed here.
-    pub(crate) fn retried(&self) {
+    pub(crate) fn record_retry(&self) {
         self.live.retries.fetch_add(1, Relaxed);
     }
 
@@ -190,12 +194,12 @@ impl Backend {
         let at = |percent: usize| f64::from(samples[(samples.len() * percent).div_ceil(100) - 1]) / 1000.0;
         let known = lock(&self.state);
         let live = &self.live;
-        let (state, reason) = match known.health.standing(now) {
+        let (state, reason) = match known.health.health_status(now) {
             _ if live.draining.load(SeqCst) => ("draining", None),
-            Standing::Unchecked => ("unchecked", None),
-            Standing::Down => ("unhealthy", Some(known.health.reason.clone())),
-            Standing::Ejected => ("ejected", Some(known.health.reason.clone())),
-            Standing::Up(share) => ("healthy", (share < 1.0).then(|| "slow start".to_owned())),
+            HealthStatus::Unchecked => ("unchecked", None),
+            HealthStatus::Down => ("unhealthy", Some(known.health.reason.clone())),
+            HealthStatus::Ejected => ("ejected", Some(known.health.reason.clone())),
+            HealthStatus::Up(share) => ("healthy", (share < 1.0).then(|| "slow start".to_owned())),
         };
         BackendReport {
             state: state.to_owned(),
@@ -214,73 +218,80 @@ impl Backend {
     }
 
     /// Whether the proxy sends health checks to this backend.
-    pub(crate) fn is_checked(&self) -> bool {
+    pub(crate) fn has_health_checks(&self) -> bool {
         lock(&self.state).health.checks.path.is_some()
     }
 
-    /// A draining backend counts as down. `has_session`: for a client that is tied to it.
-    pub(super) fn standing(&self, has_session: bool, now: Instant) -> Standing {
+    /// The backend's health; a draining backend counts as down. `has_session` says whether the client is pinned to it.
+    pub(super) fn health_status(&self, has_session: bool, now: Instant) -> HealthStatus {
         if self.live.draining.load(Relaxed) {
-            return Standing::Down;
+            return HealthStatus::Down;
         }
         if self.live.steady.load(Relaxed) {
-            return Standing::Up(1.0);
+            return HealthStatus::Up(1.0);
         }
         let health = &lock(&self.state).health;
-        if has_session { health.standing_for_session(now) } else { health.standing(now) }
+        if has_session { health.status_for_session(now) } else { health.health_status(now) }
     }
 
-    pub(super) fn candidate(&self, index: usize, weight: f64) -> Candidate {
+    pub(super) fn candidate(&self, index: usize, weight: f64) -> BackendCandidate {
         let latency = Some(self.live.latency.load(Relaxed)).filter(|it| *it > 0).map(f64::from);
-        Candidate { index, id: self.id, weight, active: self.live.active.load(Relaxed), score: self.score(), latency }
+        BackendCandidate {
+            index,
+            id: self.id,
+            weight,
+            active: self.live.active.load(Relaxed),
+            score: self.score(),
+            latency,
+        }
     }
 
-    /// `None` if it is draining or has `limit` running requests.
-    pub(super) fn lease(self: &Arc<Backend>, limit: u32) -> Option<Lease> {
-        // Counting comes first: either a drain sees this request, or this request sees the drain.
+    /// Reserves the backend for one request. `None` if it is draining or has `limit` running requests.
+    pub(super) fn lease(self: &Arc<Backend>, limit: u32) -> Option<BackendLease> {
+        // Increment first, so that either a drain sees this request or this request sees the drain.
         self.live.active.fetch_update(SeqCst, SeqCst, |active| (active < limit).then(|| active + 1)).ok()?;
-        let lease = Some(Lease(Arc::clone(self))).filter(|_| !self.live.draining.load(SeqCst))?;
+        let lease = Some(BackendLease(Arc::clone(self))).filter(|_| !self.live.draining.load(SeqCst))?;
         self.live.requests.fetch_add(1, Relaxed);
         Some(lease)
     }
 
-    pub(super) fn handle(&self, input: Input<'_>, now: Instant) {
+    pub(super) fn handle(&self, input: HealthInput<'_>, now: Instant) {
         let health = &mut lock(&self.state).health;
-        let before = health.standing(now);
+        let before = health.health_status(now);
         let wait = health.next_check(now);
         health.handle(input, now);
         self.live.steady.store(health.is_steady(now), Relaxed);
         if health.next_check(now) < wait {
             let _ = self.checker.try_send(());
         }
-        match health.standing(now) {
+        match health.health_status(now) {
             after if after == before || self.is_retired() => {}
-            Standing::Unchecked => {}
-            Standing::Up(_) => log::info!("backend {} is healthy", self.url),
-            Standing::Down => log::warn!("backend {} is unhealthy: {}", self.url, health.reason),
-            Standing::Ejected => log::warn!("backend {} is ejected for a while: {}", self.url, health.reason),
+            HealthStatus::Unchecked => {}
+            HealthStatus::Up(_) => log::info!("backend {} is healthy", self.url),
+            HealthStatus::Down => log::warn!("backend {} is unhealthy: {}", self.url, health.reason),
+            HealthStatus::Ejected => log::warn!("backend {} is ejected for a while: {}", self.url, health.reason),
         }
     }
 
-    pub(super) fn configure(&self, weight: u32, checks: &Checks) {
+    pub(super) fn configure(&self, weight: u32, checks: &HealthChecks) {
         let mut state = lock(&self.state);
         state.weight = weight;
         state.health.checks = checks.clone();
         let _ = self.checker.try_send(());
     }
 
-    /// How to check it, and after how long.
-    pub(super) fn next_check(&self, now: Instant) -> (Checks, Duration) {
+    /// The health check settings, and the time until the next check.
+    pub(super) fn next_check(&self, now: Instant) -> (HealthChecks, Duration) {
         let health = &lock(&self.state).health;
         (health.checks.clone(), health.next_check(now))
     }
 
-    pub(super) fn move_to(&self, address: SocketAddr) {
+    pub(super) fn set_address(&self, address: SocketAddr) {
         lock(&self.state).address = Some(address);
     }
 
-    /// Copies what the reply to a check says about the server.
-    pub(super) fn describe(&self, reply: &Value) {
+    /// Stores the server id and thread count from a health check response.
+    pub(super) fn update_server_info(&self, reply: &Value) {
         let mut state = lock(&self.state);
         state.server_id = reply["server_id"].as_str().map(|id| printable(id).chars().take(100).collect());
         state.threads = reply["threads"].as_u64();
@@ -298,7 +309,8 @@ impl Backend {
         self.live.draining.store(draining, SeqCst);
     }
 
-    /// A loop that still has the previous table may go on choosing it, so that a reload loses no request.
+    /// Marks the backend as removed. A loop that still has the previous table may keep choosing it, so that a reload
+    /// loses no request.
     pub(super) fn set_removed(&self) {
         self.live.removed.store(true, Relaxed);
     }
@@ -309,24 +321,24 @@ impl Backend {
 }
 
 /// A new connection counts as unanswered until this is dropped.
-pub(crate) struct Waiting(Arc<Backend>);
+pub(crate) struct UnansweredGuard(Arc<Backend>);
 
-impl Drop for Waiting {
+impl Drop for UnansweredGuard {
     fn drop(&mut self) {
-        lock(&self.0.state).room.leave(Instant::now());
+        lock(&self.0.state).connection_pressure.leave(Instant::now());
     }
 }
 
-/// The right to send one request to a backend. It counts as a connection until it is dropped.
-pub(crate) struct Lease(Arc<Backend>);
+/// A reservation of a backend for one request. It counts as an active connection until it is dropped.
+pub(crate) struct BackendLease(Arc<Backend>);
 
-impl Lease {
+impl BackendLease {
     pub(crate) fn backend(&self) -> &Arc<Backend> {
         &self.0
     }
 }
 
-impl Deref for Lease {
+impl Deref for BackendLease {
     type Target = Backend;
 
     fn deref(&self) -> &Backend {
@@ -334,7 +346,7 @@ impl Deref for Lease {
     }
 }
 
-impl Drop for Lease {
+impl Drop for BackendLease {
     fn drop(&mut self) {
         self.live.active.fetch_sub(1, SeqCst);
     }

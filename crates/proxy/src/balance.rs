@@ -1,4 +1,4 @@
-//! The algorithms that choose a backend. They know only numbers, and the same seed gives the same choices.
+//! The load balancing algorithms. They work on plain numbers, and are deterministic for a given seed.
 
 use std::net::IpAddr;
 
@@ -6,14 +6,15 @@ use clap::ValueEnum;
 use mutirao_state_machine::rng::Rng;
 use serde::{Deserialize, Serialize};
 
-/// Added to a score of the registry, so that the noise between idle machines does not count.
+/// Added to each load score from the registry, to dampen noise between idle machines.
 const BASE_SCORE: f64 = 10.0;
 
-/// Added to a latency in microseconds, for the same reason.
+/// Added to a latency in microseconds, so that the noise between fast backends does not count.
 const BASE_LATENCY: f64 = 1000.0;
 
-/// With `least_score`, the worst backend keeps this share of the traffic of the best, so that its recovery is noticed.
-const LEAST_SHARE: f64 = 0.01;
+/// With `least_score`, the worst backend still gets this fraction of the best one's traffic, so that its recovery is
+/// detected.
+const MIN_SHARE: f64 = 0.01;
 
 /// How a route chooses among its healthy backends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
@@ -37,29 +38,29 @@ pub enum Algorithm {
 
 /// A backend that may get the request.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Candidate {
-    /// Its place in the route.
+pub(super) struct BackendCandidate {
+    /// The backend's index in the route.
     pub(super) index: usize,
     pub(super) id: u64,
-    /// Above 0, and already reduced by slow start.
+    /// The effective weight after slow start. Always positive.
     pub(super) weight: f64,
     pub(super) active: u32,
     pub(super) score: Option<f64>,
-    /// A moving average in microseconds.
+    /// The moving average of the latency in microseconds.
     pub(super) latency: Option<f64>,
 }
 
-impl Candidate {
+impl BackendCandidate {
     fn load(&self) -> f64 {
         f64::from(self.active) / self.weight
     }
 }
 
-/// What a route remembers between two choices.
+/// The balancing state that a route keeps between two choices.
 pub(super) struct Balancer {
-    /// The caller fills this before each choice. It is kept here so that nothing is allocated.
-    pub(super) candidates: Vec<Candidate>,
-    /// For each backend of the route, how far it is behind its share.
+    /// The eligible backends, which the caller fills in before each choice. The vector is reused to avoid allocations.
+    pub(super) candidates: Vec<BackendCandidate>,
+    /// The round robin credit of each backend: how far it lags behind its share of requests.
     credits: Vec<f64>,
     rng: Rng,
 }
@@ -72,11 +73,11 @@ impl Balancer {
     /// The `index` of the chosen candidate. `None` if there are none.
     pub(super) fn choose(&mut self, algorithm: Algorithm, client: IpAddr) -> Option<usize> {
         match algorithm {
-            Algorithm::RoundRobin | Algorithm::Weighted => self.in_turn(),
+            Algorithm::RoundRobin | Algorithm::Weighted => self.round_robin(),
             Algorithm::LeastConnections => {
-                let least = self.candidates.iter().map(Candidate::load).reduce(f64::min)?;
+                let least = self.candidates.iter().map(BackendCandidate::load).reduce(f64::min)?;
                 self.candidates.retain(|it| it.load() <= least);
-                self.in_turn()
+                self.round_robin()
             }
             Algorithm::IpHash => self.rendezvous(client),
             Algorithm::LeastScore => self.by_score(),
@@ -87,8 +88,9 @@ impl Balancer {
         }
     }
 
-    /// Smooth weighted round robin: the turns of a heavy backend are spread between those of the others.
-    fn in_turn(&mut self) -> Option<usize> {
+    /// Smooth weighted round robin, which interleaves the requests of a heavily weighted backend with those of the
+    /// others.
+    fn round_robin(&mut self) -> Option<usize> {
         let mut best = self.candidates.first()?.index;
         let mut total = 0.0;
         for candidate in &self.candidates {
@@ -102,8 +104,8 @@ impl Balancer {
         Some(best)
     }
 
-    /// Weighted rendezvous hashing. A rank depends only on the client and one backend, so other backends may come and
-    /// go.
+    /// Weighted rendezvous hashing. Each rank depends only on the client and one backend, so it is stable when other
+    /// backends are added or removed.
     fn rendezvous(&self, client: IpAddr) -> Option<usize> {
         let bits = match client {
             IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
@@ -114,28 +116,29 @@ impl Balancer {
         ranks.max_by(|one, other| one.0.total_cmp(&other.0)).map(|(_, index)| index)
     }
 
-    /// Half the cost gets four times the traffic. Scores are seconds old, so always taking the best would overload it.
+    /// Picks randomly, so that a backend with half the cost gets four times the traffic. Scores are seconds old, so
+    /// always picking the best backend would overload it.
     fn by_score(&mut self) -> Option<usize> {
-        let mean = |value: fn(&Candidate) -> Option<f64>| {
+        let mean = |value: fn(&BackendCandidate) -> Option<f64>| {
             let values = self.candidates.iter().filter_map(value);
             values.clone().sum::<f64>() / values.count().max(1) as f64
         };
         let score = mean(|it| it.score);
         let latency = mean(|it| it.latency);
-        // Relative to their means, scores and latencies can be compared.
-        let cost = |it: &Candidate| match it.score {
+        // Divide scores and latencies by their means to make them comparable.
+        let cost = |it: &BackendCandidate| match it.score {
             Some(own) => (own + BASE_SCORE) / (score + BASE_SCORE),
             None => (it.latency.unwrap_or(latency) + BASE_LATENCY) / (latency + BASE_LATENCY),
         };
         let least = self.candidates.iter().map(cost).reduce(f64::min)?;
         for candidate in &mut self.candidates {
-            candidate.weight *= (least / cost(candidate)).powi(2).max(LEAST_SHARE) / (1.0 + candidate.load());
+            candidate.weight *= (least / cost(candidate)).powi(2).max(MIN_SHARE) / (1.0 + candidate.load());
         }
         self.draw().map(|it| it.index)
     }
 
-    /// Takes out a random candidate, in proportion to the weights.
-    fn draw(&mut self) -> Option<Candidate> {
+    /// Removes and returns a random candidate, with a probability proportional to its weight.
+    fn draw(&mut self) -> Option<BackendCandidate> {
         let last = self.candidates.len().checked_sub(1)?;
         let mut left = fraction(self.rng.next()) * self.candidates.iter().map(|it| it.weight).sum::<f64>();
         let at = self.candidates.iter().position(|it| {
@@ -151,7 +154,7 @@ pub(super) fn mix(bits: u64) -> u64 {
     Rng::new(bits).next()
 }
 
-/// A number from 0 to 1.
+/// Maps random bits to a number in the range [0, 1).
 fn fraction(bits: u64) -> f64 {
     (bits >> 11) as f64 / (1_u64 << 53) as f64
 }

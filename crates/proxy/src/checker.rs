@@ -1,6 +1,6 @@
 //! Active health checks. Each backend has a thread for them, so a frozen server or name server delays no other backend.
 //!
-//! A check has the host and the forwarding fields that the request of a client would have.
+//! A check sends the same `Host` and forwarding headers as a proxied client request.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -15,10 +15,10 @@ use mutirao_wire::Address;
 use serde_json::Value;
 
 use super::config::DEFAULT_HEALTH_PATH;
-use super::health::Input;
-use super::{Backend, Checks};
+use super::health::HealthInput;
+use super::{Backend, HealthChecks};
 
-/// Checks a backend until it is removed. `changes` tells when a check may be due earlier.
+/// Checks a backend until it is removed. A message on `changes` signals that the next check may be due earlier.
 pub(super) fn run(backend: &Weak<Backend>, address: &Address, changes: &Receiver<()>) {
     while let Some(backend) = backend.upgrade().filter(|it| !it.is_removed()) {
         let (checks, wait) = backend.next_check(Instant::now());
@@ -29,7 +29,7 @@ pub(super) fn run(backend: &Weak<Backend>, address: &Address, changes: &Receiver
         }
         let failure = check(&backend, address, &checks).err().map(|error| match is_timeout(&error) {
             true => format!("no answer to the health check within {} s", checks.timeout.as_secs_f64()),
-            // The advice in TLS errors is written for nodes.
+            // TLS errors contain advice meant for nodes, so adapt it to the proxy.
             false => error
                 .to_string()
                 .split("; a node needs")
@@ -37,38 +37,44 @@ pub(super) fn run(backend: &Weak<Backend>, address: &Address, changes: &Receiver
                 .collect::<String>()
                 .replace("--tls-ca", "--backend-ca"),
         });
-        backend.handle(failure.as_deref().map_or(Input::CheckPassed, Input::CheckFailed), Instant::now());
+        backend.handle(failure.as_deref().map_or(HealthInput::CheckPassed, HealthInput::CheckFailed), Instant::now());
     }
 }
 
-fn check(backend: &Arc<Backend>, address: &Address, checks: &Checks) -> io::Result<()> {
-    // A failing name server must not take working backends out.
+fn check(backend: &Arc<Backend>, address: &Address, checks: &HealthChecks) -> io::Result<()> {
+    // Fall back to the last known address, so that a DNS failure does not mark working backends as down.
     let found = resolve(address, checks.timeout).or_else(|error| backend.address().map(|it| vec![it]).ok_or(error));
     let found = found.map_err(io::Error::other)?;
-    let (Some(socket), Some(path)) = (locate(backend, found, checks)?, &checks.path) else { return Ok(()) };
+    let (Some(socket), Some(path)) = (select_address(backend, found, checks)?, &checks.path) else { return Ok(()) };
     let to = socket.peer_addr()?;
     let mut path = path.clone();
-    let (mut status, mut body) = ask(backend, socket, &path, checks)?;
-    // A server that is mounted below the path of its route has no pages elsewhere. Its answer there counts only if it
-    // is clear, because `health` may be taken for the name of some item.
+    let (mut status, mut body) = send_check(backend, socket, &path, checks)?;
+    // Retry under the route's path prefix, because a server mounted there serves nothing outside it. Only accept an
+    // unambiguous status, because the server may interpret `health` as the name of a resource.
     if path == DEFAULT_HEALTH_PATH && !checks.client.prefix.is_empty() && status >= 400 && status != 503 {
-        let below = format!("{}{path}", checks.client.prefix);
-        let second = TcpStream::connect_timeout(&to, checks.timeout).and_then(|it| ask(backend, it, &below, checks));
+        let prefixed = format!("{}{path}", checks.client.prefix);
+        let second =
+            TcpStream::connect_timeout(&to, checks.timeout).and_then(|it| send_check(backend, it, &prefixed, checks));
         if let Ok(answer @ (200..400 | 503, _)) = second {
             (status, body) = answer;
-            path = below;
+            path = prefixed;
         }
     }
     if !is_healthy(status, &path) {
         return Err(io::Error::other(format!("GET {path} was answered with status {status}")));
     }
-    backend.describe(&serde_json::from_slice(&body).unwrap_or(Value::Null));
+    backend.update_server_info(&serde_json::from_slice(&body).unwrap_or(Value::Null));
     Ok(())
 }
 
 /// Sends one check, and returns the status and the body of its answer.
-fn ask(backend: &Arc<Backend>, socket: TcpStream, path: &str, checks: &Checks) -> io::Result<(u16, Vec<u8>)> {
-    let _waiting = backend.called(Instant::now());
+fn send_check(
+    backend: &Arc<Backend>,
+    socket: TcpStream,
+    path: &str,
+    checks: &HealthChecks,
+) -> io::Result<(u16, Vec<u8>)> {
+    let _waiting = backend.on_connect(Instant::now());
     let ip = socket.local_addr()?.ip();
     let node = if let IpAddr::V6(ip) = ip { format!("\"[{ip}]\"") } else { ip.to_string() };
     let host = checks.client.host.as_ref().unwrap_or(&backend.authority);
@@ -83,27 +89,31 @@ fn ask(backend: &Arc<Backend>, socket: TcpStream, path: &str, checks: &Checks) -
     http::read_short(http::get(stream, path, host, &fields)?)
 }
 
-/// Gives the backend the first of the addresses of its host that accepts a connection. Without active checks,
-/// it connects only if there is a choice, and fails only if there is no address.
-fn locate(backend: &Backend, mut found: Vec<SocketAddr>, checks: &Checks) -> io::Result<Option<TcpStream>> {
+/// Sets the backend's address to the first one in `found` that accepts a connection. Without active checks, it only
+/// connects if there are several addresses, and only fails if there are none.
+fn select_address(
+    backend: &Backend,
+    mut found: Vec<SocketAddr>,
+    checks: &HealthChecks,
+) -> io::Result<Option<TcpStream>> {
     let current = backend.address();
     found.order_by_key(|it| (Some(*it) != current, it.is_ipv6()));
     let mut failure = io::Error::other("its name has no address");
     for socket in found.iter().filter(|_| checks.path.is_some() || found.len() > 1) {
         match TcpStream::connect_timeout(socket, checks.timeout) {
             Ok(stream) => {
-                backend.move_to(*socket);
+                backend.set_address(*socket);
                 return Ok(Some(stream));
             }
             Err(error) => failure = error,
         }
     }
-    backend.move_to(*found.first().filter(|_| checks.path.is_none()).ok_or(failure)?);
+    backend.set_address(*found.first().filter(|_| checks.path.is_none()).ok_or(failure)?);
     Ok(None)
 }
 
-/// Whether a server that answers a check of `path` with this status is healthy. It need not have the default path,
-/// but must have any other that was chosen.
+/// Whether `status` counts as healthy for a check of `path`. A 4xx status is accepted only for the default path, which
+/// servers need not implement.
 pub fn is_healthy(status: u16, path: &str) -> bool {
     (200..400).contains(&status) || ((400..500).contains(&status) && path == DEFAULT_HEALTH_PATH)
 }
@@ -115,7 +125,7 @@ mod tests {
 
     use socket2::{Domain, Socket, Type};
 
-    use super::super::health::Health;
+    use super::super::health::BackendHealth;
     use super::*;
 
     #[test]
@@ -131,12 +141,13 @@ mod tests {
         refusing.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
         let good = listening.local_addr().unwrap();
         let bad = refusing.local_addr().unwrap().as_socket().unwrap();
-        let passive = Checks { path: None, interval: Duration::MAX, ..Checks::default() };
-        for checks in [&Checks::default(), &passive] {
+        let passive = HealthChecks { path: None, interval: Duration::MAX, ..HealthChecks::default() };
+        for checks in [&HealthChecks::default(), &passive] {
             let backend =
-                Backend::start(&bad.to_string().parse().unwrap(), None, Health::new(passive.clone(), false)).unwrap();
-            assert_eq!(locate(&backend, vec![bad], checks).is_err(), checks.path.is_some());
-            locate(&backend, vec![bad, good], checks).unwrap();
+                Backend::start(&bad.to_string().parse().unwrap(), None, BackendHealth::new(passive.clone(), false))
+                    .unwrap();
+            assert_eq!(select_address(&backend, vec![bad], checks).is_err(), checks.path.is_some());
+            select_address(&backend, vec![bad, good], checks).unwrap();
             assert_eq!(backend.address(), Some(good));
         }
     }

@@ -1,5 +1,4 @@
-//! What the operator has asked for, from the command line and the configuration file. `cli/web/proxy` reads and checks
-//! it.
+//! The proxy's configuration, from the command line and the configuration file. `cli/web/proxy` reads and checks it.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -8,112 +7,112 @@ use mutirao_auth::Secret;
 use mutirao_transport::Certificates;
 use mutirao_wire::{Address, ServiceName};
 
-use super::{Algorithm, Forwarding};
+use super::{Algorithm, ForwardingConfig};
 
-/// The path that is checked unless the operator names another. A server need not have it.
+/// The default health check path. Backends are not required to implement it.
 pub(super) const DEFAULT_HEALTH_PATH: &str = "/health";
 
-/// Everything that a reload replaces.
+/// The proxy's reloadable configuration.
 #[derive(Clone, Default)]
-pub struct Config {
-    pub forwarding: Forwarding,
+pub struct ProxyConfig {
+    pub forwarding: ForwardingConfig,
     pub routes: Vec<RouteConfig>,
-    /// The authorities for `https://` backends. `None`: those of the system.
+    /// The CAs trusted for `https://` backends. With `None`, the system's CAs are used.
     pub backend_ca: Option<Certificates>,
     /// Whether clients reach the proxy with HTTPS.
     pub serves_tls: bool,
 }
 
-/// Which requests go to which backends.
+/// A route, which maps a host and path prefix to a set of backends.
 #[derive(Clone, Default)]
 pub struct RouteConfig {
     pub name: String,
-    /// In lower case; `*.example.org` for all names below it; empty for any host.
+    /// The host to match, in lower case. `*.example.org` matches all subdomains, and an empty string matches any host.
     pub host: String,
-    /// Not encoded and without a final slash; empty for any path.
+    /// The path prefix to match, without percent-encoding or a trailing slash. An empty string matches any path.
     pub path: String,
-    pub backends: Vec<Target>,
+    pub backends: Vec<BackendTarget>,
     pub service: Option<ServiceName>,
     pub algorithm: Algorithm,
-    /// The key of the cookies. `None`: no sticky sessions.
+    /// The key that signs sticky session cookies. `None` disables sticky sessions.
     pub sticky: Option<Secret>,
-    /// A backend with this many running requests gets no further one from this route.
+    /// This route skips a backend that already has this many requests in flight.
     pub max_connections: Option<u32>,
     /// Whether a backend gets its own name as `Host`, instead of the one that the client has sent.
     pub rewrites_host: bool,
-    /// The host that health checks ask for. `None`: it follows from `host`.
+    /// The `Host` header for health checks. With `None`, it is derived from `host`.
     pub health_host: Option<String>,
-    pub checks: Checks,
+    pub checks: HealthChecks,
 }
 
 impl RouteConfig {
-    /// Its checks, which look like the requests of its clients.
-    pub(super) fn client_checks(&self, serves_tls: bool) -> Checks {
+    /// The route's health checks, which imitate the requests of its clients.
+    pub(super) fn client_checks(&self, serves_tls: bool) -> HealthChecks {
         let named = Some(self.host.replace('*', "www")).filter(|host| !host.is_empty());
-        let client = Likeness {
+        let client = ClientProfile {
             host: self.health_host.clone().or(named),
             prefix: self.path.clone(),
             rewrites_host: self.rewrites_host,
             is_secure: serves_tls,
             has_service: self.service.is_some(),
         };
-        Checks { client, ..self.checks.clone() }
+        HealthChecks { client, ..self.checks.clone() }
     }
 }
 
 /// The settings of a route that health checks copy, so that a check looks like a request of a client.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Likeness {
-    /// What a client sends as `Host`. `None`: any name will do.
+pub struct ClientProfile {
+    /// The `Host` header that clients send, or `None` if the route accepts any.
     pub(super) host: Option<String>,
     /// The path of the route.
     pub(super) prefix: String,
     pub(super) rewrites_host: bool,
     pub(super) is_secure: bool,
-    /// Whether the route follows a service, whose servers a worker or a registry checks too.
+    /// Whether the route discovers its backends from a service, in which case a worker or registry also checks them.
     pub(super) has_service: bool,
 }
 
-/// How the health of a backend is judged.
+/// The health check settings of a backend.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Checks {
-    /// `None`: no active checks.
+pub struct HealthChecks {
+    /// The path to request. `None` disables active checks.
     pub path: Option<String>,
     pub interval: Duration,
     pub timeout: Duration,
-    /// Passed checks in a row that bring a backend back.
+    /// The number of consecutive passed checks that mark a backend as up.
     pub rise: u32,
-    /// Failed checks in a row that take a backend out.
+    /// The number of consecutive failed checks that mark a backend as down.
     pub fall: u32,
-    /// The time in which a new or recovered backend reaches its full share.
+    /// How long a new or recovered backend takes to ramp up to its full weight.
     pub slow_start: Duration,
-    /// The proxy fills this in.
-    pub client: Likeness,
+    /// How checks imitate client requests. The proxy derives this from the route.
+    pub client: ClientProfile,
 }
 
-impl Default for Checks {
-    fn default() -> Checks {
+impl Default for HealthChecks {
+    fn default() -> HealthChecks {
         let [interval, timeout, slow_start] = [10, 5, 5].map(Duration::from_secs);
         let path = Some(DEFAULT_HEALTH_PATH.to_owned());
-        Checks { path, interval, timeout, rise: 2, fall: 2, slow_start, client: Likeness::default() }
+        HealthChecks { path, interval, timeout, rise: 2, fall: 2, slow_start, client: ClientProfile::default() }
     }
 }
 
-/// A backend as people write it: `URL` or `URL=WEIGHT`. Without a scheme, it is `http://`, and a port alone is on
+/// A backend as the operator writes it: `URL` or `URL=WEIGHT`. The default scheme is `http://`, and a port alone means
 /// this machine.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Target {
-    /// `SCHEME://HOST:PORT` in lower case, so that a backend has one name.
+pub struct BackendTarget {
+    /// The canonical URL, `SCHEME://HOST:PORT` in lower case, which identifies the backend.
     pub url: String,
     pub address: Address,
     pub(crate) encrypted: bool,
-    /// 1 to 1000.
+    /// The load balancing weight, from 1 to 1000.
     pub weight: u32,
 }
 
-impl Target {
-    /// Fails with a message for people if the URL or the weight is invalid.
-    pub(crate) fn new(url: &str, weight: u32) -> Result<Target, String> {
+impl BackendTarget {
+    /// Fails with a human-readable message if the URL or the weight is invalid.
+    pub(crate) fn new(url: &str, weight: u32) -> Result<BackendTarget, String> {
         if url.contains('@') {
             return Err("the URL of a backend cannot have a user or a password".to_owned());
         }
@@ -128,15 +127,15 @@ impl Target {
         if !(1..=1000).contains(&weight) {
             return Err(format!("the weight of {url} is invalid; expected a whole number from 1 to 1000"));
         }
-        Ok(Target { url: format!("{scheme}://{address}"), address, encrypted: scheme == "https", weight })
+        Ok(BackendTarget { url: format!("{scheme}://{address}"), address, encrypted: scheme == "https", weight })
     }
 }
 
-impl FromStr for Target {
+impl FromStr for BackendTarget {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Target, String> {
+    fn from_str(text: &str) -> Result<BackendTarget, String> {
         let (url, weight) = text.rsplit_once('=').filter(|_| !text.contains('@')).unwrap_or((text, "1"));
-        Target::new(url, weight.trim().parse().unwrap_or(0))
+        BackendTarget::new(url, weight.trim().parse().unwrap_or(0))
     }
 }

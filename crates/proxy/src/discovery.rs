@@ -1,8 +1,8 @@
-//! Follows the instances of services in the registry. A registry that is down or has just restarted takes no backend
-//! away.
+//! Service discovery: polls the registry for the instances of each service. Backends are kept while the registry is
+//! down or has just restarted.
 //!
-//! Every master of a group lists the instances of `node app run`, as far as it has applied the ledger. So the proxy
-//! asks the leader as well, and keeps whichever list comes from the longer ledger.
+//! Each master of a group lists the instances of `node app run` from its own copy of the ledger, which may lag. The
+//! proxy therefore also queries the leader, and keeps the list from the more up-to-date ledger.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -15,135 +15,140 @@ use mutirao_wire::{Address, ServiceName};
 use serde_json::Value;
 
 use super::shared::{MAX_BACKENDS, lock};
-use super::{ChangeError, Shared, Target};
+use super::{BackendTarget, ChangeError, ProxyState};
 
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How soon a service that a reload has brought is looked up.
+/// How often to check for due lookups, including those of services added by a reload.
 const TICK: Duration = Duration::from_millis(250);
 
-/// The entries of a full page of `GET /nodes`.
-const PAGE: usize = 100;
+/// The page size of `GET /nodes`.
+const PAGE_SIZE: usize = 100;
 
-/// A registration lasts this many seconds, so a registry that is younger may not have heard from every server.
-const SETTLED_SECONDS: u64 = 15;
+/// A registration lasts this many seconds, so a registry that started more recently may not know every server yet.
+const REGISTRY_WARMUP_SECS: u64 = 15;
 
 /// A healthy server of a service.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Instance {
-    pub target: Target,
-    /// Lower is better. `None` if the server does not report its load.
+pub struct ServiceInstance {
+    pub target: BackendTarget,
+    /// The load score, where lower is better. `None` if the server does not report its load.
     pub(crate) score: Option<f64>,
-    /// It is an instance of `node app run`. The registry has those on its disk.
+    /// Whether this is an instance of `node app run`, which the registry stores on disk.
     is_managed: bool,
 }
 
-/// The instances of a service, in the order of their URLs. `known` is the previous result: if the registry has just
-/// restarted, these stay in the list. `proxy` is `SCHEME:PORT` of the proxy that asks, for the dashboard. Fails if the
-/// registry does not answer or refuses.
+/// Fetches a service's instances, sorted by URL. Those in `known`, the previous result, are kept if the registry has
+/// just restarted. `proxy` is the calling proxy's `SCHEME:PORT`, for the dashboard. Fails if the registry does not
+/// respond or refuses the request.
 pub fn instances(
     registry: &mut Connection,
     service: &ServiceName,
-    known: &[Instance],
+    known: &[ServiceInstance],
     proxy: Option<&str>,
-) -> Result<Vec<Instance>, AskError> {
+) -> Result<Vec<ServiceInstance>, AskError> {
     let mut found = SortedMap::new();
     let mut after = String::new();
-    for _ in 0..MAX_BACKENDS / PAGE {
+    for _ in 0..MAX_BACKENDS / PAGE_SIZE {
         let mut query = form_urlencoded::Serializer::new(String::new());
         let pairs = [("service", service.as_str()), ("after", &after), ("proxy", proxy.unwrap_or_default())];
         query.extend_pairs(pairs.iter().filter(|it| !it.1.is_empty()));
         let page: Vec<Value> = registry.get(&format!("/nodes?{}", query.finish()))?;
         for entry in &page {
             entry["address"].as_str().unwrap_or_default().clone_into(&mut after);
-            if let Ok(target) = Target::new(&after, 1) {
+            if let Ok(target) = BackendTarget::new(&after, 1) {
                 let score = entry["score"].as_f64();
                 let is_managed = entry["managed"] == true;
-                found.insert(target.url.clone(), Instance { target, score, is_managed });
+                found.insert(target.url.clone(), ServiceInstance { target, score, is_managed });
             }
         }
-        if page.len() < PAGE {
+        if page.len() < PAGE_SIZE {
             break;
         }
     }
     // A registry that lists one managed instance has read its ledger, and so knows all of them.
     let has_ledger = found.values().any(|it| it.is_managed);
-    let is_missing = |it: &&Instance| !(found.contains_key(&it.target.url) || (it.is_managed && has_ledger));
+    let is_missing = |it: &&ServiceInstance| !(found.contains_key(&it.target.url) || (it.is_managed && has_ledger));
     let missing: Vec<_> = known.iter().filter(is_missing).collect();
-    let is_young = |health: Value| health["uptime_seconds"].as_u64().is_some_and(|it| it < SETTLED_SECONDS);
-    if !missing.is_empty() && is_young(registry.get("/health")?) {
+    let just_started = |health: Value| health["uptime_seconds"].as_u64().is_some_and(|it| it < REGISTRY_WARMUP_SECS);
+    if !missing.is_empty() && just_started(registry.get("/health")?) {
         found.extend(missing.into_iter().map(|it| (it.target.url.clone(), it.clone())));
     }
     Ok(found.into_values().collect())
 }
 
 /// How far a master has applied the ledger of its group.
-struct Version {
+struct LedgerProgress {
     group: String,
     applied: u64,
-    /// Whether its log has no further entries.
+    /// Whether the master has applied every entry in its log.
     is_complete: bool,
 }
 
-impl Version {
-    /// `None` if the registry belongs to no group, or does not say.
-    fn of(master: &mut Connection) -> Option<Version> {
+impl LedgerProgress {
+    /// Queries a master's progress. `None` if it belongs to no group or does not report it.
+    fn fetch(master: &mut Connection) -> Option<LedgerProgress> {
         let answer: Value = master.get("/tasks/agree").ok()?;
         let group = answer["GROUP_ID"].as_str()?.to_owned();
-        Some(Version { group, applied: answer["APPLIED"].as_u64()?, is_complete: answer["APPLIED"] == answer["LAST"] })
+        Some(LedgerProgress {
+            group,
+            applied: answer["APPLIED"].as_u64()?,
+            is_complete: answer["APPLIED"] == answer["LAST"],
+        })
     }
 }
 
-/// Whether a master leads its group and hears a majority.
-fn leads(master: &mut Connection) -> Result<bool, AskError> {
+/// Whether a master leads its group and has a quorum.
+fn is_quorate_leader(master: &mut Connection) -> Result<bool, AskError> {
     let answer: Value = master.get("/tasks/elect")?;
     Ok(answer["STATE"] == "LEADER" && answer["QUORUM"] == true)
 }
 
-/// What one registry node, and the leader of its group, have said about one service.
+/// The instances of one service, as listed by one registry node and by the leader of its group.
 #[derive(Default)]
-struct Listing {
-    /// What only the registry node itself can take back: the registered servers, and all that a node without a group
-    /// lists.
-    own: Vec<Instance>,
-    /// The instances of `node app run`, from the ledger in this `version`.
-    agreed: Vec<Instance>,
-    version: Option<Version>,
+struct ServiceListing {
+    /// The instances that only the registry node itself can withdraw: the registered servers, and everything that a
+    /// node without a group lists.
+    local: Vec<ServiceInstance>,
+    /// The instances of `node app run`, as recorded in the ledger at `version`.
+    replicated: Vec<ServiceInstance>,
+    version: Option<LedgerProgress>,
 }
 
-impl Listing {
-    /// Takes the instances of a ledger, unless the known ones are newer. A leader is believed even with a shorter
-    /// ledger, because its group may have been restored from a backup. Another group takes over only with instances of
-    /// its own.
-    fn agree(&mut self, agreed: Vec<Instance>, version: Version, leads: bool) {
+impl ServiceListing {
+    /// Replaces the ledger's instances, unless the current ones are newer. A leader is trusted even with a shorter
+    /// ledger, because its group may have been restored from a backup. A different group only takes over if it lists
+    /// instances.
+    fn update_from_ledger(&mut self, replicated: Vec<ServiceInstance>, version: LedgerProgress, is_leader: bool) {
         let is_newer = self.version.as_ref().is_none_or(|known| match known.group == version.group {
-            true => version.applied >= known.applied || (leads && version.is_complete),
-            false => !agreed.is_empty(),
+            true => version.applied >= known.applied || (is_leader && version.is_complete),
+            false => !replicated.is_empty(),
         });
         if is_newer {
-            self.agreed = agreed;
+            self.replicated = replicated;
             self.version = Some(version);
         }
     }
 }
 
-/// What the two threads of one registry node share. The lock is never held while a master is asked.
-struct Registry {
-    shared: Arc<Shared>,
+/// The state shared by the two threads that follow one registry node. The lock is never held during a request to a
+/// master.
+struct RegistryFollower {
+    shared: Arc<ProxyState>,
     address: Address,
-    listings: Mutex<SortedMap<ServiceName, Listing>>,
+    listings: Mutex<SortedMap<ServiceName, ServiceListing>>,
 }
 
-/// Follows one registry node until the process ends. Fails if the system has no threads for that.
-pub fn follow(shared: Arc<Shared>, node: Connection, proxy: String) -> io::Result<()> {
-    let registry = Arc::new(Registry { shared, address: node.address().clone(), listings: Mutex::default() });
+/// Starts the threads that poll one registry node until the process exits. Fails if they cannot be spawned.
+pub fn follow(shared: Arc<ProxyState>, node: Connection, proxy: String) -> io::Result<()> {
+    let registry = Arc::new(RegistryFollower { shared, address: node.address().clone(), listings: Mutex::default() });
     let for_leader = Arc::clone(&registry);
     let master = node.another().among(&registry.address.clone().into());
     thread::Builder::new().name("leader".to_owned()).spawn(move || for_leader.follow_leader(master))?;
     thread::Builder::new().name("discovery".to_owned()).spawn(move || registry.follow_node(node, &proxy)).map(drop)
 }
 
-impl Registry {
+impl RegistryFollower {
     fn follow_node(&self, mut node: Connection, proxy: &str) {
         // When each service was last looked up, and whether that has failed.
         let mut lookups = SortedMap::<ServiceName, (Instant, bool)>::new();
@@ -163,32 +168,33 @@ impl Registry {
         }
     }
 
-    /// Asks the registry node about a service. Returns whether that has failed.
+    /// Refreshes a service's instances from the registry node. Returns true on failure.
     fn refresh(&self, node: &mut Connection, service: &ServiceName, proxy: &str, was_failing: bool) -> bool {
-        let known = lock(&self.listings).get(service).map(|it| it.own.clone()).unwrap_or_default();
-        // The version is asked first, so that the list is at least as new.
-        let version = Version::of(node);
-        let asked = instances(node, service, &known, Some(proxy));
-        // Scores go stale, so a failure clears them. It does that once, because another registry node may have newer
-        // ones.
-        let scored = asked.as_ref().map_or(if was_failing { &[][..] } else { &known }, Vec::as_slice);
-        let edit = |listing: &mut Listing| match (&asked, version) {
+        let known = lock(&self.listings).get(service).map(|it| it.local.clone()).unwrap_or_default();
+        // Fetch the version first, so that the list is at least as recent.
+        let version = LedgerProgress::fetch(node);
+        let fetched = instances(node, service, &known, Some(proxy));
+        // A failure clears the scores, since they go stale. Only the first failure does so, because another registry
+        // node may supply newer ones.
+        let scored = fetched.as_ref().map_or(if was_failing { &[][..] } else { &known }, Vec::as_slice);
+        let edit = |listing: &mut ServiceListing| match (&fetched, version) {
             (Err(_), _) => {}
-            (Ok(found), None) => listing.own.clone_from(found),
+            (Ok(found), None) => listing.local.clone_from(found),
             (Ok(found), Some(version)) => {
-                let (agreed, own) = found.iter().cloned().partition(|it| it.is_managed);
-                listing.own = own;
-                listing.agree(agreed, version, false);
+                let (replicated, own) = found.iter().cloned().partition(|it| it.is_managed);
+                listing.local = own;
+                listing.update_from_ledger(replicated, version, false);
             }
         };
-        // At the start, requests wait through the first failure, so that another registry node has time to answer.
-        let applied = if asked.is_ok() || was_failing { self.change(service, edit) } else { Ok(()) };
+        // Publish nothing on the first failure, so that at startup requests keep waiting while another registry node
+        // may still respond.
+        let applied = if fetched.is_ok() || was_failing { self.update_listing(service, edit) } else { Ok(()) };
         for instance in scored {
             if let Ok(backend) = self.shared.backend(&instance.target.url) {
-                backend.set_score(instance.score.filter(|_| asked.is_ok()));
+                backend.set_score(instance.score.filter(|_| fetched.is_ok()));
             }
         }
-        let failure = asked.err().map(|it| explain(&it)).or(applied.err().map(|it| it.to_string()));
+        let failure = fetched.err().map(|it| explain(&it)).or(applied.err().map(|it| it.to_string()));
         match (&failure, was_failing) {
             (Some(error), false) => log::warn!("cannot look up {service}, so its backends stay as they are: {error}"),
             (None, true) => log::info!("the registry {} answers for {service} again", self.address),
@@ -197,12 +203,12 @@ impl Registry {
         failure.is_some()
     }
 
-    /// Tries the masters of the registry's group in turn, and stays with the one that leads. This goes on while the
-    /// registry node answers, so that its loss delays nothing.
+    /// Tries the masters of the registry's group in turn, and stays with the leader. This runs even while the registry
+    /// node answers, so that losing that node causes no delay.
     fn follow_leader(&self, mut master: Connection) {
         loop {
             let has_group = lock(&self.listings).values().any(|it| it.version.is_some());
-            let is_leader = has_group && self.ask_leader(&mut master).unwrap_or(false);
+            let is_leader = has_group && self.poll_leader(&mut master).unwrap_or(false);
             if !is_leader && let Some(next) = master.masters().others(master.address()).first() {
                 master.move_to(next);
             }
@@ -210,19 +216,20 @@ impl Registry {
         }
     }
 
-    /// Learns the other masters from this one, and the instances too if it leads. Returns whether it does.
-    fn ask_leader(&self, master: &mut Connection) -> Result<bool, AskError> {
-        let is_leader = leads(master)?;
+    /// Refreshes the list of masters from `master` and, if it is the leader, the instances too. Returns whether it is
+    /// the leader.
+    fn poll_leader(&self, master: &mut Connection) -> Result<bool, AskError> {
+        let is_leader = is_quorate_leader(master)?;
         master.look_around();
         for service in self.shared.services().iter().filter(|_| is_leader) {
-            let Some(version) = Version::of(master) else { return Ok(false) };
-            let agreed = instances(master, service, &[], None)?.into_iter().filter(|it| it.is_managed).collect();
+            let Some(version) = LedgerProgress::fetch(master) else { return Ok(false) };
+            let replicated = instances(master, service, &[], None)?.into_iter().filter(|it| it.is_managed).collect();
             let mut is_same_group = true;
-            // The other thread reports a list that cannot be used.
-            let _ = self.change(service, |listing| {
+            // Ignore errors, because the discovery thread logs an unusable list.
+            let _ = self.update_listing(service, |listing| {
                 is_same_group = listing.version.as_ref().is_none_or(|known| known.group == version.group);
                 if is_same_group {
-                    listing.agree(agreed, version, true);
+                    listing.update_from_ledger(replicated, version, true);
                 }
             });
             if !is_same_group {
@@ -233,15 +240,15 @@ impl Registry {
     }
 
     /// Edits the listing of a service, and passes it on to the routes.
-    fn change(&self, service: &ServiceName, edit: impl FnOnce(&mut Listing)) -> Result<(), ChangeError> {
+    fn update_listing(&self, service: &ServiceName, edit: impl FnOnce(&mut ServiceListing)) -> Result<(), ChangeError> {
         let mut listings = lock(&self.listings);
         let listing = listings.entry(service.clone()).or_default();
         edit(listing);
-        self.shared.discovered(service, &self.address, &[&listing.own[..], &listing.agreed].concat())
+        self.shared.set_discovered(service, &self.address, &[&listing.local[..], &listing.replicated].concat())
     }
 }
 
-/// The advice in errors of TLS is written for nodes, which have one certificate.
+/// Adapts the advice in TLS errors, which is written for nodes with a single certificate.
 fn explain(error: &AskError) -> String {
     let text = error.to_string().replace("with --tls-cert and --tls-key", "with --registry-cert and --registry-key");
     text.replace("in --tls-cert", "in --registry-cert (by default --tls-cert)")

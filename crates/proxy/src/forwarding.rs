@@ -1,4 +1,4 @@
-//! The settings that the event loops follow for every request.
+//! Timeouts, retries and other settings that apply to every proxied request.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use ipnet::IpNet;
 
 /// How requests are forwarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Forwarding {
-    /// The time that a backend has to accept a connection, including the TLS handshake.
+pub struct ForwardingConfig {
+    /// The timeout for connecting to a backend, including the TLS handshake.
     pub connect_timeout: Duration,
-    /// The longest silence of a backend or a client within a request or a response.
+    /// The inactivity timeout for a backend or client during a request or response.
     pub timeout: Duration,
     /// The time that a request may wait for a free backend.
     pub queue_timeout: Duration,
@@ -17,15 +17,15 @@ pub struct Forwarding {
     pub idle_timeout: Duration,
     /// How many other backends are tried after the first has failed.
     pub retries: u8,
-    /// Clients whose forwarding headers are believed.
+    /// The networks whose forwarding headers are trusted.
     pub trusted_proxies: Vec<IpNet>,
     /// Whether each request is printed as a line of JSON on standard output.
     pub access_log: bool,
 }
 
-impl Default for Forwarding {
-    fn default() -> Forwarding {
-        Forwarding {
+impl Default for ForwardingConfig {
+    fn default() -> ForwardingConfig {
+        ForwardingConfig {
             connect_timeout: Duration::from_secs(2),
             timeout: Duration::from_secs(30),
             queue_timeout: Duration::from_secs(5),

@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use mutirao_http_framing::Head;
 
-/// Called by all event loops, so it must never block.
+/// A handler for the proxy's own endpoints. All event loops call it, so it must never block.
 pub trait LocalRoutes: Send + Sync {
-    /// Whether this path, which begins with `/proxy`, is kept from the backends.
+    /// Whether the proxy serves this path itself instead of forwarding it. The path starts with `/proxy`.
     fn serves(&self, path: &str) -> bool;
 
     /// Appends a whole response with `Connection: close`.

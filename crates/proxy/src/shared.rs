@@ -1,6 +1,6 @@
-//! What all threads of a proxy share. The table is built from three sources: the configuration, the registry, and the
-//! changes of the operator. A backend that stays in it keeps its counters and health. A change that fails changes
-//! nothing.
+//! The state that all threads of a proxy share. The routing table is built from three sources: the configuration, the
+//! registry, and the operator's changes. A backend that stays in it keeps its counters and health. A change that fails
+//! has no effect.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,24 +10,25 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_transport::Certificates;
 use mutirao_wire::{Address, ServiceName};
 
-use super::discovery::Instance;
-use super::health::{Health, Input, Standing};
-use super::{Backend, Checks, Config, Route, RouteConfig, Table, Target};
+use super::discovery::ServiceInstance;
+use super::health::{BackendHealth, HealthInput, HealthStatus};
+use super::{Backend, BackendTarget, HealthChecks, ProxyConfig, ProxyRoute, RouteConfig, RoutingTable};
 
-/// Each backend has a thread for its checks.
+/// The number of backends is limited because each has a health check thread.
 pub(super) const MAX_BACKENDS: usize = 1024;
 
-pub struct Shared {
-    /// Eight random hexadecimal digits.
+pub struct ProxyState {
+    /// The proxy's id: eight random hexadecimal digits.
     pub(crate) id: String,
     pub(crate) started: Instant,
     pub(crate) counters: Counters,
     version: AtomicU64,
-    table: Mutex<Arc<Table>>,
-    sources: Mutex<Sources>,
+    table: Mutex<Arc<RoutingTable>>,
+    sources: Mutex<TableSources>,
 }
 
-/// What the event loops count. The first three are gauges; the others count the proxy's own error responses.
+/// Statistics updated by the event loops. The first three are gauges, and the rest count the proxy's own error
+/// responses.
 #[derive(Default)]
 pub(crate) struct Counters {
     pub(crate) clients: AtomicU64,
@@ -40,7 +41,7 @@ pub(crate) struct Counters {
     pub(crate) gateway_timeout: AtomicU64,
 }
 
-/// Why the table was not changed.
+/// The reason why a change to the routing table was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
     /// There is no such route or backend.
@@ -51,44 +52,45 @@ pub enum ChangeError {
 }
 
 #[derive(Clone, Default)]
-struct Sources {
-    config: Config,
-    /// By service and registry node.
-    discovered: SortedMap<ServiceName, SortedMap<Address, Vec<Target>>>,
-    /// By route and URL.
-    added: SortedMap<(String, String), Target>,
-    /// Route and URL. An entry lasts while another source lists that backend.
+struct TableSources {
+    config: ProxyConfig,
+    /// The discovered backends, by service and registry node.
+    discovered: SortedMap<ServiceName, SortedMap<Address, Vec<BackendTarget>>>,
+    /// The backends that the operator has added, by route and URL.
+    added: SortedMap<(String, String), BackendTarget>,
+    /// The route and URL of each backend that the operator has removed. An entry lasts while another source lists that
+    /// backend.
     removed: SortedSet<(String, String)>,
-    /// The authorities of the system are loaded only for the first `https://` backend.
+    /// The CAs for backends. The system's CAs are loaded lazily, for the first `https://` backend.
     tls: Option<Certificates>,
 }
 
-/// Locks even after another thread has panicked: serving on is better than failing every request.
+/// Locks a mutex, ignoring poisoning: continuing to serve is better than failing every request.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Shared {
+impl ProxyState {
     /// Builds the first table and starts the health checks.
-    pub fn new(config: Config) -> Result<Arc<Shared>, ChangeError> {
+    pub fn new(config: ProxyConfig) -> Result<Arc<ProxyState>, ChangeError> {
         let id = format!("{:08x}", uuid::Uuid::new_v4().as_fields().0);
         let (counters, version, table, sources) = Default::default();
-        let shared = Shared { id, started: Instant::now(), counters, version, table, sources };
+        let shared = ProxyState { id, started: Instant::now(), counters, version, table, sources };
         shared.reload(config).map(|()| Arc::new(shared))
     }
 
-    /// Changes after the table has changed. Read it before the table.
+    /// A counter that is incremented after each change to the routing table. Read it before reading the table.
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    pub(crate) fn table(&self) -> Arc<Table> {
+    pub(crate) fn table(&self) -> Arc<RoutingTable> {
         Arc::clone(&lock(&self.table))
     }
 
-    /// Replaces the configuration. What the operator has added, drained or removed stays so.
-    pub fn reload(&self, config: Config) -> Result<(), ChangeError> {
-        self.change(|sources| {
+    /// Replaces the configuration, preserving the operator's additions, drains and removals.
+    pub fn reload(&self, config: ProxyConfig) -> Result<(), ChangeError> {
+        self.update_table(|sources| {
             sources.added.retain(|(name, _), _| config.routes.iter().any(|route| route.name == *name));
             sources.discovered.retain(|name, _| config.routes.iter().any(|it| it.service.as_ref() == Some(name)));
             sources.tls = config.backend_ca.clone().or(sources.tls.take());
@@ -96,24 +98,25 @@ impl Shared {
         })
     }
 
-    /// Adds a backend, changes its weight, or ends its drain. Without a name, it means the routes that have the
-    /// backend, or else the only route. Without a weight, a known backend keeps its own.
+    /// Adds a backend, changes its weight, or stops draining it. Without `route`, this applies to the routes that have
+    /// the backend, or else to the only route. Without `weight`, an existing backend keeps its weight.
     pub(crate) fn add(&self, route: Option<&str>, url: &str, weight: Option<u32>) -> Result<Arc<Backend>, ChangeError> {
-        let target = Target::new(url, weight.unwrap_or(1)).map_err(ChangeError::Invalid)?;
+        let target = BackendTarget::new(url, weight.unwrap_or(1)).map_err(ChangeError::Invalid)?;
         let table = self.table();
-        let has_it = |route: &Route| route.backends().any(|it| it.url == target.url);
-        let is_meant = |it: &&Arc<Route>| route.map_or(table.routes.len() == 1 || has_it(it), |name| it.name == name);
-        if !table.routes.iter().any(|it| is_meant(&it)) {
+        let has_backend = |route: &ProxyRoute| route.backends().any(|it| it.url == target.url);
+        let is_selected =
+            |it: &&Arc<ProxyRoute>| route.map_or(table.routes.len() == 1 || has_backend(it), |name| it.name == name);
+        if !table.routes.iter().any(|it| is_selected(&it)) {
             let names = table.routes.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ");
             return Err(match route {
                 Some(name) => ChangeError::Unknown(format!("there is no route {name:?}; expected one of {names}")),
                 None => ChangeError::Invalid(format!("the route is missing; expected one of {names}")),
             });
         }
-        self.change(|sources| {
-            for route in table.routes.iter().filter(is_meant) {
+        self.update_table(|sources| {
+            for route in table.routes.iter().filter(is_selected) {
                 let key = (route.name.clone(), target.url.clone());
-                let is_listed = sources.removed.remove(&key) || has_it(route);
+                let is_listed = sources.removed.remove(&key) || has_backend(route);
                 if weight.is_some() || !is_listed {
                     sources.added.insert(key, target.clone());
                 }
@@ -122,13 +125,13 @@ impl Shared {
         let backend = self.backend(url)?;
         let now = Instant::now();
         backend.set_draining(false);
-        if matches!(backend.standing(false, now), Standing::Down | Standing::Ejected) {
-            backend.handle(Input::Readmitted, now);
+        if matches!(backend.health_status(false, now), HealthStatus::Down | HealthStatus::Ejected) {
+            backend.handle(HealthInput::Readmitted, now);
         }
         Ok(backend)
     }
 
-    /// Gives a backend no new requests. Running ones go on.
+    /// Gives a backend no new requests. Running ones continue.
     pub(crate) fn drain(&self, url: &str) -> Result<Arc<Backend>, ChangeError> {
         let backend = self.backend(url)?;
         backend.set_draining(true);
@@ -136,10 +139,11 @@ impl Shared {
         Ok(backend)
     }
 
-    /// Takes a backend out of all routes, even if the configuration or the registry lists it. Running requests go on.
+    /// Takes a backend out of all routes, even if the configuration or the registry lists it. Running requests
+    /// continue.
     pub(crate) fn remove(&self, url: &str) -> Result<Arc<Backend>, ChangeError> {
         let backend = self.backend(url)?;
-        self.change(|sources| {
+        self.update_table(|sources| {
             sources.added.retain(|(_, url), _| *url != backend.url);
             sources.removed.extend(sources.config.routes.iter().map(|it| (it.name.clone(), backend.url.clone())));
         })?;
@@ -148,26 +152,33 @@ impl Shared {
     }
 
     pub(super) fn backend(&self, url: &str) -> Result<Arc<Backend>, ChangeError> {
-        let url = Target::new(url, 1).map_err(ChangeError::Invalid)?.url;
+        let url = BackendTarget::new(url, 1).map_err(ChangeError::Invalid)?.url;
         let found = self.table().backends.iter().find(|it| it.url == url).cloned();
         found.ok_or_else(|| ChangeError::Unknown(format!("{url} is not a backend of this proxy")))
     }
 
-    /// The services that routes follow.
+    /// The services from which routes discover their backends.
     pub(super) fn services(&self) -> SortedSet<ServiceName> {
         lock(&self.sources).config.routes.iter().filter_map(|route| route.service.clone()).collect()
     }
 
-    /// Takes what one registry node lists for a service.
-    pub(super) fn discovered(&self, service: &ServiceName, at: &Address, list: &[Instance]) -> Result<(), ChangeError> {
-        let targets: Vec<Target> = list.iter().map(|it| it.target.clone()).collect();
+    /// Records the instances that one registry node lists for a service.
+    pub(super) fn set_discovered(
+        &self,
+        service: &ServiceName,
+        at: &Address,
+        list: &[ServiceInstance],
+    ) -> Result<(), ChangeError> {
+        let targets: Vec<BackendTarget> = list.iter().map(|it| it.target.clone()).collect();
         if lock(&self.sources).discovered.get(service).and_then(|lists| lists.get(at)) != Some(&targets) {
-            self.change(|it| drop(it.discovered.entry(service.clone()).or_default().insert(at.clone(), targets)))?;
+            self.update_table(|it| {
+                drop(it.discovered.entry(service.clone()).or_default().insert(at.clone(), targets))
+            })?;
         }
         Ok(())
     }
 
-    fn change(&self, edit: impl FnOnce(&mut Sources)) -> Result<(), ChangeError> {
+    fn update_table(&self, edit: impl FnOnce(&mut TableSources)) -> Result<(), ChangeError> {
         let mut current = lock(&self.sources);
         let mut sources = current.clone();
         let old = self.table();
@@ -184,20 +195,20 @@ impl Shared {
     }
 }
 
-impl Sources {
-    fn build(&mut self, old: &Table) -> Result<Table, String> {
+impl TableSources {
+    fn build(&mut self, old: &RoutingTable) -> Result<RoutingTable, String> {
         let mut routes = Vec::new();
         let mut backends = Vec::<Arc<Backend>>::new();
         let mut settings = Vec::new();
         let configs = self.config.routes.clone();
-        let targets: Vec<Vec<Target>> = configs.iter().map(|route| self.targets(route)).collect();
-        let all_checks: Vec<Checks> = configs.iter().map(|it| it.client_checks(self.config.serves_tls)).collect();
+        let targets: Vec<Vec<BackendTarget>> = configs.iter().map(|route| self.targets(route)).collect();
+        let all_checks: Vec<HealthChecks> = configs.iter().map(|it| it.client_checks(self.config.serves_tls)).collect();
         for ((route, own), checks) in configs.iter().zip(&targets).zip(&all_checks) {
             let mut members = Vec::new();
             for target in own {
                 let mut checks = checks.clone();
-                // A route without a host takes one from another route of the backend, which is more likely to know
-                // that.
+                // If the route has no host, health checks use that of another route to the same backend, which the
+                // backend is more likely to recognise.
                 let mut sharing =
                     all_checks.iter().zip(&targets).filter(|it| it.1.iter().any(|it| it.url == target.url));
                 checks.client.host = checks.client.host.or_else(|| sharing.find_map(|it| it.0.client.host.clone()));
@@ -207,8 +218,8 @@ impl Sources {
                         return Err(format!("the limit is {MAX_BACKENDS} backends"));
                     }
                     None => {
-                        let joins_others = old.named(&route.name).is_some_and(|it| !it.members.is_empty());
-                        self.start(target, Health::new(checks.clone(), joins_others))?
+                        let joins_others = old.route_by_name(&route.name).is_some_and(|it| !it.members.is_empty());
+                        self.start(target, BackendHealth::new(checks.clone(), joins_others))?
                     }
                 };
                 if backends.iter().all(|it| it.id != backend.id) {
@@ -218,25 +229,25 @@ impl Sources {
                 members.push((backend, target.weight));
             }
             let awaits_registry = route.service.as_ref().is_some_and(|it| !self.discovered.contains_key(it));
-            routes.push(Arc::new(Route::new(route, members, awaits_registry)));
+            routes.push(Arc::new(ProxyRoute::new(route, members, awaits_registry)));
         }
         backends.iter().zip(settings).for_each(|(backend, (weight, checks))| backend.configure(weight, &checks));
-        Ok(Table::new(self.config.forwarding.clone(), routes, backends))
+        Ok(RoutingTable::new(self.config.forwarding.clone(), routes, backends))
     }
 
-    /// The backends of a route, each once.
-    fn targets(&mut self, route: &RouteConfig) -> Vec<Target> {
+    /// A route's backends from all sources, without duplicates.
+    fn targets(&mut self, route: &RouteConfig) -> Vec<BackendTarget> {
         let lists = route.service.iter().filter_map(|it| self.discovered.get(it)).flat_map(SortedMap::values);
         let listed = route.backends.iter().chain(lists.flatten());
         self.removed.retain(|(name, url)| *name != route.name || listed.clone().any(|it| it.url == *url));
         let added = self.added.iter().filter(|((name, _), _)| *name == route.name).map(|(_, target)| target);
         let mut seen = self.removed.clone();
-        let key = |it: &Target| (route.name.clone(), it.url.clone());
+        let key = |it: &BackendTarget| (route.name.clone(), it.url.clone());
         let targets = listed.chain(added).filter(|it| seen.insert(key(it)));
         targets.map(|it| self.added.get(&key(it)).unwrap_or(it).clone()).collect()
     }
 
-    fn start(&mut self, target: &Target, health: Health) -> Result<Arc<Backend>, String> {
+    fn start(&mut self, target: &BackendTarget, health: BackendHealth) -> Result<Arc<Backend>, String> {
         if self.tls.is_none() && target.encrypted {
             self.tls = Some(Certificates::for_servers(None).map_err(|error| error.to_string())?);
         }

@@ -1,6 +1,6 @@
-//! The cookie `SERVERID`. Its value is an HMAC of the route and the backend: it reveals neither, cannot be made up, and
-//! is valid at every proxy with the same key. Its path is that of the route, so browsers keep one cookie for each
-//! route.
+//! Sticky sessions through the `SERVERID` cookie. Its value is an HMAC of the route and backend, so it reveals neither,
+//! cannot be forged, and is valid at every proxy with the same key. The cookie is scoped to the route's path, so
+//! browsers keep one per route.
 
 use std::fmt::Display;
 use std::fs;
@@ -12,59 +12,63 @@ use mutirao_http_framing::Head;
 use mutirao_store::{Keyring, SealKey};
 use subtle::ConstantTimeEq;
 
-use super::{Backend, Route};
+use super::{Backend, ProxyRoute};
 
 const KEY_FILE: &str = "proxy-cookie.key";
 
-/// Characters of base64 that are kept of a signature, about 128 bits.
-const LENGTH: usize = 22;
+/// The number of base64 characters to which the signature is truncated, about 128 bits.
+const SIGNATURE_CHARS: usize = 22;
 
-/// The key in the data directory, which is created at first use. Fails if it cannot be read or written.
+/// Loads the cookie key from the data directory, creating it on first use. Fails if it cannot be read or written.
 ///
-/// With `seal` it is stored in a keyring, which follows the changes of that key until it is dropped.
-pub fn stored_key(directory: &Path, seal: Option<&SealKey>) -> Result<(Secret, Option<Keyring>), String> {
+/// With an `encryption_key`, the cookie key is stored in a keyring, which follows changes of the encryption key until
+/// it is dropped.
+pub fn stored_key(directory: &Path, encryption_key: Option<&SealKey>) -> Result<(Secret, Option<Keyring>), String> {
     let path = directory.join(KEY_FILE);
     let failed = |error: &dyn Display| format!("cannot use {} as the key of sticky cookies: {error}", path.display());
     if !path.exists() {
         mutirao_os::create_dir(directory).map_err(|error| failed(&error))?;
-        let draft = path.with_extension(uuid::Uuid::new_v4().to_string());
-        match seal.map(|seal| Keyring::new(directory, KEY_FILE, seal, nonce() + &nonce()).encode()) {
-            Some(sealed) => {
+        let temp_path = path.with_extension(uuid::Uuid::new_v4().to_string());
+        match encryption_key
+            .map(|encryption_key| Keyring::new(directory, KEY_FILE, encryption_key, nonce() + &nonce()).encode())
+        {
+            Some(encrypted) => {
                 let written =
-                    fs::File::create(&draft).and_then(|mut file| file.write_all(&sealed).and(file.sync_all()));
+                    fs::File::create(&temp_path).and_then(|mut file| file.write_all(&encrypted).and(file.sync_all()));
                 written.map_err(|error| failed(&error))?;
             }
-            None => drop(Secret::create(&draft).map_err(|error| failed(&error))?),
+            None => drop(Secret::create(&temp_path).map_err(|error| failed(&error))?),
         }
-        // A link never replaces the key of a proxy that starts at the same moment. Not every file system has links.
-        let is_there = fs::hard_link(&draft, &path).is_ok() || path.exists();
-        let done = if is_there { fs::remove_file(&draft) } else { fs::rename(&draft, &path) };
+        // Unlike a rename, a hard link never overwrites the key of a proxy that starts concurrently. Not every file
+        // system supports hard links.
+        let exists = fs::hard_link(&temp_path, &path).is_ok() || path.exists();
+        let done = if exists { fs::remove_file(&temp_path) } else { fs::rename(&temp_path, &path) };
         done.map_err(|error| failed(&error))?;
     }
-    // Read first, because another proxy may seal the file at any moment.
+    // Read first, because another proxy may encrypt the file at any moment.
     let plain = fs::read_to_string(&path);
-    let found = Keyring::open(directory, KEY_FILE, seal).map_err(|error| failed(&error))?;
+    let found = Keyring::open(directory, KEY_FILE, encryption_key).map_err(|error| failed(&error))?;
     let key = found.as_ref().map_or_else(|| Secret::read(&path), |keyring| Secret::new(keyring.content()));
     let key = key.map_err(|error| failed(&error))?;
-    let Some(seal) = seal else { return Ok((key, None)) };
+    let Some(encryption_key) = encryption_key else { return Ok((key, None)) };
     let convert = || {
-        let keyring = Keyring::new(directory, KEY_FILE, seal, plain?);
+        let keyring = Keyring::new(directory, KEY_FILE, encryption_key, plain?);
         keyring.store().map(|()| keyring)
     };
     let mut keyring = found.map_or_else(convert, Ok).map_err(|error| failed(&error))?;
-    keyring.follow(seal).map_err(|error| failed(&error))?;
+    keyring.follow(encryption_key).map_err(|error| failed(&error))?;
     Ok((key, Some(keyring)))
 }
 
-pub(super) fn value(key: &Secret, route: &str, url: &str) -> String {
-    // No token has spaces, so this signature is of no use elsewhere.
+pub(super) fn cookie_value(key: &Secret, route: &str, url: &str) -> String {
+    // The signed text contains spaces, which tokens never do, so the signature cannot be reused for a token.
     let signed = key.current().complete(&format!("sticky {url} {route}"));
-    signed.expose()[signed.expose().len() - LENGTH..].to_owned()
+    signed.expose()[signed.expose().len() - SIGNATURE_CHARS..].to_owned()
 }
 
-impl Route {
-    /// The id of the backend that a valid cookie of the request names.
-    pub(crate) fn pinned(&self, head: &Head<'_>) -> Option<u64> {
+impl ProxyRoute {
+    /// The id of the backend that the request's sticky cookie refers to, if the cookie is valid.
+    pub(crate) fn pinned_backend(&self, head: &Head<'_>) -> Option<u64> {
         if !self.sticky_sessions {
             return None;
         }
@@ -75,7 +79,7 @@ impl Route {
         member.map(|it| it.backend.id)
     }
 
-    /// The value of `Set-Cookie`, or `None` without sticky sessions. `secure`: the client uses TLS.
+    /// The `Set-Cookie` value, or `None` without sticky sessions. `secure` is true if the client uses TLS.
     pub(crate) fn cookie(&self, backend: &Backend, secure: bool) -> Option<String> {
         if !self.sticky_sessions {
             return None;

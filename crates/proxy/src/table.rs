@@ -1,4 +1,5 @@
-//! Finds the route of a request, and a backend of that route. A table never changes; [`super::Shared`] replaces it.
+//! The routing table, which matches a request to a route and picks a backend. Tables are immutable;
+//! [`super::ProxyState`] swaps in new ones.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -9,41 +10,41 @@ use mutirao_sorted::Order;
 use percent_encoding::percent_decode_str;
 
 use super::balance::Balancer;
-use super::health::Standing;
+use super::health::HealthStatus;
 use super::shared::lock;
-use super::{Algorithm, Backend, Forwarding, Lease, RouteConfig, sticky};
+use super::{Algorithm, Backend, BackendLease, ForwardingConfig, RouteConfig, sticky};
 
-/// How long clients wait for the first check of their own backend. Without this, a restart of the proxy would move them
-/// to whichever backend answers first.
+/// How long pinned clients wait for their backend's first health check. Otherwise, restarting the proxy would move them
+/// to whichever backend responds first.
 const FIRST_CHECK_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
-pub(crate) struct Table {
-    pub(crate) forwarding: Forwarding,
-    /// The most specific first.
-    pub(crate) routes: Vec<Arc<Route>>,
-    /// Those of all routes, each once.
+pub(crate) struct RoutingTable {
+    pub(crate) forwarding: ForwardingConfig,
+    /// The routes, most specific first.
+    pub(crate) routes: Vec<Arc<ProxyRoute>>,
+    /// The backends of all routes, each once.
     pub(crate) backends: Vec<Arc<Backend>>,
 }
 
-pub(crate) struct Route {
+pub(crate) struct ProxyRoute {
     pub(crate) name: String,
-    /// Empty for any host.
+    /// The host to match. An empty string matches any host.
     pub(crate) host: String,
-    /// `/` for any path.
+    /// The path prefix to match. `/` matches any path.
     pub(crate) path: String,
     pub(crate) algorithm: Algorithm,
     pub(crate) sticky_sessions: bool,
     /// Whether a backend gets its own name as `Host`.
     pub(crate) rewrites_host: bool,
-    pub(super) members: Vec<Member>,
+    pub(super) members: Vec<RouteMember>,
     limit: u32,
-    /// Whether the first lookup of its service is still running.
+    /// Whether the first discovery lookup for the route's service is still pending.
     awaits_registry: bool,
     balancer: Mutex<Balancer>,
 }
 
-pub(super) struct Member {
+pub(super) struct RouteMember {
     pub(super) backend: Arc<Backend>,
     pub(super) cookie: String,
     weight: f64,
@@ -52,31 +53,36 @@ pub(super) struct Member {
 /// Why a request gets no backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NoBackend {
-    /// Those that could take it are at their limit or not checked yet. Ask again soon.
+    /// All backends that could take the request are at their limit or not checked yet. Retry soon.
     Busy,
-    /// There is none, for this reason.
+    /// There is no usable backend, for this reason.
     None(&'static str),
 }
 
-impl Table {
-    pub(super) fn new(forwarding: Forwarding, mut routes: Vec<Arc<Route>>, backends: Vec<Arc<Backend>>) -> Table {
-        // A name is longer than the ending of any wildcard that matches it.
+impl RoutingTable {
+    pub(super) fn new(
+        forwarding: ForwardingConfig,
+        mut routes: Vec<Arc<ProxyRoute>>,
+        backends: Vec<Arc<Backend>>,
+    ) -> RoutingTable {
+        // An exact host name sorts first, because it is longer than the suffix of any wildcard that matches it.
         routes.order_by_key(|it| Reverse((it.host.trim_start_matches('*').len(), it.path.len())));
-        Table { forwarding, routes, backends }
+        RoutingTable { forwarding, routes, backends }
     }
 
-    /// The route for a host without its port and a path that is not decoded.
+    /// Finds the route for a host name (without port) and a raw, percent-encoded path.
     ///
-    /// Servers disagree about what dot segments mean. Where the path decides, a path that has one gets no route.
-    pub(crate) fn route(&self, host_name: &str, path: &str) -> Option<&Arc<Route>> {
-        let mut routes = self.routes.iter().filter(|route| route.has_host(host_name)).peekable();
+    /// If routing depends on the path, a path with dot segments matches no route, because servers interpret them
+    /// differently.
+    pub(crate) fn route(&self, host_name: &str, path: &str) -> Option<&Arc<ProxyRoute>> {
+        let mut routes = self.routes.iter().filter(|route| route.matches_host(host_name)).peekable();
         if routes.peek()?.path == "/" {
             return routes.next();
         }
-        routes.find(|route| route.has_path(path)).filter(|_| !has_dot_segment(path))
+        routes.find(|route| route.matches_path(path)).filter(|_| !has_dot_segment(path))
     }
 
-    pub(crate) fn named(&self, name: &str) -> Option<&Arc<Route>> {
+    pub(crate) fn route_by_name(&self, name: &str) -> Option<&Arc<ProxyRoute>> {
         self.routes.iter().find(|route| route.name == name)
     }
 }
@@ -96,19 +102,19 @@ fn has_dot_segment(path: &str) -> bool {
     false
 }
 
-impl Route {
-    /// `backends`: each with its weight.
-    pub(super) fn new(config: &RouteConfig, backends: Vec<(Arc<Backend>, u32)>, awaits_registry: bool) -> Route {
-        let member = |(backend, weight): (Arc<Backend>, u32)| Member {
+impl ProxyRoute {
+    /// Creates a route from its configuration and a list of backends with their weights.
+    pub(super) fn new(config: &RouteConfig, backends: Vec<(Arc<Backend>, u32)>, awaits_registry: bool) -> ProxyRoute {
+        let member = |(backend, weight): (Arc<Backend>, u32)| RouteMember {
             cookie: config
                 .sticky
                 .as_ref()
-                .map(|key| sticky::value(key, &config.name, &backend.url))
+                .map(|key| sticky::cookie_value(key, &config.name, &backend.url))
                 .unwrap_or_default(),
             weight: if config.algorithm == Algorithm::RoundRobin { 1.0 } else { weight.into() },
             backend,
         };
-        Route {
+        ProxyRoute {
             name: config.name.clone(),
             host: config.host.clone(),
             path: if config.path.is_empty() { "/" } else { &config.path }.to_owned(),
@@ -126,50 +132,50 @@ impl Route {
         self.members.iter().map(|member| &member.backend)
     }
 
-    fn has_host(&self, name: &str) -> bool {
+    fn matches_host(&self, name: &str) -> bool {
         let name = name.strip_suffix('.').unwrap_or(name).as_bytes();
         match self.host.as_bytes() {
             [] => true,
-            [b'*', ending @ ..] => name[name.len().saturating_sub(ending.len())..].eq_ignore_ascii_case(ending),
+            [b'*', suffix @ ..] => name[name.len().saturating_sub(suffix.len())..].eq_ignore_ascii_case(suffix),
             host => name.eq_ignore_ascii_case(host),
         }
     }
 
-    fn has_path(&self, path: &str) -> bool {
-        let [mut own, mut asked] = [&self.path, path].map(|path| path.split('/').filter(|it| !it.is_empty()));
-        own.all(|own| asked.next().is_some_and(|asked| percent_decode_str(asked).eq(own.bytes())))
+    fn matches_path(&self, path: &str) -> bool {
+        let [mut own, mut requested] = [&self.path, path].map(|path| path.split('/').filter(|it| !it.is_empty()));
+        own.all(|own| requested.next().is_some_and(|requested| percent_decode_str(requested).eq(own.bytes())))
     }
 
-    /// Chooses a backend whose id is not in `tried`. A client that is tied to a backend, by `pinned` or by `ip_hash`,
-    /// waits while that one is busy, and moves only if it is down; see [`Backend::standing`].
+    /// Picks a backend that is not in `tried`. A client with affinity to a backend, through `pinned` or `ip_hash`,
+    /// waits while that backend is busy, and only moves if it is down. See [`Backend::health_status`].
     pub(crate) fn pick(
         &self,
         client: IpAddr,
         pinned: Option<u64>,
         tried: &[u64],
         now: Instant,
-    ) -> Result<Lease, NoBackend> {
+    ) -> Result<BackendLease, NoBackend> {
         let mut balancer = lock(&self.balancer);
         let mut is_worth_waiting = self.awaits_registry;
         for as_last_resort in [false, true] {
             balancer.candidates.clear();
             let mut any_is_full = false;
-            for (index, Member { backend, weight, .. }) in self.members.iter().enumerate() {
+            for (index, RouteMember { backend, weight, .. }) in self.members.iter().enumerate() {
                 let is_pinned = pinned == Some(backend.id);
-                let is_tied = is_pinned || self.algorithm == Algorithm::IpHash;
-                let share = match backend.standing(is_tied, now) {
+                let has_affinity = is_pinned || self.algorithm == Algorithm::IpHash;
+                let share = match backend.health_status(has_affinity, now) {
                     _ if tried.contains(&backend.id) => continue,
-                    Standing::Up(share) => share,
-                    Standing::Ejected if as_last_resort => 1.0,
-                    Standing::Unchecked if is_tied && now < backend.created + FIRST_CHECK_WAIT => 1.0,
+                    HealthStatus::Up(share) => share,
+                    HealthStatus::Ejected if as_last_resort => 1.0,
+                    HealthStatus::Unchecked if has_affinity && now < backend.created + FIRST_CHECK_WAIT => 1.0,
                     other => {
-                        is_worth_waiting |= other == Standing::Unchecked;
+                        is_worth_waiting |= other == HealthStatus::Unchecked;
                         continue;
                     }
                 };
                 match backend.candidate(index, weight * share) {
                     _ if is_pinned => return self.lease(index, now),
-                    candidate if is_tied || candidate.active < self.limit => balancer.candidates.push(candidate),
+                    candidate if has_affinity || candidate.active < self.limit => balancer.candidates.push(candidate),
                     _ => any_is_full = true,
                 }
             }
@@ -188,8 +194,9 @@ impl Route {
         }))
     }
 
-    fn lease(&self, index: usize, now: Instant) -> Result<Lease, NoBackend> {
-        let checked = Some(&self.members[index].backend).filter(|it| it.standing(false, now) != Standing::Unchecked);
+    fn lease(&self, index: usize, now: Instant) -> Result<BackendLease, NoBackend> {
+        let checked =
+            Some(&self.members[index].backend).filter(|it| it.health_status(false, now) != HealthStatus::Unchecked);
         checked.and_then(|it| it.lease(self.limit)).ok_or(NoBackend::Busy)
     }
 }

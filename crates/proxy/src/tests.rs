@@ -1,4 +1,4 @@
-//! The algorithms, health, routes and cookies, without sockets.
+//! Tests load balancing, health tracking, routing and sticky cookies, without sockets.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -8,27 +8,28 @@ use clap::ValueEnum;
 use mutirao_auth::Secret;
 use mutirao_http_framing::{Head, field_space};
 
-use super::balance::{Algorithm, Balancer, Candidate};
-use super::health::{Health, Input, Standing};
-use super::room::Room;
+use super::balance::{Algorithm, BackendCandidate, Balancer};
+use super::connection_pressure::ConnectionPressure;
+use super::health::{BackendHealth, HealthInput, HealthStatus};
 use super::table::NoBackend;
-use super::{Checks, Config, RouteConfig, Shared};
+use super::{HealthChecks, ProxyConfig, ProxyState, RouteConfig};
 
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-fn weighing(weights: &[f64]) -> Vec<Candidate> {
-    let candidate = |(index, &weight)| Candidate { index, id: index as u64, weight, ..Candidate::default() };
+fn weighted_candidates(weights: &[f64]) -> Vec<BackendCandidate> {
+    let candidate =
+        |(index, &weight)| BackendCandidate { index, id: index as u64, weight, ..BackendCandidate::default() };
     weights.iter().enumerate().map(candidate).collect()
 }
 
-/// The choices for 12,000 neighbouring clients. `holds`: no request ends.
-fn choices(algorithm: Algorithm, candidates: &[Candidate], holds: bool) -> Vec<usize> {
+/// The backends chosen for 12,000 consecutive client addresses. With `stay_active`, requests never finish.
+fn choices(algorithm: Algorithm, candidates: &[BackendCandidate], stay_active: bool) -> Vec<usize> {
     let mut balancer = Balancer::new(10, 7);
     let mut candidates = candidates.to_vec();
     let choose = |client| {
         balancer.candidates.clone_from(&candidates);
         let index = balancer.choose(algorithm, Ipv4Addr::from_bits(client).into()).unwrap();
-        if holds {
+        if stay_active {
             candidates[index].active += 1;
         }
         index
@@ -51,24 +52,24 @@ fn assert_shares(choices: &[usize], parts: &[f64], sigmas: f64) {
 fn idle_backends_get_traffic_by_weight() {
     for algorithm in Algorithm::value_variants() {
         for weights in [[1.0; 4], [4.0, 2.0, 1.0, 0.1]] {
-            assert_shares(&choices(*algorithm, &weighing(&weights), false), &weights, 4.0);
+            assert_shares(&choices(*algorithm, &weighted_candidates(&weights), false), &weights, 4.0);
         }
     }
 }
 
 #[test]
-fn turns_are_exact_and_smooth() {
+fn round_robin_is_exact_and_smooth() {
     for algorithm in [Algorithm::RoundRobin, Algorithm::LeastConnections] {
-        assert!(choices(algorithm, &weighing(&[1.0; 3]), false).chunks(3).all(|it| it == [0, 1, 2]));
+        assert!(choices(algorithm, &weighted_candidates(&[1.0; 3]), false).chunks(3).all(|it| it == [0, 1, 2]));
     }
-    let turns = choices(Algorithm::Weighted, &weighing(&[5.0, 1.0, 1.0]), false);
+    let turns = choices(Algorithm::Weighted, &weighted_candidates(&[5.0, 1.0, 1.0]), false);
     assert!(turns.chunks_exact(7).all(|it| it == [0, 0, 1, 0, 2, 0, 0]));
 }
 
 #[test]
 fn running_requests_are_spread_far_more_evenly_than_by_chance() {
     for algorithm in [Algorithm::LeastConnections, Algorithm::P2c] {
-        let mut candidates = weighing(&[1.0, 1.0, 1.0, 2.0]);
+        let mut candidates = weighted_candidates(&[1.0, 1.0, 1.0, 2.0]);
         assert_shares(&choices(algorithm, &candidates, true), &[1.0, 1.0, 1.0, 2.0], 0.1);
         candidates[1].active = 1;
         assert!(!choices(algorithm, &candidates, false).contains(&1));
@@ -79,7 +80,7 @@ fn running_requests_are_spread_far_more_evenly_than_by_chance() {
 fn removing_one_of_n_backends_moves_only_its_clients_and_spreads_them() {
     for n in [2, 5, 10] {
         let mut parts = vec![1.0; n];
-        let all = weighing(&vec![1.0; n]);
+        let all = weighted_candidates(&vec![1.0; n]);
         let [before, after] = [&all[..], &all[1..]].map(|it| choices(Algorithm::IpHash, it, false));
         assert_shares(&before, &parts, 4.0);
         let (from, to): (Vec<_>, Vec<_>) = before.into_iter().zip(after).filter(|(from, to)| from != to).unzip();
@@ -91,7 +92,7 @@ fn removing_one_of_n_backends_moves_only_its_clients_and_spreads_them() {
 
 #[test]
 fn least_score_prefers_the_best_without_herding() {
-    let mut all = weighing(&[1.0; 3]);
+    let mut all = weighted_candidates(&[1.0; 3]);
     [all[0].latency, all[1].latency, all[2].latency] = [1e3, 3e3, 1e6].map(Some);
     assert_shares(&choices(Algorithm::LeastScore, &all, false), &[100.0, 25.0, 1.0], 4.0);
     [all[0].score, all[1].score, all[2].score] = [70.0, 30.0, 10.0].map(Some);
@@ -101,39 +102,42 @@ fn least_score_prefers_the_best_without_herding() {
 }
 
 #[test]
-fn checks_rise_and_fall_and_only_a_return_is_slow() {
-    let mut health = Health::new(Checks::default(), false);
+fn checks_honour_rise_and_fall_and_only_a_recovery_starts_slowly() {
+    let mut health = BackendHealth::new(HealthChecks::default(), false);
     let now = Instant::now();
-    let pass = Input::CheckPassed;
-    let fail = Input::CheckFailed("refused");
-    let up = Standing::Up(1.0);
-    let down = Standing::Down;
+    let pass = HealthInput::CheckPassed;
+    let fail = HealthInput::CheckFailed("refused");
+    let up = HealthStatus::Up(1.0);
+    let down = HealthStatus::Down;
     let start = [(fail, down, 1), (pass, up, 10), (fail, up, 1), (pass, up, 10), (fail, up, 1), (fail, down, 1)];
-    let back = [(pass, down, 1), (fail, down, 1), (pass, down, 1), (pass, Standing::Up(0.1), 10)];
-    for (input, standing, wait) in start.into_iter().chain(back) {
+    let back = [(pass, down, 1), (fail, down, 1), (pass, down, 1), (pass, HealthStatus::Up(0.1), 10)];
+    for (input, status, wait) in start.into_iter().chain(back) {
         health.handle(input, now);
-        assert_eq!((health.standing(now), health.next_check(now).as_secs()), (standing, wait));
+        assert_eq!((health.health_status(now), health.next_check(now).as_secs()), (status, wait));
     }
-    assert_eq!([2500, 5000].map(|ms| health.standing(now + Duration::from_millis(ms))), [Standing::Up(0.5), up]);
+    assert_eq!(
+        [2500, 5000].map(|ms| health.health_status(now + Duration::from_millis(ms))),
+        [HealthStatus::Up(0.5), up]
+    );
 }
 
 #[test]
 fn ejections_double_until_a_request_succeeds() {
-    let mut health = Health::new(Checks::default(), false);
+    let mut health = BackendHealth::new(HealthChecks::default(), false);
     let mut now = Instant::now();
-    health.handle(Input::CheckPassed, now);
+    health.handle(HealthInput::CheckPassed, now);
     for lengths in [&[0, 0][..], &[0, 0, 1, 2, 4, 8, 16, 30, 30], &[0, 0, 1]] {
         for seconds in lengths {
             let began = now;
-            health.handle(Input::RequestFailed("reset"), now);
-            while health.standing(now) == Standing::Ejected {
-                health.handle(Input::RequestFailed("reset"), now);
-                health.handle(Input::CheckPassed, now);
+            health.handle(HealthInput::RequestFailed("reset"), now);
+            while health.health_status(now) == HealthStatus::Ejected {
+                health.handle(HealthInput::RequestFailed("reset"), now);
+                health.handle(HealthInput::CheckPassed, now);
                 now += Duration::from_secs(1);
             }
             assert_eq!((now - began).as_secs(), *seconds);
         }
-        health.handle(Input::RequestSucceeded, now);
+        health.handle(HealthInput::RequestSucceeded, now);
     }
     assert_eq!(health.ejections, 8);
 }
@@ -142,33 +146,37 @@ fn ejections_double_until_a_request_succeeds() {
 fn only_checks_move_a_session_unless_there_are_none() {
     let now = Instant::now();
     let ejected = |checks| {
-        let mut health = Health::new(checks, false);
-        health.handle(Input::CheckPassed, now);
-        (0..3).for_each(|_| health.handle(Input::RequestFailed("503"), now));
+        let mut health = BackendHealth::new(checks, false);
+        health.handle(HealthInput::CheckPassed, now);
+        (0..3).for_each(|_| health.handle(HealthInput::RequestFailed("503"), now));
         health
     };
-    assert_eq!(ejected(Checks { path: None, ..Checks::default() }).standing_for_session(now), Standing::Ejected);
+    assert_eq!(
+        ejected(HealthChecks { path: None, ..HealthChecks::default() }).status_for_session(now),
+        HealthStatus::Ejected
+    );
 
-    let mut health = ejected(Checks::default());
-    for (at, for_others) in [(now, Standing::Ejected), (now + Duration::from_secs(1), Standing::Up(0.1))] {
-        assert_eq!((health.standing(at), health.standing_for_session(at)), (for_others, Standing::Up(1.0)));
+    let mut health = ejected(HealthChecks::default());
+    for (at, for_others) in [(now, HealthStatus::Ejected), (now + Duration::from_secs(1), HealthStatus::Up(0.1))] {
+        assert_eq!((health.health_status(at), health.status_for_session(at)), (for_others, HealthStatus::Up(1.0)));
     }
-    for (input, standing) in [(Input::CheckFailed("refused"), Standing::Down), (Input::CheckPassed, Standing::Up(0.1))]
+    for (input, status) in
+        [(HealthInput::CheckFailed("refused"), HealthStatus::Down), (HealthInput::CheckPassed, HealthStatus::Up(0.1))]
     {
         (0..2).for_each(|_| health.handle(input, now));
-        assert_eq!(health.standing_for_session(now), standing);
+        assert_eq!(health.status_for_session(now), status);
     }
 }
 
 #[test]
-fn room_is_made_at_a_limited_pace_and_only_while_somebody_may_wait() {
-    let mut room = Room::default();
+fn idle_connections_are_closed_at_a_limited_rate_and_only_while_somebody_may_wait() {
+    let mut room = ConnectionPressure::default();
     let began = Instant::now();
     let mut second = 0;
-    let mut closed_in_a_second = |room: &mut Room, unused, has_others| {
+    let mut closed_in_a_second = |room: &mut ConnectionPressure, unused, has_others| {
         second += 1;
         let now = |ms: u64| began + Duration::from_millis(second * 1000 + ms);
-        (0..1000).filter(|ms| room.is_needed(unused, has_others, now(*ms))).count()
+        (0..1000).filter(|ms| room.must_close_idle(unused, has_others, now(*ms))).count()
     };
     room.enter(began);
     assert_eq!(closed_in_a_second(&mut room, 1, false), 40);
@@ -186,13 +194,13 @@ fn route(name: &str) -> RouteConfig {
         host: host.to_owned(),
         path: path.to_owned(),
         backends: ["127.0.0.1:1", "127.0.0.1:2"].map(|it| it.parse().unwrap()).into(),
-        checks: Checks { path: None, ..Checks::default() },
+        checks: HealthChecks { path: None, ..HealthChecks::default() },
         ..RouteConfig::default()
     }
 }
 
-fn shared(routes: &[RouteConfig]) -> Arc<Shared> {
-    Shared::new(Config { routes: routes.into(), ..Config::default() }).unwrap()
+fn shared(routes: &[RouteConfig]) -> Arc<ProxyState> {
+    ProxyState::new(ProxyConfig { routes: routes.into(), ..ProxyConfig::default() }).unwrap()
 }
 
 #[test]
@@ -211,7 +219,7 @@ fn the_most_specific_route_wins_and_no_path_escapes_it() {
 }
 
 #[test]
-fn ejected_backends_are_the_last_resort_and_drained_ones_are_none() {
+fn ejected_backends_are_the_last_resort_and_drained_ones_are_never_chosen() {
     let shared = shared(&[RouteConfig { max_connections: Some(1), ..route("") }]);
     let table = shared.table();
     let now = Instant::now();
@@ -219,7 +227,7 @@ fn ejected_backends_are_the_last_resort_and_drained_ones_are_none() {
     let [one, other] = &table.backends[..] else { panic!("the route has two backends") };
     let held = one.lease(1);
     assert_eq!([pick(None, &[]), pick(Some(one.id), &[])], [Ok(other.id), Err(NoBackend::Busy)]);
-    (0..3).for_each(|_| other.failed("reset", now));
+    (0..3).for_each(|_| other.record_failure("reset", now));
     assert_eq!([pick(None, &[]), pick(None, &[one.id])], [Err(NoBackend::Busy), Ok(other.id)]);
     drop(held);
     assert_eq!(pick(Some(other.id), &[]), Ok(one.id));
@@ -234,11 +242,11 @@ fn a_reload_keeps_counters_and_the_changes_of_the_operator() {
     let shared = shared(&[route("")]);
     let now = Instant::now();
     let drained = shared.drain("127.0.0.1:1").unwrap();
-    (1..=100).for_each(|ms| drained.responded(200, Duration::from_millis(ms), now));
+    (1..=100).for_each(|ms| drained.record_response(200, Duration::from_millis(ms), now));
     shared.remove("127.0.0.1:2").unwrap();
     shared.add(None, "127.0.0.1:3", Some(4)).unwrap();
     shared.add(None, "127.0.0.1:3", None).unwrap();
-    shared.reload(Config { routes: vec![route("")], ..Config::default() }).unwrap();
+    shared.reload(ProxyConfig { routes: vec![route("")], ..ProxyConfig::default() }).unwrap();
     let table = shared.table();
     let reports: Vec<_> = table.backends.iter().map(|it| it.report(now)).collect();
     let seen: Vec<_> = reports.iter().map(|it| (&*it.state, it.weight, it.latency_ms.map(|it| it.p99))).collect();
@@ -249,8 +257,8 @@ fn a_reload_keeps_counters_and_the_changes_of_the_operator() {
 
 #[test]
 fn a_port_alone_is_a_backend_on_this_machine() {
-    assert_eq!("5000=2".parse(), "http://127.0.0.1:5000=2".parse::<super::Target>());
-    assert!("http://5000".parse::<super::Target>().is_err());
+    assert_eq!("5000=2".parse(), "http://127.0.0.1:5000=2".parse::<super::BackendTarget>());
+    assert!("http://5000".parse::<super::BackendTarget>().is_err());
 }
 
 #[test]
@@ -262,6 +270,7 @@ fn a_cookie_is_valid_for_one_key_and_one_route() {
     let request = [b"GET / HTTP/1.0\r\nCookie: a=\xff; SERVERID=; SERVERID=a_b_c; ", cookie, b"\r\n\r\n"].concat();
     let mut space = field_space();
     let head = Head::parse(&request, &mut space).unwrap().unwrap();
-    let pins = [("/a", b'k'), ("/b", b'k'), ("/a", b'x')].map(|(name, key)| sticky(name, key).routes[0].pinned(&head));
+    let pins =
+        [("/a", b'k'), ("/b", b'k'), ("/a", b'x')].map(|(name, key)| sticky(name, key).routes[0].pinned_backend(&head));
     assert_eq!(pins, [Some(table.backends[1].id), None, None]);
 }

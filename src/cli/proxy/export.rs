@@ -13,7 +13,7 @@ use std::{fs, io};
 use clap::{Args, ValueEnum};
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::Span;
-use mutirao_proxy::discovery::{Instance, instances};
+use mutirao_proxy::discovery::{ServiceInstance, instances};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{Address, ServiceName};
 use serde_json::json;
@@ -88,7 +88,7 @@ pub(crate) fn run(args: &ExportArgs) -> u8 {
 /// The state of the export command, with the servers that it last found.
 struct Exporter<'a> {
     args: &'a ExportArgs,
-    instances: Vec<Instance>,
+    instances: Vec<ServiceInstance>,
     /// The resolved address of each server. `None` for a name that has never resolved.
     sockets: SortedMap<Address, Option<SocketAddr>>,
 }

@@ -20,7 +20,7 @@ use mutirao_cli_support::option_types::{BindHost, Span, parse_port};
 use mutirao_cli_support::options::{OptionError, read_text};
 use mutirao_client::connection::Connection;
 use mutirao_client::credentials::Credentials;
-use mutirao_proxy::{Admin, Config, Relay, Shared, discovery, stored_key};
+use mutirao_proxy::{AdminRoutes, ProxyConfig, ProxyLoops, ProxyState, discovery, stored_key};
 use mutirao_store::Keyring;
 use mutirao_transport::Certificates;
 use mutirao_wire::Address;
@@ -147,7 +147,7 @@ fn serve(args: &ProxyArgs) -> Result<u8, NodeRunError> {
     let console = Console::start(OutputArg::None, LogLevelArg::Debug, false, "").map_err(NodeRunError::Console)?;
     log::set_max_level(level_filter(args.log_level));
     let others = [tls.clone(), config.backend_ca.clone()];
-    let shared = Shared::new(config).map_err(|error| usage(error.to_string()))?;
+    let shared = ProxyState::new(config).map_err(|error| usage(error.to_string()))?;
     let run = || -> io::Result<u8> {
         let hangup = Arc::new(AtomicBool::new(false));
         #[cfg(unix)]
@@ -161,8 +161,9 @@ fn serve(args: &ProxyArgs) -> Result<u8, NodeRunError> {
         }
         let cores = thread::available_parallelism().map_or(1, |cores| cores.get().min(8));
         let metrics = expiry::publish(&args.registry, &credentials, others)?;
-        let admin = Arc::new(Admin::new(Arc::clone(&shared), secret.clone()).with_metrics(metrics));
-        let relay = Relay::start(listener, Arc::clone(&shared), admin, tls, args.threads.map_or(cores, usize::from))?;
+        let admin = Arc::new(AdminRoutes::new(Arc::clone(&shared), secret.clone()).with_metrics(metrics));
+        let relay =
+            ProxyLoops::start(listener, Arc::clone(&shared), admin, tls, args.threads.map_or(cores, usize::from))?;
         log::info!("proxy listening on {address}");
         args.watch(text, &stop, &hangup, |text| {
             shared.reload(args.resolve(&text, secret.as_ref())?).map_err(|error| error.to_string())
@@ -175,7 +176,7 @@ fn serve(args: &ProxyArgs) -> Result<u8, NodeRunError> {
 }
 
 /// Waits for in-flight requests to finish, unless a second signal arrives.
-fn finish(relay: Relay, grace: Span, stop: &Receiver<()>) -> io::Result<u8> {
+fn finish(relay: ProxyLoops, grace: Span, stop: &Receiver<()>) -> io::Result<u8> {
     log::info!("stopping; running requests have {grace} to finish");
     let (end, ended) = bounded::<()>(0);
     thread::Builder::new().name("stop".to_owned()).spawn(move || {
@@ -217,7 +218,7 @@ impl ProxyArgs {
         self.config.as_ref().map_or(Ok(String::new()), |path| read_text("--config", path).map_err(|error| error.0))
     }
 
-    fn resolve(&self, text: &str, secret: Option<&Secret>) -> Result<Config, String> {
+    fn resolve(&self, text: &str, secret: Option<&Secret>) -> Result<ProxyConfig, String> {
         let stored = || {
             if let Some((key, _)) = self.cookie_key.get() {
                 return Ok(key.clone());
@@ -235,7 +236,7 @@ impl ProxyArgs {
         let backend_ca = backend_ca.map_err(|error| error.to_string().replace("--tls-ca", "--backend-ca"))?;
         match (settings::resolve(text, &self.route, &self.forwarding, &key), &self.config) {
             (Err(error), Some(path)) => Err(format!("--config {}: {error}", path.display())),
-            (config, _) => Ok(Config { backend_ca, serves_tls: self.tls_cert.is_some(), ..config? }),
+            (config, _) => Ok(ProxyConfig { backend_ca, serves_tls: self.tls_cert.is_some(), ..config? }),
         }
     }
 

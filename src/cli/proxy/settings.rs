@@ -8,7 +8,7 @@ use clap::Args;
 use mutirao_auth::Secret;
 use mutirao_cli_support::option_types::Span;
 use mutirao_cli_support::options::list;
-use mutirao_proxy::{Algorithm, Checks, Config, Forwarding, RouteConfig, Target};
+use mutirao_proxy::{Algorithm, BackendTarget, ForwardingConfig, HealthChecks, ProxyConfig, RouteConfig};
 use mutirao_wire::{Address, Host};
 use serde::Deserialize;
 
@@ -129,7 +129,7 @@ pub(super) fn resolve(
     options: &RouteArgs,
     forwarding: &ForwardingArgs,
     key: CookieKeyFn<'_>,
-) -> Result<Config, String> {
+) -> Result<ProxyConfig, String> {
     let file: ProxyConfigFile = toml::from_str(text).map_err(|error| explain_toml(error, text))?;
     let mut routes = Vec::new();
     if options.has_backends() {
@@ -150,7 +150,7 @@ pub(super) fn resolve(
     if routes.is_empty() {
         return Err("there are no backends; expected --backends, --service, or --config with a [[route]]".to_owned());
     }
-    Ok(Config { forwarding: file.forwarding.resolve(forwarding)?, routes, ..Config::default() })
+    Ok(ProxyConfig { forwarding: file.forwarding.resolve(forwarding)?, routes, ..ProxyConfig::default() })
 }
 
 /// Returns the given duration or the default. Fails if it is shorter than a millisecond.
@@ -183,7 +183,7 @@ impl RouteArgs {
         if let Some(text) = health_host.as_ref().filter(|it| !is_host(it) || it.contains(char::is_whitespace)) {
             return Err(format!("health-host {text:?}: expected a name with an optional port, such as shop.example"));
         }
-        let backends = self.backends.iter().map(|text| text.parse()).collect::<Result<Vec<Target>, _>>()?;
+        let backends = self.backends.iter().map(|text| text.parse()).collect::<Result<Vec<BackendTarget>, _>>()?;
         let default =
             if backends.iter().all(|it| it.weight == 1) { Algorithm::RoundRobin } else { Algorithm::Weighted };
         let name = Some(self.name.clone().unwrap_or(format!("{host}{path}"))).filter(|name| !name.is_empty());
@@ -202,15 +202,15 @@ impl RouteArgs {
         })
     }
 
-    fn checks(&self, options: &RouteArgs) -> Result<Checks, String> {
-        let default = Checks::default();
+    fn checks(&self, options: &RouteArgs) -> Result<HealthChecks, String> {
+        let default = HealthChecks::default();
         let path = self.health_path.clone().or(options.health_path.clone()).or(default.path).filter(|it| it != "none");
         if let Some(path) =
             path.as_ref().filter(|it| !it.starts_with('/') || !it.bytes().all(|it| it.is_ascii_graphic()))
         {
             return Err(format!("health-path {path:?}: expected a path such as /health, or none"));
         }
-        Ok(Checks {
+        Ok(HealthChecks {
             path,
             interval: positive("health-interval", self.health_interval.or(options.health_interval), default.interval)?,
             timeout: positive("health-timeout", self.health_timeout.or(options.health_timeout), default.timeout)?,
@@ -223,11 +223,11 @@ impl RouteArgs {
 }
 
 impl ForwardingArgs {
-    fn resolve(self, options: &ForwardingArgs) -> Result<Forwarding, String> {
-        let default = Forwarding::default();
+    fn resolve(self, options: &ForwardingArgs) -> Result<ForwardingConfig, String> {
+        let default = ForwardingConfig::default();
         let trusted = self.trusted_proxy.or(options.trusted_proxy.clone());
         let connect_timeout = self.connect_timeout.or(options.connect_timeout);
-        Ok(Forwarding {
+        Ok(ForwardingConfig {
             connect_timeout: positive("connect-timeout", connect_timeout, default.connect_timeout)?,
             timeout: positive("timeout", self.timeout.or(options.timeout), default.timeout)?,
             queue_timeout: self
@@ -247,7 +247,7 @@ impl ForwardingArgs {
 mod tests {
     use super::*;
 
-    fn read(text: &str, options: &RouteArgs) -> Result<Config, String> {
+    fn read(text: &str, options: &RouteArgs) -> Result<ProxyConfig, String> {
         resolve(text, options, &ForwardingArgs::default(), &|| Ok(Secret::new([b'k'; 32]).unwrap()))
     }
 
@@ -256,7 +256,7 @@ mod tests {
         let options = RouteArgs { backends: vec!["A:1=3".into()], sticky_sessions: Some(true), ..RouteArgs::default() };
         let text = "forwarding.timeout = '1m'\n[[route]]\nhost = 'Shop.test'\npath = '/api/'\nservice = 'api'\n\
                     [[route]]\npath = '/b'\nbackends = ['https://b/']\nsticky-sessions = false\nalgorithm = 'p2c'";
-        let Config { routes, forwarding, .. } = read(text, &options).unwrap();
+        let ProxyConfig { routes, forwarding, .. } = read(text, &options).unwrap();
         let seen: Vec<_> =
             routes.iter().map(|it| format!("{} {:?} {}", it.name, it.algorithm, it.sticky.is_some())).collect();
         assert_eq!(seen, ["default Weighted true", "shop.test/api RoundRobin true", "/b P2c false"]);

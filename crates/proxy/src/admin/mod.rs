@@ -1,5 +1,5 @@
-//! The proxy's own routes: its status, its metrics, its page, and changes to its backends. Nothing here blocks.
-//! `docs/proxy.md` describes them for users.
+//! The proxy's admin endpoints: status, metrics, web page and backend management. None of them blocks. See
+//! `docs/proxy.md` for user documentation.
 
 mod report;
 
@@ -17,10 +17,10 @@ use mutirao_wire::{ErrorCode, Permission};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{ChangeError, LocalRoutes, Shared};
+use super::{ChangeError, LocalRoutes, ProxyState};
 
-pub struct Admin {
-    shared: Arc<Shared>,
+pub struct AdminRoutes {
+    shared: Arc<ProxyState>,
     gate: Gate,
     more_metrics: Box<dyn Fn() -> String + Send + Sync>,
 }
@@ -33,7 +33,7 @@ enum Resource {
 }
 
 impl Resource {
-    fn at(path: &str) -> Option<Resource> {
+    fn from_path(path: &str) -> Option<Resource> {
         Some(match path.strip_prefix("/proxy")? {
             "/status" => Resource::Status,
             "/metrics" => Resource::Metrics,
@@ -47,26 +47,27 @@ impl Resource {
 /// The body of `POST /proxy/backends`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with `action` and `url`")]
-struct Change {
+struct BackendChange {
     action: String,
     url: String,
     weight: Option<u32>,
     route: Option<String>,
 }
 
-impl Admin {
-    /// Without a secret, it serves only callers on this machine.
-    pub fn new(shared: Arc<Shared>, secret: Option<Secret>) -> Admin {
-        Admin { shared, gate: Gate::new(secret), more_metrics: Box::new(String::new) }
+impl AdminRoutes {
+    /// Creates the routes. Without a secret, they serve only callers on this machine.
+    pub fn new(shared: Arc<ProxyState>, secret: Option<Secret>) -> AdminRoutes {
+        AdminRoutes { shared, gate: Gate::new(secret), more_metrics: Box::new(String::new) }
     }
 
-    /// Adds what this function renders to each scrape. It must not block.
-    pub fn with_metrics(self, more_metrics: Box<dyn Fn() -> String + Send + Sync>) -> Admin {
-        Admin { more_metrics, ..self }
+    /// Appends the output of `more_metrics` to each scrape. The function must not block.
+    pub fn with_metrics(self, more_metrics: Box<dyn Fn() -> String + Send + Sync>) -> AdminRoutes {
+        AdminRoutes { more_metrics, ..self }
     }
 
     fn handle(&self, head: &Head<'_>, body: &[u8], peer: IpAddr) -> Result<Response, Response> {
-        let resource = Resource::at(head.path).ok_or_else(|| Response::refusal(404, "the proxy has no such page"))?;
+        let resource =
+            Resource::from_path(head.path).ok_or_else(|| Response::refusal(404, "the proxy has no such page"))?;
         let (permission, methods) = match resource {
             Resource::Backends => (Permission::Admin, "POST"),
             _ => (Permission::Read, "GET, HEAD"),
@@ -85,14 +86,14 @@ impl Admin {
                 Metrics::CONTENT_TYPE,
                 (report::metrics(&self.shared, now) + &(self.more_metrics)()).into_bytes(),
             ),
-            Resource::Backends => self.change(body, peer, now)?,
+            Resource::Backends => self.change_backend(body, peer, now)?,
             Resource::Document(document) => document,
         })
     }
 
-    fn change(&self, body: &[u8], peer: IpAddr, now: Instant) -> Result<Response, Response> {
+    fn change_backend(&self, body: &[u8], peer: IpAddr, now: Instant) -> Result<Response, Response> {
         let refusal = |code, cause: &str| Response::error(code, format!("{cause}; nothing was changed"));
-        let Change { action, url, weight, route } = serde_json::from_slice(body).map_err(|error| {
+        let BackendChange { action, url, weight, route } = serde_json::from_slice(body).map_err(|error| {
             let code = if error.is_data() { ErrorCode::BadField } else { ErrorCode::BadJson };
             refusal(code, &format!("the body is invalid: {error}"))
         })?;
@@ -114,9 +115,9 @@ impl Admin {
     }
 }
 
-impl LocalRoutes for Admin {
+impl LocalRoutes for AdminRoutes {
     fn serves(&self, path: &str) -> bool {
-        Resource::at(path).is_some()
+        Resource::from_path(path).is_some()
     }
 
     fn respond(&self, head: &Head<'_>, body: &[u8], peer: IpAddr, _encrypted: bool, out: &mut Vec<u8>) {

@@ -1,5 +1,5 @@
-//! Prints a line of JSON for each request. A thread does the writing, so a reader that stalls costs lines, not
-//! requests.
+//! The access log, with one line of JSON per request. A separate thread writes it, so a stalled reader causes dropped
+//! lines rather than blocked requests.
 
 use std::io::{self, Write};
 use std::net::IpAddr;
@@ -10,22 +10,22 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-/// Batches of lines that may wait for the writer.
+/// The maximum number of line batches queued for the writer thread.
 const MAX_BATCHES: usize = 4096;
 
-/// The time that the last lines get when the proxy stops.
-const FLUSH_TIME: Duration = Duration::from_secs(2);
+/// How long to wait for the log to be flushed at shutdown.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One line. The query is left out, because it often holds credentials.
+/// One line of the access log. The query string is omitted, because it often contains credentials.
 #[derive(Serialize)]
-pub(super) struct Entry<'a> {
+pub(super) struct AccessLogEntry<'a> {
     /// When the request ended, in milliseconds since 1970.
     pub(super) time_ms: u128,
     pub(super) request_id: &'a str,
     pub(super) client: IpAddr,
     #[serde(flatten)]
-    pub(super) request: Option<&'a Request>,
-    /// 499 if the client left before the response.
+    pub(super) request: Option<&'a LoggedRequest>,
+    /// The response status, or 499 if the client disconnected before the response.
     pub(super) status: u16,
     pub(super) bytes: u64,
     pub(super) duration_ms: f64,
@@ -36,23 +36,28 @@ pub(super) struct Entry<'a> {
 }
 
 #[derive(Serialize)]
-pub(super) struct Request {
+pub(super) struct LoggedRequest {
     method: String,
     host: String,
     path: String,
 }
 
-impl Request {
-    pub(super) fn of(head: &mutirao_http_framing::Head<'_>) -> Request {
-        Request { method: head.method.into(), host: head.host.into(), path: head.path.into() }
+impl LoggedRequest {
+    pub(super) fn of(head: &mutirao_http_framing::Head<'_>) -> LoggedRequest {
+        LoggedRequest { method: head.method.into(), host: head.host.into(), path: head.path.into() }
     }
 }
 
-impl<'a> Entry<'a> {
-    /// The entry of a request that ends now and has reached no backend.
-    pub(super) fn new(request_id: &'a str, client: IpAddr, request: Option<&'a Request>, status: u16) -> Entry<'a> {
+impl<'a> AccessLogEntry<'a> {
+    /// Creates an entry with the current time and no backend.
+    pub(super) fn new(
+        request_id: &'a str,
+        client: IpAddr,
+        request: Option<&'a LoggedRequest>,
+        status: u16,
+    ) -> AccessLogEntry<'a> {
         let time_ms = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
-        Entry {
+        AccessLogEntry {
             time_ms,
             request_id,
             client,
@@ -72,25 +77,25 @@ impl<'a> Entry<'a> {
     }
 }
 
-enum Order {
+enum LogCommand {
     Write(Vec<u8>),
-    Confirm(SyncSender<()>),
+    Flush(SyncSender<()>),
 }
 
-pub(super) struct AccessLog(SyncSender<Order>);
+pub(super) struct AccessLog(SyncSender<LogCommand>);
 
 impl AccessLog {
     pub(super) fn start() -> io::Result<AccessLog> {
-        let (sender, orders) = sync_channel(MAX_BATCHES);
+        let (sender, commands) = sync_channel(MAX_BATCHES);
         thread::Builder::new().name("access log".into()).spawn(move || {
-            for order in orders {
-                match order {
-                    Order::Write(lines) => {
+            for command in commands {
+                match command {
+                    LogCommand::Write(lines) => {
                         if let Err(error) = io::stdout().write_all(&lines) {
                             warn_of_loss(&error.to_string());
                         }
                     }
-                    Order::Confirm(done) => drop(done),
+                    LogCommand::Flush(done) => drop(done),
                 }
             }
         })?;
@@ -98,7 +103,7 @@ impl AccessLog {
     }
 
     pub(super) fn write(&self, lines: Vec<u8>) {
-        if self.0.try_send(Order::Write(lines)).is_err() {
+        if self.0.try_send(LogCommand::Write(lines)).is_err() {
             warn_of_loss("standard output is not read fast enough");
         }
     }
@@ -106,8 +111,8 @@ impl AccessLog {
     /// Waits briefly until everything is written.
     pub(super) fn flush(&self) {
         let (done, confirmation) = sync_channel(0);
-        if self.0.try_send(Order::Confirm(done)).is_ok() {
-            let _ = confirmation.recv_timeout(FLUSH_TIME);
+        if self.0.try_send(LogCommand::Flush(done)).is_ok() {
+            let _ = confirmation.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 }

@@ -6,7 +6,7 @@ use httparse::Header;
 use super::headers::put;
 
 /// Directives of `Cache-Control` that let a shared cache store a response. `private="NAME"` does so, too.
-const FOR_SHARED_CACHES: [&str; 3] = ["public", "s-maxage", "private"];
+const SHARED_CACHE_DIRECTIVES: [&str; 3] = ["public", "s-maxage", "private"];
 
 /// Writes the fields of a response with a single `Cache-Control`, which begins with `private`. That overrides `Expires`
 /// and heuristic caching in shared caches. The directives for browsers are kept.
@@ -30,7 +30,7 @@ fn overrides_cache_control(name: &str) -> bool {
 
 fn is_for_shared_caches(directive: &[u8]) -> bool {
     let name = directive.split(|byte| *byte == b'=').next().unwrap_or_default().trim_ascii();
-    FOR_SHARED_CACHES.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
+    SHARED_CACHE_DIRECTIVES.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
 }
 
 /// Splits at the commas that are outside quoted strings.

@@ -1,11 +1,11 @@
-//! The connection of a client. It carries one request at a time; those that were sent ahead wait in the socket.
+//! The connection of a client. It carries one request at a time; pipelined requests wait in the socket.
 //!
-//! The event loop calls [`Client::read`] and then [`Client::write`] whenever one of the client's sockets is ready. An
-//! error means that the connection is over, and the loop calls [`Client::close`].
+//! The event loop calls [`ClientConn::read`] and then [`ClientConn::write`] whenever one of the client's sockets is
+//! ready. An error means that the connection has ended, and the loop calls [`ClientConn::close`].
 //!
-//! A client that has left looks like one that has only finished sending, until something is written to it. So while its
-//! backend is silent, it gets *probes*: single bytes of its response, ahead of time. One that has left answers with a
-//! reset.
+//! A disconnected client cannot be told from a half-closed one until something is written to it. While the backend is
+//! silent, the proxy therefore sends *probes*: single predictable bytes of the response, ahead of time. A disconnected
+//! client responds with a reset.
 
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
@@ -16,62 +16,62 @@ use mutirao_transport::stream::Stream;
 use mutirao_wire::time::Time;
 use mutirao_wire::{HEAD_DEADLINE, Opening, judge};
 
-use super::access_log::{Entry, Request};
-use super::event_loop::Context;
+use super::access_log::{AccessLogEntry, LoggedRequest};
+use super::event_loop::LoopContext;
 use super::exchange::CLOSE;
-use super::failure::Failure;
-use super::headers::Peer;
-use super::queue::Grant;
-use super::socket::{Buffer, Input, Socket};
-use super::transfer::Transfer;
+use super::failure::ProxyFailure;
+use super::headers::ClientPeer;
+use super::queue::PickResult;
+use super::socket::{Buffer, Socket, SocketInput};
+use super::transfer::ProxiedRequest;
 
 /// Input is discarded for this long after the last response. Closing a socket with unread input resets the connection,
 /// and the client may lose the response.
 const LINGER: Duration = Duration::from_secs(5);
 
 /// When the proxy stops, a connection that was used this recently may still send one more request.
-const LAST_CALL: Duration = Duration::from_millis(250);
+const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The silence before the first probe. It doubles for each further one.
-const FIRST_PROBE: Duration = Duration::from_millis(250);
+/// The delay before the first probe. It doubles for each further probe.
+const FIRST_PROBE_DELAY: Duration = Duration::from_millis(250);
 
-pub(super) struct Client {
+pub(super) struct ClientConn {
     key: usize,
     pub(super) socket: Socket,
-    peer: Peer,
+    peer: ClientPeer,
     output: Buffer,
-    phase: Phase,
-    /// When the phase began, or output last moved.
+    phase: ClientPhase,
+    /// When the phase began or output was last written.
     since: Instant,
-    /// The number of probes since output last moved.
+    /// The number of probes sent since output was last written.
     probes: u8,
-    /// Whether these probes are the start of a head, which must not be sent again.
-    is_head_begun: bool,
-    /// Whether the event loop has it in its list for this turn.
+    /// Whether the probes were the first bytes of the status line, which must then not be sent again.
+    probed_status_line: bool,
+    /// Whether the client is in the event loop's list for this turn.
     pub(super) is_scheduled: bool,
 }
 
-enum Phase {
-    /// The first bytes on a port with TLS have not come yet.
+enum ClientPhase {
+    /// Waiting for the first bytes on a TLS port.
     Opening,
     Idle,
-    /// A head has begun.
+    /// Part of the request headers has been received.
     Head,
     /// A request to the proxy itself is being read.
     Local(Reader),
-    Transfer(Box<Transfer>),
-    /// The last output is written, and then input is discarded.
+    Transfer(Box<ProxiedRequest>),
+    /// Flushing the remaining output, and then discarding input.
     Closing,
     /// The connection is to be reset, which tells the client that its response is incomplete.
     Aborted,
 }
 
-impl Client {
-    pub(super) fn new(key: usize, socket: TcpStream, cx: &Context) -> io::Result<Client> {
-        let peer = Peer::new(socket.peer_addr()?.ip(), cx.common.tls.is_some());
-        let phase = if peer.encrypted { Phase::Opening } else { Phase::Idle };
+impl ClientConn {
+    pub(super) fn new(key: usize, socket: TcpStream, cx: &LoopContext) -> io::Result<ClientConn> {
+        let peer = ClientPeer::new(socket.peer_addr()?.ip(), cx.common.tls.is_some());
+        let phase = if peer.encrypted { ClientPhase::Opening } else { ClientPhase::Idle };
         let socket = Socket::new(Stream::Plain(socket));
-        Ok(Client {
+        Ok(ClientConn {
             key,
             socket,
             peer,
@@ -79,54 +79,56 @@ impl Client {
             phase,
             since: cx.now,
             probes: 0,
-            is_head_begun: false,
+            probed_status_line: false,
             is_scheduled: false,
         })
     }
 
     pub(super) fn is_opening(&self) -> bool {
-        matches!(self.phase, Phase::Opening)
+        matches!(self.phase, ClientPhase::Opening)
     }
 
-    /// Begins TLS, or tells a client without it what is wrong.
-    pub(super) fn open(mut self, scratch: &mut [u8], cx: &mut Context) -> io::Result<Client> {
+    /// Starts the TLS handshake, or sends an error response to a plain-text client.
+    pub(super) fn open(mut self, scratch: &mut [u8], cx: &mut LoopContext) -> io::Result<ClientConn> {
         let first = match self.socket.receive(scratch)? {
-            Input::Bytes(first) => first,
-            Input::Nothing => return Ok(self),
-            Input::End => return Err(ErrorKind::UnexpectedEof.into()),
+            SocketInput::Bytes(first) => first,
+            SocketInput::Nothing => return Ok(self),
+            SocketInput::End => return Err(ErrorKind::UnexpectedEof.into()),
         };
         match (judge(&first), &cx.common.tls) {
-            (Opening::Open, _) if first.len() < 8 => self.socket.keep(&first, true),
+            (Opening::Open, _) if first.len() < 8 => self.socket.put_back(&first, true),
             (Opening::Tls, Some(tls)) => {
                 self.socket = self.socket.layered(|socket| tls.accept(socket, &first))?;
-                self.phase = Phase::Idle;
+                self.phase = ClientPhase::Idle;
             }
-            _ => self.refuse(&Failure::of_request(400, "this port speaks HTTPS; use https://"), None, cx),
+            _ => self.refuse(&ProxyFailure::bad_request(400, "this port speaks HTTPS; use https://"), None, cx),
         }
         Ok(self)
     }
 
     fn wants_input(&self) -> bool {
         match &self.phase {
-            Phase::Opening | Phase::Idle | Phase::Head | Phase::Local(_) => self.output.has_room(),
-            Phase::Transfer(transfer) => transfer.wants_input(),
-            Phase::Closing => self.socket.is_shut_down(),
-            Phase::Aborted => false,
+            ClientPhase::Opening | ClientPhase::Idle | ClientPhase::Head | ClientPhase::Local(_) => {
+                self.output.has_space()
+            }
+            ClientPhase::Transfer(transfer) => transfer.wants_input(),
+            ClientPhase::Closing => self.socket.is_shut_down(),
+            ClientPhase::Aborted => false,
         }
     }
 
-    /// Whether there is more to read that no event will announce.
-    pub(super) fn has_work(&self, cx: &mut Context) -> bool {
+    /// Whether input remains to be read, for which no further poll event will arrive.
+    pub(super) fn has_work(&self, cx: &mut LoopContext) -> bool {
         (self.socket.has_input() && self.wants_input())
-            || matches!(&self.phase, Phase::Transfer(transfer) if self.output.has_room() && transfer.has_input(cx))
+            || matches!(&self.phase, ClientPhase::Transfer(transfer) if self.output.has_space() && transfer.has_input(cx))
     }
 
     pub(super) fn has_backend(&self) -> bool {
-        matches!(&self.phase, Phase::Transfer(transfer) if transfer.has_connection())
+        matches!(&self.phase, ClientPhase::Transfer(transfer) if transfer.has_connection())
     }
 
     /// Reads the backend and the client once each, so that no connection holds up the others.
-    pub(super) fn read(&mut self, scratch: &mut [u8], cx: &mut Context) -> io::Result<()> {
+    pub(super) fn read(&mut self, scratch: &mut [u8], cx: &mut LoopContext) -> io::Result<()> {
         if self.socket.failed {
             return Err(ErrorKind::ConnectionReset.into());
         }
@@ -135,27 +137,29 @@ impl Client {
             return Ok(());
         }
         match (self.socket.receive(scratch)?, &self.phase) {
-            (Input::Nothing, _) | (Input::Bytes(_), Phase::Closing) => {}
-            (Input::Bytes(bytes), phase) => {
+            (SocketInput::Nothing, _) | (SocketInput::Bytes(_), ClientPhase::Closing) => {}
+            (SocketInput::Bytes(bytes), phase) => {
                 let mut rest = &*bytes;
                 match phase {
-                    Phase::Transfer(_) => self.drive(cx, |transfer, _, cx| transfer.request_bytes(&mut rest, cx)),
-                    Phase::Local(_) => self.serve_locally(&mut rest, cx),
-                    _ => self.begin(&mut rest, cx),
+                    ClientPhase::Transfer(_) => self.drive(cx, |transfer, _, cx| transfer.relay_request(&mut rest, cx)),
+                    ClientPhase::Local(_) => self.serve_locally(&mut rest, cx),
+                    _ => self.start_request(&mut rest, cx),
                 }
-                self.socket.keep(rest, matches!(self.phase, Phase::Head));
+                self.socket.put_back(rest, matches!(self.phase, ClientPhase::Head));
             }
-            (Input::End, Phase::Transfer(_)) => self.drive(cx, |transfer, _, cx| transfer.request_ends(cx.now)),
-            (Input::End, _) if self.has_output() => self.enter(Phase::Closing, cx),
-            (Input::End, _) => return Err(ErrorKind::UnexpectedEof.into()),
+            (SocketInput::End, ClientPhase::Transfer(_)) => {
+                self.drive(cx, |transfer, _, cx| transfer.on_request_eof(cx.now))
+            }
+            (SocketInput::End, _) if self.has_output() => self.set_phase(ClientPhase::Closing, cx),
+            (SocketInput::End, _) => return Err(ErrorKind::UnexpectedEof.into()),
         }
         Ok(())
     }
 
-    /// Takes the head of a request from `input`, and what has arrived of its body.
-    fn begin(&mut self, input: &mut &[u8], cx: &mut Context) {
+    /// Parses the request headers from `input`, and starts the request with the part of the body received so far.
+    fn start_request(&mut self, input: &mut &[u8], cx: &mut LoopContext) {
         // Some clients send an empty line after a body. It does not begin a request.
-        if matches!(self.phase, Phase::Idle) && *input == b"\r\n" {
+        if matches!(self.phase, ClientPhase::Idle) && *input == b"\r\n" {
             *input = &[];
             return;
         }
@@ -163,12 +167,12 @@ impl Client {
         let mut space = field_space();
         let mut head = match Head::parse(input, &mut space) {
             Ok(Some(head)) => head,
-            Ok(None) if matches!(self.phase, Phase::Head) => return,
-            Ok(None) => return self.enter(Phase::Head, cx),
+            Ok(None) if matches!(self.phase, ClientPhase::Head) => return,
+            Ok(None) => return self.set_phase(ClientPhase::Head, cx),
             Err(violation) => return self.refuse(&violation.into(), None, cx),
         };
         if head.path.starts_with("/proxy") && cx.common.local.serves(head.path) {
-            self.enter(Phase::Local(Reader::default()), cx);
+            self.set_phase(ClientPhase::Local(Reader::default()), cx);
             return self.serve_locally(input, cx);
         }
         // HTTP/1.0 needs no Host, but the backend gets HTTP/1.1.
@@ -177,18 +181,18 @@ impl Client {
             head.host = &own_address;
         }
         *input = &input[head.bytes..];
-        match Transfer::new(&head, &self.peer, self.key, cx) {
-            Ok(transfer) => self.enter(Phase::Transfer(transfer), cx),
+        match ProxiedRequest::new(&head, &self.peer, self.key, cx) {
+            Ok(transfer) => self.set_phase(ClientPhase::Transfer(transfer), cx),
             Err(failure) => return self.refuse(&failure, Some(&head), cx),
         }
         self.drive(cx, |transfer, _, cx| {
-            transfer.request_bytes(input, cx)?;
-            transfer.seek_backend(cx)
+            transfer.relay_request(input, cx)?;
+            transfer.acquire_backend(cx)
         });
     }
 
-    fn serve_locally(&mut self, input: &mut &[u8], cx: &mut Context) {
-        let Phase::Local(reader) = &mut self.phase else { return };
+    fn serve_locally(&mut self, input: &mut &[u8], cx: &mut LoopContext) {
+        let ClientPhase::Local(reader) = &mut self.phase else { return };
         let read = reader.read(input, Time::ZERO, &mut self.output.bytes, |head, body| {
             let mut response = Vec::new();
             cx.common.local.respond(head, body, self.peer.ip, self.peer.encrypted, &mut response);
@@ -198,51 +202,52 @@ impl Client {
             Ok(None) => {}
             Ok(Some(response)) => {
                 self.output.bytes.extend(response);
-                self.enter(Phase::Closing, cx);
+                self.set_phase(ClientPhase::Closing, cx);
             }
             Err(violation) => self.refuse(&violation.into(), None, cx),
         }
     }
 
     /// Answers a request that is not forwarded.
-    fn refuse(&mut self, failure: &Failure, head: Option<&Head<'_>>, cx: &mut Context) {
+    fn refuse(&mut self, failure: &ProxyFailure, head: Option<&Head<'_>>, cx: &mut LoopContext) {
         let id = cx.request_id();
         let has_body = head.is_none_or(|head| head.method != "HEAD");
         failure.respond(&id, CLOSE, has_body, &cx.common.shared.counters, &mut self.output.bytes);
         if cx.table.forwarding.access_log {
-            let request = head.map(Request::of);
-            let entry = Entry::new(&id, self.peer.ip, request.as_ref(), failure.status);
-            Entry { error: Some(&failure.reason), ..entry }.write(&mut cx.log_lines);
+            let request = head.map(LoggedRequest::of);
+            let entry = AccessLogEntry::new(&id, self.peer.ip, request.as_ref(), failure.status);
+            AccessLogEntry { error: Some(&failure.reason), ..entry }.write(&mut cx.log_lines);
         }
-        self.enter(Phase::Closing, cx);
+        self.set_phase(ClientPhase::Closing, cx);
     }
 
-    /// Lets the running request take a step, if there is one, and ends it if it is complete or has failed.
+    /// Runs `step` on the current request, if any, and finishes the request if it has completed or failed.
     fn drive(
         &mut self,
-        cx: &mut Context,
-        step: impl FnOnce(&mut Transfer, &mut Buffer, &mut Context) -> Result<(), Failure>,
+        cx: &mut LoopContext,
+        step: impl FnOnce(&mut ProxiedRequest, &mut Buffer, &mut LoopContext) -> Result<(), ProxyFailure>,
     ) {
-        let Phase::Transfer(transfer) = &mut self.phase else { return };
+        let ClientPhase::Transfer(transfer) = &mut self.phase else { return };
         let failure = step(transfer, &mut self.output, cx).err();
         if failure.is_some() || transfer.is_complete(cx) {
             self.end_transfer(failure.as_ref(), cx);
         }
     }
 
-    fn end_transfer(&mut self, failure: Option<&Failure>, cx: &mut Context) {
-        let Phase::Transfer(transfer) = &mut self.phase else { return };
+    fn end_transfer(&mut self, failure: Option<&ProxyFailure>, cx: &mut LoopContext) {
+        let ClientPhase::Transfer(transfer) = &mut self.phase else { return };
         transfer.end(failure, cx);
         let exchange = &mut transfer.exchange;
         match failure {
             None => {}
-            // Some clients would take a leading zero for the last chunk.
-            Some(_) if exchange.may_miss_truncation() || (self.probes > 0 && !self.is_head_begun) => {
-                return self.enter(Phase::Aborted, cx);
+            // Reset if the response could look complete. Some clients would mistake a probe's leading zero for the
+            // final chunk.
+            Some(_) if exchange.may_miss_truncation() || (self.probes > 0 && !self.probed_status_line) => {
+                return self.set_phase(ClientPhase::Aborted, cx);
             }
-            Some(_) if exchange.has_response() => exchange.keeps_client = false,
+            Some(_) if exchange.has_response() => exchange.client_keep_alive = false,
             Some(failure) => {
-                let connection = exchange.connection_field();
+                let connection = exchange.connection_header();
                 let counters = &cx.common.shared.counters;
                 failure.respond(
                     &exchange.origin.request_id,
@@ -253,110 +258,114 @@ impl Client {
                 );
             }
         }
-        let next = if exchange.keeps_client { Phase::Idle } else { Phase::Closing };
-        self.enter(next, cx);
+        let next = if exchange.client_keep_alive { ClientPhase::Idle } else { ClientPhase::Closing };
+        self.set_phase(next, cx);
     }
 
-    fn enter(&mut self, phase: Phase, cx: &Context) {
+    fn set_phase(&mut self, phase: ClientPhase, cx: &LoopContext) {
         self.phase = phase;
         self.since = cx.now;
     }
 
-    pub(super) fn granted(&mut self, ticket: u64, grant: Grant, cx: &mut Context) {
-        self.drive(cx, |transfer, _, cx| transfer.granted(ticket, grant, cx));
+    pub(super) fn on_granted(&mut self, ticket: u64, grant: PickResult, cx: &mut LoopContext) {
+        self.drive(cx, |transfer, _, cx| transfer.on_granted(ticket, grant, cx));
     }
 
     /// Writes to the backend and to the client.
-    pub(super) fn write(&mut self, cx: &mut Context) -> io::Result<()> {
+    pub(super) fn write(&mut self, cx: &mut LoopContext) -> io::Result<()> {
         self.drive(cx, |transfer, _, cx| {
             transfer.write(cx);
             Ok(())
         });
         if self.probes > 0 && self.output.unsent() > 0 {
-            self.output.sent = if self.is_head_begun { self.probes.into() } else { 0 };
+            self.output.sent = if self.probed_status_line { self.probes.into() } else { 0 };
             self.probes = 0;
         }
         let is_flushed = self.socket.send(&mut self.output)?;
-        let is_open_ended = matches!(&self.phase, Phase::Transfer(it) if it.exchange.may_miss_truncation());
-        let is_unfinished = !is_flushed || matches!(self.phase, Phase::Aborted);
-        self.socket.set_resets(is_open_ended || (self.socket.resets && is_unfinished));
+        let is_open_ended = matches!(&self.phase, ClientPhase::Transfer(it) if it.exchange.may_miss_truncation());
+        let is_unfinished = !is_flushed || matches!(self.phase, ClientPhase::Aborted);
+        self.socket.set_reset_on_close(is_open_ended || (self.socket.reset_on_close && is_unfinished));
         if self.output.sent > 0 {
             self.since = cx.now;
-            if let Phase::Transfer(transfer) = &mut self.phase {
-                transfer.note_progress(cx.now);
+            if let ClientPhase::Transfer(transfer) = &mut self.phase {
+                transfer.record_progress(cx.now);
             }
-            cx.spare.forget_sent(&mut self.output);
+            cx.buffers.discard_sent(&mut self.output);
         }
         match &self.phase {
-            Phase::Aborted => return Err(ErrorKind::ConnectionAborted.into()),
-            Phase::Closing if is_flushed => self.socket.shut_down(),
-            Phase::Transfer(transfer) if is_flushed && transfer.exchange.is_response_done() => self.socket.shut_down(),
+            ClientPhase::Aborted => return Err(ErrorKind::ConnectionAborted.into()),
+            ClientPhase::Closing if is_flushed => self.socket.shut_down(),
+            ClientPhase::Transfer(transfer) if is_flushed && transfer.exchange.is_response_done() => {
+                self.socket.shut_down()
+            }
             _ => {}
         }
         Ok(())
     }
 
-    /// Whether output waits here or in the TLS layer.
+    /// Whether output is pending in the buffer or in the TLS layer.
     fn has_output(&self) -> bool {
         !self.socket.is_shut_down() && (self.output.unsent() > 0 || !self.socket.writable)
     }
 
     /// The byte of the next probe, and when it is due.
     fn next_probe(&self) -> Option<(u8, Instant)> {
-        let Phase::Transfer(transfer) = &self.phase else { return None };
-        if !self.socket.hung_up || self.has_output() {
+        let ClientPhase::Transfer(transfer) = &self.phase else { return None };
+        if !self.socket.read_closed || self.has_output() {
             return None;
         }
-        let byte = *transfer.exchange.foreseeable().get(usize::from(self.probes))?;
-        Some((byte, self.since + FIRST_PROBE * (1 << self.probes)))
+        let byte = *transfer.exchange.predictable_bytes().get(usize::from(self.probes))?;
+        Some((byte, self.since + FIRST_PROBE_DELAY * (1 << self.probes)))
     }
 
-    pub(super) fn deadline(&self, cx: &Context) -> Instant {
+    pub(super) fn deadline(&self, cx: &LoopContext) -> Instant {
         let settings = &cx.table.forwarding;
         self.since
             + match &self.phase {
-                Phase::Transfer(transfer) => {
+                ClientPhase::Transfer(transfer) => {
                     let end = transfer.deadline(settings);
                     return self.next_probe().map_or(end, |(_, due)| due.min(end));
                 }
                 _ if self.has_output() => settings.timeout,
-                Phase::Opening | Phase::Idle | Phase::Closing if cx.stop_by.is_some() => LAST_CALL,
-                Phase::Opening | Phase::Idle => settings.idle_timeout,
-                Phase::Head | Phase::Local(_) => HEAD_DEADLINE.min(settings.timeout),
-                Phase::Closing | Phase::Aborted => LINGER,
+                ClientPhase::Opening | ClientPhase::Idle | ClientPhase::Closing if cx.stop_by.is_some() => {
+                    SHUTDOWN_IDLE_TIMEOUT
+                }
+                ClientPhase::Opening | ClientPhase::Idle => settings.idle_timeout,
+                ClientPhase::Head | ClientPhase::Local(_) => HEAD_DEADLINE.min(settings.timeout),
+                ClientPhase::Closing | ClientPhase::Aborted => LINGER,
             }
     }
 
-    /// Handles the deadline.
-    pub(super) fn expire(&mut self, cx: &mut Context) -> io::Result<()> {
+    /// Handles an expired deadline by sending a probe or timing out.
+    pub(super) fn expire(&mut self, cx: &mut LoopContext) -> io::Result<()> {
         let due_probe = self.next_probe().filter(|(_, due)| *due <= cx.now);
-        if let (Some((byte, _)), Phase::Transfer(transfer)) = (due_probe, &self.phase) {
-            // It bypasses the output, because it must not move the deadline of the backend.
+        if let (Some((byte, _)), ClientPhase::Transfer(transfer)) = (due_probe, &self.phase) {
+            // The probe bypasses the output buffer, because it must not move the backend's deadline.
             let mut probe = Buffer { bytes: vec![byte], sent: 0 };
             self.socket.send(&mut probe)?;
             self.probes += u8::from(probe.sent > 0);
-            self.is_head_begun = !transfer.exchange.has_response();
+            self.probed_status_line = !transfer.exchange.has_response();
             return Ok(());
         }
         match self.phase {
-            Phase::Transfer(_) => self.drive(cx, |transfer, output, cx| transfer.expire(output.has_room(), cx)),
-            Phase::Head | Phase::Local(_) => {
-                self.refuse(&Failure::of_request(408, "the request did not arrive in time"), None, cx)
+            ClientPhase::Transfer(_) => self.drive(cx, |transfer, output, cx| transfer.expire(output.has_space(), cx)),
+            ClientPhase::Head | ClientPhase::Local(_) => {
+                self.refuse(&ProxyFailure::bad_request(408, "the request did not arrive in time"), None, cx)
             }
             _ => return Err(ErrorKind::TimedOut.into()),
         }
         Ok(())
     }
 
-    pub(super) fn close(mut self, cx: &mut Context) {
-        let mut is_cut_off = matches!(self.phase, Phase::Aborted) || self.has_output() || self.probes > 0;
-        if let Phase::Transfer(transfer) = &mut self.phase {
-            transfer.end(Some(&Failure::of_request(499, "the client's connection ended")), cx);
-            is_cut_off |= transfer.exchange.may_miss_truncation();
+    pub(super) fn close(mut self, cx: &mut LoopContext) {
+        let mut is_truncated = matches!(self.phase, ClientPhase::Aborted) || self.has_output() || self.probes > 0;
+        if let ClientPhase::Transfer(transfer) = &mut self.phase {
+            transfer.end(Some(&ProxyFailure::bad_request(499, "the client's connection ended")), cx);
+            is_truncated |= transfer.exchange.may_miss_truncation();
         }
-        if is_cut_off {
+        if is_truncated {
             self.socket.stream.cut_off();
-            self.socket.set_resets(true);
+            self.socket.set_reset_on_close(true);
         }
     }
 }

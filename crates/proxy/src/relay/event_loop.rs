@@ -1,7 +1,7 @@
 //! One event loop of the proxy.
 //!
-//! A turn notes all events, reads for every client that is ready, and only then writes. Writing in a burst wakes the
-//! programs on the other side less often. Sockets are registered once, so a request costs two reads and two writes.
+//! Each iteration records all events, reads for every ready client, and only then writes. Batching the writes wakes the
+//! peer processes less often. Sockets are registered only once, so a request costs two reads and two writes.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -16,43 +16,43 @@ use mutirao_runtime::listener::{Accepted, Acceptor};
 use slab::Slab;
 use smol_str::SmolStr;
 
-use super::Common;
-use super::client::Client;
-use super::pool::Pool;
-use super::queue::Grant;
-use super::socket::{Spare, WINDOW};
-use crate::Table;
+use super::LoopShared;
+use super::client::ClientConn;
+use super::pool::BackendPool;
+use super::queue::PickResult;
+use super::socket::{SpareBuffers, WINDOW};
+use crate::RoutingTable;
 
 const EVENTS_PER_TURN: usize = 256;
 
-/// The shortest time between two searches for passed deadlines, which look at every client. It is also the pause after
-/// accepting has failed, and how soon the queue notices a backend that has become healthy.
-const RESOLUTION: Duration = Duration::from_millis(20);
+/// The minimum time between two deadline sweeps, which visit every client. It is also the pause after accepting has
+/// failed, and how soon the queue notices a backend that has become healthy.
+const TIMER_RESOLUTION: Duration = Duration::from_millis(20);
 
-/// What an event is about. Clients and backends have their key.
-pub(super) enum Source {
+/// The source of a poll event. Clients and backends carry their key.
+pub(super) enum PollSource {
     Listener,
     Mailbox,
     Client(usize),
     Backend(usize),
 }
 
-impl Source {
-    fn of(Token(token): Token) -> Source {
+impl PollSource {
+    fn of(Token(token): Token) -> PollSource {
         match token % 4 {
-            0 => Source::Listener,
-            1 => Source::Mailbox,
-            2 => Source::Client(token / 4),
-            _ => Source::Backend(token / 4),
+            0 => PollSource::Listener,
+            1 => PollSource::Mailbox,
+            2 => PollSource::Client(token / 4),
+            _ => PollSource::Backend(token / 4),
         }
     }
 
     fn token(self) -> Token {
         Token(match self {
-            Source::Listener => 0,
-            Source::Mailbox => 1,
-            Source::Client(key) => key * 4 + 2,
-            Source::Backend(key) => key * 4 + 3,
+            PollSource::Listener => 0,
+            PollSource::Mailbox => 1,
+            PollSource::Client(key) => key * 4 + 2,
+            PollSource::Backend(key) => key * 4 + 3,
         })
     }
 
@@ -61,56 +61,56 @@ impl Source {
     }
 }
 
-/// What other threads tell a loop.
-pub(super) enum Mail {
+/// A message from another thread to a loop.
+pub(super) enum ProxyMail {
     Accepted(TcpStream),
     Granted {
         client: usize,
         ticket: u64,
-        grant: Grant,
+        grant: PickResult,
     },
-    /// Finish by this time. The first loop passes it on after its last accepted connection.
+    /// Shut down by this deadline. The first loop forwards it to the others after its last accepted connection.
     Stop(Instant),
 }
 
-/// It needs no limit of its own, because each mail stands for an open socket.
-pub(super) struct Mailbox {
-    sender: Sender<Mail>,
-    receiver: Receiver<Mail>,
+/// A loop's mailbox. It needs no limit, because each message stands for an open socket.
+pub(super) struct ProxyMailbox {
+    sender: Sender<ProxyMail>,
+    receiver: Receiver<ProxyMail>,
     waker: Waker,
 }
 
-impl Mailbox {
-    pub(super) fn new(poll: &Poll) -> io::Result<Mailbox> {
+impl ProxyMailbox {
+    pub(super) fn new(poll: &Poll) -> io::Result<ProxyMailbox> {
         let (sender, receiver) = unbounded();
-        Ok(Mailbox { sender, receiver, waker: Waker::new(poll.registry(), Source::Mailbox.token())? })
+        Ok(ProxyMailbox { sender, receiver, waker: Waker::new(poll.registry(), PollSource::Mailbox.token())? })
     }
 
-    pub(super) fn send(&self, mail: Mail) {
+    pub(super) fn send(&self, mail: ProxyMail) {
         self.sender.send(mail).expect("the mailbox holds its receiver");
         // This fails only if the loop has ended.
         let _ = self.waker.wake();
     }
 }
 
-/// What the clients of a loop use together.
-pub(super) struct Context {
+/// The state that all clients of a loop share.
+pub(super) struct LoopContext {
     pub(super) index: usize,
-    pub(super) common: Arc<Common>,
-    pub(super) table: Arc<Table>,
+    pub(super) common: Arc<LoopShared>,
+    pub(super) table: Arc<RoutingTable>,
     pub(super) poll: Poll,
-    pub(super) pool: Pool,
-    pub(super) spare: Spare,
+    pub(super) pool: BackendPool,
+    pub(super) buffers: SpareBuffers,
     pub(super) log_lines: Vec<u8>,
-    /// The start of this turn.
+    /// The start time of the current loop iteration.
     pub(super) now: Instant,
     pub(super) stop_by: Option<Instant>,
-    /// It counts from a random number.
+    /// The last request id. Counting starts at a random number.
     last_id: u128,
 }
 
-impl Context {
-    /// 20 hexadecimal digits, which fit into the string without an allocation.
+impl LoopContext {
+    /// Generates a request id of 20 hexadecimal digits, short enough to be stored without an allocation.
     pub(super) fn request_id(&mut self) -> SmolStr {
         self.last_id = self.last_id.wrapping_add(1);
         let bytes = self.last_id.to_le_bytes();
@@ -120,18 +120,18 @@ impl Context {
 }
 
 pub(super) struct EventLoop {
-    cx: Context,
+    cx: LoopContext,
     /// The version of `cx.table`.
     version: u64,
-    clients: Slab<Client>,
+    clients: Slab<ClientConn>,
     /// The keys of the clients that have something to do.
     scheduled: Vec<usize>,
     scratch: Box<[u8]>,
     acceptor: Option<Acceptor>,
     next_accept: Option<Instant>,
-    /// The loop that got the last connection.
-    last_dealt: usize,
-    /// When to look for passed deadlines.
+    /// The index of the loop that was assigned the most recent connection.
+    last_assigned: usize,
+    /// When to next check for expired deadlines.
     next_sweep: Option<Instant>,
 }
 
@@ -140,17 +140,18 @@ impl EventLoop {
         index: usize,
         poll: Poll,
         listener: Option<Listener>,
-        common: Arc<Common>,
+        common: Arc<LoopShared>,
     ) -> io::Result<EventLoop> {
-        let acceptor = listener.map(|it| Acceptor::new(it, poll.registry(), Source::Listener.token())).transpose()?;
+        let acceptor =
+            listener.map(|it| Acceptor::new(it, poll.registry(), PollSource::Listener.token())).transpose()?;
         let version = common.shared.version();
-        let cx = Context {
+        let cx = LoopContext {
             index,
             table: common.shared.table(),
             common,
             poll,
-            pool: Pool::default(),
-            spare: Spare::default(),
+            pool: BackendPool::default(),
+            buffers: SpareBuffers::default(),
             log_lines: Vec::new(),
             now: Instant::now(),
             stop_by: None,
@@ -167,7 +168,7 @@ impl EventLoop {
             scratch,
             acceptor,
             next_accept: None,
-            last_dealt: 0,
+            last_assigned: 0,
             next_sweep: None,
         })
     }
@@ -175,7 +176,7 @@ impl EventLoop {
     pub(super) fn run(mut self) {
         let mut events = Events::with_capacity(EVENTS_PER_TURN);
         while self.cx.stop_by.is_none_or(|end| self.cx.now < end && !self.clients.is_empty()) {
-            match self.cx.poll.poll(&mut events, self.patience()) {
+            match self.cx.poll.poll(&mut events, self.poll_timeout()) {
                 Ok(()) => self.turn(&events),
                 Err(error) => assert_eq!(error.kind(), ErrorKind::Interrupted, "polling fails only by a signal"),
             }
@@ -185,11 +186,11 @@ impl EventLoop {
     }
 
     /// How long the poll may wait.
-    fn patience(&self) -> Option<Duration> {
+    fn poll_timeout(&self) -> Option<Duration> {
         if !self.scheduled.is_empty() {
             return Some(Duration::ZERO);
         }
-        let queue = (!self.cx.common.queue.is_empty()).then(|| self.cx.now + RESOLUTION);
+        let queue = (!self.cx.common.queue.is_empty()).then(|| self.cx.now + TIMER_RESOLUTION);
         let times = [self.next_sweep, self.next_accept, self.cx.pool.next_sweep, self.cx.stop_by, queue];
         times.into_iter().flatten().min().map(|next| next.saturating_duration_since(self.cx.now))
     }
@@ -202,9 +203,9 @@ impl EventLoop {
             self.version = version;
             self.cx.table = self.cx.common.shared.table();
         }
-        // No key is given out again before all events are noted, so none reaches the wrong socket.
+        // Record all events before any key is reused, so that no event reaches the wrong socket.
         for event in events.iter() {
-            self.note(event);
+            self.on_event(event);
         }
         while let Ok(mail) = self.cx.common.mailboxes[self.cx.index].receiver.try_recv() {
             self.handle(mail);
@@ -223,7 +224,7 @@ impl EventLoop {
         }
         if !self.cx.common.queue.is_empty() {
             for ((index, client), ticket, grant) in self.cx.common.queue.serve(&self.cx.table, now) {
-                self.deliver(index, Mail::Granted { client, ticket, grant });
+                self.deliver(index, ProxyMail::Granted { client, ticket, grant });
             }
         }
         let mut scheduled = std::mem::take(&mut self.scheduled);
@@ -232,24 +233,24 @@ impl EventLoop {
         self.write_log();
     }
 
-    fn note(&mut self, event: &mio::event::Event) {
-        match Source::of(event.token()) {
-            Source::Listener => self.next_accept = Some(self.cx.now),
-            Source::Mailbox => {}
-            Source::Client(key) => {
+    fn on_event(&mut self, event: &mio::event::Event) {
+        match PollSource::of(event.token()) {
+            PollSource::Listener => self.next_accept = Some(self.cx.now),
+            PollSource::Mailbox => {}
+            PollSource::Client(key) => {
                 if let Some(client) = self.schedule(key) {
-                    client.socket.note(event);
+                    client.socket.on_event(event);
                 }
             }
-            Source::Backend(key) => {
-                if let Some(client) = self.cx.pool.note(key, event) {
+            PollSource::Backend(key) => {
+                if let Some(client) = self.cx.pool.on_event(key, event) {
                     self.schedule(client);
                 }
             }
         }
     }
 
-    fn schedule(&mut self, key: usize) -> Option<&mut Client> {
+    fn schedule(&mut self, key: usize) -> Option<&mut ClientConn> {
         let client = self.clients.get_mut(key)?;
         if !std::mem::replace(&mut client.is_scheduled, true) {
             self.scheduled.push(key);
@@ -257,33 +258,33 @@ impl EventLoop {
         Some(client)
     }
 
-    fn deliver(&mut self, index: usize, mail: Mail) {
+    fn deliver(&mut self, index: usize, mail: ProxyMail) {
         if index == self.cx.index { self.handle(mail) } else { self.cx.common.mailboxes[index].send(mail) }
     }
 
-    fn handle(&mut self, mail: Mail) {
+    fn handle(&mut self, mail: ProxyMail) {
         match mail {
-            Mail::Accepted(mut socket) => {
+            ProxyMail::Accepted(mut socket) => {
                 let key = self.clients.vacant_key();
-                let registered = Source::Client(key).register(&mut socket, self.cx.poll.registry());
-                // An error means that the client has left already.
-                if let Ok(client) = registered.and_then(|()| Client::new(key, socket, &self.cx)) {
+                let registered = PollSource::Client(key).register(&mut socket, self.cx.poll.registry());
+                // An error means that the client has already disconnected.
+                if let Ok(client) = registered.and_then(|()| ClientConn::new(key, socket, &self.cx)) {
                     self.clients.insert(client);
                     self.cx.common.shared.counters.clients.fetch_add(1, Relaxed);
                 }
             }
-            Mail::Granted { client, ticket, grant } => {
+            ProxyMail::Granted { client, ticket, grant } => {
                 if self.schedule(client).is_some() {
-                    self.clients[client].granted(ticket, grant, &mut self.cx);
+                    self.clients[client].on_granted(ticket, grant, &mut self.cx);
                 }
             }
-            Mail::Stop(end) => {
+            ProxyMail::Stop(end) => {
                 self.cx.stop_by = Some(end);
                 self.next_sweep = Some(self.cx.now);
                 self.accept();
                 if self.acceptor.take().is_some() {
                     for mailbox in self.cx.common.mailboxes[1..].iter() {
-                        mailbox.send(Mail::Stop(end));
+                        mailbox.send(ProxyMail::Stop(end));
                     }
                 }
             }
@@ -295,11 +296,11 @@ impl EventLoop {
         self.next_accept = match self.acceptor.as_mut().map(|acceptor| acceptor.accept(&mut sockets)) {
             None | Some(Accepted::Drained) => None,
             Some(Accepted::More) => Some(self.cx.now),
-            Some(Accepted::Pause) => Some(self.cx.now + RESOLUTION),
+            Some(Accepted::Pause) => Some(self.cx.now + TIMER_RESOLUTION),
         };
         for socket in sockets {
-            self.last_dealt = (self.last_dealt + 1) % self.cx.common.mailboxes.len();
-            self.deliver(self.last_dealt, Mail::Accepted(socket));
+            self.last_assigned = (self.last_assigned + 1) % self.cx.common.mailboxes.len();
+            self.deliver(self.last_assigned, ProxyMail::Accepted(socket));
         }
     }
 
@@ -340,7 +341,7 @@ impl EventLoop {
             if deadline <= now {
                 expired.push(key);
             } else if self.next_sweep.is_none_or(|next| deadline < next) {
-                self.next_sweep = Some(deadline.max(now + RESOLUTION));
+                self.next_sweep = Some(deadline.max(now + TIMER_RESOLUTION));
             }
         }
         for key in expired {

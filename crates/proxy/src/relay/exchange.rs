@@ -1,57 +1,64 @@
-//! One request and its response, without I/O: bytes of one side go in, bytes for the other side come out.
+//! The sans-I/O state of one HTTP request and its response. It converts bytes received from one side into bytes for the
+//! other.
 //!
 //! After `101 Switching Protocols`, each direction is a body that ends with its connection.
 
 use mutirao_http_framing::{BodyCopier, Head, Length, ResponseHead, field_space};
 
 use super::caching::write_as_private;
-use super::failure::Failure;
-use super::headers::{self, HopByHop, Origin, Peer, put};
+use super::failure::ProxyFailure;
+use super::headers::{self, ClientPeer, HopByHop, RequestOrigin, put};
 
 pub(super) const CLOSE: &str = "Connection: close\r\n";
 
-pub(super) struct Exchange {
-    pub(super) origin: Origin,
+pub(super) struct HttpExchange {
+    pub(super) origin: RequestOrigin,
     pub(super) is_idempotent: bool,
     pub(super) is_head: bool,
     is_http_10: bool,
     wants_websocket: bool,
-    /// Whether the client holds back its body until the backend has answered.
+    /// Whether the client is waiting for `100 Continue` before it sends its body.
     pub(super) awaits_continue: bool,
     /// Whether the client's connection may carry another request.
-    pub(super) keeps_client: bool,
-    /// Whether the backend's connection may.
-    pub(super) keeps_backend: bool,
-    /// The status of the last head that was forwarded, which may be an interim one.
+    pub(super) client_keep_alive: bool,
+    /// Whether the backend's connection may carry another request.
+    pub(super) backend_keep_alive: bool,
+    /// The status of the last forwarded response, which may be an interim (1xx) one.
     pub(super) status: Option<u16>,
-    request: Body,
+    request: BodyRelay,
     /// Whether the client gets the body of the response in chunks.
     is_chunked: bool,
-    /// `None` before the final head.
-    response: Option<Body>,
+    /// The state of the response body, or `None` until the final response headers arrive.
+    response: Option<BodyRelay>,
 }
 
-struct Body {
+struct BodyRelay {
     copier: BodyCopier,
     hop: HopByHop,
 }
 
-impl Exchange {
+impl HttpExchange {
     /// Writes the head of the request to `out`.
-    pub(super) fn new(head: &Head<'_>, peer: &Peer, origin: Origin, proxy_id: &str, out: &mut Vec<u8>) -> Exchange {
+    pub(super) fn new(
+        head: &Head<'_>,
+        peer: &ClientPeer,
+        origin: RequestOrigin,
+        proxy_id: &str,
+        out: &mut Vec<u8>,
+    ) -> HttpExchange {
         let hop = HopByHop::of(head.fields);
         headers::write_request(head, &hop, peer, &origin, proxy_id, out);
-        Exchange {
+        HttpExchange {
             origin,
             is_idempotent: matches!(head.method, "GET" | "HEAD" | "PUT" | "DELETE" | "OPTIONS" | "TRACE"),
             is_head: head.method == "HEAD",
             is_http_10: head.is_http_10,
             wants_websocket: headers::wants_websocket(head),
             awaits_continue: head.expects_continue,
-            keeps_client: head.keep_alive,
-            keeps_backend: false,
+            client_keep_alive: head.keep_alive,
+            backend_keep_alive: false,
             status: None,
-            request: Body { copier: BodyCopier::new(Some(head.length), head.length == Length::Chunked), hop },
+            request: BodyRelay { copier: BodyCopier::new(Some(head.length), head.length == Length::Chunked), hop },
             is_chunked: false,
             response: None,
         }
@@ -73,14 +80,14 @@ impl Exchange {
         self.status == Some(101)
     }
 
-    /// Whether the client would take the end of its connection for the end of the response.
+    /// Whether the client would mistake a closed connection for the end of the response.
     pub(super) fn may_miss_truncation(&self) -> bool {
         self.is_http_10 && self.has_response() && !self.is_response_done()
     }
 
-    /// Bytes that the client can be sent before the backend has said more: the start of every head, or leading zeros
-    /// for the size of the next chunk. Within any other body there are none.
-    pub(super) fn foreseeable(&self) -> &'static [u8] {
+    /// Bytes that can safely be sent before the backend sends more: the start of the status line, or leading zeros of
+    /// the next chunk size. Empty within a body that is not chunked.
+    pub(super) fn predictable_bytes(&self) -> &'static [u8] {
         match self.response {
             None => b"HTTP/1.1 ",
             Some(_) if self.is_chunked && !self.is_tunnel() => b"00000000",
@@ -89,26 +96,25 @@ impl Exchange {
     }
 
     /// Moves bytes of the request's body to `out`.
-    pub(super) fn request_bytes(&mut self, input: &mut &[u8], out: &mut Vec<u8>) -> Result<(), Failure> {
+    pub(super) fn relay_request(&mut self, input: &mut &[u8], out: &mut Vec<u8>) -> Result<(), ProxyFailure> {
         self.awaits_continue &= input.is_empty();
-        let Body { copier, hop } = &mut self.request;
-        Ok(copier.copy(input, out, |name| headers::is_passed(name, false) && !hop.contains(name))?)
+        let BodyRelay { copier, hop } = &mut self.request;
+        Ok(copier.copy(input, out, |name| headers::is_forwarded(name, false) && !hop.contains(name))?)
     }
 
     /// Handles the end of the client's input. Returns whether the request is complete.
-    pub(super) fn request_ends(&mut self, out: &mut Vec<u8>) -> bool {
+    pub(super) fn on_request_eof(&mut self, out: &mut Vec<u8>) -> bool {
         self.request.copier.end(out)
     }
 
-    /// Moves bytes of the response to `out`. An incomplete head stays in `input`, and so does what follows the
-    /// response. `cookie_for` gets the status of the final head, and may return a cookie to set. After an error,
-    /// nothing of this input was forwarded.
-    pub(super) fn response_bytes(
+    /// Moves response bytes to `out`. Incomplete headers and any bytes after the response stay in `input`. `cookie_for`
+    /// is called with the final status, and may return a cookie to set. On error, none of this input is forwarded.
+    pub(super) fn relay_response(
         &mut self,
         input: &mut &[u8],
         out: &mut Vec<u8>,
         cookie_for: impl Fn(u16) -> Option<String>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ProxyFailure> {
         let length = out.len();
         let status = self.status;
         let had_response = self.has_response();
@@ -116,21 +122,21 @@ impl Exchange {
             out.truncate(length);
             self.status = status;
             self.response.take_if(|_| !had_response);
-            Failure::of_response(detail)
+            ProxyFailure::bad_response(detail)
         })
     }
 
     /// Handles the end of the backend's input. Returns whether the response is complete.
-    pub(super) fn response_ends(&mut self, out: &mut Vec<u8>) -> bool {
-        self.keeps_backend = false;
+    pub(super) fn on_response_eof(&mut self, out: &mut Vec<u8>) -> bool {
+        self.backend_keep_alive = false;
         self.response.as_mut().is_some_and(|body| body.copier.end(out))
     }
 
-    /// Decides whether the client's connection outlasts the response, and returns the field that says so.
-    pub(super) fn connection_field(&mut self) -> &'static str {
+    /// Decides whether to keep the client's connection alive, and returns the matching `Connection` header.
+    pub(super) fn connection_header(&mut self) -> &'static str {
         // The client may never send the rest of its body, so the start of the next request would be unknown.
-        self.keeps_client &= self.is_request_done();
-        match (self.keeps_client, self.is_http_10) {
+        self.client_keep_alive &= self.is_request_done();
+        match (self.client_keep_alive, self.is_http_10) {
             (false, _) => CLOSE,
             (true, true) => "Connection: keep-alive\r\n",
             (true, false) => "",
@@ -144,7 +150,7 @@ impl Exchange {
         cookie_for: impl Fn(u16) -> Option<String>,
     ) -> Result<(), &'static str> {
         loop {
-            if let Some(Body { copier, hop }) = &mut self.response {
+            if let Some(BodyRelay { copier, hop }) = &mut self.response {
                 return copier.copy(input, out, |name| !hop.contains(name)).map_err(|violation| violation.detail);
             }
             let mut space = field_space();
@@ -171,20 +177,20 @@ impl Exchange {
                 fields.for_each(|field| put!(out, field.name, ": ", field.value, "\r\n"));
             }
             if !is_interim {
-                self.response = Some(Body { copier: self.frame_response(&head, out), hop });
+                self.response = Some(BodyRelay { copier: self.frame_response(&head, out), hop });
             }
             put!(out, "\r\n");
         }
     }
 
-    /// Chooses how the body reaches the client, and writes the fields for that.
+    /// Chooses the framing of the response body for the client, and writes the matching headers.
     fn frame_response(&mut self, head: &ResponseHead<'_>, out: &mut Vec<u8>) -> BodyCopier {
-        // Some servers stop reading HTTP after a request for an upgrade, even if they decline it. One that answers
-        // before the request is complete may take the rest for another request.
-        self.keeps_backend = head.keep_alive && !self.wants_websocket && self.is_request_done();
+        // Some servers stop parsing HTTP after an upgrade request, even if they decline it. A server that responds
+        // early may mistake the rest of the request for a new one.
+        self.backend_keep_alive = head.keep_alive && !self.wants_websocket && self.is_request_done();
         if self.is_tunnel() {
             put!(out, headers::UPGRADE);
-            self.keeps_client = false;
+            self.client_keep_alive = false;
             self.request.copier = BodyCopier::new(None, false);
             return BodyCopier::new(None, false);
         }
@@ -195,9 +201,9 @@ impl Exchange {
         };
         match declared {
             Some(length) => headers::write_length(length, out),
-            None => self.keeps_client &= !has_body,
+            None => self.client_keep_alive &= !has_body,
         }
-        put!(out, self.connection_field());
+        put!(out, self.connection_header());
         let length = if has_body { head.length } else { Some(Length::Fixed(0)) };
         self.is_chunked = declared == Some(Length::Chunked);
         BodyCopier::new(length, self.is_chunked)

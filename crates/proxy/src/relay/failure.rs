@@ -1,4 +1,4 @@
-//! Why a request was not served, and the response that says so. It never names a backend's address.
+//! Proxy errors and their HTTP responses. A response never reveals a backend's address.
 
 use std::borrow::Cow;
 use std::io::{self, ErrorKind};
@@ -10,52 +10,54 @@ use mutirao_http_framing::Violation;
 use crate::Counters;
 
 #[derive(Debug)]
-pub(super) struct Failure {
+pub(super) struct ProxyFailure {
     pub(super) status: u16,
     /// The error type of RFC 9209.
     kind: &'static str,
     pub(super) reason: Cow<'static, str>,
-    /// A better reason for the operator, which may name the backend.
+    /// A more detailed reason for the operator, which may identify the backend.
     pub(super) private_reason: Option<Box<str>>,
 }
 
-impl Failure {
-    pub(super) fn new(status: u16, kind: &'static str, reason: impl Into<Cow<'static, str>>) -> Failure {
-        Failure { status, kind, reason: reason.into(), private_reason: None }
+impl ProxyFailure {
+    pub(super) fn new(status: u16, kind: &'static str, reason: impl Into<Cow<'static, str>>) -> ProxyFailure {
+        ProxyFailure { status, kind, reason: reason.into(), private_reason: None }
     }
 
     /// A request that the proxy does not accept.
-    pub(super) fn of_request(status: u16, reason: &'static str) -> Failure {
-        Failure::new(status, "http_request_error", reason)
+    pub(super) fn bad_request(status: u16, reason: &'static str) -> ProxyFailure {
+        ProxyFailure::new(status, "http_request_error", reason)
     }
 
     /// A response that the proxy cannot forward.
-    pub(super) fn of_response(detail: &str) -> Failure {
-        Failure::new(502, "http_protocol_error", format!("the backend sent an invalid response: {detail}"))
+    pub(super) fn bad_response(detail: &str) -> ProxyFailure {
+        ProxyFailure::new(502, "http_protocol_error", format!("the backend sent an invalid response: {detail}"))
     }
 
     /// An error on the connection to a backend.
-    pub(super) fn of_connection(error: &io::Error) -> Failure {
+    pub(super) fn connection_error(error: &io::Error) -> ProxyFailure {
         match error.kind() {
             ErrorKind::ConnectionRefused => {
-                Failure::new(502, "connection_refused", "the backend refused the connection")
+                ProxyFailure::new(502, "connection_refused", "the backend refused the connection")
             }
-            ErrorKind::UnexpectedEof => Failure::new(
+            ErrorKind::UnexpectedEof => ProxyFailure::new(
                 502,
                 "connection_terminated",
                 "the backend closed the connection before its response was complete",
             ),
-            ErrorKind::InvalidData => Failure {
+            ErrorKind::InvalidData => ProxyFailure {
                 private_reason: Some(error.to_string().replace("--tls-ca", "--backend-ca").into()),
-                ..Failure::new(502, "tls_protocol_error", "TLS to the backend failed; check its certificate")
+                ..ProxyFailure::new(502, "tls_protocol_error", "TLS to the backend failed; check its certificate")
             },
-            kind => Failure::new(502, "connection_terminated", format!("the connection to the backend failed: {kind}")),
+            kind => {
+                ProxyFailure::new(502, "connection_terminated", format!("the connection to the backend failed: {kind}"))
+            }
         }
     }
 
-    /// Counts the failure, and writes its response. `connection`: the line of that field, or nothing.
+    /// Counts the failure and writes its response. `connection` is the `Connection` header line, or empty.
     pub(super) fn respond(&self, id: &str, connection: &str, has_body: bool, counters: &Counters, out: &mut Vec<u8>) {
-        let Failure { status, kind, reason, .. } = self;
+        let ProxyFailure { status, kind, reason, .. } = self;
         let counter = match status {
             404 => &counters.no_route,
             502 => &counters.bad_gateway,
@@ -80,8 +82,8 @@ impl Failure {
     }
 }
 
-impl From<Violation> for Failure {
-    fn from(violation: Violation) -> Failure {
-        Failure::of_request(violation.status, violation.detail)
+impl From<Violation> for ProxyFailure {
+    fn from(violation: Violation) -> ProxyFailure {
+        ProxyFailure::bad_request(violation.status, violation.detail)
     }
 }

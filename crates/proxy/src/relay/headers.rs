@@ -1,7 +1,7 @@
-//! Writes the head of a request for the backend (RFC 9110 section 7.6, RFC 7239).
+//! Rewrites request headers for the backend (RFC 9110 section 7.6, RFC 7239).
 //!
-//! Fields are removed first and added afterwards, and the length of a body is always written anew. So naming a field in
-//! `Connection` cannot remove what the proxy adds.
+//! Headers are removed before the proxy adds its own, and the body length is always regenerated. A client therefore
+//! cannot strip the proxy's headers by listing them in `Connection`.
 
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
@@ -11,13 +11,13 @@ use ipnet::IpNet;
 use mutirao_http_framing::{Head, Length, items};
 use smol_str::{SmolStr, ToSmolStr};
 
-/// Appends texts to a buffer.
+/// Appends strings or byte slices to a buffer.
 macro_rules! put {
     ($out:expr, $($part:expr),+) => {{ $($out.extend_from_slice(AsRef::<[u8]>::as_ref(&$part));)+ }};
 }
 pub(super) use put;
 
-/// Fields that concern one connection only, or the framing on it.
+/// The hop-by-hop and framing headers, which apply to one connection only.
 const HOP_BY_HOP: [&str; 9] = [
     "connection",
     "content-length",
@@ -30,7 +30,7 @@ const HOP_BY_HOP: [&str; 9] = [
     "upgrade",
 ];
 
-/// Fields of a request that the proxy writes itself. `Proxy` is only removed: CGI programs would take it for
+/// Request headers that the proxy generates itself. `Proxy` is only stripped, because CGI programs would read it as
 /// `HTTP_PROXY`.
 const REPLACED: [&str; 10] = [
     "expect",
@@ -45,27 +45,27 @@ const REPLACED: [&str; 10] = [
     "x-request-id",
 ];
 
-/// Longest request id that is taken from a trusted proxy.
+/// The maximum length of a request id accepted from a trusted proxy.
 const MAX_ID_BYTES: usize = 128;
 
 /// Compares names as CGI and WSGI servers do, for which `_` is the same as `-`.
 #[inline]
-fn is_among(name: &[u8], known: &[&str]) -> bool {
+fn matches_any(name: &[u8], known: &[&str]) -> bool {
     let normal = |letter: &u8| if *letter == b'_' { b'-' } else { letter.to_ascii_lowercase() };
     known.iter().any(|known| name.len() == known.len() && name.iter().map(normal).eq(known.bytes()))
 }
 
-/// Whether a field of a request is forwarded as it is, unless it is hop-by-hop.
-pub(super) fn is_passed(name: &[u8], trusted: bool) -> bool {
+/// Whether a request header is forwarded unchanged, provided that it is not hop-by-hop.
+pub(super) fn is_forwarded(name: &[u8], trusted: bool) -> bool {
     const PREFIX: &str = "x-forwarded-";
-    let needs_trust = || is_among(&name[..name.len().min(PREFIX.len())], &[PREFIX, "x-real-ip"]);
-    !is_among(name, &REPLACED) && (trusted || !needs_trust())
+    let needs_trust = || matches_any(&name[..name.len().min(PREFIX.len())], &[PREFIX, "x-real-ip"]);
+    !matches_any(name, &REPLACED) && (trusted || !needs_trust())
 }
 
 /// The hop-by-hop fields of one message.
 #[derive(Default)]
 pub(super) struct HopByHop {
-    /// Those that `Connection` names besides the usual ones.
+    /// The fields that `Connection` names, besides the standard hop-by-hop ones.
     named: Vec<Box<[u8]>>,
 }
 
@@ -73,34 +73,34 @@ impl HopByHop {
     pub(super) fn of(fields: &[Header<'_>]) -> HopByHop {
         let mut named = Vec::new();
         for field in fields.iter().filter(|field| field.name.eq_ignore_ascii_case("connection")) {
-            named.extend(items(field.value).filter(|name| !is_among(name, &HOP_BY_HOP)).map(Box::from));
+            named.extend(items(field.value).filter(|name| !matches_any(name, &HOP_BY_HOP)).map(Box::from));
         }
         HopByHop { named }
     }
 
     pub(super) fn contains(&self, name: &[u8]) -> bool {
-        is_among(name, &HOP_BY_HOP) || self.named.iter().any(|named| named.eq_ignore_ascii_case(name))
+        matches_any(name, &HOP_BY_HOP) || self.named.iter().any(|named| named.eq_ignore_ascii_case(name))
     }
 }
 
 /// The other end of a client's connection.
-pub(super) struct Peer {
+pub(super) struct ClientPeer {
     pub(super) ip: IpAddr,
     /// `ip`, formatted once for all requests.
     text: SmolStr,
     pub(super) encrypted: bool,
 }
 
-impl Peer {
-    pub(super) fn new(ip: IpAddr, encrypted: bool) -> Peer {
+impl ClientPeer {
+    pub(super) fn new(ip: IpAddr, encrypted: bool) -> ClientPeer {
         let ip = ip.to_canonical();
-        Peer { ip, text: ip.to_smolstr(), encrypted }
+        ClientPeer { ip, text: ip.to_smolstr(), encrypted }
     }
 }
 
 /// Where a request comes from.
-pub(super) struct Origin {
-    /// The first address on the way back that is not a trusted proxy.
+pub(super) struct RequestOrigin {
+    /// The client's address: the nearest hop in the forwarding chain that is not a trusted proxy.
     pub(super) ip: IpAddr,
     /// Whether the client itself uses HTTPS.
     pub(super) secure: bool,
@@ -109,11 +109,12 @@ pub(super) struct Origin {
     pub(super) request_id: SmolStr,
 }
 
-impl Origin {
+impl RequestOrigin {
     /// `request_id` is used unless a trusted proxy has sent one.
-    pub(super) fn of(head: &Head<'_>, peer: &Peer, proxies: &[IpNet], request_id: SmolStr) -> Origin {
+    pub(super) fn of(head: &Head<'_>, peer: &ClientPeer, proxies: &[IpNet], request_id: SmolStr) -> RequestOrigin {
         let is_trusted = |ip: IpAddr| proxies.iter().any(|net| net.contains(&ip));
-        let mut origin = Origin { ip: peer.ip, secure: peer.encrypted, trusted: is_trusted(peer.ip), request_id };
+        let mut origin =
+            RequestOrigin { ip: peer.ip, secure: peer.encrypted, trusted: is_trusted(peer.ip), request_id };
         if origin.trusted {
             let parse = |hop: &str| hop.parse().or_else(|_| hop.parse().map(|hop: SocketAddr| hop.ip())).ok();
             let mut hops: Vec<&str> = head.list("x-forwarded-for").collect();
@@ -155,12 +156,12 @@ pub(super) fn replace_host(request: &mut Vec<u8>, host: &str) {
     }
 }
 
-/// Writes the whole head.
+/// Writes the request line and all headers for the backend.
 pub(super) fn write_request(
     head: &Head<'_>,
     hop: &HopByHop,
-    peer: &Peer,
-    origin: &Origin,
+    peer: &ClientPeer,
+    origin: &RequestOrigin,
     proxy_id: &str,
     out: &mut Vec<u8>,
 ) {
@@ -170,7 +171,7 @@ pub(super) fn write_request(
     }
     put!(out, " HTTP/1.1\r\nHost: ", head.host, "\r\n");
     for Header { name, value } in head.fields {
-        if is_passed(name.as_bytes(), origin.trusted) && !hop.contains(name.as_bytes()) {
+        if is_forwarded(name.as_bytes(), origin.trusted) && !hop.contains(name.as_bytes()) {
             put!(out, name, ": ", value, "\r\n");
         }
     }
@@ -186,16 +187,16 @@ pub(super) fn write_request(
         put!(out, "Connection: TE\r\nTE: trailers\r\n");
     }
 
-    let earlier = |name: &'static str, is_believed: bool| {
-        let fields = if is_believed { head.fields } else { &[] };
+    let incoming = |name: &'static str, is_trusted: bool| {
+        let fields = if is_trusted { head.fields } else { &[] };
         let named =
             fields.iter().filter(move |it| it.name.eq_ignore_ascii_case(name) && !hop.contains(name.as_bytes()));
         named.map(|field| field.value).filter(|value| !value.is_empty())
     };
     let scheme = |secure| if secure { "https" } else { "http" };
     put!(out, "X-Forwarded-For: ");
-    earlier("x-forwarded-for", origin.trusted).for_each(|value| put!(out, value, ", "));
-    let host = earlier("x-forwarded-host", origin.trusted).next().unwrap_or(head.host.as_bytes());
+    incoming("x-forwarded-for", origin.trusted).for_each(|value| put!(out, value, ", "));
+    let host = incoming("x-forwarded-host", origin.trusted).next().unwrap_or(head.host.as_bytes());
     put!(
         out,
         peer.text,
@@ -205,13 +206,13 @@ pub(super) fn write_request(
         scheme(origin.secure),
         "\r\nForwarded: "
     );
-    earlier("forwarded", origin.trusted).for_each(|value| put!(out, value, ", "));
+    incoming("forwarded", origin.trusted).for_each(|value| put!(out, value, ", "));
     match peer.ip {
         IpAddr::V4(_) => put!(out, "for=", peer.text),
         IpAddr::V6(_) => put!(out, "for=\"[", peer.text, "]\""),
     }
     put!(out, ";host=\"", head.host, "\";proto=", scheme(peer.encrypted), "\r\nVia: ");
-    earlier("via", true).for_each(|value| put!(out, value, ", "));
+    incoming("via", true).for_each(|value| put!(out, value, ", "));
     put!(out, if head.is_http_10 { "1.0" } else { "1.1" }, " mutirao\r\nX-Request-ID: ", origin.request_id);
     put!(out, "\r\nX-Proxy-ID: ", proxy_id, "\r\n\r\n");
 }

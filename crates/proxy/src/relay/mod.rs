@@ -1,15 +1,15 @@
-//! Forwards requests: the event loops of the proxy.
+//! The proxy's event loops, which forward requests to backends.
 //!
-//! Each loop has a thread, its clients and its own pool of connections to backends. The first loop also accepts
-//! connections and deals them out. A route chooses the backend; the relay reports back how each attempt ended.
-//! A failure ends in a retry, an error response or a closed connection, and never affects another client.
+//! Each loop has its own thread, clients and backend connection pool. The first loop also accepts connections and
+//! distributes them. A route chooses the backend, and the loop records the outcome of each attempt. A failure leads to
+//! a retry, an error response or a closed connection, and never affects other clients.
 //!
 //! ```text
 //!   event_loop   polls, reads from all ready sockets, then writes to all
 //!   client       a client's connection, from one request to the next
-//!   transfer     one request on its way: attempts, retries, deadlines
+//!   transfer     one request in flight: attempts, retries, deadlines
 //!   exchange     the bytes of that request and of its response, without I/O
-//!   headers      which fields are removed and added;  failure: the proxy's own responses
+//!   headers      which headers are removed and added;  failure: the proxy's own error responses
 //!   pool, queue  idle connections to backends; requests that wait for a backend
 //!   socket       reading and writing without blocking;  access_log: a line for each request
 //! ```
@@ -32,58 +32,58 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use access_log::AccessLog;
-use event_loop::{EventLoop, Mail, Mailbox};
+use event_loop::{EventLoop, ProxyMail, ProxyMailbox};
 use mutirao_runtime::Listener;
 use mutirao_transport::Certificates;
-use queue::Queue;
+use queue::WaitQueue;
 
-use super::{LocalRoutes, Shared};
+use super::{LocalRoutes, ProxyState};
 
 /// The running event loops.
-pub struct Relay {
-    common: Arc<Common>,
+pub struct ProxyLoops {
+    common: Arc<LoopShared>,
     threads: Vec<JoinHandle<()>>,
 }
 
-/// What the event loops share.
-struct Common {
-    shared: Arc<Shared>,
+/// The state that the event loops share.
+struct LoopShared {
+    shared: Arc<ProxyState>,
     local: Arc<dyn LocalRoutes>,
     tls: Option<Certificates>,
-    /// One for each loop.
-    mailboxes: Vec<Mailbox>,
-    queue: Arc<Queue>,
+    /// The mailbox of each event loop.
+    mailboxes: Vec<ProxyMailbox>,
+    queue: Arc<WaitQueue>,
     access_log: AccessLog,
 }
 
-impl Relay {
+impl ProxyLoops {
     /// Starts `threads` event loops, at least one. With `tls`, the port speaks only HTTPS.
     ///
     /// # Errors
-    /// The system has no descriptors or threads left. The caller should end the process.
+    /// Fails if the system is out of file descriptors or threads. The caller should then exit.
     pub fn start(
         listener: Listener,
-        shared: Arc<Shared>,
+        shared: Arc<ProxyState>,
         local: Arc<dyn LocalRoutes>,
         tls: Option<Certificates>,
         threads: usize,
-    ) -> io::Result<Relay> {
+    ) -> io::Result<ProxyLoops> {
         mutirao_runtime::os::raise_descriptor_limit();
         let polls = (0..threads.max(1)).map(|_| mio::Poll::new()).collect::<io::Result<Vec<_>>>()?;
-        let mailboxes = polls.iter().map(Mailbox::new).collect::<io::Result<_>>()?;
-        let queue = Arc::new(Queue::new(Arc::clone(&shared)));
-        let common = Arc::new(Common { shared, local, tls, mailboxes, queue, access_log: AccessLog::start()? });
+        let mailboxes = polls.iter().map(ProxyMailbox::new).collect::<io::Result<_>>()?;
+        let queue = Arc::new(WaitQueue::new(Arc::clone(&shared)));
+        let common = Arc::new(LoopShared { shared, local, tls, mailboxes, queue, access_log: AccessLog::start()? });
         let mut listener = Some(listener);
         let threads = polls.into_iter().enumerate().map(|(index, poll)| {
             let event_loop = EventLoop::new(index, poll, listener.take(), Arc::clone(&common))?;
             thread::Builder::new().name(format!("proxy {index}")).spawn(move || event_loop.run())
         });
-        Ok(Relay { threads: threads.collect::<io::Result<_>>()?, common })
+        Ok(ProxyLoops { threads: threads.collect::<io::Result<_>>()?, common })
     }
 
     /// Stops accepting, and waits for running requests and WebSockets. Those that outlast `grace` are cut off.
     pub fn stop(self, grace: Duration) {
-        self.common.mailboxes[0].send(Mail::Stop(Instant::now() + grace));
+        self.common.mailboxes[0].send(ProxyMail::Stop(Instant::now() + grace));
         for thread in self.threads {
             // A panic has printed its message already.
             let _ = thread.join();

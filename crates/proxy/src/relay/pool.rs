@@ -1,4 +1,4 @@
-//! The connections of one event loop to backends. Each has a key, and either serves a client or is idle.
+//! An event loop's pool of backend connections. Each connection has a key, and is either serving a client or idle.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -11,41 +11,41 @@ use mutirao_sorted::SortedMap;
 use mutirao_transport::stream::Stream;
 use slab::Slab;
 
-use super::event_loop::Source;
-use super::socket::{Buffer, Input, Socket};
+use super::event_loop::PollSource;
+use super::socket::{Buffer, Socket, SocketInput};
 use crate::Backend;
 
-/// The time that a connection stays idle.
+/// How long a connection may stay idle.
 pub(super) const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
 
-/// Idle connections to one backend.
+/// The maximum number of idle connections to one backend.
 const MAX_IDLE: usize = 512;
 
-/// Time between two searches for idle connections that should be closed.
+/// The interval between sweeps for idle connections to close.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
-pub(super) struct Pool {
-    connections: Slab<Connection>,
-    /// By the id of the backend, the one that was used last at the end.
+pub(super) struct BackendPool {
+    connections: Slab<BackendConn>,
+    /// The keys of the idle connections by backend id, most recently used last.
     idle: SortedMap<u64, Vec<usize>>,
     pub(super) next_sweep: Option<Instant>,
 }
 
-struct Connection {
+struct BackendConn {
     socket: Socket,
     backend: Arc<Backend>,
     address: std::net::SocketAddr,
-    user: User,
+    usage: ConnUsage,
 }
 
 #[derive(Clone, Copy)]
-enum User {
+enum ConnUsage {
     Client(usize),
     IdleSince(Instant),
 }
 
-impl Pool {
+impl BackendPool {
     pub(super) fn socket(&mut self, key: usize) -> &mut Socket {
         &mut self.connections[key].socket
     }
@@ -61,54 +61,54 @@ impl Pool {
         let idle = self.idle.get_mut(&backend.id)?;
         let key = idle.pop()?;
         if !self.connections[key].is_fresher_than(max_idle, now) {
-            // A new connection takes its place, for which the backend may have no room otherwise.
+            // Close it, because the backend may otherwise have no capacity for the new connection that replaces it.
             self.close(key);
             return None;
         }
-        self.connections[key].user = User::Client(client);
+        self.connections[key].usage = ConnUsage::Client(client);
         Some(key)
     }
 
-    /// Begins a new connection for `client`. [`Pool::establish`] continues it.
+    /// Begins a new connection for `client`. [`BackendPool::establish`] continues it.
     pub(super) fn connect(&mut self, backend: &Arc<Backend>, client: usize, registry: &Registry) -> io::Result<usize> {
         let address = backend.address().ok_or(ErrorKind::HostUnreachable)?;
         let mut socket = TcpStream::connect(address)?;
-        // This fails on some systems while the socket is connecting. The connection works without it.
+        // Setting options fails on some systems while the socket is connecting. The connection works without them.
         let _ = mutirao_runtime::listener::set_options((&socket).into());
-        Source::Backend(self.connections.vacant_key()).register(&mut socket, registry)?;
+        PollSource::Backend(self.connections.vacant_key()).register(&mut socket, registry)?;
         let socket = Socket::new(match &backend.tls {
             Some(tls) => Stream::Layered(tls.connect(socket, &backend.host)?),
             None => Stream::Plain(socket),
         });
-        Ok(self.connections.insert(Connection {
+        Ok(self.connections.insert(BackendConn {
             socket,
             backend: Arc::clone(backend),
             address,
-            user: User::Client(client),
+            usage: ConnUsage::Client(client),
         }))
     }
 
-    /// Continues to connect. Returns whether the connection can carry a request now.
+    /// Advances the TCP and TLS handshakes. Returns whether the connection is ready for a request.
     pub(super) fn establish(&mut self, key: usize, scratch: &mut [u8]) -> io::Result<bool> {
         let socket = self.socket(key);
         if socket.failed {
             return Err(socket.stream.socket().take_error()?.unwrap_or(ErrorKind::ConnectionReset.into()));
         }
         if socket.stream.is_handshaking() {
-            if let Input::Bytes(early) = socket.receive(scratch)? {
-                socket.keep(&early, false);
+            if let SocketInput::Bytes(early) = socket.receive(scratch)? {
+                socket.put_back(&early, false);
             }
             socket.send(&mut Buffer::default())?;
         }
         Ok(socket.writable && !socket.stream.is_handshaking())
     }
 
-    /// Takes a connection back after a complete exchange.
+    /// Returns a connection to the pool after a complete exchange, or closes it if it cannot be reused.
     pub(super) fn release(&mut self, key: usize, now: Instant) {
         let connection = &mut self.connections[key];
         let idle = self.idle.entry(connection.backend.id).or_default();
-        if idle.len() < MAX_IDLE && connection.is_wanted(idle.len() + 1, now) && connection.socket.is_quiet() {
-            connection.user = User::IdleSince(now);
+        if idle.len() < MAX_IDLE && connection.may_stay_idle(idle.len() + 1, now) && connection.socket.is_quiet() {
+            connection.usage = ConnUsage::IdleSince(now);
             idle.push(key);
         } else {
             self.close(key);
@@ -121,14 +121,14 @@ impl Pool {
         self.connections.remove(key);
     }
 
-    /// Notes an event, and returns the client that it concerns.
-    pub(super) fn note(&mut self, key: usize, event: &Event) -> Option<usize> {
+    /// Records a poll event, and returns the client that is using the connection, if any.
+    pub(super) fn on_event(&mut self, key: usize, event: &Event) -> Option<usize> {
         let connection = self.connections.get_mut(key)?;
-        connection.socket.note(event);
-        if let User::Client(client) = connection.user {
+        connection.socket.on_event(event);
+        if let ConnUsage::Client(client) = connection.usage {
             return Some(client);
         }
-        // Bytes that nobody asked for would become the response to somebody else's request.
+        // Unsolicited bytes on an idle connection would be mistaken for the response to the next client's request.
         if !connection.socket.is_quiet() {
             self.idle.get_mut(&connection.backend.id)?.retain(|idle| *idle != key);
             self.close(key);
@@ -139,11 +139,11 @@ impl Pool {
     /// Closes idle connections that are too old or no longer wanted.
     pub(super) fn sweep(&mut self, now: Instant) {
         self.idle.retain(|_, idle| {
-            let unused = idle.len();
+            let idle_count = idle.len();
             idle.retain(|key| {
                 let connection = &self.connections[*key];
-                debug_assert!(matches!(connection.user, User::IdleSince(_)), "a connection in use is not listed");
-                let stays = connection.is_wanted(unused, now) && connection.is_fresher_than(MAX_IDLE_TIME, now);
+                debug_assert!(matches!(connection.usage, ConnUsage::IdleSince(_)), "a connection in use is not listed");
+                let stays = connection.may_stay_idle(idle_count, now) && connection.is_fresher_than(MAX_IDLE_TIME, now);
                 if !stays {
                     self.connections.remove(*key);
                 }
@@ -160,12 +160,12 @@ impl Pool {
     }
 }
 
-impl Connection {
+impl BackendConn {
     fn is_fresher_than(&self, limit: Duration, now: Instant) -> bool {
-        matches!(self.user, User::IdleSince(since) if now < since + limit)
+        matches!(self.usage, ConnUsage::IdleSince(since) if now < since + limit)
     }
 
-    fn is_wanted(&self, unused: usize, now: Instant) -> bool {
-        self.backend.keeps(self.address, unused, now)
+    fn may_stay_idle(&self, idle_count: usize, now: Instant) -> bool {
+        self.backend.may_keep_idle(self.address, idle_count, now)
     }
 }

@@ -1,6 +1,6 @@
 //! Requests that wait for a free backend, served in the order of their arrival.
 //!
-//! All event loops share one queue. With one each, the loop that frees a backend would always take it again.
+//! All event loops share one queue. With a queue per loop, the loop that releases a backend would always reacquire it.
 
 use std::net::IpAddr;
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,32 +9,32 @@ use std::time::Instant;
 
 use mutirao_sorted::SortedMap;
 
-use crate::{Algorithm, Lease, NoBackend, Route, Shared, Table};
+use crate::{Algorithm, BackendLease, NoBackend, ProxyRoute, ProxyState, RoutingTable};
 
-/// What a backend is chosen for.
+/// The properties of a request by which its backend is chosen.
 #[derive(Clone)]
-pub(super) struct Demand {
-    pub(super) route: Arc<Route>,
+pub(super) struct PickRequest {
+    pub(super) route: Arc<ProxyRoute>,
     pub(super) client: IpAddr,
-    /// The backend of the sticky cookie.
+    /// The id of the backend that the request's sticky cookie refers to.
     pub(super) pinned: Option<u64>,
     /// The backends that have failed for this request.
     pub(super) tried: Vec<u64>,
 }
 
 /// A backend, or why there is none.
-pub(super) type Grant = Result<Lease, &'static str>;
+pub(super) type PickResult = Result<BackendLease, &'static str>;
 
-impl Demand {
-    /// Follows a reload. A request whose route was removed keeps the old one.
-    pub(super) fn refresh(&mut self, table: &Table) {
-        if let Some(route) = table.named(&self.route.name) {
+impl PickRequest {
+    /// Updates the route after a configuration reload. If the route was removed, the request keeps the old one.
+    pub(super) fn refresh(&mut self, table: &RoutingTable) {
+        if let Some(route) = table.route_by_name(&self.route.name) {
             self.route = Arc::clone(route);
         }
     }
 
-    /// `None`: all suitable backends are busy.
-    pub(super) fn pick(&self, now: Instant) -> Option<Grant> {
+    /// Picks a backend. Returns `None` if all suitable backends are busy.
+    pub(super) fn pick(&self, now: Instant) -> Option<PickResult> {
         match self.route.pick(self.client, self.pinned, &self.tried, now) {
             Ok(lease) => Some(Ok(lease)),
             Err(NoBackend::None(reason)) => Some(Err(reason)),
@@ -44,79 +44,81 @@ impl Demand {
 }
 
 /// A client: the index of its event loop, and its key there.
-pub(super) type Owner = (usize, usize);
+pub(super) type ClientKey = (usize, usize);
 
-/// Requests with the same route, pinned backend, hashed address and failed backends. If the first must wait, all must.
-type Lane = (String, Option<u64>, Option<IpAddr>, Vec<u64>);
+/// Groups requests by route, pinned backend, hashed address and failed backends. If the first in a group must wait, so
+/// must the rest.
+type WaitClass = (String, Option<u64>, Option<IpAddr>, Vec<u64>);
 
-pub(super) struct Queue {
-    shared: Arc<Shared>,
-    waiting: Mutex<Waiting>,
+pub(super) struct WaitQueue {
+    shared: Arc<ProxyState>,
+    waiting: Mutex<WaitingRequests>,
 }
 
 #[derive(Default)]
-struct Waiting {
-    /// Each by the number of its ticket.
-    lanes: SortedMap<Lane, SortedMap<u64, (Demand, Owner)>>,
+struct WaitingRequests {
+    /// The waiting requests of each class, by ticket number.
+    classes: SortedMap<WaitClass, SortedMap<u64, (PickRequest, ClientKey)>>,
     issued: u64,
 }
 
-/// A place in the queue, until it is dropped.
-pub(super) struct Ticket {
+/// A request's position in the queue. Dropping the ticket removes the request.
+pub(super) struct QueueTicket {
     pub(super) number: u64,
-    lane: Lane,
-    queue: Arc<Queue>,
+    class: WaitClass,
+    queue: Arc<WaitQueue>,
 }
 
-impl Queue {
-    pub(super) fn new(shared: Arc<Shared>) -> Queue {
-        Queue { shared, waiting: Mutex::default() }
+impl WaitQueue {
+    pub(super) fn new(shared: Arc<ProxyState>) -> WaitQueue {
+        WaitQueue { shared, waiting: Mutex::default() }
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.shared.counters.queued.load(Relaxed) == 0
     }
 
-    pub(super) fn join(self: &Arc<Queue>, demand: Demand, owner: Owner) -> Ticket {
-        let hashed = (demand.route.algorithm == Algorithm::IpHash).then_some(demand.client);
-        let lane = (demand.route.name.clone(), demand.pinned, hashed, demand.tried.clone());
+    pub(super) fn join(self: &Arc<WaitQueue>, request: PickRequest, owner: ClientKey) -> QueueTicket {
+        let hashed = (request.route.algorithm == Algorithm::IpHash).then_some(request.client);
+        let class = (request.route.name.clone(), request.pinned, hashed, request.tried.clone());
         let mut waiting = self.lock();
         waiting.issued += 1;
         let number = waiting.issued;
-        waiting.lanes.entry(lane.clone()).or_default().insert(number, (demand, owner));
+        waiting.classes.entry(class.clone()).or_default().insert(number, (request, owner));
         self.shared.counters.queued.fetch_add(1, Relaxed);
-        Ticket { number, lane, queue: Arc::clone(self) }
+        QueueTicket { number, class, queue: Arc::clone(self) }
     }
 
     /// Removes the requests that need not wait any longer, and returns each with the number of its ticket.
-    pub(super) fn serve(&self, table: &Table, now: Instant) -> Vec<(Owner, u64, Grant)> {
+    pub(super) fn serve(&self, table: &RoutingTable, now: Instant) -> Vec<(ClientKey, u64, PickResult)> {
         let mut waiting = self.lock();
         let mut served = Vec::new();
-        // The lanes that may still move, by the number of their first ticket.
-        let mut open: SortedMap<_, _> = waiting.lanes.values_mut().map(|it| (it.keys().next().copied(), it)).collect();
-        while let Some((_, lane)) = open.pop_first() {
-            let Some((demand, _)) = lane.values_mut().next() else { continue };
-            demand.refresh(table);
-            if let Some(grant) = demand.pick(now)
-                && let Some((number, (_, owner))) = lane.pop_first()
+        // The classes that may still advance, by the number of their first ticket.
+        let mut open: SortedMap<_, _> =
+            waiting.classes.values_mut().map(|it| (it.keys().next().copied(), it)).collect();
+        while let Some((_, class)) = open.pop_first() {
+            let Some((request, _)) = class.values_mut().next() else { continue };
+            request.refresh(table);
+            if let Some(grant) = request.pick(now)
+                && let Some((number, (_, owner))) = class.pop_first()
             {
                 served.push((owner, number, grant));
-                open.insert(lane.keys().next().copied(), lane);
+                open.insert(class.keys().next().copied(), class);
             }
         }
-        waiting.lanes.retain(|_, lane| !lane.is_empty());
+        waiting.classes.retain(|_, class| !class.is_empty());
         self.shared.counters.queued.fetch_sub(served.len() as u64, Relaxed);
         served
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, WaitingRequests> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Ticket {
+impl Drop for QueueTicket {
     fn drop(&mut self) {
-        if self.queue.lock().lanes.get_mut(&self.lane).and_then(|lane| lane.remove(&self.number)).is_some() {
+        if self.queue.lock().classes.get_mut(&self.class).and_then(|waiters| waiters.remove(&self.number)).is_some() {
             self.queue.shared.counters.queued.fetch_sub(1, Relaxed);
         }
     }

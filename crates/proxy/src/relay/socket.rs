@@ -8,33 +8,34 @@ use mio::event::Event;
 use mio::net::TcpStream;
 use mutirao_transport::stream::{Stream, Transport};
 
-/// Bytes of one read. A sender is not read while this much of its data waits for the receiver.
+/// The size of one read, and the flow control window: reading from a sender pauses while this much of its data is
+/// unsent.
 pub(super) const WINDOW: usize = 64 * 1024;
 
-/// Empty buffers that a loop keeps for reuse.
+/// The maximum number of empty buffers that an event loop keeps for reuse.
 const MAX_SPARE: usize = 128;
 
 pub(super) struct Socket {
     pub(super) stream: Stream,
-    /// Input that was read and not used yet.
-    kept: Vec<u8>,
-    /// Whether `kept` is of no use without more input.
+    /// Input that has been read but not yet consumed.
+    buffered: Vec<u8>,
+    /// Whether `buffered` is incomplete and cannot be processed until more input arrives.
     needs_more: bool,
     readable: bool,
     pub(super) writable: bool,
-    /// Whether the end of the input was announced. No further event will tell of it.
-    pub(super) hung_up: bool,
+    /// Whether the end of the input was announced. No further event will report it.
+    pub(super) read_closed: bool,
     /// Whether the connection was reset or refused.
     pub(super) failed: bool,
-    /// Whether a write was told of a reset. The system tells only once, so reading would see an orderly end.
+    /// Whether a write failed with a reset. The system reports that only once, so reading would see an orderly end.
     was_reset: bool,
-    /// Whether the sending direction was ended.
+    /// Whether the write side has been shut down.
     shut_down: bool,
-    /// Whether closing it resets the connection.
-    pub(super) resets: bool,
+    /// Whether closing the socket sends a TCP reset.
+    pub(super) reset_on_close: bool,
 }
 
-pub(super) enum Input<'a> {
+pub(super) enum SocketInput<'a> {
     Bytes(Cow<'a, [u8]>),
     Nothing,
     End,
@@ -44,86 +45,86 @@ impl Socket {
     pub(super) fn new(stream: Stream) -> Socket {
         Socket {
             stream,
-            kept: Vec::new(),
+            buffered: Vec::new(),
             needs_more: false,
             readable: false,
             writable: false,
-            hung_up: false,
+            read_closed: false,
             failed: false,
             was_reset: false,
             shut_down: false,
-            resets: false,
+            reset_on_close: false,
         }
     }
 
-    /// Puts a layer such as TLS on the socket.
+    /// Wraps the socket in a transport layer such as TLS.
     pub(super) fn layered(self, wrap: impl FnOnce(TcpStream) -> io::Result<Box<dyn Transport>>) -> io::Result<Socket> {
         let Stream::Plain(socket) = self.stream else { return Ok(self) };
         Ok(Socket { stream: Stream::Layered(wrap(socket)?), readable: true, ..self })
     }
 
-    pub(super) fn note(&mut self, event: &Event) {
+    pub(super) fn on_event(&mut self, event: &Event) {
         self.failed |= event.is_error();
-        self.hung_up |= event.is_read_closed() || self.failed;
-        self.readable |= event.is_readable() || self.hung_up;
+        self.read_closed |= event.is_read_closed() || self.failed;
+        self.readable |= event.is_readable() || self.read_closed;
         self.writable |= event.is_writable() || event.is_write_closed() || self.failed;
     }
 
-    /// Whether [`Socket::receive`] may bring something.
+    /// Whether [`Socket::receive`] may return input.
     pub(super) fn has_input(&self) -> bool {
-        self.readable || (!self.kept.is_empty() && !self.needs_more)
+        self.readable || (!self.buffered.is_empty() && !self.needs_more)
     }
 
-    /// Takes the input that was kept, and reads at most once.
-    pub(super) fn receive<'a>(&mut self, scratch: &'a mut [u8]) -> io::Result<Input<'a>> {
-        if self.kept.is_empty() || self.needs_more {
+    /// Returns any buffered input, reading from the socket at most once.
+    pub(super) fn receive<'a>(&mut self, scratch: &'a mut [u8]) -> io::Result<SocketInput<'a>> {
+        if self.buffered.is_empty() || self.needs_more {
             if !self.readable {
-                return Ok(Input::Nothing);
+                return Ok(SocketInput::Nothing);
             }
-            let drains = self.stream.short_read_drains() && !self.hung_up;
+            let drains = self.stream.short_read_drains() && !self.read_closed;
             let count = match self.stream.read(scratch) {
                 Ok(0) if self.was_reset => return Err(ErrorKind::ConnectionReset.into()),
-                Ok(0) => return Ok(Input::End),
+                Ok(0) => return Ok(SocketInput::End),
                 Ok(count) => count,
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
                     self.readable = error.kind() == ErrorKind::Interrupted;
-                    return Ok(Input::Nothing);
+                    return Ok(SocketInput::Nothing);
                 }
                 Err(error) => return Err(error),
             };
-            // This saves the read that would only say that nothing is left.
+            // Treat a short read as having drained the socket, which saves a read that would return `WouldBlock`.
             self.readable = !drains || count == scratch.len();
-            if self.kept.is_empty() {
-                return Ok(Input::Bytes(Cow::Borrowed(&scratch[..count])));
+            if self.buffered.is_empty() {
+                return Ok(SocketInput::Bytes(Cow::Borrowed(&scratch[..count])));
             }
-            self.kept.extend_from_slice(&scratch[..count]);
+            self.buffered.extend_from_slice(&scratch[..count]);
         }
-        Ok(Input::Bytes(Cow::Owned(std::mem::take(&mut self.kept))))
+        Ok(SocketInput::Bytes(Cow::Owned(std::mem::take(&mut self.buffered))))
     }
 
-    /// Gives back input that was not used. `needs_more`: it is an incomplete head.
-    pub(super) fn keep(&mut self, rest: &[u8], needs_more: bool) {
+    /// Puts back unused input. `needs_more` means that it is an incomplete head.
+    pub(super) fn put_back(&mut self, rest: &[u8], needs_more: bool) {
         if !rest.is_empty() {
-            self.kept = rest.to_vec();
+            self.buffered = rest.to_vec();
             self.needs_more = needs_more;
         }
     }
 
-    /// Whether the connection is open and nothing has arrived on it. If not, input may be lost.
+    /// Whether the connection is open and has no pending input. The check may discard input if there is any.
     pub(super) fn is_quiet(&mut self) -> bool {
         // TLS needs a few reads for records without content, such as session tickets.
         for _ in 0..8 {
             if !self.readable {
-                return self.kept.is_empty();
+                return self.buffered.is_empty();
             }
-            if !matches!(self.receive(&mut [0; 1024]), Ok(Input::Nothing)) {
+            if !matches!(self.receive(&mut [0; 1024]), Ok(SocketInput::Nothing)) {
                 return false;
             }
         }
         false
     }
 
-    /// Writes what the socket accepts. Returns whether that was everything.
+    /// Writes as much as the socket accepts. Returns whether everything was written.
     pub(super) fn send(&mut self, buffer: &mut Buffer) -> io::Result<bool> {
         while self.writable {
             let written = match &buffer.bytes[buffer.sent..] {
@@ -145,17 +146,17 @@ impl Socket {
         Ok(false)
     }
 
-    /// Ends the sending direction, once.
+    /// Shuts down the write side, unless that has been done already.
     pub(super) fn shut_down(&mut self) {
         if !std::mem::replace(&mut self.shut_down, true) {
-            // If the connection is gone, the next read says so.
+            // If the connection is broken, the next read reports it.
             let _ = self.stream.end();
         }
     }
 
-    /// Chooses whether closing resets the connection. The system does that even if this process is killed.
-    pub(super) fn set_resets(&mut self, resets: bool) {
-        if std::mem::replace(&mut self.resets, resets) != resets {
+    /// Sets whether closing the socket sends a TCP reset. The kernel honours this even if the process is killed.
+    pub(super) fn set_reset_on_close(&mut self, resets: bool) {
+        if std::mem::replace(&mut self.reset_on_close, resets) != resets {
             let _ = socket2::SockRef::from(&*self.stream.socket()).set_linger(resets.then_some(Duration::ZERO));
         }
     }
@@ -165,11 +166,11 @@ impl Socket {
     }
 }
 
-/// Bytes for a socket.
+/// A socket's output buffer.
 #[derive(Default)]
 pub(super) struct Buffer {
     pub(super) bytes: Vec<u8>,
-    /// How many of them are written.
+    /// How many of `bytes` are already written.
     pub(super) sent: usize,
 }
 
@@ -178,26 +179,26 @@ impl Buffer {
         self.bytes.len() - self.sent
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_space(&self) -> bool {
         self.unsent() < WINDOW
     }
 }
 
-/// Memory of empty buffers. The last one in is the first one out, because it is still in the CPU's cache.
+/// A pool of empty buffers. It is LIFO, because the most recently used buffer is still in the CPU cache.
 #[derive(Default)]
-pub(super) struct Spare(Vec<Vec<u8>>);
+pub(super) struct SpareBuffers(Vec<Vec<u8>>);
 
-impl Spare {
-    /// The bytes of `buffer`, for appending.
-    pub(super) fn equip<'b>(&mut self, buffer: &'b mut Buffer) -> &'b mut Vec<u8> {
+impl SpareBuffers {
+    /// Returns the bytes of `buffer` for appending, taking an allocation from the pool if it has none.
+    pub(super) fn ensure_allocated<'b>(&mut self, buffer: &'b mut Buffer) -> &'b mut Vec<u8> {
         if buffer.bytes.capacity() == 0 {
             buffer.bytes = self.0.pop().unwrap_or_else(|| Vec::with_capacity(1024));
         }
         &mut buffer.bytes
     }
 
-    /// Removes what is written from `buffer`.
-    pub(super) fn forget_sent(&mut self, buffer: &mut Buffer) {
+    /// Removes the bytes that have already been sent from `buffer`.
+    pub(super) fn discard_sent(&mut self, buffer: &mut Buffer) {
         if buffer.unsent() == 0 {
             self.recycle(buffer);
         } else {
@@ -205,7 +206,7 @@ impl Spare {
         }
     }
 
-    /// Empties `buffer` and takes its memory.
+    /// Clears `buffer` and returns its allocation to the pool.
     pub(super) fn recycle(&mut self, buffer: &mut Buffer) {
         let mut bytes = std::mem::take(buffer).bytes;
         if bytes.capacity() > 0 && self.0.len() < MAX_SPARE {
