@@ -1,7 +1,8 @@
-//! Starts the supervisor so that it outlasts as much as the system lets an ordinary user arrange.
+//! Starts the supervisor so that it survives logouts and reboots, as far as the system allows for an unprivileged user.
 //!
-//! A unit of the user's systemd is best, but only if the account may linger: otherwise systemd ends it at the last
-//! logout. Next comes a detached process with a line in the user's crontab. What a system refuses is no error here.
+//! A systemd user unit is preferred, but only if the account may linger, because systemd otherwise stops it at the last
+//! logout. The fallback is a detached process plus a line in the user's crontab. It is not an error if the system
+//! refuses either.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -12,13 +13,13 @@ use mutirao_lab::Outcome;
 use mutirao_lab::home::Home;
 use mutirao_wire::shell::shell_word;
 
-use crate::machine::Machine;
-use crate::{Cli, SUPERVISOR, launch};
+use crate::machine::MachineConfig;
+use crate::{CliHooks, SUPERVISOR, launch};
 
-/// Runs a program of the system. Returns what it has printed, or else its errors.
-fn system(words: &[&str], input: &[u8]) -> Result<Vec<u8>, String> {
-    let mut command = Command::new(words[0]);
-    command.args(&words[1..]).env("LC_ALL", "C").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+/// Runs a system program. Returns its standard output, or its standard error if it fails.
+fn run_program(args: &[&str], input: &[u8]) -> Result<Vec<u8>, String> {
+    let mut command = Command::new(args[0]);
+    command.args(&args[1..]).env("LC_ALL", "C").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let run = command.spawn().and_then(|mut child| {
         child.stdin.take().expect("it is piped").write_all(input)?;
         child.wait_with_output()
@@ -27,15 +28,16 @@ fn system(words: &[&str], input: &[u8]) -> Result<Vec<u8>, String> {
     if output.status.success() { Ok(output.stdout) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
 }
 
-fn systemctl(words: &[&str]) -> bool {
-    system(&[&["systemctl", "--user"], words].concat(), b"").is_ok()
+fn systemctl(args: &[&str]) -> bool {
+    run_program(&[&["systemctl", "--user"], args].concat(), b"").is_ok()
 }
 
-fn loginctl_says_yes(words: &[&str]) -> bool {
-    system(&[&["loginctl"], words].concat(), b"").is_ok_and(|text| text.trim_ascii().ends_with(b"yes"))
+fn loginctl_flag(args: &[&str]) -> bool {
+    run_program(&[&["loginctl"], args].concat(), b"").is_ok_and(|text| text.trim_ascii().ends_with(b"yes"))
 }
 
-/// The name of the unit, which also marks the line in the crontab. An account can have several directories.
+/// The systemd unit name, which also tags the crontab entry. It includes a hash of the path, because an account can
+/// have several lab directories.
 fn unit_name(home: &Home) -> String {
     format!("mutirao-{:08x}.service", crc32fast::hash(home.0.as_os_str().as_encoded_bytes()))
 }
@@ -45,12 +47,13 @@ fn unit_path(home: &Home) -> Option<PathBuf> {
     Some(chosen.or(Some(env::home_dir()?.join(".config")))?.join("systemd/user").join(unit_name(home)))
 }
 
-/// Runs a supervisor as soon as its program and its directory are there. They may be mounted after cron has started.
-const WHEN_MOUNTED: &str = r#"until [ -x "$0" ] && [ -d "${2#*=}" ]; do sleep 5; done; exec "$0" "$@""#;
+/// A shell script that waits for the executable and the lab directory to exist, then runs the supervisor. They may be
+/// mounted after cron starts.
+const WAIT_FOR_MOUNT_SCRIPT: &str = r#"until [ -x "$0" ] && [ -d "${2#*=}" ]; do sleep 5; done; exec "$0" "$@""#;
 
-/// Starts a supervisor unless one runs. Returns a sentence that says what it survives.
-pub fn start(home: &Home, machine: &Machine, cli: Cli) -> Outcome<String> {
-    let survives = arrange(home, machine, cli)?;
+/// Starts a supervisor unless one is running. Returns a message that says whether it survives logouts and reboots.
+pub fn start(home: &Home, machine: &MachineConfig, cli: CliHooks) -> Outcome<String> {
+    let survives = install_and_start(home, machine, cli)?;
     if mutirao_os::needs_ticket(&home.0) || mutirao_os::needs_ticket(&machine.program) {
         return Ok(
             "It survives crashes, but loses access to its files when your Kerberos ticket or AFS token ends, as at \
@@ -61,16 +64,19 @@ pub fn start(home: &Home, machine: &Machine, cli: Cli) -> Outcome<String> {
     Ok(survives)
 }
 
-fn arrange(home: &Home, machine: &Machine, cli: Cli) -> Outcome<String> {
+fn install_and_start(home: &Home, machine: &MachineConfig, cli: CliHooks) -> Outcome<String> {
     let name = unit_name(home);
-    let words = ["/bin/sh", "-c", WHEN_MOUNTED].map(str::to_owned).into_iter().chain(launch::words(home, machine));
-    let command = Vec::from_iter(words.map(|word| shell_word(&word))).join(" ").replace('%', r"\%");
-    let install_cron = || set_crontab(home, Some(&command)) && cron_starts();
+    let args = ["/bin/sh", "-c", WAIT_FOR_MOUNT_SCRIPT]
+        .map(str::to_owned)
+        .into_iter()
+        .chain(launch::command_line(home, machine));
+    let command = Vec::from_iter(args.map(|word| shell_word(&word))).join(" ").replace('%', r"\%");
+    let install_cron = || set_crontab(home, Some(&command)) && is_cron_enabled();
     let start_unit = || systemctl(&["start", &name]) && launch::wait_until_running(home, true);
     if machine.wants_autostart() && install_unit(home, machine).is_some() {
         if home.is_running(SUPERVISOR) || start_unit() {
             let mut condition = "";
-            // systemd looks for units only once.
+            // systemd scans for units only once, so a unit on a network disk needs cron as a fallback.
             if !unit_path(home).is_some_and(|path| mutirao_os::is_on_network(&path)) {
                 set_crontab(home, None);
             } else if !install_cron() {
@@ -87,7 +93,7 @@ fn arrange(home: &Home, machine: &Machine, cli: Cli) -> Outcome<String> {
         launch::detach(home, machine, cli)?;
     }
     let has_cron = machine.wants_autostart() && install_cron();
-    let ends_at_logout = cfg!(windows) || loginctl_says_yes(&["show-session", "--property=KillUserProcesses"]);
+    let ends_at_logout = cfg!(windows) || loginctl_flag(&["show-session", "--property=KillUserProcesses"]);
     Ok(match (has_cron, ends_at_logout) {
         (true, false) => "It survives crashes, logout and reboots (a line in your crontab).",
         (true, true) => "It survives crashes and reboots (a line in your crontab), but this system ends it at logout.",
@@ -97,31 +103,31 @@ fn arrange(home: &Home, machine: &Machine, cli: Cli) -> Outcome<String> {
     .to_owned())
 }
 
-/// Whether the system starts cron. `crontab` takes a table even if it does not.
-fn cron_starts() -> bool {
+/// Whether the system starts cron. `crontab` accepts a table even if cron never runs.
+fn is_cron_enabled() -> bool {
     const NAMES: [&str; 4] = ["cron", "crond", "cronie", "fcron"];
     let state = |name| Command::new("systemctl").args(["is-enabled", name]).output().map(|output| output.stdout);
     let states = NAMES.map(|name| state(name).unwrap_or_default());
     let any_is = |word: &str| states.iter().any(|state| state.trim_ascii() == word.as_bytes());
     let is_cron = |process: &sysinfo::Process| NAMES.iter().any(|name| process.name() == *name);
     let runs = || launch::processes().processes().values().any(is_cron);
-    // macOS starts it whenever there is a table.
+    // macOS starts cron whenever a crontab exists.
     cfg!(target_os = "macos") || any_is("enabled") || !any_is("disabled") && !any_is("masked") && runs()
 }
 
-/// A command line as systemd reads it, which expands variables in the arguments but not in the program.
+/// Quotes a command line for systemd, which expands variables in the arguments but not in the program path.
 fn unit_command([program, arguments @ ..]: [String; 3]) -> String {
     let escaped = |word: String| word.replace('\\', r"\\").replace('"', "\\\"").replace('%', "%%");
-    let words = [program].into_iter().chain(arguments.map(|word| word.replace('$', "$$")));
-    Vec::from_iter(words.map(|word| format!("\"{}\"", escaped(word)))).join(" ")
+    let args = [program].into_iter().chain(arguments.map(|word| word.replace('$', "$$")));
+    Vec::from_iter(args.map(|word| format!("\"{}\"", escaped(word)))).join(" ")
 }
 
-pub fn install_unit(home: &Home, machine: &Machine) -> Option<()> {
-    let lingers = || loginctl_says_yes(&["show-user", &machine.user, "--property=Linger"]);
-    let may_linger = || system(&["loginctl", "--no-ask-password", "enable-linger"], b"").is_ok();
+pub fn install_unit(home: &Home, machine: &MachineConfig) -> Option<()> {
+    let lingers = || loginctl_flag(&["show-user", &machine.user, "--property=Linger"]);
+    let may_linger = || run_program(&["loginctl", "--no-ask-password", "enable-linger"], b"").is_ok();
     (systemctl(&["show-environment"]) && (lingers() || may_linger())).then_some(())?;
-    let command = unit_command(launch::words(home, machine));
-    // With a shared home directory, every machine sees this unit.
+    let command = unit_command(launch::command_line(home, machine));
+    // Restrict the unit to this host, because every machine that shares the home directory sees it.
     let host = sysinfo::System::host_name().filter(|_| mutirao_os::is_on_network(&home.0)).unwrap_or_default();
     let unit = format!(
         "# Written by `node up`; `node down` removes it.\n\
@@ -136,26 +142,26 @@ pub fn install_unit(home: &Home, machine: &Machine) -> Option<()> {
     systemctl(&["enable", &unit_name(home)]).then_some(())
 }
 
-/// Adds, replaces or removes the line of this directory. Returns whether the crontab is as wanted.
+/// Adds, replaces or removes the crontab entry for this lab directory. Returns whether it succeeded.
 fn set_crontab(home: &Home, command: Option<&str>) -> bool {
-    let before = match system(&["crontab", "-l"], b"") {
+    let before = match run_program(&["crontab", "-l"], b"") {
         Ok(table) => table,
         Err(error) if error.contains("no crontab") => Vec::new(),
-        // A table that cannot be read must not be replaced.
+        // Never overwrite a crontab that could not be read.
         Err(_) => return false,
     };
     let mark = format!("# {}\n", unit_name(home));
     let others = before.split_inclusive(|byte| *byte == b'\n').filter(|line| !line.ends_with(mark.as_bytes()));
     let own = command.map(|command| format!("@reboot {command} >/dev/null 2>&1 {mark}")).unwrap_or_default();
     let after: Vec<u8> = own.bytes().chain(others.flatten().copied()).collect();
-    after == before || system(&["crontab", "-"], &after).is_ok()
+    after == before || run_program(&["crontab", "-"], &after).is_ok()
 }
 
-/// Undoes what [`start`] has arranged for reboots. The account goes on lingering, since other units may need that.
+/// Removes the autostart set up by [`start`]. Lingering stays enabled, because other units may need it.
 pub(crate) fn remove(home: &Home) {
     if let Some(path) = unit_path(home).filter(|path| path.exists()) {
         systemctl(&["disable", &unit_name(home)]);
-        // A unit that stays starts a supervisor, which ends at once after `node down`.
+        // A leftover unit is harmless: after `node down`, the supervisor that it starts exits immediately.
         let _: std::io::Result<()> = fs::remove_file(path);
     }
     set_crontab(home, None);

@@ -1,5 +1,5 @@
-//! What a machine does if its disk is a copy of another member's: a worker becomes a member of its own, and a master
-//! does not start.
+//! Handles a machine whose disk is a copy of another member's: a cloned worker gets its own membership, and a cloned
+//! master refuses to start.
 
 use std::{fs, thread};
 
@@ -11,11 +11,12 @@ use mutirao_lab::roster::Role;
 use mutirao_lab::{Outcome, renewal};
 use mutirao_os::PROGRAM;
 
-use crate::machine::Machine;
+use crate::machine::MachineConfig;
 
-/// Asks the lab before the nodes start, because a node with the id of another one would end that one's jobs. This can
-/// take 20 s. Without an answer, the machine counts as the original. Fails on the clone of a master.
-pub fn check(home: &Home, machine: &mut Machine) -> Outcome<()> {
+/// Asks the lab whether this machine is a clone. This runs before the nodes start, because a node with another node's
+/// id would terminate that node's jobs. It can take 20 s. Without an answer, the machine counts as the original. Fails
+/// on a cloned master.
+pub fn check(home: &Home, machine: &mut MachineConfig) -> Outcome<()> {
     if machine.role == Role::Master
         && let Some(address) = clones::original_master(home)?
     {
@@ -31,32 +32,32 @@ pub fn check(home: &Home, machine: &mut Machine) -> Outcome<()> {
     let request = Request { place: Some(clones::place(home)), ..Request::default() };
     while renewal::renew(home, Role::Worker, &request).is_ok() {
         if home.load::<Card>()?.standing != Standing::Unsure {
-            return separate_if_told(home, machine);
+            return rejoin_if_clone(home, machine);
         }
         thread::sleep(POLL * 5);
     }
     Ok(())
 }
 
-/// Stores a new membership and name, if the last master that was asked has called this machine a clone.
-pub(crate) fn separate_if_told(home: &Home, machine: &mut Machine) -> Outcome<()> {
+/// Obtains and stores a new membership and name, if the last master contacted reported this machine as a clone.
+pub(crate) fn rejoin_if_clone(home: &Home, machine: &mut MachineConfig) -> Outcome<()> {
     if home.load::<Card>()?.standing != Standing::Clone {
         return Ok(());
     }
     forget_worker_id(home, machine)?;
     home.remove("seed");
     let name = clones::separate(home)?;
-    eprintln!("note: this machine is a clone of {}, so it is now the worker {name}", machine.shown_name());
-    machine.own.remove("name");
+    eprintln!("note: this machine is a clone of {}, so it is now the worker {name}", machine.display_name());
+    machine.up_options.remove("name");
     machine.name = name;
-    // A running worker has the id of the original, so its restart cannot wait.
-    crate::waiting::hurry(home)?;
+    // A running worker still uses the original's id, so it must restart immediately.
+    crate::waiting::skip_drain(home)?;
     home.save(machine)
 }
 
-/// The worker makes a new id at its next start.
-pub fn forget_worker_id(home: &Home, machine: &Machine) -> Outcome<()> {
-    while let Some(state) = machine.state(home, Role::Worker) {
+/// Deletes the worker's id, so that it generates a new one at its next start.
+pub fn forget_worker_id(home: &Home, machine: &MachineConfig) -> Outcome<()> {
+    while let Some(state) = machine.state_dir(home, Role::Worker) {
         fs::remove_file(state.join("identity.json"))?;
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! The supervisor's process. It tells the [`Planner`] what the files, locks and children say, and carries out its
-//! actions.
+//! The supervisor's main loop. It reports the state of files, locks and child processes to the [`SupervisorPlanner`],
+//! and executes the planner's actions.
 
 use std::fs::File;
 use std::io::Write;
@@ -16,22 +16,27 @@ use mutirao_lab::watch::Watch;
 use mutirao_os::now;
 
 use crate::log_file::{self, log};
-use crate::machine::Machine;
-use crate::planner::{Action, Error, Input, NodeStatus, Observation, Planner, Process, STOP_ORDER, StopReason};
+use crate::machine::MachineConfig;
+use crate::planner::{
+    ActionError, MachineStatus, ManagedProcess, NodeStatus, STOP_ORDER, StopReason, SupervisorAction, SupervisorInput,
+    SupervisorPlanner,
+};
 use crate::{
-    Cli, SUPERVISOR, autostart, clones, launch, lifetime, local_disk, readiness, rounds, slurm, supervised, waiting,
+    CliHooks, SUPERVISOR, autostart, clones, launch, lifetime, local_disk, periodic, readiness, slurm, supervised,
+    waiting,
 };
 
-/// Supervises a machine until `node down` or a signal, and until its nodes have ended.
+/// Runs the supervisor until `node down` or a signal, then waits for the nodes to exit.
 ///
-/// Fails on the clone of a master, and in the foreground if another supervisor is running.
-pub fn run(home: &Home, cli: Cli, is_in_foreground: bool) -> Outcome<()> {
-    let _claim = match home.claim(SUPERVISOR) {
-        // After a failure, systemd would try again for ever.
+/// Fails if this machine is a clone of a master or, in the foreground, if another supervisor is running.
+pub fn run(home: &Home, cli: CliHooks, is_in_foreground: bool) -> Outcome<()> {
+    let _instance_lock = match home.claim(SUPERVISOR) {
+        // Exit successfully, because systemd would keep retrying after a failure.
         Err(_) if !is_in_foreground && home.is_running(SUPERVISOR) => return Ok(()),
         claim => claim?,
     };
-    // A shutdown sends SIGHUP after SIGTERM. If that killed this process, a node would start the lab again.
+    // A system shutdown sends SIGHUP after SIGTERM. Catch it, because if it killed this process, a node would restart
+    // the supervisor.
     #[cfg(unix)]
     if !mutirao_os::is_ignored(signal_hook::consts::SIGHUP) {
         signal_hook::flag::register(
@@ -41,84 +46,91 @@ pub fn run(home: &Home, cli: Cli, is_in_foreground: bool) -> Outcome<()> {
     }
     clones::check(home, &mut home.load()?)?;
     let signals = interrupts(false)?;
-    rounds::start(home, cli);
-    let mut driver = Driver {
+    periodic::start(home, cli);
+    let mut driver = SupervisorDriver {
         home,
         cli,
         is_in_foreground,
-        planner: Planner::new(is_in_foreground),
+        planner: SupervisorPlanner::new(is_in_foreground),
         watch: Watch::of_home(),
-        machine: Machine::default(),
+        machine: MachineConfig::default(),
         children: Vec::new(),
         _local_disk: None,
-        _slurm_turn: None,
+        _slurm_lock: None,
     };
     loop {
         match driver.planner.next_action(now()) {
-            Some(Action::Exit) => return driver.finish(),
+            Some(SupervisorAction::Exit) => return driver.finish(),
             Some(action) => {
-                if let Err(error) = driver.carry_out(action) {
-                    driver.tell(Input::Failed(error));
+                if let Err(error) = driver.execute(action) {
+                    driver.handle(SupervisorInput::Failed(error));
                 }
             }
             None => {
                 if signals.recv_timeout(driver.planner.deadline().since(now())).is_ok() {
-                    let is_down = home.load().is_ok_and(|machine: Machine| !machine.is_up);
-                    driver.tell(Input::Stop(StopReason::Signal { is_down }));
+                    let is_down = home.load().is_ok_and(|machine: MachineConfig| !machine.is_up);
+                    driver.handle(SupervisorInput::Stop(StopReason::Signal { is_down }));
                 }
             }
         }
     }
 }
 
-struct Driver<'a> {
+struct SupervisorDriver<'a> {
     home: &'a Home,
-    cli: Cli,
+    cli: CliHooks,
     is_in_foreground: bool,
-    planner: Planner,
+    planner: SupervisorPlanner,
     watch: Watch,
-    /// As of the last observation, so that a node gets the options of the revision that the planner names.
-    machine: Machine,
-    children: Vec<(Process, Child)>,
+    /// The configuration as of the last observation, so that a node's options match the revision that the planner asks
+    /// for.
+    machine: MachineConfig,
+    children: Vec<(ManagedProcess, Child)>,
     /// The locks from [`local_disk::prepare`] and [`slurm::release`].
     _local_disk: Option<File>,
-    _slurm_turn: Option<File>,
+    _slurm_lock: Option<File>,
 }
 
-impl Driver<'_> {
-    fn tell(&mut self, input: Input) {
+impl SupervisorDriver<'_> {
+    fn handle(&mut self, input: SupervisorInput) {
         self.planner.handle(input, now());
     }
 
-    fn carry_out(&mut self, action: Action) -> Result<(), Error> {
+    fn execute(&mut self, action: SupervisorAction) -> Result<(), ActionError> {
         let home = self.home;
         match action {
-            Action::Poll => self.poll(),
-            Action::Observe => {
+            SupervisorAction::Poll => self.poll(),
+            SupervisorAction::Observe => {
                 let input = self.observe()?;
-                self.tell(input);
+                self.handle(input);
             }
-            Action::Want { node, revision } => home.write(&Process::of(node).wanted_file(), &revision)?,
-            Action::Dismiss(process) => home.remove(&process.wanted_file()),
-            Action::Postpone { node, revision, reason } => waiting::tell(home, node, &revision, &reason)?,
-            Action::StartNode { node, revision } => self.start_node(node, &revision)?,
-            Action::StartStandby => {
-                self.add_child(Process::Standby, slurm::standby::start(home, &self.machine, self.cli)?)
+            SupervisorAction::SetRevision { node, revision } => {
+                home.write(&ManagedProcess::from_role(node).wanted_file(), &revision)?
             }
-            Action::RecordFailure { node, revision, status } => {
+            SupervisorAction::RequestStop(process) => home.remove(&process.wanted_file()),
+            SupervisorAction::Postpone { node, revision, reason } => {
+                waiting::write_reason(home, node, &revision, &reason)?
+            }
+            SupervisorAction::StartNode { node, revision } => self.start_node(node, &revision)?,
+            SupervisorAction::StartStandby => {
+                self.add_child(ManagedProcess::Standby, slurm::standby::start(home, &self.machine, self.cli)?)
+            }
+            SupervisorAction::RecordFailure { node, revision, status } => {
                 log(home, &format!("the {} has ended ({status}), and is started again", node.as_str()));
                 home.write(&format!("{}.failed", node.as_str()), &revision)?;
             }
-            Action::RecordHost if home.host().is_some() => home.save(&Host::here())?,
-            Action::RotateLog => log_file::rotate(home)?,
-            Action::Log(line) => log(home, &line),
-            Action::Hurry => waiting::hurry(home).map_err(|error| Error::Files(error.into()))?,
-            Action::ReleaseAllocations => match slurm::release(home) {
-                Ok(turn) => self._slurm_turn = turn,
+            SupervisorAction::RecordHost if home.host().is_some() => home.save(&Host::here())?,
+            SupervisorAction::RotateLog => log_file::rotate(home)?,
+            SupervisorAction::Log(line) => log(home, &line),
+            SupervisorAction::SkipDrain => {
+                waiting::skip_drain(home).map_err(|error| ActionError::Files(error.into()))?
+            }
+            SupervisorAction::ReleaseAllocations => match slurm::release(home) {
+                Ok(lock) => self._slurm_lock = lock,
                 Err(error) => log(home, &error.to_string()),
             },
-            Action::Stop(process) => stop(home, process),
-            Action::RecordHost | Action::Exit => {}
+            SupervisorAction::Stop(process) => stop(home, process),
+            SupervisorAction::RecordHost | SupervisorAction::Exit => {}
         }
         Ok(())
     }
@@ -128,25 +140,25 @@ impl Driver<'_> {
             let failure = match child.try_wait() {
                 Ok(None) => return true,
                 Ok(Some(status)) => (!status.success()).then(|| status.to_string()),
-                // The system has reaped it, because SIGCHLD is ignored.
+                // The system has already reaped the child, because SIGCHLD is ignored.
                 Err(error) => Some(error.to_string()),
             };
-            self.planner.handle(Input::Exited { process: *process, failure }, now());
+            self.planner.handle(SupervisorInput::Exited { process: *process, failure }, now());
             false
         });
         let has_changed = self.watch.is_due([&self.home.0], Instant::now());
-        self.tell(Input::Polled { has_changed });
+        self.handle(SupervisorInput::Polled { has_changed });
     }
 
-    fn observe(&mut self) -> Outcome<Input> {
+    fn observe(&mut self) -> Outcome<SupervisorInput> {
         let home = self.home;
         self.machine = home.load()?;
         let machine = &self.machine;
         if !machine.is_up {
-            return Ok(Input::Stop(StopReason::Down));
+            return Ok(SupervisorInput::Stop(StopReason::Down));
         }
-        if lifetime::is_over(home, machine) {
-            return Ok(Input::Stop(StopReason::WorkerEnded));
+        if lifetime::is_finished(home, machine) {
+            return Ok(SupervisorInput::Stop(StopReason::WorkerEnded));
         }
         if let Some(mask) = machine.umask {
             mutirao_os::set_umask(mask);
@@ -159,49 +171,51 @@ impl Driver<'_> {
                 revision: machine.revision(home, node)?,
             })
         };
-        Ok(Input::Observed(Observation {
-            // This may block on the network, so the locks are read afterwards.
-            upgrade_blocker: waiting::for_older_worker(home, machine),
+        Ok(SupervisorInput::Observed(MachineStatus {
+            // This call may block on the network, so make it before checking the locks.
+            upgrade_blocker: waiting::upgrade_blocker(home, machine),
             master: status(Role::Master)?,
             worker: status(Role::Worker)?,
             is_master_ready: readiness::is_ready(home, machine, Role::Master)?,
-            // A worker records its end before it releases its lock, so this is read after the lock.
+            // Read this after checking the lock, because a worker records its exit before it releases the lock.
             has_worker_ended: lifetime::has_ended(home),
             is_standby_wanted: machine.slurm.is_some() && machine.nodes().is_empty(),
-            is_standby_running: home.is_running(Process::Standby.name()),
+            is_standby_running: home.is_running(ManagedProcess::Standby.name()),
         }))
     }
 
-    fn start_node(&mut self, node: Role, revision: &str) -> Result<(), Error> {
+    fn start_node(&mut self, node: Role, revision: &str) -> Result<(), ActionError> {
         let home = self.home;
         let machine = &self.machine;
         if node == Role::Worker {
-            home.remove(waiting::HURRY);
+            home.remove(waiting::SKIP_DRAIN_FILE);
             self._local_disk = local_disk::prepare(home, machine)?;
         }
-        waiting::forget(home, node);
+        waiting::clear_reason(home, node);
         home.remove(&format!("{}.ready", node.as_str()));
-        let mut command = launch::program(home, machine, self.cli, node == Role::Master || self.is_in_foreground)?;
+        let mut command =
+            launch::background_command(home, machine, self.cli, node == Role::Master || self.is_in_foreground)?;
         command.args(machine.arguments(home, node)?);
-        command.env(supervised::VARIABLE, format!("{revision} {}", home.0.display()));
-        // Ctrl-C in a terminal must reach only the supervisor, which stops the nodes in their order.
+        command.env(supervised::SUPERVISED_VARIABLE, format!("{revision} {}", home.0.display()));
+        // Use a separate process group so that Ctrl-C only reaches the supervisor, which stops the nodes in the right
+        // order.
         #[cfg(unix)]
         std::os::unix::process::CommandExt::process_group(&mut command, 0);
         let program = machine.program.display().to_string();
-        let child = command.spawn().map_err(|source| Error::Spawn { program, source })?;
-        self.add_child(Process::of(node), child);
+        let child = command.spawn().map_err(|source| ActionError::Spawn { program, source })?;
+        self.add_child(ManagedProcess::from_role(node), child);
         Ok(())
     }
 
-    fn add_child(&mut self, process: Process, child: Child) {
+    fn add_child(&mut self, process: ManagedProcess, child: Child) {
         self.children.push((process, child));
-        self.tell(Input::Started(process));
+        self.handle(SupervisorInput::Started(process));
     }
 
     fn finish(mut self) -> Outcome<()> {
-        // A node that was just started may not have had its lock yet.
+        // Also wait for the child processes, because a node that just started may not have taken its lock yet.
         for (process, child) in &mut self.children {
-            if *process != Process::Standby {
+            if *process != ManagedProcess::Standby {
                 child.wait()?;
             }
         }
@@ -210,7 +224,7 @@ impl Driver<'_> {
 }
 
 /// Tells a process to stop, and waits until it has released its lock.
-fn stop(home: &Home, process: Process) {
+fn stop(home: &Home, process: ManagedProcess) {
     home.remove(&process.wanted_file());
     while home.is_running(process.name()) {
         thread::sleep(POLL / 4);
@@ -218,12 +232,12 @@ fn stop(home: &Home, process: Process) {
     }
 }
 
-/// Marks the machine as down, and waits until its supervisor, allocations and nodes have ended.
-pub fn shut_down(home: &Home, machine: Machine) -> Outcome<()> {
-    if let Err(error) = home.save(&Machine { is_up: false, ..machine }) {
-        // A full disk has no room for a new file, but the old one can take a text of the same length.
-        let text = home.read(Machine::FILE)?.replace(r#""is_up": true"#, r#""is_up":false"#);
-        let file = File::options().write(true).open(home.path(Machine::FILE));
+/// Marks the machine as down, and waits for its supervisor, allocations and nodes to stop.
+pub fn shut_down(home: &Home, machine: MachineConfig) -> Outcome<()> {
+    if let Err(error) = home.save(&MachineConfig { is_up: false, ..machine }) {
+        // A full disk has no space for a new file, but the old one can be overwritten with text of the same length.
+        let text = home.read(MachineConfig::FILE)?.replace(r#""is_up": true"#, r#""is_up":false"#);
+        let file = File::options().write(true).open(home.path(MachineConfig::FILE));
         file.and_then(|mut file| file.write_all(text.as_bytes()).and(file.sync_all())).map_err(|_| error)?;
     }
     autostart::remove(home);

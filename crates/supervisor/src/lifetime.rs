@@ -1,4 +1,5 @@
-//! A worker of a lab that ends by itself. It is not started again, and nobody misses it, until the next `node up`.
+//! Tracks a lab worker with a limited lifetime. Once it has ended, it is neither restarted nor reported as absent until
+//! the next `node up`.
 
 use std::time::Duration;
 
@@ -10,78 +11,85 @@ use mutirao_lab::roster::Role;
 use mutirao_lab::{Outcome, renewal};
 use serde::{Deserialize, Serialize};
 
-use crate::machine::Machine;
+use crate::machine::MachineConfig;
 
-/// A worker has ended, for this reason, before any master accepted it.
+/// The worker exited before any master accepted it. Contains the reason.
 #[derive(Debug, thiserror::Error)]
 #[error("the worker has ended without ever reaching a master: {0}")]
 pub struct NeverServed(pub String);
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Lifetime {
-    /// When `--end-after` began to count, in milliseconds since 1970.
-    began: Option<u64>,
-    /// Why the worker has ended, if it has.
-    ended: Option<String>,
-    /// Whether that is the reason why it has never reached a master.
+struct WorkerLifetime {
+    /// When the `--end-after` timer started, in milliseconds since 1970.
+    #[serde(rename = "began")]
+    started_at: Option<u64>,
+    /// The worker's exit reason, once it has exited.
+    #[serde(rename = "ended")]
+    exit_reason: Option<String>,
+    /// Whether the worker ended without ever reaching a master.
     has_failed: bool,
 }
 
-impl Stored for Lifetime {
+impl Stored for WorkerLifetime {
     const FILE: &str = "lifetime.json";
 }
 
-/// Follows `up` or `join`. The time of a worker that is up begins anew only with another `--end-after`.
-pub fn begin(home: &Home, before: &Machine, machine: &Machine, is_in_foreground: bool) -> Outcome<()> {
+/// Starts the lifetime on `up` or `join`. For a worker that is already up, the timer only restarts if `--end-after` has
+/// changed.
+pub fn begin(home: &Home, before: &MachineConfig, machine: &MachineConfig, is_in_foreground: bool) -> Outcome<()> {
     let limit = machine.worker.get("end-after");
     if before.is_up && !is_in_foreground && !has_ended(home) && before.worker.get("end-after") == limit {
         return Ok(());
     }
-    home.remove(Lifetime::FILE);
+    home.remove(WorkerLifetime::FILE);
     if limit.is_some() {
-        home.save(&Lifetime { began: Some(mutirao_os::wall_clock().as_millis() as u64), ..Lifetime::default() })?;
+        home.save(&WorkerLifetime {
+            started_at: Some(mutirao_os::wall_clock().as_millis() as u64),
+            ..WorkerLifetime::default()
+        })?;
     }
     Ok(())
 }
 
 /// How much of `--end-after` has passed.
-pub fn used(home: &Home) -> Duration {
-    let began = home.load::<Lifetime>().unwrap_or_default().began;
-    began.map_or(Duration::ZERO, |began| mutirao_os::wall_clock().saturating_sub(Duration::from_millis(began)))
+pub fn elapsed(home: &Home) -> Duration {
+    let started_at = home.load::<WorkerLifetime>().unwrap_or_default().started_at;
+    started_at
+        .map_or(Duration::ZERO, |started_at| mutirao_os::wall_clock().saturating_sub(Duration::from_millis(started_at)))
 }
 
-/// The worker calls this before it gives up its lock.
-pub fn note_end(home: &Home, ending: Ending) -> Outcome<()> {
+/// Records why the worker ended. The worker calls this before it releases its lock.
+pub fn record_end(home: &Home, ending: Ending) -> Outcome<()> {
     let has_failed = matches!(ending, Ending::NeverServed(_));
     let (Ending::AsPlanned(why) | Ending::NeverServed(why)) = ending;
     home.save(&About { has_ended: !has_failed, ..About::of(home) })?;
-    home.save(&Lifetime { began: None, ended: Some(why), has_failed })
+    home.save(&WorkerLifetime { started_at: None, exit_reason: Some(why), has_failed })
 }
 
 pub(crate) fn has_ended(home: &Home) -> bool {
-    home.load::<Lifetime>().is_ok_and(|lifetime| lifetime.ended.is_some())
+    home.load::<WorkerLifetime>().is_ok_and(|lifetime| lifetime.exit_reason.is_some())
 }
 
-/// Says why the worker has ended, if it has. Fails if it has never reached a master.
+/// Returns a message that explains why the worker exited, if it has. Fails if it exited without ever reaching a master.
 pub fn report(home: &Home) -> Outcome<Option<String>> {
-    match home.load::<Lifetime>()? {
-        Lifetime { ended: Some(why), has_failed: true, .. } => Err(NeverServed(why))?,
-        Lifetime { ended, .. } => Ok(ended.map(|why| format!("the worker has ended: {why}"))),
+    match home.load::<WorkerLifetime>()? {
+        WorkerLifetime { exit_reason: Some(why), has_failed: true, .. } => Err(NeverServed(why))?,
+        WorkerLifetime { exit_reason, .. } => Ok(exit_reason.map(|why| format!("the worker has ended: {why}"))),
     }
 }
 
 /// Whether nothing is left to supervise.
-pub(crate) fn is_over(home: &Home, machine: &Machine) -> bool {
+pub(crate) fn is_finished(home: &Home, machine: &MachineConfig) -> bool {
     machine.role == Role::Worker && has_ended(home)
 }
 
-/// If that is so, marks the machine as down, and tells its lab.
+/// If nothing is left to supervise, marks the machine as down and notifies its lab.
 pub(crate) fn finish(home: &Home) -> Outcome<()> {
-    let Some(machine) = home.load().ok().filter(|machine| is_over(home, machine)) else { return Ok(()) };
-    home.save(&Machine { is_up: false, ..machine })?;
+    let Some(machine) = home.load().ok().filter(|machine| is_finished(home, machine)) else { return Ok(()) };
+    home.save(&MachineConfig { is_up: false, ..machine })?;
     crate::autostart::remove(home);
-    // A master that is away cannot be waited for.
+    // Best effort: don't wait for a master that is offline.
     let _: Result<(), _> = renewal::renew(home, Role::Worker, &Request::default());
     Ok(())
 }

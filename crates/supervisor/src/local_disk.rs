@@ -1,6 +1,6 @@
-//! Keeps the caches and jobs of a worker out of a home directory on the network.
+//! Moves a worker's caches and job directories to a local disk when the home directory is on a network file system.
 //!
-//! The worker's identity stays in the home directory too, so the local disk may be wiped while the worker is down.
+//! The worker's identity is also stored in the home directory, so the local disk can be wiped while the worker is down.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -10,27 +10,28 @@ use mutirao_lab::home::Home;
 use mutirao_lab::roster::Role;
 use mutirao_store::files::{DATASETS, FILES, SETUPS, WORK};
 
-use crate::machine::Machine;
+use crate::machine::MachineConfig;
 
 const IDENTITY: &str = "identity.json";
 
-/// Whether the worker would otherwise use the network, without its owner having chosen that.
-pub fn is_needed(home: &Home, machine: &Machine) -> bool {
-    !machine.own.contains_key("data-dir") && mutirao_os::is_on_network(&home.0)
+/// Whether the worker's state would be on a network disk that its owner has not explicitly chosen.
+pub fn is_needed(home: &Home, machine: &MachineConfig) -> bool {
+    !machine.up_options.contains_key("data-dir") && mutirao_os::is_on_network(&home.0)
 }
 
-/// The state directory of the worker, if it needs a local one and this machine has a place for it.
-pub fn place(home: &Home, machine: &Machine) -> Option<PathBuf> {
+/// The worker's state directory on a local disk, if it needs one and a local disk is available.
+pub fn state_dir(home: &Home, machine: &MachineConfig) -> Option<PathBuf> {
     if !is_needed(home, machine) {
         return None;
     }
     Some(mutirao_os::local_directory()?.join(format!("{:08x}", crc32fast::hash(home.0.as_os_str().as_encoded_bytes()))))
 }
 
-/// Makes that directory ready while no worker runs. Returns a lock, which keeps systemd from deleting old files there.
-pub(crate) fn prepare(home: &Home, machine: &Machine) -> Outcome<Option<File>> {
-    let Some(local) = place(home, machine).map(Home) else { return Ok(None) };
-    let shared = Home(machine.state(home, Role::Worker).unwrap_or_else(|| home.path("worker").join("state")));
+/// Prepares the local state directory. Call it while no worker is running. Returns a lock that stops systemd from
+/// deleting old files there.
+pub(crate) fn prepare(home: &Home, machine: &MachineConfig) -> Outcome<Option<File>> {
+    let Some(local) = state_dir(home, machine).map(Home) else { return Ok(None) };
+    let shared = Home(machine.state_dir(home, Role::Worker).unwrap_or_else(|| home.path("worker").join("state")));
     if shared.read(IDENTITY)?.is_empty() {
         shared.create()?;
         shared.write(IDENTITY, &serde_json::json!({"format": 1, "server_id": uuid::Uuid::new_v4()}).to_string())?;

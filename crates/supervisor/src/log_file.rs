@@ -1,4 +1,4 @@
-//! The file `log`, to which the supervisor and its nodes write.
+//! Writes and rotates the log file that the supervisor and its nodes share.
 
 use std::fmt::Display;
 use std::fs::{self, File};
@@ -8,17 +8,17 @@ use mutirao_lab::Outcome;
 use mutirao_lab::home::{Home, append};
 use mutirao_wire::Iso8601;
 
-/// Above this size the log moves to `log.1`.
+/// The size above which the log is rotated to `log.1`.
 const MAX_LOG_BYTES: u64 = 5 << 20;
 
-/// Adds a line from the supervisor.
+/// Appends a timestamped supervisor message to the log.
 pub(crate) fn log(home: &Home, text: &str) {
     let line = format!("{} supervisor: {text}\n", Iso8601(mutirao_os::wall_clock()));
-    // On a full disk there is nobody else to tell.
+    // If the disk is full, there is nowhere to report the error.
     let _ = append(&home.path("log")).map(|mut file| file.write_all(line.as_bytes()));
 }
 
-/// The nodes keep the log open, so it is copied and cut instead of renamed.
+/// Rotates the log if it is too large. The nodes keep it open, so it is copied and truncated instead of renamed.
 pub(crate) fn rotate(home: &Home) -> Outcome<()> {
     let path = home.path("log");
     if fs::metadata(&path).is_ok_and(|file| file.len() > MAX_LOG_BYTES) {
@@ -29,7 +29,7 @@ pub(crate) fn rotate(home: &Home) -> Outcome<()> {
     Ok(())
 }
 
-/// Keeps a loop that fails in every round from filling the log.
+/// Suppresses repeated errors, so that a loop that fails on every iteration does not flood the log.
 #[derive(Default)]
 pub(crate) struct ErrorFilter {
     previous: Option<String>,
@@ -41,7 +41,7 @@ impl ErrorFilter {
         self.previous = self.current.take();
     }
 
-    /// The line to log, if this is the first error of its round and the previous round did not have the same.
+    /// Returns the line to log, if this is the first error of the round and differs from that of the previous round.
     pub(crate) fn report(&mut self, error: &dyn Display) -> Option<String> {
         if self.current.is_some() {
             return None;
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_log_is_moved_while_a_node_keeps_it_open() {
+    fn a_large_log_is_rotated_while_a_node_keeps_it_open() {
         let dir = tempfile::tempdir().unwrap();
         let home = Home(dir.path().to_owned());
         let mut open = append(&home.path("log")).unwrap();

@@ -1,4 +1,4 @@
-//! How `node up` waits for a node. A node that is ready writes its revision to `NODE.ready`.
+//! Lets `node up` wait for a node to become ready. A node signals readiness by writing its revision to `NODE.ready`.
 
 use std::path::PathBuf;
 use std::thread;
@@ -9,25 +9,25 @@ use mutirao_lab::home::{Home, POLL};
 use mutirao_lab::roster::Role;
 use mutirao_wire::time::Time;
 
-use crate::machine::Machine;
+use crate::machine::MachineConfig;
 use crate::{lifetime, waiting};
 
-/// How long a node may take to start, once the previous one has ended.
-const START_WITHIN: Duration = Duration::from_secs(30);
+/// How long a node may take to start after its previous process has exited.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long `up` waits for running jobs to end, before it reports that a restart is postponed.
-const SHORT_JOBS: Duration = Duration::from_secs(2);
+const SHORT_JOB_WAIT: Duration = Duration::from_secs(2);
 
-/// The pause between two checks of a node that was started `age` ago and is not ready. Most are ready long before an
-/// ordinary poll would notice.
-pub(crate) fn startup_poll(age: Duration) -> Duration {
+/// The polling interval for a node that was started `age` ago and is not ready yet. It is short at first, because most
+/// nodes start in well under the normal interval.
+pub(crate) fn startup_poll_interval(age: Duration) -> Duration {
     if age < Duration::from_secs(1) { POLL / 8 } else { POLL }
 }
 
 /// Why a node is not ready. In both cases, the supervisor keeps trying.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum NotReady {
-    /// It has exited with the new options. The log has its message.
+    /// The node exited with the new options. Its error message is in the log.
     #[error("the {} does not start", .0.as_str())]
     Failed(Role),
     #[error(
@@ -39,54 +39,54 @@ pub enum NotReady {
     TimedOut { node: Role, log: PathBuf },
 }
 
-/// What the files say about a node.
+/// A node's startup progress, as read from its files.
 #[derive(Clone, Copy)]
-enum Status {
-    /// It is ready, or has already reached the end of its lifetime.
+enum StartupStatus {
+    /// The node is ready, or has already reached the end of its lifetime.
     Done,
     Failed,
-    /// It has announced that its restart waits for jobs.
+    /// The node has reported that its restart is waiting for jobs.
     Postponed,
     /// The process with the previous revision is still running.
     Outdated,
     Starting,
 }
 
-struct Wait {
+struct StartupWait {
     node: Role,
     log: PathBuf,
-    began: Time,
+    started_at: Time,
     deadline: Time,
 }
 
-impl Wait {
-    fn new(node: Role, log: PathBuf, now: Time) -> Wait {
-        Wait { node, log, began: now, deadline: now + START_WITHIN }
+impl StartupWait {
+    fn new(node: Role, log: PathBuf, now: Time) -> StartupWait {
+        StartupWait { node, log, started_at: now, deadline: now + START_TIMEOUT }
     }
 
     /// Returns the result, or `None` to keep waiting.
-    fn handle(&mut self, status: Status, now: Time) -> Option<Result<(), NotReady>> {
+    fn handle(&mut self, status: StartupStatus, now: Time) -> Option<Result<(), NotReady>> {
         match status {
-            Status::Done => Some(Ok(())),
-            Status::Failed => Some(Err(NotReady::Failed(self.node))),
-            Status::Postponed if now.since(self.began) > SHORT_JOBS => Some(Ok(())),
-            Status::Postponed | Status::Outdated => {
-                self.deadline = now + START_WITHIN;
+            StartupStatus::Done => Some(Ok(())),
+            StartupStatus::Failed => Some(Err(NotReady::Failed(self.node))),
+            StartupStatus::Postponed if now.since(self.started_at) > SHORT_JOB_WAIT => Some(Ok(())),
+            StartupStatus::Postponed | StartupStatus::Outdated => {
+                self.deadline = now + START_TIMEOUT;
                 None
             }
-            Status::Starting if now >= self.deadline => {
+            StartupStatus::Starting if now >= self.deadline => {
                 Some(Err(NotReady::TimedOut { node: self.node, log: self.log.clone() }))
             }
-            Status::Starting => None,
+            StartupStatus::Starting => None,
         }
     }
 }
 
-/// Waits until a node runs with the options of `machine`, or has announced for which jobs these wait.
+/// Waits until a node runs with the options of `machine`, or has reported which jobs are delaying its restart.
 ///
 /// Fails with [`NotReady`], with [`lifetime::NeverServed`], or because a file cannot be read.
-pub fn wait(home: &Home, machine: &Machine, node: Role) -> Outcome<()> {
-    let mut wait = Wait::new(node, home.path("log"), mutirao_os::now());
+pub fn wait(home: &Home, machine: &MachineConfig, node: Role) -> Outcome<()> {
+    let mut wait = StartupWait::new(node, home.path("log"), mutirao_os::now());
     loop {
         if let Some(result) = wait.handle(status(home, machine, node)?, mutirao_os::now()) {
             return Ok(result?);
@@ -95,23 +95,23 @@ pub fn wait(home: &Home, machine: &Machine, node: Role) -> Outcome<()> {
     }
 }
 
-fn status(home: &Home, machine: &Machine, node: Role) -> Outcome<Status> {
+fn status(home: &Home, machine: &MachineConfig, node: Role) -> Outcome<StartupStatus> {
     let name = node.as_str();
     Ok(if is_ready(home, machine, node)? || lifetime::report(home)?.is_some() {
-        Status::Done
+        StartupStatus::Done
     } else if home.read(&format!("{name}.failed"))? == machine.revision(home, node)? {
-        Status::Failed
-    } else if waiting::told(home, machine, node).is_some() {
-        Status::Postponed
+        StartupStatus::Failed
+    } else if waiting::read_reason(home, machine, node).is_some() {
+        StartupStatus::Postponed
     } else if home.is_running(name) && home.path(&format!("{name}.ready")).exists() {
-        Status::Outdated
+        StartupStatus::Outdated
     } else {
-        Status::Starting
+        StartupStatus::Starting
     })
 }
 
-/// Whether a node runs with the current options of its machine. A worker must also have found a master.
-pub(crate) fn is_ready(home: &Home, machine: &Machine, node: Role) -> Outcome<bool> {
+/// Whether a node is running with the machine's current options. A worker must also have connected to a master.
+pub(crate) fn is_ready(home: &Home, machine: &MachineConfig, node: Role) -> Outcome<bool> {
     let name = node.as_str();
     Ok(home.is_running(name) && home.read(&format!("{name}.ready"))? == machine.revision(home, node)?)
 }
@@ -120,16 +120,17 @@ pub(crate) fn is_ready(home: &Home, machine: &Machine, node: Role) -> Outcome<bo
 mod tests {
     use super::*;
 
-    /// The second in which the wait for a worker ends, and its result.
-    fn end_of_wait(status: impl Fn(u64) -> Status) -> (u64, Result<(), NotReady>) {
-        let mut wait = Wait::new(Role::Worker, "log".into(), Time::ZERO);
+    /// Simulates waiting for a worker. Returns the elapsed seconds and the result.
+    fn simulate_wait(status: impl Fn(u64) -> StartupStatus) -> (u64, Result<(), NotReady>) {
+        let mut wait = StartupWait::new(Role::Worker, "log".into(), Time::ZERO);
         let at = |second| Time::ZERO + Duration::from_secs(second);
         (0..1000).find_map(|second| Some((second, wait.handle(status(second), at(second))?))).unwrap()
     }
 
     #[test]
     fn the_timeout_counts_from_the_end_of_the_previous_process() {
-        let (second, result) = end_of_wait(|second| if second <= 100 { Status::Outdated } else { Status::Starting });
+        let (second, result) =
+            simulate_wait(|second| if second <= 100 { StartupStatus::Outdated } else { StartupStatus::Starting });
         assert_eq!(second, 130);
         assert_eq!(
             result.unwrap_err().to_string(),
@@ -139,8 +140,8 @@ mod tests {
 
     #[test]
     fn only_short_jobs_are_awaited() {
-        assert_eq!(end_of_wait(|_| Status::Postponed), (3, Ok(())));
-        let fails_after_its_job = |second| if second < 2 { Status::Postponed } else { Status::Failed };
-        assert_eq!(end_of_wait(fails_after_its_job), (2, Err(NotReady::Failed(Role::Worker))));
+        assert_eq!(simulate_wait(|_| StartupStatus::Postponed), (3, Ok(())));
+        let fails_after_its_job = |second| if second < 2 { StartupStatus::Postponed } else { StartupStatus::Failed };
+        assert_eq!(simulate_wait(fails_after_its_job), (2, Err(NotReady::Failed(Role::Worker))));
     }
 }

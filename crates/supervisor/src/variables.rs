@@ -1,7 +1,8 @@
-//! The variables of jobs, which are the same whether a terminal, systemd or cron has started the lab.
+//! The environment variables of jobs, which are the same whether the lab was started by a terminal, systemd or cron.
 //!
-//! Only the listed variables and those that the owner names are stored, because others may hold keys. A worker in the
-//! background gets no others, unless release 0.3.0 has set it up. `docs/labs.md` repeats the list.
+//! Only allowlisted variables and those that the owner names are stored, because others may contain secrets. A
+//! background worker gets no other variables, unless it was set up by release 0.3.0. The allowlist is also in
+//! `docs/labs.md`.
 
 use std::env;
 use std::path::Path;
@@ -10,36 +11,36 @@ use std::process::Command;
 use mutirao_process::THREAD_VARIABLES;
 use mutirao_service::locale::NAMED_VARIABLES;
 
-use crate::machine::Machine;
+use crate::machine::MachineConfig;
 
-const LISTED: &str = "PATH HOME USER LOGNAME SHELL TMPDIR TZ LANG LANGUAGE LC_ALL LC_COLLATE LC_CTYPE LC_NUMERIC LC_TIME \
+const ALLOWLIST: &str = "PATH HOME USER LOGNAME SHELL TMPDIR TZ LANG LANGUAGE LC_ALL LC_COLLATE LC_CTYPE LC_NUMERIC LC_TIME \
     XDG_STATE_HOME XDG_CACHE_HOME LD_LIBRARY_PATH LIBRARY_PATH CPATH PKG_CONFIG_PATH MODULEPATH SSL_CERT_FILE SSL_CERT_DIR \
     PYTHONPATH PYTHONHOME VIRTUAL_ENV CONDA_PREFIX R_LIBS R_LIBS_USER JULIA_DEPOT_PATH JAVA_HOME CLASSPATH PERL5LIB \
     CUDA_HOME CUDA_VISIBLE_DEVICES CUDA_DEVICE_ORDER ROCR_VISIBLE_DEVICES HIP_VISIBLE_DEVICES";
 
-/// Every system sets these, and release 0.3.0 has not stored them.
-const OF_ACCOUNT: &[&str] = &["HOME", "USER", "LOGNAME", "SHELL"];
+/// The account variables. Every system sets them, and release 0.3.0 did not store them.
+const ACCOUNT_VARIABLES: &[&str] = &["HOME", "USER", "LOGNAME", "SHELL"];
 
-fn of_terminal() -> impl Iterator<Item = (String, String)> {
-    LISTED.split(' ').chain(THREAD_VARIABLES).filter_map(|name| Some((name.to_owned(), env::var(name).ok()?)))
+fn allowlisted_env() -> impl Iterator<Item = (String, String)> {
+    ALLOWLIST.split(' ').chain(THREAD_VARIABLES).filter_map(|name| Some((name.to_owned(), env::var(name).ok()?)))
 }
 
-/// Takes the variables that say where the lab is. It may have been copied to another account.
-pub fn take_place(machine: &mut Machine) {
-    let is_place = |name: &str| ["HOME", "USER", "LOGNAME", "XDG_STATE_HOME"].contains(&name);
-    machine.environment.retain(|name, _| !is_place(name));
-    machine.environment.extend(of_terminal().filter(|(name, _)| is_place(name)));
+/// Recaptures the variables that locate the lab directory, which may have been copied to another account.
+pub fn capture_account(machine: &mut MachineConfig) {
+    let is_account = |name: &str| ["HOME", "USER", "LOGNAME", "XDG_STATE_HOME"].contains(&name);
+    machine.environment.retain(|name, _| !is_account(name));
+    machine.environment.extend(allowlisted_env().filter(|(name, _)| is_account(name)));
 }
 
-/// Notes the `named` variables, and those of the terminal unless the machine `keeps` what it has.
-pub fn take(machine: &mut Machine, named: &[(String, String)], keeps: bool) {
-    if !keeps {
+/// Stores the `named` variables. Also captures the terminal's variables, unless `keep_stored` is set.
+pub fn capture(machine: &mut MachineConfig, named: &[(String, String)], keep_stored: bool) {
+    if !keep_stored {
         machine.environment.retain(|name, _| machine.named_variables.contains(name));
     }
-    // A file without a umask is from release 0.3.0, so it also lacks some of the listed variables.
-    if !keeps || machine.umask.is_none() {
+    // A configuration without a umask was written by release 0.3.0, so it also lacks some of the allowlisted variables.
+    if !keep_stored || machine.umask.is_none() {
         machine.umask = Some(mutirao_os::umask());
-        for (name, value) in of_terminal() {
+        for (name, value) in allowlisted_env() {
             machine.environment.entry(name).or_insert(value);
         }
     }
@@ -51,32 +52,35 @@ pub fn take(machine: &mut Machine, named: &[(String, String)], keeps: bool) {
     }
 }
 
-/// Forgets the variables that the owner has named. The listed ones among them get the values of the terminal.
-pub fn forget_named(machine: &mut Machine) {
-    machine.withholds_variables = true;
+/// Removes the variables that the owner set with `--env`. Any that are on the allowlist revert to their values in this
+/// terminal.
+pub fn forget_named(machine: &mut MachineConfig) {
+    machine.only_stored_variables = true;
     let named = std::mem::take(&mut machine.named_variables);
     machine.environment.retain(|name, _| !named.contains(name));
-    machine.environment.extend(of_terminal().filter(|(name, _)| named.contains(name)));
+    machine.environment.extend(allowlisted_env().filter(|(name, _)| named.contains(name)));
     machine.variable_edits += 1;
 }
 
-/// The listed variables that jobs do not have as this terminal has them.
-pub fn differing(machine: &Machine) -> Vec<String> {
-    let others = of_terminal().filter(|(name, value)| machine.environment.get(name) != Some(value));
+/// The allowlisted variables whose value for jobs differs from their value in this terminal.
+pub fn differing(machine: &MachineConfig) -> Vec<String> {
+    let others = allowlisted_env().filter(|(name, value)| machine.environment.get(name) != Some(value));
     others.map(|(name, _)| name).filter(|name| !machine.named_variables.contains(name)).collect()
 }
 
-/// Gives a command the stored variables. Unless it `inherits`, it gets only the settings of this program beside them.
-pub(crate) fn give(command: &mut Command, machine: &Machine, inherits: bool) {
-    // Programs for Windows need many variables of the system.
-    if !inherits && machine.withholds_variables && cfg!(unix) {
-        // A worker reads its allocation from these.
-        let is_of_slurm = |name: &str| name.starts_with("SLURM") && name != "SLURM_JWT";
-        let passes = |name: &str| OF_ACCOUNT.contains(&name) || name.starts_with("MUTIRAO_") || is_of_slurm(name);
+/// Sets the stored variables on a command. Unless it `inherits`, it otherwise gets only the variables of the account,
+/// of Slurm and of this program.
+pub(crate) fn apply(command: &mut Command, machine: &MachineConfig, inherits: bool) {
+    // Never clear the environment on Windows, where programs depend on many system variables.
+    if !inherits && machine.only_stored_variables && cfg!(unix) {
+        // A worker reads the details of its allocation from Slurm's variables.
+        let is_slurm_variable = |name: &str| name.starts_with("SLURM") && name != "SLURM_JWT";
+        let passes =
+            |name: &str| ACCOUNT_VARIABLES.contains(&name) || name.starts_with("MUTIRAO_") || is_slurm_variable(name);
         command.env_clear().envs(env::vars_os().filter(|(name, _)| name.to_str().is_some_and(passes)));
     }
     command.envs(machine.environment.iter()).env(NAMED_VARIABLES, machine.named_variables.join(" "));
-    // Some systems make one for each login.
+    // Some systems create a new `TMPDIR` for each login, so the stored one may be gone.
     if machine.environment.get("TMPDIR").is_some_and(|dir| !Path::new(dir).is_dir()) {
         command.env_remove("TMPDIR");
     }
@@ -88,14 +92,14 @@ mod tests {
 
     #[test]
     #[cfg(unix)]
-    fn a_machine_of_an_earlier_release_passes_on_other_variables_until_the_owner_ends_that() {
-        let count = |machine: &Machine| {
+    fn a_legacy_machine_inherits_other_variables_until_the_owner_opts_out() {
+        let count = |machine: &MachineConfig| {
             let mut command = Command::new("/usr/bin/env");
-            give(&mut command, machine, false);
+            apply(&mut command, machine, false);
             let printed = String::from_utf8_lossy(&command.output().unwrap().stdout).into_owned();
             printed.lines().filter(|line| line.starts_with("PATH=")).count()
         };
-        let mut machine = Machine::default();
+        let mut machine = MachineConfig::default();
         assert_eq!(count(&machine), 1);
         forget_named(&mut machine);
         assert_eq!(count(&machine), 0);
@@ -104,7 +108,7 @@ mod tests {
     #[test]
     fn the_manual_lists_every_stored_variable() {
         let manual = include_str!("../../../docs/labs.md");
-        for name in LISTED.split(' ').chain(THREAD_VARIABLES) {
+        for name in ALLOWLIST.split(' ').chain(THREAD_VARIABLES) {
             assert!(manual.contains(&format!("`{name}`")), "{name}");
         }
     }

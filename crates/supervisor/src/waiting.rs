@@ -1,7 +1,8 @@
-//! Which jobs keep a node from its restart.
+//! Reports which jobs are delaying a node's restart.
 //!
-//! `NODE.waiting` has the revision that waits, a space, and sentences for the owner. A worker writes it itself. One of
-//! release 0.3.0 cannot wait, so the supervisor asks the masters about it, and holds the new revision back.
+//! `NODE.waiting` contains the pending revision, a space, and a message for the owner. A worker writes this file
+//! itself. A 0.3.0 worker cannot wait for its jobs, so the supervisor asks the masters about it and holds back the new
+//! revision.
 
 use std::fs;
 use std::time::Duration;
@@ -16,39 +17,39 @@ use mutirao_lab::roster::Role;
 use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::{JobStatus, JobsQuery};
 
-use crate::machine::Machine;
+use crate::machine::MachineConfig;
 
-/// A worker that can wait for its jobs holds the lock of this name.
-pub(crate) const PATIENT: &str = "patient-worker";
+/// The name of the lock that a worker holds to show that it can drain its jobs before restarting.
+pub(crate) const DRAINABLE_LOCK: &str = "patient-worker";
 
-/// While this file exists, a worker that has to end does not wait for its jobs.
-pub const HURRY: &str = "hurry";
+/// While this file exists, a stopping worker does not wait for its jobs.
+pub const SKIP_DRAIN_FILE: &str = "hurry";
 
 const MAX_LISTED: usize = 8;
 
-pub fn hurry(home: &Home) -> std::io::Result<()> {
-    fs::write(home.path(HURRY), "")
+pub fn skip_drain(home: &Home) -> std::io::Result<()> {
+    fs::write(home.path(SKIP_DRAIN_FILE), "")
 }
 
-pub(crate) fn tell(home: &Home, node: Role, revision: &str, text: &str) -> Outcome<()> {
+pub(crate) fn write_reason(home: &Home, node: Role, revision: &str, text: &str) -> Outcome<()> {
     home.write(&format!("{}.waiting", node.as_str()), &format!("{revision} {text}"))
 }
 
-pub fn forget(home: &Home, node: Role) {
+pub fn clear_reason(home: &Home, node: Role) {
     home.remove(&format!("{}.waiting", node.as_str()));
 }
 
-/// What the node waits for before it gets the present options of its machine, if anything.
-pub fn told(home: &Home, machine: &Machine, node: Role) -> Option<String> {
-    if !home.is_running(node.as_str()) || home.path(HURRY).exists() {
+/// The reason why the node has not applied its machine's current options yet, if any.
+pub fn read_reason(home: &Home, machine: &MachineConfig, node: Role) -> Option<String> {
+    if !home.is_running(node.as_str()) || home.path(SKIP_DRAIN_FILE).exists() {
         return None;
     }
     let text = home.read(&format!("{}.waiting", node.as_str())).ok()?;
     Some(text.strip_prefix(&machine.revision(home, node).ok()?)?.trim().to_owned())
 }
 
-/// Names one or more jobs.
-pub(crate) fn listed(jobs: Vec<String>) -> String {
+/// Formats a list of job ids for a message, truncating long lists.
+pub(crate) fn describe_jobs(jobs: Vec<String>) -> String {
     match jobs.len() {
         1 => format!("the job {}", jobs[0]),
         ..=MAX_LISTED => format!("the jobs {}", jobs.join(", ")),
@@ -56,36 +57,36 @@ pub(crate) fn listed(jobs: Vec<String>) -> String {
     }
 }
 
-/// Names the jobs on those workers of a master whose ids are meant. Fails if the master does not answer.
-pub fn running_jobs(home: &Home, master: &str, is_meant: &dyn Fn(&str) -> bool) -> Outcome<Option<String>> {
+/// Describes the jobs running on the selected workers of a master. Fails if the master does not answer.
+pub fn running_jobs(home: &Home, master: &str, is_selected: &dyn Fn(&str) -> bool) -> Outcome<Option<String>> {
     let credentials = Credentials {
         login: Some(Login::Fixed(TokenFile::read(&home.path("client.token"))?.0)),
         certificates: Some(Certificates::files().authority(home.path("ca.pem")).load()?),
     };
     let mut connection = Connection::new(master.parse()?, Duration::from_secs(5)).showing(credentials);
-    if !farm(&mut connection)?.1.iter().any(|view| view.running > 0 && is_meant(view.worker.as_str())) {
+    if !farm(&mut connection)?.1.iter().any(|view| view.running > 0 && is_selected(view.worker.as_str())) {
         return Ok(None);
     }
     let mut jobs =
         Client::over(connection).jobs(JobsQuery { status: Some(JobStatus::Running), ..JobsQuery::default() })?;
-    jobs.retain(|job| job.worker.as_ref().is_some_and(|id| is_meant(id.as_str())));
+    jobs.retain(|job| job.worker.as_ref().is_some_and(|id| is_selected(id.as_str())));
     let ids = Vec::from_iter(jobs.iter().map(|job| job.job_id.to_string()));
-    Ok(Some(if ids.is_empty() { "the jobs of guests".to_owned() } else { listed(ids) }))
+    Ok(Some(if ids.is_empty() { "the jobs of guests".to_owned() } else { describe_jobs(ids) }))
 }
 
-pub fn worker_id(home: &Home, machine: &Machine) -> Option<String> {
-    let identity = fs::read(machine.state(home, Role::Worker)?.join("identity.json")).ok()?;
+pub fn worker_id(home: &Home, machine: &MachineConfig) -> Option<String> {
+    let identity = fs::read(machine.state_dir(home, Role::Worker)?.join("identity.json")).ok()?;
     Some(serde_json::from_slice::<serde_json::Value>(&identity).ok()?["server_id"].as_str()?.to_owned())
 }
 
-pub fn has_older_worker(home: &Home) -> bool {
-    home.is_running("worker") && !home.is_running(PATIENT)
+pub fn has_legacy_worker(home: &Home) -> bool {
+    home.is_running("worker") && !home.is_running(DRAINABLE_LOCK)
 }
 
-/// Why the running nodes must stay as they are, if the worker is a busy one of release 0.3.0. It would also give up its
-/// jobs if it went to another master while its own restarts.
-pub(crate) fn for_older_worker(home: &Home, machine: &Machine) -> Option<String> {
-    if !has_older_worker(home) || home.path(HURRY).exists() {
+/// Returns why the running nodes must not be upgraded yet, if the worker is a busy 0.3.0 worker. The master must wait
+/// too, because the worker would drop its jobs if it failed over during the master's restart.
+pub(crate) fn upgrade_blocker(home: &Home, machine: &MachineConfig) -> Option<String> {
+    if !has_legacy_worker(home) || home.path(SKIP_DRAIN_FILE).exists() {
         return None;
     }
     let own = worker_id(home, machine)?;
@@ -93,8 +94,8 @@ pub(crate) fn for_older_worker(home: &Home, machine: &Machine) -> Option<String>
     let ask = |master: &String| running_jobs(home, master, &|id| id == own).ok();
     let answers = Vec::from_iter(masters.iter().map(ask));
     let Some(jobs) = answers.iter().flatten().flatten().next() else {
-        // Silence does not show that the jobs have ended.
-        return if answers.iter().all(Option::is_none) { told(home, machine, Role::Worker) } else { None };
+        // If no master answers, the jobs may still be running.
+        return if answers.iter().all(Option::is_none) { read_reason(home, machine, Role::Worker) } else { None };
     };
     Some(format!(
         "The new program and all new options wait until the worker of the earlier release is idle. It runs {jobs}, and \

@@ -25,7 +25,7 @@ use mutirao_lab::Outcome;
 use mutirao_lab::certificates::write_new;
 use mutirao_lab::keys::Keys;
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_supervisor::protection::{master_options, worker_options};
+use mutirao_supervisor::credential_options::{master_options, worker_options};
 use mutirao_transport::Certificates;
 use mutirao_transport::tls::server_name;
 use mutirao_wire::shell::shell_word;

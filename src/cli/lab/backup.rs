@@ -16,7 +16,7 @@ use mutirao_lab::roster::{Role, Roster};
 use mutirao_os::PROGRAM;
 use mutirao_store::backup::{Contents, LabFiles};
 use mutirao_supervisor::SUPERVISOR;
-use mutirao_supervisor::machine::Machine;
+use mutirao_supervisor::machine::MachineConfig;
 
 use super::join::move_aside;
 use super::up::{self, UpArgs};
@@ -43,12 +43,12 @@ impl LocalLabMaster {
     /// Returns `None` if this machine is not a lab master, or if its files cannot be read.
     pub(crate) fn find() -> Option<LocalLabMaster> {
         let home = Home::find().ok()?;
-        let machine: Machine = home.load().ok()?;
+        let machine: MachineConfig = home.load().ok()?;
         (machine.exists() && machine.role == Role::Master).then(|| LocalLabMaster::new(home, &machine))
     }
 
-    fn new(home: Home, machine: &Machine) -> LocalLabMaster {
-        let state = machine.state(&home, Role::Master);
+    fn new(home: Home, machine: &MachineConfig) -> LocalLabMaster {
+        let state = machine.state_dir(&home, Role::Master);
         let has_state = state.is_some();
         LocalLabMaster { dir: state.unwrap_or_else(|| machine.data_dir(&home, Role::Master)), has_state, home }
     }
@@ -116,7 +116,7 @@ pub(crate) fn restore(
     write_missing(&saved, &backup.lab)?;
     let mut profile = current_card(&saved, Role::Master)?;
     let is_same_master = home.load::<Card>().is_ok_and(|own| own.key == profile.key);
-    let present = home.load::<Machine>().ok().filter(|machine| is_same_master && machine.exists());
+    let present = home.load::<MachineConfig>().ok().filter(|machine| is_same_master && machine.exists());
     let is_new = present.is_none();
     let mut machine = present.map_or_else(|| saved.load(), Ok)?;
     drop(scratch);
@@ -152,12 +152,12 @@ pub(crate) fn restore(
 }
 
 /// Adapts the backed-up options to this machine.
-fn adapt(machine: &mut Machine, port: Option<u16>, data_dir: Option<&Path>) -> Outcome<()> {
+fn adapt(machine: &mut MachineConfig, port: Option<u16>, data_dir: Option<&Path>) -> Outcome<()> {
     if let Some(port) = port {
         machine.master.insert("port".to_owned(), vec![port.to_string()]);
     }
     if let Some(dir) = data_dir {
-        machine.own.insert("data-dir".to_owned(), vec![std::path::absolute(dir)?.display().to_string()]);
+        machine.up_options.insert("data-dir".to_owned(), vec![std::path::absolute(dir)?.display().to_string()]);
     }
     let host = machine.bind().ip();
     if TcpListener::bind((host, 0)).is_err() {

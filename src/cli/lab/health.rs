@@ -4,7 +4,7 @@ use mutirao_lab::circles::{lost, overview};
 use mutirao_lab::home::Home;
 use mutirao_lab::roster::Role;
 use mutirao_process::confine::Sandbox;
-use mutirao_supervisor::machine::Machine;
+use mutirao_supervisor::machine::MachineConfig;
 use mutirao_supervisor::{SUPERVISOR, lifetime, slurm, waiting};
 
 use crate::cli::doctor::findings::{DoctorFinding, ok, problem, warning};
@@ -17,7 +17,7 @@ pub(crate) fn sandbox() -> Sandbox {
 /// The findings about this machine. Empty unless it should be running nodes.
 pub(crate) fn findings() -> Vec<DoctorFinding> {
     let Ok(home) = Home::find() else { return Vec::new() };
-    let machine: Machine = home.load().unwrap_or_default();
+    let machine: MachineConfig = home.load().unwrap_or_default();
     let mut found = Vec::new();
     if !machine.is_up || machine.role < Role::Worker {
         return found;
@@ -35,10 +35,10 @@ pub(crate) fn findings() -> Vec<DoctorFinding> {
             format!("the {} of this machine is not running; see {}", node.as_str(), home.path("log").display());
         found.push(warning(detail, "`node up` starts it, or says why that fails"));
     }
-    if machine.most_allocations().is_some() && !home.is_running(SUPERVISOR) {
+    if machine.max_allocations().is_some() && !home.is_running(SUPERVISOR) {
         found.push(problem("the process that asks Slurm for allocations is not running", "`node up` starts it"));
     }
-    let waits = waiting::told(&home, &machine, Role::Worker);
+    let waits = waiting::read_reason(&home, &machine, Role::Worker);
     found.extend(waits.map(|text| warning(text, "wait, or stop these jobs with `node up --now`")));
     found.extend(overview(&home).unwrap_or_default().iter().flat_map(super::circles::findings));
     for (name, why) in lost(&home).unwrap_or_default() {

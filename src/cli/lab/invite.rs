@@ -16,7 +16,7 @@ use mutirao_lab::roster::{Role, Roster, parse_name};
 use mutirao_lab::{Outcome, now, renewal};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::{Order, SortedSet};
-use mutirao_supervisor::machine::Machine;
+use mutirao_supervisor::machine::MachineConfig;
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MembersAction, MembersDone, ServerId};
 use serde_json::json;
@@ -68,9 +68,9 @@ pub(crate) struct InviteArgs {
 }
 
 /// Loads the lab directory and the machine configuration. Fails unless this machine is a lab master.
-fn require_master() -> Outcome<(Home, Machine)> {
+fn require_master() -> Outcome<(Home, MachineConfig)> {
     let home = Home::find()?;
-    let machine: Machine = home.load()?;
+    let machine: MachineConfig = home.load()?;
     super::login_node::reject_if_on_other_node(&home, "invite")?;
     match machine.role {
         _ if !machine.exists() => Err(format!("this machine has no lab yet; `{PROGRAM} up` starts one"))?,
@@ -230,7 +230,8 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Out
     let users = ended.members.values().filter(|member| matches!(member.role, Role::Client | Role::Worker));
     for name in SortedSet::from_iter(users.map(|member| member.name.as_str())) {
         // Keep the jobs if the name is also that of this account, because they may be the account's own.
-        output = super::revoked_jobs::cancel_or_keep(name, keeps_jobs || name == machine.person(), &request.to, output);
+        output =
+            super::revoked_jobs::cancel_or_keep(name, keeps_jobs || name == machine.job_owner(), &request.to, output);
     }
     Ok(output)
 }

@@ -19,7 +19,7 @@ use mutirao_lab::{CredentialError, Outcome, circles, neighbours, renewal};
 use mutirao_os::PROGRAM;
 use mutirao_process::confine::Sandbox;
 use mutirao_supervisor::clones;
-use mutirao_supervisor::machine::Machine;
+use mutirao_supervisor::machine::MachineConfig;
 use mutirao_wire::Address;
 
 use super::health::sandbox;
@@ -87,7 +87,7 @@ fn redeem(change: &MachineChange, invitation: &Invitation, previous: Option<&Car
         if invitation.role == Role::Neighbour { neighbours::introduction(&change.home)? } else { Request::default() };
     let request = Request {
         invitation: invitation.secret.clone(),
-        name: change.machine.shown_name(),
+        name: change.machine.display_name(),
         previous_key: previous.map(|profile| profile.key.clone()).filter(|key| !key.is_empty()),
         addresses: addresses.map(|address| address.to_string()).collect(),
         called: change.home.load::<Roster>()?.caller(&invitation.fingerprint).is_some(),
@@ -125,7 +125,7 @@ fn join_as_member(change: &mut MachineChange, args: &UpArgs, invitation: &Invita
     }
     if starts_fresh {
         change.machine = before.without_lab();
-        change.before = Machine::default();
+        change.before = MachineConfig::default();
     }
     change.machine.role = role;
     if role == Role::Master {
@@ -149,7 +149,7 @@ fn join_as_member(change: &mut MachineChange, args: &UpArgs, invitation: &Invita
     if role == Role::Worker && change.machine.worker.get("forward").is_some_and(|values| *values == ["true"]) {
         message += "The worker opens a port to forward large inputs within the lab, unless you add --forward=false.\n";
     }
-    change.machine.own.remove("name");
+    change.machine.up_options.remove("name");
     change.machine.name.clone_from(&answer.name);
     change.machine.inviter.clone_from(&answer.master);
     let lock = change.home.edit()?;

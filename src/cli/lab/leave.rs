@@ -10,7 +10,7 @@ use mutirao_lab::home::Home;
 use mutirao_lab::roster::{Role, Roster};
 use mutirao_lab::{CredentialError, Outcome, clones, renewal};
 use mutirao_os::PROGRAM;
-use mutirao_supervisor::machine::Machine;
+use mutirao_supervisor::machine::MachineConfig;
 use mutirao_wire::{Body, JobsAnswer, MembersAction, MembersDone};
 
 use super::join::move_aside;
@@ -66,7 +66,7 @@ pub(crate) fn run(args: &LeaveArgs) -> Outcome<String> {
 
 /// Removes this master from its consensus group, so that the others keep their quorum. Fails if the lab still depends
 /// on it.
-fn retire_master(home: &Home, machine: &Machine, force: bool) -> Outcome<()> {
+fn retire_master(home: &Home, machine: &MachineConfig, force: bool) -> Outcome<()> {
     if renewal::renew(home, Role::Master, &Request::default()) == Err(CredentialError::Revoked) {
         return Ok(());
     }

@@ -5,19 +5,19 @@ use mutirao_lab::Outcome;
 use mutirao_lab::home::{Home, host_name};
 use mutirao_lab::hosts::CHOICE;
 use mutirao_os::PROGRAM;
-use mutirao_supervisor::machine::Machine;
+use mutirao_supervisor::machine::MachineConfig;
 
 use super::usage;
 
 /// If this machine has no lab, returns the host with `--slurm` that shares its home directory, and whether that host is
 /// up.
 pub(super) fn other_login_node(home: &Home) -> Option<(String, bool)> {
-    if std::env::var_os(CHOICE).is_some() || home.load::<Machine>().ok()?.exists() {
+    if std::env::var_os(CHOICE).is_some() || home.load::<MachineConfig>().ok()?.exists() {
         return None;
     }
     let login_node = |other: Home| {
-        let machine: Machine = other.load().ok()?;
-        machine.most_allocations().and(Some((other.host()?.to_owned(), machine.is_up)))
+        let machine: MachineConfig = other.load().ok()?;
+        machine.max_allocations().and(Some((other.host()?.to_owned(), machine.is_up)))
     };
     home.of_other_hosts().into_iter().filter_map(login_node).max_by_key(|(_, is_up)| *is_up)
 }
@@ -34,7 +34,7 @@ pub(super) fn reject_if_on_other_node(home: &Home, command: &str) -> Outcome<()>
 
 /// Whether this machine is a login node, on which programs must not fall back to running jobs locally.
 pub(crate) fn is_login_node() -> bool {
-    let has_slurm = |home: &Home| home.load::<Machine>().is_ok_and(|machine| machine.most_allocations().is_some());
+    let has_slurm = |home: &Home| home.load::<MachineConfig>().is_ok_and(|machine| machine.max_allocations().is_some());
     let is_allowed = ["SLURM_JOB_ID", "MUTIRAO_IGNORE_SLURM"].iter().any(|name| std::env::var_os(name).is_some());
     !is_allowed && Home::find().is_ok_and(|home| has_slurm(&home) || other_login_node(&home).is_some())
 }

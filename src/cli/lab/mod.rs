@@ -28,14 +28,14 @@ pub(super) mod stored;
 pub(super) mod up;
 
 use mutirao_lab::Outcome;
-use mutirao_supervisor::Cli;
+use mutirao_supervisor::CliHooks;
 
 use super::output::command_output::CommandOutput;
 
-pub(super) const CLI: Cli = Cli {
+pub(super) const CLI: CliHooks = CliHooks {
     option_variables: options::variables,
     parse_worker: options::parse_worker,
-    apply_ends: super::node::lifetime::apply,
+    apply_lifetime: super::node::lifetime::apply,
 };
 
 /// Prints the report or the error of a command, and returns the exit code.

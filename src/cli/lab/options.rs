@@ -10,7 +10,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use mutirao_lab::Outcome;
 use mutirao_lab::roster::{Role, parse_name};
 use mutirao_supervisor::WorkerOptions;
-use mutirao_supervisor::machine::{Machine, Values};
+use mutirao_supervisor::machine::{MachineConfig, OptionValues};
 
 use super::usage;
 use crate::cli::node::options::{NodeOptions, RunArgs, complete};
@@ -88,7 +88,7 @@ fn add_options(command: Command) -> Command {
 
 /// The options given on the command line or through environment variables. Paths are made absolute.
 #[derive(Debug, Default)]
-pub(super) struct GivenNodeOptions(Values);
+pub(super) struct GivenNodeOptions(OptionValues);
 
 impl Args for GivenNodeOptions {
     fn augment_args(command: Command) -> Command {
@@ -103,7 +103,7 @@ impl Args for GivenNodeOptions {
 
 impl FromArgMatches for GivenNodeOptions {
     fn from_arg_matches(matches: &ArgMatches) -> Result<GivenNodeOptions, clap::Error> {
-        let mut given = Values::new();
+        let mut given = OptionValues::new();
         for arg in add_options(Command::new("up")).get_arguments() {
             let id = arg.get_id().as_str();
             let Some(raw) = matches.get_raw(id) else { continue };
@@ -129,14 +129,14 @@ impl GivenNodeOptions {
     }
 
     /// Applies these options to a machine's configuration. Fails if an option applies to none of its nodes.
-    pub(super) fn apply(&self, machine: &mut Machine) -> Outcome<()> {
+    pub(super) fn apply(&self, machine: &mut MachineConfig) -> Outcome<()> {
         for name in self.0.get("unset").into_iter().flatten() {
             if name == "env" {
                 mutirao_supervisor::variables::forget_named(machine);
             } else if !has_option(&add_options(Command::new("up")), name) {
                 Err(usage(format!("--unset {name}: expected the name of an option, such as lend-hours")))?;
             }
-            for values in [&mut machine.master, &mut machine.worker, &mut machine.own] {
+            for values in [&mut machine.master, &mut machine.worker, &mut machine.up_options] {
                 values.remove(name);
             }
         }
@@ -148,7 +148,7 @@ impl GivenNodeOptions {
                 && has_option(&worker, name)
                 && !(for_master && contains_word(FOR_MASTER, name));
             let targets = match (for_master, for_worker) {
-                _ if machine_options().iter().any(|arg| arg.get_long() == Some(name)) => vec![&mut machine.own],
+                _ if machine_options().iter().any(|arg| arg.get_long() == Some(name)) => vec![&mut machine.up_options],
                 (true, true) => vec![&mut machine.master, &mut machine.worker],
                 (true, false) => vec![&mut machine.master],
                 (false, true) => vec![&mut machine.worker],
@@ -163,14 +163,14 @@ impl GivenNodeOptions {
 }
 
 /// Validates a machine's options as its nodes would, before any node is stopped or an invitation is redeemed.
-pub(super) fn check(machine: &Machine) -> Outcome<()> {
+pub(super) fn check(machine: &MachineConfig) -> Outcome<()> {
     // Use a temporary secret, because some options require one and a joining machine has none yet.
     let scratch = tempfile::tempdir()?;
     let secret = scratch.path().join("secret");
     mutirao_auth::Secret::create(&secret)?;
     for node in [Role::Master, Role::Worker].iter().filter(|node| **node <= machine.role) {
         let mut words = vec![node.as_str().to_owned(), format!("--secret-file={}", secret.display())];
-        words.extend(machine.chosen(*node));
+        words.extend(machine.node_options(*node));
         words.extend((*node == Role::Worker).then(|| format!("--master={}", crate::cli::node_args::DEFAULT_NODE)));
         run::check_services(&resolve(*node, words)?.setup)?;
     }
@@ -179,7 +179,7 @@ pub(super) fn check(machine: &Machine) -> Outcome<()> {
 
 pub(super) fn parse_worker(words: Vec<String>) -> Outcome<WorkerOptions> {
     let NodeOptions { setup, lifetime, .. } = resolve(Role::Worker, words)?;
-    Ok(WorkerOptions { setup, ends: lifetime })
+    Ok(WorkerOptions { setup, lifetime })
 }
 
 /// Parses a node's command line, ignoring environment variables.
@@ -195,7 +195,7 @@ fn resolve(node: Role, words: Vec<String>) -> Outcome<NodeOptions> {
 mod tests {
     use super::*;
 
-    fn up(machine: &mut Machine, line: &str) -> Result<(), String> {
+    fn up(machine: &mut MachineConfig, line: &str) -> Result<(), String> {
         let matches = add_options(Command::new("up")).try_get_matches_from(line.split(' ')).unwrap();
         let applied = GivenNodeOptions::from_arg_matches(&matches).unwrap().apply(machine);
         applied.and_then(|()| check(machine)).map_err(|error| error.to_string())
@@ -203,15 +203,15 @@ mod tests {
 
     #[test]
     fn options_reach_their_node_and_stay_until_they_are_changed() {
-        let mut machine = Machine { name: "pc".into(), ..Machine::default() };
+        let mut machine = MachineConfig { name: "pc".into(), ..MachineConfig::default() };
         up(&mut machine, "up --port 9200 --slots 3 --has a --has b --timeout 9 --keep-for 1h").unwrap();
         up(&mut machine, "up --slots 4 --unset keep-for").unwrap();
         assert_eq!(
-            machine.chosen(Role::Master).join(" "),
+            machine.node_options(Role::Master).join(" "),
             "--host=0.0.0.0 --job-timeout=none --keep-for=30d --name=pc --output=none --port=9200 --timeout=9"
         );
         assert_eq!(
-            machine.chosen(Role::Worker).join(" "),
+            machine.node_options(Role::Worker).join(" "),
             "--allow-exec=true --has=a --has=b --name=pc-worker --output=none --slots=4 --timeout=9"
         );
     }
@@ -224,7 +224,7 @@ mod tests {
             ("up --unset slot", "name of an option"),
             ("up --services absent", "absent"),
         ] {
-            let mut machine = Machine { name: "pc".into(), role: Role::Worker, ..Machine::default() };
+            let mut machine = MachineConfig { name: "pc".into(), role: Role::Worker, ..MachineConfig::default() };
             assert!(up(&mut machine, line).unwrap_err().contains(cause), "{line}");
         }
     }

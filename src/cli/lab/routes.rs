@@ -4,14 +4,14 @@ use mutirao_lab::home::Home;
 use mutirao_lab::roster::{Role, Roster};
 use mutirao_lab::{Outcome, routes};
 use mutirao_os::PROGRAM;
-use mutirao_supervisor::machine::Machine;
+use mutirao_supervisor::machine::MachineConfig;
 
 use super::usage;
 use crate::cli::node_args::AddressList;
 
 /// Handles `--master`. Fails unless each address belongs to a master of this machine's lab, or of a neighbour that it
 /// connects to.
-pub(super) fn learn(home: &Home, machine: &Machine, typed: &[AddressList]) -> Outcome<()> {
+pub(super) fn learn(home: &Home, machine: &MachineConfig, typed: &[AddressList]) -> Outcome<()> {
     for address in typed.iter().flat_map(|named| &named.0) {
         if !machine.exists() {
             Err(usage(format!(

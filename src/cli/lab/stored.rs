@@ -14,13 +14,13 @@ use mutirao_lab::renewal::current_card;
 use mutirao_lab::roster::Role;
 use mutirao_lab::{Outcome, routes};
 use mutirao_supervisor::SUPERVISOR;
-use mutirao_supervisor::machine::Machine;
+use mutirao_supervisor::machine::MachineConfig;
 use mutirao_supervisor::slurm::relay;
 use mutirao_wire::Address;
 
 struct StoredLab {
     home: Home,
-    machine: Machine,
+    machine: MachineConfig,
     /// The default for `--to`. `None` while the machine is down, because the user may then mean a manually started
     /// master.
     to: Option<String>,
@@ -33,7 +33,7 @@ static LAB: OnceLock<StoredLab> = OnceLock::new();
 /// Loads this account's stored lab, if it has one. Call it before the other functions in this module.
 pub(crate) fn load() {
     let read = |home: Home| -> Outcome<()> {
-        let machine: Machine = home.load()?;
+        let machine: MachineConfig = home.load()?;
         let runs = machine.role != Role::Master || home.is_running(SUPERVISOR) || home.is_running("master");
         let mut masters = machine.masters(&home)?;
         masters.retain(|_| machine.is_up && runs);
@@ -50,7 +50,7 @@ pub(crate) fn load() {
 
 /// On a machine without its own lab, such as another login node, uses the lab of a host that shares its home directory.
 fn load_from_other_host(own: &Home) -> Outcome<()> {
-    let read = |home: Home| Some((home.load::<Machine>().ok()?, home.load::<Card>().ok()?.fingerprint, home));
+    let read = |home: Home| Some((home.load::<MachineConfig>().ok()?, home.load::<Card>().ok()?.fingerprint, home));
     let others =
         Vec::from_iter(own.of_other_hosts().into_iter().filter_map(read).filter(|(machine, ..)| machine.is_up));
     if others.iter().any(|(_, lab, _)| *lab != others[0].1) {
@@ -99,7 +99,7 @@ pub(crate) fn credentials_for(targets: &[Address], tries_unknown: bool) -> Optio
     let files = (home.path("ca.pem"), home.path("client.token"));
     let is_known = targets.iter().any(|address| lab.is_master_address(address).unwrap_or(false));
     // Ignore relay errors, because the command will report that it cannot reach a master.
-    if is_known && lab.is_from_other_host && relay::borrow_tunnel(home, machine).unwrap_or(true) {
+    if is_known && lab.is_from_other_host && relay::use_remote_tunnel(home, machine).unwrap_or(true) {
         return Some(files);
     }
     routes::follow_moves(home);

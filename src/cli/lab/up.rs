@@ -18,7 +18,7 @@ use mutirao_lab::roster::Role;
 use mutirao_lab::{CredentialError, Outcome, renewal};
 use mutirao_os::PROGRAM;
 use mutirao_process::confine::{ALLOW_NAMESPACES, Sandbox};
-use mutirao_supervisor::machine::Machine;
+use mutirao_supervisor::machine::MachineConfig;
 use mutirao_supervisor::readiness::{self, NotReady};
 use mutirao_supervisor::{SUPERVISOR, autostart, clones, launch, lifetime, local_disk, slurm, variables, waiting};
 use mutirao_wire::shell::shell_word;
@@ -106,8 +106,8 @@ pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
 /// A pending change to this machine's configuration. A lock ensures that only one command makes a change at a time.
 pub(super) struct MachineChange {
     pub(super) home: Home,
-    pub(super) before: Machine,
-    pub(super) machine: Machine,
+    pub(super) before: MachineConfig,
+    pub(super) machine: MachineConfig,
     lock: fs::File,
 }
 
@@ -116,7 +116,7 @@ impl MachineChange {
         let home = Home::find()?;
         home.create()?;
         let lock = home.wait_for("command")?;
-        let before: Machine = home.load()?;
+        let before: MachineConfig = home.load()?;
         Ok(MachineChange { home, machine: before.clone(), before, lock })
     }
 
@@ -129,19 +129,20 @@ impl MachineChange {
             // limit.
             machine.master.entry("max-file-bytes".to_owned()).or_insert(vec!["1T".to_owned()]);
         }
-        machine.withholds_variables |= !before.exists();
+        machine.only_stored_variables |= !before.exists();
         if !machine.exists() {
-            machine.name = machine.own.remove("name").and_then(|mut names| names.pop()).unwrap_or_else(host_name);
+            machine.name =
+                machine.up_options.remove("name").and_then(|mut names| names.pop()).unwrap_or_else(host_name);
         }
         machine.is_up = true;
         machine.program = env::current_exe()?;
         let (size, modified) = mutirao_os::Stamp::at(&machine.program)?.size_and_time();
         machine.build = spelled("% %", &[&size, &modified.duration_since(std::time::UNIX_EPOCH).ok()]).0;
         if !home.is_running(SUPERVISOR) {
-            variables::take_place(machine);
+            variables::capture_account(machine);
             machine.user = ["USER", "LOGNAME", "USERNAME"].iter().find_map(|it| env::var(it).ok()).unwrap_or_default();
         }
-        if before.state(home, Role::Master).is_some() && machine.state(home, Role::Master).is_none() {
+        if before.state_dir(home, Role::Master).is_some() && machine.state_dir(home, Role::Master).is_none() {
             let [from, to] = [&*before, &*machine].map(|it| it.data_dir(home, Role::Master).display().to_string());
             Err(usage(format!("--data-dir: the jobs are in {from}; after `{PROGRAM} down`, move that to {to}")))?;
         }
@@ -220,11 +221,12 @@ impl MachineChange {
             self.check_busy_workers()?;
         }
         let keeps_variables = self.before.is_up && !args.foreground;
-        variables::take(&mut self.machine, &args.env, keeps_variables);
-        if let Some(note) = slurm::take_modules(&mut self.machine, !keeps_variables || args.given.has_slurm_option()) {
+        variables::capture(&mut self.machine, &args.env, keeps_variables);
+        if let Some(note) = slurm::capture_modules(&mut self.machine, !keeps_variables || args.given.has_slurm_option())
+        {
             eprintln!("{note}");
         }
-        if args.given.has_slurm_option() && slurm::asks_for_signal(&self.machine) {
+        if args.given.has_slurm_option() && slurm::requests_signal(&self.machine) {
             eprintln!(
                 "note: jobs do not get the --signal of --sbatch; submit with --stop-within to get an early SIGTERM"
             );
@@ -245,19 +247,19 @@ impl MachineChange {
         }
         let logged = fs::metadata(home.path("log")).map_or(0, |file| file.len() as usize);
         machine.nodes().iter().for_each(|node| home.remove(&format!("{}.failed", node.as_str())));
-        machine.nodes().iter().for_each(|node| waiting::forget(home, *node));
-        if home.is_running(SUPERVISOR) && !machine.has_program_of(before) {
+        machine.nodes().iter().for_each(|node| waiting::clear_reason(home, *node));
+        if home.is_running(SUPERVISOR) && !machine.has_same_executable(before) {
             if machine.wants_autostart() {
                 // Update the unit first, or systemd would restart the old executable.
                 autostart::install_unit(home, machine);
             }
-            launch::dismiss(home, machine);
+            launch::kill_supervisor(home, machine);
         }
-        home.remove(waiting::HURRY);
+        home.remove(waiting::SKIP_DRAIN_FILE);
         lifetime::begin(home, before, machine, args.foreground)?;
         home.save(machine)?;
-        if args.now || machine.confines() && !before.confines() && waiting::has_older_worker(home) {
-            waiting::hurry(home)?;
+        if args.now || machine.uses_sandbox() && !before.uses_sandbox() && waiting::has_legacy_worker(home) {
+            waiting::skip_drain(home)?;
         }
         if machine.role < Role::Worker {
             return Ok(format!(
@@ -284,7 +286,7 @@ impl MachineChange {
                 outcome => outcome?,
             }
         }
-        slurm::confirm(home, machine, CLI)?;
+        slurm::announce(home, machine, CLI)?;
         if machine.role == Role::Worker
             && !machine.is_desktop()
             && ["lend-hours", "lend-when"].iter().any(|it| machine.worker.contains_key(*it))
@@ -299,8 +301,8 @@ impl MachineChange {
                  HOST:PORT`"
             );
         }
-        home.remove(waiting::HURRY);
-        if let Some(waits) = waiting::told(home, machine, Role::Worker) {
+        home.remove(waiting::SKIP_DRAIN_FILE);
+        if let Some(waits) = waiting::read_reason(home, machine, Role::Worker) {
             survives += &format!(
                 "\n{waits}\n`{} up --now` stops the jobs instead, and queues them again.",
                 ProgramName::typed()
@@ -311,8 +313,9 @@ impl MachineChange {
 
     /// Restores the previous options, or else shuts down. Returns a message that says which.
     fn roll_back(&self) -> Outcome<&'static str> {
-        let Machine { master, worker, own, environment, named_variables, umask, .. } = self.before.clone();
-        let previous = Machine { master, worker, own, environment, named_variables, umask, ..self.machine.clone() };
+        let MachineConfig { master, worker, up_options, environment, named_variables, umask, .. } = self.before.clone();
+        let previous =
+            MachineConfig { master, worker, up_options, environment, named_variables, umask, ..self.machine.clone() };
         if self.before.is_up && self.before.role == previous.role {
             return self.home.save(&previous).map(|()| "The previous options are in use");
         }
@@ -331,23 +334,23 @@ impl MachineChange {
         let word = |name: &str| shell_word(&home.path(name).to_string_lossy());
         let master = machine.masters(home)?.into_iter().next().unwrap_or_default();
         let in_allocations =
-            machine.most_allocations().map(|max| format!("workers in Slurm's allocations (at most {max})"));
+            machine.max_allocations().map(|max| format!("workers in Slurm's allocations (at most {max})"));
         let workers = in_allocations.as_deref().unwrap_or("a worker");
         let what = match machine.role {
             Role::Master => format!("a master on port {} and {workers}", machine.bind().port()),
             _ => format!("{workers} for {master}"),
         };
-        let mut text = format!("{} is up, with {what}.\n{survives}\n\n", machine.shown_name());
+        let mut text = format!("{} is up, with {what}.\n{survives}\n\n", machine.display_name());
         let mut given = machine.master.clone();
         given.remove("port");
-        given.extend(machine.worker.clone().into_iter().chain(machine.own.clone()));
+        given.extend(machine.worker.clone().into_iter().chain(machine.up_options.clone()));
         let given =
             given.iter().flat_map(|(name, all)| all.iter().map(move |it| format!(" --{name}={}", shell_word(it))));
         text.extend(Some(given.collect::<String>()).filter(|it| !it.is_empty()).map(|it| format!("options   {it}\n")));
         let names = Vec::from_iter(machine.environment.keys().cloned()).join(" ");
         if inherits_variables {
             text += "variables  jobs get all of this terminal\n";
-        } else if !machine.withholds_variables {
+        } else if !machine.only_stored_variables {
             text += &format!("variables  jobs get {names}; --env NAME adds one\n");
             text += "           without systemd, also this terminal's others until a reboot; --unset env ends that\n";
         } else {
@@ -358,7 +361,7 @@ impl MachineChange {
             text.extend((!modules.is_empty()).then(|| format!("modules    {}\n", modules.join(" "))));
             text += "relay      if compute nodes cannot reach a master, this machine opens a port for them\n";
         }
-        if let Some(dir) = local_disk::place(home, machine) {
+        if let Some(dir) = local_disk::state_dir(home, machine) {
             text += &format!("caches     {} (the home directory is on the network; see --data-dir)\n", dir.display());
         } else if local_disk::is_needed(home, machine) {
             eprintln!("warning: no local disk was found, so caches and jobs are on the network; --data-dir moves them");
@@ -396,7 +399,7 @@ fn renamed_host_hint(home: &Home, command: &str) -> Option<String> {
 
 pub(crate) fn down() -> Outcome<String> {
     let home = Home::find()?;
-    if !home.load::<Machine>()?.exists() {
+    if !home.load::<MachineConfig>()?.exists() {
         if let Some((host, false)) = login_node::other_login_node(&home) {
             return Ok(format!("your lab on {host} is down already"));
         }
@@ -413,6 +416,6 @@ pub(crate) fn down() -> Outcome<String> {
     });
     mutirao_supervisor::shut_down(&change.home, change.machine)?;
     let program = ProgramName::typed();
-    let name = change.before.shown_name();
+    let name = change.before.display_name();
     Ok(format!("{name} is down. Its data stays in {}, and `{program} up` starts it again.", change.home.0.display()))
 }

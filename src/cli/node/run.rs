@@ -20,8 +20,8 @@ use mutirao_sorted::Order;
 use mutirao_store as store;
 use mutirao_store::{StateDir, StateError};
 use mutirao_supervisor::lifetime::{self, NeverServed};
-use mutirao_supervisor::slurm::allocation::Allocated;
-use mutirao_supervisor::supervised::Supervised;
+use mutirao_supervisor::slurm::allocation::AllocatedWorker;
+use mutirao_supervisor::supervised::SupervisedNode;
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::{Address, literal};
 
@@ -94,8 +94,8 @@ fn run_node(mut options: NodeOptions) -> Result<Stop, NodeRunError> {
         text: error.to_string(),
         code: exit::STATE_IN_USE,
     };
-    let (supervised, _instance_locks) = Supervised::claim(is_worker, CLI).map_err(in_use)?.unzip();
-    let allocated = Allocated::find();
+    let (supervised, _instance_locks) = SupervisedNode::claim(is_worker, CLI).map_err(in_use)?.unzip();
+    let allocated = AllocatedWorker::find();
     options.setup.protocols.is_lab = supervised.is_some() || allocated.is_some();
     let tls = supervisor_tls(&options)?;
     check_services(&options.setup)?;
@@ -130,7 +130,7 @@ fn run_node(mut options: NodeOptions) -> Result<Stop, NodeRunError> {
                 if let Some(lifetime) = lifetime {
                     super::lifetime::apply(
                         lifetime,
-                        home.as_ref().map(lifetime::used).unwrap_or_default(),
+                        home.as_ref().map(lifetime::elapsed).unwrap_or_default(),
                         &node.controls(),
                     );
                     if lifetime.is_in_allocation {
@@ -146,7 +146,7 @@ fn run_node(mut options: NodeOptions) -> Result<Stop, NodeRunError> {
     });
     let exit_reason = exit_reason.try_recv().ok();
     if let Some((home, exit_reason)) = home.as_ref().zip(exit_reason.clone())
-        && let Err(error) = lifetime::note_end(home, exit_reason)
+        && let Err(error) = lifetime::record_end(home, exit_reason)
     {
         log::warn!("lab: cannot note that this worker has ended: {error}");
     }

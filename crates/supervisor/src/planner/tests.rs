@@ -4,30 +4,30 @@
 use mutirao_sorted::SortedMap;
 use proptest::prelude::*;
 
-use super::Process::{Master, Standby, Worker};
+use super::ManagedProcess::{Master, Standby, Worker};
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// How long a process takes to get its lock, and to become ready.
-const LOCKS_AFTER: Duration = Duration::from_millis(10);
-const READY_AFTER: Duration = Duration::from_millis(60);
+/// How long a simulated process takes to acquire its lock and to become ready.
+const LOCK_DELAY: Duration = Duration::from_millis(10);
+const READY_DELAY: Duration = Duration::from_millis(60);
 
-/// A node with this revision fails right after its start.
-const BAD: &str = "bad";
+/// A node with this revision fails immediately after starting.
+const BAD_REVISION: &str = "bad";
 
-struct Running {
+struct FakeProcess {
     revision: String,
     started: Time,
     is_child: bool,
 }
 
 #[derive(Default)]
-struct World {
-    planner: Planner,
+struct SupervisorSim {
+    planner: SupervisorPlanner,
     now: Time,
-    /// What `node up` has stored.
-    configured: Vec<Process>,
+    /// The processes configured by `node up`.
+    configured: Vec<ManagedProcess>,
     revision: String,
     is_down: bool,
     has_worker_ended: bool,
@@ -35,27 +35,27 @@ struct World {
     is_disk_full: bool,
     is_program_missing: bool,
     /// The `.wanted` files.
-    wanted: SortedMap<Process, String>,
-    running: SortedMap<Process, Running>,
-    /// Exits of children that the planner has not heard of.
-    exits: Vec<Input>,
-    /// Until then, a poll reports a change.
+    wanted: SortedMap<ManagedProcess, String>,
+    running: SortedMap<ManagedProcess, FakeProcess>,
+    /// Child exits that have not been reported to the planner yet.
+    exits: Vec<SupervisorInput>,
+    /// Polls report a change until this time.
     changes_until: Time,
     is_stopping: bool,
-    history: Vec<(Time, Action)>,
+    history: Vec<(Time, SupervisorAction)>,
 }
 
-impl World {
-    fn new(configured: &[Process]) -> World {
-        World { configured: configured.to_vec(), revision: "a".to_owned(), ..World::default() }
+impl SupervisorSim {
+    fn new(configured: &[ManagedProcess]) -> SupervisorSim {
+        SupervisorSim { configured: configured.to_vec(), revision: "a".to_owned(), ..SupervisorSim::default() }
     }
 
-    /// A machine whose processes have been running for a minute.
-    fn settled(configured: &[Process]) -> World {
-        let mut world = World::new(configured);
-        world.run(60 * SECOND);
-        world.history.clear();
-        world
+    /// Creates a simulation whose processes have been running for a minute.
+    fn settled(configured: &[ManagedProcess]) -> SupervisorSim {
+        let mut sim = SupervisorSim::new(configured);
+        sim.run(60 * SECOND);
+        sim.history.clear();
+        sim
     }
 
     fn touch(&mut self) {
@@ -67,38 +67,38 @@ impl World {
         self.touch();
     }
 
-    fn end(&mut self, process: Process, failure: Option<&str>) {
+    fn exit_process(&mut self, process: ManagedProcess, failure: Option<&str>) {
         if self.running.remove(&process).is_some_and(|running| running.is_child) {
-            self.exits.push(Input::Exited { process, failure: failure.map(str::to_owned) });
+            self.exits.push(SupervisorInput::Exited { process, failure: failure.map(str::to_owned) });
         } else {
-            // The real watch notices this within two seconds.
+            // The real `FileWatch` triggers a new observation within two seconds.
             self.changes_until = self.now + 2 * SECOND;
         }
     }
 
     fn replace_supervisor(&mut self) {
-        self.planner = Planner::new(false);
+        self.planner = SupervisorPlanner::new(false);
         self.running.values_mut().for_each(|running| running.is_child = false);
         self.exits.clear();
         self.is_stopping = false;
-        // A supervisor takes longer to start than its predecessor's last child takes to get its lock.
-        self.now = self.now + LOCKS_AFTER;
+        // Starting a supervisor takes long enough for the previous supervisor's last child to acquire its lock.
+        self.now = self.now + LOCK_DELAY;
         self.touch();
     }
 
     fn stop(&mut self, reason: StopReason) {
         self.is_stopping = true;
-        self.planner.handle(Input::Stop(reason), self.now);
+        self.planner.handle(SupervisorInput::Stop(reason), self.now);
     }
 
     fn run(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
-            self.follow_wanted();
+            self.apply_wanted_files();
             while let Some(action) = self.planner.next_action(self.now) {
                 self.history.push((self.now, action.clone()));
-                if let Err(error) = self.carry_out(action) {
-                    self.planner.handle(Input::Failed(error), self.now);
+                if let Err(error) = self.execute(action) {
+                    self.planner.handle(SupervisorInput::Failed(error), self.now);
                 }
             }
             let deadline = self.planner.deadline();
@@ -111,121 +111,124 @@ impl World {
         }
     }
 
-    fn follow_wanted(&mut self) {
+    fn apply_wanted_files(&mut self) {
         for process in STOP_ORDER {
             let Some(running) = self.running.get(&process) else { continue };
-            if running.revision == BAD {
-                self.end(process, Some("exit status: 2"));
+            if running.revision == BAD_REVISION {
+                self.exit_process(process, Some("exit status: 2"));
             } else if self.wanted.get(&process) != Some(&running.revision) {
-                self.end(process, None);
+                self.exit_process(process, None);
             }
         }
     }
 
-    fn has_run_for(&self, process: Process, time: Duration) -> bool {
+    fn has_run_for(&self, process: ManagedProcess, time: Duration) -> bool {
         self.running.get(&process).is_some_and(|running| self.now.since(running.started) >= time)
     }
 
     fn is_master_ready(&self) -> bool {
-        self.has_run_for(Master, READY_AFTER) && self.running[&Master].revision == self.revision
+        self.has_run_for(Master, READY_DELAY) && self.running[&Master].revision == self.revision
     }
 
-    fn observe(&self) -> Observation {
+    fn observe(&self) -> MachineStatus {
         let status = |process| NodeStatus {
             is_wanted: self.configured.contains(&process),
-            is_running: self.has_run_for(process, LOCKS_AFTER),
+            is_running: self.has_run_for(process, LOCK_DELAY),
             revision: self.revision.clone(),
         };
-        Observation {
+        MachineStatus {
             master: status(Master),
             worker: status(Worker),
             is_master_ready: self.is_master_ready(),
             has_worker_ended: self.has_worker_ended,
             upgrade_blocker: self.upgrade_blocker.clone(),
             is_standby_wanted: self.configured.contains(&Standby),
-            is_standby_running: self.has_run_for(Standby, LOCKS_AFTER),
+            is_standby_running: self.has_run_for(Standby, LOCK_DELAY),
         }
     }
 
-    fn want(&mut self, process: Process, revision: String) -> Result<(), Error> {
+    fn write_wanted(&mut self, process: ManagedProcess, revision: String) -> Result<(), ActionError> {
         if self.wanted.get(&process) != Some(&revision) {
-            // The real watch makes the supervisor observe again within two seconds, also after a failure.
+            // The real `FileWatch` triggers another observation within two seconds, even if the write fails.
             self.touch();
             if self.is_disk_full {
-                return Err(Error::Files("the disk is full".into()));
+                return Err(ActionError::Files("the disk is full".into()));
             }
             self.wanted.insert(process, revision);
         }
         Ok(())
     }
 
-    fn start(&mut self, process: Process, revision: String) {
+    fn start(&mut self, process: ManagedProcess, revision: String) {
         assert!(!self.is_stopping, "{process:?} starts after the stop");
         assert!(!self.running.contains_key(&process), "{process:?} runs twice");
         assert!(self.configured.contains(&process), "{process:?} is not configured");
         assert_eq!(self.wanted.get(&process), Some(&revision), "{process:?} would stop at once");
-        self.running.insert(process, Running { revision, started: self.now, is_child: true });
-        self.planner.handle(Input::Started(process), self.now);
+        self.running.insert(process, FakeProcess { revision, started: self.now, is_child: true });
+        self.planner.handle(SupervisorInput::Started(process), self.now);
         self.touch();
     }
 
-    fn carry_out(&mut self, action: Action) -> Result<(), Error> {
+    fn execute(&mut self, action: SupervisorAction) -> Result<(), ActionError> {
         match action {
-            Action::Poll => {
+            SupervisorAction::Poll => {
                 for exit in mem::take(&mut self.exits) {
                     self.planner.handle(exit, self.now);
                 }
-                self.planner.handle(Input::Polled { has_changed: self.now <= self.changes_until }, self.now);
+                self.planner.handle(SupervisorInput::Polled { has_changed: self.now <= self.changes_until }, self.now);
             }
-            Action::Observe if self.is_down => self.stop(StopReason::Down),
-            Action::Observe => self.planner.handle(Input::Observed(self.observe()), self.now),
-            Action::Want { node, revision } => {
-                let process = Process::of(node);
+            SupervisorAction::Observe if self.is_down => self.stop(StopReason::Down),
+            SupervisorAction::Observe => self.planner.handle(SupervisorInput::Observed(self.observe()), self.now),
+            SupervisorAction::SetRevision { node, revision } => {
+                let process = ManagedProcess::from_role(node);
                 assert!(process == Master || !self.configured.contains(&Master) || self.is_master_ready());
-                assert!(self.upgrade_blocker.is_none() || !self.has_run_for(process, LOCKS_AFTER));
-                self.want(process, revision)?;
+                assert!(self.upgrade_blocker.is_none() || !self.has_run_for(process, LOCK_DELAY));
+                self.write_wanted(process, revision)?;
             }
-            Action::StartNode { .. } if self.is_program_missing => {
-                return Err(Error::Spawn { program: "mutirao".to_owned(), source: io::Error::other("it is gone") });
+            SupervisorAction::StartNode { .. } if self.is_program_missing => {
+                return Err(ActionError::Spawn {
+                    program: "mutirao".to_owned(),
+                    source: io::Error::other("it is gone"),
+                });
             }
-            Action::StartNode { node, revision } => {
+            SupervisorAction::StartNode { node, revision } => {
                 assert!(node == Role::Master || !self.has_worker_ended);
-                self.start(Process::of(node), revision);
+                self.start(ManagedProcess::from_role(node), revision);
             }
-            Action::StartStandby => {
-                self.want(Standby, String::new())?;
+            SupervisorAction::StartStandby => {
+                self.write_wanted(Standby, String::new())?;
                 self.start(Standby, String::new());
             }
-            Action::Dismiss(process) => _ = self.wanted.remove(&process),
-            Action::Stop(process) => {
+            SupervisorAction::RequestStop(process) => _ = self.wanted.remove(&process),
+            SupervisorAction::Stop(process) => {
                 assert!(process != Master || !self.running.contains_key(&Worker), "the master stops first");
                 self.wanted.remove(&process);
-                self.end(process, None);
+                self.exit_process(process, None);
             }
-            Action::Exit => assert!(self.running.is_empty()),
+            SupervisorAction::Exit => assert!(self.running.is_empty()),
             _ => {}
         }
         Ok(())
     }
 
-    fn actions(&self) -> Vec<Action> {
+    fn actions(&self) -> Vec<SupervisorAction> {
         self.history.iter().map(|(_, action)| action.clone()).collect()
     }
 
-    fn times(&self, is_meant: impl Fn(&Action) -> bool) -> Vec<Time> {
-        self.history.iter().filter(|(_, action)| is_meant(action)).map(|(time, _)| *time).collect()
+    fn times(&self, filter: impl Fn(&SupervisorAction) -> bool) -> Vec<Time> {
+        self.history.iter().filter(|(_, action)| filter(action)).map(|(time, _)| *time).collect()
     }
 
-    fn starts(&self, meant: Role) -> Vec<Time> {
-        self.times(|action| matches!(action, Action::StartNode { node, .. } if *node == meant))
+    fn starts(&self, role: Role) -> Vec<Time> {
+        self.times(|action| matches!(action, SupervisorAction::StartNode { node, .. } if *node == role))
     }
 
     fn log(&self) -> Vec<String> {
-        let line = |action| if let Action::Log(line) = action { Some(line) } else { None };
+        let line = |action| if let SupervisorAction::Log(line) = action { Some(line) } else { None };
         self.actions().into_iter().filter_map(line).collect()
     }
 
-    fn revisions(&self) -> Vec<(Process, &str)> {
+    fn revisions(&self) -> Vec<(ManagedProcess, &str)> {
         self.running.iter().map(|(process, running)| (*process, running.revision.as_str())).collect()
     }
 }
@@ -236,142 +239,150 @@ fn gaps_in_millis(times: &[Time]) -> Vec<u128> {
 
 #[test]
 fn the_worker_starts_as_soon_as_its_master_is_ready() {
-    let mut world = World::new(&[Master, Worker]);
-    world.run(SECOND);
-    assert_eq!(world.starts(Role::Master), [Time::ZERO]);
-    assert_eq!(world.starts(Role::Worker), [Time::ZERO + Duration::from_millis(75)]);
+    let mut sim = SupervisorSim::new(&[Master, Worker]);
+    sim.run(SECOND);
+    assert_eq!(sim.starts(Role::Master), [Time::ZERO]);
+    assert_eq!(sim.starts(Role::Worker), [Time::ZERO + Duration::from_millis(75)]);
 }
 
 #[test]
 fn an_idle_supervisor_only_polls_twice_a_second() {
-    let mut world = World::settled(&[Master, Worker]);
-    world.run(10 * SECOND);
-    assert_eq!(world.actions(), vec![Action::Poll; 20]);
+    let mut sim = SupervisorSim::settled(&[Master, Worker]);
+    sim.run(10 * SECOND);
+    assert_eq!(sim.actions(), vec![SupervisorAction::Poll; 20]);
 }
 
 #[test]
 fn a_failing_node_restarts_with_backoff_and_a_new_revision_starts_at_once() {
-    let mut world = World::new(&[Worker]);
-    world.up(BAD);
-    world.run(35 * SECOND);
-    assert_eq!(gaps_in_millis(&world.starts(Role::Worker)), [400, 800, 1600, 3200, 6400, 10_000, 10_000]);
-    let failure =
-        Action::RecordFailure { node: Role::Worker, revision: BAD.to_owned(), status: "exit status: 2".to_owned() };
-    assert_eq!(world.times(|action| *action == failure).len(), 8);
-    world.up("b");
-    world.run(POLL);
-    assert_eq!(world.revisions(), [(Worker, "b")]);
+    let mut sim = SupervisorSim::new(&[Worker]);
+    sim.up(BAD_REVISION);
+    sim.run(35 * SECOND);
+    assert_eq!(gaps_in_millis(&sim.starts(Role::Worker)), [400, 800, 1600, 3200, 6400, 10_000, 10_000]);
+    let failure = SupervisorAction::RecordFailure {
+        node: Role::Worker,
+        revision: BAD_REVISION.to_owned(),
+        status: "exit status: 2".to_owned(),
+    };
+    assert_eq!(sim.times(|action| *action == failure).len(), 8);
+    sim.up("b");
+    sim.run(POLL);
+    assert_eq!(sim.revisions(), [(Worker, "b")]);
 }
 
 #[test]
 fn a_long_run_resets_the_backoff() {
     for (uptime, restarts_at_once) in [(5 * SECOND, false), (STABLE_AFTER + SECOND, true)] {
-        let mut world = World::new(&[Worker]);
-        world.up(BAD);
-        world.run(35 * SECOND);
-        world.up("b");
-        world.run(uptime);
-        world.end(Worker, Some("signal: 9"));
-        world.run(SECOND);
-        world.end(Worker, Some("signal: 9"));
-        world.run(SECOND);
-        assert_eq!(world.running.contains_key(&Worker), restarts_at_once, "{uptime:?}");
+        let mut sim = SupervisorSim::new(&[Worker]);
+        sim.up(BAD_REVISION);
+        sim.run(35 * SECOND);
+        sim.up("b");
+        sim.run(uptime);
+        sim.exit_process(Worker, Some("signal: 9"));
+        sim.run(SECOND);
+        sim.exit_process(Worker, Some("signal: 9"));
+        sim.run(SECOND);
+        assert_eq!(sim.running.contains_key(&Worker), restarts_at_once, "{uptime:?}");
     }
 }
 
 #[test]
 fn options_that_the_master_fails_with_never_reach_the_worker() {
-    let mut world = World::settled(&[Master, Worker]);
-    world.up(BAD);
-    world.run(30 * SECOND);
-    assert_eq!(world.wanted[&Worker], "a");
-    world.up("a");
-    world.run(SECOND);
-    assert_eq!(world.revisions(), [(Master, "a"), (Worker, "a")]);
-    assert_eq!(world.starts(Role::Worker), []);
+    let mut sim = SupervisorSim::settled(&[Master, Worker]);
+    sim.up(BAD_REVISION);
+    sim.run(30 * SECOND);
+    assert_eq!(sim.wanted[&Worker], "a");
+    sim.up("a");
+    sim.run(SECOND);
+    assert_eq!(sim.revisions(), [(Master, "a"), (Worker, "a")]);
+    assert_eq!(sim.starts(Role::Worker), []);
 }
 
 #[test]
 fn a_new_supervisor_adopts_running_nodes_and_restarts_them_after_a_crash() {
-    let mut world = World::settled(&[Master, Worker]);
-    world.replace_supervisor();
-    world.run(10 * SECOND);
-    world.end(Worker, Some("signal: 9"));
-    world.run(SECOND);
-    assert_eq!([Role::Master, Role::Worker].map(|node| world.starts(node).len()), [0, 1]);
+    let mut sim = SupervisorSim::settled(&[Master, Worker]);
+    sim.replace_supervisor();
+    sim.run(10 * SECOND);
+    sim.exit_process(Worker, Some("signal: 9"));
+    sim.run(SECOND);
+    assert_eq!([Role::Master, Role::Worker].map(|node| sim.starts(node).len()), [0, 1]);
 }
 
 #[test]
 fn a_busy_worker_of_an_older_release_postpones_the_upgrade_of_both_nodes() {
-    let mut world = World::settled(&[Master, Worker]);
-    world.upgrade_blocker = Some("It runs a job.".to_owned());
-    world.up("b");
-    world.changes_until = Time::FAR;
-    world.run(4 * SECOND);
-    assert_eq!(world.revisions(), [(Master, "a"), (Worker, "a")]);
-    let notes = world.times(|action| matches!(action, Action::Postpone { node: Role::Worker, .. }));
+    let mut sim = SupervisorSim::settled(&[Master, Worker]);
+    sim.upgrade_blocker = Some("It runs a job.".to_owned());
+    sim.up("b");
+    sim.changes_until = Time::FAR;
+    sim.run(4 * SECOND);
+    assert_eq!(sim.revisions(), [(Master, "a"), (Worker, "a")]);
+    let notes = sim.times(|action| matches!(action, SupervisorAction::Postpone { node: Role::Worker, .. }));
     assert_eq!(gaps_in_millis(&notes), [1000; 3]);
-    world.upgrade_blocker = None;
-    world.run(3 * SECOND);
-    assert_eq!(world.revisions(), [(Master, "b"), (Worker, "b")]);
+    sim.upgrade_blocker = None;
+    sim.run(3 * SECOND);
+    assert_eq!(sim.revisions(), [(Master, "b"), (Worker, "b")]);
 }
 
 #[test]
 fn a_worker_at_the_end_of_its_lifetime_stays_down() {
-    let mut world = World::settled(&[Master, Worker]);
-    world.has_worker_ended = true;
-    world.end(Worker, None);
-    world.run(30 * SECOND);
-    assert_eq!(world.revisions(), [(Master, "a")]);
-    assert_eq!(world.times(|action| matches!(action, Action::RecordFailure { .. })), []);
+    let mut sim = SupervisorSim::settled(&[Master, Worker]);
+    sim.has_worker_ended = true;
+    sim.exit_process(Worker, None);
+    sim.run(30 * SECOND);
+    assert_eq!(sim.revisions(), [(Master, "a")]);
+    assert_eq!(sim.times(|action| matches!(action, SupervisorAction::RecordFailure { .. })), []);
 }
 
 #[test]
 fn a_standby_replaces_the_worker_of_a_machine_that_becomes_a_login_node() {
-    let mut world = World::settled(&[Worker]);
-    world.configured = vec![Standby];
-    world.touch();
-    world.run(5 * SECOND);
-    assert_eq!(world.revisions(), [(Standby, "")]);
-    world.history.clear();
-    world.run(SECOND);
-    assert_eq!(world.actions(), [Action::Poll, Action::Poll]);
+    let mut sim = SupervisorSim::settled(&[Worker]);
+    sim.configured = vec![Standby];
+    sim.touch();
+    sim.run(5 * SECOND);
+    assert_eq!(sim.revisions(), [(Standby, "")]);
+    sim.history.clear();
+    sim.run(SECOND);
+    assert_eq!(sim.actions(), [SupervisorAction::Poll, SupervisorAction::Poll]);
 }
 
 #[test]
-fn a_lasting_error_is_logged_once_and_retried_until_it_ends() {
-    let mut world = World { is_disk_full: true, is_program_missing: true, ..World::new(&[Worker]) };
-    world.run(10 * SECOND);
-    assert_eq!(world.starts(Role::Worker), []);
-    world.is_disk_full = false;
-    world.run(10 * SECOND);
-    world.is_program_missing = false;
-    world.run(POLL);
-    assert_eq!(world.log(), ["the disk is full; trying again", "cannot start mutirao: it is gone; trying again"]);
-    assert_eq!(world.revisions(), [(Worker, "a")]);
+fn a_persistent_error_is_logged_once_and_retried_until_it_clears() {
+    let mut sim = SupervisorSim { is_disk_full: true, is_program_missing: true, ..SupervisorSim::new(&[Worker]) };
+    sim.run(10 * SECOND);
+    assert_eq!(sim.starts(Role::Worker), []);
+    sim.is_disk_full = false;
+    sim.run(10 * SECOND);
+    sim.is_program_missing = false;
+    sim.run(POLL);
+    assert_eq!(sim.log(), ["the disk is full; trying again", "cannot start mutirao: it is gone; trying again"]);
+    assert_eq!(sim.revisions(), [(Worker, "a")]);
 }
 
 #[test]
 fn a_system_shutdown_interrupts_jobs_and_keeps_allocations() {
-    use Action::{Hurry, ReleaseAllocations};
+    use SupervisorAction::{ReleaseAllocations, SkipDrain};
 
     for (is_in_foreground, reason, first) in [
-        (false, StopReason::Signal { is_down: false }, vec![Hurry]),
-        (false, StopReason::Signal { is_down: true }, vec![Hurry, ReleaseAllocations]),
+        (false, StopReason::Signal { is_down: false }, vec![SkipDrain]),
+        (false, StopReason::Signal { is_down: true }, vec![SkipDrain, ReleaseAllocations]),
         (false, StopReason::Down, vec![ReleaseAllocations]),
         (false, StopReason::WorkerEnded, vec![]),
         (true, StopReason::Signal { is_down: false }, vec![ReleaseAllocations]),
     ] {
-        let mut world = World::settled(&[Master, Worker]);
-        world.planner.is_in_foreground = is_in_foreground;
-        world.stop(reason);
-        world.run(10 * SECOND);
-        let rest = vec![Action::Stop(Standby), Action::Stop(Worker), Action::Stop(Master), Action::Exit];
-        assert_eq!(world.actions(), [first, rest].concat(), "{reason:?}");
+        let mut sim = SupervisorSim::settled(&[Master, Worker]);
+        sim.planner.is_in_foreground = is_in_foreground;
+        sim.stop(reason);
+        sim.run(10 * SECOND);
+        let rest = vec![
+            SupervisorAction::Stop(Standby),
+            SupervisorAction::Stop(Worker),
+            SupervisorAction::Stop(Master),
+            SupervisorAction::Exit,
+        ];
+        assert_eq!(sim.actions(), [first, rest].concat(), "{reason:?}");
     }
 }
 
-const CONFIGURATIONS: [&[Process]; 4] = [&[Master, Worker], &[Worker], &[Master], &[Standby]];
+const CONFIGURATIONS: [&[ManagedProcess]; 4] = [&[Master, Worker], &[Worker], &[Master], &[Standby]];
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
@@ -380,38 +391,38 @@ proptest! {
     fn the_invariants_hold_through_any_faults_and_the_machine_recovers(
         events in prop::collection::vec((0..10, 0..12_usize, 0..1500_u64), 0..40),
     ) {
-        let mut world = World::new(&[Master, Worker]);
+        let mut sim = SupervisorSim::new(&[Master, Worker]);
         for (event, choice, millis) in events {
             match event {
-                0 => world.up(["a", "b", BAD][choice % 3]),
-                1 => world.configured = CONFIGURATIONS[choice % 4].to_vec(),
-                2 | 3 => world.end(STOP_ORDER[choice % 3], Some("signal: 9")),
-                4 => world.replace_supervisor(),
-                5 => world.is_disk_full = choice < 4,
-                6 => world.is_program_missing = choice < 4,
-                7 => world.upgrade_blocker = (choice < 4).then(String::new),
-                8 => world.has_worker_ended = choice < 4,
-                _ => world.stop(StopReason::Signal { is_down: false }),
+                0 => sim.up(["a", "b", BAD_REVISION][choice % 3]),
+                1 => sim.configured = CONFIGURATIONS[choice % 4].to_vec(),
+                2 | 3 => sim.exit_process(STOP_ORDER[choice % 3], Some("signal: 9")),
+                4 => sim.replace_supervisor(),
+                5 => sim.is_disk_full = choice < 4,
+                6 => sim.is_program_missing = choice < 4,
+                7 => sim.upgrade_blocker = (choice < 4).then(String::new),
+                8 => sim.has_worker_ended = choice < 4,
+                _ => sim.stop(StopReason::Signal { is_down: false }),
             }
-            world.touch();
-            world.run(Duration::from_millis(millis));
+            sim.touch();
+            sim.run(Duration::from_millis(millis));
         }
-        if world.is_stopping {
-            prop_assert!(world.running.is_empty());
-            world.replace_supervisor();
+        if sim.is_stopping {
+            prop_assert!(sim.running.is_empty());
+            sim.replace_supervisor();
         }
-        world.is_disk_full = false;
-        world.is_program_missing = false;
-        world.upgrade_blocker = None;
-        world.has_worker_ended = false;
-        world.up("c");
-        world.run(15 * SECOND);
-        let expected = |process: &Process| (*process, if *process == Standby { "" } else { "c" });
-        prop_assert_eq!(world.revisions(), Vec::from_iter(world.configured.iter().map(expected)));
+        sim.is_disk_full = false;
+        sim.is_program_missing = false;
+        sim.upgrade_blocker = None;
+        sim.has_worker_ended = false;
+        sim.up("c");
+        sim.run(15 * SECOND);
+        let expected = |process: &ManagedProcess| (*process, if *process == Standby { "" } else { "c" });
+        prop_assert_eq!(sim.revisions(), Vec::from_iter(sim.configured.iter().map(expected)));
 
-        world.is_down = true;
-        world.touch();
-        world.run(SECOND);
-        prop_assert_eq!(world.actions().pop(), Some(Action::Exit));
+        sim.is_down = true;
+        sim.touch();
+        sim.run(SECOND);
+        prop_assert_eq!(sim.actions().pop(), Some(SupervisorAction::Exit));
     }
 }

@@ -1,5 +1,5 @@
-//! What runs in an allocation: a process that finds the masters, starts a worker on the local disk, and cleans up after
-//! it. It exchanges files with the login node, and passes that one's wishes on to a thread of the worker.
+//! The process that runs inside an allocation. It finds the masters, starts a worker on the local disk, and cleans up
+//! afterwards. It communicates with the login node through files, and forwards stop requests to a thread in the worker.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -18,96 +18,101 @@ use mutirao_runtime::inside::Controls;
 use mutirao_service::Allocation;
 use mutirao_slurm::planner::Id;
 
-use super::{Site, directory, kinds_of, modules, relay};
-use crate::machine::Machine;
-use crate::protection::worker_options;
+use super::{SlurmSite, allocation_kinds, directory, modules, relay};
+use crate::credential_options::worker_options;
+use crate::machine::MachineConfig;
 
-/// Tells a worker its directory.
-const VARIABLE: &str = "MUTIRAO_ALLOCATION";
+/// The environment variable that gives a worker its directory.
+const WORKER_DIR_VARIABLE: &str = "MUTIRAO_ALLOCATION";
 
-pub(super) const OUTPUT: &str = "out";
-/// The worker has ended without a fault. The file says whether it was seen with a job.
-pub(super) const END: &str = "end";
-/// The worker is to end after its jobs.
-pub(super) const RETIRE: &str = "retire";
+pub(super) const OUTPUT_EXTENSION: &str = "out";
+/// The extension of the file that marks a clean worker exit. It records whether the worker was seen running a job.
+pub(super) const END_MARKER: &str = "end";
+/// The marker file that tells the worker to stop after its running jobs.
+pub(super) const RETIRE_MARKER: &str = "retire";
 
-/// Files in the worker's directory: it is to end now, a master has accepted it, it has had a job.
-const STOP: &str = "stop";
-const READY: &str = "ready";
-const WORKED: &str = "worked";
+/// Marker files in the worker's directory, meaning: stop now; a master has accepted the worker; it has run a job.
+const STOP_MARKER: &str = "stop";
+const READY_MARKER: &str = "ready";
+const WORKED_MARKER: &str = "worked";
 
-/// The file there that defines the shell function `module`.
-const FUNCTIONS: &str = "functions.sh";
+/// The file in the worker's directory that defines the shell function `module`.
+const FUNCTIONS_FILE: &str = "functions.sh";
 
 const DEFAULTS: [(&str, &str); 2] = [("end-when-idle", "5m"), ("lend-slots", "0")];
 
-/// The values that these variables have on the login node would be wrong on a compute node.
-const OF_NODE: &[&str] = &["TMPDIR", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"];
+/// Variables whose values on the login node would be wrong on a compute node.
+const HOST_SPECIFIC_VARIABLES: &[&str] =
+    &["TMPDIR", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"];
 
-/// The time between two looks at the shared disk.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// The interval for polling the shared disk.
+const SHARED_DISK_POLL: Duration = Duration::from_secs(2);
 
-/// The name of a file in the login node's directory.
-pub(super) fn file_of(id: Id, kind: &str) -> String {
+/// The name of one of an allocation's files in the login node's directory.
+pub(super) fn allocation_file(id: Id, kind: &str) -> String {
     format!("{id}.{kind}")
 }
 
-/// Removes the files of an allocation from that directory.
+/// Removes an allocation's files from the login node's directory.
 pub(super) fn remove_files(dir: &Home, id: Id) {
-    [OUTPUT, END, RETIRE, relay::REQUEST].into_iter().for_each(|kind| dir.remove(&file_of(id, kind)));
+    [OUTPUT_EXTENSION, END_MARKER, RETIRE_MARKER, relay::REQUEST_EXTENSION]
+        .into_iter()
+        .for_each(|kind| dir.remove(&allocation_file(id, kind)));
 }
 
-pub(super) fn worker_name(machine: &Machine, id: Id) -> String {
+pub(super) fn worker_name(machine: &MachineConfig, id: Id) -> String {
     format!("{:.40}-slurm-{id}", machine.name)
 }
 
-/// Runs until the worker has ended. `home` is that of the login node, and `master` the id of the preferred one.
-/// `kind` is the index of its `--sbatch`.
+/// Runs until the worker exits. `home` is the login node's lab directory, `master` is the id of the preferred master,
+/// and `kind` is the index of the allocation's `--sbatch` value.
 pub fn run(home: &Home, master: &str, kind: usize) -> Outcome<String> {
-    ignore_warnings()?;
-    let began = mutirao_os::wall_clock();
+    ignore_warning_signals()?;
+    let started_at = mutirao_os::wall_clock();
     let id: Id = env::var("SLURM_JOB_ID").map_err(|_| "SLURM_JOB_ID is not set")?.parse()?;
-    let machine: Machine = home.load()?;
+    let machine: MachineConfig = home.load()?;
     let site = machine.slurm.as_ref().ok_or_else(|| format!("{} does not see {}", host_name(), home.0.display()))?;
-    if !machine.is_up || machine.most_allocations().is_none() {
+    if !machine.is_up || machine.max_allocations().is_none() {
         return Ok("the login node no longer wants workers".to_owned());
     }
-    let (card, is_relayed) = relay::find_masters(home, &machine, &id.to_string(), master)?;
+    let (profile, is_relayed) = relay::find_masters(home, &machine, &id.to_string(), master)?;
     let signals = interrupts(true)?;
-    let scratch = Scratch::create(&machine, site)?;
+    let scratch = ScratchDir::create(&machine, site)?;
     let local = &scratch.dir;
-    local.save(&Card { key: String::new(), ..card.clone() })?;
-    let mut own = machine.clone();
-    own.worker.insert("name".to_owned(), vec![worker_name(&machine, id)]);
+    local.save(&Card { key: String::new(), ..profile.clone() })?;
+    let mut config = machine.clone();
+    config.worker.insert("name".to_owned(), vec![worker_name(&machine, id)]);
     if is_relayed {
-        // The master sees only the address of the login node, so it cannot send other workers here.
-        own.worker.remove("forward");
+        // Disable file forwarding: the master only sees the login node's address, so it cannot direct other workers to
+        // this one.
+        config.worker.remove("forward");
     }
-    let mut command = worker_command(home, own, site, local)?;
-    if let Some(time) = kinds_of(&machine)?.get(kind).and_then(|options| options.time()) {
-        command.env(Allocation::REQUESTED_END, (began + time).as_secs().to_string());
+    let mut command = worker_command(home, config, site, local)?;
+    if let Some(time) = allocation_kinds(&machine)?.get(kind).and_then(|options| options.time()) {
+        command.env(Allocation::REQUESTED_END, (started_at + time).as_secs().to_string());
     }
-    command.args(card.addresses(master).iter().map(|address| format!("--master={address}")));
-    command.arg("--data-dir").arg(local.path("state")).env(VARIABLE, &local.0);
-    let status = attend(command.spawn()?, &signals, local, || {
-        let must_stop = |now: Machine| !now.is_up || now.confines() && !machine.confines();
+    command.args(profile.addresses(master).iter().map(|address| format!("--master={address}")));
+    command.arg("--data-dir").arg(local.path("state")).env(WORKER_DIR_VARIABLE, &local.0);
+    let status = wait_for_worker(command.spawn()?, &signals, local, || {
+        let must_stop = |now: MachineConfig| !now.is_up || now.uses_sandbox() && !machine.uses_sandbox();
         if home.load().is_ok_and(must_stop) {
-            return Some(STOP);
+            return Some(STOP_MARKER);
         }
-        directory(home).path(&file_of(id, RETIRE)).exists().then_some(RETIRE)
+        directory(home).path(&allocation_file(id, RETIRE_MARKER)).exists().then_some(RETIRE_MARKER)
     })?;
-    if !status.success() && !local.path(STOP).exists() {
+    if !status.success() && !local.path(STOP_MARKER).exists() {
         Err(format!("the worker on {} has ended ({status})", host_name()))?;
     }
-    if !local.path(READY).exists() {
+    if !local.path(READY_MARKER).exists() {
         Err(format!("no master has accepted the worker on {}", host_name()))?;
     }
-    directory(home).write(&file_of(id, END), &local.path(WORKED).exists().to_string())?;
+    directory(home).write(&allocation_file(id, END_MARKER), &local.path(WORKED_MARKER).exists().to_string())?;
     Ok("the worker has ended".to_owned())
 }
 
-/// The signal of `sbatch --signal=B:...` must not end the allocation. The worker hands back its jobs in time anyway.
-fn ignore_warnings() -> io::Result<()> {
+/// Ignores the warning signals of `sbatch --signal=B:...`, which would otherwise end the allocation. The worker returns
+/// its jobs before the time limit anyway.
+fn ignore_warning_signals() -> io::Result<()> {
     #[cfg(unix)]
     for signal in [signal_hook::consts::SIGUSR1, signal_hook::consts::SIGUSR2, signal_hook::consts::SIGXCPU] {
         signal_hook::flag::register(signal, std::sync::Arc::default())?;
@@ -115,93 +120,97 @@ fn ignore_warnings() -> io::Result<()> {
     Ok(())
 }
 
-fn worker_command(home: &Home, mut own: Machine, site: &Site, local: &Home) -> Outcome<Command> {
-    // Several allocations may share a node.
-    own.worker.remove("port");
-    own.worker.remove("forward-port");
+fn worker_command(home: &Home, mut config: MachineConfig, site: &SlurmSite, local: &Home) -> Outcome<Command> {
+    // Don't use fixed ports, because several allocations may share a node.
+    config.worker.remove("port");
+    config.worker.remove("forward-port");
     for (option, default) in DEFAULTS {
-        own.worker.entry(option.to_owned()).or_insert(vec![default.to_owned()]);
+        config.worker.entry(option.to_owned()).or_insert(vec![default.to_owned()]);
     }
-    own.environment.retain(|name, _| !OF_NODE.contains(&name.as_str()) || own.named_variables.contains(name));
-    // The worker calls `squeue`, which the `PATH` that the first `up` has stored may lack.
-    if let Some((path, of_slurm)) = own.environment.get_mut("PATH").zip(site.variables.get("PATH"))
-        && path != of_slurm
+    config
+        .environment
+        .retain(|name, _| !HOST_SPECIFIC_VARIABLES.contains(&name.as_str()) || config.named_variables.contains(name));
+    // The worker runs `squeue`, which may not be on the `PATH` stored by the first `up`.
+    if let Some((path, slurm_path)) = config.environment.get_mut("PATH").zip(site.variables.get("PATH"))
+        && path != slurm_path
     {
-        *path += &format!(":{of_slurm}");
+        *path += &format!(":{slurm_path}");
     }
     let mut command = Command::new(env::current_exe()?);
-    command.arg("worker").args(own.chosen(Role::Worker));
+    command.arg("worker").args(config.node_options(Role::Worker));
     for (option, path) in worker_options(|name| home.path(name).display().to_string()) {
         command.arg(format!("--{option}={path}"));
     }
     if let Some(modules) = &site.modules {
-        let variables = modules.load(&own.environment)?;
-        local.write(FUNCTIONS, &modules::definitions(&variables))?;
-        // The stored variables follow, because the user may have activated more after the modules.
-        command.envs(variables.iter()).env("BASH_ENV", local.path(FUNCTIONS));
+        let variables = modules.load(&config.environment)?;
+        local.write(FUNCTIONS_FILE, &modules::function_definitions(&variables))?;
+        // The stored variables are applied afterwards and take precedence, because the user may have activated
+        // something on top of the modules.
+        command.envs(variables.iter()).env("BASH_ENV", local.path(FUNCTIONS_FILE));
     }
     command
-        .envs(own.environment.iter())
-        .env(mutirao_service::locale::NAMED_VARIABLES, own.named_variables.join(" "))
+        .envs(config.environment.iter())
+        .env(mutirao_service::locale::NAMED_VARIABLES, config.named_variables.join(" "))
         .current_dir(env::home_dir().filter(|dir| dir.is_dir()).unwrap_or_else(env::temp_dir));
-    if let Some(mask) = own.umask {
+    if let Some(mask) = config.umask {
         mutirao_os::set_umask(mask);
     }
     Ok(command)
 }
 
-/// Waits for the worker, and meanwhile creates the files that `wish` names.
-fn attend(
+/// Waits for the worker to exit, and meanwhile creates the marker files that `requested_marker` returns.
+fn wait_for_worker(
     mut worker: Child,
     signals: &Receiver<()>,
     local: &Home,
-    wish: impl Fn() -> Option<&'static str>,
+    requested_marker: impl Fn() -> Option<&'static str>,
 ) -> io::Result<ExitStatus> {
-    let mut looked_at = Instant::now();
+    let mut polled_at = Instant::now();
     loop {
         thread::sleep(POLL);
         if signals.try_recv().is_ok() {
-            mark(local, STOP);
+            mark(local, STOP_MARKER);
         }
         if let Some(status) = worker.try_wait()? {
             return Ok(status);
         }
-        if looked_at.elapsed() >= LOOK_EVERY {
-            looked_at = Instant::now();
-            wish().into_iter().for_each(|name| mark(local, name));
+        if polled_at.elapsed() >= SHARED_DISK_POLL {
+            polled_at = Instant::now();
+            requested_marker().into_iter().for_each(|name| mark(local, name));
         }
     }
 }
 
-/// A full disk must not end the jobs, so an error is ignored.
+/// Creates a marker file. Errors are ignored, because a full disk must not stop the jobs.
 fn mark(local: &Home, name: &str) {
     let _: io::Result<File> = File::create_new(local.path(name));
 }
 
 /// The worker's directory, which is removed when this is dropped.
-struct Scratch {
+struct ScratchDir {
     dir: Home,
-    _claim: File,
+    _instance_lock: File,
 }
 
-impl Scratch {
-    /// Also removes what killed allocations have left on this node.
-    fn create(machine: &Machine, site: &Site) -> Outcome<Scratch> {
+impl ScratchDir {
+    /// Creates the directory, and removes those that killed allocations have left on this node.
+    fn create(machine: &MachineConfig, site: &SlurmSite) -> Outcome<ScratchDir> {
         let is_local = |dir: &PathBuf| dir.is_dir() && !mutirao_os::is_on_network(dir);
-        let of_job = ["SLURM_TMPDIR", "TMPDIR"].into_iter().filter_map(env::var_os).map(PathBuf::from).find(is_local);
-        // On a master, the option names the place of its queue.
-        let chosen = if machine.role == Role::Worker { machine.own.get("data-dir") } else { None };
+        let job_tmp_dir =
+            ["SLURM_TMPDIR", "TMPDIR"].into_iter().filter_map(env::var_os).map(PathBuf::from).find(is_local);
+        // On a master, `--data-dir` is where its queue is stored, so it does not apply here.
+        let chosen = if machine.role == Role::Worker { machine.up_options.get("data-dir") } else { None };
         let chosen = chosen.and_then(|values| values.last()).map(PathBuf::from);
-        let base = chosen.or(of_job).or_else(mutirao_os::local_directory).unwrap_or_else(env::temp_dir);
+        let base = chosen.or(job_tmp_dir).or_else(mutirao_os::local_directory).unwrap_or_else(env::temp_dir);
         let prefix = format!("{}-{}.", site.job_name, host_name());
         let dir = Home(base.join(format!("{prefix}{}", &mutirao_auth::nonce()[..12])));
         dir.create()?;
-        let scratch = Scratch { _claim: dir.claim("allocation")?, dir };
+        let scratch = ScratchDir { _instance_lock: dir.claim("allocation")?, dir };
         for entry in fs::read_dir(&base).into_iter().flatten().flatten() {
             let other = Home(entry.path());
             let is_ours =
-                entry.file_name().to_string_lossy().starts_with(&prefix) && have_one_owner(&other.0, &scratch.dir.0);
-            // A directory without a card may belong to an allocation that is about to take its lock.
+                entry.file_name().to_string_lossy().starts_with(&prefix) && have_same_owner(&other.0, &scratch.dir.0);
+            // A directory without a profile may belong to an allocation that is about to take its lock.
             if is_ours && other.path("card.json").exists() && !other.is_running("allocation") {
                 remove(&other.0);
             }
@@ -210,20 +219,20 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         remove(&self.dir.0);
     }
 }
 
 #[cfg(unix)]
-fn have_one_owner(one: &Path, other: &Path) -> bool {
+fn have_same_owner(one: &Path, other: &Path) -> bool {
     let owner = |path: &Path| fs::symlink_metadata(path).ok().map(|file| std::os::unix::fs::MetadataExt::uid(&file));
     owner(one) == owner(other)
 }
 
 #[cfg(not(unix))]
-fn have_one_owner(_one: &Path, _other: &Path) -> bool {
+fn have_same_owner(_one: &Path, _other: &Path) -> bool {
     false
 }
 
@@ -233,37 +242,38 @@ fn remove(dir: &Path) {
     }
 }
 
-/// The worker's side.
-pub struct Allocated(Home);
+/// The part that runs inside the worker process and watches the marker files.
+pub struct AllocatedWorker(Home);
 
-impl Allocated {
-    /// `None` unless [`run`] has started this process. A node that one of its jobs starts has another directory.
-    pub fn find() -> Option<Allocated> {
-        let local = Home(env::var_os(VARIABLE)?.into());
-        env::args_os().any(|word| local.path("state") == word).then_some(Allocated(local))
+impl AllocatedWorker {
+    /// Returns `None` unless [`run`] started this process. A node started by one of the worker's jobs is recognised by
+    /// its different directory.
+    pub fn find() -> Option<AllocatedWorker> {
+        let local = Home(env::var_os(WORKER_DIR_VARIABLE)?.into());
+        env::args_os().any(|word| local.path("state") == word).then_some(AllocatedWorker(local))
     }
 
-    /// Starts a thread, which ends with the process.
+    /// Spawns the background thread that watches the marker files.
     pub fn start(self, controls: Controls) -> io::Result<()> {
-        let card: Card = self.0.load().map_err(|error| io::Error::other(error.to_string()))?;
+        let profile: Card = self.0.load().map_err(|error| io::Error::other(error.to_string()))?;
         let mut aliases = Aliases::default();
-        aliases.add_announced(&card);
-        mutirao_transport::routes::set(aliases.follow(&[card]));
-        thread::Builder::new().name("allocation".into()).spawn(move || self.follow(&controls)).map(drop)
+        aliases.add_announced(&profile);
+        mutirao_transport::routes::set(aliases.follow(&[profile]));
+        thread::Builder::new().name("allocation".into()).spawn(move || self.watch_markers(&controls)).map(drop)
     }
 
-    fn follow(&self, controls: &Controls) {
+    fn watch_markers(&self, controls: &Controls) {
         let local = &self.0;
-        while !local.path(STOP).exists() && local.is_running("allocation") {
+        while !local.path(STOP_MARKER).exists() && local.is_running("allocation") {
             if controls.is_ready() {
-                mark(local, READY);
+                mark(local, READY_MARKER);
             }
-            let retires = local.path(RETIRE).exists();
+            let retires = local.path(RETIRE_MARKER).exists();
             if retires {
                 controls.set_closed(true);
             }
             if !controls.held_attempts().is_empty() {
-                mark(local, WORKED);
+                mark(local, WORKED_MARKER);
             } else if retires {
                 break;
             }

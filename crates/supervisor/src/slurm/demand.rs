@@ -1,5 +1,5 @@
-//! A login node asks each master how many allocations its waiting jobs would fill. The question is a field of
-//! `POST /lab`, so it finds its route and proves the membership as a renewal does.
+//! A login node asks each master how many allocations its waiting jobs would fill. The query is a field of `POST /lab`,
+//! so it is routed and authenticated like a credential renewal.
 
 use std::time::{Duration, Instant};
 
@@ -16,94 +16,99 @@ use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::machine::Machine;
+use crate::machine::MachineConfig;
 
-/// A master that has not answered is left alone for this many times as long as the attempt took.
-const REST_FACTOR: u32 = 5;
+/// A master that does not answer is skipped for this multiple of the failed request's duration.
+const BACKOFF_FACTOR: u32 = 5;
 
-/// The default offers nothing.
+/// A login node's query to a master. The default value offers no workers.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Question {
-    /// The first kind of allocation, and the others.
-    pub(super) prospect: Prospect,
-    pub(super) further: Vec<Prospect>,
-    /// How things stand with Slurm, for those whose jobs wait.
-    pub(super) news: String,
-    /// The names of the workers in its allocations.
+pub(super) struct DemandQuery {
+    /// The expected worker of the first kind of allocation, and those of the other kinds.
+    #[serde(rename = "prospect")]
+    pub(super) first_kind: Prospect,
+    #[serde(rename = "further")]
+    pub(super) other_kinds: Vec<Prospect>,
+    /// The Slurm status, shown to users whose jobs are waiting.
+    #[serde(rename = "news")]
+    pub(super) status: String,
+    /// The names of the workers in the login node's allocations.
     pub(super) workers: Vec<String>,
 }
 
 /// Why no master has answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub(super) enum Silence {
+pub(super) enum DemandError {
     #[error("no master answers")]
-    Unreached,
+    Unreachable,
     #[error("no allocation is requested until a master is upgraded to a release with --slurm")]
     TooOld,
     #[error("the lab has revoked this machine, so it has no allocations")]
     Revoked,
 }
 
-/// The answers, by the ids of their masters.
-pub(super) type Backlogs = SortedMap<String, Backlog>;
+/// The backlog that each master reported, keyed by master id.
+pub(super) type MasterBacklogs = SortedMap<String, Backlog>;
 
-/// The card of a login node, with which it can also ask its own master.
-pub(super) fn card_of(home: &Home, machine: &Machine) -> Outcome<Card> {
-    let mut card = current_card(home, machine.role)?;
+/// A login node's profile, including a route to its own master if it has one.
+pub(super) fn login_node_profile(home: &Home, machine: &MachineConfig) -> Outcome<Card> {
+    let mut profile = current_card(home, machine.role)?;
     if machine.role == Role::Master {
-        card.routes.insert(card.id(), machine.local_address().to_string());
+        profile.routes.insert(profile.id(), machine.local_address().to_string());
     }
-    Ok(card)
+    Ok(profile)
 }
 
-/// Keeps a master that is switched off from slowing down the others.
+/// Queries all masters, and backs off from offline ones so that they do not slow down the others.
 #[derive(Default)]
-pub(super) struct Masters {
-    resting_until: SortedMap<String, Instant>,
+pub(super) struct DemandPoller {
+    skip_until: SortedMap<String, Instant>,
 }
 
-impl Masters {
-    pub(super) fn ask(
+impl DemandPoller {
+    pub(super) fn poll(
         &mut self,
         home: &Home,
-        machine: &Machine,
-        question: &Question,
-    ) -> Outcome<Result<Backlogs, Silence>> {
-        let card = card_of(home, machine)?;
-        let request = Request { about: About::of(home), slurm: Some(json!(question)), ..Request::default() };
-        let mut backlogs = Backlogs::new();
-        let mut silence = Silence::Unreached;
-        self.resting_until.retain(|_, until| *until > Instant::now());
-        for id in card.masters.keys() {
-            if self.resting_until.contains_key(id) {
+        machine: &MachineConfig,
+        query: &DemandQuery,
+    ) -> Outcome<Result<MasterBacklogs, DemandError>> {
+        let profile = login_node_profile(home, machine)?;
+        let request = Request { about: About::of(home), slurm: Some(json!(query)), ..Request::default() };
+        let mut backlogs = MasterBacklogs::new();
+        let mut reason = DemandError::Unreachable;
+        self.skip_until.retain(|_, until| *until > Instant::now());
+        for id in profile.masters.keys() {
+            if self.skip_until.contains_key(id) {
                 continue;
             }
-            let began = Instant::now();
-            match card.clone().ask(Some(id), &request).map(|answer| answer.slurm) {
+            let started_at = Instant::now();
+            match profile.clone().ask(Some(id), &request).map(|answer| answer.slurm) {
                 Ok(Some(backlog)) => _ = backlogs.insert(id.clone(), serde_json::from_value(backlog)?),
-                Ok(None) => silence = silence.max(Silence::TooOld),
-                Err(CredentialError::Revoked) => silence = Silence::Revoked,
+                Ok(None) => reason = reason.max(DemandError::TooOld),
+                Err(CredentialError::Revoked) => reason = DemandError::Revoked,
                 Err(_) => {
-                    let rest = (began.elapsed() * REST_FACTOR).min(Duration::from_secs(60));
-                    self.resting_until.insert(id.clone(), Instant::now() + rest);
+                    let backoff = (started_at.elapsed() * BACKOFF_FACTOR).min(Duration::from_secs(60));
+                    self.skip_until.insert(id.clone(), Instant::now() + backoff);
                 }
             }
         }
-        Ok(if backlogs.is_empty() { Err(silence) } else { Ok(backlogs) })
+        Ok(if backlogs.is_empty() { Err(reason) } else { Ok(backlogs) })
     }
 }
 
-/// Tells the masters to expect no more workers. Those that do not hear it stop after a while.
-pub(super) fn withdraw(home: &Home, machine: &Machine) {
-    let _: Outcome<_> = Masters::default().ask(home, machine, &Question::default());
+/// Tells the masters to expect no more workers. Masters that miss the message time out after a while.
+pub(super) fn withdraw(home: &Home, machine: &MachineConfig) {
+    let _: Outcome<_> = DemandPoller::default().poll(home, machine, &DemandQuery::default());
 }
 
-/// The master's answer to the admitted member with this id. `None` without a question, or if it may add no workers.
-pub(crate) fn answer(home: &Home, id: &str, body: &Value, controls: &Controls) -> Option<Value> {
-    let Question { prospect, further, news, workers } = Question::deserialize(body.get("slurm")?).ok()?;
+/// Answers the query of the authenticated member with this id. Returns `None` if there is no query or the member may
+/// not add workers.
+pub(crate) fn handle_query(home: &Home, id: &str, body: &Value, controls: &Controls) -> Option<Value> {
+    let DemandQuery { first_kind: expected, other_kinds, status, workers } =
+        DemandQuery::deserialize(body.get("slurm")?).ok()?;
     let member = home.load::<Roster>().ok()?.members.remove(id).filter(|member| member.role >= Role::Worker)?;
-    let prospects = [prospect].into_iter().chain(further).take(super::MAX_KINDS).collect();
-    let announcement = Announcement { member: member.name, prospects, news };
+    let expected_workers = [expected].into_iter().chain(other_kinds).take(super::MAX_KINDS).collect();
+    let announcement = Announcement { member: member.name, prospects: expected_workers, news: status };
     Some(json!(controls.expect_workers(announcement, workers).unwrap_or_default()))
 }

@@ -1,6 +1,7 @@
-//! Environment modules, with Lmod or the Tcl implementation. `up` stores their names, and each allocation loads them.
+//! Support for environment modules (Lmod or the Tcl implementation). `up` stores the names of the loaded modules, and
+//! each allocation loads them again.
 //!
-//! The values that modules set are never stored, because they cannot be told from the user's secrets.
+//! The variable values that modules set are never stored, because they cannot be distinguished from the user's secrets.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -12,16 +13,18 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::terminal::{MODULES, function_in, is_listed};
 use serde::{Deserialize, Serialize};
 
-/// The variables that tell the command `module` where its files are.
+/// The variables that tell the `module` command where to find its files.
 const SETTINGS: &str = "MODULEPATH MODULEPATH_ROOT MODULERCFILE MODULES_SITECONFIG LMOD_PACKAGE_PATH LMOD_RC LMOD_MODULERC* \
     LMOD_SYSTEM_DEFAULT_MODULES LMOD_SYSTEM_NAME LMOD_SYSHOST LMOD_SITE_NAME LMOD_CONFIG_DIR";
 
-/// Where distributions define that command, for a terminal that lacks it.
-const USUAL_INITS: [&str; 3] = ["/etc/profile.d/z00_lmod.sh", "/etc/profile.d/lmod.sh", "/etc/profile.d/modules.sh"];
+/// The scripts in which distributions define the `module` command, for terminals that lack it.
+const DEFAULT_INIT_SCRIPTS: [&str; 3] =
+    ["/etc/profile.d/z00_lmod.sh", "/etc/profile.d/lmod.sh", "/etc/profile.d/modules.sh"];
 
-/// Prints the environment with exactly the modules in its arguments. If loading them together fails, they may need the
-/// site's profile, or one of them may load a default that the user has swapped.
-const LOAD: &str = r#"
+/// A script that loads exactly the modules given as arguments and prints the environment. If loading them all at once
+/// fails, it sources the site's profile and loads them one by one, unloading any defaults that the user had swapped
+/// out.
+const LOAD_SCRIPT: &str = r#"
 mutirao_wanted=("$@") mutirao_path=$MODULEPATH
 set --
 only_wanted() {
@@ -49,33 +52,34 @@ report
 "#;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Modules {
+pub(super) struct EnvModules {
     /// The bash script that defines the command `module`.
     init: PathBuf,
     settings: SortedMap<String, String>,
-    /// In the order in which they were loaded.
+    /// The names of the loaded modules, in load order.
     pub(super) loaded: Vec<String>,
 }
 
-impl Modules {
-    /// Those of this process. `None` if the machine has no module system.
-    pub(super) fn of_terminal() -> Option<Modules> {
+impl EnvModules {
+    /// The modules loaded in this process's environment. `None` if the machine has no module system.
+    pub(super) fn from_env() -> Option<EnvModules> {
         let own = env::var_os("MODULESHOME").map(|home| Path::new(&home).join("init/bash"));
-        let init = own.into_iter().chain(USUAL_INITS.map(PathBuf::from)).find(|path| path.is_file())?;
-        let settings = super::variables_of_terminal().filter(|(name, _)| is_listed(SETTINGS, name)).collect();
+        let init = own.into_iter().chain(DEFAULT_INIT_SCRIPTS.map(PathBuf::from)).find(|path| path.is_file())?;
+        let settings = super::current_env().filter(|(name, _)| is_listed(SETTINGS, name)).collect();
         let loaded = env::var(MODULES).unwrap_or_default().split_terminator(':').map(str::to_owned).collect();
-        Some(Modules { init, settings, loaded })
+        Some(EnvModules { init, settings, loaded })
     }
 
-    /// Loads them in a shell of their own, and returns its variables and exported functions. `base` has the stored
-    /// variables of jobs. Fails with the words of the module system if one cannot be loaded.
+    /// Loads the modules in a separate shell, and returns its variables and exported functions. `base` holds the stored
+    /// job variables. Fails with the module system's message if a module cannot be loaded.
     pub(super) fn load(&self, base: &SortedMap<String, String>) -> Outcome<SortedMap<String, String>> {
         if self.loaded.is_empty() && !self.init.is_file() {
             return Ok(SortedMap::new());
         }
         let mut command = Command::new("bash");
-        command.args(["-c", LOAD]).arg(&self.init).args(&self.loaded).stdin(Stdio::null());
-        // The stored search paths already have the modules' entries. Unloading a module would leave those behind.
+        command.args(["-c", LOAD_SCRIPT]).arg(&self.init).args(&self.loaded).stdin(Stdio::null());
+        // Start with clean search paths. The stored ones already contain the modules' entries, which unloading a module
+        // would then leave behind.
         command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin").envs(self.settings.iter());
         let output = command.envs(base.iter().filter(|(name, _)| !name.ends_with("PATH"))).output()?;
         if !output.status.success() {
@@ -89,9 +93,9 @@ impl Modules {
     }
 }
 
-/// A script for `BASH_ENV` that defines the functions among these variables. Dash drops them from the environment, so a
-/// bash script that `sh -c` starts would lack them.
-pub(super) fn definitions(variables: &SortedMap<String, String>) -> String {
+/// Builds a `BASH_ENV` script that defines the shell functions exported in `variables`. Dash strips them from the
+/// environment, so a bash script started through `sh -c` would not see them.
+pub(super) fn function_definitions(variables: &SortedMap<String, String>) -> String {
     let functions = variables.iter().filter_map(|(name, body)| Some((function_in(name)?, body)));
     functions.map(|(name, body)| format!("{name} {body}\nexport -f {name}\n")).collect()
 }

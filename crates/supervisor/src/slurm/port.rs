@@ -1,7 +1,7 @@
-//! A port that copies bytes between its callers and one master. It never sees inside their TLS.
+//! A listening port that relays bytes between clients and one master. It does not decrypt their TLS.
 //!
-//! One thread serves all connections, because login nodes limit the threads of a user. A caller that is not allowed, or
-//! exceeds the limit, is closed at once. Dropping the [`Port`] closes everything.
+//! One thread serves all connections, because login nodes limit threads per user. A client that is not allowed or
+//! exceeds the limit is disconnected immediately. Dropping the [`RelayPort`] closes everything.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr};
@@ -16,55 +16,55 @@ use mutirao_sorted::SortedMap;
 
 const BUFFER_BYTES: usize = 32 << 10;
 
-/// A connection that one side has closed ends after this much silence, because the other side may have vanished.
+/// The idle timeout for a half-closed connection, whose other side may have vanished.
 const LINGER: Duration = Duration::from_secs(60);
 
-/// Who may connect, and where to. A change affects only new connections.
+/// The allowed clients and the relay's target. A change only affects new connections.
 #[derive(Clone, Default)]
-pub(super) struct Terms {
+pub(super) struct RelayConfig {
     /// The addresses of the master, in the order in which they are tried.
     pub(super) master: Vec<SocketAddr>,
-    pub(super) callers: Vec<IpAddr>,
+    pub(super) clients: Vec<IpAddr>,
     pub(super) max_connections: usize,
 }
 
-pub(super) struct Port {
+pub(super) struct RelayPort {
     pub(super) address: SocketAddr,
-    terms: Arc<Mutex<Terms>>,
+    config: Arc<Mutex<RelayConfig>>,
 }
 
-impl Port {
-    /// It admits nobody until it has terms.
-    pub(super) fn open(address: SocketAddr) -> io::Result<Port> {
+impl RelayPort {
+    /// Opens the port. It rejects all clients until it is configured.
+    pub(super) fn open(address: SocketAddr) -> io::Result<RelayPort> {
         let mut listener = TcpListener::bind(address)?;
         let poll = Poll::new()?;
         poll.registry().register(&mut listener, Token(0), Interest::READABLE)?;
-        let port = Port { address: listener.local_addr()?, terms: Arc::default() };
-        let terms = Arc::downgrade(&port.terms);
-        thread::Builder::new().name("relay".into()).spawn(move || serve(poll, &listener, &terms))?;
+        let port = RelayPort { address: listener.local_addr()?, config: Arc::default() };
+        let config = Arc::downgrade(&port.config);
+        thread::Builder::new().name("relay".into()).spawn(move || serve(poll, &listener, &config))?;
         Ok(port)
     }
 
-    pub(super) fn set(&self, terms: Terms) {
-        *self.terms.lock().unwrap_or_else(PoisonError::into_inner) = terms;
+    pub(super) fn configure(&self, config: RelayConfig) {
+        *self.config.lock().unwrap_or_else(PoisonError::into_inner) = config;
     }
 }
 
-fn serve(mut poll: Poll, listener: &TcpListener, terms: &Weak<Mutex<Terms>>) {
+fn serve(mut poll: Poll, listener: &TcpListener, config: &Weak<Mutex<RelayConfig>>) {
     let mut events = Events::with_capacity(256);
-    let mut connections: SortedMap<Token, Connection> = SortedMap::new();
+    let mut connections: SortedMap<Token, RelayedConnection> = SortedMap::new();
     let mut last = Token(0);
     loop {
         let has_work = connections.values().any(|connection| connection.is_ready);
-        // An interrupted wait only causes an extra turn.
+        // An interrupted wait only causes an extra iteration.
         let _: io::Result<()> = poll.poll(&mut events, Some(Duration::from_secs(if has_work { 0 } else { 1 })));
-        let Some(terms) = terms.upgrade() else { return };
-        while let Ok((caller, from)) = listener.accept() {
-            let terms = terms.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(config) = config.upgrade() else { return };
+        while let Ok((client, from)) = listener.accept() {
+            let config = config.lock().unwrap_or_else(PoisonError::into_inner);
             last.0 += 1;
-            if connections.len() < terms.max_connections
-                && terms.callers.contains(&from.ip().to_canonical())
-                && let Ok(connection) = Connection::open(caller, &terms.master, &poll, last)
+            if connections.len() < config.max_connections
+                && config.clients.contains(&from.ip().to_canonical())
+                && let Ok(connection) = RelayedConnection::open(client, &config.master, &poll, last)
             {
                 connections.insert(last, connection);
             }
@@ -76,84 +76,85 @@ fn serve(mut poll: Poll, listener: &TcpListener, terms: &Weak<Mutex<Terms>>) {
     }
 }
 
-struct Connection {
-    caller: TcpStream,
+struct RelayedConnection {
+    client: TcpStream,
     master: TcpStream,
-    /// The addresses that are left to try. `None` once the master has accepted.
+    /// The master addresses that have not been tried yet. `None` once connected.
     untried: Option<Vec<SocketAddr>>,
-    /// To the master, and back.
-    flows: [Flow; 2],
-    /// Whether it may advance without a further event.
+    /// The buffers for the direction to the master and the direction back.
+    buffers: [CopyBuffer; 2],
+    /// Whether the connection can make progress without another event.
     is_ready: bool,
     active_at: Instant,
 }
 
-impl Connection {
-    fn open(caller: TcpStream, addresses: &[SocketAddr], poll: &Poll, token: Token) -> io::Result<Connection> {
+impl RelayedConnection {
+    fn open(client: TcpStream, addresses: &[SocketAddr], poll: &Poll, token: Token) -> io::Result<RelayedConnection> {
         let mut untried = Vec::from_iter(addresses.iter().rev().copied());
-        Ok(Connection {
-            caller: watched(caller, poll, token)?,
-            master: watched(dial(&mut untried)?, poll, token)?,
+        Ok(RelayedConnection {
+            client: register(client, poll, token)?,
+            master: register(connect_next(&mut untried)?, poll, token)?,
             untried: Some(untried),
-            flows: [(); 2].map(|()| Flow { buffer: vec![0; BUFFER_BYTES], unsent: 0..0, has_ended: false }),
+            buffers: [(); 2].map(|()| CopyBuffer { buffer: vec![0; BUFFER_BYTES], unsent: 0..0, is_eof: false }),
             is_ready: true,
             active_at: Instant::now(),
         })
     }
 
-    /// Moves at most one buffer each way, so that a transfer holds up no heartbeat. Returns whether it stays open.
+    /// Copies at most one buffer each way, so that a transfer cannot delay heartbeats. Returns whether the connection
+    /// stays open.
     fn advance(&mut self, poll: &Poll, token: Token) -> io::Result<bool> {
         if !std::mem::take(&mut self.is_ready) {
-            return Ok(self.flows.iter().all(|flow| !flow.has_ended) || self.active_at.elapsed() < LINGER);
+            return Ok(self.buffers.iter().all(|flow| !flow.is_eof) || self.active_at.elapsed() < LINGER);
         }
         if let Some(untried) = &mut self.untried {
             if self.master.take_error()?.is_some() {
-                self.master = watched(dial(untried)?, poll, token)?;
+                self.master = register(connect_next(untried)?, poll, token)?;
             }
             if self.master.peer_addr().is_err() {
                 return Ok(true);
             }
             self.untried = None;
-            self.caller.set_nodelay(true).and(self.master.set_nodelay(true))?;
+            self.client.set_nodelay(true).and(self.master.set_nodelay(true))?;
         }
         self.active_at = Instant::now();
-        for (flow, ends) in self.flows.iter_mut().zip([[&self.caller, &self.master], [&self.master, &self.caller]]) {
+        for (flow, ends) in self.buffers.iter_mut().zip([[&self.client, &self.master], [&self.master, &self.client]]) {
             match flow.copy(ends) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(error) if error.kind() != ErrorKind::Interrupted => return Err(error),
-                _ => self.is_ready |= !flow.has_ended,
+                _ => self.is_ready |= !flow.is_eof,
             }
         }
-        Ok(self.flows.iter().any(|flow| !flow.has_ended))
+        Ok(self.buffers.iter().any(|flow| !flow.is_eof))
     }
 }
 
-fn dial(untried: &mut Vec<SocketAddr>) -> io::Result<TcpStream> {
+fn connect_next(untried: &mut Vec<SocketAddr>) -> io::Result<TcpStream> {
     let started = std::iter::from_fn(|| untried.pop()).find_map(|address| TcpStream::connect(address).ok());
     started.ok_or(ErrorKind::ConnectionRefused.into())
 }
 
-fn watched(mut stream: TcpStream, poll: &Poll, token: Token) -> io::Result<TcpStream> {
+fn register(mut stream: TcpStream, poll: &Poll, token: Token) -> io::Result<TcpStream> {
     poll.registry().register(&mut stream, token, Interest::READABLE | Interest::WRITABLE).map(|()| stream)
 }
 
-/// One direction of a connection.
-struct Flow {
+/// The buffer for one direction of a relayed connection.
+struct CopyBuffer {
     buffer: Vec<u8>,
     unsent: Range<usize>,
-    has_ended: bool,
+    is_eof: bool,
 }
 
-impl Flow {
+impl CopyBuffer {
     fn copy(&mut self, [mut from, mut to]: [&TcpStream; 2]) -> io::Result<()> {
-        if self.has_ended {
+        if self.is_eof {
             return Ok(());
         }
         if self.unsent.is_empty() {
             self.unsent = 0..from.read(&mut self.buffer)?;
         }
         if self.unsent.is_empty() {
-            self.has_ended = true;
+            self.is_eof = true;
             return to.shutdown(Shutdown::Write);
         }
         self.unsent.start += to.write(&self.buffer[self.unsent.clone()])?;
@@ -168,16 +169,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_allowed_callers_within_the_limit_reach_the_master_and_lose_no_byte() {
+    fn only_allowed_clients_within_the_limit_reach_the_master_and_lose_no_byte() {
         let master = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = Port::open(([127, 0, 0, 1], 0).into()).unwrap();
+        let port = RelayPort::open(([127, 0, 0, 1], 0).into()).unwrap();
         let is_refused = || TcpStream::connect(port.address).unwrap().read(&mut [0]).unwrap_or(0) == 0;
         let addresses = vec![([127, 0, 0, 1], 0).into(), master.local_addr().unwrap()];
-        let terms = Terms { master: addresses, callers: vec![[127, 0, 0, 2].into()], max_connections: 1 };
-        port.set(terms.clone());
+        let config = RelayConfig { master: addresses, clients: vec![[127, 0, 0, 2].into()], max_connections: 1 };
+        port.configure(config.clone());
         assert!(is_refused());
-        port.set(Terms { callers: vec![port.address.ip()], ..terms });
-        let mut caller = TcpStream::connect(port.address).unwrap();
+        port.configure(RelayConfig { clients: vec![port.address.ip()], ..config });
+        let mut client = TcpStream::connect(port.address).unwrap();
         let (mut accepted, _) = master.accept().unwrap();
         assert!(is_refused());
         thread::spawn(move || {
@@ -185,7 +186,7 @@ mod tests {
             accepted.write_all(request.as_bytes()).unwrap();
         });
         let text = "0123456".repeat(1 << 20);
-        caller.write_all(text.as_bytes()).and(caller.shutdown(Shutdown::Write)).unwrap();
-        assert!(io::read_to_string(caller).unwrap() == text);
+        client.write_all(text.as_bytes()).and(client.shutdown(Shutdown::Write)).unwrap();
+        assert!(io::read_to_string(client).unwrap() == text);
     }
 }

@@ -1,9 +1,9 @@
-//! What a master or worker does in addition when a [supervisor](crate::run) has started it.
+//! The extra duties of a master or worker that was started by a [supervisor](crate::run).
 //!
-//! A thread follows the files of the lab. It stops the node when that is no longer wanted, and starts a new supervisor
-//! if there is none. A master also answers `POST /lab`, and calls the labs that have invited its own.
+//! A thread watches the lab directory. It stops the node when the node is no longer wanted, and starts a new supervisor
+//! if none is running. A master also answers `POST /lab`, and connects to the labs that have invited its lab.
 
-mod attendance;
+mod presence;
 mod reload;
 mod restart;
 mod routes;
@@ -26,128 +26,129 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::Address;
 
-use self::reload::{Progress, Reloader};
-use self::routes::Routes;
+use self::reload::{ReloadProgress, Reloader};
+use self::routes::NodeRoutes;
 use crate::log_file::ErrorFilter;
-use crate::machine::Machine;
-use crate::planner::Process;
-use crate::readiness::startup_poll;
-use crate::waiting::{self, HURRY, PATIENT};
-use crate::watchdog::Watchdog;
-use crate::{Cli, SUPERVISOR, launch};
+use crate::machine::MachineConfig;
+use crate::planner::ManagedProcess;
+use crate::readiness::startup_poll_interval;
+use crate::waiting::{self, DRAINABLE_LOCK, SKIP_DRAIN_FILE};
+use crate::watchdog::SupervisorWatchdog;
+use crate::{CliHooks, SUPERVISOR, launch};
 
-/// Has the revision of the node, a space, and the directory of the lab. Jobs do not inherit it.
-pub(crate) const VARIABLE: &str = "MUTIRAO_SUPERVISED";
+/// The environment variable that holds the node's revision, a space, and the lab directory. Jobs do not inherit it.
+pub(crate) const SUPERVISED_VARIABLE: &str = "MUTIRAO_SUPERVISED";
 
-/// How often the roster and the cards are read although they seem unchanged.
-const REREAD_EVERY: Duration = Duration::from_secs(30);
+/// How often the roster and the profiles are reread even if they seem unchanged.
+const REREAD_INTERVAL: Duration = Duration::from_secs(30);
 
-pub struct Supervised {
+pub struct SupervisedNode {
     pub home: Home,
-    cli: Cli,
+    cli: CliHooks,
     node: Role,
     revision: String,
-    /// The id in the lab of the master that the worker was started for, if that is on another machine.
-    owner: Option<String>,
-    /// The names of all neighbours at the last look.
+    /// The member id of the master that this worker was started for, if that master is on another machine.
+    home_master: Option<String>,
+    /// The names of all neighbours at the last poll.
     neighbours: Vec<String>,
-    /// The ids of the former members of circles whose tokens the master refuses.
+    /// The ids of former circle members whose tokens this master has revoked.
     revoked: SortedSet<String>,
-    /// The neighbours that the master calls, with the name of each and the fingerprint of its authority.
-    called: SortedMap<Address, (Grant, String)>,
-    routes: Routes,
-    /// The route to each of them, and the addresses of this master, at the last look.
-    ways: SortedMap<Address, (Address, Vec<String>)>,
-    /// The tokens for the addresses in `called`.
+    /// The neighbours that the master connects to, each with its grant and CA fingerprint.
+    outbound: SortedMap<Address, (Grant, String)>,
+    routes: NodeRoutes,
+    /// The route to each outbound neighbour, and this master's own addresses, at the last poll.
+    last_routes: SortedMap<Address, (Address, Vec<String>)>,
+    /// The tokens for the addresses in `outbound`.
     tokens: SortedMap<Address, TokenFile>,
-    /// Whether it has been ready since its start.
+    /// Whether the node has become ready since it started.
     was_ready: bool,
-    watchdog: Watchdog,
-    directory: Watch,
-    cards: Watch,
+    watchdog: SupervisorWatchdog,
+    directory_watch: Watch,
+    profile_watch: Watch,
 }
 
-impl Supervised {
-    /// `None` if no supervisor has started this process. Keep the files until the node has ended. Fails if such a node
-    /// is running already.
-    pub fn claim(is_worker: bool, cli: Cli) -> Outcome<Option<(Supervised, Vec<File>)>> {
-        let variable = env::var(VARIABLE).unwrap_or_default();
+impl SupervisedNode {
+    /// Takes the node's locks, which the caller must keep until the node exits. Returns `None` if this process was not
+    /// started by a supervisor. Fails if such a node is already running.
+    pub fn claim(is_worker: bool, cli: CliHooks) -> Outcome<Option<(SupervisedNode, Vec<File>)>> {
+        let variable = env::var(SUPERVISED_VARIABLE).unwrap_or_default();
         let Some((revision, dir)) = variable.split_once(' ') else { return Ok(None) };
         let home = Home(dir.into());
         let node = if is_worker { Role::Worker } else { Role::Master };
-        let mut claim = Vec::from_iter(is_worker.then(|| home.claim(PATIENT)).transpose()?);
-        claim.insert(0, home.claim(node.as_str())?);
+        let mut locks = Vec::from_iter(is_worker.then(|| home.claim(DRAINABLE_LOCK)).transpose()?);
+        locks.insert(0, home.claim(node.as_str())?);
         Ok(Some((
-            Supervised {
+            SupervisedNode {
                 home,
                 cli,
                 node,
                 revision: revision.to_owned(),
-                owner: None,
+                home_master: None,
                 neighbours: Vec::new(),
                 revoked: SortedSet::default(),
-                called: SortedMap::new(),
-                routes: Routes::default(),
-                ways: SortedMap::new(),
+                outbound: SortedMap::new(),
+                routes: NodeRoutes::default(),
+                last_routes: SortedMap::new(),
                 tokens: SortedMap::new(),
                 was_ready: false,
-                watchdog: Watchdog::new(Process::of(node)),
-                directory: Watch::of_home(),
-                cards: Watch::new(Duration::ZERO, REREAD_EVERY),
+                watchdog: SupervisorWatchdog::new(ManagedProcess::from_role(node)),
+                directory_watch: Watch::of_home(),
+                profile_watch: Watch::new(Duration::ZERO, REREAD_INTERVAL),
             },
-            claim,
+            locks,
         )))
     }
 
-    /// Starts the threads, which end with the process.
+    /// Spawns the node's background threads for the lab.
     pub fn start(self, controls: Controls) -> io::Result<()> {
         if self.node == Role::Master {
             let home = self.home.clone();
-            let note_contact = attendance::serve(home.clone(), &controls)?;
+            let record_contact = presence::serve(home.clone(), &controls)?;
             let node = controls.clone();
             controls.serve_lab(move |request| {
                 let served = Cell::new(None);
-                let note = |id: &str, about: &About| {
+                let on_contact = |id: &str, info: &About| {
                     served.set(Some(id.to_owned()));
-                    note_contact(id, about);
+                    record_contact(id, info);
                 };
-                let mut answer = admission::answer(&home, &request.body, &request.revoked, &note)?;
+                let mut answer = admission::answer(&home, &request.body, &request.revoked, &on_contact)?;
                 if let Some(id) = served.take()
-                    && let Some(backlog) = crate::slurm::demand::answer(&home, &id, &request.body, &node)
+                    && let Some(backlog) = crate::slurm::demand::handle_query(&home, &id, &request.body, &node)
                 {
                     answer["slurm"] = backlog;
                 }
                 Ok(answer)
             })?;
         }
-        thread::Builder::new().name("lab".into()).spawn(move || self.follow(&controls)).map(drop)
+        thread::Builder::new().name("lab".into()).spawn(move || self.run(&controls)).map(drop)
     }
 
-    fn follow(mut self, controls: &Controls) {
-        let began = mutirao_os::now();
+    fn run(mut self, controls: &Controls) {
+        let started_at = mutirao_os::now();
         let mut errors = ErrorFilter::default();
-        // If the options have changed since the start of this process, it does not know its own, and simply restarts.
+        // If the stored options have changed since this process started, it cannot tell what differs, and simply
+        // restarts.
         let is_own =
-            |machine: &Machine| machine.revision(&self.home, Role::Worker).is_ok_and(|own| own == self.revision);
+            |machine: &MachineConfig| machine.revision(&self.home, Role::Worker).is_ok_and(|own| own == self.revision);
         let mut reloader = self.home.load().ok().filter(is_own).map(|machine| Reloader::new(machine, self.cli));
         loop {
             let is_waiting = self.watchdog.deadline().is_some() || reloader.as_ref().is_some_and(Reloader::is_waiting);
-            if !self.directory.is_due([&self.home.0], Instant::now()) && !is_waiting {
+            if !self.directory_watch.is_due([&self.home.0], Instant::now()) && !is_waiting {
                 thread::sleep(CALM_POLL);
                 continue;
             }
             if controls.is_stopping() {
                 break;
             }
-            let stays = self.follow_revision(reloader.as_mut(), controls);
-            if matches!(stays, Ok(false)) {
+            let keep = self.check_revision(reloader.as_mut(), controls);
+            if matches!(keep, Ok(false)) {
                 break;
             }
             errors.begin_round();
-            if let Some(line) = stays.and(self.look(controls)).err().and_then(|error| errors.report(&error)) {
+            if let Some(line) = keep.and(self.poll(controls)).err().and_then(|error| errors.report(&error)) {
                 log::warn!("lab: {line}");
             }
-            if self.has_lost_its_way(controls).unwrap_or(false) {
+            if self.is_orphaned(controls).unwrap_or(false) {
                 break;
             }
             if self.node == Role::Master && routes::has_moved_peer(&self.home) {
@@ -155,18 +156,23 @@ impl Supervised {
                 controls.hurry();
                 break;
             }
-            thread::sleep(if self.was_ready { POLL } else { startup_poll(mutirao_os::now().since(began)) });
+            thread::sleep(if self.was_ready {
+                POLL
+            } else {
+                startup_poll_interval(mutirao_os::now().since(started_at))
+            });
         }
         controls.stop();
-        while !self.home.path(HURRY).exists() {
+        while !self.home.path(SKIP_DRAIN_FILE).exists() {
             thread::sleep(POLL);
         }
         controls.hurry();
     }
 
-    /// Returns whether the node goes on. Only a worker has a `reloader`.
-    fn follow_revision(&mut self, reloader: Option<&mut Reloader>, controls: &Controls) -> Outcome<bool> {
-        let wanted = self.home.read(&Process::of(self.node).wanted_file())?;
+    /// Applies the wanted revision if possible, and returns whether the node keeps running. Only a worker has a
+    /// `reloader`.
+    fn check_revision(&mut self, reloader: Option<&mut Reloader>, controls: &Controls) -> Outcome<bool> {
+        let wanted = self.home.read(&ManagedProcess::from_role(self.node).wanted_file())?;
         if wanted == self.revision && !reloader.as_ref().is_some_and(|reloader| reloader.is_waiting()) {
             return Ok(true);
         }
@@ -174,42 +180,43 @@ impl Supervised {
             return Ok(false);
         }
         let Some(reloader) = reloader else {
-            // The jobs of a master go on while it restarts.
+            // A master's jobs keep running while it restarts.
             controls.hurry();
             return Ok(false);
         };
-        Ok(match reloader.follow(&self.home, &wanted, controls)? {
-            Progress::Applied => {
-                waiting::forget(&self.home, self.node);
+        Ok(match reloader.advance(&self.home, &wanted, controls)? {
+            ReloadProgress::Applied => {
+                waiting::clear_reason(&self.home, self.node);
                 let ready = format!("{}.ready", self.node.as_str());
-                // `up` must learn this also while the master is away.
+                // `up` must see that the revision was applied, even while the master is offline.
                 if self.home.path(&ready).exists() {
                     self.home.write(&ready, &wanted)?;
                 }
                 self.revision = wanted;
                 true
             }
-            Progress::Waits => !self.home.path(HURRY).exists(),
-            Progress::MayRestart => false,
+            ReloadProgress::Waiting => !self.home.path(SKIP_DRAIN_FILE).exists(),
+            ReloadProgress::MayRestart => false,
         })
     }
 
-    /// Whether this is a worker that needs a restart: its master has left the lab, so that nobody would adopt it.
-    /// It first finishes the jobs of another master.
-    fn has_lost_its_way(&mut self, controls: &Controls) -> Outcome<bool> {
+    /// Whether this is a worker that needs a restart because its master has left the lab and no other would adopt it.
+    /// It first finishes any jobs for another master.
+    fn is_orphaned(&mut self, controls: &Controls) -> Outcome<bool> {
         if self.node != Role::Worker {
             return Ok(false);
         }
-        let card: Card = self.home.load()?;
-        if self.owner.is_none() {
+        let profile: Card = self.home.load()?;
+        if self.home_master.is_none() {
             let first = env::args_os().find_map(|word| Some(word.to_str()?.strip_prefix("--master=")?.to_owned()));
-            self.owner = card.routes.iter().find(|(_, route)| Some(*route) == first.as_ref()).map(|(id, _)| id.clone());
+            self.home_master =
+                profile.routes.iter().find(|(_, route)| Some(*route) == first.as_ref()).map(|(id, _)| id.clone());
         }
-        Ok(!self.routes.is_busy_for(&card, controls)
-            && self.owner.as_ref().is_some_and(|id| !card.masters.contains_key(id)))
+        Ok(!self.routes.is_busy_for(&profile, controls)
+            && self.home_master.as_ref().is_some_and(|id| !profile.masters.contains_key(id)))
     }
 
-    fn look(&mut self, controls: &Controls) -> Outcome<()> {
+    fn poll(&mut self, controls: &Controls) -> Outcome<()> {
         if self.watchdog.handle(self.home.is_running(SUPERVISOR), mutirao_os::now()) {
             log::warn!("lab: the supervisor has ended, and is started again");
             launch::detach(&self.home, &self.home.load()?, self.cli)?;
@@ -217,34 +224,34 @@ impl Supervised {
         let ready = format!("{}.ready", self.node.as_str());
         let is_starting = self.home.read(&ready)? != self.revision;
         if is_starting {
-            self.directory.look_again();
+            self.directory_watch.look_again();
         }
         if is_starting && controls.is_ready() {
             if self.node == Role::Worker {
-                attendance::introduce_worker(&self.home, controls)?;
+                presence::store_worker_info(&self.home, controls)?;
             }
             self.home.write(&ready, &self.revision)?;
             self.was_ready = true;
         }
-        self.follow_cards(controls).inspect_err(|_| self.cards.look_again())
+        self.reload_profiles(controls).inspect_err(|_| self.profile_watch.look_again())
     }
 
-    fn follow_cards(&mut self, controls: &Controls) -> Outcome<()> {
+    fn reload_profiles(&mut self, controls: &Controls) -> Outcome<()> {
         let mut files = ["machine.json", "roster.json", "card.json"].map(|name| self.home.path(name)).to_vec();
         if self.node == Role::Master {
             let neighbours = self.home.path("neighbours").read_dir().into_iter().flatten().flatten();
             files.extend(neighbours.flat_map(|dir| ["card.json", "token"].map(|name| dir.path().join(name))));
         }
-        if !self.cards.is_due(files, Instant::now()) {
+        if !self.profile_watch.is_due(files, Instant::now()) {
             return Ok(());
         }
-        self.routes.follow(&self.home, self.node, controls)?;
-        if self.node == Role::Master { self.call_neighbours(controls) } else { Ok(()) }
+        self.routes.update(&self.home, self.node, controls)?;
+        if self.node == Role::Master { self.sync_neighbours(controls) } else { Ok(()) }
     }
 
-    fn call_neighbours(&mut self, controls: &Controls) -> Outcome<()> {
+    fn sync_neighbours(&mut self, controls: &Controls) -> Outcome<()> {
         let roster: Roster = self.home.load()?;
-        // The pairs of a circle also end without a command on this machine.
+        // Revoke the tokens here, because circle pairings can end without any command being run on this machine.
         for (id, member) in &roster.members {
             if member.revoked && member.circle.is_some() && self.revoked.insert(id.clone()) {
                 controls.revoke_token(id.clone());
@@ -256,48 +263,56 @@ impl Supervised {
                 controls.revoke_neighbour(name);
             }
         }
-        // Both labs may use the same private addresses. Those of the own masters must keep their meaning.
+        // Both labs may use the same private addresses. The addresses of this lab's own masters take precedence.
         let own = roster.masters();
         let mut wanted = SortedMap::new();
         for (fingerprint, inviter) in roster.inviters.iter().filter(|(_, inviter)| inviter.card.is_some()) {
             let theirs = self.home.of_neighbour(fingerprint);
-            let card = self.routes.aliases.as_first_reached(theirs.load()?);
-            for address in card.addresses("").iter().filter(|_| theirs.path("token").exists()) {
-                let is_reached = card.routes.values().any(|route| route == address);
+            let profile = self.routes.aliases.as_first_reached(theirs.load()?);
+            for address in profile.addresses("").iter().filter(|_| theirs.path("token").exists()) {
+                let is_reached = profile.routes.values().any(|route| route == address);
                 let is_taken = own.values().flatten().any(|it| it == address) || wanted.contains_key(&address.parse()?);
                 if is_reached || !is_taken {
-                    wanted.insert(address.parse::<Address>()?, (grant_of(inviter), fingerprint.clone()));
+                    wanted.insert(address.parse::<Address>()?, (grant_for(inviter), fingerprint.clone()));
                 }
             }
         }
-        let here = own.get(&self.home.load::<Card>()?.id()).cloned().unwrap_or_default();
-        let ways = wanted.keys().map(|it| (it.clone(), (mutirao_transport::routes::to(it), here.clone()))).collect();
-        let before = std::mem::replace(&mut self.ways, ways);
-        self.called.retain(|address, lab| {
-            // An idle link in a circle has no heartbeats, so it would outlast the address of either end by minutes.
+        let own_addresses = own.get(&self.home.load::<Card>()?.id()).cloned().unwrap_or_default();
+        let last_routes =
+            wanted.keys().map(|it| (it.clone(), (mutirao_transport::routes::to(it), own_addresses.clone()))).collect();
+        let before = std::mem::replace(&mut self.last_routes, last_routes);
+        self.outbound.retain(|address, lab| {
+            // An idle link in a circle has no heartbeats, so it would take minutes to notice that either end has
+            // changed address.
             let has_moved = before.get(address).is_some_and(|(route, addresses)| {
-                *route != mutirao_transport::routes::to(address) || addresses.iter().any(|it| !here.contains(it))
+                *route != mutirao_transport::routes::to(address)
+                    || addresses.iter().any(|it| !own_addresses.contains(it))
             });
-            let stays = wanted.get(address) == Some(lab) && !(has_moved && lab.0.circle.is_some());
-            if !stays {
+            let keep = wanted.get(address) == Some(lab) && !(has_moved && lab.0.circle.is_some());
+            if !keep {
                 controls.set_neighbour(address.clone(), None);
                 self.tokens.remove(address);
             }
-            stays
+            keep
         });
         let mut outcome = Ok(());
         for (address, token) in self.tokens.iter() {
             outcome = outcome.and(token.reload().map_err(|error| format!("the token for {address}: {error}").into()));
         }
         for (address, lab) in wanted {
-            if !self.called.contains_key(&address) {
-                outcome = outcome.and(self.call(controls, address, lab));
+            if !self.outbound.contains_key(&address) {
+                outcome = outcome.and(self.add_neighbour(controls, address, lab));
             }
         }
         outcome
     }
 
-    fn call(&mut self, controls: &Controls, address: Address, (grant, fingerprint): (Grant, String)) -> Outcome<()> {
+    fn add_neighbour(
+        &mut self,
+        controls: &Controls,
+        address: Address,
+        (grant, fingerprint): (Grant, String),
+    ) -> Outcome<()> {
         let theirs = self.home.of_neighbour(&fingerprint);
         let (token, _) = TokenFile::read(&theirs.path("token"))?;
         let token = TokenFile::without_thread(token, Some(theirs.path("token")));
@@ -308,12 +323,12 @@ impl Supervised {
         };
         self.tokens.insert(address.clone(), token);
         controls.set_neighbour(address.clone(), Some((grant.clone(), login)));
-        self.called.insert(address, (grant, fingerprint));
+        self.outbound.insert(address, (grant, fingerprint));
         Ok(())
     }
 }
 
-/// What a lab that this one calls may do here.
-fn grant_of(lab: &mutirao_lab::roster::Inviter) -> Grant {
+/// The rights granted to a lab that this lab connects to.
+fn grant_for(lab: &mutirao_lab::roster::Inviter) -> Grant {
     Grant { name: lab.name.clone(), slots: None, methods: Vec::new(), confined: true, circle: lab.circle.clone() }
 }

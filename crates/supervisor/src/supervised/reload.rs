@@ -1,6 +1,6 @@
-//! How a worker follows `node up` without stopping a job.
+//! Applies new `node up` options to a running worker without stopping any job.
 //!
-//! Terms and limits apply in the running process. All else needs a [`Restart`].
+//! The lending policy and limits are applied in the running process. Everything else needs a [`PendingRestart`].
 
 use mutirao_builders::setup::add_abilities;
 use mutirao_lab::Outcome;
@@ -8,28 +8,28 @@ use mutirao_lab::home::Home;
 use mutirao_lab::roster::Role;
 use mutirao_runtime::inside::{Controls, Reload};
 
-use super::restart::{ENDS, Restart, changes, differ_in, reloaded};
-use crate::machine::Machine;
-use crate::{Cli, WorkerOptions, waiting};
+use super::restart::{LIFETIME_OPTIONS, PendingRestart, changes, options_differ, with_reloadable_options};
+use crate::machine::MachineConfig;
+use crate::{CliHooks, WorkerOptions, waiting};
 
 pub(super) struct Reloader {
-    /// What this process runs with.
-    in_use: Machine,
-    cli: Cli,
-    /// The revision that waits for a restart.
-    restart: Option<(String, Restart)>,
+    /// The configuration that this process is using.
+    in_use: MachineConfig,
+    cli: CliHooks,
+    /// The pending restart, and the revision that requires it.
+    restart: Option<(String, PendingRestart)>,
 }
 
-/// How far a worker has come with a new revision.
-pub(super) enum Progress {
+/// A worker's progress in applying a new revision.
+pub(super) enum ReloadProgress {
     Applied,
-    Waits,
-    /// It holds no job and takes none.
+    Waiting,
+    /// The worker holds no jobs and accepts none, so it can restart.
     MayRestart,
 }
 
 impl Reloader {
-    pub(super) fn new(in_use: Machine, cli: Cli) -> Reloader {
+    pub(super) fn new(in_use: MachineConfig, cli: CliHooks) -> Reloader {
         Reloader { in_use, cli, restart: None }
     }
 
@@ -38,38 +38,39 @@ impl Reloader {
     }
 
     /// Takes the next step towards the `wanted` revision.
-    pub(super) fn follow(&mut self, home: &Home, wanted: &str, controls: &Controls) -> Outcome<Progress> {
+    pub(super) fn advance(&mut self, home: &Home, wanted: &str, controls: &Controls) -> Outcome<ReloadProgress> {
         if self.restart.as_ref().is_none_or(|(revision, _)| revision != wanted) {
-            let machine: Machine = home.load()?;
+            let machine: MachineConfig = home.load()?;
             let held = match self.apply(home, &machine, controls) {
                 Ok(()) => controls.held_attempts(),
                 Err(error) => {
                     log::warn!("lab: the new options need a restart: {error}");
-                    // No further job may start under the previous terms.
+                    // No more jobs may start under the previous policy.
                     Vec::new()
                 }
             };
-            self.restart = Restart::new(&self.in_use, &machine, held).map(|restart| (wanted.to_owned(), restart));
+            self.restart =
+                PendingRestart::new(&self.in_use, &machine, held).map(|restart| (wanted.to_owned(), restart));
         }
         let Some((_, restart)) = &mut self.restart else {
             controls.set_closed(false);
-            return Ok(Progress::Applied);
+            return Ok(ReloadProgress::Applied);
         };
         controls.set_closed(!restart.accepts_jobs(&controls.held_attempts()));
-        // A job may have come just before the worker was closed, so the attempts are read again.
-        match restart.waits_for(&controls.held_attempts()) {
-            Some(text) => waiting::tell(home, Role::Worker, wanted, &text).map(|()| Progress::Waits),
-            None => Ok(Progress::MayRestart),
+        // Read the attempts again, because a job may have arrived just before the worker stopped accepting new ones.
+        match restart.wait_reason(&controls.held_attempts()) {
+            Some(text) => waiting::write_reason(home, Role::Worker, wanted, &text).map(|()| ReloadProgress::Waiting),
+            None => Ok(ReloadProgress::MayRestart),
         }
     }
 
-    /// Applies the terms and limits of `machine`.
-    fn apply(&mut self, home: &Home, machine: &Machine, controls: &Controls) -> Outcome<()> {
-        let next = reloaded(&self.in_use, machine);
+    /// Applies the lending policy and limits of `machine`.
+    fn apply(&mut self, home: &Home, machine: &MachineConfig, controls: &Controls) -> Outcome<()> {
+        let next = with_reloadable_options(&self.in_use, machine);
         if next == self.in_use {
             return Ok(());
         }
-        let WorkerOptions { mut setup, ends } = (self.cli.parse_worker)(next.arguments(home, Role::Worker)?)?;
+        let WorkerOptions { mut setup, lifetime } = (self.cli.parse_worker)(next.arguments(home, Role::Worker)?)?;
         if setup.services.allow_exec {
             add_abilities(&mut setup.protocols.stock, &setup.services.services);
         }
@@ -79,10 +80,10 @@ impl Reloader {
             protocols: setup.protocols,
             max_cache_bytes: setup.security.max_cache_bytes,
             shell: setup.services.services.into_iter().find(|service| service.is_shell()),
-            begins_to_confine: next.confines() && !self.in_use.confines(),
+            begins_to_confine: next.uses_sandbox() && !self.in_use.uses_sandbox(),
         })?;
-        if differ_in(ENDS, &self.in_use, &next) {
-            (self.cli.apply_ends)(ends.unwrap_or_default(), crate::lifetime::used(home), controls);
+        if options_differ(LIFETIME_OPTIONS, &self.in_use, &next) {
+            (self.cli.apply_lifetime)(lifetime.unwrap_or_default(), crate::lifetime::elapsed(home), controls);
         }
         log::info!("lab: now in use: {}", changes(&self.in_use, &next).join(", "));
         self.in_use = next;

@@ -1,18 +1,18 @@
-//! Decides which changes of the options need a restart of the worker, and which jobs that restart waits for. It knows
-//! no clock, file or process.
+//! Decides which option changes require restarting the worker, and which jobs that restart waits for. This module does
+//! no I/O.
 //!
-//! A restart waits until the worker holds no job. Until the jobs that ran at the time of the change have ended, the
-//! worker takes others too, so that one long job leaves no machine idle. It takes none if the restart changes what they
-//! would get.
+//! A restart waits until the worker holds no jobs. While jobs from the time of the change are still running, the worker
+//! keeps accepting others, so that one long job does not leave the machine idle. It accepts none if the restart would
+//! change how they run.
 
 use mutirao_sorted::SortedSet;
 use mutirao_wire::Attempt;
 
-use crate::machine::Machine;
+use crate::machine::MachineConfig;
 use crate::waiting;
 
-/// The options that apply without a restart. Those for confinement apply to the commands that start afterwards.
-const TERMS_AND_LIMITS: &[&str] = &[
+/// The options that apply without a restart. Sandbox options apply to commands that start afterwards.
+const POLICY_OPTIONS: &[&str] = &[
     "lend-hours",
     "lend-when",
     "lend-slots",
@@ -24,74 +24,77 @@ const TERMS_AND_LIMITS: &[&str] = &[
     "max-cache-bytes",
     "max-stop-within",
 ];
-const CONFINEMENT: &[&str] = &["confine", "share", "guest-network", "guest-limit", "lend-unconfined", "trust-circle"];
-pub(super) const ENDS: &[&str] = &["end-when-idle", "end-after"];
+const SANDBOX_OPTIONS: &[&str] =
+    &["confine", "share", "guest-network", "guest-limit", "lend-unconfined", "trust-circle"];
+pub(super) const LIFETIME_OPTIONS: &[&str] = &["end-when-idle", "end-after"];
 
-/// No job starts while a change of one of these is pending.
-const CONCERN_JOBS: &[&str] = &["allow-exec", "services", "seal-key-file"];
+/// The options that affect how jobs run. No job starts while a change to one of them is pending.
+const JOB_AFFECTING_OPTIONS: &[&str] = &["allow-exec", "services", "seal-key-file"];
 
-/// `in_use` with those options of `wanted` that apply without a restart.
-pub(super) fn reloaded(in_use: &Machine, wanted: &Machine) -> Machine {
-    let is_reloadable = |name: &str| [TERMS_AND_LIMITS, CONFINEMENT, ENDS].iter().any(|list| list.contains(&name));
+/// Returns `in_use`, updated with the options from `wanted` that can be applied without a restart.
+pub(super) fn with_reloadable_options(in_use: &MachineConfig, wanted: &MachineConfig) -> MachineConfig {
+    let is_reloadable =
+        |name: &str| [POLICY_OPTIONS, SANDBOX_OPTIONS, LIFETIME_OPTIONS].iter().any(|list| list.contains(&name));
     let mut next = in_use.clone();
     next.worker.retain(|name, _| !is_reloadable(name));
     next.worker.extend(wanted.worker.clone().into_iter().filter(|(name, _)| is_reloadable(name)));
     next
 }
 
-/// A restart that waits for jobs.
-pub(super) struct Restart {
-    /// What needs it, in words for the owner.
+/// A worker restart that is waiting for jobs to finish.
+pub(super) struct PendingRestart {
+    /// The changes that require the restart, described for the owner.
     changes: Vec<String>,
-    /// The worker takes new jobs while it holds one of these.
-    open_during: Vec<Attempt>,
+    /// The worker accepts new jobs as long as it holds one of these attempts.
+    initial_attempts: Vec<Attempt>,
 }
 
-impl Restart {
-    /// `None` if the worker needs no restart. `held`: its attempts at the time of the change.
-    pub(super) fn new(in_use: &Machine, wanted: &Machine, held: Vec<Attempt>) -> Option<Restart> {
+impl PendingRestart {
+    /// Returns `None` if no restart is needed. `held` lists the worker's attempts at the time of the change.
+    pub(super) fn new(in_use: &MachineConfig, wanted: &MachineConfig, held: Vec<Attempt>) -> Option<PendingRestart> {
         let changes = changes(in_use, wanted);
-        let concerns_jobs = in_use.environment != wanted.environment || differ_in(CONCERN_JOBS, in_use, wanted);
-        let open_during = if concerns_jobs { Vec::new() } else { held };
-        (!changes.is_empty()).then_some(Restart { changes, open_during })
+        let affects_jobs =
+            in_use.environment != wanted.environment || options_differ(JOB_AFFECTING_OPTIONS, in_use, wanted);
+        let initial_attempts = if affects_jobs { Vec::new() } else { held };
+        (!changes.is_empty()).then_some(PendingRestart { changes, initial_attempts })
     }
 
-    /// Takes the attempts that the worker holds. Returns whether it may still accept jobs.
+    /// Whether the worker may still accept jobs, given the attempts that it currently holds.
     pub(super) fn accepts_jobs(&mut self, held: &[Attempt]) -> bool {
-        self.open_during.retain(|attempt| held.contains(attempt));
-        !self.open_during.is_empty()
+        self.initial_attempts.retain(|attempt| held.contains(attempt));
+        !self.initial_attempts.is_empty()
     }
 
-    /// Tells the owner what the restart waits for. `None` if it may happen now.
-    pub(super) fn waits_for(&self, held: &[Attempt]) -> Option<String> {
-        let (awaited, meanwhile) = if self.open_during.is_empty() {
+    /// Describes the jobs that the restart is waiting for. Returns `None` if it can proceed.
+    pub(super) fn wait_reason(&self, held: &[Attempt]) -> Option<String> {
+        let (awaited, meanwhile) = if self.initial_attempts.is_empty() {
             (held, "Until then the worker takes no new jobs")
         } else {
-            (&self.open_during[..], "Until then the worker takes new jobs, and it finishes those too")
+            (&self.initial_attempts[..], "Until then the worker takes new jobs, and it finishes those too")
         };
         if awaited.is_empty() {
             return None;
         }
-        let jobs = waiting::listed(awaited.iter().map(|attempt| attempt.job_id.to_string()).collect());
+        let jobs = waiting::describe_jobs(awaited.iter().map(|attempt| attempt.job_id.to_string()).collect());
         Some(format!("The restart of the worker for {} waits for {jobs}. {meanwhile}.", self.changes.join(", ")))
     }
 }
 
-/// Whether the workers of two machines differ in one of these options.
-pub(super) fn differ_in(options: &[&str], old: &Machine, new: &Machine) -> bool {
+/// Whether any of these worker options differs between two configurations.
+pub(super) fn options_differ(options: &[&str], old: &MachineConfig, new: &MachineConfig) -> bool {
     options.iter().any(|name| old.worker.get(*name) != new.worker.get(*name))
 }
 
-/// What differs for the worker.
-pub(super) fn changes(old: &Machine, new: &Machine) -> Vec<String> {
+/// Describes the differences between two configurations that affect the worker.
+pub(super) fn changes(old: &MachineConfig, new: &MachineConfig) -> Vec<String> {
     let names = SortedSet::from_iter(old.worker.keys().chain(new.worker.keys()));
     let options = names.into_iter().filter(|name| old.worker.get(*name) != new.worker.get(*name));
     let others = [
-        ("the new program", !old.has_program_of(new)),
+        ("the new program", !old.has_same_executable(new)),
         ("the new variables", old.environment != new.environment),
         ("its master's new address", old.role != new.role || old.local_address() != new.local_address()),
-        ("--name", old.shown_name() != new.shown_name()),
-        ("--data-dir", old.own.get("data-dir") != new.own.get("data-dir")),
+        ("--name", old.display_name() != new.display_name()),
+        ("--data-dir", old.up_options.get("data-dir") != new.up_options.get("data-dir")),
     ];
     let others = others.into_iter().filter(|(_, differs)| *differs).map(|(what, _)| what.to_owned());
     others.chain(options.map(|name| format!("--{name}"))).collect()
@@ -103,22 +106,22 @@ mod tests {
 
     use super::*;
 
-    fn machine(options: &[&str]) -> Machine {
+    fn machine(options: &[&str]) -> MachineConfig {
         let worker = options.iter().map(|name| ((*name).to_owned(), vec!["1".to_owned()])).collect();
-        Machine { worker, ..Machine::default() }
+        MachineConfig { worker, ..MachineConfig::default() }
     }
 
     fn held(jobs: &[&str]) -> Vec<Attempt> {
         jobs.iter().map(|job| Attempt { job_id: JobId::new(*job).unwrap(), attempt: 1 }).collect()
     }
 
-    fn restart_for(options: &[&str], jobs: &[&str]) -> Option<Restart> {
+    fn restart_for(options: &[&str], jobs: &[&str]) -> Option<PendingRestart> {
         let wanted = machine(options);
-        Restart::new(&reloaded(&machine(&["grace"]), &wanted), &wanted, held(jobs))
+        PendingRestart::new(&with_reloadable_options(&machine(&["grace"]), &wanted), &wanted, held(jobs))
     }
 
     #[test]
-    fn terms_limits_and_confinement_need_no_restart() {
+    fn policy_limit_and_sandbox_options_need_no_restart() {
         assert!(restart_for(&["slots", "confine", "end-after"], &["a"]).is_none());
     }
 
@@ -127,20 +130,20 @@ mod tests {
         let mut restart = restart_for(&["slots", "timeout"], &["a"]).unwrap();
         assert!(restart.accepts_jobs(&held(&["a", "b"])));
         assert_eq!(
-            restart.waits_for(&held(&["a", "b"])).unwrap(),
+            restart.wait_reason(&held(&["a", "b"])).unwrap(),
             "The restart of the worker for --timeout waits for the job a. Until then the worker takes new jobs, and it \
              finishes those too."
         );
         assert!(!restart.accepts_jobs(&held(&["b"])));
         assert_eq!(
-            restart.waits_for(&held(&["b", "c"])).unwrap(),
+            restart.wait_reason(&held(&["b", "c"])).unwrap(),
             "The restart of the worker for --timeout waits for the jobs b, c. Until then the worker takes no new jobs."
         );
-        assert_eq!(restart.waits_for(&[]), None);
+        assert_eq!(restart.wait_reason(&[]), None);
     }
 
     #[test]
-    fn a_change_that_concerns_jobs_closes_the_worker_at_once() {
+    fn a_change_that_affects_jobs_drains_the_worker_immediately() {
         assert!(!restart_for(&["services"], &["a"]).unwrap().accepts_jobs(&held(&["a"])));
     }
 }

@@ -1,4 +1,4 @@
-//! Answers `GET /lab`: a master lists its roster, with the last contact of each member.
+//! Handles `GET /lab`, which lists a master's roster and when each member was last seen.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,25 +13,25 @@ use mutirao_lab::{Outcome, now};
 use mutirao_runtime::inside::Controls;
 use mutirao_sorted::Order;
 
-/// Lets a master answer. Returns the function that notes a contact with the member of an id.
+/// Registers the handler with a master. Returns a function that records a contact with the member of a given id.
 pub(super) fn serve(home: Home, controls: &Controls) -> io::Result<impl Fn(&str, &About) + Send + use<>> {
-    // A damaged file only loses the times.
+    // If the file is damaged, only the contact times are lost.
     let mut stored: Contacts = home.load().unwrap_or_default();
     let shared = Arc::new(Mutex::new(stored.clone()));
-    let noted = Arc::clone(&shared);
+    let recorded = Arc::clone(&shared);
     controls.serve_attendance(move || {
         let contacts = shared.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if contacts.is_worth_storing(&stored, now()) && home.save(&contacts).is_ok() {
             stored = contacts.clone();
         }
-        // The thread that follows the roster logs its errors.
+        // Errors are ignored here, because the thread that watches the roster logs them.
         Attendance { now: now(), version: VERSION.to_owned(), members: members(&home, contacts).unwrap_or_default() }
     })?;
-    Ok(move |id: &str, about: &About| noted.lock().unwrap_or_else(PoisonError::into_inner).note(id, about, now()))
+    Ok(move |id: &str, info: &About| recorded.lock().unwrap_or_else(PoisonError::into_inner).note(id, info, now()))
 }
 
-/// Stores what the worker of this machine is, for the next request to each master.
-pub(super) fn introduce_worker(home: &Home, controls: &Controls) -> Outcome<()> {
+/// Stores the id and version of this machine's worker, to be sent with the next request to each master.
+pub(super) fn store_worker_info(home: &Home, controls: &Controls) -> Outcome<()> {
     let worker = controls.server_id().map(|id| id.to_string()).unwrap_or_default();
     home.save(&About { version: VERSION.to_owned(), worker, ..About::default() })
 }
@@ -41,8 +41,8 @@ fn members(home: &Home, mut contacts: Contacts) -> Outcome<Vec<LabMember>> {
     contacts.note(&home.load::<Card>()?.id(), &About::of(home), now());
     let mut all = Vec::new();
     for (id, member) in roster.members {
-        let (seen, about) = contacts.members.remove(&id).map(|contact| (contact.time, contact.about)).unzip();
-        let About { version, worker, has_ended, slurm, trouble } = about.unwrap_or_default();
+        let (seen, info) = contacts.members.remove(&id).map(|contact| (contact.time, contact.about)).unzip();
+        let About { version, worker, has_ended, slurm, trouble } = info.unwrap_or_default();
         let role = match member.role {
             Role::Master => LabRole::Master,
             Role::Worker => LabRole::Worker,
@@ -73,7 +73,7 @@ fn members(home: &Home, mut contacts: Contacts) -> Outcome<Vec<LabMember>> {
         });
     }
     for circle in circles::overview(home)? {
-        // The roster has a member only after the two labs have met.
+        // A circle member is only in the roster once the two labs have made contact.
         for member in circle.members {
             if member.neighbour.is_none() && matches!(member.state, PairState::Unreached | PairState::NoPort) {
                 let circle = Some(circle.name.clone());
@@ -82,7 +82,7 @@ fn members(home: &Home, mut contacts: Contacts) -> Outcome<Vec<LabMember>> {
         }
     }
     all.order_by(|one, other| (&one.name, one.has_ended, other.seen).cmp(&(&other.name, other.has_ended, one.seen)));
-    // A person or a neighbour may have joined several times. The latest contact counts.
+    // A user or a neighbour may have joined several times. Keep the latest contact.
     all.dedup_by(|later, first| !later.is_machine() && later.role == first.role && later.name == first.name);
     Ok(all)
 }

@@ -1,6 +1,7 @@
-//! The supervisor's periodic work: renewing credentials, greeting the members of circles, and Slurm's agent and relay.
+//! The supervisor's periodic tasks: renewing credentials, greeting circle members, and running the Slurm agent and
+//! relay.
 //!
-//! Each task has a thread, because it may block on the network. The threads end with the process.
+//! Each task has its own thread, because it may block on the network. The threads run until the process exits.
 
 use std::thread;
 use std::time::Duration;
@@ -14,26 +15,26 @@ use mutirao_lab::{CredentialError, Outcome};
 use mutirao_wire::time::Time;
 
 use crate::log_file::{ErrorFilter, log};
-use crate::machine::Machine;
+use crate::machine::MachineConfig;
 use crate::slurm::agent;
-use crate::slurm::relay::Relay;
-use crate::{Cli, clones};
+use crate::slurm::relay::LoginRelay;
+use crate::{CliHooks, clones};
 
-/// Decides when a task runs again, and which of its errors are logged. Pauses count from the end of a run.
+/// Schedules a periodic task and suppresses its repeated errors. Delays are measured from the end of each run.
 #[derive(Default)]
-struct Schedule {
+struct TaskSchedule {
     after_success: Duration,
     after_error: Duration,
     deadline: Time,
     errors: ErrorFilter,
 }
 
-impl Schedule {
-    fn new(after_success: Duration, after_error: Duration) -> Schedule {
-        Schedule { after_success, after_error, ..Schedule::default() }
+impl TaskSchedule {
+    fn new(after_success: Duration, after_error: Duration) -> TaskSchedule {
+        TaskSchedule { after_success, after_error, ..TaskSchedule::default() }
     }
 
-    /// Takes the result of a run. Returns a line for the log.
+    /// Records the result of a run and schedules the next. Returns a message to log, if any.
     fn handle(&mut self, result: Outcome<()>, now: Time) -> Option<String> {
         self.deadline = now + if result.is_ok() { self.after_success } else { self.after_error };
         self.errors.begin_round();
@@ -41,20 +42,22 @@ impl Schedule {
     }
 }
 
-/// Starts all tasks. Each runs at once.
-pub(crate) fn start(home: &Home, cli: Cli) {
-    spawn(home, Schedule::new(RENEW_EVERY, RENEW_EVERY), renew);
-    spawn(home, Schedule::new(RENEW_EVERY, RENEW_EVERY), renewal::renew_neighbours);
-    // This one has a schedule of its own, and blocks until something is due.
+/// Spawns all periodic tasks. Each one runs immediately.
+pub(crate) fn start(home: &Home, cli: CliHooks) {
+    spawn(home, TaskSchedule::new(RENEW_EVERY, RENEW_EVERY), renew);
+    spawn(home, TaskSchedule::new(RENEW_EVERY, RENEW_EVERY), renewal::renew_neighbours);
+    // The circle greeter has its own schedule, and blocks until something is due.
     let mut circles = Rounds::new(home.clone());
-    spawn(home, Schedule::new(Duration::ZERO, Duration::ZERO), move |_| circles.step());
-    let mut relay = Relay::default();
-    spawn(home, Schedule::new(agent::STEP, agent::STEP), move |home| relay.step(home));
-    let mut kept = None;
-    spawn(home, Schedule::new(agent::STEP, agent::STEP_AFTER_ERROR), move |home| agent::step(home, cli, &mut kept));
+    spawn(home, TaskSchedule::new(Duration::ZERO, Duration::ZERO), move |_| circles.step());
+    let mut relay = LoginRelay::default();
+    spawn(home, TaskSchedule::new(agent::STEP_INTERVAL, agent::STEP_INTERVAL), move |home| relay.step(home));
+    let mut slurm_agent = None;
+    spawn(home, TaskSchedule::new(agent::STEP_INTERVAL, agent::RETRY_DELAY), move |home| {
+        agent::step(home, cli, &mut slurm_agent)
+    });
 }
 
-fn spawn(home: &Home, mut schedule: Schedule, mut task: impl FnMut(&Home) -> Outcome<()> + Send + 'static) {
+fn spawn(home: &Home, mut schedule: TaskSchedule, mut task: impl FnMut(&Home) -> Outcome<()> + Send + 'static) {
     let home = home.clone();
     thread::spawn(move || {
         loop {
@@ -68,7 +71,7 @@ fn spawn(home: &Home, mut schedule: Schedule, mut task: impl FnMut(&Home) -> Out
 }
 
 fn renew(home: &Home) -> Outcome<()> {
-    let machine: Machine = home.load()?;
+    let machine: MachineConfig = home.load()?;
     let mut request = Request::default();
     if machine.role == Role::Master {
         renewal::renew_own(home, &machine.user, &machine.addresses())?;
@@ -77,11 +80,11 @@ fn renew(home: &Home) -> Outcome<()> {
         request.place = Some(mutirao_lab::clones::place(home));
     }
     match renewal::renew(home, machine.role, &request) {
-        Ok(()) => clones::separate_if_told(home, &mut home.load()?),
-        // Its secret is accepted for a moment longer, so it would join the group again.
+        Ok(()) => clones::rejoin_if_clone(home, &mut home.load()?),
+        // Shut a revoked master down. Its secret is accepted for a little longer, so it would rejoin the group.
         Err(error @ CredentialError::Revoked) if machine.role == Role::Master => {
             log(home, &error.to_string());
-            home.save(&Machine { is_up: false, ..machine })
+            home.save(&MachineConfig { is_up: false, ..machine })
         }
         outcome => Ok(outcome.map_err(|error| format!("cannot renew the credentials: {error}"))?),
     }
@@ -92,8 +95,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_lengthens_the_pause_and_is_logged_again_only_after_a_change() {
-        let mut schedule = Schedule::new(Duration::from_secs(1), Duration::from_secs(15));
+    fn an_error_lengthens_the_delay_and_is_logged_again_only_after_a_change() {
+        let mut schedule = TaskSchedule::new(Duration::from_secs(1), Duration::from_secs(15));
         let runs = [Ok(()), Err("a"), Err("a"), Err("b"), Ok(()), Err("b")].map(|result| {
             let now = schedule.deadline;
             let is_logged = schedule.handle(result.map_err(Into::into), now).is_some();

@@ -1,14 +1,14 @@
-//! The options with which the nodes of a protected cluster use their credentials. `node up` and `node admin setup` both
-//! give these.
+//! The options that point the nodes of a secured cluster to their credentials. Used by both `node up` and
+//! `node admin setup`.
 
-/// The options that protect a master. `path` tells where a file of its credentials is.
+/// The options that secure a master. `path` maps the name of a credential file to its path.
 pub fn master_options(path: impl Fn(&str) -> String) -> Vec<(&'static str, String)> {
     vec![
         ("secret-file", path("secret")),
         ("tls-ca", path("ca.pem")),
         ("tls-cert", path("cert.pem")),
         ("tls-key", path("cert.key")),
-        // Workers, proxies and people show a token instead of a certificate.
+        // Workers, proxies and users present a token instead of a certificate.
         ("tls-client-auth", "optional".to_owned()),
     ]
 }
