@@ -1,4 +1,4 @@
-//! What programs use that run a node. The command line is one of them.
+//! The API for programs that run a node, including the command line.
 //!
 //! ```text
 //!   node     the builders Master and Worker
@@ -14,7 +14,7 @@ pub use member::Member;
 pub use node::{Master, Worker, worker_defaults};
 pub use setup::{Setup, StartError, StatePlace};
 
-/// What [`Setup`] consists of.
+/// The types that [`Setup`] consists of.
 pub mod settings {
     #[doc(no_inline)]
     pub use ipnet::IpNet;
@@ -37,7 +37,7 @@ pub mod settings {
     pub use super::setup::StatePlace;
 }
 
-/// What the errors [`Error`](mutirao_client::Error) and [`StartError`] consist of.
+/// The types that the errors [`Error`](mutirao_client::Error) and [`StartError`] consist of.
 pub mod errors {
     #[doc(inline)]
     pub use mutirao_auth::{SecretError, TokenError};

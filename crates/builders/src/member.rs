@@ -1,4 +1,4 @@
-//! [`Member`]: membership and shared values inside a program.
+//! [`Member`], which embeds cluster membership and the shared key-value store in a program.
 
 use std::fmt::Display;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -23,12 +23,12 @@ use mutirao_wire::{Address, Event, NodeEntry, Role, Status};
 use super::setup::{Setup, StartError, StatePlace, listen};
 
 /// How long a stopping member waits for a peer to fetch its last writes.
-const HANDOVER: Duration = Duration::from_secs(3);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
-const POLL: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// A light node inside this program. It knows the other members and has a copy of all shared values, but does not vote,
-/// lend workers or offer services. Dropping it leaves the cluster.
+/// A lightweight embedded node. It tracks the other members and replicates all shared values, but does not vote, lend
+/// workers or offer services. It leaves the cluster when dropped.
 ///
 /// ```
 /// # mod mutirao { pub use {mutirao_builders::*, mutirao_client::*, mutirao_service::Failure, serde_json::json}; }
@@ -47,21 +47,21 @@ const POLL: Duration = Duration::from_millis(25);
 #[must_use = "it does nothing until it has joined"]
 pub struct Member {
     config: Config,
-    changes: Vec<Adjust>,
+    changes: Vec<SetupFn>,
     tag: Option<String>,
-    /// Where it has listened last. Others still know that port.
+    /// The address on which the member last listened. Other nodes still know that port.
     address: Option<SocketAddr>,
     running: Option<(Running, Client)>,
 }
 
-type Versions = SortedMap<String, Version>;
-type Adjust = Box<dyn Fn(&mut Setup) + Send>;
+type ValueVersions = SortedMap<String, Version>;
+type SetupFn = Box<dyn Fn(&mut Setup) + Send>;
 
 impl Member {
     /// A member on this port of 127.0.0.1; 0 selects any free port. It stores nothing and has no secret. Its other
     /// defaults are those of the command line.
     pub fn new(port: u16) -> Member {
-        // In the group of the masters, they would expect it to vote.
+        // Use a separate group, because the masters would expect a node of their own group to vote.
         let config = Config {
             bind: (Ipv4Addr::LOCALHOST, port).into(),
             group: mutirao_state_machine::MEMBERS_GROUP.into(),
@@ -76,8 +76,8 @@ impl Member {
         self
     }
 
-    /// Gives the member a text of at most 1 MiB, such as its purpose, which others read with [`Member::tag_of`]. It is
-    /// the shared value `mutirao.tag:ID`, which the member publishes when it starts and deletes when it stops.
+    /// Sets the member's tag, a text of up to 1 MiB (such as its purpose) that others read with [`Member::tag_of`]. The
+    /// tag is stored as the shared value `mutirao.tag:ID`, published on start and deleted on stop.
     pub fn tag(mut self, tag: impl Into<String>) -> Member {
         self.tag = Some(tag.into());
         self
@@ -89,13 +89,14 @@ impl Member {
         Ok(tag.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     }
 
-    /// The key of its own tag. `None` unless it runs and has one.
+    /// The key of the member's own tag. `None` unless the member runs and has a tag.
     fn tag_key(&self) -> Option<String> {
         let (running, _) = self.running.as_ref().filter(|_| self.tag.is_some())?;
         running.look(|node, _| format!("{TAG_PREFIX}{}", node.identity().server_id))
     }
 
-    /// Adds the `host:port` of a master or member, before or after the start. One is enough to find all others.
+    /// Adds a master or member as a seed peer, given as `host:port`, before or after starting. One peer is enough to
+    /// discover the rest.
     pub fn set(&mut self, peer: impl Display) -> Result<(), Error> {
         let peer = Address::typed(&peer.to_string())?;
         if !self.config.peers.contains(&peer) {
@@ -113,30 +114,31 @@ impl Member {
     /// [`StartError::NotJoined`] after twice `config.timeout`, 12 s by default. The member then runs and keeps trying.
     pub fn join(&mut self) -> Result<SocketAddr, StartError> {
         let address = self.start()?;
-        let begun = Instant::now();
+        let started = Instant::now();
         let config = self.setup().config;
         let mut wanted = None;
         while !config.peers.is_empty()
-            && let Err(obstacle) = self.check_joined(&mut wanted)
+            && let Err(reason) = self.check_joined(&mut wanted)
         {
-            if begun.elapsed() > config.timeout * 2 {
-                return Err(StartError::NotJoined(obstacle.to_string()));
+            if started.elapsed() > config.timeout * 2 {
+                return Err(StartError::NotJoined(reason.to_string()));
             }
-            sleep(POLL);
+            sleep(POLL_INTERVAL);
         }
         Ok(address)
     }
 
-    /// Readiness is not enough, because a node whose peers were down at its start is ready without their values.
-    /// `wanted`: what a peer had at the first look. Later writes do not count, since they may never end.
-    fn check_joined(&mut self, wanted: &mut Option<Versions>) -> Result<(), Box<dyn std::error::Error>> {
+    /// Checks that the member has all values. Readiness is not enough, because a node whose peers were down at its
+    /// start is ready without their values. `wanted` holds the versions that a peer had at the first check. Later
+    /// writes do not count, since they may never end.
+    fn check_joined(&mut self, wanted: &mut Option<ValueVersions>) -> Result<(), Box<dyn std::error::Error>> {
         let (running, own) = self.running.as_mut().ok_or(Error::Stopped)?;
-        let look =
+        let read =
             |node: CoreView<'_>, now| (node.masters(now).split_off(1), node.readiness(now).iter().all(|it| it.1));
-        let (peers, is_ready) = running.look(look).ok_or(Error::Stopped)?;
-        // Its only peer is itself.
+        let (peers, is_ready) = running.look(read).ok_or(Error::Stopped)?;
+        // The member's only peer is itself.
         let Some(first) = peers.first() else { return Ok(()) };
-        let theirs = clients(own, &peers).iter_mut().find_map(versions);
+        let theirs = peer_clients(own, &peers).iter_mut().find_map(versions);
         let theirs = theirs.ok_or_else(|| format!("no peer lists its values; {}: {}", first.address, first.reason))?;
         let wanted = wanted.get_or_insert_with(|| theirs.clone());
         let ours = versions(own).unwrap_or_default();
@@ -153,7 +155,8 @@ impl Member {
         setup
     }
 
-    /// Starts the member on its own thread unless it runs, and returns where it listens. It joins in the background.
+    /// Starts the member on its own thread if it is not running yet, and returns its listening address. It joins the
+    /// cluster in the background.
     pub fn start(&mut self) -> Result<SocketAddr, StartError> {
         if let Some((running, _)) = &self.running {
             return Ok(running.address());
@@ -176,8 +179,8 @@ impl Member {
         Ok(*self.address.insert(address))
     }
 
-    /// Gives a peer 3 s to fetch its last writes, says goodbye and closes the port. A member that stores nothing
-    /// forgets its id and its values.
+    /// Waits up to 3 s for a peer to fetch the latest writes, then leaves the cluster and closes the port. A member
+    /// without persistent state loses its id and values.
     pub fn stop(&mut self) {
         let members = self.get();
         let tag_key = self.tag_key();
@@ -185,7 +188,7 @@ impl Member {
         if let Some(Err(error)) = tag_key.map(|key| client.delete(&key)) {
             log::warn!("the tag of the member stays among the shared values: {error}");
         }
-        hand_over(&mut client, members.get(1..).unwrap_or_default());
+        await_replication(&mut client, members.get(1..).unwrap_or_default());
         running.stop();
         if let Err(error) = running.join() {
             log::error!("the member had failed: {error}");
@@ -208,7 +211,8 @@ impl Member {
         self.client()?.read(key)
     }
 
-    /// A client of this member, which also watches, lists and deletes values. [`Error::Stopped`] unless it runs.
+    /// A client connected to this member, which can also watch, list and delete values. Fails with [`Error::Stopped`]
+    /// if the member is not running.
     pub fn client(&mut self) -> Result<&mut Client, Error> {
         self.running.as_mut().map(|(_, client)| client).ok_or(Error::Stopped)
     }
@@ -220,31 +224,32 @@ impl Drop for Member {
     }
 }
 
-/// Others fetch values from the node that has them, so a write just before the end would otherwise reach nobody.
-fn hand_over(own: &mut Client, peers: &[NodeEntry]) {
-    let begun = Instant::now();
-    let mut peers = clients(own, peers);
+/// Waits until a peer has this member's values. Replication is pull-based, so a write just before shutdown would
+/// otherwise be lost.
+fn await_replication(own: &mut Client, peers: &[NodeEntry]) {
+    let started = Instant::now();
+    let mut peers = peer_clients(own, peers);
     for nth in (0..peers.len()).cycle() {
         if versions(&mut peers[nth]) == versions(own) {
             return;
-        } else if begun.elapsed() > HANDOVER {
+        } else if started.elapsed() > HANDOVER_TIMEOUT {
             return log::warn!("no peer has the same values as this member, so its last writes may be missing there");
         }
-        sleep(POLL);
+        sleep(POLL_INTERVAL);
     }
 }
 
-/// Clients of a few live masters among these peers.
-fn clients(own: &Client, peers: &[NodeEntry]) -> Vec<Client> {
+/// Creates clients for up to eight live masters among `peers`.
+fn peer_clients(own: &Client, peers: &[NodeEntry]) -> Vec<Client> {
     let live = peers.iter().filter(|peer| peer.status == Status::Alive && peer.role == Some(Role::Master)).take(8);
-    live.map(|peer| own.of_another(peer.address.clone()).patience(HANDOVER)).collect()
+    live.map(|peer| own.of_another(peer.address.clone()).patience(HANDOVER_TIMEOUT)).collect()
 }
 
-fn versions(client: &mut Client) -> Option<Versions> {
+fn versions(client: &mut Client) -> Option<ValueVersions> {
     Some(client.keys("").ok()?.into_iter().map(|entry| (entry.key, entry.version)).collect())
 }
 
-/// A client that a node with these settings admits.
+/// Creates a client with credentials that the member's own node accepts.
 fn own_client(setup: &Setup, mut bound: SocketAddr) -> Client {
     if bound.ip().is_unspecified() {
         bound.set_ip(if bound.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
@@ -254,7 +259,7 @@ fn own_client(setup: &Setup, mut bound: SocketAddr) -> Client {
         Login::Renewed(Arc::new(move || secret.issue(&request).expect("the default request is valid")))
     });
     let certificates = setup.security.certificates.clone().filter(Certificates::has_authority);
-    // A certificate is for the name under which others call.
+    // A certificate is issued for the name by which others connect.
     let named = setup.config.advertise.clone().filter(|_| certificates.is_some());
     Client::showing(named.unwrap_or_else(|| Address::of(bound)), Credentials { login, certificates })
 }

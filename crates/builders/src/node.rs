@@ -19,14 +19,14 @@ use serde_json::Value;
 
 use super::setup::{Setup, StartError, StatePlace, listen};
 
-/// How long a stopping worker may go on with its running jobs, if nothing else is set.
+/// The default time for which a stopping worker may continue its running jobs.
 const GRACE: Duration = Duration::from_secs(30);
 
 /// A method of a service, as a closure.
-type Method = Box<dyn Fn(&Value, &Context) -> Result<Value, Failure> + Send + Sync>;
+type MethodFn = Box<dyn Fn(&Value, &Context) -> Result<Value, Failure> + Send + Sync>;
 
 /// A service made of closures.
-struct Methods(ServiceName, SortedMap<ServiceName, Method>);
+struct Methods(ServiceName, SortedMap<ServiceName, MethodFn>);
 
 impl Service for Methods {
     fn offer(&self) -> ServiceOffer {
@@ -39,32 +39,37 @@ impl Service for Methods {
     }
 }
 
-/// What a program does with the events of its node.
+/// The program's callback for the events of its node.
 type OnEvent = Box<dyn FnMut(&Event) + Send>;
 
-/// What both builders collect.
-struct Parts {
+/// The settings that both builders collect.
+struct BuilderParts {
     setup: Setup,
-    methods: SortedMap<ServiceName, SortedMap<ServiceName, Method>>,
+    methods: SortedMap<ServiceName, SortedMap<ServiceName, MethodFn>>,
     events: OnEvent,
-    /// The first argument that cannot be used.
-    fault: Option<StartError>,
+    /// The error from the first invalid argument.
+    first_error: Option<StartError>,
 }
 
-impl Parts {
-    fn new(config: Config, services: ExecutorConfig) -> Parts {
-        Parts { setup: Setup::new(config, services), methods: SortedMap::new(), events: Box::new(|_| ()), fault: None }
+impl BuilderParts {
+    fn new(config: Config, services: ExecutorConfig) -> BuilderParts {
+        BuilderParts {
+            setup: Setup::new(config, services),
+            methods: SortedMap::new(),
+            events: Box::new(|_| ()),
+            first_error: None,
+        }
     }
 
-    /// Reads an argument. The builder reports the first error when the node starts.
+    /// Unwraps a parsed argument, or saves the first error to be reported when the node starts.
     fn read<T, E: Into<StartError>>(&mut self, read: Result<T, E>) -> Option<T> {
-        read.map_err(|error| self.fault.get_or_insert(error.into())).ok()
+        read.map_err(|error| self.first_error.get_or_insert(error.into())).ok()
     }
 
     /// Opens the port, the state and the stores.
     fn open(self) -> Result<(Launch, OnEvent), StartError> {
-        let Parts { mut setup, methods, events, fault } = self;
-        fault.map_or(Ok(()), Err)?;
+        let BuilderParts { mut setup, methods, events, first_error } = self;
+        first_error.map_or(Ok(()), Err)?;
         let methods = methods.into_iter().map(|(name, methods)| Box::new(Methods(name, methods)) as Box<dyn Service>);
         setup.services.services.extend(methods);
         setup.check()?;
@@ -73,7 +78,7 @@ impl Parts {
     }
 }
 
-/// The methods that both builders have.
+/// Generates the methods that `Master` and `Worker` share.
 macro_rules! builder {
     ($node:ident) => {
         impl $node {
@@ -85,7 +90,7 @@ macro_rules! builder {
                 self
             }
 
-            /// A name for people, 1 to 64 bytes. Default: the first eight characters of the id.
+            /// A display name, 1 to 64 bytes. Default: the first eight characters of the id.
             pub fn name(mut self, name: impl Into<String>) -> $node {
                 self.0.setup.name = Some(name.into());
                 self
@@ -98,26 +103,26 @@ macro_rules! builder {
                 self
             }
 
-            /// Stores nothing. The node gets a new id at each start, and its jobs end with it.
+            /// Disables persistence. The node gets a new id at each start, and its jobs are lost when it stops.
             pub fn ephemeral(mut self) -> $node {
                 self.0.setup.state = StatePlace::Memory;
                 self
             }
 
-            /// The secret of the cluster. Other nodes must know it, and clients need a token that it has issued.
+            /// Sets the cluster secret. Other nodes must know it, and clients need a token signed with it.
             pub fn secret(mut self, secret: Secret) -> $node {
                 self.0.setup.security.secret = Some(secret);
                 self
             }
 
-            /// Encrypts and authenticates what the node stores. Plain state is converted at the start.
+            /// Enables authenticated encryption at rest. Unencrypted state is converted at startup.
             pub fn seal_key(mut self, key: impl Into<SealKey>) -> $node {
                 self.0.setup.security.seal_key = Some(key.into());
                 self
             }
 
-            /// Serves TLS on the port. With an authority, the node also calls others with TLS and demands it from
-            /// callers.
+            /// Serves TLS on the port. With a certificate authority, the node also connects to others with TLS and
+            /// requires it from callers.
             pub fn tls(mut self, certificates: Certificates) -> $node {
                 self.0.setup.security.certificates = Some(certificates);
                 self
@@ -135,9 +140,8 @@ macro_rules! builder {
                 self
             }
 
-            /// Offers a method of a service, such as `text.reverse`. Several methods of one name before the dot make
-            /// one service. [`Context`] tells the closure when nobody waits for the result any more, and passes on
-            /// output.
+            /// Registers a closure as a service method, such as `text.reverse`. Methods with the same name before the
+            /// dot form one service. Through [`Context`], the closure can detect cancellation and stream output.
             pub fn method(
                 mut self,
                 target: &str,
@@ -149,7 +153,7 @@ macro_rules! builder {
                 self
             }
 
-            /// Calls this closure with each event, on the node's own thread. So it must return quickly.
+            /// Sets a callback for events. It runs on the node's thread, so it must return quickly.
             pub fn on_event(mut self, events: impl FnMut(&Event) + Send + 'static) -> $node {
                 self.0.events = Box::new(events);
                 self
@@ -167,7 +171,8 @@ macro_rules! builder {
                 Ok(launch.start(events)?)
             }
 
-            /// Runs the node on this thread until Ctrl-C or a signal to end stops it. A second signal ends it at once.
+            /// Runs the node on the current thread until Ctrl-C or a termination signal. A second signal stops it
+            /// immediately.
             pub fn run(self) -> Result<Stop, StartError> {
                 let (launch, mut events) = self.0.open()?;
                 Ok(launch.run(&mut events)?)
@@ -191,19 +196,19 @@ macro_rules! builder {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[must_use = "it does nothing until it is started"]
-pub struct Master(Parts);
+pub struct Master(BuilderParts);
 
 builder!(Master);
 
 impl Default for Master {
     fn default() -> Master {
         let services = ExecutorConfig { services: vec![Box::new(System::new())], ..ExecutorConfig::default() };
-        Master(Parts::new(Config::default(), services))
+        Master(BuilderParts::new(Config::default(), services))
     }
 }
 
 impl Master {
-    /// A master on port 9101 of 127.0.0.1. It offers the service `system`, since its workers run the jobs.
+    /// Creates a master on 127.0.0.1:9101. It offers only the `system` service, since its workers run the jobs.
     pub fn new() -> Master {
         Master::default()
     }
@@ -214,7 +219,7 @@ impl Master {
         self
     }
 
-    /// Another master to call, as `host:port`. Repeat it for more.
+    /// Another master to connect to, as `host:port`. Repeat it for more.
     pub fn peer(mut self, address: impl Display) -> Master {
         let peer = self.0.read(Address::typed(&address.to_string()));
         self.0.setup.config.peers.extend(peer);
@@ -245,7 +250,7 @@ impl Master {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[must_use = "it does nothing until it is started"]
-pub struct Worker(Parts);
+pub struct Worker(BuilderParts);
 
 builder!(Worker);
 
@@ -253,20 +258,20 @@ impl Default for Worker {
     fn default() -> Worker {
         let bind = ([127, 0, 0, 1], 0).into();
         let config = Config { role: Role::Worker, worker: Some(worker_defaults()), bind, ..Config::default() };
-        let mut parts = Parts::new(config, ExecutorConfig::default());
+        let mut parts = BuilderParts::new(config, ExecutorConfig::default());
         parts.setup.discovery = Some(DISCOVERY_PORT);
         Worker(parts)
     }
 }
 
 impl Worker {
-    /// A worker with one slot for each core that offers the built-in services. Without [`Worker::master`] it searches
-    /// for a master by UDP.
+    /// Creates a worker with the built-in services and one slot per core. Without [`Worker::master`], it discovers a
+    /// master over UDP.
     pub fn new() -> Worker {
         Worker::default()
     }
 
-    /// The master to work for, as `host:port`. Repeat it to name replacements, which are tried in this order.
+    /// Adds a master to connect to, as `host:port`. Call it again to add fallbacks, which are tried in order.
     pub fn master(mut self, address: impl Display) -> Worker {
         let master = self.0.read(Address::typed(&address.to_string()));
         self.0.setup.discovery = None;
@@ -280,15 +285,16 @@ impl Worker {
         self
     }
 
-    /// Something that jobs can ask for, as `NAME` or `NAME=COUNT`, such as `gpu=2`. Repeat it for up to 32 names. A
-    /// count is 1 to 1024. A name without a count is a property, which any number of jobs can ask for.
+    /// Declares a resource that jobs can require, as `NAME` or `NAME=COUNT`, such as `gpu=2`. Call it for up to 32
+    /// names. Counts range from 1 to 1024. A name without a count is a property that any number of jobs can require.
     pub fn has(mut self, amount: &str) -> Worker {
         let added = self.0.setup.protocols.stock.named.add(amount);
         self.0.read(added.map_err(StartError::Has));
         self
     }
 
-    /// The bytes of memory that its jobs may ask for together. Default, and for 0: all that this process may use.
+    /// Sets the total memory in bytes that jobs can reserve. The default, 0, means all memory available to this
+    /// process.
     pub fn memory(mut self, bytes: u64) -> Worker {
         self.0.setup.protocols.stock.memory = bytes;
         self
@@ -301,8 +307,8 @@ impl Worker {
         self
     }
 
-    /// Like [`Worker::token`], from a file. When the file changes, the worker moves its open connections to the new
-    /// token within a few seconds. If it cannot be read now, the start fails with [`StartError::TokenFile`].
+    /// Like [`Worker::token`], but reads the token from a file. When the file changes, open connections switch to the
+    /// new token within a few seconds. If the file cannot be read now, starting fails with [`StartError::TokenFile`].
     pub fn token_file(mut self, path: impl Into<PathBuf>) -> Worker {
         let path = path.into();
         let follow = |(token, _)| TokenFile::follow(token, Some(path.clone())).map_err(|error| error.to_string());
@@ -318,7 +324,7 @@ impl Worker {
     }
 }
 
-/// The settings of a worker of which nothing is set.
+/// The default settings of a worker.
 pub fn worker_defaults() -> WorkerConfig {
     WorkerConfig { masters: Vec::new(), slots: cores(), grace: GRACE }
 }

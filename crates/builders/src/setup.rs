@@ -1,7 +1,7 @@
-//! Opens a node: its state, its stores and its identity.
+//! Prepares a node for startup by opening its state directory, stores and identity.
 //!
-//! The order matters. The port comes first: if another node has it, its state is not touched. Then comes the state,
-//! since its place depends on the port. The steps are separate, because the command line tells its user about each.
+//! The port is bound first, so that the state of another node on that port is never touched. The state is opened next,
+//! since its location depends on the port. The steps are separate so that the command line can report on each.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -25,11 +25,11 @@ use mutirao_wire::time::age_text;
 use mutirao_wire::{Address, AddressError, Dialect, DialectMemory, Durability, Role, ServerId, TargetError};
 use uuid::Uuid;
 
-/// Threads of a worker for calls, in addition to those for its slots.
+/// The number of worker threads for calls, in addition to one per slot.
 const CALL_THREADS: usize = 64;
 
-/// Why a node could not start, or why it failed. Words with two dashes are options of the command line; the builders
-/// have methods of the same names.
+/// An error that prevented a node from starting, or made it fail. Messages mention command-line options, for which the
+/// builders have methods of the same names.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
@@ -54,7 +54,7 @@ pub enum StartError {
     /// The UDP port for discovery cannot be used.
     #[error("discovery: {0}; pick another UDP port with --discovery PORT")]
     Discovery(BindError),
-    /// The node would run any command for other machines.
+    /// The node would let unauthenticated remote clients run arbitrary commands.
     #[error(
         "anybody who reaches {0} could run any command as this user, because the node does not authenticate clients; \
          give it a secret, offer no commands, or listen on 127.0.0.1"
@@ -63,13 +63,13 @@ pub enum StartError {
     /// The settings for security contradict each other.
     #[error("{0}")]
     Security(&'static str),
-    /// What a worker is said to have is not valid.
+    /// A resource that was declared for a worker is not valid.
     #[error("--has: {0}")]
     Has(String),
     /// The file of a token cannot be read, or holds no token.
     #[error("{path}: {1}", path = .0.display())]
     TokenFile(std::path::PathBuf, String),
-    /// The operating system has no random bytes.
+    /// The operating system's random number generator is unavailable.
     #[error("the operating system provides no random bytes, which are needed to create keys")]
     NoEntropy,
     /// A [`Member`](crate::Member) has reached no peer in time, or still lacks values.
@@ -82,7 +82,7 @@ pub enum StartError {
 
 impl From<RunError> for StartError {
     fn from(error: RunError) -> StartError {
-        // The event loop reads the shared values itself.
+        // The event loop loads the shared values itself, so its I/O errors may wrap state errors.
         let RunError::Io(error) = error else { return StartError::Run(error) };
         error.downcast().map_or_else(|error| StartError::Run(RunError::Io(error)), StartError::State)
     }
@@ -100,7 +100,7 @@ impl From<SealError> for StartError {
 /// Where the state of a node is kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StatePlace {
-    /// Not stored.
+    /// In memory only. Nothing is persisted.
     Memory,
     /// Under the default directory: `$XDG_STATE_HOME/mutirao`, or the equivalent of this system. A master on port 0
     /// stores nothing there, because it could not find its state again.
@@ -109,44 +109,44 @@ pub enum StatePlace {
     Under(PathBuf),
 }
 
-/// All settings of a node, for those that the builders [`Master`](crate::Master) and [`Worker`](crate::Worker) have no
-/// method for.
+/// The complete settings of a node, including those for which the [`Master`](crate::Master) and
+/// [`Worker`](crate::Worker) builders have no method.
 #[non_exhaustive]
 pub struct Setup {
     /// The settings of the node itself. Port 0 of `bind` selects any free port.
     pub config: Config,
-    /// The name for people, 1 to 64 bytes. `None`: the first eight characters of the id.
+    /// The display name, 1 to 64 bytes. `None`: the first eight characters of the id.
     pub name: Option<String>,
     /// Where state is kept. Jobs that are kept in memory do not survive the end of the process.
     pub state: StatePlace,
     /// Whether stored state is discarded. Default false.
     pub fresh: bool,
-    /// What is known about the protocols of peers. Default nothing: it is detected.
+    /// The known protocol dialects of peers. Empty by default, in which case they are detected.
     pub dialects: Vec<(Address, Dialect)>,
-    /// Elections and membership of the group of a master.
+    /// The election and membership settings of a master's consensus group.
     pub agreement: AgreementConfig,
     /// Lending and borrowing of workers between masters.
     pub loans: LoanConfig,
-    /// How long a master that is told to stop may go on with its jobs, before it hands over its workers. Default zero:
+    /// How long a master that is asked to stop may continue its jobs, before it hands over its workers. Default zero:
     /// it only hands over its leadership.
     pub stop_grace: Duration,
     /// The services of the node. A worker gets 64 threads more than it has slots, so that calls need not wait for jobs.
     pub services: ExecutorConfig,
-    /// UDP port on which a master answers workers that search for one, or on which a worker searches. Default none.
+    /// The UDP port on which a master answers discovery requests, or to which a worker sends them. None by default.
     pub discovery: Option<u16>,
     /// TLS for the connection to `config.supervisor`. `None`: plain TCP.
     pub tls: Option<Tls>,
-    /// Who may use the node, and TLS on its port. Default: everybody who reaches it, without TLS.
+    /// The access control and TLS settings. By default, anyone who can reach the node may use it, without TLS.
     pub security: Security,
-    /// The server in which nodes share cached results. Default none.
+    /// The Redis server through which nodes share cached results. None by default.
     pub redis: Option<Redis>,
-    /// What only the command line sets.
+    /// The settings that only the command line sets.
     #[doc(hidden)]
     pub protocols: Protocols,
 }
 
 /// The parts of a node that survive a restart.
-pub struct State {
+pub struct PersistentState {
     dir: Option<StateDir>,
     pub identity: Identity,
     dialects: DialectMemory,
@@ -154,7 +154,7 @@ pub struct State {
 }
 
 impl Setup {
-    /// The defaults of the command line, for a node that offers these services.
+    /// Creates the settings for a node with these services, using the command line's defaults.
     #[doc(hidden)]
     pub fn new(config: Config, services: ExecutorConfig) -> Setup {
         Setup {
@@ -175,7 +175,7 @@ impl Setup {
         }
     }
 
-    /// Checks that the settings for security fit the node, before anything is opened.
+    /// Validates the security settings. Call it before opening anything.
     #[doc(hidden)]
     pub fn check(&self) -> Result<(), StartError> {
         let Security { secret, token, certificates, .. } = &self.security;
@@ -196,14 +196,14 @@ impl Setup {
         mutirao_service::check_devices(&self.protocols.stock).map_err(StartError::Has)
     }
 
-    /// Takes all steps that follow the opening of the port.
+    /// Performs all startup steps after binding the port.
     pub(super) fn open_all(self, listener: Listener) -> Result<Launch, StartError> {
         let mut dir = self.find_state(&listener)?;
         if let Some(dir) = &mut dir {
-            let brake = listener.brake().clone();
+            let shutdown = listener.brake().clone();
             dir.keep_marked(move |lost| {
                 log::error!("{lost}; this node stops at once");
-                brake.force();
+                shutdown.force();
             })?;
         }
         let state = self.read_state(dir)?;
@@ -214,10 +214,10 @@ impl Setup {
     #[doc(hidden)]
     pub fn find_state(&self, listener: &Listener) -> Result<Option<StateDir>, StateError> {
         // Port 0 gets a different port at each start, so state stored by port would not be found again.
-        let is_nameless = self.config.role == Role::Master && self.config.bind.port() == 0;
+        let has_random_port = self.config.role == Role::Master && self.config.bind.port() == 0;
         let base = match &self.state {
             StatePlace::Under(base) => base.clone(),
-            StatePlace::Default if !is_nameless => default_base()?,
+            StatePlace::Default if !has_random_port => default_base()?,
             StatePlace::Default | StatePlace::Memory => {
                 log::info!("state: nothing is stored, so the id and all jobs are lost when this process ends");
                 return Ok(None);
@@ -244,14 +244,14 @@ impl Setup {
         StateDir::find(&base, owner).map(Some)
     }
 
-    /// Reads or creates what is stored about the node itself, and logs which.
+    /// Loads or creates the node's identity and related state, and logs whether it was found or created.
     #[doc(hidden)]
-    pub fn read_state(&self, mut dir: Option<StateDir>) -> Result<State, StartError> {
+    pub fn read_state(&self, mut dir: Option<StateDir>) -> Result<PersistentState, StartError> {
         let key = self.security.seal_key.as_ref();
         let server_id = match &mut dir {
             Some(dir) => {
                 dir.unlock(key, self.fresh)?;
-                let server_id = identify(dir, self.fresh)?;
+                let server_id = load_or_create_id(dir, self.fresh)?;
                 dir.use_key(key, self.security.unseal, &server_id)?;
                 server_id
             }
@@ -260,31 +260,33 @@ impl Setup {
         let name = self.name.clone().unwrap_or_else(|| server_id.short().to_owned());
         let dialects = dir.as_ref().map(StateDir::dialects).unwrap_or_default();
         let writer = dir.as_ref().map(Writer::start).transpose()?;
-        Ok(State { dir, identity: Identity { server_id, name }, dialects, writer })
+        Ok(PersistentState { dir, identity: Identity { server_id, name }, dialects, writer })
     }
 
-    /// Opens the stores of a master and puts everything together.
+    /// Opens a master's stores and assembles the launch configuration.
     #[doc(hidden)]
-    pub fn open(self, listener: Listener, state: State) -> Result<Launch, StartError> {
+    pub fn open(self, listener: Listener, state: PersistentState) -> Result<Launch, StartError> {
         let Setup { mut config, mut services, mut protocols, security, .. } = self;
-        let State { dir, identity, mut dialects, writer } = state;
-        let storage = storage(&security).dir(dir.as_ref().map(StateDir::dir));
+        let PersistentState { dir, identity, mut dialects, writer } = state;
+        let storage = storage_config(&security).dir(dir.as_ref().map(StateDir::dir));
         protocols.set_no_udp(security.no_udp);
         for (address, dialect) in &self.dialects {
             dialects.tell(address, *dialect);
         }
-        // Peers that have spoken 2025/2 before probably still do. This decides which orders their workers get here.
+        // Peers that have spoken 2025/2 before probably still do. This decides which assignments their workers get
+        // here.
         for (address, _) in dialects.known().filter(|(_, dialect)| *dialect == Dialect::Gen2025_2) {
             config.hints.entry(address.clone()).or_default().older = true;
         }
-        // Without commands, a service called `shell` is a program of this node, written for its own master.
+        // If command execution is disabled, a `shell` service is a custom program written for this node's master, so it
+        // needs no restriction.
         config.commands_for_anybody |= !services.allow_exec;
         if let Some(worker) = &config.worker {
             // In a lab, a running worker can get more slots. Threads start only when they are needed.
             let slots = if protocols.is_lab { mutirao_wire::MAX_SLOTS } else { worker.slots };
             services.threads = services.threads.max(slots as usize + CALL_THREADS).min(4096);
             if services.allow_exec {
-                add_abilities(&mut protocols.stock, &services.services);
+                add_capabilities(&mut protocols.stock, &services.services);
             }
         }
         if dir.is_none() {
@@ -297,7 +299,7 @@ impl Setup {
         {
             group::mark_protected(&dir.dir())?;
         }
-        // Opened before the jobs, which use the remaining disk space.
+        // Open the group store before the job store, which uses the remaining disk space.
         let group = is_master.then(|| open_group(dir.as_ref(), &identity.server_id)).transpose()?;
         let (group, stored_group) = group.unzip();
         let (jobs, recovered) = match dir.as_ref().filter(|_| is_master) {
@@ -334,30 +336,30 @@ impl Setup {
     }
 }
 
-/// Adds what every worker has that runs commands, such as its Pythons.
-pub fn add_abilities(stock: &mut mutirao_wire::needs::Stock, services: &[Box<dyn mutirao_service::Service>]) {
+/// Adds the capabilities of every worker that runs commands, such as its Python versions.
+pub fn add_capabilities(resources: &mut mutirao_wire::needs::Stock, services: &[Box<dyn mutirao_service::Service>]) {
     let newer = [mutirao_wire::setup::NEED_ONCE, mutirao_wire::checkpoint::NEED_PATHS].map(str::to_owned);
     let software = [mutirao_service::pythons::names(), mutirao_service::platform::names()].concat();
     for name in [mutirao_wire::setup::NEED.to_owned()].into_iter().chain(software).chain(newer) {
         // The name is skipped if `--has` already lists it, or if that list is full.
-        let _: Result<(), String> = stock.named.add(&name);
+        let _: Result<(), String> = resources.named.add(&name);
     }
-    let _: Result<(), String> = stock.named.add(mutirao_wire::datasets::NEED);
-    let _: Result<(), String> = stock.named.add(mutirao_wire::setup::NEED_OUTPUTS);
-    let _: Result<(), String> = stock.named.add(mutirao_wire::terminal::NEED);
+    let _: Result<(), String> = resources.named.add(mutirao_wire::datasets::NEED);
+    let _: Result<(), String> = resources.named.add(mutirao_wire::setup::NEED_OUTPUTS);
+    let _: Result<(), String> = resources.named.add(mutirao_wire::terminal::NEED);
     if cfg!(unix) {
-        let _: Result<(), String> = stock.named.add(mutirao_wire::conda::NEED);
+        let _: Result<(), String> = resources.named.add(mutirao_wire::conda::NEED);
     }
     for name in services.iter().flat_map(|service| service.abilities()) {
-        let _: Result<(), String> = stock.named.add(&name);
+        let _: Result<(), String> = resources.named.add(&name);
     }
 }
 
-/// The settings for storage that programs give in [`Security`].
-fn storage(security: &Security) -> Storage {
+/// Extracts the storage settings that library users set in [`Security`].
+fn storage_config(security: &Security) -> Storage {
     let mut storage = Storage::default().sealed(security.seal_key.is_some());
-    if let Some(copies) = security.copies {
-        storage = storage.copies(copies);
+    if let Some(replicas) = security.copies {
+        storage = storage.copies(replicas);
     }
     if let Some(bytes) = security.max_cache_bytes {
         storage = storage.max_cache_bytes(bytes);
@@ -368,7 +370,7 @@ fn storage(security: &Security) -> Storage {
     storage
 }
 
-/// Opens the port.
+/// Binds the node's listening port.
 pub fn listen(bind: SocketAddr) -> Result<Listener, StartError> {
     Listener::bind(bind).map_err(|error| match error {
         BindError::Taken(_) => StartError::PortTaken(error),
@@ -377,9 +379,9 @@ pub fn listen(bind: SocketAddr) -> Result<Listener, StartError> {
 }
 
 /// The stored id of a node, or a new one.
-fn identify(dir: &StateDir, fresh: bool) -> Result<ServerId, StateError> {
+fn load_or_create_id(dir: &StateDir, fresh: bool) -> Result<ServerId, StateError> {
     if fresh && dir.age().is_some() {
-        log::warn!("state: --fresh discards {}, {}", dir.path().display(), written(dir.path()));
+        log::warn!("state: --fresh discards {}, {}", dir.path().display(), last_written_text(dir.path()));
         dir.discard()?;
     }
     let Some(server_id) = dir.identity()? else {
@@ -387,7 +389,7 @@ fn identify(dir: &StateDir, fresh: bool) -> Result<ServerId, StateError> {
         log::info!("state: new in {}", dir.path().display());
         return Ok(server_id);
     };
-    log::info!("state: found in {}, {}", dir.path().display(), written(dir.path()));
+    log::info!("state: found in {}, {}", dir.path().display(), last_written_text(dir.path()));
     if let Some(before) = dir.moved_from() {
         log::info!("state: renamed from {}, since the address or machine name has changed", before.display());
     }
@@ -395,7 +397,7 @@ fn identify(dir: &StateDir, fresh: bool) -> Result<ServerId, StateError> {
 }
 
 /// When a state directory was last used, as `written 3 h ago`.
-pub fn written(dir: &Path) -> String {
+pub fn last_written_text(dir: &Path) -> String {
     store::age(dir).map_or_else(|| "never written".to_owned(), |age| format!("written {} ago", age_text(age)))
 }
 
@@ -453,9 +455,9 @@ mod tests {
     }
 
     #[test]
-    fn a_node_keeps_its_id_until_fresh_gives_it_up() {
+    fn a_node_keeps_its_id_until_fresh_discards_it() {
         let base = tempfile::tempdir().unwrap();
-        let id = |fresh| identify(&open(&base), fresh).unwrap();
+        let id = |fresh| load_or_create_id(&open(&base), fresh).unwrap();
         let first = id(false);
         assert_eq!(id(false), first);
         let second = id(true);
@@ -464,15 +466,15 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_identity_stops_the_start_and_fresh_mends_it() {
+    fn a_damaged_identity_stops_the_start_and_fresh_replaces_it() {
         let base = tempfile::tempdir().unwrap();
         let dir = open(&base);
         fs::write(dir.path().join("identity.json"), "half").unwrap();
         drop(dir);
-        let error = identify(&open(&base), false).unwrap_err();
+        let error = load_or_create_id(&open(&base), false).unwrap_err();
         assert!(matches!(error, StateError::Damaged { .. }), "{error}");
-        identify(&open(&base), true).unwrap();
-        identify(&open(&base), false).unwrap();
+        load_or_create_id(&open(&base), true).unwrap();
+        load_or_create_id(&open(&base), false).unwrap();
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{env, fs, process};
 
-use mutirao_builders::setup::{listen, written};
+use mutirao_builders::setup::{last_written_text, listen};
 use mutirao_builders::{Setup, StartError, StatePlace};
 use mutirao_cli_support::options::OptionError;
 use mutirao_core::Ending;
@@ -255,7 +255,7 @@ fn warn_of_unused(dir: &StateDir) {
     log::warn!(
         "state: {what}: {}, {}{more}. To start with it instead: {}",
         newest.display(),
-        written(newest),
+        last_written_text(newest),
         command_with(env::args_os(), newest)
     );
 }
@@ -279,7 +279,7 @@ fn explain(error: StateError, worker_name: Option<&str>) -> NodeRunError {
             let listed = dirs
                 .iter()
                 .take(MAX_LISTED)
-                .map(|dir| format!("  {}    # {}\n", command_with(env::args_os(), dir), written(dir)));
+                .map(|dir| format!("  {}    # {}\n", command_with(env::args_os(), dir), last_written_text(dir)));
             let more = count.saturating_sub(MAX_LISTED);
             let more = if more > 0 { format!("  and {more} older ones in {base}\n") } else { String::new() };
             NodeRunError::StateDir {

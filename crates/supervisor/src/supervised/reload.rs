@@ -2,7 +2,7 @@
 //!
 //! The lending policy and limits are applied in the running process. Everything else needs a [`PendingRestart`].
 
-use mutirao_builders::setup::add_abilities;
+use mutirao_builders::setup::add_capabilities;
 use mutirao_lab::Outcome;
 use mutirao_lab::home::Home;
 use mutirao_lab::roster::Role;
@@ -72,7 +72,7 @@ impl Reloader {
         }
         let WorkerOptions { mut setup, lifetime } = (self.cli.parse_worker)(next.arguments(home, Role::Worker)?)?;
         if setup.services.allow_exec {
-            add_abilities(&mut setup.protocols.stock, &setup.services.services);
+            add_capabilities(&mut setup.protocols.stock, &setup.services.services);
         }
         controls.reload(Reload {
             name: setup.name.unwrap_or_default(),
