@@ -6,7 +6,7 @@ use mutirao_wire::needs::MAX_MEMORY;
 use mutirao_wire::text::typographic_quote;
 
 /// Longest excerpt on either side of a JSON error, in characters.
-const AROUND: usize = 30;
+const CONTEXT_CHARS: usize = 30;
 
 /// Parses a job key.
 pub fn parse_key(text: &str) -> Result<String, &'static str> {
@@ -48,7 +48,7 @@ pub fn parse_env(text: &str) -> Result<(String, String), String> {
 /// Parses the memory of a job or a worker, in bytes.
 pub fn parse_memory(text: &str) -> Result<u64, String> {
     match text.parse::<Bytes>()? {
-        // No program runs in less, so the unit was most likely forgotten.
+        // No program runs in less than 1 MiB, so the user probably forgot the unit.
         Bytes(..1_048_576) => Err("expected at least 1M; a number without a unit counts bytes".to_owned()),
         Bytes(bytes) if bytes > MAX_MEMORY => Err("expected less than 8192T".to_owned()),
         Bytes(bytes) => Ok(bytes),
@@ -60,8 +60,8 @@ pub fn parse_checkpoint(text: &str) -> Result<String, String> {
     mutirao_wire::checkpoint::parse_path(text).ok_or_else(|| format!("expected {}", mutirao_wire::checkpoint::PATH))
 }
 
-/// Describes a JSON error in three lines: the error with its place, the text around it, and a mark below the place.
-pub fn json_fault(text: &str, error: &serde_json::Error) -> String {
+/// Formats a JSON error in three lines: the message with its position, the surrounding text, and a caret.
+pub fn describe_json_error(text: &str, error: &serde_json::Error) -> String {
     let what = error.to_string();
     let what = what.split(" at line ").next().unwrap_or_default().replace("EOF while parsing", "the text ends inside");
     let line = text.lines().nth(error.line().saturating_sub(1)).unwrap_or_default();
@@ -70,9 +70,13 @@ pub fn json_fault(text: &str, error: &serde_json::Error) -> String {
     let quote = typographic_quote(line, fault);
     let what = quote.as_deref().unwrap_or(&what);
     let before = line.char_indices().take_while(|(at, _)| *at < fault).count();
-    let first = before.saturating_sub(AROUND);
-    let around: String =
-        line.chars().skip(first).take(before - first + AROUND).map(|c| if c.is_control() { ' ' } else { c }).collect();
+    let first = before.saturating_sub(CONTEXT_CHARS);
+    let around: String = line
+        .chars()
+        .skip(first)
+        .take(before - first + CONTEXT_CHARS)
+        .map(|c| if c.is_control() { ' ' } else { c })
+        .collect();
     let at = if error.line() > 1 {
         format!("line {}, column {}", error.line(), before + 1)
     } else {

@@ -20,56 +20,57 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tempfile::SpooledTempFile;
 
-use crate::fields::{json_fault, parse_batch, parse_key, parse_name};
+use crate::fields::{describe_json_error, parse_batch, parse_key, parse_name};
 
-/// The most bytes of one job in a file, with its blanks. A line may be longer only if it has an array.
-const LONGEST: usize = 1 << 20;
+/// The maximum size of one job in a file, including whitespace. A line may be longer only if it contains an array.
+const MAX_JOB_BYTES: usize = 1 << 20;
 
-/// What may stand between objects: the commas of an array from which they were copied, and the Ctrl-Z and the byte
-/// order mark of files from Windows that were joined.
+/// The bytes allowed between objects: commas left from an array, and the Ctrl-Z and byte order mark of concatenated
+/// Windows files.
 const BETWEEN: &[u8] = ",\x1a\u{feff}".as_bytes();
 
-/// Position of a job in its file: the line where it begins, and its number among the jobs that begin there, both from
-/// 1. Shown as `12`, or `12.2` for the second job of a line. Also used as the `ID` of the request.
+/// The position of a job in its file: the line where it begins, and its number among the jobs that begin there. Both
+/// count from one. It is shown as `12`, or `12.2` for the second job of a line, and also serves as the `ID` of the
+/// request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
-pub struct Place {
+pub struct JobPosition {
     /// The line, from 1.
     pub line: usize,
     /// The number among the jobs of that line, from 1.
     pub nth: usize,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for JobPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Place { line, nth } = self;
+        let JobPosition { line, nth } = self;
         if *nth == 1 { write!(f, "{line}") } else { write!(f, "{line}.{nth}") }
     }
 }
 
 /// Keeps a copy of what is read, so that the jobs that are sent are those that were checked, even from a pipe.
-pub struct Copying<R> {
+pub struct SpoolingReader<R> {
     source: R,
     copy: SpooledTempFile,
     digest: Context,
 }
 
-impl<R> Copying<R> {
-    /// A long copy is a temporary file.
-    pub fn new(source: R) -> Copying<R> {
-        Copying { source, copy: SpooledTempFile::new(4 * LONGEST), digest: Context::new(&SHA256) }
+impl<R> SpoolingReader<R> {
+    /// Wraps `source`. A long copy spills to a temporary file.
+    pub fn new(source: R) -> SpoolingReader<R> {
+        SpoolingReader { source, copy: SpooledTempFile::new(4 * MAX_JOB_BYTES), digest: Context::new(&SHA256) }
     }
 
     /// The copy, to be read from its beginning, and its SHA-256 digest.
     ///
     /// # Errors
-    /// If the temporary file fails.
+    /// Fails if the temporary file cannot be rewound.
     pub fn finish(mut self) -> io::Result<(SpooledTempFile, Vec<u8>)> {
         self.copy.rewind()?;
         Ok((self.copy, self.digest.finish().as_ref().to_vec()))
     }
 }
 
-impl<R: Read> Read for Copying<R> {
+impl<R: Read> Read for SpoolingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.source.read(buffer)?;
         self.digest.update(&buffer[..length]);
@@ -79,64 +80,65 @@ impl<R: Read> Read for Copying<R> {
     }
 }
 
-/// What the command line says about all jobs of a file.
-pub struct Settings<'a> {
-    /// The fields of a job that its line does not have.
+/// The command-line settings that apply to all jobs of a file.
+pub struct JobFileDefaults<'a> {
+    /// The defaults for the fields that a job's line omits.
     pub defaults: &'a dyn Fn(&Target) -> Submit,
-    /// The same for its options.
+    /// The default job options.
     pub options: &'a JobOptions,
-    /// What is added to each command.
+    /// The options that are added to each command.
     pub command: CommandOptions<'a>,
 }
 
 /// The position of a job, and the job or what is wrong with it.
-pub type Checked = (Place, Result<Draft, String>);
+pub type CheckedJob = (JobPosition, Result<Draft, String>);
 
 /// The fields of a job or an error, with the position.
-type Next = (Place, Result<Entries, String>);
+type RawJob = (JobPosition, Result<OrderedFields, String>);
 
 /// Splits a file into jobs: one object on each line, objects over several lines, or arrays of objects.
-pub struct Reader<R> {
+pub struct JobFileReader<R> {
     source: R,
     is_at_end: bool,
-    /// A part of the file. It reaches more than [`LONGEST`] bytes beyond the current position, or to the end.
+    /// The read buffer. It extends more than [`MAX_JOB_BYTES`] bytes past the current position, or to the end of the
+    /// file.
     text: Vec<u8>,
     /// Current position, and its line from 1.
     at: usize,
     line: usize,
-    last: Place,
+    last: JobPosition,
     /// The line on which the current array begins, and whether an item of it has been read.
     array: Option<(usize, bool)>,
     /// Whether the current line is too long, and its rest is still to be skipped.
     pub is_in_long_line: bool,
     /// Whether an error leaves no way to tell where the next job begins.
-    is_lost: bool,
+    is_unrecoverable: bool,
 }
 
-impl<R: Read> Reader<R> {
+impl<R: Read> JobFileReader<R> {
     /// Reads text in UTF-8.
-    pub fn new(source: R) -> Reader<R> {
-        Reader {
+    pub fn new(source: R) -> JobFileReader<R> {
+        JobFileReader {
             source,
             is_at_end: false,
             text: Vec::new(),
             at: 0,
             line: 1,
-            last: Place { line: 0, nth: 0 },
+            last: JobPosition { line: 0, nth: 0 },
             array: None,
             is_in_long_line: false,
-            is_lost: false,
+            is_unrecoverable: false,
         }
     }
 
     /// The next job; `None` at the end.
     ///
     /// # Errors
-    /// If the file cannot be read.
-    pub fn next_job(&mut self, settings: &Settings<'_>) -> io::Result<Option<Checked>> {
-        let Some((place, entries)) = self.next_object()? else { return Ok(None) };
+    /// Fails if the file cannot be read.
+    pub fn next_job(&mut self, settings: &JobFileDefaults<'_>) -> io::Result<Option<CheckedJob>> {
+        let Some((position, entries)) = self.next_object()? else { return Ok(None) };
         let checked = entries.and_then(|entries| {
-            let fields = Fields::new(entries)?;
+            let fields = JobFields::new(entries)?;
             let mut submit = job(&fields, settings.defaults)?;
             let mut options = job_options(&fields, settings.options)?;
             let mut command = settings.command;
@@ -147,16 +149,16 @@ impl<R: Read> Reader<R> {
             command.apply(&mut submit, &mut options)?;
             Ok(Draft::new(submit, options))
         });
-        Ok(Some((place, checked)))
+        Ok(Some((position, checked)))
     }
 
-    fn next_object(&mut self) -> io::Result<Option<Next>> {
+    fn next_object(&mut self) -> io::Result<Option<RawJob>> {
         if std::mem::take(&mut self.is_in_long_line) {
-            self.pass(|byte| byte != b'\n')?;
+            self.skip_while(|byte| byte != b'\n')?;
         }
-        while !self.is_lost {
+        while !self.is_unrecoverable {
             let Some((begin, has_item)) = self.array else {
-                match self.pass(|byte| byte.is_ascii_whitespace() || BETWEEN.contains(&byte))? {
+                match self.skip_while(|byte| byte.is_ascii_whitespace() || BETWEEN.contains(&byte))? {
                     None => break,
                     Some(b'[') => self.array = Some((self.line, false)),
                     Some(_) => return Ok(Some(self.object())),
@@ -164,14 +166,14 @@ impl<R: Read> Reader<R> {
                 self.advance(1);
                 continue;
             };
-            match self.pass(|byte| byte.is_ascii_whitespace())? {
+            match self.skip_while(|byte| byte.is_ascii_whitespace())? {
                 Some(b']') => self.array = None,
                 Some(b',') if has_item => {
                     self.advance(1);
-                    self.pass(|byte| byte.is_ascii_whitespace())?;
+                    self.skip_while(|byte| byte.is_ascii_whitespace())?;
                     return Ok(Some(self.item(begin)));
                 }
-                _ if has_item => return Ok(Some(self.break_array(begin, 0, "not JSON: expected `,` or `]`"))),
+                _ if has_item => return Ok(Some(self.fail_array(begin, 0, "not JSON: expected `,` or `]`"))),
                 _ => return Ok(Some(self.item(begin))),
             }
             self.advance(1);
@@ -179,12 +181,12 @@ impl<R: Read> Reader<R> {
         Ok(None)
     }
 
-    /// Goes on to the first byte that is not to be skipped, and returns it.
-    fn pass(&mut self, is_skipped: impl Fn(u8) -> bool) -> io::Result<Option<u8>> {
+    /// Skips bytes while `is_skipped` holds, and returns the next byte.
+    fn skip_while(&mut self, is_skipped: impl Fn(u8) -> bool) -> io::Result<Option<u8>> {
         loop {
-            if self.text.len() - self.at <= LONGEST && !self.is_at_end {
+            if self.text.len() - self.at <= MAX_JOB_BYTES && !self.is_at_end {
                 self.text.drain(..std::mem::take(&mut self.at));
-                let wanted = 2 * LONGEST - self.text.len();
+                let wanted = 2 * MAX_JOB_BYTES - self.text.len();
                 self.is_at_end = self.source.by_ref().take(wanted as u64).read_to_end(&mut self.text)? < wanted;
             }
             match self.text[self.at..].iter().take_while(|byte| is_skipped(**byte)).count() {
@@ -194,16 +196,16 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// As much of the following text as one job may have, and one byte more.
+    /// The unread text, limited to one byte more than the maximum size of a job.
     fn rest(&self) -> &[u8] {
-        &self.text[self.at..self.text.len().min(self.at + LONGEST + 1)]
+        &self.text[self.at..self.text.len().min(self.at + MAX_JOB_BYTES + 1)]
     }
 
     /// Reads an object outside of an array.
-    fn object(&mut self) -> Next {
+    fn object(&mut self) -> RawJob {
         let rest = self.rest();
         let end = memchr(b'\n', rest).unwrap_or(rest.len());
-        let mut values = serde_json::Deserializer::from_slice(rest).into_iter::<Entries>();
+        let mut values = serde_json::Deserializer::from_slice(rest).into_iter::<OrderedFields>();
         let fault = match values.next() {
             Some(Ok(entries)) if is_separator(&rest[values.byte_offset()..]) => {
                 let end = values.byte_offset();
@@ -211,12 +213,12 @@ impl<R: Read> Reader<R> {
             }
             other => other.and_then(Result::err),
         };
-        if end > LONGEST {
+        if end > MAX_JOB_BYTES {
             self.is_in_long_line = true;
             return self.skip(
                 0,
                 self.line,
-                format!("the line is too long; expected at most {LONGEST} bytes for a job"),
+                format!("the line is too long; expected at most {MAX_JOB_BYTES} bytes for a job"),
             );
         }
         let text = match str::from_utf8(&rest[..end]) {
@@ -233,7 +235,7 @@ impl<R: Read> Reader<R> {
         }
         // If the object spans several lines, skip all of them, so that they are not reported as separate errors.
         let Some(fault) = fault.filter(|fault| fault.line() > 1 && is_continued(&rest[end..])) else {
-            return self.skip(end, self.line, json_fault(text, &error));
+            return self.skip(end, self.line, describe_json_error(text, &error));
         };
         let mut length = end;
         while is_continued(&rest[length..]) {
@@ -242,17 +244,17 @@ impl<R: Read> Reader<R> {
         let what = describe(&fault, rest);
         let text = format!("{what} at column {}, in the object that begins on line {}", fault.column(), self.line);
         // What follows may be a part of this object, and must not become a job.
-        self.is_lost = length > LONGEST;
+        self.is_unrecoverable = length > MAX_JOB_BYTES;
         self.skip(length, self.line + fault.line() - 1, text)
     }
 
     /// Reads an item of the array that begins on this line.
-    fn item(&mut self, begin: usize) -> Next {
+    fn item(&mut self, begin: usize) -> RawJob {
         self.array = Some((begin, true));
         let rest = self.rest();
         let fault = match <&RawValue>::deserialize(&mut serde_json::Deserializer::from_slice(rest)) {
             Ok(item) => {
-                let entries = serde_json::from_str(item.get()).map_err(|error| json_fault(item.get(), &error));
+                let entries = serde_json::from_str(item.get()).map_err(|error| describe_json_error(item.get(), &error));
                 return self.take(item.get().len(), entries);
             }
             Err(fault) => fault,
@@ -262,34 +264,34 @@ impl<R: Read> Reader<R> {
         // The parser would report invalid UTF-8 as an invalid escape.
         let mut texts = self.text[start..].split(|byte| *byte == b'\n').take(lines + 1).map(str::from_utf8).enumerate();
         match texts.find_map(|(lines, text)| Some((lines, text.err().filter(|it| it.error_len().is_some())?))) {
-            Some((lines, error)) => self.break_array(begin, lines, &not_utf8(error)),
-            None => self.break_array(begin, lines, &describe(&fault, rest)),
+            Some((lines, error)) => self.fail_array(begin, lines, &not_utf8(error)),
+            None => self.fail_array(begin, lines, &describe(&fault, rest)),
         }
     }
 
-    /// Reports an error of an array, so many lines below the current one. Nothing after it is read.
-    fn break_array(&mut self, begin: usize, lines: usize, what: &str) -> Next {
-        self.is_lost = true;
+    /// Reports an error in an array, `lines` lines below the current one. The rest of the file is not read.
+    fn fail_array(&mut self, begin: usize, lines: usize, what: &str) -> RawJob {
+        self.is_unrecoverable = true;
         self.skip(0, self.line + lines, format!("{what}, in the array that begins on line {begin}"))
     }
 
     /// Accepts an object of this length.
-    fn take(&mut self, length: usize, entries: Result<Entries, String>) -> Next {
-        let place = self.place();
+    fn take(&mut self, length: usize, entries: Result<OrderedFields, String>) -> RawJob {
+        let position = self.next_position();
         self.advance(length);
-        (place, entries)
+        (position, entries)
     }
 
     /// Skips `length` bytes and reports an error on `line`.
-    fn skip(&mut self, length: usize, line: usize, fault: String) -> Next {
+    fn skip(&mut self, length: usize, line: usize, fault: String) -> RawJob {
         self.advance(length);
-        (Place { line, nth: 1 }, Err(fault))
+        (JobPosition { line, nth: 1 }, Err(fault))
     }
 
     /// Position of the next object.
-    fn place(&mut self) -> Place {
+    fn next_position(&mut self) -> JobPosition {
         let nth = if self.last.line == self.line { self.last.nth + 1 } else { 1 };
-        self.last = Place { line: self.line, nth };
+        self.last = JobPosition { line: self.line, nth };
         self.last
     }
 
@@ -299,10 +301,10 @@ impl<R: Read> Reader<R> {
     }
 }
 
-/// An error of the parser in this text, without its position.
+/// Formats a JSON parse error without its position.
 fn describe(fault: &serde_json::Error, text: &[u8]) -> String {
-    if fault.is_eof() && text.len() > LONGEST {
-        return format!("a job is longer than {LONGEST} bytes");
+    if fault.is_eof() && text.len() > MAX_JOB_BYTES {
+        return format!("a job is longer than {MAX_JOB_BYTES} bytes");
     }
     format!("not JSON: {}", fault.to_string().split(" at line ").next().unwrap_or_default())
 }
@@ -319,30 +321,30 @@ fn is_continued(rest: &[u8]) -> bool {
 }
 
 /// The fields of a line in their order, with unparsed values.
-pub(crate) struct Entries(pub(crate) Vec<(String, Box<RawValue>)>);
+pub(crate) struct OrderedFields(pub(crate) Vec<(String, Box<RawValue>)>);
 
-impl<'de> Deserialize<'de> for Entries {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Entries, D::Error> {
+impl<'de> Deserialize<'de> for OrderedFields {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<OrderedFields, D::Error> {
         struct InOrder;
         impl<'de> Visitor<'de> for InOrder {
-            type Value = Entries;
+            type Value = OrderedFields;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object such as {\"SERVICE\":\"sleep\",\"PARAMS\":{}}")
             }
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Entries, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<OrderedFields, A::Error> {
                 let mut entries = Vec::new();
                 while let Some(entry) = map.next_entry()? {
                     entries.push(entry);
                 }
-                Ok(Entries(entries))
+                Ok(OrderedFields(entries))
             }
         }
         deserializer.deserialize_map(InOrder)
     }
 }
 
-/// Builds the job of an object.
-fn job(fields: &Fields, defaults: &dyn Fn(&Target) -> Submit) -> Result<Submit, String> {
+/// Builds a job from the fields of a JSON object.
+fn job(fields: &JobFields, defaults: &dyn Fn(&Target) -> Submit) -> Result<Submit, String> {
     if fields.text("TASK")?.is_some_and(|task| task != "SUBMIT") {
         return Err("unexpected `TASK`; expected \"SUBMIT\", or no `TASK`".to_owned());
     }
@@ -378,8 +380,8 @@ fn job(fields: &Fields, defaults: &dyn Fn(&Target) -> Submit) -> Result<Submit, 
     Ok(submit)
 }
 
-/// The options of the job of an object.
-fn job_options(fields: &Fields, defaults: &JobOptions) -> Result<JobOptions, String> {
+/// Builds a job's options from the fields of a JSON object.
+fn job_options(fields: &JobFields, defaults: &JobOptions) -> Result<JobOptions, String> {
     let name = |field: &str, parse: fn(&str) -> Result<ServiceName, &'static str>| {
         fields.text(field)?.map(|text| parse(&text).map_err(|expected| format!("`{field}`: {expected}"))).transpose()
     };
@@ -444,10 +446,10 @@ const FIELDS: [&str; 21] = [
 ];
 
 /// The fields of a job by name. In the file, names may have any letter case.
-struct Fields(SortedMap<String, Box<RawValue>>);
+struct JobFields(SortedMap<String, Box<RawValue>>);
 
-impl Fields {
-    fn new(Entries(entries): Entries) -> Result<Fields, String> {
+impl JobFields {
+    fn new(OrderedFields(entries): OrderedFields) -> Result<JobFields, String> {
         let mut fields = SortedMap::new();
         for (key, value) in entries {
             let name = key.to_ascii_uppercase();
@@ -461,7 +463,7 @@ impl Fields {
         }
         // `null` means that the field is not set. For PARAMS this is the same, since its default is `null`.
         fields.retain(|_, value| value.get() != "null");
-        Ok(Fields(fields))
+        Ok(JobFields(fields))
     }
 
     fn read<T: DeserializeOwned>(&self, name: &str, expected: &str) -> Result<Option<T>, String> {
@@ -474,11 +476,11 @@ impl Fields {
         self.read(name, "a string")
     }
 
-    /// A whole number from `least` to `most`, which `T` can hold.
-    fn number<T: TryFrom<u64>>(&self, name: &str, least: u64, most: u64) -> Result<Option<T>, String> {
+    /// Reads an integer field, which must be from `min` to `max` and fit in `T`.
+    fn number<T: TryFrom<u64>>(&self, name: &str, min: u64, max: u64) -> Result<Option<T>, String> {
         let Some(number) = self.read::<u64>(name, "a whole number")? else { return Ok(None) };
-        let fitting = Some(number).filter(|number| (least..=most).contains(number)).and_then(|it| T::try_from(it).ok());
-        fitting.map(Some).ok_or_else(|| format!("`{name}` is {number}; expected {least} to {most}"))
+        let fitting = Some(number).filter(|number| (min..=max).contains(number)).and_then(|it| T::try_from(it).ok());
+        fitting.map(Some).ok_or_else(|| format!("`{name}` is {number}; expected {min} to {max}"))
     }
 }
 
@@ -497,8 +499,8 @@ mod tests {
     }
 
     fn job(text: &str) -> Result<Submit, String> {
-        let entries = serde_json::from_str(text).map_err(|error| json_fault(text, &error))?;
-        super::job(&Fields::new(entries)?, &defaults)
+        let entries = serde_json::from_str(text).map_err(|error| describe_json_error(text, &error))?;
+        super::job(&JobFields::new(entries)?, &defaults)
     }
 
     fn good(text: &str) -> Submit {
@@ -507,23 +509,26 @@ mod tests {
 
     /// Returns the positions and services of the jobs in a file, and its errors.
     fn found(text: &[u8]) -> (Vec<String>, Vec<(usize, String)>) {
-        let settings =
-            Settings { defaults: &defaults, options: &JobOptions::default(), command: CommandOptions::default() };
-        let mut reader = Reader::new(text);
+        let settings = JobFileDefaults {
+            defaults: &defaults,
+            options: &JobOptions::default(),
+            command: CommandOptions::default(),
+        };
+        let mut reader = JobFileReader::new(text);
         let mut jobs = Vec::new();
         let mut bad = Vec::new();
-        while let Some((place, checked)) = reader.next_job(&settings).unwrap() {
-            assert!(reader.text.len() <= 2 * LONGEST);
+        while let Some((position, checked)) = reader.next_job(&settings).unwrap() {
+            assert!(reader.text.len() <= 2 * MAX_JOB_BYTES);
             match checked {
-                Ok(draft) => jobs.push(format!("{place} {}", draft.submit.service)),
-                Err(what) => bad.push((place.line, what)),
+                Ok(draft) => jobs.push(format!("{position} {}", draft.submit.service)),
+                Err(what) => bad.push((position.line, what)),
             }
         }
         (jobs, bad)
     }
 
     #[test]
-    fn a_line_says_what_differs_from_the_options() {
+    fn a_line_overrides_the_default_options() {
         let submit = good(r#"{"SERVICE":"a"}"#);
         assert_eq!((submit.service.as_str(), submit.method.as_str(), submit.params.as_str()), ("a", "run", "null"));
         assert_eq!((submit.priority, submit.attempts, submit.key), (7, Some(2), None));
@@ -539,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_line_is_said() {
+    fn an_invalid_line_is_reported_with_its_reason() {
         for (text, what) in [
             ("{\"SERVICE\":x}", "expected value at column 12"),
             ("5", "an object such as"),
@@ -592,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_in_what_goes_over_several_lines_is_one_fault_with_its_line() {
+    fn an_error_in_a_multiline_value_is_reported_once_with_its_line() {
         let (jobs, bad) = found(b"{\n  \"SERVICE\": \"a\",\n  \"PARAMS\": x\n}\n{\"SERVICE\":\"b\"}");
         assert_eq!((jobs, bad.len(), bad[0].0), (vec!["5 b".to_owned()], 1, 3));
         assert!(bad[0].1.contains("in the object that begins on line 1"), "{bad:?}");
@@ -618,8 +623,8 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_is_too_long_is_one_fault() {
-        let long = format!("{{\"SERVICE\":\"a\",\"PARAMS\":\"{}\"}}", "x".repeat(3 * LONGEST));
+    fn an_oversized_job_is_a_single_error() {
+        let long = format!("{{\"SERVICE\":\"a\",\"PARAMS\":\"{}\"}}", "x".repeat(3 * MAX_JOB_BYTES));
         let (jobs, bad) = found(format!("{long}\n{{\"SERVICE\":\"b\"}}").as_bytes());
         assert!(jobs == ["2 b"] && bad.len() == 1 && bad[0].1.contains("too long"), "{bad:?}");
         let (_, bad) = found(format!("[{long}]").as_bytes());

@@ -1,6 +1,7 @@
-//! Makes jobs of what users write, and tables of their results. The engine that runs those jobs is in `client`.
+//! Turns users' job files and input lists into jobs, and formats their results as tables. The engine that runs those
+//! jobs is in `client`.
 //!
-//! It may use `cli-support`, `client` and what is below that.
+//! It may use `cli-support`, `client` and the crates below that.
 //!
 //! ```text
 //!   job_file   reads and checks a file of jobs          result_lines   the results of such a file

@@ -1,9 +1,10 @@
 //! Finds the JSON object in what a job has printed. `assets/results-data.js` does the same for the dashboard.
 
-/// What Python prints for numbers that JSON does not have.
+/// The words that Python prints for non-finite numbers, which JSON lacks.
 const NOT_FINITE: [&str; 3] = ["NaN", "Infinity", "-Infinity"];
 
-/// The last lines that may be an object, and the log around them. An earlier object is a step, and not the result.
+/// Splits the output into its last possible JSON object and the surrounding log. Earlier objects count as progress, not
+/// as the result.
 pub(crate) fn split(output: &str) -> Option<(&str, String)> {
     let begins_line = |at: &usize| *at == 0 || output[..*at].ends_with(['\n', '\r']);
     let start = output.rmatch_indices('{').map(|(at, _)| at).find(begins_line)?;
@@ -11,7 +12,7 @@ pub(crate) fn split(output: &str) -> Option<(&str, String)> {
     let mut length = 0;
     for line in rest.split_inclusive('\n') {
         length += line.len();
-        // In an object of several lines, all inner ones are indented.
+        // In a multi-line object, the inner lines are indented, so an unindented line that ends with `}` closes it.
         if line.starts_with(['{', '}']) && line.trim_end().ends_with('}') {
             break;
         }
@@ -20,7 +21,7 @@ pub(crate) fn split(output: &str) -> Option<(&str, String)> {
     Some((object, format!("{before}{after}")))
 }
 
-/// The same text with quotes around each of [`NOT_FINITE`], which makes it JSON.
+/// Puts quotes around each [`NOT_FINITE`] word, so that the text becomes valid JSON.
 pub(crate) fn with_quoted_numbers(mut rest: &str) -> String {
     let mut json = String::with_capacity(rest.len());
     let mut is_in_string = false;

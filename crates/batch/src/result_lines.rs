@@ -4,19 +4,19 @@ use mutirao_client::engine::results::Outcome;
 use mutirao_wire::{JobId, Json};
 use serde::{Deserialize, Serialize};
 
-use crate::job_file::Place;
+use crate::job_file::JobPosition;
 
-/// What the file says about an accepted job.
+/// Identifies an accepted job within its file.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub struct Awaited {
+pub struct FileJobInfo {
     /// Position in the file.
-    pub place: Place,
+    pub place: JobPosition,
     /// `KEY` of the job, if the file has one.
     pub key: Option<String>,
 }
 
 /// The output lines for jobs of a file.
-pub fn rows(jobs: &[Outcome<'_, Awaited>]) -> Vec<u8> {
+pub fn rows(jobs: &[Outcome<'_, FileJobInfo>]) -> Vec<u8> {
     jobs.iter()
         .flat_map(|job| {
             row(job.about.place, Some(job.id), job.about.key.as_deref(), job.status, job.result, job.reason)
@@ -26,7 +26,7 @@ pub fn rows(jobs: &[Outcome<'_, Awaited>]) -> Vec<u8> {
 
 /// The output line for a job: a JSON object with the unchanged `RESULT`.
 pub fn row(
-    place: Place,
+    position: JobPosition,
     job_id: Option<&JobId>,
     key: Option<&str>,
     status: &str,
@@ -34,9 +34,9 @@ pub fn row(
     reason: Option<&str>,
 ) -> Vec<u8> {
     let text = |text: &str| serde_json::Value::from(text).to_string();
-    let mut row = format!("{{\"LINE\":{}", place.line);
-    if place.nth > 1 {
-        row += &format!(",\"NTH\":{}", place.nth);
+    let mut row = format!("{{\"LINE\":{}", position.line);
+    if position.nth > 1 {
+        row += &format!(",\"NTH\":{}", position.nth);
     }
     let fields = [("KEY", key), ("JOB_ID", job_id.map(JobId::as_str)), ("STATUS", Some(status)), ("REASON", reason)];
     for (name, value) in fields {
@@ -54,8 +54,8 @@ pub fn row(
 mod tests {
     use super::*;
 
-    fn place(line: usize, nth: usize) -> Place {
-        Place { line, nth }
+    fn position(line: usize, nth: usize) -> JobPosition {
+        JobPosition { line, nth }
     }
 
     #[test]
@@ -64,11 +64,11 @@ mod tests {
         let result = Json::new(r#"{"z":1.50, "a":[ ]}"#).unwrap();
         let shown = |row: Vec<u8>| String::from_utf8(row).unwrap();
         assert_eq!(
-            shown(row(place(12, 1), Some(&id), Some("k\"1"), "OK", Some(&result), None)),
+            shown(row(position(12, 1), Some(&id), Some("k\"1"), "OK", Some(&result), None)),
             "{\"LINE\":12,\"KEY\":\"k\\\"1\",\"JOB_ID\":\"a-1-2\",\"STATUS\":\"OK\",\"RESULT\":{\"z\":1.50, \"a\":[ ]}}\n"
         );
         assert_eq!(
-            shown(row(place(3, 2), None, None, "REFUSED", None, Some("no"))),
+            shown(row(position(3, 2), None, None, "REFUSED", None, Some("no"))),
             "{\"LINE\":3,\"NTH\":2,\"STATUS\":\"REFUSED\",\"REASON\":\"no\"}\n"
         );
     }

@@ -1,6 +1,7 @@
 //! The results of a batch as CSV: a row for each job, with its inputs, how it ran, and its output.
 //!
-//! The columns are known only when all outputs are, so these wait on a shelf. No cell is a formula for a spreadsheet.
+//! The columns are known only once all outputs are, so the outputs are buffered in a `SpillMap`. Cells are escaped so
+//! that a spreadsheet never treats one as a formula.
 
 use std::cmp::Reverse;
 use std::io::{self, Write};
@@ -14,34 +15,34 @@ use uuid::Uuid;
 use uuid::fmt::Hyphenated;
 
 use crate::inputs::readable;
-use crate::job_file::Entries;
+use crate::job_file::OrderedFields;
 use crate::printed;
 
 /// The longest text of a cell, in bytes. Excel allows 32,767 characters.
 const MAX_CELL: usize = 32_000;
 
-/// The most columns for the fields of outputs. An output that would need more is given as text.
+/// The maximum number of columns for output fields. An output that would exceed it is stored as plain text.
 const MAX_FIELDS: usize = 1000;
 
 /// The columns that say how a job ran.
-const FACTS: [&str; 4] = ["status", "exit", "duration", "worker"];
+const STATUS_COLUMNS: [&str; 4] = ["status", "exit", "duration", "worker"];
 
-/// The column for what a job has printed beside a JSON object.
+/// The column for any output outside a job's JSON object.
 const OUTPUT: &str = "output";
 
 /// Cells, each with the name of its column.
-type Cells = Vec<(String, String)>;
+type NamedCells = Vec<(String, String)>;
 
-/// The run of a command that has submitted a job, and the job's place among its inputs, as far as these are known.
+/// The id of the run that submitted a job, and the job's position among that run's inputs, if known.
 fn origin(job: &JobRecord) -> (Option<Uuid>, Option<usize>) {
-    // Without ROW, the key that `each` and `submit --file` have made tells the place.
+    // Without ROW, the position comes from the key that `each` and `submit --file` generate.
     let key = job.key.as_deref().and_then(|key| key.split_at_checked(Hyphenated::LENGTH));
     let key = key.and_then(|(run, mark)| Some((Uuid::try_parse(run).ok()?, mark.strip_prefix('-')?)));
     let stated = job.options.row.as_ref().and_then(|row| row.member("N")?.as_str().parse().ok());
     (key.map(|(run, _)| run), stated.or_else(|| key?.1.split(['.', '-']).next()?.parse().ok()))
 }
 
-/// Sorts the jobs that masters have listed, each in the order of acceptance. The jobs of one command stay together.
+/// Sorts jobs into input order, given each master's jobs in order of acceptance. The jobs of one command stay together.
 pub fn in_input_order(jobs: Vec<(Address, JobRecord)>) -> Vec<JobRecord> {
     // Later pages of a listing were asked for later, which makes their jobs seem older.
     let mut youngest = SortedMap::<Address, Duration>::new();
@@ -55,36 +56,36 @@ pub fn in_input_order(jobs: Vec<(Address, JobRecord)>) -> Vec<JobRecord> {
     let mut first_of_run = SortedMap::new();
     let mut placed = Vec::new();
     for (nth, (_, job)) in aged.into_iter().enumerate() {
-        let (run, place) = origin(&job);
-        let first = if place.is_some() { *first_of_run.entry(run).or_insert(nth) } else { nth };
-        placed.push(((first, place), job));
+        let (run, position) = origin(&job);
+        let first = if position.is_some() { *first_of_run.entry(run).or_insert(nth) } else { nth };
+        placed.push(((first, position), job));
     }
     placed.order_by_key(|(order, _)| *order);
     let mut jobs = Vec::from_iter(placed.into_iter().map(|(_, job)| job));
-    // After an update, the jobs of several commands make one list.
+    // After an update, the jobs of several commands form a single list.
     mutirao_wire::batch::sort_by_place(&mut jobs, |job| job.options.identity.as_ref().and(job.options.place()));
     jobs
 }
 
-/// How many numbers of `ROW` are left out between these jobs, which are in the order of their inputs.
+/// Counts the `ROW` numbers that are missing between these jobs, which must be in input order.
 pub fn missing_rows(jobs: &[JobRecord]) -> usize {
     let mut last = (None, 0);
     let mut missing = 0_usize;
     for job in jobs.iter().filter(|job| job.options.row.is_some() && job.options.identity.is_none()) {
-        let (run @ Some(_), Some(place)) = origin(job) else { continue };
+        let (run @ Some(_), Some(position)) = origin(job) else { continue };
         let before = if last.0 == run { last.1 } else { 0 };
-        missing = missing.saturating_add(place.saturating_sub(before).saturating_sub(1));
-        last = (run, place);
+        missing = missing.saturating_add(position.saturating_sub(before).saturating_sub(1));
+        last = (run, position);
     }
     missing
 }
 
 /// The names of columns, each with the row and the position in which it first occurs.
 #[derive(Debug, Default)]
-struct Columns(SortedMap<String, (usize, usize)>);
+struct ColumnOrder(SortedMap<String, (usize, usize)>);
 
-impl Columns {
-    fn add(&mut self, row: usize, cells: &Cells) {
+impl ColumnOrder {
+    fn add(&mut self, row: usize, cells: &NamedCells) {
         for (position, (name, _)) in cells.iter().enumerate() {
             let first = self.0.entry(name.clone()).or_insert((row, position));
             *first = (row, position).min(*first);
@@ -100,22 +101,22 @@ impl Columns {
 
 /// Collects the outputs of jobs in any order, and then writes the table.
 #[derive(Debug, Default)]
-pub struct Table {
+pub struct CsvResultTable {
     /// By row: the exit code, the fields of the output, and the rest of its text.
-    outputs: Shelf<(Option<u8>, Cells, String)>,
-    fields: Columns,
+    outputs: Shelf<(Option<u8>, NamedCells, String)>,
+    fields: ColumnOrder,
     has_text: bool,
-    /// How many cells were too long, and have only their beginning.
+    /// The number of cells that were truncated.
     pub shortened: usize,
     /// Whether the table begins with a byte order mark, by which Excel recognises UTF-8.
     pub has_bom: bool,
 }
 
-impl Table {
+impl CsvResultTable {
     /// Adds the exit code and the output of the job in this row, counted from 0.
     pub fn add(&mut self, row: usize, exit: Option<u8>, output: Vec<u8>) {
         let output = readable(&if output.contains(&0) { output } else { to_utf8(output) });
-        let has_room = |cells: &Cells| {
+        let fits = |cells: &NamedCells| {
             self.fields.0.len() + cells.iter().filter(|(name, _)| !self.fields.0.contains_key(name)).count()
                 <= MAX_FIELDS
         };
@@ -123,7 +124,7 @@ impl Table {
             let (object, log) = printed::split(&output)?;
             Some((members(&printed::with_quoted_numbers(object))?, log))
         });
-        let (fields, text) = found.filter(|(fields, _)| has_room(fields)).unwrap_or((Cells::new(), output));
+        let (fields, text) = found.filter(|(fields, _)| fits(fields)).unwrap_or((NamedCells::new(), output));
         let text = text.trim_end_matches(['\n', '\r']).to_owned();
         self.fields.add(row, &fields);
         self.has_text |= !text.is_empty();
@@ -136,7 +137,7 @@ impl Table {
             let inputs = job.options.row.as_ref().and_then(|row| members(row.member("INPUTS")?.as_str()));
             inputs.unwrap_or_else(|| vec![("command".to_owned(), work(job))])
         };
-        let mut inputs = Columns::default();
+        let mut inputs = ColumnOrder::default();
         jobs.iter().enumerate().for_each(|(row, job)| inputs.add(row, &inputs_of(job)));
         let inputs = inputs.names();
         let fields = std::mem::take(&mut self.fields);
@@ -145,17 +146,17 @@ impl Table {
         if self.has_bom {
             write!(out, "\u{feff}")?;
         }
-        self.write_row(titles(&inputs, &fields, has_text), out)?;
+        self.write_row(header_row(&inputs, &fields, has_text), out)?;
         for (row, job) in jobs.iter().enumerate() {
             let (exit, values, text) = self.outputs.take(row as u64)?.unwrap_or_default();
             let worker = job.worker_name.as_deref().or(job.view.worker.as_ref().map(|id| id.as_str()));
             let duration = job.duration.filter(|_| job.view.status.is_ended());
-            let mut cells = arranged(inputs_of(job), &inputs);
+            let mut cells = in_column_order(inputs_of(job), &inputs);
             cells.push(job.view.status.as_str().to_owned());
             cells.push(exit.map(|code| code.to_string()).unwrap_or_default());
             cells.push(duration.map(|time| format!("{:.3}", time.as_secs_f64())).unwrap_or_default());
             cells.push(worker.unwrap_or_default().to_owned());
-            cells.extend(arranged(values, &fields));
+            cells.extend(in_column_order(values, &fields));
             cells.extend(has_text.then_some(text));
             self.write_row(cells, out)?;
         }
@@ -167,7 +168,7 @@ impl Table {
         writeln!(out, "{}", cells.join(","))
     }
 
-    /// A field of CSV that a spreadsheet shows as this text or number.
+    /// Escapes text as a CSV field that a spreadsheet displays literally.
     fn cell(&mut self, text: &str) -> String {
         let mut text = text.replace("\r\n", "\n").split('\t').map(printable).collect::<Vec<_>>().join("\t");
         if text.len() > MAX_CELL {
@@ -184,9 +185,10 @@ impl Table {
     }
 }
 
-/// The members of a JSON object in their order. Other values than strings stay JSON, so that numbers keep all digits.
-fn members(json: &str) -> Option<Cells> {
-    let Entries(entries) = serde_json::from_str(json).ok()?;
+/// The members of a JSON object, in order. Non-string values are kept as JSON text, so that numbers keep all their
+/// digits.
+fn members(json: &str) -> Option<NamedCells> {
+    let OrderedFields(entries) = serde_json::from_str(json).ok()?;
     let text = |json: &str| match serde_json::from_str::<Option<String>>(json) {
         Ok(text) => text.unwrap_or_default(),
         Err(_) => Json::compact(json).as_str().to_owned(),
@@ -195,17 +197,17 @@ fn members(json: &str) -> Option<Cells> {
 }
 
 /// The cell of each of these columns, which is empty if there is none.
-fn arranged(cells: Cells, columns: &[&str]) -> Vec<String> {
+fn in_column_order(cells: NamedCells, columns: &[&str]) -> Vec<String> {
     let mut cells: SortedMap<String, String> = cells.into_iter().collect();
     columns.iter().map(|name| cells.remove(*name).unwrap_or_default()).collect()
 }
 
-/// The first row. An input or a field whose name is taken gets `input.` or `output.` before it.
-fn titles(inputs: &[&str], fields: &[&str], has_text: bool) -> Vec<String> {
+/// Builds the header row. An input or output field whose name is already taken gets the prefix `input.` or `output.`.
+fn header_row(inputs: &[&str], fields: &[&str], has_text: bool) -> Vec<String> {
     let mut titles = Vec::new();
     let add = |titles: &mut Vec<String>, name: &str, prefix: &str| {
         let mut title = name.to_owned();
-        while FACTS.contains(&title.as_str()) || (has_text && title == OUTPUT) || titles.contains(&title) {
+        while STATUS_COLUMNS.contains(&title.as_str()) || (has_text && title == OUTPUT) || titles.contains(&title) {
             title.insert_str(0, prefix);
         }
         titles.push(title);
@@ -213,7 +215,7 @@ fn titles(inputs: &[&str], fields: &[&str], has_text: bool) -> Vec<String> {
     for name in inputs.iter() {
         add(&mut titles, name, "input.");
     }
-    titles.extend(FACTS.map(str::to_owned));
+    titles.extend(STATUS_COLUMNS.map(str::to_owned));
     for name in fields.iter() {
         add(&mut titles, name, "output.");
     }
@@ -238,7 +240,7 @@ mod tests {
         page.jobs.remove(0)
     }
 
-    fn written(mut table: Table, jobs: &[JobRecord]) -> String {
+    fn written(mut table: CsvResultTable, jobs: &[JobRecord]) -> String {
         let mut out = Vec::new();
         table.write(jobs, |_| "work".to_owned(), &mut out).unwrap();
         String::from_utf8(out).unwrap()
@@ -262,7 +264,7 @@ mod tests {
     #[test]
     fn the_columns_are_the_union_of_all_inputs_and_fields_under_names_that_differ() {
         let row = r#""ROW":{"N":1,"INPUTS":{"rate":"-0.5","exit":"north"}},"DURATION_MS":1500,"WORKER_NAME":"w""#;
-        let mut table = Table::default();
+        let mut table = CsvResultTable::default();
         table.add(2, Some(3), b"S\xe3o\x1b\r\nb\n".to_vec());
         table.add(1, Some(0), br#"{"new":null, "z":[1, 2]}"#.to_vec());
         table.add(0, Some(0), br#"{"z":12345678901234567890123,"rate":"a \"b\"","=1":true}"#.to_vec());
@@ -279,7 +281,7 @@ b"
 
     #[test]
     fn no_cell_is_a_formula_and_numbers_stay_numbers() {
-        let mut table = Table::default();
+        let mut table = CsvResultTable::default();
         for text in ["=1+1", "-1+1", "+a", "@SUM(1)", " =1", "-inf", "--flag"] {
             assert_eq!(table.cell(text), format!("'{text}"));
         }
@@ -293,7 +295,7 @@ b"
     #[test]
     fn an_object_with_too_many_fields_stays_text() {
         let fields: Vec<String> = (0..=MAX_FIELDS).map(|number| format!("\"{number}\":1")).collect();
-        let mut table = Table::default();
+        let mut table = CsvResultTable::default();
         table.add(0, Some(0), format!("{{{}}}", fields.join(",")).into());
         let text = written(table, &[job("a", r#""KEY":"k""#)]);
         assert!(text.starts_with("command,status,exit,duration,worker,output\nwork,OK,0,,,\"{"), "{text}");
@@ -307,7 +309,7 @@ b"
             ("{}\n{\n  \"a\": {\n  }\n}\ndone {}\n", "a,output", "{},\"{}\ndone {}\""),
             ("{\"a\":1}\n{", "output", "\"{\"\"a\"\":1}\n{\""),
         ] {
-            let mut table = Table { has_bom: true, ..Table::default() };
+            let mut table = CsvResultTable { has_bom: true, ..CsvResultTable::default() };
             table.add(0, Some(0), output.into());
             let expected = format!("\u{feff}command,status,exit,duration,worker,{columns}\nwork,OK,0,,,{cells}\n");
             assert_eq!(written(table, &[job("a", r#""KEY":"k""#)]), expected);

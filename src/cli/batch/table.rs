@@ -5,7 +5,7 @@ use std::error::Error;
 use std::io::{self, BufWriter, Cursor};
 use std::time::Instant;
 
-use mutirao_batch::table::{Table, in_input_order, missing_rows};
+use mutirao_batch::table::{CsvResultTable, in_input_order, missing_rows};
 use mutirao_client::command_result::{exit_code, stream};
 use mutirao_client::engine::exchange::Exchange;
 use mutirao_client::engine::results::{Outcome, results};
@@ -36,7 +36,7 @@ pub(super) fn print(
     let mut jobs = in_input_order(list()?);
     let (add, rows) = crossbeam_channel::unbounded();
     jobs.iter().enumerate().try_for_each(move |(row, job)| add.send((job.view.job_id.clone(), row)))?;
-    let mut table = Table::default();
+    let mut table = CsvResultTable::default();
     table.has_bom = has_bom;
     let mut buffer = vec![0; MAX_OUTPUT_BYTES];
     // The rows of the jobs that have ended since they were listed.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use mutirao_batch::fields::parse_checkpoint;
-use mutirao_batch::inputs::{Input, Inputs, PathTemplate};
+use mutirao_batch::inputs::{EachInput, EachInputs, PathTemplate};
 use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::files::datasets::Datasets;
 use mutirao_client::files::edits::{Candidate, Edits};
@@ -49,7 +49,7 @@ pub(super) struct EachFileArgs {
 
 impl EachFileArgs {
     /// Resolves the file options. `args` is the full command line that they belong to.
-    pub(super) fn paths(&self, args: &EachArgs, inputs: &Inputs) -> Result<BatchPaths, String> {
+    pub(super) fn paths(&self, args: &EachArgs, inputs: &EachInputs) -> Result<BatchPaths, String> {
         let job = &args.job;
         let output_dir = args.results.as_deref();
         let template = |path: &Path| inputs.path(path.as_os_str().as_encoded_bytes());
@@ -90,7 +90,7 @@ impl EachFileArgs {
 }
 
 /// Splits paths into those shared by all jobs and per-job templates that contain a placeholder.
-fn split_shared_paths(paths: &[PathBuf], inputs: &Inputs) -> (Vec<PathBuf>, Vec<PathTemplate>) {
+fn split_shared_paths(paths: &[PathBuf], inputs: &EachInputs) -> (Vec<PathBuf>, Vec<PathTemplate>) {
     let mut shared = Vec::new();
     let mut own = Vec::new();
     for path in paths {
@@ -156,7 +156,7 @@ impl BatchPaths {
     }
 
     /// The dataset paths that are specific to this input's job.
-    pub(super) fn own_datasets(&self, input: &Input) -> Vec<PathBuf> {
+    pub(super) fn own_datasets(&self, input: &EachInput) -> Vec<PathBuf> {
         self.own_datasets
             .iter()
             .flat_map(|path| path.fill(input.number, &input.values, append_raw))
@@ -165,7 +165,7 @@ impl BatchPaths {
     }
 
     /// All datasets for this input's job, both shared and specific.
-    pub(super) fn datasets_of(&self, input: &Input) -> Result<Datasets, String> {
+    pub(super) fn datasets_of(&self, input: &EachInput) -> Result<Datasets, String> {
         let own = self.own_datasets(input);
         if !self.transfers_files && own.iter().any(|path| path.is_relative()) {
             return Err("--dataset: expected an absolute path, like that of the first input".to_owned());
@@ -173,7 +173,7 @@ impl BatchPaths {
         self.datasets.clone().with(&own).map_err(|error| format!("--dataset {error}"))
     }
 
-    fn inputs_of(&self, input: &Input) -> Vec<PathBuf> {
+    fn inputs_of(&self, input: &EachInput) -> Vec<PathBuf> {
         self.inputs
             .iter()
             .flat_map(|path| path.fill(input.number, &input.values, append_raw))
@@ -186,11 +186,11 @@ impl BatchPaths {
         !self.outputs.is_empty() && self.shared.iter().any(|path| path.is_dir())
     }
 
-    pub(super) fn outputs_of(&self, input: &Input) -> Vec<Vec<u8>> {
+    pub(super) fn outputs_of(&self, input: &EachInput) -> Vec<Vec<u8>> {
         self.outputs.iter().flat_map(|path| path.fill(input.number, &input.values, append_raw)).collect()
     }
 
-    pub(super) fn checkpoints_of(&self, input: &Input) -> Result<Vec<String>, String> {
+    pub(super) fn checkpoints_of(&self, input: &EachInput) -> Result<Vec<String>, String> {
         let parse = |path: Vec<u8>| {
             let path = String::from_utf8(path).map_err(|_| "--checkpoint: expected a path in UTF-8")?;
             parse_checkpoint(&path).map_err(|why| format!("--checkpoint {path:?}: {why}"))
@@ -199,7 +199,7 @@ impl BatchPaths {
     }
 
     /// The outputs that this input's command must write, in the form used in `PARAMS`.
-    pub(super) fn expected_outputs(&self, input: &Input) -> Result<Vec<String>, String> {
+    pub(super) fn expected_outputs(&self, input: &EachInput) -> Result<Vec<String>, String> {
         let expected = |path: PathBuf| match name_in_job(&path) {
             name if name.is_empty() || path.as_os_str() == "-" => {
                 Err(format!("--output {}: expected the path of a file; --output-dir saves all files", path.display()))
@@ -212,12 +212,12 @@ impl BatchPaths {
 
     /// The outputs that the command may leave unchanged, as a formatter or `make` does: those also named by `--input`,
     /// and `{}`. Any other output found among the inputs is left over from an earlier run.
-    pub(super) fn in_place_outputs(&self, input: &Input) -> Vec<String> {
+    pub(super) fn in_place_outputs(&self, input: &EachInput) -> Vec<String> {
         let outputs = self.outputs_of(input).into_iter().map(|path| name_in_job(&path_from_bytes(path)));
         outputs.filter(|name| self.is_in_place(input, name)).map(|name| listing::escape(&name)).collect()
     }
 
-    fn is_in_place(&self, input: &Input, output: &Name) -> bool {
+    fn is_in_place(&self, input: &EachInput, output: &Name) -> bool {
         let value = if let [only] = &input.values[..] { Some(path_from_bytes(only.clone())) } else { None };
         self.inputs_of(input).iter().chain(&self.shared).chain(&value).any(|path| name_in_job(path) == *output)
     }
@@ -226,7 +226,7 @@ impl BatchPaths {
     /// specific to this job. Call it once per input.
     pub(super) fn already_applied_by(
         &self,
-        input: &Input,
+        input: &EachInput,
         own: Option<&files::Inputs>,
         has_dependencies: bool,
     ) -> Option<JobId> {
@@ -250,7 +250,7 @@ impl BatchPaths {
         if targets.is_empty() && self.merge.is_none() {
             return None;
         }
-        let Input { number, line, .. } = input;
+        let EachInput { number, line, .. } = input;
         let values = values_of(input);
         edits
             .skips(Candidate { number: *number, values, line, targets, own_inputs: own, has_dependencies }, &self.saved)
@@ -258,7 +258,7 @@ impl BatchPaths {
 
     /// The otherwise ignored files that count as inputs because the job's command names them. `own` comes from
     /// [`BatchPaths::files_of`].
-    pub(super) fn referenced_files(&self, input: &Input, params: &Json, own: &Incidental) -> Vec<(Name, PathBuf)> {
+    pub(super) fn referenced_files(&self, input: &EachInput, params: &Json, own: &Incidental) -> Vec<(Name, PathBuf)> {
         let outputs = self.outputs_of(input).into_iter().map(path_from_bytes);
         let outputs = outputs.filter(|path| !(self.is_in_place(input, &name_in_job(path)) && path.is_file()));
         let outputs =
@@ -267,7 +267,7 @@ impl BatchPaths {
     }
 
     /// Registers the outputs of this input with [`Saved::expect`].
-    pub(super) fn expect_outputs(&self, input: &Input) {
+    pub(super) fn expect_outputs(&self, input: &EachInput) {
         for path in self.outputs_of(input).into_iter().map(path_from_bytes) {
             self.saved.expect(&path, !self.is_resumed && self.is_in_place(input, &name_in_job(&path)));
         }
@@ -287,8 +287,8 @@ impl BatchPaths {
     }
 
     /// Resolves the files for an input's job. Call it once per input.
-    pub(super) fn files_of(&mut self, input: &Input) -> Result<EachJobFiles, String> {
-        let Input { number, values, .. } = input;
+    pub(super) fn files_of(&mut self, input: &EachInput) -> Result<EachJobFiles, String> {
+        let EachInput { number, values, .. } = input;
         let outputs = self.outputs_of(input);
         for path in outputs.iter().cloned().map(path_from_bytes) {
             let parts = PathBuf::from_iter(path.components().filter(|part| *part != Component::CurDir));

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use mutirao_batch::inputs::{Command, FILES, Inputs, Shell, is_separator};
+use mutirao_batch::inputs::{CommandText, EachInputs, FILES, Shell, is_separator};
 
 use super::parallel::ParallelArgs;
 
@@ -34,9 +34,9 @@ pub(crate) struct InputArgs {
 
 impl InputArgs {
     /// Opens the inputs for lazy reading. All errors are user errors in the command or its inputs.
-    pub(super) fn open(&self, shell: Shell, parallel: &ParallelArgs) -> Result<Inputs, String> {
+    pub(super) fn open(&self, shell: Shell, parallel: &ParallelArgs) -> Result<EachInputs, String> {
         let layout = parallel.layout(self.null);
-        let mut command = Command { line: self.command.as_deref().unwrap_or_default(), shell };
+        let mut command = CommandText { line: self.command.as_deref().unwrap_or_default(), shell };
         let mut lists = Vec::from_iter(parallel.arg_file.iter().flat_map(|file| [FILES.into(), file.clone()]));
         // If the command was omitted, clap has parsed the first separator as the command.
         if is_separator(command.line.as_bytes()) {
@@ -48,19 +48,19 @@ impl InputArgs {
             return Err("the command is missing; expected one, or a file of commands on standard input".to_owned());
         }
         if let Some(path) = &self.csv {
-            return Inputs::table(command, path);
+            return EachInputs::table(command, path);
         }
         if reads_terminal {
             eprintln!("type one input on each line, and then Ctrl-D");
         }
         if !lists.is_empty() {
-            Inputs::lists(command, &lists, &layout)
+            EachInputs::lists(command, &lists, &layout)
         } else if layout.reshapes() {
-            Inputs::lists(command, &[FILES.into(), "-".into()], &layout)
+            EachInputs::lists(command, &[FILES.into(), "-".into()], &layout)
         } else if self.null {
-            Inputs::names(command, io::stdin())
+            EachInputs::names(command, io::stdin())
         } else {
-            Inputs::lines(command, io::stdin(), layout.skips_blank)
+            EachInputs::lines(command, io::stdin(), layout.skips_blank)
         }
     }
 }

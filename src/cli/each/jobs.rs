@@ -1,7 +1,7 @@
 //! Builds a job for each input of `node each`. Errors are user errors in the command or the input, and say which input
 //! is affected.
 
-use mutirao_batch::inputs::Input;
+use mutirao_batch::inputs::EachInput;
 use mutirao_client::engine::command::CommandOptions;
 use mutirao_client::engine::twice::WrittenTwice;
 use mutirao_client::engine::{Draft, Plan};
@@ -37,7 +37,7 @@ impl<'a> JobTemplate<'a> {
 
     /// Checks the first input for errors that every job would have, and records in the plan which newer option the
     /// master must support.
-    pub(super) fn check_first(&mut self, input: &Input, plan: &mut Plan) -> Result<Submit, SubmitCommandError> {
+    pub(super) fn check_first(&mut self, input: &EachInput, plan: &mut Plan) -> Result<Submit, SubmitCommandError> {
         let input_error = |what: String| SubmitCommandError::unsent(format!("input {}: {what}", input.number));
         let mut submit = self.submit(input).map_err(input_error)?;
         let mut options = self.options.clone();
@@ -67,7 +67,7 @@ impl<'a> JobTemplate<'a> {
 
     /// Builds the job for an input, along with the suffix of its key and the data needed to show its result. Call it
     /// once per input.
-    pub(super) fn job(&mut self, input: Input) -> Result<(Draft, String, InputInfo), String> {
+    pub(super) fn job(&mut self, input: EachInput) -> Result<(Draft, String, InputInfo), String> {
         let input_error = |what: String| format!("input {}: {what}", input.number);
         let submit = self.submit(&input).map_err(input_error)?;
         // An earlier job may have renamed or deleted this input, so an error only matters if the job still has to run.
@@ -129,7 +129,7 @@ impl<'a> JobTemplate<'a> {
         &self,
         mut draft: Draft,
         key_suffix: String,
-        input: Input,
+        input: EachInput,
         outputs: Vec<Vec<u8>>,
     ) -> (Draft, String, InputInfo) {
         draft.input = Some(values_of(&input).to_owned());
@@ -143,7 +143,7 @@ impl<'a> JobTemplate<'a> {
     }
 
     /// Builds the basic job for an input, before [`CommandOptions`] are applied.
-    fn submit(&self, input: &Input) -> Result<Submit, String> {
+    fn submit(&self, input: &EachInput) -> Result<Submit, String> {
         // Name the shell explicitly. With the spec's `line` field, a worker on another system would use a shell that
         // quotes differently.
         let words = self.args.shell().words().iter().copied().chain([input.line.as_str()]);

@@ -21,7 +21,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use clap::Args;
-use mutirao_batch::inputs::{Input, Shell};
+use mutirao_batch::inputs::{EachInput, Shell};
 use mutirao_client::engine::shelf::Shelf;
 use mutirao_client::engine::{Plan, Run};
 use mutirao_os::PROGRAM;
@@ -134,7 +134,7 @@ within 20 hours (or later, with --batch and --input): it submits the remaining
 jobs and prints all outputs. To stop the jobs, use node batch cancel.";
 
 /// An iterator over the inputs, in order. It ends after the first error.
-type InputIter = Box<dyn Iterator<Item = Result<Input, String>> + Send>;
+type InputIter = Box<dyn Iterator<Item = Result<EachInput, String>> + Send>;
 
 /// Submits the jobs and collects their outputs. Returns the exit code.
 pub(crate) fn run(mut args: EachArgs) -> Result<u8, SubmitCommandError> {
@@ -224,7 +224,7 @@ impl EachArgs {
     }
 
     /// The prefix for each output line of this input.
-    fn tag(&self, input: &Input) -> Vec<u8> {
+    fn tag(&self, input: &EachInput) -> Vec<u8> {
         if self.parallel.tag { [input.values.join(&b' '), vec![b'\t']].concat() } else { Vec::new() }
     }
 
@@ -267,14 +267,14 @@ impl EachArgs {
         let mut spill = Shelf::default();
         let mut count = 0;
         for input in inputs {
-            let Input { number, line, row, values } = input?;
+            let EachInput { number, line, row, values } = input?;
             spill.put(number, &(line, row.as_str().to_owned(), values));
             count = number;
         }
         let again = move |number| {
             let (line, row, values) =
                 spill.take(number).map_err(|error| error.to_string())?.ok_or("an input was lost")?;
-            Ok(Input { number, line, row: Json::trusted(row), values })
+            Ok(EachInput { number, line, row: Json::trusted(row), values })
         };
         Ok((Box::new((1..=count).map(again)), usize::try_from(count).ok(), paths))
     }
@@ -298,7 +298,8 @@ impl EachArgs {
 
 /// Prints each command on a line, and returns the exit code.
 fn print_commands(inputs: InputIter, args: &EachArgs) -> u8 {
-    let line = |input: Input| if args.request.json { json!({"COMMAND": input.line}).to_string() } else { input.line };
+    let line =
+        |input: EachInput| if args.request.json { json!({"COMMAND": input.line}).to_string() } else { input.line };
     for input in inputs {
         match input.map(|input| writeln!(TaggedWriter::new(&args.tag(&input), &mut io::stdout()), "{}", line(input))) {
             Ok(Ok(())) => {}

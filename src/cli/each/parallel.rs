@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_batch::inputs::{ColumnSeparator, Layout};
+use mutirao_batch::inputs::{ColumnSeparator, InputLayout};
 use mutirao_os::PROGRAM;
 use mutirao_wire::MAX_ATTEMPTS;
 
@@ -148,8 +148,8 @@ pub(super) fn translate(args: &mut EachArgs) {
 
 impl ParallelArgs {
     /// Describes how inputs are split and grouped. `null` is true if `-0` was given.
-    pub(super) fn layout(&self, null: bool) -> Layout {
-        Layout {
+    pub(super) fn layout(&self, null: bool) -> InputLayout {
+        InputLayout {
             null,
             link: self.link,
             columns: self.colsep.clone(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{io, thread};
 
 use crossbeam_channel::{Receiver, bounded};
-use mutirao_batch::inputs::{Input, Shell};
+use mutirao_batch::inputs::{EachInput, Shell};
 use mutirao_client::batches::has_records;
 use mutirao_client::engine::{Error, Plan};
 use mutirao_wire::batch::digest;
@@ -29,18 +29,18 @@ const INPUT_TIMEOUT: Duration = Duration::from_millis(200);
 /// A stream of inputs that supports looking ahead.
 pub(super) struct InputStream {
     /// The inputs that have already been read ahead.
-    pub(super) ahead: VecDeque<Result<Input, String>>,
-    pub(super) rest: Receiver<Result<Input, String>>,
+    pub(super) ahead: VecDeque<Result<EachInput, String>>,
+    pub(super) rest: Receiver<Result<EachInput, String>>,
 }
 
 /// The part of an input's JSON row that holds its values and their names.
-pub(super) fn values_of(input: &Input) -> &str {
+pub(super) fn values_of(input: &EachInput) -> &str {
     input.row.as_str().split_once(',').map_or("", |(_, values)| values)
 }
 
 impl InputStream {
     /// Spawns a thread that reads the remaining inputs.
-    pub(super) fn start(first: Input, mut others: InputIter) -> io::Result<InputStream> {
+    pub(super) fn start(first: EachInput, mut others: InputIter) -> io::Result<InputStream> {
         let (sender, rest) = bounded(READ_AHEAD);
         let read = move || others.all(|input| sender.send(input).is_ok());
         thread::Builder::new().name("inputs".to_owned()).spawn(read)?;
@@ -48,7 +48,7 @@ impl InputStream {
     }
 
     /// Peeks at the inputs that are available promptly, without consuming them.
-    pub(super) fn look_ahead(&mut self) -> impl Iterator<Item = Input> {
+    pub(super) fn look_ahead(&mut self) -> impl Iterator<Item = EachInput> {
         (0..LOOK_AHEAD).map_while(|nth| {
             if nth == self.ahead.len() {
                 self.ahead.extend(self.rest.recv_timeout(INPUT_TIMEOUT));

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use mutirao_batch::inputs::Shell;
-use mutirao_batch::job_file::{Checked, Copying, Place, Reader, Settings};
-use mutirao_batch::result_lines::{Awaited, row, rows};
+use mutirao_batch::job_file::{CheckedJob, JobFileDefaults, JobFileReader, JobPosition, SpoolingReader};
+use mutirao_batch::result_lines::{FileJobInfo, row, rows};
 use mutirao_client::advisor::Advisor;
 use mutirao_client::command_result::is_cut;
 use mutirao_client::connection::Connection;
@@ -95,15 +95,20 @@ struct JobFileStats {
     total: usize,
     bad: InputProblems,
     /// The position of the first job for each combination of service and resource requirements.
-    firsts: SortedMap<(ServiceName, Needs), Place>,
+    firsts: SortedMap<(ServiceName, Needs), JobPosition>,
     /// The first command that sets no time limit.
-    first_without_limit: Option<Place>,
+    first_without_limit: Option<JobPosition>,
 }
 
 impl JobFileStats {
     /// Counts a job, and records the features and batch that it needs in the plan. Fails if the job is too large to
     /// send.
-    fn add(&mut self, position: Place, Draft { submit, options, .. }: Draft, plan: &mut Plan) -> Result<(), String> {
+    fn add(
+        &mut self,
+        position: JobPosition,
+        Draft { submit, options, .. }: Draft,
+        plan: &mut Plan,
+    ) -> Result<(), String> {
         let copy = Draft::new(submit.clone(), options.clone());
         Job::new(&plan.record.run, position.to_string(), copy, ()).map_err(|error| error.to_string())?;
         self.total += 1;
@@ -147,7 +152,7 @@ impl<'a> JobFile<'a> {
     }
 
     /// Reads and validates the next job.
-    fn read(&self, reader: &mut Reader<impl Read>) -> Result<Option<Checked>, SubmitCommandError> {
+    fn read(&self, reader: &mut JobFileReader<impl Read>) -> Result<Option<CheckedJob>, SubmitCommandError> {
         let job = &self.args.job;
         let defaults = &|target: &_| job.defaults(target);
         let files = &self.args.files;
@@ -160,7 +165,7 @@ impl<'a> JobFile<'a> {
             conda: job.bundle.as_deref(),
             has_files: !files.input.is_empty() || files.dataset.iter().any(|path| path.is_relative()),
         };
-        let settings = Settings { defaults, options: &self.options, command };
+        let settings = JobFileDefaults { defaults, options: &self.options, command };
         let review = |draft: Draft| {
             if job.update && (draft.submit.key.is_some() || draft.options.batch != self.options.batch) {
                 return Err("with --update, a job can have neither a `KEY` nor another `BATCH`".to_owned());
@@ -180,8 +185,8 @@ impl<'a> JobFile<'a> {
         } else {
             Box::new(File::open(path).map_err(read_error)?)
         };
-        let mut text = Copying::new(Decoder::new(source));
-        let mut reader = Reader::new(&mut text);
+        let mut text = SpoolingReader::new(Decoder::new(source));
+        let mut reader = JobFileReader::new(&mut text);
         let mut stats = JobFileStats::default();
         let saved = &args.files.saved(&args.job);
         let incidental = inputs.leave_out_saved(saved);
@@ -224,7 +229,7 @@ impl<'a> JobFile<'a> {
         Ok((
             FileJobSource {
                 file: self,
-                reader: Reader::new(text),
+                reader: JobFileReader::new(text),
                 stats,
                 bar,
                 supplied: 0,
@@ -274,7 +279,7 @@ impl<'a> JobFile<'a> {
 /// Feeds the jobs of a validated file to the batch engine, and tracks their outcomes.
 struct FileJobSource<'a> {
     file: &'a JobFile<'a>,
-    reader: Reader<SpooledTempFile>,
+    reader: JobFileReader<SpooledTempFile>,
     stats: JobFileStats,
     bar: ProgressBar,
     supplied: u64,
@@ -287,7 +292,7 @@ struct FileJobSource<'a> {
 }
 
 impl FileJobSource<'_> {
-    fn next_valid(&mut self) -> Result<Option<(Place, Draft)>, SubmitCommandError> {
+    fn next_valid(&mut self) -> Result<Option<(JobPosition, Draft)>, SubmitCommandError> {
         while let Some((position, draft)) = self.file.read(&mut self.reader)? {
             let Ok(mut draft) = draft else { continue };
             self.supplied += 1;
@@ -302,7 +307,7 @@ impl FileJobSource<'_> {
     /// Prints the summary, and returns the exit code.
     fn finish(
         self,
-        sent: Summary<Awaited>,
+        sent: Summary<FileJobInfo>,
         results: Option<CollectResult>,
         watch: &SubmitMonitor,
     ) -> Result<u8, SubmitCommandError> {
@@ -328,11 +333,11 @@ impl FileJobSource<'_> {
 }
 
 impl Supply for FileJobSource<'_> {
-    type About = Awaited;
+    type About = FileJobInfo;
 
-    fn next(&mut self) -> io::Result<Next<Awaited>> {
+    fn next(&mut self) -> io::Result<Next<FileJobInfo>> {
         let Some((position, draft)) = self.next_valid().map_err(io::Error::other)? else { return Ok(Next::End) };
-        let about = Awaited { place: position, key: draft.submit.key.clone() };
+        let about = FileJobInfo { place: position, key: draft.submit.key.clone() };
         Ok(Next::Job(Box::new(draft), position.to_string(), about))
     }
 
@@ -340,12 +345,12 @@ impl Supply for FileJobSource<'_> {
         self.rejected = Some(error);
     }
 
-    fn settle(&mut self, verdicts: &[(Awaited, Verdict)], master: &Connection) {
+    fn settle(&mut self, verdicts: &[(FileJobInfo, Verdict)], master: &Connection) {
         let args = self.file.args;
         if args.wait.is_none() {
             self.bar.inc(verdicts.len() as u64);
         }
-        for (Awaited { place: position, key }, verdict) in verdicts {
+        for (FileJobInfo { place: position, key }, verdict) in verdicts {
             match verdict {
                 Verdict::Accepted(id) => {
                     let is_first = self.stats.firsts.values().any(|first| first == position);
@@ -385,7 +390,7 @@ fn wait_for(
     wait: WaitLimit,
     total: usize,
     bar: &ProgressBar,
-    accepted: &Backlog<Awaited>,
+    accepted: &Backlog<FileJobInfo>,
 ) -> CollectResult {
     let until = wait.0.map(|wait| Instant::now() + wait);
     let mut last_report = Instant::now();

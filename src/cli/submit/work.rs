@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use mutirao_batch::fields::{json_fault, parse_key};
+use mutirao_batch::fields::{describe_json_error, parse_key};
 use mutirao_batch::inputs::Shell;
 use mutirao_cli_support::option_types::Span;
 use mutirao_wire::{JobId, JobRef, JobView, Json, MAX_JSON_BYTES, ServiceName};
@@ -65,7 +65,7 @@ pub(crate) fn parse_json(text: &str) -> Result<Json, String> {
     }
     match serde_json::from_str::<serde::de::IgnoredAny>(text) {
         Ok(_) => Ok(Json::new(text).expect("it was read as JSON")),
-        Err(error) => Err(json_fault(text, &error)),
+        Err(error) => Err(describe_json_error(text, &error)),
     }
 }
 

@@ -1,21 +1,21 @@
-//! Inputs that are themselves lines for the shell: those of `node each` without a command, or with nothing but `{}`.
+//! Handles inputs that are themselves shell commands, when `node each` is given no command or only `{}`.
 
 use mutirao_wire::shell::{Shell, quoted};
 
-use super::{Command, bash_warning, warn};
+use super::{CommandText, bash_warning, warn};
 
-pub(super) struct Commands {
+pub(super) struct CommandInputs {
     shell: Shell,
     /// Whether an input may also be the path of a program, whatever characters that has.
     takes_paths: bool,
     has_warned: bool,
 }
 
-impl Commands {
-    /// `None` if the inputs are only values in this command.
-    pub(super) fn new(Command { line, shell }: Command<'_>) -> Option<Commands> {
+impl CommandInputs {
+    /// Returns `None` unless this command makes each input a shell line of its own.
+    pub(super) fn new(CommandText { line, shell }: CommandText<'_>) -> Option<CommandInputs> {
         let takes_paths = line.trim() == "{}" && shell != Shell::Cmd;
-        (takes_paths || line.is_empty()).then_some(Commands { shell, takes_paths, has_warned: false })
+        (takes_paths || line.is_empty()).then_some(CommandInputs { shell, takes_paths, has_warned: false })
     }
 
     pub(super) fn line(&mut self, input: &[u8]) -> Result<String, String> {
@@ -28,7 +28,7 @@ impl Commands {
         }
         let word = quoted(input);
         if self.takes_paths && input.contains(&b'/') && word.as_bytes() != input {
-            // Only the worker knows its files.
+            // Only the worker can tell whether the path exists, so the shell line decides.
             return Ok(format!(r#"_in0={word}; if [ -e "$_in0" ]; then "$_in0"; else eval "$_in0"; fi"#));
         }
         String::from_utf8(input.to_vec()).map_err(|_| "the command is not UTF-8".to_owned())

@@ -3,11 +3,11 @@
 use std::iter;
 use std::str::FromStr;
 
-use super::{Source, Values, readable};
+use super::{InputValues, LazyItems, readable};
 
 /// How lists and files become the values of jobs.
 #[derive(Clone, Debug, Default)]
-pub struct Layout {
+pub struct InputLayout {
     /// Whether NUL bytes separate the values in a file, instead of line breaks.
     pub null: bool,
     /// Whether all lists advance together, until the longest one ends.
@@ -22,13 +22,13 @@ pub struct Layout {
     pub skips_blank: bool,
 }
 
-impl Layout {
-    /// Whether a job may have another number of values than there are lists.
+impl InputLayout {
+    /// Whether a job's number of values may differ from the number of lists.
     pub fn reshapes(&self) -> bool {
         self.columns.is_some() || self.has_header || self.per_job.is_some()
     }
 
-    fn split(&self, values: Values) -> Values {
+    fn split(&self, values: InputValues) -> InputValues {
         match &self.columns {
             Some(separator) => values.iter().flat_map(|value| separator.split(value)).collect(),
             None if self.has_header => {
@@ -39,7 +39,7 @@ impl Layout {
     }
 
     /// The names of the columns in a header. Fails if two are equal.
-    pub(super) fn names(&self, header: Values) -> Result<Vec<String>, String> {
+    pub(super) fn names(&self, header: InputValues) -> Result<Vec<String>, String> {
         let mut names = Vec::new();
         for field in self.split(header) {
             let name = if field.is_empty() { (names.len() + 1).to_string() } else { readable(&field) };
@@ -61,8 +61,9 @@ impl Layout {
     }
 
     /// The values of each job.
-    pub(super) fn apply(self, inputs: Source<Values>) -> impl Iterator<Item = Result<Values, String>> {
-        let is_skipped = move |values: &Values| self.skips_blank && values.iter().all(|it| it.trim_ascii().is_empty());
+    pub(super) fn apply(self, inputs: LazyItems<InputValues>) -> impl Iterator<Item = Result<InputValues, String>> {
+        let is_skipped =
+            move |values: &InputValues| self.skips_blank && values.iter().all(|it| it.trim_ascii().is_empty());
         let mut inputs = inputs.filter(move |input| !input.as_ref().is_ok_and(is_skipped)).fuse();
         iter::from_fn(move || match inputs.by_ref().take(self.inputs_per_job()).collect::<Result<Vec<_>, _>>() {
             Ok(group) if group.is_empty() => None,
@@ -72,10 +73,11 @@ impl Layout {
     }
 }
 
-/// A value of `--colsep`: the subset of regular expressions that is a text, or one character class with an optional `+`.
+/// A `--colsep` pattern. Only a subset of regular expressions is supported: a literal string, or one character class
+/// with an optional `+`.
 #[derive(Clone, Debug)]
 pub struct ColumnSeparator {
-    /// The bytes that may stand at each position.
+    /// The bytes that match at each position of the separator.
     classes: Vec<Vec<u8>>,
     repeats: bool,
 }
@@ -126,7 +128,7 @@ fn bracketed(bytes: &mut impl Iterator<Item = u8>) -> Result<Vec<u8>, &'static s
 
 impl ColumnSeparator {
     /// The columns of a line, without the whitespace around them.
-    fn split(&self, mut line: &[u8]) -> Values {
+    fn split(&self, mut line: &[u8]) -> InputValues {
         let width = self.classes.len();
         let matches = |text: &[u8]| text.iter().zip(&self.classes).all(|(byte, class)| class.contains(byte));
         let mut columns = Vec::new();

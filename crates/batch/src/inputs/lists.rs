@@ -4,9 +4,9 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use super::{Layout, Values, records};
+use super::{InputLayout, InputValues, records};
 
-/// The word before files that hold a list each.
+/// The separator that introduces files, each of which contains a list.
 pub const FILES: &str = "::::";
 
 /// Whether this word begins a list, or names of files. With `+`, each list is paired with the one before it.
@@ -15,7 +15,7 @@ pub fn is_separator(word: &[u8]) -> bool {
 }
 
 #[derive(Debug)]
-enum Item {
+enum ValueListItem {
     Word(Vec<u8>),
     /// `count` numbers, padded with zeros to `width` characters.
     Range {
@@ -26,18 +26,18 @@ enum Item {
     },
 }
 
-impl Item {
-    /// Reads `FIRST..LAST` and `FIRST..LAST..STEP` as bash does within braces. Any other word stands for itself.
-    fn new(word: &[u8], warnings: &mut Vec<String>) -> Result<Item, String> {
+impl ValueListItem {
+    /// Parses `FIRST..LAST` and `FIRST..LAST..STEP` like bash's brace expansion. Any other word is a literal.
+    fn new(word: &[u8], warnings: &mut Vec<String>) -> Result<ValueListItem, String> {
         let text = str::from_utf8(word).unwrap_or_default();
         let numbers: Vec<&str> = text.split("..").collect();
         let is_number = |text: &&str| text.parse::<f64>().is_ok() && !text.contains(char::is_alphabetic);
         if !matches!(numbers.len(), 2 | 3) || !numbers.iter().all(is_number) {
-            return Ok(Item::Word(word.to_vec()));
+            return Ok(ValueListItem::Word(word.to_vec()));
         }
         if numbers.iter().any(|number| number.contains('.')) {
             warnings.push(format!("{text} is one input: a range has whole numbers; seq prints others"));
-            return Ok(Item::Word(word.to_vec()));
+            return Ok(ValueListItem::Word(word.to_vec()));
         }
         let parse = |number: &str| {
             number.parse::<i64>().map(i128::from).map_err(|_| format!("the range {text} has too large a number"))
@@ -53,7 +53,7 @@ impl Item {
         }
         let ends = &numbers[..2];
         let is_padded = ends.iter().any(|end| matches!(end.trim_start_matches('-').as_bytes(), [b'0', _, ..]));
-        Ok(Item::Range {
+        Ok(ValueListItem::Range {
             first,
             step: if first <= last { step } else { -step },
             count: ((last - first) / step).unsigned_abs() + 1,
@@ -62,30 +62,36 @@ impl Item {
     }
 
     fn count(&self) -> u128 {
-        if let Item::Range { count, .. } = self { *count } else { 1 }
+        if let ValueListItem::Range { count, .. } = self { *count } else { 1 }
     }
 
     fn value(&self, nth: u128) -> Vec<u8> {
         match self {
-            Item::Word(word) => word.clone(),
-            Item::Range { first, step, width, .. } => format!("{:0width$}", first + step * nth as i128).into_bytes(),
+            ValueListItem::Word(word) => word.clone(),
+            ValueListItem::Range { first, step, width, .. } => {
+                format!("{:0width$}", first + step * nth as i128).into_bytes()
+            }
         }
     }
 }
 
-/// A list, and the place of its next value.
+/// A list of values, with a cursor at the next one.
 #[derive(Debug, Default)]
-struct List {
-    /// Empty without a header.
+struct ValueList {
+    /// The list's name, which is empty without a header.
     name: Vec<u8>,
-    items: Vec<Item>,
+    items: Vec<ValueListItem>,
     item: usize,
     nth: u128,
 }
 
-impl List {
-    fn of_words(mut words: &[OsString], layout: &Layout, warnings: &mut Vec<String>) -> Result<List, String> {
-        let mut list = List::default();
+impl ValueList {
+    fn from_words(
+        mut words: &[OsString],
+        layout: &InputLayout,
+        warnings: &mut Vec<String>,
+    ) -> Result<ValueList, String> {
+        let mut list = ValueList::default();
         if layout.has_header
             && let Some(name) = words.split_off_first()
         {
@@ -98,19 +104,19 @@ impl List {
                         .to_owned(),
                 );
             }
-            list.items.push(Item::new(word, warnings)?);
+            list.items.push(ValueListItem::new(word, warnings)?);
         }
         Ok(list)
     }
 
-    fn of_file(path: &OsString, layout: &Layout) -> Result<List, String> {
+    fn from_file(path: &OsString, layout: &InputLayout) -> Result<ValueList, String> {
         let mut values = records::open(path.as_ref(), layout.null)?;
         let name = if layout.has_header { values.next().transpose()? } else { None };
-        let items = values.map(|value| value.map(Item::Word)).collect::<Result<_, _>>()?;
-        Ok(List { name: name.unwrap_or_default(), items, ..List::default() })
+        let items = values.map(|value| value.map(ValueListItem::Word)).collect::<Result<_, _>>()?;
+        Ok(ValueList { name: name.unwrap_or_default(), items, ..ValueList::default() })
     }
 
-    /// Goes to the next value. After the last one it begins again.
+    /// Advances to the next value, wrapping around after the last.
     fn advance(&mut self) {
         self.nth = (self.nth + 1) % self.items[self.item].count();
         if self.nth == 0 {
@@ -121,14 +127,14 @@ impl List {
 
 /// Lists that advance together.
 #[derive(Debug)]
-struct Linked {
-    lists: Vec<List>,
+struct LinkedLists {
+    lists: Vec<ValueList>,
     length: u128,
     position: u128,
 }
 
-impl Linked {
-    /// Goes to the next values. After the last ones it begins again, and returns false.
+impl LinkedLists {
+    /// Advances all lists. After the last values, wraps around and returns false.
     fn advance(&mut self) -> bool {
         self.position = (self.position + 1) % self.length;
         for list in &mut self.lists {
@@ -143,16 +149,20 @@ impl Linked {
     }
 }
 
-/// All combinations of one value of each list. The last list changes fastest.
+/// The Cartesian product of the lists. The last list changes fastest.
 #[derive(Debug)]
 pub(super) struct Combinations {
-    groups: Vec<Linked>,
+    groups: Vec<LinkedLists>,
     has_ended: bool,
 }
 
 impl Combinations {
-    /// Reads the words behind the command.
-    pub(super) fn new(words: &[OsString], layout: &Layout, warnings: &mut Vec<String>) -> Result<Combinations, String> {
+    /// Parses the arguments after the command.
+    pub(super) fn new(
+        words: &[OsString],
+        layout: &InputLayout,
+        warnings: &mut Vec<String>,
+    ) -> Result<Combinations, String> {
         let mut all = Combinations { groups: Vec::new(), has_ended: false };
         for part in words.chunk_by(|_, next| !is_separator(next.as_encoded_bytes())) {
             let separator = part[0].to_string_lossy();
@@ -162,35 +172,35 @@ impl Combinations {
                         "unexpected `{separator}`; put the whole command in quotes, and inputs after :::"
                     ));
                 }
-                values if !separator.starts_with(FILES) => vec![List::of_words(values, layout, warnings)?],
+                values if !separator.starts_with(FILES) => vec![ValueList::from_words(values, layout, warnings)?],
                 [] => return Err(format!("expected a file after {separator}")),
-                paths => paths.iter().map(|path| List::of_file(path, layout)).collect::<Result<_, _>>()?,
+                paths => paths.iter().map(|path| ValueList::from_file(path, layout)).collect::<Result<_, _>>()?,
             };
             for list in lists {
-                let length = list.items.iter().map(Item::count).sum();
+                let length = list.items.iter().map(ValueListItem::count).sum();
                 all.has_ended |= length == 0;
                 match all.groups.last_mut() {
                     Some(group) if layout.link || separator.ends_with('+') => {
                         group.length = if layout.link { group.length.max(length) } else { group.length.min(length) };
                         group.lists.push(list);
                     }
-                    _ => all.groups.push(Linked { lists: vec![list], length, position: 0 }),
+                    _ => all.groups.push(LinkedLists { lists: vec![list], length, position: 0 }),
                 }
             }
         }
         Ok(all)
     }
 
-    fn lists(&self) -> impl Iterator<Item = &List> {
+    fn lists(&self) -> impl Iterator<Item = &ValueList> {
         self.groups.iter().flat_map(|group| &group.lists)
     }
 
     /// The name of each list.
-    pub(super) fn header(&self) -> Values {
+    pub(super) fn header(&self) -> InputValues {
         self.lists().map(|list| list.name.clone()).collect()
     }
 
-    /// How many combinations there are, before the first is taken. `None` if that is too large a number.
+    /// The total number of combinations, or `None` on overflow. Call this before iterating.
     pub(super) fn total(&self) -> Option<u64> {
         let mut lengths = self.groups.iter().map(|group| group.length);
         lengths.try_fold(u128::from(!self.has_ended), u128::checked_mul)?.try_into().ok()
@@ -198,14 +208,14 @@ impl Combinations {
 }
 
 impl Iterator for Combinations {
-    type Item = Values;
+    type Item = InputValues;
 
-    fn next(&mut self) -> Option<Values> {
+    fn next(&mut self) -> Option<InputValues> {
         if self.has_ended {
             return None;
         }
         let values = self.lists().map(|list| list.items[list.item].value(list.nth)).collect();
-        self.has_ended = !self.groups.iter_mut().rev().any(Linked::advance);
+        self.has_ended = !self.groups.iter_mut().rev().any(LinkedLists::advance);
         Some(values)
     }
 }
@@ -217,7 +227,7 @@ mod tests {
     fn open(words: &str) -> Result<Combinations, String> {
         Combinations::new(
             &words.split(' ').map(OsString::from).collect::<Vec<_>>(),
-            &Layout::default(),
+            &InputLayout::default(),
             &mut Vec::new(),
         )
     }

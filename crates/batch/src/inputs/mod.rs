@@ -1,8 +1,7 @@
-//! The inputs of `node each`: lines, combinations of lists, or the rows of a table, each made into a line for the
-//! shell.
+//! Reads the inputs of `node each` (lines, combinations of lists, or table rows), and turns each into a shell command
+//! line.
 //!
-//! An input is read only when it is asked for, so memory does not grow with their number. Warnings go to standard
-//! error.
+//! Inputs are read lazily, so memory use does not grow with their number. Warnings go to standard error.
 
 mod commands;
 mod layout;
@@ -18,45 +17,45 @@ use std::io::{self, Read, Seek};
 use std::iter;
 use std::path::Path;
 
-pub use layout::{ColumnSeparator, Layout};
+pub use layout::{ColumnSeparator, InputLayout};
 pub use lists::{FILES, is_separator};
 use mutirao_wire::Json;
 pub use mutirao_wire::shell::Shell;
 use mutirao_wire::text::{not_utf8, one_line};
-pub use template::{Command, PathTemplate, bash_warning};
+pub use template::{CommandText, PathTemplate, bash_warning};
 
-use self::commands::Commands;
+use self::commands::CommandInputs;
 use self::lists::Combinations;
-use self::rows::Rows;
-use self::template::{Origin, Template};
+use self::rows::CsvRows;
+use self::template::{CommandTemplate, InputKind};
 
 /// The values of one input, one for each list or column.
-type Values = Vec<Vec<u8>>;
+type InputValues = Vec<Vec<u8>>;
 
 /// Items that are read on demand.
-type Source<T> = Box<dyn Iterator<Item = Result<T, String>> + Send>;
+type LazyItems<T> = Box<dyn Iterator<Item = Result<T, String>> + Send>;
 
-/// The work of one job.
+/// One input of `node each`, which becomes one job.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Input {
-    /// Its place among the inputs, from 1.
+pub struct EachInput {
+    /// The input's position, counted from 1.
     pub number: u64,
-    /// The finished line for the shell.
+    /// The shell command line, with its placeholders filled in.
     pub line: String,
-    /// The `ROW` of its job: `{"N":1,"INPUTS":{"name":"value"}}`.
+    /// The job's `ROW`, such as `{"N":1,"INPUTS":{"name":"value"}}`.
     pub row: Json,
     /// One value for each list or column.
     pub values: Vec<Vec<u8>>,
 }
 
-/// The inputs in their order. An error says where and why they cannot be read, and is the last item.
-pub struct Inputs {
-    values: Source<Values>,
+/// An iterator over the inputs of `node each`. An error says where and why reading failed, and is the last item.
+pub struct EachInputs {
+    values: LazyItems<InputValues>,
     names: Vec<String>,
-    origin: Origin,
-    template: Template,
-    commands: Option<Commands>,
-    /// Whether a job with several values is an error: see [`Layout::repeats_words`].
+    origin: InputKind,
+    template: CommandTemplate,
+    commands: Option<CommandInputs>,
+    /// Whether a job with several values is an error: see [`InputLayout::repeats_words`].
     takes_one_value: bool,
     /// The differences from GNU parallel that the user has been warned of.
     differences: Vec<&'static str>,
@@ -64,22 +63,22 @@ pub struct Inputs {
     total: Option<u64>,
 }
 
-impl Inputs {
+impl EachInputs {
     fn new(
-        command: Command<'_>,
-        origin: Origin,
+        command: CommandText<'_>,
+        origin: InputKind,
         names: Vec<String>,
-        values: impl Iterator<Item = Result<Values, String>> + Send + 'static,
-    ) -> Result<Inputs, String> {
-        let template = Template::new(command, origin, &names)?;
+        values: impl Iterator<Item = Result<InputValues, String>> + Send + 'static,
+    ) -> Result<EachInputs, String> {
+        let template = CommandTemplate::new(command, origin, &names)?;
         for warning in &template.warnings {
             warn(warning);
         }
         if let Some(warning) = bash_warning(command.line).filter(|_| command.shell == Shell::Sh) {
             warn(&warning);
         }
-        let commands = if names.len() == 1 || command.line.is_empty() { Commands::new(command) } else { None };
-        Ok(Inputs {
+        let commands = if names.len() == 1 || command.line.is_empty() { CommandInputs::new(command) } else { None };
+        Ok(EachInputs {
             values: Box::new(values),
             names,
             origin,
@@ -94,11 +93,11 @@ impl Inputs {
 
     /// An input for each line that is not blank. Unless `skips_quietly`, a blank line before an input gets a warning.
     pub fn lines(
-        command: Command<'_>,
+        command: CommandText<'_>,
         source: impl Read + Send + 'static,
         skips_quietly: bool,
-    ) -> Result<Inputs, String> {
-        let mut is_quiet = skips_quietly || Commands::new(command).is_some();
+    ) -> Result<EachInputs, String> {
+        let mut is_quiet = skips_quietly || CommandInputs::new(command).is_some();
         let mut has_skipped = false;
         let lines = records::lines(source).filter(move |line| {
             let is_blank = line.as_ref().is_ok_and(|line| line.trim_ascii().is_empty());
@@ -108,28 +107,28 @@ impl Inputs {
             }
             !is_blank
         });
-        Inputs::of_single_values(command, lines)
+        EachInputs::from_single_values(command, lines)
     }
 
-    /// An input for each name that ends with a NUL byte. Nothing is decoded.
-    pub fn names(command: Command<'_>, source: impl Read + Send + 'static) -> Result<Inputs, String> {
-        Inputs::of_single_values(command, records::names(source))
+    /// Creates an input for each NUL-terminated name. The bytes are not decoded.
+    pub fn names(command: CommandText<'_>, source: impl Read + Send + 'static) -> Result<EachInputs, String> {
+        EachInputs::from_single_values(command, records::names(source))
     }
 
-    fn of_single_values(
-        command: Command<'_>,
+    fn from_single_values(
+        command: CommandText<'_>,
         values: impl Iterator<Item = Result<Vec<u8>, String>> + Send + 'static,
-    ) -> Result<Inputs, String> {
+    ) -> Result<EachInputs, String> {
         let values = values.filter(|value| !value.as_ref().is_ok_and(Vec::is_empty)).map(|value| Ok(vec![value?]));
-        Inputs::new(command, Origin::Lines, vec!["input".to_owned()], values)
+        EachInputs::new(command, InputKind::Lines, vec!["input".to_owned()], values)
     }
 
     /// An input for each combination. `words` are the lists, each of which begins with a [separator](is_separator).
     /// A file is read to its end first, unless it is the only list.
-    pub fn lists(command: Command<'_>, words: &[OsString], layout: &Layout) -> Result<Inputs, String> {
+    pub fn lists(command: CommandText<'_>, words: &[OsString], layout: &InputLayout) -> Result<EachInputs, String> {
         let mut total = None;
         let header;
-        let values: Source<Values> = match words {
+        let values: LazyItems<InputValues> = match words {
             [separator, path] if separator == FILES => {
                 let mut values = records::open(path.as_ref(), layout.null)?;
                 let name = if layout.has_header { values.next().transpose()? } else { None };
@@ -146,51 +145,53 @@ impl Inputs {
                 Box::new(combinations.map(Ok))
             }
         };
-        let origin = if layout.reshapes() { Origin::Columns } else { Origin::Lists };
-        let mut inputs = Inputs::new(command, origin, layout.names(header)?, layout.clone().apply(values))?;
+        let origin = if layout.reshapes() { InputKind::Columns } else { InputKind::Lists };
+        let mut inputs = EachInputs::new(command, origin, layout.names(header)?, layout.clone().apply(values))?;
         inputs.takes_one_value = layout.repeats_words && inputs.template.has_values_within_word();
-        Ok(Inputs { total, ..inputs })
+        Ok(EachInputs { total, ..inputs })
     }
 
-    /// An input for each row of a table; `-` is standard input. A regular file is checked to its end first.
-    pub fn table(command: Command<'_>, path: &Path) -> Result<Inputs, String> {
-        let place = format!("--csv {}", path.display());
-        let fault = move |what: String| format!("{place}: {what}");
+    /// Creates an input for each row of a table; `-` is standard input. A regular file is fully validated first.
+    pub fn table(command: CommandText<'_>, path: &Path) -> Result<EachInputs, String> {
+        let label = format!("--csv {}", path.display());
+        let with_context = move |what: String| format!("{label}: {what}");
         let mut total = None;
         let source: Box<dyn Read + Send> = if path == Path::new("-") {
             Box::new(io::stdin())
         } else {
-            let mut file = File::open(path).map_err(|error| fault(error.to_string()))?;
+            let mut file = File::open(path).map_err(|error| with_context(error.to_string()))?;
             if file.metadata().is_ok_and(|data| data.is_file()) {
-                total = Some(count_rows(&file, command).map_err(&fault)?);
-                file.rewind().map_err(|error| fault(error.to_string()))?;
+                total = Some(count_rows(&file, command).map_err(&with_context)?);
+                file.rewind().map_err(|error| with_context(error.to_string()))?;
             }
             Box::new(file)
         };
-        let mut rows = Rows::new(source, &command.columns()).map_err(&fault)?;
+        let mut rows = CsvRows::new(source, &command.columns()).map_err(&with_context)?;
         let names = rows.names.clone();
-        // A column without a name has its own number.
+        // Unnamed columns are named by their number, so such a name is not a data value.
         let is_value = |(name, number): (&String, u32)| name.parse().is_ok_and(|it: f64| it != f64::from(number));
         // pandas leaves the first column without a name, and numbers the others from 0.
-        let is_of_pandas = names.first().is_some_and(|name| name == "column1");
-        if !is_of_pandas && names.iter().zip(1..).any(is_value) {
-            warn(&fault("the first row has numbers, but names the columns, so no job is run for it".to_owned()));
+        let is_from_pandas = names.first().is_some_and(|name| name == "column1");
+        if !is_from_pandas && names.iter().zip(1..).any(is_value) {
+            warn(&with_context("the first row has numbers, but names the columns, so no job is run for it".to_owned()));
         }
-        // A table from a pipe can only be judged at its end.
-        let unchecked = if total.is_none() { Some(Template::new(command, Origin::Table, &names)?) } else { None };
+        // A table from a pipe can be checked only after its last row has been read.
+        let unchecked =
+            if total.is_none() { Some(CommandTemplate::new(command, InputKind::Table, &names)?) } else { None };
         let values = iter::from_fn(move || {
             let row = rows.next();
             if row.is_none()
                 && let Some(template) = &unchecked
             {
-                warn_of_odd_ends(&rows, template);
+                warn_about_summary_rows(&rows, template);
             }
-            Some(row?.map_err(&fault))
+            Some(row?.map_err(&with_context))
         });
-        Ok(Inputs { total, ..Inputs::new(command, Origin::Table, names, values.fuse())? })
+        Ok(EachInputs { total, ..EachInputs::new(command, InputKind::Table, names, values.fuse())? })
     }
 
-    /// Makes the lines easier to read. Only for printing them: the identity of a job depends on its line.
+    /// Switches to a more readable quoting style. Use this only for display, because a job's identity depends on its
+    /// line.
     pub fn quote_in_place(&mut self) {
         self.template.quote_in_place();
     }
@@ -200,12 +201,12 @@ impl Inputs {
         self.total
     }
 
-    /// A path in which the placeholders of the command stand for the values of each input.
+    /// Parses a path template with the same placeholders as the command.
     pub fn path(&self, text: &[u8]) -> PathTemplate {
         PathTemplate::new(text, self.origin, &self.names)
     }
 
-    fn input(&mut self, values: Values) -> Result<Input, String> {
+    fn input(&mut self, values: InputValues) -> Result<EachInput, String> {
         let number = self.count;
         let line = match &mut self.commands {
             Some(commands) => commands.line(&values.join(&b' ')),
@@ -215,7 +216,7 @@ impl Inputs {
             None => self.template.fill(number, &values),
         };
         let line = line.map_err(|what| format!("input {number}: {what}"))?;
-        if let Some(warning) = self.template.difference(&values).filter(|it| !self.differences.contains(it)) {
+        if let Some(warning) = self.template.parallel_warning(&values).filter(|it| !self.differences.contains(it)) {
             self.differences.push(warning);
             warn(&format!("input {number}: {warning}"));
         }
@@ -225,12 +226,12 @@ impl Inputs {
         };
         let members: Vec<String> = self.names.iter().zip(&values).map(member).collect();
         let row = Json::trusted(format!("{{\"N\":{number},\"INPUTS\":{{{}}}}}", members.join(",")));
-        Ok(Input { number, line, row, values })
+        Ok(EachInput { number, line, row, values })
     }
 }
 
-impl Iterator for Inputs {
-    type Item = Result<Input, String>;
+impl Iterator for EachInputs {
+    type Item = Result<EachInput, String>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let values = self.values.next()?;
@@ -243,17 +244,17 @@ impl Iterator for Inputs {
     }
 }
 
-fn warn_of_odd_ends(rows: &Rows<impl Read>, template: &Template) {
-    for warning in rows.odd_ends(|column| template.uses(column, rows.names.len())) {
+fn warn_about_summary_rows(rows: &CsvRows<impl Read>, template: &CommandTemplate) {
+    for warning in rows.summary_row_warnings(|column| template.uses(column, rows.names.len())) {
         warn(&format!("--csv: {warning}"));
     }
 }
 
-fn count_rows(file: &File, command: Command<'_>) -> Result<u64, String> {
-    let mut rows = Rows::new(file, &command.columns())?;
+fn count_rows(file: &File, command: CommandText<'_>) -> Result<u64, String> {
+    let mut rows = CsvRows::new(file, &command.columns())?;
     let count = rows.try_fold(0, |count, row| row.map(|_| count + 1))?;
-    if let Ok(template) = Template::new(command, Origin::Table, &rows.names) {
-        warn_of_odd_ends(&rows, &template);
+    if let Ok(template) = CommandTemplate::new(command, InputKind::Table, &rows.names) {
+        warn_about_summary_rows(&rows, &template);
     }
     if let Some(number) = rows.decimal_comma {
         warn(&format!("values such as {number} are passed on with their comma; most programs expect a decimal point"));
@@ -292,27 +293,27 @@ fn warn(warning: &str) {
 mod tests {
     use super::*;
 
-    fn sh(line: &str) -> Command<'_> {
-        Command { line, shell: Shell::Sh }
+    fn sh(line: &str) -> CommandText<'_> {
+        CommandText { line, shell: Shell::Sh }
     }
 
-    fn lines(inputs: Result<Inputs, String>) -> Vec<String> {
+    fn lines(inputs: Result<EachInputs, String>) -> Vec<String> {
         inputs.unwrap().map(|input| input.map_or_else(|error| error, |input| input.line)).collect()
     }
 
     #[test]
     fn empty_lines_have_no_number() {
         let text = "\u{feff}a\r\n\r\n \t\r\nb\r\n".as_bytes();
-        assert_eq!(lines(Inputs::lines(sh("echo {#} {}"), text, true)), ["echo 1 a", "echo 2 b"]);
-        assert_eq!(lines(Inputs::names(sh("echo {#} {}"), &b"\xef\xbb\xbfa\0\0b"[..])), ["echo 1 a", "echo 2 b"]);
+        assert_eq!(lines(EachInputs::lines(sh("echo {#} {}"), text, true)), ["echo 1 a", "echo 2 b"]);
+        assert_eq!(lines(EachInputs::names(sh("echo {#} {}"), &b"\xef\xbb\xbfa\0\0b"[..])), ["echo 1 a", "echo 2 b"]);
     }
 
     #[test]
     fn a_name_that_is_not_utf8_passes_but_a_list_in_a_code_page_of_windows_does_not() {
-        let name = Inputs::lines(sh("ls"), &b"S\xe3o\n"[..], true).unwrap().next().unwrap().unwrap();
+        let name = EachInputs::lines(sh("ls"), &b"S\xe3o\n"[..], true).unwrap().next().unwrap().unwrap();
         assert_eq!(name.line, r#"_in0='S'"$(printf '\343')"'o'; ls "$_in0""#);
         assert_eq!(name.row.as_str(), r#"{"N":1,"INPUTS":{"input":"S\\xe3o"}}"#);
-        let list = lines(Inputs::lines(sh("ls"), &b"a\r\nS\xe3o\r\nb\r\n"[..], true));
+        let list = lines(EachInputs::lines(sh("ls"), &b"a\r\nS\xe3o\r\nb\r\n"[..], true));
         assert!(matches!(&list[..], [_, error] if error.starts_with("line 2") && error.contains("1252")), "{list:?}");
     }
 
@@ -322,26 +323,30 @@ mod tests {
         for above in ["", "Report\n\n", "Report;;\nDate:;May;\n", "# one, two, three, 5\"\n#four\n", "sep=;\nReport\n"]
         {
             std::fs::write(&file, format!("{above}file;Rate;n\na.c;2;3\n")).unwrap();
-            assert_eq!(lines(Inputs::table(sh("echo {file.} {rate} ${x}"), file.path())), ["echo a 2 ${x}"], "{above}");
+            assert_eq!(
+                lines(EachInputs::table(sh("echo {file.} {rate} ${x}"), file.path())),
+                ["echo a 2 ${x}"],
+                "{above}"
+            );
         }
         std::fs::write(&file, "#id,key\n1,name\n").unwrap();
-        assert_eq!(lines(Inputs::table(sh("jq '{name}' {1}"), file.path())), ["jq '{name}' 1"]);
+        assert_eq!(lines(EachInputs::table(sh("jq '{name}' {1}"), file.path())), ["jq '{name}' 1"]);
     }
 
     #[test]
     fn an_endless_line_is_an_error() {
-        assert!(lines(Inputs::lines(sh("ls"), io::repeat(b'a'), true))[0].contains("longer than"));
-        assert!(lines(Inputs::names(sh("ls"), io::repeat(b'a')))[0].contains("longer than"));
+        assert!(lines(EachInputs::lines(sh("ls"), io::repeat(b'a'), true))[0].contains("longer than"));
+        assert!(lines(EachInputs::names(sh("ls"), io::repeat(b'a')))[0].contains("longer than"));
     }
 
     #[test]
-    fn a_file_with_a_table_is_checked_before_its_first_row_is_given_out() {
+    fn a_table_file_is_validated_before_its_first_row_is_returned() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "z,a\n1,2\n").unwrap();
-        let mut inputs = Inputs::table(sh("echo {a}"), file.path()).unwrap();
+        let mut inputs = EachInputs::table(sh("echo {a}"), file.path()).unwrap();
         assert_eq!(inputs.total(), Some(1));
         assert_eq!(inputs.next().unwrap().unwrap().row.as_str(), r#"{"N":1,"INPUTS":{"z":"1","a":"2"}}"#);
         std::fs::write(&file, "z,a\n1,2\n3\n").unwrap();
-        assert!(Inputs::table(sh("echo {a}"), file.path()).is_err_and(|error| error.contains("line 3")));
+        assert!(EachInputs::table(sh("echo {a}"), file.path()).is_err_and(|error| error.contains("line 3")));
     }
 }

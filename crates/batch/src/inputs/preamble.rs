@@ -19,12 +19,13 @@ pub(super) fn skip(lines: &mut impl Iterator<Item = io::Result<Line>>, columns: 
         let text = String::from_utf8_lossy(&line.bytes).into_owned();
         let fields = text.split(SEPARATORS.map(char::from)).map(|field| field.trim_matches([' ', '"']));
         let fields = Vec::from_iter(fields.filter(|field| !field.is_empty()));
-        let is_here = |column: &String| fields.iter().any(|field| field.eq_ignore_ascii_case(column));
+        let has_column = |column: &String| fields.iter().any(|field| field.eq_ignore_ascii_case(column));
         // `#id,name` may be a header.
         let is_comment =
             text.starts_with("# ") || text.starts_with("##") || (text.starts_with('#') && fields.len() == 1);
-        // A row that is as wide as this one may be data, which must not be dropped.
-        if columns.iter().all(is_here) && fields.len() > widest {
+        // Accept a header only if all earlier rows are narrower. An equally wide row may be data, which must not be
+        // dropped.
+        if columns.iter().all(has_column) && fields.len() > widest {
             read.retain(|above: &Line| above.bytes.starts_with(b"sep=") || above.bytes.starts_with(b"\"sep="));
             read.push(line);
             break;
@@ -33,7 +34,7 @@ pub(super) fn skip(lines: &mut impl Iterator<Item = io::Result<Line>>, columns: 
         if !is_comment {
             widest = widest.max(fields.len());
             // Stop at what looks like a header, so that rows from a pipe are not held back.
-            if widest > 2 || columns.iter().any(is_here) {
+            if widest > 2 || columns.iter().any(has_column) {
                 break;
             }
         }

@@ -8,19 +8,19 @@ use std::path::Path;
 use mutirao_wire::MAX_JSON_BYTES;
 use mutirao_wire::text::{Decoder, Lines};
 
-use super::{Source, check_encoding, warn};
+use super::{LazyItems, check_encoding, warn};
 
 /// The [`lines`] of a file, or with `null` its [`names`]. `-` is standard input.
-pub(super) fn open(path: &Path, null: bool) -> Result<Source<Vec<u8>>, String> {
-    let read = |source: Box<dyn Read + Send>| -> Source<Vec<u8>> {
+pub(super) fn open(path: &Path, null: bool) -> Result<LazyItems<Vec<u8>>, String> {
+    let read = |source: Box<dyn Read + Send>| -> LazyItems<Vec<u8>> {
         if null { Box::new(names(source)) } else { Box::new(lines(source)) }
     };
     if path == Path::new("-") {
         return Ok(read(Box::new(io::stdin())));
     }
-    let place = path.display().to_string();
-    let file = File::open(path).map_err(|error| format!("{place}: {error}"))?;
-    Ok(Box::new(read(Box::new(file)).map(move |value| value.map_err(|what| format!("{place}: {what}")))))
+    let label = path.display().to_string();
+    let file = File::open(path).map_err(|error| format!("{label}: {error}"))?;
+    Ok(Box::new(read(Box::new(file)).map(move |value| value.map_err(|what| format!("{label}: {what}")))))
 }
 
 /// The decoded lines, without their line breaks.
@@ -32,7 +32,8 @@ pub(super) fn lines(source: impl Read) -> impl Iterator<Item = Result<Vec<u8>, S
             return Err("the input has a NUL byte; add -0 if NUL bytes separate the inputs".to_owned());
         }
         match check_encoding(&line.bytes, line.number) {
-            // The list comes from Windows. Any other may name files that only the workers have.
+            // A CR shows that the list comes from Windows, so this is a code page. Other lists may name files that only
+            // the workers have.
             Err(error) if line.end == Some(b'\r') => return Err(error),
             Err(error) if !std::mem::replace(&mut has_warned, true) => {
                 warn(&format!("{error}, unless it names files; its bytes are passed on as they are"));
@@ -43,7 +44,7 @@ pub(super) fn lines(source: impl Read) -> impl Iterator<Item = Result<Vec<u8>, S
     })
 }
 
-/// The names that end with a NUL byte. Nothing is decoded.
+/// Reads NUL-terminated names, without decoding them.
 pub(super) fn names(source: impl Read) -> impl Iterator<Item = Result<Vec<u8>, String>> {
     let mut source = BufReader::new(source);
     let mut is_first = true;

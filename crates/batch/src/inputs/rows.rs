@@ -1,7 +1,7 @@
 //! Reads a table whose first row names the columns, as spreadsheets and PowerShell save it.
 //!
-//! Commas, semicolons, tabs or bars separate the fields. Where a row could be read in two ways, it is an error: a
-//! lenient reader of CSV would take the rest of the file for one field after a quote that is never closed.
+//! Fields are separated by commas, semicolons, tabs or bars. An ambiguous row is an error, because a lenient CSV parser
+//! would read the rest of the file as one field after an unclosed quote.
 
 use std::io::Read;
 use std::vec;
@@ -9,18 +9,18 @@ use std::vec;
 use mutirao_wire::text::{Decoder, Line, Lines};
 use mutirao_wire::{MAX_JSON_BYTES, quote};
 
-use super::{Values, check_encoding, is_decimal_comma, preamble};
+use super::{InputValues, check_encoding, is_decimal_comma, preamble};
 
-/// Of separators that are equally frequent in the first row, the last one here is taken.
+/// The candidate separators. If several are equally frequent in the first row, the last in this list wins.
 pub(super) const SEPARATORS: [u8; 4] = *b"|,;\t";
 
 /// The rows of a table that are not empty, each with a value for every column.
 #[derive(Debug)]
-pub(super) struct Rows<R> {
+pub(super) struct CsvRows<R> {
     /// The lines that were read in search of the header.
-    ahead: vec::IntoIter<Line>,
+    lookahead: vec::IntoIter<Line>,
     lines: Lines<R>,
-    /// `None` for a single column, in which a decimal comma may stand without quotes.
+    /// The field separator. `None` for a single column, in which a decimal comma needs no quotes.
     separator: Option<u8>,
     /// Whether the first row has blanks around its separators, as in a table that was typed by hand.
     is_padded: bool,
@@ -29,27 +29,27 @@ pub(super) struct Rows<R> {
     pub(super) decimal_comma: Option<String>,
     count: u64,
     /// For each column, the number of rows in which it is empty.
-    empty: Vec<u64>,
+    empty_counts: Vec<u64>,
     /// The line numbers of the first and the latest row, each with its empty columns.
-    ends: Vec<(u64, Vec<usize>)>,
+    edge_rows: Vec<(u64, Vec<usize>)>,
 }
 
-impl<R: Read> Rows<R> {
-    /// Reads the names of the columns. A column without a name has its number as its name, or one like `column1` if
-    /// that is taken. `columns`: those that the command names, which tell the header from a title.
-    pub(super) fn new(source: R, columns: &[String]) -> Result<Rows<R>, String> {
+impl<R: Read> CsvRows<R> {
+    /// Reads the header. An unnamed column is named by its number, or like `column1` if that is taken. `columns` lists
+    /// those that the command uses, which helps to distinguish the header from a title.
+    pub(super) fn new(source: R, columns: &[String]) -> Result<CsvRows<R>, String> {
         let mut lines = Lines::new(Decoder::new(source), MAX_JSON_BYTES);
-        let ahead = preamble::skip(&mut lines, columns).map_err(|error| error.to_string())?.into_iter();
-        let mut rows = Rows {
-            ahead,
+        let lookahead = preamble::skip(&mut lines, columns).map_err(|error| error.to_string())?.into_iter();
+        let mut rows = CsvRows {
+            lookahead,
             lines,
             separator: None,
             is_padded: false,
             names: Vec::new(),
             decimal_comma: None,
             count: 0,
-            empty: Vec::new(),
-            ends: Vec::new(),
+            empty_counts: Vec::new(),
+            edge_rows: Vec::new(),
         };
         let mut stated = None;
         while let Some(line) = rows.next_line()? {
@@ -75,14 +75,15 @@ impl<R: Read> Rows<R> {
     }
 
     fn next_line(&mut self) -> Result<Option<Line>, String> {
-        self.ahead.next().map(Ok).or_else(|| self.lines.next()).transpose().map_err(|error| error.to_string())
+        self.lookahead.next().map(Ok).or_else(|| self.lines.next()).transpose().map_err(|error| error.to_string())
     }
 
-    /// After the last row: a warning for the first and the last one, if only they lack a value in a column that `is_used`.
-    pub(super) fn odd_ends(&self, is_used: impl Fn(usize) -> bool) -> Vec<String> {
+    /// Warnings for the first and last rows if only they lack a value in a used column, as rows of units or totals do.
+    /// Call it after the last row.
+    pub(super) fn summary_row_warnings(&self, is_used: impl Fn(usize) -> bool) -> Vec<String> {
         let is_odd = |column: &&usize| {
-            let at_ends = self.ends.iter().filter(|(_, empty)| empty.contains(column)).count() as u64;
-            is_used(**column) && self.empty[**column] == at_ends && self.count >= at_ends + 2
+            let at_ends = self.edge_rows.iter().filter(|(_, empty)| empty.contains(column)).count() as u64;
+            is_used(**column) && self.empty_counts[**column] == at_ends && self.count >= at_ends + 2
         };
         let warning = |(line, empty): &(u64, Vec<usize>)| {
             let name = quote(&self.names[*empty.iter().find(is_odd)?], 40);
@@ -90,16 +91,16 @@ impl<R: Read> Rows<R> {
                 "line {line} has no value for `{name}`, but gets a job; remove it if it holds totals or units"
             ))
         };
-        self.ends.iter().filter_map(warning).collect()
+        self.edge_rows.iter().filter_map(warning).collect()
     }
 
-    fn count_empty(&mut self, line: u64, fields: &Values) {
+    fn count_empty(&mut self, line: u64, fields: &InputValues) {
         let empty = Vec::from_iter((0..fields.len()).filter(|column| fields[*column].trim_ascii().is_empty()));
         self.count += 1;
-        self.empty.resize(fields.len(), 0);
-        empty.iter().for_each(|column| self.empty[*column] += 1);
-        self.ends.truncate(1);
-        self.ends.push((line, empty));
+        self.empty_counts.resize(fields.len(), 0);
+        empty.iter().for_each(|column| self.empty_counts[*column] += 1);
+        self.edge_rows.truncate(1);
+        self.edge_rows.push((line, empty));
     }
 
     fn name_columns(&mut self, text: Vec<u8>, line: u64) -> Result<(), String> {
@@ -133,7 +134,7 @@ impl<R: Read> Rows<R> {
     }
 
     /// The fields of the row that begins with this line.
-    fn split(&mut self, mut text: Vec<u8>, line: u64) -> Result<Values, String> {
+    fn split(&mut self, mut text: Vec<u8>, line: u64) -> Result<InputValues, String> {
         let mut fields = Vec::new();
         let mut at = 0;
         while at <= text.len() {
@@ -171,7 +172,7 @@ impl<R: Read> Rows<R> {
         Ok(fields)
     }
 
-    fn read(&mut self) -> Result<Option<Values>, String> {
+    fn read(&mut self) -> Result<Option<InputValues>, String> {
         while let Some(line) = self.next_line()? {
             let is_split = self.separator.is_none() && separator(&line.bytes).is_some_and(|found| found != b'|');
             if is_split && !is_decimal_comma(&line.bytes) {
@@ -204,8 +205,8 @@ impl<R: Read> Rows<R> {
     }
 }
 
-impl<R: Read> Iterator for Rows<R> {
-    type Item = Result<Values, String>;
+impl<R: Read> Iterator for CsvRows<R> {
+    type Item = Result<InputValues, String>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.read().transpose()
@@ -225,7 +226,7 @@ mod tests {
 
     /// The names and the rows, with a bar between fields.
     fn read(text: &[u8]) -> Result<Vec<String>, String> {
-        let rows = Rows::new(text, &[])?;
+        let rows = CsvRows::new(text, &[])?;
         let names = rows.names.join("|");
         [Ok(names)].into_iter().chain(rows.map(|row| Ok(String::from_utf8(row?.join(&b'|')).unwrap()))).collect()
     }
@@ -250,9 +251,9 @@ mod tests {
     #[test]
     fn rows_of_units_and_totals_are_noticed() {
         let odd = |text: &str, used: usize| {
-            let mut rows = Rows::new(text.as_bytes(), &[]).unwrap();
+            let mut rows = CsvRows::new(text.as_bytes(), &[]).unwrap();
             assert!(rows.all(|row| row.is_ok()));
-            rows.odd_ends(|column| column == used)
+            rows.summary_row_warnings(|column| column == used)
         };
         let table = "name,mass\n,kg\na,1\nb,2\n,3\n";
         assert!(matches!(&odd(table, 0)[..], [units, totals] if units.contains("line 2") && totals.contains("line 5")));

@@ -1,4 +1,4 @@
-//! Puts the values of an input of `node each` into a line for `sh` or `bash`, or for `cmd.exe` (see `cmd.rs`).
+//! Substitutes the values of a `node each` input into a command line for `sh`, `bash` or `cmd.exe` (see `cmd.rs`).
 //!
 //! A value with special characters is assigned to a variable, and its placeholder becomes a reference to that. The
 //! shell therefore never reads an input as code, even where this module misjudges the quotes around a placeholder.
@@ -13,41 +13,41 @@ use mutirao_wire::quote;
 use mutirao_wire::shell::{Document, Reader, Shell, Within, bashisms, is_in_name, quoted, shell_word};
 pub use path::PathTemplate;
 
-/// What may follow the name of a value. They stand for all of it; for it without its extension, without its directory,
-/// and without both; and for its directory.
+/// The modifiers that may follow a value's name. They select the whole value, the value without its extension, without
+/// its directory, without both, and its directory.
 const PARTS: [&str; 5] = ["", ".", "/", "/.", "//"];
 
-/// Placeholders of GNU parallel that mean nothing here.
-const FOREIGN: [&str; 12] = ["%", "##", "0#", "0%", "..", "...", "/..", "/...", "+/", "+.", "+..", "+..."];
+/// GNU parallel's placeholders that are not supported here.
+const UNSUPPORTED: [&str; 12] = ["%", "##", "0#", "0%", "..", "...", "/..", "/...", "+/", "+.", "+..", "+..."];
 
-/// Where bash may evaluate text as an expression, in which `a[$(...)]` runs a command.
+/// Constructs in which bash may evaluate text as an expression, where `a[$(...)]` runs a command.
 const EVALUATING: [&str; 10] = ["((", "[[", "$[", "${", "]=", "let ", "declare ", "typeset ", "local ", "-v "];
 
-/// What passes its argument to a second shell.
+/// Commands that pass their argument to a second shell.
 const SECOND_SHELLS: [&str; 3] = ["sh -c ", "ssh ", "eval "];
 
-/// What the user has typed, with its placeholders. Without a line, each input is one.
+/// The command as the user typed it, with its placeholders. If `line` is empty, each input is itself a command.
 #[derive(Clone, Copy, Debug)]
-pub struct Command<'a> {
+pub struct CommandText<'a> {
     pub line: &'a str,
     pub shell: Shell,
 }
 
-/// Where the inputs come from, which decides what a placeholder is.
+/// The source of the inputs, which determines the valid placeholders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(super) enum InputKind {
     Lines,
     Lists,
     Table,
-    /// Lists whose jobs may have any number of values. A position that a job lacks stands for nothing.
+    /// Lists whose jobs may have any number of values. A placeholder for a missing position expands to nothing.
     Columns,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Placeholder {
     Number,
-    /// An index into [`PARTS`] of the value at this position, or else of all values. A negative position
-    /// counts from the end.
+    /// A modifier (an index into [`PARTS`]) applied to the value at this position, or to all values for `None`. A
+    /// negative position counts from the end.
     Part(usize, Option<isize>),
 }
 
@@ -59,38 +59,42 @@ fn selected(index: Option<isize>, count: usize) -> Range<usize> {
 }
 
 #[derive(Debug)]
-struct Gap {
+struct Substitution {
     placeholder: Placeholder,
     within: Within,
     /// The text up to the next placeholder.
     after: String,
 }
 
-/// What takes the place of some bytes of a command.
-enum Edit {
+/// A replacement for a range of bytes in the command.
+enum TemplateEdit {
     Text(String),
-    Gap(Placeholder, Within),
+    Substitution(Placeholder, Within),
 }
 
 /// A command with its placeholders.
 #[derive(Debug)]
-pub(super) struct Template {
+pub(super) struct CommandTemplate {
     shell: Shell,
     /// Whether the command has any of [`EVALUATING`].
     may_evaluate: bool,
-    /// Whether values are quoted where they stand. See [`Template::quote_in_place`].
+    /// Whether values are quoted inline instead of assigned to variables. See [`CommandTemplate::quote_in_place`].
     is_inline: bool,
     start: String,
-    gaps: Vec<Gap>,
-    /// What looks like a placeholder but is none, each as a sentence.
+    substitutions: Vec<Substitution>,
+    /// Warnings about text that looks like a placeholder but is not one.
     pub(super) warnings: Vec<String>,
 }
 
-impl Template {
-    /// Finds the placeholders for values with these names. Without any, the values are the last arguments. Fails if the
-    /// command clearly asks for a column that the table lacks.
-    pub(super) fn new(command: Command<'_>, origin: Origin, names: &[String]) -> Result<Template, String> {
-        let Command { line: command, shell } = command;
+impl CommandTemplate {
+    /// Parses the placeholders for values with these names. If there are none, the values are appended as arguments.
+    /// Fails if the command clearly refers to a column that the table lacks.
+    pub(super) fn new(
+        command: CommandText<'_>,
+        origin: InputKind,
+        names: &[String],
+    ) -> Result<CommandTemplate, String> {
+        let CommandText { line: command, shell } = command;
         let escape = shell.escape();
         let mut warnings = Vec::new();
         let mut edits = Vec::new();
@@ -102,15 +106,17 @@ impl Template {
                 let has_backslash = (at - before.trim_end_matches(escape).len()) % 2 == 1;
                 match placeholder(name, origin, names) {
                     // Outside quotes, the shell removes the backslash.
-                    Some(_) if has_backslash && within.is_text() => edits.push((at - 1..at, Edit::Text(String::new()))),
+                    Some(_) if has_backslash && within.is_text() => {
+                        edits.push((at - 1..at, TemplateEdit::Text(String::new())))
+                    }
                     _ if has_backslash => {}
                     Some(placeholder) => {
                         reader.at += name.len() + 2;
-                        edits.push((at..reader.at, Edit::Gap(placeholder, within)));
+                        edits.push((at..reader.at, TemplateEdit::Substitution(placeholder, within)));
                         continue;
                     }
                     None => {
-                        let warning = doubt(name, before, within.is_text(), escape, origin, names)?;
+                        let warning = check_unknown_braces(name, before, within.is_text(), escape, origin, names)?;
                         warnings.extend(warning.filter(|warning| !warnings.contains(warning)));
                     }
                 }
@@ -120,72 +126,82 @@ impl Template {
         for document in reader.documents.iter().filter(|document| document.is_literal) {
             allow_variables(command, document, &mut edits);
         }
-        if !edits.iter().any(|(_, edit)| matches!(edit, Edit::Gap(..))) {
+        if !edits.iter().any(|(_, edit)| matches!(edit, TemplateEdit::Substitution(..))) {
             let end = command.trim_end().len();
-            // Nothing may follow the delimiter that closes a document.
-            let place = match reader.documents.last().filter(|last| last.closing.end >= end) {
+            // Nothing may follow the closing delimiter of a here-document.
+            let range = match reader.documents.last().filter(|last| last.closing.end >= end) {
                 Some(last) => last.opening.end..last.opening.end,
                 None => end..command.len(),
             };
-            edits.push((place.start..place.start, Edit::Text(" ".to_owned())));
-            edits.push((place, Edit::Gap(Placeholder::Part(0, None), reader.within())));
+            edits.push((range.start..range.start, TemplateEdit::Text(" ".to_owned())));
+            edits.push((range, TemplateEdit::Substitution(Placeholder::Part(0, None), reader.within())));
         }
         let may_evaluate = shell == Shell::Bash && EVALUATING.iter().any(|text| command.contains(text));
-        let mut template =
-            Template { shell, may_evaluate, is_inline: false, start: String::new(), gaps: Vec::new(), warnings };
-        edits.order_by_key(|(place, _)| place.start);
+        let mut template = CommandTemplate {
+            shell,
+            may_evaluate,
+            is_inline: false,
+            start: String::new(),
+            substitutions: Vec::new(),
+            warnings,
+        };
+        edits.order_by_key(|(range, _)| range.start);
         let mut done = 0;
-        for (place, edit) in edits {
-            // What is replaced already needs no escape.
-            let Some(unchanged) = command.get(done..place.start) else { continue };
-            template.text().push_str(unchanged);
+        for (range, edit) in edits {
+            // Skip an edit inside a range that was already replaced.
+            let Some(unchanged) = command.get(done..range.start) else { continue };
+            template.trailing_text().push_str(unchanged);
             match edit {
-                Edit::Text(text) => template.text().push_str(&text),
-                Edit::Gap(placeholder, within) => template.gaps.push(Gap { placeholder, within, after: String::new() }),
+                TemplateEdit::Text(text) => template.trailing_text().push_str(&text),
+                TemplateEdit::Substitution(placeholder, within) => {
+                    template.substitutions.push(Substitution { placeholder, within, after: String::new() })
+                }
             }
-            done = place.end;
+            done = range.end;
         }
-        template.text().push_str(&command[done..]);
+        template.trailing_text().push_str(&command[done..]);
         Ok(template)
     }
 
-    /// The text behind the last placeholder.
-    fn text(&mut self) -> &mut String {
-        self.gaps.last_mut().map_or(&mut self.start, |gap| &mut gap.after)
+    /// The text after the last placeholder.
+    fn trailing_text(&mut self) -> &mut String {
+        self.substitutions.last_mut().map_or(&mut self.start, |substitution| &mut substitution.after)
     }
 
-    /// Whether the line has the value at this position among `count` values.
+    /// Whether the command uses the value at `position`, given `count` values.
     pub(super) fn uses(&self, position: usize, count: usize) -> bool {
-        self.gaps.iter().any(
-            |gap| matches!(gap.placeholder, Placeholder::Part(_, index) if selected(index, count).contains(&position)),
+        self.substitutions.iter().any(
+            |substitution| matches!(substitution.placeholder, Placeholder::Part(_, index) if selected(index, count).contains(&position)),
         )
     }
 
     /// Whether a placeholder for all values touches other text, such as a quote.
     pub(super) fn has_values_within_word(&self) -> bool {
-        let texts = [&self.start].into_iter().chain(self.gaps.iter().map(|gap| &gap.after));
-        texts.zip(&self.gaps).enumerate().any(|(nth, (before, gap))| {
-            let is_last = gap.after.is_empty() && nth + 1 == self.gaps.len();
-            let ends_word = is_last || gap.after.starts_with([' ', '\n', ';', '|', ')', '>']);
-            matches!(gap.placeholder, Placeholder::Part(_, None)) && !(before.ends_with(' ') && ends_word)
+        let texts = [&self.start].into_iter().chain(self.substitutions.iter().map(|substitution| &substitution.after));
+        texts.zip(&self.substitutions).enumerate().any(|(nth, (before, substitution))| {
+            let is_last = substitution.after.is_empty() && nth + 1 == self.substitutions.len();
+            let ends_word = is_last || substitution.after.starts_with([' ', '\n', ';', '|', ')', '>']);
+            matches!(substitution.placeholder, Placeholder::Part(_, None)) && !(before.ends_with(' ') && ends_word)
         })
     }
 
-    /// Does without variables from now on, if the command has nothing that could change the meaning of a quote.
+    /// Quotes values inline from now on instead of using variables, if nothing in the command could change the meaning
+    /// of a quote.
     pub(super) fn quote_in_place(&mut self) {
         let is_simple = |text: &str| !text.contains(['\'', '"', '`', '\\', '$', '#', '(', '[', '\n']);
-        self.is_inline = is_simple(&self.start) && self.gaps.iter().all(|gap| is_simple(&gap.after));
+        self.is_inline =
+            is_simple(&self.start) && self.substitutions.iter().all(|substitution| is_simple(&substitution.after));
     }
 
     /// A warning if GNU parallel would insert one of these values differently, in a way that a line may rely on.
-    pub(super) fn difference(&self, values: &[Vec<u8>]) -> Option<&'static str> {
+    pub(super) fn parallel_warning(&self, values: &[Vec<u8>]) -> Option<&'static str> {
         let mut is_for_shell = false;
-        let texts = [&self.start].into_iter().chain(self.gaps.iter().map(|gap| &gap.after));
-        for (before, gap) in texts.zip(&self.gaps) {
+        let texts = [&self.start].into_iter().chain(self.substitutions.iter().map(|substitution| &substitution.after));
+        for (before, substitution) in texts.zip(&self.substitutions) {
             is_for_shell |= SECOND_SHELLS.iter().any(|shell| before.contains(shell));
-            let Placeholder::Part(part, index) = gap.placeholder else { continue };
+            let Placeholder::Part(part, index) = substitution.placeholder else { continue };
             // The quotes of `sh -c '...' _ "{}"` and `sh -c "cat '{}'"` already keep the value whole.
-            let is_code = is_for_shell && gap.within == Within::Double && !before.ends_with(['"', '\'']);
+            let is_code = is_for_shell && substitution.within == Within::Double && !before.ends_with(['"', '\'']);
             for value in &values[selected(index, values.len())] {
                 let name = value.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
                 if PARTS[part].ends_with('.') && name.len() > 1 && memchr::memrchr(b'.', name) == Some(0) {
@@ -211,9 +227,9 @@ impl Template {
         let mut assignments = SortedMap::new();
         let mut line = self.start.clone();
         let number = [number.to_string().into_bytes()];
-        for gap in &self.gaps {
+        for substitution in &self.substitutions {
             // Each part of each value has a variable of its own, and the number of the job has the last one.
-            let (part, first, chosen) = match gap.placeholder {
+            let (part, first, chosen) = match substitution.placeholder {
                 Placeholder::Number => (0, values.len(), &number[..]),
                 Placeholder::Part(part, index) => {
                     let range = selected(index, values.len());
@@ -224,7 +240,7 @@ impl Template {
                 line += if nth > 0 { " " } else { "" };
                 let word = quoted(value);
                 let is_plain = word.as_bytes() == value;
-                if !is_plain && gap.within == Within::Arithmetic {
+                if !is_plain && substitution.within == Within::Arithmetic {
                     return Err(format!("`{}` is no number, but stands in $(( ))", quote(&word, 40)));
                 }
                 if self.may_evaluate && value.iter().skip_while(|byte| **byte != b'[').any(|byte| b"$`".contains(byte))
@@ -235,18 +251,19 @@ impl Template {
                     ));
                 }
                 // A plain word would become a part of the name in `$NAME{}`, and a file descriptor in `{}>out`.
-                let would_join = line.trim_end_matches(is_in_name).ends_with('$') || gap.after.starts_with(['<', '>']);
-                // In a document it could be the delimiter.
+                let would_join =
+                    line.trim_end_matches(is_in_name).ends_with('$') || substitution.after.starts_with(['<', '>']);
+                // In a here-document, a plain word could be mistaken for the delimiter.
                 if (is_plain || self.is_inline)
                     && !would_join
-                    && !matches!(gap.within, Within::Document | Within::LiteralDocument)
+                    && !matches!(substitution.within, Within::Document | Within::LiteralDocument)
                 {
                     line += &word;
                     continue;
                 }
                 let index = (first + nth) * PARTS.len() + part;
                 assignments.insert(index, format!("_in{index}={word}; "));
-                line += &match gap.within {
+                line += &match substitution.within {
                     Within::Double | Within::Arithmetic | Within::Document | Within::LiteralDocument => {
                         format!("${{_in{index}}}")
                     }
@@ -255,14 +272,14 @@ impl Template {
                     _ => format!("\"$_in{index}\""),
                 };
             }
-            line += &gap.after;
+            line += &substitution.after;
         }
         Ok(assignments.values().map(String::as_str).chain([line.as_str()]).collect())
     }
 }
 
-impl Command<'_> {
-    /// The names in braces that look like those of columns.
+impl CommandText<'_> {
+    /// The words in braces that look like column names.
     pub(super) fn columns(self) -> Vec<String> {
         let starts = self.line.match_indices('{').map(|(at, _)| self.line.split_at(at));
         let starts = starts.filter(|(before, _)| !before.ends_with(['%', '@', '^', self.shell.escape()]));
@@ -275,10 +292,12 @@ impl Command<'_> {
     }
 }
 
-/// Takes the quotes from the delimiter of a document that has placeholders, and escapes its text instead.
-fn allow_variables(command: &str, document: &Document, edits: &mut Vec<(Range<usize>, Edit)>) {
+/// Unquotes the delimiter of a here-document that has placeholders, so that variables expand, and escapes its text
+/// instead.
+fn allow_variables(command: &str, document: &Document, edits: &mut Vec<(Range<usize>, TemplateEdit)>) {
     let Document { opening, body, closing, .. } = document;
-    if !edits.iter().any(|(place, edit)| matches!(edit, Edit::Gap(..)) && body.contains(&place.start)) {
+    if !edits.iter().any(|(range, edit)| matches!(edit, TemplateEdit::Substitution(..)) && body.contains(&range.start))
+    {
         return;
     }
     let mut delimiter = "_END".to_owned();
@@ -286,24 +305,24 @@ fn allow_variables(command: &str, document: &Document, edits: &mut Vec<(Range<us
         delimiter.push('_');
     }
     for (at, _) in command[body.clone()].match_indices(['\\', '$', '`']) {
-        edits.push((body.start + at..body.start + at, Edit::Text("\\".to_owned())));
+        edits.push((body.start + at..body.start + at, TemplateEdit::Text("\\".to_owned())));
     }
     if closing.start < command.len() {
-        edits.push((closing.clone(), Edit::Text(delimiter.clone())));
+        edits.push((closing.clone(), TemplateEdit::Text(delimiter.clone())));
     }
-    edits.push((opening.clone(), Edit::Text(delimiter)));
+    edits.push((opening.clone(), TemplateEdit::Text(delimiter)));
 }
 
-/// What stands between the braces with which `rest` begins, unless they belong to the shell or to awk.
+/// The text between the braces at the start of `rest`, unless they belong to the shell or to awk.
 fn braced<'a>(before: &str, rest: &'a str) -> Option<&'a str> {
     let (name, _) = rest.strip_prefix('{')?.split_once('}')?;
-    // `${}` and its like mean nothing to the shell, so they are a dollar sign and a placeholder.
+    // `${}` and similar forms mean nothing to the shell, so they are a dollar sign followed by a placeholder.
     let is_variable = before.ends_with('$') && !PARTS.contains(&name);
     let is_awk = before.contains("awk") && ["print", "next", "nextfile", "exit", "getline"].contains(&name);
     (!is_variable && !is_awk).then_some(name)
 }
 
-fn placeholder(text: &str, origin: Origin, names: &[String]) -> Option<Placeholder> {
+fn placeholder(text: &str, origin: InputKind, names: &[String]) -> Option<Placeholder> {
     if text == "#" {
         return Some(Placeholder::Number);
     }
@@ -315,23 +334,24 @@ fn placeholder(text: &str, origin: Origin, names: &[String]) -> Option<Placehold
         _ if is_number(name) => Some(name.parse::<isize>().ok()? - 1).filter(|index| *index >= 0),
         _ => None,
     };
-    PARTS.iter().enumerate().filter(|_| origin != Origin::Lines).find_map(|(part, suffix)| {
+    PARTS.iter().enumerate().filter(|_| origin != InputKind::Lines).find_map(|(part, suffix)| {
         let name = text.strip_suffix(suffix)?;
         let exact = names.iter().position(|known| known == name);
         let by_name = exact.or_else(|| names.iter().position(|known| known.eq_ignore_ascii_case(name)));
         let index = by_name.map(usize::cast_signed).or_else(|| by_position(name))?;
-        let may_exist = origin == Origin::Columns || !selected(Some(index), names.len()).is_empty();
+        let may_exist = origin == InputKind::Columns || !selected(Some(index), names.len()).is_empty();
         may_exist.then_some(Placeholder::Part(part, Some(index)))
     })
 }
 
-/// The warning about braces that are no placeholder, if they may be meant as one. An error if they surely are.
-fn doubt(
+/// Checks braces that are not a placeholder. Returns a warning if they may be meant as one, and an error if they
+/// clearly are.
+fn check_unknown_braces(
     text: &str,
     before: &str,
     is_quoted: bool,
     escape: char,
-    origin: Origin,
+    origin: InputKind,
     names: &[String],
 ) -> Result<Option<String>, String> {
     let shown = format!("{{{}}}", quote(text, 40));
@@ -340,17 +360,17 @@ fn doubt(
     let is_perl = modifier.starts_with('=') && modifier.ends_with('=');
     let is_edit = !is_quoted && (modifier.starts_with(['#', '%', '/', ':', '^']) || modifier.starts_with(",,"));
     if is_number(name.trim_start_matches('-')) && PARTS.contains(&&text[name.len()..]) {
-        // In a regular expression, a count follows what it repeats.
+        // `{N}` directly after other text may be a regex repetition count.
         let may_be_count = name == text && text != "1" && !before.ends_with([' ', '\'', '"', '=', '/']);
         return Ok(match origin {
-            _ if may_be_count && (is_quoted || origin == Origin::Lines) => None,
-            Origin::Lines => {
+            _ if may_be_count && (is_quoted || origin == InputKind::Lines) => None,
+            InputKind::Lines => {
                 Some(format!("{shown} stays as it is: it is a placeholder only with :::, --colsep, -N or --csv"))
             }
             _ => Some(format!("{shown} stays as it is: the values of a job have the numbers 1 to {}", names.len())),
         });
     }
-    if FOREIGN.contains(&text) || FOREIGN.contains(&modifier) || is_perl || is_edit {
+    if UNSUPPORTED.contains(&text) || UNSUPPORTED.contains(&modifier) || is_perl || is_edit {
         return Ok(Some(format!("{shown} stays as it is: GNU parallel replaces it, but `node each` does not")));
     }
     // curl writes `%{name}`, and git `@{name}` and `^{name}`.
@@ -358,7 +378,7 @@ fn doubt(
     // Within quotes, dots and spaces are usual in the code of other programs.
     let signs = if is_quoted { "_-" } else { "_-. " };
     let is_name = name.chars().all(|it| it.is_alphanumeric() || signs.contains(it)) && !name.contains("..");
-    if origin != Origin::Table || !is_word || !(is_name || names.iter().any(|column| is_similar(name, column))) {
+    if origin != InputKind::Table || !is_word || !(is_name || names.iter().any(|column| is_similar(name, column))) {
         return Ok(None);
     }
     let lack = format!("the first row of the table names the columns {}", quote(&names.join(", "), 200));
@@ -368,7 +388,7 @@ fn doubt(
     }
 }
 
-/// Whether a few slips of the fingers could have made this text of the name of a column.
+/// Whether `text` could be a misspelling of this column name.
 fn is_similar(text: &str, column: &str) -> bool {
     let mut surplus = SortedMap::<char, isize>::new();
     for (word, step) in [(text, 1), (column, -1)] {
@@ -378,7 +398,7 @@ fn is_similar(text: &str, column: &str) -> bool {
     !is_list && surplus.values().map(|count| count.unsigned_abs()).sum::<usize>() <= (column.len() / 3).min(4)
 }
 
-/// The part of a path that has this index in [`PARTS`].
+/// Applies the modifier with this index in [`PARTS`] to a path.
 fn part_of(path: &[u8], part: usize) -> &[u8] {
     // As for `basename`, slashes at the end do not count, unless there is nothing else.
     let end = end_of_name(path).max(path.len().min(1));
@@ -392,7 +412,7 @@ fn end_of_name(path: &[u8]) -> usize {
     path.iter().rposition(|byte| *byte != b'/').map_or(0, |last| last + 1)
 }
 
-/// What `dirname` prints.
+/// The directory part of a path, as `dirname` prints it.
 fn directory(path: &[u8]) -> &[u8] {
     let parent = memchr::memrchr(b'/', &path[..end_of_name(path)]).map_or(0, |slash| end_of_name(&path[..slash]));
     match parent {
@@ -406,7 +426,7 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// The warning about a line that `sh` may misread. `None` if it needs none.
+/// A warning if the line uses bash syntax that `sh` may misinterpret.
 pub fn bash_warning(line: &str) -> Option<String> {
     let found = Vec::from_iter(bashisms(line).iter().map(|text| format!("`{text}`")));
     let all = quote(&found.join(", "), 200);
@@ -417,21 +437,21 @@ pub fn bash_warning(line: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn template(command: &str, origin: Origin) -> Result<Template, String> {
-        let names: &[&str] = if origin == Origin::Lines { &["input"] } else { &["file", "print", "a rate"] };
-        Template::new(
-            Command { line: command, shell: Shell::Sh },
+    fn template(command: &str, origin: InputKind) -> Result<CommandTemplate, String> {
+        let names: &[&str] = if origin == InputKind::Lines { &["input"] } else { &["file", "print", "a rate"] };
+        CommandTemplate::new(
+            CommandText { line: command, shell: Shell::Sh },
             origin,
             &names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>(),
         )
     }
 
     fn line(command: &str, input: &str) -> String {
-        template(command, Origin::Lines).unwrap().fill(7, &[input.into()]).unwrap()
+        template(command, InputKind::Lines).unwrap().fill(7, &[input.into()]).unwrap()
     }
 
     fn row(command: &str) -> String {
-        template(command, Origin::Table).unwrap().fill(7, &["a/b.c", "p", "0.5"].map(Vec::from)).unwrap()
+        template(command, InputKind::Table).unwrap().fill(7, &["a/b.c", "p", "0.5"].map(Vec::from)).unwrap()
     }
 
     #[test]
@@ -455,10 +475,10 @@ mod tests {
         let others =
             "echo ${#} ${1} ${file} {a,b} {1..3} | awk '{print}' | awk '{n++} END {print n}' | curl -w %{time}";
         assert_eq!(row(others), format!("{others} a/b.c p 0.5"));
-        assert_eq!(template(others, Origin::Table).unwrap().warnings, [""; 0]);
+        assert_eq!(template(others, InputKind::Table).unwrap().warnings, [""; 0]);
         let counted = "grep -E '[0-9]{2}' x{3}";
         assert_eq!(line(counted, "a"), format!("{counted} a"));
-        assert_eq!(template(counted, Origin::Lines).unwrap().warnings, [""; 0]);
+        assert_eq!(template(counted, InputKind::Lines).unwrap().warnings, [""; 0]);
     }
 
     #[test]
@@ -468,14 +488,14 @@ mod tests {
     }
 
     #[test]
-    fn what_only_looks_like_a_placeholder_is_named() {
+    fn text_that_resembles_a_placeholder_is_reported() {
         for text in ["{%}", "{##}", "{= s/a/b/ =}", "{1=uq=}", "{+.}", "{..}", "{%.gz}", "{1}", "{2}", "{2/.}"] {
-            let warnings = template(&format!("echo {text} {text}"), Origin::Lines).unwrap().warnings;
+            let warnings = template(&format!("echo {text} {text}"), InputKind::Lines).unwrap().warnings;
             assert!(matches!(&warnings[..], [only] if only.starts_with(text)), "{text}: {warnings:?}");
         }
-        assert!(template("echo {4}", Origin::Lists).unwrap().warnings[0].contains("1 to 3"));
-        assert!(template("echo '{fiel}'", Origin::Table).unwrap().warnings[0].contains("file, print"));
-        assert!(template("echo {fiel}", Origin::Table).unwrap_err().starts_with("{fiel} is no column"));
+        assert!(template("echo {4}", InputKind::Lists).unwrap().warnings[0].contains("1 to 3"));
+        assert!(template("echo '{fiel}'", InputKind::Table).unwrap().warnings[0].contains("file, print"));
+        assert!(template("echo {fiel}", InputKind::Table).unwrap_err().starts_with("{fiel} is no column"));
     }
 
     #[test]
@@ -484,7 +504,7 @@ mod tests {
         assert_eq!(line("echo {}>out", "2"), "_in0=2; echo \"$_in0\">out");
         assert_eq!(line("echo $((({} + 1) * 2)) {}", "-3"), "echo $(((-3 + 1) * 2)) -3");
         assert_eq!(line("echo $(($(wc -l <{})+1))", "a b"), "_in0='a b'; echo $(($(wc -l <\"$_in0\")+1))");
-        let sum = template("echo $((1+{}))", Origin::Lines).unwrap();
+        let sum = template("echo $((1+{}))", InputKind::Lines).unwrap();
         assert!(sum.fill(1, &["a[$(id)]".into()]).unwrap_err().contains("no number"));
     }
 
@@ -498,26 +518,31 @@ mod tests {
             (r#"bash -c "cat {}""#, "é,b", false),
             (r#"sh -c 'cat "$1"' sh "{}""#, "a b", false),
         ] {
-            assert_eq!(template(line, Origin::Lines).unwrap().difference(&[value.into()]).is_some(), warns, "{line}");
+            assert_eq!(
+                template(line, InputKind::Lines).unwrap().parallel_warning(&[value.into()]).is_some(),
+                warns,
+                "{line}"
+            );
         }
     }
 
     #[test]
-    fn a_slash_at_the_end_is_no_part_of_the_name() {
+    fn a_trailing_slash_is_not_part_of_the_name() {
         let names = ["photos/", "a/b.d//", "/", ".."].map(|path| line("{/} {/.}", path));
         assert_eq!(names, ["photos photos", "b.d b", "/ /", ".. .."]);
     }
 
     #[test]
-    fn a_misspelt_column_is_found_whatever_signs_its_name_has() {
+    fn a_misspelt_column_is_detected_despite_punctuation() {
         for text in ["{a raet}", "{Sepal.Lenght}", "{a rate%}"] {
-            assert!(template(&format!("echo {text}"), Origin::Table).unwrap_err().contains("no column"), "{text}");
+            assert!(template(&format!("echo {text}"), InputKind::Table).unwrap_err().contains("no column"), "{text}");
         }
-        assert!(template("echo '{a raet}'", Origin::Table).unwrap().warnings[0].contains("a rate"));
+        assert!(template("echo '{a raet}'", InputKind::Table).unwrap().warnings[0].contains("a rate"));
     }
 
     fn filled(shell: Shell, line: &str, value: &str) -> Result<String, String> {
-        Template::new(Command { line, shell }, Origin::Lines, &["input".to_owned()])?.fill(1, &[value.into()])
+        CommandTemplate::new(CommandText { line, shell }, InputKind::Lines, &["input".to_owned()])?
+            .fill(1, &[value.into()])
     }
 
     fn printed(shell: Shell, line: &str, value: &str) -> String {

@@ -1,19 +1,20 @@
-//! Puts the values of an input into a line for `cmd.exe`, which must run it with `/V:OFF`, so that `!` is text.
+//! Substitutes an input's values into a command line for `cmd.exe`, which must run with `/V:OFF` so that `!` is
+//! literal.
 //!
-//! A value with special characters stands within double quotes. Variables would not protect it, because `cmd.exe` reads
-//! each side of a pipe a second time. A value that quotes cannot protect is refused.
+//! A value with special characters is put in double quotes. Variables would not protect it, because `cmd.exe` parses
+//! each side of a pipe a second time. A value that quotes cannot protect is rejected.
 
 use mutirao_wire::quote;
 
-use super::{Placeholder, Template, part_of, selected};
+use super::{CommandTemplate, Placeholder, part_of, selected};
 
-impl Template {
+impl CommandTemplate {
     /// The line for the job with this number. Fails if `cmd.exe` could read a value as code.
     pub(super) fn fill_for_cmd(&self, number: u64, values: &[Vec<u8>]) -> Result<String, String> {
         let mut line = self.start.clone();
         let number = [number.to_string().into_bytes()];
-        for gap in &self.gaps {
-            let (part, chosen) = match gap.placeholder {
+        for substitution in &self.substitutions {
+            let (part, chosen) = match substitution.placeholder {
                 Placeholder::Number => (0, &number[..]),
                 Placeholder::Part(part, index) => (part, &values[selected(index, values.len())]),
             };
@@ -25,19 +26,20 @@ impl Template {
                 if !is_plain {
                     check(&text, &line)?;
                 }
-                // A digit would become the number of a stream in `{}>out`.
-                let needs_quotes = gap.within.is_code() && (!is_plain || gap.after.starts_with(['<', '>']));
+                // Quote before a redirection, because a digit in `{}>out` would become a stream number.
+                let needs_quotes =
+                    substitution.within.is_code() && (!is_plain || substitution.after.starts_with(['<', '>']));
                 if needs_quotes {
                     double_last_backslashes(&mut line);
                     line.push('"');
                 }
                 line += &text;
-                if needs_quotes || (nth + 1 == chosen.len() && gap.after.starts_with('"')) {
+                if needs_quotes || (nth + 1 == chosen.len() && substitution.after.starts_with('"')) {
                     double_last_backslashes(&mut line);
                 }
                 line += if needs_quotes { "\"" } else { "" };
             }
-            line += &gap.after;
+            line += &substitution.after;
         }
         Ok(line)
     }
@@ -48,7 +50,7 @@ fn check(text: &str, before: &str) -> Result<(), String> {
     let why = if text.contains(|it: char| it.is_control() || "\"%".contains(it)) {
         "it has a double quote, a percent sign or a control character"
     } else if before.contains("^\"") {
-        // The second reading of a pipe takes that for the start of a quotation.
+        // When `cmd.exe` parses a pipe's side again, it takes `^"` for an opening quote.
         "it follows ^\" in the command"
     } else {
         return Ok(());
@@ -56,7 +58,7 @@ fn check(text: &str, before: &str) -> Result<(), String> {
     Err(format!("cmd.exe could read `{}` as code, because {why}; pass it in a file", quote(text, 40)))
 }
 
-/// Prepares `line` for a double quote. Programs take a single backslash before one for an escape.
+/// Doubles the trailing backslashes of `line` before a double quote is appended, so that they do not escape it.
 fn double_last_backslashes(line: &mut String) {
     let count = line.len() - line.trim_end_matches('\\').len();
     *line += &"\\".repeat(count);
@@ -66,18 +68,18 @@ fn double_last_backslashes(line: &mut String) {
 fn part_of_path(path: &[u8], part: usize) -> Vec<u8> {
     let slashed: Vec<u8> = path.iter().map(|byte| if *byte == b'\\' { b'/' } else { *byte }).collect();
     let found = part_of(&slashed, part);
-    // Only a part at the beginning can have separators.
+    // Only a prefix of the path can contain separators, so take that from the original.
     if slashed.starts_with(found) { path[..found.len()].to_vec() } else { found.to_vec() }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Command, Origin, Shell};
+    use super::super::{CommandText, InputKind, Shell};
     use super::*;
 
     fn line(command: &str, input: &str) -> Result<String, String> {
-        let command = Command { line: command, shell: Shell::Cmd };
-        Template::new(command, Origin::Lines, &["input".to_owned()])?.fill(7, &[input.into()])
+        let command = CommandText { line: command, shell: Shell::Cmd };
+        CommandTemplate::new(command, InputKind::Lines, &["input".to_owned()])?.fill(7, &[input.into()])
     }
 
     #[test]
