@@ -9,7 +9,7 @@ use std::time::Instant;
 use clap::Args;
 use indicatif::{DecimalBytes, ProgressBar, ProgressFinish};
 use mutirao_client::files::bundle::Bundle;
-use mutirao_conda::{Download, Reporter, StepDisplay};
+use mutirao_conda::{CondaReporter, DownloadProgress, StepDisplay};
 use serde_json::json;
 
 use super::exit;
@@ -52,7 +52,12 @@ pub(crate) fn run(args: &CondaArgs) -> u8 {
 
 /// Calls [`mutirao_conda::prepare`] with progress reporting.
 pub(crate) fn prepare(path: &Path, python: Option<&str>, solve_again: bool) -> io::Result<Bundle> {
-    mutirao_conda::prepare(path, python, solve_again, Reporter { line: |line| eprintln!("{line}"), step: show_step })
+    mutirao_conda::prepare(
+        path,
+        python,
+        solve_again,
+        CondaReporter { line: |line| eprintln!("{line}"), step: show_step },
+    )
 }
 
 fn show_step(what: &str) -> StepDisplay<'_> {
@@ -61,8 +66,8 @@ fn show_step(what: &str) -> StepDisplay<'_> {
     Box::new(move |measure| {
         let text = || match measure() {
             None => format!("conda: {what}"),
-            Some(Download { bytes, total: 0 }) => format!("conda: {what}, {}", DecimalBytes(bytes)),
-            Some(Download { bytes, total }) => {
+            Some(DownloadProgress { bytes, total: 0 }) => format!("conda: {what}, {}", DecimalBytes(bytes)),
+            Some(DownloadProgress { bytes, total }) => {
                 format!("conda: {what}, {} of {}", DecimalBytes(bytes), DecimalBytes(total))
             }
         };

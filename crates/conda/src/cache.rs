@@ -1,7 +1,7 @@
 //! Keeps solved lists in the state directory, and bundles in the user's cache, where they may be deleted at any time.
 //!
-//! Both appear by a rename, so readers need no lock. One command at a time makes a bundle, and takes over the
-//! downloads of one that has failed or was interrupted.
+//! Lists and bundles are published by a rename, so readers need no lock. Only one command builds a bundle at a time,
+//! and it reuses the downloads of a failed or interrupted one.
 
 use std::env;
 use std::fs::{self, File, TryLockError};
@@ -15,34 +15,34 @@ use mutirao_os::{Commit, create_dir, create_scratch_dir, remove_all, replace_pri
 use mutirao_wire::conda::BUNDLE;
 use tempfile::{NamedTempFile, TempDir};
 
-use super::Reporter;
+use super::CondaReporter;
 use super::installer::is_self_contained;
-use super::list::List;
+use super::solved_list::SolvedList;
 
 const MAX_LISTS: usize = 1000;
 const MAX_BUNDLES: usize = 8;
 
-/// For this long after its last use, a bundle may still be on its way to a master.
-const IN_USE_FOR: Duration = Duration::from_secs(600);
+/// A bundle is not evicted for this long after its last use, because it may still be uploading to a master.
+const IN_USE_PERIOD: Duration = Duration::from_secs(600);
 
-/// See the module.
-pub(super) struct Cache {
+/// The user's cache of solved package lists and bundles.
+pub(super) struct BundleCache {
     lists: PathBuf,
     dir: PathBuf,
 }
 
-/// The right to make a bundle, and a place for that.
-pub(super) struct Work {
+/// The exclusive lock for building a bundle, with a scratch directory.
+pub(super) struct BuildLock {
     pub(super) dir: PathBuf,
     _lock: File,
 }
 
-impl Cache {
-    pub(super) fn of_user() -> io::Result<Cache> {
+impl BundleCache {
+    pub(super) fn for_current_user() -> io::Result<BundleCache> {
         let state = state_directory().map_err(|variable| io::Error::other(format!("{variable} is not set")))?;
         let named = ["XDG_CACHE_HOME", "LOCALAPPDATA"].into_iter().filter_map(env::var_os).map(PathBuf::from);
         let base = named.chain(env::home_dir().map(|home| home.join(".cache"))).find(|path| path.is_absolute());
-        Ok(Cache {
+        Ok(BundleCache {
             lists: state.join("conda-lists"),
             dir: base.map_or(state, |base| base.join("mutirao")).join("conda"),
         })
@@ -53,13 +53,13 @@ impl Cache {
         self.dir.join("bundles")
     }
 
-    /// What the last command has left. It is among the bundles, so that its archives are found.
+    /// The leftovers of the last unfinished build. They are kept among the bundles, so that their archives are reused.
     fn unfinished(&self) -> PathBuf {
         self.bundles().join("unfinished")
     }
 
-    /// A damaged list is an error, because solving again might change results.
-    pub(super) fn list(&self, key: &str) -> io::Result<Option<List>> {
+    /// Loads a solved list, if there is one. A damaged list is an error, because solving again might change results.
+    pub(super) fn list(&self, key: &str) -> io::Result<Option<SolvedList>> {
         let path = self.lists.join(key);
         let text = match fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -71,32 +71,32 @@ impl Cache {
         serde_json::from_slice(&text).map_err(damaged)
     }
 
-    /// `None` if it is missing or damaged.
-    pub(super) fn bundle(&self, list: &List) -> Option<Bundle> {
+    /// The cached bundle for a list. `None` if it is missing or damaged.
+    pub(super) fn bundle(&self, list: &SolvedList) -> Option<Bundle> {
         let dir = self.bundles().join(&list.id);
-        // This moves the time of the directory on every system.
+        // Mark the bundle as used: creating a file updates the directory's modification time on every system.
         drop(NamedTempFile::new_in(&dir));
         Bundle::open(&dir.join(BUNDLE), list.needs.clone()).ok().filter(|bundle| bundle.id == list.id)
     }
 
-    /// Waits until no other command makes a bundle.
-    pub(super) fn begin_work(&self, reporter: Reporter) -> io::Result<Work> {
+    /// Takes the build lock, waiting for any other command that is building a bundle.
+    pub(super) fn lock_for_build(&self, reporter: CondaReporter) -> io::Result<BuildLock> {
         create_scratch_dir(&self.bundles()).map_err(at(&self.dir))?;
         let lock = File::create(self.dir.join("lock")).map_err(at(&self.dir))?;
-        // Some network disks have no locks, and must work all the same.
+        // Ignore other errors, because some network file systems do not support locks.
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
             (reporter.line)("conda: waiting for another command that prepares an environment");
             lock.lock()?;
         }
         let work = self.dir.join("work");
-        // The micromamba of a killed command may still be writing there.
+        // Move the old work directory aside, because a killed command's micromamba may still be writing to it.
         let _: io::Result<()> = remove_all(&self.unfinished()).and_then(|()| fs::rename(&work, self.unfinished()));
         create_scratch_dir(&work)?;
-        Ok(Work { dir: TempDir::new_in(work)?.keep(), _lock: lock })
+        Ok(BuildLock { dir: TempDir::new_in(work)?.keep(), _lock: lock })
     }
 
-    /// Keeps a list and the bundle that was `made` of it. Call it while you have the [`Work`].
-    pub(super) fn store(&self, key: &str, list: &List, made: &Path) -> io::Result<Bundle> {
+    /// Stores a list and the bundle built from it at `made`. The caller must hold the [`BuildLock`].
+    pub(super) fn store(&self, key: &str, list: &SolvedList, made: &Path) -> io::Result<Bundle> {
         let dir = self.bundles().join(&list.id);
         // The id does not cover the installer.
         if !self.bundle(list).is_some_and(|bundle| is_self_contained(&bundle.path.join(INSTALLER))) {
@@ -113,12 +113,12 @@ impl Cache {
     }
 }
 
-/// Deletes all but the `most` entries that were used last, and those that may be in use.
-pub(super) fn trim(dir: &Path, most: usize) -> io::Result<()> {
+/// Evicts all but the `limit` most recently used entries, sparing any that may still be in use.
+pub(super) fn trim(dir: &Path, limit: usize) -> io::Result<()> {
     let with_age = |entry: fs::DirEntry| {
         Some((entry.metadata().ok()?.modified().ok()?.elapsed().unwrap_or_default(), entry.path()))
     };
     let mut entries = Vec::from_iter(fs::read_dir(dir)?.flatten().filter_map(with_age));
     entries.sort();
-    entries.iter().skip(most).filter(|(age, _)| *age > IN_USE_FOR).try_for_each(|(_, path)| remove_all(path))
+    entries.iter().skip(limit).filter(|(age, _)| *age > IN_USE_PERIOD).try_for_each(|(_, path)| remove_all(path))
 }

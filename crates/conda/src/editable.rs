@@ -18,30 +18,35 @@ use serde::{Deserialize, Serialize};
 use zip::write::SimpleFileOptions;
 use zip::{ZipArchive, ZipWriter};
 
-use super::Reporter;
-use super::requirements::{Sources, is_code};
+use super::CondaReporter;
+use super::requirements::{SourceHashes, is_code};
 
-/// The most files that a note lists.
+/// The maximum number of files listed in a note.
 const MAX_LISTED: usize = 10;
 
 /// A project and its wheel. A *name* is a path inside the wheel.
 #[derive(Clone, Default, Deserialize, Serialize)]
-pub(super) struct Editable {
+pub(super) struct EditableProject {
     pub(super) project: PathBuf,
     wheel: String,
-    /// The sources of its import packages and top-level modules, by name.
+    /// The source paths of the project's import packages and top-level modules, by name.
     roots: BTreeMap<String, PathBuf>,
-    /// The names that only a new build can update.
+    /// The wheel entries that only a rebuild can update.
     built: BTreeSet<String>,
     /// The source path and hash of each file that is copied from the project.
     files: BTreeMap<String, (PathBuf, String)>,
-    /// The names that a note has covered.
+    /// The names that have already been reported to the user.
     pub(super) reported: BTreeSet<String>,
 }
 
-impl Editable {
+impl EditableProject {
     /// Traces the contents of a wheel that pip has built to its `sources`. Warns about code without a clear origin.
-    pub(super) fn trace(project: &Path, wheel: &Path, sources: &Sources, reporter: Reporter) -> io::Result<Editable> {
+    pub(super) fn trace(
+        project: &Path,
+        wheel: &Path,
+        sources: &SourceHashes,
+        reporter: CondaReporter,
+    ) -> io::Result<EditableProject> {
         let mut archive = ZipArchive::new(File::open(wheel)?)?;
         let mut sums = BTreeMap::new();
         for index in 0..archive.len() {
@@ -51,29 +56,30 @@ impl Editable {
             }
         }
         let sum_of = |path: &Path| fs::read(path).ok().map(|bytes| crc32fast::hash(&bytes));
-        // Each identical file is a vote for where the directories above it come from.
+        // Each source file that is identical to a wheel entry counts as a vote for the origin of that entry's parent
+        // directories.
         let mut votes = BTreeMap::<&Path, BTreeMap<&Path, usize>>::new();
         for source in sources.keys().map(Path::new).filter(|path| path.starts_with(project)) {
             let sum = sum_of(source);
             let copies = sums.iter().filter(|(_, other)| Some(**other) == sum).map(|(name, _)| Path::new(name));
             for copy in copies.filter(|copy| copy.file_name() == source.file_name()) {
-                for (name, place) in copy.ancestors().zip(source.ancestors()).take_while(|(_, it)| *it != project) {
-                    *votes.entry(name).or_default().entry(place).or_default() += 1;
+                for (name, location) in copy.ancestors().zip(source.ancestors()).take_while(|(_, it)| *it != project) {
+                    *votes.entry(name).or_default().entry(location).or_default() += 1;
                     // The build may rename a package, but nothing inside it.
-                    if name.file_name() != place.file_name() {
+                    if name.file_name() != location.file_name() {
                         break;
                     }
                 }
             }
         }
         let wheel = wheel.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let mut found = Editable { project: project.to_owned(), wheel, ..Editable::default() };
+        let mut found = EditableProject { project: project.to_owned(), wheel, ..EditableProject::default() };
         let mut unclear = BTreeSet::new();
         for module in sums.keys().filter(|name| name.ends_with(".py") && !name.contains(".data/")) {
             let packages = module.match_indices('/').map(|(end, _)| &module[..end]);
             let mut names = packages.chain((!module.contains('/')).then_some(&**module));
             match names.find_map(|name| Some((name.to_owned(), origin(name, votes.get(Path::new(name))?)?))) {
-                Some((name, place)) => _ = found.roots.insert(name, place),
+                Some((name, location)) => _ = found.roots.insert(name, location),
                 None => unclear.extend(module.split_once('/').map(|(package, _)| package.to_owned())),
             }
         }
@@ -95,7 +101,7 @@ impl Editable {
             if ignores {
                 walk.add_custom_ignore_filename(IGNORE_FILE);
             }
-            // Python cannot follow a broken link or enter an unreadable directory either.
+            // Skip errors, because Python cannot follow a broken symlink or enter an unreadable directory either.
             for entry in walk.filter_entry(|entry| entry.file_name() != "__pycache__").build().flatten() {
                 let within = entry.path().strip_prefix(root).map_err(io::Error::other)?.to_string_lossy();
                 let name = format!("{name}/{}", within.replace(MAIN_SEPARATOR, "/")).trim_end_matches('/').to_owned();
@@ -107,7 +113,7 @@ impl Editable {
         Ok(found)
     }
 
-    fn current_files(&self, sources: &Sources) -> io::Result<BTreeMap<String, (PathBuf, String)>> {
+    fn current_files(&self, sources: &SourceHashes) -> io::Result<BTreeMap<String, (PathBuf, String)>> {
         let hash = |path: &Path| match sources.get(&*path.to_string_lossy()) {
             Some(hash) => Ok(hash.clone()),
             None => hash_file(path).map(|(content, _)| content.to_string()).map_err(at(path)),
@@ -116,12 +122,12 @@ impl Editable {
     }
 
     /// Whether the wheel has the current files.
-    pub(super) fn is_current(&self, sources: &Sources) -> bool {
+    pub(super) fn is_current(&self, sources: &SourceHashes) -> bool {
         self.current_files(sources).is_ok_and(|files| files == self.files)
     }
 
     /// Whether repacking is enough after a change of this file, because nothing seems to be built from it.
-    pub(super) fn absorbs(&self, path: &Path) -> bool {
+    pub(super) fn can_repack_for(&self, path: &Path) -> bool {
         self.roots.iter().any(|(name, root)| {
             let Ok(within) = path.strip_prefix(root) else { return false };
             let stem = Path::new(name).join(within).with_extension("").to_string_lossy().replace(MAIN_SEPARATOR, "/");
@@ -131,8 +137,8 @@ impl Editable {
         })
     }
 
-    /// Replaces its wheel in `dir` by one with the current files, and reports new additions and omissions.
-    pub(super) fn repack(&mut self, dir: &Path, sources: &Sources, reporter: Reporter) -> io::Result<()> {
+    /// Repacks the project's wheel in `dir` with the current files, and reports newly added or omitted ones.
+    pub(super) fn repack(&mut self, dir: &Path, sources: &SourceHashes, reporter: CondaReporter) -> io::Result<()> {
         let files = self.current_files(sources)?;
         let mut archive = ZipArchive::new(File::open(dir.join(&self.wheel))?)?;
         let mut packed = ZipWriter::new(File::create_new(dir.join("new"))?);
@@ -172,7 +178,7 @@ impl Editable {
         Ok(())
     }
 
-    fn report(&self, reporter: Reporter, level: &str, what: &str, names: &BTreeSet<String>) {
+    fn report(&self, reporter: CondaReporter, level: &str, what: &str, names: &BTreeSet<String>) {
         let mut list = Vec::from_iter(names.iter().take(MAX_LISTED).cloned()).join(", ");
         if names.len() > MAX_LISTED {
             list += &format!(" and {} more", names.len() - MAX_LISTED);
@@ -183,10 +189,10 @@ impl Editable {
     }
 }
 
-/// The place with the most votes, and among those the most usual one. `None` for a tie.
+/// The source directory with the most votes, preferring conventional layouts. `None` for a tie.
 fn origin(name: &str, votes: &BTreeMap<&Path, usize>) -> Option<PathBuf> {
     let in_src = Path::new("src").join(name);
     let rank = |it: &Path| (votes[it], it.ends_with(name), Reverse(it.components().count()), it.ends_with(&in_src));
-    let best = votes.keys().max_by_key(|place| rank(place))?;
+    let best = votes.keys().max_by_key(|location| rank(location))?;
     votes.keys().all(|other| other == best || rank(other) != rank(best)).then(|| best.to_path_buf())
 }

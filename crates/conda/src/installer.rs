@@ -4,14 +4,14 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
-use super::Reporter;
+use super::CondaReporter;
 
-/// Every machine with glibc has these.
-const COMMON: &str = "libc libm libdl librt libresolv libpthread libutil libgcc_s";
+/// The libraries that every machine with glibc has.
+const COMMON_LIBRARIES: &str = "libc libm libdl librt libresolv libpthread libutil libgcc_s";
 
 const ADVICE: &str = "name a self-contained build in MAMBA_EXE, such as that of conda-forge";
 
-/// The other libraries that a program needs, each with whether this machine finds it.
+/// The shared libraries that a program needs beyond the common ones, and whether each is found on this machine.
 fn libraries(program: &Path) -> Vec<(String, bool)> {
     // Workers install without these variables.
     let listed = Command::new("ldd").arg(program).env_remove("LD_LIBRARY_PATH").env_remove("LD_PRELOAD").output();
@@ -19,19 +19,19 @@ fn libraries(program: &Path) -> Vec<(String, bool)> {
 }
 
 fn uncommon(listing: &str) -> Vec<(String, bool)> {
-    let is_common = |name: &str| COMMON.split(' ').any(|common| name.split('.').next() == Some(common));
+    let is_common = |name: &str| COMMON_LIBRARIES.split(' ').any(|common| name.split('.').next() == Some(common));
     let needed = listing.lines().filter_map(|line| line.trim().split_once(" => "));
     let uncommon = needed.filter(|(name, _)| name.starts_with("lib") && !is_common(name));
-    uncommon.map(|(name, place)| (name.to_owned(), place.starts_with('/'))).collect()
+    uncommon.map(|(name, location)| (name.to_owned(), location.starts_with('/'))).collect()
 }
 
-/// Whether a program needs nothing but the C library, as far as this system tells.
+/// Whether a program needs only the C library, as far as `ldd` can tell.
 pub(super) fn is_self_contained(program: &Path) -> bool {
     libraries(program).is_empty()
 }
 
-/// Fails if the copy runs nowhere. Warns if it needs libraries of this system, which the workers may have too.
-pub(super) fn check(copy: &Path, reporter: Reporter) -> io::Result<()> {
+/// Fails if the copied installer cannot run anywhere. Warns if it needs system libraries that workers may not have.
+pub(super) fn check(copy: &Path, reporter: CondaReporter) -> io::Result<()> {
     let libraries = libraries(copy);
     if let Some((name, _)) = libraries.iter().find(|(_, is_found)| !is_found) {
         return Err(io::Error::other(format!(

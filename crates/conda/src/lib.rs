@@ -1,25 +1,26 @@
-//! Makes the bundle of a conda environment file, which the engine of `client` then adds to jobs. It prints nothing.
+//! Builds the package bundle for a conda environment file, which the engine in `client` then adds to jobs. This crate
+//! prints nothing.
 //!
-//! It may use `client` and what is below that.
+//! It may use `client` and the crates below that.
 //!
 //! ```text
-//!   file       reads what the user has written      requirements   its `pip:` section
-//!   mamba      solves and downloads                 wheels         collects what pip adds
-//!   list       what was solved, and what it needs   cache          keeps lists and bundles
-//!   installer  checks that micromamba runs elsewhere
-//!   editable   keeps the wheel of a `-e` project up to date
-//!   step       runs a program, and reports its progress
+//!   environment_file  parses the user's file;  requirements: its `pip:` section
+//!   mamba             solves and downloads;  wheels: collects the pip packages
+//!   solved_list       the solved packages and their needs;  cache: stores lists and bundles
+//!   installer         checks that micromamba can run on other machines
+//!   editable          keeps the wheel of a `-e` project up to date
+//!   step              runs a program, and reports its progress
 //! ```
 //!
-//! Only archives, wheels and variables enter a bundle. Addresses of channels do not, because they may have tokens.
+//! A bundle contains package archives, wheels and variables, but no channel URLs, because those may include tokens.
 
 mod cache;
 mod editable;
-mod file;
+mod environment_file;
 mod installer;
-mod list;
 mod mamba;
 mod requirements;
+mod solved_list;
 mod step;
 #[cfg(test)]
 mod tests;
@@ -29,57 +30,59 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 
-use cache::Cache;
-use file::Environment;
-use list::List;
-use mamba::Mamba;
+use cache::BundleCache;
+use environment_file::EnvironmentFile;
+use mamba::Micromamba;
 use mutirao_client::files::bundle::{Bundle, INSTALLER, ORDER, PACKAGES, WHEELS};
 use mutirao_os::Commit;
 use mutirao_wire::conda::BUNDLE;
-pub use step::{Download, Reporter, StepDisplay};
+use solved_list::SolvedList;
+pub use step::{CondaReporter, DownloadProgress, StepDisplay};
 
-/// The bundle of a file. If it is in the cache, nothing is solved or downloaded. Errors do not name the file.
-pub fn prepare(path: &Path, python: Option<&str>, solve_again: bool, reporter: Reporter) -> io::Result<Bundle> {
-    let environment = Environment::read(path, python)?;
-    let cache = Cache::of_user()?;
-    let kept = || if solve_again { Ok(None) } else { cache.list(&environment.key) };
+/// Returns the bundle for an environment file. If it is cached, nothing is solved or downloaded. Errors do not name the
+/// file.
+pub fn prepare(path: &Path, python: Option<&str>, solve_again: bool, reporter: CondaReporter) -> io::Result<Bundle> {
+    let environment = EnvironmentFile::read(path, python)?;
+    let cache = BundleCache::for_current_user()?;
+    let cached_list = || if solve_again { Ok(None) } else { cache.list(&environment.key) };
     let ready = || -> io::Result<Option<Bundle>> {
-        let bundle = kept()?.filter(|list| list.pip.is_current(&environment.pip)).and_then(|list| cache.bundle(&list));
+        let bundle =
+            cached_list()?.filter(|list| list.pip.is_current(&environment.pip)).and_then(|list| cache.bundle(&list));
         bundle.map(|bundle| with_best_installer(bundle, reporter)).transpose()
     };
     if let Some(bundle) = ready()? {
         return Ok(bundle);
     }
-    let work = cache.begin_work(reporter)?;
-    // Another command may have made it while this one has waited.
+    let work = cache.lock_for_build(reporter)?;
+    // Another command may have built the bundle while this one waited for the lock.
     if let Some(bundle) = ready()? {
         return Ok(bundle);
     }
-    if let Some(list) = kept()?
+    if let Some(list) = cached_list()?
         && let Some(earlier) = cache.bundle(&list)
     {
-        let made = work.dir.join("edited").join(BUNDLE);
-        link_all(&with_best_installer(earlier, reporter)?.path, &made)?;
-        if let Some(pip) = list.pip.refreshed(&made.join(WHEELS), &environment.pip, reporter)? {
-            set_fixed_times(&made)?;
-            let id = Bundle::open(&made, Vec::new())?.id;
-            return cache.store(&environment.key, &List { id, pip, ..list }, &made);
+        let staging = work.dir.join("edited").join(BUNDLE);
+        link_all(&with_best_installer(earlier, reporter)?.path, &staging)?;
+        if let Some(pip) = list.pip.refreshed(&staging.join(WHEELS), &environment.pip, reporter)? {
+            set_fixed_times(&staging)?;
+            let id = Bundle::open(&staging, Vec::new())?.id;
+            return cache.store(&environment.key, &SolvedList { id, pip, ..list }, &staging);
         }
     }
-    let mamba = Mamba::find(&work.dir, reporter)?;
-    let made = work.dir.join("new").join(BUNDLE);
-    let fill = |list| fill(&made, list, &environment, &mamba, &cache);
-    let list = match kept()? {
+    let mamba = Micromamba::find(&work.dir, reporter)?;
+    let staging = work.dir.join("new").join(BUNDLE);
+    let fill = |list| build_bundle(&staging, list, &environment, &mamba, &cache);
+    let list = match cached_list()? {
         Some(list) => fill(list).map_err(|error| {
             io::Error::other(format!("{error}\nThe packages were chosen earlier; --solve-again chooses them anew"))
         })?,
-        None => fill(List { packages: mamba.solve(&environment)?, ..List::default() })?,
+        None => fill(SolvedList { packages: mamba.solve(&environment)?, ..SolvedList::default() })?,
     };
-    cache.store(&environment.key, &list, &made)
+    cache.store(&environment.key, &list, &staging)
 }
 
-/// Replaces a cached installer that needs libraries, once the user has one that does not.
-fn with_best_installer(bundle: Bundle, reporter: Reporter) -> io::Result<Bundle> {
+/// Replaces a cached installer that depends on shared libraries, if the user now has a self-contained one.
+fn with_best_installer(bundle: Bundle, reporter: CondaReporter) -> io::Result<Bundle> {
     let cached = bundle.path.join(INSTALLER);
     if installer::is_self_contained(&cached) {
         return Ok(bundle);
@@ -94,14 +97,20 @@ fn with_best_installer(bundle: Bundle, reporter: Reporter) -> io::Result<Bundle>
     Bundle::open(&bundle.path, bundle.needs)
 }
 
-/// Writes the bundle of a list into `dir`, and completes the list.
-fn fill(dir: &Path, mut list: List, environment: &Environment, mamba: &Mamba, cache: &Cache) -> io::Result<List> {
+/// Builds the bundle for a solved list in `dir`. Returns the list with its wheels, needs and id filled in.
+fn build_bundle(
+    dir: &Path,
+    mut list: SolvedList,
+    environment: &EnvironmentFile,
+    mamba: &Micromamba,
+    cache: &BundleCache,
+) -> io::Result<SolvedList> {
     list.check(environment.python.as_deref())?;
     fs::create_dir_all(dir.join(PACKAGES))?;
     fs::copy(&mamba.program, dir.join(INSTALLER))?;
     installer::check(&dir.join(INSTALLER), mamba.reporter)?;
     mamba.fetch(&mut list.packages, environment, &cache.bundles(), &dir.join(PACKAGES))?;
-    // The platform of an archive in an explicit list is known only now.
+    // Check again, because the platform of an archive in an explicit list is known only after it is fetched.
     list.check(None)?;
     fs::write(dir.join(ORDER), String::from_iter(list.packages.iter().map(|package| package.file.clone() + "\n")))?;
     if !environment.variables.is_empty() {
@@ -112,12 +121,12 @@ fn fill(dir: &Path, mut list: List, environment: &Environment, mamba: &Mamba, ca
     }
     set_fixed_times(dir)?;
     let bundle = Bundle::open(dir, Vec::new())?;
-    list.needs = list::needs(&list.packages, &bundle.paths(), mamba.glibc());
+    list.needs = solved_list::needs(&list.packages, &bundle.paths(), mamba.glibc());
     list.id = bundle.id;
     Ok(list)
 }
 
-/// Copies a tree, with hard links where the disk has them.
+/// Copies a directory tree, using hard links if the file system supports them.
 fn link_all(from: &Path, to: &Path) -> io::Result<()> {
     if !from.is_dir() {
         return fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop));
@@ -126,7 +135,8 @@ fn link_all(from: &Path, to: &Path) -> io::Result<()> {
     fs::read_dir(from)?.try_for_each(|entry| entry.and_then(|it| link_all(&it.path(), &to.join(it.file_name()))))
 }
 
-/// A worker keeps one copy of a file for all bundles only if it has the same time in each.
+/// Gives all files a fixed modification time, because a worker shares a file among bundles only if its time is the same
+/// in each.
 fn set_fixed_times(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return fs::read_dir(path)?.try_for_each(|entry| set_fixed_times(&entry?.path()));

@@ -13,24 +13,24 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::file::{EXPLICIT, Environment, read_text, with_variables};
-use super::list::{Package, glibc_in, in_order};
-use super::{Download, Reporter};
+use super::environment_file::{EXPLICIT, EnvironmentFile, expand_variables, read_text};
+use super::solved_list::{Package, in_install_order, min_glibc};
+use super::{CondaReporter, DownloadProgress};
 
 const MISSING: &str = "micromamba is needed on this machine: put it on PATH or name it in MAMBA_EXE. To get it, see \
     https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html";
 
-/// See the module.
-pub(super) struct Mamba {
+/// The user's micromamba, with the scratch directory in which it works.
+pub(super) struct Micromamba {
     pub(super) program: PathBuf,
     pub(super) scratch: PathBuf,
-    pub(super) reporter: Reporter,
-    info: Info,
+    pub(super) reporter: CondaReporter,
+    info: MicromambaInfo,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Info {
+struct MicromambaInfo {
     #[serde(rename = "package cache")]
     caches: Vec<PathBuf>,
     #[serde(rename = "populated config files")]
@@ -41,9 +41,9 @@ struct Info {
     version: String,
 }
 
-/// The user's micromamba.
+/// Locates the user's micromamba executable.
 pub(super) fn program() -> Option<PathBuf> {
-    // Miniforge names its `mamba` there, which cannot travel without its libraries.
+    // Miniforge sets `MAMBA_EXE` to its `mamba`, which cannot be sent to workers without its libraries.
     let named = env::var_os("MAMBA_EXE").map(PathBuf::from);
     let named = named.filter(|path| path.file_stem().is_some_and(|stem| stem != "mamba"));
     let dirs = env::var_os("PATH").unwrap_or_default();
@@ -51,7 +51,7 @@ pub(super) fn program() -> Option<PathBuf> {
     named.into_iter().chain(on_path).find(|path| path.is_file())
 }
 
-/// Parses what micromamba has printed. Up to version 2.5, it has `null` for an empty list.
+/// Parses micromamba's JSON output. Up to version 2.5, it prints `null` for an empty list.
 pub(super) fn parse<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
     fn drop_nulls(value: &mut Value) {
         match value {
@@ -68,8 +68,8 @@ pub(super) fn parse<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
     serde_json::from_value(value)
 }
 
-/// micromamba takes whatever follows `/t/` for a token and prints stars, also in `/home/t/name`. This finds the name in
-/// the `known` paths.
+/// Restores a masked path from the `known` paths. micromamba mistakes whatever follows `/t/` for a token and prints
+/// asterisks, even in `/home/t/name`.
 pub(super) fn unmasked(path: &str, known: &[String]) -> String {
     let Some((before, after)) = path.split_once("/t/*****") else { return path.to_owned() };
     let dir = format!("{before}/t/");
@@ -78,53 +78,54 @@ pub(super) fn unmasked(path: &str, known: &[String]) -> String {
     name.map_or_else(|| path.to_owned(), |name| format!("{before}/t/{name}{rest}"))
 }
 
-impl Mamba {
-    /// The error says how to get it.
-    pub(super) fn find(scratch: &Path, reporter: Reporter) -> io::Result<Mamba> {
+impl Micromamba {
+    /// Finds micromamba and queries its configuration. If it is missing, the error says how to install it.
+    pub(super) fn find(scratch: &Path, reporter: CondaReporter) -> io::Result<Micromamba> {
         let program = std::path::absolute(program().ok_or_else(|| io::Error::other(MISSING))?)?;
         let info = reporter.run("starting micromamba", Command::new(&program).args(["info", "--json"]))?;
-        let strange = |_| io::Error::other(format!("{} does not answer like micromamba", program.display()));
-        let mut info: Info = parse(&info).map_err(strange)?;
-        let places = ["HOME", "CONDARC", "MAMBARC", "MAMBA_ROOT_PREFIX", "CONDA_PREFIX", "XDG_CONFIG_HOME"];
-        let known = Vec::from_iter(places.into_iter().filter_map(|name| env::var(name).ok()));
+        let invalid = |_| io::Error::other(format!("{} does not answer like micromamba", program.display()));
+        let mut info: MicromambaInfo = parse(&info).map_err(invalid)?;
+        let variables = ["HOME", "CONDARC", "MAMBARC", "MAMBA_ROOT_PREFIX", "CONDA_PREFIX", "XDG_CONFIG_HOME"];
+        let known = Vec::from_iter(variables.into_iter().filter_map(|name| env::var(name).ok()));
         for path in info.caches.iter_mut().chain(&mut info.configuration) {
             *path = unmasked(&path.to_string_lossy(), &known).into();
         }
-        Ok(Mamba { program, scratch: scratch.to_owned(), reporter, info })
+        Ok(Micromamba { program, scratch: scratch.to_owned(), reporter, info })
     }
 
     /// The minor version of the C library of this machine.
     pub(super) fn glibc(&self) -> Option<u32> {
-        self.info.system.iter().find_map(|spec| glibc_in(spec))
+        self.info.system.iter().find_map(|spec| min_glibc(spec))
     }
 
-    /// The packages in the order of installation. A conflict is an error in the solver's words.
-    pub(super) fn solve(&self, environment: &Environment) -> io::Result<Vec<Package>> {
+    /// Solves the environment, and returns the packages in installation order. A conflict fails with the solver's own
+    /// message.
+    pub(super) fn solve(&self, environment: &EnvironmentFile) -> io::Result<Vec<Package>> {
         if !environment.archives.is_empty() {
-            return environment.archives.iter().map(|line| Package::of_line(line)).collect();
+            return environment.archives.iter().map(|line| Package::parse_line(line)).collect();
         }
         let what = match &environment.python {
             Some(version) => format!("solving the environment for the caller's Python {version}"),
             None => "solving the environment".to_owned(),
         };
-        let mut command = self.installing("wanted.yml", &environment.for_solver([]))?;
+        let mut command = self.install_command("wanted.yml", &environment.for_solver([]))?;
         let mut answer = self.reporter.run(&what, command.args(["--dry-run", "--json"]));
         if answer.is_err() && self.is_older_than([2, 6]) {
-            // Its JSON does not explain a conflict.
-            let mut command = self.installing("wanted.yml", &environment.for_solver([]))?;
+            // Before version 2.6, the JSON output does not explain a conflict, so run it again without `--json`.
+            let mut command = self.install_command("wanted.yml", &environment.for_solver([]))?;
             answer = self.reporter.run(&what, command.arg("--dry-run").stdout(Stdio::null())).and(answer);
         }
         let answer: Value = parse(&answer.map_err(|error| environment.explain(error))?)?;
         let packages = answer["actions"].get("LINK").ok_or_else(|| io::Error::other("the solver chose no package"))?;
-        Ok(in_order(Vec::deserialize(packages)?))
+        Ok(in_install_order(Vec::deserialize(packages)?))
     }
 
-    /// Puts the archives into `dir`, and completes the packages. It downloads only what is neither in the earlier
-    /// `bundles` nor in the user's caches.
+    /// Puts the package archives in `dir`, and fills in missing metadata. It downloads only those that are in neither
+    /// the earlier `bundles` nor the user's caches.
     pub(super) fn fetch(
         &self,
         packages: &mut [Package],
-        environment: &Environment,
+        environment: &EnvironmentFile,
         bundles: &Path,
         dir: &Path,
     ) -> io::Result<()> {
@@ -138,7 +139,7 @@ impl Mamba {
             let is_copied = |path: &PathBuf| {
                 fs::copy(path, &target).is_ok() && sha256(&target).is_ok_and(|hash| hash == package.sha256)
             };
-            // An explicit list does not tell what a package needs; that is read from its download.
+            // An explicit list has no dependency metadata, so its packages must be downloaded to read it.
             if package.size == 0 || !copies.any(is_copied) {
                 missing.push(package);
             }
@@ -149,17 +150,18 @@ impl Mamba {
         let what = "downloading packages";
         let total: u64 = missing.iter().map(|package| package.size).sum();
         let download = |name: &str, text: &str| {
-            let mut command = self.with_own_cache(self.installing(name, text)?)?;
-            self.reporter.run_measuring(what, command.arg("--download-only"), &|| {
-                Some(Download { bytes: self.downloaded(), total })
+            let mut command = self.with_own_cache(self.install_command(name, text)?)?;
+            self.reporter.run_with_progress(what, command.arg("--download-only"), &|| {
+                Some(DownloadProgress { bytes: self.downloaded(), total })
             })
         };
         let settings = self.info.configuration.iter().filter_map(|path| read_text(path).ok());
         let channels = environment.channels.iter().cloned().chain(env::var("CONDA_CHANNELS")).chain(settings);
-        let channels = with_variables(&Vec::from_iter(channels).join("\n"));
-        let lines = missing.iter().map(|package| with_login(with_variables(&package.line()), &channels));
+        let channels = expand_variables(&Vec::from_iter(channels).join("\n"));
+        let lines = missing.iter().map(|package| with_login(expand_variables(&package.line()), &channels));
         match download("missing.txt", &explicit(lines)) {
-            // Only the solver knows the mirrors of a channel, and the logins that micromamba has stored.
+            // Fall back to the solver, because only it knows a channel's mirrors and the logins that micromamba has
+            // stored.
             Err(_) if environment.archives.is_empty() => download("pinned.yml", &pinned)?,
             outcome => outcome?,
         };
@@ -167,21 +169,22 @@ impl Mamba {
         for package in missing {
             let archive = downloads.get(&package.file).and_then(|paths| paths.first());
             let archive = archive.ok_or_else(|| io::Error::other(format!("{} was not downloaded", package.file)))?;
-            complete(package, archive)?;
+            verify_download(package, archive)?;
             fs::rename(archive, dir.join(&package.file))?;
         }
         Ok(())
     }
 
-    /// Installs these archives for [`Mamba::pip`].
+    /// Installs these archives for [`Micromamba::pip`].
     pub(super) fn install(&self, archives: impl Iterator<Item = PathBuf>) -> io::Result<()> {
         let lines: io::Result<Vec<_>> = archives.map(|path| self.line_for(&path)).collect();
         let list = explicit(lines?.into_iter());
-        let mut command = self.with_own_cache(self.installing("all.txt", &list)?)?;
+        let mut command = self.with_own_cache(self.install_command("all.txt", &list)?)?;
         self.reporter.run("installing the environment for pip", command.args(["--offline", "--no-pyc"])).map(drop)
     }
 
-    /// Version 1 needs a URL that ends with a platform, and takes whatever follows `/t/` for a token.
+    /// An archive's line for an explicit list. micromamba 1 needs a URL that ends with a platform, and mistakes
+    /// whatever follows `/t/` for a token.
     fn line_for(&self, archive: &Path) -> io::Result<String> {
         const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b':');
         if !self.is_older_than([2, 0]) {
@@ -196,7 +199,7 @@ impl Mamba {
         Ok(url.replace("/t/", "/%74/"))
     }
 
-    /// False if it does not tell its version.
+    /// Whether micromamba is older than `version`. False if its version is unknown.
     fn is_older_than(&self, version: [u32; 2]) -> bool {
         let own = Vec::from_iter(self.info.version.split('.').map_while(|number| number.parse::<u32>().ok()));
         !own.is_empty() && own[..] < version[..]
@@ -223,8 +226,9 @@ impl Mamba {
         self.scratch.join("pkgs")
     }
 
-    /// The command that installs a file with this name and text. `create` would add to the user's list of environments.
-    fn installing(&self, name: &str, text: &str) -> io::Result<Command> {
+    /// Writes `text` to the spec file `name`, and builds the command that installs it. It avoids `create`, which would
+    /// add to the user's list of environments.
+    fn install_command(&self, name: &str, text: &str) -> io::Result<Command> {
         let file = self.scratch.join(name);
         fs::write(&file, text)?;
         fs::create_dir_all(self.prefix().join("conda-meta"))?;
@@ -236,10 +240,10 @@ impl Mamba {
 
     /// Hides the user's caches, because micromamba skips a download if it finds the package unpacked there.
     fn with_own_cache(&self, mut command: Command) -> io::Result<Command> {
-        // With `--json` it fails on paths that have a space, and with `--quiet` it tells no errors.
+        // With `--json`, micromamba fails on paths with spaces, and with `--quiet` it reports no errors.
         command.args(["--log-level", "error"]).stdout(Stdio::null());
         command.env("CONDA_PKGS_DIRS", self.own_cache()).env_remove("MAMBA_PKGS_DIRS");
-        // That variable only adds to the caches that the configuration names.
+        // `CONDA_PKGS_DIRS` only adds to the configured caches, so pass copies of the configuration without them.
         command.env_remove("CONDARC").env_remove("MAMBARC");
         for (index, path) in self.info.configuration.iter().enumerate() {
             let mut text = read_text(path).map_err(at(path))?;
@@ -262,7 +266,8 @@ impl Mamba {
     }
 }
 
-/// The solver has stars for the token or password in an address. This takes it from the same channel in the user's text.
+/// Restores the token or password that the solver has masked in a URL, from the same channel in the user's
+/// configuration.
 pub(super) fn with_login(url: String, channels: &str) -> String {
     let Some((before, after)) = url.split_once("*****") else { return url };
     let mut words = channels.split(|letter: char| letter.is_whitespace() || "\"',[]".contains(letter));
@@ -275,7 +280,7 @@ pub(super) fn with_login(url: String, channels: &str) -> String {
 }
 
 /// Checks the hash of a download. An explicit list has no dependencies, platform or size, so this fills them in.
-fn complete(package: &mut Package, archive: &Path) -> io::Result<()> {
+fn verify_download(package: &mut Package, archive: &Path) -> io::Result<()> {
     let hash = sha256(archive)?;
     if !package.sha256.is_empty() && hash != package.sha256 {
         return Err(io::Error::other(format!("{} has the SHA-256 {hash}; expected {}", package.file, package.sha256)));

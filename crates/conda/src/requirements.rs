@@ -7,40 +7,41 @@ use std::{fs, io};
 use mutirao_files::local::{at, hash_file};
 use percent_encoding::percent_decode_str;
 
-use super::file::{lines, read_text, with_variables};
+use super::environment_file::{expand_variables, lines, read_text};
 
-/// Files that include each other more deeply do so in a circle.
+/// The maximum nesting of requirements files. Anything deeper is treated as a cycle.
 const MAX_DEPTH: usize = 20;
 
-/// How the names of files end from which packages are built.
-const SOURCES: &str = ".py .pyx .pxd .pxi .c .cc .cpp .cxx .cu .h .hpp .f .f90 .rs .toml .cfg .in .build .cmake \
+/// The name endings of the source files from which packages are built.
+const SOURCE_SUFFIXES: &str = ".py .pyx .pxd .pxi .c .cc .cpp .cxx .cu .h .hpp .f .f90 .rs .toml .cfg .in .build .cmake \
     cmakelists.txt makefile requirements.txt version";
 
 /// The lines for pip, which runs in the directory of the environment file.
 #[derive(Debug, Default)]
-pub(super) struct Requirements {
-    /// What to install. `-e` is left out, because workers do not have the sources.
+pub(super) struct PipRequirements {
+    /// The requirements to install. `-e` is dropped, because workers do not have the sources.
     pub(super) wanted: Vec<String>,
     pub(super) constraints: Vec<String>,
-    /// Where to look, such as `--index-url`.
+    /// Options for pip, such as `--index-url`.
     pub(super) options: Vec<String>,
     /// The directories and archives among `wanted`.
     pub(super) local: Vec<PathBuf>,
-    /// Those of them that had `-e`.
+    /// The local packages that had `-e`.
     pub(super) editable: Vec<PathBuf>,
     /// The directory in which pip runs.
     dir: PathBuf,
-    /// All that was read.
+    /// The concatenated text of the section and all included files.
     pub(super) text: String,
 }
 
 /// The hashes of files, by their paths.
-pub(super) type Sources = BTreeMap<String, String>;
+pub(super) type SourceHashes = BTreeMap<String, String>;
 
-impl Requirements {
-    /// `dir` is the directory of the environment file. The error names a file that cannot be read.
-    pub(super) fn read(section: &str, dir: &Path) -> io::Result<Requirements> {
-        let mut found = Requirements { dir: dir.to_owned(), ..Requirements::default() };
+impl PipRequirements {
+    /// Parses a `pip:` section. `dir` is the directory of the environment file. The error names any file that cannot be
+    /// read.
+    pub(super) fn read(section: &str, dir: &Path) -> io::Result<PipRequirements> {
+        let mut found = PipRequirements { dir: dir.to_owned(), ..PipRequirements::default() };
         found.add(section, dir, false, 0)?;
         found.local = found.wanted.iter().filter_map(|line| local_path(line, dir)).collect();
         Ok(found)
@@ -52,16 +53,18 @@ impl Requirements {
         }
         self.text += text;
         for line in lines(&text.replace("\\\n", " ")) {
-            let constraints = value_of(line, "-c", "--constraint");
-            let included = value_of(line, "-r", "--requirement").or(constraints);
-            let links = value_of(line, "-f", "--find-links").map(|place| dir.join(place));
-            if let Some(path) = included.filter(|place| !place.starts_with("http:") && !place.starts_with("https:")) {
-                let path = dir.join(without_scheme(&with_variables(path)));
+            let constraints = option_value(line, "-c", "--constraint");
+            let included = option_value(line, "-r", "--requirement").or(constraints);
+            let links = option_value(line, "-f", "--find-links").map(|location| dir.join(location));
+            if let Some(path) =
+                included.filter(|location| !location.starts_with("http:") && !location.starts_with("https:"))
+            {
+                let path = dir.join(without_scheme(&expand_variables(path)));
                 let text = read_text(&path).map_err(at(&path))?;
                 self.add(&text, path.parent().unwrap_or(dir), constraints.is_some(), depth + 1)?;
-            } else if let Some(links) = links.filter(|place| place.exists()) {
+            } else if let Some(links) = links.filter(|location| location.exists()) {
                 self.options.push(format!("--find-links {}", serde_json::to_string(&links)?));
-            } else if let Some(package) = value_of(line, "-e", "--editable") {
+            } else if let Some(package) = option_value(line, "-e", "--editable") {
                 // Without a slash, pip would look for that name in the index.
                 let is_bare = !package.contains(['/', '\\', ':']) && !package.starts_with('.');
                 let package = if is_bare { format!("./{package}") } else { package.to_owned() };
@@ -78,13 +81,13 @@ impl Requirements {
         Ok(())
     }
 
-    /// The files of the local packages: code, all that is in a Python package, and files with one of the `shipped`
-    /// names. The rest does not count, because with `-e .` the results of jobs are in the same directory.
-    pub(super) fn sources(&self, shipped: &BTreeSet<String>) -> Sources {
-        let mut sources = Sources::new();
+    /// Hashes the source files of the local packages: code, everything inside a Python package, and files with one of
+    /// the `shipped` names. Other files are ignored, because with `-e .` job results are in the same directory.
+    pub(super) fn sources(&self, shipped: &BTreeSet<String>) -> SourceHashes {
+        let mut sources = SourceHashes::new();
         let mut seen = BTreeSet::new();
-        let mut open = Vec::from_iter(self.local.iter().map(|path| (path.clone(), path.is_file())));
-        while let Some((path, counts)) = open.pop() {
+        let mut pending = Vec::from_iter(self.local.iter().map(|path| (path.clone(), path.is_file())));
+        while let Some((path, counts)) = pending.pop() {
             if counts && path.is_file() {
                 let hash = hash_file(&path).map(|(content, _)| content.to_string()).unwrap_or_default();
                 sources.insert(path.display().to_string(), hash);
@@ -99,11 +102,11 @@ impl Requirements {
             let is_package = !is_top && (counts || has("__init__.py"));
             for entry in entries.flatten() {
                 let name = entry.file_name().to_string_lossy().into_owned();
-                let is_made = name == "__pycache__" || name.ends_with(".egg-info") || is_top && name == "build";
+                let is_generated = name == "__pycache__" || name.ends_with(".egg-info") || is_top && name == "build";
                 if shipped.contains(&name) {
-                    open.push((entry.path(), is_package || entry.path().is_file()));
-                } else if !is_made && !name.starts_with('.') {
-                    open.push((entry.path(), is_package || is_code(&name)));
+                    pending.push((entry.path(), is_package || entry.path().is_file()));
+                } else if !is_generated && !name.starts_with('.') {
+                    pending.push((entry.path(), is_package || is_code(&name)));
                 }
             }
         }
@@ -111,27 +114,27 @@ impl Requirements {
     }
 }
 
-/// Whether packages are built from files with such a name.
+/// Whether a file with this name is a source or build file.
 pub(super) fn is_code(name: &str) -> bool {
     let lower = name.to_lowercase();
-    SOURCES.split(' ').any(|end| lower.ends_with(end))
+    SOURCE_SUFFIXES.split(' ').any(|end| lower.ends_with(end))
 }
 
 /// The value, if the line has this option.
-fn value_of<'a>(line: &'a str, short: &str, long: &str) -> Option<&'a str> {
+fn option_value<'a>(line: &'a str, short: &str, long: &str) -> Option<&'a str> {
     let rest = line.strip_prefix(long).or_else(|| line.strip_prefix(short))?;
     Some(rest.trim_start_matches([' ', '\t', '=']).trim_matches(['"', '\'']))
 }
 
-fn without_scheme(place: &str) -> String {
-    let Some(path) = place.strip_prefix("file:") else { return place.to_owned() };
+fn without_scheme(location: &str) -> String {
+    let Some(path) = location.strip_prefix("file:") else { return location.to_owned() };
     let path = path.strip_prefix(if cfg!(windows) { "///" } else { "//" }).unwrap_or(path);
     percent_decode_str(path).decode_utf8_lossy().into_owned()
 }
 
 /// The real path in a requirement such as `./lib[fast]` or `lib @ file:///src/lib`.
 pub(super) fn local_path(line: &str, dir: &Path) -> Option<PathBuf> {
-    let place = line.find("file:").map_or(line, |start| &line[start..]);
-    let place = with_variables(place.split(['[', ';', '#']).next()?.split(" --").next()?.trim());
-    if place.contains(['/', '\\', '.']) { dir.join(without_scheme(&place)).canonicalize().ok() } else { None }
+    let location = line.find("file:").map_or(line, |start| &line[start..]);
+    let location = expand_variables(location.split(['[', ';', '#']).next()?.split(" --").next()?.trim());
+    if location.contains(['/', '\\', '.']) { dir.join(without_scheme(&location)).canonicalize().ok() } else { None }
 }

@@ -1,4 +1,4 @@
-//! Runs the programs that make an environment, and reports how far they are.
+//! Runs the programs that build an environment, and reports their progress.
 
 use std::io;
 use std::process::{Command, Output, Stdio};
@@ -9,46 +9,47 @@ use crossbeam_channel::{RecvTimeoutError, bounded};
 use mutirao_wire::text::printable;
 use serde_json::Value;
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How the caller tells its user what is happening.
+/// The callbacks through which the caller shows progress to the user.
 #[derive(Clone, Copy)]
-pub struct Reporter {
-    /// Gets a whole line.
+pub struct CondaReporter {
+    /// Shows a complete line.
     pub line: fn(&str),
-    /// Gets the name of a step when that begins. The result is dropped at its end.
+    /// Called with a step's name when it starts. The returned display is dropped when the step ends.
     pub step: fn(&str) -> StepDisplay<'_>,
 }
 
-/// It is called several times a second during a step, with a function that measures its download, if it has one.
-pub type StepDisplay<'a> = Box<dyn Fn(&dyn Fn() -> Option<Download>) + 'a>;
+/// Updates the progress display of a step, several times a second. Its argument measures the step's download, if there
+/// is one.
+pub type StepDisplay<'a> = Box<dyn Fn(&dyn Fn() -> Option<DownloadProgress>) + 'a>;
 
-/// How far a download is.
-pub struct Download {
+/// The progress of a download.
+pub struct DownloadProgress {
     /// The bytes that have arrived.
     pub bytes: u64,
     /// The bytes of all packages, or 0 if their sizes are not known.
     pub total: u64,
 }
 
-impl Reporter {
-    /// Runs a program, and returns its output. The error has the program's own words.
+impl CondaReporter {
+    /// Runs a program, and returns its output. The error includes the program's own message.
     pub(super) fn run(self, what: &str, command: &mut Command) -> io::Result<String> {
-        self.run_measuring(what, command, &|| None)
+        self.run_with_progress(what, command, &|| None)
     }
 
-    /// Like [`Reporter::run`], for a program that downloads.
-    pub(super) fn run_measuring(
+    /// Like [`CondaReporter::run`], for a program that downloads.
+    pub(super) fn run_with_progress(
         self,
         what: &str,
         command: &mut Command,
-        measure: &(dyn Fn() -> Option<Download> + Sync),
+        measure: &(dyn Fn() -> Option<DownloadProgress> + Sync),
     ) -> io::Result<String> {
         let output = thread::scope(|scope| {
             let (_running, ended) = bounded::<()>(0);
             scope.spawn(move || {
                 let show = (self.step)(what);
-                while ended.recv_timeout(LOOK_EVERY) == Err(RecvTimeoutError::Timeout) {
+                while ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                     show(measure);
                 }
             });
@@ -56,14 +57,15 @@ impl Reporter {
         });
         match output {
             Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-            Ok(output) => Err(io::Error::other(format!("{what} has failed:\n{}", complaint(&output)))),
+            Ok(output) => Err(io::Error::other(format!("{what} has failed:\n{}", error_output(&output)))),
             Err(error) => Err(io::Error::other(format!("cannot run {}: {error}", command.get_program().display()))),
         }
     }
 }
 
-/// What a failed program has said. micromamba has that in its JSON, and pip explains conflicts on standard output.
-fn complaint(output: &Output) -> String {
+/// The error message of a failed program. micromamba puts it in its JSON, and pip explains conflicts on standard
+/// output.
+fn error_output(output: &Output) -> String {
     let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
     if let Ok(answer) = serde_json::from_str::<Value>(&text) {
         let entries = answer["log_history"].as_array().or(answer["solver_problems"].as_array());

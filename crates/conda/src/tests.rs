@@ -3,12 +3,12 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 
-use super::list::Package;
+use super::solved_list::Package;
 use super::*;
 
-fn read(dir: &Path, text: impl AsRef<[u8]>) -> io::Result<Environment> {
+fn read(dir: &Path, text: impl AsRef<[u8]>) -> io::Result<EnvironmentFile> {
     fs::write(dir.join("env.yml"), text).unwrap();
-    Environment::read(&dir.join("env.yml"), None)
+    EnvironmentFile::read(&dir.join("env.yml"), None)
 }
 
 fn package(name: &str, depends: &[&str]) -> Package {
@@ -60,10 +60,10 @@ fn a_download_gets_only_the_login_of_its_own_channel() {
 }
 
 #[test]
-fn packages_follow_what_they_depend_on() {
+fn packages_are_sorted_after_their_dependencies() {
     let packages = vec![package("a", &["python >=3"]), package("pip", &["python"]), package("python", &["pip"])];
     assert_eq!(
-        Vec::from_iter(list::in_order(packages).into_iter().map(|package| package.name)),
+        Vec::from_iter(solved_list::in_install_order(packages).into_iter().map(|package| package.name)),
         ["python", "a", "pip"]
     );
 }
@@ -78,7 +78,7 @@ fn the_needed_c_library_is_the_newest_that_a_package_or_a_wheel_asks_for() {
         ("b", "linux_x86_64", "glibc-2-36"),
     ] {
         let wheels = [format!("wheels/w-1-py3-none-{tags}.whl")];
-        assert_eq!(list::needs(&[package("a", &[spec])], &wheels, Some(36))[2], expected);
+        assert_eq!(solved_list::needs(&[package("a", &[spec])], &wheels, Some(36))[2], expected);
     }
 }
 
@@ -137,14 +137,17 @@ fn an_editable_wheel_follows_its_import_packages_and_keeps_what_was_built() {
     }
     packed.finish().unwrap();
     let sources = read(&top, "dependencies: [{pip: [-e .]}]").unwrap().pip.sources(&BTreeSet::new());
-    let reporter = Reporter { line: |_| {}, step: |_| Box::new(|_| {}) };
-    let mut project = editable::Editable::trace(&top, &wheel, &sources, reporter).unwrap();
+    let reporter = CondaReporter { line: |_| {}, step: |_| Box::new(|_| {}) };
+    let mut project = editable::EditableProject::trace(&top, &wheel, &sources, reporter).unwrap();
     fs::remove_file(top.join("src/ns/lib/gone.py")).unwrap();
     project.repack(&top, &sources, reporter).unwrap();
     let wheel = zip::ZipArchive::new(fs::File::open(top.join("p-1-0.editable-py3-none-any.whl")).unwrap()).unwrap();
     let expected = ["ns/lib/fast.so", "ns/lib/a.py", "ns/table.csv"];
     assert!(wheel.len() == 3 && expected.iter().all(|name| wheel.index_for_name(name).is_some()));
-    assert!(project.absorbs(&top.join("src/ns/lib/a.py")) && !project.absorbs(&top.join("src/ns/lib/fast.pyx")));
+    assert!(
+        project.can_repack_for(&top.join("src/ns/lib/a.py"))
+            && !project.can_repack_for(&top.join("src/ns/lib/fast.pyx"))
+    );
     assert!(project.is_current(&sources));
     fs::write(top.join("src/ns/table.csv"), "2").unwrap();
     assert!(!project.is_current(&sources));

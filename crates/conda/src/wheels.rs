@@ -1,5 +1,6 @@
-//! Collects the wheels of a `pip:` section. As with conda, the environment's own pip installs the section. So it chooses
-//! for that Python, and takes nothing that conda has brought. What it has added is then fetched or built as wheels.
+//! Collects the wheels of a `pip:` section. As with conda, the environment's own pip installs the section, so it
+//! resolves for that Python and skips what conda provides. The packages that it added are then downloaded or built as
+//! wheels.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,31 +11,31 @@ use mutirao_client::files::bundle::{PACKAGES, WHEELS};
 use mutirao_os::remove_all;
 use serde::{Deserialize, Serialize};
 
-use super::Reporter;
-use super::editable::Editable;
-use super::file::{Environment, lines, name_in};
-use super::list::List;
-use super::mamba::Mamba;
-use super::requirements::{Requirements, Sources, local_path};
+use super::CondaReporter;
+use super::editable::EditableProject;
+use super::environment_file::{EnvironmentFile, lines, package_name};
+use super::mamba::Micromamba;
+use super::requirements::{PipRequirements, SourceHashes, local_path};
+use super::solved_list::SolvedList;
 
-/// The time of the files in a wheel that is built here, so that the same sources give the same wheel. It is in 1980.
+/// The fixed timestamp (in 1980) for files in locally built wheels, which makes the builds reproducible.
 const BUILT_AT: &str = "315619200";
 
-/// What pip has chosen, and from which local files.
+/// The packages that pip has resolved, and the local source files that they were built from.
 #[derive(Clone, Default, Deserialize, Serialize)]
-pub(super) struct Collected {
+pub(super) struct PipResolution {
     /// Lines of `pip freeze`.
     pins: Vec<String>,
     /// The names of the files that local packages have installed, without their directories.
     shipped: BTreeSet<String>,
-    sources: Sources,
-    /// `None` in a list from release 0.4.0, whose wheels are as pip has built them.
-    editables: Option<Vec<Editable>>,
+    sources: SourceHashes,
+    /// The editable projects. `None` in a list from release 0.4.0, whose wheels were not repacked.
+    editables: Option<Vec<EditableProject>>,
 }
 
-impl Collected {
+impl PipResolution {
     /// Whether the local packages are unchanged.
-    pub(super) fn is_current(&self, requirements: &Requirements) -> bool {
+    pub(super) fn is_current(&self, requirements: &PipRequirements) -> bool {
         let sources = requirements.sources(&self.shipped);
         let is_traced = self.editables.is_some() || requirements.editable.is_empty();
         is_traced && sources == self.sources && self.editables.iter().flatten().all(|it| it.is_current(&sources))
@@ -44,11 +45,11 @@ impl Collected {
     pub(super) fn refreshed(
         &self,
         dir: &Path,
-        requirements: &Requirements,
-        reporter: Reporter,
-    ) -> io::Result<Option<Collected>> {
+        requirements: &PipRequirements,
+        reporter: CondaReporter,
+    ) -> io::Result<Option<PipResolution>> {
         let sources = requirements.sources(&self.shipped);
-        let is_absorbed = |key: &String| {
+        let needs_no_rebuild = |key: &String| {
             let path = Path::new(key);
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             // A new file may be a new package, but one that the last build has left out is only a script.
@@ -58,43 +59,53 @@ impl Collected {
                 && !["setup", "build", "version"].iter().any(|word| name.contains(word));
             let project = requirements.local.iter().filter(|dir| path.starts_with(dir)).max();
             let mut editables = self.editables.iter().flatten();
-            editables.any(|it| Some(&it.project) == project && (is_script || it.absorbs(path)))
+            editables.any(|it| Some(&it.project) == project && (is_script || it.can_repack_for(path)))
         };
         let mut all = sources.keys().chain(self.sources.keys());
-        if !all.all(|key| sources.get(key) == self.sources.get(key) || is_absorbed(key)) {
+        if !all.all(|key| sources.get(key) == self.sources.get(key) || needs_no_rebuild(key)) {
             return Ok(None);
         }
         let mut editables = self.editables.clone().map_or_else(|| self.trace(dir, requirements, reporter), Ok)?;
         for editable in editables.iter_mut().filter(|it| !it.is_current(&sources)) {
             editable.repack(dir, &sources, reporter)?;
         }
-        Ok(Some(Collected { sources, editables: Some(editables), ..self.clone() }))
+        Ok(Some(PipResolution { sources, editables: Some(editables), ..self.clone() }))
     }
 
     /// Finds the editable projects among the wheels that pip has put into `dir`.
-    fn trace(&self, dir: &Path, requirements: &Requirements, reporter: Reporter) -> io::Result<Vec<Editable>> {
+    fn trace(
+        &self,
+        dir: &Path,
+        requirements: &PipRequirements,
+        reporter: CondaReporter,
+    ) -> io::Result<Vec<EditableProject>> {
         let mut found = Vec::new();
         for wheel in fs::read_dir(dir).into_iter().flatten().flatten() {
-            let name = name_in(wheel.file_name().to_string_lossy().split('-').next().unwrap_or_default());
-            let project = self.pins.iter().find(|pin| name_in(pin) == name).and_then(|pin| local_path(pin, dir));
+            let name = package_name(wheel.file_name().to_string_lossy().split('-').next().unwrap_or_default());
+            let project = self.pins.iter().find(|pin| package_name(pin) == name).and_then(|pin| local_path(pin, dir));
             if let Some(project) = project.filter(|path| requirements.editable.contains(path)) {
-                found.push(Editable::trace(&project, &wheel.path(), &self.sources, reporter)?);
+                found.push(EditableProject::trace(&project, &wheel.path(), &self.sources, reporter)?);
             }
         }
         Ok(found)
     }
 }
 
-/// Adds the wheels to a bundle that has its archives. Errors are in the words of pip.
-pub(super) fn collect(bundle: &Path, list: &List, environment: &Environment, mamba: &Mamba) -> io::Result<Collected> {
+/// Adds the wheels to a bundle that already has its conda archives. Errors contain pip's own message.
+pub(super) fn collect(
+    bundle: &Path,
+    list: &SolvedList,
+    environment: &EnvironmentFile,
+    mamba: &Micromamba,
+) -> io::Result<PipResolution> {
     mamba.install(list.packages.iter().map(|package| bundle.join(PACKAGES).join(&package.file)))?;
     let pip = Pip { environment, mamba };
     let builds = environment.pip.local.iter().filter(|path| path.is_dir()).map(|dir| dir.join("build"));
     let new_builds = Vec::from_iter(builds.filter(|dir| !dir.exists()));
     let is_kept = !list.id.is_empty() && list.pip.is_current(&environment.pip);
-    let chosen = if is_kept { Ok(list.pip.clone()) } else { pip.choose(&list.pip) };
+    let chosen = if is_kept { Ok(list.pip.clone()) } else { pip.resolve(&list.pip) };
     let collected = chosen.and_then(|chosen| pip.make_wheels(&chosen.pins, &bundle.join(WHEELS)).map(|()| chosen));
-    // From there, setuptools would put deleted modules into the next wheel.
+    // Remove new `build` directories, from which setuptools would put deleted modules into the next wheel.
     new_builds.iter().try_for_each(|dir| remove_all(dir))?;
     let collected = collected?;
     let mut editables = collected.trace(&bundle.join(WHEELS), &environment.pip, mamba.reporter)?;
@@ -102,30 +113,31 @@ pub(super) fn collect(bundle: &Path, list: &List, environment: &Environment, mam
         editable.reported.extend(list.pip.editables.iter().flatten().flat_map(|earlier| earlier.reported.clone()));
         editable.repack(&bundle.join(WHEELS), &collected.sources, mamba.reporter)?;
     }
-    Ok(Collected { editables: Some(editables), ..collected })
+    Ok(PipResolution { editables: Some(editables), ..collected })
 }
 
 struct Pip<'a> {
-    environment: &'a Environment,
-    mamba: &'a Mamba,
+    environment: &'a EnvironmentFile,
+    mamba: &'a Micromamba,
 }
 
 impl Pip<'_> {
-    fn choose(&self, earlier: &Collected) -> io::Result<Collected> {
+    fn resolve(&self, earlier: &PipResolution) -> io::Result<PipResolution> {
         let requirements = &self.environment.pip;
         let sources_before = requirements.sources(&earlier.shipped);
-        let of_conda = self.installed()?;
-        // An edit of a local package changes no other version, unless the package now demands that.
+        let from_conda = self.installed()?;
+        // Keep the earlier versions pinned, so that editing a local package changes no other version unless it now
+        // requires that.
         let versions = Vec::from_iter(earlier.pins.iter().filter(|pin| !pin.contains('@')).cloned());
         match self.install(&versions) {
             Err(_) if !versions.is_empty() => self.install(&[])?,
             outcome => outcome?,
         }
-        let pins = Vec::from_iter(self.installed()?.into_iter().filter(|pin| !of_conda.contains(pin)));
+        let pins = Vec::from_iter(self.installed()?.into_iter().filter(|pin| !from_conda.contains(pin)));
         let mut shipped = BTreeSet::new();
         for pin in &pins {
-            let name = name_in(pin);
-            if of_conda.iter().any(|other| name_in(other) == name) {
+            let name = package_name(pin);
+            if from_conda.iter().any(|other| package_name(other) == name) {
                 self.allow_replacing(&name, pin)?;
             }
             if pin.contains("@ file:") {
@@ -136,16 +148,17 @@ impl Pip<'_> {
                 shipped.extend(lines(&files).filter_map(|path| path.rsplit(['/', '\\']).next()).map(str::to_owned));
             }
         }
-        // A file that was edited meanwhile must count as changed the next time.
+        // Prefer the hashes from before the build, so that a file edited in the meantime counts as changed next time.
         let mut sources = requirements.sources(&shipped);
         sources.extend(sources_before);
-        Ok(Collected { pins, shipped, sources, editables: None })
+        Ok(PipResolution { pins, shipped, sources, editables: None })
     }
 
-    /// A package that the file takes from conda does not give way to a mere dependency of the `pip:` section.
+    /// Fails if pip has replaced a package that the file requests from conda, unless the `pip:` section names it too.
     fn allow_replacing(&self, name: &str, pin: &str) -> io::Result<()> {
         let what = format!("the pip section needs {pin} in place of conda's {name}");
-        if self.environment.names(name) && !self.environment.pip.wanted.iter().any(|line| name_in(line) == name) {
+        if self.environment.requests(name) && !self.environment.pip.wanted.iter().any(|line| package_name(line) == name)
+        {
             return Err(io::Error::other(format!("{what}; ask conda for that version, or name it for pip too")));
         }
         (self.mamba.reporter.line)(&format!("note: {what}"));
@@ -171,7 +184,7 @@ impl Pip<'_> {
         if pins.is_empty() {
             return Ok(());
         }
-        let pins = Vec::from_iter(pins.iter().map(|pin| for_wheel(pin, &self.environment.pip.wanted)));
+        let pins = Vec::from_iter(pins.iter().map(|pin| with_credentials(pin, &self.environment.pip.wanted)));
         let mut command = self.command("wheel", &pins)?;
         self.mamba.reporter.run("collecting wheels", command.args(["--no-deps", "--wheel-dir"]).arg(dir)).map(drop)
     }
@@ -186,8 +199,9 @@ impl Pip<'_> {
     }
 }
 
-/// Gives the address in a pin the login that the user has written for its host, and that `pip freeze` has left out.
-fn for_wheel(pin: &str, wanted: &[String]) -> String {
+/// Restores the credentials that `pip freeze` removed from a pinned URL, using the user's requirement for the same
+/// host.
+fn with_credentials(pin: &str, wanted: &[String]) -> String {
     let logins = wanted.iter().filter_map(|line| line.split_once("://")?.1.split('/').next()?.rsplit_once('@'));
     logins
         .fold(pin.to_owned(), |pin, (login, host)| pin.replace(&format!("://{host}/"), &format!("://{login}@{host}/")))

@@ -13,7 +13,7 @@ use mutirao_wire::text::to_utf8;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::requirements::Requirements;
+use super::requirements::PipRequirements;
 
 /// The first line of a list of archives.
 pub(super) const EXPLICIT: &str = "@EXPLICIT";
@@ -25,27 +25,27 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 const MAX_BRACKETS: usize = 4000;
 
 /// Packages that show on which system an environment was exported.
-const OF_ONE_SYSTEM: [(&str, &str, &[&str]); 3] = [
+const OS_SPECIFIC_PACKAGES: [(&str, &str, &[&str]); 3] = [
     ("windows", "Windows", &["vc", "vs2015-runtime", "vc14-runtime", "ucrt", "pywin32"]),
     ("macos", "macOS", &["libcxx", "appnope"]),
     ("linux", "Linux", &["-libgcc-mutex", "ld-impl-linux-64"]),
 ];
 
-/// What a file asks for.
+/// The packages, channels and variables that an environment file requests.
 #[derive(Debug, Default)]
-pub(super) struct Environment {
-    /// Names its solved list. It changes with the file, and with the files of requirements that this names.
+pub(super) struct EnvironmentFile {
+    /// The cache key of the solved list. It changes with the file, and with any requirements files that it names.
     pub(super) key: String,
     /// The directory of the file.
     pub(super) dir: PathBuf,
     pub(super) channels: Vec<String>,
-    /// Texts such as `r-base=4.4`, and micromamba's selectors such as `{"sel(linux)":"gcc"}`.
+    /// Package specs such as `r-base=4.4`, and micromamba selectors such as `{"sel(linux)":"gcc"}`.
     pub(super) specs: Vec<Value>,
     /// The lines of an explicit list, which is not solved.
     pub(super) archives: Vec<String>,
-    pub(super) pip: Requirements,
+    pub(super) pip: PipRequirements,
     pub(super) variables: BTreeMap<String, String>,
-    /// The version that the caller demands.
+    /// The Python version that the caller requires.
     pub(super) python: Option<String>,
 }
 
@@ -57,13 +57,13 @@ struct Sections {
     variables: Option<BTreeMap<String, String>>,
 }
 
-impl Environment {
+impl EnvironmentFile {
     /// Fails if a file cannot be read, is malformed, or names no package.
-    pub(super) fn read(path: &Path, python: Option<&str>) -> io::Result<Environment> {
+    pub(super) fn read(path: &Path, python: Option<&str>) -> io::Result<EnvironmentFile> {
         let text = read_text(path)?;
         let path = std::path::absolute(path)?;
         let dir = path.parent().unwrap_or(&path).to_owned();
-        let mut found = Environment { dir, python: python.map(str::to_owned), ..Environment::default() };
+        let mut found = EnvironmentFile { dir, python: python.map(str::to_owned), ..EnvironmentFile::default() };
         let is_yaml = path.extension().is_some_and(|end| end == "yml" || end == "yaml");
         let mut for_pip = Vec::new();
         if lines(&text).any(|line| line == EXPLICIT) {
@@ -78,8 +78,8 @@ impl Environment {
                 }
             }
         }
-        found.pip = Requirements::read(&for_pip.join("\n"), &found.dir)?;
-        if !found.pip.wanted.is_empty() && !found.names("pip") {
+        found.pip = PipRequirements::read(&for_pip.join("\n"), &found.dir)?;
+        if !found.pip.wanted.is_empty() && !found.requests("pip") {
             found.specs.push("pip".into());
         }
         if found.specs.is_empty() && found.archives.is_empty() {
@@ -100,9 +100,9 @@ impl Environment {
         let sections: Sections = yaml_serde::from_str(text).map_err(io::Error::other)?;
         self.variables = sections.variables.unwrap_or_default();
         for channel in sections.channels.unwrap_or_default() {
-            let beside = PathBuf::from_iter(self.dir.join(&channel).components());
-            let is_beside = channel.starts_with('.') && beside.is_dir();
-            self.channels.push(if is_beside { beside.display().to_string() } else { channel });
+            let local_path = PathBuf::from_iter(self.dir.join(&channel).components());
+            let is_local = channel.starts_with('.') && local_path.is_dir();
+            self.channels.push(if is_local { local_path.display().to_string() } else { channel });
         }
         let mut for_pip = Vec::new();
         for entry in sections.dependencies.unwrap_or_default() {
@@ -120,15 +120,15 @@ impl Environment {
         Ok(for_pip)
     }
 
-    /// Whether it asks conda for this package, which is spelled as by [`name_in`].
-    pub(super) fn names(&self, name: &str) -> bool {
-        self.specs.iter().filter_map(|spec| spec.as_str()?.rsplit("::").next()).any(|spec| name_in(spec) == name)
+    /// Whether the file requests this conda package. `name` must be normalised by [`package_name`].
+    pub(super) fn requests(&self, name: &str) -> bool {
+        self.specs.iter().filter_map(|spec| spec.as_str()?.rsplit("::").next()).any(|spec| package_name(spec) == name)
     }
 
     /// Adds the likely cause to an error of the solver, if the file seems to be from another system.
     pub(super) fn explain(&self, error: io::Error) -> io::Error {
-        let mut others = OF_ONE_SYSTEM.iter().filter(|(os, ..)| *os != OS);
-        let Some((_, system, _)) = others.find(|(.., names)| names.iter().any(|name| self.names(name))) else {
+        let mut others = OS_SPECIFIC_PACKAGES.iter().filter(|(os, ..)| *os != OS);
+        let Some((_, system, _)) = others.find(|(.., names)| names.iter().any(|name| self.requests(name))) else {
             return error;
         };
         io::Error::other(format!(
@@ -137,7 +137,7 @@ impl Environment {
         ))
     }
 
-    /// The file for the solver, with some more specs. JSON is YAML too.
+    /// Generates the environment file for the solver, with additional specs. It is JSON, which is valid YAML.
     pub(super) fn for_solver(&self, more: impl IntoIterator<Item = String>) -> String {
         let specs = Vec::from_iter(self.specs.iter().cloned().chain(more.into_iter().map(Value::from)));
         json!({"channels": self.channels, "dependencies": specs}).to_string()
@@ -145,12 +145,12 @@ impl Environment {
 }
 
 /// The name with which a spec or a requirement begins, in lower case and with `-` between its words.
-pub(super) fn name_in(spec: &str) -> String {
+pub(super) fn package_name(spec: &str) -> String {
     let name = spec.chars().take_while(|letter| letter.is_alphanumeric() || "-_.".contains(*letter));
     String::from_iter(name).to_lowercase().replace(['_', '.'], "-")
 }
 
-/// The text of a file in UTF-8 or UTF-16, with the line ends of Unix.
+/// Reads a UTF-8 or UTF-16 text file, and converts its line endings to LF.
 pub(super) fn read_text(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     if fs::File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
@@ -160,13 +160,13 @@ pub(super) fn read_text(path: &Path) -> io::Result<String> {
 }
 
 /// Fills in each `${NAME}` that is set, as conda and pip do.
-pub(super) fn with_variables(text: &str) -> String {
+pub(super) fn expand_variables(text: &str) -> String {
     std::env::vars_os().fold(text.to_owned(), |text, (name, value)| {
         text.replace(&format!("${{{}}}", name.display()), &value.to_string_lossy())
     })
 }
 
-/// The lines that say something, without their comments.
+/// The non-empty lines, without their comments.
 pub(super) fn lines(text: &str) -> impl Iterator<Item = &str> {
     let bare = text.lines().filter_map(|line| line.split(" #").next()?.split("\t#").next()).map(str::trim);
     bare.filter(|line| !line.is_empty() && !line.starts_with('#'))

@@ -1,4 +1,5 @@
-//! The solved list of an environment: its packages, their order, and what they need of a worker. It does no I/O.
+//! The solved package list of a conda environment: the packages, their installation order, and the capabilities that a
+//! worker needs for them. This module does no I/O.
 
 use std::env::consts::{ARCH, OS};
 use std::io;
@@ -8,24 +9,24 @@ use mutirao_wire::conda::{GLIBC, NEED};
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 
-use super::file::name_in;
-use super::wheels::Collected;
+use super::environment_file::package_name;
+use super::wheels::PipResolution;
 
 /// micromamba itself needs glibc 2.17.
 const OLDEST_GLIBC: u32 = 17;
 
-/// All that is needed to make the same bundle again.
+/// The result of solving an environment, with everything needed to rebuild the same bundle.
 #[derive(Default, Deserialize, Serialize)]
-pub(super) struct List {
-    /// That of the bundle.
+pub(super) struct SolvedList {
+    /// The id of the bundle.
     pub(super) id: String,
     pub(super) needs: Vec<String>,
-    /// In the order of installation.
+    /// The packages, in installation order.
     pub(super) packages: Vec<Package>,
-    pub(super) pip: Collected,
+    pub(super) pip: PipResolution,
 }
 
-/// A package, as micromamba describes it. What is not known yet is empty.
+/// A package, as micromamba describes it. Fields that are not known yet are empty.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(super) struct Package {
@@ -44,7 +45,7 @@ pub(super) struct Package {
 
 impl Package {
     /// Reads a line of an explicit list.
-    pub(super) fn of_line(line: &str) -> io::Result<Package> {
+    pub(super) fn parse_line(line: &str) -> io::Result<Package> {
         let (url, hash) = line.split_once('#').unwrap_or((line, ""));
         let file = percent_decode_str(url.rsplit(['/', '\\']).next().unwrap_or(url)).decode_utf8_lossy().into_owned();
         let wrong =
@@ -60,14 +61,16 @@ impl Package {
         Ok(package)
     }
 
-    /// Its line in an explicit list. SHA-256 is checked here, because not every micromamba does that.
+    /// The package's line in an explicit list. It has only the MD5: this crate checks SHA-256 itself, because not every
+    /// micromamba does.
     pub(super) fn line(&self) -> String {
         if self.md5.is_empty() { self.url.clone() } else { format!("{}#{}", self.url, self.md5) }
     }
 }
 
-impl List {
-    /// Fails if the packages do not fit this machine, whose micromamba will install them, or lack this Python.
+impl SolvedList {
+    /// Fails if the packages are for another platform than this machine, whose micromamba will install them, or if they
+    /// lack the required Python version.
     pub(super) fn check(&self, python: Option<&str>) -> io::Result<()> {
         let here = subdir();
         for Package { file, subdir, .. } in &self.packages {
@@ -87,7 +90,7 @@ impl List {
     }
 }
 
-/// What conda calls this platform.
+/// Conda's name for this platform, such as `linux-64`.
 fn subdir() -> String {
     let system = match OS {
         "macos" => "osx",
@@ -103,13 +106,13 @@ fn subdir() -> String {
     format!("{system}-{processor}")
 }
 
-/// Puts each package behind those that it depends on, because its scripts may use them.
-pub(super) fn in_order(mut packages: Vec<Package>) -> Vec<Package> {
+/// Sorts each package after its dependencies, because its scripts may use them.
+pub(super) fn in_install_order(mut packages: Vec<Package>) -> Vec<Package> {
     fn place(package: Package, rest: &mut Vec<Package>, placed: &mut Vec<Package>) {
-        // The solver lets Python depend on pip, which cannot be installed before it.
-        for needed in package.depends.iter().map(|spec| name_in(spec)) {
+        // Break the cycle: the solver makes Python depend on pip, which cannot be installed first.
+        for needed in package.depends.iter().map(|spec| package_name(spec)) {
             if (package.name != "python" || needed != "pip")
-                && let Some(index) = rest.iter().position(|other| name_in(&other.name) == needed)
+                && let Some(index) = rest.iter().position(|other| package_name(&other.name) == needed)
             {
                 place(rest.remove(index), rest, placed);
             }
@@ -124,12 +127,12 @@ pub(super) fn in_order(mut packages: Vec<Package>) -> Vec<Package> {
     placed
 }
 
-/// The names that a worker must have for these packages, and for the wheels among the `files`. `own_glibc` is the minor
-/// version on this machine.
+/// The capabilities that a worker needs for these packages, and for the wheels among `files`. `own_glibc` is this
+/// machine's glibc minor version.
 pub(super) fn needs(packages: &[Package], files: &[String], own_glibc: Option<u32>) -> Vec<String> {
     let mut names = vec![NEED.to_owned(), format!("{OS}-{ARCH}")];
     if OS == "linux" {
-        let specs = packages.iter().flat_map(|package| &package.depends).filter_map(|spec| glibc_in(spec));
+        let specs = packages.iter().flat_map(|package| &package.depends).filter_map(|spec| min_glibc(spec));
         let wheels = files.iter().filter_map(|file| {
             let tags = file.strip_suffix(".whl")?.rsplit('-').next()?;
             tags.split('.').map(|tag| glibc_of_tag(tag, own_glibc).unwrap_or(OLDEST_GLIBC)).min()
@@ -140,13 +143,13 @@ pub(super) fn needs(packages: &[Package], files: &[String], own_glibc: Option<u3
 }
 
 /// The lowest minor version that a spec such as `__glibc >=2.28,<3` allows.
-pub(super) fn glibc_in(spec: &str) -> Option<u32> {
+pub(super) fn min_glibc(spec: &str) -> Option<u32> {
     let bounds = spec.strip_prefix("__glibc")?.split(',');
     bounds.filter_map(|bound| first_number(bound.trim_start_matches([' ', '>', '=', '~']).strip_prefix("2.")?)).max()
 }
 
 fn glibc_of_tag(tag: &str, own_glibc: Option<u32>) -> Option<u32> {
-    // Such a wheel promises nothing, and was usually compiled here.
+    // A plain `linux_` wheel states no glibc version, and was usually compiled on this machine.
     if tag.starts_with("linux_") { own_glibc } else { first_number(tag.strip_prefix("manylinux_2_")?) }
 }
 
