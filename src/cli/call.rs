@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_cli_support::credentials;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::ask::{AskError, Conversation, Reply, ask, follow, unexpected};
 use mutirao_client::command_result;
 use mutirao_client::question::question;
@@ -35,8 +35,8 @@ pub(crate) struct CallArgs {
     all: bool,
 
     /// Time limit of the call [default: 30]
-    #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::from_millis(1), MAX_CALL, "1 ms to 1 h"))]
-    timeout: Option<Span>,
+    #[arg(long, value_name = "SECONDS", value_parser = DurationArg::within(Duration::from_millis(1), MAX_CALL, "1 ms to 1 h"))]
+    timeout: Option<DurationArg>,
 
     #[command(flatten)]
     request: RequestArgs,

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum, value_parser};
-use mutirao_cli_support::option_types::{self, Span};
+use mutirao_cli_support::option_types::{self, DurationArg};
 use mutirao_demo::web::{self, WebOptions};
 use mutirao_demo::{ClusterOptions, DemoLendingRule, ScheduledKill};
 use mutirao_proxy::Algorithm;
@@ -71,7 +71,7 @@ pub(super) struct ClusterArgs {
 
     /// Stop this long after the jobs are submitted, even if not all have finished
     #[arg(long = "for", value_name = "SECONDS")]
-    limit: Option<Span>,
+    limit: Option<DurationArg>,
 
     /// A node that is unresponsive for this long counts as dead; raise it on a busy machine [default: 2]
     #[arg(long, value_name = "SECONDS", value_parser = parse_node_timeout)]
@@ -149,23 +149,23 @@ struct WebArgs {
 
     /// Time between health checks; a server that fails three in a row is replaced
     #[arg(long, value_name = "SECONDS", default_value = "2", value_parser = parse_duration_arg)]
-    health_interval: Span,
+    health_interval: DurationArg,
 
     /// Time limit of a health check
     #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = parse_duration_arg)]
-    health_timeout: Span,
+    health_timeout: DurationArg,
 
     /// Time for a new server to become healthy
     #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = parse_duration_arg)]
-    start_timeout: Span,
+    start_timeout: DurationArg,
 
     /// Time for running requests to finish, and then for a server to end
     #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = parse_duration_arg)]
-    grace: Span,
+    grace: DurationArg,
 }
 
-fn parse_duration_arg(text: &str) -> Result<Span, String> {
-    Span::within(Duration::from_millis(50), Duration::from_secs(3600), "50ms to 1h")(text)
+fn parse_duration_arg(text: &str) -> Result<DurationArg, String> {
+    DurationArg::within(Duration::from_millis(50), Duration::from_secs(3600), "50ms to 1h")(text)
 }
 
 fn parse_health_path(text: &str) -> Result<String, &'static str> {
@@ -224,7 +224,7 @@ fn options<T: Args>(typed: &[&str]) -> T {
 
 fn parse_node_timeout(text: &str) -> Result<Duration, &'static str> {
     match text.parse() {
-        Ok(Span(timeout)) if (1.0..=600.0).contains(&timeout.as_secs_f64()) => Ok(timeout),
+        Ok(DurationArg(timeout)) if (1.0..=600.0).contains(&timeout.as_secs_f64()) => Ok(timeout),
         _ => Err("expected a time from 1 s to 10 minutes, such as 30 or 1m"),
     }
 }

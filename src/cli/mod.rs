@@ -97,7 +97,7 @@ fn run_command() -> u8 {
     mutirao_process::arenas::restart_if_limited();
     #[cfg(unix)]
     catch_sigxfsz();
-    let program_name = ProgramName::called();
+    let program_name = ProgramName::current();
     lab::stored::load();
     let cli = match parse(program_name, env::args_os()) {
         Ok(cli) => cli,

@@ -10,7 +10,7 @@ use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use mutirao_cli_support::credentials;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::credentials::Credentials;
@@ -62,7 +62,7 @@ struct TypedTo {
 
     /// Connection timeout; also applies to each reply that is expected immediately
     #[arg(long, value_name = "SECONDS", default_value = "10")]
-    patience: Span,
+    patience: DurationArg,
 }
 
 /// The target nodes of a command, and its request timeout.
@@ -70,7 +70,7 @@ struct TypedTo {
 pub(super) struct ToArgs {
     /// The first node that was named.
     pub(super) to: Address,
-    pub(super) timeout: Span,
+    pub(super) timeout: DurationArg,
     /// All known masters, shared by the command's connections.
     masters: Masters,
     /// Whether `--to` was on the command line.
@@ -105,7 +105,7 @@ impl FromArgMatches for ToArgs {
 }
 
 impl ToArgs {
-    pub(super) fn new(AddressList(all): AddressList, timeout: Span) -> ToArgs {
+    pub(super) fn new(AddressList(all): AddressList, timeout: DurationArg) -> ToArgs {
         let to = all[0].clone();
         ToArgs { masters: Masters::new(to.clone(), all), to, timeout, is_explicit: false, is_fallback: false }
     }

@@ -1,6 +1,6 @@
 //! Checks and defaults for the fields of a job, which are the same in a file and on the command line.
 
-use mutirao_cli_support::option_types::Bytes;
+use mutirao_cli_support::option_types::ByteSizeArg;
 use mutirao_wire::ServiceName;
 use mutirao_wire::needs::MAX_MEMORY;
 use mutirao_wire::text::typographic_quote;
@@ -47,11 +47,11 @@ pub fn parse_env(text: &str) -> Result<(String, String), String> {
 
 /// Parses the memory of a job or a worker, in bytes.
 pub fn parse_memory(text: &str) -> Result<u64, String> {
-    match text.parse::<Bytes>()? {
+    match text.parse::<ByteSizeArg>()? {
         // No program runs in less than 1 MiB, so the user probably forgot the unit.
-        Bytes(..1_048_576) => Err("expected at least 1M; a number without a unit counts bytes".to_owned()),
-        Bytes(bytes) if bytes > MAX_MEMORY => Err("expected less than 8192T".to_owned()),
-        Bytes(bytes) => Ok(bytes),
+        ByteSizeArg(..1_048_576) => Err("expected at least 1M; a number without a unit counts bytes".to_owned()),
+        ByteSizeArg(bytes) if bytes > MAX_MEMORY => Err("expected less than 8192T".to_owned()),
+        ByteSizeArg(bytes) => Ok(bytes),
     }
 }
 

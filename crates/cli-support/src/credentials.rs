@@ -1,5 +1,5 @@
-//! The token and the certificates of this process. They are set once, before the command runs, and all its connections
-//! use them.
+//! The process-wide token and certificates. They are set once, before the command runs, and are used for every
+//! connection.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -10,17 +10,17 @@ use mutirao_wire::Address;
 
 static CURRENT: OnceLock<Credentials> = OnceLock::new();
 
-/// The credentials of this command.
+/// Returns the process-wide credentials.
 pub fn current() -> Credentials {
     CURRENT.get().cloned().unwrap_or_default()
 }
 
-/// A connection with these credentials that tells the user what it waits for. It does not connect yet.
+/// Creates a lazy connection that uses the process-wide credentials and tells the user what it is waiting for.
 pub fn connection(address: &Address, wait: Duration) -> Connection {
     Connection::telling(address.clone(), wait).showing(current())
 }
 
-/// Sets the credentials. Only the first call counts.
+/// Sets the process-wide credentials. Only the first call has an effect.
 pub fn set(credentials: Credentials) {
     CURRENT.get_or_init(|| credentials);
 }

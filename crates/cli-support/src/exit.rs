@@ -1,32 +1,33 @@
-//! Exit codes, each with one meaning.
+//! The program's exit codes. Each code has exactly one meaning.
 //!
 //! `node submit --wait shell.run -- command` and `node lock run name -- command` instead exit with the code of the
 //! command, or with 128 plus the signal number. If something else failed, they report it on standard error.
 
 use std::io::{self, Write};
 
-/// Success; or the node was told to stop and said goodbye to its peers.
+/// Success, which includes a node that shut down gracefully on request.
 pub const OK: u8 = 0;
-/// Failed at run time: no answer, an error answer, or an error of the operating system.
+/// A runtime failure: no response, an error response or an operating system error.
 pub const FAILURE: u8 = 1;
-/// The command line, the environment or the configuration file is wrong. Nothing was started.
+/// The command line, environment or configuration file is invalid. Nothing was started.
 pub const USAGE: u8 = 2;
-/// Another process listens on the port. Nothing was changed.
+/// Another process is listening on the port. Nothing was changed.
 pub const PORT_TAKEN: u8 = 3;
-/// Another process holds the state directory. Nothing was changed.
+/// Another process has locked the state directory. Nothing was changed.
 pub const STATE_IN_USE: u8 = 4;
-/// The state cannot be read, is damaged or is ambiguous. Nothing was changed.
+/// The stored state is unreadable, corrupt or ambiguous. Nothing was changed.
 pub const STATE_UNUSABLE: u8 = 5;
-/// The job has not ended yet, or not within the time of `--wait`. It continues.
+/// The job has not finished yet, or did not finish within the `--wait` timeout. It keeps running.
 pub const UNFINISHED: u8 = 6;
 /// `node class check` found no failure, but most of its cases were not reached.
 pub const NOT_REACHED: u8 = 7;
 /// `node lock run --within` did not obtain the lease in time, and did not start the command. This is `EX_TEMPFAIL`.
 pub const NOT_OBTAINED: u8 = 75;
-/// Stopped at once by Ctrl-C (a node: by the second one). This is the shell's code for SIGINT.
+/// Aborted by Ctrl-C (for a node, by a second Ctrl-C). This is the shell's code for SIGINT.
 pub const INTERRUPTED: u8 = 130;
 
-/// The codes with their meaning, except the one of `node class check`. The length is part of the published type.
+/// The exit codes and their descriptions. The code of `node class check` is omitted because the array length is part of
+/// the public API.
 pub const TABLE: [(u8, &str); 9] = [
     (OK, "success"),
     (FAILURE, "runtime failure: no response, an error response or a system error"),
@@ -39,7 +40,7 @@ pub const TABLE: [(u8, &str); 9] = [
     (INTERRUPTED, "interrupted by Ctrl-C (for a node, by the second one)"),
 ];
 
-/// All codes with their meaning, in order, for `--help` and the man page.
+/// All exit codes and their descriptions in ascending order, for `--help` and the man page.
 pub fn all() -> Vec<(u8, &'static str)> {
     let mut all = TABLE.to_vec();
     all.push((NOT_REACHED, "check: no case failed, but most were not reached"));
@@ -49,7 +50,7 @@ pub fn all() -> Vec<(u8, &'static str)> {
 
 /// Prints an error on standard error, and returns `code`.
 pub fn error(code: u8, error: impl std::fmt::Display) -> u8 {
-    // Standard error may be a closed pipe, and the code must still arrive.
+    // Ignore write errors: the exit code must be returned even if standard error is a closed pipe.
     let _: io::Result<()> = writeln!(io::stderr(), "error: {error}");
     code
 }

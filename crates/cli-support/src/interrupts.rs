@@ -1,4 +1,4 @@
-//! Ctrl-C and other requests to end, for commands that still have something to do when they are told to.
+//! Handles Ctrl-C and other termination signals for commands that must clean up before they exit.
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,21 +9,23 @@ use crossbeam_channel::{Receiver, bounded};
 /// The number of the last signal, or 0.
 static SIGNAL: LazyLock<Arc<AtomicUsize>> = LazyLock::new(Arc::default);
 
-/// Whether one of the signals of [`interrupts`] has come, on Unix. This is known before its channel tells it.
+/// Whether one of the signals of [`interrupts`] has arrived (Unix only). This becomes true before the channel reports
+/// the signal.
 pub fn is_interrupted() -> bool {
     SIGNAL.load(Ordering::SeqCst) != 0
 }
 
-/// Ends the process by the signal that has come, on Unix. Only then does a shell also leave the loop around a command.
-pub fn resend_signal() {
+/// Terminates the process by re-raising the received signal (Unix only). Otherwise a shell would not break out of a
+/// loop around the command.
+pub fn reraise_signal() {
     #[cfg(unix)]
     let _: io::Result<()> = signal_hook::low_level::emulate_default_handler(SIGNAL.load(Ordering::SeqCst) as i32);
 }
 
-/// Receives Ctrl-C and SIGTERM from now on, with `hangup` also SIGHUP. Signals that were ignored at the start, for
-/// example in background jobs of a script, stay ignored.
+/// Returns a channel that receives Ctrl-C and SIGTERM, and also SIGHUP if `hangup` is set. Signals that were ignored at
+/// startup, as in a script's background jobs, stay ignored.
 pub fn interrupts(hangup: bool) -> io::Result<Receiver<()>> {
-    let (tell, told) = bounded(8);
+    let (sender, receiver) = bounded(8);
     #[cfg(unix)]
     {
         use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -33,13 +35,13 @@ pub fn interrupts(hangup: bool) -> io::Result<Receiver<()>> {
         for signal in wanted {
             signal_hook::flag::register_usize(signal, Arc::clone(&SIGNAL), signal as usize)?;
         }
-        let hear = move || signals.forever().all(|_| tell.send(()).is_ok());
-        std::thread::Builder::new().name("signals".to_owned()).spawn(hear)?;
+        let forward = move || signals.forever().all(|_| sender.send(()).is_ok());
+        std::thread::Builder::new().name("signals".to_owned()).spawn(forward)?;
     }
     #[cfg(not(unix))]
     {
         let _ = hangup;
-        ctrlc::set_handler(move || _ = tell.try_send(())).map_err(io::Error::other)?;
+        ctrlc::set_handler(move || _ = sender.try_send(())).map_err(io::Error::other)?;
     }
-    Ok(told)
+    Ok(receiver)
 }

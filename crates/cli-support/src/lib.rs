@@ -1,7 +1,7 @@
-//! What every command of the program needs: exit codes, the types of option values, credentials, signals and the
-//! program's name. The command line and the crates with the logic of single commands share it.
+//! Support code for all commands: exit codes, option value types, credentials, signals and the program's name. It is
+//! shared by the command line and by the crates that implement individual commands.
 //!
-//! It may use `client` and what is below that. It defines no command.
+//! This crate may use `client` and the crates below it. It defines no command.
 
 pub mod credentials;
 pub mod exit;
@@ -16,6 +16,6 @@ use std::io::{self, IsTerminal};
 pub use program_name::ProgramName;
 
 /// Whether to colour standard output: it is a terminal, and `NO_COLOR` is not set.
-pub fn has_colours() -> bool {
+pub fn use_colour() -> bool {
     io::stdout().is_terminal() && env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }

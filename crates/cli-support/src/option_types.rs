@@ -12,62 +12,66 @@ use serde::Deserialize;
 use serde::de::value::SeqAccessDeserializer;
 use serde::de::{self, Deserializer, Unexpected, Visitor};
 
-/// Longest duration that an option accepts. A longer one is probably a typing error.
+/// The longest duration that an option accepts. Anything longer is probably a typo.
 const MAX_SECONDS: f64 = 366.0 * 86_400.0;
 
 /// A duration: `2`, `2.5` (seconds), `500ms`, `2s`, `5min`, `1h` or `7d`; in TOML also a plain number of seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Span(pub Duration);
+pub struct DurationArg(pub Duration);
 
-impl FromStr for Span {
+impl FromStr for DurationArg {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Span, String> {
-        Span::from_seconds(parse_duration(text).ok_or(Span::EXPECTED)?.as_secs_f64())
+    fn from_str(text: &str) -> Result<DurationArg, String> {
+        DurationArg::from_seconds(parse_duration(text).ok_or(DurationArg::EXPECTED)?.as_secs_f64())
     }
 }
 
-impl Span {
-    /// The error for a text that is no duration.
+impl DurationArg {
+    /// The error message for an invalid duration.
     pub const EXPECTED: &str = "expected seconds such as 2 or 0.5, or a number with ms, s, min, h or d such as 500ms";
 
-    /// A parser for durations within these limits, which `expected` describes.
+    /// Returns a parser for durations from `min` to `max`. `expected` describes that range in error messages.
     pub fn within(
-        least: Duration,
-        most: Duration,
+        min: Duration,
+        max: Duration,
         expected: &'static str,
-    ) -> impl Fn(&str) -> Result<Span, String> + Clone {
+    ) -> impl Fn(&str) -> Result<DurationArg, String> + Clone {
         move |text| {
-            let span: Span = text.parse()?;
-            if (least..=most).contains(&span.0) { Ok(span) } else { Err(format!("{span}: expected {expected}")) }
+            let duration: DurationArg = text.parse()?;
+            if (min..=max).contains(&duration.0) {
+                Ok(duration)
+            } else {
+                Err(format!("{duration}: expected {expected}"))
+            }
         }
     }
 
-    fn from_seconds(seconds: f64) -> Result<Span, String> {
+    fn from_seconds(seconds: f64) -> Result<DurationArg, String> {
         if !(0.0..=MAX_SECONDS).contains(&seconds) {
             return Err("expected a duration from 0 to one year".to_owned());
         }
-        // The core counts whole microseconds.
-        Ok(Span(Duration::from_micros((seconds * 1e6).round() as u64)))
+        // Round to microseconds, the resolution of the core's clock.
+        Ok(DurationArg(Duration::from_micros((seconds * 1e6).round() as u64)))
     }
 }
 
-impl fmt::Display for Span {
+impl fmt::Display for DurationArg {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} s", self.0.as_secs_f64())
     }
 }
 
-/// The time limit of an attempt: a [`Span`], or `none` for the longest limit that nodes accept.
+/// The time limit of an attempt: a [`DurationArg`], or `none` for the longest limit that nodes accept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct JobTimeout(pub Span);
+pub struct JobTimeout(pub DurationArg);
 
 impl FromStr for JobTimeout {
     type Err = String;
 
     fn from_str(text: &str) -> Result<JobTimeout, String> {
         if text.eq_ignore_ascii_case("none") {
-            return Ok(JobTimeout(Span(mutirao_wire::MAX_JOB_TIME)));
+            return Ok(JobTimeout(DurationArg(mutirao_wire::MAX_JOB_TIME)));
         }
         text.parse().map(JobTimeout).map_err(|expected| format!("{expected}, or none"))
     }
@@ -97,8 +101,8 @@ impl Percent {
     }
 }
 
-/// Parses an address that this node is to call.
-fn callable(text: &str) -> Result<Address, String> {
+/// Parses an address to connect to, which must not be a wildcard.
+fn parse_remote_address(text: &str) -> Result<Address, String> {
     let address = Address::typed(text).map_err(|error| error.to_string())?;
     if address.is_wildcard() {
         return Err(format!("`{address}` is only for listening and cannot be called; expected the address of a host"));
@@ -106,36 +110,36 @@ fn callable(text: &str) -> Result<Address, String> {
     Ok(address)
 }
 
-/// A peer of `--peer`: `HOST:PORT` or `PORT`, optionally followed by `,dialect=NAME` and `,workers=PORT`.
+/// A value of `--peer`: `HOST:PORT` or `PORT`, optionally followed by `,dialect=NAME` and `,workers=PORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
-    /// Address to call.
+pub struct PeerArg {
+    /// The address to connect to.
     pub address: Address,
-    /// Protocol of the peer, if the operator named it.
+    /// The peer's protocol dialect, if the operator specified one.
     pub dialect: Option<Dialect>,
-    /// Whether the operator named generation 2026/2, which is not translated like the dialects.
+    /// Whether the operator specified the course's 2026/2 protocol, which, unlike the dialects, is not translated.
     pub speaks_course: bool,
-    /// Port on which the peer serves workers, if it is a separate one. 1 to 65535.
+    /// The peer's separate port for workers (1 to 65535), if it has one.
     pub workers: Option<u16>,
 }
 
-impl Peer {
-    /// A peer of which only the address is known.
-    pub fn at(address: Address) -> Peer {
-        Peer { address, dialect: None, speaks_course: false, workers: None }
+impl PeerArg {
+    /// Creates a peer with an address and no hints.
+    pub fn new(address: Address) -> PeerArg {
+        PeerArg { address, dialect: None, speaks_course: false, workers: None }
     }
 }
 
-impl FromStr for Peer {
+impl FromStr for PeerArg {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Peer, String> {
+    fn from_str(text: &str) -> Result<PeerArg, String> {
         let mut parts = text.split(',');
-        let address = callable(parts.next().unwrap_or_default())?;
+        let address = parse_remote_address(parts.next().unwrap_or_default())?;
         let names = || Dialect::ALL.map(Dialect::as_str).join(", ");
-        let mut peer = Peer::at(address);
+        let mut peer = PeerArg::new(address);
         for hint in parts {
-            let twice = match hint.split_once('=') {
+            let is_duplicate = match hint.split_once('=') {
                 Some(("dialect", "2026-2")) => std::mem::replace(&mut peer.speaks_course, true),
                 Some(("dialect", name)) => {
                     let dialect = Dialect::parse(name)
@@ -149,7 +153,7 @@ impl FromStr for Peer {
                 }
                 _ => return Err(format!("`,{hint}` is unknown; expected ,dialect=NAME or ,workers=PORT")),
             };
-            if twice || peer.speaks_course && peer.dialect.is_some() {
+            if is_duplicate || peer.speaks_course && peer.dialect.is_some() {
                 return Err(format!("`,{hint}`: given twice; expected once"));
             }
         }
@@ -157,14 +161,14 @@ impl FromStr for Peer {
     }
 }
 
-/// Peers in one option value: one, several separated by spaces or commas (`NODE_PEER`), or none.
+/// Zero or more peers in a single option value, separated by spaces or commas, as in `NODE_PEER`.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Peers(pub Vec<Peer>);
+pub struct PeerListArg(pub Vec<PeerArg>);
 
-impl FromStr for Peers {
+impl FromStr for PeerListArg {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Peers, String> {
+    fn from_str(text: &str) -> Result<PeerListArg, String> {
         let mut peers: Vec<String> = Vec::new();
         for word in text.split_whitespace() {
             for (at, part) in word.split(',').enumerate() {
@@ -175,7 +179,7 @@ impl FromStr for Peers {
                 }
             }
         }
-        peers.iter().map(|peer| peer.trim_end_matches(',').parse()).collect::<Result<_, _>>().map(Peers)
+        peers.iter().map(|peer| peer.trim_end_matches(',').parse()).collect::<Result<_, _>>().map(PeerListArg)
     }
 }
 
@@ -197,19 +201,18 @@ impl FromStr for BindHost {
     }
 }
 
-/// Address that other nodes are told to call: `HOST` or `HOST:PORT`.
+/// The address that this node advertises to other nodes: `HOST` or `HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Advertise {
-    /// The host.
+pub struct AdvertiseArg {
     pub host: Host,
     /// The port; `None` for the port that the node listens on.
     pub port: Option<u16>,
 }
 
-impl FromStr for Advertise {
+impl FromStr for AdvertiseArg {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Advertise, String> {
+    fn from_str(text: &str) -> Result<AdvertiseArg, String> {
         let (host, port) = match (text.parse::<Address>(), text.parse::<Host>()) {
             (Ok(address), _) => (address.host, Some(address.port)),
             (Err(_), Ok(host)) => (host, None),
@@ -220,34 +223,37 @@ impl FromStr for Advertise {
         if matches!(host, Host::Ip(ip) if ip.is_unspecified()) {
             return Err(format!("{host} is only for listening and cannot be called; expected the address of a host"));
         }
-        Ok(Advertise { host, port })
+        Ok(AdvertiseArg { host, port })
     }
 }
 
 /// `--supervisor`: `HOST:PORT`, `tcp://HOST:PORT`, `tls://HOST:PORT` or `http://HOST:PORT[/PATH]`. Port 443 without a
 /// scheme means TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Supervisor {
-    /// Address to call.
+pub struct SupervisorArg {
+    /// The address to connect to.
     pub address: Address,
-    /// Whether to use TLS.
     pub tls: bool,
-    /// The path for HTTP.
+    /// The request path, if the scheme is HTTP.
     pub path: Option<String>,
 }
 
-impl FromStr for Supervisor {
+impl FromStr for SupervisorArg {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Supervisor, String> {
-        let (said, address) = match text.split_once("://") {
+    fn from_str(text: &str) -> Result<SupervisorArg, String> {
+        let (explicit_tls, address) = match text.split_once("://") {
             None => (None, text),
             Some(("http", rest)) => {
                 let (address, path) = rest.split_once('/').unwrap_or((rest, ""));
                 if !path.bytes().all(|byte| byte.is_ascii_graphic()) {
                     return Err("the path has blanks or special characters; write them as %XX".to_owned());
                 }
-                return Ok(Supervisor { address: callable(address)?, tls: false, path: Some(format!("/{path}")) });
+                return Ok(SupervisorArg {
+                    address: parse_remote_address(address)?,
+                    tls: false,
+                    path: Some(format!("/{path}")),
+                });
             }
             Some(("tcp", address)) => (Some(false), address),
             Some(("tls", address)) => (Some(true), address),
@@ -257,25 +263,25 @@ impl FromStr for Supervisor {
                 ));
             }
         };
-        let address = callable(address)?;
-        let tls = said.unwrap_or(address.port == 443);
-        Ok(Supervisor { address, tls, path: None })
+        let address = parse_remote_address(address)?;
+        let tls = explicit_tls.unwrap_or(address.port == 443);
+        Ok(SupervisorArg { address, tls, path: None })
     }
 }
 
 /// `--collector`: `HOST:PORT`, or `none`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Collector(pub Option<Address>);
+pub struct CollectorArg(pub Option<Address>);
 
-impl FromStr for Collector {
+impl FromStr for CollectorArg {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Collector, String> {
-        (text != "none").then(|| callable(text)).transpose().map(Collector)
+    fn from_str(text: &str) -> Result<CollectorArg, String> {
+        (text != "none").then(|| parse_remote_address(text)).transpose().map(CollectorArg)
     }
 }
 
-/// A team of the course, such as `grupo_07`. Its number alone is read, too.
+/// A student team in the course, such as `grupo_07`. The bare number is accepted too.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupLabel(pub String);
 
@@ -291,27 +297,27 @@ impl FromStr for GroupLabel {
 
 /// Name of a node or a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Label(pub String);
+pub struct NameArg(pub String);
 
-impl FromStr for Label {
+impl FromStr for NameArg {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Label, String> {
+    fn from_str(text: &str) -> Result<NameArg, String> {
         if !is_valid_name(text) {
             return Err(format!("expected 1 to {MAX_NAME_BYTES} bytes without control characters"));
         }
-        Ok(Label(text.to_owned()))
+        Ok(NameArg(text.to_owned()))
     }
 }
 
 /// A number of bytes: `65536`, or with a unit K, M, G or T in powers of 1024: `512M`, `2G`, `1.5GiB`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bytes(pub u64);
+pub struct ByteSizeArg(pub u64);
 
-impl FromStr for Bytes {
+impl FromStr for ByteSizeArg {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Bytes, String> {
+    fn from_str(text: &str) -> Result<ByteSizeArg, String> {
         let expected = || "expected bytes such as 1048576, or a number with K, M, G or T such as 512M or 2G".to_owned();
         let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
         let (number, unit) = text.split_at(digits);
@@ -326,68 +332,66 @@ impl FromStr for Bytes {
         };
         // Whole numbers are exact; fractions may be rounded to a byte.
         if let Ok(number) = number.parse::<u64>() {
-            return number.checked_mul(1 << shift).map(Bytes).ok_or_else(expected);
+            return number.checked_mul(1 << shift).map(ByteSizeArg).ok_or_else(expected);
         }
         let number: f64 = number.parse().map_err(|_| expected())?;
-        Bytes::from_number(number * f64::from(1_u32 << (shift / 2)).powi(2))
+        ByteSizeArg::from_number(number * f64::from(1_u32 << (shift / 2)).powi(2))
     }
 }
 
-impl Bytes {
-    fn from_number(number: f64) -> Result<Bytes, String> {
+impl ByteSizeArg {
+    fn from_number(number: f64) -> Result<ByteSizeArg, String> {
         if (0.0..9e15).contains(&number) {
-            Ok(Bytes(number.round() as u64))
+            Ok(ByteSizeArg(number.round() as u64))
         } else {
             Err("expected a number of bytes from 0 to 9 million GB".to_owned())
         }
     }
 }
 
-/// `--durability`.
+/// The value of `--durability`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Durable(pub Durability);
+pub struct DurabilityArg(pub Durability);
 
-impl FromStr for Durable {
+impl FromStr for DurabilityArg {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Durable, &'static str> {
-        Durability::parse(text).map(Durable).ok_or("expected fsync, os or memory")
+    fn from_str(text: &str) -> Result<DurabilityArg, &'static str> {
+        Durability::parse(text).map(DurabilityArg).ok_or("expected fsync, os or memory")
     }
 }
 
 /// `--discovery`: a UDP port, or whether discovery is on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Discovery(pub Option<u16>);
+pub struct DiscoveryArg(pub Option<u16>);
 
-impl FromStr for Discovery {
+impl FromStr for DiscoveryArg {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Discovery, &'static str> {
+    fn from_str(text: &str) -> Result<DiscoveryArg, &'static str> {
         match text.to_ascii_lowercase().as_str() {
-            "true" | "yes" | "on" => Ok(Discovery(Some(DISCOVERY_PORT))),
-            "false" | "no" | "off" => Ok(Discovery(None)),
+            "true" | "yes" | "on" => Ok(DiscoveryArg(Some(DISCOVERY_PORT))),
+            "false" | "no" | "off" => Ok(DiscoveryArg(None)),
             port => match port.parse() {
-                Ok(port @ 1..) => Ok(Discovery(Some(port))),
+                Ok(port @ 1..) => Ok(DiscoveryArg(Some(port))),
                 _ => Err("expected a UDP port from 1 to 65535, true or false"),
             },
         }
     }
 }
 
-/// Error text for a bad port.
-const PORT: &str = "expected a port from 0 to 65535, such as 9101";
+/// The error message for an invalid port.
+const PORT_ERROR: &str = "expected a port from 0 to 65535, such as 9101";
 
 /// Parses a port from the command line.
 pub fn parse_port(text: &str) -> Result<u16, &'static str> {
-    text.parse().map_err(|_| PORT)
+    text.parse().map_err(|_| PORT_ERROR)
 }
 
-/// Parses a number of jobs.
 pub fn parse_jobs(text: &str) -> Result<u64, &'static str> {
     text.parse().map_err(|_| "expected a whole number of jobs, such as 100")
 }
 
-/// Parses a whole number.
 pub fn parse_count(text: &str) -> Result<u32, &'static str> {
     text.parse().map_err(|_| "expected a whole number, such as 4")
 }
@@ -395,26 +399,26 @@ pub fn parse_count(text: &str) -> Result<u32, &'static str> {
 /// Reads a port from TOML.
 pub fn port<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u16>, D::Error> {
     let number = i64::deserialize(deserializer)?;
-    let port = u16::try_from(number).map_err(|_| de::Error::custom(PORT))?;
+    let port = u16::try_from(number).map_err(|_| de::Error::custom(PORT_ERROR))?;
     Ok(Some(port))
 }
 
 /// Reads the peers from TOML: one string, or a list of strings.
-pub fn peers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Peers>>, D::Error> {
-    struct Read;
-    impl<'de> Visitor<'de> for Read {
-        type Value = Vec<Peers>;
+pub fn peers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<PeerListArg>>, D::Error> {
+    struct PeerListVisitor;
+    impl<'de> Visitor<'de> for PeerListVisitor {
+        type Value = Vec<PeerListArg>;
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("a peer such as \"127.0.0.1:9102\", or a list of them")
         }
-        fn visit_str<E: de::Error>(self, text: &str) -> Result<Vec<Peers>, E> {
+        fn visit_str<E: de::Error>(self, text: &str) -> Result<Vec<PeerListArg>, E> {
             text.parse().map(|peers| vec![peers]).map_err(E::custom)
         }
-        fn visit_seq<A: de::SeqAccess<'de>>(self, list: A) -> Result<Vec<Peers>, A::Error> {
+        fn visit_seq<A: de::SeqAccess<'de>>(self, list: A) -> Result<Vec<PeerListArg>, A::Error> {
             Vec::deserialize(SeqAccessDeserializer::new(list))
         }
     }
-    deserializer.deserialize_any(Read).map(Some)
+    deserializer.deserialize_any(PeerListVisitor).map(Some)
 }
 
 /// Implements `Deserialize` for values that are strings in TOML.
@@ -427,26 +431,25 @@ macro_rules! from_toml_string {
         }
     )*};
 }
-from_toml_string!(BindHost, Advertise, Label, Peers, Durable, Supervisor, Collector);
+from_toml_string!(BindHost, AdvertiseArg, NameArg, PeerListArg, DurabilityArg, SupervisorArg, CollectorArg);
 
-/// A plain value in TOML.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "a string, a number, true or false")]
-enum Plain {
+enum TomlScalar {
     Flag(bool),
     Number(f64),
     Text(String),
 }
 
-/// Implements `Deserialize` for values that are strings in TOML, or else numbers or flags.
+/// Implements `Deserialize` for types that TOML may give as a string, a number or a boolean.
 macro_rules! from_toml_value {
     ($kind:ident, $what:literal, $from_number:expr, $from_flag:expr) => {
         impl<'de> Deserialize<'de> for $kind {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<$kind, D::Error> {
-                match Plain::deserialize(deserializer)? {
-                    Plain::Text(text) => text.parse().map_err(de::Error::custom),
-                    Plain::Number(number) => $from_number(number).map_err(de::Error::custom),
-                    Plain::Flag(flag) => {
+                match TomlScalar::deserialize(deserializer)? {
+                    TomlScalar::Text(text) => text.parse().map_err(de::Error::custom),
+                    TomlScalar::Number(number) => $from_number(number).map_err(de::Error::custom),
+                    TomlScalar::Flag(flag) => {
                         $from_flag(flag).ok_or_else(|| de::Error::invalid_type(Unexpected::Bool(flag), &$what))
                     }
                 }
@@ -454,16 +457,18 @@ macro_rules! from_toml_value {
         }
     };
 }
-from_toml_value!(Span, "seconds, or a string such as \"500ms\"", Span::from_seconds, |_| None);
-from_toml_value!(JobTimeout, "seconds or a string", |number| Span::from_seconds(number).map(JobTimeout), |_| None);
+from_toml_value!(DurationArg, "seconds, or a string such as \"500ms\"", DurationArg::from_seconds, |_| None);
+from_toml_value!(JobTimeout, "seconds or a string", |number| DurationArg::from_seconds(number).map(JobTimeout), |_| {
+    None
+});
 from_toml_value!(GroupLabel, "a group", |number: f64| number.to_string().parse::<GroupLabel>(), |_| None);
-from_toml_value!(Bytes, "bytes, or a string such as \"512M\"", Bytes::from_number, |_| None);
+from_toml_value!(ByteSizeArg, "bytes, or a string such as \"512M\"", ByteSizeArg::from_number, |_| None);
 from_toml_value!(Percent, "a percentage from 0 to 100", Percent::from_number, |_| None);
 from_toml_value!(
-    Discovery,
+    DiscoveryArg,
     "a UDP port, true or false",
-    |port: f64| port.to_string().parse::<Discovery>(),
-    |on: bool| Some(Discovery(on.then_some(DISCOVERY_PORT)))
+    |port: f64| port.to_string().parse::<DiscoveryArg>(),
+    |on: bool| Some(DiscoveryArg(on.then_some(DISCOVERY_PORT)))
 );
 
 #[cfg(test)]
@@ -472,18 +477,18 @@ mod tests {
 
     #[test]
     fn options_take_durations_of_up_to_a_year_in_whole_microseconds() {
-        let micros = |text: &str| text.parse::<Span>().map(|span| span.0.as_micros());
+        let micros = |text: &str| text.parse::<DurationArg>().map(|duration| duration.0.as_micros());
         assert_eq!(
             ["1.5s", "5min", "7d", "0.0000016"].map(micros),
             [1_500_000, 300_000_000, 604_800_000_000, 2].map(Ok)
         );
         assert_eq!(micros("367d").unwrap_err(), "expected a duration from 0 to one year");
-        assert_eq!(micros("2 days").unwrap_err(), Span::EXPECTED);
+        assert_eq!(micros("2 days").unwrap_err(), DurationArg::EXPECTED);
     }
 
     #[test]
     fn bytes_are_powers_of_1024() {
-        let bytes = |text: &str| text.parse::<Bytes>().map(|bytes| bytes.0);
+        let bytes = |text: &str| text.parse::<ByteSizeArg>().map(|bytes| bytes.0);
         assert_eq!(bytes("65536"), Ok(65_536));
         assert_eq!(bytes("512M"), Ok(512 << 20));
         assert_eq!(bytes("2g"), Ok(2 << 30));
@@ -497,8 +502,8 @@ mod tests {
     }
 
     #[test]
-    fn discovery_is_a_port_or_a_word() {
-        let port = |text: &str| text.parse::<Discovery>().map(|discovery| discovery.0);
+    fn discovery_is_a_port_or_a_boolean() {
+        let port = |text: &str| text.parse::<DiscoveryArg>().map(|discovery| discovery.0);
         assert_eq!((port("true"), port("OFF"), port("6000")), (Ok(Some(5000)), Ok(None), Ok(Some(6000))));
         assert!(port("0").is_err() && port("65536").is_err() && port("").is_err());
     }
@@ -515,33 +520,33 @@ mod tests {
 
     #[test]
     fn peers_are_addresses_with_an_optional_dialect() {
-        let peer: Peer = "localhost:9102,dialect=2025-2".parse().unwrap();
+        let peer: PeerArg = "localhost:9102,dialect=2025-2".parse().unwrap();
         assert_eq!((peer.address.to_string().as_str(), peer.dialect), ("localhost:9102", Some(Dialect::Gen2025_2)));
-        assert_eq!("[::1]:9102".parse::<Peer>().unwrap().dialect, None);
-        let error = |text: &str| text.parse::<Peer>().unwrap_err();
+        assert_eq!("[::1]:9102".parse::<PeerArg>().unwrap().dialect, None);
+        let error = |text: &str| text.parse::<PeerArg>().unwrap_err();
         assert!(error("localhost").contains("has no port"));
         assert!(error("a:1,dialect=latin").contains("native, seed, 2025-2, 2026-1"));
         assert!(error("a:1,tongue=seed").contains("expected ,dialect=NAME or ,workers=PORT"));
-        let peer: Peer = "lab:9101,workers=9102,dialect=2025-2".parse().unwrap();
+        let peer: PeerArg = "lab:9101,workers=9102,dialect=2025-2".parse().unwrap();
         assert_eq!((peer.dialect, peer.workers), (Some(Dialect::Gen2025_2), Some(9102)));
         assert!(error("a:1,workers=0").contains("1 to 65535") && error("a:1,workers=x").contains("1 to 65535"));
         assert!(error("a:1,workers=5,workers=6").contains("expected once"));
         assert!(error("0.0.0.0:9102").contains("cannot be called"));
-        assert_eq!(" a:1  b:2 ".parse::<Peers>().unwrap().0.len(), 2);
-        assert_eq!("".parse::<Peers>().unwrap().0.len(), 0);
-        let several: Peers = "a:1,b:2,dialect=seed, c:3,workers=4,d:5,".parse().unwrap();
+        assert_eq!(" a:1  b:2 ".parse::<PeerListArg>().unwrap().0.len(), 2);
+        assert_eq!("".parse::<PeerListArg>().unwrap().0.len(), 0);
+        let several: PeerListArg = "a:1,b:2,dialect=seed, c:3,workers=4,d:5,".parse().unwrap();
         let shown = several.0.iter().map(|peer| (peer.address.to_string(), peer.dialect.is_some(), peer.workers));
         let peer = |address: &str, dialect, workers| (address.to_owned(), dialect, workers);
         let expected =
             [peer("a:1", false, None), peer("b:2", true, None), peer("c:3", false, Some(4)), peer("d:5", false, None)];
         assert!(shown.eq(expected));
-        assert_eq!("9102,workers=1,9103".parse::<Peers>(), "127.0.0.1:9102,workers=1 127.0.0.1:9103".parse());
-        assert!("a:1,b".parse::<Peers>().unwrap_err().contains("`,b` is unknown"));
+        assert_eq!("9102,workers=1,9103".parse::<PeerListArg>(), "127.0.0.1:9102,workers=1 127.0.0.1:9103".parse());
+        assert!("a:1,b".parse::<PeerListArg>().unwrap_err().contains("`,b` is unknown"));
     }
 
     #[test]
-    fn a_supervisor_is_called_over_tls_where_its_port_or_its_scheme_says_so() {
-        let read = |text: &str| text.parse::<Supervisor>().map(|it| (it.address.to_string(), it.tls));
+    fn a_supervisor_address_uses_tls_depending_on_its_port_or_scheme() {
+        let read = |text: &str| text.parse::<SupervisorArg>().map(|it| (it.address.to_string(), it.tls));
         assert_eq!(read("lab:8000"), Ok(("lab:8000".to_owned(), false)));
         assert_eq!(read("lab:443"), Ok(("lab:443".to_owned(), true)));
         assert_eq!(read("tcp://lab:443"), Ok(("lab:443".to_owned(), false)));
@@ -553,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_to_listen_on_are_numbers_or_localhost() {
+    fn bind_hosts_are_ip_addresses_or_localhost() {
         let ip = |text: &str| text.parse::<BindHost>().unwrap().0.to_string();
         assert_eq!(ip("localhost"), "127.0.0.1");
         assert_eq!(ip("::1"), "::1");
@@ -563,7 +568,7 @@ mod tests {
 
     #[test]
     fn an_advertised_host_may_come_without_its_port() {
-        let read = |text: &str| text.parse::<Advertise>().map(|it| (it.host.to_string(), it.port));
+        let read = |text: &str| text.parse::<AdvertiseArg>().map(|it| (it.host.to_string(), it.port));
         assert_eq!(read("node-a.lab"), Ok(("node-a.lab".to_owned(), None)));
         assert_eq!(read("192.168.1.7:9101"), Ok(("192.168.1.7".to_owned(), Some(9101))));
         assert_eq!(read("fe80::1"), Ok(("fe80::1".to_owned(), None)));

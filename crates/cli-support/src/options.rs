@@ -1,21 +1,21 @@
-//! What all checks of options share.
+//! Helpers for validating options.
 
 use std::path::Path;
 
 use mutirao_transport::tls;
 use mutirao_wire::text;
 
-/// Why the options cannot be used: names the option and what was expected.
+/// An invalid option. The message names the option and the expected value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct OptionError(pub String);
 
-/// Fails with the text of `otherwise` unless the condition holds.
-pub fn check(holds: bool, otherwise: impl FnOnce() -> String) -> Result<(), OptionError> {
-    if holds { Ok(()) } else { Err(OptionError(otherwise())) }
+/// Returns an error built by `message` unless `condition` is true.
+pub fn check(condition: bool, message: impl FnOnce() -> String) -> Result<(), OptionError> {
+    if condition { Ok(()) } else { Err(OptionError(message())) }
 }
 
-/// Reads the values of a repeated option. Each may hold several, separated by commas or spaces.
+/// Parses the values of a repeatable option. Each value may contain several items, separated by commas or spaces.
 pub fn list<T>(
     option: &str,
     values: Option<Vec<String>>,
@@ -26,17 +26,17 @@ pub fn list<T>(
     words.map(|word| read(word).ok_or_else(|| OptionError(format!("{option} {word}: expected {expected}")))).collect()
 }
 
-/// Reads the text file that an option names. The error names both.
+/// Reads the text file given to an option. Errors include the option and the path.
 pub fn read_text(option: &str, path: &Path) -> Result<String, OptionError> {
-    tls::read(path).and_then(text::decode).map_err(|what| fault(option, path, &what))
+    tls::read(path).and_then(text::decode).map_err(|error| file_error(option, path, &error))
 }
 
-/// Reads the password in the file that an option names. Only line breaks at its end are not part of it.
+/// Reads a password from the file given to an option. Only trailing line breaks are stripped.
 pub fn read_password(option: &str, path: &Path) -> Result<String, OptionError> {
-    let text = tls::read(path).and_then(text::decode_exactly).map_err(|what| fault(option, path, &what))?;
+    let text = tls::read(path).and_then(text::decode_exactly).map_err(|error| file_error(option, path, &error))?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-fn fault(option: &str, path: &Path, what: &str) -> OptionError {
-    OptionError(format!("{option} {}: {what}", path.display()))
+fn file_error(option: &str, path: &Path, error: &str) -> OptionError {
+    OptionError(format!("{option} {}: {error}", path.display()))
 }

@@ -1,4 +1,4 @@
-//! The two names of the program.
+//! Detects whether the program was invoked as `node` or as `mutirao`.
 
 use std::env;
 
@@ -15,7 +15,7 @@ pub enum ProgramName {
 }
 
 impl ProgramName {
-    /// The name as typed.
+    /// The name as typed on the command line.
     pub fn as_str(self) -> &'static str {
         match self {
             ProgramName::Node => "node",
@@ -24,12 +24,12 @@ impl ProgramName {
     }
 
     /// The name under which this process was started; `node` for any other name.
-    pub fn called() -> ProgramName {
+    pub fn current() -> ProgramName {
         if PROGRAM.as_str() == ProgramName::Mutirao.as_str() { ProgramName::Mutirao } else { ProgramName::Node }
     }
 
-    /// What to type to start this program again: its path if it was started by path, as `cargo run` does.
-    pub fn typed() -> String {
+    /// The command that starts this program again: its path if it was started by path, as `cargo run` does.
+    pub fn invocation() -> String {
         let path = env::args_os()
             .next()
             .and_then(|path| path.into_string().ok())

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_sorted::Order;
 use mutirao_wire::Address;
 
@@ -86,7 +86,7 @@ impl FromStr for ScheduledKill {
     fn from_str(text: &str) -> Result<ScheduledKill, String> {
         let expected = || "expected NAME@SECONDS, such as m1@2 or w4@0.5".to_owned();
         let (name, after) = text.split_once('@').ok_or_else(expected)?;
-        let after: Span = after.parse().map_err(|_| expected())?;
+        let after: DurationArg = after.parse().map_err(|_| expected())?;
         if name.is_empty() { Err(expected()) } else { Ok(ScheduledKill { name: name.to_owned(), after: after.0 }) }
     }
 }

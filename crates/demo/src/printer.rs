@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use mutirao_cli_support::has_colours;
+use mutirao_cli_support::use_colour;
 use mutirao_wire::sentences::shown;
 use mutirao_wire::text::{one_line, printable};
 
@@ -36,7 +36,7 @@ pub(super) struct Printer {
 impl Printer {
     /// Uses standard output. `NO_COLOR` turns the colours off.
     pub(super) fn stdout() -> Printer {
-        Printer { out: Box::new(io::stdout()), colour: has_colours() }
+        Printer { out: Box::new(io::stdout()), colour: use_colour() }
     }
 
     /// Prints a node's log line, prefixed with the time and the node's name.

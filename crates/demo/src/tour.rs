@@ -92,7 +92,7 @@ impl Tour {
             if !missing.is_empty() {
                 figures.push(format!("not seen: {}", missing.join(", ")));
             }
-            figures.extend(next_steps(plan.rule, &ProgramName::typed()));
+            figures.extend(next_steps(plan.rule, &ProgramName::invocation()));
         }
         self.screen.end_step()?;
         if !summary.succeeded {

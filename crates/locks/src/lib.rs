@@ -12,7 +12,7 @@ use std::time::Duration;
 
 pub use app_instance::launch;
 use mutirao_cli_support::exit;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_wire::Address;
 
 /// What to run, under which lease, and when.
@@ -65,7 +65,7 @@ pub fn run(options: &LockOptions) -> u8 {
     if grace > longest {
         return exit::error(
             exit::USAGE,
-            format!("--grace {}: expected at most a quarter of --ttl, {}", Span(grace), Span(longest)),
+            format!("--grace {}: expected at most a quarter of --ttl, {}", DurationArg(grace), DurationArg(longest)),
         );
     }
     holder::run(options, grace)

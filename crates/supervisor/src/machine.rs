@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
-use mutirao_cli_support::option_types::{Advertise, BindHost};
+use mutirao_cli_support::option_types::{AdvertiseArg, BindHost};
 use mutirao_lab::Outcome;
 use mutirao_lab::card::MAX_ADDRESSES;
 use mutirao_lab::home::{Home, Stored};
@@ -150,7 +150,7 @@ impl MachineConfig {
     pub fn addresses(&self) -> Vec<Address> {
         let bind = self.bind();
         let at = |host| Address { host, port: bind.port() };
-        let advertised = value::<Advertise>(&self.master, "advertise");
+        let advertised = value::<AdvertiseArg>(&self.master, "advertise");
         let mut all =
             Vec::from_iter(advertised.map(|it| Address { host: it.host, port: it.port.unwrap_or(bind.port()) }));
         let ips = if bind.ip().is_unspecified() { interfaces(bind.is_ipv6()) } else { Vec::new() };

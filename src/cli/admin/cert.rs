@@ -84,7 +84,7 @@ impl CertArgs {
 
     fn usage(&self) -> String {
         let words = |name: &str| certificates::files(&self.dir, name).map(|path| shell_word(&path.to_string_lossy()));
-        let program = ProgramName::typed();
+        let program = ProgramName::invocation();
         let [ca, ca_key] = words("ca");
         let line = |start: &str, name: &str| {
             let [certificate, key] = words(name);

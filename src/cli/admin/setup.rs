@@ -20,7 +20,7 @@ use std::{env, io};
 use clap::Args;
 use mutirao_auth::{TokenRequest, TokenRole};
 use mutirao_cli_support::ProgramName;
-use mutirao_cli_support::option_types::Advertise;
+use mutirao_cli_support::option_types::AdvertiseArg;
 use mutirao_lab::Outcome;
 use mutirao_lab::certificates::write_new;
 use mutirao_lab::keys::Keys;
@@ -62,15 +62,15 @@ pub(crate) struct SetupArgs {
 
     /// Name or IP address of each machine with a master and a worker; the port is 9101 by default
     #[arg(value_name = "HOST[:PORT]", value_parser = parse_machine)]
-    masters: Vec<Advertise>,
+    masters: Vec<AdvertiseArg>,
 
     /// A machine with a worker but no master, which does not get the secret; can be repeated
     #[arg(long, value_name = "HOST", value_parser = parse_machine)]
-    worker: Vec<Advertise>,
+    worker: Vec<AdvertiseArg>,
 
     /// A machine with a proxy on port 8000 for the service `web`; can be repeated
     #[arg(long, value_name = "HOST", value_parser = parse_machine)]
-    proxy: Vec<Advertise>,
+    proxy: Vec<AdvertiseArg>,
 
     /// Make new tokens and certificates for all machines. The previous files move to DIR/replaced-N
     #[arg(long)]
@@ -83,10 +83,10 @@ pub(crate) struct SetupArgs {
 
 /// Parses a machine's address. Only hosts that are valid in a certificate are accepted, which also makes them safe to
 /// use in paths and TOML.
-fn parse_machine(text: &str) -> Result<Advertise, String> {
-    let Advertise { host, port } = text.parse()?;
+fn parse_machine(text: &str) -> Result<AdvertiseArg, String> {
+    let AdvertiseArg { host, port } = text.parse()?;
     let canonical = server_name(&host)?.to_str().trim_end_matches('.').parse::<Host>();
-    Ok(Advertise { host: canonical.map_err(|error| error.to_string())?, port })
+    Ok(AdvertiseArg { host: canonical.map_err(|error| error.to_string())?, port })
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -148,7 +148,7 @@ impl SetupArgs {
         let masters = self.masters.iter().flat_map(|named| [(named, SetupRole::Master), (named, SetupRole::Worker)]);
         let workers = self.worker.iter().map(|named| (named, SetupRole::Worker));
         let proxies = self.proxy.iter().map(|named| (named, SetupRole::Proxy));
-        for (Advertise { host, port }, role) in masters.chain(workers).chain(proxies) {
+        for (AdvertiseArg { host, port }, role) in masters.chain(workers).chain(proxies) {
             let address = Address { host: host.clone(), port: port.unwrap_or(9101) };
             // Avoid colons, which `scp` would interpret as the end of a host name.
             let name = format!("mutirao-{host}").replace(':', "_");
@@ -348,7 +348,7 @@ data-dir = "/var/lib/mutirao"
                 quoted_path(replaced)
             );
         }
-        let program = ProgramName::typed();
+        let program = ProgramName::invocation();
         Ok(format!(
             "{notes}To use the cluster from here:\n  . {}\n  {program} member ls\n\n\
              The first token or certificate expires at {}. Before that:\n  {program} admin setup {dir} --renew\n\n\

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_auth::{AnyClaims, Secret, TokenRequest, TokenRole};
-use mutirao_cli_support::option_types::{Span, parse_count};
+use mutirao_cli_support::option_types::{DurationArg, parse_count};
 use mutirao_os::PROGRAM;
 use mutirao_wire::text::Decoder;
 use mutirao_wire::time::parse_duration;
@@ -109,7 +109,7 @@ pub(crate) struct RevokeArgs {
 
 pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
     // Accept a leading `+`, as in `+90d`, for backward compatibility.
-    parse_duration(text.strip_prefix('+').unwrap_or(text)).ok_or_else(|| Span::EXPECTED.to_owned())
+    parse_duration(text.strip_prefix('+').unwrap_or(text)).ok_or_else(|| DurationArg::EXPECTED.to_owned())
 }
 
 /// Issues a token and prints it.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_batch::fields::parse_memory;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::files::apps::Archive;
 use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
@@ -53,12 +53,12 @@ pub(crate) struct AppSettingsArgs {
 
     /// How long an instance may take to pass its first health check [default: 30]
     #[arg(long, value_name = "SECONDS")]
-    start_within: Option<Span>,
+    start_within: Option<DurationArg>,
 
     /// Time until a lost worker's instances are moved. A worker that cannot reach a majority of the masters stops them
     /// after 70 % of this time [default: 20]
     #[arg(long, value_name = "SECONDS")]
-    lease: Option<Span>,
+    lease: Option<DurationArg>,
 
     /// Keep running without a majority of the masters. For a while, an instance may then run twice. Turn it off with
     /// --keep-running=false
@@ -72,7 +72,7 @@ pub(crate) struct AppSettingsArgs {
 
     /// How long an instance may take to exit after SIGTERM, before it gets SIGKILL [default: 10]
     #[arg(long, value_name = "SECONDS")]
-    stop_within: Option<Span>,
+    stop_within: Option<DurationArg>,
 
     /// Slots to reserve per instance [default: 0]
     #[arg(long, value_name = "COUNT")]
@@ -113,7 +113,7 @@ impl AppSettingsArgs {
         let needs = Some(self.needs).filter(|names| !names.is_empty());
         let needs = needs.map(|names| if names == ["none"] { Vec::new() } else { names });
         Needs::default().with_named(needs.iter().flatten()).map_err(|why| format!("needs: {why}"))?;
-        let within = |option: &str, duration: Option<Span>, least: Duration| match duration {
+        let within = |option: &str, duration: Option<DurationArg>, least: Duration| match duration {
             Some(duration) if !(least..=LEASE_TTL.1).contains(&duration.0) => {
                 Err(format!("{option} is {duration}; expected {least:?} to 1 h"))
             }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mutirao_classroom::check::course::catalogue::manifest;
 use mutirao_classroom::check::report::{Format, Language};
 use mutirao_classroom::check::{Case, Generation, Options, Role, Run, Verdict, cases, word};
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_wire::Address;
 
 use crate::cli::exit;
@@ -82,7 +82,8 @@ pub(crate) struct ClassCheckArgs {
 }
 
 fn parse_timeout(text: &str) -> Result<Duration, String> {
-    Span::within(Duration::from_millis(100), Duration::from_secs(3600), "100ms to 1h")(text).map(|duration| duration.0)
+    DurationArg::within(Duration::from_millis(100), Duration::from_secs(3600), "100ms to 1h")(text)
+        .map(|duration| duration.0)
 }
 
 /// Resolves an address, treating a bare port as loopback. IPv4 is preferred, because few student programs listen on

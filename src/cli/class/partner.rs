@@ -8,7 +8,7 @@ use mutirao_classroom::check::Generation;
 use mutirao_classroom::partner;
 use mutirao_classroom::partner::{Plan, Rudeness};
 use mutirao_cli_support::interrupts::interrupts;
-use mutirao_cli_support::option_types::{BindHost, Span, parse_port};
+use mutirao_cli_support::option_types::{BindHost, DurationArg, parse_port};
 use mutirao_wire::Address;
 
 use crate::cli::exit;
@@ -40,10 +40,10 @@ pub(crate) struct PartnerArgs {
     name: Option<String>,
     /// Time that a worker takes for a task
     #[arg(long, value_name = "SECONDS", default_value = "200ms")]
-    work: Span,
+    work: DurationArg,
     /// Wait this long before each message
     #[arg(long, value_name = "SECONDS", default_value = "0")]
-    slow: Span,
+    slow: DurationArg,
     /// Misbehave now and then, in these ways or in all
     #[arg(long, value_name = "WAYS", num_args = 0..=1, value_delimiter = ',')]
     #[arg(default_missing_value = "split,join,duplicate,fields,drop")]

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mutirao_classroom::recording::read;
 use mutirao_classroom::recording::replay::{Replay, Side, script};
-use mutirao_cli_support::option_types::{Span, parse_port};
+use mutirao_cli_support::option_types::{DurationArg, parse_port};
 use mutirao_wire::Address;
 
 use super::record;
@@ -43,8 +43,8 @@ pub(crate) struct ReplayArgs {
     conn: Vec<u64>,
     /// How much longer than in the recording the program may take for a line
     #[arg(long, value_name = "SECONDS", default_value = "5")]
-    #[arg(value_parser = Span::within(Duration::from_millis(1), Duration::from_secs(3600), "1ms to 1h"))]
-    timeout: Span,
+    #[arg(value_parser = DurationArg::within(Duration::from_millis(1), Duration::from_secs(3600), "1ms to 1h"))]
+    timeout: DurationArg,
     /// Keep the recorded pauses, up to a minute each
     #[arg(long)]
     pace: bool,

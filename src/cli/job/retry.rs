@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mutirao_batch::fields::parse_memory;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::ask::job_line;
 use mutirao_client::files::amend::amend;
 use mutirao_client::files::is_dash;
@@ -39,7 +39,7 @@ pub(crate) struct RetryArgs {
 
     /// New time limit per attempt, or none
     #[arg(long, value_name = "SECONDS", value_parser = parse_timeout)]
-    job_timeout: Option<Span>,
+    job_timeout: Option<DurationArg>,
 
     /// Replace this input file or directory; other inputs are unchanged; can be repeated
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser())]

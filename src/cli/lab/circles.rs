@@ -31,7 +31,7 @@ pub(super) fn warn_of_unknown(home: &Home, trusted: &[String]) -> Outcome<()> {
 /// The message that `join` prints after joining a circle.
 pub(super) fn join_message(circle: &CircleView) -> String {
     let CircleView { name, founder, own_name, .. } = circle;
-    let program = ProgramName::typed();
+    let program = ProgramName::invocation();
     let sandbox_note = match super::health::sandbox() {
         Sandbox::Complete | Sandbox::WithoutNamespaces(_) => "Their commands run here only confined.".to_owned(),
         Sandbox::Broken(_) => "Their commands do not run here, because the sandbox does not work.".to_owned(),
@@ -137,7 +137,7 @@ fn remove(home: &Home, circle: &CircleView, member: &MemberView) -> Outcome<Stri
     }
     let issued: Offers = home.load()?;
     for entry in issued.invitations.values().filter(|entry| entry.is_for(circle) && entry.check(now()).is_ok()) {
-        let program = ProgramName::typed();
+        let program = ProgramName::invocation();
         report += &format!(
             "\nAny other lab can still use an open invitation; `{program} admin revoke {}` ends it",
             entry.name

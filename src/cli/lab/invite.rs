@@ -133,7 +133,7 @@ pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
     let times = if args.uses == 1 { "once".to_owned() } else { format!("{} times", args.uses) };
     let joiner = args.circle.as_ref().map_or(role.as_str().to_owned(), |circle| format!("member of {circle}"));
     let err = format!("Type this on the new {joiner}. It works {times}, until {until}; keep it private.\n");
-    let line = format!("{} join {}", ProgramName::typed(), shell_word(&invitation));
+    let line = format!("{} join {}", ProgramName::invocation(), shell_word(&invitation));
     let fields = json!({"INVITATION": invitation, "ROLE": role, "NAME": name, "USES": args.uses, "EXPIRES": until});
     Ok(CommandOutput { err, ..OutputStyle::for_stdout(args.json).text_or_json(line, &fields) })
 }

@@ -227,7 +227,7 @@ fn join_as_neighbour(
             "Its commands run here only with --lend-unconfined, because this system cannot confine them."
         }
     };
-    let program = ProgramName::typed();
+    let program = ProgramName::invocation();
     let message = format!(
         "The lab {name} is now a neighbour, and knows you as {}. You lend to each other.\n\
          {sandbox_note} `{program} loan pause` frees this machine, and `{program} admin revoke {name}` ends it.\n",

@@ -49,7 +49,7 @@ pub(crate) fn run(args: &LeaveArgs) -> Outcome<String> {
     }
     let name = change.machine.name.clone();
     mutirao_supervisor::shut_down(home, change.machine.clone())?;
-    let program = ProgramName::typed();
+    let program = ProgramName::invocation();
     if role != Role::Master && clones::may_be_shared(home) {
         eprintln!(
             "note: {name} stays a member, because this may be a clone; if not, type `{program} admin revoke {name}` on a master"

@@ -305,7 +305,7 @@ impl MachineChange {
         if let Some(waits) = waiting::read_reason(home, machine, Role::Worker) {
             survives += &format!(
                 "\n{waits}\n`{} up --now` stops the jobs instead, and queues them again.",
-                ProgramName::typed()
+                ProgramName::invocation()
             );
         }
         Ok(format!("{preamble}{}", self.report(&survives, cfg!(windows))?))
@@ -330,7 +330,7 @@ impl MachineChange {
                 "note: jobs keep their variables, although this terminal has another {differing}; --env NAME takes its value"
             );
         }
-        let program = ProgramName::typed();
+        let program = ProgramName::invocation();
         let word = |name: &str| shell_word(&home.path(name).to_string_lossy());
         let master = machine.masters(home)?.into_iter().next().unwrap_or_default();
         let in_allocations =
@@ -415,7 +415,7 @@ pub(crate) fn down() -> Outcome<String> {
         eprintln!("{WAITING_NOTICE}");
     });
     mutirao_supervisor::shut_down(&change.home, change.machine)?;
-    let program = ProgramName::typed();
+    let program = ProgramName::invocation();
     let name = change.before.display_name();
     Ok(format!("{name} is down. Its data stays in {}, and `{program} up` starts it again.", change.home.0.display()))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use jiff::tz::TimeZone;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::Client;
 use mutirao_client::ask::{AskError, Conversation};
 use mutirao_client::question::{AGREEMENT, Told, all_pages, question};
@@ -156,7 +156,7 @@ fn reset(connection: &mut dyn Conversation, name: &str, unix: u64) -> Result<Str
         Err(error) if error.is_code(&ErrorCode::Claimed) => Err(ResetError::LeaderTooOld),
         Err(error) => Err(error.into()),
         Ok(_) => {
-            let ahead = Span(Duration::from_secs(lease.tick - unix));
+            let ahead = DurationArg(Duration::from_secs(lease.tick - unix));
             Ok(format!("reset `{shown}`: dropped a run that was claimed {ahead} in the future; the schedule resumes"))
         }
     }
@@ -202,7 +202,7 @@ fn listing(leases: &[Lease], schedules: &ScheduleStatuses, style: OutputStyle) -
 fn row(lease: &Lease) -> [String; 5] {
     let tick = if lease.tick == 0 { String::new() } else { lease.tick.to_string() };
     let holder = lease.holder.clone().unwrap_or_else(|| "(free)".to_owned());
-    [lease.name.clone(), holder, lease.fence.to_string(), Span(lease.ttl).to_string(), tick]
+    [lease.name.clone(), holder, lease.fence.to_string(), DurationArg(lease.ttl).to_string(), tick]
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use mutirao_cli_support::option_types::{Label, Span};
+use mutirao_cli_support::option_types::{DurationArg, NameArg};
 use mutirao_locks::{LockOptions, MissedRunPolicy};
 use mutirao_wire::LEASE_TTL;
 
@@ -21,7 +21,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(366 * 86_400);
 pub(crate) struct HolderArgs {
     /// Name of the lock or schedule, 1 to 64 bytes. Only one of all processes that use the same name runs its command
     #[arg(value_name = "NAME")]
-    name: Label,
+    name: NameArg,
 
     /// The command and its arguments
     #[arg(value_name = "COMMAND", last = true, required = true)]
@@ -34,20 +34,20 @@ pub(crate) struct HolderArgs {
 
     /// How long the lease lasts without a renewal, 1 s to 1 h. If a machine fails, another one takes over after this
     /// time at the latest
-    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = Span::within(LEASE_TTL.0, LEASE_TTL.1, "1 s to 1 h"))]
-    ttl: Span,
+    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = DurationArg::within(LEASE_TTL.0, LEASE_TTL.1, "1 s to 1 h"))]
+    ttl: DurationArg,
 
     /// Time between TERM and KILL when the lease is lost, at most a quarter of --ttl [default: a tenth of --ttl]
     #[arg(long, value_name = "SECONDS")]
-    grace: Option<Span>,
+    grace: Option<DurationArg>,
 
     /// Give up with exit code 75 if the lock is not free within this time; 0 tries once [default: no limit]
     #[arg(long, value_name = "SECONDS", conflicts_with_all = ["every", "at", "cron"])]
-    wait: Option<Span>,
+    wait: Option<DurationArg>,
 
     /// Run the command at this interval on one of the machines; whole seconds, from 1 s to a year
     #[arg(long, value_name = "SECONDS", value_parser = parse_every)]
-    every: Option<Span>,
+    every: Option<DurationArg>,
 
     /// Run the command each day at this time on one of the machines; repeat it for several times
     #[arg(long, value_name = "HH:MM[:SS]", value_delimiter = ',')]
@@ -67,7 +67,7 @@ pub(crate) struct HolderArgs {
 
     /// How long to wait for a connection
     #[arg(long, value_name = "SECONDS", default_value = "10")]
-    patience: Span,
+    patience: DurationArg,
 
     /// Write this program's own messages as lines of JSON; they go to standard error, since the command has standard
     /// output
@@ -145,8 +145,8 @@ start early, and the next holder waits until its own clock has caught up. The
 leading master rejects runs that are more than an hour ahead of its own clock,
 and drops such runs if they were recorded before.";
 
-fn parse_every(text: &str) -> Result<Span, String> {
-    let duration: Span = text.parse()?;
+fn parse_every(text: &str) -> Result<DurationArg, String> {
+    let duration: DurationArg = text.parse()?;
     let whole = duration.0.subsec_nanos() == 0 && (Duration::from_secs(1)..=MAX_INTERVAL).contains(&duration.0);
     if whole { Ok(duration) } else { Err(format!("{duration}: expected whole seconds, 1 s to a year")) }
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_core::Ends;
 use mutirao_runtime::inside::Controls;
@@ -19,11 +19,11 @@ static ALLOCATION_END: LazyLock<Option<SystemTime>> = LazyLock::new(|| {
 
 /// The lifetime limits of a worker with these options. `None` if it has none.
 pub(super) fn from_options(
-    when_idle: Option<Span>,
-    after: Option<Span>,
-    max_stop_within: Option<Span>,
+    when_idle: Option<DurationArg>,
+    after: Option<DurationArg>,
+    max_stop_within: Option<DurationArg>,
 ) -> Result<Option<Ends>, OptionError> {
-    let checked = |name: &str, duration: Option<Span>| {
+    let checked = |name: &str, duration: Option<DurationArg>| {
         let time = duration.map(|duration| duration.0);
         let is_valid = time.is_none_or(|time| !time.is_zero() && time <= MAX_JOB_TIME);
         check(is_valid, || format!("{name}: expected a time above 0 and up to 365 days, such as 5m")).map(|()| time)

@@ -4,7 +4,7 @@ use std::env;
 use std::path::{Path, PathBuf};
 
 use mutirao_auth::{AnyClaims, TokenRequest, TokenRole};
-use mutirao_cli_support::option_types::Peer;
+use mutirao_cli_support::option_types::PeerArg;
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_loans::slots::{Grant, Neighbour};
 use mutirao_os::PROGRAM;
@@ -36,7 +36,7 @@ struct NeighbourSpec {
 /// Parses all `--neighbour` values. `peers` and `own` are this master's peers and certificates.
 pub(super) fn read(
     values: &[String],
-    peers: &[Peer],
+    peers: &[PeerArg],
     own: Option<&Certificates>,
 ) -> Result<(Vec<Neighbour>, Vec<NeighbourLogin>), OptionError> {
     let mut neighbours: Vec<Neighbour> = Vec::new();
@@ -47,7 +47,7 @@ pub(super) fn read(
         check(AnyClaims::inspect(&Token::new(address)).is_err(), || {
             "--neighbour: expected HOST:PORT,token-file=FILE, not the token itself".to_owned()
         })?;
-        let Peer { address, .. } = address.parse().map_err(|error| OptionError(format!("--neighbour: {error}")))?;
+        let PeerArg { address, .. } = address.parse().map_err(|error| OptionError(format!("--neighbour: {error}")))?;
         let invalid = |what: String| OptionError(format!("--neighbour {address}: {what}"));
         if neighbours.iter().any(|known| known.address == address) {
             return Err(invalid("given twice; expected once".to_owned()));

@@ -15,7 +15,7 @@ use std::{env, fs};
 
 use clap::Args;
 use clap::error::{ContextKind, ContextValue};
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_cli_support::options::OptionError;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::text;
@@ -102,7 +102,7 @@ pub(crate) fn is_on_command_line(option: &str, typed: &[String]) -> bool {
 pub(crate) fn time_after_wait(typed: &[String]) -> Option<&str> {
     let own = typed.split(|word| word == "--").next()?;
     let after = own.windows(2).find(|pair| pair[0] == "--wait").map(|pair| pair[1].as_str())?;
-    after.parse::<Span>().ok().map(|_| after)
+    after.parse::<DurationArg>().ok().map(|_| after)
 }
 
 /// The command line as text, with replacement characters for invalid UTF-8.
@@ -194,7 +194,7 @@ pub(crate) fn explain_toml(mut error: toml::de::Error, text: &str) -> String {
 mod tests {
     use std::time::Duration;
 
-    use mutirao_cli_support::option_types::{Bytes, Discovery};
+    use mutirao_cli_support::option_types::{ByteSizeArg, DiscoveryArg};
 
     use super::*;
     use crate::cli::node::options::{LogLevelArg, OutputArg, RunArgs};
@@ -283,9 +283,9 @@ mod tests {
         )
         .unwrap();
         assert_eq!((args.port, args.insecure, args.ephemeral), (Some(9102), Some(true), Some(true)));
-        assert_eq!(args.interval, Some(Span(Duration::from_millis(500))));
+        assert_eq!(args.interval, Some(DurationArg(Duration::from_millis(500))));
         assert_eq!(args.peer.as_ref().map(|peers| peers.iter().map(|peers| peers.0.len()).sum()), Some(2));
-        assert_eq!((args.max_bytes, args.discovery), (Some(Bytes(2 << 30)), Some(Discovery(Some(5000)))));
+        assert_eq!((args.max_bytes, args.discovery), (Some(ByteSizeArg(2 << 30)), Some(DiscoveryArg(Some(5000)))));
         assert_eq!((args.log_level, args.output), (Some(LogLevelArg::Debug), Some(OutputArg::Json)));
         // Any option missing from the test file would show up as `None`. Only `config` itself is allowed to.
         let debug = format!("{args:?}");

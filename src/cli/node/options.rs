@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mutirao_builders::{Setup, StatePlace};
-use mutirao_cli_support::option_types::{Peer, Peers, Span, Supervisor};
+use mutirao_cli_support::option_types::{DurationArg, PeerArg, PeerListArg, SupervisorArg};
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_group::AgreementConfig;
 use mutirao_loans::slots::{Rule, SlotConfig};
@@ -38,7 +38,7 @@ pub(crate) struct NodeOptions {
     /// machines.
     pub(crate) is_first_sprint: bool,
     /// The course supervisor that this master reports to.
-    pub(crate) supervisor: Option<Supervisor>,
+    pub(crate) supervisor: Option<SupervisorArg>,
     /// File with CA certificates for the supervisor, in addition to those of the system.
     pub(crate) supervisor_ca: Option<PathBuf>,
     /// The options of the MQTT bridge.
@@ -90,25 +90,25 @@ impl NodeOptions {
         let interval = args.interval.map_or(default.interval, |duration| duration.0);
         let timeout = args.timeout.map_or(default.timeout, |duration| duration.0);
         let range = INTERVAL_RANGE.0..=INTERVAL_RANGE.1;
-        check(range.contains(&interval), || format!("--interval {}: expected 10 ms to 1 h", Span(interval)))?;
-        check(timeout <= MAX_TIMEOUT, || format!("--timeout {}: expected at most 24 h", Span(timeout)))?;
+        check(range.contains(&interval), || format!("--interval {}: expected 10 ms to 1 h", DurationArg(interval)))?;
+        check(timeout <= MAX_TIMEOUT, || format!("--timeout {}: expected at most 24 h", DurationArg(timeout)))?;
         check(interval < timeout, || {
             format!(
                 "--interval {} is not below --timeout {}; expected a shorter one, such as a third of it, so that a peer \
                  can answer in time",
-                Span(interval),
-                Span(timeout)
+                DurationArg(interval),
+                DurationArg(timeout)
             )
         })?;
         let forget_owner = args.forget_owner.map_or(Duration::from_secs(60).max(timeout * 2), |duration| duration.0);
         check(forget_owner > timeout && forget_owner <= Duration::from_secs(48 * 3600), || {
-            let given = Span(forget_owner);
-            let timeout = Span(timeout);
+            let given = DurationArg(forget_owner);
+            let timeout = DurationArg(timeout);
             format!("--forget-owner {given}: expected more than --timeout {timeout}, at most 48 h")
         })?;
         let forget = args.forget.map_or(Duration::from_secs(600).max(timeout * 2), |duration| duration.0);
         check(forget > timeout, || {
-            format!("--forget {} is not above --timeout {}; expected more", Span(forget), Span(timeout))
+            format!("--forget {} is not above --timeout {}; expected more", DurationArg(forget), DurationArg(timeout))
         })?;
 
         let election = args.election.map_or(AgreementConfig::default().election, |duration| duration.0);
@@ -126,7 +126,7 @@ impl NodeOptions {
             format!("--release {release}: expected 1 to --capacity {capacity} jobs")
         })?;
         let hold = args.hold.map_or(Duration::from_secs(2), |duration| duration.0);
-        check(hold <= MAX_HOLD, || format!("--hold {}: expected at most 1 h", Span(hold)))?;
+        check(hold <= MAX_HOLD, || format!("--hold {}: expected at most 1 h", DurationArg(hold)))?;
         let cpu_threshold = args.cpu_threshold.map_or(Permille::new(700), |percent| percent.0);
 
         let fresh = args.fresh == Some(true);
@@ -171,7 +171,7 @@ impl NodeOptions {
         let peers = merge_peers("--peer", args.peer.unwrap_or_default())?;
         let named = args.neighbour.as_deref().unwrap_or_default();
         let (neighbours, logins) = neighbours::read(named, &peers, security.certificates.as_ref())?;
-        let hint = |peer: &Peer| PeerHint { older: peer.dialect == Some(Dialect::Gen2025_2), workers: peer.workers };
+        let hint = |peer: &PeerArg| PeerHint { older: peer.dialect == Some(Dialect::Gen2025_2), workers: peer.workers };
         let hints = peers.iter().map(|peer| (peer.address.clone(), hint(peer)));
         let log_level = args.log_level.unwrap_or(LogLevelArg::Info);
         let output = args.output.unwrap_or(OutputArg::Auto);
@@ -241,7 +241,7 @@ impl NodeOptions {
     }
 
     /// Adds the operator's information about other nodes: their protocols and the team manifests.
-    pub(crate) fn with_peer_info(mut self, peers: &[Peer], team: Team) -> NodeOptions {
+    pub(crate) fn with_peer_info(mut self, peers: &[PeerArg], team: Team) -> NodeOptions {
         self.setup.dialects = peers.iter().filter_map(|peer| Some((peer.address.clone(), peer.dialect?))).collect();
         let course_peers = peers.iter().filter(|peer| peer.speaks_course).map(|peer| peer.address.clone()).collect();
         self.setup.protocols.set_course(team.settings);
@@ -261,7 +261,7 @@ impl NodeOptions {
 /// Options for lending and borrowing. The core checks their ranges.
 fn loan_config(args: &RunArgs) -> Result<LoanConfig, OptionError> {
     let default = LoanConfig::default();
-    let duration = |given: Option<Span>, default: Duration| given.map_or(default, |duration| duration.0);
+    let duration = |given: Option<DurationArg>, default: Duration| given.map_or(default, |duration| duration.0);
     let loans = LoanConfig {
         lend: match args.lend.unwrap_or(LendTo::Everyone) {
             LendTo::Everyone => Lend::Everyone,
@@ -300,7 +300,7 @@ fn slot_config(args: &RunArgs) -> SlotConfig {
 /// Options for the queue of a master. The core checks their ranges.
 fn queue_config(args: &RunArgs) -> Result<QueueConfig, OptionError> {
     let default = QueueConfig::default();
-    let duration = |given: Option<Span>, default: Duration| given.map_or(default, |duration| duration.0);
+    let duration = |given: Option<DurationArg>, default: Duration| given.map_or(default, |duration| duration.0);
     let queue = QueueConfig {
         durability: args.durability.map_or(default.durability, |durable| durable.0),
         max_jobs: args.max_jobs.unwrap_or(default.max_jobs),
@@ -317,8 +317,8 @@ fn queue_config(args: &RunArgs) -> Result<QueueConfig, OptionError> {
 
 /// Merges all `--peer` values, so that each address occurs once. Different dialects or worker ports for one address are
 /// an error.
-pub(crate) fn merge_peers(option: &str, values: Vec<Peers>) -> Result<Vec<Peer>, OptionError> {
-    let mut peers: Vec<Peer> = Vec::new();
+pub(crate) fn merge_peers(option: &str, values: Vec<PeerListArg>) -> Result<Vec<PeerArg>, OptionError> {
+    let mut peers: Vec<PeerArg> = Vec::new();
     for peer in values.into_iter().flat_map(|value| value.0) {
         match peers.iter_mut().find(|known| known.address == peer.address) {
             None => peers.push(peer),

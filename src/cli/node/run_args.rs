@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use clap::builder::BoolishValueParser;
 use clap::{Arg, Args, ValueEnum};
 use mutirao_cli_support::option_types::{
-    self, Advertise, BindHost, Bytes, Discovery, Durable, Label, Peers, Percent, Span, Supervisor,
+    self, AdvertiseArg, BindHost, ByteSizeArg, DiscoveryArg, DurabilityArg, DurationArg, NameArg, PeerListArg, Percent,
+    SupervisorArg,
 };
 use serde::Deserialize;
 
@@ -55,11 +56,11 @@ pub(crate) struct RunArgs {
     /// NODE_PEER separates peers by spaces or commas
     #[serde(deserialize_with = "option_types::peers")]
     #[arg(long, value_name = "HOST:PORT[,dialect=NAME][,workers=PORT]", help_heading = "Network")]
-    pub(crate) peer: Option<Vec<Peers>>,
+    pub(crate) peer: Option<Vec<PeerListArg>>,
 
     /// Address at which others reach this node; needed if it differs from --host and --port
     #[arg(long, value_name = "HOST[:PORT]", help_heading = "Network")]
-    pub(crate) advertise: Option<Advertise>,
+    pub(crate) advertise: Option<AdvertiseArg>,
 
     /// Let an unauthenticated node listen on the network. For trusted networks only
     #[arg(long, value_name = "BOOL", help_heading = "Network")]
@@ -71,21 +72,21 @@ pub(crate) struct RunArgs {
 
     /// Interval between heartbeats to a peer; in seconds or as 500ms, 2s, 1m; must be below --timeout [default: 2]
     #[arg(long, value_name = "SECONDS", help_heading = "Heartbeats")]
-    pub(crate) interval: Option<Span>,
+    pub(crate) interval: Option<DurationArg>,
 
     /// Mark an unresponsive peer TIMEOUT after this long [default: 6]
     #[arg(long, value_name = "SECONDS", help_heading = "Heartbeats")]
-    pub(crate) timeout: Option<Span>,
+    pub(crate) timeout: Option<DurationArg>,
 
     /// Forget a lost peer after this long; configured peers are never forgotten [default: 600, or twice --timeout if
     /// that is longer]
     #[arg(long, value_name = "SECONDS", help_heading = "Heartbeats")]
-    pub(crate) forget: Option<Span>,
+    pub(crate) forget: Option<DurationArg>,
 
     /// Time until a lost master's workers are adopted; other masters in its group take them over [default: 60, or twice
     /// --timeout if that is longer]
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
-    pub(crate) forget_owner: Option<Span>,
+    pub(crate) forget_owner: Option<DurationArg>,
 
     /// When this master borrows, and what it lends [default: slots, or threshold if --capacity, --release or --hold
     /// is set]
@@ -114,29 +115,29 @@ pub(crate) struct RunArgs {
     /// Delay between loans to the same borrower; also applies after workers are returned [default: 5]. The default
     /// applies only to whole workers
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
-    pub(crate) cooldown: Option<Span>,
+    pub(crate) cooldown: Option<DurationArg>,
 
     /// How long a loan lasts without a renewal [default: 30]
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
-    pub(crate) lease: Option<Span>,
+    pub(crate) lease: Option<DurationArg>,
 
     /// How long a lent worker may take to arrive at its borrower, and how long a borrower keeps one that has no work
     /// [default: 10]
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
-    pub(crate) match_timeout: Option<Span>,
+    pub(crate) match_timeout: Option<DurationArg>,
 
     /// Grace period before a guest job is preempted; this master's jobs wait equally long for a recalled worker. If
     /// set, also how long this master may spend finishing its jobs at shutdown [default: 10]
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
-    pub(crate) grace: Option<Span>,
+    pub(crate) grace: Option<DurationArg>,
 
     /// Human-readable name [default: the first eight characters of the id]
     #[arg(long, value_name = "NAME", help_heading = "Identity and state")]
-    pub(crate) name: Option<Label>,
+    pub(crate) name: Option<NameArg>,
 
     /// Group of masters that this node belongs to [default: default]
     #[arg(long, value_name = "NAME", help_heading = "Identity and state")]
-    pub(crate) group: Option<Label>,
+    pub(crate) group: Option<NameArg>,
 
     /// Number of masters needed to form a group; 1 to 5, and they must see each other [default: none; without peers at
     /// once, otherwise after --timeout]
@@ -146,7 +147,7 @@ pub(crate) struct RunArgs {
     /// Election timeout; an election starts when the leader has been unresponsive for this long, 20ms to 60s
     /// [default: 250ms]
     #[arg(long, value_name = "SECONDS", help_heading = "Identity and state")]
-    pub(crate) election: Option<Span>,
+    pub(crate) election: Option<DurationArg>,
 
     /// Where to store state; either the parent of the per-port state directories, or one of them
     /// [default: $XDG_STATE_HOME/mutirao, or the equivalent of this system]
@@ -173,7 +174,7 @@ pub(crate) struct RunArgs {
     /// Delay before saturation starts or ends; the queue must stay above --capacity, or below --release, for this long
     /// [default: 2]
     #[arg(long, value_name = "SECONDS", help_heading = "Load")]
-    pub(crate) hold: Option<Span>,
+    pub(crate) hold: Option<DurationArg>,
 
     /// CPU load above which the node counts as hot; 0 turns the check off [default: 70]
     #[arg(long, value_name = "PERCENT", help_heading = "Load")]
@@ -182,7 +183,7 @@ pub(crate) struct RunArgs {
     /// When a job counts as accepted. fsync: once it is on disk; os: once the operating system has it; memory:
     /// immediately, but a crash loses it [default: fsync]
     #[arg(long, value_name = "WORD", help_heading = "Jobs")]
-    pub(crate) durability: Option<Durable>,
+    pub(crate) durability: Option<DurabilityArg>,
 
     /// Default number of masters that store each job; with 2, a job survives the loss of a disk [default: 1]
     #[arg(long, value_name = "COUNT", help_heading = "Jobs", value_parser = clap::value_parser!(u32).range(1..=2))]
@@ -194,16 +195,16 @@ pub(crate) struct RunArgs {
 
     /// Maximum total size of jobs and stored results; in bytes, or as 512M or 2G [default: 1G]
     #[arg(long, value_name = "BYTES", help_heading = "Jobs")]
-    pub(crate) max_bytes: Option<Bytes>,
+    pub(crate) max_bytes: Option<ByteSizeArg>,
 
     /// Maximum size of one input or output file; files do not count towards --max-bytes [default: 1G]
     #[arg(long, value_name = "BYTES", help_heading = "Jobs")]
-    pub(crate) max_file_bytes: Option<Bytes>,
+    pub(crate) max_file_bytes: Option<ByteSizeArg>,
 
     /// Maximum size of the file cache; it keeps files that no job needs, to avoid transferring them again
     /// [default: 10G]
     #[arg(long, value_name = "BYTES", help_heading = "Jobs")]
-    pub(crate) max_cache_bytes: Option<Bytes>,
+    pub(crate) max_cache_bytes: Option<ByteSizeArg>,
 
     /// Default maximum number of attempts per job [default: 3]
     #[arg(long, value_name = "COUNT", help_heading = "Jobs", value_parser = option_types::parse_count)]
@@ -215,7 +216,7 @@ pub(crate) struct RunArgs {
 
     /// Delay before the first retry; doubles after each failed attempt, up to 5m [default: 1]
     #[arg(long, value_name = "SECONDS", help_heading = "Jobs")]
-    pub(crate) retry_pause: Option<Span>,
+    pub(crate) retry_pause: Option<DurationArg>,
 
     /// Maximum number of job results to keep [default: 100000]
     #[arg(long, value_name = "JOBS", help_heading = "Jobs", value_parser = option_types::parse_jobs)]
@@ -223,7 +224,7 @@ pub(crate) struct RunArgs {
 
     /// How long results are kept; those of batches and buried jobs ten times as long [default: 24h]
     #[arg(long, value_name = "SECONDS", help_heading = "Jobs")]
-    pub(crate) keep_for: Option<Span>,
+    pub(crate) keep_for: Option<DurationArg>,
 
     /// Directory of programs to offer as services; each needs a manifest (TOML)
     #[arg(long, value_name = "DIR", help_heading = "Services", value_parser = path::parser())]
@@ -237,15 +238,15 @@ pub(crate) struct RunArgs {
 
     /// Answer workers that search for a master by UDP, on this port [default without a number: 5000]
     #[arg(long, value_name = "PORT", help_heading = "Network", num_args = 0..=1, default_missing_value = "true")]
-    pub(crate) discovery: Option<Discovery>,
+    pub(crate) discovery: Option<DiscoveryArg>,
 
     /// Supervisor to report to every 10 s. tls:// or port 443 means TLS, tcp:// plain TCP, http:// a POST
     #[arg(long, value_name = "[tcp://|tls://]HOST:PORT", help_heading = "Supervisor")]
-    pub(crate) supervisor: Option<Supervisor>,
+    pub(crate) supervisor: Option<SupervisorArg>,
 
     /// Name under which the supervisor lists this master [default: its id]
     #[arg(long, value_name = "NAME", help_heading = "Supervisor")]
-    pub(crate) supervisor_name: Option<Label>,
+    pub(crate) supervisor_name: Option<NameArg>,
 
     /// CA certificates (PEM) to trust for the supervisor, in addition to those of this system
     #[arg(long, value_name = "FILE", help_heading = "Supervisor", value_parser = path::parser())]
@@ -297,7 +298,7 @@ pub(crate) struct RunArgs {
 
     /// A worker that is gone and not drained is removed from Home Assistant after this time [default: 24h]
     #[arg(long, value_name = "SECONDS", help_heading = "MQTT")]
-    pub(crate) mqtt_forget: Option<Span>,
+    pub(crate) mqtt_forget: Option<DurationArg>,
 
     #[command(flatten)]
     #[serde(skip)]
@@ -305,7 +306,7 @@ pub(crate) struct RunArgs {
 
     /// Collector to report to every 10 s, or none [default: that of the manifests]
     #[arg(long, value_name = "HOST:PORT", help_heading = "Class of 2026/2")]
-    pub(crate) collector: Option<option_types::Collector>,
+    pub(crate) collector: Option<option_types::CollectorArg>,
 
     /// How much to log [default: info]
     #[arg(long, value_name = "LEVEL", ignore_case = true, help_heading = "Output")]

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use ipnet::IpNet;
 use mutirao_auth::TokenRole;
-use mutirao_cli_support::option_types::Label;
+use mutirao_cli_support::option_types::NameArg;
 use mutirao_cli_support::options::{OptionError, check, list, read_password};
 use mutirao_os::PROGRAM;
 use mutirao_runtime::Security;
@@ -27,7 +27,7 @@ use crate::cli::path;
 pub(crate) struct SharedArgs {
     /// Free-form label, such as a room or a purpose; up to 64 bytes, shown by `member ls` and the dashboard
     #[arg(long, value_name = "TEXT", help_heading = "Identity and state")]
-    pub(crate) tag: Option<Label>,
+    pub(crate) tag: Option<NameArg>,
 
     /// Cluster secret (see `admin secret`). Other nodes must know it, and clients need a token
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]

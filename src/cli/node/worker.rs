@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use clap::Args;
 use mutirao_batch::fields::parse_memory;
 use mutirao_builders::worker_defaults;
-use mutirao_cli_support::option_types::{self, BindHost, Bytes, Discovery, Label, Peer, Peers, Span};
+use mutirao_cli_support::option_types::{
+    self, BindHost, ByteSizeArg, DiscoveryArg, DurationArg, NameArg, PeerArg, PeerListArg,
+};
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_process::confine::Confinement;
 use mutirao_service::{Allocation, Query, Service, SlowQuery, SumRange, check_devices, confining_shell};
@@ -31,7 +33,7 @@ pub(crate) struct WorkerArgs {
     /// for a master by UDP, and without --discovery then tries 127.0.0.1:9101. NODE_MASTER separates masters by spaces
     #[serde(deserialize_with = "option_types::peers")]
     #[arg(long, value_name = "HOST:PORT[,dialect=NAME]", help_heading = "Work")]
-    master: Option<Vec<Peers>>,
+    master: Option<Vec<PeerListArg>>,
 
     /// Number of jobs to run at a time [default: one for each core]
     #[arg(long, value_name = "COUNT", help_heading = "Work", value_parser = option_types::parse_count)]
@@ -51,7 +53,7 @@ pub(crate) struct WorkerArgs {
     /// Maximum size of the file cache; it keeps files that no job needs, to avoid transferring them again
     /// [default: 10G]
     #[arg(long, value_name = "BYTES", help_heading = "Work")]
-    max_cache_bytes: Option<Bytes>,
+    max_cache_bytes: Option<ByteSizeArg>,
 
     /// Allow jobs to run commands (shell.run); anyone who can submit jobs to the master can then run anything here. Not
     /// available if other machines can reach a master that has no secret
@@ -66,20 +68,20 @@ pub(crate) struct WorkerArgs {
     /// Time for running jobs to finish at shutdown; 365d lets every job finish, and a second Ctrl-C stops them
     /// immediately [default: 30]
     #[arg(long, value_name = "SECONDS", help_heading = "Work")]
-    grace: Option<Span>,
+    grace: Option<DurationArg>,
 
     /// Exit after being idle this long, such as 5m; idle means no job, call or app [default: never]
     #[arg(long, value_name = "DURATION", help_heading = "Work")]
-    end_when_idle: Option<Span>,
+    end_when_idle: Option<DurationArg>,
 
     /// Walltime of the worker, such as 2h. It accepts only jobs whose time limit fits, and hands back running jobs
     /// before it exits [default: the rest of a Slurm allocation, or never]
     #[arg(long, value_name = "DURATION", help_heading = "Work")]
-    end_after: Option<Span>,
+    end_after: Option<DurationArg>,
 
     /// Maximum time a job is given to stop; caps what it requests with --stop-within or --checkpoint [default: 60]
     #[arg(long, value_name = "SECONDS", help_heading = "Work")]
-    max_stop_within: Option<Span>,
+    max_stop_within: Option<DurationArg>,
 
     /// Lend this machine only during these hours; in local time, such as 19-07 or 18:30-08:00. At the end, guests save
     /// their checkpoints and are preempted [default: 0-24]
@@ -139,7 +141,7 @@ pub(crate) struct WorkerArgs {
     /// Human-readable name; the worker also finds its state by this name [default: the first eight characters of the
     /// id]
     #[arg(long, value_name = "NAME", help_heading = "Identity and state")]
-    name: Option<Label>,
+    name: Option<NameArg>,
 
     /// TCP port for queries such as LOAD and EVENTS; 0 picks a free port [default: 0]
     #[arg(long, value_name = "PORT", help_heading = "Network", value_parser = option_types::parse_port)]
@@ -156,7 +158,7 @@ pub(crate) struct WorkerArgs {
 
     /// UDP port for discovering a master; used if --master is not given [default: 5000]
     #[arg(long, value_name = "PORT", help_heading = "Network", num_args = 0..=1, default_missing_value = "true")]
-    discovery: Option<Discovery>,
+    discovery: Option<DiscoveryArg>,
 
     /// Exchange large inputs directly between workers; uses a port that serves only requests signed by their common
     /// master [default: true after `node join` and with --forward-port]
@@ -169,11 +171,11 @@ pub(crate) struct WorkerArgs {
 
     /// Interval between heartbeats to the master; in seconds or as 500ms, 2s, 1m; must be below --timeout [default: 2]
     #[arg(long, value_name = "SECONDS", help_heading = "Network")]
-    interval: Option<Span>,
+    interval: Option<DurationArg>,
 
     /// Time until an unresponsive master counts as lost [default: 6]
     #[arg(long, value_name = "SECONDS", help_heading = "Network")]
-    timeout: Option<Span>,
+    timeout: Option<DurationArg>,
 
     /// Where to store state; either the parent of the per-worker state directories, or one of them
     /// [default: $XDG_STATE_HOME/mutirao, or the equivalent of this system]
@@ -200,7 +202,7 @@ pub(crate) struct WorkerArgs {
 
     /// Time that each job of the built-in services query and sum_range takes [default: 0]
     #[arg(long, value_name = "SECONDS", help_heading = "Class of 2026/2")]
-    work: Option<Span>,
+    work: Option<DurationArg>,
 
     /// How much to log [default: info]
     #[arg(long, value_name = "LEVEL", ignore_case = true, help_heading = "Output")]
@@ -255,7 +257,7 @@ impl WorkerArgs {
         let mut masters = merge_peers("--master", self.master.unwrap_or_default())?;
         let team = self.shared.team.team(course::Role::Worker, self.name, &masters)?;
         if masters.is_empty() {
-            masters.extend(team.home.as_ref().map(|home| Peer::at(home.address())));
+            masters.extend(team.home.as_ref().map(|home| PeerArg::new(home.address())));
         }
         for master in &masters {
             check(master.workers.is_none(), || {
@@ -306,7 +308,7 @@ impl WorkerArgs {
             allow_exec: self.allow_exec,
             log_level: self.log_level,
             output: self.output,
-            discovery: Some(Discovery(discovery)),
+            discovery: Some(DiscoveryArg(discovery)),
             ..RunArgs::default()
         };
         let mut options = NodeOptions::resolve(args, Some(worker))?;
@@ -334,7 +336,7 @@ impl WorkerArgs {
         if options.setup.services.allow_exec {
             options.setup.services.services.push(confining_shell(sandbox_policy, &private).map_err(OptionError)?);
         }
-        if let Some(Span(work)) = self.work {
+        if let Some(DurationArg(work)) = self.work {
             let services = &mut options.setup.services.services;
             services.retain(|service| service.offer().name != Query.offer().name);
             services.push(Box::new(SlowQuery(work)));
@@ -346,7 +348,7 @@ impl WorkerArgs {
 
 /// The default for `--grace` set by the systemd unit. Unlike `NODE_GRACE`, it has lower priority than the configuration
 /// file.
-fn systemd_default_grace() -> Option<Span> {
+fn systemd_default_grace() -> Option<DurationArg> {
     std::env::var("MUTIRAO_DEFAULT_GRACE").ok()?.parse().ok()
 }
 

@@ -27,7 +27,7 @@ impl OutputStyle {
     /// The format for this process's standard output.
     pub(crate) fn for_stdout(json: bool) -> OutputStyle {
         let terminal = io::stdout().is_terminal();
-        OutputStyle { json, terminal, colour: mutirao_cli_support::has_colours() }
+        OutputStyle { json, terminal, colour: mutirao_cli_support::use_colour() }
     }
 
     /// The space for a table of any length: as wide as the terminal, or unlimited in a pipe.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use mutirao_cli_support::credentials;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::ask::AskError;
 use mutirao_os::PROGRAM;
 use mutirao_wire::Address;
@@ -54,7 +54,7 @@ pub(crate) enum BackendCommand {
 
         /// Fail after waiting this long; the backend keeps draining [default: no limit]
         #[arg(long, value_name = "SECONDS")]
-        timeout: Option<Span>,
+        timeout: Option<DurationArg>,
     },
     /// Remove a backend from all routes, without waiting for its requests
     #[command(name = "rm")]
@@ -69,7 +69,7 @@ pub(crate) struct ProxyClientArgs {
 
     /// How long to wait for a connection, and for each answer
     #[arg(long, value_name = "SECONDS", default_value = "10")]
-    patience: Span,
+    patience: DurationArg,
 
     /// Print the proxy's answer as JSON
     #[arg(long)]
@@ -139,7 +139,7 @@ fn remove(args: &BackendArgs) -> BackendCommandResult<String> {
 }
 
 /// Drains a backend. It only succeeds once the backend is both draining and idle, because scripts stop the server next.
-fn drain(args: &BackendArgs, timeout: Option<Span>) -> BackendCommandResult<String> {
+fn drain(args: &BackendArgs, timeout: Option<DurationArg>) -> BackendCommandResult<String> {
     let (url, mut answer) = args.change(json!({ "action": "drain" }))?;
     let started_at = Instant::now();
     let mut last_report = String::new();
@@ -147,7 +147,7 @@ fn drain(args: &BackendArgs, timeout: Option<Span>) -> BackendCommandResult<Stri
         let Some(open) = running(&answer["backend"]) else {
             return Ok(args.proxy.output(&answer, format!("drained {url}; it can be stopped now")));
         };
-        if timeout.is_some_and(|Span(limit)| started_at.elapsed() >= limit) {
+        if timeout.is_some_and(|DurationArg(limit)| started_at.elapsed() >= limit) {
             return Err(format!("{url} still has {open}; it keeps draining").into());
         }
         if last_report != open {

@@ -12,7 +12,7 @@ use std::{fs, io};
 
 use clap::{Args, ValueEnum};
 use mutirao_cli_support::interrupts::interrupts;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_proxy::discovery::{ServiceInstance, instances};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{Address, ServiceName};
@@ -43,7 +43,7 @@ pub(crate) struct ExportArgs {
 
     /// How often --follow asks the registry, and retries what has failed
     #[arg(long, value_name = "SECONDS", default_value = "2", requires = "watch")]
-    interval: Span,
+    interval: DurationArg,
 
     /// Shell command to run after the file has changed, such as 'nginx -s reload'
     #[arg(long, value_name = "COMMAND", requires = "output")]
@@ -96,7 +96,7 @@ struct Exporter<'a> {
 impl Exporter<'_> {
     fn watch(&mut self, file: &Path) -> Result<(), String> {
         let signals = interrupts(false).map_err(|error| format!("cannot handle signals: {error}"))?;
-        let Span(interval) = self.args.interval;
+        let DurationArg(interval) = self.args.interval;
         let mut last = Ok(());
         loop {
             let outcome = self.update(file);

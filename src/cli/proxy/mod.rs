@@ -16,7 +16,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, bounded, select};
 use mutirao_auth::Secret;
 use mutirao_builders::setup::listen;
 use mutirao_cli_support::interrupts::interrupts;
-use mutirao_cli_support::option_types::{BindHost, Span, parse_port};
+use mutirao_cli_support::option_types::{BindHost, DurationArg, parse_port};
 use mutirao_cli_support::options::{OptionError, read_text};
 use mutirao_client::connection::Connection;
 use mutirao_client::credentials::Credentials;
@@ -68,7 +68,7 @@ pub(crate) struct ProxyArgs {
 
     /// Time that running requests get to finish when the proxy stops
     #[arg(long, value_name = "SECONDS", default_value = "10")]
-    grace: Span,
+    grace: DurationArg,
 
     /// Where the key of sticky cookies is kept without --secret-file [default: as for a master]
     #[arg(long, value_name = "DIR", value_parser = path::parser())]
@@ -176,7 +176,7 @@ fn serve(args: &ProxyArgs) -> Result<u8, NodeRunError> {
 }
 
 /// Waits for in-flight requests to finish, unless a second signal arrives.
-fn finish(relay: ProxyLoops, grace: Span, stop: &Receiver<()>) -> io::Result<u8> {
+fn finish(relay: ProxyLoops, grace: DurationArg, stop: &Receiver<()>) -> io::Result<u8> {
     log::info!("stopping; running requests have {grace} to finish");
     let (end, ended) = bounded::<()>(0);
     thread::Builder::new().name("stop".to_owned()).spawn(move || {

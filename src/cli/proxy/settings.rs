@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_auth::Secret;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_cli_support::options::list;
 use mutirao_proxy::{Algorithm, BackendTarget, ForwardingConfig, HealthChecks, ProxyConfig, RouteConfig};
 use mutirao_wire::{Address, Host};
@@ -70,11 +70,11 @@ pub(super) struct RouteArgs {
 
     /// Time between the checks of a healthy backend [default: 10]
     #[arg(short = 'i', long, value_name = "SECONDS")]
-    health_interval: Option<Span>,
+    health_interval: Option<DurationArg>,
 
     /// Time that a backend has to answer a check [default: 5]
     #[arg(short = 't', long, value_name = "SECONDS")]
-    health_timeout: Option<Span>,
+    health_timeout: Option<DurationArg>,
 
     /// Passed checks in a row that bring a backend back [default: 2]
     #[arg(long, value_name = "N")]
@@ -86,7 +86,7 @@ pub(super) struct RouteArgs {
 
     /// Time in which a new or recovered backend reaches its full share [default: 5]
     #[arg(long, value_name = "SECONDS")]
-    slow_start: Option<Span>,
+    slow_start: Option<DurationArg>,
 }
 
 #[derive(Args, Clone, Debug, Default, Deserialize)]
@@ -94,19 +94,19 @@ pub(super) struct RouteArgs {
 pub(super) struct ForwardingArgs {
     /// Time that a backend has to accept a connection [default: 2]
     #[arg(long, value_name = "SECONDS")]
-    connect_timeout: Option<Span>,
+    connect_timeout: Option<DurationArg>,
 
     /// Inactivity timeout during a request or response; applies to backends and clients [default: 30]
     #[arg(long, value_name = "SECONDS")]
-    timeout: Option<Span>,
+    timeout: Option<DurationArg>,
 
     /// Time that a request may wait for a free backend [default: 5]
     #[arg(long, value_name = "SECONDS")]
-    queue_timeout: Option<Span>,
+    queue_timeout: Option<DurationArg>,
 
     /// Time that a client's connection stays open between requests [default: 75]
     #[arg(long, value_name = "SECONDS")]
-    idle_timeout: Option<Span>,
+    idle_timeout: Option<DurationArg>,
 
     /// Other backends to try after a failure, where that is safe [default: 2]
     #[arg(long, value_name = "N")]
@@ -154,7 +154,7 @@ pub(super) fn resolve(
 }
 
 /// Returns the given duration or the default. Fails if it is shorter than a millisecond.
-fn positive(name: &str, span: Option<Span>, default: Duration) -> Result<Duration, String> {
+fn positive(name: &str, span: Option<DurationArg>, default: Duration) -> Result<Duration, String> {
     let duration = Some(span.map_or(default, |span| span.0)).filter(|it| it.as_millis() > 0);
     duration.ok_or_else(|| format!("{name} is too short; expected at least 1ms"))
 }

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 use std::{process, thread};
 
-use mutirao_cli_support::interrupts::{interrupts, is_interrupted, resend_signal};
+use mutirao_cli_support::interrupts::{interrupts, is_interrupted, reraise_signal};
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::ask_about;
 use mutirao_client::user_files::stop_changes;
@@ -44,7 +44,7 @@ pub(crate) fn warn_on_interrupt(remedy: String) -> io::Result<()> {
     let signals = interrupts(false)?;
     let wait = move || {
         if signals.recv().is_ok() {
-            exit_with(&format!("some outputs may not be saved; to save them: {remedy}"), resend_signal);
+            exit_with(&format!("some outputs may not be saved; to save them: {remedy}"), reraise_signal);
         }
     };
     thread::Builder::new().name("interrupt".to_owned()).spawn(wait).map(drop)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_batch::fields::{parse_batch, parse_checkpoint, parse_env, parse_name};
 use mutirao_batch::inputs::Shell;
-use mutirao_cli_support::option_types::{JobTimeout, Span};
+use mutirao_cli_support::option_types::{DurationArg, JobTimeout};
 use mutirao_client::ask::Conversation;
 use mutirao_client::batches::Keep;
 use mutirao_client::engine::command::needs_with_setup;
@@ -38,12 +38,12 @@ pub(crate) struct JobSettings {
     priority: Option<u8>,
 
     /// Delay the job's start by at least this long
-    #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::ZERO, MAX_DELAY, "0 to 30 days"))]
-    pub(crate) delay: Option<Span>,
+    #[arg(long, value_name = "SECONDS", value_parser = DurationArg::within(Duration::ZERO, MAX_DELAY, "0 to 30 days"))]
+    pub(crate) delay: Option<DurationArg>,
 
     /// Time limit per attempt, or none [default: the master's --job-timeout]
     #[arg(long, value_name = "SECONDS", value_parser = parse_timeout)]
-    pub(crate) timeout: Option<Span>,
+    pub(crate) timeout: Option<DurationArg>,
 
     /// Maximum number of attempts [default: the master's --attempts]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_ATTEMPTS)))]
@@ -61,8 +61,8 @@ pub(crate) struct JobSettings {
 
     /// Time a command has to exit after SIGTERM; capped by the worker's --max-stop-within, normally 60 [default: 2, or
     /// 10 with --checkpoint]
-    #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::from_millis(100), Duration::from_secs(3600), "100 ms to 1 h"))]
-    stop_within: Option<Span>,
+    #[arg(long, value_name = "SECONDS", value_parser = DurationArg::within(Duration::from_millis(100), Duration::from_secs(3600), "100 ms to 1 h"))]
+    stop_within: Option<DurationArg>,
 
     /// Add the jobs to this batch; you can then follow, retry and collect them with `node batch`
     #[arg(long, value_name = "NAME", value_parser = parse_batch)]
@@ -301,7 +301,7 @@ fn parse_checkpoint_template(text: &str) -> Result<String, String> {
     parse_checkpoint(text).map(|path| if text.contains('{') { text.to_owned() } else { path })
 }
 
-pub(crate) fn parse_timeout(text: &str) -> Result<Span, String> {
+pub(crate) fn parse_timeout(text: &str) -> Result<DurationArg, String> {
     let JobTimeout(duration) = text.parse()?;
     let is_valid = (Duration::from_millis(1)..=MAX_JOB_TIME).contains(&duration.0);
     if is_valid { Ok(duration) } else { Err(format!("{duration}: expected 1 ms to 365 days, or none")) }

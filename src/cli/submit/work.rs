@@ -7,7 +7,7 @@ use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use mutirao_batch::fields::{describe_json_error, parse_key};
 use mutirao_batch::inputs::Shell;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_wire::{JobId, JobRef, JobView, Json, MAX_JSON_BYTES, ServiceName};
 pub(crate) use mutirao_wire::{Target, is_shell};
 
@@ -49,7 +49,7 @@ impl FromStr for WaitLimit {
         if text == WaitLimit::FOR_EVER {
             return Ok(WaitLimit(None));
         }
-        text.parse::<Span>().map(|duration| WaitLimit(Some(duration.0)))
+        text.parse::<DurationArg>().map(|duration| WaitLimit(Some(duration.0)))
     }
 }
 

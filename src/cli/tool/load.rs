@@ -8,7 +8,7 @@ use clap::{Args, value_parser};
 use mutirao_classroom::load;
 use mutirao_classroom::load::{Plan, Report, Request, Url};
 use mutirao_cli_support::interrupts;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::text;
 
@@ -40,10 +40,10 @@ pub(crate) struct LoadArgs {
     pipeline: u16,
     /// How long to send
     #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = parse_time)]
-    duration: Span,
+    duration: DurationArg,
     /// How long to wait for an answer
     #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = parse_time)]
-    timeout: Span,
+    timeout: DurationArg,
     /// Redirects to follow per request; 0 only counts them
     #[arg(long, value_name = "N", default_value = "5")]
     redirects: u8,
@@ -77,8 +77,8 @@ fn parse_rate(text: &str) -> Result<f64, &'static str> {
     text.parse().ok().filter(|rate| (0.001..=1e9).contains(rate)).ok_or("expected a number from 0.001 to 1000000000")
 }
 
-fn parse_time(text: &str) -> Result<Span, String> {
-    Span::within(Duration::from_millis(1), Duration::MAX, "at least 1ms")(text)
+fn parse_time(text: &str) -> Result<DurationArg, String> {
+    DurationArg::within(Duration::from_millis(1), Duration::MAX, "at least 1ms")(text)
 }
 
 pub(crate) fn run(args: &LoadArgs) -> u8 {

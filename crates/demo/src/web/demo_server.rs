@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use std::{env, process, thread};
 
 use mutirao_cli_support::exit;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::connection::Connection;
 use mutirao_http::{Delivery, Response};
 use mutirao_http_framing::{Head, Reader};
@@ -104,7 +104,7 @@ fn page(head: &Head<'_>, id: &str) -> Response {
         let _ = writeln!(io::stdout(), "{} {}", head.method, head.path);
     }
     if let Some(delay) = head.query.split('&').find_map(|pair| pair.strip_prefix("delay=")) {
-        match Span::within(Duration::ZERO, Duration::from_secs(60), "at most 60 s")(delay) {
+        match DurationArg::within(Duration::ZERO, Duration::from_secs(60), "at most 60 s")(delay) {
             Ok(delay) => sleep(delay.0),
             Err(why) => return Response::refusal(400, format!("delay: {why}")),
         }

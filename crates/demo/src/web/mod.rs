@@ -13,7 +13,7 @@ use std::{env, io};
 
 pub use demo_server::demo_server;
 use mutirao_cli_support::exit;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_runtime::{BindError, Listener};
 use {member::WebMember, output::MergedOutput, supervision::WebClusterError};
 
@@ -39,13 +39,13 @@ pub struct WebOptions {
     /// Path for health checks.
     pub health_path: String,
     /// Time between health checks; a server that fails three in a row is replaced.
-    pub health_interval: Span,
+    pub health_interval: DurationArg,
     /// The timeout for a health check.
-    pub health_timeout: Span,
+    pub health_timeout: DurationArg,
     /// How long a new server may take to become healthy.
-    pub start_timeout: Span,
+    pub start_timeout: DurationArg,
     /// The grace period for in-flight requests to finish, and again for a server to exit.
-    pub grace: Span,
+    pub grace: DurationArg,
 }
 
 fn url(port: u16) -> String {

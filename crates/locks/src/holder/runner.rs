@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_cli_support::{ProgramName, credentials, exit};
 use mutirao_client::ask::{line, refusal};
 use mutirao_client::connection::{Connection, ConnectionError};
@@ -64,8 +64,8 @@ pub(crate) fn run(options: &LockOptions, grace: Duration) -> u8 {
              if no master can be reached for {}, another holder may start its own command at the same time. To avoid this, change the user \
              first: {word} ... {} {} ...",
             options.name,
-            Span(options.ttl),
-            ProgramName::called().as_str(),
+            DurationArg(options.ttl),
+            ProgramName::current().as_str(),
             options.subcommand
         ));
     }
@@ -96,7 +96,7 @@ pub(crate) fn run(options: &LockOptions, grace: Duration) -> u8 {
 pub(super) fn print_message(text: &str) {
     let line = match MESSAGE_FORMAT.get().copied().unwrap_or_default() {
         (_, true) => serde_json::json!({"DETAIL": text}).to_string(),
-        (spelling, false) => format!("{} {spelling}: {text}", ProgramName::called().as_str()),
+        (spelling, false) => format!("{} {spelling}: {text}", ProgramName::current().as_str()),
     };
     // If standard error is closed, the command continues.
     let _: io::Result<()> = writeln!(io::stderr(), "{}", one_line(&line));

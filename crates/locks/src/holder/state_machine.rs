@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_cli_support::exit;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_group::HeldLease;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorCode, Lease, LeaseAction};
@@ -216,7 +216,7 @@ impl LockCandidate {
         // of its work.
         let code = if held.is_some() && self.runs == 0 { exit::NOT_OBTAINED } else { exit::FAILURE };
         let why = held.or(self.last_error.take()).unwrap_or_else(|| "no master has answered".to_owned());
-        let wait = Span(self.config.wait.unwrap_or_default());
+        let wait = DurationArg(self.config.wait.unwrap_or_default());
         let again = if self.runs == 0 { "" } else { " again" };
         self.print(format!("lock not obtained within {wait}: {why}; the command was not started{again}"));
         match confirming {

@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::time::{Duration, Instant};
 
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_core::Prospect;
 use mutirao_lab::Outcome;
 use mutirao_lab::contacts::{About, VERSION};
@@ -274,7 +274,7 @@ pub(super) fn estimate_workers(
 ) -> Outcome<(Prospect, Vec<Prospect>)> {
     let setup = (cli.parse_worker)(machine.arguments(home, Role::Worker)?)?.setup;
     let resources = &setup.protocols.stock;
-    let end_after = machine.worker_option::<Span>("end-after").map(|duration| duration.0);
+    let end_after = machine.worker_option::<DurationArg>("end-after").map(|duration| duration.0);
     let mut expected_workers = allocation_kinds(machine)?.into_iter().map(|sbatch| {
         let mut named = Prospect::names_in(resources);
         if sbatch.may_have_gpus() || site.variables.keys().any(|name| name.starts_with("SBATCH_G")) {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, value_parser};
 use mutirao_builders::{Master, Setup, Worker};
 use mutirao_cli_support::credentials;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{all_pages, question};
 use mutirao_client::waiting::{nobody_offers, status_query};
@@ -40,7 +40,7 @@ struct TaskLoadArgs {
     tasks: u32,
     /// Time between two tasks
     #[arg(long, value_name = "SECONDS", default_value = "20ms")]
-    every: Span,
+    every: DurationArg,
 }
 
 #[derive(Args, Debug)]
@@ -62,8 +62,8 @@ pub(crate) struct CompareArgs {
     load: TaskLoadArgs,
     /// Time that each task takes
     #[arg(long, value_name = "SECONDS", default_value = "1")]
-    #[arg(value_parser = Span::within(Duration::ZERO, Duration::from_secs(25), "at most 25 s"))]
-    work: Span,
+    #[arg(value_parser = DurationArg::within(Duration::ZERO, Duration::from_secs(25), "at most 25 s"))]
+    work: DurationArg,
 }
 
 pub(crate) fn generate(GenerateArgs { node, load, seed }: GenerateArgs) -> GenerateResult<()> {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, value_parser};
-use mutirao_cli_support::option_types::{Collector, GroupLabel};
+use mutirao_cli_support::option_types::{CollectorArg, GroupLabel};
 use mutirao_client::connection::Connection;
 use mutirao_client::user_files::UserFiles;
 use mutirao_os::PROGRAM;
@@ -59,7 +59,7 @@ pub(crate) struct CreateArgs {
     workers: Option<u8>,
     /// The collector of the class [default: none]
     #[arg(long, value_name = "HOST:PORT")]
-    collector: Option<Collector>,
+    collector: Option<CollectorArg>,
 }
 
 #[derive(Args, Debug)]

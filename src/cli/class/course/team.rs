@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use clap::Args;
-use mutirao_cli_support::option_types::{Advertise, BindHost, Collector, GroupLabel, Label, Peer, Peers, Span};
+use mutirao_cli_support::option_types::{
+    AdvertiseArg, BindHost, CollectorArg, DurationArg, GroupLabel, NameArg, PeerArg, PeerListArg,
+};
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_loans::course::Settings;
 use mutirao_os::PROGRAM;
@@ -28,7 +30,7 @@ pub(crate) struct TeamArgs {
     /// This node in its team, such as master_01, worker_02 or master_02_worker_01; sets the name [default: the first
     /// master; a worker gets a number from its id]
     #[arg(long, value_name = "LABEL", help_heading = "Class of 2026/2")]
-    label: Option<Label>,
+    label: Option<NameArg>,
 
     /// Manifest of a team, with the identities and addresses of its nodes; can be repeated. NODE_MANIFEST separates
     /// files by commas
@@ -43,7 +45,7 @@ pub(crate) struct TeamArgs {
 pub(crate) struct Team {
     /// Whether the defaults of the course apply.
     pub(crate) is_enrolled: bool,
-    pub(crate) name: Option<Label>,
+    pub(crate) name: Option<NameArg>,
     /// The manifest entry of this master or, on a worker, of its master.
     pub(crate) home: Option<Master>,
     pub(crate) settings: Settings,
@@ -60,7 +62,7 @@ impl TeamArgs {
     }
 
     /// Reads the manifests for a node with this role, `--name` and `--master`.
-    pub(crate) fn team(&self, role: Role, name: Option<Label>, masters: &[Peer]) -> Result<Team, OptionError> {
+    pub(crate) fn team(&self, role: Role, name: Option<NameArg>, masters: &[PeerArg]) -> Result<Team, OptionError> {
         let party = |label: &str| Party::labelled(Default::default(), label);
         let mut team = Team { is_enrolled: self.group_label.is_some() || self.label.is_some(), ..Team::default() };
         let manifests = team.read(self.manifest.clone().unwrap_or_default()).map_err(OptionError)?;
@@ -100,7 +102,7 @@ impl TeamArgs {
             format!("{given}: the manifest of {group} has no {full}, only {}; {fix}", listed.join(", "))
         })?;
         let home = own_masters().find(|it| full.split("_worker_").next() == Some(&it.party.node_label)).cloned();
-        Ok(Team { name: Some(Label(full)), home, ..team })
+        Ok(Team { name: Some(NameArg(full)), home, ..team })
     }
 }
 
@@ -131,18 +133,18 @@ impl Team {
             args.capacity = Some(10);
             args.release = args.release.or(Some(4));
         }
-        args.retry_pause = args.retry_pause.or(team.is_enrolled.then_some(Span(Default::default())));
-        if let Some(Collector(address)) = &args.collector {
+        args.retry_pause = args.retry_pause.or(team.is_enrolled.then_some(DurationArg(Default::default())));
+        if let Some(CollectorArg(address)) = &args.collector {
             team.settings.collector = address.as_ref().map(|address| Party::collector().at(address));
         }
         let others = team.settings.masters.iter().filter(|it| Some(*it) != team.home.as_ref());
-        args.peer.get_or_insert_default().push(Peers(others.map(|it| Peer::at(it.address())).collect()));
+        args.peer.get_or_insert_default().push(PeerListArg(others.map(|it| PeerArg::new(it.address())).collect()));
         let Some(own) = &team.home else { return Ok(team) };
         let address = own.address();
         let port = *args.port.get_or_insert(own.port);
         let listed = format!("the manifest has {} at {address}, and other programs compare that as text", own.party);
         let fix = format!("leave the option out, or change the manifest with `{PROGRAM} class manifest create`");
-        let specified = args.advertise.get_or_insert(Advertise { host: address.host.clone(), port: None });
+        let specified = args.advertise.get_or_insert(AdvertiseArg { host: address.host.clone(), port: None });
         check(specified.host == address.host && specified.port.is_none_or(|port| port == own.port), || {
             format!("--advertise names another address, but {listed}; {fix}")
         })?;

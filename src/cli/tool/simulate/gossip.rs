@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::user_files::UserFiles;
 use mutirao_sim::gossip;
 
@@ -25,7 +25,7 @@ pub(super) struct GossipArgs {
 
     /// Simulated length of the partition, at least a minute
     #[arg(long, value_name = "SECONDS", default_value = "3600", requires = "gossip")]
-    partition: Span,
+    partition: DurationArg,
 }
 
 /// Runs the gossip experiments. `seeds` is the number of repetitions of the short ones.

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::DurationArg;
 use mutirao_sim as sim;
 
 use crate::cli::{exit, path};
@@ -61,7 +61,7 @@ pub(crate) struct SimulateArgs {
 
     /// Start no further seed after this time
     #[arg(long, value_name = "SECONDS")]
-    within: Option<Span>,
+    within: Option<DurationArg>,
 
     /// Kind of simulation
     #[arg(long, value_name = "WORLD", value_enum, default_value_t = Worlds::All)]
