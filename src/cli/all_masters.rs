@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
-use mutirao_client::question::{Told, question};
+use mutirao_client::question::{WithLines, question};
 use mutirao_sorted::Order;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, Body, ErrorCode, HelloAnswer};
@@ -70,12 +70,12 @@ pub(super) fn gather<T: Send>(
 ) -> Result<Gathered<Vec<MasterAnswer<T>>>, AskError> {
     let query_master = |other: &mut Connection| {
         let (_, hello) = question::<HelloAnswer>(other, Body::Hello, Duration::ZERO)?;
-        other.patience = connection.patience;
+        other.timeout = connection.timeout;
         Ok((hello.presence, ask(other)?))
     };
     let mut all = Gathered { found: Vec::new(), unreachable: Vec::new() };
     let mut ids = Vec::new();
-    for (address, outcome) in connection.survey(query_master) {
+    for (address, outcome) in connection.query_all(query_master) {
         match outcome {
             // Skip duplicates, because the user may have given a different address for a master than its peers use.
             Ok((master, _)) if ids.contains(&master.server_id) => {}
@@ -117,9 +117,9 @@ impl MasterScopeArgs {
         self,
         to: &ToArgs,
         style: OutputStyle,
-        ask: impl Fn(&mut Connection) -> Result<Told<String>, AskError> + Sync,
+        ask: impl Fn(&mut Connection) -> Result<WithLines<String>, AskError> + Sync,
     ) -> CommandOutput {
-        let section = |part: &MasterAnswer<Told<String>>| {
+        let section = |part: &MasterAnswer<WithLines<String>>| {
             format!("{}  {}\n{}", one_line(&part.name), part.address, part.answer.1)
         };
         let parts = self.gather(to, ask).map(Gathered::report_unreachable).map(|parts| (lines(&parts), parts));
@@ -131,6 +131,6 @@ impl MasterScopeArgs {
 }
 
 /// The raw response lines of all masters, for `--json`.
-pub(super) fn lines<T>(parts: &[MasterAnswer<Told<T>>]) -> Vec<String> {
+pub(super) fn lines<T>(parts: &[MasterAnswer<WithLines<T>>]) -> Vec<String> {
     parts.iter().flat_map(|part| part.answer.0.iter().map(|line| part.with_master_key(line))).collect()
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_cli_support::credentials;
 use mutirao_cli_support::option_types::DurationArg;
-use mutirao_client::ask::{AskError, Conversation, Reply, ask, follow, unexpected};
+use mutirao_client::ask::{AskError, NodeReply, RequestChannel, ask, follow_redirects, unexpected};
 use mutirao_client::command_result;
 use mutirao_client::question::question;
 use mutirao_sorted::Order;
@@ -67,7 +67,7 @@ pub(crate) fn run(args: &CallArgs) -> u8 {
         Err(why) => return exit::error(exit::USAGE, why),
     };
     let mut open =
-        |address: &Address| Box::new(credentials::connection(address, to.timeout.0)) as Box<dyn Conversation>;
+        |address: &Address| Box::new(credentials::connection(address, to.timeout.0)) as Box<dyn RequestChannel>;
     let mut first = open(&to.first_reachable());
     match wanted {
         Some(call) if args.all => broadcast(first.as_mut(), call, args.request.style()),
@@ -101,7 +101,7 @@ impl CallArgs {
 }
 
 /// Calls the method on all nodes. The command fails if any node's result is missing.
-fn broadcast(channel: &mut dyn Conversation, call: Call, style: OutputStyle) -> CommandOutput {
+fn broadcast(channel: &mut dyn RequestChannel, call: Call, style: OutputStyle) -> CommandOutput {
     let Call { service, method, params, timeout, .. } = call;
     let request = Broadcast { service, method, params, timeout, role: None, local: false, ignored: None };
     let (lines, answer): (_, BroadcastAnswer) = match question(channel, Body::Broadcast(Box::new(request)), timeout) {
@@ -126,20 +126,20 @@ fn broadcast(channel: &mut dyn Conversation, call: Call, style: OutputStyle) -> 
 }
 
 fn call(
-    mut channel: Box<dyn Conversation>,
+    mut channel: Box<dyn RequestChannel>,
     wanted: Option<Call>,
-    open: &mut dyn FnMut(&Address) -> Box<dyn Conversation>,
-) -> Result<(Box<dyn Conversation>, Reply), AskError> {
+    open: &mut dyn FnMut(&Address) -> Box<dyn RequestChannel>,
+) -> Result<(Box<dyn RequestChannel>, NodeReply), AskError> {
     let Some(call) = wanted else {
         return ask(channel.as_mut(), Body::Calls, Duration::ZERO).map(|reply| (channel, reply));
     };
-    let answered = follow(channel.as_mut(), open, &mut |channel, hops| {
+    let answered = follow_redirects(channel.as_mut(), open, &mut |channel, hops| {
         ask(channel, Body::Call(Box::new(Call { hops, ..call.clone() })), call.timeout)
     });
     answered.map(|(other, reply)| (other.unwrap_or(channel), reply))
 }
 
-fn format_reply(outcome: Result<(Box<dyn Conversation>, Reply), AskError>, style: OutputStyle) -> CommandOutput {
+fn format_reply(outcome: Result<(Box<dyn RequestChannel>, NodeReply), AskError>, style: OutputStyle) -> CommandOutput {
     let (channel, reply) = match outcome {
         Ok(answered) => answered,
         Err(error) => return CommandOutput::error(error),
@@ -147,7 +147,8 @@ fn format_reply(outcome: Result<(Box<dyn Conversation>, Reply), AskError>, style
     match &reply.message.body {
         Body::CallAnswer(answer) => {
             let text = if style.json { &reply.line } else { answer.result.as_str() };
-            CommandOutput::line(style.value(text), exit::OK).with_errors(command_result::left_out(&answer.result))
+            CommandOutput::line(style.value(text), exit::OK)
+                .with_errors(command_result::truncation_note(&answer.result))
         }
         Body::CallsAnswer { .. } if style.json => CommandOutput::line(style.value(&reply.line), exit::OK),
         Body::CallsAnswer { instances, .. } => CommandOutput::line(offers(instances, style), exit::OK),
@@ -198,7 +199,7 @@ fn methods(offer: &ServiceOffer) -> String {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use mutirao_client::scripted::{Act, Script, redirect};
+    use mutirao_client::scripted::{ScriptStep, ScriptedNode, redirect};
     use mutirao_wire::{CallAnswer, ErrorAnswer, ErrorCode, Place, ServerId, ServiceName};
 
     use super::*;
@@ -211,20 +212,20 @@ mod tests {
         call: CallArgs,
     }
 
-    fn run(words: &[&str], steps: impl IntoIterator<Item = Act>) -> (CommandOutput, Vec<Body>) {
+    fn run(words: &[&str], steps: impl IntoIterator<Item = ScriptStep>) -> (CommandOutput, Vec<Body>) {
         let args = CallCommandLine::try_parse_from(["call"].iter().chain(words))
             .unwrap_or_else(|error| panic!("{error}"))
             .call;
-        let script = Script::new("a:1", steps);
+        let script = ScriptedNode::new("a:1", steps);
         let (to, wanted) = args.parse_words().unwrap();
         let outcome = call(Box::new(script.at(&to.to)), wanted, &mut |address| Box::new(script.at(address)));
-        (format_reply(outcome, PLAIN), script.told())
+        (format_reply(outcome, PLAIN), script.requests())
     }
 
-    fn result(json: &str) -> Act {
+    fn result(json: &str) -> ScriptStep {
         let result = Json::new(json).unwrap();
         let served_by = ServerId::new("s").unwrap();
-        Act::Say(Body::CallAnswer(Box::new(CallAnswer { result, served_by, reason: None })))
+        ScriptStep::Answer(Body::CallAnswer(Box::new(CallAnswer { result, served_by, reason: None })))
     }
 
     #[test]
@@ -244,14 +245,14 @@ mod tests {
 
     #[test]
     fn a_call_whose_answer_is_lost_is_not_repeated() {
-        let (shown, messages) = run(&["a:1", "x"], [Act::Close]);
+        let (shown, messages) = run(&["a:1", "x"], [ScriptStep::Close]);
         assert_eq!((shown.code, messages.len()), (exit::FAILURE, 1));
     }
 
     #[test]
     fn an_error_is_one_sentence() {
         let none = ErrorAnswer::new("CALL", ErrorCode::NoService, "nobody offers x");
-        let (shown, _) = run(&["a:1", "x"], [Act::Say(Body::Error(Box::new(none)))]);
+        let (shown, _) = run(&["a:1", "x"], [ScriptStep::Answer(Body::Error(Box::new(none)))]);
         assert_eq!(shown.err, "error: a:1 refused: nobody offers x (NO_SERVICE)\n");
     }
 
@@ -266,7 +267,7 @@ mod tests {
         let server_id = ServerId::new("3fa9c1d2-0000-4000-8000-000000000000").unwrap();
         let services = vec![offer("files", &["list", "read"], &["read"]), offer("any", &[], &[])];
         let instance = Instance { server_id: server_id.clone(), name: "w1".to_owned(), place: Place::Worker, services };
-        let listing = |instances| Act::Say(Body::CallsAnswer { server_id: server_id.clone(), instances });
+        let listing = |instances| ScriptStep::Answer(Body::CallsAnswer { server_id: server_id.clone(), instances });
         let (shown, messages) = run(&["a:1"], [listing(vec![instance])]);
         assert_eq!(messages, [Body::Calls]);
         let lines: Vec<String> =

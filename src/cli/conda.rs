@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use clap::Args;
 use indicatif::{DecimalBytes, ProgressBar, ProgressFinish};
-use mutirao_client::files::bundle::Bundle;
+use mutirao_client::files::bundle::CondaBundle;
 use mutirao_conda::{CondaReporter, DownloadProgress, StepDisplay};
 use serde_json::json;
 
@@ -51,7 +51,7 @@ pub(crate) fn run(args: &CondaArgs) -> u8 {
 }
 
 /// Calls [`mutirao_conda::prepare`] with progress reporting.
-pub(crate) fn prepare(path: &Path, python: Option<&str>, solve_again: bool) -> io::Result<Bundle> {
+pub(crate) fn prepare(path: &Path, python: Option<&str>, solve_again: bool) -> io::Result<CondaBundle> {
     mutirao_conda::prepare(
         path,
         python,

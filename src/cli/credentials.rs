@@ -11,7 +11,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use mutirao_auth::{AnyClaims, Claims, Secret, SecretError, TokenError, TokenRequest, TokenRole, inspect};
 use mutirao_cli_support::options::{OptionError, check};
-use mutirao_client::credentials::{Credentials, Login};
+use mutirao_client::credentials::{Credentials, TokenSource};
 use mutirao_files::scan::CREDENTIALS_IN_USE;
 use mutirao_store::SealKey;
 use mutirao_transport::expiry;
@@ -132,20 +132,20 @@ impl CredentialArgs {
     pub(crate) fn login_with(
         token_file: Option<PathBuf>,
         secret: Option<Secret>,
-    ) -> Result<Option<Login>, OptionError> {
+    ) -> Result<Option<TokenSource>, OptionError> {
         Ok(CredentialArgs { token_file, ..CredentialArgs::default() }.login()?.or(secret.map(admin_login)))
     }
 
-    fn login(&self) -> Result<Option<Login>, OptionError> {
+    fn login(&self) -> Result<Option<TokenSource>, OptionError> {
         let [_, prefers_secret] = self.typed;
         if let Some(path) = self.token_file.clone().filter(|_| !prefers_secret) {
             let first = read_client_token("--token-file", &path)?;
-            return Ok(Some(Login::File(follow_token(first, Some(path))?)));
+            return Ok(Some(TokenSource::File(follow_token(first, Some(path))?)));
         }
         if let Some(token) = env::var("NODE_TOKEN").ok().filter(|text| !text.is_empty() && !prefers_secret) {
             let token = Token::new(token);
             match check_for_client(&token) {
-                Ok(()) => return Ok(Some(Login::File(follow_token(token, None)?))),
+                Ok(()) => return Ok(Some(TokenSource::File(follow_token(token, None)?))),
                 // The variable may hold another program's password, which must not be sent to a node.
                 Err(error) => eprintln!("warning: ignoring NODE_TOKEN: {error}"),
             }
@@ -154,9 +154,9 @@ impl CredentialArgs {
     }
 }
 
-fn admin_login(secret: Secret) -> Login {
+fn admin_login(secret: Secret) -> TokenSource {
     let request = literal!(TokenRequest { ttl: SHORT_TTL, ..TokenRequest::new(TokenRole::Admin) });
-    Login::Renewed(Arc::new(move || secret.issue(&request).expect("the request is valid")))
+    TokenSource::Renewed(Arc::new(move || secret.issue(&request).expect("the request is valid")))
 }
 
 pub(crate) const TOKEN_AND_SECRET_ERROR: &str =

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_client::ask::{AskError, Conversation};
-use mutirao_client::question::{Told, question};
+use mutirao_client::ask::{AskError, RequestChannel};
+use mutirao_client::question::{WithLines, question};
 use mutirao_sorted::SortedSet;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
@@ -78,10 +78,10 @@ pub(crate) fn run(args: HistoryArgs) -> u8 {
 
 /// Fetches pages until there are `limit` entries or no more pages.
 fn search(
-    channel: &mut dyn Conversation,
+    channel: &mut dyn RequestChannel,
     query: &HistoryQuery,
     mut limit: u32,
-) -> Result<Told<HistoryAnswer>, AskError> {
+) -> Result<WithLines<HistoryAnswer>, AskError> {
     let mut lines = Vec::new();
     let mut all = HistoryAnswer::default();
     while limit > 0 {

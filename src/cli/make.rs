@@ -13,7 +13,7 @@ use std::{env, io};
 
 use clap::Args;
 use mutirao_client::engine::terminal::exported;
-use mutirao_client::user_files::{Retention, UserFiles, real_parent};
+use mutirao_client::user_files::{OldVersionPolicy, UserFiles, canonical_parent};
 use mutirao_os::{Commit, Stamp, replace_private};
 use mutirao_wire::shell;
 use mutirao_wire::terminal::{checksum, is_inherited, is_listed};
@@ -169,8 +169,8 @@ impl MakeTarget {
         }
         let aside =
             self.path.with_file_name(format!(".{}.incomplete", self.path.file_name().unwrap_or_default().display()));
-        let [path, real_aside] = [&self.path, &aside].map(|path| real_parent(path));
-        match UserFiles::default().rename(&path, &real_aside, Retention::Output) {
+        let [path, real_aside] = [&self.path, &aside].map(|path| canonical_parent(path));
+        match UserFiles::default().rename(&path, &real_aside, OldVersionPolicy::Output) {
             Ok(()) => eprintln!("note: {} may be incomplete, and is now {}", self.path.display(), aside.display()),
             Err(error) => eprintln!("warning: delete {}, which may be incomplete: {error}", self.path.display()),
         }

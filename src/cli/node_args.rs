@@ -14,8 +14,8 @@ use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::credentials::Credentials;
-use mutirao_client::masters::{Masters, parse_addresses};
-use mutirao_client::question::{AGREEMENT, Answer, question};
+use mutirao_client::masters::{KnownMasters, parse_addresses};
+use mutirao_client::question::{CONSENSUS_TIMEOUT, TypedAnswer, question};
 use mutirao_wire::{Address, AddressError, Body};
 use serde_json::Value;
 
@@ -72,7 +72,7 @@ pub(super) struct ToArgs {
     pub(super) to: Address,
     pub(super) timeout: DurationArg,
     /// All known masters, shared by the command's connections.
-    masters: Masters,
+    masters: KnownMasters,
     /// Whether `--to` was on the command line.
     is_explicit: bool,
     /// Whether the built-in default address is used, because neither `--to`, its variable nor a lab names a master.
@@ -107,7 +107,7 @@ impl FromArgMatches for ToArgs {
 impl ToArgs {
     pub(super) fn new(AddressList(all): AddressList, timeout: DurationArg) -> ToArgs {
         let to = all[0].clone();
-        ToArgs { masters: Masters::new(to.clone(), all), to, timeout, is_explicit: false, is_fallback: false }
+        ToArgs { masters: KnownMasters::new(to.clone(), all), to, timeout, is_explicit: false, is_fallback: false }
     }
 
     /// Whether the address is just the built-in default.
@@ -126,7 +126,7 @@ impl ToArgs {
     /// The address for a command that talks to one node. If several were given, it is the first reachable one.
     pub(super) fn first_reachable(&self) -> Address {
         let mut connection = self.masters.connection(PROBE_TIMEOUT, Credentials::default());
-        if self.masters.are_several() {
+        if self.masters.has_multiple() {
             // If none is reachable, the command itself reports the error for the first.
             let _: Result<(), _> = connection.connect();
         }
@@ -145,7 +145,7 @@ impl ToArgs {
 
     /// Like [`ToArgs::open`], but tries `master` first.
     pub(super) fn open_at(&self, master: &Address) -> Connection {
-        credentials::connection(master, self.timeout.0).among(&self.masters)
+        credentials::connection(master, self.timeout.0).with_masters(&self.masters)
     }
 
     /// Connects to the first reachable master, and asks it for the other masters.
@@ -171,9 +171,13 @@ impl RequestArgs {
     }
 
     /// Sends a request that may need consensus, and prints the response. Returns the exit code.
-    pub(super) fn ask_group<T: Answer>(&self, body: Body, text: impl FnOnce(T) -> String) -> u8 {
-        CommandOutput::answer(question(&mut self.to.open(), body, AGREEMENT), OutputStyle::for_stdout(self.json), text)
-            .print()
+    pub(super) fn ask_group<T: TypedAnswer>(&self, body: Body, text: impl FnOnce(T) -> String) -> u8 {
+        CommandOutput::answer(
+            question(&mut self.to.open(), body, CONSENSUS_TIMEOUT),
+            OutputStyle::for_stdout(self.json),
+            text,
+        )
+        .print()
     }
 }
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_batch::fields::parse_name;
 use mutirao_client::Client;
-use mutirao_client::ask::{AskError, Conversation};
+use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::failover::is_standby;
-use mutirao_client::question::{Told, all_pages};
+use mutirao_client::question::{WithLines, all_pages};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{
@@ -61,7 +61,7 @@ pub(crate) fn run(args: &QueueArgs) -> Result<u8, Box<dyn Error>> {
     let style = OutputStyle::for_stdout(args.request.json);
     let is_set = args.weight.is_some() || args.limit.is_some();
     if let Some(name) = args.name.as_ref().filter(|_| is_set) {
-        let mut client = Client::over(to.open());
+        let mut client = Client::from_connection(to.open());
         let key = format!("{SHARE_PREFIX}{name}");
         let old = client.read(&key)?.and_then(|value| Share::parse(&value)).unwrap_or_default();
         match (args.weight.unwrap_or(old.weight), args.limit.map_or(old.limit, |limit| limit.0.map(u64::from))) {
@@ -90,7 +90,7 @@ pub(super) fn not_found(name: &ServiceName) -> String {
 
 /// Merges the masters' queues by name, summing their unfinished jobs. The weight and limit come from the first master
 /// that lists the queue.
-fn summed(to: &ToArgs, parts: &[MasterAnswer<Told<Vec<QueueView>>>]) -> Result<Vec<QueueView>, AskError> {
+fn summed(to: &ToArgs, parts: &[MasterAnswer<WithLines<Vec<QueueView>>>]) -> Result<Vec<QueueView>, AskError> {
     let mut all = SortedMap::<&ServiceName, QueueView>::new();
     for queue in parts.iter().flat_map(|part| &part.answer.1) {
         let Some(known) = all.get_mut(&queue.name) else {
@@ -114,9 +114,9 @@ fn summed(to: &ToArgs, parts: &[MasterAnswer<Told<Vec<QueueView>>>]) -> Result<V
 
 /// Fetches one queue, or all queues, from a master.
 pub(super) fn fetch_queues(
-    connection: &mut dyn Conversation,
+    connection: &mut dyn RequestChannel,
     name: Option<&ServiceName>,
-) -> Result<Told<Vec<QueueView>>, AskError> {
+) -> Result<WithLines<Vec<QueueView>>, AskError> {
     let page = |after| Body::Queues(Box::new(NamesQuery { name: name.cloned(), after }));
     let (lines, pages) = all_pages::<QueuesAnswer>(connection, Duration::ZERO, page)?;
     Ok((lines, pages.into_iter().flat_map(|page| page.queues).collect()))

@@ -6,7 +6,7 @@ use clap::Args;
 use mutirao_cli_support::credentials;
 use mutirao_client::ask::{AskError, excerpt};
 use mutirao_client::connection::{Connection, ConnectionError};
-use mutirao_client::question::{Told, each_page, question};
+use mutirao_client::question::{WithLines, each_page, question};
 use mutirao_wire as wire;
 use mutirao_wire::sentences::shown;
 use mutirao_wire::text::{counted, printable};
@@ -60,11 +60,11 @@ pub(crate) fn run(args: &StatusArgs) -> u8 {
 enum NodeReport {
     /// A native node.
     Native {
-        hello: Told<HelloAnswer>,
-        load: Told<LoadAnswer>,
+        hello: WithLines<HelloAnswer>,
+        load: WithLines<LoadAnswer>,
         /// The node's consensus state, or `None` if it takes no part in elections.
-        group: Option<Told<ElectAnswer>>,
-        nodes: Told<Vec<NodeEntry>>,
+        group: Option<WithLines<ElectAnswer>>,
+        nodes: WithLines<Vec<NodeEntry>>,
         neighbours: Vec<wire::guests::NeighbourView>,
         rtt: Duration,
     },
@@ -105,11 +105,11 @@ impl NodeReport {
             Err(error) => return Err(error.into()),
         }
         // Reuse an open connection, since some programs serve only one at a time.
-        client.patience = wait;
+        client.timeout = wait;
         NodeReport::third_party(address, client)
     }
 
-    fn native(node: &mut Connection, hello: Told<HelloAnswer>, rtt: Duration) -> Result<NodeReport, StatusError> {
+    fn native(node: &mut Connection, hello: WithLines<HelloAnswer>, rtt: Duration) -> Result<NodeReport, StatusError> {
         let load = question(node, Body::Load, Duration::ZERO)?;
         // Workers and very old nodes refuse this request.
         let group = mutirao_client::question::elect(node).ok();

@@ -5,7 +5,7 @@ use std::io;
 use clap::Subcommand;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use mutirao_client::user_files::trash::{self, Item};
+use mutirao_client::user_files::trash::{self, TrashItem};
 use mutirao_wire::text::{bytes_text, one_line};
 use serde_json::json;
 
@@ -32,7 +32,7 @@ pub(crate) fn run(command: &TrashCommand) -> io::Result<u8> {
     };
     let mut lines = Vec::new();
     let mut files = Vec::new();
-    for Item { moved, cause, path, kept, bytes } in trash::list()? {
+    for TrashItem { moved, cause, path, kept, bytes } in trash::list()? {
         let time = Timestamp::try_from(moved).unwrap_or_default();
         let local = time.to_zoned_datetime(TimeZone::system()).strftime("%F %R").to_string();
         let [path, kept] = [path, kept].map(|path| path.display().to_string());

@@ -4,10 +4,10 @@ use std::num::NonZeroUsize;
 
 use clap::Args;
 use mutirao_batch::fields::parse_name;
-use mutirao_client::files::saved::Saved;
-use mutirao_client::files::some_of;
-use mutirao_client::user_files::Version;
-use mutirao_client::user_files::undo::{Report, Target, UndoError, undo};
+use mutirao_client::files::format_paths;
+use mutirao_client::files::saved::SavedOutputs;
+use mutirao_client::user_files::FileVersion;
+use mutirao_client::user_files::undo::{UndoError, UndoReport, UndoTarget, undo};
 use mutirao_os::PROGRAM;
 use mutirao_wire::{JobId, ServiceName};
 use serde_json::json;
@@ -57,27 +57,27 @@ struct UndoArgs {
 
 impl BatchUndoArgs {
     pub(crate) fn run(&self) -> u8 {
-        self.common.run(Target::Batch(self.name.as_str(), self.runs.get()))
+        self.common.run(UndoTarget::Batch(self.name.as_str(), self.runs.get()))
     }
 }
 
 impl JobUndoArgs {
     pub(crate) fn run(&self) -> u8 {
-        self.common.run(Target::Job(self.job_id.as_str()))
+        self.common.run(UndoTarget::Job(self.job_id.as_str()))
     }
 }
 
 impl UndoArgs {
     /// Undoes the target's file changes. The exit code is 0 only if every file was restored.
-    fn run(&self, target: Target<'_>) -> u8 {
+    fn run(&self, target: UndoTarget<'_>) -> u8 {
         let (noun, name) = match target {
-            Target::Batch(name, _) => ("batch", name),
-            Target::Job(id) => ("job", id),
+            UndoTarget::Batch(name, _) => ("batch", name),
+            UndoTarget::Job(id) => ("job", id),
         };
         let why = match undo(target, self.redo) {
             Ok(mut report) => {
                 report.removed.sort();
-                Saved::default().note_restored(&report);
+                SavedOutputs::default().record_restored(&report);
                 return self.show(&report, target, &format!("{PROGRAM} {noun} undo {name}")).print();
             }
             Err(UndoError::NoRecord(Some(dir))) => {
@@ -92,28 +92,29 @@ impl UndoArgs {
     }
 
     /// Formats the undo report. `command` is the invoked command without its options, for use in hints.
-    fn show(&self, report: &Report, target: Target<'_>, command: &str) -> CommandOutput {
-        let Report { removed, edited, lost, failed, .. } = report;
-        let restored = report.restored.iter().filter(|it| it.version != Version::Directory);
+    fn show(&self, report: &UndoReport, target: UndoTarget<'_>, command: &str) -> CommandOutput {
+        let UndoReport { removed, edited, lost, failed, .. } = report;
+        let restored = report.restored.iter().filter(|it| it.version != FileVersion::Directory);
         let restored = Vec::from_iter(restored.map(|it| it.path.clone()));
         let mut lines = Vec::new();
-        lines.extend((!restored.is_empty()).then(|| format!("restored {}", some_of(&restored))));
-        lines.extend((!removed.is_empty()).then(|| format!("moved to the trash: {}", some_of(removed))));
+        lines.extend((!restored.is_empty()).then(|| format!("restored {}", format_paths(&restored))));
+        lines.extend((!removed.is_empty()).then(|| format!("moved to the trash: {}", format_paths(removed))));
         match target {
             _ if !lines.is_empty() && self.redo => {}
             _ if !lines.is_empty() => lines.push(format!("to take this back: {command} --redo")),
-            Target::Batch(_, runs) if report.has_earlier_runs && !self.redo => lines
+            UndoTarget::Batch(_, runs) if report.has_earlier_runs && !self.redo => lines
                 .push(format!("no file was changed; to undo the run before that too: {command} --runs {}", runs + 1)),
             _ => lines.push("no file was changed".to_owned()),
         }
         let texts = |paths: &[std::path::PathBuf]| Vec::from_iter(paths.iter().map(|path| path.display().to_string()));
         let fields = json!({"RESTORED": texts(&restored), "REMOVED": texts(removed), "EDITED": texts(edited), "LOST": texts(lost)});
         let mut errors = Vec::from_iter(report.ran_in_shared_directory.then(|| SHARED_DIR_NOTE.to_owned()));
-        errors.extend(edited.iter().map(|path| format!("{} was edited since, and stays as it is", some_of([path]))));
+        errors
+            .extend(edited.iter().map(|path| format!("{} was edited since, and stays as it is", format_paths([path]))));
         errors.extend(
-            (!lost.is_empty()).then(|| format!("the earlier versions of {} are no longer kept", some_of(lost))),
+            (!lost.is_empty()).then(|| format!("the earlier versions of {} are no longer kept", format_paths(lost))),
         );
-        errors.extend(failed.iter().map(|(path, error)| format!("cannot restore {}: {error}", some_of([path]))));
+        errors.extend(failed.iter().map(|(path, error)| format!("cannot restore {}: {error}", format_paths([path]))));
         OutputStyle::for_stdout(self.json).text_or_json(lines.join("\n"), &fields).with_errors(errors)
     }
 }

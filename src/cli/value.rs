@@ -108,7 +108,7 @@ pub(crate) fn run(command: &ValuesCommand) -> u8 {
     | Rm { common, .. }
     | Watch(Selection { common, .. })
     | Keys(Selection { common, .. })) = command;
-    let client = &mut Client::over(common.to.open());
+    let client = &mut Client::from_connection(common.to.open());
     let style = OutputStyle::for_stdout(common.json);
     let outcome = match command {
         Publish { key, value, ttl, .. } => match value.as_ref().map(load).transpose() {

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_batch::fields::parse_key;
-use mutirao_client::ask::{AskError, Conversation, ask};
+use mutirao_client::ask::{AskError, RequestChannel, ask};
 use mutirao_client::connection::Connection;
-use mutirao_client::failover::Search;
-use mutirao_client::question::{Told, all_pages, question};
+use mutirao_client::failover::JobLocation;
+use mutirao_client::question::{WithLines, all_pages, question};
 use mutirao_dashboard::LabMember;
 use mutirao_wire::guests::{GuestsAnswer, GuestsQuery, NeighbourView};
 use mutirao_wire::text::printable;
@@ -70,7 +70,7 @@ pub(crate) fn run(args: &WhyArgs) -> u8 {
     .print()
 }
 
-fn render(found: Vec<Explanation>) -> Told<String> {
+fn render(found: Vec<Explanation>) -> WithLines<String> {
     let text = text(&found);
     (found.into_iter().map(|explanation| explanation.line).collect(), text)
 }
@@ -92,22 +92,22 @@ struct Explanation {
 /// masters.
 fn explain_anywhere(channel: &mut Connection, what: &str) -> Result<Vec<Explanation>, AskError> {
     let here = explain_object(channel, what);
-    if here.as_ref().map_or_else(|error| !error.is_away(), |found| !found.is_empty()) {
+    if here.as_ref().map_or_else(|error| !error.is_unavailable(), |found| !found.is_empty()) {
         return here;
     }
     for job in [JobId::new(what).map(JobRef::Id), parse_key(what).ok().map(JobRef::Key)].into_iter().flatten() {
-        if let Search::Found(_) = channel.find(&job) {
+        if let JobLocation::Found(_) = channel.find_job(&job) {
             return explain_object(channel, what);
         }
     }
     let own = channel.address().clone();
     let elsewhere =
         |other: &mut Connection| if *other.address() == own { Ok(Vec::new()) } else { explain_object(other, what) };
-    if channel.masters().are_several()
+    if channel.masters().has_multiple()
         && let Ok(all) = gather(channel, elsewhere)
         && let Some(part) = all.report_unreachable().into_iter().find(|part| !part.answer.is_empty())
     {
-        channel.move_to(&part.address);
+        channel.switch_to(&part.address);
         return Ok(part.answer);
     }
     here
@@ -127,7 +127,7 @@ fn with_batch_and_app(channel: &mut Connection, what: &str, mut found: Vec<Expla
             why: Some(lines.join("\n  ")),
             decisions: Vec::new(),
         })),
-        Err(error) if error.retry_reading() && found.is_empty() => {
+        Err(error) if error.is_retryable_read() && found.is_empty() => {
             eprintln!("note: apps could not be searched: {error}")
         }
         Err(_) => {}
@@ -137,7 +137,7 @@ fn with_batch_and_app(channel: &mut Connection, what: &str, mut found: Vec<Expla
 
 /// Adds the lab member with this name. In text output, it also lists the absent machines if jobs are waiting.
 fn with_lab(channel: &mut Connection, what: &str, mut found: Vec<Explanation>, is_json: bool) -> Vec<Explanation> {
-    let lab = presence::fetch(channel.address(), channel.patience);
+    let lab = presence::fetch(channel.address(), channel.timeout);
     let is_about_work = !is_json && found.iter().any(|explanation| matches!(explanation.kind, "job" | "batch"));
     let is_absent = |member: &LabMember| member.absent && member.is_machine();
     let lacks_workers = is_about_work && lab.members.iter().any(is_absent) && has_waiting_jobs(channel);
@@ -171,7 +171,7 @@ fn has_waiting_jobs(channel: &mut Connection) -> bool {
 
 /// Tries each kind of object that `what` can name. Nodes know full ids and most names; abbreviations are looked up in
 /// the node's lists.
-fn explain_object(channel: &mut dyn Conversation, what: &str) -> Result<Vec<Explanation>, AskError> {
+fn explain_object(channel: &mut dyn RequestChannel, what: &str) -> Result<Vec<Explanation>, AskError> {
     let direct = [
         ("job", JobId::new(what).map(JobRef::Id).map(WhyQuery::Job)),
         ("job", parse_key(what).ok().map(JobRef::Key).map(WhyQuery::Job)),
@@ -194,7 +194,7 @@ fn explain_object(channel: &mut dyn Conversation, what: &str) -> Result<Vec<Expl
 }
 
 /// Explains each object, with the first of its queries that the node can answer.
-fn explain_matches(channel: &mut dyn Conversation, all: Vec<ObjectMatch>) -> Result<Vec<Explanation>, AskError> {
+fn explain_matches(channel: &mut dyn RequestChannel, all: Vec<ObjectMatch>) -> Result<Vec<Explanation>, AskError> {
     let mut found = Vec::new();
     for ObjectMatch { kind, queries } in all {
         for query in queries {
@@ -214,7 +214,7 @@ fn explain_matches(channel: &mut dyn Conversation, all: Vec<ObjectMatch>) -> Res
 }
 
 /// All pages of the latest decisions.
-fn latest(channel: &mut dyn Conversation) -> Result<Vec<Explanation>, AskError> {
+fn latest(channel: &mut dyn RequestChannel) -> Result<Vec<Explanation>, AskError> {
     let latest = |before| Body::Why(Box::new(WhyQuery::Latest { before }));
     let (lines, pages) = all_pages::<WhyAnswer>(channel, Duration::ZERO, latest)?;
     let explanation = |(line, WhyAnswer { why, decisions, .. })| Explanation { kind: "", line, why, decisions };
@@ -254,7 +254,7 @@ struct ObjectMatch {
 }
 
 /// Finds all workers, peers, members and loans that match the word. Lists that the node refuses are skipped.
-fn find(channel: &mut dyn Conversation, word: &str) -> Result<Vec<ObjectMatch>, AskError> {
+fn find(channel: &mut dyn RequestChannel, word: &str) -> Result<Vec<ObjectMatch>, AskError> {
     // Strip the ellipsis that tables add to truncated cells, in case the user pasted one.
     let word = word.trim_end_matches('…');
     let mut found: Vec<ObjectMatch> = Vec::new();
@@ -265,7 +265,7 @@ fn find(channel: &mut dyn Conversation, word: &str) -> Result<Vec<ObjectMatch>, 
         }
     };
     for worker in
-        unless_refused(mutirao_client::question::farm(channel))?.map(|(_, workers)| workers).unwrap_or_default()
+        unless_refused(mutirao_client::question::list_workers(channel))?.map(|(_, workers)| workers).unwrap_or_default()
     {
         if matches_id(word, worker.worker.as_str()) || word == worker.name {
             add("worker", vec![WhyQuery::Worker(worker.worker)]);
@@ -304,7 +304,7 @@ fn peer(id: &ServerId, address: &Address) -> Vec<WhyQuery> {
 }
 
 /// This node and every peer in its registry, with the queries about each.
-fn nodes(channel: &mut dyn Conversation) -> Result<Vec<(ServerId, Vec<WhyQuery>)>, AskError> {
+fn nodes(channel: &mut dyn RequestChannel) -> Result<Vec<(ServerId, Vec<WhyQuery>)>, AskError> {
     let page = |after| Body::Nodes(Box::new(NodesQuery { after, ..NodesQuery::default() }));
     let (_, pages) = all_pages::<NodesAnswer>(channel, Duration::ZERO, page)?;
     let own = pages.first().map(|page| page.server_id.clone());
@@ -315,7 +315,7 @@ fn nodes(channel: &mut dyn Conversation) -> Result<Vec<(ServerId, Vec<WhyQuery>)
 }
 
 /// Leases with this name or holder, each with its state.
-fn leases(channel: &mut dyn Conversation, word: &str) -> Result<Vec<Explanation>, AskError> {
+fn leases(channel: &mut dyn RequestChannel, word: &str) -> Result<Vec<Explanation>, AskError> {
     let Some((lines, leases)) = unless_refused(lease::leases(channel, true))? else { return Ok(Vec::new()) };
     let line = lines.last().cloned().unwrap_or_default();
     let named = leases.iter().filter(|lease| lease.name == word || lease.holder.as_deref() == Some(word));
@@ -330,7 +330,7 @@ fn leases(channel: &mut dyn Conversation, word: &str) -> Result<Vec<Explanation>
 }
 
 /// The group of a master, if the word is the name or id of the group.
-fn group(channel: &mut dyn Conversation, word: &str) -> Result<Option<Explanation>, AskError> {
+fn group(channel: &mut dyn RequestChannel, word: &str) -> Result<Option<Explanation>, AskError> {
     let Some((lines, group)) = unless_refused(mutirao_client::question::elect(channel))? else { return Ok(None) };
     let named = word == group.group || group.group_id.as_ref().is_some_and(|id| matches_id(word, id.as_str()));
     let why = [Some(group::leader_line(&group)), group.reason].into_iter().flatten().collect::<Vec<_>>().join("; ");
@@ -338,7 +338,7 @@ fn group(channel: &mut dyn Conversation, word: &str) -> Result<Option<Explanatio
 }
 
 /// Finds the neighbours with this name or address, and says for each whether it is connected.
-fn neighbours(channel: &mut dyn Conversation, word: &str) -> Result<Vec<Explanation>, AskError> {
+fn neighbours(channel: &mut dyn RequestChannel, word: &str) -> Result<Vec<Explanation>, AskError> {
     let query = Body::Guests(Box::new(GuestsQuery::RUNNING));
     let Some((lines, answer)) = unless_refused(question::<GuestsAnswer>(channel, query, Duration::ZERO))? else {
         return Ok(Vec::new());
@@ -376,7 +376,7 @@ fn unless_refused<T>(outcome: Result<T, AskError>) -> Result<Option<T>, AskError
 
 #[cfg(test)]
 mod tests {
-    use mutirao_client::scripted::{Act, Script};
+    use mutirao_client::scripted::{ScriptStep, ScriptedNode};
     use mutirao_wire::{ErrorAnswer, ErrorCode, LeasesAnswer};
 
     use super::*;
@@ -413,10 +413,11 @@ mod tests {
 
     #[test]
     fn a_node_that_has_no_workers_and_no_group_is_found_by_its_own_short_id() {
-        let refuse = || Act::Say(Body::Error(Box::new(ErrorAnswer::new("X", ErrorCode::NotAMaster, "no"))));
+        let refuse = || ScriptStep::Answer(Body::Error(Box::new(ErrorAnswer::new("X", ErrorCode::NotAMaster, "no"))));
         let server_id = ServerId::new(ID).unwrap();
-        let own = Act::Say(Body::NodesAnswer(Box::new(NodesAnswer { server_id, nodes: Vec::new(), more: false })));
-        let mut script = Script::new("a:1", [refuse(), own, refuse(), refuse()]);
+        let own =
+            ScriptStep::Answer(Body::NodesAnswer(Box::new(NodesAnswer { server_id, nodes: Vec::new(), more: false })));
+        let mut script = ScriptedNode::new("a:1", [refuse(), own, refuse(), refuse()]);
         let found = find(&mut script, "3fa9c1d2…").unwrap();
         let queries = vec![WhyQuery::Peer(ID.to_owned()), WhyQuery::Worker(ServerId::new(ID).unwrap())];
         assert_eq!(found, [ObjectMatch { kind: "peer", queries }]);
@@ -432,7 +433,7 @@ mod tests {
         let explanation = |word| {
             let leases = vec![lease("backup", Some("m1-1")), lease("web", None)];
             let page = Body::LeasesAnswer(Box::new(LeasesAnswer { index: 9, local: true, leases, more: false }));
-            let found = super::leases(&mut Script::new("a:1", [Act::Say(page)]), word).unwrap();
+            let found = super::leases(&mut ScriptedNode::new("a:1", [ScriptStep::Answer(page)]), word).unwrap();
             found.into_iter().map(|explanation| explanation.why.unwrap()).collect::<Vec<_>>()
         };
         assert_eq!(explanation("backup"), ["`backup` is held by m1-1, fence 7"]);

@@ -6,7 +6,7 @@ use std::io::{self, Read, Seek, Write};
 use std::time::Duration;
 
 use memchr::{memchr, memchr_iter};
-use mutirao_client::engine::Draft;
+use mutirao_client::engine::JobDraft;
 use mutirao_client::engine::command::CommandOptions;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Target;
@@ -91,7 +91,7 @@ pub struct JobFileDefaults<'a> {
 }
 
 /// The position of a job, and the job or what is wrong with it.
-pub type CheckedJob = (JobPosition, Result<Draft, String>);
+pub type CheckedJob = (JobPosition, Result<JobDraft, String>);
 
 /// The fields of a job or an error, with the position.
 type RawJob = (JobPosition, Result<OrderedFields, String>);
@@ -147,7 +147,7 @@ impl<R: Read> JobFileReader<R> {
                 command.checkpoints = &[];
             }
             command.apply(&mut submit, &mut options)?;
-            Ok(Draft::new(submit, options))
+            Ok(JobDraft::new(submit, options))
         });
         Ok(Some((position, checked)))
     }

@@ -1,6 +1,6 @@
 //! The lines of JSON in which `node submit --file --wait` reports each job of its file.
 
-use mutirao_client::engine::results::Outcome;
+use mutirao_client::engine::results::CollectedJob;
 use mutirao_wire::{JobId, Json};
 use serde::{Deserialize, Serialize};
 
@@ -16,11 +16,9 @@ pub struct FileJobInfo {
 }
 
 /// The output lines for jobs of a file.
-pub fn rows(jobs: &[Outcome<'_, FileJobInfo>]) -> Vec<u8> {
+pub fn rows(jobs: &[CollectedJob<'_, FileJobInfo>]) -> Vec<u8> {
     jobs.iter()
-        .flat_map(|job| {
-            row(job.about.place, Some(job.id), job.about.key.as_deref(), job.status, job.result, job.reason)
-        })
+        .flat_map(|job| row(job.info.place, Some(job.id), job.info.key.as_deref(), job.status, job.result, job.reason))
         .collect()
 }
 

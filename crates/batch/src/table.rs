@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use mutirao_client::engine::shelf::Shelf;
+use mutirao_client::engine::spill_map::SpillMap;
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::text::{printable, to_utf8};
 use mutirao_wire::{Address, JobRecord, Json};
@@ -103,7 +103,7 @@ impl ColumnOrder {
 #[derive(Debug, Default)]
 pub struct CsvResultTable {
     /// By row: the exit code, the fields of the output, and the rest of its text.
-    outputs: Shelf<(Option<u8>, NamedCells, String)>,
+    outputs: SpillMap<(Option<u8>, NamedCells, String)>,
     fields: ColumnOrder,
     has_text: bool,
     /// The number of cells that were truncated.

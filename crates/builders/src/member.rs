@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use mutirao_auth::{TokenRequest, TokenRole};
 use mutirao_client::Client;
 use mutirao_client::ask::AskError as Error;
-use mutirao_client::credentials::{Credentials, Login};
+use mutirao_client::credentials::{Credentials, TokenSource};
 use mutirao_core::CoreView;
 use mutirao_runtime::{Running, Settings};
 use mutirao_service::ExecutorConfig;
@@ -242,7 +242,7 @@ fn await_replication(own: &mut Client, peers: &[NodeEntry]) {
 /// Creates clients for up to eight live masters among `peers`.
 fn peer_clients(own: &Client, peers: &[NodeEntry]) -> Vec<Client> {
     let live = peers.iter().filter(|peer| peer.status == Status::Alive && peer.role == Some(Role::Master)).take(8);
-    live.map(|peer| own.of_another(peer.address.clone()).patience(HANDOVER_TIMEOUT)).collect()
+    live.map(|peer| own.for_address(peer.address.clone()).patience(HANDOVER_TIMEOUT)).collect()
 }
 
 fn versions(client: &mut Client) -> Option<ValueVersions> {
@@ -256,10 +256,10 @@ fn own_client(setup: &Setup, mut bound: SocketAddr) -> Client {
     }
     let login = setup.security.secret.clone().map(|secret| {
         let request = TokenRequest::new(TokenRole::Client);
-        Login::Renewed(Arc::new(move || secret.issue(&request).expect("the default request is valid")))
+        TokenSource::Renewed(Arc::new(move || secret.issue(&request).expect("the default request is valid")))
     });
     let certificates = setup.security.certificates.clone().filter(Certificates::has_authority);
     // A certificate is issued for the name by which others connect.
     let named = setup.config.advertise.clone().filter(|_| certificates.is_some());
-    Client::showing(named.unwrap_or_else(|| Address::of(bound)), Credentials { login, certificates })
+    Client::with_credentials(named.unwrap_or_else(|| Address::of(bound)), Credentials { login, certificates })
 }

@@ -17,7 +17,7 @@ pub fn current() -> Credentials {
 
 /// Creates a lazy connection that uses the process-wide credentials and tells the user what it is waiting for.
 pub fn connection(address: &Address, wait: Duration) -> Connection {
-    Connection::telling(address.clone(), wait).showing(current())
+    Connection::interactive(address.clone(), wait).with_credentials(current())
 }
 
 /// Sets the process-wide credentials. Only the first call has an effect.

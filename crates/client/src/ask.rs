@@ -1,6 +1,6 @@
 //! Sends typed requests to a node and explains failures.
 //!
-//! A request whose answer was lost is repeated only if that is harmless ([`may_repeat`]).
+//! A request whose answer was lost is retried only if it is idempotent ([`is_idempotent`]).
 
 use std::time::{Duration, Instant};
 
@@ -16,33 +16,33 @@ use mutirao_wire::{
 };
 
 use super::connection::{Connection, ConnectionError};
-use super::failover::{Next, Search, Submission};
-use super::masters::AWAY;
-use super::silence::Silence;
+use super::failover::{JobLocation, PendingSubmission, SubmitRecovery};
+use super::masters::OUTAGE_TIMEOUT;
+use super::stalls::StallNotifier;
 
-/// First and longest pause before a master that was away is tried again.
-pub(crate) const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
+/// The backoff for retrying an unavailable master.
+pub(crate) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
 
 /// Longest excerpt of an unexpected answer that is shown, in characters.
-const EXCERPT: usize = 200;
+const MAX_EXCERPT_CHARS: usize = 200;
 
 /// An answer, both as the received line and decoded.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Reply {
-    /// The line.
+pub struct NodeReply {
+    /// The line as it was received.
     pub line: String,
-    /// What it says.
+    /// The decoded line.
     pub message: Message,
 }
 
-impl Reply {
-    /// The codes for the reason of a job or for an error, from a node of any release.
-    pub fn facts(&self) -> Facts {
+impl NodeReply {
+    /// The cause codes of a job's reason or of an error. This works for nodes of any release.
+    pub fn cause_codes(&self) -> Facts {
         Facts::of(&self.line, &self.message.body)
     }
 }
 
-/// Why a request has no useful answer. [`AskError::retry`] says whether to try again.
+/// The error for a failed request. [`AskError::retry`] says whether it is worth retrying.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AskError {
@@ -52,7 +52,7 @@ pub enum AskError {
     /// The node refused the request and gave a reason.
     #[error("{}", refusal(.0, .1))]
     Refused(Address, ErrorAnswer),
-    /// The answer does not belong to the request.
+    /// The answer does not match the request.
     #[error("the program at {0} does not answer like a node: `{1}`")]
     Unexpected(Address, String),
     /// The request is longer than a node accepts.
@@ -63,16 +63,17 @@ pub enum AskError {
     /// A shared value is longer than 1 MiB.
     #[error("the value is longer than 1 MiB, so nothing was published; publish a path or a URL instead")]
     ValueTooLong,
-    /// The `Member` does not run.
+    /// The `Member` is not running.
     #[error("this member does not run; call `join` or `start` first")]
     Stopped,
     /// The request was redirected too often.
     #[error("{0} also redirects, after {MAX_HOPS} redirects: all these masters are busy; trying again may help")]
     Redirected(Address),
-    /// The job has ended, but not with the status OK.
+    /// The job finished with a status other than OK.
     #[error("{}", job_line(.0))]
     Job(Box<JobView>),
-    /// The master went away before it had answered a submission with this key. It may have accepted the job.
+    /// The master became unavailable before answering the submission with this key, so the job may or may not have been
+    /// accepted.
     #[error("{0}; the job may have been accepted: ask for it with the key `{1}` when that master is back")]
     Unsure(Box<AskError>, String),
     /// A file of a job cannot be read, transferred or saved.
@@ -106,9 +107,9 @@ impl AskError {
         }
     }
 
-    /// Like `retry`, for a request that changes nothing. It can be repeated even if the leader may have executed it.
+    /// Like `retry`, for a read-only request, which is safe to repeat even if the leader may have executed it.
     #[doc(hidden)]
-    pub fn retry_reading(&self) -> bool {
+    pub fn is_retryable_read(&self) -> bool {
         self.retry() || self.is_code(&ErrorCode::TimedOut)
     }
 
@@ -130,13 +131,13 @@ impl AskError {
         self.is_lost() || matches!(self, AskError::Connection(ConnectionError::NoAnswer(..)))
     }
 
-    /// Whether the master is down, silent or stopping, which says nothing about its jobs.
+    /// Whether the master is down, unresponsive or shutting down. This implies nothing about the state of its jobs.
     #[doc(hidden)]
-    pub fn is_away(&self) -> bool {
+    pub fn is_unavailable(&self) -> bool {
         self.is_unreachable() || self.is_unanswered() || self.is_code(&ErrorCode::Stopping)
     }
 
-    /// Whether only other credentials can help.
+    /// Whether the error is an authentication, authorisation or TLS failure, which needs different credentials.
     #[doc(hidden)]
     pub fn is_denied(&self) -> bool {
         matches!(self, AskError::Refused(_, answer) if is_denial(&answer.code))
@@ -155,8 +156,8 @@ pub(crate) fn is_denial(code: &ErrorCode) -> bool {
     matches!(code, ErrorCode::Unauthorized | ErrorCode::Forbidden)
 }
 
-/// What nodes advise in the words of the protocol, and the same advice for a user of the command line. Nodes of all
-/// versions send the former, and programs that speak the protocol need it.
+/// Translates advice in error messages from protocol terms to command-line terms. Nodes of all versions send the
+/// protocol wording, which programs that speak the protocol need.
 const ADVICE: [(&str, &str); 14] = [
     ("WORKERS and NODES list them", "`node member ls` lists them"),
     ("MEMBERS lists them", "`node member ls` lists them"),
@@ -174,7 +175,7 @@ const ADVICE: [(&str, &str); 14] = [
     (" as TOKEN in HELLO, or as a bearer token over HTTP", ""),
 ];
 
-/// An error answer as one sentence, which names commands and not the tasks of the protocol.
+/// Formats an error answer as a one-line message that names commands instead of protocol tasks.
 pub fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
     let detail = match answer.code {
         ErrorCode::UnknownTask => "it runs an older version or another program, which does not know this request",
@@ -184,20 +185,21 @@ pub fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
     let detail = ADVICE
         .iter()
         .fold(detail.to_owned(), |detail, (protocol, command)| detail.replace(protocol, &PROGRAM.substitute(command)));
-    let again = match answer.code {
+    let hint = match answer.code {
         ErrorCode::Unauthorized if shown::demands_tls(answer) => "; add --tls-ca FILE",
         ErrorCode::Unauthorized if shown::lacks_secret(answer) => "",
         ErrorCode::Unauthorized => "; give a valid token in --token-file or NODE_TOKEN",
         ErrorCode::Forbidden => &format!("; `{PROGRAM} admin token` creates tokens with other rights"),
-        // These last until somebody corrects a name or starts something, which the detail says.
+        // Do not suggest a retry: these errors persist until the user corrects a name or starts something, as the
+        // detail explains.
         ErrorCode::NotFound | ErrorCode::NoService | ErrorCode::NoQuorum => "",
         _ if answer.retry && !detail.contains("try again") => "; trying again may help",
         _ => "",
     };
-    printable(&format!("{address} refused: {detail} ({}){again}", answer.code.as_str())).replace('\n', " ")
+    printable(&format!("{address} refused: {detail} ({}){hint}", answer.code.as_str())).replace('\n', " ")
 }
 
-/// A job on one line: its id, its status and the reason.
+/// Formats a job's id, status and reason on one line.
 pub fn job_line(job: &JobView) -> String {
     let attempt = if job.attempt > 1 { format!(", attempt {}", job.attempt) } else { String::new() };
     let reason = job.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
@@ -208,7 +210,7 @@ pub fn job_line(job: &JobView) -> String {
 ///
 /// A SUBMIT without KEY would create two jobs. A CALL may have side effects. A late KICK could kick a job that has been
 /// buried again since. A second PUBLISH could replace a later write.
-pub(crate) fn may_repeat(body: &Body) -> bool {
+pub(crate) fn is_idempotent(body: &Body) -> bool {
     match body {
         Body::Submit(submit) => submit.key.is_some(),
         Body::SubmitWith(with) => with.submit.key.is_some(),
@@ -220,43 +222,48 @@ pub(crate) fn may_repeat(body: &Body) -> bool {
     }
 }
 
-/// A conversation with one node. Tests replace it by a script.
-pub trait Conversation {
+/// A channel for requests to one node. Tests replace it with a script.
+pub trait RequestChannel {
     /// Address of the node.
     fn address(&self) -> &Address;
     /// Sends a message, and connects first if necessary.
     fn send(&mut self, message: &Message) -> Result<(), AskError>;
     /// Reads the next line. Without a deadline it waits indefinitely.
-    fn receive(&mut self, deadline: Option<Instant>) -> Result<Reply, AskError>;
-    /// Time limit for an answer that is due at once.
-    fn patience(&self) -> Duration;
+    fn receive(&mut self, deadline: Option<Instant>) -> Result<NodeReply, AskError>;
+    /// The timeout for requests that the node answers immediately.
+    fn timeout(&self) -> Duration;
     /// Whether the open connection has been used before, so that the node may have closed it in the meantime.
     fn is_reused(&self) -> bool;
     /// Whether a master has answered this client before, so that its address is not simply wrong.
-    fn is_acquainted(&self) -> bool {
+    fn has_reached_master(&self) -> bool {
         false
     }
-    /// Notes that the user knows this reason for a wait.
-    fn note_told(&self, _reason: &str) {}
-    /// Reads the next line of a wait for this job, and meanwhile watches the node.
-    fn attend(&mut self, _job: &JobRef, deadline: Instant, _silence: &mut Silence) -> Result<Reply, AskError> {
+    /// Records that this reason for waiting has been shown to the user.
+    fn mark_reported(&self, _reason: &str) {}
+    /// Reads the next line while waiting for a job, and checks meanwhile that the node is still responsive.
+    fn receive_monitored(
+        &mut self,
+        _job: &JobRef,
+        deadline: Instant,
+        _silence: &mut StallNotifier,
+    ) -> Result<NodeReply, AskError> {
         self.receive(Some(deadline))
     }
-    /// Looks for a job at all masters of the cluster, and goes on with the one that has it.
-    fn find(&mut self, _job: &JobRef) -> Search {
-        Search::Nowhere
+    /// Searches all masters of the cluster for a job, and switches to the one that has it.
+    fn find_job(&mut self, _job: &JobRef) -> JobLocation {
+        JobLocation::Nowhere
     }
     /// A second connection to the same node, for another thread.
-    fn second(&self) -> Option<Connection> {
+    fn second_connection(&self) -> Option<Connection> {
         None
     }
-    /// Goes on with another master, if the user has named several and one is there.
-    fn move_on(&mut self) -> bool {
+    /// Switches to another master, if the user has named several and one is reachable.
+    fn fail_over(&mut self) -> bool {
         false
     }
 }
 
-impl Conversation for Connection {
+impl RequestChannel for Connection {
     fn address(&self) -> &Address {
         Connection::address(self)
     }
@@ -265,104 +272,111 @@ impl Conversation for Connection {
         if message.body.as_submit().is_some() {
             self.require(message.body.newer_option())?;
         }
-        Ok(self.send_bytes(&line(message)?)?)
+        Ok(self.send_bytes(&encode_line(message)?)?)
     }
 
-    fn receive(&mut self, deadline: Option<Instant>) -> Result<Reply, AskError> {
+    fn receive(&mut self, deadline: Option<Instant>) -> Result<NodeReply, AskError> {
         let line = self.answer(deadline)?;
         decode(self.address(), line)
     }
 
-    fn patience(&self) -> Duration {
-        self.patience
+    fn timeout(&self) -> Duration {
+        self.timeout
     }
 
     fn is_reused(&self) -> bool {
         self.has_answered()
     }
 
-    fn is_acquainted(&self) -> bool {
-        self.masters().have_answered()
+    fn has_reached_master(&self) -> bool {
+        self.masters().has_discovered()
     }
 
-    fn note_told(&self, reason: &str) {
-        self.masters().note_told(reason);
+    fn mark_reported(&self, reason: &str) {
+        self.masters().mark_reported(reason);
     }
 
-    fn attend(&mut self, job: &JobRef, deadline: Instant, silence: &mut Silence) -> Result<Reply, AskError> {
-        Connection::attend(self, job, deadline, silence)
+    fn receive_monitored(
+        &mut self,
+        job: &JobRef,
+        deadline: Instant,
+        stalls: &mut StallNotifier,
+    ) -> Result<NodeReply, AskError> {
+        Connection::receive_monitored(self, job, deadline, stalls)
     }
 
-    fn find(&mut self, job: &JobRef) -> Search {
-        Connection::find(self, job)
+    fn find_job(&mut self, job: &JobRef) -> JobLocation {
+        Connection::find_job(self, job)
     }
 
-    fn second(&self) -> Option<Connection> {
-        Some(self.glance_at(self.address()))
+    fn second_connection(&self) -> Option<Connection> {
+        Some(self.short_timeout_to(self.address()))
     }
 
-    fn move_on(&mut self) -> bool {
-        self.masters().are_several_named() && self.open_another()
+    fn fail_over(&mut self) -> bool {
+        self.masters().has_multiple_named() && self.connect_to_next()
     }
 }
 
 /// Decodes a line from the node at `address`.
-pub fn decode(address: &Address, line: String) -> Result<Reply, AskError> {
+pub fn decode(address: &Address, line: String) -> Result<NodeReply, AskError> {
     let message = wire::decode(line.as_bytes()).map_err(|_| unexpected(address, &line))?;
-    Ok(Reply { line, message })
+    Ok(NodeReply { line, message })
 }
 
 /// Encodes a message as a line.
-pub fn line(message: &Message) -> Result<Vec<u8>, AskError> {
+pub fn encode_line(message: &Message) -> Result<Vec<u8>, AskError> {
     let mut line = Vec::with_capacity(256);
     wire::encode(message, &mut line);
     let length = line.len().saturating_sub(1);
     if length > MAX_LINE_BYTES { Err(AskError::TooLong(length)) } else { Ok(line) }
 }
 
-/// Sends a request and waits `more` than the patience for the answer. An error answer becomes an error.
-pub fn ask(talk: &mut dyn Conversation, body: Body, more: Duration) -> Result<Reply, AskError> {
-    let repeat = may_repeat(&body) && talk.is_reused();
+/// Sends a request and waits for the answer, for the channel's timeout plus `extra_time`. An error answer becomes an
+/// error.
+pub fn ask(channel: &mut dyn RequestChannel, body: Body, extra_time: Duration) -> Result<NodeReply, AskError> {
+    let repeat = is_idempotent(&body) && channel.is_reused();
     let message = Message::plain(body);
-    let reply = match ask_once(talk, &message, more) {
-        Err(error) if repeat && error.is_lost() => ask_once(talk, &message, more),
+    let reply = match ask_once(channel, &message, extra_time) {
+        Err(error) if repeat && error.is_lost() => ask_once(channel, &message, extra_time),
         outcome => outcome,
     }?;
-    accept(talk.address(), reply)
+    check_reply(channel.address(), reply)
 }
 
-fn ask_once(talk: &mut dyn Conversation, message: &Message, more: Duration) -> Result<Reply, AskError> {
-    talk.send(message)?;
-    let deadline = Instant::now() + talk.patience() + more;
+fn ask_once(channel: &mut dyn RequestChannel, message: &Message, extra_time: Duration) -> Result<NodeReply, AskError> {
+    channel.send(message)?;
+    let deadline = Instant::now() + channel.timeout() + extra_time;
     loop {
-        let reply = talk.receive(Some(deadline))?;
-        // An answer with an ID is a late one, to a question that `waiting` has asked beside another.
+        let reply = channel.receive(Some(deadline))?;
+        // Skip answers with an ID: they are late answers to side requests from `waiting`.
         if reply.message.id.is_none() {
             return Ok(reply);
         }
     }
 }
 
-/// Submits a job, and again for a minute if its master goes away before the answer. Give it a key, which prevents a
-/// second job; without one it is sent only once.
+/// Submits a job, retrying for a minute if the master becomes unavailable before it answers. That needs a key, which
+/// prevents duplicates; a job without one is sent only once.
 pub fn submit(
-    talk: &mut dyn Conversation,
+    channel: &mut dyn RequestChannel,
     submit: &Submit,
     options: &JobOptions,
     pause: &mut dyn FnMut(Duration),
-) -> Result<Reply, AskError> {
-    let mut submission = Submission::new(submit.key.clone(), Some(options));
-    let mut pauses = PAUSES;
+) -> Result<NodeReply, AskError> {
+    let mut submission = PendingSubmission::new(submit.key.clone(), Some(options));
+    let mut backoff = RETRY_BACKOFF;
     let mut waited = Duration::ZERO;
-    // Files may take minutes to reach a second master. Until then the first one answers STORE_SLOW every ten seconds.
+    // Replicating files to a second master can take minutes, during which the first answers STORE_SLOW every ten
+    // seconds.
     let may_be_slow = submit.key.is_some() && options.files.is_some();
     let wait = if may_be_slow { Duration::from_secs(10) } else { Duration::ZERO };
     loop {
         let began = Instant::now();
         let request = Message::plain(Body::submit(submit.clone(), options.clone()));
-        let answer = ask_once(talk, &request, wait);
-        let cause = answer.as_ref().map_or(Cause::Other, |reply| reply.facts().cause());
-        let error = match answer.and_then(|reply| accept(talk.address(), reply)) {
+        let answer = ask_once(channel, &request, wait);
+        let cause = answer.as_ref().map_or(Cause::Other, |reply| reply.cause_codes().cause());
+        let error = match answer.and_then(|reply| check_reply(channel.address(), reply)) {
             Err(_) if may_be_slow && cause == Cause::BeingCopied => {
                 pause(Duration::from_millis(100));
                 continue;
@@ -370,55 +384,55 @@ pub fn submit(
             Err(error) => error,
             answered => return answered,
         };
-        match submission.after(talk, &error, cause) {
-            Next::Fail => return Err(error),
-            _ if waited >= AWAY => return Err(submission.give_up(error)),
-            // A master that has the job knows its key, and answers without making another one.
-            Next::Accepted(_) | Next::Repeat => {}
+        match submission.on_error(channel, &error, cause) {
+            SubmitRecovery::Fail => return Err(error),
+            _ if waited >= OUTAGE_TIMEOUT => return Err(submission.give_up(error)),
+            // Resending is safe: a master that already has the job recognises its key and creates no duplicate.
+            SubmitRecovery::Accepted(_) | SubmitRecovery::Resend => {}
         }
-        let time = pauses.fail();
+        let time = backoff.fail();
         waited += began.elapsed() + time;
         pause(time);
     }
 }
 
 /// Turns an error answer into an error.
-pub(crate) fn accept(address: &Address, reply: Reply) -> Result<Reply, AskError> {
+pub(crate) fn check_reply(address: &Address, reply: NodeReply) -> Result<NodeReply, AskError> {
     match reply.message.body {
         Body::Error(answer) => Err(AskError::Refused(address.clone(), *answer)),
         _ => Ok(reply),
     }
 }
 
-/// The error for a line that does not belong to the request.
+/// The error for an answer that does not match the request.
 pub fn unexpected(address: &Address, line: &str) -> AskError {
     AskError::Unexpected(address.clone(), excerpt(line))
 }
 
 /// The start of an answer, for an error message.
 pub fn excerpt(line: &str) -> String {
-    printable(&line.chars().take(EXCERPT).collect::<String>())
+    printable(&line.chars().take(MAX_EXCERPT_CHARS).collect::<String>())
 }
 
 /// Follows redirects, at most [`MAX_HOPS`]. `ask` is called with each node, beginning with `first`, and the number of
 /// hops so far. If the target of a redirect cannot be reached, the node that sent the redirect is asked again with the
 /// maximum number of hops, so that it must serve the request itself.
 ///
-/// Returns the answer, and the conversation with the node that gave it unless that is `first`.
-pub fn follow(
-    first: &mut dyn Conversation,
-    open: &mut dyn FnMut(&Address) -> Box<dyn Conversation>,
-    ask: &mut dyn FnMut(&mut dyn Conversation, u32) -> Result<Reply, AskError>,
-) -> Result<(Option<Box<dyn Conversation>>, Reply), AskError> {
+/// Returns the answer, and the channel to the node that gave it unless that is `first`.
+pub fn follow_redirects(
+    first: &mut dyn RequestChannel,
+    open: &mut dyn FnMut(&Address) -> Box<dyn RequestChannel>,
+    ask: &mut dyn FnMut(&mut dyn RequestChannel, u32) -> Result<NodeReply, AskError>,
+) -> Result<(Option<Box<dyn RequestChannel>>, NodeReply), AskError> {
     let mut hops = 0;
     let mut sender: Option<Address> = None;
-    let mut other: Option<Box<dyn Conversation>> = None;
+    let mut other: Option<Box<dyn RequestChannel>> = None;
     loop {
-        let talk: &mut dyn Conversation = match &mut other {
+        let channel: &mut dyn RequestChannel = match &mut other {
             Some(other) => other.as_mut(),
             None => &mut *first,
         };
-        let reply = match ask(talk, hops) {
+        let reply = match ask(channel, hops) {
             Err(error) if error.is_unreachable() => {
                 let Some(back) = sender.take() else { return Err(error) };
                 log::debug!("{error}; asking {back} again without redirects");
@@ -430,11 +444,11 @@ pub fn follow(
         };
         let Body::Redirect(redirect) = &reply.message.body else { return Ok((other, reply)) };
         if hops >= MAX_HOPS {
-            return Err(AskError::Redirected(talk.address().clone()));
+            return Err(AskError::Redirected(channel.address().clone()));
         }
         // Hops are also counted here, in case a node does not count them.
         hops = redirect.hops.clamp(hops + 1, MAX_HOPS);
-        sender = Some(talk.address().clone());
+        sender = Some(channel.address().clone());
         other = Some(open(&redirect.target));
     }
 }
@@ -444,7 +458,7 @@ mod tests {
     use mutirao_wire::{Call, JobId, JobRef, JobsQuery, Json, ServiceName};
 
     use super::*;
-    use crate::scripted::{Act, Script, redirect, submit};
+    use crate::scripted::{ScriptStep, ScriptedNode, redirect, submit};
 
     fn call(hops: u32) -> Body {
         let service = ServiceName::new("a").unwrap();
@@ -458,33 +472,33 @@ mod tests {
     }
 
     #[test]
-    fn only_what_may_be_done_twice_is_ever_sent_twice() {
+    fn only_idempotent_requests_are_resent() {
         let id = || JobRef::Id(JobId::new("a-1-1").unwrap());
-        assert!(!may_repeat(&Body::Submit(Box::new(submit(None)))));
-        assert!(may_repeat(&Body::Submit(Box::new(submit(Some("k"))))));
-        assert!(!may_repeat(&call(0)) && !may_repeat(&Body::Kick(id())));
-        assert!(may_repeat(&Body::Cancel(id())) && may_repeat(&Body::Jobs(Box::<JobsQuery>::default())));
+        assert!(!is_idempotent(&Body::Submit(Box::new(submit(None)))));
+        assert!(is_idempotent(&Body::Submit(Box::new(submit(Some("k"))))));
+        assert!(!is_idempotent(&call(0)) && !is_idempotent(&Body::Kick(id())));
+        assert!(is_idempotent(&Body::Cancel(id())) && is_idempotent(&Body::Jobs(Box::<JobsQuery>::default())));
     }
 
     #[test]
-    fn a_used_connection_that_the_node_closed_is_opened_again_for_a_question_and_not_for_a_call() {
-        let acts = || [Act::Say(Body::NoTask), Act::Close, Act::Say(Body::NoTask)];
-        let mut script = Script::new("a:1", acts());
+    fn a_stale_connection_is_reopened_for_a_query_but_not_for_a_call() {
+        let steps = || [ScriptStep::Answer(Body::NoTask), ScriptStep::Close, ScriptStep::Answer(Body::NoTask)];
+        let mut script = ScriptedNode::new("a:1", steps());
         ask(&mut script, jobs(), Duration::ZERO).unwrap();
         ask(&mut script, jobs(), Duration::ZERO).unwrap();
-        assert_eq!(script.told().len(), 3);
+        assert_eq!(script.requests().len(), 3);
 
         for body in [call(0), Body::Submit(Box::new(submit(None)))] {
-            let mut script = Script::new("a:1", acts());
+            let mut script = ScriptedNode::new("a:1", steps());
             ask(&mut script, jobs(), Duration::ZERO).unwrap();
             assert!(ask(&mut script, body, Duration::ZERO).unwrap_err().is_lost());
-            assert_eq!(script.told().len(), 2, "it was not sent again");
+            assert_eq!(script.requests().len(), 2, "it was not sent again");
         }
     }
 
     #[test]
-    fn a_new_connection_that_is_lost_is_an_error_for_who_asked() {
-        let mut script = Script::new("a:1", [Act::Close, Act::Say(Body::NoTask)]);
+    fn losing_a_new_connection_is_an_error() {
+        let mut script = ScriptedNode::new("a:1", [ScriptStep::Close, ScriptStep::Answer(Body::NoTask)]);
         assert!(ask(&mut script, jobs(), Duration::ZERO).unwrap_err().is_lost());
     }
 
@@ -501,23 +515,26 @@ mod tests {
             text(ErrorAnswer::new("MEMBERS", ErrorCode::NotFound, "no member is `x`; MEMBERS lists them")),
             "a:1 refused: no member is `x`; `node member ls` lists them (NOT_FOUND)"
         );
-        let mut script =
-            Script::new("a:1", [Act::Say(Body::Error(Box::new(ErrorAnswer::new("JOBS", ErrorCode::Busy, "x"))))]);
+        let mut script = ScriptedNode::new(
+            "a:1",
+            [ScriptStep::Answer(Body::Error(Box::new(ErrorAnswer::new("JOBS", ErrorCode::Busy, "x"))))],
+        );
         assert!(ask(&mut script, jobs(), Duration::ZERO).unwrap_err().is_code(&ErrorCode::Busy));
     }
 
-    fn followed(acts: impl IntoIterator<Item = Act>) -> (Result<String, AskError>, Vec<(String, u32)>) {
-        let script = Script::new("a:1", acts);
+    fn followed(steps: impl IntoIterator<Item = ScriptStep>) -> (Result<String, AskError>, Vec<(String, u32)>) {
+        let script = ScriptedNode::new("a:1", steps);
         let mut first = script.at(&"a:1".parse().unwrap());
-        let outcome = follow(&mut first, &mut |address| Box::new(script.at(address)), &mut |talk, hops| {
-            ask(talk, call(hops), Duration::ZERO)
-        });
-        let heard = script.heard.borrow();
-        let hops = heard.iter().map(|(address, body)| match body {
+        let outcome =
+            follow_redirects(&mut first, &mut |address| Box::new(script.at(address)), &mut |channel, hops| {
+                ask(channel, call(hops), Duration::ZERO)
+            });
+        let received = script.received.borrow();
+        let hops = received.iter().map(|(address, body)| match body {
             Body::Call(call) => (address.clone(), call.hops),
             other => panic!("{other:?}"),
         });
-        let served = |(other, _): (Option<Box<dyn Conversation>>, _)| {
+        let served = |(other, _): (Option<Box<dyn RequestChannel>>, _)| {
             other.map_or_else(|| "a:1".to_owned(), |other| other.address().to_string())
         };
         (outcome.map(served), hops.collect())
@@ -526,7 +543,7 @@ mod tests {
     #[test]
     fn redirects_are_followed_and_counted_at_most_three_times() {
         let at = |address: &str, hops| (address.to_owned(), hops);
-        let (served, asked) = followed([redirect("b:1", 1), redirect("c:1", 2), Act::Say(Body::NoTask)]);
+        let (served, asked) = followed([redirect("b:1", 1), redirect("c:1", 2), ScriptStep::Answer(Body::NoTask)]);
         assert_eq!((served.unwrap().as_str(), asked), ("c:1", vec![at("a:1", 0), at("b:1", 1), at("c:1", 2)]));
         // This node does not count the hops.
         let circle = || (0..9).map(|_| redirect("a:1", 0));
@@ -536,11 +553,11 @@ mod tests {
     }
 
     #[test]
-    fn who_sent_to_a_node_that_is_gone_is_asked_to_serve() {
-        let (served, asked) = followed([redirect("b:1", 1), Act::Refuse, Act::Say(Body::NoTask)]);
+    fn a_redirect_to_an_unreachable_node_falls_back_to_its_sender() {
+        let (served, asked) = followed([redirect("b:1", 1), ScriptStep::Refuse, ScriptStep::Answer(Body::NoTask)]);
         assert_eq!(served.unwrap(), "a:1");
         assert_eq!(asked, [("a:1".to_owned(), 0), ("a:1".to_owned(), MAX_HOPS)]);
-        let (served, _) = followed([Act::Refuse]);
+        let (served, _) = followed([ScriptStep::Refuse]);
         assert!(served.unwrap_err().is_unreachable(), "the first node is not passed over");
     }
 }

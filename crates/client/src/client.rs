@@ -1,4 +1,4 @@
-//! The client: jobs, calls, events and locks of a node, for programs.
+//! The library's `Client`, with which programs submit jobs, make calls, subscribe to events and take locks.
 
 use std::fmt::Display;
 use std::io;
@@ -15,30 +15,30 @@ use mutirao_wire::{
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::ask::{self, AskError as Error, Conversation, Reply, ask, follow};
+use super::ask::{self, AskError as Error, NodeReply, RequestChannel, ask, follow_redirects};
 use super::connection::Connection;
-use super::credentials::{Credentials, Login};
+use super::credentials::{Credentials, TokenSource};
 use super::event_stream::{EventStream, StreamEvent};
-use super::failover::{ask_about, go_to_key};
-use super::files::inputs::{Exclusions, Inputs, Naming};
+use super::failover::{ask_about, switch_to_key_holder};
+use super::files::inputs::{Exclusions, InputFiles, InputNaming};
 use super::files::outputs::JobOutputs;
-use super::files::saved::Saved;
-use super::files::upload::Hold;
+use super::files::saved::SavedOutputs;
+use super::files::upload::FileSetHold;
 use super::lock::Lock;
-use super::masters::{Masters, parse_addresses};
+use super::masters::{KnownMasters, parse_addresses};
 use super::question::each_page_of_jobs;
-use super::waiting::Waiting;
+use super::waiting::JobWaiter;
 
-/// Time limit for a connection, and for each answer that is due at once.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The default timeout for connecting, and for requests that are answered immediately.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many uploads are remembered by their content. For an update, one that is forgotten counts as changed.
+/// The maximum number of upload digests to remember. An update treats a forgotten upload as changed.
 const MAX_UPLOADS: usize = 200_000;
 
-/// Talks to a node. It connects when it has something to ask, and again after the connection was lost.
+/// A blocking client for a node. It connects on the first request, and reconnects if the connection is lost.
 ///
-/// It learns the other masters of the cluster from the first. It finds a job at whichever of them has it, and goes on
-/// with another one when its own cannot be reached.
+/// The client learns the cluster's other masters from the first. It finds a job on whichever master has it, and fails
+/// over if its own master is unreachable.
 ///
 /// ```no_run
 /// # mod mutirao { pub use {mutirao_client::*, serde_json::json}; }
@@ -52,16 +52,16 @@ const MAX_UPLOADS: usize = 200_000;
 pub struct Client {
     pub(super) node: Connection,
     timeout: Duration,
-    /// The master that has got the last upload.
+    /// The master that received the last upload.
     uploaded_to: Option<Address>,
-    /// The digest of the content of each set that it has uploaded.
+    /// The content digest of each uploaded file set.
     pub(super) uploads: std::collections::HashMap<mutirao_wire::SetName, String>,
 }
 
 /// Keeps uploaded inputs on their master while no job uses them. Drop it when the last of their jobs is submitted.
 #[must_use = "the inputs may be deleted between two jobs once this is dropped"]
 pub struct Upload {
-    _hold: Option<Hold>,
+    _hold: Option<FileSetHold>,
 }
 
 impl Client {
@@ -69,41 +69,43 @@ impl Client {
     /// by commas. It does not connect yet.
     pub fn new(address: impl Display) -> Result<Client, Error> {
         let all = parse_addresses(&address.to_string())?;
-        Ok(Client::over(Masters::new(all[0].clone(), all).connection(PATIENCE, Credentials::default())))
+        Ok(Client::from_connection(
+            KnownMasters::new(all[0].clone(), all).connection(DEFAULT_TIMEOUT, Credentials::default()),
+        ))
     }
 
     #[doc(hidden)]
-    pub fn showing(address: Address, credentials: Credentials) -> Client {
-        Client::over(Connection::new(address, PATIENCE).showing(credentials))
+    pub fn with_credentials(address: Address, credentials: Credentials) -> Client {
+        Client::from_connection(Connection::new(address, DEFAULT_TIMEOUT).with_credentials(credentials))
     }
 
-    /// A client of another node, with the same credentials.
+    /// Creates a client for another node, with the same credentials.
     #[doc(hidden)]
-    pub fn of_another(&self, address: Address) -> Client {
-        Client::showing(address, self.node.credentials.clone())
+    pub fn for_address(&self, address: Address) -> Client {
+        Client::with_credentials(address, self.node.credentials.clone())
     }
 
     #[doc(hidden)]
-    pub fn over(node: Connection) -> Client {
+    pub fn from_connection(node: Connection) -> Client {
         Client { node, timeout: DEFAULT_CALL, uploaded_to: None, uploads: Default::default() }
     }
 
-    /// How long to wait for a connection, and for each answer that is due at once. Default 10 s.
+    /// Sets the timeout for connecting, and for requests that are answered immediately. Default 10 s.
     pub fn patience(mut self, patience: Duration) -> Client {
-        self.node.patience = patience;
+        self.node.timeout = patience;
         self
     }
 
     /// The token for a protected node. Nodes to which a call is redirected get it too.
     pub fn token(mut self, token: Token) -> Client {
-        self.node.hang_up();
-        self.node.credentials.login = Some(Login::Fixed(token));
+        self.node.disconnect();
+        self.node.credentials.login = Some(TokenSource::Fixed(token));
         self
     }
 
-    /// Connects with TLS. The certificates need an authority, and an identity if the node demands one.
+    /// Enables TLS. The certificates must include a CA, and a client identity if the node requires one.
     pub fn tls(mut self, certificates: Certificates) -> Client {
-        self.node.hang_up();
+        self.node.disconnect();
         self.node.credentials.certificates = Some(certificates);
         self
     }
@@ -113,44 +115,45 @@ impl Client {
         Client { timeout, ..self }
     }
 
-    /// Submits a job for `SERVICE.METHOD`. When this returns, the job is on the disk of the master, unless the master
-    /// was started without one.
+    /// Submits a job for `SERVICE.METHOD`. When this returns, the master has written the job to disk, unless it runs
+    /// without persistence.
     pub fn submit(&mut self, target: &str, params: Value) -> Result<JobId, Error> {
         Ok(self.submit_job(Submit::to(target, &params)?)?.job_id)
     }
 
-    /// Submits a job with its own priority, delay, key or number of attempts. Without a key it gets a new one, so that
-    /// it can be submitted again when the answer is lost, without a second job. [`Error::Unsure`] means that the master
-    /// went away before its answer and did not return within a minute.
+    /// Submits a job with a custom priority, delay, key or number of attempts. A job without a key gets a random one,
+    /// so that it can be resent without duplication if the answer is lost. [`Error::Unsure`] means that the master
+    /// became unavailable before answering, and did not recover within a minute.
     pub fn submit_job(&mut self, job: Submit) -> Result<JobView, Error> {
         self.submit_with(job, &JobOptions::default())
     }
 
-    /// Like [`Client::submit_job`], with options such as a batch, what the job needs, or the jobs that it waits for. A
-    /// master that is too old for one of them gets nothing; the error is then [`ConnectionError::OlderMaster`].
+    /// Like [`Client::submit_job`], with options such as a batch, resource needs or dependencies. If the master is too
+    /// old for one of them, nothing is sent and the error is [`ConnectionError::OlderMaster`].
     ///
     /// [`ConnectionError::OlderMaster`]: crate::connection::ConnectionError::OlderMaster
     pub fn submit_with(&mut self, job: Submit, options: &JobOptions) -> Result<JobView, Error> {
         match self.uploaded_to.as_ref().filter(|_| options.files.is_some()) {
-            Some(master) => self.node.move_to(master),
-            None => _ = self.node.roam(),
+            Some(master) => self.node.switch_to(master),
+            None => _ = self.node.allow_failover(),
         }
-        self.requiring(options.newer_option(&job), |client| client.send_job(job, options))
+        self.with_required_option(options.newer_option(&job), |client| client.send_job(job, options))
     }
 
-    /// Uploads files and directories once, and names them in `options`, for any number of jobs. Set the other options
-    /// first, so that nothing is sent to a master that is too old for them.
+    /// Uploads files and directories once and records them in `options`, which any number of jobs can then use. Set the
+    /// other options first, so that nothing is sent to a master that is too old for them.
     ///
-    /// A job finds a relative path as it is given here, and any other under its last part. Without any path, the jobs
-    /// get an empty directory for their outputs. Jobs with files go to the master that has got the last upload.
+    /// A relative path appears unchanged in the job's directory; any other path appears under its last component. With
+    /// no paths, the jobs get an empty directory for their outputs. Jobs with files are submitted to the master that
+    /// received the last upload.
     pub fn upload(&mut self, paths: &[&Path], options: &mut JobOptions) -> Result<Upload, Error> {
         let paths: Vec<PathBuf> = paths.iter().map(PathBuf::from).collect();
         let inputs = Exclusions::new(&[], None)
-            .and_then(|none| Inputs::find(&paths, Naming::AsTyped, &none))
+            .and_then(|none| InputFiles::find(&paths, InputNaming::AsTyped, &none))
             .map_err(Error::Files)?;
         let content = inputs.digest();
-        self.node.roam();
-        let hold = self.requiring(options.newer_option(&Submit::to("any", &Value::Null)?), |client| {
+        self.node.allow_failover();
+        let hold = self.with_required_option(options.newer_option(&Submit::to("any", &Value::Null)?), |client| {
             client.node.connect()?;
             let hold = match inputs.is_empty() {
                 true => inputs.send(&mut client.node, options).map(|()| None),
@@ -166,21 +169,21 @@ impl Client {
         Ok(Upload { _hold: hold })
     }
 
-    /// Waits until a job with files has ended, in whatever way, and saves all that it has written in `dir`. The
-    /// directory is created if necessary, and files with the same names are replaced. One that was edited since an
-    /// earlier download is kept as `.NAME.edited-1`, and an equal one is not fetched again. Other old versions go to the
-    /// trash, from which `node job undo` restores them.
+    /// Waits for a job with files to finish, successfully or not, and saves all its outputs in `dir`. The directory is
+    /// created if necessary, and files with the same names are replaced. A file edited since an earlier download is
+    /// kept as `.NAME.edited-1`, and an identical file is not fetched again. Other old versions go to the trash, from
+    /// which `node job undo` restores them.
     pub fn download(&mut self, job: &JobId, dir: impl AsRef<Path>) -> Result<JobView, Error> {
-        let job = self.result(job, None, Watch::No, &mut |_| ())?;
+        let job = self.wait_for_job(job, None, Watch::No, &mut |_| ())?;
         let outputs = JobOutputs::new(&self.node, &job.job_id, job.result.as_ref(), Default::default());
-        let saved = Saved::default().for_job(&job.job_id);
+        let saved = SavedOutputs::default().for_job(&job.job_id);
         saved.make_dir(dir.as_ref()).map_err(Error::Files)?;
         outputs.save_all(dir.as_ref(), &Default::default(), &[], &saved).map_err(Error::Files)?;
         Ok(job)
     }
 
-    /// Makes requests that only masters may get which know this option. Later requests may go to any master again.
-    pub(super) fn requiring<T>(
+    /// Runs `requests`, restricted to masters that support `newer_option`. Later requests may go to any master again.
+    pub(super) fn with_required_option<T>(
         &mut self,
         newer_option: Option<&'static str>,
         requests: impl FnOnce(&mut Client) -> Result<T, Error>,
@@ -192,76 +195,81 @@ impl Client {
 
     fn send_job(&mut self, mut job: Submit, options: &JobOptions) -> Result<JobView, Error> {
         if self.node.connect().is_ok() {
-            self.node.look_around();
+            self.node.refresh_masters();
         }
-        if let Some(master) =
-            job.key.as_ref().filter(|_| options.files.is_none()).and_then(|key| go_to_key(&mut self.node, key))
+        if let Some(master) = job
+            .key
+            .as_ref()
+            .filter(|_| options.files.is_none())
+            .and_then(|key| switch_to_key_holder(&mut self.node, key))
         {
             log::warn!("{master} does not answer, so it is not known whether it has a job with the same key");
         }
         job.key.get_or_insert_with(|| Uuid::new_v4().to_string());
         let reply = ask::submit(&mut self.node, &Submit { wait: None, follow: false, ..job }, options, &mut sleep)?;
-        self.job(reply)
+        self.parse_job(reply)
     }
 
-    /// Waits until the job has ended, and returns its result. Any other end than OK is [`Error::Job`].
-    /// While the master of the job is away and no other one has a copy, it waits; [`Client::status`] has a time limit.
+    /// Waits for the job to finish and returns its result. Any status other than OK gives [`Error::Job`]. It keeps
+    /// waiting while the job's master is unavailable and no other has a replica; use [`Client::status`] to wait with a
+    /// timeout.
     pub fn wait(&mut self, job: &JobId) -> Result<Value, Error> {
-        self.result(job, None, Watch::No, &mut |_| ()).and_then(|job| self.value(job))
+        self.wait_for_job(job, None, Watch::No, &mut |_| ()).and_then(|job| self.result_value(job))
     }
 
-    /// Like [`Client::wait`], and passes on what the job prints from now on.
+    /// Like [`Client::wait`], but also passes the job's new output to `output`.
     pub fn follow(&mut self, job: &JobId, mut output: impl FnMut(&JobOutput)) -> Result<Value, Error> {
-        self.result(job, None, Watch::Bytes, &mut output).and_then(|job| self.value(job))
+        self.wait_for_job(job, None, Watch::Bytes, &mut output).and_then(|job| self.result_value(job))
     }
 
-    /// The state of the job when it has ended, or after this time.
+    /// Returns the job's state once it has finished, or after `within` at the latest.
     pub fn status(&mut self, job: &JobId, within: Duration) -> Result<JobView, Error> {
-        self.result(job, Some(Instant::now() + within), Watch::No, &mut |_| ())
+        self.wait_for_job(job, Some(Instant::now() + within), Watch::No, &mut |_| ())
     }
 
-    /// Cancels the job. If it has already ended, it stays as it is.
+    /// Cancels the job. This has no effect on a finished job.
     pub fn cancel(&mut self, job: &JobId) -> Result<JobView, Error> {
         let job = JobRef::Id(job.clone());
-        let reply = ask_about(self.node.roam(), &job, &Body::Cancel(job.clone()))?;
-        self.job(reply)
+        let reply = ask_about(self.node.allow_failover(), &job, &Body::Cancel(job.clone()))?;
+        self.parse_job(reply)
     }
 
     /// The jobs that the master knows, in the order in which it accepted them. The query selects a status or a service.
     pub fn jobs(&mut self, query: JobsQuery) -> Result<Vec<JobView>, Error> {
         let mut jobs = Vec::new();
-        each_page_of_jobs::<Error>(self.node.roam(), query, |_, _, page| {
+        each_page_of_jobs::<Error>(self.node.allow_failover(), query, |_, _, page| {
             jobs.extend(page.jobs.into_iter().flatten());
             Ok(())
         })?;
         Ok(jobs)
     }
 
-    /// Calls `SERVICE.METHOD` directly, without a job: nothing is stored, and nothing is repeated. The node passes the
-    /// call on to a worker or peer that offers the service.
+    /// Calls `SERVICE.METHOD` directly, without creating a job, so nothing is stored or retried. The node forwards the
+    /// call to a worker or peer that offers the service.
     pub fn call(&mut self, target: &str, params: Value) -> Result<Value, Error> {
         let Target { service, method } = target.parse()?;
         let timeout = self.timeout;
         let call = Call { service, method, params: Json::of(&params), timeout, hops: 0, ignored: None };
-        let patience = self.node.patience();
+        let patience = self.node.timeout();
         let credentials = self.node.credentials.clone();
         let mut open = |address: &Address| {
-            Box::new(Connection::new(address.clone(), patience).showing(credentials.clone())) as Box<dyn Conversation>
+            Box::new(Connection::new(address.clone(), patience).with_credentials(credentials.clone()))
+                as Box<dyn RequestChannel>
         };
-        let (_, reply) = follow(self.node.roam(), &mut open, &mut |node, hops| {
+        let (_, reply) = follow_redirects(self.node.allow_failover(), &mut open, &mut |node, hops| {
             ask(node, Body::Call(Box::new(Call { hops, ..call.clone() })), timeout)
         })?;
         reply.read(self.node.address()).map(|(_, CallAnswer { result, .. })| result.value())
     }
 
-    /// What happens at the node from now on.
+    /// Subscribes to the node's events from now on.
     pub fn events(&self) -> Result<Events, Error> {
-        let stream = EventStream::new(self.reachable(), self.node.credentials.clone());
-        Ok(Events(Some(stream.begun()?)))
+        let stream = EventStream::new(self.reachable_master(), self.node.credentials.clone());
+        Ok(Events(Some(stream.connected()?)))
     }
 
-    /// Waits until this program holds the lease `name` of the node's group, as a lock that all programs share which use
-    /// the group.
+    /// Blocks until this program holds the lease `name`, a distributed lock shared by all clients of the node's
+    /// consensus group.
     pub fn lock(&self, name: &str) -> Result<Lock, Error> {
         loop {
             if let Some(lock) = Lock::acquire(&self.node, name, Duration::from_secs(30))? {
@@ -270,58 +278,60 @@ impl Client {
         }
     }
 
-    /// Takes the lease `name` if nobody holds it.
+    /// Acquires the lease `name` if it is free.
     pub fn try_lock(&self, name: &str) -> Result<Option<Lock>, Error> {
         Lock::acquire(&self.node, name, Duration::ZERO)
     }
 
-    /// Sends any other line of the protocol, such as `{"TASK": "LOAD"}`, once, and returns the answer.
+    /// Sends a raw protocol request such as `{"TASK": "LOAD"}` without retrying, and returns the answer.
     pub fn ask(&mut self, request: &Value) -> Result<Value, Error> {
-        // On a new connection, the line is not repeated, and no earlier answer can be taken for this one.
-        self.node.hang_up();
+        // Use a new connection, so that the request is never resent and an earlier answer cannot be mistaken for its
+        // own.
+        self.node.disconnect();
         let request = request.to_string();
         let newer_option = mutirao_wire::decode(request.as_bytes()).ok().and_then(|it| it.body.newer_option());
-        self.node.roam();
-        let line = self.requiring(newer_option, |client| Ok(client.node.ask(&request)?))?;
-        let reply = ask::accept(self.node.address(), ask::decode(self.node.address(), line)?)?;
+        self.node.allow_failover();
+        let line = self.with_required_option(newer_option, |client| Ok(client.node.ask(&request)?))?;
+        let reply = ask::check_reply(self.node.address(), ask::decode(self.node.address(), line)?)?;
         Ok(Json::new(reply.line.as_str()).unwrap_or_else(Json::null).value())
     }
 
-    fn result(
+    fn wait_for_job(
         &mut self,
         job: &JobId,
         until: Option<Instant>,
         output: Watch,
         print: &mut dyn FnMut(&JobOutput),
     ) -> Result<JobView, Error> {
-        let tell = |text: &str| log::info!("{text}");
-        let mut waiting = Waiting { until, output, print, told: None, pause: &mut sleep, tell };
-        let reply = waiting.run(self.node.roam(), waiting.query(JobRef::Id(job.clone())))?;
-        self.job(reply)
+        let notify = |text: &str| log::info!("{text}");
+        let mut waiting = JobWaiter { until, output, print, on_accepted: None, pause: &mut sleep, notify };
+        let reply = waiting.run(self.node.allow_failover(), waiting.query(JobRef::Id(job.clone())))?;
+        self.parse_job(reply)
     }
 
-    /// The first master that is there, beginning with the current one.
-    fn reachable(&self) -> Address {
-        let mut talk = self.node.another();
-        if talk.masters().are_several() {
-            // If none is there, the request fails with the same error.
-            let _: Result<(), _> = talk.connect();
+    /// The first reachable master, beginning with the current one.
+    fn reachable_master(&self) -> Address {
+        let mut connection = self.node.duplicate();
+        if connection.masters().has_multiple() {
+            // If no master is reachable, the following request fails with the same error.
+            let _: Result<(), _> = connection.connect();
         }
-        talk.address().clone()
+        connection.address().clone()
     }
 
-    fn job(&self, reply: Reply) -> Result<JobView, Error> {
+    fn parse_job(&self, reply: NodeReply) -> Result<JobView, Error> {
         reply.read(self.node.address()).map(|(_, JobAnswer { job, .. })| job)
     }
 
     /// The result of a job that has ended.
-    fn value(&self, job: JobView) -> Result<Value, Error> {
+    fn result_value(&self, job: JobView) -> Result<Value, Error> {
         match &job.result {
             Some(result) if job.status == JobStatus::Ok && result.as_str() == RESULT_IN_FILE => {
                 let mut json = Vec::new();
                 let outputs = JobOutputs::new(&self.node, &job.job_id, Some(result), Default::default());
-                let file =
-                    outputs.ours(RESULT_FILE).and_then(|file| file.ok_or_else(|| io::ErrorKind::NotFound.into()));
+                let file = outputs
+                    .internal_output(RESULT_FILE)
+                    .and_then(|file| file.ok_or_else(|| io::ErrorKind::NotFound.into()));
                 file.and_then(|file| outputs.copy(&file, &mut json)).map_err(Error::Files)?;
                 serde_json::from_slice(&json).map_err(|error| Error::Files(io::Error::other(error)))
             }
@@ -332,8 +342,8 @@ impl Client {
     }
 }
 
-/// The events of a node. After an error it connects again; what happened meanwhile is lost. It ends only after an error
-/// about the token or the certificates.
+/// An iterator over a node's events. It reconnects after an error, and events in between are lost. It ends only after a
+/// token or certificate error.
 pub struct Events(Option<EventStream>);
 
 impl Iterator for Events {
@@ -347,7 +357,7 @@ impl Iterator for Events {
                     self.0.take_if(|_| error.is_denied());
                     return Some(Err(error));
                 }
-                StreamEvent::Begun | StreamEvent::Nothing => {}
+                StreamEvent::Connected | StreamEvent::Nothing => {}
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Reads the `RESULT` of `shell.run`: its exit code, and the end of what it has printed.
+//! Parses the `RESULT` of `shell.run`: the exit code and the tail of the output.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -6,14 +6,14 @@ use mutirao_os::PROGRAM;
 use mutirao_wire::files::RESULT_IN_FILE;
 use mutirao_wire::{Json, Stream};
 
-/// The exit code of a command that has none of its own.
+/// The exit code that is reported if the command has none.
 const FAILURE: u8 = 1;
 
 /// Output and exit code of a command that ended, from the RESULT of `shell.run`.
 pub struct CommandResult {
     /// Exit code; for a signal 128 plus its number.
     pub code: u8,
-    /// Whether `code` is that of the command. Otherwise the job has failed for another reason.
+    /// Whether `code` is the command's own exit status. If not, the job failed for another reason.
     pub is_own_code: bool,
     pub out: Vec<u8>,
     pub err: Vec<u8>,
@@ -37,7 +37,7 @@ impl CommandResult {
         let code = match (number("EXIT"), number("SIGNAL")) {
             (Some(code), _) => code,
             (None, Some(signal)) => signal + 128,
-            // A command that was stopped has only its output.
+            // The result of a stopped command has output but no exit status.
             (None, None) if text("STDOUT").is_some() && text("STDERR").is_some() => FAILURE.into(),
             (None, None) => return None,
         };
@@ -54,33 +54,34 @@ impl CommandResult {
 
 /// Exit code of a command, according to its RESULT.
 pub fn exit_code(result: &Json) -> Option<u8> {
-    CommandResult::of(result).map(|ran| ran.code)
+    CommandResult::of(result).map(|parsed| parsed.code)
 }
 
 /// Number of bytes that a command printed, according to its RESULT.
-pub fn printed(result: &Json) -> Option<u64> {
-    let ran = CommandResult::of(result)?;
-    Some(ran.left_out.saturating_add((ran.out.len() + ran.err.len()) as u64))
+pub fn printed_bytes(result: &Json) -> Option<u64> {
+    let parsed = CommandResult::of(result)?;
+    Some(parsed.left_out.saturating_add((parsed.out.len() + parsed.err.len()) as u64))
 }
 
-/// The end of what a command printed on a stream, and whether there was more. `None` for the RESULT of another service.
-pub fn stream(result: &Json, stream: Stream) -> Option<(Vec<u8>, bool)> {
-    let ran = CommandResult::of(result)?;
-    let is_cut = ran.left_out > 0 && result.value().get(stream.as_str().to_uppercase() + "_LEFT_OUT").is_some();
-    Some((if stream == Stream::Out { ran.out } else { ran.err }, is_cut))
+/// The tail of a command's output on a stream, and whether it was truncated. `None` for another service's RESULT.
+pub fn stream_tail(result: &Json, stream: Stream) -> Option<(Vec<u8>, bool)> {
+    let parsed = CommandResult::of(result)?;
+    let is_truncated =
+        parsed.left_out > 0 && result.value().get(stream.as_str().to_uppercase() + "_LEFT_OUT").is_some();
+    Some((if stream == Stream::Out { parsed.out } else { parsed.err }, is_truncated))
 }
 
-/// How many bytes a command had printed on a stream before the end that its RESULT has.
-pub fn dropped(result: &Json, stream: Stream) -> u64 {
+/// The number of bytes of a stream that precede the tail in a command's RESULT.
+pub fn dropped_bytes(result: &Json, stream: Stream) -> u64 {
     result.value()[stream.as_str().to_uppercase() + "_LEFT_OUT"].as_u64().unwrap_or_default()
 }
 
-/// Reports output that is missing in the RESULT of a command.
-pub fn left_out(result: &Json) -> Option<String> {
+/// A note for the user if a command's RESULT omits some of its output.
+pub fn truncation_note(result: &Json) -> Option<String> {
     // Results can be long and few are incomplete, so check for the field name first.
-    let ran = if result.as_str().contains("LEFT_OUT") { CommandResult::of(result)? } else { return None };
-    let left_out = ran.left_out;
-    let kept = ran.out.len() + ran.err.len();
+    let parsed = if result.as_str().contains("LEFT_OUT") { CommandResult::of(result)? } else { return None };
+    let left_out = parsed.left_out;
+    let kept = parsed.out.len() + parsed.err.len();
     let text = format!(
         "the result has only the last {kept} bytes that the command printed; {left_out} bytes before them were \
          dropped. `{PROGRAM} submit --wait shell.run` prints all output"
@@ -89,6 +90,6 @@ pub fn left_out(result: &Json) -> Option<String> {
 }
 
 /// Whether a result has only a part of what its job has printed or returned.
-pub fn is_cut(result: &Json) -> bool {
-    result.as_str() == RESULT_IN_FILE || left_out(result).is_some()
+pub fn is_truncated(result: &Json) -> bool {
+    result.as_str() == RESULT_IN_FILE || truncation_note(result).is_some()
 }

@@ -1,11 +1,11 @@
-//! A blocking connection that sends and receives lines, for programs that ask a node. Nodes use the event loop instead.
+//! A blocking, line-based client connection to a node. Nodes themselves use the event loop instead.
 //!
-//! It connects when there is something to send and no open connection. Only [`Connection::ask`] repeats a line, so it
-//! is only for queries; the module `ask` decides which other requests may be repeated.
+//! It connects on demand. Only [`Connection::ask`] resends a line, so use that only for queries; the `ask` module
+//! decides which other requests are safe to retry.
 
 mod duplex;
+mod handshake;
 mod http;
-mod opening;
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
@@ -20,14 +20,14 @@ use serde::de::IgnoredAny;
 use socket2::{SockRef, TcpKeepalive};
 
 use super::ask::refusal;
-use super::credentials::{Credentials, Login};
-use super::masters::Masters;
+use super::credentials::{Credentials, TokenSource};
+use super::masters::KnownMasters;
 
 /// Longest answer that is accepted. A page of the registry is far shorter, so a peer that sends more is not a node.
 const MAX_ANSWER_BYTES: usize = 1024 * 1024;
 
 /// A complete JSON object followed by this much silence counts as an answer: some programs send no newline at the end.
-const SILENCE_ENDS_ANSWER: Duration = Duration::from_millis(200);
+const MISSING_NEWLINE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Bytes of processed lines after which the buffer is compacted.
 const COMPACT_AT: usize = 64 * 1024;
@@ -35,11 +35,11 @@ const COMPACT_AT: usize = 64 * 1024;
 /// Idle time after which TCP keepalive probes start. They detect a dead machine while a command waits hours for a job.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
-/// Delay after which the user is told what the command waits for.
-const TOLD_AFTER: Duration = Duration::from_secs(2);
+/// How long to wait before telling the user what the command is waiting for.
+const NOTICE_DELAY: Duration = Duration::from_secs(2);
 
-/// How often a client that waits for jobs checks that their master is still there.
-pub const WATCH_EVERY: Duration = Duration::from_secs(5);
+/// How often a client that is waiting for jobs checks that their master is alive.
+pub const LIVENESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The `ID` of a request that only tests the connection. Callers never see its answer.
 const PROBE: &str = "probe";
@@ -48,7 +48,7 @@ fn start_hint(address: &Address) -> String {
     if address.is_loopback() { format!(" (`{PROGRAM} up` starts a master)") } else { String::new() }
 }
 
-/// Why there is no answer.
+/// An error in connecting to a node or receiving its answer.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectionError {
@@ -93,7 +93,7 @@ pub enum ConnectionError {
 }
 
 impl ConnectionError {
-    /// Whether an open connection was lost, so that the fate of the request is unknown.
+    /// Whether an open connection was lost, so that the outcome of the request is unknown.
     pub(crate) fn is_lost(&self) -> bool {
         matches!(self, ConnectionError::Closed(_) | ConnectionError::Broken(..))
     }
@@ -105,120 +105,119 @@ impl ConnectionError {
     }
 }
 
-/// A connection to one peer. It is opened again when the peer has closed it. The first time, it takes another of its
-/// [`Masters`] if that peer cannot be reached; later it changes the peer only when it is told to.
+/// A connection to one peer, which reconnects when the peer has closed it. The first attempt may fail over to another
+/// of its [`KnownMasters`]; after that it switches peers only on request.
 pub struct Connection {
     address: Address,
-    /// Time limit for a connection, and again for each answer.
-    pub patience: Duration,
-    abrupt: bool,
-    /// Whether to tell a user at a terminal what it waits for.
-    tells: bool,
+    /// The timeout for connecting, and for each answer.
+    pub timeout: Duration,
+    resets_on_close: bool,
+    /// Whether to report long waits on standard error.
+    reports_waits: bool,
     pub(super) credentials: Credentials,
-    masters: Masters,
+    masters: KnownMasters,
     /// Whether the next connection may go to any master.
-    is_free: bool,
-    /// Whether the peer has only a copy of the job that was last looked for.
-    pub(super) is_at_copy: bool,
-    /// The option that the peer must know: see [`Connection::require`].
+    may_fail_over: bool,
+    /// Whether the peer has only a replica of the job that was last looked up.
+    pub(super) is_at_replica: bool,
+    /// A job option that the peer must support. See [`Connection::require`].
     pub(super) newer_option: Option<&'static str>,
-    link: Option<Link>,
+    link: Option<OpenStream>,
 }
 
 /// An open connection with the received bytes that are not processed yet.
-struct Link {
+struct OpenStream {
     stream: Stream,
     buffer: Vec<u8>,
     /// Start of the next line in the buffer.
     start: usize,
     answers: u64,
     opened: Instant,
-    /// The peer has said that it obeys the newer options of jobs.
-    is_newer: bool,
-    /// The same for checkpoints, which came later.
+    /// Whether the peer has announced support for the newer job options.
+    has_newer_options: bool,
+    /// Whether the peer supports checkpoints, which were added later.
     has_checkpoints: bool,
     has_batch_records: bool,
     /// Whether the answer to a probe is still to come.
-    is_probed: bool,
-    has_ended_in_line: bool,
-    /// Since when the peer answers on new connections, while nothing arrives on this one.
-    doubted_since: Option<Instant>,
+    is_probe_pending: bool,
+    closed_mid_line: bool,
+    /// The time since which this connection has been silent although the peer answers on new ones.
+    stalled_since: Option<Instant>,
 }
 
 impl Connection {
-    /// A connection that waits at most `wait` for a connection, and again for each answer. It does not connect yet.
-    pub fn new(address: Address, wait: Duration) -> Connection {
+    /// Creates a connection with this `timeout` for connecting and for each answer. It does not connect yet.
+    pub fn new(address: Address, timeout: Duration) -> Connection {
         Connection {
             masters: address.clone().into(),
-            is_free: true,
-            is_at_copy: false,
+            may_fail_over: true,
+            is_at_replica: false,
             address,
-            patience: wait,
-            abrupt: false,
-            tells: false,
+            timeout,
+            resets_on_close: false,
+            reports_waits: false,
             credentials: Credentials::default(),
             newer_option: None,
             link: None,
         }
     }
 
-    /// Like `new`, but connections end with a TCP reset, even if this process is killed. The node then withdraws the
-    /// request at once instead of assuming that somebody still reads the answer.
-    pub fn abrupt(address: Address, wait: Duration) -> Connection {
-        Connection { abrupt: true, ..Connection::new(address, wait) }
+    /// Like `new`, but connections are closed with a TCP reset, even if this process is killed. The node then cancels
+    /// the request immediately, instead of assuming that the client is still reading.
+    pub fn with_reset_on_close(address: Address, timeout: Duration) -> Connection {
+        Connection { resets_on_close: true, ..Connection::new(address, timeout) }
     }
 
-    /// Like `new`, but tells the user on standard error what it waits for.
-    pub fn telling(address: Address, wait: Duration) -> Connection {
-        Connection { tells: true, ..Connection::new(address, wait) }
+    /// Like `new`, but reports long waits on standard error.
+    pub fn interactive(address: Address, timeout: Duration) -> Connection {
+        Connection { reports_waits: true, ..Connection::new(address, timeout) }
     }
 
     /// Uses these credentials from now on.
-    pub fn showing(self, credentials: Credentials) -> Connection {
+    pub fn with_credentials(self, credentials: Credentials) -> Connection {
         Connection { credentials, link: None, ..self }
     }
 
-    /// Shares what is known about these masters, and may use any of them.
-    pub fn among(self, masters: &Masters) -> Connection {
+    /// Shares this list of known masters, any of which the connection may then use.
+    pub fn with_masters(self, masters: &KnownMasters) -> Connection {
         Connection { masters: masters.clone(), ..self }
     }
 
-    /// A second, quiet connection to the same peer, with the same credentials, masters and requirement. It does not
-    /// connect yet.
-    pub fn another(&self) -> Connection {
-        let new =
-            Connection { newer_option: self.newer_option, ..Connection::new(self.address.clone(), self.patience) };
-        new.showing(self.credentials.clone()).among(&self.masters)
+    /// Creates a second connection to the same peer, with the same credentials, masters and required option. It reports
+    /// no waits, and does not connect yet.
+    pub fn duplicate(&self) -> Connection {
+        let new = Connection { newer_option: self.newer_option, ..Connection::new(self.address.clone(), self.timeout) };
+        new.with_credentials(self.credentials.clone()).with_masters(&self.masters)
     }
 
-    /// Like [`Connection::another`], but it tells the user what it waits for if this one does.
-    pub(crate) fn twin(&self) -> Connection {
-        Connection { tells: self.tells, ..self.another() }
+    /// Like [`Connection::duplicate`], but it also reports long waits if this connection does.
+    pub(crate) fn duplicate_interactive(&self) -> Connection {
+        Connection { reports_waits: self.reports_waits, ..self.duplicate() }
     }
 
-    /// Like [`Connection::another`], to this peer and to no other.
-    pub(crate) fn at(&self, address: &Address) -> Connection {
-        Connection { address: address.clone(), is_free: false, ..self.another() }
+    /// Like [`Connection::duplicate`], but to `address` and without failover.
+    pub(crate) fn pinned_to(&self, address: &Address) -> Connection {
+        Connection { address: address.clone(), may_fail_over: false, ..self.duplicate() }
     }
 
-    /// The masters among which it chooses.
-    pub fn masters(&self) -> &Masters {
+    /// The masters that this connection can fail over to.
+    pub fn masters(&self) -> &KnownMasters {
         &self.masters
     }
 
-    /// Talks to this peer from now on, and to no other.
-    pub fn move_to(&mut self, address: &Address) {
-        self.is_free = false;
+    /// Switches to this peer, and disables failover.
+    pub fn switch_to(&mut self, address: &Address) {
+        self.may_fail_over = false;
         if self.address != *address {
-            self.hang_up();
+            self.disconnect();
             self.address = address.clone();
-            self.is_at_copy = false;
+            self.is_at_replica = false;
         }
     }
 
     /// Lets the next request go to another master if this one cannot be reached.
-    pub(crate) fn roam(&mut self) -> &mut Connection {
-        self.is_free = true;
+    pub(crate) fn allow_failover(&mut self) -> &mut Connection {
+        self.may_fail_over = true;
         self
     }
 
@@ -227,23 +226,23 @@ impl Connection {
         self.link.as_ref().map_or(Duration::ZERO, |link| link.opened.elapsed())
     }
 
-    /// Tests a quiet connection, which a firewall or a change of address can end without a word to either side. Returns
-    /// for how long it has ignored a probe although the peer `answers_others`. Read from it between two calls.
+    /// Probes an idle connection, which a firewall or an address change can break silently. Returns how long the probe
+    /// has gone unanswered although the peer `answers_others`. Read from the connection between two calls.
     pub(crate) fn probe(&mut self, answers_others: bool) -> Result<Duration, ConnectionError> {
         let Some(link) = &mut self.link else { return Err(ConnectionError::Closed(self.address.clone())) };
         if !answers_others {
-            link.doubted_since = None;
-        } else if std::mem::replace(&mut link.is_probed, true) {
-            return Ok(link.doubted_since.get_or_insert_with(Instant::now).elapsed());
+            link.stalled_since = None;
+        } else if std::mem::replace(&mut link.is_probe_pending, true) {
+            return Ok(link.stalled_since.get_or_insert_with(Instant::now).elapsed());
         } else {
             self.write(format!("{{\"TASK\":\"HELLO\",\"ID\":\"{PROBE}\"}}\n").as_bytes())?;
         }
         Ok(Duration::ZERO)
     }
 
-    /// The patience as a timeout for the operating system, which rejects zero.
-    fn wait(&self) -> Duration {
-        self.patience.max(SHORTEST)
+    /// The timeout for socket operations. It is never zero, which the operating system rejects.
+    fn socket_timeout(&self) -> Duration {
+        self.timeout.max(SHORTEST)
     }
 
     /// Sends `line` (without newline) and reads one answer line.
@@ -261,19 +260,20 @@ impl Connection {
 
     fn ask_once(&mut self, line: &str) -> Result<String, ConnectionError> {
         self.send_bytes(format!("{line}\n").as_bytes())?;
-        self.answer(Some(Instant::now() + self.wait()))
+        self.answer(Some(Instant::now() + self.socket_timeout()))
     }
 
-    /// Reads the next line, which must come. Without a deadline it waits indefinitely. A failure closes the connection,
-    /// so that a late answer cannot be taken for the answer to the next line.
+    /// Reads an answer, treating EOF as an error. Without a deadline it waits indefinitely. A failure closes the
+    /// connection, so that a late answer cannot be mistaken for the answer to the next request.
     pub fn answer(&mut self, deadline: Option<Instant>) -> Result<String, ConnectionError> {
-        // Answers that may take long, such as the end of a job, have a later deadline.
-        let heard = match deadline {
-            Some(deadline) if deadline <= Instant::now() + self.patience => self.next_answer(deadline),
+        // A later deadline means that the answer is expected to be slow, as when waiting for a job, so no delay is
+        // reported.
+        let received = match deadline {
+            Some(deadline) if deadline <= Instant::now() + self.timeout => self.next_answer(deadline),
             deadline => self.next_line(deadline),
         };
-        let line = heard.and_then(|line| line.ok_or_else(|| ConnectionError::Closed(self.address.clone())));
-        line.inspect_err(|_| self.hang_up())
+        let line = received.and_then(|line| line.ok_or_else(|| ConnectionError::Closed(self.address.clone())));
+        line.inspect_err(|_| self.disconnect())
     }
 
     /// Address of the peer.
@@ -287,12 +287,12 @@ impl Connection {
     }
 
     /// Whether the peer has closed the connection before the newline of the last line.
-    pub(crate) fn has_ended_in_line(&self) -> bool {
-        self.link.as_ref().is_some_and(|link| link.has_ended_in_line)
+    pub(crate) fn closed_mid_line(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.closed_mid_line)
     }
 
     /// Closes the connection. The next line opens a new one.
-    pub fn hang_up(&mut self) {
+    pub fn disconnect(&mut self) {
         self.link = None;
     }
 
@@ -305,43 +305,43 @@ impl Connection {
     /// Sends complete lines on the open connection. Fails if there is none.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), ConnectionError> {
         let address = self.address.clone();
-        let wait = self.wait();
+        let timeout = self.socket_timeout();
         let Some(link) = &mut self.link else { return Err(ConnectionError::Closed(address)) };
         let stream = &mut link.stream;
         let written = stream
             .socket
-            .set_write_timeout(Some(wait))
+            .set_write_timeout(Some(timeout))
             .and_then(|()| stream.write_all(bytes))
             .and_then(|()| stream.flush());
-        written.inspect_err(|_| self.hang_up()).map_err(|error| match error.kind() {
-            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => ConnectionError::NoAnswer(address, wait),
+        written.inspect_err(|_| self.disconnect()).map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => ConnectionError::NoAnswer(address, timeout),
             io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => ConnectionError::Closed(address),
             _ => ConnectionError::Broken(address, error),
         })
     }
 
-    /// Reads the next line when an answer is due at once. If it is late, the user is told.
+    /// Reads an answer that should arrive immediately, and tells the user if it is late.
     fn next_answer(&mut self, deadline: Instant) -> Result<Option<String>, ConnectionError> {
-        let soon = Instant::now() + TOLD_AFTER;
-        if self.tells && soon < deadline {
+        let soon = Instant::now() + NOTICE_DELAY;
+        if self.reports_waits && soon < deadline {
             match self.next_line(Some(soon)) {
                 Err(ConnectionError::NoAnswer(..)) => {}
                 outcome => return outcome,
             }
-            tell_waiting(&self.address, "accepted the connection but has not answered", deadline - soon);
+            report_waiting(&self.address, "accepted the connection but has not answered", deadline - soon);
         }
         self.next_line(Some(deadline))
     }
 
     /// Reads the next line; `None` if the peer has closed the connection. Without a deadline it waits indefinitely.
     pub fn next_line(&mut self, deadline: Option<Instant>) -> Result<Option<String>, ConnectionError> {
-        let may_renew =
-            self.has_answered() && matches!(self.credentials.login, Some(Login::Renewed(_) | Login::File(_)));
+        let may_renew = self.has_answered()
+            && matches!(self.credentials.login, Some(TokenSource::Renewed(_) | TokenSource::File(_)));
         let line = self.read_line(deadline)?;
-        let refused = line.as_deref().filter(|line| may_renew && line.contains("UNAUTHORIZED")).and_then(error_in);
+        let refused = line.as_deref().filter(|line| may_renew && line.contains("UNAUTHORIZED")).and_then(parse_error);
         if refused.is_some_and(|error| error.code == ErrorCode::Unauthorized) {
-            // The token has expired meanwhile. Callers connect again after a closed connection, which takes a new one.
-            self.hang_up();
+            // The token has expired. Report EOF, so that the caller reconnects with a fresh token.
+            self.disconnect();
             return Ok(None);
         }
         Ok(line)
@@ -349,7 +349,7 @@ impl Connection {
 
     fn read_line(&mut self, deadline: Option<Instant>) -> Result<Option<String>, ConnectionError> {
         let address = self.address.clone();
-        let wait = self.wait();
+        let timeout = self.socket_timeout();
         let Some(link) = &mut self.link else { return Ok(None) };
         let mut searched = 0;
         loop {
@@ -357,8 +357,8 @@ impl Connection {
             if let Some(at) = memchr::memchr(b'\n', &pending[searched..]) {
                 let end = searched + at;
                 let line = link.take_line(end);
-                if link.is_probed && answers_probe(&line) {
-                    link.is_probed = false;
+                if link.is_probe_pending && answers_probe(&line) {
+                    link.is_probe_pending = false;
                 } else if !line.is_empty() {
                     return text(line, &address).map(Some);
                 }
@@ -371,14 +371,17 @@ impl Connection {
             }
             let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
             if left == Some(Duration::ZERO) {
-                return Err(ConnectionError::NoAnswer(address, wait));
+                return Err(ConnectionError::NoAnswer(address, timeout));
             }
-            let begun = !pending.is_empty();
-            let pause =
-                if begun { Some(left.map_or(SILENCE_ENDS_ANSWER, |left| left.min(SILENCE_ENDS_ANSWER))) } else { left };
-            match link.read(pause) {
-                Ok(0) if begun => {
-                    link.has_ended_in_line = true;
+            let has_partial = !pending.is_empty();
+            let read_timeout = if has_partial {
+                Some(left.map_or(MISSING_NEWLINE_TIMEOUT, |left| left.min(MISSING_NEWLINE_TIMEOUT)))
+            } else {
+                left
+            };
+            match link.read(read_timeout) {
+                Ok(0) if has_partial => {
+                    link.closed_mid_line = true;
                     return text(link.take_line(searched), &address).map(Some);
                 }
                 Ok(0) => return Ok(None),
@@ -404,33 +407,34 @@ impl Connection {
     }
 
     /// Connects, with TLS if there are certificates.
-    fn dial(&mut self) -> Result<(), ConnectionError> {
-        self.hang_up();
+    fn open_stream(&mut self) -> Result<(), ConnectionError> {
+        self.disconnect();
         let address = self.address.clone();
-        let wait = self.wait();
-        let stream = connect(&address, wait, self.tells).inspect_err(|_| mutirao_transport::routes::reload())?;
-        if self.abrupt {
+        let timeout = self.socket_timeout();
+        let stream =
+            connect(&address, timeout, self.reports_waits).inspect_err(|_| mutirao_transport::routes::reload())?;
+        if self.resets_on_close {
             // If this fails, the node only notices the closed connection later.
             let _: io::Result<()> = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
         }
-        let stream = Stream::new(stream, None).secure(self.credentials.certificates.as_ref(), &address.host, wait);
+        let stream = Stream::new(stream, None).secure(self.credentials.certificates.as_ref(), &address.host, timeout);
         let stream = stream.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => ConnectionError::Tls(address.clone(), error),
-            _ if is_timeout(&error) => ConnectionError::NoAnswer(address.clone(), wait),
+            _ if is_timeout(&error) => ConnectionError::NoAnswer(address.clone(), timeout),
             _ => ConnectionError::Connect(address.clone(), error),
         })?;
-        self.link = Some(Link {
+        self.link = Some(OpenStream {
             stream,
             buffer: Vec::new(),
             start: 0,
             answers: 0,
             opened: Instant::now(),
-            is_newer: false,
+            has_newer_options: false,
             has_checkpoints: false,
             has_batch_records: false,
-            is_probed: false,
-            has_ended_in_line: false,
-            doubted_since: None,
+            is_probe_pending: false,
+            closed_mid_line: false,
+            stalled_since: None,
         });
         Ok(())
     }
@@ -440,11 +444,11 @@ fn answers_probe(line: &[u8]) -> bool {
     wire::decode(line).is_ok_and(|message| message.id.is_some_and(|id| id.as_str() == PROBE))
 }
 
-fn error_in(line: &str) -> Option<Box<ErrorAnswer>> {
+fn parse_error(line: &str) -> Option<Box<ErrorAnswer>> {
     if let Body::Error(error) = wire::decode(line.as_bytes()).ok()?.body { Some(error) } else { None }
 }
 
-impl Link {
+impl OpenStream {
     /// Takes the next `end` bytes from the buffer, trimmed, and skips the newline after them.
     fn take_line(&mut self, end: usize) -> Vec<u8> {
         let line = self.buffer[self.start..self.start + end].trim_ascii().to_vec();
@@ -457,17 +461,17 @@ impl Link {
         line
     }
 
-    fn read(&mut self, pause: Option<Duration>) -> io::Result<usize> {
-        self.stream.socket.set_read_timeout(pause.map(|pause| pause.max(SHORTEST)))?;
+    fn read(&mut self, read_timeout: Option<Duration>) -> io::Result<usize> {
+        self.stream.socket.set_read_timeout(read_timeout.map(|read_timeout| read_timeout.max(SHORTEST)))?;
         let mut chunk = [0; 16 * 1024];
         let count = self.stream.read(&mut chunk)?;
-        self.doubted_since = None;
+        self.stalled_since = None;
         self.buffer.extend_from_slice(&chunk[..count]);
         Ok(count)
     }
 }
 
-fn tell_waiting(address: &Address, what: &str, left: Duration) {
+fn report_waiting(address: &Address, what: &str, left: Duration) {
     eprintln!("waiting: {address} {what} yet; giving up in {} s", left.as_secs_f64().round() as u64);
 }
 
@@ -475,24 +479,27 @@ fn text(line: Vec<u8>, address: &Address) -> Result<String, ConnectionError> {
     String::from_utf8(line).map_err(|_| ConnectionError::NotText(address.clone()))
 }
 
-/// Connects to the first reachable address of the host, within `wait` in total. `tells`: tell the user about a delay.
-fn connect(address: &Address, wait: Duration, tells: bool) -> Result<TcpStream, ConnectionError> {
-    let deadline = Instant::now() + wait;
+/// Connects to the first reachable address of the host, within `timeout` in total. With `reports_waits`, a delay is
+/// shown to the user.
+fn connect(address: &Address, timeout: Duration, reports_waits: bool) -> Result<TcpStream, ConnectionError> {
+    let deadline = Instant::now() + timeout;
     let mut failure = None;
-    for socket in resolve(&mutirao_transport::routes::to(address), wait)? {
+    for socket in resolve(&mutirao_transport::routes::to(address), timeout)? {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
             break;
         }
-        let mut connected = TcpStream::connect_timeout(&socket, if tells { left.min(TOLD_AFTER) } else { left });
+        let mut connected =
+            TcpStream::connect_timeout(&socket, if reports_waits { left.min(NOTICE_DELAY) } else { left });
         let left = deadline.saturating_duration_since(Instant::now());
-        if tells && !left.is_zero() && connected.as_ref().is_err_and(is_timeout) {
-            tell_waiting(address, "has not accepted the connection", left);
+        if reports_waits && !left.is_zero() && connected.as_ref().is_err_and(is_timeout) {
+            report_waiting(address, "has not accepted the connection", left);
             connected = TcpStream::connect_timeout(&socket, left);
         }
         match connected {
             Ok(stream) => {
-                // Lines are short and their answers are awaited. A failure here only costs speed.
+                // Disable Nagle's algorithm, because requests are short and the client waits for each answer. A failure
+                // only adds latency.
                 let _: io::Result<()> = stream.set_nodelay(true);
                 let probes = TcpKeepalive::new().with_time(KEEPALIVE_IDLE);
                 let _: io::Result<()> = SockRef::from(&stream).set_tcp_keepalive(&probes);
@@ -506,14 +513,14 @@ fn connect(address: &Address, wait: Duration, tells: bool) -> Result<TcpStream, 
             ConnectionError::NobodyListens(address.clone())
         }
         Some(error) if !is_timeout(&error) => ConnectionError::Connect(address.clone(), error),
-        _ => ConnectionError::NoConnection(address.clone(), wait),
+        _ => ConnectionError::NoConnection(address.clone(), timeout),
     })
 }
 
 /// Resolves a host. The system's resolver has no timeout, so it runs on a thread of its own.
-pub fn resolve(address: &Address, wait: Duration) -> Result<Vec<SocketAddr>, ConnectionError> {
+pub fn resolve(address: &Address, timeout: Duration) -> Result<Vec<SocketAddr>, ConnectionError> {
     let Host::Name(name) = &address.host else { return Ok(address.socket().into_iter().collect()) };
-    let (found, told) = bounded(1);
+    let (found, receiver) = bounded(1);
     let name = name.clone();
     let port = address.port;
     let unknown = |error| ConnectionError::UnknownHost(address.clone(), error);
@@ -523,7 +530,7 @@ pub fn resolve(address: &Address, wait: Duration) -> Result<Vec<SocketAddr>, Con
         let _ = found.send(sockets);
     };
     std::thread::Builder::new().name("resolve".to_owned()).spawn(lookup).map_err(unknown)?;
-    match told.recv_timeout(wait) {
+    match receiver.recv_timeout(timeout) {
         Ok(sockets) => sockets.map_err(unknown),
         Err(_) => Err(unknown(io::Error::new(io::ErrorKind::TimedOut, "the name server did not answer in time"))),
     }
@@ -541,12 +548,12 @@ mod tests {
         Connection::new(address.clone(), Duration::from_secs(20))
     }
 
-    fn impatient(address: &Address) -> Connection {
+    fn with_short_timeout(address: &Address) -> Connection {
         Connection::new(address.clone(), Duration::from_millis(300))
     }
 
     #[test]
-    fn a_peer_that_closes_after_each_answer_is_called_again() {
+    fn the_client_reconnects_to_a_peer_that_closes_after_each_answer() {
         let address = peer(|mut stream| {
             let mut line = String::new();
             stream.read_line(&mut line).unwrap();
@@ -590,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn each_way_to_get_no_answer_has_its_words() {
+    fn each_connection_failure_has_its_own_message() {
         let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let free = Address::of(free);
         let error = client(&free).ask("x").unwrap_err().to_string();
@@ -602,7 +609,7 @@ mod tests {
 
         let mut held = Vec::new();
         let silent = peer(move |stream| held.push(stream));
-        let error = impatient(&silent).ask("x").unwrap_err().to_string();
+        let error = with_short_timeout(&silent).ask("x").unwrap_err().to_string();
         assert_eq!(error, format!("no answer from {silent} within 0.3 s"));
 
         let mut held = Vec::new();
@@ -610,7 +617,7 @@ mod tests {
             stream.get_mut().write_all(b"{\"A\":").unwrap();
             held.push(stream);
         });
-        assert!(matches!(impatient(&half).ask("x"), Err(ConnectionError::NoAnswer(..))));
+        assert!(matches!(with_short_timeout(&half).ask("x"), Err(ConnectionError::NoAnswer(..))));
 
         let endless = peer(|mut stream| while stream.get_mut().write_all(&[b'x'; 4096]).is_ok() {});
         assert!(matches!(client(&endless).ask("x"), Err(ConnectionError::TooLong(_))));
@@ -623,14 +630,14 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_is_doubted_only_while_the_peer_answers_others_and_its_answer_is_hidden() {
+    fn a_probe_counts_as_stalled_only_while_the_peer_answers_others_and_its_answer_is_hidden() {
         let address = peer(|mut stream| {
             assert_eq!(stream.by_ref().lines().take(2).count(), 2);
             stream.get_mut().write_all(b"{\"TASK\":\"HELLO\",\"ID\":\"probe\"}\nanswer\n").unwrap();
         });
         let mut client = client(&address);
         client.connect().unwrap();
-        let is_doubted = |client: &Connection| client.link.as_ref().unwrap().doubted_since.is_some();
+        let is_doubted = |client: &Connection| client.link.as_ref().unwrap().stalled_since.is_some();
         for (answers_others, expected) in [(true, false), (true, true), (false, false), (true, true)] {
             client.probe(answers_others).unwrap();
             assert_eq!(is_doubted(&client), expected);

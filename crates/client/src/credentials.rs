@@ -1,43 +1,43 @@
-//! What a client shows to a protected node on each new connection.
+//! The credentials that a client presents to a secured node on each new connection.
 
 use std::sync::Arc;
 
 use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::Token;
 
-/// By default nothing: plain TCP without a token.
+/// A client's token and TLS certificates. The default is plain TCP without a token.
 #[derive(Clone, Default)]
 pub struct Credentials {
-    pub login: Option<Login>,
+    pub login: Option<TokenSource>,
     pub certificates: Option<Certificates>,
 }
 
 /// Where the token comes from.
 #[derive(Clone)]
-pub enum Login {
+pub enum TokenSource {
     Fixed(Token),
-    /// Each connection may get another token, so that a command can outlive the first.
+    /// A callback that supplies a token for each connection, so that a command can outlive its first token.
     Renewed(Arc<dyn Fn() -> Token + Send + Sync>),
-    /// Each connection gets the token that is in a file by then.
+    /// Each connection reads the current token from a file.
     File(TokenFile),
 }
 
-impl Login {
+impl TokenSource {
     pub fn token(&self) -> Token {
         match self {
-            Login::Fixed(token) => token.clone(),
-            Login::Renewed(next) => next(),
-            Login::File(file) => {
-                // Its own thread logs what is wrong with the file.
+            TokenSource::Fixed(token) => token.clone(),
+            TokenSource::Renewed(next) => next(),
+            TokenSource::File(file) => {
+                // The token file's own thread logs any error.
                 let _ = file.reload();
                 file.token()
             }
         }
     }
 
-    /// Notes whether a node has accepted the token, or why not. Returns whether there is another one to try.
-    pub(crate) fn answered(&self, token: &Token, answer: Result<(), &str>) -> bool {
-        let Login::File(file) = self else { return false };
+    /// Records whether a node accepted the token, or why it refused it. Returns whether there is another token to try.
+    pub(crate) fn record_outcome(&self, token: &Token, answer: Result<(), &str>) -> bool {
+        let TokenSource::File(file) = self else { return false };
         match answer {
             Ok(()) => file.accepted(token),
             Err(why) => file.refused(token, why),

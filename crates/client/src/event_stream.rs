@@ -1,4 +1,4 @@
-//! A stream of one node: its events, or the changes of its values. It reconnects after each failure.
+//! A subscription to one node's events or value changes, which reconnects after every failure.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -6,94 +6,100 @@ use std::time::{Duration, Instant};
 use mutirao_wire as wire;
 use mutirao_wire::{Address, Body, Event, Message};
 
-use super::ask::{AskError, line};
+use super::ask::{AskError, encode_line};
 use super::connection::{Connection, ConnectionError};
 use super::credentials::Credentials;
 
-/// Pause before reconnecting. It is short because events during an outage are lost.
-const PAUSE: Duration = Duration::from_millis(200);
+/// The delay before reconnecting. It is short because events during an outage are lost.
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// Time limit for the connection and for the answer that starts the stream.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Result of waiting for events.
 #[derive(Debug)]
 pub enum StreamEvent<T = Event> {
     /// The stream started, or started again. Earlier events are not reported.
-    Begun,
-    /// An event.
+    Connected,
     Event(T),
     /// The stream failed or could not start. Reported once for each outage, and whenever the credentials are refused.
     Lost(AskError),
-    /// No event within the time.
+    /// No event arrived before the timeout.
     Nothing,
 }
 
 /// An event stream that reconnects indefinitely.
 pub struct EventStream<T = Event> {
     client: Connection,
-    /// What starts the stream.
+    /// The request that starts the stream.
     request: Body,
-    /// Takes the event out of a message.
-    pick: fn(Body) -> Option<T>,
-    stands: bool,
+    /// Extracts the event from a message.
+    extract: fn(Body) -> Option<T>,
+    is_connected: bool,
     /// Whether the current outage has been reported.
-    told: bool,
+    reported_outage: bool,
     /// Earliest time of the next attempt to connect.
-    again: Instant,
+    reconnect_at: Instant,
 }
 
 impl EventStream {
     /// Creates a stream for this node. It does not connect yet.
     pub fn new(address: Address, credentials: Credentials) -> EventStream {
-        let pick = |body| if let Body::Event(event) = body { Some(*event) } else { None };
-        EventStream::of(Connection::new(address, PATIENCE).showing(credentials), Body::Events, pick)
+        let extract = |body| if let Body::Event(event) = body { Some(*event) } else { None };
+        EventStream::of(Connection::new(address, CONNECT_TIMEOUT).with_credentials(credentials), Body::Events, extract)
     }
 }
 
 impl<T> EventStream<T> {
-    pub(super) fn of(client: Connection, request: Body, pick: fn(Body) -> Option<T>) -> EventStream<T> {
-        EventStream { client, request, pick, stands: false, told: false, again: Instant::now() }
+    pub(super) fn of(client: Connection, request: Body, extract: fn(Body) -> Option<T>) -> EventStream<T> {
+        EventStream {
+            client,
+            request,
+            extract,
+            is_connected: false,
+            reported_outage: false,
+            reconnect_at: Instant::now(),
+        }
     }
 
     /// Makes the first attempt to connect.
-    pub(super) fn begun(mut self) -> Result<EventStream<T>, AskError> {
+    pub(super) fn connected(mut self) -> Result<EventStream<T>, AskError> {
         if let StreamEvent::Lost(error) = self.next(Duration::ZERO) { Err(error) } else { Ok(self) }
     }
 
-    /// Returns what happens within about `within`. Starting the stream may take up to 5 s longer.
+    /// Waits up to about `within` for the next event. Connecting may take up to 5 s longer.
     pub fn next(&mut self, within: Duration) -> StreamEvent<T> {
         let deadline = Instant::now() + within;
-        if !self.stands {
-            sleep(self.again.min(deadline).saturating_duration_since(Instant::now()));
-            if self.again > deadline {
+        if !self.is_connected {
+            sleep(self.reconnect_at.min(deadline).saturating_duration_since(Instant::now()));
+            if self.reconnect_at > deadline {
                 return StreamEvent::Nothing;
             }
-            return match self.begin() {
+            return match self.subscribe() {
                 Ok(()) => {
-                    self.stands = true;
-                    self.told = false;
-                    StreamEvent::Begun
+                    self.is_connected = true;
+                    self.reported_outage = false;
+                    StreamEvent::Connected
                 }
-                Err(error) => self.lost(error),
+                Err(error) => self.on_lost(error),
             };
         }
         match self.client.next_line(Some(deadline)) {
-            Ok(Some(line)) => match wire::decode(line.as_bytes()).map(|message| (self.pick)(message.body)) {
+            Ok(Some(line)) => match wire::decode(line.as_bytes()).map(|message| (self.extract)(message.body)) {
                 Ok(Some(event)) => StreamEvent::Event(event),
                 // Ignore unknown messages, which a newer node may send.
                 _ => StreamEvent::Nothing,
             },
-            Ok(None) => self.lost(ConnectionError::Closed(self.client.address().clone()).into()),
+            Ok(None) => self.on_lost(ConnectionError::Closed(self.client.address().clone()).into()),
             Err(ConnectionError::NoAnswer(..)) => StreamEvent::Nothing,
-            Err(error) => self.lost(error.into()),
+            Err(error) => self.on_lost(error.into()),
         }
     }
 
-    fn begin(&mut self) -> Result<(), AskError> {
-        self.client.send_bytes(&line(&Message::plain(self.request.clone()))?)?;
+    fn subscribe(&mut self) -> Result<(), AskError> {
+        self.client.send_bytes(&encode_line(&Message::plain(self.request.clone()))?)?;
         let address = self.client.address().clone();
-        let answer = self.client.answer(Some(Instant::now() + self.client.patience))?;
+        let answer = self.client.answer(Some(Instant::now() + self.client.timeout))?;
         match wire::decode(answer.as_bytes()).map(|message| message.body) {
             Ok(Body::EventsAnswer { .. } | Body::WatchAnswer) => Ok(()),
             Ok(Body::Error(error)) => Err(AskError::Refused(address, *error)),
@@ -101,16 +107,16 @@ impl<T> EventStream<T> {
         }
     }
 
-    /// Ends the connection. The next one begins after a pause.
+    /// Disconnects, and schedules a reconnection.
     pub(super) fn restart(&mut self) {
-        self.client.hang_up();
-        self.stands = false;
-        self.again = Instant::now() + PAUSE;
+        self.client.disconnect();
+        self.is_connected = false;
+        self.reconnect_at = Instant::now() + RECONNECT_DELAY;
     }
 
-    fn lost(&mut self, error: AskError) -> StreamEvent<T> {
+    fn on_lost(&mut self, error: AskError) -> StreamEvent<T> {
         self.restart();
-        let is_known = std::mem::replace(&mut self.told, true) && !error.is_denied();
+        let is_known = std::mem::replace(&mut self.reported_outage, true) && !error.is_denied();
         if is_known { StreamEvent::Nothing } else { StreamEvent::Lost(error) }
     }
 }
@@ -123,7 +129,7 @@ mod tests {
     use crate::scripted::peer;
 
     #[test]
-    fn a_stream_that_breaks_is_told_once_and_begun_again() {
+    fn a_broken_stream_is_reported_once_and_reconnects() {
         let mut calls = 0;
         let address = peer(move |mut stream| {
             calls += 1;
@@ -138,20 +144,20 @@ mod tests {
             }
         });
         let mut following = EventStream::new(address, Credentials::default());
-        let mut told = Vec::new();
-        while told.len() < 5 {
-            told.push(match following.next(Duration::from_secs(20)) {
-                StreamEvent::Begun => "begun".to_owned(),
+        let mut events = Vec::new();
+        while events.len() < 5 {
+            events.push(match following.next(Duration::from_secs(20)) {
+                StreamEvent::Connected => "begun".to_owned(),
                 StreamEvent::Event(event) => event.detail,
                 StreamEvent::Lost(_) => "lost".to_owned(),
                 StreamEvent::Nothing => continue,
             });
         }
-        assert_eq!(told, ["begun", "call 1", "lost", "begun", "call 3"]);
+        assert_eq!(events, ["begun", "call 1", "lost", "begun", "call 3"]);
     }
 
     #[test]
-    fn silence_is_no_loss() {
+    fn an_idle_stream_is_not_reported_as_lost() {
         let address = peer(|mut stream| {
             stream.read_line(&mut String::new()).unwrap();
             stream.get_mut().write_all(b"{\"TASK\":\"EVENTS\",\"RESPONSE\":\"OK\",\"SEQ\":0}\n").unwrap();
@@ -159,8 +165,8 @@ mod tests {
             let _ = stream.read_line(&mut String::new());
         });
         let mut following = EventStream::new(address, Credentials::default());
-        assert!(matches!(following.next(Duration::from_secs(20)), StreamEvent::Begun));
+        assert!(matches!(following.next(Duration::from_secs(20)), StreamEvent::Connected));
         assert!(matches!(following.next(Duration::from_millis(5)), StreamEvent::Nothing));
-        assert!(following.stands);
+        assert!(following.is_connected);
     }
 }

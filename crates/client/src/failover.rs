@@ -1,5 +1,5 @@
-//! Follows a job from master to master: finds the one that has it, notices that one is lost, and decides where a
-//! submission may be repeated.
+//! Failover for jobs: locates the master that has a job, detects when a master is lost, and decides where a submission
+//! may be retried.
 //!
 //! A submission that a master may have received is never sent to another one. The first could come back with the job on
 //! its disk, and then both would run it.
@@ -10,187 +10,203 @@ use std::time::{Duration, Instant};
 use mutirao_wire::cause::{Cause, Facts};
 use mutirao_wire::{Address, Body, ErrorCode, JobAnswer, JobId, JobOptions, JobRef, JobView};
 
-use super::ask::{AskError, Conversation, Reply, ask, decode, may_repeat};
-use super::connection::{Connection, ConnectionError, WATCH_EVERY};
+use super::ask::{AskError, NodeReply, RequestChannel, ask, decode, is_idempotent};
+use super::connection::{Connection, ConnectionError, LIVENESS_INTERVAL};
 use super::question::question;
-use super::silence::Silence;
+use super::stalls::StallNotifier;
 use super::waiting::status_query;
 
-/// How often a client that waits at a copy looks whether the master of the job is back.
-const LOOK_BACK_EVERY: Duration = Duration::from_secs(1);
+/// How often a client that waits on a replica checks whether the job's own master is back.
+const FAILBACK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a client checks its master if there are others. It must reach the copy before that takes the job over,
+/// How often a client checks its master if there are others. It must reach the replica before that takes the job over,
 /// because only attempts that are watched from their start send their output.
-const WATCH_CLOSELY_EVERY: Duration = Duration::from_secs(2);
+const FAST_LIVENESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A connection is dead if it ignores a probe for this long while new ones work. With the pauses between the checks,
-/// that is noticed within 25 s.
+/// A connection is considered dead if a probe goes unanswered for this long while new connections work. Including the
+/// intervals between checks, this is detected within 25 s.
 const DEAD_AFTER: Duration = Duration::from_secs(8);
 
-/// The pause before a request is repeated.
-const PAUSE: Duration = Duration::from_millis(200);
+/// The delay before retrying a request.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Where a job is.
+/// The result of searching the masters for a job.
 #[derive(Debug)]
-pub enum Search {
-    /// The conversation is now with a master that has the job.
+pub enum JobLocation {
+    /// The channel has switched to a master that has the job.
     Found(Box<JobView>),
-    /// No master that answers has it, but this one may.
-    Away(Address),
-    /// No master has it.
+    /// No reachable master has the job, but this unavailable one may.
+    Unavailable(Address),
+    /// No master has the job.
     Nowhere,
 }
 
-/// Whether this is a copy that waits while another master runs the job.
-pub fn is_standby(facts: &Facts) -> bool {
-    facts.cause() == Cause::Standby
+/// Whether these codes describe a standby replica of a job that another master runs.
+pub fn is_standby(codes: &Facts) -> bool {
+    codes.cause() == Cause::Standby
 }
 
-/// The state of a master on whose connection nothing arrives.
+/// The result of a liveness check on a master whose connection is idle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Check {
+pub enum MasterLiveness {
     Alive,
-    /// It does not answer on a new connection either.
-    Silent,
-    /// It is there, but the connection is dead. Neither a power cut nor a firewall closes one.
-    CutOff,
+    /// The master does not answer on a new connection either.
+    Unresponsive,
+    /// The master is up, but this connection is dead. Neither a power cut nor a firewall closes a connection.
+    ConnectionDead,
 }
 
 impl Connection {
-    /// Finds out why nothing arrives on the open connection, and learns the other masters anew.
-    pub fn check(&mut self) -> Check {
+    /// Checks whether the master and this idle connection are still alive, and refreshes the list of masters.
+    pub fn check_liveness(&mut self) -> MasterLiveness {
         let age = self.age();
-        let state = match self.learn() {
-            // The clocks of two machines do not run at exactly the same speed.
-            Ok(uptime) if uptime < age.mul_f32(0.99) => return Check::CutOff,
-            Err(error) if error.is_away() => Check::Silent,
-            _ => Check::Alive,
+        let state = match self.discover() {
+            // The master has restarted since this connection was opened. The margin allows for clock drift.
+            Ok(uptime) if uptime < age.mul_f32(0.99) => return MasterLiveness::ConnectionDead,
+            Err(error) if error.is_unavailable() => MasterLiveness::Unresponsive,
+            _ => MasterLiveness::Alive,
         };
-        if self.probe(state == Check::Alive).is_ok_and(|ignored| ignored < DEAD_AFTER) { state } else { Check::CutOff }
+        if self.probe(state == MasterLiveness::Alive).is_ok_and(|ignored| ignored < DEAD_AFTER) {
+            state
+        } else {
+            MasterLiveness::ConnectionDead
+        }
     }
 
-    /// Asks all masters for a job, and goes on with the one that has it. One that runs it is preferred to one with a
-    /// copy.
-    pub fn find(&mut self, job: &JobRef) -> Search {
-        self.find_without(job, None)
+    /// Asks all masters for a job, and switches to the one that has it. A master that runs it is preferred to one with
+    /// a replica.
+    pub fn find_job(&mut self, job: &JobRef) -> JobLocation {
+        self.find_job_except(job, None)
     }
 
-    /// Like [`Connection::find`], but does not wait again for a master that has just been `silent`.
-    fn find_without(&mut self, job: &JobRef, silent: Option<&Address>) -> Search {
-        if !self.masters().is_away(self.address()) {
-            self.look_around();
+    /// Like [`Connection::find_job`], but does not wait again for a master that has just been `silent`.
+    fn find_job_except(&mut self, job: &JobRef, silent: Option<&Address>) -> JobLocation {
+        if !self.masters().is_unavailable(self.address()) {
+            self.refresh_masters();
         }
-        if !self.masters().are_several() {
-            return Search::Nowhere;
+        if !self.masters().has_multiple() {
+            return JobLocation::Nowhere;
         }
-        let query = |talk: &mut Connection| match silent.filter(|silent| *silent == talk.address()) {
+        let query = |connection: &mut Connection| match silent.filter(|silent| *silent == connection.address()) {
             Some(silent) => Err(ConnectionError::Closed(silent.clone()).into()),
-            None => question::<JobAnswer>(talk, status_query(job.clone(), None), Duration::ZERO),
+            None => question::<JobAnswer>(connection, status_query(job.clone(), None), Duration::ZERO),
         };
         let mut found = Vec::new();
-        let mut denied = Vec::new();
-        for (address, outcome) in self.survey(query) {
+        let mut not_found_at = Vec::new();
+        for (address, outcome) in self.query_all(query) {
             match outcome {
                 Ok((lines, JobAnswer { job, .. })) => {
                     found.push((is_standby(&Facts::of_job(&lines[0], &job)), address, job))
                 }
-                Err(error) if !error.retry() && !self.masters().is_away(&address) => denied.push(address),
+                Err(error) if !error.retry() && !self.masters().is_unavailable(&address) => not_found_at.push(address),
                 Err(_) => {}
             }
         }
-        let Some((is_copy, address, view)) = found.into_iter().min_by_key(|(is_copy, ..)| *is_copy) else {
-            return self.masters().awaited(job, &denied).into_iter().next().map_or(Search::Nowhere, Search::Away);
+        let Some((is_replica, address, view)) = found.into_iter().min_by_key(|(is_replica, ..)| *is_replica) else {
+            return self
+                .masters()
+                .possible_holders(job, &not_found_at)
+                .into_iter()
+                .next()
+                .map_or(JobLocation::Nowhere, JobLocation::Unavailable);
         };
-        self.move_to(&address);
-        self.is_at_copy = is_copy;
-        Search::Found(Box::new(view))
+        self.switch_to(&address);
+        self.is_at_replica = is_replica;
+        JobLocation::Found(Box::new(view))
     }
 
-    /// Looks for many jobs, which the caller knows by some name. Returns each one that is found, in the same order, with
-    /// the master that [`Connection::find`] would choose.
-    pub(crate) fn find_all<'w, N: Sync>(&self, wanted: &'w [(N, JobRef)]) -> Vec<(&'w N, Address, JobId)> {
+    /// Locates many jobs, each tagged by the caller. Returns those that are found, in order, with the master that
+    /// [`Connection::find_job`] would choose.
+    pub(crate) fn find_jobs<'w, N: Sync>(&self, wanted: &'w [(N, JobRef)]) -> Vec<(&'w N, Address, JobId)> {
         if wanted.is_empty() {
             return Vec::new();
         }
-        let search = |talk: &mut Connection| {
+        let search = |connection: &mut Connection| {
             let mut found = Vec::new();
             for (nth, (_, job)) in wanted.iter().enumerate() {
-                match question::<JobAnswer>(talk, status_query(job.clone(), None), Duration::ZERO) {
+                match question::<JobAnswer>(connection, status_query(job.clone(), None), Duration::ZERO) {
                     Ok((lines, JobAnswer { job, .. })) => found.push((
                         nth,
                         is_standby(&Facts::of_job(&lines[0], &job)),
-                        talk.address().clone(),
+                        connection.address().clone(),
                         job.job_id,
                     )),
-                    Err(error) if error.is_away() => break,
+                    Err(error) if error.is_unavailable() => break,
                     Err(_) => {}
                 }
             }
             Ok(found)
         };
         let mut found =
-            Vec::from_iter(self.survey(search).into_iter().flat_map(|(_, found)| found.unwrap_or_default()));
-        found.sort_by_key(|(nth, is_copy, ..)| (*nth, *is_copy));
+            Vec::from_iter(self.query_all(search).into_iter().flat_map(|(_, found)| found.unwrap_or_default()));
+        found.sort_by_key(|(nth, is_replica, ..)| (*nth, *is_replica));
         found.dedup_by_key(|(nth, ..)| *nth);
         found.into_iter().map(|(nth, _, master, id)| (&wanted[nth].0, master, id)).collect()
     }
 
-    /// Reads the next line of a wait for `job`. If the job is better followed elsewhere, it fails as if the connection
-    /// were lost.
-    pub(crate) fn attend(&mut self, job: &JobRef, deadline: Instant, silence: &mut Silence) -> Result<Reply, AskError> {
+    /// Reads the next line while waiting for `job`. If the wait should move to another master, this fails as if the
+    /// connection were lost.
+    pub(crate) fn receive_monitored(
+        &mut self,
+        job: &JobRef,
+        deadline: Instant,
+        stalls: &mut StallNotifier,
+    ) -> Result<NodeReply, AskError> {
         let own = self.address().clone();
         loop {
-            self.look_around();
-            let every = match self.masters().are_several() {
-                true if self.is_at_copy => LOOK_BACK_EVERY,
-                true => WATCH_CLOSELY_EVERY,
-                false => WATCH_EVERY,
+            self.refresh_masters();
+            let interval = match self.masters().has_multiple() {
+                true if self.is_at_replica => FAILBACK_INTERVAL,
+                true => FAST_LIVENESS_INTERVAL,
+                false => LIVENESS_INTERVAL,
             };
-            match self.next_line(Some(deadline.min(Instant::now() + every))) {
-                // A master gives up a sleeping client in the middle of a line, or even of a character.
-                Ok(Some(_)) | Err(ConnectionError::NotText(_)) if self.is_acquainted() && self.has_ended_in_line() => {}
+            match self.next_line(Some(deadline.min(Instant::now() + interval))) {
+                // A master may drop a suspended client in the middle of a line, or even of a character.
+                Ok(Some(_)) | Err(ConnectionError::NotText(_))
+                    if self.has_reached_master() && self.closed_mid_line() => {}
                 Ok(Some(line)) => return decode(&own, line),
                 Err(ConnectionError::NoAnswer(..)) if Instant::now() < deadline => {
-                    let state = self.check();
-                    if state == Check::Silent || self.is_at_copy {
-                        self.find_without(job, (state == Check::Silent).then_some(&own));
+                    let state = self.check_liveness();
+                    if state == MasterLiveness::Unresponsive || self.is_at_replica {
+                        self.find_job_except(job, (state == MasterLiveness::Unresponsive).then_some(&own));
                     }
-                    // A silent master keeps the connection unless another one has the job, because it may only be slow.
-                    if state != Check::CutOff && *self.address() == own {
+                    // Stay with an unresponsive master unless another one has the job, because it may only be slow.
+                    if state != MasterLiveness::ConnectionDead && *self.address() == own {
                         match state {
-                            Check::Silent => silence.of_master(&own),
-                            _ => silence.of_job(self, job),
+                            MasterLiveness::Unresponsive => stalls.on_master_unresponsive(&own),
+                            _ => stalls.on_job_quiet(self, job),
                         }
                         continue;
                     }
                 }
                 Err(error) => {
-                    self.hang_up();
+                    self.disconnect();
                     return Err(error.into());
                 }
                 Ok(None) => {}
             }
-            self.hang_up();
+            self.disconnect();
             return Err(ConnectionError::Closed(own).into());
         }
     }
 }
 
-/// Sends a request about one job to the master that has it. If that is lost meanwhile, the request is repeated for as
-/// long as the patience, provided that this is harmless.
-pub fn ask_about(talk: &mut dyn Conversation, job: &JobRef, body: &Body) -> Result<Reply, AskError> {
-    let until = Instant::now() + talk.patience();
-    let mut was_there = talk.is_acquainted();
+/// Sends a request about a job to the master that has it. If that master is lost, the request is retried until the
+/// timeout, provided that is safe.
+pub fn ask_about(connection: &mut dyn RequestChannel, job: &JobRef, body: &Body) -> Result<NodeReply, AskError> {
+    let until = Instant::now() + connection.timeout();
+    let mut was_reachable = connection.has_reached_master();
     let mut has_lost = false;
-    let mut has_followed_copy = false;
+    let mut has_followed_replica = false;
     loop {
-        let outcome = ask(talk, body.clone(), Duration::ZERO);
-        let asked = talk.address().clone();
+        let outcome = ask(connection, body.clone(), Duration::ZERO);
+        let asked = connection.address().clone();
         let mut error = match outcome {
             Ok(reply) => {
-                let is_copy = is_standby(&reply.facts());
-                if is_copy && matches!(body, Body::Result(_)) && !std::mem::replace(&mut has_followed_copy, true) {
-                    talk.find(job);
+                let is_replica = is_standby(&reply.cause_codes());
+                if is_replica && matches!(body, Body::Result(_)) && !std::mem::replace(&mut has_followed_replica, true)
+                {
+                    connection.find_job(job);
                     continue;
                 }
                 return Ok(reply);
@@ -198,22 +214,22 @@ pub fn ask_about(talk: &mut dyn Conversation, job: &JobRef, body: &Body) -> Resu
             Err(error) => error,
         };
         let is_unknown = error.is_code(&ErrorCode::NotFound);
-        if !is_unknown && !(error.is_away() && (may_repeat(body) || !error.is_unanswered())) {
+        if !is_unknown && !(error.is_unavailable() && (is_idempotent(body) || !error.is_unanswered())) {
             return Err(error);
         }
-        was_there |= error.is_away() && !error.is_unreachable();
-        has_lost |= error.is_away();
-        let search = talk.find(job);
-        let is_found = matches!(search, Search::Found(_));
-        if is_found && *talk.address() != asked {
+        was_reachable |= error.is_unavailable() && !error.is_unreachable();
+        has_lost |= error.is_unavailable();
+        let search = connection.find_job(job);
+        let is_found = matches!(search, JobLocation::Found(_));
+        if is_found && *connection.address() != asked {
             continue;
         }
-        let may_return = was_there && (!is_unknown || (has_lost && matches!(search, Search::Away(_))));
+        let may_return = was_reachable && (!is_unknown || (has_lost && matches!(search, JobLocation::Unavailable(_))));
         if (is_found || may_return) && Instant::now() < until {
-            sleep(PAUSE);
+            sleep(RETRY_DELAY);
             continue;
         }
-        if let (AskError::Refused(_, answer), Search::Away(master)) = (&mut error, search) {
+        if let (AskError::Refused(_, answer), JobLocation::Unavailable(master)) = (&mut error, search) {
             answer.detail += &format!("; {master} may have it, but does not answer");
             answer.retry = true;
         }
@@ -221,71 +237,80 @@ pub fn ask_about(talk: &mut dyn Conversation, job: &JobRef, body: &Body) -> Resu
     }
 }
 
-/// Before a job is submitted with a key of the user: goes on with the master that has this key from an earlier time, if
-/// the job could have gone to more than one. Returns a master that may have the key, but cannot be asked.
-pub fn go_to_key(talk: &mut Connection, key: &str) -> Option<Address> {
-    let has_choice = talk.masters().are_several_named() || *talk.address() != talk.masters().first();
-    if !has_choice || talk.connect().is_err() {
+/// Before submitting with a user's key, switches to the master that already has that key, if several could. Returns a
+/// master that may have the key but is unreachable.
+pub fn switch_to_key_holder(connection: &mut Connection, key: &str) -> Option<Address> {
+    let has_choice = connection.masters().has_multiple_named() || *connection.address() != connection.masters().first();
+    if !has_choice || connection.connect().is_err() {
         return None;
     }
-    if let Search::Away(master) = talk.find(&JobRef::Key(key.to_owned())) { Some(master) } else { None }
+    if let JobLocation::Unavailable(master) = connection.find_job(&JobRef::Key(key.to_owned())) {
+        Some(master)
+    } else {
+        None
+    }
 }
 
-/// What is known about a submission that has no answer yet.
-pub(crate) struct Submission {
+/// The state of a submission that has not been answered yet.
+pub(crate) struct PendingSubmission {
     key: Option<String>,
-    /// Its inputs were uploaded to this master, so no other can take it.
+    /// Whether the job's inputs were uploaded to the current master, so that no other can take it.
     has_inputs: bool,
-    /// Whether this master may have received it.
-    pub(crate) is_unsure: bool,
-    /// The masters that have turned it away.
+    /// Whether the current master may have received the job.
+    pub(crate) is_in_doubt: bool,
+    /// The masters that have refused the job.
     tried: Vec<Address>,
 }
 
 /// What to do after a submission has failed.
-pub(crate) enum Next {
-    /// It was accepted, and the conversation is with a master that has it.
+pub(crate) enum SubmitRecovery {
+    /// The job was accepted, and the channel has switched to a master that has it.
     Accepted(Box<JobView>),
-    /// Send it again.
-    Repeat,
+    /// Send the job again.
+    Resend,
     Fail,
 }
 
-impl Submission {
-    pub(crate) fn new(key: Option<String>, options: Option<&JobOptions>) -> Submission {
+impl PendingSubmission {
+    pub(crate) fn new(key: Option<String>, options: Option<&JobOptions>) -> PendingSubmission {
         let files = options.and_then(|options| options.files.as_ref());
         let has_inputs = files.is_some_and(|set| !mutirao_wire::files::is_optional(set.as_str()));
-        Submission { key, has_inputs, is_unsure: false, tried: Vec::new() }
+        PendingSubmission { key, has_inputs, is_in_doubt: false, tried: Vec::new() }
     }
 
-    pub(crate) fn after(&mut self, talk: &mut dyn Conversation, error: &AskError, cause: Cause) -> Next {
-        // A stopping master also ends the waits for jobs that it has accepted, with the same error code.
-        let is_turned_away = cause == Cause::NotAccepted;
-        if !error.is_away() {
-            return Next::Fail;
+    pub(crate) fn on_error(
+        &mut self,
+        connection: &mut dyn RequestChannel,
+        error: &AskError,
+        cause: Cause,
+    ) -> SubmitRecovery {
+        // Check the cause, because a stopping master uses the same error code to end waits for jobs that it did accept.
+        let was_rejected = cause == Cause::NotAccepted;
+        if !error.is_unavailable() {
+            return SubmitRecovery::Fail;
         }
-        self.is_unsure |= !error.is_unreachable();
-        self.is_unsure &= !is_turned_away;
-        if !self.is_unsure {
-            let is_new = !self.tried.contains(talk.address());
-            self.tried.push(talk.address().clone());
-            return if is_turned_away && is_new && !self.has_inputs && talk.move_on() {
-                Next::Repeat
+        self.is_in_doubt |= !error.is_unreachable();
+        self.is_in_doubt &= !was_rejected;
+        if !self.is_in_doubt {
+            let is_new = !self.tried.contains(connection.address());
+            self.tried.push(connection.address().clone());
+            return if was_rejected && is_new && !self.has_inputs && connection.fail_over() {
+                SubmitRecovery::Resend
             } else {
-                Next::Fail
+                SubmitRecovery::Fail
             };
         }
-        let Some(key) = &self.key else { return Next::Fail };
-        match talk.find(&JobRef::Key(key.clone())) {
-            Search::Found(job) => Next::Accepted(job),
-            Search::Away(_) | Search::Nowhere => Next::Repeat,
+        let Some(key) = &self.key else { return SubmitRecovery::Fail };
+        match connection.find_job(&JobRef::Key(key.clone())) {
+            JobLocation::Found(job) => SubmitRecovery::Accepted(job),
+            JobLocation::Unavailable(_) | JobLocation::Nowhere => SubmitRecovery::Resend,
         }
     }
 
-    /// The error with which the submission is given up.
+    /// The error to return when the submission is abandoned.
     pub(crate) fn give_up(&self, error: AskError) -> AskError {
         match &self.key {
-            Some(key) if self.is_unsure && error.is_away() => AskError::Unsure(Box::new(error), key.clone()),
+            Some(key) if self.is_in_doubt && error.is_unavailable() => AskError::Unsure(Box::new(error), key.clone()),
             _ => error,
         }
     }

@@ -9,7 +9,7 @@ use mutirao_files::Object;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The line break comes first, so that a truncated line does not spoil the next one.
+/// Encodes a value as a line. The newline comes first, so that a truncated line does not corrupt the next one.
 pub(crate) fn line(value: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut line = Vec::with_capacity(512);
     line.push(b'\n');
@@ -17,12 +17,12 @@ pub(crate) fn line(value: &impl Serialize) -> io::Result<Vec<u8>> {
     Ok(line)
 }
 
-/// The readable lines, in order. An error is that of the disk.
+/// Reads the valid lines in order. Only I/O errors are returned.
 pub(crate) fn read<T: DeserializeOwned>(file: impl Read) -> impl Iterator<Item = io::Result<T>> {
     BufReader::new(file).split(b'\n').filter_map(|line| line.map(|line| serde_json::from_slice(&line).ok()).transpose())
 }
 
-/// A file name that stands for a path.
+/// A file name derived from the hash of a path.
 pub(crate) fn name_for(path: &Path) -> String {
     Object::of(path.as_os_str().as_encoded_bytes()).to_string()[..32].to_owned()
 }
@@ -44,13 +44,13 @@ impl<'de> Deserialize<'de> for StoredPath {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<StoredPath, D::Error> {
         #[derive(Deserialize)]
         #[serde(untagged)]
-        enum Form {
+        enum StoredPathForm {
             Text(String),
             Raw(OsString),
         }
-        Ok(StoredPath(match Form::deserialize(deserializer)? {
-            Form::Text(text) => text.into(),
-            Form::Raw(bytes) => bytes.into(),
+        Ok(StoredPath(match StoredPathForm::deserialize(deserializer)? {
+            StoredPathForm::Text(text) => text.into(),
+            StoredPathForm::Raw(bytes) => bytes.into(),
         }))
     }
 }

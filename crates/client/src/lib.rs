@@ -1,16 +1,17 @@
-//! What programs use that ask a node. The command line is one of them.
+//! The client side of the protocol, used by the command line and by other programs that send requests to a node.
 //!
-//! It may use `transport`, `auth` and what is below them, but nothing of a node: neither Raft, the store nor the core.
+//! This crate may use `transport`, `auth` and the crates below them, but no part of a node: not Raft, the store or the
+//! core.
 //!
 //! ```text
 //!   client         Client: jobs, calls, events;  values: its shared values;  retry: a job, with changes
-//!   engine         runs a batch, however it was submitted;  command_result: reads what a command has returned
+//!   engine         runs a batch, however it was submitted;  command_result: parses a command's result
 //!   files          uploads the inputs of jobs, and saves their outputs
 //!   user_files     makes every change to the user's files, with a trash and undo;  json_lines: the client's records
-//!   batches        what a batch lacks, and updates of it
+//!   batches        summaries and updates of whole batches
 //!   lock           a lease as a lock
-//!   question       requests with one kind of answer, and lists in pages
-//!   ask            typed requests, errors, redirects;  waiting: for the end of a job;  event_stream: reconnects
+//!   question       typed queries and paginated listings
+//!   ask            requests, errors, redirects;  waiting: waits for a job;  event_stream: reconnects
 //!   masters        the masters of a cluster;  failover: follows a job from one to another
 //!   connection     lines over TCP or TLS;  credentials: its token and certificates
 //! ```
@@ -30,10 +31,10 @@ mod json_lines;
 mod lock;
 pub mod masters;
 pub mod question;
-mod reading;
+mod read_position;
 pub mod retry;
 pub mod scripted;
-pub mod silence;
+pub mod stalls;
 pub mod traffic;
 pub mod user_files;
 mod values;

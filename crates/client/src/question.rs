@@ -1,4 +1,4 @@
-//! Questions to a node that have one kind of useful answer.
+//! Typed queries to a node, each of which expects one kind of answer, and paging through lists.
 
 use std::time::Duration;
 
@@ -16,17 +16,17 @@ use mutirao_wire::{
     WhyAnswer, WorkerView, WorkersAnswer,
 };
 
-use super::ask::{AskError, Conversation, Reply, ask, unexpected};
+use super::ask::{AskError, NodeReply, RequestChannel, ask, unexpected};
 
-/// A useful answer.
-pub trait Answer: Sized {
-    /// Takes the answer out of a message. `None` for any other message.
+/// The type of answer that a query expects.
+pub trait TypedAnswer: Sized {
+    /// Extracts the answer from a message. Returns `None` for any other kind of message.
     fn of(body: Body) -> Option<Self>;
 }
 
 macro_rules! answers {
     ($($answer:ident: $body:ident),*) => {$(
-        impl Answer for $answer {
+        impl TypedAnswer for $answer {
             fn of(body: Body) -> Option<$answer> {
                 if let Body::$body(answer) = body { Some(*answer) } else { None }
             }
@@ -46,8 +46,8 @@ answers! {
 }
 
 /// An answer that is one page of a list.
-pub trait Page: Answer {
-    /// What the next page is asked for by.
+pub trait PagedAnswer: TypedAnswer {
+    /// The cursor with which the next page is requested.
     type Key: Clone + Ord;
     /// The last entry of this page, if there are further pages.
     fn next(&self) -> Option<Self::Key>;
@@ -55,7 +55,7 @@ pub trait Page: Answer {
 
 macro_rules! pages {
     ($($answer:ident: $entries:ident by $key:ident: $type:ty),*) => {$(
-        impl Page for $answer {
+        impl PagedAnswer for $answer {
             type Key = $type;
             fn next(&self) -> Option<$type> {
                 self.$entries.last().filter(|_| self.more).map(|last| last.$key.clone())
@@ -70,7 +70,7 @@ pages! {
     BatchesAnswer: batches by name: ServiceName, QueuesAnswer: queues by name: ServiceName
 }
 
-impl Page for GuestsAnswer {
+impl PagedAnswer for GuestsAnswer {
     type Key = u64;
 
     fn next(&self) -> Option<u64> {
@@ -78,7 +78,7 @@ impl Page for GuestsAnswer {
     }
 }
 
-impl Page for RecordsAnswer {
+impl PagedAnswer for RecordsAnswer {
     type Key = JobId;
 
     fn next(&self) -> Option<JobId> {
@@ -86,46 +86,51 @@ impl Page for RecordsAnswer {
     }
 }
 
-impl Page for JobsAnswer {
+impl PagedAnswer for JobsAnswer {
     type Key = JobId;
     fn next(&self) -> Option<JobId> {
         self.jobs.iter().flatten().next_back().filter(|_| self.more).map(|last| last.job_id.clone())
     }
 }
 
-/// An answer after the line or lines as which it came.
-pub type Told<T> = (Vec<String>, T);
+/// A decoded answer, with the raw lines in which it arrived.
+pub type WithLines<T> = (Vec<String>, T);
 
-/// Time that a group may take to agree, in addition to the patience: an election, and a majority with slow disks.
-pub const AGREEMENT: Duration = Duration::from_secs(10);
+/// The extra time that a group may need to reach consensus: an election, and a majority with slow disks.
+pub const CONSENSUS_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Reply {
-    /// The line and the expected answer in it. `address` is the node to name if it is another message.
-    pub fn read<T: Answer>(self, address: &Address) -> Result<(String, T), AskError> {
+impl NodeReply {
+    /// Returns the raw line and the expected answer. `address` is used in the error if the message is of another kind.
+    pub fn read<T: TypedAnswer>(self, address: &Address) -> Result<(String, T), AskError> {
         let answer = T::of(self.message.body).ok_or_else(|| unexpected(address, &self.line))?;
         Ok((self.line, answer))
     }
 }
 
-/// Asks a question and waits `more` than the patience for the answer.
-pub fn question<T: Answer>(talk: &mut dyn Conversation, body: Body, more: Duration) -> Result<Told<T>, AskError> {
-    ask(talk, body, more)?.read(talk.address()).map(|(line, answer)| (vec![line], answer))
+/// Sends a query and decodes the answer, waiting for the channel's timeout plus `extra_time`.
+pub fn question<T: TypedAnswer>(
+    channel: &mut dyn RequestChannel,
+    body: Body,
+    extra_time: Duration,
+) -> Result<WithLines<T>, AskError> {
+    ask(channel, body, extra_time)?.read(channel.address()).map(|(line, answer)| (vec![line], answer))
 }
 
-/// Asks for all pages of a list. `body` asks for the page after an entry, and `take` gets each page as it arrives.
-pub fn each_page<T: Page, E: From<AskError>>(
-    talk: &mut dyn Conversation,
-    more: Duration,
+/// Fetches all pages of a list. `body` builds the request for the page after a cursor, and `on_page` is called with
+/// each page as it arrives.
+pub fn each_page<T: PagedAnswer, E: From<AskError>>(
+    channel: &mut dyn RequestChannel,
+    extra_time: Duration,
     body: impl Fn(Option<T::Key>) -> Body,
-    mut take: impl FnMut(&mut dyn Conversation, String, T) -> Result<(), E>,
+    mut on_page: impl FnMut(&mut dyn RequestChannel, String, T) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut after = None;
     let mut seen = SortedSet::new();
     loop {
-        let (lines, page) = question::<T>(talk, body(after), more)?;
+        let (lines, page) = question::<T>(channel, body(after), extra_time)?;
         after = page.next();
-        take(talk, lines.concat(), page)?;
-        // A node that repeats its pages would go on forever.
+        on_page(channel, lines.concat(), page)?;
+        // Stop at a repeated cursor, or a faulty node would make this loop endless.
         if after.clone().is_none_or(|key| !seen.insert(key)) {
             return Ok(());
         }
@@ -133,14 +138,14 @@ pub fn each_page<T: Page, E: From<AskError>>(
 }
 
 /// Asks for all pages of a list and returns them together.
-pub fn all_pages<T: Page>(
-    talk: &mut dyn Conversation,
-    more: Duration,
+pub fn all_pages<T: PagedAnswer>(
+    channel: &mut dyn RequestChannel,
+    extra_time: Duration,
     body: impl Fn(Option<T::Key>) -> Body,
-) -> Result<Told<Vec<T>>, AskError> {
+) -> Result<WithLines<Vec<T>>, AskError> {
     let mut lines = Vec::new();
     let mut pages = Vec::new();
-    each_page(talk, more, body, |_, line, page| {
+    each_page(channel, extra_time, body, |_, line, page| {
         lines.push(line);
         pages.push(page);
         Ok::<(), AskError>(())
@@ -148,26 +153,26 @@ pub fn all_pages<T: Page>(
     Ok((lines, pages))
 }
 
-/// Requests all pages of a list of jobs, beginning behind `query.after`.
+/// Fetches all pages of a list of jobs, starting after `query.after`.
 pub fn each_page_of_jobs<E: From<AskError>>(
-    talk: &mut dyn Conversation,
+    channel: &mut dyn RequestChannel,
     query: JobsQuery,
-    take: impl FnMut(&mut dyn Conversation, String, JobsAnswer) -> Result<(), E>,
+    on_page: impl FnMut(&mut dyn RequestChannel, String, JobsAnswer) -> Result<(), E>,
 ) -> Result<(), E> {
     let page = |after: Option<JobId>| {
         let after = after.or_else(|| query.after.clone());
         Body::Jobs(Box::new(JobsQuery { list: true, after, ..query.clone() }))
     };
-    each_page(talk, Duration::ZERO, page, take)
+    each_page(channel, Duration::ZERO, page, on_page)
 }
 
 /// Requests all pages of the list of workers.
-pub fn farm(talk: &mut dyn Conversation) -> Result<Told<Vec<WorkerView>>, AskError> {
-    let (lines, pages) = all_pages::<WorkersAnswer>(talk, Duration::ZERO, |after| Body::Workers { after })?;
+pub fn list_workers(channel: &mut dyn RequestChannel) -> Result<WithLines<Vec<WorkerView>>, AskError> {
+    let (lines, pages) = all_pages::<WorkersAnswer>(channel, Duration::ZERO, |after| Body::Workers { after })?;
     Ok((lines, pages.into_iter().flat_map(|page| page.workers).collect()))
 }
 
-/// Asks a node about its group.
-pub fn elect(talk: &mut dyn Conversation) -> Result<Told<ElectAnswer>, AskError> {
-    question(talk, Body::ElectQuestion, Duration::ZERO)
+/// Queries a node about its consensus group.
+pub fn elect(channel: &mut dyn RequestChannel) -> Result<WithLines<ElectAnswer>, AskError> {
+    question(channel, Body::ElectQuestion, Duration::ZERO)
 }

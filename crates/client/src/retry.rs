@@ -1,4 +1,4 @@
-//! Retries a job. Only a retry with changes needs a master that knows `RETRY`.
+//! Retries a job. The master needs to support `RETRY` only if the retry changes the job.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use mutirao_wire::{Body, JobAnswer, JobId, JobRecord, JobRef, JobView, RecordsQuery, Retry, RetryOptions};
 
 use crate::Client;
-use crate::ask::{AskError, Reply};
+use crate::ask::{AskError, NodeReply};
 use crate::connection::Connection;
 use crate::failover::ask_about;
 use crate::files::amend::amend;
@@ -14,28 +14,28 @@ use crate::files::inputs::Exclusions;
 use crate::waiting::{record_of, status_query};
 
 impl Client {
-    /// Queues a failed or buried job again, under the same id, and also a cancelled one if the options say so.
+    /// Requeues a failed or buried job under the same id. A cancelled job can be requeued too, if the options allow it.
     ///
-    /// Each of `inputs` replaces the file or directory with its path among the inputs of the job, or is added to them.
-    /// The others stay as they were sent. A master that is too old for changes refuses them, and leaves the job alone.
+    /// Each of `inputs` replaces the job's input with the same path, or is added if there is none. The other inputs are
+    /// unchanged. A master that is too old for changes refuses them, and leaves the job as it is.
     pub fn retry(&mut self, job: &JobId, options: &RetryOptions, inputs: &[&Path]) -> Result<JobView, AskError> {
         let paths = Vec::from_iter(inputs.iter().map(PathBuf::from));
         let none = Exclusions::new(&[], None).map_err(AskError::Files)?;
-        self.node.roam();
+        self.node.allow_failover();
         retry(&mut self.node, &JobRef::Id(job.clone()), options, &paths, &none).map(|retried| retried.job)
     }
 }
 
-/// A job that waits again.
-pub struct Retried {
-    /// The answer of its master.
+/// A job that has been queued again.
+pub struct RetriedJob {
+    /// The master's answer, as the raw line.
     pub line: String,
     pub job: JobView,
-    /// What it was before, if the master tells.
+    /// The job's record from before the retry, if the master provides it.
     pub before: Option<JobRecord>,
 }
 
-/// The request that the oldest possible master understands.
+/// Builds the request: `KICK`, which all masters understand, or `RETRY` if the job is changed.
 pub fn request(retry: Retry) -> Body {
     let is_unchanged = retry.options == RetryOptions::default() && retry.files.is_none();
     if is_unchanged { Body::Kick(retry.job) } else { Body::Retry(Box::new(retry)) }
@@ -48,9 +48,9 @@ pub fn retry(
     options: &RetryOptions,
     inputs: &[PathBuf],
     exclusions: &Exclusions,
-) -> Result<Retried, AskError> {
+) -> Result<RetriedJob, AskError> {
     let before = match ask_about(master, job, &status_query(job.clone(), None)) {
-        // A token may allow the retry, but no questions.
+        // The token may permit the retry but not the status query, so continue without the record.
         Err(AskError::Refused(..)) if inputs.is_empty() => None,
         reply => {
             let (_, found) = read(reply?, master)?;
@@ -65,10 +65,10 @@ pub fn retry(
     };
     let _hold = (!inputs.is_empty()).then(upload).transpose().map_err(AskError::Files)?;
     let reply = ask_about(master, job, &request(retry))?;
-    read(reply, master).map(|(line, job)| Retried { line, job, before })
+    read(reply, master).map(|(line, job)| RetriedJob { line, job, before })
 }
 
-fn read(reply: Reply, master: &Connection) -> Result<(String, JobView), AskError> {
+fn read(reply: NodeReply, master: &Connection) -> Result<(String, JobView), AskError> {
     match reply.message.body {
         Body::RetryAnswer(_) => reply.read(master.address()),
         _ => reply.read(master.address()).map(|(line, JobAnswer { job, .. })| (line, job)),

@@ -1,4 +1,4 @@
-//! Nodes that follow a script, for the tests of this crate and of those above it. No product code uses them.
+//! Scripted fake nodes for the tests of this crate and its dependents. Production code does not use them.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use mutirao_wire::{Address, Body, JobId, JobStatus, JobView, Json, Message, Redirect, ServiceName, Submit, Watch};
 
-use super::ask::{AskError, Conversation, Reply};
+use super::ask::{AskError, NodeReply, RequestChannel};
 use super::connection::ConnectionError;
 
 /// Next action of a scripted node.
-pub enum Act {
+pub enum ScriptStep {
     /// Answers with this message.
-    Say(Body),
+    Answer(Body),
     /// Closes the connection.
     Close,
     /// Refuses the connection.
@@ -24,64 +24,64 @@ pub enum Act {
 }
 
 /// A scripted node that records the messages it gets, with its address.
-pub struct Script {
+pub struct ScriptedNode {
     address: Address,
-    acts: Rc<RefCell<VecDeque<Act>>>,
-    pub(crate) heard: Rc<RefCell<Vec<(String, Body)>>>,
+    steps: Rc<RefCell<VecDeque<ScriptStep>>>,
+    pub(crate) received: Rc<RefCell<Vec<(String, Body)>>>,
     answered: bool,
 }
 
-impl Script {
-    pub fn new(address: &str, acts: impl IntoIterator<Item = Act>) -> Script {
-        let acts = Rc::new(RefCell::new(acts.into_iter().collect()));
-        Script { address: address.parse().unwrap(), acts, heard: Rc::default(), answered: false }
+impl ScriptedNode {
+    pub fn new(address: &str, steps: impl IntoIterator<Item = ScriptStep>) -> ScriptedNode {
+        let steps = Rc::new(RefCell::new(steps.into_iter().collect()));
+        ScriptedNode { address: address.parse().unwrap(), steps, received: Rc::default(), answered: false }
     }
 
     /// Uses the same script under another address.
-    pub fn at(&self, address: &Address) -> Script {
-        let acts = Rc::clone(&self.acts);
-        let heard = Rc::clone(&self.heard);
-        Script { address: address.clone(), acts, heard, answered: false }
+    pub fn at(&self, address: &Address) -> ScriptedNode {
+        let steps = Rc::clone(&self.steps);
+        let received = Rc::clone(&self.received);
+        ScriptedNode { address: address.clone(), steps, received, answered: false }
     }
 
-    pub fn told(&self) -> Vec<Body> {
-        self.heard.borrow().iter().map(|(_, body)| body.clone()).collect()
+    pub fn requests(&self) -> Vec<Body> {
+        self.received.borrow().iter().map(|(_, body)| body.clone()).collect()
     }
 }
 
-impl Conversation for Script {
+impl RequestChannel for ScriptedNode {
     fn address(&self) -> &Address {
         &self.address
     }
 
     fn send(&mut self, message: &Message) -> Result<(), AskError> {
-        // Additional queries get no answer here.
+        // Ignore side queries, which have an id.
         if message.id.is_some() {
             return Ok(());
         }
-        if matches!(self.acts.borrow().front(), Some(Act::Refuse)) {
-            self.acts.borrow_mut().pop_front();
+        if matches!(self.steps.borrow().front(), Some(ScriptStep::Refuse)) {
+            self.steps.borrow_mut().pop_front();
             return Err(ConnectionError::NobodyListens(self.address.clone()).into());
         }
-        self.heard.borrow_mut().push((self.address.to_string(), message.body.clone()));
+        self.received.borrow_mut().push((self.address.to_string(), message.body.clone()));
         Ok(())
     }
 
-    fn receive(&mut self, _deadline: Option<Instant>) -> Result<Reply, AskError> {
-        match self.acts.borrow_mut().pop_front().expect("nothing is left in the script") {
-            Act::Say(body) => {
+    fn receive(&mut self, _deadline: Option<Instant>) -> Result<NodeReply, AskError> {
+        match self.steps.borrow_mut().pop_front().expect("nothing is left in the script") {
+            ScriptStep::Answer(body) => {
                 self.answered = true;
-                Ok(Reply { line: String::new(), message: Message::plain(body) })
+                Ok(NodeReply { line: String::new(), message: Message::plain(body) })
             }
-            Act::Close => {
+            ScriptStep::Close => {
                 self.answered = false;
                 Err(ConnectionError::Closed(self.address.clone()).into())
             }
-            Act::Refuse => panic!("it had taken the connection"),
+            ScriptStep::Refuse => panic!("it had taken the connection"),
         }
     }
 
-    fn patience(&self) -> Duration {
+    fn timeout(&self) -> Duration {
         Duration::from_secs(20)
     }
 
@@ -124,11 +124,11 @@ pub fn submit(key: Option<&str>) -> Submit {
     }
 }
 
-/// Redirects a call.
-pub fn redirect(target: &str, hops: u32) -> Act {
+/// A step that answers a call with a redirect.
+pub fn redirect(target: &str, hops: u32) -> ScriptStep {
     let task = "CALL".to_owned();
     let target = target.parse().unwrap();
-    Act::Say(Body::Redirect(Box::new(Redirect { task, target, hops, reason: "hot".to_owned() })))
+    ScriptStep::Answer(Body::Redirect(Box::new(Redirect { task, target, hops, reason: "hot".to_owned() })))
 }
 
 /// Starts a test peer that handles each connection with `serve`.

@@ -1,4 +1,5 @@
-//! Follows the transfers of a batch for a progress line. A thread asks the master, so that no result waits for it.
+//! Polls a batch's file transfers for the progress line. This runs on a background thread, so that it never delays a
+//! result.
 
 use std::thread;
 use std::time::Duration;
@@ -9,11 +10,12 @@ use mutirao_wire::{BatchName, BatchesAnswer, Body, NamesQuery};
 use crate::connection::Connection;
 use crate::question::question;
 
-/// Calls `show` every second until it returns false. While the master does not answer, it gets no transfers.
+/// Calls `show` with the batch's traffic every second, until it returns false. The traffic is empty while the master
+/// does not answer.
 pub fn follow(master: &Connection, batch: &BatchName, show: impl Fn(Traffic) -> bool + Send + 'static) {
-    let mut master = master.at(master.address());
+    let mut master = master.pinned_to(master.address());
     let query = Body::Batches(Box::new(NamesQuery { name: Some(batch.clone()), after: None }));
-    // The batch does not depend on this thread.
+    // Ignore a failure to start the thread, which only feeds the progress line.
     let _: std::io::Result<_> = thread::Builder::new().spawn(move || {
         loop {
             thread::sleep(Duration::from_secs(1));

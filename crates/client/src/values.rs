@@ -1,4 +1,5 @@
-//! Shared values for clients. Callers see whole values: this module cuts them into lines and joins them again.
+//! The client API for the shared key-value store. It splits large values into protocol lines and reassembles them, so
+//! callers see only whole values.
 
 use std::time::Duration;
 
@@ -15,8 +16,9 @@ use crate::Client;
 impl Client {
     /// Sets a shared value of at most 1 MiB. A key has 1 to 128 bytes without control characters.
     ///
-    /// When this returns, the master has stored the value; the others get it soon after. If the connection is lost, the
-    /// write may have happened. It is not repeated, because it could then replace a later one.
+    /// When this returns, the master has stored the value, and the other masters receive it soon after. If the
+    /// connection is lost, the write may or may not have happened. It is not retried, because it could overwrite a
+    /// later write.
     pub fn publish(&mut self, key: &str, value: impl AsRef<[u8]>) -> Result<Version, Error> {
         self.write(key, Some(value.as_ref()), None).map(|(_, version)| version)
     }
@@ -39,21 +41,22 @@ impl Client {
     /// The keys that begin with `prefix`, in order, without their values.
     pub fn keys(&mut self, prefix: &str) -> Result<Vec<Entry>, Error> {
         let page = |after| Body::Keys(Box::new(Keys { prefix: prefix.to_owned(), after }));
-        let (_, pages) = all_pages::<KeyPage>(self.node.roam(), Duration::ZERO, page)?;
+        let (_, pages) = all_pages::<KeyPage>(self.node.allow_failover(), Duration::ZERO, page)?;
         Ok(pages.into_iter().flat_map(|page| page.keys).collect())
     }
 
-    /// The values whose keys begin with `prefix`, then [`Change::Current`], then each change.
+    /// Watches the keys that begin with `prefix`. It yields their current values, then [`Change::Current`], and then
+    /// each change.
     pub fn watch(&self, prefix: &str) -> Result<Changes, Error> {
-        let pick = |body| if let Body::Change(change) = body { Some(*change) } else { None };
-        let stream = EventStream::of(self.another_connection(), Body::Watch { prefix: prefix.to_owned() }, pick);
-        let reader = Client::over(self.another_connection());
-        let (told, unconfirmed) = Default::default();
-        Ok(Changes { stream: Some(stream.begun()?), reader, told, unconfirmed, has_caught_up: false })
+        let extract = |body| if let Body::Change(change) = body { Some(*change) } else { None };
+        let stream = EventStream::of(self.another_connection(), Body::Watch { prefix: prefix.to_owned() }, extract);
+        let reader = Client::from_connection(self.another_connection());
+        let (delivered, unconfirmed) = Default::default();
+        Ok(Changes { stream: Some(stream.connected()?), reader, delivered, unconfirmed, has_caught_up: false })
     }
 
     fn another_connection(&self) -> Connection {
-        self.node.another()
+        self.node.duplicate()
     }
 
     /// Sets or deletes a value. Returns the last answer line and the version in it.
@@ -75,7 +78,7 @@ impl Client {
             sent += part.map_or(0, <[u8]>::len);
             let request = Publish { key: key.to_owned(), value: part.map(Into::into), ttl, offset, more: sent < size };
             let (line, answer) =
-                question::<Published>(self.node.roam(), Body::Publish(request.into()), Duration::ZERO)?;
+                question::<Published>(self.node.allow_failover(), Body::Publish(request.into()), Duration::ZERO)?;
             if sent == size {
                 let version = answer.version.ok_or_else(|| unexpected(self.node.address(), &line.concat()))?;
                 return Ok((line.concat(), version));
@@ -83,17 +86,18 @@ impl Client {
         }
     }
 
-    /// A whole value with its description.
+    /// Reads a complete value with its metadata.
     #[doc(hidden)]
     pub fn entry(&mut self, key: &str) -> Result<Option<Entry>, Error> {
         let mut value = Vec::new();
         let mut version = None;
         loop {
             let request = Read { key: key.to_owned(), offset: value.len() as u64, whole: false };
-            let (line, entry) = match question::<Entry>(self.node.roam(), Body::Read(request.into()), Duration::ZERO) {
-                Err(error) if error.is_code(&ErrorCode::NotFound) => return Ok(None),
-                outcome => outcome?,
-            };
+            let (line, entry) =
+                match question::<Entry>(self.node.allow_failover(), Body::Read(request.into()), Duration::ZERO) {
+                    Err(error) if error.is_code(&ErrorCode::NotFound) => return Ok(None),
+                    outcome => outcome?,
+                };
             if *version.get_or_insert_with(|| entry.version.clone()) != entry.version {
                 value = Vec::new();
                 version = None;
@@ -119,31 +123,31 @@ pub struct Changes {
     stream: Option<EventStream<Change>>,
     /// Fetches the values that are too long for the stream.
     reader: Client,
-    /// The versions that the caller has.
-    told: SortedMap<String, Version>,
-    /// Those from earlier connections, until the current one names their keys.
+    /// The version of each key that was last delivered to the caller.
+    delivered: SortedMap<String, Version>,
+    /// The versions delivered on earlier connections, until the current one confirms their keys.
     unconfirmed: SortedMap<String, Version>,
-    /// The node has sent `CURRENT`, which the caller gets after the removals.
+    /// Whether the node has sent `CURRENT`, which is delivered after any missed removals.
     has_caught_up: bool,
 }
 
 impl Changes {
-    /// The change as the caller gets it. `None` if it is nothing new.
+    /// Converts a change from the stream into the one to deliver. `None` if the caller already has it.
     fn accept(&mut self, change: Change) -> Result<Option<Change>, Error> {
         match change {
             Change::Current => self.has_caught_up = true,
             // A value that was fetched may be ahead of the stream.
-            Change::Published(entry) if self.told.get(&entry.key) >= Some(&entry.version) => {}
-            Change::Removed { key, version } if self.told.get(&key) > Some(&version) => {}
-            Change::Removed { ref key, .. } => return Ok(self.told.remove(key).map(|_| change)),
+            Change::Published(entry) if self.delivered.get(&entry.key) >= Some(&entry.version) => {}
+            Change::Removed { key, version } if self.delivered.get(&key) > Some(&version) => {}
+            Change::Removed { ref key, .. } => return Ok(self.delivered.remove(key).map(|_| change)),
             Change::Published(entry) if self.unconfirmed.get(&entry.key) == Some(&entry.version) => {
-                self.told.extend(self.unconfirmed.remove_entry(&entry.key));
+                self.delivered.extend(self.unconfirmed.remove_entry(&entry.key));
             }
             Change::Published(entry) => {
                 let whole = if entry.value.is_some() { Some(entry) } else { self.reader.entry(&entry.key)? };
                 let Some(entry) = whole else { return Ok(None) };
                 self.unconfirmed.remove(&entry.key);
-                self.told.insert(entry.key.clone(), entry.version.clone());
+                self.delivered.insert(entry.key.clone(), entry.version.clone());
                 return Ok(Some(Change::Published(entry)));
             }
         }
@@ -157,13 +161,13 @@ impl Iterator for Changes {
     fn next(&mut self) -> Option<Result<Change, Error>> {
         while !self.has_caught_up {
             match self.stream.as_mut()?.next(Duration::from_secs(3600)) {
-                StreamEvent::Begun => self.unconfirmed.extend(std::mem::take(&mut self.told)),
+                StreamEvent::Connected => self.unconfirmed.extend(std::mem::take(&mut self.delivered)),
                 StreamEvent::Nothing => {}
                 StreamEvent::Event(change) => match self.accept(change) {
                     Ok(None) => {}
                     Ok(Some(change)) => return Some(Ok(change)),
                     Err(error) => {
-                        // A new stream names the key again.
+                        // Restart the stream, so that it reports this key again.
                         self.stream.as_mut()?.restart();
                         return Some(Err(error));
                     }

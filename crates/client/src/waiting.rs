@@ -1,5 +1,6 @@
-//! Waits for the end of a job. Passes on its output, and repeats the query until the job has ended or the time limit is
-//! reached. Once the job is accepted, the loss of a master never ends the wait: it goes on wherever the job turns up.
+//! Waits for a job to finish. It forwards the job's output, and repeats the query until the job has finished or the
+//! time limit expires. Once the job is accepted, losing a master never ends the wait, which continues on whichever
+//! master has the job.
 
 use std::time::{Duration, Instant};
 
@@ -11,38 +12,38 @@ use mutirao_wire::{
     RecordsAnswer, RecordsQuery, RequestId, ResultQuery, Watch,
 };
 
-use super::ask::{AskError, Conversation, PAUSES, Reply, accept, ask, unexpected};
+use super::ask::{AskError, NodeReply, RETRY_BACKOFF, RequestChannel, ask, check_reply, unexpected};
 use super::connection::ConnectionError;
-use super::failover::{Next, Search, Submission};
-use super::masters::AWAY;
-use super::question::{Answer, question};
-use super::reading::Reporter;
-use super::silence::Silence;
+use super::failover::{JobLocation, PendingSubmission, SubmitRecovery};
+use super::masters::OUTAGE_TIMEOUT;
+use super::question::{TypedAnswer, question};
+use super::read_position::PositionReporter;
+use super::stalls::StallNotifier;
 
 /// If the job has not started after this time, the user is told why.
-const TOLD_AFTER: Duration = Duration::from_secs(2);
+const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
 
-/// The `ID` of the query for that reason.
-const REASON: &str = "reason";
+/// The `ID` of the query that asks why the job has not started.
+const REASON_ID: &str = "reason";
 
-/// The `ID` of a query that only carries a bookmark.
-const BOOKMARK: &str = "bookmark";
+/// The `ID` of a query that only carries the output cursor.
+const CURSOR_ID: &str = "bookmark";
 
-/// Asks the master whether no worker can run an accepted job, and returns a sentence about it. `None` if a worker can,
-/// or if the master does not answer.
-pub fn nobody_offers(talk: &mut dyn Conversation, job: &JobId) -> Option<String> {
-    let reply = ask(talk, status_query(JobRef::Id(job.clone()), None), Duration::ZERO).ok()?;
-    let facts = reply.facts();
+/// Asks the master whether any worker can run an accepted job. Returns a note for the user if none can, and `None`
+/// otherwise or if the master does not answer.
+pub fn check_no_worker(channel: &mut dyn RequestChannel, job: &JobId) -> Option<String> {
+    let reply = ask(channel, status_query(JobRef::Id(job.clone()), None), Duration::ZERO).ok()?;
+    let codes = reply.cause_codes();
     let job = JobAnswer::of(reply.message.body)?.job;
-    let note = no_worker_note(&job, &facts)?;
-    talk.note_told(job.reason.as_deref()?);
+    let note = no_worker_note(&job, &codes)?;
+    channel.mark_reported(job.reason.as_deref()?);
     Some(note)
 }
 
 /// The record of a job, in the form that `query` asks for. `None` if the master does not give it.
-pub fn record_of(talk: &mut dyn Conversation, job: &JobId, mut query: RecordsQuery) -> Option<JobRecord> {
+pub fn record_of(channel: &mut dyn RequestChannel, job: &JobId, mut query: RecordsQuery) -> Option<JobRecord> {
     query.job_id = Some(job.clone());
-    let (_, page) = question::<RecordsAnswer>(talk, Body::Records(Box::new(query)), Duration::ZERO).ok()?;
+    let (_, page) = question::<RecordsAnswer>(channel, Body::Records(Box::new(query)), Duration::ZERO).ok()?;
     // An older master ignores `JOB_ID`.
     page.jobs.into_iter().find(|record| record.view.job_id == *job)
 }
@@ -52,10 +53,10 @@ pub fn status_query(job: JobRef, wait: Option<Duration>) -> Body {
     Body::Result(Box::new(ResultQuery { job, wait, output: Watch::No }))
 }
 
-fn no_worker_note(job: &JobView, facts: &Facts) -> Option<String> {
-    let cause = facts.cause();
+fn no_worker_note(job: &JobView, codes: &Facts) -> Option<String> {
+    let cause = codes.cause();
     let fits_nowhere = cause.is_misfit() || cause == Cause::FailsHere;
-    let may_borrow = facts.help.contains(&Cause::MayBorrow) && !facts.help.contains(&Cause::StaysHere);
+    let may_borrow = codes.help.contains(&Cause::MayBorrow) && !codes.help.contains(&Cause::StaysHere);
     let until = match may_borrow {
         _ if cause == Cause::AwaitsAllocation => "a worker comes",
         true if fits_nowhere => "one comes or is borrowed",
@@ -66,11 +67,11 @@ fn no_worker_note(job: &JobView, facts: &Facts) -> Option<String> {
     Some(format!("{why}; the job is kept until {until}"))
 }
 
-/// Takes the id of an accepted job, and the master that has it.
+/// A callback that receives the id of an accepted job, and the master that has it.
 pub type OnAccepted<'a> = dyn FnMut(&JobId, &Address) + 'a;
 
-/// Settings for waiting.
-pub struct Waiting<'a> {
+/// Waits for one job, with these settings and callbacks.
+pub struct JobWaiter<'a> {
     /// Time limit; `None` waits until the job has ended.
     pub until: Option<Instant>,
     /// Whether to request the output of the job.
@@ -78,15 +79,15 @@ pub struct Waiting<'a> {
     /// Receives the output of the job.
     pub print: &'a mut dyn FnMut(&JobOutput),
     /// Called once with the id of a submitted job when the job is accepted.
-    pub told: Option<&'a mut OnAccepted<'a>>,
-    /// Pauses for this time.
+    pub on_accepted: Option<&'a mut OnAccepted<'a>>,
+    /// The sleep function used between retries.
     pub pause: &'a mut dyn FnMut(Duration),
     /// Tells the user why the job has not started yet.
-    pub tell: fn(&str),
+    pub notify: fn(&str),
 }
 
-impl Waiting<'_> {
-    /// `WAIT_MS` for a query that is sent at this moment.
+impl JobWaiter<'_> {
+    /// The `WAIT_MS` value for a query that is sent now.
     pub fn wait(&self) -> Duration {
         let left = self.until.map(|until| until.saturating_duration_since(Instant::now()));
         // Round up to whole milliseconds. Rounding down would cause many short queries just before the deadline.
@@ -95,34 +96,34 @@ impl Waiting<'_> {
         left.map_or(MAX_WAIT, whole).min(MAX_WAIT)
     }
 
-    fn is_over(&self) -> bool {
+    fn is_expired(&self) -> bool {
         self.until.is_some_and(|until| until <= Instant::now())
     }
 
     /// Sends `first`, a SUBMIT or RESULT with `WAIT_MS`, and repeats the query until the end. Returns the last answer:
     /// a redirect of a SUBMIT, or the job, which has ended unless the time limit was reached.
-    pub fn run(&mut self, talk: &mut dyn Conversation, first: Body) -> Result<Reply, AskError> {
+    pub fn run(&mut self, channel: &mut dyn RequestChannel, first: Body) -> Result<NodeReply, AskError> {
         let options = if let Body::SubmitWith(with) = &first { Some(&with.options) } else { None };
-        let mut submission = Submission::new(first.as_submit().and_then(|submit| submit.key.clone()), options);
+        let mut submission = PendingSubmission::new(first.as_submit().and_then(|submit| submit.key.clone()), options);
         let mut question = first;
-        let mut seen = Seen { has_connected: talk.is_acquainted(), ..Seen::default() };
-        if self.output.is_wanted() && talk.second().is_some() {
-            seen.reader = Some(crate::engine::new_key());
+        let mut wait_state = JobWaitState { has_connected: channel.has_reached_master(), ..JobWaitState::default() };
+        if self.output.is_wanted() && channel.second_connection().is_some() {
+            wait_state.reader = Some(crate::engine::new_key());
         }
-        let mut pauses = PAUSES;
-        let mut away_since: Option<Instant> = None;
-        let mut told_away = false;
+        let mut backoff = RETRY_BACKOFF;
+        let mut down_since: Option<Instant> = None;
+        let mut reported_outage = false;
         loop {
             let began = Instant::now();
-            let error = match self.ask(talk, &question, &mut seen) {
+            let error = match self.ask(channel, &question, &mut wait_state) {
                 Ok(reply) => {
                     let Body::JobAnswer(answer) = &reply.message.body else { return Ok(reply) };
-                    if answer.job.status.is_ended() || self.is_over() {
-                        if let Some(bookmark) = seen.bookmark().filter(|bookmark| bookmark.attempt > 0) {
-                            let done = Extra::Bookmark(Bookmark { is_done: true, ..bookmark });
+                    if answer.job.status.is_ended() || self.is_expired() {
+                        if let Some(cursor) = wait_state.cursor().filter(|cursor| cursor.attempt > 0) {
+                            let done = Extra::Bookmark(Bookmark { is_done: true, ..cursor });
                             let query = status_query(JobRef::Id(answer.job.job_id.clone()), None).with(done);
                             // If this fails, the master keeps the output until it expires.
-                            let _: Result<_, _> = ask(talk, query, Duration::ZERO);
+                            let _: Result<_, _> = ask(channel, query, Duration::ZERO);
                         }
                         return Ok(reply);
                     }
@@ -130,58 +131,60 @@ impl Waiting<'_> {
                 }
                 Err(error) => Some(error),
             };
-            if error.is_none() || seen.is_back {
-                away_since = None;
-                told_away = false;
+            if error.is_none() || wait_state.reached_holder {
+                down_since = None;
+                reported_outage = false;
             }
             if let Some(error) = error {
-                let away = away_since.get_or_insert_with(Instant::now).elapsed();
-                let job = match (&seen.job, &question) {
+                let downtime = down_since.get_or_insert_with(Instant::now).elapsed();
+                let job = match (&wait_state.job, &question) {
                     (Some(id), _) => Some(JobRef::Id(id.clone())),
                     (None, Body::Result(query)) => Some(query.job.clone()),
                     (None, _) => None,
                 };
-                let asked = talk.address().clone();
+                let queried = channel.address().clone();
                 let awaited = match job {
-                    Some(job) => follow(talk, &job, &error, &mut seen),
-                    None => match submission.after(talk, &error, seen.refusal) {
-                        Next::Accepted(job) => {
-                            self.accepted(&job, talk.address(), &mut seen);
-                            Some(asked.clone())
+                    Some(job) => relocate_job(channel, &job, &error, &mut wait_state),
+                    None => match submission.on_error(channel, &error, wait_state.refusal) {
+                        SubmitRecovery::Accepted(job) => {
+                            self.record_accepted(&job, channel.address(), &mut wait_state);
+                            Some(queried.clone())
                         }
-                        Next::Repeat if away < AWAY && !self.is_over() => Some(asked.clone()),
-                        Next::Repeat | Next::Fail => return Err(submission.give_up(error)),
+                        SubmitRecovery::Resend if downtime < OUTAGE_TIMEOUT && !self.is_expired() => {
+                            Some(queried.clone())
+                        }
+                        SubmitRecovery::Resend | SubmitRecovery::Fail => return Err(submission.give_up(error)),
                     },
                 };
                 let Some(awaited) = awaited else { return Err(error) };
-                if *talk.address() == asked && self.is_over() {
-                    return seen.last.filter(|job| !job.status.is_ended()).map(unfinished).ok_or(error);
+                if *channel.address() == queried && self.is_expired() {
+                    return wait_state.last.filter(|job| !job.status.is_ended()).map(last_known_reply).ok_or(error);
                 }
-                if away >= TOLD_AFTER && !std::mem::replace(&mut told_away, true) {
-                    let why = if awaited == asked { error.to_string() } else { format!("{awaited} does not answer") };
-                    (self.tell)(&format!("waiting: {why}; no other master has the job"));
+                if downtime >= EXPLAIN_AFTER && !std::mem::replace(&mut reported_outage, true) {
+                    let why = if awaited == queried { error.to_string() } else { format!("{awaited} does not answer") };
+                    (self.notify)(&format!("waiting: {why}; no other master has the job"));
                 }
             }
-            // A query that ends at once must not be repeated at once.
-            if began.elapsed() < PAUSES.longest {
-                (self.pause)(pauses.fail());
+            // Back off if the query returned quickly, to avoid a busy loop.
+            if began.elapsed() < RETRY_BACKOFF.longest {
+                (self.pause)(backoff.fail());
             } else {
-                pauses = PAUSES;
+                backoff = RETRY_BACKOFF;
             }
-            match &seen.job {
+            match &wait_state.job {
                 Some(id) => question = self.query(JobRef::Id(id.clone())),
-                None => self.renew(&mut question),
+                None => self.refresh_wait(&mut question),
             }
         }
     }
 
-    /// Notes that a master has the job.
-    fn accepted(&mut self, job: &JobView, master: &Address, seen: &mut Seen) {
-        if let Some(told) = self.told.take() {
-            told(&job.job_id, master);
+    /// Records that a master has accepted the job.
+    fn record_accepted(&mut self, job: &JobView, master: &Address, wait_state: &mut JobWaitState) {
+        if let Some(on_accepted) = self.on_accepted.take() {
+            on_accepted(&job.job_id, master);
         }
-        seen.job = Some(job.job_id.clone());
-        seen.last = Some(job.clone());
+        wait_state.job = Some(job.job_id.clone());
+        wait_state.last = Some(job.clone());
     }
 
     /// The next query for a job.
@@ -189,8 +192,8 @@ impl Waiting<'_> {
         Body::Result(Box::new(ResultQuery { job, wait: Some(self.wait()), output: self.output }))
     }
 
-    /// Updates the question with the remaining time.
-    fn renew(&self, question: &mut Body) {
+    /// Updates the request's `WAIT_MS` to the remaining time.
+    fn refresh_wait(&self, question: &mut Body) {
         match question {
             Body::SubmitWith(with) => with.submit.wait = with.submit.wait.map(|_| self.wait()),
             Body::Submit(submit) => submit.wait = submit.wait.map(|_| self.wait()),
@@ -200,97 +203,108 @@ impl Waiting<'_> {
     }
 
     /// Sends one query, passes on the output that arrives, and returns the answer.
-    fn ask(&mut self, talk: &mut dyn Conversation, question: &Body, seen: &mut Seen) -> Result<Reply, AskError> {
-        seen.is_back = false;
-        seen.refusal = Cause::Other;
+    fn ask(
+        &mut self,
+        channel: &mut dyn RequestChannel,
+        question: &Body,
+        wait_state: &mut JobWaitState,
+    ) -> Result<NodeReply, AskError> {
+        wait_state.reached_holder = false;
+        wait_state.refusal = Cause::Other;
         let (wait, job) = match (question.as_submit(), question) {
             (Some(submit), _) => (submit.wait, submit.key.clone().map(JobRef::Key)),
             (_, Body::Result(query)) => (query.wait, Some(query.job.clone())),
             _ => (None, None),
         };
-        let bookmark = seen.bookmark().zip(job.clone()).map(|(bookmark, job)| Message {
-            id: RequestId::new(BOOKMARK),
-            body: status_query(job, None).with(Extra::Bookmark(Bookmark { is_here: true, ..bookmark })),
+        let cursor = wait_state.cursor().zip(job.clone()).map(|(cursor, job)| Message {
+            id: RequestId::new(CURSOR_ID),
+            body: status_query(job, None).with(Extra::Bookmark(Bookmark { is_here: true, ..cursor })),
         });
-        // The master needs the bookmark before the question, but a new job exists only after its SUBMIT.
-        if (seen.has_asked || question.as_submit().is_none())
-            && let Some(bookmark) = &bookmark
+        // The master needs the cursor before the query, but a new job exists only after its SUBMIT.
+        if (wait_state.has_sent || question.as_submit().is_none())
+            && let Some(cursor) = &cursor
         {
-            talk.send(bookmark)?;
+            channel.send(cursor)?;
         }
-        talk.send(&Message::plain(question.clone()))?;
-        seen.has_asked = true;
-        seen.has_connected = true;
-        // The question has left, so a failure of what follows must not look as if nothing was sent.
-        let lost = |error: AskError, talk: &dyn Conversation| match error {
-            error if error.is_unreachable() => ConnectionError::Closed(talk.address().clone()).into(),
+        channel.send(&Message::plain(question.clone()))?;
+        wait_state.has_sent = true;
+        wait_state.has_connected = true;
+        // The request has been sent, so later failures must not be reported as if nothing was sent.
+        let lost = |error: AskError, channel: &dyn RequestChannel| match error {
+            error if error.is_unreachable() => ConnectionError::Closed(channel.address().clone()).into(),
             error => error,
         };
-        let beside = match question.as_submit() {
-            Some(submit) if self.told.is_some() => submit.key.clone(),
+        let accept_key = match question.as_submit() {
+            Some(submit) if self.on_accepted.is_some() => submit.key.clone(),
             _ => None,
         };
         // The SUBMIT is answered when the job ends. This query is answered as soon as the job is accepted.
-        if let Some(key) = &beside {
-            talk.send(&Message::plain(status_query(JobRef::Key(key.clone()), None))).map_err(|it| lost(it, talk))?;
+        if let Some(key) = &accept_key {
+            channel
+                .send(&Message::plain(status_query(JobRef::Key(key.clone()), None)))
+                .map_err(|it| lost(it, channel))?;
         }
         if question.as_submit().is_some()
-            && let Some(bookmark) = &bookmark
+            && let Some(cursor) = &cursor
         {
-            talk.send(bookmark).map_err(|it| lost(it, talk))?;
+            channel.send(cursor).map_err(|it| lost(it, channel))?;
         }
-        if let Some(job) = job.clone().filter(|_| wait.is_some_and(|wait| wait > TOLD_AFTER)) {
-            talk.send(&Message { id: RequestId::new(REASON), body: status_query(job, Some(TOLD_AFTER)) })
-                .map_err(|it| lost(it, talk))?;
+        if let Some(job) = job.clone().filter(|_| wait.is_some_and(|wait| wait > EXPLAIN_AFTER)) {
+            channel
+                .send(&Message { id: RequestId::new(REASON_ID), body: status_query(job, Some(EXPLAIN_AFTER)) })
+                .map_err(|it| lost(it, channel))?;
         }
-        let deadline = Instant::now() + wait.unwrap_or_default() + talk.patience();
-        let mut told_reason = false;
+        let deadline = Instant::now() + wait.unwrap_or_default() + channel.timeout();
+        let mut reported_reason = false;
         let mut last_reason = None;
-        let mut silence = Silence::new(self.tell);
-        let mut reporter = Reporter::new(talk.second());
+        let mut stalls = StallNotifier::new(self.notify);
+        let mut reporter = PositionReporter::new(channel.second_connection());
         loop {
             let reply = match &job {
-                Some(job) => talk.attend(job, deadline, &mut silence)?,
-                None => talk.receive(Some(deadline))?,
+                Some(job) => channel.receive_monitored(job, deadline, &mut stalls)?,
+                None => channel.receive(Some(deadline))?,
             };
-            if reply.message.id.as_ref().is_some_and(|id| id.as_str() == BOOKMARK) {
+            if reply.message.id.as_ref().is_some_and(|id| id.as_str() == CURSOR_ID) {
                 continue;
             }
             if let Body::JobAnswer(answer) = &reply.message.body {
-                // The late answer of an earlier wait must not decide which job is asked for on the next connection.
+                // Ignore a late answer from an earlier wait, or the wrong job would be queried after a reconnection.
                 if reply.message.id.is_some() && matches!(&job, Some(JobRef::Id(id)) if *id != answer.job.job_id) {
                     continue;
                 }
-                self.accepted(&answer.job, talk.address(), seen);
-                seen.is_back = true;
+                self.record_accepted(&answer.job, channel.address(), wait_state);
+                wait_state.reached_holder = true;
             }
-            if reply.message.id.as_ref().is_some_and(|id| id.as_str() == REASON) {
+            if reply.message.id.as_ref().is_some_and(|id| id.as_str() == REASON_ID) {
                 if let Body::JobAnswer(answer) = &reply.message.body
-                    && !told_reason
+                    && !reported_reason
                     && !answer.job.status.is_ended()
                     && let Some(reason) = &answer.job.reason
                 {
-                    let cause = reply.facts().cause();
-                    // Of a job that waits for others, the first reason is told, and then each failure among them.
+                    let cause = reply.cause_codes().cause();
+                    // For a job that waits for dependencies, report the first reason, and then each failure among them.
                     let is_failure = cause == Cause::AwaitsRetry;
                     let before = last_reason.replace(reason.clone());
                     if before.is_none_or(|before| is_failure && before != *reason) {
-                        talk.note_told(reason);
-                        // The id of a worker would tell the user nothing.
+                        channel.mark_reported(reason);
+                        // For a running job, show the attempt instead of the reason, whose worker id would mean nothing
+                        // to the user.
                         let runs = format!("is running, in attempt {}", answer.job.attempt);
                         let state = if cause == Cause::Running { runs } else { printable(reason) };
-                        (self.tell)(&format!("job {} {state}", answer.job.job_id));
+                        (self.notify)(&format!("job {} {state}", answer.job.job_id));
                     }
                     if is_failure || cause == Cause::AwaitsOthers {
-                        let body = status_query(JobRef::Id(answer.job.job_id.clone()), Some(TOLD_AFTER));
-                        talk.send(&Message { id: RequestId::new(REASON), body }).map_err(|it| lost(it, talk))?;
+                        let body = status_query(JobRef::Id(answer.job.job_id.clone()), Some(EXPLAIN_AFTER));
+                        channel
+                            .send(&Message { id: RequestId::new(REASON_ID), body })
+                            .map_err(|it| lost(it, channel))?;
                     }
                     if cause == Cause::Standby {
                         // Only the master that runs the job has its output.
-                        let asked = talk.address().clone();
-                        talk.find(&JobRef::Id(answer.job.job_id.clone()));
-                        if *talk.address() != asked {
-                            return Err(ConnectionError::Closed(asked).into());
+                        let queried = channel.address().clone();
+                        channel.find_job(&JobRef::Id(answer.job.job_id.clone()));
+                        if *channel.address() != queried {
+                            return Err(ConnectionError::Closed(queried).into());
                         }
                     }
                 }
@@ -298,36 +312,36 @@ impl Waiting<'_> {
             }
             match &reply.message.body {
                 Body::JobOutput(output) => {
-                    if let Some(new) = seen.new_part(output) {
-                        reporter.pass_on(&new, seen.bookmark().unwrap_or_default(), self.print);
+                    if let Some(new) = wait_state.unseen_output(output) {
+                        reporter.print_output(&new, wait_state.cursor().unwrap_or_default(), self.print);
                     }
                 }
-                Body::JobAnswer(answer) if beside.is_some() && answer.task == JobTask::Result => {
-                    if let Some(note) = no_worker_note(&answer.job, &reply.facts()) {
-                        told_reason = true;
-                        talk.note_told(answer.job.reason.as_deref().unwrap_or_default());
-                        (self.tell)(&format!("note: {note}"));
+                Body::JobAnswer(answer) if accept_key.is_some() && answer.task == JobTask::Result => {
+                    if let Some(note) = no_worker_note(&answer.job, &reply.cause_codes()) {
+                        reported_reason = true;
+                        channel.mark_reported(answer.job.reason.as_deref().unwrap_or_default());
+                        (self.notify)(&format!("note: {note}"));
                     }
                 }
                 // The answer to the SUBMIT reports the same error.
-                Body::Error(error) if beside.is_some() && error.task == JobTask::Result.as_str() => {}
+                Body::Error(error) if accept_key.is_some() && error.task == JobTask::Result.as_str() => {}
                 Body::JobAnswer(_) | Body::Redirect(_) | Body::Error(_) => {
-                    seen.refusal = reply.facts().cause();
-                    return accept(talk.address(), reply);
+                    wait_state.refusal = reply.cause_codes().cause();
+                    return check_reply(channel.address(), reply);
                 }
-                _ => return Err(unexpected(talk.address(), &reply.line)),
+                _ => return Err(unexpected(channel.address(), &reply.line)),
             }
         }
     }
 }
 
-/// What a wait has seen so far.
+/// The state of a wait, kept across queries and reconnections.
 #[derive(Default)]
-struct Seen {
+struct JobWaitState {
     /// Whether any connection was made. If the first one fails, the address is probably wrong.
     has_connected: bool,
     /// Whether the last query has reached a master that has the job.
-    is_back: bool,
+    reached_holder: bool,
     /// Why the last query was refused.
     refusal: Cause,
     /// The id of the job, once it is accepted.
@@ -336,20 +350,20 @@ struct Seen {
     last: Option<JobView>,
     /// The attempt that has printed last, and the position after its output.
     printed: (u32, u64),
-    /// The id in its bookmarks, if it sends any.
+    /// The reader id for output cursors, if this wait sends any.
     reader: Option<String>,
-    /// Whether the question has been sent before.
-    has_asked: bool,
+    /// Whether the request has been sent before.
+    has_sent: bool,
 }
 
-impl Seen {
-    fn bookmark(&self) -> Option<Bookmark> {
+impl JobWaitState {
+    fn cursor(&self) -> Option<Bookmark> {
         let (attempt, through) = self.printed;
         Some(Bookmark { reader: self.reader.clone()?, attempt, through, ..Bookmark::default() })
     }
 
-    /// The part of a piece that was not passed on yet. After a lost connection, some output arrives twice.
-    fn new_part(&mut self, output: &JobOutput) -> Option<JobOutput> {
+    /// The part of an output chunk that has not been forwarded yet. Some output arrives twice after a reconnection.
+    fn unseen_output(&mut self, output: &JobOutput) -> Option<JobOutput> {
         let (Some(at), Some(end)) = (output.at, output.end()) else { return Some(output.clone()) };
         let next = if self.printed.0 == output.attempt { self.printed.1.max(at) } else { at };
         let data = output.data.get(usize::try_from(next - at).ok()?..).filter(|data| !data.is_empty())?.to_vec();
@@ -359,33 +373,38 @@ impl Seen {
 }
 
 /// Looks for the job after its query has failed. Returns the master to wait for, or `None` if the error is final.
-fn follow(talk: &mut dyn Conversation, job: &JobRef, error: &AskError, seen: &mut Seen) -> Option<Address> {
-    let is_busy = matches!(error, AskError::Refused(_, answer) if answer.retry) && seen.job.is_some();
-    let is_away = (error.is_away() && seen.has_connected) || is_busy;
+fn relocate_job(
+    channel: &mut dyn RequestChannel,
+    job: &JobRef,
+    error: &AskError,
+    wait_state: &mut JobWaitState,
+) -> Option<Address> {
+    let is_busy = matches!(error, AskError::Refused(_, answer) if answer.retry) && wait_state.job.is_some();
+    let is_unavailable = (error.is_unavailable() && wait_state.has_connected) || is_busy;
     let is_unknown = error.is_code(&ErrorCode::NotFound);
-    if !(is_away || is_unknown || error.is_unreachable()) {
+    if !(is_unavailable || is_unknown || error.is_unreachable()) {
         return None;
     }
-    let asked = talk.address().clone();
-    match talk.find(job) {
-        Search::Found(view) => {
-            seen.job = Some(view.job_id.clone());
-            seen.last = Some(*view);
-            Some(asked)
+    let queried = channel.address().clone();
+    match channel.find_job(job) {
+        JobLocation::Found(view) => {
+            wait_state.job = Some(view.job_id.clone());
+            wait_state.last = Some(*view);
+            Some(queried)
         }
-        Search::Away(master) if is_unknown || is_away => Some(master),
-        _ => is_away.then_some(asked),
+        JobLocation::Unavailable(master) if is_unknown || is_unavailable => Some(master),
+        _ => is_unavailable.then_some(queried),
     }
 }
 
-/// The answer for a job whose master is away when the time is over: its last known state.
-fn unfinished(job: JobView) -> Reply {
+/// Builds an answer from a job's last known state, for when the wait times out while its master is unavailable.
+fn last_known_reply(job: JobView) -> NodeReply {
     let reason = Some("its master does not answer; this is the last known state".to_owned());
     let answer = JobAnswer { task: JobTask::Result, duplicate: false, job: JobView { reason, ..job } };
     let message = Message::plain(Body::JobAnswer(Box::new(answer)));
     let mut line = Vec::new();
     mutirao_wire::encode(&message, &mut line);
-    Reply { line: String::from_utf8_lossy(line.trim_ascii_end()).into_owned(), message }
+    NodeReply { line: String::from_utf8_lossy(line.trim_ascii_end()).into_owned(), message }
 }
 
 #[cfg(test)]
@@ -395,32 +414,36 @@ mod tests {
     use mutirao_wire::{ErrorAnswer, Stream, Submit};
 
     use super::*;
-    use crate::scripted::{Act, Script, job, submit};
+    use crate::scripted::{ScriptStep, ScriptedNode, job, submit};
 
-    fn answer(status: JobStatus) -> Act {
-        Act::Say(Body::JobAnswer(Box::new(JobAnswer { task: JobTask::Submit, duplicate: false, job: job(status) })))
+    fn answer(status: JobStatus) -> ScriptStep {
+        ScriptStep::Answer(Body::JobAnswer(Box::new(JobAnswer {
+            task: JobTask::Submit,
+            duplicate: false,
+            job: job(status),
+        })))
     }
 
     #[test]
     fn the_id_is_reported_even_if_the_end_of_the_job_is_the_first_answer() {
         let mut ids = Vec::new();
-        let mut told = |id: &JobId, _: &Address| ids.push(id.clone());
-        let mut waiting = Waiting {
+        let mut on_accepted = |id: &JobId, _: &Address| ids.push(id.clone());
+        let mut waiting = JobWaiter {
             until: None,
             output: Watch::No,
             print: &mut |_| {},
-            told: Some(&mut told),
+            on_accepted: Some(&mut on_accepted),
             pause: &mut |_| {},
-            tell: |_| {},
+            notify: |_| {},
         };
-        let mut script = Script::new("a:1", [answer(JobStatus::Ok)]);
+        let mut script = ScriptedNode::new("a:1", [answer(JobStatus::Ok)]);
         waiting.run(&mut script, Body::Submit(Box::new(submit(Some("k"))))).unwrap();
         assert_eq!(ids, [job(JobStatus::Ok).job_id]);
     }
 
-    fn printed(data: &str) -> Act {
+    fn printed(data: &str) -> ScriptStep {
         let job_id = JobId::new("a-1-1").unwrap();
-        Act::Say(Body::JobOutput(Box::new(JobOutput {
+        ScriptStep::Answer(Body::JobOutput(Box::new(JobOutput {
             job_id,
             attempt: 1,
             at: None,
@@ -431,7 +454,7 @@ mod tests {
     }
 
     fn run(
-        script: &mut Script,
+        script: &mut ScriptedNode,
         key: Option<&str>,
         until: Option<Instant>,
     ) -> (Result<JobStatus, AskError>, String, usize) {
@@ -439,8 +462,14 @@ mod tests {
         let mut pauses = 0;
         let mut print = |output: &JobOutput| out += str::from_utf8(&output.data).unwrap();
         let mut pause = |_| pauses += 1;
-        let mut waiting =
-            Waiting { until, output: Watch::Bytes, print: &mut print, told: None, pause: &mut pause, tell: |_| {} };
+        let mut waiting = JobWaiter {
+            until,
+            output: Watch::Bytes,
+            print: &mut print,
+            on_accepted: None,
+            pause: &mut pause,
+            notify: |_| {},
+        };
         let first = Submit { wait: Some(waiting.wait()), ..submit(key) };
         let outcome = waiting.run(script, Body::Submit(Box::new(first))).map(|reply| match reply.message.body {
             Body::JobAnswer(answer) => answer.job.status,
@@ -450,22 +479,22 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_passes_through_until_the_job_has_ended() {
-        let mut script = Script::new("a:1", [printed("one "), printed("two"), answer(JobStatus::Ok)]);
+    fn output_is_forwarded_until_the_job_finishes() {
+        let mut script = ScriptedNode::new("a:1", [printed("one "), printed("two"), answer(JobStatus::Ok)]);
         let (outcome, out, _) = run(&mut script, Some("k"), None);
         assert_eq!((outcome.unwrap(), out.as_str()), (JobStatus::Ok, "one two"));
     }
 
     #[test]
-    fn an_answer_before_the_end_is_asked_about_again_by_its_id() {
+    fn an_unfinished_job_is_queried_again_by_its_id() {
         let acts = [answer(JobStatus::Queued), answer(JobStatus::Running), printed("x"), answer(JobStatus::Buried)];
-        let mut script = Script::new("a:1", acts);
+        let mut script = ScriptedNode::new("a:1", acts);
         let (outcome, out, pauses) = run(&mut script, Some("k"), None);
         assert_eq!((outcome.unwrap(), out.as_str()), (JobStatus::Buried, "x"));
         assert_eq!(pauses, 2, "a node that does not wait is not asked without a pause");
-        let told = script.told();
-        assert!(matches!(told[0], Body::Submit(_)) && told.len() == 3);
-        for question in &told[1..] {
+        let requests = script.requests();
+        assert!(matches!(requests[0], Body::Submit(_)) && requests.len() == 3);
+        for question in &requests[1..] {
             let Body::Result(query) = question else { panic!("{question:?}") };
             assert!(
                 query.output == Watch::Bytes
@@ -476,48 +505,51 @@ mod tests {
     }
 
     #[test]
-    fn the_id_of_a_job_is_told_once_it_is_accepted_and_before_it_has_ended() {
+    fn the_id_of_a_job_is_reported_once_it_is_accepted_and_before_it_has_ended() {
         let accepted = JobAnswer { task: JobTask::Result, duplicate: false, job: job(JobStatus::Queued) };
         let unknown = ErrorAnswer::new("RESULT", ErrorCode::NotFound, "no such key");
-        for (beside, expected) in
+        for (key_answer, expected) in
             [(Body::JobAnswer(Box::new(accepted)), "told a-1-1, x"), (Body::Error(Box::new(unknown)), "xtold a-1-1, ")]
         {
-            let mut script = Script::new("a:1", [Act::Say(beside), printed("x"), answer(JobStatus::Ok)]);
-            let seen = std::cell::RefCell::new(String::new());
-            let mut print = |output: &JobOutput| seen.borrow_mut().push_str(str::from_utf8(&output.data).unwrap());
-            let mut told = |id: &JobId, _: &Address| *seen.borrow_mut() += &format!("told {id}, ");
-            let told = Some(&mut told as &mut OnAccepted<'_>);
+            let mut script =
+                ScriptedNode::new("a:1", [ScriptStep::Answer(key_answer), printed("x"), answer(JobStatus::Ok)]);
+            let transcript = std::cell::RefCell::new(String::new());
+            let mut print =
+                |output: &JobOutput| transcript.borrow_mut().push_str(str::from_utf8(&output.data).unwrap());
+            let mut on_accepted = |id: &JobId, _: &Address| *transcript.borrow_mut() += &format!("told {id}, ");
+            let on_accepted = Some(&mut on_accepted as &mut OnAccepted<'_>);
             let pause = &mut |_| ();
             let mut waiting =
-                Waiting { until: None, output: Watch::Bytes, print: &mut print, told, pause, tell: |_| {} };
+                JobWaiter { until: None, output: Watch::Bytes, print: &mut print, on_accepted, pause, notify: |_| {} };
             let first = Submit { wait: Some(MAX_WAIT), ..submit(Some("k")) };
             let reply = waiting.run(&mut script, Body::Submit(Box::new(first))).unwrap();
             assert!(matches!(&reply.message.body, Body::JobAnswer(answer) if answer.job.status == JobStatus::Ok));
-            assert_eq!(*seen.borrow(), expected);
-            let told = script.told();
+            assert_eq!(*transcript.borrow(), expected);
+            let on_accepted = script.requests();
             assert!(
-                matches!(told.as_slice(), [Body::Submit(_), Body::Result(query)] if query.wait.is_none()),
-                "{told:?}"
+                matches!(on_accepted.as_slice(), [Body::Submit(_), Body::Result(query)] if query.wait.is_none()),
+                "{on_accepted:?}"
             );
         }
     }
 
     #[test]
-    fn when_the_time_is_over_the_job_is_told_as_it_stands() {
-        let mut script = Script::new("a:1", [answer(JobStatus::Queued)]);
+    fn a_timeout_returns_the_current_state_of_the_job() {
+        let mut script = ScriptedNode::new("a:1", [answer(JobStatus::Queued)]);
         let (outcome, _, _) = run(&mut script, Some("k"), Some(Instant::now()));
         assert_eq!(outcome.unwrap(), JobStatus::Queued);
     }
 
     #[test]
-    fn a_lost_connection_is_made_again_with_the_same_key_and_only_with_one() {
-        let stopping = || Act::Say(Body::Error(Box::new(ErrorAnswer::new("SUBMIT", ErrorCode::Stopping, "bye"))));
-        let acts = || [Act::Close, Act::Refuse, Act::Refuse, stopping(), answer(JobStatus::Ok)];
-        let mut script = Script::new("a:1", acts());
+    fn a_submit_is_resent_after_a_lost_connection_only_if_it_has_a_key() {
+        let stopping =
+            || ScriptStep::Answer(Body::Error(Box::new(ErrorAnswer::new("SUBMIT", ErrorCode::Stopping, "bye"))));
+        let acts = || [ScriptStep::Close, ScriptStep::Refuse, ScriptStep::Refuse, stopping(), answer(JobStatus::Ok)];
+        let mut script = ScriptedNode::new("a:1", acts());
         let (outcome, _, pauses) = run(&mut script, Some("k"), None);
         assert_eq!((outcome.unwrap(), pauses), (JobStatus::Ok, 4));
         let keys: Vec<_> = script
-            .told()
+            .requests()
             .into_iter()
             .map(|body| match body {
                 Body::Submit(submit) => submit.key,
@@ -526,35 +558,37 @@ mod tests {
             .collect();
         assert_eq!(keys, vec![Some("k".to_owned()); 3]);
 
-        let mut script = Script::new("a:1", acts());
+        let mut script = ScriptedNode::new("a:1", acts());
         let (outcome, _, pauses) = run(&mut script, None, None);
         assert!(outcome.unwrap_err().is_lost());
-        assert_eq!((script.told().len(), pauses), (1, 0));
+        assert_eq!((script.requests().len(), pauses), (1, 0));
     }
 
     #[test]
-    fn an_accepted_job_is_asked_for_by_its_id_however_often_its_master_is_away() {
-        let stopping = Act::Say(Body::Error(Box::new(ErrorAnswer::new("RESULT", ErrorCode::Stopping, "bye"))));
-        let away = (0..500).map(|_| Act::Refuse);
-        let acts = [answer(JobStatus::Running), stopping].into_iter().chain(away).chain([answer(JobStatus::Ok)]);
-        let mut script = Script::new("a:1", acts);
+    fn an_accepted_job_is_queried_by_id_through_any_number_of_outages() {
+        let stopping =
+            ScriptStep::Answer(Body::Error(Box::new(ErrorAnswer::new("RESULT", ErrorCode::Stopping, "bye"))));
+        let refusals = (0..500).map(|_| ScriptStep::Refuse);
+        let acts = [answer(JobStatus::Running), stopping].into_iter().chain(refusals).chain([answer(JobStatus::Ok)]);
+        let mut script = ScriptedNode::new("a:1", acts);
         assert_eq!(run(&mut script, Some("k"), None).0.unwrap(), JobStatus::Ok);
-        assert!(script.told()[1..].iter().all(|body| matches!(body, Body::Result(_))));
+        assert!(script.requests()[1..].iter().all(|body| matches!(body, Body::Result(_))));
     }
 
     #[test]
     fn a_master_that_stops_before_its_first_answer_has_not_refused_the_job() {
-        let stopping = Act::Say(Body::Error(Box::new(ErrorAnswer::new("SUBMIT", ErrorCode::Stopping, "bye"))));
-        let mut script = Script::new("a:1", [stopping, Act::Refuse, answer(JobStatus::Ok)]);
+        let stopping =
+            ScriptStep::Answer(Body::Error(Box::new(ErrorAnswer::new("SUBMIT", ErrorCode::Stopping, "bye"))));
+        let mut script = ScriptedNode::new("a:1", [stopping, ScriptStep::Refuse, answer(JobStatus::Ok)]);
         assert_eq!(run(&mut script, Some("k"), None).0.unwrap(), JobStatus::Ok);
     }
 
     #[test]
-    fn a_node_that_was_never_there_and_one_that_refuses_end_it_at_once() {
-        let (outcome, _, pauses) = run(&mut Script::new("a:1", [Act::Refuse]), Some("k"), None);
+    fn an_unreachable_or_refusing_node_ends_the_wait_immediately() {
+        let (outcome, _, pauses) = run(&mut ScriptedNode::new("a:1", [ScriptStep::Refuse]), Some("k"), None);
         assert!(outcome.unwrap_err().is_unreachable() && pauses == 0);
-        let full = Act::Say(Body::Error(Box::new(ErrorAnswer::new("SUBMIT", ErrorCode::QueueFull, "full"))));
-        let (outcome, _, pauses) = run(&mut Script::new("a:1", [full]), Some("k"), None);
+        let full = ScriptStep::Answer(Body::Error(Box::new(ErrorAnswer::new("SUBMIT", ErrorCode::QueueFull, "full"))));
+        let (outcome, _, pauses) = run(&mut ScriptedNode::new("a:1", [full]), Some("k"), None);
         assert!(outcome.unwrap_err().is_code(&ErrorCode::QueueFull) && pauses == 0);
     }
 }

@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mutirao_client::files::bundle::{Bundle, INSTALLER};
+use mutirao_client::files::bundle::{CondaBundle, INSTALLER};
 use mutirao_files::local::at;
 use mutirao_os::{Commit, create_dir, create_scratch_dir, remove_all, replace_private, state_directory};
 use mutirao_wire::conda::BUNDLE;
@@ -72,11 +72,11 @@ impl BundleCache {
     }
 
     /// The cached bundle for a list. `None` if it is missing or damaged.
-    pub(super) fn bundle(&self, list: &SolvedList) -> Option<Bundle> {
+    pub(super) fn bundle(&self, list: &SolvedList) -> Option<CondaBundle> {
         let dir = self.bundles().join(&list.id);
         // Mark the bundle as used: creating a file updates the directory's modification time on every system.
         drop(NamedTempFile::new_in(&dir));
-        Bundle::open(&dir.join(BUNDLE), list.needs.clone()).ok().filter(|bundle| bundle.id == list.id)
+        CondaBundle::open(&dir.join(BUNDLE), list.needs.clone()).ok().filter(|bundle| bundle.id == list.id)
     }
 
     /// Takes the build lock, waiting for any other command that is building a bundle.
@@ -96,7 +96,7 @@ impl BundleCache {
     }
 
     /// Stores a list and the bundle built from it at `made`. The caller must hold the [`BuildLock`].
-    pub(super) fn store(&self, key: &str, list: &SolvedList, made: &Path) -> io::Result<Bundle> {
+    pub(super) fn store(&self, key: &str, list: &SolvedList, made: &Path) -> io::Result<CondaBundle> {
         let dir = self.bundles().join(&list.id);
         // The id does not cover the installer.
         if !self.bundle(list).is_some_and(|bundle| is_self_contained(&bundle.path.join(INSTALLER))) {
@@ -109,7 +109,7 @@ impl BundleCache {
         let _: io::Result<()> = remove_all(&self.dir.join("work")).and(remove_all(&self.unfinished()));
         trim(&self.lists, MAX_LISTS)?;
         trim(&self.bundles(), MAX_BUNDLES)?;
-        Bundle::open(&dir.join(BUNDLE), list.needs.clone())
+        CondaBundle::open(&dir.join(BUNDLE), list.needs.clone())
     }
 }
 

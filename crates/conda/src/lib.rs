@@ -33,7 +33,7 @@ use std::{fs, io};
 use cache::BundleCache;
 use environment_file::EnvironmentFile;
 use mamba::Micromamba;
-use mutirao_client::files::bundle::{Bundle, INSTALLER, ORDER, PACKAGES, WHEELS};
+use mutirao_client::files::bundle::{CondaBundle, INSTALLER, ORDER_FILE, PACKAGES, WHEELS};
 use mutirao_os::Commit;
 use mutirao_wire::conda::BUNDLE;
 use solved_list::SolvedList;
@@ -41,11 +41,16 @@ pub use step::{CondaReporter, DownloadProgress, StepDisplay};
 
 /// Returns the bundle for an environment file. If it is cached, nothing is solved or downloaded. Errors do not name the
 /// file.
-pub fn prepare(path: &Path, python: Option<&str>, solve_again: bool, reporter: CondaReporter) -> io::Result<Bundle> {
+pub fn prepare(
+    path: &Path,
+    python: Option<&str>,
+    solve_again: bool,
+    reporter: CondaReporter,
+) -> io::Result<CondaBundle> {
     let environment = EnvironmentFile::read(path, python)?;
     let cache = BundleCache::for_current_user()?;
     let cached_list = || if solve_again { Ok(None) } else { cache.list(&environment.key) };
-    let ready = || -> io::Result<Option<Bundle>> {
+    let ready = || -> io::Result<Option<CondaBundle>> {
         let bundle =
             cached_list()?.filter(|list| list.pip.is_current(&environment.pip)).and_then(|list| cache.bundle(&list));
         bundle.map(|bundle| with_best_installer(bundle, reporter)).transpose()
@@ -65,7 +70,7 @@ pub fn prepare(path: &Path, python: Option<&str>, solve_again: bool, reporter: C
         link_all(&with_best_installer(earlier, reporter)?.path, &staging)?;
         if let Some(pip) = list.pip.refreshed(&staging.join(WHEELS), &environment.pip, reporter)? {
             set_fixed_times(&staging)?;
-            let id = Bundle::open(&staging, Vec::new())?.id;
+            let id = CondaBundle::open(&staging, Vec::new())?.id;
             return cache.store(&environment.key, &SolvedList { id, pip, ..list }, &staging);
         }
     }
@@ -82,7 +87,7 @@ pub fn prepare(path: &Path, python: Option<&str>, solve_again: bool, reporter: C
 }
 
 /// Replaces a cached installer that depends on shared libraries, if the user now has a self-contained one.
-fn with_best_installer(bundle: Bundle, reporter: CondaReporter) -> io::Result<Bundle> {
+fn with_best_installer(bundle: CondaBundle, reporter: CondaReporter) -> io::Result<CondaBundle> {
     let cached = bundle.path.join(INSTALLER);
     if installer::is_self_contained(&cached) {
         return Ok(bundle);
@@ -94,7 +99,7 @@ fn with_best_installer(bundle: Bundle, reporter: CondaReporter) -> io::Result<Bu
     fs::copy(better, &copy)?;
     set_fixed_times(copy.path())?;
     Commit::DURABLE.persist(copy, &cached)?;
-    Bundle::open(&bundle.path, bundle.needs)
+    CondaBundle::open(&bundle.path, bundle.needs)
 }
 
 /// Builds the bundle for a solved list in `dir`. Returns the list with its wheels, needs and id filled in.
@@ -112,7 +117,10 @@ fn build_bundle(
     mamba.fetch(&mut list.packages, environment, &cache.bundles(), &dir.join(PACKAGES))?;
     // Check again, because the platform of an archive in an explicit list is known only after it is fetched.
     list.check(None)?;
-    fs::write(dir.join(ORDER), String::from_iter(list.packages.iter().map(|package| package.file.clone() + "\n")))?;
+    fs::write(
+        dir.join(ORDER_FILE),
+        String::from_iter(list.packages.iter().map(|package| package.file.clone() + "\n")),
+    )?;
     if !environment.variables.is_empty() {
         fs::write(dir.join("variables.json"), serde_json::to_vec(&environment.variables)?)?;
     }
@@ -120,7 +128,7 @@ fn build_bundle(
         list.pip = wheels::collect(dir, &list, environment, mamba)?;
     }
     set_fixed_times(dir)?;
-    let bundle = Bundle::open(dir, Vec::new())?;
+    let bundle = CondaBundle::open(dir, Vec::new())?;
     list.needs = solved_list::needs(&list.packages, &bundle.paths(), mamba.glibc());
     list.id = bundle.id;
     Ok(list)

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs, io};
 
-use mutirao_client::files::bundle::stem_of_archive;
+use mutirao_client::files::bundle::archive_stem;
 use mutirao_files::local::{at, hash_file};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
@@ -287,7 +287,7 @@ fn verify_download(package: &mut Package, archive: &Path) -> io::Result<()> {
     }
     package.sha256 = hash;
     if package.size == 0 {
-        let unpacked = archive.with_file_name(stem_of_archive(&package.file).unwrap_or_default());
+        let unpacked = archive.with_file_name(archive_stem(&package.file).unwrap_or_default());
         let index: Package = serde_json::from_slice(&fs::read(unpacked.join("info").join("index.json"))?)?;
         package.depends = index.depends;
         package.subdir = index.subdir;
@@ -313,7 +313,7 @@ fn archives_in(mut dirs: Vec<PathBuf>) -> HashMap<String, Vec<PathBuf>> {
             let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
             if is_dir && !entry.path().join("info").join("index.json").exists() {
                 dirs.push(entry.path());
-            } else if stem_of_archive(&name).is_some() {
+            } else if archive_stem(&name).is_some() {
                 found.entry(name).or_default().push(entry.path());
             }
         }

@@ -4,7 +4,7 @@
 use std::env::consts::{ARCH, OS};
 use std::io;
 
-use mutirao_client::files::bundle::parts_of_archive;
+use mutirao_client::files::bundle::parse_archive_name;
 use mutirao_wire::conda::{GLIBC, NEED};
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
@@ -50,7 +50,7 @@ impl Package {
         let file = percent_decode_str(url.rsplit(['/', '\\']).next().unwrap_or(url)).decode_utf8_lossy().into_owned();
         let wrong =
             || io::Error::other(format!("{file:?} is no archive; expected NAME-VERSION-BUILD.conda or .tar.bz2"));
-        let [name, version, build] = parts_of_archive(&file).ok_or_else(wrong)?.map(str::to_owned);
+        let [name, version, build] = parse_archive_name(&file).ok_or_else(wrong)?.map(str::to_owned);
         let mut package = Package { name, version, build, file, url: url.to_owned(), ..Package::default() };
         let hash = hash.rsplit(':').next().unwrap_or(hash).to_lowercase();
         match hash.len() {
@@ -77,7 +77,7 @@ impl SolvedList {
             if !["", "noarch", &here].contains(&subdir.as_str()) {
                 return Err(io::Error::other(format!("{file} is for {subdir}; expected {here}, like this machine")));
             }
-            if parts_of_archive(file).is_none() {
+            if parse_archive_name(file).is_none() {
                 return Err(io::Error::other(format!("{file:?} is not the name of an archive")));
             }
         }

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
-use mutirao_client::engine::Draft;
-use mutirao_client::engine::exchange::Exchange;
-use mutirao_client::engine::record::Record;
-use mutirao_client::engine::submitter::{Job, Submitter, Verdict};
+use mutirao_client::engine::JobDraft;
+use mutirao_client::engine::exchange::PipelinedRequests;
+use mutirao_client::engine::record::SubmissionRecord;
+use mutirao_client::engine::submitter::{EncodedJob, JobSubmitter, SubmitVerdict};
 use mutirao_client::question::each_page_of_jobs;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Target;
@@ -32,19 +32,20 @@ pub(super) fn submit_all(address: &Address, count: u32, job: Duration, local: bo
     let mut options = JobOptions::default();
     options.local = local;
     let mut exchange =
-        Exchange::new(0, &mutirao_cli_support::credentials::connection(address, REQUEST_TIMEOUT), |_| {});
-    exchange.jobs.begin_slowly();
-    let mut submitter = Submitter::new(exchange, Record::unkept(), CONNECT_TIMEOUT);
+        PipelinedRequests::new(0, &mutirao_cli_support::credentials::connection(address, REQUEST_TIMEOUT), |_| {});
+    exchange.jobs.slow_start();
+    let mut submitter = JobSubmitter::new(exchange, SubmissionRecord::in_memory(), CONNECT_TIMEOUT);
     // Fail if the queue is full, because waiting would block forever if the workers have not started yet.
-    submitter.waits_for_room = false;
+    submitter.waits_when_full = false;
     while submitter.added < count as usize || !submitter.is_idle() {
-        while submitter.added < count as usize && submitter.has_room() {
-            let draft = Draft::new(submit.clone(), options.clone());
-            let job = Job::new(&submitter.record.run, submitter.added.to_string(), draft, ()).expect("it is short");
+        while submitter.added < count as usize && submitter.has_capacity() {
+            let draft = JobDraft::new(submit.clone(), options.clone());
+            let job =
+                EncodedJob::new(&submitter.record.run, submitter.added.to_string(), draft, ()).expect("it is short");
             submitter.add(job).map_err(|error| error.to_string())?;
         }
-        for ((), verdict) in submitter.turn().map_err(|error| error.to_string())? {
-            if let Verdict::Refused(why) | Verdict::Unsure(why) = verdict {
+        for ((), verdict) in submitter.poll().map_err(|error| error.to_string())? {
+            if let SubmitVerdict::Refused(why) | SubmitVerdict::InDoubt(why) = verdict {
                 return Err(why);
             }
         }
@@ -81,7 +82,7 @@ pub(super) fn settled_totals(address: &Address, ended: bool) -> Result<DemoJobTo
 /// Counts all listed jobs.
 fn count_jobs(address: Address) -> Result<DemoJobTotals, AskError> {
     let mut totals = DemoJobTotals::default();
-    let mut node = Connection::telling(address, REQUEST_TIMEOUT);
+    let mut node = Connection::interactive(address, REQUEST_TIMEOUT);
     each_page_of_jobs::<AskError>(&mut node, JobsQuery::default(), |_, _, page| {
         for job in page.jobs.iter().flatten() {
             match job.status {

@@ -6,9 +6,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
-use mutirao_client::ask::{AskError, Conversation};
+use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::connection::Connection;
-use mutirao_client::question::{Told, elect, farm, question};
+use mutirao_client::question::{WithLines, elect, list_workers, question};
 use mutirao_wire::{
     Address, Body, JobsAnswer, LoansAnswer, NodeEntry, NodesAnswer, Role, ServerId, Status, WorkerView,
 };
@@ -72,12 +72,12 @@ pub(super) fn watch(index: NodeIndex, address: Address, sender: Sender<RunnerEve
     thread::Builder::new().name("look".to_owned()).spawn(poll).map(drop)
 }
 
-fn fetch_state(channel: &mut dyn Conversation) -> Result<MasterState, AskError> {
-    let (lines, loans): Told<LoansAnswer> = question(channel, Body::Loans { after: None }, Duration::ZERO)?;
-    let (_, jobs): Told<JobsAnswer> = question(channel, Body::Jobs(Box::default()), Duration::ZERO)?;
-    let (_, workers) = farm(channel)?;
+fn fetch_state(channel: &mut dyn RequestChannel) -> Result<MasterState, AskError> {
+    let (lines, loans): WithLines<LoansAnswer> = question(channel, Body::Loans { after: None }, Duration::ZERO)?;
+    let (_, jobs): WithLines<JobsAnswer> = question(channel, Body::Jobs(Box::default()), Duration::ZERO)?;
+    let (_, workers) = list_workers(channel)?;
     let (_, group) = elect(channel)?;
-    let (_, nodes): Told<NodesAnswer> = question(channel, Body::Nodes(Box::default()), Duration::ZERO)?;
+    let (_, nodes): WithLines<NodesAnswer> = question(channel, Body::Nodes(Box::default()), Duration::ZERO)?;
     let job_counts = jobs.counts;
     let counts = MasterCounts {
         local: loans.local,

@@ -143,7 +143,7 @@ struct RegistryFollower {
 pub fn follow(shared: Arc<ProxyState>, node: Connection, proxy: String) -> io::Result<()> {
     let registry = Arc::new(RegistryFollower { shared, address: node.address().clone(), listings: Mutex::default() });
     let for_leader = Arc::clone(&registry);
-    let master = node.another().among(&registry.address.clone().into());
+    let master = node.duplicate().with_masters(&registry.address.clone().into());
     thread::Builder::new().name("leader".to_owned()).spawn(move || for_leader.follow_leader(master))?;
     thread::Builder::new().name("discovery".to_owned()).spawn(move || registry.follow_node(node, &proxy)).map(drop)
 }
@@ -210,7 +210,7 @@ impl RegistryFollower {
             let has_group = lock(&self.listings).values().any(|it| it.version.is_some());
             let is_leader = has_group && self.poll_leader(&mut master).unwrap_or(false);
             if !is_leader && let Some(next) = master.masters().others(master.address()).first() {
-                master.move_to(next);
+                master.switch_to(next);
             }
             thread::sleep(if is_leader { LOOKUP_INTERVAL } else { TICK });
         }
@@ -220,7 +220,7 @@ impl RegistryFollower {
     /// the leader.
     fn poll_leader(&self, master: &mut Connection) -> Result<bool, AskError> {
         let is_leader = is_quorate_leader(master)?;
-        master.look_around();
+        master.refresh_masters();
         for service in self.shared.services().iter().filter(|_| is_leader) {
             let Some(version) = LedgerProgress::fetch(master) else { return Ok(false) };
             let replicated = instances(master, service, &[], None)?.into_iter().filter(|it| it.is_managed).collect();

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use mutirao_client::Client;
 use mutirao_client::connection::Connection;
-use mutirao_client::credentials::{Credentials, Login};
-use mutirao_client::question::farm;
+use mutirao_client::credentials::{Credentials, TokenSource};
+use mutirao_client::question::list_workers;
 use mutirao_lab::Outcome;
 use mutirao_lab::home::Home;
 use mutirao_lab::roster::Role;
@@ -60,15 +60,15 @@ pub(crate) fn describe_jobs(jobs: Vec<String>) -> String {
 /// Describes the jobs running on the selected workers of a master. Fails if the master does not answer.
 pub fn running_jobs(home: &Home, master: &str, is_selected: &dyn Fn(&str) -> bool) -> Outcome<Option<String>> {
     let credentials = Credentials {
-        login: Some(Login::Fixed(TokenFile::read(&home.path("client.token"))?.0)),
+        login: Some(TokenSource::Fixed(TokenFile::read(&home.path("client.token"))?.0)),
         certificates: Some(Certificates::files().authority(home.path("ca.pem")).load()?),
     };
-    let mut connection = Connection::new(master.parse()?, Duration::from_secs(5)).showing(credentials);
-    if !farm(&mut connection)?.1.iter().any(|view| view.running > 0 && is_selected(view.worker.as_str())) {
+    let mut connection = Connection::new(master.parse()?, Duration::from_secs(5)).with_credentials(credentials);
+    if !list_workers(&mut connection)?.1.iter().any(|view| view.running > 0 && is_selected(view.worker.as_str())) {
         return Ok(None);
     }
-    let mut jobs =
-        Client::over(connection).jobs(JobsQuery { status: Some(JobStatus::Running), ..JobsQuery::default() })?;
+    let mut jobs = Client::from_connection(connection)
+        .jobs(JobsQuery { status: Some(JobStatus::Running), ..JobsQuery::default() })?;
     jobs.retain(|job| job.worker.as_ref().is_some_and(|id| is_selected(id.as_str())));
     let ids = Vec::from_iter(jobs.iter().map(|job| job.job_id.to_string()));
     Ok(Some(if ids.is_empty() { "the jobs of guests".to_owned() } else { describe_jobs(ids) }))

@@ -37,7 +37,7 @@ const OWN_FILES: [(&str, &str); 15] = [
     // These modules keep records in the state directory.
     ("crates/client/src/engine/changes.rs", ""),
     ("crates/client/src/engine/record.rs", ""),
-    ("crates/client/src/files/edits/ledger.rs", ""),
+    ("crates/client/src/files/edits/edit_log.rs", ""),
     ("crates/client/src/files/journal.rs", ""),
     ("crates/client/src/files/merge/log.rs", ""),
     ("crates/client/src/files/upload.rs", ""),
@@ -46,7 +46,7 @@ const OWN_FILES: [(&str, &str); 15] = [
     ("src/cli/submit/progress.rs", ""),
     // These modules write temporary files.
     ("crates/client/src/engine/relay/files.rs", "File::create(path)"),
-    ("crates/client/src/engine/shelf.rs", ""),
+    ("crates/client/src/engine/spill_map.rs", ""),
     ("src/cli/make.rs", "SCRIPT"),
     // This only creates a new file.
     ("src/cli/class/record.rs", "File::options()"),

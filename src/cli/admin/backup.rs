@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use mutirao_builders::StartError;
 use mutirao_client::files::remote;
-use mutirao_client::user_files::{Retention, UserFiles, real, real_parent};
+use mutirao_client::user_files::{OldVersionPolicy, UserFiles, canonical, canonical_parent};
 use mutirao_os::{PROGRAM, sync_dir};
 use mutirao_store::backup::{self, Contents, LabFiles, Label, Restored};
 use mutirao_store::{Owner, StateDir, default_base};
@@ -129,8 +129,8 @@ fn download(args: &BackupArgs) -> io::Result<(Label, u64)> {
     part.as_file().sync_all()?;
     // Treat a previous backup as a replaceable output, so that daily backups to the same file do not fill the trash.
     let is_backup = fs::File::open(&args.file).is_ok_and(|old| Contents::read(BufReader::new(old)).is_ok());
-    let retention = if is_backup { Retention::Output } else { Retention::Trash };
-    UserFiles::default().rename(&real(part.path()), &real_parent(&args.file), retention)?;
+    let retention = if is_backup { OldVersionPolicy::Output } else { OldVersionPolicy::Trash };
+    UserFiles::default().rename(&canonical(part.path()), &canonical_parent(&args.file), retention)?;
     sync_dir(folder)?;
     Ok((label, bytes))
 }

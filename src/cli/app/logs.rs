@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
-use mutirao_client::question::{AGREEMENT, question};
+use mutirao_client::question::{CONSENSUS_TIMEOUT, question};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{AppLines, AppLogs, LogLine};
 use mutirao_wire::text::one_line;
@@ -71,7 +71,8 @@ impl AppLogReader {
 
     /// Fetches the next page, and moves its lines to `shown`, each with its instance index.
     fn fetch_page(&mut self, master: &mut Connection, shown: &mut Vec<(u32, String)>) -> Result<AppLines, AskError> {
-        let (_, mut page) = question::<AppLines>(master, Body::FleetLogs(Box::new(self.query.clone())), AGREEMENT)?;
+        let (_, mut page) =
+            question::<AppLines>(master, Body::FleetLogs(Box::new(self.query.clone())), CONSENSUS_TIMEOUT)?;
         self.query.term = page.term;
         self.query.through = page.through;
         shown.extend(page.lines.drain(..).filter_map(|line| Some((line.index, self.format_line(&line)?))));
@@ -156,11 +157,11 @@ pub(super) fn logs(args: &LogsArgs) -> Result<u8, AskError> {
                 has_more = page.more;
                 is_failing = false;
             }
-            Err(error) if error.retry_reading() => {
+            Err(error) if error.is_retryable_read() => {
                 if !std::mem::replace(&mut is_failing, true) {
                     eprintln!("warning: {error}; trying again");
                 }
-                master.hang_up();
+                master.disconnect();
                 sleep(Duration::from_millis(500));
             }
             Err(error) => return Err(error),

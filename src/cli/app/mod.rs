@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
-use mutirao_client::files::apps::Archive;
-use mutirao_client::question::{AGREEMENT, question};
+use mutirao_client::files::apps::AppArchive;
+use mutirao_client::question::{CONSENSUS_TIMEOUT, question};
 use mutirao_os::PROGRAM;
 use mutirao_wire::apps::{AppChange, AppChanged, AppView, DEFAULT_LEASE, Declaration, InstanceState, MAX_INSTANCES};
 use mutirao_wire::text::printable;
@@ -197,7 +197,7 @@ impl AppChangeArgs {
 }
 
 fn send_change(master: &mut Connection, change: &AppChange) -> Result<AppChanged, AskError> {
-    Ok(question(master, Body::FleetChange(Box::new(change.clone())), AGREEMENT)?.1)
+    Ok(question(master, Body::FleetChange(Box::new(change.clone())), CONSENSUS_TIMEOUT)?.1)
 }
 
 /// Applies the apps declared in a file. Nothing is changed until the leader has validated all of them.
@@ -260,7 +260,7 @@ fn warn_about_lease(change: &AppChange) {
 }
 
 /// Sends the inputs, makes the changes, and waits for their results.
-fn apply_changes(changes: Vec<AppChange>, archives: &[Archive], args: &AppChangeArgs) -> AppCommandResult {
+fn apply_changes(changes: Vec<AppChange>, archives: &[AppArchive], args: &AppChangeArgs) -> AppCommandResult {
     let mut master = args.request.to.open();
     let mut codes = Vec::new();
     check_versions(&mut master, &changes)?;
@@ -293,8 +293,8 @@ fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &A
         let app = match show::fetch_apps(master, Some(name)).map(|(_, mut apps)| apps.pop()) {
             Ok(Some(app)) => app,
             Ok(None) => return Ok(args.report(name, "removed", format!("{name} is stopped"))),
-            Err(error) if error.retry_reading() && answered.elapsed() < MASTER_TIMEOUT => {
-                master.hang_up();
+            Err(error) if error.is_retryable_read() && answered.elapsed() < MASTER_TIMEOUT => {
+                master.disconnect();
                 sleep(Duration::from_millis(250));
                 placed = Instant::now();
                 continue;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_batch::fields::parse_memory;
 use mutirao_cli_support::option_types::DurationArg;
-use mutirao_client::files::apps::Archive;
+use mutirao_client::files::apps::AppArchive;
 use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{Declaration, Environment, MAX_APP_NAME, MAX_INSTANCES, MAX_SPEC_BYTES};
@@ -18,7 +18,7 @@ use super::dotenv::{self, is_valid_variable_name};
 use crate::cli::{path, toml_error};
 
 /// An app's declaration as sent to the masters, and the archive of its input files.
-pub(super) type PreparedApp = (Declaration, Option<Archive>);
+pub(super) type PreparedApp = (Declaration, Option<AppArchive>);
 
 #[derive(Args, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
@@ -144,7 +144,7 @@ impl AppSettingsArgs {
         env.check_names()?;
         let paths = self.input.as_ref().filter(|paths| !paths.iter().all(|path| path == Path::new("none")));
         let archive =
-            paths.map(|paths| Archive::of(base, paths)).transpose().map_err(|error| format!("input: {error}"))?;
+            paths.map(|paths| AppArchive::of(base, paths)).transpose().map_err(|error| format!("input: {error}"))?;
         let declaration = literal!(Declaration {
             name,
             copies: self.copies,

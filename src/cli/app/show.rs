@@ -2,7 +2,7 @@
 
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
-use mutirao_client::question::{AGREEMENT, Told, all_pages};
+use mutirao_client::question::{CONSENSUS_TIMEOUT, WithLines, all_pages};
 use mutirao_os::PROGRAM;
 use mutirao_wire::apps::{AppView, AppsAnswer, AppsQuery, InstanceState, InstanceView};
 use mutirao_wire::text::printable;
@@ -13,9 +13,9 @@ use crate::cli::output::command_output::OutputStyle;
 use crate::cli::output::table::{TableColumns, grid};
 
 /// Fetches the named app, or all apps.
-pub(super) fn fetch_apps(master: &mut Connection, name: Option<&AppName>) -> Result<Told<Vec<AppView>>, AskError> {
+pub(super) fn fetch_apps(master: &mut Connection, name: Option<&AppName>) -> Result<WithLines<Vec<AppView>>, AskError> {
     let page = |after| Body::Fleet(Box::new(literal!(AppsQuery { name: name.cloned(), after })));
-    let (lines, pages) = all_pages::<AppsAnswer>(master, AGREEMENT, page)?;
+    let (lines, pages) = all_pages::<AppsAnswer>(master, CONSENSUS_TIMEOUT, page)?;
     Ok((lines, pages.into_iter().flat_map(|page| page.services).collect()))
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
-use mutirao_client::question::{Told, question};
+use mutirao_client::question::{WithLines, question};
 use mutirao_os::PROGRAM;
 use mutirao_wire::apps::{InstanceState, InstanceView};
 use mutirao_wire::cause::Cause;
@@ -24,7 +24,7 @@ const LAST_LINES: usize = 10;
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
 
 /// Explains an app's state. Returns `None` if no app of this name exists or was stopped recently.
-pub(crate) fn explain(master: &mut Connection, name: &AppName) -> Result<Option<Told<Vec<String>>>, AskError> {
+pub(crate) fn explain(master: &mut Connection, name: &AppName) -> Result<Option<WithLines<Vec<String>>>, AskError> {
     let (mut answers, found) = fetch_apps(master, Some(name))?;
     // Ignore errors, because a token may be allowed to list apps but not to read their output.
     let printed = AppLogReader::new(name).fetch_all(master, Duration::ZERO).ok().map(|(lines, _)| lines);

@@ -9,17 +9,18 @@ use std::time::Instant;
 
 use crossbeam_channel::Receiver;
 use indicatif::ProgressBar;
-use mutirao_client::command_result::{is_cut, printed};
-use mutirao_client::engine::exchange::Exchange;
-use mutirao_client::engine::results::{Outcome, ResultsError, Tally, results};
+use mutirao_client::command_result::{is_truncated, printed_bytes};
+use mutirao_client::engine::exchange::PipelinedRequests;
+use mutirao_client::engine::results::{CollectedJob, OutcomeCounts, ResultsError, collect_results};
 use mutirao_client::engine::saving::{
-    Links, Work, left_behind, parent_warning, save_folder, save_named, status, unwritten, write,
+    FileLinkPools, JobDescription, left_behind_message, parent_warning, save_folder, save_named, status, write,
+    write_error,
 };
-use mutirao_client::files::Report;
-use mutirao_client::files::edits::Edits;
-use mutirao_client::files::merge::{Ended, Merge};
+use mutirao_client::files::SaveReport;
+use mutirao_client::files::edits::EditTracker;
+use mutirao_client::files::merge::{JobToMerge, OutputMerge};
 use mutirao_client::files::outputs::JobOutputs;
-use mutirao_client::files::saved::Saved;
+use mutirao_client::files::saved::SavedOutputs;
 use mutirao_files::attached::Attached;
 use mutirao_os::PROGRAM;
 use mutirao_wire::cause::Cause;
@@ -36,13 +37,13 @@ use crate::cli::submit::paths::unsent_note;
 use crate::cli::submit::progress::{print_over_bar, show};
 
 /// Prints the job counts on standard error, and returns the exit code.
-pub(crate) fn report(counts: Tally) -> u8 {
+pub(crate) fn report(counts: OutcomeCounts) -> u8 {
     report_with_unsaved(counts, 0)
 }
 
 /// Prints the job counts and returns the exit code. `unsaved` is the number of successful jobs whose outputs were not
 /// saved or merged.
-fn report_with_unsaved(Tally { ok, failed, unfinished }: Tally, unsaved: usize) -> u8 {
+fn report_with_unsaved(OutcomeCounts { ok, failed, unfinished }: OutcomeCounts, unsaved: usize) -> u8 {
     let rest = if unfinished > 0 { format!(", {unfinished} have not ended yet") } else { String::new() };
     let not_saved = if unsaved > 0 { format!(" ({unsaved} not saved)") } else { String::new() };
     eprintln!("{ok} OK{not_saved}, {failed} failed{rest}");
@@ -54,7 +55,7 @@ fn report_with_unsaved(Tally { ok, failed, unfinished }: Tally, unsaved: usize) 
 }
 
 /// Prints the notes, warnings and errors from saving files, and returns the exit code.
-pub(crate) fn print_report(Report { notes, warnings, errors }: Report) -> u8 {
+pub(crate) fn print_report(SaveReport { notes, warnings, errors }: SaveReport) -> u8 {
     for note in notes {
         eprintln!("note: {note}");
     }
@@ -95,19 +96,19 @@ pub(crate) struct BatchCollector<'a> {
     /// The prefix for each output line of the next job.
     pub(crate) tag: Vec<u8>,
     /// The output merges (`--output .`) of the runs that these jobs may belong to.
-    pub(crate) merges: Vec<Arc<Merge>>,
+    pub(crate) merges: Vec<Arc<OutputMerge>>,
     /// Whether to merge only the jobs that an earlier command postponed.
     pub(crate) merges_only_awaited: bool,
     /// The in-place edit records of the commands that these jobs may belong to.
-    pub(crate) edits: Vec<Arc<Edits>>,
+    pub(crate) edits: Vec<Arc<EditTracker>>,
     /// Whether any job has files to save.
     pub(crate) saves_files: bool,
     /// The number of jobs collected so far, and the number of successful ones whose files were not fully saved.
     shown: u64,
     unsaved: usize,
     has_warned_of_parent: bool,
-    links: Links,
-    saved: Saved,
+    links: FileLinkPools,
+    saved: SavedOutputs,
     /// Whether saving a job's `--output` paths was postponed because the job failed.
     has_postponed: bool,
     /// Whether the user has been warned about files left behind on a worker.
@@ -124,10 +125,10 @@ impl<'a> BatchCollector<'a> {
         RequestArgs { to, json }: &'a RequestArgs,
         batch: &'a BatchName,
         dir: Option<&'a Path>,
-        saved: Saved,
+        saved: SavedOutputs,
         bar: ProgressBar,
     ) -> Result<Self, String> {
-        dir.map_or(Ok(()), |dir| saved.make_dir(dir).map_err(|error| unwritten(dir, &error)))?;
+        dir.map_or(Ok(()), |dir| saved.make_dir(dir).map_err(|error| write_error(dir, &error)))?;
         Ok(BatchCollector {
             to,
             batch,
@@ -150,7 +151,7 @@ impl<'a> BatchCollector<'a> {
             shown: 0,
             unsaved: 0,
             has_warned_of_parent: false,
-            links: Links::default(),
+            links: FileLinkPools::default(),
             saved,
             has_postponed: false,
             has_warned_of_left_behind: false,
@@ -160,17 +161,18 @@ impl<'a> BatchCollector<'a> {
     }
 
     /// Collects the jobs, waiting no later than `until`. Returns the exit code.
-    pub(crate) fn run(mut self, jobs: &Receiver<(JobId, Work)>, until: Option<Instant>) -> u8 {
+    pub(crate) fn run(mut self, jobs: &Receiver<(JobId, JobDescription)>, until: Option<Instant>) -> u8 {
         let total = jobs.len() as u64;
-        let outcome = results(jobs, Exchange::patient(&self.to.open(), show), until, &mut |jobs, _| {
-            jobs.iter().filter(|job| job.ended).try_for_each(|job| self.show(job))
-        });
+        let outcome =
+            collect_results(jobs, PipelinedRequests::long_polling(&self.to.open(), show), until, &mut |jobs, _| {
+                jobs.iter().filter(|job| job.ended).try_for_each(|job| self.show(job))
+            });
         self.report_saving();
         self.finish(outcome, Some(total))
     }
 
     /// Prints or saves the output of a finished job. Only errors on standard output are returned.
-    pub(crate) fn show(&mut self, job: &Outcome<'_, Work>) -> io::Result<()> {
+    pub(crate) fn show(&mut self, job: &CollectedJob<'_, JobDescription>) -> io::Result<()> {
         self.bar.inc(1);
         self.shown += 1;
         self.has_failure |= job.status != "OK";
@@ -182,10 +184,10 @@ impl<'a> BatchCollector<'a> {
             is_repeated = self.last_start_failure.as_deref() == job.reason;
             self.last_start_failure = job.reason.map(str::to_owned);
         }
-        let is_saved = self.dir.is_some() || !self.merges.is_empty() || !job.about.outputs.is_empty();
+        let is_saved = self.dir.is_some() || !self.merges.is_empty() || !job.info.outputs.is_empty();
         self.with_files += usize::from(!is_saved && job.result.and_then(Attached::of).is_some_and(|it| it.count > 0));
-        if job.status != "OK" && !job.about.outputs.is_empty() {
-            self.saved.postpone(job.id, &job.about.outputs);
+        if job.status != "OK" && !job.info.outputs.is_empty() {
+            self.saved.postpone(job.id, &job.info.outputs);
             self.has_postponed = true;
         }
         self.warn_of_left_behind(job);
@@ -196,7 +198,8 @@ impl<'a> BatchCollector<'a> {
         let is_reported = saved.map_err(|error| self.report_error(job, &error)).is_err();
         if self.json {
             self.bar.suspend(|| writeln!(io::stdout(), "{}", OutputStyle::for_stdout(true).value(&json_line(job))))?;
-        } else if !is_saved && job.status == "OK" && job.about.is_shell && job.result.and_then(printed) == Some(0) {
+        } else if !is_saved && job.status == "OK" && job.info.is_shell && job.result.and_then(printed_bytes) == Some(0)
+        {
             return Ok(());
         }
         self.bar.clone().suspend(|| {
@@ -210,12 +213,12 @@ impl<'a> BatchCollector<'a> {
                 if !is_reported {
                     self.report_error(job, &error);
                 }
-            } else if self.json && self.dir.is_none() && job.result.is_some_and(is_cut) {
+            } else if self.json && self.dir.is_none() && job.result.is_some_and(is_truncated) {
                 eprintln!("error: job {}: its RESULT has only a part of its output; --output-dir saves all", job.id);
                 self.is_incomplete = true;
             }
             if job.status != "OK" && !is_repeated {
-                eprintln!("{}", one_line(&format!("{} {} ({})", job.id, status(job), job.about.text)));
+                eprintln!("{}", one_line(&format!("{} {} ({})", job.id, status(job), job.info.text)));
                 self.has_missing_dir |= job.cause == Cause::NoDirectory;
                 self.unsent_note = self.unsent_note.take().or_else(|| unsent_note(job.result, job.reason, &[]));
                 self.can_retry |= matches!(job.status, "NOK" | "BURIED") && job.cause != Cause::NoEnvironment;
@@ -225,24 +228,24 @@ impl<'a> BatchCollector<'a> {
     }
 
     /// Merges or saves the files of a finished job. Returns false if the job failed or cannot be merged.
-    fn save(&self, job: &Outcome<'_, Work>, outputs: &JobOutputs) -> io::Result<bool> {
+    fn save(&self, job: &CollectedJob<'_, JobDescription>, outputs: &JobOutputs) -> io::Result<bool> {
         let saved = &self.saved.for_job(job.id);
         let is_ok = job.status == "OK";
-        let line = &job.about.text;
+        let line = &job.info.text;
         let in_project = || {
             let merge = self.merges.iter().find(|merge| !self.merges_only_awaited || merge.awaits(job.id));
-            let ended = Ended { id: job.id, is_ok, line, outputs };
+            let ended = JobToMerge { id: job.id, is_ok, line, outputs };
             // A failed job's output must not replace a good file.
             let edited = merge.map_or(Ok(is_ok.then(Vec::new)), |merge| merge.apply(&ended, saved))?;
-            edited.map(|edited| save_named(outputs, &job.about.outputs, saved).map(|()| edited)).transpose()
+            edited.map(|edited| save_named(outputs, &job.info.outputs, saved).map(|()| edited)).transpose()
         };
         let is_saved = if self.is_skipped(job.id) {
-            job.about.outputs.iter().for_each(|path| saved.spare(path));
+            job.info.outputs.iter().for_each(|path| saved.protect(path));
             Ok(true)
-        } else if job.about.outputs.is_empty() && self.merges.is_empty() {
+        } else if job.info.outputs.is_empty() && self.merges.is_empty() {
             Ok(true)
         } else {
-            Edits::record(self.edits.iter().map(Arc::as_ref), (job.id, line), saved, in_project)
+            EditTracker::record(self.edits.iter().map(Arc::as_ref), (job.id, line), saved, in_project)
                 .map(|edited| edited.is_some())
         };
         let in_folder = self.dir.map_or(Ok(()), |dir| save_folder(job, outputs, dir, saved));
@@ -254,7 +257,7 @@ impl<'a> BatchCollector<'a> {
         self.edits.iter().any(|edits| edits.is_skipped(job))
     }
 
-    fn report_error(&mut self, job: &Outcome<'_, Work>, error: &io::Error) {
+    fn report_error(&mut self, job: &CollectedJob<'_, JobDescription>, error: &io::Error) {
         print_over_bar(&format!("error: job {}: {error}", job.id));
         self.is_incomplete = true;
         self.is_unsaved |= job.result.is_some_and(|result| result.member(LEFT_BEHIND_FIELD).is_none());
@@ -276,7 +279,7 @@ impl<'a> BatchCollector<'a> {
     }
 
     /// Warns once about a job that wrote to its parent directory. With a merge, that is an error instead.
-    fn warn_of_parent(&mut self, job: &Outcome<'_, Work>) {
+    fn warn_of_parent(&mut self, job: &CollectedJob<'_, JobDescription>) {
         if !self.has_warned_of_parent
             && self.merges.is_empty()
             && let Some(warning) = job.result.and_then(|result| parent_warning(job.id, result))
@@ -287,13 +290,14 @@ impl<'a> BatchCollector<'a> {
     }
 
     /// Warns once about files left behind on a worker. With `--output-dir` or `--output .`, that is an error instead.
-    fn warn_of_left_behind(&mut self, job: &Outcome<'_, Work>) {
+    fn warn_of_left_behind(&mut self, job: &CollectedJob<'_, JobDescription>) {
         let has_left = job.result.is_some_and(|result| result.as_str().contains(LEFT_BEHIND_FIELD));
         if has_left
             && !self.has_warned_of_left_behind
             && self.dir.is_none()
             && self.merges.is_empty()
-            && let Some(text) = left_behind(&self.links.outputs_of(&self.to.open_at(job.master), job.id, job.result))
+            && let Some(text) =
+                left_behind_message(&self.links.outputs_of(&self.to.open_at(job.master), job.id, job.result))
         {
             self.bar.suspend(|| eprintln!("warning: job {}: {text}", job.id));
             self.has_warned_of_left_behind = true;
@@ -301,7 +305,7 @@ impl<'a> BatchCollector<'a> {
     }
 
     /// Warns if the output directory has folders from another run, which `DIR/*/stdout` would mix with these results.
-    fn warn_of_other_folders(&self, counts: Tally) {
+    fn warn_of_other_folders(&self, counts: OutcomeCounts) {
         let Some(dir) = self.dir else { return };
         let folders = fs::read_dir(dir).into_iter().flatten().flatten().filter(|it| it.path().join("exit").exists());
         let visible = folders.filter(|it| !it.file_name().as_encoded_bytes().starts_with(b"."));
@@ -312,7 +316,7 @@ impl<'a> BatchCollector<'a> {
     }
 
     /// Prints the final summary and hints, and returns the exit code. `total` is the number of jobs, if known.
-    pub(crate) fn finish(&self, outcome: Result<Tally, ResultsError>, total: Option<u64>) -> u8 {
+    pub(crate) fn finish(&self, outcome: Result<OutcomeCounts, ResultsError>, total: Option<u64>) -> u8 {
         let batch = self.batch;
         self.bar.finish_and_clear();
         let code = match outcome {
@@ -369,14 +373,19 @@ impl<'a> BatchCollector<'a> {
 }
 
 /// Formats a finished job as JSON with its raw `RESULT`, which holds only the end of a long output.
-fn json_line(job: &Outcome<'_, Work>) -> String {
+fn json_line(job: &CollectedJob<'_, JobDescription>) -> String {
     let fields =
-        json!({"JOB_ID": job.id.as_str(), "COMMAND": job.about.text, "STATUS": job.status, "REASON": job.reason});
+        json!({"JOB_ID": job.id.as_str(), "COMMAND": job.info.text, "STATUS": job.status, "REASON": job.reason});
     let fields = fields.to_string();
     format!("{},\"RESULT\":{}}}", &fields[..fields.len() - 1], job.result.map_or("null", Json::as_str))
 }
 
-fn print(job: &Outcome<'_, Work>, outputs: &JobOutputs, tag: &[u8], out: &mut dyn Write) -> io::Result<()> {
+fn print(
+    job: &CollectedJob<'_, JobDescription>,
+    outputs: &JobOutputs,
+    tag: &[u8],
+    out: &mut dyn Write,
+) -> io::Result<()> {
     let printed = write(job, outputs, Stream::Out, &mut TaggedWriter::new(tag, out));
     printed.and(write(job, outputs, Stream::Err, &mut TaggedWriter::new(tag, &mut io::stderr())))
 }

@@ -7,11 +7,11 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use mutirao_client::ask::AskError;
-use mutirao_client::batches::Census;
+use mutirao_client::batches::BatchSummary;
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::is_standby;
-use mutirao_client::question::{Told, question};
-use mutirao_client::silence::news_of_stuck;
+use mutirao_client::question::{WithLines, question};
+use mutirao_client::stalls::stuck_job_note;
 
 use mutirao_wire::{
     Address, BatchView, BatchesAnswer, Body, JobCounts, JobId, JobRecord, JobStatus, RecordsAnswer, RecordsQuery,
@@ -78,7 +78,7 @@ pub(crate) fn records(
 /// A note about a queued job that no worker can run, unless the reason has already been shown.
 pub(super) fn queued_job_note(connection: &Connection, name: &ServiceName) -> Option<String> {
     newest(connection, name, JobStatus::Queued)
-        .find_map(|job| news_of_stuck(&job.view, job.facts().cause(), connection.masters()))
+        .find_map(|job| stuck_job_note(&job.view, job.facts().cause(), connection.masters()))
 }
 
 /// The newest job of the batch with this status at each master.
@@ -91,7 +91,7 @@ pub(super) fn newest(
     let status = Some(status);
     let query = Box::new(literal!(RecordsQuery { batch, status, newest: Some(1), ..RecordsQuery::default() }));
     let pages = connection
-        .survey(|connection| question::<RecordsAnswer>(connection, Body::Records(query.clone()), Duration::ZERO));
+        .query_all(|connection| question::<RecordsAnswer>(connection, Body::Records(query.clone()), Duration::ZERO));
     pages.into_iter().filter_map(|(_, page)| page.ok()?.1.jobs.into_iter().next())
 }
 
@@ -114,8 +114,8 @@ pub(crate) fn oldest_first<T>(
 pub(crate) fn views(
     connection: &Connection,
     name: Option<&ServiceName>,
-) -> Result<Gathered<Told<Vec<BatchView>>>, AskError> {
-    let summary = Census::take(connection, name)?;
+) -> Result<Gathered<WithLines<Vec<BatchView>>>, AskError> {
+    let summary = BatchSummary::fetch(connection, name)?;
     if let Some(name) = name {
         print_owner_notes(&summary, name);
     }
@@ -123,7 +123,7 @@ pub(crate) fn views(
 }
 
 /// Notes which other users have jobs in this batch, or a batch of the same name. This is printed once per command.
-pub(super) fn print_owner_notes(summary: &Census, name: &ServiceName) {
+pub(super) fn print_owner_notes(summary: &BatchSummary, name: &ServiceName) {
     static REPORTED: Mutex<Vec<ServiceName>> = Mutex::new(Vec::new());
     let mut reported = REPORTED.lock().unwrap_or_else(PoisonError::into_inner);
     if !reported.contains(name) && summary.holders().next().is_some() {
@@ -135,19 +135,19 @@ pub(super) fn print_owner_notes(summary: &Census, name: &ServiceName) {
 /// Builds the merged progress of each batch from the masters' answers.
 pub(super) fn merged_views(
     connection: &Connection,
-    summary: Census,
-) -> Result<Gathered<Told<Vec<BatchView>>>, AskError> {
+    summary: BatchSummary,
+) -> Result<Gathered<WithLines<Vec<BatchView>>>, AskError> {
     let mut batches = Vec::new();
     for (mut batch, holders) in summary.merged() {
         if holders.len() > 1 {
             let mut jobs = jobs(connection, &batch.name)?;
-            if jobs.unreachable.len() > summary.away.len() {
+            if jobs.unreachable.len() > summary.unavailable.len() {
                 return Err(jobs.unreachable.remove(0));
             }
             batch.counts = counts(jobs.found.iter().map(|(_, job)| job.view.status));
         }
         let is_complete = batch.gaps == Default::default() && super::unfinished(&batch.counts) == 0;
-        batch.is_complete = holders.iter().all(|holder| holder.has_records).then_some(is_complete);
+        batch.is_complete = holders.iter().all(|holder| holder.supports_batch).then_some(is_complete);
         batches.push(batch);
     }
     let lines = match &summary.answers[..] {
@@ -156,7 +156,7 @@ pub(super) fn merged_views(
             Body::BatchesAnswer(Box::new(BatchesAnswer { batches, more }))
         }),
     };
-    Ok(Gathered { found: (lines, batches), unreachable: summary.away })
+    Ok(Gathered { found: (lines, batches), unreachable: summary.unavailable })
 }
 
 fn counts(statuses: impl Iterator<Item = JobStatus>) -> JobCounts {

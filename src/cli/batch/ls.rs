@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mutirao_client::ask::AskError;
-use mutirao_client::batches::{Census, Holding};
+use mutirao_client::batches::{BatchSummary, MasterBatches};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::Order;
 use mutirao_wire::batch::BatchQuery;
@@ -28,7 +28,7 @@ pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> u8 {
     let style = OutputStyle::for_stdout(request.json);
     let gather = || {
         let connection = request.to.join()?;
-        let mut summary = Census::take(&connection, None)?;
+        let mut summary = BatchSummary::fetch(&connection, None)?;
         if let Some(owner) = owner {
             for answer in &mut summary.answers {
                 if answer.batches.iter().any(|batch| batch.owners.is_empty()) {
@@ -67,10 +67,11 @@ pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> u8 {
 }
 
 /// The total size of each batch in bytes, if all of its masters report one.
-fn sizes(summary: &Census) -> BTreeMap<BatchName, u64> {
-    let size = |(batch, holders): (BatchView, Vec<&Holding>)| {
+fn sizes(summary: &BatchSummary) -> BTreeMap<BatchName, u64> {
+    let size = |(batch, holders): (BatchView, Vec<&MasterBatches>)| {
         let request = Body::Batch(Box::new(BatchQuery { wants_size: true, ..BatchQuery::of(&batch.name) }));
-        let add = |sum: u64, holder: &&Holding| sum.checked_add(summary.ask(&holder.address, &request).ok()?.bytes?);
+        let add =
+            |sum: u64, holder: &&MasterBatches| sum.checked_add(summary.ask(&holder.address, &request).ok()?.bytes?);
         Some((batch.name, holders.iter().try_fold(0, add)?))
     };
     summary.merged().into_iter().filter_map(size).collect()

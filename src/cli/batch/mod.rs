@@ -17,13 +17,13 @@ use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use mutirao_batch::fields::{parse_key, parse_name};
 use mutirao_client::Client;
-use mutirao_client::batches::Census;
+use mutirao_client::batches::BatchSummary;
 pub(super) use mutirao_client::batches::total;
 use mutirao_client::command_result;
-use mutirao_client::connection::WATCH_EVERY;
-use mutirao_client::files::merge::Merge;
-use mutirao_client::files::saved::Saved;
-use mutirao_client::masters::AWAY;
+use mutirao_client::connection::LIVENESS_INTERVAL;
+use mutirao_client::files::merge::OutputMerge;
+use mutirao_client::files::saved::SavedOutputs;
+use mutirao_client::masters::OUTAGE_TIMEOUT;
 use mutirao_os::PROGRAM;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::text::printable;
@@ -148,7 +148,7 @@ pub(crate) fn run(command: BatchCommand) -> BatchCommandResult<u8> {
             let code =
                 changes.retry_many(&batch.request.to, failed).into_output(RETRIED, batch.request.style()).print();
             if code == exit::OK && wait.wait.is_some() {
-                if !Saved::postponed().is_empty() || Merge::earlier().next().is_some() {
+                if !SavedOutputs::postponed().is_empty() || OutputMerge::load_unfinished().next().is_some() {
                     warn_on_interrupt("repeat this command".to_owned())?;
                 }
                 Ok(batch.follow(&wait)?.max(batch.save_retried()?))
@@ -193,8 +193,8 @@ impl BatchArgs {
         done: &str,
     ) -> BatchCommandResult<u8> {
         let connection = self.request.to.join()?;
-        jobs::print_owner_notes(&Census::take(&connection, Some(&self.name))?, &self.name);
-        change(&mut Client::over(connection), &self.name)?;
+        jobs::print_owner_notes(&BatchSummary::fetch(&connection, Some(&self.name))?, &self.name);
+        change(&mut Client::from_connection(connection), &self.name)?;
         let fields = serde_json::json!({"BATCH": self.name.as_str(), done.to_uppercase(): true});
         Ok(self.request.style().text_or_json(format!("{}: {done}", self.name), &fields).print())
     }
@@ -202,7 +202,7 @@ impl BatchArgs {
     /// The batch's jobs whose status matches `wanted`, oldest first, each with its master.
     fn jobs(&self, wanted: fn(JobStatus) -> bool) -> BatchCommandResult<Vec<(Address, JobRecord)>> {
         let connection = self.request.to.join()?;
-        let until = Instant::now() + connection.patience;
+        let until = Instant::now() + connection.timeout;
         let mut all = jobs::jobs(&connection, &self.name)?;
         // Retry for a while, because the master that holds the batch may be restarting.
         while all.found.is_empty() && !all.unreachable.is_empty() && Instant::now() < until {
@@ -214,7 +214,7 @@ impl BatchArgs {
             return Err(self.not_found());
         }
         if jobs.iter().any(|(_, job)| job.options.owner.is_some()) {
-            jobs::print_owner_notes(&Census::take(&connection, Some(&self.name))?, &self.name);
+            jobs::print_owner_notes(&BatchSummary::fetch(&connection, Some(&self.name))?, &self.name);
         }
         jobs.retain(|(_, job)| wanted(job.view.status));
         Ok(jobs)
@@ -235,7 +235,7 @@ impl BatchArgs {
         let (lines, batch, gaps) = loop {
             let polled_at = Instant::now();
             let is_expired = until.is_some_and(|until| until <= polled_at);
-            connection.look_around();
+            connection.refresh_masters();
             match jobs::views(&connection, Some(&self.name)) {
                 Ok(Gathered { found: (lines, mut batches), unreachable }) => {
                     let batch = batches.pop();
@@ -248,7 +248,7 @@ impl BatchArgs {
                         max_count.max(count)
                     };
                     let gaps = BatchCompleteness::new(batch.as_ref(), &unreachable);
-                    let may_be_unavailable = count < max_count || (count == 0 && started_at.elapsed() < AWAY);
+                    let may_be_unavailable = count < max_count || (count == 0 && started_at.elapsed() < OUTAGE_TIMEOUT);
                     let is_open = batch.as_ref().is_some_and(|batch| unfinished(&batch.counts) > 0);
                     if is_expired || !(is_open || gaps.may_arrive || (may_be_unavailable && !unreachable.is_empty())) {
                         let batch = Gathered { found: batch, unreachable }.report_unreachable();
@@ -258,7 +258,7 @@ impl BatchArgs {
                     bar.set_message(batch.as_ref().map(progress).unwrap_or_default());
                     if batch.as_ref().is_none_or(|batch| batch.counts.running > 0 || batch.counts.queued == 0) {
                         explained = polled_at;
-                    } else if explained.elapsed() >= WATCH_EVERY {
+                    } else if explained.elapsed() >= LIVENESS_INTERVAL {
                         explained = polled_at;
                         if let Some(line) = jobs::queued_job_note(&connection, &self.name) {
                             bar.suspend(|| eprintln!("{line}"));
@@ -367,7 +367,7 @@ pub(super) fn explain(
 
 /// The last line that a command has printed on standard error, made safe for a terminal.
 fn last_stderr_line(connection: &mutirao_client::connection::Connection, job: &JobId) -> Option<String> {
-    let result = Client::over(connection.another()).status(job, Duration::ZERO).ok()?.result?;
-    let (bytes, _) = command_result::stream(&result, Stream::Err)?;
+    let result = Client::from_connection(connection.duplicate()).status(job, Duration::ZERO).ok()?.result?;
+    let (bytes, _) = command_result::stream_tail(&result, Stream::Err)?;
     String::from_utf8_lossy(&bytes).lines().rfind(|line| !line.trim().is_empty()).map(|line| quote(line, 200))
 }

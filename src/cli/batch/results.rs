@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use mutirao_client::engine::saving::Work;
-use mutirao_client::files::edits::Edits;
-use mutirao_client::files::merge::Merge;
-use mutirao_client::files::saved::Saved;
+use mutirao_client::engine::saving::JobDescription;
+use mutirao_client::files::edits::EditTracker;
+use mutirao_client::files::merge::OutputMerge;
+use mutirao_client::files::saved::SavedOutputs;
 use mutirao_files::listing::unescape;
 use mutirao_wire::JobRecord;
 use mutirao_wire::command::CommandSpec;
@@ -32,9 +32,9 @@ impl BatchArgs {
         let all = mutirao_batch::table::in_input_order(all);
         // A user who specifies a directory expects no files anywhere else.
         let saves = saves_all || dir.is_none();
-        let awaits_any = |merge: &Merge| saves && all.iter().any(|job| merge.awaits(&job.view.job_id));
-        let merges = Vec::from_iter(Merge::earlier().filter(awaits_any).map(Arc::new));
-        let mut postponed = Saved::postponed();
+        let awaits_any = |merge: &OutputMerge| saves && all.iter().any(|job| merge.awaits(&job.view.job_id));
+        let merges = Vec::from_iter(OutputMerge::load_unfinished().filter(awaits_any).map(Arc::new));
+        let mut postponed = SavedOutputs::postponed();
         let mut destinations =
             Vec::from_iter(dir.or((!merges.is_empty()).then_some(Path::new("."))).map(Path::to_owned));
         let (add, jobs) = crossbeam_channel::unbounded();
@@ -42,13 +42,18 @@ impl BatchArgs {
             let outputs = match postponed.remove(job.view.job_id.as_str()) {
                 // Only jobs submitted by `node each` have an input row.
                 Some(unsaved) if saves && job.options.row.is_some() => {
-                    destinations.extend(unsaved.iter().map(|unsaved| PathBuf::from(&unsaved.place)));
+                    destinations.extend(unsaved.iter().map(|unsaved| PathBuf::from(&unsaved.output_dir)));
                     unsaved.into_iter().map(|unsaved| unsaved.path.into()).collect()
                 }
                 _ if saves_all && merges.is_empty() => named_outputs(&job)?,
                 _ => Vec::new(),
             };
-            let work = Work { text: command_text(&job), is_shell: runs_command(&job.view), has_files: true, outputs };
+            let work = JobDescription {
+                text: command_text(&job),
+                is_shell: runs_command(&job.view),
+                has_files: true,
+                outputs,
+            };
             add.send((job.view.job_id, work))?;
         }
         drop(add);
@@ -58,11 +63,11 @@ impl BatchArgs {
         if saves_files {
             warn_on_interrupt("repeat this command".to_owned())?;
         }
-        let saved = Saved::new(Some(&self.name), destinations, false);
+        let saved = SavedOutputs::new(Some(&self.name), destinations, false);
         let mut collector =
             BatchCollector::new(&self.request, &self.name, dir, saved.clone(), progress_bar(jobs.len()))?;
         collector.saves_files = saves_files;
-        collector.edits = Edits::awaiting().into_iter().map(Arc::new).collect();
+        collector.edits = EditTracker::with_unsaved_jobs().into_iter().map(Arc::new).collect();
         collector.merges = merges;
         collector.merges_only_awaited = true;
         let code = collector.run(&jobs, until);

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mutirao_client::Client;
-use mutirao_client::engine::saving::{Links, save_named};
-use mutirao_client::files::edits::Edits;
-use mutirao_client::files::merge::{Ended, Merge};
-use mutirao_client::files::saved::Saved;
+use mutirao_client::engine::saving::{FileLinkPools, save_named};
+use mutirao_client::files::edits::EditTracker;
+use mutirao_client::files::merge::{JobToMerge, OutputMerge};
+use mutirao_client::files::saved::SavedOutputs;
 use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::{JobRecord, JobStatus, Json};
@@ -20,8 +20,8 @@ use crate::cli::submit::files::OutputSaver;
 impl BatchArgs {
     /// Saves the postponed outputs of jobs that have now succeeded, and returns the exit code.
     pub(super) fn save_retried(&self) -> BatchCommandResult<u8> {
-        let postponed = Saved::postponed();
-        let merges = Vec::from_iter(Merge::earlier());
+        let postponed = SavedOutputs::postponed();
+        let merges = Vec::from_iter(OutputMerge::load_unfinished());
         if postponed.is_empty() && merges.is_empty() {
             return Ok(exit::OK);
         }
@@ -30,24 +30,24 @@ impl BatchArgs {
         let mut jobs = self.jobs(|status| status == JobStatus::Ok)?;
         jobs.retain(|(_, job)| merge_of(job).is_some() || !unsaved_of(job).is_empty());
         let mut destinations =
-            Vec::from_iter(jobs.iter().flat_map(|(_, job)| unsaved_of(job)).map(|it| PathBuf::from(&it.place)));
+            Vec::from_iter(jobs.iter().flat_map(|(_, job)| unsaved_of(job)).map(|it| PathBuf::from(&it.output_dir)));
         destinations.extend(jobs.iter().any(|(_, job)| merge_of(job).is_some()).then(|| PathBuf::from(".")));
         destinations.dedup();
-        let saved = Saved::new(Some(&self.name), destinations, false);
-        let edits = Edits::awaiting();
-        let mut links = Links::default();
+        let saved = SavedOutputs::new(Some(&self.name), destinations, false);
+        let edits = EditTracker::with_unsaved_jobs();
+        let mut links = FileLinkPools::default();
         let mut code = exit::OK;
         for (master, job) in &jobs {
             let id = &job.view.job_id;
             let saved = &saved.for_job(id);
             let master = self.request.to.open_at(master);
-            let view = Client::over(master.another()).status(id, Duration::ZERO)?;
+            let view = Client::from_connection(master.duplicate()).status(id, Duration::ZERO)?;
             let outputs = &links.outputs_of(&master, id, view.result.as_ref());
             let command = job.params.as_ref().map(CommandSpec::parse).unwrap_or_default().command;
             let line = command.last().map_or("", String::as_str);
             let files = &Vec::from_iter(unsaved_of(job).iter().map(|unsaved| PathBuf::from(&unsaved.path)));
             let save = || {
-                let ended = Ended { id, is_ok: true, line, outputs };
+                let ended = JobToMerge { id, is_ok: true, line, outputs };
                 let Some(edited) = merge_of(job).map_or(Ok(Some(Vec::new())), |merge| merge.apply(&ended, saved))?
                 else {
                     return Ok(None);
@@ -61,7 +61,7 @@ impl BatchArgs {
                 }
                 Ok(Some(edited))
             };
-            if let Err(error) = Edits::record(&edits, (id, line), saved, save) {
+            if let Err(error) = EditTracker::record(&edits, (id, line), saved, save) {
                 code = exit::error(exit::FAILURE, format!("job {id}: {error}"));
             }
         }

@@ -6,10 +6,10 @@ use std::io::{self, BufWriter, Cursor};
 use std::time::Instant;
 
 use mutirao_batch::table::{CsvResultTable, in_input_order, missing_rows};
-use mutirao_client::command_result::{exit_code, stream};
-use mutirao_client::engine::exchange::Exchange;
-use mutirao_client::engine::results::{Outcome, results};
-use mutirao_client::engine::saving::{Links, copy_result};
+use mutirao_client::command_result::{exit_code, stream_tail};
+use mutirao_client::engine::exchange::PipelinedRequests;
+use mutirao_client::engine::results::{CollectedJob, collect_results};
+use mutirao_client::engine::saving::{FileLinkPools, copy_result};
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, JobRecord, Stream};
 
@@ -42,41 +42,42 @@ pub(super) fn print(
     // The rows of the jobs that have ended since they were listed.
     let mut outdated = Vec::new();
     let mut is_incomplete = false;
-    let mut links = Links::default();
-    let counts = results(&rows, Exchange::patient(&to.open(), show), until, &mut |outcomes, _| {
-        for outcome in outcomes.iter().filter(|outcome| outcome.ended) {
-            let job = &jobs[*outcome.about];
-            if job.view.status.as_str() != outcome.status {
-                outdated.push(*outcome.about);
+    let mut links = FileLinkPools::default();
+    let counts =
+        collect_results(&rows, PipelinedRequests::long_polling(&to.open(), show), until, &mut |outcomes, _| {
+            for outcome in outcomes.iter().filter(|outcome| outcome.ended) {
+                let job = &jobs[*outcome.info];
+                if job.view.status.as_str() != outcome.status {
+                    outdated.push(*outcome.info);
+                }
+                let mut output = Cursor::new(buffer.as_mut_slice());
+                let outputs = links.outputs_of(&to.open_at(outcome.master), outcome.id, outcome.result);
+                let fetched = outcome.result.map_or(Ok(()), |_| copy_result(&outputs, &mut output));
+                let length = output.position() as usize;
+                // Ignore the error if the buffer is full, because that is how the download of a long output stops.
+                if let Some(error) = fetched.err().filter(|_| length < MAX_OUTPUT_BYTES) {
+                    eprintln!("error: job {}: {error}", outcome.id);
+                    is_incomplete = true;
+                }
+                if outcome.status != "OK" {
+                    let reason = outcome.reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+                    let row = outcome.info + 1;
+                    eprintln!("{}", one_line(&format!("row {row}, job {}: {}{reason}", outcome.id, outcome.status)));
+                }
+                // The table uses the last JSON object in the output, so keep the end of a long output.
+                if length == MAX_OUTPUT_BYTES
+                    && let Some((end, _)) = outcome.result.and_then(|it| stream_tail(it, Stream::Out))
+                {
+                    let end = [b"\n{ left out\n...", end.as_slice()].concat();
+                    buffer.splice(MAX_OUTPUT_BYTES.saturating_sub(end.len()).., end);
+                }
+                let output = &buffer[..length];
+                let text = serde_json::from_slice::<Option<String>>(output).ok().filter(|_| !runs_command(&job.view));
+                let output = text.map_or_else(|| output.to_vec(), |text| text.unwrap_or_default().into_bytes());
+                table.add(*outcome.info, job_exit_code(job, outcome), output);
             }
-            let mut output = Cursor::new(buffer.as_mut_slice());
-            let outputs = links.outputs_of(&to.open_at(outcome.master), outcome.id, outcome.result);
-            let fetched = outcome.result.map_or(Ok(()), |_| copy_result(&outputs, &mut output));
-            let length = output.position() as usize;
-            // Ignore the error if the buffer is full, because that is how the download of a long output stops.
-            if let Some(error) = fetched.err().filter(|_| length < MAX_OUTPUT_BYTES) {
-                eprintln!("error: job {}: {error}", outcome.id);
-                is_incomplete = true;
-            }
-            if outcome.status != "OK" {
-                let reason = outcome.reason.map(|reason| format!(": {reason}")).unwrap_or_default();
-                let row = outcome.about + 1;
-                eprintln!("{}", one_line(&format!("row {row}, job {}: {}{reason}", outcome.id, outcome.status)));
-            }
-            // The table uses the last JSON object in the output, so keep the end of a long output.
-            if length == MAX_OUTPUT_BYTES
-                && let Some((end, _)) = outcome.result.and_then(|it| stream(it, Stream::Out))
-            {
-                let end = [b"\n{ left out\n...", end.as_slice()].concat();
-                buffer.splice(MAX_OUTPUT_BYTES.saturating_sub(end.len()).., end);
-            }
-            let output = &buffer[..length];
-            let text = serde_json::from_slice::<Option<String>>(output).ok().filter(|_| !runs_command(&job.view));
-            let output = text.map_or_else(|| output.to_vec(), |text| text.unwrap_or_default().into_bytes());
-            table.add(*outcome.about, job_exit_code(job, outcome), output);
-        }
-        Ok(())
-    });
+            Ok(())
+        });
     let counts = match counts {
         Ok(counts) => counts,
         Err(error) => return Ok(exit::error(exit_code_for(&error), format!("{error}; no table was written"))),
@@ -111,7 +112,7 @@ pub(super) fn print(
 
 /// A job's exit code for the table. `None` if its command was stopped or never started. Jobs that run no command get 0
 /// or 1.
-fn job_exit_code(job: &JobRecord, outcome: &Outcome<'_, usize>) -> Option<u8> {
+fn job_exit_code(job: &JobRecord, outcome: &CollectedJob<'_, usize>) -> Option<u8> {
     if !runs_command(&job.view) {
         return Some(u8::from(outcome.status != "OK"));
     }

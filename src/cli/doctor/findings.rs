@@ -354,8 +354,8 @@ mod tests {
 
     #[test]
     fn a_loopback_peer_of_a_remote_node_is_not_probed() {
-        use mutirao_client::question::Answer;
-        fn read<T: Answer>(task: &str) -> T {
+        use mutirao_client::question::TypedAnswer;
+        fn read<T: TypedAnswer>(task: &str) -> T {
             let line = serde_json::json!({
                 "TASK": task, "RESPONSE": "OK", "SERVER_ID": "a", "ADDRESS": "192.0.2.1:1", "CLOCK_MS": 0, "UDP": "ON",
                 "NODES": [{"KEY": "b", "ADDRESS": "127.0.0.1:1", "STATUS": "ALIVE", "LEARNT": "configured"}], "MORE": false,

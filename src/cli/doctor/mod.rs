@@ -149,7 +149,8 @@ impl Doctor {
     }
 
     fn connect_without_token(&self, at: &Address) -> Connection {
-        Connection::new(at.clone(), self.timeout).showing(Credentials { login: None, ..credentials::current() })
+        Connection::new(at.clone(), self.timeout)
+            .with_credentials(Credentials { login: None, ..credentials::current() })
     }
 
     /// Checks a node's disk. Reports nothing if the node has no storage or is too old to support the query.
@@ -188,7 +189,7 @@ impl Doctor {
         let id =
             peer.and_then(|peer| peer.server_id.as_ref()).map(|id| utf8_percent_encode(id.as_str(), NON_ALPHANUMERIC));
         let url = format!("/tasks/{question}{}", id.map(|id| format!("&at={id}")).unwrap_or_default());
-        let mut connection = Connection::new(target.clone(), self.timeout).showing(credentials::current());
+        let mut connection = Connection::new(target.clone(), self.timeout).with_credentials(credentials::current());
         connection.post::<Value>(&url, &json!({})).ok().map(|answer| answer.to_string())
     }
 
@@ -294,7 +295,7 @@ impl Doctor {
 
     /// The native masters in the registry, and the peers that have never answered.
     fn peers(&self, at: &Address) -> Result<Vec<NodeEntry>, AskError> {
-        let mut connection = Connection::new(at.clone(), self.timeout).showing(credentials::current());
+        let mut connection = Connection::new(at.clone(), self.timeout).with_credentials(credentials::current());
         let page = |after| Body::Nodes(Box::new(NodesQuery { after, ..NodesQuery::default() }));
         let (_, pages) = all_pages::<NodesAnswer>(&mut connection, Duration::ZERO, page)?;
         let entries = pages.into_iter().flat_map(|page| page.nodes).filter(|it| it.status != Status::Left);

@@ -9,12 +9,12 @@ use clap::Args;
 use mutirao_batch::fields::parse_checkpoint;
 use mutirao_batch::inputs::{EachInput, EachInputs, PathTemplate};
 use mutirao_client::engine::naming::name_in_job;
-use mutirao_client::files::datasets::Datasets;
-use mutirao_client::files::edits::{Candidate, Edits};
-use mutirao_client::files::incidental::Incidental;
-use mutirao_client::files::inputs::{self as files, Exclusions, Naming};
-use mutirao_client::files::merge::Merge;
-use mutirao_client::files::saved::Saved;
+use mutirao_client::files::datasets::JobDatasets;
+use mutirao_client::files::edits::{EditCandidate, EditTracker};
+use mutirao_client::files::incidental::IncidentalFiles;
+use mutirao_client::files::inputs::{self as files, Exclusions, InputNaming};
+use mutirao_client::files::merge::OutputMerge;
+use mutirao_client::files::saved::SavedOutputs;
 use mutirao_files::after::Pattern;
 use mutirao_files::attached::WHOLE_DIRECTORY;
 use mutirao_files::{Name, Object, listing};
@@ -59,24 +59,25 @@ impl EachFileArgs {
         let (shared, own) = split_shared_paths(&self.input, inputs);
         let (shared_datasets, own_datasets) = split_shared_paths(&self.dataset, inputs);
         let is_here = |path: &PathBuf| path.components().eq([Component::CurDir]);
-        let mut saved = Saved::new(job.options().batch.as_ref(), destinations, job.update);
+        let mut saved = SavedOutputs::new(job.options().batch.as_ref(), destinations, job.update);
         let command = args.command_digest();
         saved.merging_command = self.output.iter().any(is_here).then_some(command);
         let updated = job.update.then(|| job.options().batch.map(|batch| batch.to_string())).flatten();
         // Open the tracker before reading any files, because doing so may roll back the edits of a killed command.
-        let open_edits = || Arc::new(Edits::open(command, updated, args.again, (!args.dry_run).then_some(&saved)));
+        let open_edits =
+            || Arc::new(EditTracker::open(command, updated, args.again, (!args.dry_run).then_some(&saved)));
         Ok(BatchPaths {
             merge: saved.merging_command.map(|_| Arc::default()),
             edits: (!self.output.is_empty()).then(open_edits),
             saved,
-            incidental: Incidental::default(),
+            incidental: IncidentalFiles::default(),
             is_resumed: false,
             transfers_files: !self.input.is_empty()
                 || !self.output.is_empty()
                 || shared_datasets.iter().any(|path| path.is_relative()),
             shared,
             inputs: own,
-            datasets: Datasets::shared(&shared_datasets).map_err(|error| format!("--dataset {error}"))?,
+            datasets: JobDatasets::shared(&shared_datasets).map_err(|error| format!("--dataset {error}"))?,
             shared_datasets,
             own_datasets,
             outputs: self.output.iter().filter(|path| !is_here(path)).map(|path| template(path)).collect(),
@@ -107,13 +108,13 @@ fn split_shared_paths(paths: &[PathBuf], inputs: &EachInputs) -> (Vec<PathBuf>, 
 
 /// The input, output, dataset and checkpoint paths of a batch.
 pub(super) struct BatchPaths {
-    pub(super) saved: Saved,
+    pub(super) saved: SavedOutputs,
     /// The record of in-place edits. Present with any `--output`.
-    pub(super) edits: Option<Arc<Edits>>,
+    pub(super) edits: Option<Arc<EditTracker>>,
     /// The merge for `--output .`, which is not listed in `outputs`.
-    pub(super) merge: Option<Arc<Merge>>,
+    pub(super) merge: Option<Arc<OutputMerge>>,
     /// The files under the shared input paths that do not count as inputs, such as saved outputs.
-    incidental: Incidental,
+    incidental: IncidentalFiles,
     /// Whether the run resumes an interrupted one, whose jobs have not seen later edits.
     pub(super) is_resumed: bool,
     /// Whether files are transferred, so that each job runs in its own directory.
@@ -123,7 +124,7 @@ pub(super) struct BatchPaths {
     inputs: Vec<PathTemplate>,
     shared_datasets: Vec<PathBuf>,
     /// The datasets found at `shared_datasets`.
-    datasets: Datasets,
+    datasets: JobDatasets,
     own_datasets: Vec<PathTemplate>,
     outputs: Vec<PathTemplate>,
     take: Vec<PathTemplate>,
@@ -137,21 +138,25 @@ pub(super) struct BatchPaths {
 /// The files of one job.
 pub(super) struct EachJobFiles {
     /// The job's own input files. `None` if it only has the shared ones.
-    pub(super) inputs: Option<files::Inputs>,
+    pub(super) inputs: Option<files::InputFiles>,
     /// The local paths to which the job's outputs are saved.
     pub(super) outputs: Vec<Vec<u8>>,
     pub(super) take: Vec<String>,
     /// Whether one of the job's outputs overwrites one of its own inputs.
     pub(super) is_in_place: bool,
     /// The files under the job's own input paths that do not count as inputs.
-    pub(super) incidental: Incidental,
+    pub(super) incidental: IncidentalFiles,
 }
 
 impl BatchPaths {
-    pub(super) fn shared_inputs(&mut self) -> Result<files::Inputs, String> {
-        let mut inputs =
-            files::Inputs::for_many(&self.shared, &self.shared_datasets, Naming::AsTyped, &self.exclusions)?;
-        self.incidental = inputs.leave_out_saved(&self.saved);
+    pub(super) fn shared_inputs(&mut self) -> Result<files::InputFiles, String> {
+        let mut inputs = files::InputFiles::find_for_batch(
+            &self.shared,
+            &self.shared_datasets,
+            InputNaming::AsTyped,
+            &self.exclusions,
+        )?;
+        self.incidental = inputs.exclude_saved_outputs(&self.saved);
         Ok(inputs)
     }
 
@@ -165,7 +170,7 @@ impl BatchPaths {
     }
 
     /// All datasets for this input's job, both shared and specific.
-    pub(super) fn datasets_of(&self, input: &EachInput) -> Result<Datasets, String> {
+    pub(super) fn datasets_of(&self, input: &EachInput) -> Result<JobDatasets, String> {
         let own = self.own_datasets(input);
         if !self.transfers_files && own.iter().any(|path| path.is_relative()) {
             return Err("--dataset: expected an absolute path, like that of the first input".to_owned());
@@ -227,7 +232,7 @@ impl BatchPaths {
     pub(super) fn already_applied_by(
         &self,
         input: &EachInput,
-        own: Option<&files::Inputs>,
+        own: Option<&files::InputFiles>,
         has_dependencies: bool,
     ) -> Option<JobId> {
         let edits = self.edits.as_ref()?;
@@ -252,13 +257,20 @@ impl BatchPaths {
         }
         let EachInput { number, line, .. } = input;
         let values = values_of(input);
-        edits
-            .skips(Candidate { number: *number, values, line, targets, own_inputs: own, has_dependencies }, &self.saved)
+        edits.already_applied_by(
+            EditCandidate { number: *number, values, line, targets, own_inputs: own, has_dependencies },
+            &self.saved,
+        )
     }
 
     /// The otherwise ignored files that count as inputs because the job's command names them. `own` comes from
     /// [`BatchPaths::files_of`].
-    pub(super) fn referenced_files(&self, input: &EachInput, params: &Json, own: &Incidental) -> Vec<(Name, PathBuf)> {
+    pub(super) fn referenced_files(
+        &self,
+        input: &EachInput,
+        params: &Json,
+        own: &IncidentalFiles,
+    ) -> Vec<(Name, PathBuf)> {
         let outputs = self.outputs_of(input).into_iter().map(path_from_bytes);
         let outputs = outputs.filter(|path| !(self.is_in_place(input, &name_in_job(path)) && path.is_file()));
         let outputs =
@@ -266,10 +278,10 @@ impl BatchPaths {
         [&self.incidental, own].map(|files| files.named(params, &outputs, &self.saved)).concat()
     }
 
-    /// Registers the outputs of this input with [`Saved::expect`].
+    /// Registers the outputs of this input with [`SavedOutputs::expect_output`].
     pub(super) fn expect_outputs(&self, input: &EachInput) {
         for path in self.outputs_of(input).into_iter().map(path_from_bytes) {
-            self.saved.expect(&path, !self.is_resumed && self.is_in_place(input, &name_in_job(&path)));
+            self.saved.expect_output(&path, !self.is_resumed && self.is_in_place(input, &name_in_job(&path)));
         }
     }
 
@@ -305,9 +317,9 @@ impl BatchPaths {
         }
         let datasets = self.own_datasets(input);
         let mut inputs = (!paths.is_empty() || datasets.iter().any(|path| path.is_relative()))
-            .then(|| files::Inputs::for_many(&paths, &datasets, Naming::AsTyped, &self.exclusions))
+            .then(|| files::InputFiles::find_for_batch(&paths, &datasets, InputNaming::AsTyped, &self.exclusions))
             .transpose()?;
-        let incidental = inputs.as_mut().map(|own| own.leave_out_saved(&self.saved)).unwrap_or_default();
+        let incidental = inputs.as_mut().map(|own| own.exclude_saved_outputs(&self.saved)).unwrap_or_default();
         if let Some((merge, own)) = self.merge.as_ref().zip(inputs.as_mut()) {
             merge.add_inputs(own);
         }

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use mutirao_client::engine::results::Tally;
+use mutirao_client::engine::results::OutcomeCounts;
 
 /// The cap on an exit code that counts failed jobs.
 const MAX_FAILURE_CODE: usize = 101;
@@ -67,7 +67,7 @@ impl FromStr for HaltPolicy {
 impl HaltPolicy {
     /// Returns the exit code if the batch should halt after the job that just exited with `code`. `counts` includes
     /// that job. `total` is the number of inputs, which is only needed for a percentage.
-    pub(crate) fn check(self, counts: Tally, code: u8, total: usize) -> Option<u8> {
+    pub(crate) fn check(self, counts: OutcomeCounts, code: u8, total: usize) -> Option<u8> {
         let count = match self.condition {
             HaltCondition::Fail => counts.failed,
             HaltCondition::Success => counts.ok,
@@ -82,7 +82,7 @@ impl HaltPolicy {
     }
 
     /// The exit code that encodes the number or percentage of failed jobs.
-    pub(crate) fn code(self, counts: Tally, total: usize) -> u8 {
+    pub(crate) fn code(self, counts: OutcomeCounts, total: usize) -> u8 {
         let failed = if self.is_percent { (counts.failed * 100).div_ceil(total.max(1)) } else { counts.failed };
         failed.min(MAX_FAILURE_CODE) as u8
     }
@@ -95,7 +95,7 @@ mod tests {
     /// Runs six jobs in sequence under a halt policy. Returns how many ran, and the exit code.
     fn run(halt: &str) -> (usize, u8) {
         let halt: HaltPolicy = halt.parse().unwrap();
-        let mut counts = Tally::default();
+        let mut counts = OutcomeCounts::default();
         for code in [3, 0, 5, 0, 7, 9] {
             *(if code == 0 { &mut counts.ok } else { &mut counts.failed }) += 1;
             if let Some(code) = halt.check(counts, code, 6) {

@@ -3,8 +3,8 @@
 
 use mutirao_batch::inputs::EachInput;
 use mutirao_client::engine::command::CommandOptions;
-use mutirao_client::engine::twice::WrittenTwice;
-use mutirao_client::engine::{Draft, Plan};
+use mutirao_client::engine::written_twice::WrittenTwice;
+use mutirao_client::engine::{BatchPlan, JobDraft};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::setup::Setup;
 use mutirao_wire::{BatchName, JobOptions, MAX_JSON_BYTES, Submit};
@@ -29,7 +29,7 @@ impl<'a> JobTemplate<'a> {
     pub(super) fn new(
         args: &'a EachArgs,
         paths: BatchPaths,
-        plan: &Plan,
+        plan: &BatchPlan,
     ) -> Result<JobTemplate<'a>, SubmitCommandError> {
         let dir = args.directory(&paths).map_err(|what| SubmitCommandError::Other(what.to_owned()))?;
         Ok(JobTemplate { args, dir, paths, options: plan.options.clone(), written_twice: WrittenTwice::default() })
@@ -37,7 +37,11 @@ impl<'a> JobTemplate<'a> {
 
     /// Checks the first input for errors that every job would have, and records in the plan which newer option the
     /// master must support.
-    pub(super) fn check_first(&mut self, input: &EachInput, plan: &mut Plan) -> Result<Submit, SubmitCommandError> {
+    pub(super) fn check_first(
+        &mut self,
+        input: &EachInput,
+        plan: &mut BatchPlan,
+    ) -> Result<Submit, SubmitCommandError> {
         let input_error = |what: String| SubmitCommandError::unsent(format!("input {}: {what}", input.number));
         let mut submit = self.submit(input).map_err(input_error)?;
         let mut options = self.options.clone();
@@ -55,7 +59,7 @@ impl<'a> JobTemplate<'a> {
 
     /// Determines the batch name. Without `--batch`, it is derived from the run id, so that resuming the run uses the
     /// same batch.
-    pub(super) fn name_batch(&mut self, plan: &mut Plan) -> Result<BatchName, SubmitCommandError> {
+    pub(super) fn name_batch(&mut self, plan: &mut BatchPlan) -> Result<BatchName, SubmitCommandError> {
         let batch = plan.options.batch.take().or(BatchName::new(format!("each-{}", plan.record.short_id())));
         let batch = batch
             .ok_or_else(|| SubmitCommandError::Other("the record of this run is damaged; add --again".to_owned()))?;
@@ -67,7 +71,7 @@ impl<'a> JobTemplate<'a> {
 
     /// Builds the job for an input, along with the suffix of its key and the data needed to show its result. Call it
     /// once per input.
-    pub(super) fn job(&mut self, input: EachInput) -> Result<(Draft, String, InputInfo), String> {
+    pub(super) fn job(&mut self, input: EachInput) -> Result<(JobDraft, String, InputInfo), String> {
         let input_error = |what: String| format!("input {}: {what}", input.number);
         let submit = self.submit(&input).map_err(input_error)?;
         // An earlier job may have renamed or deleted this input, so an error only matters if the job still has to run.
@@ -77,13 +81,13 @@ impl<'a> JobTemplate<'a> {
             self.options.after.is_some() || self.args.files.dataset.iter().any(|it| it.is_absolute());
         if let Some(job) = self.paths.already_applied_by(&input, own, has_dependencies) {
             let outputs = self.paths.outputs_of(&input);
-            let draft = Draft { done_by: Some(job), ..Draft::new(submit, self.options.clone()) };
+            let draft = JobDraft { done_by: Some(job), ..JobDraft::new(submit, self.options.clone()) };
             return Ok(self.complete(draft, input.number.to_string(), input, outputs));
         }
         let datasets = self.paths.datasets_of(&input).map_err(input_error)?;
         let EachJobFiles { inputs, outputs, take, is_in_place, incidental } = files.map_err(input_error)?;
         self.written_twice.check(&submit.params).map_err(|error| input_error(error.to_string()))?;
-        let mut draft = Draft { files: inputs, ..Draft::new(submit, self.options.clone()) };
+        let mut draft = JobDraft { files: inputs, ..JobDraft::new(submit, self.options.clone()) };
         let setup = self.setup().map_err(input_error)?;
         let command = CommandOptions {
             env: &self.args.job.env,
@@ -127,11 +131,11 @@ impl<'a> JobTemplate<'a> {
 
     fn complete(
         &self,
-        mut draft: Draft,
+        mut draft: JobDraft,
         key_suffix: String,
         input: EachInput,
         outputs: Vec<Vec<u8>>,
-    ) -> (Draft, String, InputInfo) {
+    ) -> (JobDraft, String, InputInfo) {
         draft.input = Some(values_of(&input).to_owned());
         let tag = self.args.tag(&input);
         draft.options.row = Some(input.row);

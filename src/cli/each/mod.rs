@@ -22,8 +22,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mutirao_batch::inputs::{EachInput, Shell};
-use mutirao_client::engine::shelf::Shelf;
-use mutirao_client::engine::{Plan, Run};
+use mutirao_client::engine::spill_map::SpillMap;
+use mutirao_client::engine::{BatchPlan, BatchRun};
 use mutirao_os::PROGRAM;
 use mutirao_wire::batch::digest;
 use mutirao_wire::time::age_text;
@@ -160,7 +160,7 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, SubmitCommandError> {
     let first_job = template.check_first(&first, &mut plan)?;
     let mut inputs = InputStream::start(first, inputs)?;
     resume::resume(&mut plan, &template, &first_job, &mut inputs)?;
-    template.paths.is_resumed = plan.is_continued();
+    template.paths.is_resumed = plan.is_resumed();
     let batch = template.name_batch(&mut plan)?;
     let (outputs, feedback) = EachCollector::new(&args, &batch, &plan, &template.paths, template.dir.is_some())?;
     let run = plan.start()?;
@@ -174,8 +174,12 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, SubmitCommandError> {
 }
 
 /// Reports whether the run resumes an earlier one, and starts reporting why it is waiting.
-fn watch(run: &Run, batch: &BatchName, collector: &BatchCollector<'_>) -> Result<SubmitMonitor, SubmitCommandError> {
-    if run.plan.is_continued() {
+fn watch(
+    run: &BatchRun,
+    batch: &BatchName,
+    collector: &BatchCollector<'_>,
+) -> Result<SubmitMonitor, SubmitCommandError> {
+    if run.plan.is_resumed() {
         let age = age_text(run.plan.record.age);
         eprintln!(
             "continuing a run that was interrupted {age} ago: only what is left is run. To run all again: --again"
@@ -184,7 +188,7 @@ fn watch(run: &Run, batch: &BatchName, collector: &BatchCollector<'_>) -> Result
             eprintln!("note: the results that it has already are up to {} old", age_text(run.plan.record.since_start));
         }
     }
-    let limit = if run.plan.is_lasting() { "" } else { " within 20 h" };
+    let limit = if run.plan.is_long_lived() { "" } else { " within 20 h" };
     let saving = if collector.saves_files { ", and saves the outputs that are still missing" } else { "" };
     let rest =
         format!("the same command{limit} continues the batch{saving}; to end its jobs: {PROGRAM} batch cancel {batch}");
@@ -192,7 +196,7 @@ fn watch(run: &Run, batch: &BatchName, collector: &BatchCollector<'_>) -> Result
 }
 
 impl EachArgs {
-    fn plan(&self, total: Option<usize>, paths: &mut BatchPaths) -> Result<Plan, SubmitCommandError> {
+    fn plan(&self, total: Option<usize>, paths: &mut BatchPaths) -> Result<BatchPlan, SubmitCommandError> {
         let mut plan =
             self.job.plan(&self.request.to, self.again, !self.files.input.is_empty() || !self.files.dataset.is_empty());
         plan.total = total;
@@ -202,7 +206,7 @@ impl EachArgs {
             if let Some(bundle) = &self.job.bundle {
                 bundle.send_with(&mut inputs)?;
             }
-            paths.edits.iter().for_each(|edits| edits.share(&inputs));
+            paths.edits.iter().for_each(|edits| edits.set_shared_inputs(&inputs));
             plan.share(inputs);
         }
         Ok(plan)
@@ -264,7 +268,7 @@ impl EachArgs {
         if total.is_some() || !self.halt.is_some_and(|halt| halt.is_percent) {
             return Ok((Box::new(inputs), total, paths));
         }
-        let mut spill = Shelf::default();
+        let mut spill = SpillMap::default();
         let mut count = 0;
         for input in inputs {
             let EachInput { number, line, row, values } = input?;

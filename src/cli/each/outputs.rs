@@ -7,11 +7,11 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use indicatif::ProgressBar;
 use mutirao_client::command_result::exit_code;
-use mutirao_client::engine::Plan;
-use mutirao_client::engine::exchange::Exchange;
-use mutirao_client::engine::results::{Outcome, ResultsError, Tally, results};
-use mutirao_client::engine::saving::Work;
-use mutirao_client::engine::shelf::{Backlog, Shelf};
+use mutirao_client::engine::BatchPlan;
+use mutirao_client::engine::exchange::PipelinedRequests;
+use mutirao_client::engine::results::{CollectedJob, OutcomeCounts, ResultsError, collect_results};
+use mutirao_client::engine::saving::JobDescription;
+use mutirao_client::engine::spill_map::{SpillMap, SpillQueue};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::{Address, BatchName, Body, JobId, Json};
 use serde::{Deserialize, Serialize};
@@ -73,12 +73,12 @@ pub(super) struct CollectOutcome {
 /// The progress of collecting the outputs.
 #[derive(Default)]
 struct CollectProgress {
-    counts: Tally,
+    counts: OutcomeCounts,
     /// The exit code, once `--halt` has stopped the batch.
     halted: Option<u8>,
     /// Jobs that were buried before they started, and still have to be cancelled.
     buried: Vec<(Address, JobId)>,
-    buffered: Shelf<BufferedOutput>,
+    buffered: SpillMap<BufferedOutput>,
     /// The inputs up to this number have been printed.
     printed: u64,
     highest: u64,
@@ -90,7 +90,7 @@ impl<'a> EachCollector<'a> {
     pub(super) fn new(
         args: &'a EachArgs,
         batch: &'a BatchName,
-        plan: &Plan,
+        plan: &BatchPlan,
         paths: &BatchPaths,
         is_shared: bool,
     ) -> Result<(Self, Receiver<CollectorFeedback>), SubmitCommandError> {
@@ -116,11 +116,11 @@ impl<'a> EachCollector<'a> {
         Ok((EachCollector { args, collector, total, has_files, feedback }, receiver))
     }
 
-    pub(super) fn run(mut self, jobs: &Backlog<InputInfo>) -> CollectOutcome {
+    pub(super) fn run(mut self, jobs: &SpillQueue<InputInfo>) -> CollectOutcome {
         let mut progress = CollectProgress::default();
-        let mut exchange = Exchange::patient(&self.args.request.to.open(), show);
+        let mut exchange = PipelinedRequests::long_polling(&self.args.request.to.open(), show);
         exchange.may_gather = self.args.max_in_flight().is_none();
-        let outcome = results(jobs, exchange, None, &mut |ended, _| {
+        let outcome = collect_results(jobs, exchange, None, &mut |ended, _| {
             self.collector.bar.set_length(jobs.count().max(self.total as u64));
             ended.iter().try_for_each(|job| self.on_job_end(job, &mut progress))
         });
@@ -152,8 +152,8 @@ impl<'a> EachCollector<'a> {
         CollectOutcome { code, is_finished, is_complete }
     }
 
-    fn on_job_end(&mut self, job: &Outcome<'_, InputInfo>, progress: &mut CollectProgress) -> io::Result<()> {
-        let (number, command, outputs, tag) = job.about;
+    fn on_job_end(&mut self, job: &CollectedJob<'_, InputInfo>, progress: &mut CollectProgress) -> io::Result<()> {
+        let (number, command, outputs, tag) = job.info;
         let is_buried = job.cause == Cause::BuriedOnRequest && job.result.is_none();
         if progress.halted.is_some() && (is_buried || job.status == "CANCELLED") {
             if is_buried {
@@ -165,7 +165,7 @@ impl<'a> EachCollector<'a> {
         let mut job = job;
         // Treat a skipped job as successful: its edits are already applied, even if its master no longer has the job.
         if job.status != "OK" && self.collector.is_skipped(job.id) {
-            forgotten = Outcome { status: "OK", result: None, reason: None, cause: Cause::default(), ..*job };
+            forgotten = CollectedJob { status: "OK", result: None, reason: None, cause: Cause::default(), ..*job };
             job = &forgotten;
         }
         let is_ok = job.status == "OK";
@@ -186,10 +186,10 @@ impl<'a> EachCollector<'a> {
         }
         if !self.args.keep_order || *number == progress.printed + 1 {
             progress.printed += 1;
-            let Outcome { master, id, status, ended, result, reason, cause, .. } = *job;
+            let CollectedJob { master, id, status, ended, result, reason, cause, .. } = *job;
             let about = &self.describe_job(command.clone(), outputs.clone());
             self.collector.tag.clone_from(tag);
-            self.collector.show(&Outcome { master, id, about, status, ended, result, reason, cause })?;
+            self.collector.show(&CollectedJob { master, id, info: about, status, ended, result, reason, cause })?;
             return self.print_buffered(progress, false);
         }
         let buffered = BufferedOutput {
@@ -216,10 +216,10 @@ impl<'a> EachCollector<'a> {
                 None => break,
                 Some(BufferedOutput { master, id, command, outputs, tag, status, result, reason, cause }) => {
                     self.collector.tag = tag;
-                    self.collector.show(&Outcome {
+                    self.collector.show(&CollectedJob {
                         master: &master.parse().map_err(io::Error::other)?,
                         id: &JobId::new(id).ok_or(io::ErrorKind::InvalidData)?,
-                        about: &self.describe_job(command, outputs),
+                        info: &self.describe_job(command, outputs),
                         status: &status,
                         ended: true,
                         result: result.and_then(Json::new).as_ref(),
@@ -233,8 +233,8 @@ impl<'a> EachCollector<'a> {
         Ok(())
     }
 
-    fn describe_job(&self, text: String, outputs: Vec<Vec<u8>>) -> Work {
+    fn describe_job(&self, text: String, outputs: Vec<Vec<u8>>) -> JobDescription {
         let outputs = outputs.into_iter().map(super::files::path_from_bytes).collect();
-        Work { text, is_shell: true, has_files: self.has_files, outputs }
+        JobDescription { text, is_shell: true, has_files: self.has_files, outputs }
     }
 }

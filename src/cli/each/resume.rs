@@ -7,8 +7,8 @@ use std::{io, thread};
 
 use crossbeam_channel::{Receiver, bounded};
 use mutirao_batch::inputs::{EachInput, Shell};
-use mutirao_client::batches::has_records;
-use mutirao_client::engine::{Error, Plan};
+use mutirao_client::batches::supports_batch;
+use mutirao_client::engine::{BatchPlan, Error};
 use mutirao_wire::batch::digest;
 use mutirao_wire::spelling::spelled;
 use mutirao_wire::{After, JobOptions, Submit};
@@ -60,7 +60,7 @@ impl InputStream {
 
 /// Makes the plan resume the interrupted run that these inputs belong to, if there is one. `first` is the first job.
 pub(super) fn resume(
-    plan: &mut Plan,
+    plan: &mut BatchPlan,
     template: &JobTemplate<'_>,
     first: &Submit,
     inputs: &mut InputStream,
@@ -71,7 +71,7 @@ pub(super) fn resume(
     }
     plan.is_private = dir.is_none();
     let by_position = legacy_run_key(plan, first);
-    if plan.has_record(by_position.as_bytes()) || !has_records(&mut args.request.to.join()?) {
+    if plan.has_record(by_position.as_bytes()) || !supports_batch(&mut args.request.to.join()?) {
         plan.resume_by_position(by_position.as_bytes());
         return Ok(());
     }
@@ -120,7 +120,7 @@ fn run_key(EachArgs { inputs, shell, job, files, .. }: &EachArgs, dir: &Option<S
 }
 
 /// The run key used by earlier releases, whose masters and records identify inputs only by position.
-fn legacy_run_key(plan: &mut Plan, first: &Submit) -> String {
+fn legacy_run_key(plan: &mut BatchPlan, first: &Submit) -> String {
     let Submit { params, priority, delay, timeout, attempts, .. } = first;
     let JobOptions { batch, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, .. } = &plan.options;
     let after = &plan.options.after.as_deref().map(|After { names, take, any, .. }| {

@@ -7,13 +7,13 @@ use std::{io, thread};
 use crossbeam_channel::{Receiver, Select, TryRecvError};
 use indicatif::ProgressBar;
 use mutirao_cli_support::interrupts::is_interrupted;
-use mutirao_client::advisor::Advisor;
+use mutirao_client::advisor::JobAdvisor;
 use mutirao_client::connection::Connection;
-use mutirao_client::engine::record::Record;
+use mutirao_client::engine::record::SubmissionRecord;
 use mutirao_client::engine::saving::folder_of;
-use mutirao_client::engine::submitter::Verdict;
-use mutirao_client::engine::{Error, Next, Summary, Supply};
-use mutirao_client::waiting::nobody_offers;
+use mutirao_client::engine::submitter::SubmitVerdict;
+use mutirao_client::engine::{Error, JobSource, NextJob, SubmitSummary};
+use mutirao_client::waiting::check_no_worker;
 use mutirao_os::PROGRAM;
 use mutirao_wire::{Address, BatchName, Body, JobId};
 use serde_json::json;
@@ -52,7 +52,7 @@ struct InputProgress {
     refused: InputProblems,
     /// The exit code from printing the batch name, or `None` until it has been printed.
     announced: Option<u8>,
-    advisor: Option<Advisor>,
+    advisor: Option<JobAdvisor>,
 }
 
 impl<'a> EachJobSource<'a> {
@@ -70,7 +70,7 @@ impl<'a> EachJobSource<'a> {
     /// collector thread's result.
     pub(super) fn finish(
         self,
-        sent: Summary<InputInfo>,
+        sent: SubmitSummary<InputInfo>,
         collected: CollectOutcome,
         watch: &SubmitMonitor,
     ) -> Result<u8, SubmitCommandError> {
@@ -116,10 +116,10 @@ impl<'a> EachJobSource<'a> {
         let args = self.template.args;
         let batch = self.batch.as_str();
         eprintln!("batch {batch}");
-        if let Some(note) = nobody_offers(&mut args.request.to.open(), job) {
+        if let Some(note) = check_no_worker(&mut args.request.to.open(), job) {
             eprintln!("note: {note}");
         }
-        self.progress.advisor = Advisor::start(master, job, print_over_bar);
+        self.progress.advisor = JobAdvisor::start(master, job, print_over_bar);
         if !self.bar.is_hidden() {
             let bar = self.bar.clone();
             mutirao_client::traffic::follow(master, self.batch, move |traffic| {
@@ -130,17 +130,17 @@ impl<'a> EachJobSource<'a> {
             });
         }
         if args.job.timeout.is_none() {
-            note_time_limit(&mut master.another(), job);
+            note_time_limit(&mut master.duplicate(), job);
         }
         if args.detach { args.request.style().text_or_json(batch, &json!({"BATCH": batch})).print() } else { exit::OK }
     }
 
-    fn on_feedback(&mut self, feedback: CollectorFeedback, record: &mut Record) {
+    fn on_feedback(&mut self, feedback: CollectorFeedback, record: &mut SubmissionRecord) {
         let (CollectorFeedback::Ended(number) | CollectorFeedback::Halt(number, _)) = feedback;
         self.progress.in_flight.remove(&number);
         if let CollectorFeedback::Halt(_, when) = feedback {
             self.progress.halted = Some(when);
-            record.note_halt();
+            record.mark_halted();
             self.inputs = None;
             self.withdraw();
         }
@@ -160,11 +160,11 @@ impl<'a> EachJobSource<'a> {
     }
 }
 
-impl Supply for EachJobSource<'_> {
-    type About = InputInfo;
+impl JobSource for EachJobSource<'_> {
+    type JobInfo = InputInfo;
 
-    fn next(&mut self) -> io::Result<Next<InputInfo>> {
-        let (true, Some(inputs)) = (self.can_submit(), &mut self.inputs) else { return Ok(Next::Nothing) };
+    fn next(&mut self) -> io::Result<NextJob<InputInfo>> {
+        let (true, Some(inputs)) = (self.can_submit(), &mut self.inputs) else { return Ok(NextJob::Nothing) };
         let next = inputs.ahead.pop_front().map_or_else(|| inputs.rest.try_recv(), Ok);
         // Ctrl-C also kills the program that produces the inputs, so the last line may be truncated. Don't submit it;
         // wait for another thread to exit the process.
@@ -177,27 +177,27 @@ impl Supply for EachJobSource<'_> {
                 if self.template.args.max_in_flight().is_some() {
                     self.progress.in_flight.insert(about.0, None);
                 }
-                return Ok(Next::Job(Box::new(draft), key_suffix, about));
+                return Ok(NextJob::Job(Box::new(draft), key_suffix, about));
             }
             Ok(Err(what)) => self.progress.input_error = Some(what),
-            Err(TryRecvError::Empty) => return Ok(Next::Nothing),
+            Err(TryRecvError::Empty) => return Ok(NextJob::Nothing),
             Err(TryRecvError::Disconnected) => {}
         }
         self.inputs = None;
-        Ok(if self.progress.input_error.is_some() { Next::Nothing } else { Next::End })
+        Ok(if self.progress.input_error.is_some() { NextJob::Nothing } else { NextJob::End })
     }
 
-    fn reject(&mut self, error: Error) {
+    fn on_rejected(&mut self, error: Error) {
         self.progress.input_error = Some(format!("input {}: {error}", self.progress.last));
         self.inputs = None;
     }
 
-    fn settle(&mut self, verdicts: &[(InputInfo, Verdict)], master: &Connection) {
+    fn on_verdicts(&mut self, verdicts: &[(InputInfo, SubmitVerdict)], master: &Connection) {
         for ((number, _, outputs, _), verdict) in verdicts {
             match verdict {
-                Verdict::Accepted(id) => {
+                SubmitVerdict::Accepted(id) => {
                     let BatchPaths { saved, merge, edits, .. } = &self.template.paths;
-                    edits.iter().for_each(|edits| edits.accept(*number, id, self.template.args.detach));
+                    edits.iter().for_each(|edits| edits.on_accepted(*number, id, self.template.args.detach));
                     if self.template.args.detach && !edits.as_ref().is_some_and(|edits| edits.is_skipped(id)) {
                         saved.postpone(id, &Vec::from_iter(outputs.iter().cloned().map(path_from_bytes)));
                         merge.iter().for_each(|merge| merge.postpone(id));
@@ -209,7 +209,7 @@ impl Supply for EachJobSource<'_> {
                         *open = Some((master.address().clone(), id.clone()));
                     }
                 }
-                Verdict::Refused(why) | Verdict::Unsure(why) => {
+                SubmitVerdict::Refused(why) | SubmitVerdict::InDoubt(why) => {
                     // Stop reading: the remaining inputs would be refused too, and may be endless.
                     self.inputs = None;
                     self.progress.refused.add(number, why.clone());
@@ -233,7 +233,7 @@ impl Supply for EachJobSource<'_> {
         true
     }
 
-    fn is_stopped(&mut self, record: &mut Record) -> bool {
+    fn is_stopped(&mut self, record: &mut SubmissionRecord) -> bool {
         loop {
             match self.feedback.try_recv() {
                 Ok(feedback) => self.on_feedback(feedback, record),
@@ -247,14 +247,14 @@ impl Supply for EachJobSource<'_> {
         true
     }
 
-    fn keep(&mut self, job: &JobId) {
+    fn on_kept(&mut self, job: &JobId) {
         // An update only keeps jobs that received the current version of the files.
         if let (Some(merge), false) = (&self.template.paths.merge, self.template.args.job.update) {
             merge.keep(job);
         }
     }
 
-    fn forget(&mut self, jobs: &[JobId]) {
+    fn on_removed(&mut self, jobs: &[JobId]) {
         let Some(dir) = &self.template.args.results else { return };
         for job in jobs {
             // A folder that cannot be removed is reported with the results.
@@ -263,7 +263,7 @@ impl Supply for EachJobSource<'_> {
     }
 
     /// Keeps handling `--halt` feedback until all jobs have finished.
-    fn await_results(&mut self, record: &mut Record) {
+    fn await_results(&mut self, record: &mut SubmissionRecord) {
         self.inputs = None;
         while let Ok(feedback) = self.feedback.recv() {
             self.on_feedback(feedback, record);

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use mutirao_batch::fields::parse_key;
-use mutirao_client::ask::{AskError, Conversation, ask, line, refusal};
-use mutirao_client::engine::exchange::Exchange;
-use mutirao_client::engine::pipeline::Fate;
+use mutirao_client::ask::{AskError, RequestChannel, ask, encode_line, refusal};
+use mutirao_client::engine::exchange::PipelinedRequests;
+use mutirao_client::engine::pipeline::SubmitOutcome;
 use mutirao_client::failover::ask_about;
-use mutirao_client::masters::AWAY;
+use mutirao_client::masters::OUTAGE_TIMEOUT;
 use mutirao_client::question::each_page_of_jobs;
 use mutirao_wire::{
     Address, Body, ErrorCode, JobAnswer, JobId, JobRecord, JobRef, JobStatus, JobsQuery, Message, RecordsQuery,
@@ -89,7 +89,7 @@ pub(crate) fn run(command: ChangeCommand) -> u8 {
 
 /// Sends a change to the master that holds the job, and formats the job's new status.
 fn send_change(
-    connection: &mut dyn Conversation,
+    connection: &mut dyn RequestChannel,
     change: fn(JobRef) -> Body,
     job: &JobRef,
     style: OutputStyle,
@@ -140,7 +140,7 @@ fn retry_all(to: &ToArgs, changes: &RetryArgs) -> BulkChange {
 
 /// Retries one master's buried jobs, without using `RECORDS`, which older masters lack. Jobs that were retried or
 /// cancelled in the meantime are skipped.
-fn retry_all_local(connection: &mut dyn Conversation) -> BulkChange {
+fn retry_all_local(connection: &mut dyn RequestChannel) -> BulkChange {
     let mut kicked = 0_u64;
     let buried = JobsQuery { status: Some(JobStatus::Buried), ..JobsQuery::default() };
     let outcome: Result<(), AskError> = each_page_of_jobs(connection, buried, |connection, _, page| {
@@ -171,21 +171,22 @@ pub(crate) fn change_many(to: &ToArgs, jobs: Vec<(Address, JobId)>, change: fn(J
 /// Sends pipelined changes to one master. If the connection fails, only `CANCEL` is resent, because a duplicate `KICK`
 /// could run a job again.
 pub(super) fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed: &mut u64) -> Result<(), String> {
-    let request = |job: usize| line(&Message { id: RequestId::new(job.to_string()), body: changes[job].clone() });
+    let request =
+        |job: usize| encode_line(&Message { id: RequestId::new(job.to_string()), body: changes[job].clone() });
     let find = |id: &RequestId| id.as_str().parse().ok().filter(|job| *job < changes.len());
-    let mut exchange = Exchange::new(changes.len(), &to.open(), crate::cli::submit::progress::show);
-    exchange.move_to(master);
+    let mut exchange = PipelinedRequests::new(changes.len(), &to.open(), crate::cli::submit::progress::show);
+    exchange.switch_to(master);
     let mut open = vec![true; changes.len()];
     let mut answered = Instant::now();
     let mut failure = None;
     let mut elsewhere = Vec::new();
     while !exchange.jobs.is_done() {
-        let answers = exchange.turn(&request, &find).map_err(|error| error.to_string())?;
+        let answers = exchange.poll(&request, &find).map_err(|error| error.to_string())?;
         for (job, answer, _) in answers {
             let is_cancel = matches!(changes[job], Body::Cancel(_));
             match answer {
                 Body::Error(error) if is_cancel && error.retry => {
-                    exchange.jobs.settle(job, Fate::Later(refusal(exchange.address(), &error)));
+                    exchange.jobs.on_answer(job, SubmitOutcome::RetryLater(refusal(exchange.address(), &error)));
                     continue;
                 }
                 Body::Error(error) if error.code == ErrorCode::NotFound && exchange.address() != master => {
@@ -196,21 +197,21 @@ pub(super) fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed
                 Body::JobAnswer(answer) if is_cancel && answer.job.status != JobStatus::Cancelled => {}
                 _ => *changed += 1,
             }
-            exchange.jobs.settle(job, Fate::Accepted { known: false });
+            exchange.jobs.on_answer(job, SubmitOutcome::Accepted { known: false });
             open[job] = false;
             answered = Instant::now();
         }
-        let Some(pause) = exchange.jobs.pause() else { continue };
+        let Some(pause) = exchange.jobs.take_backoff() else { continue };
         match open.iter().position(|is_open| *is_open).map(|job| &changes[job]) {
-            Some(Body::Cancel(job)) if answered.elapsed() < AWAY => {
+            Some(Body::Cancel(job)) if answered.elapsed() < OUTAGE_TIMEOUT => {
                 sleep(pause);
-                exchange.client.find(job);
+                exchange.client.find_job(job);
             }
-            _ => return Err(exchange.jobs.last_trouble),
+            _ => return Err(exchange.jobs.last_error),
         }
     }
     // The replicas of a lost master's jobs may be spread over several other masters.
-    let mut connection = exchange.client.another();
+    let mut connection = exchange.client.duplicate();
     for change in elsewhere {
         let Body::Cancel(job) = change else { continue };
         let reply = ask_about(&mut connection, job, change).map_err(|error| error.to_string())?;
@@ -222,7 +223,7 @@ pub(super) fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed
 
 #[cfg(test)]
 mod tests {
-    use mutirao_client::scripted::{Act, Script};
+    use mutirao_client::scripted::{ScriptStep, ScriptedNode};
     use mutirao_wire::{ErrorAnswer, JobAnswer, JobId, JobStatus, JobTask};
 
     use super::*;
@@ -235,7 +236,10 @@ mod tests {
     #[test]
     fn the_current_status_is_shown_and_an_unexpected_answer_is_an_error() {
         let answer = JobAnswer { task: JobTask::Cancel, duplicate: false, job: job(JobStatus::Cancelled) };
-        let mut script = Script::new("a:1", [Act::Say(Body::JobAnswer(Box::new(answer))), Act::Say(Body::NoTask)]);
+        let mut script = ScriptedNode::new(
+            "a:1",
+            [ScriptStep::Answer(Body::JobAnswer(Box::new(answer))), ScriptStep::Answer(Body::NoTask)],
+        );
         let job = JobRef::Id(JobId::new("a-1-1").unwrap());
         let shown = send_change(&mut script, Body::Cancel, &job, PLAIN);
         assert_eq!(shown, CommandOutput::line("a-1-1 CANCELLED", exit::OK));
@@ -243,17 +247,17 @@ mod tests {
         assert!(shown.code == exit::FAILURE && shown.err.contains("does not answer like a node"), "{shown:?}");
     }
 
-    fn page(ids: &[&str], more: bool) -> Act {
-        Act::Say(Body::JobsAnswer(Box::new(answer(ids, JobStatus::Buried, more))))
+    fn page(ids: &[&str], more: bool) -> ScriptStep {
+        ScriptStep::Answer(Body::JobsAnswer(Box::new(answer(ids, JobStatus::Buried, more))))
     }
 
-    fn done() -> Act {
+    fn done() -> ScriptStep {
         let answer = JobAnswer { task: JobTask::Kick, duplicate: false, job: job(JobStatus::Queued) };
-        Act::Say(Body::JobAnswer(Box::new(answer)))
+        ScriptStep::Answer(Body::JobAnswer(Box::new(answer)))
     }
 
-    fn refused(code: ErrorCode) -> Act {
-        Act::Say(Body::Error(Box::new(ErrorAnswer::new("KICK", code, "no"))))
+    fn refused(code: ErrorCode) -> ScriptStep {
+        ScriptStep::Answer(Body::Error(Box::new(ErrorAnswer::new("KICK", code, "no"))))
     }
 
     #[test]
@@ -266,12 +270,12 @@ mod tests {
             refused(ErrorCode::NotFound),
             done(),
         ];
-        let mut script = Script::new("a:1", acts);
+        let mut script = ScriptedNode::new("a:1", acts);
         assert_eq!(
             retry_all_local(&mut script).into_output("kicked", PLAIN),
             CommandOutput::line("2 kicked", exit::OK)
         );
-        let sent = script.told();
+        let sent = script.requests();
         assert!(matches!(&sent[0], Body::Jobs(query) if query.status == Some(JobStatus::Buried)));
         assert_eq!(sent.iter().filter(|body| matches!(body, Body::Kick(_))).count(), 4);
     }
@@ -279,7 +283,7 @@ mod tests {
     #[test]
     fn jobs_retried_before_an_error_are_reported() {
         let mut script =
-            Script::new("a:1", [page(&["a-1-1", "a-1-2"], false), done(), refused(ErrorCode::StoreFailed)]);
+            ScriptedNode::new("a:1", [page(&["a-1-1", "a-1-2"], false), done(), refused(ErrorCode::StoreFailed)]);
         let shown = retry_all_local(&mut script).into_output("kicked", PLAIN);
         assert_eq!((shown.out.as_str(), shown.code), ("1 kicked\n", exit::FAILURE));
         assert!(shown.err.contains("STORE_FAILED"), "{}", shown.err);

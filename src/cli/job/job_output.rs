@@ -8,7 +8,7 @@
 
 use std::io::{self, Write};
 
-use mutirao_client::ask::Reply;
+use mutirao_client::ask::NodeReply;
 use mutirao_client::command_result;
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::saving::copy_stream;
@@ -170,14 +170,15 @@ impl OutputWriter {
 
     /// Downloads any missing output that the master has stored, as it does for jobs with files. This covers attempts
     /// that ran while this client was disconnected, such as after a master restart or restore.
-    pub(crate) fn fetch_rest(&mut self, master: &Connection, reply: &Reply) {
+    pub(crate) fn fetch_rest(&mut self, master: &Connection, reply: &NodeReply) {
         let (Body::JobAnswer(answer), true) = (&reply.message.body, self.has_output()) else { return };
         let Some(result) = &answer.job.result else { return };
-        let Some(printed) = command_result::printed(result) else { return };
+        let Some(printed) = command_result::printed_bytes(result) else { return };
         self.switch_attempt(answer.job.attempt);
         let outputs = JobOutputs::new(master, &answer.job.job_id, Some(result), Default::default());
         let is_whole = |stream: &Stream| {
-            command_result::dropped(result, *stream) == 0 || matches!(outputs.ours(stream.as_str()), Ok(Some(_)))
+            command_result::dropped_bytes(result, *stream) == 0
+                || matches!(outputs.internal_output(stream.as_str()), Ok(Some(_)))
         };
         if self.next_offset >= printed || self.has_skipped || self.without_offset > 0 || !STREAMS.iter().all(is_whole) {
             return;
@@ -191,7 +192,7 @@ impl OutputWriter {
     }
 
     /// Writes the remaining output, and returns any problems with it. `reply` is the job's final status response.
-    pub(crate) fn finish(&mut self, reply: Option<&Reply>) -> Vec<String> {
+    pub(crate) fn finish(&mut self, reply: Option<&NodeReply>) -> Vec<String> {
         self.complete(reply);
         self.has_reports = false;
         self.flush();
@@ -244,8 +245,8 @@ impl OutputWriter {
             return;
         }
         for (nth, stream) in STREAMS.into_iter().enumerate() {
-            let Some((end, _)) = command_result::stream(report, stream) else { return };
-            let dropped = command_result::dropped(report, stream).min(MAX_DROPPED_BYTES);
+            let Some((end, _)) = command_result::stream_tail(report, stream) else { return };
+            let dropped = command_result::dropped_bytes(report, stream).min(MAX_DROPPED_BYTES);
             let position = self.streams[nth].received + self.streams[nth].skipped;
             let gap = dropped.saturating_sub(position);
             let new = usize::try_from(position + gap - dropped).ok().and_then(|at| end.get(at..)).unwrap_or_default();
@@ -333,9 +334,9 @@ impl OutputWriter {
     /// Fills in missing output from the result, if the result contains all of it.
     fn fill(&mut self, result: &Json) {
         let rest = |nth: usize| {
-            let (end, _) = command_result::stream(result, STREAMS[nth])?;
+            let (end, _) = command_result::stream_tail(result, STREAMS[nth])?;
             let position = self.streams[nth].received + self.streams[nth].skipped;
-            let skip = position.checked_sub(command_result::dropped(result, STREAMS[nth]))?;
+            let skip = position.checked_sub(command_result::dropped_bytes(result, STREAMS[nth]))?;
             Some(end.get(usize::try_from(skip).ok()?..)?.to_vec())
         };
         let Some((out, err)) = rest(0).zip(rest(1)).filter(|_| !self.has_skipped && self.without_offset == 0) else {
@@ -347,12 +348,12 @@ impl OutputWriter {
         self.accept(Stream::Err, &err);
     }
 
-    fn complete(&mut self, reply: Option<&Reply>) {
+    fn complete(&mut self, reply: Option<&NodeReply>) {
         let Some(Body::JobAnswer(answer)) = reply.filter(|_| self.has_output()).map(|reply| &reply.message.body) else {
             return self.skip_gap();
         };
         let Some((result, printed)) =
-            answer.job.result.as_ref().and_then(|it| Some((it, command_result::printed(it)?)))
+            answer.job.result.as_ref().and_then(|it| Some((it, command_result::printed_bytes(it)?)))
         else {
             return self.skip_gap();
         };
@@ -423,7 +424,7 @@ mod tests {
         let result = Json::new(result);
         let job = JobView { result, attempt, ..job(JobStatus::Ok) };
         let answer = JobAnswer { task: JobTask::Submit, duplicate: false, job };
-        let reply = Reply { message: Message::plain(Body::JobAnswer(Box::new(answer))), line: String::new() };
+        let reply = NodeReply { message: Message::plain(Body::JobAnswer(Box::new(answer))), line: String::new() };
         printed.complete(Some(&reply));
         (String::from_utf8(printed.streams[0].pending.clone()).unwrap(), printed.problems().join("; "))
     }

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_batch::fields::{parse_key, parse_name};
-use mutirao_client::ask::{AskError, Conversation};
+use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::is_standby;
-use mutirao_client::question::{Told, each_page, each_page_of_jobs, question};
+use mutirao_client::question::{WithLines, each_page, each_page_of_jobs, question};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::command::CommandSpec;
@@ -138,7 +138,7 @@ fn list(args: &JobsArgs, to: &ToArgs, style: OutputStyle, out: &mut dyn Write) -
     if !args.scope.as_before {
         check_names(args, to)?;
     }
-    match connection.masters().are_several() && !args.scope.local {
+    match connection.masters().has_multiple() && !args.scope.local {
         true => show_all(&connection, &args.query(), style, out)?,
         false => show(args, &mut connection, style, out)?,
     }
@@ -153,7 +153,7 @@ fn show_guests(
     out: &mut dyn Write,
 ) -> Result<(), JobListError> {
     let query = args.query();
-    let all = match connection.masters().are_several() && !args.scope.local {
+    let all = match connection.masters().has_multiple() && !args.scope.local {
         true => {
             let parts = gather(connection, |connection| Ok(guests::matching(connection, &query)))?.found;
             parts.into_iter().flat_map(|part| part.answer).collect()
@@ -238,7 +238,7 @@ fn columns(jobs: &[JobRow]) -> Vec<(usize, usize)> {
 /// Lists one master's jobs, printing each page as it arrives.
 fn show(
     args: &JobsArgs,
-    connection: &mut dyn Conversation,
+    connection: &mut dyn RequestChannel,
     style: OutputStyle,
     out: &mut dyn Write,
 ) -> Result<(), JobListError> {
@@ -281,9 +281,9 @@ fn show(
 
 /// Requests all pages of the records that match.
 pub(crate) fn each_page_of_records<E: From<AskError>>(
-    connection: &mut dyn Conversation,
+    connection: &mut dyn RequestChannel,
     query: &RecordsQuery,
-    take: impl FnMut(&mut dyn Conversation, String, RecordsAnswer) -> Result<(), E>,
+    take: impl FnMut(&mut dyn RequestChannel, String, RecordsAnswer) -> Result<(), E>,
 ) -> Result<(), E> {
     each_page(
         connection,
@@ -301,10 +301,10 @@ fn merge_json(counts: &str, records: &str, more: bool) -> Option<String> {
 
 /// The number of jobs by status, and the queues if any are in use.
 fn overview(
-    connection: &mut dyn Conversation,
+    connection: &mut dyn RequestChannel,
     style: OutputStyle,
     scope: MasterScopeArgs,
-) -> Result<Told<String>, AskError> {
+) -> Result<WithLines<String>, AskError> {
     let (lines, answer) = question(connection, Body::Jobs(Box::default()), Duration::ZERO)?;
     let mut text = summary(&answer, if scope.as_before { "kick" } else { "job retry" });
     if style.json {
@@ -437,7 +437,7 @@ fn row(cells: &JobRow, width: u16, columns: &[(usize, usize)]) -> String {
 #[cfg(test)]
 pub(crate) mod tests {
     use clap::Parser;
-    use mutirao_client::scripted::{Act, Script};
+    use mutirao_client::scripted::{ScriptStep, ScriptedNode};
     use mutirao_wire::{Durability, ErrorAnswer, JobId, ServerId};
 
     use super::*;
@@ -474,25 +474,25 @@ pub(crate) mod tests {
         }
     }
 
-    fn reply(answer: JobsAnswer) -> Act {
-        Act::Say(Body::JobsAnswer(Box::new(answer)))
+    fn reply(answer: JobsAnswer) -> ScriptStep {
+        ScriptStep::Answer(Body::JobsAnswer(Box::new(answer)))
     }
 
-    fn run(words: &[&str], steps: impl IntoIterator<Item = Act>) -> (String, Vec<JobsQuery>) {
+    fn run(words: &[&str], steps: impl IntoIterator<Item = ScriptStep>) -> (String, Vec<JobsQuery>) {
         let args = JobsCommandLine::try_parse_from(["jobs"].iter().chain(words))
             .unwrap_or_else(|error| panic!("{error}"))
             .jobs;
         // Simulate an older master. The integration tests cover the current version.
         let unknown = Body::Error(Box::new(ErrorAnswer::new("", ErrorCode::UnknownTask, "unknown")));
         let mut steps = Vec::from_iter(steps);
-        steps.insert(usize::from(words.is_empty()), Act::Say(unknown));
-        let mut script = Script::new("a:1", steps);
+        steps.insert(usize::from(words.is_empty()), ScriptStep::Answer(unknown));
+        let mut script = ScriptedNode::new("a:1", steps);
         let mut out = Vec::new();
         match words {
             [] => out = overview(&mut script, PLAIN, MasterScopeArgs::default()).unwrap().1.into(),
             _ => show(&args, &mut script, PLAIN, &mut out).unwrap(),
         }
-        let asked = script.told().into_iter().filter_map(|body| match body {
+        let asked = script.requests().into_iter().filter_map(|body| match body {
             Body::Jobs(query) => Some(*query),
             Body::Records(_) | Body::Queues(_) => None,
             other => panic!("{other:?}"),

@@ -9,7 +9,7 @@ use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::ask::job_line;
 use mutirao_client::files::amend::amend;
 use mutirao_client::files::is_dash;
-use mutirao_client::retry::{Retried, request, retry};
+use mutirao_client::retry::{RetriedJob, request, retry};
 use mutirao_wire::command::Summary;
 use mutirao_wire::sentences::shown;
 use mutirao_wire::{Address, JobRecord, JobRef, JobStatus, MAX_SLOTS, Retry, RetryOptions, literal};
@@ -61,12 +61,12 @@ impl RetryArgs {
     /// Retries one job, and formats its new status.
     pub(super) fn retry_one(&self, job: &JobRef, request: &RequestArgs) -> CommandOutput {
         let mut master = request.to.open();
-        let exclusions = match self.exclude.exclusions(master.another(), None) {
+        let exclusions = match self.exclude.exclusions(master.duplicate(), None) {
             Ok(exclusions) => exclusions,
             Err(error) => return CommandOutput::error(error),
         };
         match retry(&mut master, job, &self.options(self.cancelled), &self.input, &exclusions) {
-            Ok(Retried { line, job, before }) => {
+            Ok(RetriedJob { line, job, before }) => {
                 self.note_unchanged_files(before.iter());
                 CommandOutput::answer(Ok((vec![line], &job)), request.style(), job_line)
             }
@@ -98,7 +98,7 @@ impl RetryArgs {
             tree: false,
         }));
         let mut connection = to.open_at(master);
-        let exclusions = self.exclude.exclusions(connection.another(), None)?;
+        let exclusions = self.exclude.exclusions(connection.duplicate(), None)?;
         let upload = || amend(&mut connection, &self.input, &exclusions, jobs.iter().zip(&mut retries));
         let _hold = (!self.input.is_empty()).then(upload).transpose().map_err(|error| format!("--input: {error}"))?;
         change_at(to, master, &Vec::from_iter(retries.into_iter().map(request)), count)

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use mutirao_batch::inputs::readable;
-use mutirao_client::ask::{AskError, Conversation, Reply};
+use mutirao_client::ask::{AskError, NodeReply, RequestChannel};
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::{ask_about, is_standby};
 use mutirao_client::files::bundle::packages_of;
-use mutirao_client::waiting::{Waiting, record_of, status_query};
+use mutirao_client::waiting::{JobWaiter, record_of, status_query};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::text::printable;
 use mutirao_wire::{
@@ -168,13 +168,13 @@ fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<Out
         lock(printed).write_report(first.view.attempt, report);
     }
     let printed = Arc::downgrade(printed);
-    let mut connection = master.another();
+    let mut connection = master.duplicate();
     thread::spawn(move || {
         let mut has_hinted = false;
         while let Some(printed) = printed.upgrade() {
             let record = record_of(&mut connection, &job.job_id, query.clone());
             if record.as_ref().is_none_or(|record| is_standby(&record.facts())) {
-                connection.find(&JobRef::Id(job.job_id.clone()));
+                connection.find_job(&JobRef::Id(job.job_id.clone()));
             }
             let hint = record.as_ref().and_then(buffering_hint);
             let Some(view) = record.map(|record| record.view).filter(|view| view.status == JobStatus::Running) else {
@@ -197,20 +197,20 @@ fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<Out
 
 fn fetch_job(
     args: &ResultArgs,
-    connection: &mut dyn Conversation,
+    connection: &mut dyn RequestChannel,
     print: &mut dyn FnMut(&JobOutput),
     pause: &mut dyn FnMut(Duration),
-) -> Result<Reply, AskError> {
+) -> Result<NodeReply, AskError> {
     let job = args.job.job();
     let wait = args.wait.or(args.output.then_some(WaitLimit(None)));
     let Some(wait) = wait else { return ask_about(connection, &job, &status_query(job.clone(), None)) };
     let until = wait.0.map(|wait| Instant::now() + wait);
     let output = if args.output { Watch::Bytes } else { Watch::No };
-    let mut waiting = Waiting { until, output, print, told: None, pause, tell: |text| eprintln!("{text}") };
+    let mut waiting = JobWaiter { until, output, print, on_accepted: None, pause, notify: |text| eprintln!("{text}") };
     waiting.run(connection, waiting.query(job))
 }
 
-fn format_result(args: &ResultArgs, outcome: Result<Reply, AskError>, streamed: bool) -> CommandOutput {
+fn format_result(args: &ResultArgs, outcome: Result<NodeReply, AskError>, streamed: bool) -> CommandOutput {
     let (line, answer) = match outcome.and_then(|reply| reply.read::<JobAnswer>(&args.to.to)) {
         Ok(read) => read,
         Err(error) => return CommandOutput::error(error),
@@ -247,7 +247,7 @@ fn for_terminal(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use mutirao_client::scripted::{Act, Script};
+    use mutirao_client::scripted::{ScriptStep, ScriptedNode};
     use mutirao_wire::{
         Body, ErrorAnswer, ErrorCode, JobAnswer, JobRef, JobStatus, JobTask, JobView, Json, ServiceName,
     };
@@ -265,15 +265,15 @@ mod tests {
         ShowCommandLine::try_parse_from(["result"].iter().chain(words)).map(|line| line.result)
     }
 
-    fn run(words: &[&str], steps: impl IntoIterator<Item = Act>) -> (CommandOutput, Vec<Body>) {
+    fn run(words: &[&str], steps: impl IntoIterator<Item = ScriptStep>) -> (CommandOutput, Vec<Body>) {
         let args = parsed(words).unwrap();
-        let mut script = Script::new("127.0.0.1:9101", steps);
+        let mut script = ScriptedNode::new("127.0.0.1:9101", steps);
         let outcome = fetch_job(&args, &mut script, &mut |_| {}, &mut |_| {});
-        (format_result(&args, outcome, false), script.told())
+        (format_result(&args, outcome, false), script.requests())
     }
 
-    fn answer(job: JobView) -> Act {
-        Act::Say(Body::JobAnswer(Box::new(JobAnswer { task: JobTask::Result, duplicate: false, job })))
+    fn answer(job: JobView) -> ScriptStep {
+        ScriptStep::Answer(Body::JobAnswer(Box::new(JobAnswer { task: JobTask::Result, duplicate: false, job })))
     }
 
     #[test]
@@ -297,7 +297,7 @@ mod tests {
         let (shown, _) = run(&["a-1-1"], [answer(job(JobStatus::Delayed))]);
         assert_eq!((shown.out.as_str(), shown.code), ("a-1-1 DELAYED\n", exit::UNFINISHED));
         let unknown = ErrorAnswer::new("RESULT", ErrorCode::NotFound, "no job a-1-1 here");
-        let (shown, _) = run(&["a-1-1"], [Act::Say(Body::Error(Box::new(unknown)))]);
+        let (shown, _) = run(&["a-1-1"], [ScriptStep::Answer(Body::Error(Box::new(unknown)))]);
         assert_eq!(shown.code, exit::FAILURE);
         assert!(shown.err.contains("no job a-1-1 here (NOT_FOUND)"), "{}", shown.err);
     }
@@ -310,7 +310,7 @@ mod tests {
             result: Json::new(r#"{"EXIT":4,"STDOUT":"x"}"#),
             ..job(JobStatus::Nok)
         };
-        let steps = [answer(job(JobStatus::Running)), Act::Close, answer(ran)];
+        let steps = [answer(job(JobStatus::Running)), ScriptStep::Close, answer(ran)];
         let (shown, sent) = run(&["a-1-1", "--wait", "--output"], steps);
         assert_eq!((shown.out.as_str(), shown.code, sent.len()), ("x", 4, 3));
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_auth::{fingerprint, nonce};
 use mutirao_cli_support::{ProgramName, credentials};
-use mutirao_client::question::{AGREEMENT, question};
+use mutirao_client::question::{CONSENSUS_TIMEOUT, question};
 use mutirao_lab::admission::{DAY, Request};
 use mutirao_lab::card::Card;
 use mutirao_lab::circles::{CircleView, found, lost, offer_key, overview, parse_circle_name};
@@ -183,7 +183,7 @@ fn request_leave(profile: &mut Card, id: &str, request: &RequestArgs) -> Outcome
     profile.ask(Some(id), &Request::default())?;
     let address = profile.routes.get(id).ok_or("it cannot be reached")?.parse()?;
     let mut connection = credentials::connection(&address, request.to.timeout.0);
-    question::<MembersDone>(&mut connection, Body::Members(Box::new(MembersAction::Leave)), AGREEMENT)?;
+    question::<MembersDone>(&mut connection, Body::Members(Box::new(MembersAction::Leave)), CONSENSUS_TIMEOUT)?;
     Ok(())
 }
 
@@ -207,11 +207,11 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Out
     for (id, member) in ended.members.iter() {
         if member.role != Role::Master {
             let revoke = Auth::Revoke { token_id: id.clone(), expires: None };
-            question::<AuthAnswer>(&mut connection, Body::Auth(Box::new(revoke)), AGREEMENT)?;
+            question::<AuthAnswer>(&mut connection, Body::Auth(Box::new(revoke)), CONSENSUS_TIMEOUT)?;
         } else if let Some(server_id) = ServerId::new(name).filter(|_| !member.revoked) {
             let remove = Body::Members(Box::new(MembersAction::Remove { server_id, force: true }));
             if request_leave(&mut profile, id, request).is_err()
-                && let Err(error) = question::<MembersDone>(&mut connection, remove, AGREEMENT)
+                && let Err(error) = question::<MembersDone>(&mut connection, remove, CONSENSUS_TIMEOUT)
             {
                 eprintln!("warning: {name} may still count as a member of the group: {error}");
             }

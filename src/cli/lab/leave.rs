@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_cli_support::{ProgramName, credentials};
-use mutirao_client::question::{AGREEMENT, question};
+use mutirao_client::question::{CONSENSUS_TIMEOUT, question};
 use mutirao_lab::admission::Request;
 use mutirao_lab::home::Home;
 use mutirao_lab::roster::{Role, Roster};
@@ -82,7 +82,7 @@ fn retire_master(home: &Home, machine: &MachineConfig, force: bool) -> Outcome<(
         return Ok(());
     }
     CredentialArgs::stored_for(machine.local_address()).load()?;
-    let mut connection = credentials::connection(&machine.local_address(), AGREEMENT);
+    let mut connection = credentials::connection(&machine.local_address(), CONSENSUS_TIMEOUT);
     let counts = question::<JobsAnswer>(&mut connection, Body::Jobs(Box::default()), Duration::ZERO)?.1.counts;
     if counts.delayed + counts.queued + counts.running > 0 && !force {
         Err(format!(
@@ -90,7 +90,7 @@ fn retire_master(home: &Home, machine: &MachineConfig, force: bool) -> Outcome<(
         ))?;
     }
     if !is_last {
-        question::<MembersDone>(&mut connection, Body::Members(Box::new(MembersAction::Leave)), AGREEMENT)?;
+        question::<MembersDone>(&mut connection, Body::Members(Box::new(MembersAction::Leave)), CONSENSUS_TIMEOUT)?;
     }
     Ok(())
 }

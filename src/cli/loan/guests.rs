@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use mutirao_client::ask::Conversation;
+use mutirao_client::ask::RequestChannel;
 use mutirao_client::question::{all_pages, question};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::{SortedMap, SortedSet};
@@ -23,20 +23,20 @@ const GUESTS: TableColumns = TableColumns {
     coloured: None,
 };
 
-pub(crate) fn neighbours(connection: &mut dyn Conversation) -> Vec<NeighbourView> {
+pub(crate) fn neighbours(connection: &mut dyn RequestChannel) -> Vec<NeighbourView> {
     let answer = question::<GuestsAnswer>(connection, Body::Guests(Box::new(GuestsQuery::RUNNING)), Duration::ZERO);
     answer.map(|(_, answer)| answer.neighbours).unwrap_or_default()
 }
 
 /// Fetches the finished guest jobs if `ended` is set, and the running ones otherwise.
-pub(crate) fn list(connection: &mut dyn Conversation, ended: bool) -> Vec<GuestView> {
+pub(crate) fn list(connection: &mut dyn RequestChannel, ended: bool) -> Vec<GuestView> {
     let page = |from: Option<u64>| Body::Guests(Box::new(GuestsQuery { guests: true, ended, from: from.unwrap_or(0) }));
     let (_, pages) = all_pages::<GuestsAnswer>(connection, Duration::ZERO, page).unwrap_or_default();
     pages.into_iter().flat_map(|page| page.guests).collect()
 }
 
 /// The guest jobs that match the filters of `node job ls`. Guests never match a batch, queue or owner filter.
-pub(crate) fn matching(connection: &mut dyn Conversation, query: &RecordsQuery) -> Vec<GuestView> {
+pub(crate) fn matching(connection: &mut dyn RequestChannel, query: &RecordsQuery) -> Vec<GuestView> {
     if query.batch.is_some() || query.queue.is_some() || query.owner.is_some() {
         return Vec::new();
     }

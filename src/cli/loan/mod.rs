@@ -12,10 +12,10 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use comfy_table::Color;
 use mutirao_cli_support::credentials;
-use mutirao_client::ask::{AskError, Conversation};
+use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::connection::Connection;
 use mutirao_client::event_stream::{EventStream, StreamEvent};
-use mutirao_client::question::{Told, farm, question};
+use mutirao_client::question::{WithLines, list_workers, question};
 use mutirao_wire::guests::NOT_LENT;
 use mutirao_wire::sentences::shown::{self, without_counts};
 use mutirao_wire::text::one_line;
@@ -112,9 +112,9 @@ pub(crate) fn run(args: &LoansArgs) -> u8 {
 }
 
 /// The text below the loan table: neighbours' jobs, and the workers that are not lent, each with the reason.
-fn footer(connection: &mut dyn Conversation, style: OutputStyle) -> String {
+fn footer(connection: &mut dyn RequestChannel, style: OutputStyle) -> String {
     let guests = guests::list(connection, false);
-    let workers = farm(connection).map(|(_, workers)| workers).unwrap_or_default();
+    let workers = list_workers(connection).map(|(_, workers)| workers).unwrap_or_default();
     let not_lent =
         workers.iter().filter_map(|it| Some(format!("{} is not lent: {}", it.name, shown::remark(it, NOT_LENT)?)));
     let table = (!guests.is_empty()).then(|| format!("\n\n{}", guests::table(&guests, style)));
@@ -143,7 +143,7 @@ fn follow_all(to: &ToArgs, scope: MasterScopeArgs, format: LoanOutputFormat) -> 
 }
 
 /// Requests all pages. Returns all loans, with the counts of the last page.
-pub(crate) fn fetch_all(connection: &mut dyn Conversation) -> Result<Told<LoansAnswer>, AskError> {
+pub(crate) fn fetch_all(connection: &mut dyn RequestChannel) -> Result<WithLines<LoansAnswer>, AskError> {
     let mut replies = Vec::new();
     let mut loans: Vec<LoanView> = Vec::new();
     loop {
@@ -225,7 +225,7 @@ fn follow(format: LoanOutputFormat, master: &MasterAnswer<()>, node: &mut Connec
             (StreamEvent::Event(event), _) => event_line(&event, fetch_counts(node), format),
             (StreamEvent::Lost(error), _) if error.is_denied() => return exit::error(exit::FAILURE, error),
             // With JSON output, only events go to standard output.
-            (StreamEvent::Begun, LoanOutputFormat::Json) => {
+            (StreamEvent::Connected, LoanOutputFormat::Json) => {
                 eprintln!("following {address}");
                 continue;
             }
@@ -233,7 +233,7 @@ fn follow(format: LoanOutputFormat, master: &MasterAnswer<()>, node: &mut Connec
                 eprintln!("{}; tries again", one_line(&error.to_string()));
                 continue;
             }
-            (StreamEvent::Begun, LoanOutputFormat::Text) => match fetch_counts(node) {
+            (StreamEvent::Connected, LoanOutputFormat::Text) => match fetch_counts(node) {
                 Some(now) => format!("{} following {address}  [{}]", clock(), now.text()),
                 None => format!("{} following {address}", clock()),
             },
@@ -252,7 +252,7 @@ fn follow(format: LoanOutputFormat, master: &MasterAnswer<()>, node: &mut Connec
     }
 }
 
-fn fetch_counts(connection: &mut dyn Conversation) -> Option<LoanWorkerCounts> {
+fn fetch_counts(connection: &mut dyn RequestChannel) -> Option<LoanWorkerCounts> {
     let (_, LoansAnswer { local, lent, borrowed, .. }) =
         question(connection, Body::Loans { after: None }, Duration::ZERO).ok()?;
     Some(LoanWorkerCounts { local, lent, borrowed })
@@ -306,7 +306,7 @@ fn event_line(event: &Event, counts: Option<LoanWorkerCounts>, format: LoanOutpu
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use mutirao_client::scripted::{Act, Script};
+    use mutirao_client::scripted::{ScriptStep, ScriptedNode};
     use mutirao_wire::{Epoch, EventKind};
 
     use super::*;
@@ -340,9 +340,9 @@ mod tests {
         LoansAnswer { server_id, local: 3, lent: 0, borrowed: 2, asks: "asks nobody".to_owned(), loans, more }
     }
 
-    fn page(ids: &[&str], more: bool) -> Act {
+    fn page(ids: &[&str], more: bool) -> ScriptStep {
         let loans = ids.iter().map(|id| loan(id, false, LoanState::Active)).collect();
-        Act::Say(Body::LoansAnswer(Box::new(answer(loans, more))))
+        ScriptStep::Answer(Body::LoansAnswer(Box::new(answer(loans, more))))
     }
 
     #[test]
@@ -360,14 +360,14 @@ mod tests {
 
     #[test]
     fn all_pages_are_fetched_and_a_paging_loop_is_broken() {
-        let mut script = Script::new("a:1", [page(&["a-1", "a-2"], true), page(&["a-3"], false)]);
+        let mut script = ScriptedNode::new("a:1", [page(&["a-1", "a-2"], true), page(&["a-3"], false)]);
         let (replies, all) = fetch_all(&mut script).unwrap();
         assert_eq!((replies.len(), all.loans.len(), all.borrowed), (2, 3, 2));
-        assert_eq!(script.told()[1], Body::Loans { after: LoanId::new("a-2") });
-        let mut script = Script::new("a:1", (0..9).map(|_| page(&["a-1"], true)));
+        assert_eq!(script.requests()[1], Body::Loans { after: LoanId::new("a-2") });
+        let mut script = ScriptedNode::new("a:1", (0..9).map(|_| page(&["a-1"], true)));
         fetch_all(&mut script).unwrap();
-        assert_eq!(script.told().len(), 2);
-        let mut script = Script::new("a:1", [page(&[], true)]);
+        assert_eq!(script.requests().len(), 2);
+        let mut script = ScriptedNode::new("a:1", [page(&[], true)]);
         assert_eq!(fetch_all(&mut script).unwrap().1.loans.len(), 0);
     }
 

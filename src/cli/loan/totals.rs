@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use mutirao_client::ask::{AskError, Conversation};
-use mutirao_client::question::{Told, question};
+use mutirao_client::ask::{AskError, RequestChannel};
+use mutirao_client::question::{WithLines, question};
 use mutirao_sorted::Order;
 use mutirao_wire::Body;
 use mutirao_wire::favours::{Favours, TotalsAnswer, TotalsQuery};
@@ -17,7 +17,7 @@ enum TotalsReply {
     Loans,
 }
 
-impl mutirao_client::question::Answer for TotalsReply {
+impl mutirao_client::question::TypedAnswer for TotalsReply {
     fn of(body: Body) -> Option<TotalsReply> {
         match body {
             Body::TotalsAnswer(answer) => Some(TotalsReply::Totals(*answer)),
@@ -28,7 +28,7 @@ impl mutirao_client::question::Answer for TotalsReply {
 }
 
 /// Fetches all pages. Returns `None` if the master is too old to track lending credit.
-pub(crate) fn fetch_all(connection: &mut dyn Conversation) -> Result<Option<Told<Vec<Favours>>>, AskError> {
+pub(crate) fn fetch_all(connection: &mut dyn RequestChannel) -> Result<Option<WithLines<Vec<Favours>>>, AskError> {
     let mut replies = Vec::new();
     let mut all: Vec<Favours> = Vec::new();
     loop {
@@ -72,7 +72,7 @@ pub(crate) fn slot_time(time: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_client::scripted::{Act, Script};
+    use mutirao_client::scripted::{ScriptStep, ScriptedNode};
     use mutirao_wire::{ServerId, decode};
 
     use super::*;
@@ -88,9 +88,13 @@ mod tests {
         }
     }
 
-    fn page(peer: &str, more: bool) -> Act {
+    fn page(peer: &str, more: bool) -> ScriptStep {
         let totals = vec![credit(peer, peer, 1, 1)];
-        Act::Say(Body::TotalsAnswer(Box::new(TotalsAnswer { server_id: ServerId::new("m").unwrap(), totals, more })))
+        ScriptStep::Answer(Body::TotalsAnswer(Box::new(TotalsAnswer {
+            server_id: ServerId::new("m").unwrap(),
+            totals,
+            more,
+        })))
     }
 
     #[test]
@@ -112,18 +116,18 @@ mod tests {
 
     #[test]
     fn all_pages_are_fetched_and_a_paging_loop_is_broken() {
-        let mut script = Script::new("a:1", [page("A", true), page("B", false)]);
+        let mut script = ScriptedNode::new("a:1", [page("A", true), page("B", false)]);
         assert_eq!(fetch_all(&mut script).unwrap().unwrap().1.len(), 2);
-        assert_eq!(script.told()[1], Body::Totals(Box::new(TotalsQuery::after(ServerId::new("A")))));
-        let mut script = Script::new("a:1", (0..9).map(|_| page("A", true)));
+        assert_eq!(script.requests()[1], Body::Totals(Box::new(TotalsQuery::after(ServerId::new("A")))));
+        let mut script = ScriptedNode::new("a:1", (0..9).map(|_| page("A", true)));
         fetch_all(&mut script).unwrap();
-        assert_eq!(script.told().len(), 2);
+        assert_eq!(script.requests().len(), 2);
     }
 
     #[test]
     fn an_older_master_is_recognised_by_its_list_of_loans() {
         let line = br#"{"TASK":"LOANS","RESPONSE":"OK","SERVER_ID":"m","LOCAL":0,"LENT":0,"BORROWED":0,"LOANS":[]}"#;
-        let mut script = Script::new("a:1", [Act::Say(decode(line).unwrap().body)]);
+        let mut script = ScriptedNode::new("a:1", [ScriptStep::Answer(decode(line).unwrap().body)]);
         assert!(fetch_all(&mut script).unwrap().is_none());
     }
 }

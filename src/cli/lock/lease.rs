@@ -7,8 +7,8 @@ use clap::Args;
 use jiff::tz::TimeZone;
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::Client;
-use mutirao_client::ask::{AskError, Conversation};
-use mutirao_client::question::{AGREEMENT, Told, all_pages, question};
+use mutirao_client::ask::{AskError, RequestChannel};
+use mutirao_client::question::{CONSENSUS_TIMEOUT, WithLines, all_pages, question};
 use mutirao_group::is_reserved;
 use mutirao_os::PROGRAM;
 use mutirao_wire::text::printable;
@@ -72,7 +72,7 @@ pub(crate) fn list(args: &LeaseListArgs, kind: LeaseKind) -> u8 {
     let mut schedules = ScheduleStatuses::new();
     let mut outcome = leases(&mut connection, local);
     if let Ok((lines, leases)) = &mut outcome {
-        match schedules::read(&mut Client::over(connection), leases) {
+        match schedules::read(&mut Client::from_connection(connection), leases) {
             Ok(found) => schedules = found,
             // Older masters have no shared values.
             Err(error) if error.is_code(&ErrorCode::UnknownTask) => {}
@@ -126,7 +126,7 @@ enum ResetError {
 
 /// Resets a schedule whose last tick is in the future. `unix` is the current time in seconds since 1970, which becomes
 /// the last tick.
-fn reset(connection: &mut dyn Conversation, name: &str, unix: u64) -> Result<String, ResetError> {
+fn reset(connection: &mut dyn RequestChannel, name: &str, unix: u64) -> Result<String, ResetError> {
     let (_, leases) = leases(connection, false)?;
     let lease = leases.into_iter().find(|lease| lease.name == name);
     let lease = lease.ok_or_else(|| ResetError::Unknown(name.to_owned()))?;
@@ -136,7 +136,8 @@ fn reset(connection: &mut dyn Conversation, name: &str, unix: u64) -> Result<Str
     }
     let mut send = |action| {
         let request = LeaseRequest { name: name.to_owned(), action };
-        question(connection, Body::Lease(Box::new(request)), AGREEMENT).map(|(_, lease): Told<Lease>| lease)
+        question(connection, Body::Lease(Box::new(request)), CONSENSUS_TIMEOUT)
+            .map(|(_, lease): WithLines<Lease>| lease)
     };
     // Only the lease holder can change the tick. If there is a holder, act under its grant; it sees the change at its
     // next renewal. Otherwise acquire a short lease.
@@ -163,9 +164,9 @@ fn reset(connection: &mut dyn Conversation, name: &str, unix: u64) -> Result<Str
 }
 
 /// Requests all pages of the list of leases.
-pub(crate) fn leases(connection: &mut dyn Conversation, local: bool) -> Result<Told<Vec<Lease>>, AskError> {
+pub(crate) fn leases(connection: &mut dyn RequestChannel, local: bool) -> Result<WithLines<Vec<Lease>>, AskError> {
     let page = |after| Body::LeaseQuestion { local, after };
-    let (lines, pages) = all_pages::<LeasesAnswer>(connection, AGREEMENT, page)?;
+    let (lines, pages) = all_pages::<LeasesAnswer>(connection, CONSENSUS_TIMEOUT, page)?;
     Ok((lines, pages.into_iter().flat_map(|page| page.leases).collect()))
 }
 
@@ -207,7 +208,7 @@ fn row(lease: &Lease) -> [String; 5] {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_client::scripted::{Act, Script};
+    use mutirao_client::scripted::{ScriptStep, ScriptedNode};
     use mutirao_wire::ErrorAnswer;
 
     use super::*;
@@ -217,20 +218,20 @@ mod tests {
         Lease { name: name.to_owned(), holder, fence: 7, ttl: Duration::from_millis(1500), tick }
     }
 
-    fn page(names: &[&str], more: bool) -> Act {
+    fn page(names: &[&str], more: bool) -> ScriptStep {
         let leases = names.iter().map(|name| lease(name, None, 0)).collect();
-        Act::Say(Body::LeasesAnswer(Box::new(LeasesAnswer { index: 9, local: false, leases, more })))
+        ScriptStep::Answer(Body::LeasesAnswer(Box::new(LeasesAnswer { index: 9, local: false, leases, more })))
     }
 
     #[test]
     fn all_pages_are_fetched_and_a_paging_loop_is_broken() {
-        let mut script = Script::new("a:1", [page(&["a", "b"], true), page(&["c"], false)]);
+        let mut script = ScriptedNode::new("a:1", [page(&["a", "b"], true), page(&["c"], false)]);
         assert_eq!(leases(&mut script, true).unwrap().1.len(), 3);
-        assert_eq!(script.told()[1], Body::LeaseQuestion { local: true, after: Some("b".to_owned()) });
-        let mut script = Script::new("a:1", (0..9).map(|_| page(&["a"], true)));
+        assert_eq!(script.requests()[1], Body::LeaseQuestion { local: true, after: Some("b".to_owned()) });
+        let mut script = ScriptedNode::new("a:1", (0..9).map(|_| page(&["a"], true)));
         leases(&mut script, false).unwrap();
-        assert_eq!(script.told().len(), 2);
-        let mut script = Script::new("a:1", [page(&[], true)]);
+        assert_eq!(script.requests().len(), 2);
+        let mut script = ScriptedNode::new("a:1", [page(&[], true)]);
         assert_eq!(leases(&mut script, false).unwrap().1.len(), 0);
     }
 
@@ -238,11 +239,16 @@ mod tests {
     fn a_schedule_is_reset_under_the_current_lease_or_a_short_new_one() {
         let found = |holder, tick| {
             let leases = vec![lease("report", holder, tick)];
-            Act::Say(Body::LeasesAnswer(Box::new(LeasesAnswer { index: 9, local: false, leases, more: false })))
+            ScriptStep::Answer(Body::LeasesAnswer(Box::new(LeasesAnswer {
+                index: 9,
+                local: false,
+                leases,
+                more: false,
+            })))
         };
-        let done = || Act::Say(Body::LeaseAnswer(Box::new(lease("report", None, 0))));
-        let asked = |script: &Script| -> Vec<String> {
-            let sent = script.told().into_iter().filter_map(|body| match body {
+        let done = || ScriptStep::Answer(Body::LeaseAnswer(Box::new(lease("report", None, 0))));
+        let asked = |script: &ScriptedNode| -> Vec<String> {
+            let sent = script.requests().into_iter().filter_map(|body| match body {
                 Body::Lease(request) => Some(request.action),
                 _ => None,
             });
@@ -252,21 +258,22 @@ mod tests {
             })
             .collect()
         };
-        let mut held = Script::new("a:1", [found(Some("me"), 3700), done()]);
+        let mut held = ScriptedNode::new("a:1", [found(Some("me"), 3700), done()]);
         let message = reset(&mut held, "report", 100).unwrap();
         assert!(message.contains("3600 s in the future"), "{message}");
         assert_eq!(asked(&held), ["BACK"]);
-        let mut free = Script::new("a:1", [found(None, 3700), done(), done(), done()]);
+        let mut free = ScriptedNode::new("a:1", [found(None, 3700), done(), done(), done()]);
         reset(&mut free, "report", 100).unwrap();
         assert_eq!(asked(&free), ["ACQUIRE", "TICK", "RELEASE"]);
-        let mut well = Script::new("a:1", [found(None, 100)]);
+        let mut well = ScriptedNode::new("a:1", [found(None, 100)]);
         assert!(reset(&mut well, "report", 100).unwrap().contains("no run"));
         assert!(asked(&well).is_empty());
         // Version 0.1 ignores BACK.
         let claimed = ErrorAnswer::new("LEASE", ErrorCode::Claimed, "");
-        let mut old = Script::new("a:1", [found(Some("me"), 3700), Act::Say(Body::Error(Box::new(claimed)))]);
+        let mut old =
+            ScriptedNode::new("a:1", [found(Some("me"), 3700), ScriptStep::Answer(Body::Error(Box::new(claimed)))]);
         assert!(reset(&mut old, "report", 100).unwrap_err().to_string().contains("version 0.1"));
-        let mut none = Script::new("a:1", [found(None, 3700)]);
+        let mut none = ScriptedNode::new("a:1", [found(None, 3700)]);
         assert!(reset(&mut none, "reprot", 100).unwrap_err().to_string().contains("no schedule `reprot`"));
     }
 

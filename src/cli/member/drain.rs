@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
-use mutirao_client::question::{Told, farm, question};
+use mutirao_client::question::{WithLines, list_workers, question};
 use mutirao_sorted::SortedSet;
 use mutirao_wire::text::printable;
 use mutirao_wire::{
@@ -101,7 +101,7 @@ pub(crate) fn run(command: ControlCommand) -> u8 {
 
 /// Resumes a worker on every master whose jobs have failed there, because each master tracks failures separately.
 /// Returns one of the answers.
-fn resume_failing(to: &ToArgs, word: &ServerId) -> Option<Told<ControlAnswer>> {
+fn resume_failing(to: &ToArgs, word: &ServerId) -> Option<WithLines<ControlAnswer>> {
     let resume = |connection: &mut Connection| {
         let query = Body::Failing(Box::new(FailingQuery { failing: true }));
         let (_, failing) = question::<FailingAnswer>(connection, query, Duration::ZERO)?;
@@ -117,7 +117,8 @@ fn locate(to: &ToArgs, action: ControlAction, word: &ServerId) -> Result<Option<
     let names = |id: &ServerId| [id.as_str(), id.tag()].contains(&word.as_str());
     let is_release = action == ControlAction::Release;
     let matching = |connection: &mut Connection| {
-        let workers = farm(connection)?.1.into_iter().filter(|it| names(&it.worker) || it.name == word.as_str());
+        let workers =
+            list_workers(connection)?.1.into_iter().filter(|it| names(&it.worker) || it.name == word.as_str());
         let open = loan::fetch_all(connection)?.1.loans.into_iter().filter(|it| it.status != LoanState::Ended);
         let lent =
             open.filter(|it| (it.out && names(&it.worker)) || (is_release && it.loan_id.as_str() == word.as_str()));
@@ -144,7 +145,7 @@ fn send_control(
     master: &mut Connection,
     action: ControlAction,
     node: &ServerId,
-) -> Result<Told<ControlAnswer>, AskError> {
+) -> Result<WithLines<ControlAnswer>, AskError> {
     question(master, Body::Control(Box::new(Control { action, worker: node.clone() })), Duration::ZERO)
 }
 
@@ -154,7 +155,7 @@ fn wait_until_drained(
     to: &ToArgs,
     drained: ControlAnswer,
     limit: Option<Duration>,
-) -> Result<Told<ControlAnswer>, AskError> {
+) -> Result<WithLines<ControlAnswer>, AskError> {
     eprintln!("{}", printable(&drained.detail));
     let mut master = to.open();
     if let Some(address) = drained.address {
@@ -173,7 +174,7 @@ fn wait_until_drained(
                 answered = Instant::now();
                 printable(&answer.detail)
             }
-            Err(error) if error.retry_reading() && !is_expired && answered.elapsed() < MASTER_TIMEOUT => {
+            Err(error) if error.is_retryable_read() && !is_expired && answered.elapsed() < MASTER_TIMEOUT => {
                 error.to_string()
             }
             Err(error) => return Err(error),

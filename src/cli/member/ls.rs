@@ -8,7 +8,7 @@ use clap::Args;
 use comfy_table::Color;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
-use mutirao_client::question::{all_pages, elect, farm, question};
+use mutirao_client::question::{all_pages, elect, list_workers, question};
 use mutirao_dashboard::{ABSENT, Attendance, LabRole};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::{Order, SortedMap};
@@ -159,7 +159,7 @@ fn follow(to: &ToArgs, scope: MasterScopeArgs, service: Option<&ServiceName>) ->
 
 fn fetch_listing(connection: &mut Connection, service: Option<&ServiceName>) -> Result<MasterListing, AskError> {
     Ok(MasterListing {
-        workers: farm(connection)?.1,
+        workers: list_workers(connection)?.1,
         masters: masters::entries(connection, service)?.1,
         loans: loan::fetch_all(connection).map(|(_, answer)| answer.loans).unwrap_or_default(),
         credits: loan::totals::fetch_all(connection).ok().flatten().map(|(_, account)| account).unwrap_or_default(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
-use mutirao_client::question::{Told, all_pages, question};
+use mutirao_client::question::{WithLines, all_pages, question};
 use mutirao_os::PROGRAM;
 use mutirao_proxy::discovery::instances;
 use mutirao_sorted::{Order, SortedMap, SortedSet};
@@ -63,7 +63,7 @@ pub(crate) fn list(args: &NodesArgs) -> u8 {
         Ok(_) if args.watch => {
             let row = |it: NodeEntry| ((it.address, it.name.unwrap_or(it.key)), it.status.as_str());
             let poll = || {
-                let (_, all) = entries(&mut node, args.service.as_ref()).inspect_err(|_| node.hang_up())?;
+                let (_, all) = entries(&mut node, args.service.as_ref()).inspect_err(|_| node.disconnect())?;
                 Ok(all.into_iter().map(row).collect())
             };
             report_write_error(&watch(WATCH_INTERVAL, poll), exit::OK)
@@ -93,7 +93,7 @@ fn addresses(node: &mut Connection, name: &str) -> Result<SortedSet<String>, Ask
     if let Some(service) = ServiceName::new(name) {
         found.extend(instances(node, &service, &[], None)?.iter().map(|it| it.target.address.to_string()));
         // Reconnect, because a connection cannot switch from HTTP to the line protocol.
-        node.hang_up();
+        node.disconnect();
         if found.is_empty() {
             found.extend(entries(node, Some(&service))?.1.iter().filter_map(healthy));
         }
@@ -105,7 +105,10 @@ fn addresses(node: &mut Connection, name: &str) -> Result<SortedSet<String>, Ask
 }
 
 /// Fetches the entries of the node itself and of its peers, sorted by address.
-pub(super) fn entries(node: &mut Connection, service: Option<&ServiceName>) -> Result<Told<Vec<NodeEntry>>, AskError> {
+pub(super) fn entries(
+    node: &mut Connection,
+    service: Option<&ServiceName>,
+) -> Result<WithLines<Vec<NodeEntry>>, AskError> {
     let (lines, pages) = all_pages::<NodesAnswer>(node, Duration::ZERO, |after| {
         let query = NodesQuery { after, ..NodesQuery::default() };
         match service.cloned() {

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use comfy_table::Color;
-use mutirao_client::ask::Conversation;
-use mutirao_client::question::farm;
+use mutirao_client::ask::RequestChannel;
+use mutirao_client::question::list_workers;
 use mutirao_wire::sentences::shown::reason_and_stock;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
@@ -31,13 +31,13 @@ pub(crate) struct WorkersArgs {
 pub(crate) fn run(args: &WorkersArgs) -> u8 {
     let style = OutputStyle::for_stdout(args.json);
     let mut node = args.node.to().open();
-    let workers = farm(&mut node);
+    let workers = list_workers(&mut node);
     CommandOutput::answer(workers, style, |workers| listing(&workers, style) + &slot_loans(&mut node)).print()
 }
 
 /// Describes any lent and borrowed slots. The table shows neither whose jobs a worker is running nor other masters'
 /// workers whose slots are borrowed.
-fn slot_loans(connection: &mut dyn Conversation) -> String {
+fn slot_loans(connection: &mut dyn RequestChannel) -> String {
     let all = loan::fetch_all(connection).map(|(_, answer)| answer.loans).unwrap_or_default();
     let lines: Vec<String> = all.iter().filter(|loan| loan.is_of_slots()).map(|loan| one_line(&loan.reason)).collect();
     if lines.is_empty() { String::new() } else { format!("\n\n{}", lines.join("\n")) }
@@ -136,7 +136,7 @@ fn row(worker: &WorkerView, since: Duration) -> [String; 8] {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_client::scripted::{Act, Script};
+    use mutirao_client::scripted::{ScriptStep, ScriptedNode};
     use mutirao_wire::{Body, ServiceName, WorkersAnswer};
 
     use super::*;
@@ -160,22 +160,22 @@ mod tests {
         }
     }
 
-    fn page(ids: &[&str], more: bool) -> Act {
+    fn page(ids: &[&str], more: bool) -> ScriptStep {
         let workers = ids.iter().map(|id| worker(id, WorkerState::Busy)).collect();
         let server_id = ServerId::new("m").unwrap();
-        Act::Say(Body::WorkersAnswer(Box::new(WorkersAnswer { server_id, workers, more })))
+        ScriptStep::Answer(Body::WorkersAnswer(Box::new(WorkersAnswer { server_id, workers, more })))
     }
 
     #[test]
     fn all_pages_are_fetched_and_a_paging_loop_is_broken() {
-        let mut script = Script::new("a:1", [page(&["w1", "w2"], true), page(&["w3"], false)]);
-        assert_eq!(farm(&mut script).unwrap().1.len(), 3);
-        assert_eq!(script.told()[1], Body::Workers { after: ServerId::new("w2") });
-        let mut script = Script::new("a:1", (0..9).map(|_| page(&["w1"], true)));
-        farm(&mut script).unwrap();
-        assert_eq!(script.told().len(), 2);
-        let mut script = Script::new("a:1", [page(&[], true)]);
-        assert_eq!(farm(&mut script).unwrap().1.len(), 0);
+        let mut script = ScriptedNode::new("a:1", [page(&["w1", "w2"], true), page(&["w3"], false)]);
+        assert_eq!(list_workers(&mut script).unwrap().1.len(), 3);
+        assert_eq!(script.requests()[1], Body::Workers { after: ServerId::new("w2") });
+        let mut script = ScriptedNode::new("a:1", (0..9).map(|_| page(&["w1"], true)));
+        list_workers(&mut script).unwrap();
+        assert_eq!(script.requests().len(), 2);
+        let mut script = ScriptedNode::new("a:1", [page(&[], true)]);
+        assert_eq!(list_workers(&mut script).unwrap().1.len(), 0);
     }
 
     #[test]

@@ -3,8 +3,8 @@
 use std::io::{self, IsTerminal, Write};
 
 use mutirao_client::ask::{AskError, job_line};
-use mutirao_client::command_result::{CommandResult, left_out};
-use mutirao_client::question::Told;
+use mutirao_client::command_result::{CommandResult, truncation_note};
+use mutirao_client::question::WithLines;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, JobAnswer, JobStatus, Message, encode};
 
@@ -88,7 +88,7 @@ impl CommandOutput {
 
     /// The output for a node's response: its raw lines with `--json`, or else the result of `text`.
     pub(crate) fn answer<T, S: Into<CommandOutput>>(
-        outcome: Result<Told<T>, AskError>,
+        outcome: Result<WithLines<T>, AskError>,
         style: OutputStyle,
         text: impl FnOnce(T) -> S,
     ) -> CommandOutput {
@@ -154,7 +154,7 @@ impl From<String> for CommandOutput {
 /// `shell` is true if the job is a command, whose exit code is then passed on. `streamed` is true if its output has
 /// already been printed.
 pub(crate) fn job(answer: &JobAnswer, line: &str, style: OutputStyle, shell: bool, streamed: bool) -> CommandOutput {
-    let missing = answer.job.result.as_ref().filter(|_| !streamed).and_then(left_out);
+    let missing = answer.job.result.as_ref().filter(|_| !streamed).and_then(truncation_note);
     format_job(answer, line, style, shell, streamed).with_errors(missing)
 }
 
@@ -203,7 +203,7 @@ pub(crate) fn status_line(answer: &JobAnswer) -> String {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use mutirao_client::command_result::printed;
+    use mutirao_client::command_result::printed_bytes;
     use mutirao_wire::{JobTask, JobView, Json};
 
     use super::*;
@@ -290,7 +290,7 @@ pub(crate) mod tests {
             );
             assert_eq!(concluded(JobStatus::Ok, cut, "", true, true), conclusion("", "", 0), "all of it was shown");
         }
-        assert_eq!(printed(&Json::new(cut).unwrap()), Some(1003));
+        assert_eq!(printed_bytes(&Json::new(cut).unwrap()), Some(1003));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::{io, thread};
 
 use mutirao_client::connection::Connection;
-use mutirao_client::credentials::{Credentials, Login};
+use mutirao_client::credentials::{Credentials, TokenSource};
 use mutirao_runtime::expiry;
 use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::expiry::{ExpiryQuery, Lifetime};
@@ -22,7 +22,7 @@ pub(super) fn publish(
     credentials: &Credentials,
     others: [Option<Certificates>; 2],
 ) -> io::Result<Box<dyn Fn() -> String + Send + Sync>> {
-    let token = if let Some(Login::File(file)) = &credentials.login { Some(file.clone()) } else { None };
+    let token = if let Some(TokenSource::File(file)) = &credentials.login { Some(file.clone()) } else { None };
     let certificates: Vec<_> = others.into_iter().chain([credentials.certificates.clone()]).flatten().collect();
     let lifetimes = move || -> Vec<Lifetime> {
         let all =
@@ -30,7 +30,7 @@ pub(super) fn publish(
         expiry::most_urgent_of_each(all.map(|it| it.of("the proxy")).collect())
     };
     for registry in registries.iter().filter(|_| !lifetimes().is_empty()) {
-        let mut connection = Connection::new(registry.clone(), REPORT_INTERVAL).showing(credentials.clone());
+        let mut connection = Connection::new(registry.clone(), REPORT_INTERVAL).with_credentials(credentials.clone());
         let lifetimes = lifetimes.clone();
         thread::Builder::new().name("expiry".to_owned()).spawn(move || {
             loop {

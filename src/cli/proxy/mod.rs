@@ -155,7 +155,7 @@ fn serve(args: &ProxyArgs) -> Result<u8, NodeRunError> {
             signal_hook::flag::register(signal_hook::consts::SIGHUP, Arc::clone(&hangup))?;
         }
         for registry in &args.registry {
-            let connection = Connection::new(registry.clone(), REGISTRY_TIMEOUT).showing(credentials.clone());
+            let connection = Connection::new(registry.clone(), REGISTRY_TIMEOUT).with_credentials(credentials.clone());
             let own = format!("{}:{}", if tls.is_some() { "https" } else { "http" }, address.port());
             discovery::follow(Arc::clone(&shared), connection, own)?;
         }

@@ -69,11 +69,11 @@ pub(crate) fn master_of(to: &ToArgs, names: &[ServiceName]) -> Result<Address, S
     let mut masters = Vec::new();
     let mut caveat = String::new();
     for (master, outcome) in connection
-        .survey(|connection| names.iter().map(|name| counts_at(connection, name)).collect::<Result<Vec<_>, _>>())
+        .query_all(|connection| names.iter().map(|name| counts_at(connection, name)).collect::<Result<Vec<_>, _>>())
     {
         match outcome {
             Ok(shares) => masters.push((master, shares)),
-            Err(error) if error.is_away() || error.is_unreachable() => {
+            Err(error) if error.is_unavailable() || error.is_unreachable() => {
                 caveat = format!(", unless it is there: {error}")
             }
             Err(error) => return Err(error.to_string()),
@@ -82,7 +82,7 @@ pub(crate) fn master_of(to: &ToArgs, names: &[ServiceName]) -> Result<Address, S
     for (nth, name) in names.iter().enumerate() {
         if sizes[nth] > 0 && masters.iter().all(|(_, shares)| shares[nth].jobs == 0) {
             // An earlier release does not list a batch that is marked as open but has no jobs yet.
-            if !Client::over(connection.another())
+            if !Client::from_connection(connection.duplicate())
                 .read(&format!("{OPEN_PREFIX}{name}"))
                 .is_ok_and(|value| value.is_some())
             {

@@ -9,19 +9,19 @@ use std::sync::{Arc, LazyLock};
 
 use clap::Args;
 use indicatif::{DecimalBytes, ProgressBar, ProgressFinish, ProgressStyle};
-use mutirao_client::ask::{AskError, Reply};
+use mutirao_client::ask::{AskError, NodeReply};
 use mutirao_client::command_result;
 use mutirao_client::connection::Connection;
-use mutirao_client::engine::checkpoints::Warnings;
-use mutirao_client::engine::naming::{name_in_job, nested};
-use mutirao_client::engine::saving::{copy_result, copy_stream, left_behind, parent_warning, save_directory};
-use mutirao_client::engine::scripts::Placement;
-use mutirao_client::files::datasets::Datasets;
-use mutirao_client::files::edits::Edits;
-use mutirao_client::files::inputs::{Exclusions, Inputs, Naming};
+use mutirao_client::engine::checkpoints::CheckpointWarnings;
+use mutirao_client::engine::naming::{name_in_job, nested_inputs};
+use mutirao_client::engine::saving::{copy_result, copy_stream, left_behind_message, parent_warning, save_directory};
+use mutirao_client::engine::scripts::InputPlacement;
+use mutirao_client::files::datasets::JobDatasets;
+use mutirao_client::files::edits::EditTracker;
+use mutirao_client::files::inputs::{Exclusions, InputFiles, InputNaming};
 use mutirao_client::files::outputs::JobOutputs;
-use mutirao_client::files::saved::Saved;
-use mutirao_client::files::{WATCHER, Watcher, is_dash, max_file_bytes, replace};
+use mutirao_client::files::saved::SavedOutputs;
+use mutirao_client::files::{TRANSFER_OBSERVER, TransferObserver, is_dash, max_file_bytes, replace};
 use mutirao_files::attached::{all_ours, wanted};
 use mutirao_files::local::at;
 use mutirao_files::{Name, Node};
@@ -34,7 +34,7 @@ use crate::cli::path;
 
 /// Installs the transfer observer, which prints notes and, on a terminal, a progress bar for each large file.
 pub(crate) fn show_transfers() {
-    WATCHER.get_or_init(|| Watcher {
+    TRANSFER_OBSERVER.get_or_init(|| TransferObserver {
         progress: |name, bytes| {
             let style = ProgressStyle::with_template("{msg} {wide_bar} {bytes}/{total_bytes}, {eta} left");
             let bar = ProgressBar::new(bytes).with_style(style.expect("the template is valid"));
@@ -109,13 +109,13 @@ pub(crate) struct OutputSaver<'a> {
     pub(crate) dir: Option<&'a Path>,
     /// The paths in `files` that were also inputs of the job. `None` if only its master knows.
     pub(crate) inputs: Option<&'a [PathBuf]>,
-    pub(crate) saved: &'a Saved,
+    pub(crate) saved: &'a SavedOutputs,
     /// The edit tracker and the job's command line, for an update whose job edits its inputs.
-    pub(crate) edits: Option<(&'a Edits, &'a str)>,
+    pub(crate) edits: Option<(&'a EditTracker, &'a str)>,
 }
 
 impl SubmitFileArgs {
-    pub(crate) fn saver<'a>(&'a self, saved: &'a Saved) -> OutputSaver<'a> {
+    pub(crate) fn saver<'a>(&'a self, saved: &'a SavedOutputs) -> OutputSaver<'a> {
         OutputSaver { files: &self.output, dir: self.output_dir.as_deref(), inputs: None, saved, edits: None }
     }
 
@@ -125,42 +125,46 @@ impl SubmitFileArgs {
     }
 
     /// Scans the paths of `--dataset`.
-    pub(crate) fn datasets(&self) -> Result<Datasets, String> {
-        Datasets::shared(&self.dataset).map_err(|error| format!("--dataset {error}"))
+    pub(crate) fn datasets(&self) -> Result<JobDatasets, String> {
+        JobDatasets::shared(&self.dataset).map_err(|error| format!("--dataset {error}"))
     }
 
     /// Finds the inputs of one job.
-    pub(crate) fn inputs(&self, master: &Connection, params: &Json) -> io::Result<Inputs> {
+    pub(crate) fn inputs(&self, master: &Connection, params: &Json) -> io::Result<InputFiles> {
         let exclusions =
-            self.exclude.exclusions(master.another(), self.output_dir.as_deref()).map_err(io::Error::other)?;
-        let Placement { naming, misplaced } = Placement::of(&self.input, params);
+            self.exclude.exclusions(master.duplicate(), self.output_dir.as_deref()).map_err(io::Error::other)?;
+        let InputPlacement { naming, misplaced } = InputPlacement::of(&self.input, params);
         if let Some(input) = misplaced {
             eprintln!("warning: {}", super::paths::flattened_input_note(&input));
         }
-        let mut inputs = Inputs::with_datasets(&self.input, &self.dataset, naming, &exclusions)?;
+        let mut inputs = InputFiles::with_datasets(&self.input, &self.dataset, naming, &exclusions)?;
         // Only require file modes if the command contains `./`. Some file systems mark every file as executable, and
         // `sh job.sh` must keep working on older workers.
         inputs.is_mode_optional = !params.as_str().contains("./");
         self.params_file.as_deref().map_or(Ok(()), |path| inputs.add_params(path))?;
         let is_named = self.input.iter().any(|path| path.file_name().is_some_and(|name| name == PARAMS_FILE));
         if is_named && matches!(params.as_str(), "null" | "{}") {
-            inputs.give_params()?;
+            inputs.use_params_file()?;
         }
         Ok(inputs)
     }
 
     /// The inputs that are placed at the top of the job's directory, without their parent directories.
     pub(super) fn flattened_inputs(&self, params: &Json) -> Vec<Name> {
-        if Placement::of(&self.input, params).naming == Naming::LastPart { nested(&self.input) } else { Vec::new() }
+        if InputPlacement::of(&self.input, params).naming == InputNaming::LastPart {
+            nested_inputs(&self.input)
+        } else {
+            Vec::new()
+        }
     }
 
     /// Whether the job transfers files, and therefore runs in its own directory.
-    pub(crate) fn transfers_files(&self, inputs: &Inputs) -> bool {
+    pub(crate) fn transfers_files(&self, inputs: &InputFiles) -> bool {
         !inputs.is_empty() || !self.input.is_empty() || self.has_outputs()
     }
 
     /// The files of `--output` that are among these inputs.
-    pub(crate) fn outputs_among(&self, inputs: &Inputs) -> Vec<PathBuf> {
+    pub(crate) fn outputs_among(&self, inputs: &InputFiles) -> Vec<PathBuf> {
         self.output.iter().filter(|path| inputs.has(path)).cloned().collect()
     }
 }
@@ -184,10 +188,10 @@ impl OutputSaver<'_> {
     pub(crate) fn finish(
         &self,
         master: &Connection,
-        outcome: Result<Reply, AskError>,
+        outcome: Result<NodeReply, AskError>,
         json: bool,
         streamed: bool,
-        render: impl FnOnce(Result<Reply, AskError>, bool) -> CommandOutput,
+        render: impl FnOnce(Result<NodeReply, AskError>, bool) -> CommandOutput,
     ) -> CommandOutput {
         let job = match outcome.as_ref().map(|reply| &reply.message.body) {
             Ok(Body::JobAnswer(answer)) if answer.job.status.is_ended() => answer.job.clone(),
@@ -198,27 +202,27 @@ impl OutputSaver<'_> {
             _ => return render(outcome, streamed),
         };
         let saver = OutputSaver { saved: &self.saved.for_job(&job.job_id), ..*self };
-        mutirao_client::engine::terminal::Warnings::default().tell(&job, master, super::progress::show);
-        Warnings::default().tell(&job.job_id, job.result.as_ref(), super::progress::show);
+        mutirao_client::engine::terminal::TerminalWarnings::default().report(&job, master, super::progress::show);
+        CheckpointWarnings::default().report(&job.job_id, job.result.as_ref(), super::progress::show);
         let outputs = JobOutputs::new(master, &job.job_id, job.result.as_ref(), Arc::default());
         let result = &outputs.result;
         if let Some(warning) = parent_warning(&job.job_id, result) {
             eprintln!("warning: {warning}");
         }
         let is_long = result.as_str() == RESULT_IN_FILE;
-        let is_cut = !streamed && command_result::left_out(result).is_some();
+        let is_cut = !streamed && command_result::truncation_note(result).is_some();
         let is_stored = || is_long || (is_cut && outputs.tree().is_ok_and(|tree| !tree.is_empty()));
         if !self.is_wanted() && (json || !is_stored()) {
             let mut shown = render(outcome, streamed);
             if result.member(LEFT_BEHIND_FIELD).is_some() {
-                shown.err.extend(left_behind(&outputs).map(|text| format!("warning: {text}\n")));
+                shown.err.extend(left_behind_message(&outputs).map(|text| format!("warning: {text}\n")));
             }
             return shown;
         }
         let mut shown = render(outcome, true);
         // Files left behind are only an error with `--output-dir`. With `--output` alone, the user has named all wanted
         // files.
-        match left_behind(&outputs) {
+        match left_behind_message(&outputs) {
             Some(text) if self.dir.is_some() => shown = shown.with_errors([text]),
             Some(text) => shown.err += &format!("warning: {text}\n"),
             None => {}
@@ -235,7 +239,7 @@ impl OutputSaver<'_> {
             if json {
                 return Ok(());
             }
-            let has_streams = command_result::stream(result, Stream::Err).is_some() && !streamed;
+            let has_streams = command_result::stream_tail(result, Stream::Err).is_some() && !streamed;
             if !prints || is_long || has_streams {
                 shown.out.clear();
             }
@@ -271,8 +275,8 @@ impl OutputSaver<'_> {
     fn save_and_record(&self, outputs: &JobOutputs, job: &JobView) -> io::Result<bool> {
         let Some((edits, line)) = self.edits else { return self.save(outputs, job) };
         let mut took_result = false;
-        edits.accept(0, &job.job_id, false);
-        Edits::record([edits], (&job.job_id, line), self.saved, || {
+        edits.on_accepted(0, &job.job_id, false);
+        EditTracker::record([edits], (&job.job_id, line), self.saved, || {
             took_result = self.save(outputs, job)?;
             Ok((job.status == JobStatus::Ok).then(Vec::new))
         })?;
@@ -299,7 +303,7 @@ impl OutputSaver<'_> {
             let name = wanted(tree, &outputs.result, &name_in_job(path), self.files.len() == 1);
             match name.as_ref().and_then(|name| Some((name, tree.get(name)?))) {
                 Some((_, Node::File(file))) => {
-                    self.saved.make_way(path, fs::Metadata::is_file)?;
+                    self.saved.clear_path(path, fs::Metadata::is_file)?;
                     found.push((path.clone(), *file));
                 }
                 Some((name, _)) if !is_dash(path) => all = all.and(save_directory(outputs, name, path, self.saved)),
@@ -327,10 +331,10 @@ impl OutputSaver<'_> {
         let has_content = !is_dash(path) && path.metadata().is_ok_and(|it| it.len() > 0);
         let was_input = || self.inputs.map_or_else(|| outputs.had_as_input(path), |inputs| inputs.contains(path));
         // An update may overwrite the file as its first run would have, unless the job produced nothing.
-        let is_updated = self.saved.updates(path) && !(at_top.is_empty() && is_empty(&outputs.result));
+        let is_updated = self.saved.is_updating(path) && !(at_top.is_empty() && is_empty(&outputs.result));
         if has_content
             && !is_updated
-            && (!own.is_empty() || is_empty(&outputs.result) || left_behind(outputs).is_some() || was_input())
+            && (!own.is_empty() || is_empty(&outputs.result) || left_behind_message(outputs).is_some() || was_input())
         {
             let detail = format!("the job has delivered no such output; the file is unchanged{hint}");
             return Err(at(path)(io::Error::other(detail)));
@@ -343,7 +347,7 @@ impl OutputSaver<'_> {
         }
         if !hint.is_empty() && !is_dash(path) {
             eprintln!("warning: {} gets what the job has printed{hint}", path.display());
-        } else if command_result::stream(&outputs.result, Stream::Out).is_some() && !is_dash(path) {
+        } else if command_result::stream_tail(&outputs.result, Stream::Out).is_some() && !is_dash(path) {
             let path = path.display();
             if is_empty(&outputs.result) {
                 eprintln!("warning: the job wrote no file {path} and printed nothing, so that file is empty");
@@ -351,7 +355,7 @@ impl OutputSaver<'_> {
                 eprintln!("note: the job wrote no file {path}, so that file gets what the job has printed");
             }
         }
-        let printed = match outputs.ours(Stream::Out.as_str())?.or(outputs.ours(RESULT_FILE)?) {
+        let printed = match outputs.internal_output(Stream::Out.as_str())?.or(outputs.internal_output(RESULT_FILE)?) {
             Some(file) => outputs.save(vec![(path.clone(), file)], self.saved),
             None => replace(path, job.job_id.as_str(), self.saved, |out| copy_result(outputs, out)),
         };
@@ -361,5 +365,5 @@ impl OutputSaver<'_> {
 
 /// Whether a command has printed nothing on standard output, or another service has no result.
 fn is_empty(result: &Json) -> bool {
-    command_result::stream(result, Stream::Out).map_or(result.as_str() == "null", |(end, _)| end.is_empty())
+    command_result::stream_tail(result, Stream::Out).map_or(result.as_str() == "null", |(end, _)| end.is_empty())
 }

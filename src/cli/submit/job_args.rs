@@ -8,13 +8,13 @@ use clap::Args;
 use mutirao_batch::fields::{parse_batch, parse_checkpoint, parse_env, parse_name};
 use mutirao_batch::inputs::Shell;
 use mutirao_cli_support::option_types::{DurationArg, JobTimeout};
-use mutirao_client::ask::Conversation;
-use mutirao_client::batches::Keep;
+use mutirao_client::ask::RequestChannel;
+use mutirao_client::batches::KeepPolicy;
 use mutirao_client::engine::command::needs_with_setup;
 use mutirao_client::engine::naming::name_in_job;
-use mutirao_client::engine::terminal::{Inherited, Survey, exported};
-use mutirao_client::engine::{Mode, Plan, for_long_output};
-use mutirao_client::files::bundle::Bundle;
+use mutirao_client::engine::terminal::{InheritedEnv, TerminalSurvey, exported};
+use mutirao_client::engine::{BatchMode, BatchPlan, long_output_set};
+use mutirao_client::files::bundle::CondaBundle;
 use mutirao_client::waiting::record_of;
 use mutirao_wire::batch::digest;
 use mutirao_wire::setup::Setup;
@@ -84,7 +84,7 @@ pub(crate) struct JobSettings {
 
     /// What [`JobSettings::complete`] has found for `--inherit-env`.
     #[arg(skip)]
-    pub(crate) inherited: Option<Inherited>,
+    pub(crate) inherited: Option<InheritedEnv>,
 
     /// Run this setup command once per worker; it runs before the first job, in a directory with the inputs shared by
     /// all jobs, which is cached until they change. Jobs can use the files it creates
@@ -106,7 +106,7 @@ pub(crate) struct JobSettings {
 
     /// What [`JobSettings::prepare_conda`] has made.
     #[arg(skip)]
-    pub(crate) bundle: Option<Box<Bundle>>,
+    pub(crate) bundle: Option<Box<CondaBundle>>,
 
     /// The datasets that stay in place. A setup finds them there.
     #[arg(skip)]
@@ -159,7 +159,7 @@ impl JobSettings {
         if self.inherit_env {
             let mut variables = exported();
             variables.0.extend(mutirao_service::locale::own_zone().map(|zone| ("TZ".to_owned(), zone.into())));
-            let inherited = Inherited::new(variables, self.conda.is_some());
+            let inherited = InheritedEnv::new(variables, self.conda.is_some());
             self.inherited = Some(inherited.map_err(|error| format!("--inherit-env cannot store its key: {error}"))?);
         }
         self.in_place = datasets.iter().filter(|path| path.is_absolute()).cloned().collect();
@@ -205,18 +205,18 @@ impl JobSettings {
     }
 
     /// The plan of a run with these settings.
-    pub(crate) fn plan(&self, to: &ToArgs, again: bool, has_inputs: bool) -> Plan {
-        let keep = if again { Keep::Nothing } else { Keep::Good };
-        let mode = if self.update { Mode::Update(keep) } else { Mode::Add };
-        let mut plan = Plan::new(to.open(), self.options(), mode, super::progress::show);
+    pub(crate) fn plan(&self, to: &ToArgs, again: bool, has_inputs: bool) -> BatchPlan {
+        let keep = if again { KeepPolicy::Nothing } else { KeepPolicy::UnlessFailed };
+        let mode = if self.update { BatchMode::Update(keep) } else { BatchMode::Add };
+        let mut plan = BatchPlan::new(to.open(), self.options(), mode, super::progress::show);
         plan.again = again;
-        plan.is_attended = std::io::IsTerminal::is_terminal(&std::io::stderr());
-        plan.survey = Some(Survey::new(exported(), std::env::current_dir().unwrap_or_default()));
+        plan.is_interactive = std::io::IsTerminal::is_terminal(&std::io::stderr());
+        plan.survey = Some(TerminalSurvey::new(exported(), std::env::current_dir().unwrap_or_default()));
         plan.inherited.clone_from(&self.inherited);
         plan.misses_edits = self.update && !has_inputs && !again;
         if self.setup.is_some() {
             // Workers distinguish runs of a setup by their file sets, so jobs without inputs share an empty set.
-            plan.options.files = Some(for_long_output());
+            plan.options.files = Some(long_output_set());
         }
         plan
     }
@@ -308,7 +308,7 @@ pub(crate) fn parse_timeout(text: &str) -> Result<DurationArg, String> {
 }
 
 /// Prints the default time limit that the master applied to a command submitted without one.
-pub(crate) fn note_time_limit(master: &mut dyn Conversation, job: &JobId) {
+pub(crate) fn note_time_limit(master: &mut dyn RequestChannel, job: &JobId) {
     let short = literal!(RecordsQuery { newest: Some(1), ..RecordsQuery::default() });
     let limit = match record_of(master, job, short).and_then(|record| record.timeout) {
         Some(limit) if limit >= MAX_JOB_TIME => return,

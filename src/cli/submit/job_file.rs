@@ -13,21 +13,21 @@ use indicatif::ProgressBar;
 use mutirao_batch::inputs::Shell;
 use mutirao_batch::job_file::{CheckedJob, JobFileDefaults, JobFileReader, JobPosition, SpoolingReader};
 use mutirao_batch::result_lines::{FileJobInfo, row, rows};
-use mutirao_client::advisor::Advisor;
-use mutirao_client::command_result::is_cut;
+use mutirao_client::advisor::JobAdvisor;
+use mutirao_client::command_result::is_truncated;
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::command::CommandOptions;
-use mutirao_client::engine::exchange::Exchange;
-use mutirao_client::engine::pipeline::Pipeline;
-use mutirao_client::engine::results::{ResultsError, Tally, results};
-use mutirao_client::engine::scripts::Placement;
-use mutirao_client::engine::shelf::Backlog;
-use mutirao_client::engine::submitter::{Job, Verdict};
-use mutirao_client::engine::twice::WrittenTwice;
-use mutirao_client::engine::{self, Draft, Next, Plan, Summary, Supply};
-use mutirao_client::files::datasets::Datasets;
-use mutirao_client::files::inputs::{Inputs, Naming};
-use mutirao_client::waiting::nobody_offers;
+use mutirao_client::engine::exchange::PipelinedRequests;
+use mutirao_client::engine::pipeline::SendWindow;
+use mutirao_client::engine::results::{OutcomeCounts, ResultsError, collect_results};
+use mutirao_client::engine::scripts::InputPlacement;
+use mutirao_client::engine::spill_map::SpillQueue;
+use mutirao_client::engine::submitter::{EncodedJob, SubmitVerdict};
+use mutirao_client::engine::written_twice::WrittenTwice;
+use mutirao_client::engine::{self, BatchPlan, JobDraft, JobSource, NextJob, SubmitSummary};
+use mutirao_client::files::datasets::JobDatasets;
+use mutirao_client::files::inputs::{InputFiles, InputNaming};
+use mutirao_client::waiting::check_no_worker;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::setup::Setup;
 use mutirao_wire::spelling::spelled;
@@ -86,7 +86,7 @@ struct JobFile<'a> {
     options: JobOptions,
     setup: Option<Setup>,
     written_twice: WrittenTwice,
-    datasets: Datasets,
+    datasets: JobDatasets,
 }
 
 /// The results of validating a job file.
@@ -106,11 +106,11 @@ impl JobFileStats {
     fn add(
         &mut self,
         position: JobPosition,
-        Draft { submit, options, .. }: Draft,
-        plan: &mut Plan,
+        JobDraft { submit, options, .. }: JobDraft,
+        plan: &mut BatchPlan,
     ) -> Result<(), String> {
-        let copy = Draft::new(submit.clone(), options.clone());
-        Job::new(&plan.record.run, position.to_string(), copy, ()).map_err(|error| error.to_string())?;
+        let copy = JobDraft::new(submit.clone(), options.clone());
+        EncodedJob::new(&plan.record.run, position.to_string(), copy, ()).map_err(|error| error.to_string())?;
         self.total += 1;
         let newness = |option: &&str| [checkpoint::OPTIONS, batch::OPTIONS].iter().position(|newer| newer == option);
         plan.newer_option = options.newer_option(&submit).into_iter().chain(plan.newer_option).max_by_key(newness);
@@ -128,17 +128,17 @@ impl JobFileStats {
 }
 
 impl<'a> JobFile<'a> {
-    fn new(args: &'a SubmitArgs, path: &'a Path, plan: &Plan) -> Result<JobFile<'a>, SubmitCommandError> {
+    fn new(args: &'a SubmitArgs, path: &'a Path, plan: &BatchPlan) -> Result<JobFile<'a>, SubmitCommandError> {
         let setup = args.job.setup(Shell::Sh).map_err(SubmitCommandError::Other)?;
         let written_twice = WrittenTwice::find(&args.to.open(), &plan.options, &args.files.paths());
         let datasets = args.files.datasets().map_err(SubmitCommandError::Other)?;
         Ok(JobFile { args, path, options: plan.options.clone(), setup, written_twice, datasets })
     }
 
-    fn find_inputs(&self) -> Result<Inputs, SubmitCommandError> {
+    fn find_inputs(&self) -> Result<InputFiles, SubmitCommandError> {
         let exclusions =
             self.args.files.exclude.exclusions(self.args.to.open(), None).map_err(SubmitCommandError::Other)?;
-        Inputs::for_many(&self.args.files.input, &self.args.files.dataset, Naming::LastPart, &exclusions)
+        InputFiles::find_for_batch(&self.args.files.input, &self.args.files.dataset, InputNaming::LastPart, &exclusions)
             .map_err(SubmitCommandError::Other)
     }
 
@@ -166,7 +166,7 @@ impl<'a> JobFile<'a> {
             has_files: !files.input.is_empty() || files.dataset.iter().any(|path| path.is_relative()),
         };
         let settings = JobFileDefaults { defaults, options: &self.options, command };
-        let review = |draft: Draft| {
+        let review = |draft: JobDraft| {
             if job.update && (draft.submit.key.is_some() || draft.options.batch != self.options.batch) {
                 return Err("with --update, a job can have neither a `KEY` nor another `BATCH`".to_owned());
             }
@@ -177,7 +177,11 @@ impl<'a> JobFile<'a> {
     }
 
     /// Checks every line, and completes the plan and the inputs. Returns the jobs, and the digest of the file.
-    fn check(&self, plan: &mut Plan, inputs: &mut Inputs) -> Result<(FileJobSource<'_>, Vec<u8>), SubmitCommandError> {
+    fn check(
+        &self,
+        plan: &mut BatchPlan,
+        inputs: &mut InputFiles,
+    ) -> Result<(FileJobSource<'_>, Vec<u8>), SubmitCommandError> {
         let JobFile { args, path, .. } = self;
         let read_error = |error| self.read_error(error);
         let source: Box<dyn Read> = if path.as_os_str() == "-" {
@@ -189,7 +193,7 @@ impl<'a> JobFile<'a> {
         let mut reader = JobFileReader::new(&mut text);
         let mut stats = JobFileStats::default();
         let saved = &args.files.saved(&args.job);
-        let incidental = inputs.leave_out_saved(saved);
+        let incidental = inputs.exclude_saved_outputs(saved);
         let mut misplaced = None;
         plan.batches.clear();
         // Stop at an overlong line unless bad lines are skipped, because it may never end.
@@ -198,7 +202,7 @@ impl<'a> JobFile<'a> {
         {
             if let Ok(draft) = &draft {
                 inputs.add_named(incidental.named(&draft.submit.params, &[], saved), saved)?;
-                misplaced = misplaced.or_else(|| Placement::copies(&args.files.input, &draft.submit.params).1);
+                misplaced = misplaced.or_else(|| InputPlacement::copies(&args.files.input, &draft.submit.params).1);
             }
             if let Err(what) = draft.and_then(|draft| stats.add(position, draft, plan)) {
                 stats.bad.add(position.line, what);
@@ -243,7 +247,7 @@ impl<'a> JobFile<'a> {
     }
 
     /// Sets the plan's shared inputs, and resumes any interrupted run with the same file, variables, setup and inputs.
-    fn resume(&self, plan: &mut Plan, mut run_key: Vec<u8>, mut inputs: Inputs) {
+    fn resume(&self, plan: &mut BatchPlan, mut run_key: Vec<u8>, mut inputs: InputFiles) {
         if !self.args.job.env.is_empty() {
             run_key.extend(spelled("%", &[&self.args.job.env]).0.bytes());
         }
@@ -252,7 +256,7 @@ impl<'a> JobFile<'a> {
                 .extend(spelled("Setup { command: %, name: %, run: None, inputs: None }", &[command, name]).0.bytes());
         }
         run_key.extend(self.args.job.run_key_paths().0.bytes());
-        run_key.extend(self.datasets.spelled().bytes());
+        run_key.extend(self.datasets.fingerprint().bytes());
         // In records from earlier releases, the key also covers the files' modification times.
         let with_times = [&run_key, inputs.root().to_string().as_bytes()].concat();
         if !inputs.is_empty() {
@@ -286,13 +290,13 @@ struct FileJobSource<'a> {
     refused: InputProblems,
     /// How many of the jobs counted as refused may nevertheless have been accepted.
     unsure: usize,
-    advisors: Vec<Advisor>,
+    advisors: Vec<JobAdvisor>,
     /// The error for the last job that the engine rejected.
     rejected: Option<engine::Error>,
 }
 
 impl FileJobSource<'_> {
-    fn next_valid(&mut self) -> Result<Option<(JobPosition, Draft)>, SubmitCommandError> {
+    fn next_valid(&mut self) -> Result<Option<(JobPosition, JobDraft)>, SubmitCommandError> {
         while let Some((position, draft)) = self.file.read(&mut self.reader)? {
             let Ok(mut draft) = draft else { continue };
             self.supplied += 1;
@@ -307,14 +311,15 @@ impl FileJobSource<'_> {
     /// Prints the summary, and returns the exit code.
     fn finish(
         self,
-        sent: Summary<FileJobInfo>,
+        sent: SubmitSummary<FileJobInfo>,
         results: Option<CollectResult>,
         watch: &SubmitMonitor,
     ) -> Result<u8, SubmitCommandError> {
-        let Summary { outcome, took, submitter, is_mixed } = sent;
+        let SubmitSummary { outcome, elapsed, submitter, is_mixed } = sent;
         self.bar.finish_and_clear();
         self.refused.print("line");
-        let sum = summary(&submitter.exchange.jobs, self.unsure, submitter.earlier, self.stats.bad.count, took);
+        let sum =
+            summary(&submitter.exchange.jobs, self.unsure, submitter.already_submitted, self.stats.bad.count, elapsed);
         // With `--json` or `--wait`, standard output is reserved for answers or results.
         let is_reserved = self.file.args.json || results.is_some();
         let printed = if is_reserved { writeln!(io::stderr(), "{sum}") } else { writeln!(io::stdout(), "{sum}") };
@@ -332,42 +337,42 @@ impl FileJobSource<'_> {
     }
 }
 
-impl Supply for FileJobSource<'_> {
-    type About = FileJobInfo;
+impl JobSource for FileJobSource<'_> {
+    type JobInfo = FileJobInfo;
 
-    fn next(&mut self) -> io::Result<Next<FileJobInfo>> {
-        let Some((position, draft)) = self.next_valid().map_err(io::Error::other)? else { return Ok(Next::End) };
+    fn next(&mut self) -> io::Result<NextJob<FileJobInfo>> {
+        let Some((position, draft)) = self.next_valid().map_err(io::Error::other)? else { return Ok(NextJob::End) };
         let about = FileJobInfo { place: position, key: draft.submit.key.clone() };
-        Ok(Next::Job(Box::new(draft), position.to_string(), about))
+        Ok(NextJob::Job(Box::new(draft), position.to_string(), about))
     }
 
-    fn reject(&mut self, error: engine::Error) {
+    fn on_rejected(&mut self, error: engine::Error) {
         self.rejected = Some(error);
     }
 
-    fn settle(&mut self, verdicts: &[(FileJobInfo, Verdict)], master: &Connection) {
+    fn on_verdicts(&mut self, verdicts: &[(FileJobInfo, SubmitVerdict)], master: &Connection) {
         let args = self.file.args;
         if args.wait.is_none() {
             self.bar.inc(verdicts.len() as u64);
         }
         for (FileJobInfo { place: position, key }, verdict) in verdicts {
             match verdict {
-                Verdict::Accepted(id) => {
+                SubmitVerdict::Accepted(id) => {
                     let is_first = self.stats.firsts.values().any(|first| first == position);
-                    if is_first && let Some(note) = nobody_offers(&mut args.to.open(), id) {
+                    if is_first && let Some(note) = check_no_worker(&mut args.to.open(), id) {
                         self.bar.suspend(|| eprintln!("line {position}: {note}"));
                     }
                     if is_first {
                         let bar = self.bar.clone();
                         self.advisors
-                            .extend(Advisor::start(master, id, move |note| bar.suspend(|| eprintln!("{note}"))));
+                            .extend(JobAdvisor::start(master, id, move |note| bar.suspend(|| eprintln!("{note}"))));
                     }
                     if self.stats.first_without_limit == Some(*position) {
-                        self.bar.suspend(|| note_time_limit(&mut master.another(), id));
+                        self.bar.suspend(|| note_time_limit(&mut master.duplicate(), id));
                     }
                 }
-                Verdict::Refused(why) | Verdict::Unsure(why) => {
-                    let is_unsure = matches!(verdict, Verdict::Unsure(_));
+                SubmitVerdict::Refused(why) | SubmitVerdict::InDoubt(why) => {
+                    let is_unsure = matches!(verdict, SubmitVerdict::InDoubt(_));
                     self.unsure += usize::from(is_unsure);
                     self.refused.add(position, why.clone());
                     if args.wait.is_some() {
@@ -382,7 +387,7 @@ impl Supply for FileJobSource<'_> {
 }
 
 /// The job outcome counts, and the number of truncated results.
-type CollectResult = Result<(Tally, usize), ResultsError>;
+type CollectResult = Result<(OutcomeCounts, usize), ResultsError>;
 
 /// Prints the results of the accepted jobs, and the progress.
 fn wait_for(
@@ -390,27 +395,34 @@ fn wait_for(
     wait: WaitLimit,
     total: usize,
     bar: &ProgressBar,
-    accepted: &Backlog<FileJobInfo>,
+    accepted: &SpillQueue<FileJobInfo>,
 ) -> CollectResult {
     let until = wait.0.map(|wait| Instant::now() + wait);
     let mut last_report = Instant::now();
     let mut truncated = 0;
-    let mut seen = Tally::default();
-    let counts = results(accepted, Exchange::patient(&args.to.open(), show), until, &mut |jobs, counts| {
-        for job in jobs.iter().filter(|job| job.result.is_some_and(is_cut)) {
-            truncated += 1;
-            let id = printable(job.id.as_str());
-            bar.suspend(|| eprintln!("line {}: the result of job {id} has only a part of its output", job.about.place));
-        }
-        seen = counts;
-        let Tally { ok, failed, .. } = counts;
-        if bar.is_hidden() && last_report.elapsed() >= PROGRESS_INTERVAL {
-            last_report = Instant::now();
-            eprintln!("{} of {total} jobs have ended, {failed} of them failed", ok + failed);
-        }
-        bar.set_position((ok + failed) as u64);
-        bar.suspend(|| io::stdout().write_all(&rows(jobs)).and_then(|()| io::stdout().flush()))
-    });
+    let mut seen = OutcomeCounts::default();
+    let counts = collect_results(
+        accepted,
+        PipelinedRequests::long_polling(&args.to.open(), show),
+        until,
+        &mut |jobs, counts| {
+            for job in jobs.iter().filter(|job| job.result.is_some_and(is_truncated)) {
+                truncated += 1;
+                let id = printable(job.id.as_str());
+                bar.suspend(|| {
+                    eprintln!("line {}: the result of job {id} has only a part of its output", job.info.place)
+                });
+            }
+            seen = counts;
+            let OutcomeCounts { ok, failed, .. } = counts;
+            if bar.is_hidden() && last_report.elapsed() >= PROGRESS_INTERVAL {
+                last_report = Instant::now();
+                eprintln!("{} of {total} jobs have ended, {failed} of them failed", ok + failed);
+            }
+            bar.set_position((ok + failed) as u64);
+            bar.suspend(|| io::stdout().write_all(&rows(jobs)).and_then(|()| io::stdout().flush()))
+        },
+    );
     match counts {
         // A closed pipe is not an error, but failures seen so far must still be reported.
         Err(ResultsError::Output(error))
@@ -439,7 +451,7 @@ fn report_results(results: CollectResult) -> (u8, bool) {
 
 /// Formats a summary such as `10000 accepted in 0.31 s (32258/s), 0 refused`. `before` counts the jobs accepted in an
 /// interrupted run.
-fn summary(jobs: &Pipeline, unsure: usize, before: usize, bad: usize, took: Duration) -> String {
+fn summary(jobs: &SendWindow, unsure: usize, before: usize, bad: usize, took: Duration) -> String {
     let seconds = took.as_secs_f64();
     // Avoid a division by zero.
     let rate = jobs.accepted as f64 / seconds.max(1e-6);
@@ -463,18 +475,18 @@ fn summary(jobs: &Pipeline, unsure: usize, before: usize, bad: usize, took: Dura
 
 #[cfg(test)]
 mod tests {
-    use mutirao_client::engine::pipeline::Fate;
+    use mutirao_client::engine::pipeline::SubmitOutcome;
 
     use super::*;
 
     #[test]
     fn the_summary_shows_rate_refusals_duplicates_and_skipped_lines() {
-        let mut jobs = Pipeline::new(3);
-        jobs.take();
-        jobs.settle(0, Fate::Accepted { known: false });
-        jobs.settle(1, Fate::Refused("no".to_owned()));
+        let mut jobs = SendWindow::new(3);
+        jobs.take_sendable();
+        jobs.on_answer(0, SubmitOutcome::Accepted { known: false });
+        jobs.on_answer(1, SubmitOutcome::Refused("no".to_owned()));
         assert_eq!(summary(&jobs, 0, 0, 0, Duration::from_millis(500)), "1 accepted in 0.50 s (2/s), 1 refused");
-        jobs.settle(2, Fate::Accepted { known: true });
+        jobs.on_answer(2, SubmitOutcome::Accepted { known: true });
         let text = summary(&jobs, 0, 0, 4, Duration::from_millis(500));
         assert_eq!(text, "2 accepted in 0.50 s (4/s), 1 refused, 1 were known by their keys, 4 invalid lines skipped");
     }

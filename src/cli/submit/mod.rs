@@ -19,15 +19,15 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use mutirao_batch::fields::parse_key;
 use mutirao_batch::inputs::{Shell, bash_warning};
-use mutirao_client::advisor::Advisor;
-use mutirao_client::ask::{AskError, Conversation, Reply};
+use mutirao_client::advisor::JobAdvisor;
+use mutirao_client::ask::{AskError, NodeReply, RequestChannel};
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::command::CommandOptions;
-use mutirao_client::engine::twice::WrittenTwice;
-use mutirao_client::engine::{Draft, Plan, for_long_output, new_key, single};
-use mutirao_client::files::edits::{Candidate, Edits};
-use mutirao_client::files::saved::Saved;
-use mutirao_client::waiting::{Waiting, nobody_offers};
+use mutirao_client::engine::written_twice::WrittenTwice;
+use mutirao_client::engine::{BatchPlan, JobDraft, long_output_set, new_key, single};
+use mutirao_client::files::edits::{EditCandidate, EditTracker};
+use mutirao_client::files::saved::SavedOutputs;
+use mutirao_client::waiting::{JobWaiter, check_no_worker};
 use mutirao_os::PROGRAM;
 use mutirao_wire::batch::digest;
 use mutirao_wire::command::CommandSpec;
@@ -195,12 +195,14 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Result<u8
     if let Some((edits, inputs)) = edits.as_ref().zip(draft.files.as_ref()) {
         let has_dependencies = draft.options.after.is_some() || args.files.dataset.iter().any(|it| it.is_absolute());
         let targets = among_inputs.clone();
-        edits.share(inputs);
+        edits.set_shared_inputs(inputs);
         if !args.dry_run {
             edits.start(&new_key());
         }
-        draft.done_by =
-            edits.skips(Candidate { number: 0, values: "", line, targets, own_inputs: None, has_dependencies }, saved);
+        draft.done_by = edits.already_applied_by(
+            EditCandidate { number: 0, values: "", line, targets, own_inputs: None, has_dependencies },
+            saved,
+        );
     }
     if args.dry_run {
         return preview(plan, [Ok(draft)], args.json);
@@ -222,7 +224,7 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Result<u8
     let mut printed = OutputWriter::for_new_job(draft.options.retry_on_exit);
     if args.cancel_on_interrupt {
         let watched = interruption::cancel_on_interrupt(
-            master.another(),
+            master.duplicate(),
             draft.submit.key.clone().unwrap_or_default(),
             target.cloned(),
         );
@@ -250,7 +252,7 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Result<u8
         }
     }
     if let (Ok(_), Some(batch)) = (&outcome, &draft.options.batch) {
-        mutirao_client::batches::Census::await_part(&master, batch);
+        mutirao_client::batches::BatchSummary::await_propagation(&master, batch);
     }
     if let Ok(reply) = &outcome {
         printed.fetch_rest(&master, reply);
@@ -266,7 +268,7 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Result<u8
     Ok(shown.with_errors(errors).print())
 }
 
-fn has_exited(reply: &Reply) -> bool {
+fn has_exited(reply: &NodeReply) -> bool {
     let Body::JobAnswer(answer) = &reply.message.body else { return false };
     answer.job.result.as_ref().is_some_and(|result| result.member("EXIT").is_some())
 }
@@ -295,7 +297,12 @@ fn warn_of_mistakes(args: &SubmitArgs, submit: &Submit) {
 }
 
 /// Builds the job draft, checking its paths and collecting its inputs.
-fn draft(args: &SubmitArgs, submit: Submit, plan: &Plan, saved: &Saved) -> Result<Draft, SubmitCommandError> {
+fn draft(
+    args: &SubmitArgs,
+    submit: Submit,
+    plan: &BatchPlan,
+    saved: &SavedOutputs,
+) -> Result<JobDraft, SubmitCommandError> {
     if !args.dry_run {
         WrittenTwice::find(&args.to.open(), &plan.options, &args.files.paths()).check(&submit.params)?;
     }
@@ -303,7 +310,7 @@ fn draft(args: &SubmitArgs, submit: Submit, plan: &Plan, saved: &Saved) -> Resul
     let mut inputs = args.files.inputs(&args.to.open(), &submit.params)?;
     args.files.leave_out_saved(&mut inputs, &submit.params, saved)?;
     // Use an empty input key, so that all versions of a batch's single job match each other.
-    let mut draft = Draft { input: Some(String::new()), ..Draft::new(submit, plan.options.clone()) };
+    let mut draft = JobDraft { input: Some(String::new()), ..JobDraft::new(submit, plan.options.clone()) };
     let command = CommandOptions {
         inherited: args.job.inherited.as_ref(),
         checkpoints: &args.job.checkpoint,
@@ -323,16 +330,16 @@ fn draft(args: &SubmitArgs, submit: Submit, plan: &Plan, saved: &Saved) -> Resul
     draft.files = are_sent.then_some(inputs);
     if args.is_shell() && plan.wait.is_none() {
         // Nobody is streaming the output, so store it in full: a dependent job would fail on truncated output.
-        draft.options.files.get_or_insert_with(for_long_output);
+        draft.options.files.get_or_insert_with(long_output_set);
     }
     Ok(draft)
 }
 
 impl SubmitArgs {
-    fn plan(&self) -> Plan {
+    fn plan(&self) -> BatchPlan {
         let mut plan =
             self.job.plan(&self.to, self.again, !self.files.input.is_empty() || !self.files.dataset.is_empty());
-        plan.forgotten.outputs.clone_from(&self.files.output);
+        plan.unsent_files.outputs.clone_from(&self.files.output);
         plan.survey.iter_mut().for_each(|survey| survey.refuses_copy = self.for_make);
         plan.wait = self.time_limit();
         plan
@@ -340,19 +347,19 @@ impl SubmitArgs {
 
     /// The record of files that earlier updates with this command edited in place. `None` if this command cannot edit
     /// its inputs.
-    fn edits(&self, submit: &Submit, saved: &Saved) -> Option<Edits> {
+    fn edits(&self, submit: &Submit, saved: &SavedOutputs) -> Option<EditTracker> {
         let batch = self.job.options().batch?.to_string();
         let command = digest([submit.params.as_str(), &batch]);
         let may_edit = self.job.update && !self.files.input.is_empty() && !self.files.output.is_empty();
-        may_edit.then(|| Edits::open(command, Some(batch), self.again, (!self.dry_run).then_some(saved)))
+        may_edit.then(|| EditTracker::open(command, Some(batch), self.again, (!self.dry_run).then_some(saved)))
     }
 
     /// The settings for waiting for the job, with the time limit counted from now.
-    fn waiter<'a>(&self, print: &'a mut dyn FnMut(&JobOutput), pause: &'a mut dyn FnMut(Duration)) -> Waiting<'a> {
+    fn waiter<'a>(&self, print: &'a mut dyn FnMut(&JobOutput), pause: &'a mut dyn FnMut(Duration)) -> JobWaiter<'a> {
         // Don't stream output that may be saved to a file. It is fetched afterwards.
         let output = if self.is_shell() && !self.files.has_outputs() { Watch::Bytes } else { Watch::No };
         let until = self.time_limit().flatten().map(|wait| Instant::now() + wait);
-        Waiting { until, output, print, told: None, pause, tell: |text| eprintln!("{text}") }
+        JobWaiter { until, output, print, on_accepted: None, pause, notify: |text| eprintln!("{text}") }
     }
 
     /// Builds the job from the arguments. The error names the invalid argument.
@@ -415,15 +422,15 @@ impl SubmitArgs {
 /// Submits the job and prints the master's notes about it. Afterwards, `master` points to the master that has the job.
 fn send(
     args: &SubmitArgs,
-    draft: &Draft,
+    draft: &JobDraft,
     master: &mut Connection,
     printed: &mut OutputWriter,
-) -> Result<Reply, AskError> {
+) -> Result<NodeReply, AskError> {
     let waits = args.time_limit().is_some();
     let mut open = |address: &Address| {
         let mut connection = args.to.open();
-        connection.move_to(address);
-        Box::new(connection) as Box<dyn Conversation>
+        connection.switch_to(address);
+        Box::new(connection) as Box<dyn RequestChannel>
     };
     let note_limit = |master: &mut Connection, id: &JobId| {
         if args.is_shell() && draft.submit.timeout.is_none() {
@@ -433,7 +440,7 @@ fn send(
     let advise = |master: &Connection, id: &JobId| {
         let has_software =
             software::is_needed(&draft.options.needs) || software::runs_usual_python(&draft.submit.params);
-        if has_software { Advisor::start(master, id, |note| eprintln!("{note}")) } else { None }
+        if has_software { JobAdvisor::start(master, id, |note| eprintln!("{note}")) } else { None }
     };
     let mut advisors = Vec::new();
     let mut on_accepted = |id: &JobId, master: &Address| {
@@ -447,13 +454,13 @@ fn send(
     };
     let mut print = |output: &JobOutput| printed.write(output);
     let mut pause = sleep;
-    let mut waiting = Waiting { told: Some(&mut on_accepted), ..args.waiter(&mut print, &mut pause) };
+    let mut waiting = JobWaiter { on_accepted: Some(&mut on_accepted), ..args.waiter(&mut print, &mut pause) };
     let (other, reply) = single::send(draft, master, &mut open, &mut waiting, waits)?;
     if let Some(other) = other {
-        master.move_to(other.address());
+        master.switch_to(other.address());
     }
     if !waits && let Body::JobAnswer(answer) = &reply.message.body {
-        if let Some(note) = nobody_offers(master, &answer.job.job_id) {
+        if let Some(note) = check_no_worker(master, &answer.job.job_id) {
             eprintln!("note: {note}");
         }
         note_limit(master, &answer.job.job_id);
@@ -462,7 +469,7 @@ fn send(
     Ok(reply)
 }
 
-fn format_result(args: &SubmitArgs, outcome: Result<Reply, AskError>, streamed: bool) -> CommandOutput {
+fn format_result(args: &SubmitArgs, outcome: Result<NodeReply, AskError>, streamed: bool) -> CommandOutput {
     let style = OutputStyle::for_stdout(args.json);
     let (line, answer) = match outcome.and_then(|reply| reply.read::<JobAnswer>(&args.to.to)) {
         Ok(read) => read,
@@ -485,7 +492,7 @@ fn format_result(args: &SubmitArgs, outcome: Result<Reply, AskError>, streamed: 
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use mutirao_client::scripted::{Act, Script, redirect};
+    use mutirao_client::scripted::{ScriptStep, ScriptedNode, redirect};
     use mutirao_wire::{ErrorAnswer, ErrorCode, JobAnswer, JobStatus, JobTask, JobView};
 
     use super::*;
@@ -505,26 +512,26 @@ mod tests {
         parsed(words).unwrap_or_else(|error| panic!("{words:?}: {error}"))
     }
 
-    fn answer(status: JobStatus, result: Option<&str>) -> Act {
+    fn answer(status: JobStatus, result: Option<&str>) -> ScriptStep {
         let job = JobView { result: result.and_then(Json::new), ..job(status) };
-        Act::Say(Body::JobAnswer(Box::new(JobAnswer { task: JobTask::Submit, duplicate: false, job })))
+        ScriptStep::Answer(Body::JobAnswer(Box::new(JobAnswer { task: JobTask::Submit, duplicate: false, job })))
     }
 
     /// Runs the command against a scripted node. Returns the outcome and the SUBMITs that were sent.
-    fn run(words: &[&str], steps: impl IntoIterator<Item = Act>) -> (CommandOutput, Vec<Submit>) {
+    fn run(words: &[&str], steps: impl IntoIterator<Item = ScriptStep>) -> (CommandOutput, Vec<Submit>) {
         let args = args(words);
-        let script = Script::new("127.0.0.1:9101", steps);
+        let script = ScriptedNode::new("127.0.0.1:9101", steps);
         let submit = args.submit().unwrap();
-        let mut open = |address: &Address| Box::new(script.at(address)) as Box<dyn Conversation>;
+        let mut open = |address: &Address| Box::new(script.at(address)) as Box<dyn RequestChannel>;
         let outcome = single::send(
-            &Draft::new(submit, args.job.options()),
+            &JobDraft::new(submit, args.job.options()),
             &mut script.at(&args.to.to),
             &mut open,
             &mut args.waiter(&mut |_| {}, &mut |_| {}),
             args.time_limit().is_some(),
         )
         .map(|(_, reply)| reply);
-        let sent = script.told().into_iter().filter_map(|body| match body {
+        let sent = script.requests().into_iter().filter_map(|body| match body {
             Body::Submit(submit) => Some(*submit),
             _ => None,
         });
@@ -612,10 +619,11 @@ mod tests {
 
     #[test]
     fn a_submission_is_retried_with_the_same_key_after_a_lost_answer() {
-        let (shown, sent) = run(&["a"], [Act::Close, Act::Refuse, Act::Close, answer(JobStatus::Queued, None)]);
+        let (shown, sent) =
+            run(&["a"], [ScriptStep::Close, ScriptStep::Refuse, ScriptStep::Close, answer(JobStatus::Queued, None)]);
         assert_eq!((shown.code, sent.len()), (exit::OK, 3));
         assert!(sent.iter().all(|submit| submit.key == sent[0].key));
-        let (shown, sent) = run(&["a"], (0..500).map(|_| Act::Close));
+        let (shown, sent) = run(&["a"], (0..500).map(|_| ScriptStep::Close));
         assert_eq!(shown.code, exit::FAILURE);
         let caveat = format!("may have been accepted: ask for it with the key `{}`", sent[0].key.as_ref().unwrap());
         assert!(shown.err.contains("closed the connection") && shown.err.contains(&caveat), "{}", shown.err);
@@ -642,7 +650,7 @@ mod tests {
     #[test]
     fn a_refusal_is_one_sentence_on_standard_error() {
         let full = ErrorAnswer::new("SUBMIT", ErrorCode::QueueFull, "the queue holds 5 jobs");
-        let (shown, sent) = run(&["a"], [Act::Say(Body::Error(Box::new(full)))]);
+        let (shown, sent) = run(&["a"], [ScriptStep::Answer(Body::Error(Box::new(full)))]);
         assert_eq!((shown.code, sent.len()), (exit::FAILURE, 1));
         assert!(shown.err.ends_with("(QUEUE_FULL); trying again may help\n"), "{}", shown.err);
     }

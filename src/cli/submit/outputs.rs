@@ -4,9 +4,9 @@ use std::io;
 
 use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::files::incidental::named_paths;
-use mutirao_client::files::inputs::Inputs;
+use mutirao_client::files::inputs::InputFiles;
 use mutirao_client::files::is_dash;
-use mutirao_client::files::saved::Saved;
+use mutirao_client::files::saved::SavedOutputs;
 use mutirao_files::listing::escape;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::shell_word;
@@ -30,22 +30,27 @@ impl SubmitFileArgs {
         options.map(|(option, path)| format!(" {option} {}", shell_word(&path.to_string_lossy()))).collect()
     }
 
-    pub(super) fn saved(&self, job: &JobSettings) -> Saved {
-        Saved::new(job.options().batch.as_ref(), self.output.iter().chain(&self.output_dir).cloned(), job.update)
+    pub(super) fn saved(&self, job: &JobSettings) -> SavedOutputs {
+        SavedOutputs::new(job.options().batch.as_ref(), self.output.iter().chain(&self.output_dir).cloned(), job.update)
     }
 
     /// Excludes the batch's saved outputs from the inputs, unless the job refers to them by name.
-    pub(super) fn leave_out_saved(&self, inputs: &mut Inputs, params: &Json, saved: &Saved) -> io::Result<()> {
+    pub(super) fn leave_out_saved(
+        &self,
+        inputs: &mut InputFiles,
+        params: &Json,
+        saved: &SavedOutputs,
+    ) -> io::Result<()> {
         let outputs = Vec::from_iter(self.output.iter().map(|path| name_in_job(path)));
-        let named = inputs.leave_out_saved(saved).named(params, &outputs, saved);
+        let named = inputs.exclude_saved_outputs(saved).named(params, &outputs, saved);
         inputs.add_named(named, saved)
     }
 
     /// Registers the wanted outputs with `saved` and in the job's parameters. Call it after comparing the job with
     /// earlier ones, because `--output` is not part of a job's identity.
-    pub(super) fn expect_outputs(&self, submit: &mut Submit, saved: &Saved) {
+    pub(super) fn expect_outputs(&self, submit: &mut Submit, saved: &SavedOutputs) {
         for path in self.output.iter().chain(&self.output_dir) {
-            saved.expect(path, self.input.iter().any(|input| name_in_job(input) == name_in_job(path)));
+            saved.expect_output(path, self.input.iter().any(|input| name_in_job(input) == name_in_job(path)));
         }
         let mut spec = CommandSpec::parse(&submit.params);
         if self.output.is_empty() || !is_shell(&submit.service, &submit.method) || !spec.is_object() {
@@ -58,7 +63,7 @@ impl SubmitFileArgs {
             let name = name_in_job(path);
             // Don't always create an output's directory in advance: `mkdir out` fails if it exists, and so may a script
             // written for an earlier release. Those releases required the user to create the local directory.
-            let is_expected = || named.contains(&name) || path.parent().is_some_and(|dir| saved.has_made(dir));
+            let is_expected = || named.contains(&name) || path.parent().is_some_and(|dir| saved.has_created(dir));
             if name.depth() > 1 && (named.iter().any(|dir| name.is_below(dir)) || !is_expected()) {
                 without_directories.push(escape(&name));
             }

@@ -29,7 +29,7 @@ const OTHER_ACCOUNT: &str = "note: jobs run in the account of their worker, whic
 /// Suggests `--input` if a failed command could not find a file that exists in the current directory, and explains a
 /// permission error. `moved` lists the inputs that were sent without their directories.
 pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[Name]) -> Option<String> {
-    let (errors, _) = result.and_then(|result| command_result::stream(result, Stream::Err)).unwrap_or_default();
+    let (errors, _) = result.and_then(|result| command_result::stream_tail(result, Stream::Err)).unwrap_or_default();
     let error_text = format!("{}\n{}", String::from_utf8_lossy(&errors), reason.unwrap_or_default());
     let Some(file) = missing_file(&error_text, Path::is_file) else {
         if let Some(dir) = missing_directory(&error_text, Path::is_dir) {

@@ -10,8 +10,8 @@ use crossbeam_channel::RecvTimeoutError;
 use indicatif::style::TemplateError;
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use mutirao_cli_support::interrupts::interrupts;
-use mutirao_client::engine::submitter::Progress;
-use mutirao_client::engine::{self, Draft, Event, GIVE_UP, Plan, Run};
+use mutirao_client::engine::submitter::SubmitProgress;
+use mutirao_client::engine::{self, BatchPlan, BatchRun, EngineEvent, JobDraft, SUBMIT_TIMEOUT};
 use mutirao_os::PROGRAM;
 use mutirao_wire::text::printable;
 use serde_json::json;
@@ -71,18 +71,18 @@ impl SubmitCommandError {
 }
 
 /// Prints an event of the engine.
-pub(crate) fn show(event: Event<'_>) {
+pub(crate) fn show(event: EngineEvent<'_>) {
     match event {
         // A closed pipe is not an error; the jobs are still submitted.
-        Event::Answer(line) => _ = writeln!(io::stdout(), "{line}"),
+        EngineEvent::Answer(line) => _ = writeln!(io::stdout(), "{line}"),
         event => print_over_bar(&event.to_string()),
     }
 }
 
 /// Prints what an update with these jobs would do, and returns the exit code.
 pub(crate) fn preview(
-    plan: Plan,
-    drafts: impl IntoIterator<Item = Result<Draft, SubmitCommandError>>,
+    plan: BatchPlan,
+    drafts: impl IntoIterator<Item = Result<JobDraft, SubmitCommandError>>,
     json: bool,
 ) -> Result<u8, SubmitCommandError> {
     let batch = plan.options.batch.as_ref().map(ToString::to_string).unwrap_or_default();
@@ -158,7 +158,7 @@ pub(crate) struct SubmitMonitor(Arc<Mutex<MonitorState>>);
 impl SubmitMonitor {
     /// Starts monitoring until the process exits. `resume_hint` says how to continue after an interruption.
     pub(crate) fn start(
-        run: &Run,
+        run: &BatchRun,
         resume_hint: String,
         bar: &ProgressBar,
     ) -> Result<SubmitMonitor, SubmitCommandError> {
@@ -197,7 +197,7 @@ impl SubmitMonitor {
     }
 
     /// Records the engine's progress. It is called before and after each round of requests.
-    pub(crate) fn update(&self, progress: Progress) {
+    pub(crate) fn update(&self, progress: SubmitProgress) {
         let mut watched = self.lock();
         if !progress.is_waiting || watched.progress.accepted != progress.accepted {
             watched.since = None;
@@ -234,7 +234,7 @@ impl SubmitMonitor {
 #[derive(Default)]
 struct MonitorState {
     total: Option<usize>,
-    progress: Progress,
+    progress: SubmitProgress,
     /// How to submit the remaining jobs after an interruption.
     resume_hint: String,
     /// When the submission stalled, and when that was last reported.
@@ -255,11 +255,13 @@ impl MonitorState {
             return None;
         }
         self.last_report = Some(now);
-        let Progress { trouble: problem, is_full, .. } = &self.progress;
+        let SubmitProgress { last_error: problem, is_full, .. } = &self.progress;
         let reason = if problem.is_empty() { "the master has not answered yet" } else { problem };
         let end = match is_full {
             true => "the others follow when there is room".to_owned(),
-            false => format!("giving up after {} s without progress", GIVE_UP.saturating_sub(now - since).as_secs()),
+            false => {
+                format!("giving up after {} s without progress", SUBMIT_TIMEOUT.saturating_sub(now - since).as_secs())
+            }
         };
         Some(format!("waiting: {}. {} jobs are accepted; {end}", printable(reason), self.accepted_text()))
     }
@@ -278,13 +280,13 @@ mod tests {
     fn a_wait_is_reported_with_its_reason_at_intervals() {
         let start = Instant::now();
         let problem = "the disk is full".to_owned();
-        let progress = Progress { accepted: 5, trouble: problem, ..Progress::default() };
+        let progress = SubmitProgress { accepted: 5, last_error: problem, ..SubmitProgress::default() };
         let mut watched = MonitorState { total: Some(9), progress, since: Some(start), ..MonitorState::default() };
         assert_eq!(watched.report(start + Duration::from_secs(1)), None);
         let text = watched.report(start + FIRST_REPORT_AFTER).unwrap();
         assert!(text.contains("the disk is full. 5 of 9 jobs are accepted; giving up after 58 s"), "{text}");
         assert_eq!(watched.report(start + FIRST_REPORT_AFTER * 2), None);
-        watched.progress.trouble.clear();
+        watched.progress.last_error.clear();
         assert!(watched.report(start + FIRST_REPORT_AFTER + REPORT_INTERVAL).unwrap().contains("has not answered"));
         watched.since = None;
         assert_eq!(watched.report(start + FIRST_REPORT_AFTER + REPORT_INTERVAL * 2), None);

@@ -12,7 +12,7 @@ use clap::Args;
 use crossbeam_channel::bounded;
 use mutirao_batch::fields::parse_batch;
 use mutirao_client::connection::ConnectionError;
-use mutirao_client::engine::relay::Relay;
+use mutirao_client::engine::relay::JobRelay;
 use mutirao_os::PROGRAM;
 use mutirao_wire::BatchName;
 use mutirao_wire::batch::OPTIONS;
@@ -67,7 +67,7 @@ pub(crate) fn run(args: &BridgeArgs) -> Result<u8, Box<dyn Error>> {
     let (output, unwritten) = bounded::<Vec<u8>>(MAX_UNREAD);
     let print = move || unwritten.iter().try_for_each(|bytes| io::stdout().write_all(&bytes));
     thread::Builder::new().spawn(print)?;
-    let relay = Relay::start(master, args.batch.as_ref(), mutirao_service::locale::own_zone(), output)?;
+    let relay = JobRelay::start(master, args.batch.as_ref(), mutirao_service::locale::own_zone(), output)?;
     let mut input = io::BufReader::with_capacity(64 << 10, io::stdin());
     let mut line = Vec::new();
     while input.read_until(b'\n', &mut line).is_ok() && line.ends_with(b"\n") && !line.trim_ascii().is_empty() {
@@ -77,7 +77,7 @@ pub(crate) fn run(args: &BridgeArgs) -> Result<u8, Box<dyn Error>> {
         }
     }
     if args.keep_jobs {
-        relay.keep_jobs();
+        relay.detach_jobs();
     }
-    Ok(if relay.end()? { exit::OK } else { exit::FAILURE })
+    Ok(if relay.shut_down()? { exit::OK } else { exit::FAILURE })
 }

@@ -64,7 +64,7 @@ pub(crate) fn run(args: &SendArgs) -> u8 {
         Ok(to) => to,
         Err(why) => return exit::error(exit::USAGE, why),
     };
-    let client = Connection::new(to.first_reachable(), to.timeout.0).showing(credentials::current());
+    let client = Connection::new(to.first_reachable(), to.timeout.0).with_credentials(credentials::current());
     let mut session = SendSession { client, style, out: &mut out };
     let outcome = if lines.is_empty() {
         session.lines(BufReader::new(Decoder::new(io::stdin())).lines(), args.follow)

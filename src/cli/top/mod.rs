@@ -69,7 +69,7 @@ pub(crate) fn run(args: &TopArgs) -> u8 {
 
 /// A connection that prints nothing while it waits.
 fn open(to: &ToArgs) -> Connection {
-    to.open().another()
+    to.open().duplicate()
 }
 
 /// Calls `next` repeatedly on a background thread, until the returned receiver is dropped.

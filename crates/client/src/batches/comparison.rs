@@ -1,6 +1,6 @@
-//! Compares the jobs that a batch should have with those that it has. It does no I/O.
+//! Diffs the jobs that a batch should have against the jobs that it has, without doing any I/O.
 //!
-//! An earlier job is kept for at most one new job, so equal inputs stay separate jobs.
+//! Each existing job matches at most one new job, so duplicate inputs remain separate jobs.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,21 +11,23 @@ use mutirao_wire::command::{CommandSpec, may_have_datasets};
 use mutirao_wire::spelling::spelled;
 use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit};
 
-/// What decides the result of a job, apart from the outputs of its predecessors, which its master compares.
+/// Digests of everything that determines a job's result, except the outputs of its dependencies, which the master
+/// compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Identity {
-    /// What tells the job from the others of its batch. Jobs with the same `input` are versions of one job.
+pub(crate) struct JobIdentity {
+    /// Distinguishes the job from the others in its batch. Jobs with the same `input` are versions of one job.
     pub input: u64,
-    /// The service, the parameters, and the names of the predecessors.
+    /// A digest of the service, the parameters, and the names of the dependencies.
     pub command: u64,
     pub files: u64,
-    /// Limits and needs. They count only until the job has ended, because it may be waiting for the wrong ones.
+    /// A digest of the limits and needs. It matters only for unfinished jobs, which may be waiting because of the old
+    /// values.
     pub(super) settings: u32,
-    /// The conda environment. It only names the reason for a run, because `files` covers it.
+    /// A digest of the conda environment. It only serves to explain a rerun, because `files` also covers it.
     pub conda: Option<u16>,
 }
 
-/// The value of [`Identity::settings`].
+/// The value of [`JobIdentity::settings`].
 pub(super) fn settings_digest(submit: &Submit, options: &JobOptions) -> u32 {
     let Submit { priority, delay, timeout, attempts, .. } = submit;
     let JobOptions { queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, .. } = options;
@@ -36,34 +38,40 @@ pub(super) fn settings_digest(submit: &Submit, options: &JobOptions) -> u32 {
     digest([settings.0]) as u32
 }
 
-impl Identity {
-    /// `files` stands for the content of its input files.
-    pub(crate) fn of(submit: &Submit, options: &JobOptions, input: &str, files: &str) -> Identity {
+impl JobIdentity {
+    /// Computes a job's identity. `files` is a digest of its input files.
+    pub(crate) fn of(submit: &Submit, options: &JobOptions, input: &str, files: &str) -> JobIdentity {
         let names = |names: &[ServiceName]| Vec::from_iter(names.iter().map(ServiceName::as_str)).join(" ");
         let after = options.after.as_ref().map(|it| [names(&it.names), names(&it.any), it.take.join("\0")].join("\n"));
         let command = format!("{}.{} {}\n{}", submit.service, submit.method, submit.params, after.unwrap_or_default());
         let settings = settings_digest(submit, options);
-        Identity { input: digest([input]), command: digest([command]), files: digest([files]), settings, conda: None }
+        JobIdentity {
+            input: digest([input]),
+            command: digest([command]),
+            files: digest([files]),
+            settings,
+            conda: None,
+        }
     }
 
-    /// Like [`Identity::of`], for a job with this parsed command. The versions of its datasets and its conda environment
-    /// count as files. Without an `input`, the rest of its parameters tells it from the other jobs.
-    pub(crate) fn of_command(
+    /// Like [`JobIdentity::of`], for a job with a parsed command. The versions of its datasets and conda environment
+    /// count as files. If there is no `input`, the remaining parameters identify the job within its batch.
+    pub(crate) fn for_command(
         spec: &CommandSpec,
         submit: &Submit,
         options: &JobOptions,
         input: Option<&str>,
         files: &str,
-    ) -> Identity {
+    ) -> JobIdentity {
         let split = if may_have_datasets(&submit.params) { spec.split_versions() } else { None };
         let (submit, versions) = match split {
             Some((params, versions)) => (&Submit { params, ..submit.clone() }, versions),
             None => (submit, String::new()),
         };
         let input = input.unwrap_or(submit.params.as_str());
-        // A name has no room for more bits.
+        // Only 16 more bits fit into the encoded identity.
         let conda = spec.conda.as_ref().map(|conda| digest([&conda.id]) as u16);
-        Identity { conda, ..Identity::of(submit, options, input, &format!("{files}{versions}")) }
+        JobIdentity { conda, ..JobIdentity::of(submit, options, input, &format!("{files}{versions}")) }
     }
 
     /// The value for [`JobOptions::identity`].
@@ -72,11 +80,11 @@ impl Identity {
         ServiceName::new(format!("{:x}-{:x}-{:x}-{:x}{conda}", self.input, self.command, self.files, self.settings))
     }
 
-    /// `None` if the job has none, or that of another program.
-    pub(crate) fn of_job(job: &BatchJob) -> Option<Identity> {
+    /// Parses a job's stored identity. `None` if it has none, or one written by another program.
+    pub(crate) fn from_job(job: &BatchJob) -> Option<JobIdentity> {
         let mut parts = job.identity.as_ref()?.as_str().split('-').map(|part| u64::from_str_radix(part, 16).ok());
         let mut next = || parts.next().flatten();
-        Some(Identity {
+        Some(JobIdentity {
             input: next()?,
             command: next()?,
             files: next()?,
@@ -85,34 +93,35 @@ impl Identity {
         })
     }
 
-    fn work(self) -> [u64; 3] {
+    fn work_key(self) -> [u64; 3] {
         [self.input, self.command, self.files]
     }
 }
 
 /// Which of the unchanged jobs are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Keep {
+pub enum KeepPolicy {
     Nothing,
-    /// Those that are OK, or may still become so.
-    Good,
-    /// Also those that have failed.
-    Uncancelled,
+    /// Keep jobs that have succeeded or may still succeed.
+    UnlessFailed,
+    /// Keep failed jobs too.
+    UnlessCancelled,
 }
 
-/// What an update has kept, run and removed. As text it also says what has changed.
+/// A summary of the jobs that an update kept, ran and removed. Its `Display` form also gives the reasons for running
+/// them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UpdateReport {
-    /// How many jobs are unchanged, and stay with their results.
+    /// The number of unchanged jobs, which are kept with their results.
     pub kept: usize,
-    /// How many of these have not ended, and get another priority or other limits.
+    /// How many of the kept jobs are unfinished, and get a different priority or limits.
     pub rescheduled: usize,
-    /// How many results that an earlier update had displaced return to the batch without running.
+    /// The number of results that an earlier update had set aside, and that are restored without running again.
     pub restored: usize,
-    /// How many jobs run, for each reason.
+    /// The number of jobs to run, by reason.
     pub run: BTreeMap<&'static str, usize>,
-    /// How many jobs leave the batch without a new one in their place.
+    /// The number of jobs that are removed without a replacement.
     pub removed: usize,
     /// Some of the files whose changes make jobs run again.
     pub changed: BTreeSet<String>,
@@ -139,88 +148,90 @@ impl fmt::Display for UpdateReport {
     }
 }
 
-/// The state of one comparison.
+/// The state of comparing a batch's new jobs with its existing ones.
 #[derive(Default)]
-pub(crate) struct Comparison {
-    /// `None` once a job is kept, or is in `leaving`.
-    earlier: Vec<Option<BatchJob>>,
-    /// The indexes of those that may be kept, by their work and place. Of two runs, the later one comes first.
+pub(crate) struct BatchComparison {
+    /// The existing jobs. An entry becomes `None` once its job is kept or moved to `to_remove`.
+    existing: Vec<Option<BatchJob>>,
+    /// The indexes of the jobs that may be kept, by work key and position. Of two equal jobs, the later comes first.
     keepable: BTreeSet<([u64; 3], Option<u64>, Reverse<usize>)>,
-    /// The indexes of those that no new job stands for yet, by their input.
+    /// The indexes of the existing jobs that no new job has matched yet, by input.
     unclaimed: BTreeSet<(Option<u64>, Reverse<usize>)>,
-    /// The index of each job, once one is asked for by its id.
+    /// Maps job ids to indexes in `existing`. Built on first use.
     indexes: Option<BTreeMap<JobId, usize>>,
-    pub(super) leaving: Vec<JobId>,
-    /// The displaced jobs that return to the batch.
-    pub(super) returning: Vec<JobId>,
+    pub(super) to_remove: Vec<JobId>,
+    /// Jobs that an earlier update set aside, and that this one restores to the batch.
+    pub(super) to_restore: Vec<JobId>,
     pub(super) moves: Vec<NewPlace>,
-    /// Whether no work of the earlier jobs is to be used.
-    starts_afresh: bool,
-    /// The job that the last new one has replaced, if its checkpoint is as good for that one.
+    /// Whether all work of the existing jobs is discarded, including their checkpoints.
+    discards_all: bool,
+    /// The job that the latest new job replaced, if the new one can resume from its checkpoint.
     unfinished: Option<(usize, BatchJob)>,
     pub(crate) report: UpdateReport,
     pub(crate) rescheduling: super::reschedule::Rescheduling,
 }
 
-impl Comparison {
-    /// `jobs`: what the batch has, oldest first.
-    pub(crate) fn new(jobs: impl IntoIterator<Item = BatchJob>, keep: Keep) -> Comparison {
-        let mut comparison = Comparison { starts_afresh: keep == Keep::Nothing, ..Comparison::default() };
+impl BatchComparison {
+    /// Starts a comparison with the batch's existing `jobs`, oldest first.
+    pub(crate) fn new(jobs: impl IntoIterator<Item = BatchJob>, keep: KeepPolicy) -> BatchComparison {
+        let mut comparison =
+            BatchComparison { discards_all: keep == KeepPolicy::Nothing, ..BatchComparison::default() };
         for (index, job) in jobs.into_iter().enumerate() {
-            let identity = Identity::of_job(&job);
+            let identity = JobIdentity::from_job(&job);
             let is_keepable = match job.status {
                 JobStatus::Cancelled => false,
-                JobStatus::Nok | JobStatus::Buried => keep == Keep::Uncancelled,
-                _ => keep != Keep::Nothing,
+                JobStatus::Nok | JobStatus::Buried => keep == KeepPolicy::UnlessCancelled,
+                _ => keep != KeepPolicy::Nothing,
             };
             if let Some(identity) = identity.filter(|_| is_keepable && !job.is_outdated) {
-                // The jobs that are still in the batch come first.
-                let place = if job.is_displaced { Some(u64::MAX) } else { job.place };
-                comparison.keepable.insert((identity.work(), place, Reverse(index)));
+                // Prefer jobs that are still in the batch to those that were set aside.
+                let position = if job.is_displaced { Some(u64::MAX) } else { job.place };
+                comparison.keepable.insert((identity.work_key(), position, Reverse(index)));
             }
             if !job.is_displaced {
                 comparison.unclaimed.insert((identity.map(|it| it.input), Reverse(index)));
             }
-            comparison.earlier.push(Some(job));
+            comparison.existing.push(Some(job));
         }
         comparison
     }
 
-    /// Takes the next job that the batch should have. Returns the earlier job that is kept for it, if there is one.
-    pub(crate) fn find(&mut self, identity: Identity, place: Option<u64>) -> Option<JobId> {
+    /// Matches the next new job against the existing ones. Returns the id of the job to keep in its place, if any.
+    pub(crate) fn match_job(&mut self, identity: JobIdentity, position: Option<u64>) -> Option<JobId> {
         self.unfinished = None;
-        let same_work = (identity.work(), None, Reverse(usize::MAX))..=(identity.work(), Some(u64::MAX), Reverse(0));
+        let same_work =
+            (identity.work_key(), None, Reverse(usize::MAX))..=(identity.work_key(), Some(u64::MAX), Reverse(0));
         while let Some(entry) = self.keepable.range(same_work.clone()).next().copied() {
             self.keepable.remove(&entry);
             let (.., Reverse(index)) = entry;
             let fits = |job: &mut BatchJob| {
                 job.status.is_ended()
-                    || Identity::of_job(job) == Some(identity)
-                    || self.rescheduling.adopt(job, identity)
+                    || JobIdentity::from_job(job) == Some(identity)
+                    || self.rescheduling.try_reschedule(job, identity)
             };
-            let Some(job) = self.earlier[index].take_if(fits) else { continue };
-            return Some(self.claim(index, job, identity, place));
+            let Some(job) = self.existing[index].take_if(fits) else { continue };
+            return Some(self.claim(index, job, identity, position));
         }
         let why = self.replace(identity).unwrap_or("new");
         *self.report.run.entry(why).or_default() += 1;
         None
     }
 
-    /// Keeps this earlier job for the next new one, if the batch still has it.
-    pub(crate) fn keep(&mut self, id: &JobId, place: Option<u64>) {
+    /// Keeps the given existing job in place of the next new one, if it is still in the batch.
+    pub(crate) fn keep(&mut self, id: &JobId, position: Option<u64>) {
         let indexes = || {
-            self.earlier.iter().enumerate().filter_map(|(at, job)| Some((job.as_ref()?.job_id.clone(), at))).collect()
+            self.existing.iter().enumerate().filter_map(|(at, job)| Some((job.as_ref()?.job_id.clone(), at))).collect()
         };
         let indexes = self.indexes.take().unwrap_or_else(indexes);
         let Some(&index) = self.indexes.insert(indexes).get(id) else { return };
-        if let Some(identity) = self.earlier[index].as_ref().and_then(Identity::of_job)
-            && let Some(job) = self.earlier[index].take()
+        if let Some(identity) = self.existing[index].as_ref().and_then(JobIdentity::from_job)
+            && let Some(job) = self.existing[index].take()
         {
-            self.claim(index, job, identity, place);
+            self.claim(index, job, identity, position);
         }
     }
 
-    fn claim(&mut self, index: usize, job: BatchJob, identity: Identity, place: Option<u64>) -> JobId {
+    fn claim(&mut self, index: usize, job: BatchJob, identity: JobIdentity, place: Option<u64>) -> JobId {
         self.unclaimed.remove(&(Some(identity.input), Reverse(index)));
         if let Some(place) = place
             && job.place != Some(place)
@@ -229,7 +240,7 @@ impl Comparison {
         }
         if job.is_displaced {
             self.replace(identity);
-            self.returning.push(job.job_id.clone());
+            self.to_restore.push(job.job_id.clone());
             self.report.restored += 1;
         } else {
             self.report.kept += 1;
@@ -237,16 +248,16 @@ impl Comparison {
         job.job_id
     }
 
-    /// The jobs that could be kept for a new one if they had its command. Empty if one has that.
-    pub(crate) fn with_other_command(&self, new: Identity) -> Vec<&BatchJob> {
+    /// The keepable jobs that differ from `new` only in their command. Empty if one matches exactly.
+    pub(crate) fn with_other_command(&self, new: JobIdentity) -> Vec<&BatchJob> {
         let versions = self.keepable.range(([new.input, 0, 0], None, Reverse(usize::MAX))..);
         let versions = versions.take_while(|([input, ..], ..)| *input == new.input);
         let mut found = Vec::new();
         for (work, _, Reverse(index)) in versions.filter(|([.., files], ..)| *files == new.files) {
-            if *work == new.work() {
+            if *work == new.work_key() {
                 return Vec::new();
             }
-            found.extend(&self.earlier[*index]);
+            found.extend(&self.existing[*index]);
         }
         found
     }
@@ -255,16 +266,16 @@ impl Comparison {
     pub(crate) fn earlier_version(&self, input: u64) -> Option<&BatchJob> {
         let versions = (Some(input), Reverse(usize::MAX))..=(Some(input), Reverse(0));
         let (_, Reverse(index)) = self.unclaimed.range(versions).next()?;
-        self.earlier[*index].as_ref()
+        self.existing[*index].as_ref()
     }
 
-    /// Says why the earlier version of a job is not kept. `None` if there is none.
-    fn replace(&mut self, new: Identity) -> Option<&'static str> {
+    /// Marks the previous version of a job as replaced, and returns the reason. `None` if there is no previous version.
+    fn replace(&mut self, new: JobIdentity) -> Option<&'static str> {
         let input = Some(new.input);
         let (_, Reverse(index)) = *self.unclaimed.range((input, Reverse(usize::MAX))..=(input, Reverse(0))).next()?;
         self.unclaimed.remove(&(input, Reverse(index)));
-        let job = self.earlier[index].as_ref()?;
-        let old = Identity::of_job(job)?;
+        let job = self.existing[index].as_ref()?;
+        let old = JobIdentity::from_job(job)?;
         let why = match job.status {
             _ if old.conda != new.conda => "with changed conda packages",
             _ if old.command != new.command => "with a changed command, directory or variable",
@@ -277,38 +288,39 @@ impl Comparison {
             _ if old.settings != new.settings => "with changed options",
             _ => "unchanged",
         };
-        // A command that has failed with the same limits may have failed because of its checkpoint.
-        let may_go_on = job.status != JobStatus::Ok && (job.status != JobStatus::Nok || old.settings != new.settings);
-        if may_go_on && old.work() == new.work() && !job.is_outdated && !self.starts_afresh {
+        // Do not resume a job that failed with the same limits, because its checkpoint may have caused the failure.
+        let may_resume = job.status != JobStatus::Ok && (job.status != JobStatus::Nok || old.settings != new.settings);
+        if may_resume && old.work_key() == new.work_key() && !job.is_outdated && !self.discards_all {
             self.unfinished = Some((index, job.clone()));
         }
-        // A result stays until the end, but no slot is spent on a job that is going to leave.
-        self.leaving.extend(self.earlier[index].take_if(|job| job.status != JobStatus::Ok).map(|job| job.job_id));
+        // Keep a successful result until the update ends, but remove any other job now, so that it uses no slot.
+        self.to_remove.extend(self.existing[index].take_if(|job| job.status != JobStatus::Ok).map(|job| job.job_id));
         Some(why)
     }
 
-    /// The job from whose checkpoint the last new one may go on.
+    /// The job from whose checkpoint the latest new job may resume.
     pub(crate) fn unfinished(&self) -> Option<&BatchJob> {
         self.unfinished.as_ref().map(|(_, job)| job)
     }
 
-    /// Lets that job stay until the end, so that an interrupted update loses no checkpoint. `for_good`: also beyond.
-    pub(crate) fn spare_unfinished(&mut self, for_good: bool) {
+    /// Keeps the replaced unfinished job until the update ends, or `permanently`, so that an interrupted update loses
+    /// no checkpoint.
+    pub(crate) fn retain_unfinished(&mut self, permanently: bool) {
         let Some((index, job)) = self.unfinished.take() else { return };
-        self.leaving.retain(|id| *id != job.job_id);
+        self.to_remove.retain(|id| *id != job.job_id);
         self.keepable.retain(|(.., Reverse(other))| *other != index);
-        self.earlier[index] = (!for_good).then_some(job);
+        self.existing[index] = (!permanently).then_some(job);
     }
 
-    /// Lets the replaced jobs leave. `is_whole`: so do those that no new job stands for.
-    pub(crate) fn end(&mut self, is_whole: bool) -> UpdateReport {
-        if is_whole {
+    /// Marks the replaced jobs for removal. With `is_full_update`, jobs that no new job has matched are removed too.
+    pub(crate) fn finish(&mut self, is_full_update: bool) -> UpdateReport {
+        if is_full_update {
             self.report.removed = self.unclaimed.len();
         } else {
-            self.unclaimed.iter().for_each(|(_, Reverse(index))| self.earlier[*index] = None);
+            self.unclaimed.iter().for_each(|(_, Reverse(index))| self.existing[*index] = None);
         }
-        let rest = self.earlier.iter_mut().filter_map(Option::take);
-        self.leaving.extend(rest.filter(|job| !job.is_displaced).map(|job| job.job_id));
+        let rest = self.existing.iter_mut().filter_map(Option::take);
+        self.to_remove.extend(rest.filter(|job| !job.is_displaced).map(|job| job.job_id));
         self.report.rescheduled = self.rescheduling.count;
         self.report.clone()
     }
@@ -318,16 +330,16 @@ impl Comparison {
 mod tests {
     use super::*;
 
-    fn identity(input: u64) -> Identity {
-        Identity { input, command: 0, files: 0, settings: 0, conda: None }
+    fn identity(input: u64) -> JobIdentity {
+        JobIdentity { input, command: 0, files: 0, settings: 0, conda: None }
     }
 
-    fn comparison(jobs: &[(u64, JobStatus)]) -> Comparison {
-        let job = |(&(input, status), place): (&(u64, JobStatus), u64)| BatchJob {
-            job_id: JobId::new(place.to_string()).unwrap(),
+    fn comparison(jobs: &[(u64, JobStatus)]) -> BatchComparison {
+        let job = |(&(input, status), position): (&(u64, JobStatus), u64)| BatchJob {
+            job_id: JobId::new(position.to_string()).unwrap(),
             status,
             identity: identity(input).to_name(),
-            place: Some(place),
+            place: Some(position),
             is_outdated: false,
             is_undecided: false,
             changed: None,
@@ -335,38 +347,38 @@ mod tests {
             schedule: None,
             is_displaced: false,
         };
-        Comparison::new(jobs.iter().zip(1..).map(job), Keep::Good)
+        BatchComparison::new(jobs.iter().zip(1..).map(job), KeepPolicy::UnlessFailed)
     }
 
     #[test]
     fn an_identity_has_the_value_that_version_0_3_has_stored() {
         let submit = Submit { attempts: Some(2), ..Submit::to("a.b", &serde_json::json!([1])).unwrap() };
-        let name = Identity::of(&submit, &JobOptions::default(), "in", "files").to_name().unwrap();
+        let name = JobIdentity::of(&submit, &JobOptions::default(), "in", "files").to_name().unwrap();
         assert_eq!(name.as_str(), "fc9592ea161532a4-b89e2596b8352373-7aad4f1eeeac7c9f-5c47a85b");
     }
 
     #[test]
     fn a_job_is_kept_once_wherever_its_input_has_moved() {
         let mut batch = comparison(&[(7, JobStatus::Ok), (8, JobStatus::Ok), (9, JobStatus::Nok)]);
-        let found = [(8, 1), (8, 2), (9, 3)].map(|(input, place)| batch.find(identity(input), Some(place)));
+        let found = [(8, 1), (8, 2), (9, 3)].map(|(input, position)| batch.match_job(identity(input), Some(position)));
         assert_eq!(found, [JobId::new("2"), None, None]);
         assert_eq!(batch.moves, [NewPlace { job_id: JobId::new("2").unwrap(), place: 1 }]);
-        assert_eq!(batch.end(true).to_string(), "1 kept, 2 to run (1 failed before, 1 new), 1 to remove");
-        assert_eq!(Vec::from_iter(batch.leaving.iter().map(JobId::as_str)), ["3", "1"]);
+        assert_eq!(batch.finish(true).to_string(), "1 kept, 2 to run (1 failed before, 1 new), 1 to remove");
+        assert_eq!(Vec::from_iter(batch.to_remove.iter().map(JobId::as_str)), ["3", "1"]);
     }
 
     #[test]
     fn other_limits_replace_a_job_only_if_it_has_not_ended() {
         let mut batch = comparison(&[(1, JobStatus::Ok), (2, JobStatus::Queued)]);
-        let found = [1, 2].map(|input| batch.find(Identity { settings: 5, ..identity(input) }, Some(input)));
+        let found = [1, 2].map(|input| batch.match_job(JobIdentity { settings: 5, ..identity(input) }, Some(input)));
         assert_eq!(found, [JobId::new("1"), None]);
     }
 
     #[test]
     fn continuing_removes_only_the_jobs_that_it_replaces() {
         let mut batch = comparison(&[(1, JobStatus::Ok), (2, JobStatus::Ok)]);
-        batch.find(Identity { files: 5, ..identity(2) }, Some(1));
-        batch.end(false);
-        assert_eq!(batch.leaving, [JobId::new("2").unwrap()]);
+        batch.match_job(JobIdentity { files: 5, ..identity(2) }, Some(1));
+        batch.finish(false);
+        assert_eq!(batch.to_remove, [JobId::new("2").unwrap()]);
     }
 }

@@ -1,23 +1,24 @@
-//! Batches as a whole, for programs and for the command line. A part of a batch never passes for all of it.
+//! Operations on whole batches, for the library and the command line. An incomplete batch is never presented as
+//! complete.
 
-mod caution;
-mod census;
 mod comparison;
-mod marks;
-mod people;
+mod open_marks;
+mod owners;
 mod reschedule;
+mod summary;
 mod update;
+mod warnings;
 
-pub(crate) use caution::Caution;
-pub use census::{Census, Holding, has_records};
-pub(crate) use comparison::{Comparison, Identity};
-pub use comparison::{Keep, UpdateReport};
-pub use marks::OpenBatches;
+pub(crate) use comparison::{BatchComparison, JobIdentity};
+pub use comparison::{KeepPolicy, UpdateReport};
 use mutirao_wire::batch::{BatchChange, BatchQuery, OPTIONS, sort_by_place};
 use mutirao_wire::{ErrorCode, JobCounts, JobId, JobOptions, ServiceName, Submit, literal};
-pub(crate) use update::{Update, discard_displaced};
+pub use open_marks::OpenBatches;
+pub use summary::{BatchSummary, MasterBatches, supports_batch};
+pub(crate) use update::{BatchUpdate, discard_displaced};
+pub(crate) use warnings::UpdateWarnings;
 
-use crate::engine::{self, Draft, Mode, Plan};
+use crate::engine::{self, BatchMode, BatchPlan, JobDraft};
 use crate::{Client, Error};
 
 /// The number of jobs of all statuses.
@@ -27,77 +28,90 @@ pub fn total(counts: &JobCounts) -> u64 {
 }
 
 impl Client {
-    /// All jobs of a batch, in the order of their inputs. They need not have ended.
+    /// Lists all jobs of a batch, finished or not, in input order.
     ///
-    /// It is [`Error::Refused`] with `WRONG_STATE` if these would not be all: somebody still submits the batch, results
-    /// have expired, are lost or come from two versions of their predecessors, or a master with a part of it is away.
-    /// An unknown batch is `NOT_FOUND`.
+    /// Fails with [`Error::Refused`] and `WRONG_STATE` if the list would be incomplete: the batch is still being
+    /// submitted; results have expired, are lost or come from two versions of their dependencies; or a master with a
+    /// part of it is unavailable. An unknown batch is `NOT_FOUND`.
     pub fn batch(&mut self, name: &ServiceName) -> Result<Vec<JobId>, Error> {
-        let whole = |census: Census| {
-            let lacks = Vec::from_iter(census.merged().iter().flat_map(|(it, _)| it.gaps.describe(name.as_str())));
-            if lacks.is_empty() { Ok(census) } else { Err(census.refusal(ErrorCode::WrongState, lacks.join("; "))) }
+        let require_complete = |summary: BatchSummary| {
+            let missing = Vec::from_iter(summary.merged().iter().flat_map(|(it, _)| it.gaps.describe(name.as_str())));
+            if missing.is_empty() {
+                Ok(summary)
+            } else {
+                Err(summary.refusal(ErrorCode::WrongState, missing.join("; ")))
+            }
         };
-        let census = whole(self.census(name)?)?;
-        census.merged().iter().filter_map(|(batch, _)| batch.warning()).for_each(|warning| log::warn!("{warning}"));
-        census.notes(name).iter().for_each(|note| log::warn!("{note}"));
-        let mut jobs = census.jobs(&BatchQuery::of(name))?;
+        let summary = require_complete(self.batch_summary(name)?)?;
+        summary.merged().iter().filter_map(|(batch, _)| batch.warning()).for_each(|warning| log::warn!("{warning}"));
+        summary.notes(name).iter().for_each(|note| log::warn!("{note}"));
+        let mut jobs = summary.jobs(&BatchQuery::of(name))?;
         // Jobs may have expired while they were listed.
-        whole(self.census(name)?)?;
+        require_complete(self.batch_summary(name)?)?;
         sort_by_place(&mut jobs, |(_, job)| job.place);
         Ok(jobs.into_iter().map(|(_, job)| job.job_id).collect())
     }
 
-    /// Makes a batch consist of these jobs, and returns their ids in the same order. A job that the batch has from an
-    /// earlier update is kept unless it has failed, or its parameters, the content of its [upload](Client::upload) or the
-    /// outputs of its predecessors have changed. All other jobs of the batch are stopped and removed. A later
-    /// update restores those that have succeeded in a private directory, as long as the master has room for them.
+    /// Makes a batch consist of these jobs, and returns their ids in the same order. A job from an earlier update is
+    /// kept unless it has failed, or its parameters, the content of its [upload](Client::upload) or the outputs of its
+    /// dependencies have changed. All other jobs of the batch are stopped and removed. A later update restores those
+    /// that succeeded in a private directory, as long as the master has space to keep them.
     ///
-    /// The keys of the jobs are ignored. A job whose predecessors have not ended runs again, so wait for these first.
-    /// After an error the batch may count as incomplete, and the same call does what is left.
+    /// The jobs' keys are ignored. A job whose dependencies have not finished runs again, so wait for them first. After
+    /// an error the batch may count as incomplete; repeat the call to finish the update.
     pub fn update_batch(
         &mut self,
         name: &ServiceName,
         jobs: impl IntoIterator<Item = (Submit, JobOptions)>,
     ) -> Result<(Vec<JobId>, UpdateReport), Error> {
-        let of_all = literal!(JobOptions { batch: Some(name.clone()), ..JobOptions::default() });
-        let mut plan = Plan::new(self.node.another(), of_all, Mode::Update(Keep::Good), |event| log::debug!("{event}"));
+        let common_options = literal!(JobOptions { batch: Some(name.clone()), ..JobOptions::default() });
+        let mut plan = BatchPlan::new(
+            self.node.duplicate(),
+            common_options,
+            BatchMode::Update(KeepPolicy::UnlessFailed),
+            |event| log::debug!("{event}"),
+        );
         plan.newer_option = Some(OPTIONS);
-        let run = plan.start().map_err(engine::Error::published)?;
-        self.node.move_to(run.master());
+        let run = plan.start().map_err(engine::Error::into_public)?;
+        self.node.switch_to(run.master());
         let uploads = self.uploads.clone();
-        let drafts = jobs.into_iter().zip(1..).map(|((job, mut options), place)| {
+        let drafts = jobs.into_iter().zip(1..).map(|((job, mut options), position)| {
             let content =
                 options.files.as_ref().map(|set| uploads.get(set).cloned().unwrap_or_else(|| set.to_string()));
             let input = options.row.as_ref().and_then(|row| row.member("INPUTS")).map(|inputs| inputs.to_string());
             options.batch = Some(name.clone());
-            options.set_place(place);
-            Draft { input, content: content.unwrap_or_default(), ..Draft::new(Submit { key: None, ..job }, options) }
+            options.set_place(position);
+            JobDraft {
+                input,
+                content: content.unwrap_or_default(),
+                ..JobDraft::new(Submit { key: None, ..job }, options)
+            }
         });
-        let send = |draft: Draft| Ok(self.submit_with(draft.submit, &draft.options)?.job_id);
-        run.submit_in_turn(drafts, send).map_err(engine::Error::published)
+        let send = |draft: JobDraft| Ok(self.submit_with(draft.submit, &draft.options)?.job_id);
+        run.submit_sequentially(drafts, send).map_err(engine::Error::into_public)
     }
 
-    /// Declares a batch complete with the jobs that it has, although others have expired, were never submitted, or are
-    /// at a master that is away. Jobs that wait for it can then start.
+    /// Declares a batch complete with its current jobs, even though others have expired, were never submitted, or are
+    /// on an unavailable master. Jobs that depend on the batch can then start.
     pub fn close_batch(&mut self, name: &ServiceName) -> Result<(), Error> {
-        self.census(name)?.change(BatchChange::Close { name: name.clone() })
+        self.batch_summary(name)?.change(BatchChange::Close { name: name.clone() })
     }
 
-    /// Stops and removes all jobs of a batch, and deletes the files that no other job needs. It is refused while a job
-    /// waits for the batch, or a master with a part of it is away.
+    /// Stops and removes all jobs of a batch, and deletes the files that no other job needs. This is refused while a
+    /// job is waiting for the batch, or a master that holds part of it is unavailable.
     pub fn remove_batch(&mut self, name: &ServiceName) -> Result<(), Error> {
-        let census = self.census(name)?;
-        census.check_changeable(name)?;
-        census.change(BatchChange::Remove { name: name.clone() })
+        let summary = self.batch_summary(name)?;
+        summary.check_changeable(name)?;
+        summary.change(BatchChange::Remove { name: name.clone() })
     }
 
-    fn census(&mut self, name: &ServiceName) -> Result<Census, Error> {
-        self.node.roam().connect()?;
-        self.node.look_around();
-        let census = Census::take(&self.node, Some(name))?;
-        match census.merged().is_empty() {
-            true => Err(census.refusal(ErrorCode::NotFound, format!("the cluster has no batch `{name}`"))),
-            false => Ok(census),
+    fn batch_summary(&mut self, name: &ServiceName) -> Result<BatchSummary, Error> {
+        self.node.allow_failover().connect()?;
+        self.node.refresh_masters();
+        let summary = BatchSummary::fetch(&self.node, Some(name))?;
+        match summary.merged().is_empty() {
+            true => Err(summary.refusal(ErrorCode::NotFound, format!("the cluster has no batch `{name}`"))),
+            false => Ok(summary),
         }
     }
 }

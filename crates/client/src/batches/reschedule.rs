@@ -1,7 +1,8 @@
-//! Keeps an unfinished job in an update that changes only its priority, its limits or its number of attempts.
+//! Changes an unfinished job in place if an update affects only its priority, limits or number of attempts.
 //!
-//! An identity has one digest for all options. If the new job with the earlier job's schedule has the earlier digest,
-//! nothing else has changed. Earlier masters list no schedules, so their jobs are replaced.
+//! A job's identity has a single digest for all options. If the new job, combined with the old job's scheduling
+//! options, gives the old digest, then nothing else has changed. Older masters do not list scheduling options, so their
+//! jobs are replaced.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +11,13 @@ use mutirao_wire::schedule::{NewIdentity, Reschedule, Schedule};
 use mutirao_wire::{BatchName, Body, JobOptions, JobStatus, Submit};
 
 use super::comparison::settings_digest;
-use super::{Census, Identity};
+use super::{BatchSummary, JobIdentity};
 use crate::Error;
 
-/// How many jobs one request changes, so that it fits into a line.
-const AT_ONCE: usize = 250;
+/// The maximum number of jobs changed per request, so that it fits in one protocol line.
+const JOBS_PER_REQUEST: usize = 250;
 
-/// The changes of one update.
+/// The in-place changes to jobs that one update makes.
 #[derive(Default)]
 pub(crate) struct Rescheduling {
     /// The new job that is being compared.
@@ -24,13 +25,14 @@ pub(crate) struct Rescheduling {
     unsent: BTreeMap<Schedule, Vec<NewIdentity>>,
     /// How many jobs are rescheduled.
     pub(super) count: usize,
-    /// How many of them run on with their old limits.
+    /// How many rescheduled jobs keep running with their old limits.
     not_raised: u64,
 }
 
 impl Rescheduling {
-    /// Plans to give an earlier job the schedule and the identity of the wanted one. Returns false if it must be replaced.
-    pub(super) fn adopt(&mut self, job: &BatchJob, identity: Identity) -> bool {
+    /// Queues a change that gives an existing job the new job's scheduling options and identity. Returns false if it
+    /// must be replaced instead.
+    pub(super) fn try_reschedule(&mut self, job: &BatchJob, identity: JobIdentity) -> bool {
         let Some((schedule, identity)) = self.schedule_for(job).zip(identity.to_name()) else { return false };
         self.unsent.entry(schedule).or_default().push(NewIdentity { job_id: job.job_id.clone(), identity });
         self.count += 1;
@@ -47,12 +49,12 @@ impl Rescheduling {
             return None;
         }
         let old = listed.submitted.unwrap_or(listed.current);
-        let digest = Identity::of_job(job)?.settings;
+        let digest = JobIdentity::from_job(job)?.settings;
         let mut options = options.clone();
         options.needs = options.needs.with_memory_or_none(old.memory);
         // The listing does not say which values were defaults.
-        let spellings = [(None, None), (old.timeout, None), (None, old.attempts), (old.timeout, old.attempts)];
-        let is_rest_equal = spellings.into_iter().any(|(timeout, attempts)| {
+        let candidates = [(None, None), (old.timeout, None), (None, old.attempts), (old.timeout, old.attempts)];
+        let is_rest_equal = candidates.into_iter().any(|(timeout, attempts)| {
             settings_digest(&Submit { priority: old.priority as u8, timeout, attempts, ..submit.clone() }, &options)
                 == digest
         });
@@ -60,10 +62,10 @@ impl Rescheduling {
         is_rest_equal.then_some(Schedule { priority: priority.into(), timeout, memory, attempts })
     }
 
-    /// Sends the planned changes to all masters that have the batch, including those with copies.
-    pub(super) fn flush(&mut self, census: &Census, name: &BatchName) -> Result<(), Error> {
+    /// Sends the planned changes to all masters that have the batch, including those with replicas.
+    pub(super) fn flush(&mut self, summary: &BatchSummary, name: &BatchName) -> Result<(), Error> {
         for (schedule, jobs) in std::mem::take(&mut self.unsent) {
-            for jobs in jobs.chunks(AT_ONCE) {
+            for jobs in jobs.chunks(JOBS_PER_REQUEST) {
                 let request = Body::BatchChange(Box::new(BatchChange::Edit {
                     name: name.clone(),
                     remove: Vec::new(),
@@ -72,8 +74,8 @@ impl Rescheduling {
                     undo: Default::default(),
                     reschedule: Some(Reschedule { schedule, jobs: jobs.to_vec() }),
                 }));
-                for holder in census.holders() {
-                    self.not_raised += census.ask(&holder.address, &request)?.not_raised;
+                for holder in summary.holders() {
+                    self.not_raised += summary.ask(&holder.address, &request)?.not_raised;
                 }
             }
         }

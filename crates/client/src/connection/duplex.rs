@@ -5,20 +5,20 @@ use std::net::TcpStream;
 
 use super::{Connection, ConnectionError, MAX_ANSWER_BYTES};
 
-/// The most reads for one call, so that a peer that never pauses does not keep the writers out.
+/// The maximum number of reads per call, so that a peer that sends continuously cannot starve the writers.
 const MAX_READS: usize = 64;
 
 impl Connection {
-    /// The socket of the open connection, only to wait on with `peek`. `None` if there is none.
+    /// A clone of the socket, to be used only for waiting with `peek`. `None` if not connected.
     #[doc(hidden)]
     pub fn socket(&self) -> Option<TcpStream> {
         self.link.as_ref()?.stream.socket.try_clone().ok()
     }
 
-    /// Adds the lines that have arrived to `lines`, without waiting. Returns whether more may have arrived, which the
-    /// socket would not show. A failure closes the connection.
+    /// Appends the available lines to `lines` without blocking. Returns whether more data may be pending that `peek`
+    /// would not show. A failure closes the connection.
     #[doc(hidden)]
-    pub fn take_arrived(&mut self, lines: &mut Vec<Vec<u8>>) -> Result<bool, ConnectionError> {
+    pub fn read_available(&mut self, lines: &mut Vec<Vec<u8>>) -> Result<bool, ConnectionError> {
         let address = self.address.clone();
         let Some(link) = &mut self.link else { return Err(ConnectionError::Closed(address)) };
         let mut read = || {
@@ -43,6 +43,6 @@ impl Connection {
             }
             link.stream.socket.set_nonblocking(false).map(|()| has_more)
         };
-        read().map_err(|error| ConnectionError::Broken(address, error)).inspect_err(|_| self.hang_up())
+        read().map_err(|error| ConnectionError::Broken(address, error)).inspect_err(|_| self.disconnect())
     }
 }

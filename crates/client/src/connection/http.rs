@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::{Connection, ConnectionError, is_timeout};
 use crate::ask::{AskError, unexpected};
 
-/// Enough for the state of a cluster with 100,000 workers.
+/// The maximum response size, which is enough for the state of a cluster with 100,000 workers.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 
 impl Connection {
@@ -28,15 +28,15 @@ impl Connection {
     fn request<T: DeserializeOwned>(&mut self, method: &str, target: &str, body: &str) -> Result<T, AskError> {
         let what = format!("{method} {target}");
         for _ in 0..=MAX_HOPS {
-            match self.request_once(method, target, body).inspect_err(|_| self.hang_up())? {
+            match self.request_once(method, target, body).inspect_err(|_| self.disconnect())? {
                 (307, Some(address), _) => (self.address, self.link) = (address, None),
                 (status, _, body) => {
-                    let strange = || unexpected(&self.address, &format!("{status} {}", String::from_utf8_lossy(&body)));
+                    let invalid = || unexpected(&self.address, &format!("{status} {}", String::from_utf8_lossy(&body)));
                     if status == 200 {
-                        return serde_json::from_slice(&body).map_err(|_| strange());
+                        return serde_json::from_slice(&body).map_err(|_| invalid());
                     }
                     let error: Value = serde_json::from_slice(&body).unwrap_or_default();
-                    let (code, detail) = error["error"].as_str().zip(error["detail"].as_str()).ok_or_else(strange)?;
+                    let (code, detail) = error["error"].as_str().zip(error["detail"].as_str()).ok_or_else(invalid)?;
                     let retry = error["retry"] == true;
                     let error = ErrorAnswer { retry, ..ErrorAnswer::new(what, ErrorCode::parse(code), detail) };
                     return Err(AskError::Refused(self.address.clone(), error));
@@ -54,14 +54,14 @@ impl Connection {
         body: &str,
     ) -> Result<(u16, Option<Address>, Vec<u8>), AskError> {
         if self.link.as_mut().is_none_or(|link| link.stream.is_closed()) {
-            // The choice among several masters, and the proof before a token is shown, need a connection of lines.
-            if self.masters.are_several() {
+            // Choosing among several masters, and verifying one before it gets the token, both need the line protocol.
+            if self.masters.has_multiple() {
                 self.connect()?;
             }
-            self.dial()?;
+            self.open_stream()?;
         }
         let address = self.address.clone();
-        let wait = self.wait();
+        let wait = self.socket_timeout();
         let began = Instant::now();
         let token = self.credentials.login.as_ref().map(|login| login.token());
         let bearer = token.as_ref().map(|token| format!("Authorization: Bearer {}\r\n", token.expose()));
@@ -82,10 +82,10 @@ impl Connection {
         head.read_body(&mut from, MAX_RESPONSE_BYTES, &mut body).map_err(failed)?;
         stream.until = None;
         if let Some((login, token)) = self.credentials.login.as_ref().zip(token) {
-            login.answered(&token, if head.status == 401 { Err("it is not valid there") } else { Ok(()) });
+            login.record_outcome(&token, if head.status == 401 { Err("it is not valid there") } else { Ok(()) });
         }
         if !head.keep_alive {
-            self.hang_up();
+            self.disconnect();
         }
         Ok((head.status, head.location.and_then(|url| url.split('/').nth(2)?.parse().ok()), body))
     }

@@ -1,7 +1,8 @@
-//! Names the files and inherited variables whose changes make an update run jobs again.
+//! Finds which changed files and inherited variables cause an update to rerun jobs, so that they can be shown to the
+//! user.
 //!
-//! A master knows only a digest of the inputs of a job. So a client notes in `inputs/BATCH` in its state directory what the
-//! digests of its last run stand for. That decides nothing: without it, the files are just not named.
+//! A master knows only a digest of a job's inputs. So the client records the files behind its last run's digests in
+//! `inputs/BATCH` in its state directory. This is only for messages: without it, the changed files are just not named.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,126 +13,134 @@ use mutirao_os::{create_scratch_dir, state_directory};
 use mutirao_wire::BatchName;
 use serde::{Deserialize, Serialize};
 
-use super::Plan;
-use super::terminal::Inherited;
-use crate::batches::{Comparison, Identity};
-use crate::files::inputs::Inputs;
+use super::BatchPlan;
+use super::terminal::InheritedEnv;
+use crate::batches::{BatchComparison, JobIdentity};
+use crate::files::inputs::InputFiles;
 
-/// The most files that are named.
+/// The maximum number of files listed in a message.
 pub(super) const MAX_NAMED: usize = 5;
 
-/// No more jobs are noted once they have this many inputs of their own.
-const MAX_NOTED: usize = 20_000;
+/// Recording stops once the jobs have this many inputs of their own in total.
+const MAX_RECORDED: usize = 20_000;
 
-const KEPT_FOR: Duration = Duration::from_secs(30 * 24 * 3600);
+const MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// A number for each path.
-type Files = BTreeMap<String, u64>;
+/// A fingerprint for each path.
+type Fingerprints = BTreeMap<String, u64>;
 
 /// The inputs of one run.
 #[derive(Default, Deserialize, Serialize)]
-struct Noted {
-    shared: Files,
-    /// By the digest of all inputs of a job.
-    own: BTreeMap<u64, Files>,
-    /// Those of `--inherit-env`, each with `$` before its name.
+struct RecordedInputs {
+    shared: Fingerprints,
+    /// Each job's own inputs, by the digest of all its inputs.
+    own: BTreeMap<u64, Fingerprints>,
+    /// The variables of `--inherit-env`, each with `$` before its name.
     #[serde(default)]
-    variables: Files,
-    /// Where the command was typed.
+    variables: Fingerprints,
+    /// The working directory from which the run was submitted.
     directory: Option<String>,
 }
 
-/// See the module.
+/// Compares the inputs of this run with those recorded for the batch's previous run.
 #[derive(Default)]
-pub(super) struct Changes {
+pub(super) struct InputChanges {
     path: Option<PathBuf>,
-    before: Noted,
-    now: Noted,
-    /// How many more files may be noted.
-    room: usize,
+    previous: RecordedInputs,
+    current: RecordedInputs,
+    /// How many more files may be recorded.
+    capacity: usize,
     /// The shared inputs that have changed.
     shared: Vec<String>,
 }
 
-fn differences(one: &Files, other: &Files) -> Vec<String> {
+fn differences(one: &Fingerprints, other: &Fingerprints) -> Vec<String> {
     let changed = one.keys().filter(|path| one.get(*path) != other.get(*path));
     changed.chain(other.keys().filter(|path| !one.contains_key(*path))).take(MAX_NAMED + 1).cloned().collect()
 }
 
-fn numbers_of(inherited: &Inherited) -> Files {
+fn fingerprints_of(inherited: &InheritedEnv) -> Fingerprints {
     inherited.fingerprints.iter().map(|(name, number)| (format!("${name}"), *number)).collect()
 }
 
-/// The file of a batch, and what its last run has noted there.
-fn load(batch: &BatchName) -> Option<(PathBuf, Noted)> {
+/// The path of a batch's record, and the inputs that its last run stored there.
+fn load(batch: &BatchName) -> Option<(PathBuf, RecordedInputs)> {
     let path = state_directory().ok()?.join("inputs").join(batch.as_str());
-    let noted = serde_json::from_slice(&fs::read(&path).unwrap_or_default()).unwrap_or_default();
-    Some((path, noted))
+    let recorded = serde_json::from_slice(&fs::read(&path).unwrap_or_default()).unwrap_or_default();
+    Some((path, recorded))
 }
 
-impl Changes {
-    /// Notes the variables of a run that has no [`Plan`]. Returns some that differ from those of the last run.
-    pub(super) fn replace_variables(batch: &BatchName, inherited: &Inherited) -> Vec<String> {
-        let Some((path, mut now)) = load(batch) else { return Vec::new() };
-        let before = std::mem::replace(&mut now.variables, numbers_of(inherited));
-        let changed = if before.is_empty() { Vec::new() } else { differences(&now.variables, &before) };
-        // At worst, the next run does not name a variable.
-        let _: io::Result<()> = Changes { path: Some(path), now, ..Changes::default() }.store();
+impl InputChanges {
+    /// Records the inherited variables of a run that has no [`BatchPlan`]. Returns some of those that differ from the
+    /// previous run's.
+    pub(super) fn replace_variables(batch: &BatchName, inherited: &InheritedEnv) -> Vec<String> {
+        let Some((path, mut current)) = load(batch) else { return Vec::new() };
+        let before = std::mem::replace(&mut current.variables, fingerprints_of(inherited));
+        let changed = if before.is_empty() { Vec::new() } else { differences(&current.variables, &before) };
+        // If this fails, the next run just cannot say which variable changed.
+        let _: io::Result<()> = InputChanges { path: Some(path), current, ..InputChanges::default() }.store();
         changed
     }
 
-    pub(super) fn of(plan: &Plan) -> Changes {
-        let Some((path, before)) = plan.named_batches().next().and_then(load) else { return Changes::default() };
-        let now = Noted {
-            shared: plan.shared.iter().flat_map(Inputs::fingerprints).collect(),
-            variables: plan.inherited.as_ref().map(numbers_of).unwrap_or_default(),
-            // A library has no terminal, and its working directory means nothing.
+    pub(super) fn of(plan: &BatchPlan) -> InputChanges {
+        let Some((path, previous)) = plan.named_batches().next().and_then(load) else { return InputChanges::default() };
+        let current = RecordedInputs {
+            shared: plan.shared.iter().flat_map(InputFiles::fingerprints).collect(),
+            variables: plan.inherited.as_ref().map(fingerprints_of).unwrap_or_default(),
+            // Record the directory only for the command line. A library caller's working directory is meaningless.
             directory: plan.survey.as_ref().and_then(|_| std::env::current_dir().ok()?.to_str().map(str::to_owned)),
-            ..Noted::default()
+            ..RecordedInputs::default()
         };
-        Changes { path: Some(path), shared: differences(&now.shared, &before.shared), before, now, room: MAX_NOTED }
+        InputChanges {
+            path: Some(path),
+            shared: differences(&current.shared, &previous.shared),
+            previous,
+            current,
+            capacity: MAX_RECORDED,
+        }
     }
 
-    /// The directory of the last run, if that was another one and still exists.
+    /// The previous run's directory, if it differs from this run's and still exists.
     pub(super) fn other_project(&self) -> Option<PathBuf> {
-        let (before, now) = self.before.directory.as_ref().zip(self.now.directory.as_ref())?;
+        let (before, now) = self.previous.directory.as_ref().zip(self.current.directory.as_ref())?;
         (before != now && Path::new(before).is_dir()).then(|| before.into())
     }
 
-    /// Notes the `own` inputs of the next job, and adds what has changed for it to the report of the comparison.
-    pub(super) fn add(&mut self, job: Identity, own: Option<&Inputs>, comparison: Option<&mut Comparison>) {
-        let own = Files::from_iter(own.into_iter().flat_map(Inputs::fingerprints));
+    /// Records the next job's `own` inputs, and adds its changed files and variables to the comparison's report.
+    pub(super) fn add(&mut self, job: JobIdentity, own: Option<&InputFiles>, comparison: Option<&mut BatchComparison>) {
+        let own = Fingerprints::from_iter(own.into_iter().flat_map(InputFiles::fingerprints));
         if let Some(comparison) = comparison.filter(|comparison| comparison.report.changed.len() <= MAX_NAMED)
             && let Some(earlier) = comparison.earlier_version(job.input)
         {
             let mut changed = Vec::from_iter(earlier.changed.clone());
-            let replaced = Identity::of_job(earlier).filter(|earlier| earlier.files != job.files);
-            if let Some(before) = replaced.and_then(|earlier| self.before.own.get(&earlier.files)) {
+            let replaced = JobIdentity::from_job(earlier).filter(|earlier| earlier.files != job.files);
+            if let Some(before) = replaced.and_then(|earlier| self.previous.own.get(&earlier.files)) {
                 changed.extend(self.shared.iter().cloned().chain(differences(&own, before)));
             }
-            let both_inherit = !self.now.variables.is_empty() && !self.before.variables.is_empty();
-            if both_inherit && Identity::of_job(earlier).is_some_and(|earlier| earlier.command != job.command) {
-                changed.extend(differences(&self.now.variables, &self.before.variables));
+            let both_inherit = !self.current.variables.is_empty() && !self.previous.variables.is_empty();
+            if both_inherit && JobIdentity::from_job(earlier).is_some_and(|earlier| earlier.command != job.command) {
+                changed.extend(differences(&self.current.variables, &self.previous.variables));
             }
             comparison.report.changed.extend(changed);
         }
-        if self.room > 0 && own.len() + self.now.shared.len() > 0 {
-            self.room = self.room.saturating_sub(own.len().max(1));
-            self.now.own.insert(job.files, own);
+        if self.capacity > 0 && own.len() + self.current.shared.len() > 0 {
+            self.capacity = self.capacity.saturating_sub(own.len().max(1));
+            self.current.own.insert(job.files, own);
         }
     }
 
-    /// Stores what was noted, and deletes old notes.
+    /// Stores this run's record, and deletes expired ones.
     pub(super) fn store(&self) -> io::Result<()> {
-        let is_empty = self.now.own.is_empty() && self.now.variables.is_empty() && self.now.directory.is_none();
+        let is_empty =
+            self.current.own.is_empty() && self.current.variables.is_empty() && self.current.directory.is_none();
         let (Some(path), false) = (&self.path, is_empty) else {
             return Ok(());
         };
         let dir = path.parent().unwrap_or(path);
         create_scratch_dir(dir)?;
-        fs::write(path, serde_json::to_vec(&self.now)?)?;
+        fs::write(path, serde_json::to_vec(&self.current)?)?;
         for entry in fs::read_dir(dir)?.flatten() {
-            if entry.metadata()?.modified()?.elapsed().is_ok_and(|age| age > KEPT_FOR) {
+            if entry.metadata()?.modified()?.elapsed().is_ok_and(|age| age > MAX_AGE) {
                 fs::remove_file(entry.path())?;
             }
         }

@@ -1,7 +1,7 @@
 //! Builds the command of a job from the options of its run, and gives the job the needs that follow from them.
 //!
-//! `PARAMS` to which no option adds anything stay as they were typed. An error is a sentence that names the option;
-//! the job may then be half changed, and must not be sent.
+//! `PARAMS` to which no option adds anything stay as they were typed. An error message names the option; the job may
+//! then be partly modified, and must not be sent.
 
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::conda::{BUNDLE, Conda};
@@ -9,31 +9,31 @@ use mutirao_wire::needs::MAX_NEEDED;
 use mutirao_wire::setup::{self, Setup};
 use mutirao_wire::{JobOptions, MAX_JSON_BYTES, Needs, Submit, checkpoint, datasets, is_shell, terminal};
 
-use super::terminal::Inherited;
-use crate::files::bundle::Bundle;
-use crate::files::datasets::Datasets;
+use super::terminal::InheritedEnv;
+use crate::files::bundle::CondaBundle;
+use crate::files::datasets::JobDatasets;
 
 /// The options that become part of a command. The default adds nothing.
 #[derive(Clone, Copy, Default)]
 pub struct CommandOptions<'a> {
-    /// `--env`. Variables that the command already has stay, and otherwise the last of a name counts.
+    /// The variables of `--env`. Those that the command already has are kept; otherwise the last value of a name wins.
     pub env: &'a [(String, String)],
-    /// `--inherit-env`. The plan of the run must have the same variables.
-    pub inherited: Option<&'a Inherited>,
-    /// `--setup`. It replaces any other.
+    /// The variables of `--inherit-env`. The run's plan must have the same ones.
+    pub inherited: Option<&'a InheritedEnv>,
+    /// The setup from `--setup`, which replaces any in `PARAMS`.
     pub setup: Option<&'a Setup>,
-    /// `--checkpoint`.
+    /// The paths of `--checkpoint`.
     pub checkpoints: &'a [String],
-    /// `--dataset`.
-    pub datasets: Option<&'a Datasets>,
-    /// `--conda`. Its files must also be [sent](Bundle::send_with).
-    pub conda: Option<&'a Bundle>,
-    /// Whether the job has inputs or outputs of the user, and so runs in a private directory even without `conda`.
+    /// The datasets of `--dataset`.
+    pub datasets: Option<&'a JobDatasets>,
+    /// The bundle of `--conda`. Its files must also be [sent](CondaBundle::send_with).
+    pub conda: Option<&'a CondaBundle>,
+    /// Whether the user gave the job inputs or outputs, so that it runs in a private directory even without `conda`.
     pub has_files: bool,
 }
 
 impl CommandOptions<'_> {
-    /// Adds these options to a job. Fails if it is not a command, or has no room for them.
+    /// Adds these options to a job. Fails if the job is not a command, or would exceed a size limit.
     pub fn apply(&self, submit: &mut Submit, options: &mut JobOptions) -> Result<(), String> {
         if let Some(first) = self.checkpoints.first() {
             options.checkpoint = Some(first.clone());
@@ -44,7 +44,7 @@ impl CommandOptions<'_> {
         if self.env.is_empty() && more_checkpoints.is_empty() && datasets.is_none() && !has_software {
             return Ok(());
         }
-        let mut job = Builder { spec: CommandSpec::parse(&submit.params), submit, options };
+        let mut job = CommandBuilder { spec: CommandSpec::parse(&submit.params), submit, options };
         if !self.env.is_empty() {
             job.add_env(self.env)?;
         }
@@ -67,21 +67,21 @@ impl CommandOptions<'_> {
     }
 }
 
-/// The needs of a job that has a setup. `once`: see [`Setup::once`].
+/// Adds the capabilities that a setup requires to `needs`. For `once`, see [`SetupSpec::once`].
 pub fn needs_with_setup(needs: &Needs, once: bool) -> Result<Needs, String> {
     let names: &[&str] = if once { &[setup::NEED, setup::NEED_ONCE] } else { &[setup::NEED] };
     let too_many = || format!("a job with --setup can need at most {} names", MAX_NEEDED - names.len());
     names.iter().try_fold(needs.clone(), |needs, name| needs.with_name(name)).ok_or_else(too_many)
 }
 
-/// A job while its command is built.
-struct Builder<'a> {
+/// Applies options to a job's command, one at a time.
+struct CommandBuilder<'a> {
     spec: CommandSpec,
     submit: &'a mut Submit,
     options: &'a mut JobOptions,
 }
 
-impl Builder<'_> {
+impl CommandBuilder<'_> {
     fn add_env(&mut self, variables: &[(String, String)]) -> Result<(), String> {
         if !self.is_shell() {
             let Submit { service, method, .. } = &self.submit;
@@ -94,17 +94,17 @@ impl Builder<'_> {
         for (name, value) in variables.iter().rev() {
             self.spec.env.entry(name.clone()).or_insert_with(|| value.clone());
         }
-        self.write("--env")
+        self.write_params("--env")
     }
 
-    fn add_inherited(&mut self, inherited: &Inherited) -> Result<(), String> {
+    fn add_inherited(&mut self, inherited: &InheritedEnv) -> Result<(), String> {
         if !self.is_shell() || !self.spec.is_object() {
             return Err("--inherit-env is only for the commands of shell.run".to_owned());
         }
         self.spec.inherited = Some(inherited.digest.clone());
         self.options.local = true;
-        self.need(terminal::NEED, "--inherit-env leaves no room for so many --needs")?;
-        self.write("--inherit-env")
+        self.add_need(terminal::NEED, "--inherit-env leaves no room for so many --needs")?;
+        self.write_params("--inherit-env")
     }
 
     fn add_setup(&mut self, setup: &Setup) -> Result<(), String> {
@@ -114,53 +114,54 @@ impl Builder<'_> {
         }
         self.expect_object("--setup")?;
         self.spec.set_setup(setup.clone());
-        self.write("--setup")?;
+        self.write_params("--setup")?;
         self.options.needs = needs_with_setup(&self.options.needs, setup.once)?;
         Ok(())
     }
 
     fn add_checkpoints(&mut self, paths: &[String]) -> Result<(), String> {
-        self.need(checkpoint::NEED_PATHS, "the job needs too many names for a second --checkpoint")?;
+        self.add_need(checkpoint::NEED_PATHS, "the job needs too many names for a second --checkpoint")?;
         self.expect_object("--checkpoint")?;
         self.spec.checkpoints = paths.to_vec();
-        // The master has a lower limit for jobs with a checkpoint, and reports that.
+        // Skip the size check: the master enforces and reports a lower limit for jobs with a checkpoint.
         self.submit.params = self.spec.to_params();
         Ok(())
     }
 
-    fn add_datasets(&mut self, datasets: &Datasets) -> Result<(), String> {
+    fn add_datasets(&mut self, datasets: &JobDatasets) -> Result<(), String> {
         if !self.is_shell() || !self.spec.is_object() {
             return Err("--dataset is only for the commands of shell.run; other jobs take --input".to_owned());
         }
-        datasets.name_in(&mut self.spec);
-        self.need(datasets::NEED, "--dataset leaves no room for so many --needs")?;
-        self.write("--dataset")
+        datasets.add_to_spec(&mut self.spec);
+        self.add_need(datasets::NEED, "--dataset leaves no room for so many --needs")?;
+        self.write_params("--dataset")
     }
 
-    /// It comes last, because it depends on whether the other options give the job a private directory.
-    fn add_conda(&mut self, bundle: &Bundle, has_files: bool) -> Result<(), String> {
+    /// Adds the conda environment. Call it last, because it depends on whether other options give the job a private
+    /// directory.
+    fn add_conda(&mut self, bundle: &CondaBundle, has_files: bool) -> Result<(), String> {
         if !self.is_shell() || !self.spec.is_object() {
             return Err("--conda is only for the commands of shell.run".to_owned());
         }
-        let Builder { spec, options, .. } = self;
+        let CommandBuilder { spec, options, .. } = self;
         let has_own_directory =
             has_files || options.after.is_some() || options.checkpoint.is_some() || spec.setup.is_some();
         if !has_own_directory && !spec.states_dir() {
-            // The bundle alone must not take the job out of the directory of its worker.
+            // Sending the bundle must not move the job from the worker's directory to a private one.
             spec.dir = Some(".".to_owned());
         }
         spec.set_conda(Conda { id: bundle.id.clone() });
         spec.datasets.push(BUNDLE.to_owned());
 
-        // A job can need only a few names, and every worker with conda has these.
+        // Drop the needs that conda support implies, because a job can have only a few.
         let implied = [setup::NEED, setup::NEED_ONCE, datasets::NEED];
         let named = options.needs.named().iter().filter(|(name, _)| !implied.contains(&name.as_str()));
         let named = named.map(|(name, count)| count.map_or(name.to_string(), |count| format!("{name}={count}")));
         options.needs = options.needs.clone().with_named(named)?;
         for name in &bundle.needs {
-            self.need(name, "--conda leaves no room for so many --needs")?;
+            self.add_need(name, "--conda leaves no room for so many --needs")?;
         }
-        self.write("--conda")
+        self.write_params("--conda")
     }
 
     fn is_shell(&self) -> bool {
@@ -171,14 +172,14 @@ impl Builder<'_> {
         if self.spec.is_object() { Ok(()) } else { Err(format!("{option} needs a command, after `--` or in PARAMS")) }
     }
 
-    /// Keeps the job from workers that lack this name. Fails with `too_many` if the job has no room for it.
-    fn need(&mut self, name: &str, too_many: &str) -> Result<(), String> {
+    /// Adds `name` to the job's needs. Fails with `too_many` if the job already has the maximum number.
+    fn add_need(&mut self, name: &str, too_many: &str) -> Result<(), String> {
         self.options.needs = self.options.needs.with_name(name).ok_or(too_many)?;
         Ok(())
     }
 
-    /// Writes the spec into the job. Fails if this option has made it too long.
-    fn write(&mut self, option: &str) -> Result<(), String> {
+    /// Serialises the spec into the job's parameters. Fails, naming `option`, if they are now too long.
+    fn write_params(&mut self, option: &str) -> Result<(), String> {
         self.submit.params = self.spec.to_params();
         match self.submit.params.as_str().len() {
             ..=MAX_JSON_BYTES => Ok(()),
@@ -227,7 +228,7 @@ mod tests {
         let path = dir.path().join(BUNDLE);
         std::fs::create_dir(&path).unwrap();
         std::fs::write(path.join(INSTALLER), "").unwrap();
-        let mut bundle = Bundle::open(&path, vec!["mutirao-conda".into()]).unwrap();
+        let mut bundle = CondaBundle::open(&path, vec!["mutirao-conda".into()]).unwrap();
         bundle.id = "i".into();
         let conda = CommandOptions { conda: Some(&bundle), ..Default::default() };
         let (params, _) = build("shell", r#"{"line":"ls"}"#, conda).unwrap();

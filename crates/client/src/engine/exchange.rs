@@ -1,5 +1,5 @@
-//! Many requests about jobs over one connection. Each has an `ID` of its own, and is sent again after the connection
-//! was lost.
+//! Pipelines many requests about jobs over one connection. Each has its own `ID`, and is resent if the connection is
+//! lost.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -7,81 +7,82 @@ use std::time::{Duration, Instant};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::{Address, Body, ErrorCode, RequestId};
 
-use super::pipeline::{Pipeline, WINDOW};
-use super::{Event, Show};
+use super::pipeline::{SendWindow, WINDOW};
+use super::{EngineEvent, EventHandler};
 use crate::ask::{AskError, decode, refusal};
-use crate::connection::{Connection, ConnectionError, WATCH_EVERY};
-use crate::failover::Check;
-use crate::masters::Masters;
+use crate::connection::{Connection, ConnectionError, LIVENESS_INTERVAL};
+use crate::failover::MasterLiveness;
+use crate::masters::KnownMasters;
 
-/// How long to wait for answers that may take hours, before looking for other work. The wait is shorter just after an
-/// answer, because that often lets the next job start.
-const LOOK: Duration = Duration::from_millis(50);
-const SHORTEST_LOOK: Duration = Duration::from_millis(1);
+/// The longest time that one poll waits for long-polled answers. The wait is shorter right after an answer, because
+/// that often lets the next job start.
+const MAX_POLL_TIME: Duration = Duration::from_millis(50);
+const MIN_POLL_TIME: Duration = Duration::from_millis(1);
 
-/// With this many requests in flight, answers that trickle in are left to gather for a moment. Waking up for each of
-/// them would take the time from a worker on the same machine.
-const MANY: usize = 256;
-const GATHER: Duration = Duration::from_millis(10);
+/// With this many requests in flight, answers that trickle in are batched for a moment. Waking for each one would take
+/// CPU time from a worker on the same machine.
+const MANY_IN_FLIGHT: usize = 256;
+const GATHER_DELAY: Duration = Duration::from_millis(10);
 
-/// Answers trickle in if a turn finds fewer bytes than this, which is half of what one read takes.
-const TRICKLE: usize = 8 << 10;
+/// Answers count as trickling if a poll reads fewer bytes than this, which is half the read buffer.
+const TRICKLE_BYTES: usize = 8 << 10;
 
-/// Requests about jobs, each identified by its index.
-pub struct Exchange {
+/// Pipelines one request per job over a single connection. Jobs are identified by index.
+pub struct PipelinedRequests {
     /// Decides which requests are sent, and when.
-    pub jobs: Pipeline,
+    pub jobs: SendWindow,
     /// The connection to the current master.
     pub client: Connection,
-    /// Whether answers may be read a moment late while many are outstanding.
+    /// Whether reads may be delayed briefly to batch answers while many requests are in flight.
     pub may_gather: bool,
-    /// Whether the last turn has found only a few answers.
+    /// Whether the last poll found only a few answers.
     is_trickling: bool,
-    /// When the master last said something, or was seen to be alive.
-    heard: Instant,
-    /// Whether the user knows that the master does not answer.
-    has_told_away: bool,
-    /// Whether the last requests have failed because the master is away.
-    pub(crate) is_away: bool,
-    /// Time within which an answer is due; `None` if it may take hours.
-    patience: Option<Duration>,
+    /// When the master last sent a message or passed a liveness check.
+    last_seen: Instant,
+    /// Whether the user has been told that the master is not responding.
+    reported_outage: bool,
+    /// Whether the last requests failed because the master is unavailable.
+    pub(crate) is_unavailable: bool,
+    /// The timeout for answers, or `None` if they may take hours.
+    timeout: Option<Duration>,
     /// Whether a connection was made before. If the first one fails, the address is probably wrong.
-    connected: bool,
-    /// Why the node ends the connection, if it has said so.
-    refused: Option<String>,
+    has_connected: bool,
+    /// The reason that the node gave for closing the connection, if any.
+    close_reason: Option<String>,
     /// Whether to show each answer.
     pub(super) shows_answers: bool,
-    pub(super) show: Show,
+    pub(super) show: EventHandler,
 }
 
-impl Exchange {
-    /// Requests that are answered at once. It does not connect yet.
-    pub fn new(jobs: usize, master: &Connection, show: Show) -> Exchange {
-        Exchange {
-            jobs: Pipeline::new(jobs),
-            client: master.another(),
+impl PipelinedRequests {
+    /// Creates a pipeline for requests that are answered immediately. It does not connect yet.
+    pub fn new(jobs: usize, master: &Connection, show: EventHandler) -> PipelinedRequests {
+        PipelinedRequests {
+            jobs: SendWindow::new(jobs),
+            client: master.duplicate(),
             may_gather: false,
             is_trickling: false,
-            heard: Instant::now(),
-            has_told_away: false,
-            is_away: false,
-            patience: Some(master.patience),
-            connected: false,
-            refused: None,
+            last_seen: Instant::now(),
+            reported_outage: false,
+            is_unavailable: false,
+            timeout: Some(master.timeout),
+            has_connected: false,
+            close_reason: None,
             shows_answers: false,
             show,
         }
     }
 
-    /// Requests to a known master that may be answered hours later. Jobs are added one by one.
-    pub fn patient(master: &Connection, show: Show) -> Exchange {
-        let mut exchange = Exchange { patience: None, connected: true, ..Exchange::new(0, master, show) };
-        // The master forgets the requests at once when the exchange goes on with another one.
-        let client = Connection::abrupt(master.address().clone(), master.patience);
-        exchange.client = client.showing(master.credentials.clone()).among(master.masters());
-        // Jobs that end soon must not wait behind others.
+    /// Creates a pipeline to a known master, for requests that may be answered hours later. Jobs are added one by one.
+    pub fn long_polling(master: &Connection, show: EventHandler) -> PipelinedRequests {
+        let mut exchange =
+            PipelinedRequests { timeout: None, has_connected: true, ..PipelinedRequests::new(0, master, show) };
+        // Close with a reset, so that the master drops the requests immediately after a switch to another master.
+        let client = Connection::with_reset_on_close(master.address().clone(), master.timeout);
+        exchange.client = client.with_credentials(master.credentials.clone()).with_masters(master.masters());
+        // Always use the full window, so that jobs that finish early are not stuck behind others.
         exchange.jobs.small_window = WINDOW;
-        // With a probe on top of a whole window, the master would stop reading.
+        // Reserve a slot for the probe, because the master stops reading beyond a full window.
         exchange.jobs.reserved = 1;
         exchange
     }
@@ -94,53 +95,53 @@ impl Exchange {
     /// Sends the requests that are due, and returns the answers that have arrived, each with its job. `request` encodes
     /// a request as a line, and `find` returns the job of an `ID`. Fails if the first connection fails, or if the other
     /// side is not a node that accepts such requests.
-    pub fn turn(
+    pub fn poll(
         &mut self,
         request: &dyn Fn(usize) -> Result<Vec<u8>, AskError>,
         find: &dyn Fn(&RequestId) -> Option<usize>,
     ) -> Result<Vec<(usize, Body, Cause)>, AskError> {
-        if let Some(why) = self.refused.take() {
-            self.is_away = true;
-            self.lost(why);
+        if let Some(why) = self.close_reason.take() {
+            self.is_unavailable = true;
+            self.on_lost(why);
             return Ok(Vec::new());
         }
         let error = match self.send_and_receive(request, find) {
             Ok(answers) => {
-                self.connected = true;
-                self.is_away = false;
+                self.has_connected = true;
+                self.is_unavailable = false;
                 return Ok(answers);
             }
             Err(error) => error,
         };
-        self.connected |= error.is_lost();
-        if !(error.is_unanswered() || self.connected && error.is_unreachable()) {
+        self.has_connected |= error.is_lost();
+        if !(error.is_unanswered() || self.has_connected && error.is_unreachable()) {
             return Err(error);
         }
-        self.is_away = true;
+        self.is_unavailable = true;
         if error.is_unreachable() {
-            self.jobs.unreachable(error.to_string());
+            self.jobs.on_unreachable(error.to_string());
         } else {
-            self.lost(error.to_string());
+            self.on_lost(error.to_string());
         }
         Ok(Vec::new())
     }
 
     /// The masters of the cluster.
-    pub fn masters(&self) -> &Masters {
+    pub fn masters(&self) -> &KnownMasters {
         self.client.masters()
     }
 
-    /// Goes on with this master. It gets the requests that have no answer yet.
-    pub fn move_to(&mut self, master: &Address) {
+    /// Switches to this master, and resends the unanswered requests to it.
+    pub fn switch_to(&mut self, master: &Address) {
         self.jobs.resend();
-        self.client.hang_up();
-        self.client.move_to(master);
+        self.client.disconnect();
+        self.client.switch_to(master);
     }
 
-    /// Gives up the connection. The requests that have no answer are sent again after a pause.
-    pub fn lost(&mut self, why: String) {
-        self.client.hang_up();
-        self.jobs.lost(why);
+    /// Drops the connection. The unanswered requests are resent after a backoff.
+    pub fn on_lost(&mut self, why: String) {
+        self.client.disconnect();
+        self.jobs.on_connection_lost(why);
     }
 
     fn send_and_receive(
@@ -149,49 +150,51 @@ impl Exchange {
         find: &dyn Fn(&RequestId) -> Option<usize>,
     ) -> Result<Vec<(usize, Body, Cause)>, AskError> {
         let was_waiting = self.jobs.is_waiting();
-        let lines: Vec<Vec<u8>> = self.jobs.take().into_iter().map(request).collect::<Result<_, _>>()?;
+        let lines: Vec<Vec<u8>> = self.jobs.take_sendable().into_iter().map(request).collect::<Result<_, _>>()?;
         if !lines.is_empty() {
-            // A new connection would not answer the requests that are still in flight on the old one.
+            // Do not reconnect while requests are in flight, because their answers would not arrive on a new
+            // connection.
             if was_waiting {
                 self.client.write(&lines.concat())?;
             } else {
                 self.client.send_bytes(&lines.concat())?;
-                self.heard = Instant::now();
+                self.last_seen = Instant::now();
             }
         }
-        let are_many = self.jobs.in_flight() >= MANY;
+        let are_many = self.jobs.in_flight() >= MANY_IN_FLIGHT;
         if self.may_gather && are_many && self.is_trickling {
-            sleep(GATHER);
+            sleep(GATHER_DELAY);
         }
-        let look = if are_many { LOOK } else { self.heard.elapsed().clamp(SHORTEST_LOOK, LOOK) };
-        let deadline = Instant::now() + self.patience.unwrap_or(look);
+        let poll_time =
+            if are_many { MAX_POLL_TIME } else { self.last_seen.elapsed().clamp(MIN_POLL_TIME, MAX_POLL_TIME) };
+        let deadline = Instant::now() + self.timeout.unwrap_or(poll_time);
         let mut answers = Vec::new();
         let mut bytes = 0;
         let mut more = self.jobs.is_waiting();
         while more {
             let line = match self.client.next_line(Some(deadline)) {
-                Err(ConnectionError::NoAnswer(..)) if self.patience.is_none() => {
-                    self.watch()?;
+                Err(ConnectionError::NoAnswer(..)) if self.timeout.is_none() => {
+                    self.check_liveness()?;
                     break;
                 }
                 line => line?.ok_or_else(|| ConnectionError::Closed(self.address().clone()))?,
             };
-            self.heard = Instant::now();
+            self.last_seen = Instant::now();
             bytes += line.len();
             if self.shows_answers {
-                (self.show)(Event::Answer(&line));
+                (self.show)(EngineEvent::Answer(&line));
             }
             let reply = decode(self.address(), line)?;
-            let cause = reply.facts().cause();
+            let cause = reply.cause_codes().cause();
             match (reply.message.id.as_ref().and_then(find), reply.message.body) {
                 // All further requests would get the same answer.
                 (_, Body::Error(error)) if error.code == ErrorCode::Unauthorized && answers.is_empty() => {
                     return Err(AskError::Refused(self.address().clone(), *error));
                 }
                 (Some(job), body) => answers.push((job, body, cause)),
-                // This error is about the connection: the node has no room for it, or is stopping.
+                // This error is about the connection: the node is at capacity, or is stopping.
                 (None, Body::Error(error)) if error.retry => {
-                    self.refused = Some(refusal(self.address(), &error));
+                    self.close_reason = Some(refusal(self.address(), &error));
                     break;
                 }
                 (None, Body::Error(error)) => return Err(AskError::Refused(self.address().clone(), *error)),
@@ -199,25 +202,27 @@ impl Exchange {
             }
             more = self.client.has_line();
         }
-        self.is_trickling = !answers.is_empty() && bytes < TRICKLE;
+        self.is_trickling = !answers.is_empty() && bytes < TRICKLE_BYTES;
         Ok(answers)
     }
 
-    /// Fails if the master has gone without closing the connection, or the connection is dead.
-    fn watch(&mut self) -> Result<(), ConnectionError> {
-        if self.heard.elapsed() < WATCH_EVERY {
+    /// Fails if the master has died without closing the connection, or if the connection is broken.
+    fn check_liveness(&mut self) -> Result<(), ConnectionError> {
+        if self.last_seen.elapsed() < LIVENESS_INTERVAL {
             return Ok(());
         }
-        let state = self.client.check();
-        self.heard = Instant::now();
+        let state = self.client.check_liveness();
+        self.last_seen = Instant::now();
         match state {
-            Check::Alive => self.has_told_away = false,
-            Check::Silent if !self.masters().are_several() => {
-                if !std::mem::replace(&mut self.has_told_away, true) {
-                    (self.show)(Event::MasterAway(&format!("{} does not answer", self.address())));
+            MasterLiveness::Alive => self.reported_outage = false,
+            MasterLiveness::Unresponsive if !self.masters().has_multiple() => {
+                if !std::mem::replace(&mut self.reported_outage, true) {
+                    (self.show)(EngineEvent::MasterUnavailable(&format!("{} does not answer", self.address())));
                 }
             }
-            Check::Silent | Check::CutOff => return Err(ConnectionError::Closed(self.address().clone())),
+            MasterLiveness::Unresponsive | MasterLiveness::ConnectionDead => {
+                return Err(ConnectionError::Closed(self.address().clone()));
+            }
         }
         Ok(())
     }

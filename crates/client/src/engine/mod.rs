@@ -1,36 +1,35 @@
 //! The engine that runs a batch. `node submit`, `submit --file`, `each`, the library and the bridge supply it with jobs
-//! and show its [`Event`]s. It prints nothing, and fails with an [`Error`].
+//! and show its [`EngineEvent`]s. It prints nothing, and fails with an [`Error`].
 //!
 //! ```text
-//!   Plan ──start──> Run ──> for each Draft: keep the earlier job, or send files and job ──> remove the rest, close
-//!    │ finds an      │ has a master, the shared inputs              │ accepted jobs
-//!    │ interrupted   │ there, and the batch marked as open          v
-//!    │ run                                                       results ──> saving
+//!   BatchPlan ──start──> BatchRun ──> each JobDraft: keep the old job, or send files and job ──> clean up, close
+//!    │ finds an           │ has a master with the shared inputs,      │ accepted jobs
+//!    │ interrupted        │ and has marked the batch as open          v
+//!    │ run                                                         results ──> saving
 //!
-//!   plan       what a run is to do, and which run it continues;  record: what that run has done
-//!   command    builds the command of a job, and its needs, from the options of the run
-//!   run        the steps that all jobs go through;  naming: where inputs arrive;  twice: files with two writers
-//!   changes    names the files that make an update run jobs again
-//!   other_outputs  keeps a job of which only `--output` has changed
-//!   scripts    the paths at which a script expects its inputs
-//!   forgotten  files that a command names and does not get
-//!   terminal   what a command takes from the user's terminal
-//!   stream     many jobs at once;  submitter: sends each once, also if a master is lost
-//!   single     one job, whose output is passed on while it runs
-//!   relay      the calls of another program, which arrive as lines and may be cancelled
-//!   results    follows accepted jobs to their ends;  failing: names bad workers;  saving: writes their outputs
-//!   checkpoints  pass to the jobs of an update, and may not cover all outputs
-//!   exchange   many requests over one connection;  pipeline: which are due;  shelf: many values in little memory
+//!   plan             configures a run, and finds one to resume;  record: stores a run's progress
+//!   command          builds a job's command and needs from the run's options
+//!   run              the steps for every job;  naming: input paths;  written_twice: conflicting outputs
+//!   changes          lists the changed files that make an update rerun jobs
+//!   changed_outputs  keeps a job if only its `--output` has changed
+//!   scripts          the paths at which a script expects its inputs
+//!   unsent_files     files that a command refers to, but that are not sent
+//!   terminal         what a command needs from the user's environment
+//!   stream           submits many jobs at once;  submitter: sends each exactly once, even on failover
+//!   single           submits one job and streams its output
+//!   relay            forwards another program's calls, which arrive as lines and can be cancelled
+//!   results          waits for accepted jobs;  failing_workers: reports bad workers;  saving: writes outputs
+//!   checkpoints      carries checkpoints over in an update, and finds outputs that they do not cover
+//!   exchange         pipelined requests;  pipeline: their scheduling;  spill_map: a map that spills to disk
 //! ```
 
+mod changed_outputs;
 mod changes;
 pub mod checkpoints;
 pub mod command;
 pub mod exchange;
-mod failing;
-mod forgotten;
+mod failing_workers;
 pub mod naming;
-mod other_outputs;
 pub mod pipeline;
 mod plan;
 pub mod record;
@@ -39,12 +38,13 @@ pub mod results;
 mod run;
 pub mod saving;
 pub mod scripts;
-pub mod shelf;
 pub mod single;
+pub mod spill_map;
 mod stream;
 pub mod submitter;
 pub mod terminal;
-pub mod twice;
+mod unsent_files;
+pub mod written_twice;
 
 use std::{fmt, io};
 
@@ -52,115 +52,121 @@ use mutirao_files::Name;
 use mutirao_files::after::DIRECTORY;
 use mutirao_os::PROGRAM;
 use mutirao_wire::{Address, BatchName, JobId};
-pub use plan::{Mode, Plan};
-pub use run::{Draft, Run, for_long_output, new_key};
-pub use stream::{GIVE_UP, Next, Summary, Supply};
+pub use plan::{BatchMode, BatchPlan};
+pub use run::{BatchRun, JobDraft, long_output_set, new_key};
+pub use stream::{JobSource, NextJob, SUBMIT_TIMEOUT, SubmitSummary};
 
 use crate::ask::AskError;
 use crate::batches::UpdateReport;
 use crate::connection::ConnectionError;
 
 /// Shows an event to the user. It may be called on any thread.
-pub type Show = fn(Event<'_>);
+pub type EventHandler = fn(EngineEvent<'_>);
 
-/// What the user should know of while the run goes on. As text, it is one line.
-pub enum Event<'a> {
-    /// A master has sent this line. Only a run that asks for the answers gets them.
+/// A progress message or warning for the user during a run. It is displayed as one line.
+pub enum EngineEvent<'a> {
+    /// A raw answer line from a master. Emitted only if the run requested them.
     Answer(&'a str),
-    /// The record of the run cannot be written.
-    Unrecorded(io::Error),
-    /// An update has no inputs to compare.
-    MissesEdits,
-    /// A job names these files of the user, which are neither sent nor a dataset.
-    Forgotten(&'a [String]),
-    /// The batch has jobs of another run.
-    AddsTo(&'a BatchName),
-    /// Others have jobs in the batch, or a batch of its name. The text is safe for a terminal.
-    People(&'a str),
+    /// The run's progress record cannot be written.
+    RecordFailed(io::Error),
+    /// An update has no input files, so it cannot detect edits.
+    NoInputsToCompare,
+    /// A job's command refers to these local files, which are neither inputs nor datasets.
+    UnsentFiles(&'a [String]),
+    /// The batch already contains jobs from another run.
+    AddsToBatch(&'a BatchName),
+    /// Other users have jobs in the batch, or a batch of the same name. The text is safe for a terminal.
+    OtherUsers(&'a str),
     /// The batch cannot be marked as open.
-    Unmarked(AskError),
-    /// The batch has all its jobs, but its mark cannot be removed.
-    Unclosed(AskError),
-    /// This master is away, and may have a job with the user's key.
+    MarkOpenFailed(AskError),
+    /// All jobs were submitted, but the batch's open mark cannot be removed.
+    CloseFailed(AskError),
+    /// This master is unavailable, and may have a job with the user's key.
     KeyUnchecked(Address),
-    /// The outputs of the predecessors decide which jobs are kept.
-    AwaitsPredecessors,
-    /// All jobs have been compared with those that the batch had.
+    /// The update is waiting for dependencies, whose outputs decide which jobs are kept.
+    AwaitsDependencies,
+    /// An update has finished comparing its jobs with the batch's existing ones.
     Compared(&'a BatchName, &'a UpdateReport),
-    /// Changes of these files make jobs run again.
+    /// These files have changed, which causes jobs to run again.
     Changed(&'a std::collections::BTreeSet<String>),
-    /// The master of accepted jobs is away, for this reason.
-    MasterAway(&'a str),
-    /// A master explains why a job waits, or where jobs fail. The text is safe for a terminal.
-    Explained(&'a str),
+    /// The master with the accepted jobs is unavailable, for this reason.
+    MasterUnavailable(&'a str),
+    /// An explanation or warning, such as why a job is waiting or where jobs are failing. The text is safe for a
+    /// terminal.
+    Explanation(&'a str),
 }
 
-impl fmt::Display for Event<'_> {
+impl fmt::Display for EngineEvent<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Event::Answer(text) | Event::Explained(text) | Event::People(text) => f.write_str(text),
-            Event::Unrecorded(why) => {
+            EngineEvent::Answer(text) | EngineEvent::Explanation(text) | EngineEvent::OtherUsers(text) => {
+                f.write_str(text)
+            }
+            EngineEvent::RecordFailed(why) => {
                 write!(f, "note: cannot record progress, so after an interruption all jobs would be sent again: {why}")
             }
-            Event::MissesEdits => f.write_str(
+            EngineEvent::NoInputsToCompare => f.write_str(
                 "warning: --update cannot see changes of files outside --input; name scripts and data with --input, or \
                  add --again to run all jobs",
             ),
-            Event::Forgotten(paths) => write!(
+            EngineEvent::UnsentFiles(paths) => write!(
                 f,
                 "note: named in the command, but neither sent nor checked for changes without --input or --dataset: {}",
                 mutirao_wire::text::printable(&paths.join(", "))
             ),
-            Event::AddsTo(batch) => write!(
+            EngineEvent::AddsToBatch(batch) => write!(
                 f,
                 "note: batch `{batch}` already has jobs, and this command adds to them; --update would replace them"
             ),
-            Event::Unmarked(why) => {
+            EngineEvent::MarkOpenFailed(why) => {
                 write!(f, "warning: others may take the batch for complete before all its jobs are there: {why}")
             }
-            Event::Unclosed(why) => {
+            EngineEvent::CloseFailed(why) => {
                 write!(f, "warning: the batch counts as incomplete until `{PROGRAM} batch close`: {why}")
             }
-            Event::KeyUnchecked(master) => {
+            EngineEvent::KeyUnchecked(master) => {
                 write!(f, "note: {master} does not answer, so it is not known whether it has a job with this key")
             }
-            Event::AwaitsPredecessors => write!(f, "waiting for the predecessors, to see whether their outputs change"),
-            Event::Compared(batch, report) => write!(f, "{batch}: {report}"),
-            Event::Changed(files) => {
+            EngineEvent::AwaitsDependencies => {
+                write!(f, "waiting for the predecessors, to see whether their outputs change")
+            }
+            EngineEvent::Compared(batch, report) => write!(f, "{batch}: {report}"),
+            EngineEvent::Changed(files) => {
                 let named =
                     Vec::from_iter(files.iter().take(changes::MAX_NAMED).map(|file| mutirao_wire::quote(file, 200)));
                 write!(f, "changed: {}{}", named.join(", "), if files.len() > named.len() { " and more" } else { "" })
             }
-            Event::MasterAway(why) => write!(f, "waiting: {why}; the accepted jobs are kept"),
+            EngineEvent::MasterUnavailable(why) => write!(f, "waiting: {why}; the accepted jobs are kept"),
         }
     }
 }
 
-/// Why a run or one of its jobs cannot go on. Jobs that were accepted before stay accepted, and the same run does the rest.
+/// The reason why a run or one of its jobs cannot continue. Jobs already accepted stay accepted, and repeating the run
+/// submits the rest.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A request or a transfer has failed. [`AskError::retry`] says whether to try again.
     #[error(transparent)]
     Ask(#[from] AskError),
-    /// No master that knows the options of the jobs can be reached.
+    /// No master that supports the jobs' options is reachable.
     #[error(transparent)]
     Connection(#[from] ConnectionError),
     /// The jobs, their files or the record cannot be read or sent.
     #[error(transparent)]
     Files(#[from] io::Error),
-    /// The inputs of one job do not fit beside those of all jobs.
+    /// One job's own inputs conflict with the inputs shared by all jobs.
     #[error("--input: {0}")]
     OwnInputs(io::Error),
-    /// A master is away that may have unrecorded jobs of the interrupted run. Going on would double them.
+    /// A master that may have unrecorded jobs of the interrupted run is unavailable. Continuing would duplicate them.
     #[error("{0}; the interrupted run has sent jobs there, so try again when it is back, or add --again to send all")]
-    EarlierMasterAway(ConnectionError),
+    EarlierMasterUnavailable(ConnectionError),
     /// An update cannot mark its batch as open.
     #[error("{0}; the batch is unchanged")]
-    Unmarked(Box<AskError>),
-    /// The master does not tell the key of the job that an update keeps.
+    MarkOpenFailed(Box<AskError>),
+    /// The master did not report the key of a job that an update keeps.
     #[error("cannot read the kept job {0}; run the command again")]
-    KeptJobUnread(JobId),
-    /// The command reads a file that two runs of this predecessor write.
+    KeptJobUnreadable(JobId),
+    /// The command reads a file that two runs of this dependency write.
     #[error(
         "two runs of batch `{0}` both write {1:?}, so the job would find it only in {DIRECTORY}/{0}/NUMBER/; to keep \
          one run, repeat that batch's command with --update"
@@ -169,14 +175,14 @@ pub enum Error {
 }
 
 impl Error {
-    /// The same error for the library.
-    pub(crate) fn published(self) -> AskError {
+    /// Converts this into the library's public error type.
+    pub(crate) fn into_public(self) -> AskError {
         match self {
             Error::Ask(error) => error,
-            Error::Unmarked(error) => *error,
-            Error::Connection(error) | Error::EarlierMasterAway(error) => error.into(),
+            Error::MarkOpenFailed(error) => *error,
+            Error::Connection(error) | Error::EarlierMasterUnavailable(error) => error.into(),
             Error::Files(error) | Error::OwnInputs(error) => AskError::Files(error),
-            Error::KeptJobUnread(_) | Error::WrittenTwice(..) => AskError::Files(io::Error::other(self)),
+            Error::KeptJobUnreadable(_) | Error::WrittenTwice(..) => AskError::Files(io::Error::other(self)),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Decides under which paths a job finds its inputs, from the words of its command.
+//! Chooses the paths at which a job's inputs appear in its directory, based on how its command refers to them.
 
 use std::path::{Path, PathBuf};
 
@@ -6,15 +6,16 @@ use mutirao_files::Name;
 pub(super) use mutirao_files::after::words;
 use mutirao_wire::{Json, shell};
 
-use crate::files::inputs::Naming;
+use crate::files::inputs::InputNaming;
 
-/// The path in the directory of a job that `--output` means. Of one that leads out of it, the last part counts.
+/// The path in a job's directory that an `--output` path refers to. For a path outside that directory, it is the last
+/// component.
 pub fn name_in_job(path: &Path) -> Name {
     Name::of_path(path).unwrap_or_else(|| Name::default().child(path.file_name().unwrap_or_default()))
 }
 
-/// The inputs whose paths are relative and have several parts, such as `runs/a.csv`.
-pub fn nested(inputs: &[PathBuf]) -> Vec<Name> {
+/// The inputs whose paths are relative and have several components, such as `runs/a.csv`.
+pub fn nested_inputs(inputs: &[PathBuf]) -> Vec<Name> {
     inputs.iter().filter_map(|path| Name::of_path(path)).filter(|path| path.depth() > 1).collect()
 }
 
@@ -26,34 +27,35 @@ fn is_named(path: &Name, named: &[Name]) -> bool {
     named.iter().any(|word| word == path || word.is_below(path))
 }
 
-/// A job has `INPUT` only if its only input is a file at the top.
-fn uses_variable(words: &[String]) -> bool {
+/// Whether the command may use `$INPUT`, which is set only if the job's only input is a top-level file.
+fn uses_input_variable(words: &[String]) -> bool {
     shell::may_use_variable(words, "INPUT")
 }
 
 /// Decides where the inputs of a single job arrive. A command that names `runs/a.csv` gets it under that path, unless it
 /// also expects that input as `a.csv` or `$INPUT`.
-pub(super) fn naming(inputs: &[PathBuf], params: &Json) -> Naming {
+pub(super) fn choose_naming(inputs: &[PathBuf], params: &Json) -> InputNaming {
     let words = words(params);
     let named = paths_in(&words);
-    let nested = nested(inputs);
-    let expects_last_part = uses_variable(&words) || nested.iter().any(|path| is_named(&path.last(), &named));
+    let nested = nested_inputs(inputs);
+    let expects_last_part = uses_input_variable(&words) || nested.iter().any(|path| is_named(&path.last(), &named));
     if nested.iter().any(|path| is_named(path, &named)) && !expects_last_part {
-        Naming::AsTyped
+        InputNaming::AsTyped
     } else {
-        Naming::LastPart
+        InputNaming::LastPart
     }
 }
 
-/// Those of the [`nested`] inputs at the top that a command also gets under their paths, because it names them.
-/// A command that moves an input into a directory of its own making, or reads `$INPUT`, would fail on a second copy.
+/// The [`nested_inputs`] inputs that a command gets under their full paths as well as at the top level, because it
+/// names them. A command that moves an input into a directory that it creates, or reads `$INPUT`, would fail on a
+/// second copy.
 pub(super) fn named_inputs(nested: &[Name], params: &Json) -> Vec<Name> {
     if nested.is_empty() {
         return Vec::new();
     }
     let words = words(params);
     let named = paths_in(&words);
-    if nested.len() == 1 && uses_variable(&words) {
+    if nested.len() == 1 && uses_input_variable(&words) {
         return Vec::new();
     }
     let made = paths_in(&shell::created_directories(&words));
@@ -69,7 +71,8 @@ mod tests {
     fn inputs_keep_their_paths_only_for_a_command_that_needs_them() {
         let keeps_paths = |line| {
             let inputs = ["fit.py", "runs/a.csv", "data/set/", "/srv/b.csv"].map(PathBuf::from);
-            naming(&inputs, &Json::of(&serde_json::json!({"command": ["sh", "-c", line]}))) == Naming::AsTyped
+            choose_naming(&inputs, &Json::of(&serde_json::json!({"command": ["sh", "-c", line]})))
+                == InputNaming::AsTyped
         };
         for line in ["cat runs/a.csv", "python3 fit.py --in='./runs/a.csv'", "ls data/set/x"] {
             assert!(keeps_paths(line), "{line}");
@@ -80,8 +83,8 @@ mod tests {
     }
 
     #[test]
-    fn a_job_of_a_file_gets_a_second_copy_only_of_what_it_expects_to_find() {
-        let nested = nested(&["fit.py", "runs/a.csv", "/srv/b.csv"].map(PathBuf::from));
+    fn a_job_from_a_file_gets_a_second_copy_only_of_inputs_that_it_names() {
+        let nested = nested_inputs(&["fit.py", "runs/a.csv", "/srv/b.csv"].map(PathBuf::from));
         let count = |line| named_inputs(&nested, &Json::of(&serde_json::json!({"line": line}))).len();
         assert_eq!(["cat runs/a.csv", "cmp a.csv ./runs/a.csv", "mkdir out; cp runs/a.csv out"].map(count), [1; 3]);
         assert_eq!(["cat a.csv", "mkdir runs; mv a.csv runs/a.csv", "wc $INPUT # runs/a.csv"].map(count), [0; 3]);

@@ -1,10 +1,10 @@
-//! Decides which jobs are sent over a connection, when, and which are sent again. It does no I/O and has no clock; its
-//! caller provides both.
+//! The sliding window for pipelined requests: it decides which jobs to send or resend, and when. It does no I/O and
+//! reads no clock.
 //!
 //! ```text
-//!   waiting ──take──> in flight ──settle──> accepted, refused
+//!   waiting ──send──> in flight ──answer──> accepted, refused
 //!      ^                 │ QUEUE_FULL, STORE_FAILED; the connection was lost
-//!      └─────────────────┘ after a pause
+//!      └─────────────────┘ after a backoff
 //! ```
 
 use std::time::Duration;
@@ -16,67 +16,73 @@ use mutirao_wire::time::Backoff;
 /// socket buffers, so that neither side blocks.
 pub const WINDOW: usize = 1024;
 
-/// Window size after a pause, unless requested otherwise.
+/// The default window size after a backoff.
 const SMALL_WINDOW: usize = 16;
 
-/// First and longest pause before sending again.
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+/// The initial and maximum delay before resending.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
 /// Answer of a node to one job.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fate {
-    /// Accepted.
+pub enum SubmitOutcome {
+    /// The node accepted the job.
     Accepted {
         /// Whether the node already knew a job with this key.
         known: bool,
     },
     /// Temporarily refused, with the reason.
-    Later(String),
+    RetryLater(String),
     /// Not accepted yet, with the reason, but the node may have stored it.
-    Unsure(String),
+    InDoubt(String),
     /// Permanently refused, with the reason.
     Refused(String),
 }
 
-/// State of all jobs of a file. Each is identified by its index.
+/// Tracks which jobs are unsent, in flight or answered. Each is identified by its index.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Pipeline {
+pub struct SendWindow {
     total: usize,
     /// First job that was never sent.
     next: usize,
     /// Jobs to send again.
-    again: SortedSet<usize>,
+    to_resend: SortedSet<usize>,
     in_flight: SortedSet<usize>,
     /// Jobs that were sent over a lost connection. The node may already have them.
-    unsure: SortedSet<usize>,
+    in_doubt: SortedSet<usize>,
     window: usize,
-    /// Size of the window after a pause.
+    /// The window size after a backoff.
     pub small_window: usize,
     /// How much of the window stays free for other requests on the connection.
     pub(crate) reserved: usize,
-    /// Whether a pause is due before the next job is sent, and the length of the next pause.
+    /// Whether sending is paused until a backoff has passed.
     paused: bool,
-    pauses: Backoff,
-    /// Why the last job was not accepted; empty after one was.
-    pub last_trouble: String,
-    /// Whether the remaining jobs were given up.
+    backoff: Backoff,
+    /// The reason why the last job was not accepted. It is cleared when a job is accepted.
+    pub last_error: String,
+    /// Whether the remaining jobs were abandoned.
     pub gave_up: bool,
     /// Number of accepted jobs.
     pub accepted: usize,
     /// Number of accepted jobs whose key the node already knew from another submission.
     pub known: usize,
-    /// Number of jobs that were refused or given up.
+    /// The number of jobs that were refused or abandoned.
     pub refused: usize,
 }
 
-impl Pipeline {
+impl SendWindow {
     /// Creates a pipeline of `total` unsent jobs.
-    pub fn new(total: usize) -> Pipeline {
-        Pipeline { total, window: WINDOW, small_window: SMALL_WINDOW, pauses: PAUSES, ..Pipeline::default() }
+    pub fn new(total: usize) -> SendWindow {
+        SendWindow {
+            total,
+            window: WINDOW,
+            small_window: SMALL_WINDOW,
+            backoff: RETRY_BACKOFF,
+            ..SendWindow::default()
+        }
     }
 
-    /// Begins with few jobs at a time, so that a busy node answers soon.
-    pub fn begin_slowly(&mut self) {
+    /// Starts with a small window, so that a busy node answers quickly.
+    pub fn slow_start(&mut self) {
         self.window = self.small_window;
     }
 
@@ -101,14 +107,14 @@ impl Pipeline {
         self.in_flight.len()
     }
 
-    /// Takes the jobs to send next, and marks them as in flight. Repeated jobs come first.
-    pub fn take(&mut self) -> Vec<usize> {
+    /// Returns the jobs to send next, and marks them as in flight. Resends come first.
+    pub fn take_sendable(&mut self) -> Vec<usize> {
         if self.paused {
             return Vec::new();
         }
-        let room = self.window.saturating_sub(self.in_flight.len() + self.reserved);
-        let mut taken: Vec<usize> = std::iter::from_fn(|| self.again.pop_first()).take(room).collect();
-        let end = self.total.min(self.next + room - taken.len());
+        let capacity = self.window.saturating_sub(self.in_flight.len() + self.reserved);
+        let mut taken: Vec<usize> = std::iter::from_fn(|| self.to_resend.pop_first()).take(capacity).collect();
+        let end = self.total.min(self.next + capacity - taken.len());
         taken.extend(self.next..end);
         self.next = end;
         self.in_flight.extend(&taken);
@@ -116,104 +122,103 @@ impl Pipeline {
     }
 
     /// Processes the answer to a job. Answers to jobs that are not in flight, such as duplicates, are ignored.
-    pub fn settle(&mut self, job: usize, fate: Fate) {
+    pub fn on_answer(&mut self, job: usize, outcome: SubmitOutcome) {
         if !self.in_flight.remove(&job) {
             return;
         }
-        match fate {
-            Fate::Accepted { known } => {
+        match outcome {
+            SubmitOutcome::Accepted { known } => {
                 self.accepted += 1;
-                let was_unsure = self.unsure.remove(&job);
-                self.known += usize::from(known && !was_unsure);
+                let was_in_doubt = self.in_doubt.remove(&job);
+                self.known += usize::from(known && !was_in_doubt);
                 self.window = (self.window + 1).min(WINDOW);
-                self.pauses = PAUSES;
-                self.last_trouble.clear();
+                self.backoff = RETRY_BACKOFF;
+                self.last_error.clear();
             }
-            Fate::Unsure(why) => {
-                self.unsure.insert(job);
-                self.again.insert(job);
-                self.trouble(why);
+            SubmitOutcome::InDoubt(why) => {
+                self.in_doubt.insert(job);
+                self.to_resend.insert(job);
+                self.back_off(why);
             }
-            Fate::Later(why) => {
-                self.again.insert(job);
-                self.trouble(why);
+            SubmitOutcome::RetryLater(why) => {
+                self.to_resend.insert(job);
+                self.back_off(why);
             }
-            Fate::Refused(_) => {
-                self.unsure.remove(&job);
+            SubmitOutcome::Refused(_) => {
+                self.in_doubt.remove(&job);
                 self.refused += 1;
             }
         }
     }
 
     /// Handles a lost or failed connection. Jobs in flight may or may not have arrived.
-    pub fn lost(&mut self, why: String) {
+    pub fn on_connection_lost(&mut self, why: String) {
         let sent = std::mem::take(&mut self.in_flight);
-        self.unsure.extend(&sent);
-        self.again.extend(sent);
-        self.trouble(why);
+        self.in_doubt.extend(&sent);
+        self.to_resend.extend(sent);
+        self.back_off(why);
     }
 
-    /// Handles a connection that could not be made. No job has left.
-    pub fn unreachable(&mut self, why: String) {
+    /// Handles a failure to connect, in which case no job was sent.
+    pub fn on_unreachable(&mut self, why: String) {
         self.resend();
-        self.trouble(why);
+        self.back_off(why);
     }
 
-    /// Sends the jobs in flight again.
+    /// Queues the jobs in flight to be sent again.
     pub fn resend(&mut self) {
-        self.again.extend(std::mem::take(&mut self.in_flight));
+        self.to_resend.extend(std::mem::take(&mut self.in_flight));
     }
 
-    /// The jobs that a node may have although it has not said so.
-    pub fn unsure(&self) -> &SortedSet<usize> {
-        &self.unsure
+    /// The jobs that a node may have stored without confirming it.
+    pub fn in_doubt(&self) -> &SortedSet<usize> {
+        &self.in_doubt
     }
 
-    /// Counts a job as accepted that is not in flight, because a master was found to have it.
-    pub fn found(&mut self, job: usize) {
-        self.again.extend(self.next..job);
+    /// Marks a job that is not in flight as accepted, because it was found on a master.
+    pub fn mark_accepted(&mut self, job: usize) {
+        self.to_resend.extend(self.next..job);
         self.next = self.next.max(job + 1);
-        self.again.remove(&job);
-        self.unsure.remove(&job);
+        self.to_resend.remove(&job);
+        self.in_doubt.remove(&job);
         self.accepted += 1;
     }
 
-    /// Does not send a job any more until it is released.
+    /// Stops sending a job until it is released.
     pub fn hold(&mut self, job: usize) {
         self.in_flight.remove(&job);
-        self.again.remove(&job);
+        self.to_resend.remove(&job);
     }
 
     /// Sends these held jobs again.
     pub fn release(&mut self, jobs: impl IntoIterator<Item = usize>) {
-        self.again.extend(jobs);
+        self.to_resend.extend(jobs);
     }
 
     /// Whether all jobs that have no outcome are held.
     pub fn is_idle(&self) -> bool {
-        self.in_flight.is_empty() && self.again.is_empty() && self.next == self.total
+        self.in_flight.is_empty() && self.to_resend.is_empty() && self.next == self.total
     }
 
-    fn trouble(&mut self, why: String) {
+    fn back_off(&mut self, why: String) {
         self.paused = true;
-        self.last_trouble = why;
+        self.last_error = why;
         self.window = self.small_window;
     }
 
-    /// Returns the pause that is due before sending continues; `None` if there is none. The pause doubles each time
-    /// until a job is accepted.
-    pub fn pause(&mut self) -> Option<Duration> {
+    /// Returns the delay to wait before sending resumes, if any. It doubles each time until a job is accepted.
+    pub fn take_backoff(&mut self) -> Option<Duration> {
         if !self.paused || self.is_waiting() {
             return None;
         }
         self.paused = false;
-        Some(self.pauses.fail())
+        Some(self.backoff.fail())
     }
 
     /// Marks all remaining jobs as refused.
     pub fn give_up(&mut self) {
         self.in_flight.clear();
-        self.again.clear();
+        self.to_resend.clear();
         self.next = self.total;
         self.gave_up = true;
         self.refused = self.total - self.accepted;
@@ -228,52 +233,52 @@ mod tests {
 
     #[test]
     fn at_most_a_window_is_in_flight_and_it_is_filled_up() {
-        let mut jobs = Pipeline::new(3000);
-        assert_eq!(jobs.take(), (0..WINDOW).collect::<Vec<_>>());
-        assert!(jobs.take().is_empty() && jobs.pause().is_none());
-        jobs.settle(5, Fate::Accepted { known: false });
-        jobs.settle(5, Fate::Accepted { known: false });
-        assert_eq!((jobs.take(), jobs.accepted), (vec![WINDOW], 1));
+        let mut jobs = SendWindow::new(3000);
+        assert_eq!(jobs.take_sendable(), (0..WINDOW).collect::<Vec<_>>());
+        assert!(jobs.take_sendable().is_empty() && jobs.take_backoff().is_none());
+        jobs.on_answer(5, SubmitOutcome::Accepted { known: false });
+        jobs.on_answer(5, SubmitOutcome::Accepted { known: false });
+        assert_eq!((jobs.take_sendable(), jobs.accepted), (vec![WINDOW], 1));
     }
 
     #[test]
-    fn a_full_queue_stops_the_sending_until_a_pause_that_grows() {
-        let mut jobs = Pipeline::new(3);
-        jobs.take();
-        jobs.settle(0, Fate::Later("full".to_owned()));
-        assert!(jobs.take().is_empty() && jobs.pause().is_none(), "the other answers come first");
-        jobs.settle(1, Fate::Accepted { known: false });
-        jobs.settle(2, Fate::Later("full".to_owned()));
-        assert_eq!(jobs.pause(), Some(PAUSES.first));
-        assert_eq!(jobs.take(), [0, 2]);
-        jobs.lost("gone".to_owned());
-        assert_eq!(jobs.pause(), Some(PAUSES.first * 2));
+    fn a_full_queue_causes_exponential_backoff() {
+        let mut jobs = SendWindow::new(3);
+        jobs.take_sendable();
+        jobs.on_answer(0, SubmitOutcome::RetryLater("full".to_owned()));
+        assert!(jobs.take_sendable().is_empty() && jobs.take_backoff().is_none(), "the other answers come first");
+        jobs.on_answer(1, SubmitOutcome::Accepted { known: false });
+        jobs.on_answer(2, SubmitOutcome::RetryLater("full".to_owned()));
+        assert_eq!(jobs.take_backoff(), Some(RETRY_BACKOFF.first));
+        assert_eq!(jobs.take_sendable(), [0, 2]);
+        jobs.on_connection_lost("gone".to_owned());
+        assert_eq!(jobs.take_backoff(), Some(RETRY_BACKOFF.first * 2));
         for _ in 0..20 {
-            jobs.take();
-            jobs.lost("gone".to_owned());
-            assert!(jobs.pause().unwrap() <= PAUSES.longest);
+            jobs.take_sendable();
+            jobs.on_connection_lost("gone".to_owned());
+            assert!(jobs.take_backoff().unwrap() <= RETRY_BACKOFF.longest);
         }
     }
 
     #[test]
-    fn a_key_that_is_known_from_our_own_lost_try_is_not_told_as_somebody_elses() {
-        let mut jobs = Pipeline::new(2);
-        jobs.take();
-        jobs.settle(1, Fate::Accepted { known: true });
-        jobs.lost("gone".to_owned());
-        jobs.pause();
-        assert_eq!(jobs.take(), [0]);
-        jobs.settle(0, Fate::Accepted { known: true });
+    fn a_key_known_from_our_own_lost_request_does_not_count_as_a_duplicate() {
+        let mut jobs = SendWindow::new(2);
+        jobs.take_sendable();
+        jobs.on_answer(1, SubmitOutcome::Accepted { known: true });
+        jobs.on_connection_lost("gone".to_owned());
+        jobs.take_backoff();
+        assert_eq!(jobs.take_sendable(), [0]);
+        jobs.on_answer(0, SubmitOutcome::Accepted { known: true });
         assert_eq!((jobs.accepted, jobs.known, jobs.is_done()), (2, 1, true));
     }
 
     #[test]
     fn giving_up_counts_every_job_that_is_left() {
-        let mut jobs = Pipeline::new(2000);
-        jobs.take();
-        jobs.settle(0, Fate::Accepted { known: false });
-        jobs.settle(1, Fate::Refused("no".to_owned()));
-        jobs.lost("nobody listens".to_owned());
+        let mut jobs = SendWindow::new(2000);
+        jobs.take_sendable();
+        jobs.on_answer(0, SubmitOutcome::Accepted { known: false });
+        jobs.on_answer(1, SubmitOutcome::Refused("no".to_owned()));
+        jobs.on_connection_lost("nobody listens".to_owned());
         jobs.give_up();
         assert!(jobs.is_done() && !jobs.is_waiting());
         assert_eq!(jobs.refused, 1999);
@@ -283,29 +288,29 @@ mod tests {
         /// Whatever the node answers and however often the connection is lost, each job gets exactly one outcome, and
         /// the node gets each job that it has not refused.
         #[test]
-        fn every_job_gets_one_fate(total in 0_usize..200, says in prop::collection::vec(0_u8..8, 0..2000)) {
-            let mut jobs = Pipeline::new(total);
-            let mut says = says.into_iter();
+        fn every_job_gets_one_outcome(total in 0_usize..200, answers in prop::collection::vec(0_u8..8, 0..2000)) {
+            let mut jobs = SendWindow::new(total);
+            let mut answers = answers.into_iter();
             let mut at_node = SortedSet::new();
             let mut refused = SortedSet::new();
             let mut rounds = 0;
             while !jobs.is_done() {
                 rounds += 1;
                 prop_assert!(rounds < 5000, "it goes nowhere");
-                let sent = jobs.take();
+                let sent = jobs.take_sendable();
                 prop_assert!(jobs.in_flight.len() <= WINDOW);
                 prop_assert!(!sent.is_empty() || jobs.is_waiting() || jobs.paused);
                 for job in sent {
                     // After the end of the script the node accepts everything.
-                    match says.next().unwrap_or(7) {
-                        0 => jobs.settle(job, Fate::Later("full".to_owned())),
-                        1 => { jobs.lost("gone".to_owned()); }
-                        2 => { at_node.insert(job); jobs.lost("gone".to_owned()); }
-                        3 => { jobs.settle(job, Fate::Refused("no".to_owned())); refused.insert(job); }
-                        _ => { let known = !at_node.insert(job); jobs.settle(job, Fate::Accepted { known }); }
+                    match answers.next().unwrap_or(7) {
+                        0 => jobs.on_answer(job, SubmitOutcome::RetryLater("full".to_owned())),
+                        1 => { jobs.on_connection_lost("gone".to_owned()); }
+                        2 => { at_node.insert(job); jobs.on_connection_lost("gone".to_owned()); }
+                        3 => { jobs.on_answer(job, SubmitOutcome::Refused("no".to_owned())); refused.insert(job); }
+                        _ => { let known = !at_node.insert(job); jobs.on_answer(job, SubmitOutcome::Accepted { known }); }
                     }
                 }
-                if !jobs.is_waiting() { jobs.pause(); }
+                if !jobs.is_waiting() { jobs.take_backoff(); }
             }
             prop_assert!(jobs.refused <= refused.len());
             prop_assert_eq!(jobs.known, 0, "nobody else submitted them");

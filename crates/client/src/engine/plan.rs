@@ -1,6 +1,8 @@
-//! What a run is to do, and which interrupted run it continues. Nothing here changes anything at a master.
+//! The plan of a batch run: its settings, and which interrupted run it resumes. Nothing here changes anything on a
+//! master.
 //!
-//! Two runs are the same if they have the same first master and the same `work`, which their supplier describes.
+//! Two runs are the same if they have the same first master and the same `work`, a description that the caller
+//! supplies.
 
 use std::io;
 use std::path::PathBuf;
@@ -9,74 +11,75 @@ use std::time::Duration;
 use mutirao_os::state_directory;
 use mutirao_wire::{BatchName, Body, ErrorCode, JobOptions, JobRef, JobStatus};
 
-use super::record::Record;
-use super::terminal::{Inherited, Survey};
-use super::{Error, Event, Show};
-use crate::batches::Keep;
+use super::record::SubmissionRecord;
+use super::terminal::{InheritedEnv, TerminalSurvey};
+use super::{EngineEvent, Error, EventHandler};
+use crate::batches::KeepPolicy;
 use crate::connection::Connection;
 use crate::failover::ask_about;
-use crate::files::inputs::Inputs;
+use crate::files::inputs::InputFiles;
 use crate::waiting::status_query;
 
-/// How a run treats the jobs that its batch has.
+/// How a run treats the jobs that are already in its batch.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Mode {
-    /// They stay beside the new ones.
+pub enum BatchMode {
+    /// The existing jobs stay alongside the new ones.
     Add,
-    /// Those of the interrupted run are compared with the new ones.
-    Continue(Keep),
-    /// All are compared, and those that are not kept leave.
-    Update(Keep),
+    /// The jobs of the interrupted run are compared with the new ones.
+    Continue(KeepPolicy),
+    /// All existing jobs are compared, and those that are not kept are removed.
+    Update(KeepPolicy),
 }
 
 /// The settings of a run.
-pub struct Plan {
-    /// The masters to choose from. Only copies of this connection are opened.
+pub struct BatchPlan {
+    /// The template for connections to the masters. Only duplicates of it are opened.
     pub(super) to: Connection,
-    pub(super) show: Show,
-    pub(super) mode: Mode,
-    /// The options that all jobs begin with.
+    pub(super) show: EventHandler,
+    pub(super) mode: BatchMode,
+    /// The base options for all jobs.
     pub options: JobOptions,
-    /// The batches that get jobs.
+    /// The batches to which jobs are submitted.
     pub batches: Vec<BatchName>,
     /// The number of jobs, if it is known.
     pub total: Option<usize>,
-    /// The newest option of any job, which the master must know.
+    /// The newest option that any job uses, which the master must support.
     pub newer_option: Option<&'static str>,
-    /// The inputs of all jobs. With `Some`, each job runs in a directory of its own.
-    pub shared: Option<Inputs>,
-    /// The digest of those inputs.
+    /// The inputs shared by all jobs. If this is set, each job runs in a private directory.
+    pub shared: Option<InputFiles>,
+    /// The digest of the shared inputs.
     pub content: String,
-    /// The paths of the shared inputs, if they arrive at the top. A job that looks for one finds the input there too.
+    /// The original paths of shared inputs that arrive at the top level. A job that refers to such a path gets the
+    /// input there too.
     pub flattened: Vec<PathBuf>,
-    /// `None` if nobody waits for the results, and `Some(None)` for a wait without a time limit.
+    /// How long to wait for results: `None` for not at all, and `Some(None)` for no time limit.
     pub wait: Option<Option<Duration>>,
-    /// Whether each answer to a submission becomes an [`Event::Answer`].
+    /// Whether each answer to a submission becomes an [`EngineEvent::Answer`].
     pub shows_answers: bool,
     /// Whether an interrupted run is discarded instead of continued.
     pub again: bool,
-    /// Whether somebody watches the events, and can interrupt an update that warns of what it cancels.
-    pub is_attended: bool,
+    /// Whether a user is watching, and can interrupt an update that warns about cancelling work.
+    pub is_interactive: bool,
     /// Whether each job runs in a private directory. With a named batch, such a run can be resumed at any age.
     pub is_private: bool,
-    /// Whether it is an update that compares no files.
+    /// Whether the run is an update that has no input files to compare, and so cannot detect edits.
     pub misses_edits: bool,
-    /// Looks for files that the jobs name and do not get.
-    pub forgotten: super::forgotten::Forgotten,
-    /// Describes the user's terminal to the workers. A library has none.
-    pub survey: Option<Survey>,
+    /// Detects local files that the jobs refer to but do not receive.
+    pub unsent_files: super::unsent_files::UnsentFileCheck,
+    /// Describes the user's shell environment to the workers. `None` for library callers.
+    pub survey: Option<TerminalSurvey>,
     /// The variables of `--inherit-env`, which the commands must [name](super::command::CommandOptions::inherited).
-    pub inherited: Option<Inherited>,
-    /// What the interrupted run has done. It is not stored unless a `resume` method was called.
-    pub record: Record,
-    /// Whether the interrupted run has submitted every job, so that its masters need not be there.
+    pub inherited: Option<InheritedEnv>,
+    /// The progress of the interrupted run. It is persisted only after a `resume` method was called.
+    pub record: SubmissionRecord,
+    /// Whether the interrupted run has submitted every job, so that its masters need not be reachable.
     pub(super) is_submitted: bool,
 }
 
-impl Plan {
-    /// A run of jobs without shared inputs, for whose results nobody waits.
-    pub fn new(to: Connection, options: JobOptions, mode: Mode, show: Show) -> Plan {
-        Plan {
+impl BatchPlan {
+    /// Creates a plan with no shared inputs that does not wait for results.
+    pub fn new(to: Connection, options: JobOptions, mode: BatchMode, show: EventHandler) -> BatchPlan {
+        BatchPlan {
             to,
             show,
             mode,
@@ -90,94 +93,107 @@ impl Plan {
             wait: None,
             shows_answers: false,
             again: false,
-            is_attended: false,
+            is_interactive: false,
             is_private: false,
             misses_edits: false,
-            forgotten: Default::default(),
+            unsent_files: Default::default(),
             survey: None,
             inherited: None,
-            record: Record::unkept(),
+            record: SubmissionRecord::in_memory(),
             is_submitted: false,
         }
     }
 
-    /// Gives these inputs to all jobs.
-    pub fn share(&mut self, inputs: Inputs) {
+    /// Sets the inputs shared by all jobs.
+    pub fn share(&mut self, inputs: InputFiles) {
         self.content = inputs.digest();
         self.shared = Some(inputs);
     }
 
-    /// The batches that are not named after this run.
+    /// The batches that the user named, as opposed to those named after this run's id.
     pub(super) fn named_batches(&self) -> impl Iterator<Item = &BatchName> {
         self.batches.iter().filter(|batch| !batch.as_str().ends_with(self.record.short_id()))
     }
 
     pub(super) fn is_update(&self) -> bool {
-        matches!(self.mode, Mode::Update(_))
+        matches!(self.mode, BatchMode::Update(_))
     }
 
-    /// Whether it continues a run that has sent jobs.
-    pub fn is_continued(&self) -> bool {
+    /// Whether this resumes an interrupted run that had sent jobs.
+    pub fn is_resumed(&self) -> bool {
         !self.record.masters.is_empty()
     }
 
-    /// A run with other inherited variables is other work.
+    /// Appends the digest of the inherited variables to `work`, so that different variables make a different run.
     fn with_variables(&self, work: &[u8]) -> Vec<u8> {
         [work, self.inherited.as_ref().map_or("", |inherited| &inherited.digest).as_bytes()].concat()
     }
 
-    /// Whether a run of this work was interrupted.
+    /// Whether there is a record of an interrupted run with this `work` description.
     pub fn has_record(&self, work: &[u8]) -> bool {
-        state_directory().is_ok_and(|base| Record::exists(&base, self.to.address(), &self.with_variables(work)))
+        state_directory()
+            .is_ok_and(|base| SubmissionRecord::exists(&base, self.to.address(), &self.with_variables(work)))
     }
 
-    /// Continues a run whose `work` stands for all its jobs, as the digest of a file does. Set `total` first.
+    /// Resumes a run whose `work` determines all its jobs, such as the digest of a job file. Set `total` first.
     pub fn resume_same_jobs(&mut self, work: &[u8]) {
         self.resume_by_position(work);
         self.is_submitted = self.total.is_some_and(|total| self.record.count >= total);
     }
 
-    /// Continues a run of this work, and keeps each of its jobs that has the same position and mark.
+    /// Resumes an interrupted run with this `work`, keeping each job that has the same position and mark (key suffix).
     pub fn resume_by_position(&mut self, work: &[u8]) {
         self.resume(work, &mut |_| true);
     }
 
-    /// Continues a run of this work if `fits` accepts its record, and keeps its jobs in any order.
-    /// `reruns_failed`: failed jobs are not kept, for example because one would halt the run again at once.
-    pub fn resume_by_input(&mut self, work: &[u8], reruns_failed: bool, fits: &mut dyn FnMut(&Record) -> bool) {
-        self.resume(work, fits);
-        self.record.know_jobs_by_input();
-        if self.is_continued() {
-            self.mode =
-                Mode::Continue(if reruns_failed || self.record.was_halted { Keep::Good } else { Keep::Uncancelled });
+    /// Resumes an interrupted run with this `work` if `accepts` approves its record, and matches its jobs in any order.
+    /// With `reruns_failed`, failed jobs are not kept, for example because one would immediately halt the run again.
+    pub fn resume_by_input(
+        &mut self,
+        work: &[u8],
+        reruns_failed: bool,
+        accepts: &mut dyn FnMut(&SubmissionRecord) -> bool,
+    ) {
+        self.resume(work, accepts);
+        self.record.match_by_input();
+        if self.is_resumed() {
+            self.mode = BatchMode::Continue(if reruns_failed || self.record.was_halted {
+                KeepPolicy::UnlessFailed
+            } else {
+                KeepPolicy::UnlessCancelled
+            });
         }
     }
 
-    /// An update needs no record, because it finds at the master what is done.
-    fn resume(&mut self, work: &[u8], fits: &mut dyn FnMut(&Record) -> bool) {
+    /// Opens the run's record, except for an update, which learns from the master what is already done.
+    fn resume(&mut self, work: &[u8], accepts: &mut dyn FnMut(&SubmissionRecord) -> bool) {
         if !self.is_update() {
-            match self.open_record(work, fits) {
+            match self.open_record(work, accepts) {
                 Ok(record) => self.record = record,
-                Err(error) => (self.show)(Event::Unrecorded(error)),
+                Err(error) => (self.show)(EngineEvent::RecordFailed(error)),
             }
         }
     }
 
-    /// A run whose last job was cancelled is not continued. If no master knows that job any more, all jobs are sent with
-    /// their old keys.
-    fn open_record(&self, work: &[u8], fits: &mut dyn FnMut(&Record) -> bool) -> io::Result<Record> {
+    /// Opens or creates the run's record. A run whose last job was cancelled starts afresh. If no master knows that job
+    /// any more, all jobs are resent with their old keys.
+    fn open_record(
+        &self,
+        work: &[u8],
+        accepts: &mut dyn FnMut(&SubmissionRecord) -> bool,
+    ) -> io::Result<SubmissionRecord> {
         let base = state_directory().map_err(|variable| io::Error::other(format!("{variable} is not set")))?;
-        let mut record = Record::open(&base, self.to.address(), &self.with_variables(work), fits)?;
+        let mut record = SubmissionRecord::open(&base, self.to.address(), &self.with_variables(work), accepts)?;
         let is_cancelled = |body| matches!(body, Body::JobAnswer(answer) if answer.job.status == JobStatus::Cancelled);
         if self.again || record.is_old() && record.was_halted {
-            record.begin_anew()?;
+            record.restart()?;
         } else if let Some(last) = record.last.take().map(JobRef::Id) {
-            let reply = ask_about(&mut self.to.twin(), &last, &status_query(last.clone(), None));
+            let reply = ask_about(&mut self.to.duplicate_interactive(), &last, &status_query(last.clone(), None));
             match reply.map(|reply| is_cancelled(reply.message.body)) {
-                Ok(true) if !record.was_halted => record.begin_anew()?,
+                Ok(true) if !record.was_halted => record.restart()?,
                 Err(error) if error.is_code(&ErrorCode::NotFound) && !error.retry() => {
                     if record.is_old() {
-                        record.begin_anew()?
+                        record.restart()?
                     } else {
                         record.forget_jobs()?
                     }
@@ -185,26 +201,26 @@ impl Plan {
                 _ => {}
             }
         }
-        if self.is_lasting() {
-            record.make_lasting();
+        if self.is_long_lived() {
+            record.make_long_lived();
         }
         Ok(record)
     }
 
     /// Whether this run can be resumed after more than 20 hours.
-    pub fn is_lasting(&self) -> bool {
+    pub fn is_long_lived(&self) -> bool {
         self.is_private && self.options.batch.is_some() && self.named_batches().next().is_some()
     }
 
-    /// A master that is there and knows the options of the jobs. An interrupted run goes on at its last one.
+    /// Connects to a reachable master that supports the jobs' options. An interrupted run resumes on its last master.
     pub(super) fn choose_master(&self) -> Result<Connection, Error> {
         if self.is_submitted {
-            return Ok(self.to.twin());
+            return Ok(self.to.duplicate_interactive());
         }
-        let mut master = self.to.twin().join(self.newer_option)?;
+        let mut master = self.to.duplicate_interactive().join(self.newer_option)?;
         for earlier in &self.record.masters {
-            master.move_to(earlier);
-            master.connect().map_err(Error::EarlierMasterAway)?;
+            master.switch_to(earlier);
+            master.connect().map_err(Error::EarlierMasterUnavailable)?;
         }
         Ok(master)
     }

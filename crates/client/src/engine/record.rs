@@ -12,10 +12,9 @@
 //!   .                                                      the run has read all its inputs
 //! ```
 //!
-//! The record is created before the first job is sent. Jobs that were accepted but not recorded are sent again with the
-//! same KEY, so that the master recognises them. That also goes for the lines of version 0.1, which have another form.
-//! The record is deleted when every job is accepted or refused. A file that
-//! is submitted every day therefore runs completely every day.
+//! The record is created before the first job is sent. Jobs that were accepted but not recorded are resent with the
+//! same KEY, so that the master deduplicates them. The same applies to jobs recorded in the format of version 0.1. The
+//! record is deleted once every job is accepted or refused, so a file that is submitted daily runs in full each time.
 
 use std::collections::HashSet;
 use std::fs::{self, File, OpenOptions};
@@ -27,85 +26,85 @@ use mutirao_wire::{Address, JobId};
 use ring::digest::{SHA256, digest};
 
 use super::new_key;
-use super::shelf::Shelf;
+use super::spill_map::SpillMap;
 
 /// An interrupted run can be continued for this long. The limit lets a file that is submitted every day run completely.
 /// It is shorter than the default time for which a master keeps ended jobs and their keys (24 h).
-pub(crate) const CONTINUED: Duration = Duration::from_secs(20 * 3600);
+pub(crate) const RESUME_WINDOW: Duration = Duration::from_secs(20 * 3600);
 
-/// The same limit for a run whose results depend only on what it has sent. A lab keeps batches for this long.
-pub(crate) const LASTING: Duration = Duration::from_secs(300 * 24 * 3600);
+/// How long a run can be resumed if its results depend only on what it has sent. A lab keeps batches for this long.
+pub(crate) const LONG_RESUME_WINDOW: Duration = Duration::from_secs(300 * 24 * 3600);
 
 /// Maximum number of simultaneous runs of the same file that have records.
-const RUNS: usize = 64;
+const MAX_RUNS: usize = 64;
 
 const DIRECTORY: &str = "submissions";
 
-/// The record of one run.
+/// The on-disk progress record of one submission run.
 #[derive(Debug)]
-pub struct Record {
+pub struct SubmissionRecord {
     /// Id of this run, the prefix of its keys.
     pub run: String,
-    /// The marks and ids of the jobs that an interrupted run had submitted, by their numbers.
-    accepted: Shelf<(String, String)>,
-    /// How many these are.
+    /// The mark (key suffix) and id of each job that the interrupted run submitted, by job number.
+    accepted: SpillMap<(String, String)>,
+    /// The number of jobs that the interrupted run submitted.
     pub count: usize,
-    /// The job that was accepted last in that run.
+    /// The last job that was accepted in the interrupted run.
     pub last: Option<JobId>,
     /// The masters to which jobs were sent. They may have jobs that are not recorded.
     pub masters: Vec<Address>,
-    /// The digests of the inputs that the interrupted run has read, if it has noted them.
+    /// The digests of the inputs that the interrupted run read, if it recorded them.
     pub inputs: HashSet<u64>,
-    /// Whether those were all its inputs.
+    /// Whether the interrupted run had read all its inputs.
     pub has_all_inputs: bool,
-    /// Whether this run notes its inputs.
-    notes_inputs: bool,
-    /// Whether `--halt` has stopped it.
+    /// Whether this run records the digests of its inputs.
+    records_inputs: bool,
+    /// Whether `--halt` stopped the interrupted run.
     pub was_halted: bool,
-    /// The id of the interrupted run that [`Record::begin_anew`] has discarded.
-    pub former: Option<String>,
-    /// Time since that run was interrupted.
+    /// The id of the interrupted run that [`SubmissionRecord::restart`] has discarded.
+    pub discarded_run: Option<String>,
+    /// The time since the previous run was interrupted.
     pub age: Duration,
-    /// Time since it was started, which is the greatest age of its results.
+    /// The time since the interrupted run started, which bounds the age of its results.
     pub since_start: Duration,
-    /// Locked while this process runs. `None` if the record cannot be written.
+    /// The record's file, locked while this process runs. `None` if it cannot be written.
     file: Option<(PathBuf, BufWriter<File>)>,
-    /// It comes after `file`, which must be flushed first.
-    lock: Option<Lock>,
+    /// Declared after `file`, so that the file is flushed before it is unlocked.
+    lock: Option<RecordLock>,
 }
 
-/// Unlocks a file when it is dropped. Closing is not enough: a process that another thread is starting shares the lock.
+/// Unlocks a file on drop. Closing it is not enough, because a child being spawned by another thread shares the lock.
 #[derive(Debug)]
-struct Lock(File);
+struct RecordLock(File);
 
-impl Drop for Lock {
+impl Drop for RecordLock {
     fn drop(&mut self) {
         let _: io::Result<()> = self.0.unlock();
     }
 }
 
-impl Record {
+impl SubmissionRecord {
     /// Creates a record that is not stored.
-    pub fn unkept() -> Record {
-        Record {
+    pub fn in_memory() -> SubmissionRecord {
+        SubmissionRecord {
             run: new_key(),
-            accepted: Shelf::default(),
+            accepted: SpillMap::default(),
             count: 0,
             last: None,
             masters: Vec::new(),
             inputs: HashSet::new(),
             has_all_inputs: false,
             since_start: Duration::ZERO,
-            notes_inputs: false,
+            records_inputs: false,
             was_halted: false,
-            former: None,
+            discarded_run: None,
             age: Duration::ZERO,
             file: None,
             lock: None,
         }
     }
 
-    /// The beginning of the id of the run, for a name that people type.
+    /// A prefix of the run's id, short enough to use in a name that users type.
     pub fn short_id(&self) -> &str {
         self.run.get(..8).unwrap_or(&self.run)
     }
@@ -115,27 +114,27 @@ impl Record {
         paths(base, master, work).any(|path| is_expired(&path).is_ok_and(|is_expired| !is_expired))
     }
 
-    /// Opens the record of an interrupted run of the same work with the same master, or creates one. Expired records are
-    /// deleted. A run that has noted its inputs is continued only if `fits` accepts its record.
+    /// Opens the record of an interrupted run with the same work and master, or creates one. Expired records are
+    /// deleted. A run that recorded its inputs is resumed only if `accepts` approves its record.
     ///
     /// # Errors
-    /// If no file can be written under `base`.
+    /// Fails if no file can be written under `base`.
     pub(super) fn open(
         base: &Path,
         master: &Address,
         work: &[u8],
-        fits: &mut dyn FnMut(&Record) -> bool,
-    ) -> io::Result<Record> {
-        let place = base.join(DIRECTORY);
-        fs::create_dir_all(&place)?;
-        remove_old(&place);
+        accepts: &mut dyn FnMut(&SubmissionRecord) -> bool,
+    ) -> io::Result<SubmissionRecord> {
+        let dir = base.join(DIRECTORY);
+        fs::create_dir_all(&dir)?;
+        remove_expired(&dir);
         let (used, free): (Vec<_>, Vec<_>) = paths(base, master, work).partition(|path| path.exists());
         for path in used.into_iter().chain(free) {
             let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path)?;
             match file.try_lock() {
                 Ok(()) => {
-                    let record = Record::read(path, file)?;
-                    if record.inputs.is_empty() || fits(&record) {
+                    let record = SubmissionRecord::read(path, file)?;
+                    if record.inputs.is_empty() || accepts(&record) {
                         return Ok(record);
                     }
                 }
@@ -144,14 +143,14 @@ impl Record {
                 Err(fs::TryLockError::Error(error)) => return Err(error),
             }
         }
-        Err(io::Error::other(format!("{RUNS} runs of this command are already in progress")))
+        Err(io::Error::other(format!("{MAX_RUNS} runs of this command are already in progress")))
     }
 
-    fn read(path: PathBuf, mut file: File) -> io::Result<Record> {
-        let mut record = Record { age: age(&file.metadata()?), ..Record::unkept() };
+    fn read(path: PathBuf, mut file: File) -> io::Result<SubmissionRecord> {
+        let mut record = SubmissionRecord { age: age(&file.metadata()?), ..SubmissionRecord::in_memory() };
         let created = file.metadata()?.created().ok().and_then(|time| time.elapsed().ok());
         record.since_start = record.age.max(created.unwrap_or_default());
-        record.lock = Some(Lock(file.try_clone()?));
+        record.lock = Some(RecordLock(file.try_clone()?));
         let mut lines = BufReader::new(&file);
         let mut bytes = Vec::new();
         let mut whole = 0;
@@ -178,21 +177,21 @@ impl Record {
             whole += bytes.len() as u64;
             bytes.clear();
         }
-        // Setting the length also sets the time, which would keep a record that is only looked at from expiring.
+        // Truncate only if necessary: it updates the mtime, so merely reading a record would keep it from expiring.
         if !bytes.is_empty() {
             file.set_len(whole)?;
         }
         file.seek(io::SeekFrom::End(0))?;
         record.file = Some((path, BufWriter::new(file)));
         if whole == 0 {
-            record.begin_anew()?;
+            record.restart()?;
         }
         Ok(record)
     }
 
     /// Discards the interrupted run, so that every job is submitted again.
-    pub fn begin_anew(&mut self) -> io::Result<()> {
-        self.former = Some(std::mem::replace(&mut self.run, new_key())).filter(|_| !self.masters.is_empty());
+    pub fn restart(&mut self) -> io::Result<()> {
+        self.discarded_run = Some(std::mem::replace(&mut self.run, new_key())).filter(|_| !self.masters.is_empty());
         self.was_halted = false;
         self.masters.clear();
         self.forget_jobs()
@@ -200,7 +199,7 @@ impl Record {
 
     /// Discards the accepted jobs but not their keys, so that a job that a master still knows is not submitted twice.
     pub fn forget_jobs(&mut self) -> io::Result<()> {
-        self.accepted = Shelf::default();
+        self.accepted = SpillMap::default();
         self.count = 0;
         self.last = None;
         self.inputs.clear();
@@ -212,7 +211,7 @@ impl Record {
         self.masters.iter().try_for_each(|master| writeln!(file, "@{master}"))
     }
 
-    /// Where it is stored. It expires unless this file is touched from time to time.
+    /// The path of the record, which expires unless the file is touched from time to time.
     pub fn path(&self) -> Option<&Path> {
         self.file.as_ref().map(|(path, _)| path.as_path())
     }
@@ -222,24 +221,25 @@ impl Record {
         Ok(self.accepted.take(number)?.filter(|(known, _)| known == mark).and_then(|(_, id)| JobId::new(id)))
     }
 
-    /// Adds an accepted job. [`Record::flush`] writes it.
-    pub(crate) fn note(&mut self, number: u64, mark: &str, id: &JobId) {
+    /// Adds an accepted job. [`SubmissionRecord::flush`] writes it.
+    pub(crate) fn add_job(&mut self, number: u64, mark: &str, id: &JobId) {
         if let Some((_, file)) = &mut self.file {
             // A job that is not recorded is sent again with its key.
             let _: io::Result<()> = writeln!(file, "{number},{mark},{id}");
         }
     }
 
-    /// Notes inputs from now on, and ignores the positions of earlier jobs. The caller gets those jobs from their master.
-    pub(super) fn know_jobs_by_input(&mut self) {
-        self.notes_inputs = true;
-        self.accepted = Shelf::default();
+    /// Starts recording inputs, and forgets the positions of earlier jobs. The caller fetches those jobs from their
+    /// master instead.
+    pub(super) fn match_by_input(&mut self) {
+        self.records_inputs = true;
+        self.accepted = SpillMap::default();
         self.count = 0;
     }
 
     /// Adds the digest of an input.
-    pub(super) fn note_input(&mut self, input: &str) {
-        if self.notes_inputs
+    pub(super) fn add_input(&mut self, input: &str) {
+        if self.records_inputs
             && let Some((_, file)) = &mut self.file
             && let input = mutirao_wire::batch::digest([input])
             && !self.inputs.contains(&input)
@@ -248,34 +248,35 @@ impl Record {
         }
     }
 
-    /// Notes that `--halt` has stopped the run, so that its cancelled jobs do not mean that the user has given it up.
-    pub fn note_halt(&mut self) {
-        self.note_mark("!");
+    /// Records that `--halt` stopped the run, so that its cancelled jobs are not taken as a sign that the user
+    /// abandoned it.
+    pub fn mark_halted(&mut self) {
+        self.write_marker("!");
     }
 
-    /// Notes that the run has read all its inputs.
-    pub(super) fn note_end_of_inputs(&mut self) {
-        self.note_mark(".");
+    /// Records that the run has read all its inputs.
+    pub(super) fn mark_end_of_inputs(&mut self) {
+        self.write_marker(".");
     }
 
-    /// Keeps the record for [`LASTING`].
-    pub(super) fn make_lasting(&mut self) {
-        self.note_mark("+");
+    /// Keeps the record for [`LONG_RESUME_WINDOW`].
+    pub(super) fn make_long_lived(&mut self) {
+        self.write_marker("+");
     }
 
-    /// Whether the run was interrupted so long ago that only a lasting one is resumed.
+    /// Whether the run was interrupted so long ago that it is resumed only if it is long-lived.
     pub fn is_old(&self) -> bool {
-        self.age > CONTINUED
+        self.age > RESUME_WINDOW
     }
 
-    fn note_mark(&mut self, mark: &str) {
+    fn write_marker(&mut self, mark: &str) {
         if let Some((_, file)) = &mut self.file {
             let _: io::Result<()> = writeln!(file, "{mark}").and_then(|()| file.flush());
         }
     }
 
-    /// Adds a master before it gets jobs.
-    pub(crate) fn note_master(&mut self, master: &Address) {
+    /// Records a master before any jobs are sent to it.
+    pub(crate) fn add_master(&mut self, master: &Address) {
         if let Some((_, file)) = &mut self.file
             && !self.masters.contains(master)
         {
@@ -284,7 +285,7 @@ impl Record {
         }
     }
 
-    /// Passes the record to the operating system, which keeps it even if this process is killed.
+    /// Flushes the record to the operating system, so that it survives if this process is killed.
     pub(crate) fn flush(&mut self) {
         if let Some((_, file)) = &mut self.file {
             let _: io::Result<()> = file.flush();
@@ -300,12 +301,12 @@ impl Record {
     }
 }
 
-/// The files that the runs of some work may have.
+/// The possible record paths for runs of this work.
 fn paths(base: &Path, master: &Address, work: &[u8]) -> impl Iterator<Item = PathBuf> {
     let mut whole = format!("{master}\n").into_bytes();
     whole.extend_from_slice(work);
     let hash: String = digest(&SHA256, &whole).as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
-    (0..RUNS).map(move |n| base.join(DIRECTORY).join(format!("{hash}-{n}")))
+    (0..MAX_RUNS).map(move |n| base.join(DIRECTORY).join(format!("{hash}-{n}")))
 }
 
 fn age(data: &fs::Metadata) -> Duration {
@@ -314,15 +315,15 @@ fn age(data: &fs::Metadata) -> Duration {
 
 fn is_expired(path: &Path) -> io::Result<bool> {
     let age = age(&path.metadata()?);
-    if age <= CONTINUED || age > LASTING {
-        return Ok(age > LASTING);
+    if age <= RESUME_WINDOW || age > LONG_RESUME_WINDOW {
+        return Ok(age > LONG_RESUME_WINDOW);
     }
     Ok(!BufReader::new(File::open(path)?).split(b'\n').map_while(Result::ok).any(|line| line == b"+"))
 }
 
 /// Deletes expired records.
-fn remove_old(place: &Path) {
-    let Ok(entries) = fs::read_dir(place) else { return };
+fn remove_expired(dir: &Path) {
+    let Ok(entries) = fs::read_dir(dir) else { return };
     for entry in entries.flatten().filter(|entry| is_expired(&entry.path()).unwrap_or(false)) {
         // NFS grants an exclusive lock only on a file that is open for writing.
         let unused = File::options().write(true).open(entry.path()).is_ok_and(|file| file.try_lock().is_ok());
@@ -336,16 +337,16 @@ fn remove_old(place: &Path) {
 mod tests {
     use super::*;
 
-    fn open(base: &tempfile::TempDir, text: &str) -> Record {
-        Record::open(base.path(), &"a:1".parse().unwrap(), text.as_bytes(), &mut |_| true).unwrap()
+    fn open(base: &tempfile::TempDir, text: &str) -> SubmissionRecord {
+        SubmissionRecord::open(base.path(), &"a:1".parse().unwrap(), text.as_bytes(), &mut |_| true).unwrap()
     }
 
-    fn note(record: &mut Record, mark: &str) {
-        record.note(mark[..1].parse().unwrap(), mark, &JobId::new(format!("m-1-{mark}")).unwrap());
+    fn add_job(record: &mut SubmissionRecord, mark: &str) {
+        record.add_job(mark[..1].parse().unwrap(), mark, &JobId::new(format!("m-1-{mark}")).unwrap());
         record.flush();
     }
 
-    fn numbers(mut record: Record) -> Vec<u64> {
+    fn numbers(mut record: SubmissionRecord) -> Vec<u64> {
         (0..9).filter(|number| record.find(*number, &number.to_string()).unwrap().is_some()).collect()
     }
 
@@ -362,9 +363,9 @@ mod tests {
     fn an_interrupted_run_is_found_by_its_file_and_its_master() {
         let base = tempfile::tempdir().unwrap();
         let mut first = open(&base, "one");
-        note(&mut first, "1");
-        first.note_master(&"b:1".parse().unwrap());
-        note(&mut first, "2.2");
+        add_job(&mut first, "1");
+        first.add_master(&"b:1".parse().unwrap());
+        add_job(&mut first, "2.2");
         let run = first.run.clone();
         drop(first);
         let mut again = open(&base, "one");
@@ -374,14 +375,17 @@ mod tests {
         assert_eq!(again.masters, ["b:1".parse::<Address>().unwrap()]);
         assert_eq!(again.last, JobId::new("m-1-2.2"));
         assert_ne!(open(&base, "other").run, run);
-        assert_ne!(Record::open(base.path(), &"b:1".parse().unwrap(), b"one", &mut |_| true).unwrap().run, run);
+        assert_ne!(
+            SubmissionRecord::open(base.path(), &"b:1".parse().unwrap(), b"one", &mut |_| true).unwrap().run,
+            run
+        );
     }
 
     #[test]
-    fn a_line_that_was_cut_short_is_no_job() {
+    fn a_truncated_line_is_ignored() {
         let base = tempfile::tempdir().unwrap();
         let mut first = open(&base, "x");
-        note(&mut first, "1");
+        add_job(&mut first, "1");
         let path = first.file.as_ref().unwrap().0.clone();
         drop(first);
         let mut text = fs::read(&path).unwrap();
@@ -389,16 +393,16 @@ mod tests {
         fs::write(&path, text).unwrap();
         let mut again = open(&base, "x");
         assert_eq!(again.count, 1);
-        note(&mut again, "3");
+        add_job(&mut again, "3");
         drop(again);
         assert_eq!(numbers(open(&base, "x")), [1, 3]);
     }
 
     #[test]
-    fn a_finished_run_leaves_nothing_and_one_that_goes_on_is_left_alone() {
+    fn a_finished_run_leaves_no_record_and_an_active_one_is_left_alone() {
         let base = tempfile::tempdir().unwrap();
         let mut first = open(&base, "x");
-        note(&mut first, "1");
+        add_job(&mut first, "1");
         let beside = open(&base, "x");
         assert!(beside.run != first.run && beside.count == 0, "both submit the whole file");
         beside.finish();
@@ -407,10 +411,10 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_was_interrupted_yesterday_is_another_one() {
+    fn a_run_that_was_interrupted_yesterday_is_not_resumed() {
         let base = tempfile::tempdir().unwrap();
         let mut first = open(&base, "x");
-        note(&mut first, "1");
+        add_job(&mut first, "1");
         let path = first.file.as_ref().unwrap().0.clone();
         drop(first);
         let yesterday = SystemTime::now() - Duration::from_secs(23 * 3600);
@@ -419,13 +423,13 @@ mod tests {
     }
 
     #[test]
-    fn to_begin_anew_forgets_what_was_accepted() {
+    fn restarting_forgets_the_accepted_jobs() {
         let base = tempfile::tempdir().unwrap();
         let mut first = open(&base, "x");
-        note(&mut first, "1");
+        add_job(&mut first, "1");
         let run = first.run.clone();
-        first.begin_anew().unwrap();
-        note(&mut first, "2");
+        first.restart().unwrap();
+        add_job(&mut first, "2");
         assert_ne!(first.run, run);
         drop(first);
         assert_eq!(numbers(open(&base, "x")), [2]);

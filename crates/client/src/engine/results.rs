@@ -1,5 +1,5 @@
-//! Follows accepted jobs, and passes on their outcomes in the order in which they end. Its connection goes from master to
-//! master while jobs are missing at the current one.
+//! Waits for accepted jobs, and reports their outcomes in completion order. If the current master does not know some of
+//! them, the connection cycles through the other masters.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,72 +11,71 @@ use mutirao_wire::cause::{Cause, Facts};
 use mutirao_wire::text::printable;
 use mutirao_wire::{Address, Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
 
-use super::Event;
-use super::exchange::Exchange;
-use super::pipeline::{Fate, WINDOW};
-use super::shelf::Source;
-use crate::ask::{AskError, line, refusal};
-use crate::connection::WATCH_EVERY;
+use super::EngineEvent;
+use super::exchange::PipelinedRequests;
+use super::pipeline::{SubmitOutcome, WINDOW};
+use super::spill_map::AcceptedJobs;
+use crate::ask::{AskError, encode_line, refusal};
+use crate::connection::LIVENESS_INTERVAL;
 use crate::question::question;
-use crate::silence::news_of_stuck;
+use crate::stalls::stuck_job_note;
 use crate::waiting::status_query;
 
-/// How long jobs that the current master does not know wait behind those that it has.
-const STAY: Duration = Duration::from_secs(3);
+/// How long to stay with the current master while other jobs are waiting to be looked up elsewhere.
+const SWITCH_AFTER: Duration = Duration::from_secs(3);
 
-/// If no job ends for this long, the master is asked for the reason.
-const EXPLAINED_AFTER: Duration = Duration::from_secs(2);
+/// If no job finishes for this long, the master is asked why.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
 
-/// The pause before the next master is asked for jobs that are still missing.
-const PAUSE: Duration = Duration::from_millis(200);
+/// The delay before asking the next master about jobs that have not been found.
+const SWITCH_DELAY: Duration = Duration::from_millis(200);
 
-/// Further jobs are asked for when there is room for this many, so that their requests share one write.
-const REFILL: usize = 64;
+/// More jobs are requested only once the window has space for this many, so that their requests share one write.
+const REFILL_THRESHOLD: usize = 64;
 
-/// The most jobs that wait for another master while further ones are asked for at the current one.
-const MOST_HELD: usize = 16 * WINDOW;
+/// The maximum number of jobs set aside for another master while more are requested from the current one.
+const MAX_HELD: usize = 16 * WINDOW;
 
 /// Number of jobs by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
-    /// Ended with OK.
+pub struct OutcomeCounts {
+    /// Jobs that succeeded.
     pub ok: usize,
-    /// Ended otherwise, or unknown to all masters.
+    /// Jobs that finished unsuccessfully, or that no master knows.
     pub failed: usize,
-    /// Not ended within the time limit.
+    /// Jobs that did not finish within the time limit.
     pub unfinished: usize,
 }
 
-/// What became of a job.
-pub struct Outcome<'a, T> {
-    /// The master that has answered.
+/// The outcome of a job, as reported by a master.
+pub struct CollectedJob<'a, T> {
+    /// The master that reported the outcome.
     pub master: &'a Address,
-    /// The id of the job.
     pub id: &'a JobId,
-    /// What the caller has said about it.
-    pub about: &'a T,
-    /// Its status, or FORGOTTEN or UNKNOWN if the master gave none.
+    /// The caller's own data about the job.
+    pub info: &'a T,
+    /// The job's status, or FORGOTTEN or UNKNOWN if the master gave none.
     pub status: &'a str,
-    /// False if it still waits or runs.
+    /// False if the job is still waiting or running.
     pub ended: bool,
-    /// Its result, if it has one.
+    /// The job's result, if it has one.
     pub result: Option<&'a Json>,
-    /// Why it failed, or why its status is not known.
+    /// The reason why the job failed, or why its status is unknown.
     pub reason: Option<&'a str>,
-    /// The code for that reason.
+    /// The cause code for `reason`.
     pub cause: Cause,
 }
 
-/// Takes the latest outcomes, and the progress.
-type Print<'a, T> = dyn FnMut(&[Outcome<'_, T>], Tally) -> io::Result<()> + 'a;
+/// A callback that receives the latest outcomes and the running totals.
+type OutcomeHandler<'a, T> = dyn FnMut(&[CollectedJob<'_, T>], OutcomeCounts) -> io::Result<()> + 'a;
 
-/// Why results are missing.
+/// An error while collecting results.
 #[derive(Debug, thiserror::Error)]
 pub enum ResultsError {
     /// The master refused a request.
     #[error(transparent)]
     Ask(#[from] AskError),
-    /// No master could be reached when the time was over, with the last error.
+    /// No master was reachable when the time limit expired. Contains the last error.
     #[error("{0}")]
     Lost(String),
     /// The list of the jobs cannot be read.
@@ -87,78 +86,79 @@ pub enum ResultsError {
     Output(#[from] io::Error),
 }
 
-/// Requests the results of these jobs, until all have ended and no more can follow, or until the time limit.
-/// Masters that are away are waited for. Only a limited number of jobs is taken from the source at a time.
-pub fn results<T>(
-    jobs: &dyn Source<T>,
-    mut exchange: Exchange,
+/// Collects the results of these jobs until all have finished and the source is exhausted, or until the deadline. It
+/// waits for unavailable masters, and takes only a bounded number of jobs from the source at a time.
+pub fn collect_results<T>(
+    jobs: &dyn AcceptedJobs<T>,
+    mut exchange: PipelinedRequests,
     until: Option<Instant>,
-    print: &mut Print<'_, T>,
-) -> Result<Tally, ResultsError> {
-    let mut asked = BTreeMap::<usize, (JobId, T)>::new();
-    let mut tally = Tally::default();
+    print: &mut OutcomeHandler<'_, T>,
+) -> Result<OutcomeCounts, ResultsError> {
+    let mut pending = BTreeMap::<usize, (JobId, T)>::new();
+    let mut counts = OutcomeCounts::default();
     // The masters that do not know a job, and the jobs that are held until the next master is asked.
-    let mut denied = SortedMap::<usize, Vec<Address>>::new();
+    let mut not_found_at = SortedMap::<usize, Vec<Address>>::new();
     let mut held = Vec::<usize>::new();
-    let mut arrived = Instant::now();
+    let mut switched_at = Instant::now();
     let mut late_failures = 0;
-    let mut failing = super::failing::Failing::default();
-    let mut warnings = super::checkpoints::Warnings::default();
-    let mut differences = super::terminal::Warnings::default();
-    let mut told_away = Vec::new();
-    let mut silence = Silence { since: Instant::now(), free: None, told: None };
+    let mut failing = super::failing_workers::FailingWorkers::default();
+    let mut warnings = super::checkpoints::CheckpointWarnings::default();
+    let mut differences = super::terminal::TerminalWarnings::default();
+    let mut reported_down = Vec::new();
+    let mut stalls = StallReporter { since: Instant::now(), unblocked: None, reported: None };
     loop {
-        let room = (WINDOW + held.len().min(MOST_HELD)).saturating_sub(asked.len());
-        for _ in 0..if room < REFILL { 0 } else { room } {
-            let Some(job) = jobs.next(asked.is_empty()).map_err(ResultsError::Jobs)? else { break };
-            asked.insert(exchange.jobs.add(), job);
+        let capacity = (WINDOW + held.len().min(MAX_HELD)).saturating_sub(pending.len());
+        for _ in 0..if capacity < REFILL_THRESHOLD { 0 } else { capacity } {
+            let Some(job) = jobs.next(pending.is_empty()).map_err(ResultsError::Jobs)? else { break };
+            pending.insert(exchange.jobs.add(), job);
         }
-        failing.tell(&exchange, asked.is_empty());
-        if asked.is_empty() {
-            return Ok(tally);
+        failing.report(&exchange, pending.is_empty());
+        if pending.is_empty() {
+            return Ok(counts);
         }
         let request = |job: usize| {
             let left = until.map_or(MAX_WAIT, |until| until.saturating_duration_since(Instant::now()));
-            // Nodes count whole milliseconds. An answer just before the time is over would be too early.
+            // Round up, because nodes count whole milliseconds and must not answer just before the deadline.
             let wait = Some((left + Duration::from_millis(1)).min(MAX_WAIT));
-            let body = status_query(JobRef::Id(asked[&job].0.clone()), wait);
-            line(&Message { id: RequestId::new(job.to_string()), body })
+            let body = status_query(JobRef::Id(pending[&job].0.clone()), wait);
+            encode_line(&Message { id: RequestId::new(job.to_string()), body })
         };
-        let answers = exchange.turn(&request, &|id| id.as_str().parse().ok().filter(|job| asked.contains_key(job)))?;
-        match asked.values().next() {
-            Some((oldest, _)) if answers.is_empty() && !exchange.is_away => silence.explain(&exchange, oldest),
-            _ => silence.since = Instant::now(),
+        let answers =
+            exchange.poll(&request, &|id| id.as_str().parse().ok().filter(|job| pending.contains_key(job)))?;
+        match pending.values().next() {
+            Some((oldest, _)) if answers.is_empty() && !exchange.is_unavailable => stalls.explain(&exchange, oldest),
+            _ => stalls.since = Instant::now(),
         }
-        let is_over = until.is_some_and(|until| until <= Instant::now());
+        let timed_out = until.is_some_and(|until| until <= Instant::now());
         let mut outcomes = Vec::new();
         let mut settled = Vec::new();
         let master = exchange.address().clone();
         for (job, body, cause) in &answers {
             let mut ended = true;
             let (status, view, reason) = match body {
-                Body::JobAnswer(answer) if answer.job.status.is_ended() || is_over => {
+                Body::JobAnswer(answer) if answer.job.status.is_ended() || timed_out => {
                     match answer.job.status {
-                        JobStatus::Ok => tally.ok += 1,
-                        status if status.is_ended() => tally.failed += 1,
-                        _ => tally.unfinished += 1,
+                        JobStatus::Ok => counts.ok += 1,
+                        status if status.is_ended() => counts.failed += 1,
+                        _ => counts.unfinished += 1,
                     }
-                    failing.note(&answer.job);
-                    differences.tell(&answer.job, &exchange.client, exchange.show);
+                    failing.on_job_ended(&answer.job);
+                    differences.report(&answer.job, &exchange.client, exchange.show);
                     ended = answer.job.status.is_ended();
                     (answer.job.status.as_str(), Some(&answer.job), answer.job.reason.as_deref())
                 }
                 Body::Error(error) if error.code == ErrorCode::NotFound => {
-                    exchange.client.look_around();
-                    let deniers = denied.entry(*job).or_default();
-                    if !deniers.contains(&master) {
-                        deniers.push(master.clone());
+                    exchange.client.refresh_masters();
+                    let tried = not_found_at.entry(*job).or_default();
+                    if !tried.contains(&master) {
+                        tried.push(master.clone());
                     }
-                    let awaited = exchange.masters().awaited(&JobRef::Id(asked[job].0.clone()), deniers);
+                    let awaited = exchange.masters().possible_holders(&JobRef::Id(pending[job].0.clone()), tried);
                     if awaited.is_empty() {
-                        tally.failed += 1;
+                        counts.failed += 1;
                         ("FORGOTTEN", None, Some("no master knows this job any more"))
-                    } else if is_over && awaited.iter().all(|master| exchange.masters().is_away(master)) {
-                        tally.unfinished += 1;
+                    } else if timed_out && awaited.iter().all(|master| exchange.masters().is_unavailable(master)) {
+                        counts.unfinished += 1;
                         ended = false;
                         ("UNKNOWN", None, Some("the master that may have this job does not answer"))
                     } else {
@@ -168,88 +168,89 @@ pub fn results<T>(
                     }
                 }
                 Body::Error(error) if !error.retry => {
-                    tally.failed += 1;
+                    counts.failed += 1;
                     ("UNKNOWN", None, Some(error.detail.as_str()))
                 }
-                // All requests can be repeated.
+                // Reconnect and resend, which is safe because all these requests are idempotent.
                 Body::Error(error) => {
-                    exchange.lost(refusal(exchange.address(), error));
+                    exchange.on_lost(refusal(exchange.address(), error));
                     break;
                 }
                 _ => {
-                    exchange.lost(format!("{} answered before the job had ended", exchange.address()));
+                    exchange.on_lost(format!("{} answered before the job had ended", exchange.address()));
                     break;
                 }
             };
-            let (id, about) = &asked[job];
-            denied.remove(job);
+            let (id, info) = &pending[job];
+            not_found_at.remove(job);
             settled.push(*job);
             late_failures = 0;
             let result = view.and_then(|view| view.result.as_ref());
-            outcomes.push(Outcome { master: &master, id, about, status, ended, result, reason, cause: *cause });
-            exchange.jobs.settle(*job, Fate::Accepted { known: false });
+            outcomes.push(CollectedJob { master: &master, id, info, status, ended, result, reason, cause: *cause });
+            exchange.jobs.on_answer(*job, SubmitOutcome::Accepted { known: false });
         }
         if !outcomes.is_empty() {
-            print(&outcomes, tally)?;
-            outcomes.iter().filter(|job| job.ended).for_each(|job| warnings.tell(job.id, job.result, exchange.show));
+            print(&outcomes, counts)?;
+            outcomes.iter().filter(|job| job.ended).for_each(|job| warnings.report(job.id, job.result, exchange.show));
         }
         for job in settled.iter() {
-            _ = asked.remove(job);
+            _ = pending.remove(job);
         }
         let others = exchange.masters().others(&master);
-        let pause = exchange.jobs.pause();
-        if pause.is_some() {
-            late_failures += usize::from(is_over);
-            // Each master gets two chances: one to be seen away, and one to answer for what is left.
+        let delay = exchange.jobs.take_backoff();
+        if delay.is_some() {
+            late_failures += usize::from(timed_out);
+            // Each master gets two tries: one to detect that it is unavailable, and one to answer for the remaining
+            // jobs.
             if late_failures > 2 * others.len() {
-                return Err(ResultsError::Lost(exchange.jobs.last_trouble));
+                return Err(ResultsError::Lost(exchange.jobs.last_error));
             }
-            if exchange.masters().is_away(&master) && !told_away.contains(&master) {
-                told_away.push(master.clone());
-                (exchange.show)(Event::MasterAway(&exchange.jobs.last_trouble));
+            if exchange.masters().is_unavailable(&master) && !reported_down.contains(&master) {
+                reported_down.push(master.clone());
+                (exchange.show)(EngineEvent::MasterUnavailable(&exchange.jobs.last_error));
             }
-        } else if held.is_empty() || (!exchange.jobs.is_idle() && arrived.elapsed() < STAY) {
+        } else if held.is_empty() || (!exchange.jobs.is_idle() && switched_at.elapsed() < SWITCH_AFTER) {
             continue;
         }
-        sleep(pause.unwrap_or(PAUSE).min(2 * PAUSE));
+        sleep(delay.unwrap_or(SWITCH_DELAY).min(2 * SWITCH_DELAY));
         exchange.jobs.release(held.drain(..));
-        exchange.move_to(others.first().unwrap_or(&master));
-        arrived = Instant::now();
+        exchange.switch_to(others.first().unwrap_or(&master));
+        switched_at = Instant::now();
     }
 }
 
-/// Tells the user when no job ends because a predecessor has failed, or no worker can run them.
-struct Silence {
-    /// When a job last ended, or the master was asked why none does.
+/// Tells the user when no job finishes because a dependency has failed, or because no worker can run the jobs.
+struct StallReporter {
+    /// When a job last finished, or when the master was last asked about the stall.
     since: Instant,
-    /// A job that was found to wait for no other one, and is asked about less often.
-    free: Option<JobId>,
-    told: Option<String>,
+    /// A job known not to be waiting for a dependency, which is therefore polled less often.
+    unblocked: Option<JobId>,
+    reported: Option<String>,
 }
 
-impl Silence {
-    fn explain(&mut self, exchange: &Exchange, job: &JobId) {
-        let pause = if self.free.as_ref() == Some(job) { WATCH_EVERY } else { EXPLAINED_AFTER };
-        if self.since.elapsed() < pause {
+impl StallReporter {
+    fn explain(&mut self, exchange: &PipelinedRequests, job: &JobId) {
+        let delay = if self.unblocked.as_ref() == Some(job) { LIVENESS_INTERVAL } else { EXPLAIN_AFTER };
+        if self.since.elapsed() < delay {
             return;
         }
         let query = status_query(JobRef::Id(job.clone()), None);
-        let answer = question::<JobAnswer>(&mut exchange.client.another(), query, Duration::ZERO);
+        let answer = question::<JobAnswer>(&mut exchange.client.duplicate(), query, Duration::ZERO);
         self.since = Instant::now();
         let Ok((lines, answer)) = answer else { return };
         let cause = Facts::of_job(&lines[0], &answer.job).cause();
-        if let Some(line) = news_of_stuck(&answer.job, cause, exchange.masters()) {
-            (exchange.show)(Event::Explained(&line));
+        if let Some(line) = stuck_job_note(&answer.job, cause, exchange.masters()) {
+            (exchange.show)(EngineEvent::Explanation(&line));
         }
         let reason = answer.job.reason.unwrap_or_default();
         if cause == Cause::AwaitsRetry {
-            if self.told.as_ref() != Some(&reason) {
-                (exchange.show)(Event::Explained(&format!("job {job} {}", printable(&reason))));
+            if self.reported.as_ref() != Some(&reason) {
+                (exchange.show)(EngineEvent::Explanation(&format!("job {job} {}", printable(&reason))));
             }
         } else if answer.job.status != JobStatus::Delayed {
-            self.free = Some(job.clone());
+            self.unblocked = Some(job.clone());
         }
-        self.told = Some(reason);
+        self.reported = Some(reason);
     }
 }
 
@@ -289,15 +290,15 @@ mod tests {
         }
         drop(accepted);
         let mut lines = Vec::new();
-        let mut print = |jobs: &[Outcome<'_, u32>], _| {
-            for Outcome { about, id, status, result, reason, .. } in jobs {
-                lines.push(format!("{about} {id} {status} {}", result.map(Json::as_str).or(*reason).unwrap()));
+        let mut print = |jobs: &[CollectedJob<'_, u32>], _| {
+            for CollectedJob { info, id, status, result, reason, .. } in jobs {
+                lines.push(format!("{info} {id} {status} {}", result.map(Json::as_str).or(*reason).unwrap()));
             }
             Ok(())
         };
-        let exchange = Exchange::patient(&Connection::new(master, Duration::from_secs(20)), |_| {});
-        let tally = results(&jobs, exchange, None, &mut print).unwrap();
-        assert_eq!(tally, Tally { ok: 4, failed: 1, unfinished: 0 });
+        let exchange = PipelinedRequests::long_polling(&Connection::new(master, Duration::from_secs(20)), |_| {});
+        let counts = collect_results(&jobs, exchange, None, &mut print).unwrap();
+        assert_eq!(counts, OutcomeCounts { ok: 4, failed: 1, unfinished: 0 });
         lines.sort_unstable();
         assert_eq!(
             lines,

@@ -1,7 +1,7 @@
-//! Decides where the inputs of a job arrive when only a script or a wildcard refers to their paths.
+//! Decides where a job's inputs are placed in its directory when only a script or a wildcard refers to their paths.
 //!
-//! `runs/a.csv` normally arrives as `a.csv`, and existing scripts rely on that. It keeps its path only if nothing
-//! suggests such a script. This is a search for words; an unreadable script counts as empty.
+//! `runs/a.csv` is normally placed as `a.csv`, and existing scripts rely on that. It keeps its full path only if
+//! nothing suggests such a script. This is a word-based heuristic, and an unreadable script is treated as empty.
 
 use std::path::{Path, PathBuf};
 
@@ -10,35 +10,35 @@ use mutirao_files::after::Pattern;
 use mutirao_os::surroundings::read_script;
 use mutirao_wire::{Json, shell};
 
-use super::naming::{named_inputs, naming, nested, paths_in, words};
-use crate::files::inputs::Naming;
+use super::naming::{choose_naming, named_inputs, nested_inputs, paths_in, words};
+use crate::files::inputs::InputNaming;
 
-/// With these, a script can find an input at the top without naming it, or create its directory.
-const SEARCHING: [&str; 10] =
+/// Words which suggest that a script finds a top-level input without naming it, or creates its directory.
+const SEARCH_HINTS: [&str; 10] =
     [".", "INPUT", "FILES", "basename", ".name", "listdir", "iterdir", "scandir", "list.files", "os.mkdir"];
 
-/// Where the inputs of a job arrive.
-pub struct Placement {
-    pub naming: Naming,
-    /// An input that arrives at the top, although the job seems to look for it in its directory.
+/// Where a job's inputs are placed in its directory.
+pub struct InputPlacement {
+    pub naming: InputNaming,
+    /// An input that is placed at the top level, although the job seems to expect it in its original subdirectory.
     pub misplaced: Option<Name>,
 }
 
-impl Placement {
-    /// Reads those of the `inputs` that are scripts and that the command names.
-    pub fn of(inputs: &[PathBuf], params: &Json) -> Placement {
-        let naming = naming(inputs, params);
-        let nested = nested(inputs);
-        if naming == Naming::AsTyped || nested.is_empty() {
-            return Placement { naming, misplaced: None };
+impl InputPlacement {
+    /// Decides the placement from the command, and from any scripts among the `inputs` that it names.
+    pub fn of(inputs: &[PathBuf], params: &Json) -> InputPlacement {
+        let naming = choose_naming(inputs, params);
+        let nested = nested_inputs(inputs);
+        if naming == InputNaming::AsTyped || nested.is_empty() {
+            return InputPlacement { naming, misplaced: None };
         }
-        Placement::by_scripts(inputs, &nested, words(params))
+        InputPlacement::by_scripts(inputs, &nested, words(params))
     }
 
-    /// For a job of `submit --file`, which always has its inputs at the top. Returns those that it also gets under
-    /// their paths, and one that is [misplaced](Placement::misplaced).
+    /// Places the inputs of a `submit --file` job, which always gets them at the top level. Returns those that it also
+    /// gets under their paths, and one that is [misplaced](InputPlacement::misplaced).
     pub fn copies(inputs: &[PathBuf], params: &Json) -> (Vec<Name>, Option<Name>) {
-        let mut others = nested(inputs);
+        let mut others = nested_inputs(inputs);
         let mut copies = named_inputs(&others, params);
         others.retain(|path| !copies.contains(path));
         if others.is_empty() {
@@ -50,22 +50,22 @@ impl Placement {
             _ => word,
         };
         let words = words(params).into_iter().map(without_directory).collect();
-        let Placement { naming, misplaced } = Placement::by_scripts(inputs, &others, words);
-        if naming == Naming::AsTyped {
+        let InputPlacement { naming, misplaced } = InputPlacement::by_scripts(inputs, &others, words);
+        if naming == InputNaming::AsTyped {
             copies.extend(others);
         }
         (copies, misplaced)
     }
 
-    fn by_scripts(inputs: &[PathBuf], nested: &[Name], mut words: Vec<String>) -> Placement {
+    fn by_scripts(inputs: &[PathBuf], nested: &[Name], mut words: Vec<String>) -> InputPlacement {
         let is_named = |path: &&PathBuf| words.iter().any(|word| Path::new(word).file_name() == path.file_name());
         let scripts = Vec::from_iter(inputs.iter().filter(is_named).filter_map(|path| read_script(path)));
         let lines = scripts.iter().flat_map(|script| script.lines()).filter(|line| !line.trim_start().starts_with('#'));
         words.extend(shell::words(lines.filter_map(|line| line.split(" # ").next())));
-        Placement::by_words(nested, &words)
+        InputPlacement::by_words(nested, &words)
     }
 
-    fn by_words(nested: &[Name], words: &[String]) -> Placement {
+    fn by_words(nested: &[Name], words: &[String]) -> InputPlacement {
         let named = paths_in(words);
         let wildcards = words.iter().filter(|word| word.contains(['*', '?']));
         let patterns = Vec::from_iter(wildcards.filter_map(|word| Pattern::new(word.trim_start_matches("./")).ok()));
@@ -73,12 +73,13 @@ impl Placement {
         let is_matched = |path: &Name| is_named(path) || patterns.iter().any(|pattern| pattern.matches(path));
         let created = paths_in(&shell::created_directories(words));
         let is_created = |path: &Name| created.iter().any(|dir| dir.first() == path.first());
-        let searches = words.iter().any(|word| SEARCHING.iter().any(|end| word.trim_end_matches('}').ends_with(end)));
+        let searches =
+            words.iter().any(|word| SEARCH_HINTS.iter().any(|end| word.trim_end_matches('}').ends_with(end)));
         if !searches && nested.iter().all(|path| is_matched(path) && !is_matched(&path.last()) && !is_created(path)) {
-            return Placement { naming: Naming::AsTyped, misplaced: None };
+            return InputPlacement { naming: InputNaming::AsTyped, misplaced: None };
         }
         let is_missed = |path: &&Name| is_named(&path.parent()) && !is_named(&path.last());
-        Placement { naming: Naming::LastPart, misplaced: nested.iter().find(is_missed).cloned() }
+        InputPlacement { naming: InputNaming::LastPart, misplaced: nested.iter().find(is_missed).cloned() }
     }
 }
 
@@ -87,12 +88,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_of_a_file_gets_the_paths_that_it_looks_for_or_a_warning() {
+    fn a_job_from_a_file_gets_the_paths_that_it_expects_or_a_warning() {
         for (line, count, warns) in
             [("cat runs/*.csv", 2, false), ("cat runs/a.csv", 1, false), ("cat *.csv", 0, false), ("ls runs", 0, true)]
         {
             let params = Json::of(&serde_json::json!({"line": line}));
-            let (copies, misplaced) = Placement::copies(&["runs/a.csv".into(), "runs/b.csv".into()], &params);
+            let (copies, misplaced) = InputPlacement::copies(&["runs/a.csv".into(), "runs/b.csv".into()], &params);
             assert_eq!((copies.len(), misplaced.is_some()), (count, warns), "{line}");
         }
     }
@@ -109,8 +110,8 @@ mod tests {
             ("cat $(basename runs/a.csv)", false, true),
             ("cat runs/$1.csv", false, true),
         ] {
-            let placement = Placement::by_words(&nested(&["runs/a.csv".into()]), &shell::words([script]));
-            assert_eq!(placement.naming == Naming::AsTyped, keeps_path, "{script}");
+            let placement = InputPlacement::by_words(&nested_inputs(&["runs/a.csv".into()]), &shell::words([script]));
+            assert_eq!(placement.naming == InputNaming::AsTyped, keeps_path, "{script}");
             assert_eq!(placement.misplaced.is_some(), warns, "{script}");
         }
     }

@@ -1,37 +1,39 @@
-//! Runs one job. Its SUBMIT is also the wait for its end, so that none of its output is missed. Therefore its batch is
-//! made ready before the job is sent.
+//! Runs a single job. Its SUBMIT request also waits for it to finish, so that no output is missed. The batch must
+//! therefore be prepared before the job is sent.
 
 use mutirao_wire::{Address, Body, JobRef, Submit};
 
-use super::{Draft, Error, Event, Plan, Run};
-use crate::ask::{self, AskError, Conversation, Reply, follow};
+use super::{BatchPlan, BatchRun, EngineEvent, Error, JobDraft};
+use crate::ask::{self, AskError, NodeReply, RequestChannel, follow_redirects};
 use crate::connection::Connection;
-use crate::failover::go_to_key;
-use crate::waiting::{Waiting, record_of};
+use crate::failover::switch_to_key_holder;
+use crate::waiting::{JobWaiter, record_of};
 
-impl Plan {
-    /// Uploads the inputs of the job, and makes room for it in its batch. Returns the master to [`send`] it to.
-    /// `has_own_key`: the user has chosen its key, so that a master may have the job already.
-    pub fn prepare_one(mut self, draft: &mut Draft, has_own_key: bool) -> Result<Connection, Error> {
-        let mut master = self.to.twin();
+impl BatchPlan {
+    /// Uploads the job's inputs and prepares its batch. Returns the master to [`send`] it to. `has_own_key` means that
+    /// the user chose the key, so a master may already have the job.
+    pub fn prepare_one(mut self, draft: &mut JobDraft, has_own_key: bool) -> Result<Connection, Error> {
+        let mut master = self.to.duplicate_interactive();
         master.require(draft.options.newer_option(&draft.submit))?;
-        if has_own_key && let Some(away) = draft.submit.key.as_ref().and_then(|key| go_to_key(&mut master, key)) {
-            (self.show)(Event::KeyUnchecked(away));
+        if has_own_key
+            && let Some(unavailable) = draft.submit.key.as_ref().and_then(|key| switch_to_key_holder(&mut master, key))
+        {
+            (self.show)(EngineEvent::KeyUnchecked(unavailable));
         }
         self.total = Some(1);
-        let mut run = Run::find_batch(master, self)?;
+        let mut run = BatchRun::find_batch(master, self)?;
         if run.plan.is_update() {
-            run.mark()?;
+            run.mark_open()?;
             run.fetch_earlier_jobs()?;
         } else if !has_own_key {
-            run.tell_of_earlier_jobs();
+            run.warn_of_earlier_jobs();
         }
         let kept = run.admit(draft)?;
         if let Some(id) = &kept {
-            // With the key of the kept job, the master answers about that one instead of making another.
-            run.master.find(&JobRef::Id(id.clone()));
+            // Submit with the kept job's key, so that the master answers about that job instead of creating another.
+            run.master.find_job(&JobRef::Id(id.clone()));
             let key = record_of(&mut run.master, id, Default::default()).and_then(|record| record.key);
-            draft.submit.key = Some(key.ok_or_else(|| Error::KeptJobUnread(id.clone()))?);
+            draft.submit.key = Some(key.ok_or_else(|| Error::KeptJobUnreadable(id.clone()))?);
         }
         if let Some(inputs) = draft.files.take() {
             inputs.send(&mut run.master, &mut draft.options)?;
@@ -42,20 +44,20 @@ impl Plan {
     }
 }
 
-/// Submits the job, follows redirects through `open`, and waits for its end if it `waits`. Also returns the conversation
-/// with the master that a redirect has led to.
+/// Submits the job, follows redirects through `open`, and waits for it to finish if `waits` is set. After a redirect,
+/// also returns the channel to the new master.
 pub fn send(
-    Draft { submit, options, .. }: &Draft,
-    master: &mut dyn Conversation,
-    open: &mut dyn FnMut(&Address) -> Box<dyn Conversation>,
-    waiting: &mut Waiting<'_>,
+    JobDraft { submit, options, .. }: &JobDraft,
+    master: &mut dyn RequestChannel,
+    open: &mut dyn FnMut(&Address) -> Box<dyn RequestChannel>,
+    waiting: &mut JobWaiter<'_>,
     waits: bool,
-) -> Result<(Option<Box<dyn Conversation>>, Reply), AskError> {
-    follow(master, open, &mut |talk, hops| {
+) -> Result<(Option<Box<dyn RequestChannel>>, NodeReply), AskError> {
+    follow_redirects(master, open, &mut |channel, hops| {
         if !waits {
-            return ask::submit(talk, &Submit { hops, ..submit.clone() }, options, waiting.pause);
+            return ask::submit(channel, &Submit { hops, ..submit.clone() }, options, waiting.pause);
         }
         let submit = Submit { hops, wait: Some(waiting.wait()), output: waiting.output, ..submit.clone() };
-        waiting.run(talk, Body::submit(submit, options.clone()))
+        waiting.run(channel, Body::submit(submit, options.clone()))
     })
 }

@@ -8,31 +8,31 @@ use mutirao_files::sets::{Holding, Parcel};
 use mutirao_wire::files::{OF_APP, archive_name};
 use mutirao_wire::{Address, Body, MembersAnswer, Status};
 
-use super::inputs::{Exclusions, Inputs, Naming};
-use super::upload::Hold;
-use super::{note, remote, showing};
+use super::inputs::{Exclusions, InputFiles, InputNaming};
+use super::upload::FileSetHold;
+use super::{note, remote, with_progress};
 use crate::connection::Connection;
-use crate::question::{AGREEMENT, question};
+use crate::question::{CONSENSUS_TIMEOUT, question};
 
-/// Files that are ready to be sent.
-pub struct Archive {
-    /// The name of their set. It depends only on their names, their content and their executable bits.
+/// An app's input files, packed and ready to upload.
+pub struct AppArchive {
+    /// The name of the file set. It depends only on the files' names, contents and executable bits.
     pub set: String,
-    /// A copy, so that a file that changes meanwhile cannot arrive under the name of its former content.
+    /// The archive, in a temporary file, so that a later edit cannot be uploaded under the name of the old content.
     file: File,
 }
 
-impl Archive {
-    /// Packs what these paths name. They are relative to `base`.
-    pub fn of(base: &Path, paths: &[PathBuf]) -> io::Result<Archive> {
-        // Errors name the whole path.
+impl AppArchive {
+    /// Packs the files and directories at `paths`, which are relative to `base`.
+    pub fn of(base: &Path, paths: &[PathBuf]) -> io::Result<AppArchive> {
+        // Make `base` absolute, so that errors show the full path.
         let base = std::path::absolute(Path::new(".").join(base))?;
-        let scan = Inputs::find_in(&base, paths, &[], Naming::AsTyped, &Exclusions::new(&[], None)?)?.scan;
-        let parcel = Parcel::of(&scan.tree, Holding::App, Some(u64::MAX))?;
-        if !parcel.unfit.is_empty() {
+        let scan = InputFiles::find_in(&base, paths, &[], InputNaming::AsTyped, &Exclusions::new(&[], None)?)?.scan;
+        let packed = Parcel::of(&scan.tree, Holding::App, Some(u64::MAX))?;
+        if !packed.unfit.is_empty() {
             return Err(mutirao_files::listing::too_many(mutirao_wire::files::MAX_TREE_ENTRIES));
         }
-        let archive = parcel.files.get(&archive_name(1)).ok_or_else(|| io::Error::other("the directory is empty"))?;
+        let archive = packed.files.get(&archive_name(1)).ok_or_else(|| io::Error::other("the directory is empty"))?;
         let mut file = tempfile::tempfile()?;
         io::copy(&mut archive.open(&scan.local), &mut file)?;
         if let Some(path) = scan.local.changed() {
@@ -40,14 +40,14 @@ impl Archive {
         }
         file.rewind()?;
         let hash = mutirao_files::Object::of_reader(&file, archive.bytes)?.to_string();
-        Ok(Archive { set: format!("{OF_APP}{}", &hash[..40]), file })
+        Ok(AppArchive { set: format!("{OF_APP}{}", &hash[..40]), file })
     }
 
-    /// Uploads it to this master, which must succeed, and to the other members of its group. Keep the result until the
-    /// app is stored.
-    pub fn send(&self, master: &mut Connection) -> io::Result<Vec<Hold>> {
+    /// Uploads the archive to this master, which must succeed, and to the other members of its group. Keep the result
+    /// until the app is stored.
+    pub fn send(&self, master: &mut Connection) -> io::Result<Vec<FileSetHold>> {
         // A master that has just started has no group yet.
-        let group = question::<MembersAnswer>(master, Body::MembersQuestion, AGREEMENT).map(|(_, group)| group);
+        let group = question::<MembersAnswer>(master, Body::MembersQuestion, CONSENSUS_TIMEOUT).map(|(_, group)| group);
         let mut holds = vec![self.send_to(master, master.address())?];
         let others = group.iter().flat_map(|group| group.members.iter().filter(|it| it.0.server_id != group.server_id));
         for (member, _) in others.filter(|(member, _)| member.status == Status::Alive) {
@@ -59,15 +59,20 @@ impl Archive {
         Ok(holds)
     }
 
-    fn send_to(&self, master: &Connection, address: &Address) -> io::Result<Hold> {
-        let mut master = master.another();
-        master.move_to(address);
+    fn send_to(&self, master: &Connection, address: &Address) -> io::Result<FileSetHold> {
+        let mut master = master.duplicate();
+        master.switch_to(address);
         let remote = remote(&master, format!("/files/{}", self.set));
         remote.hold(true)?;
-        let hold = Hold { remote, _renewing: None };
+        let hold = FileSetHold { remote, _renewing: None };
         let name = archive_name(1);
         let bytes = self.file.metadata()?.len();
-        showing(&hold.remote, &name, bytes).upload_missing(&hold.remote.list()?, &name, bytes, &mut &self.file)?;
+        with_progress(&hold.remote, &name, bytes).upload_missing(
+            &hold.remote.list()?,
+            &name,
+            bytes,
+            &mut &self.file,
+        )?;
         Ok(hold)
     }
 }

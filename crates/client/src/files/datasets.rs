@@ -1,5 +1,5 @@
-//! The datasets of jobs. One with a relative path travels among the inputs. One with an absolute path stays in place,
-//! and the job has only its version.
+//! Resolves the datasets of jobs. A dataset with a relative path is uploaded with the inputs. One with an absolute path
+//! is used in place, and the job records only its version.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,32 +11,32 @@ use mutirao_os::version_of;
 use mutirao_wire::Json;
 use mutirao_wire::command::CommandSpec;
 
-use super::inputs::{Naming, name_of};
+use super::inputs::{InputNaming, name_of};
 use super::is_dash;
 
-/// What the parameters of a job say about its datasets.
+/// A job's datasets, as its parameters list them.
 #[derive(Clone, Debug, Default)]
-pub struct Datasets {
+pub struct JobDatasets {
     sent: Vec<String>,
     in_place: BTreeMap<String, String>,
-    /// Those of both kinds that all jobs of the run have. Only these count for a setup.
+    /// The datasets, sent or in place, that all jobs of the run share. Only these count for a setup.
     shared: Vec<String>,
 }
 
-impl Datasets {
-    /// The datasets of all jobs of a run. It fails like [`Datasets::with`].
-    pub fn shared(paths: &[PathBuf]) -> io::Result<Datasets> {
-        let found = Datasets::default().with(paths)?;
-        Ok(Datasets { shared: found.sent.iter().chain(found.in_place.keys()).cloned().collect(), ..found })
+impl JobDatasets {
+    /// The datasets of all jobs of a run. It fails like [`JobDatasets::with`].
+    pub fn shared(paths: &[PathBuf]) -> io::Result<JobDatasets> {
+        let found = JobDatasets::default().with(paths)?;
+        Ok(JobDatasets { shared: found.sent.iter().chain(found.in_place.keys()).cloned().collect(), ..found })
     }
 
-    /// These and the datasets at some more paths. The error names a path that is missing or cannot be one.
-    pub fn with(self, paths: &[PathBuf]) -> io::Result<Datasets> {
-        self.with_those_in(Path::new(""), &Name::default(), paths)
+    /// Adds the datasets at `paths`. The error names a path that is missing or cannot be a dataset.
+    pub fn with(self, paths: &[PathBuf]) -> io::Result<JobDatasets> {
+        self.with_paths_in(Path::new(""), &Name::default(), paths)
     }
 
-    /// Like [`Datasets::with`], for paths that begin at `base` here, and at `top` in the directory of a job.
-    pub(crate) fn with_those_in(mut self, base: &Path, top: &Name, paths: &[PathBuf]) -> io::Result<Datasets> {
+    /// Like [`JobDatasets::with`], for paths that are relative to `base` locally, and to `top` in the job's directory.
+    pub(crate) fn with_paths_in(mut self, base: &Path, top: &Name, paths: &[PathBuf]) -> io::Result<JobDatasets> {
         for typed in paths {
             let path = &base.join(typed);
             let wrong = |expected: &str| at(path)(refused(format!("expected {expected}")));
@@ -49,7 +49,7 @@ impl Datasets {
                 self.in_place.insert(text.to_owned(), version_of(path, &|_| true).map_err(at(path))?);
                 continue;
             }
-            let name = name_of(typed, path, Naming::AsTyped)?;
+            let name = name_of(typed, path, InputNaming::AsTyped)?;
             if name.is_empty() {
                 return Err(wrong("something inside the current directory, because jobs write in theirs"));
             }
@@ -58,8 +58,8 @@ impl Datasets {
         Ok(self)
     }
 
-    /// A text that changes when their names do, or one that stays in place. It is empty if there are none.
-    pub fn spelled(&self) -> String {
+    /// A text that changes when a dataset's name or an in-place dataset's version does. Empty if there are no datasets.
+    pub fn fingerprint(&self) -> String {
         let in_place = self.in_place.iter().map(|(path, version)| format!(" {path}={}", Json::string(version)));
         self.sent.iter().map(|name| format!(" {name}")).chain(in_place).collect()
     }
@@ -68,8 +68,8 @@ impl Datasets {
         self.sent.is_empty() && self.in_place.is_empty()
     }
 
-    /// Names them in a command, and the shared ones in its setup.
-    pub(crate) fn name_in(&self, spec: &mut CommandSpec) {
+    /// Lists the datasets in a command's spec, and the shared ones in its setup.
+    pub(crate) fn add_to_spec(&self, spec: &mut CommandSpec) {
         if !self.sent.is_empty() {
             spec.datasets.clone_from(&self.sent);
         }

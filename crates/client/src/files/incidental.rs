@@ -1,5 +1,6 @@
-//! What lies in an input directory without being meant as an input. The unchanged outputs of the batch are neither sent
-//! nor compared. The caches of tools are sent, but not compared. A file that an option or the command names always counts.
+//! Handles files that are in an input directory without being meant as inputs. The batch's unchanged outputs are
+//! neither sent nor compared. Tool caches are sent, but not compared. A file that an option or the command names always
+//! counts.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -10,23 +11,23 @@ use mutirao_wire::Json;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{appended_paths, possible_paths};
 
-use super::inputs::{Exclusions, Inputs};
-use super::saved::Saved;
-use crate::user_files::real;
+use super::inputs::{Exclusions, InputFiles};
+use super::saved::SavedOutputs;
+use crate::user_files::canonical;
 
-/// Tools write these when they only read or run a project.
+/// Caches that tools write even when they only read or run a project.
 const CACHES: [&str; 6] =
     ["__pycache__", ".pytest_cache", ".mypy_cache", ".ruff_cache", ".ipynb_checkpoints", ".DS_Store"];
 
-/// The same inside `.git`. The rest counts, because a job may ask for the commit.
-const CACHES_OF_GIT: [&str; 2] = ["index", "FETCH_HEAD"];
+/// The cache files inside `.git`. Its other files count as inputs, because a job may ask for the commit.
+const GIT_CACHES: [&str; 2] = ["index", "FETCH_HEAD"];
 
-/// The files that do not count unless a command names them, each with its real path.
+/// Files that are not treated as inputs unless a command names them, each with its canonical path.
 #[derive(Default)]
-pub struct Incidental(HashMap<Name, PathBuf>);
+pub struct IncidentalFiles(HashMap<Name, PathBuf>);
 
-impl Inputs {
-    /// The innermost input that has this entry, and the way from there to the entry.
+impl InputFiles {
+    /// The innermost named input that contains this entry, and the entry's path relative to it.
     pub(super) fn source_of(&self, name: &Name) -> Option<(&Path, PathBuf)> {
         let mut top = name.clone();
         while !top.is_empty() && !self.named.contains_key(&top) {
@@ -49,10 +50,10 @@ impl Inputs {
         tree
     }
 
-    /// Leaves out the unchanged outputs of the batch, and tells `saved` of the other files.
-    pub fn leave_out_saved(&mut self, saved: &Saved) -> Incidental {
-        let mut incidental = Incidental::default();
-        if !saved.concerns_inputs() {
+    /// Removes the batch's own unchanged outputs from the inputs, and reports the remaining files to `saved`.
+    pub fn exclude_saved_outputs(&mut self, saved: &SavedOutputs) -> IncidentalFiles {
+        let mut incidental = IncidentalFiles::default();
+        if !saved.may_overlap_inputs() {
             return incidental;
         }
         let mut real_dirs = HashMap::new();
@@ -61,21 +62,23 @@ impl Inputs {
             let Some((input, within)) = self.source_of(name) else { continue };
             let is_named = self.named.contains_key(name);
             let path = match within.parent().zip(within.file_name()) {
-                Some((dir, last)) => real_dirs.entry(input.join(dir)).or_insert_with_key(|dir| real(dir)).join(last),
-                None => real(input),
+                Some((dir, last)) => {
+                    real_dirs.entry(input.join(dir)).or_insert_with_key(|dir| canonical(dir)).join(last)
+                }
+                None => canonical(input),
             };
             let content = match node {
                 Node::Directory => None,
                 Node::File(file) => Some(file.content),
                 Node::Link(text) => Some(Object::of(text)),
             };
-            let is_own = !is_named && saved.is_own(&path, content);
+            let is_own = !is_named && saved.is_batch_output(&path, content);
             if is_own {
                 own.push(name.clone());
             }
             match content {
                 Some(_) if is_own || is_cache(&within) => _ = incidental.0.insert(name.clone(), path),
-                Some(content) => saved.note_input(path, content, is_named),
+                Some(content) => saved.record_input(path, content, is_named),
                 None => {}
             }
         }
@@ -89,14 +92,14 @@ impl Inputs {
         incidental
     }
 
-    /// Adds what [`Incidental::named`] has returned.
-    pub fn add_named(&mut self, files: Vec<(Name, PathBuf)>, saved: &Saved) -> io::Result<()> {
+    /// Adds the files returned by [`IncidentalFiles::named`] to the inputs.
+    pub fn add_named(&mut self, files: Vec<(Name, PathBuf)>, saved: &SavedOutputs) -> io::Result<()> {
         for (name, path) in files {
             if !self.named.contains_key(&name) {
                 self.root = None;
                 self.original_digest = None;
                 self.scan.add(name.clone(), Path::new(""), &path, &Exclusions::default())?;
-                saved.spare(&path);
+                saved.protect(&path);
                 self.named.insert(name, path);
             }
         }
@@ -104,10 +107,10 @@ impl Inputs {
     }
 }
 
-impl Incidental {
-    /// Those that the parameters of a job name. An update gives the result of a run from nothing, so there the job
-    /// does not get the earlier versions of its own `outputs`.
-    pub fn named(&self, params: &Json, outputs: &[Name], saved: &Saved) -> Vec<(Name, PathBuf)> {
+impl IncidentalFiles {
+    /// The incidental files that a job's parameters name. An update must match a run from scratch, so there the job
+    /// does not get earlier versions of its own `outputs`.
+    pub fn named(&self, params: &Json, outputs: &[Name], saved: &SavedOutputs) -> Vec<(Name, PathBuf)> {
         if self.0.is_empty() {
             return Vec::new();
         }
@@ -121,21 +124,21 @@ impl Incidental {
 
 pub(super) fn is_cache(path: &Path) -> bool {
     let has = |name: &str| path.iter().any(|part| part == name);
-    CACHES.into_iter().any(has) || (has(".git") && CACHES_OF_GIT.iter().any(|name| path.ends_with(name)))
+    CACHES.into_iter().any(has) || (has(".git") && GIT_CACHES.iter().any(|name| path.ends_with(name)))
 }
 
-/// The relative paths that any text in the parameters may stand for. `with_overwritten`: also those behind `>`.
+/// The relative paths that the strings in the parameters may refer to. `with_overwritten` includes the targets of `>`.
 pub fn named_paths(params: &Json, with_overwritten: bool) -> Vec<Name> {
     let spec = CommandSpec::parse(params);
     let words = spec.strings_without_outputs().into_iter().flat_map(|text| possible_paths(text, with_overwritten));
     words.filter_map(|word| Name::of_path(Path::new(&word))).filter(|name| !name.is_empty()).collect()
 }
 
-/// What a shell line shows of the files that it uses. A program that it starts may use any others.
+/// The paths that a shell line names, by how it uses them. A program that it starts may use any others.
 pub(super) struct NamedPaths {
-    /// Those that it may read.
+    /// The paths that the line may read.
     read: HashSet<Name>,
-    /// Those that it names only behind `>`.
+    /// The paths that the line names only after `>`.
     overwritten: HashSet<Name>,
     appended: HashSet<Name>,
 }

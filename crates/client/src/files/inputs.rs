@@ -1,5 +1,5 @@
-//! The files and directories that jobs get: finds them, and gives each the path under which a job sees it. Whatever cannot
-//! be sent is an error before the first byte is.
+//! Finds the input files and directories of jobs, and assigns each the path under which a job sees it. Anything that
+//! cannot be sent causes an error before the upload starts.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -17,27 +17,28 @@ use mutirao_wire::files::{MAX_FILES, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_fi
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::text::{Decoder, bytes_text, printable, to_utf8};
 
-use super::{bundle, is_dash, note, some_of};
+use super::{bundle, format_paths, is_dash, note};
 
-/// A file or directory that Git ignores is named to the user from this size.
-const SURPRISING_BYTES: u64 = 10_000_000;
+/// The user is warned about a Git-ignored input of at least this size.
+const LARGE_IGNORED_BYTES: u64 = 10_000_000;
 
-/// Where the job finds an input whose path is relative and has several parts, such as `data/a.csv`.
+/// Where a job finds an input with a nested relative path, such as `data/a.csv`.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Naming {
-    /// As `a.csv`. This is the usual rule of `node submit`.
+pub enum InputNaming {
+    /// Under its last component, `a.csv`. This is the default for `node submit`.
     LastPart,
-    /// As `data/a.csv`. This is the rule of `node each`, whose commands are written for the current directory.
+    /// Under its full path, `data/a.csv`. `node each` uses this, because its commands are written for the current
+    /// directory.
     AsTyped,
 }
 
 /// The inputs of a command, by the paths under which its jobs find them.
 #[derive(Default)]
-pub struct Inputs {
+pub struct InputFiles {
     pub(super) scan: Scan,
-    /// Known once nothing is added any more.
+    /// The cached root object. It is reset whenever something is added.
     pub(super) root: Option<Object>,
-    /// The files and directories that the user has named, with their paths here.
+    /// The files and directories that the user named, with their local paths.
     pub(super) named: HashMap<Name, PathBuf>,
     /// The digest from before the run merged its own changes into these files.
     pub(super) original_digest: Option<String>,
@@ -49,34 +50,34 @@ fn name(text: &str) -> Name {
     Name::parse(text).expect("our names are valid")
 }
 
-impl Inputs {
+impl InputFiles {
     /// Finds and hashes everything that these paths name. `-` is standard input, which is read to its end.
-    pub fn find(paths: &[PathBuf], naming: Naming, exclusions: &Exclusions) -> io::Result<Inputs> {
-        Inputs::with_datasets(paths, &[], naming, exclusions)
+    pub fn find(paths: &[PathBuf], naming: InputNaming, exclusions: &Exclusions) -> io::Result<InputFiles> {
+        InputFiles::with_datasets(paths, &[], naming, exclusions)
     }
 
-    /// Like [`Inputs::find`], and also finds those of the `datasets` that travel. These always keep their paths.
+    /// Like [`InputFiles::find`], and also finds the `datasets` that are uploaded, which always keep their paths.
     pub fn with_datasets(
         paths: &[PathBuf],
         datasets: &[PathBuf],
-        naming: Naming,
+        naming: InputNaming,
         exclusions: &Exclusions,
-    ) -> io::Result<Inputs> {
-        Inputs::find_in(Path::new(""), paths, datasets, naming, exclusions)
+    ) -> io::Result<InputFiles> {
+        InputFiles::find_in(Path::new(""), paths, datasets, naming, exclusions)
     }
 
-    /// Like [`Inputs::with_datasets`], for paths that are relative to `base`.
+    /// Like [`InputFiles::with_datasets`], for paths that are relative to `base`.
     pub(crate) fn find_in(
         base: &Path,
         paths: &[PathBuf],
         datasets: &[PathBuf],
-        naming: Naming,
+        naming: InputNaming,
         exclusions: &Exclusions,
-    ) -> io::Result<Inputs> {
+    ) -> io::Result<InputFiles> {
         let mut scan = Scan { hashes: state_directory().ok().map(|dir| dir.join("hashes")), ..Scan::default() };
         let mut named = HashMap::new();
         for typed in datasets.iter().filter(|path| path.is_relative()) {
-            let name = name_of(typed, &base.join(typed), Naming::AsTyped)?;
+            let name = name_of(typed, &base.join(typed), InputNaming::AsTyped)?;
             scan.add(name.clone(), base, typed, exclusions)?;
             named.insert(name.clone(), base.join(typed));
             scan.apart.push(name);
@@ -91,32 +92,33 @@ impl Inputs {
             }
             named.insert(name_of(typed, path, naming)?, path.clone());
         }
-        // It may be in a directory that a job of an earlier release has left.
+        // Drop the parameter marker, which may be left over in the output directory of an earlier release's job.
         scan.tree.remove(&name(PARAMS_MARK));
-        Ok(Inputs { scan, named, ..Inputs::default() })
+        Ok(InputFiles { scan, named, ..InputFiles::default() })
     }
 
-    /// Like [`Inputs::find`], for the many jobs of `each` and `--file`, which may come from standard input themselves.
-    pub fn for_many(
+    /// Like [`InputFiles::find`], for `each` and `--file`. It rejects `-`, because the jobs themselves may be read from
+    /// standard input.
+    pub fn find_for_batch(
         paths: &[PathBuf],
         datasets: &[PathBuf],
-        naming: Naming,
+        naming: InputNaming,
         exclusions: &Exclusions,
-    ) -> Result<Inputs, String> {
+    ) -> Result<InputFiles, String> {
         if paths.iter().any(|path| is_dash(path)) {
             return Err("--input - is only for a single job; expected a file or a directory".to_owned());
         }
         let option = if datasets.is_empty() { "--input" } else { "--input or --dataset" };
-        Inputs::with_datasets(paths, datasets, naming, exclusions).map_err(|error| format!("{option} {error}"))
+        InputFiles::with_datasets(paths, datasets, naming, exclusions).map_err(|error| format!("{option} {error}"))
     }
 
-    /// The same files for an upload, inside this directory.
-    pub(crate) fn moved_into(mut self, dir: &Name) -> io::Result<Inputs> {
-        self.tell_of_surprises();
+    /// Moves all inputs into the directory `dir`, for an upload.
+    pub(crate) fn moved_into(mut self, dir: &Name) -> io::Result<InputFiles> {
+        self.warn_about_unexpected_files();
         let former = std::mem::take(&mut self.scan.tree);
         self.scan.tree.insert(dir.clone(), Node::Directory)?;
         former.iter().try_for_each(|(name, node)| self.scan.tree.insert(dir.join(name), node.clone()))?;
-        Ok(Inputs { scan: self.scan, ..Inputs::default() })
+        Ok(InputFiles { scan: self.scan, ..InputFiles::default() })
     }
 
     /// Adds the file of `--params-file`. A text in UTF-16 or with a byte order mark is decoded.
@@ -134,11 +136,11 @@ impl Inputs {
             }
         };
         add().map_err(at(path))?;
-        self.give_params()
+        self.use_params_file()
     }
 
     /// Lets the input `params.json` take the place of `PARAMS`, if there is one.
-    pub fn give_params(&mut self) -> io::Result<()> {
+    pub fn use_params_file(&mut self) -> io::Result<()> {
         match self.scan.tree.file(PARAMS_FILE) {
             Some(_) => self.add_empty(PARAMS_MARK),
             None => Ok(()),
@@ -159,12 +161,12 @@ impl Inputs {
         self.scan.tree.bytes()
     }
 
-    /// The name of everything in them. It changes when any input does.
+    /// The root object of the inputs' listing. It changes when any input does.
     pub fn root(&mut self) -> Object {
         *self.root.get_or_insert_with(|| listing::write(&self.scan.tree, &mut self.scan.local.listings))
     }
 
-    /// Like [`Inputs::root`], but the times of files and the caches of tools do not count.
+    /// A digest of the inputs. Unlike [`InputFiles::root`], it ignores modification times and tool caches.
     pub fn digest(&self) -> String {
         self.original_digest.clone().unwrap_or_else(|| self.compared().digest())
     }
@@ -182,13 +184,16 @@ impl Inputs {
         tree.digest()
     }
 
-    /// Names the credentials that are left out, and what is sent although Git ignores it. Each note appears once.
-    pub(super) fn tell_of_surprises(&self) {
-        static TOLD: [Once; 2] = [const { Once::new() }; 2];
+    /// Warns once about credentials that are excluded, and about files that are sent although Git ignores them.
+    pub(super) fn warn_about_unexpected_files(&self) {
+        static SHOWN: [Once; 2] = [const { Once::new() }; 2];
         let Scan { tree, withheld, git_ignored, apart, .. } = &self.scan;
         if !withheld.is_empty() {
-            TOLD[0].call_once(|| {
-                note(&format!("credentials of this program are never sent, so jobs do not get {}", some_of(withheld)))
+            SHOWN[0].call_once(|| {
+                note(&format!(
+                    "credentials of this program are never sent, so jobs do not get {}",
+                    format_paths(withheld)
+                ))
             });
         }
         let mut surprises = Vec::new();
@@ -196,18 +201,19 @@ impl Inputs {
             let entries = || tree.get(top).map(|node| (top, node)).into_iter().chain(tree.below(top));
             let size = |(_, node): (_, &Node)| if let Node::File(file) = node { file.content.size } else { 0 };
             let bytes: u64 = entries().map(size).sum();
-            if bytes >= SURPRISING_BYTES || entries().any(|(name, node)| *node != Node::Directory && looks_secret(name))
+            if bytes >= LARGE_IGNORED_BYTES
+                || entries().any(|(name, node)| *node != Node::Directory && looks_secret(name))
             {
                 surprises.push((top, bytes));
             }
         }
-        // Secrets are small, and must not be among those that are only counted.
-        surprises.sort_by_key(|(_, bytes)| (*bytes >= SURPRISING_BYTES, Reverse(*bytes)));
+        // List the small files first, which are the possible secrets, because only the first few names are shown.
+        surprises.sort_by_key(|(_, bytes)| (*bytes >= LARGE_IGNORED_BYTES, Reverse(*bytes)));
         if let Some((first, _)) = surprises.first() {
-            let names = some_of(surprises.iter().map(|(name, _)| name.to_string()));
+            let names = format_paths(surprises.iter().map(|(name, _)| name.to_string()));
             let size = bytes_text(surprises.iter().map(|(_, bytes)| bytes).sum());
             let pattern = shell_word(&printable(&first.to_string()));
-            TOLD[1].call_once(|| {
+            SHOWN[1].call_once(|| {
                 note(&format!(
                     "jobs get {names} ({size}), although .gitignore lists them. To leave one out, add `--exclude \
                      {pattern}`, or list it in {IGNORE_FILE}"
@@ -216,10 +222,10 @@ impl Inputs {
         }
     }
 
-    /// The path of each file that an update compares, and a number that changes with the file.
+    /// The path and a fingerprint of each file that an update compares.
     pub(crate) fn fingerprints(&self) -> impl Iterator<Item = (String, u64)> {
         let mut compared = self.compared();
-        compared.remove(&bundle::installer().parent().child(bundle::ORDER.as_ref()));
+        compared.remove(&bundle::installer().parent().child(bundle::ORDER_FILE.as_ref()));
         self.scan.tree.files().filter(move |(name, _)| compared.get(name).is_some()).map(|(name, file)| {
             let start = file.content.hash.first_chunk().copied().unwrap_or_default();
             let path = name.to_string();
@@ -236,23 +242,23 @@ impl Inputs {
             || self.has(path)
     }
 
-    /// Whether this file is one of them.
+    /// Whether this local file is among the inputs.
     pub fn has(&self, path: &Path) -> bool {
         let Some(stamp) = Stamp::at(path).ok().filter(|stamp| stamp.kind.is_file()) else {
             return false;
         };
         let is_same_file = |origin: &Origin| matches!(origin, Origin::Path(_, own) if *own == stamp);
-        // Of several inputs with one content, only one is among the origins.
+        // Only one origin is recorded for inputs with identical content, so also match by name, mtime and hash.
         let last = Name::default().child(path.file_name().unwrap_or_default());
-        let mut namesakes =
+        let mut same_named =
             self.scan.tree.files().filter(|(name, file)| file.content.size == stamp.size && name.last() == last);
         let has_content = |content| hash_file(path).is_ok_and(|(own, _)| own == content);
         let modified = Some(stamp.modified_nanoseconds());
         self.scan.local.files.values().any(is_same_file)
-            || namesakes.any(|(_, file)| file.modified == modified && has_content(file.content))
+            || same_named.any(|(_, file)| file.modified == modified && has_content(file.content))
     }
 
-    /// Whether a job with them needs a worker that knows directories and executable files.
+    /// Whether a job with these inputs needs a worker that supports directories and executable files.
     pub(super) fn needs_tree(&self) -> bool {
         let tree = &self.scan.tree;
         let is_plain = |(name, node): (&Name, &Node)| {
@@ -267,11 +273,11 @@ impl Inputs {
 }
 
 /// The path under which a job finds an input. It is empty for `.`, whose content is then the job's directory.
-pub(super) fn name_of(typed: &Path, path: &Path, naming: Naming) -> io::Result<Name> {
+pub(super) fn name_of(typed: &Path, path: &Path, naming: InputNaming) -> io::Result<Name> {
     if is_dash(path) {
         return Ok(name(STDIN_FILE));
     }
-    let typed = Name::of_path(typed).filter(|name| naming == Naming::AsTyped || name.is_empty());
+    let typed = Name::of_path(typed).filter(|name| naming == InputNaming::AsTyped || name.is_empty());
     let last = |path: &Path| Some(Name::default().child(path.file_name()?));
     let real = || last(&fs::canonicalize(path).ok()?);
     let name = typed.or_else(|| last(path)).or_else(real);

@@ -1,5 +1,6 @@
-//! Stores what the commands of one working directory have saved. Each change is a line of JSON, and several commands may
-//! append at once. A line that is lost or damaged only makes its file unknown, and unknown files are never deleted.
+//! A journal of the outputs that commands have saved in one working directory. Each change is a line of JSON, and
+//! several commands may append concurrently. A lost or corrupt line only makes its file unknown, and unknown files are
+//! never deleted.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -13,117 +14,121 @@ use serde::{Deserialize, Serialize};
 
 use crate::json_lines::{self, StoredPath};
 
-/// From this size in bytes, outdated lines are dropped whenever the size passes a power of two.
-const COMPACTED_FROM: u64 = 1 << 20;
+/// Above this size in bytes, the journal is compacted each time that its size crosses a power of two.
+const COMPACT_THRESHOLD: u64 = 1 << 20;
 
-/// How something has come to be at the path of an output.
+/// The origin of the file at an output's path.
 #[derive(Clone, Copy, Deserialize, PartialEq, Serialize)]
-pub(super) enum Source {
+pub(super) enum FileSource {
     Written,
-    /// It was there, and equal to the output.
+    /// The file already existed, and was equal to the output.
     Found,
-    /// It began as an input. It stays the user's, however often a job rewrites it.
+    /// The file began as an input. It stays the user's, however often a job rewrites it.
     Input,
 }
 
-/// What is known about a path.
+/// The journal's record of one saved path.
 #[derive(Clone, Deserialize, PartialEq, Serialize)]
-pub(super) struct Entry {
-    /// The bytes of a file or the text of a link. `None` for a directory.
+pub(super) struct JournalEntry {
+    /// The hash of the file's content or the symlink's target. `None` for a directory.
     pub content: Option<Object>,
-    pub source: Source,
+    pub source: FileSource,
     /// The batches that have this output.
     pub batches: Vec<String>,
-    /// The digest of the path of its output directory.
-    pub place: u64,
-    /// The digest of the command that has merged it.
+    /// The digest of the path of the entry's output directory.
+    #[serde(rename = "place")]
+    pub output_dir_digest: u64,
+    /// The digest of the command that merged this file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command: Option<u64>,
 }
 
 /// A path of `--output` that was not saved, because its job has failed.
 #[derive(Clone, Deserialize, Serialize)]
-pub struct Unsaved {
+pub struct PostponedOutput {
     pub job: String,
-    /// As the user has typed it.
+    /// The path as the user typed it.
     pub path: OsString,
-    /// Its output directory.
-    pub place: OsString,
+    /// The output directory of the path.
+    #[serde(rename = "place")]
+    pub output_dir: OsString,
 }
 
 #[derive(Deserialize, Serialize)]
-pub(super) enum Change {
-    Is(Entry),
+pub(super) enum JournalChange {
+    #[serde(rename = "Is")]
+    Set(JournalEntry),
     Gone,
-    Unsaved(Unsaved),
+    Unsaved(PostponedOutput),
 }
 
-/// The sum of all changes, by real paths.
+/// The result of replaying all journal changes, keyed by canonical path.
 #[derive(Default)]
-pub(super) struct Known {
-    pub entries: BTreeMap<PathBuf, Entry>,
-    pub unsaved: BTreeMap<PathBuf, Unsaved>,
+pub(super) struct JournalState {
+    pub entries: BTreeMap<PathBuf, JournalEntry>,
+    pub unsaved: BTreeMap<PathBuf, PostponedOutput>,
 }
 
-impl Known {
-    fn read(mut file: &File) -> io::Result<Known> {
-        let mut known = Known::default();
+impl JournalState {
+    fn read(mut file: &File) -> io::Result<JournalState> {
+        let mut state = JournalState::default();
         file.rewind()?;
         for line in json_lines::read(file) {
             let (StoredPath(path), change) = line?;
-            known.apply(path, change);
+            state.apply(path, change);
         }
-        Ok(known)
+        Ok(state)
     }
 
-    fn apply(&mut self, path: PathBuf, change: Change) {
+    fn apply(&mut self, path: PathBuf, change: JournalChange) {
         match change {
-            Change::Is(entry) => {
-                for above in path.ancestors() {
-                    self.unsaved.remove(above);
+            JournalChange::Set(entry) => {
+                for ancestor in path.ancestors() {
+                    self.unsaved.remove(ancestor);
                 }
                 self.entries.insert(path, entry);
             }
-            Change::Gone => _ = self.entries.remove(&path),
-            Change::Unsaved(unsaved) => _ = self.unsaved.insert(path, unsaved),
+            JournalChange::Gone => _ = self.entries.remove(&path),
+            JournalChange::Unsaved(unsaved) => _ = self.unsaved.insert(path, unsaved),
         }
     }
 }
 
-/// See the module. A command that only saves new files does not keep it in memory.
+/// The journal of saved outputs for the working directory. It is loaded lazily, so a command that only saves new files
+/// never reads it.
 #[derive(Default)]
-pub(super) struct Journal {
+pub(super) struct SaveJournal {
     file: Option<File>,
-    known: Option<Known>,
+    state: Option<JournalState>,
     has_failed: bool,
 }
 
-impl Journal {
-    pub(super) fn known(&mut self) -> &Known {
+impl SaveJournal {
+    pub(super) fn state(&mut self) -> &JournalState {
         let read = || {
             let file = File::open(location()?)?;
-            // Some network disks have no locks.
+            // Ignore errors, because some network file systems do not support locks.
             let _: io::Result<()> = file.lock_shared();
-            Known::read(&file)
+            JournalState::read(&file)
         };
-        self.known.get_or_insert_with(|| read().unwrap_or_default())
+        self.state.get_or_insert_with(|| read().unwrap_or_default())
     }
 
-    /// Tells the user once if changes cannot be stored.
-    pub(super) fn record(&mut self, path: &Path, change: Change) {
+    /// Appends a change, and warns the user once if that fails.
+    pub(super) fn record(&mut self, path: &Path, change: JournalChange) {
         if let Err(error) = self.append(path, &change)
             && !self.has_failed
         {
             super::note(&format!("cannot record what is saved, so --update will not remove it later: {error}"));
             self.has_failed = true;
-            self.known();
+            self.state();
         }
-        if let Some(known) = &mut self.known {
-            known.apply(path.to_owned(), change);
+        if let Some(state) = &mut self.state {
+            state.apply(path.to_owned(), change);
         }
     }
 
-    fn append(&mut self, path: &Path, change: &Change) -> io::Result<()> {
+    fn append(&mut self, path: &Path, change: &JournalChange) -> io::Result<()> {
         let open = || {
             let location = location()?;
             location.parent().map_or(Ok(()), create_scratch_dir)?;
@@ -135,7 +140,7 @@ impl Journal {
         let line = line(path, change)?;
         file.write_all(&line)?;
         let size = file.stream_position()?;
-        if size >= COMPACTED_FROM && size - (1 << size.ilog2()) < line.len() as u64 {
+        if size >= COMPACT_THRESHOLD && size - (1 << size.ilog2()) < line.len() as u64 {
             compact(&file, path)?;
         }
         let _: io::Result<()> = file.unlock();
@@ -149,16 +154,16 @@ pub(super) fn location() -> io::Result<PathBuf> {
     Ok(base.join("saved").join(json_lines::name_for(&std::env::current_dir()?)))
 }
 
-fn line(path: &Path, change: &Change) -> io::Result<Vec<u8>> {
+fn line(path: &Path, change: &JournalChange) -> io::Result<Vec<u8>> {
     json_lines::line(&(StoredPath::from(path), change))
 }
 
-/// Rewrites the file if that drops at least half of it. `newest` is about to be created.
+/// Rewrites the journal if that at least halves its size. `newest` is kept although its file does not exist yet.
 fn compact(mut file: &File, newest: &Path) -> io::Result<()> {
-    let Known { mut entries, unsaved } = Known::read(file)?;
+    let JournalState { mut entries, unsaved } = JournalState::read(file)?;
     entries.retain(|path, _| path == newest || path.symlink_metadata().is_ok());
-    let entries = entries.into_iter().map(|(path, entry)| line(&path, &Change::Is(entry)));
-    let unsaved = unsaved.into_iter().map(|(path, unsaved)| line(&path, &Change::Unsaved(unsaved)));
+    let entries = entries.into_iter().map(|(path, entry)| line(&path, &JournalChange::Set(entry)));
+    let unsaved = unsaved.into_iter().map(|(path, unsaved)| line(&path, &JournalChange::Unsaved(unsaved)));
     let lines = entries.chain(unsaved).collect::<io::Result<Vec<_>>>()?.concat();
     if 2 * lines.len() as u64 <= file.metadata()?.len() {
         // Windows cannot truncate a file through a handle that appends.

@@ -14,41 +14,41 @@ use mutirao_files::project::is_in_git;
 use mutirao_files::{FileEntry, Name, Node, Object, Tree, listing};
 use mutirao_wire::{JobAnswer, JobRef, JobStatus, JobView};
 
-use super::outputs::{JobOutputs, place};
+use super::outputs::{JobOutputs, prepare_path};
 use super::provenance::Provenance;
-use super::saved::Saved;
-use super::saving::replace_as_of;
-use super::{note, open_link, some_of};
+use super::saved::SavedOutputs;
+use super::sinks::replace_as_of;
+use super::{format_paths, note, open_link};
 use crate::ask::{AskError, job_line};
 use crate::connection::Connection;
 use crate::failover::ask_about;
-use crate::user_files::{Version, real};
+use crate::user_files::{FileVersion, canonical};
 use crate::waiting::{record_of, status_query};
 
-const POLL_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a request waits for a job that is fetching its inputs or delivering its outputs.
-const PATIENCE: Duration = Duration::from_secs(5);
+const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Each read repeats this many bytes of the one before. If they differ, the file was truncated or replaced.
+/// Each read overlaps the previous one by this many bytes. If they differ, the file was truncated or replaced.
 const OVERLAP: usize = 1024;
 
-/// See the module.
+/// A view of one job's files, whether the job is running or has finished.
 pub struct JobDirectory {
     /// The master that has the job.
     pub master: Connection,
     /// The last known state of the job.
     pub job: JobView,
     pool: Arc<Pool>,
-    /// Is read only after the job has ended.
+    /// The stored outputs, which are read only after the job has finished.
     outputs: JobOutputs,
 }
 
 /// How far a file has been read.
 #[derive(Default)]
-struct Cursor {
+struct ReadCursor {
     position: u64,
-    /// The bytes before that position.
+    /// The last bytes before `position`.
     tail: Vec<u8>,
     /// A copy of the stored output.
     stored: Option<File>,
@@ -60,11 +60,11 @@ fn status(master: &mut Connection, job: &JobRef) -> Result<JobView, AskError> {
 }
 
 impl JobDirectory {
-    /// Fails if no master knows the job.
+    /// Looks up the job. Fails if no master knows it.
     pub fn open(mut master: Connection, job: &JobRef) -> io::Result<JobDirectory> {
         let job = status(&mut master, job).map_err(|error| {
             io::Error::new(
-                if error.is_away() { ErrorKind::Other } else { ErrorKind::PermissionDenied },
+                if error.is_unavailable() { ErrorKind::Other } else { ErrorKind::PermissionDenied },
                 error.to_string(),
             )
         })?;
@@ -73,14 +73,14 @@ impl JobDirectory {
         Ok(JobDirectory { master, job, pool, outputs })
     }
 
-    /// Asks the worker. `None` if the job has ended.
-    fn look(&mut self, look: Look) -> io::Result<Option<Answer>> {
-        let begun = Instant::now();
-        let about = Request { job_id: Some(self.job.job_id.to_string()), look, ..Request::default() };
+    /// Sends a request about the job's directory to its worker. Returns `None` if the job has finished.
+    fn peek(&mut self, look: Look) -> io::Result<Option<Answer>> {
+        let started_at = Instant::now();
+        let request = Request { job_id: Some(self.job.job_id.to_string()), look, ..Request::default() };
         while !self.job.status.is_ended() {
-            let dial = |_| open_link(&self.master);
+            let connect = |_| open_link(&self.master);
             let peer =
-                Peer { patience: Duration::ZERO, ..Peer::new(&self.pool, Some(&dial), about.clone(), &|| Ok(())) };
+                Peer { patience: Duration::ZERO, ..Peer::new(&self.pool, Some(&connect), request.clone(), &|| Ok(())) };
             let answer = match peer.look() {
                 Ok(answer) if !answer.wait => return Ok(Some(answer)),
                 Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => {
@@ -91,10 +91,12 @@ impl JobDirectory {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Err(error),
                 other => other,
             };
-            *self = JobDirectory::open(self.master.another(), &JobRef::Id(self.job.job_id.clone()))?;
+            *self = JobDirectory::open(self.master.duplicate(), &JobRef::Id(self.job.job_id.clone()))?;
             match self.job.status {
                 status if status.is_ended() => {}
-                JobStatus::Running if begun.elapsed() < PATIENCE => answer.map(|_| sleep(POLL_EVERY))?,
+                JobStatus::Running if started_at.elapsed() < DIRECTORY_TIMEOUT => {
+                    answer.map(|_| sleep(POLL_INTERVAL))?
+                }
                 JobStatus::Running => answer.and(Err(io::Error::other("the job has no directory at the moment")))?,
                 _ => answer.and(Err(io::Error::other(format!("the job is not running: {}", job_line(&self.job)))))?,
             }
@@ -104,7 +106,7 @@ impl JobDirectory {
 
     /// All entries except directories, sorted by name. Regular files have their size in bytes.
     pub fn list(&mut self) -> io::Result<Vec<(Name, Option<u64>)>> {
-        let Some(answer) = self.look(Look::default())? else {
+        let Some(answer) = self.peek(Look::default())? else {
             let size = |node: &Node| if let Node::File(file) = node { Some(file.content.size) } else { None };
             let entries = self.outputs.tree()?.iter().filter(|(_, node)| **node != Node::Directory);
             return Ok(entries.map(|(name, node)| (name.clone(), size(node))).collect());
@@ -115,10 +117,10 @@ impl JobDirectory {
         Ok(files)
     }
 
-    /// The next bytes of a file, and its size. `None` if it no longer has the bytes that were read before.
-    fn read(&mut self, name: &Name, cursor: &mut Cursor) -> io::Result<Option<(Vec<u8>, u64)>> {
+    /// Returns the next bytes of a file, and its size. `None` if the part that was already read has changed.
+    fn read(&mut self, name: &Name, cursor: &mut ReadCursor) -> io::Result<Option<(Vec<u8>, u64)>> {
         let from = cursor.position - cursor.tail.len() as u64;
-        let (bytes, size) = match self.look(Look { path: Some(listing::escape(name)), from, ..Look::default() })? {
+        let (bytes, size) = match self.peek(Look { path: Some(listing::escape(name)), from, ..Look::default() })? {
             Some(answer) => (answer.data, answer.size),
             None => {
                 let download =
@@ -142,12 +144,13 @@ impl JobDirectory {
         self.outputs.copy(file, out)
     }
 
-    /// Writes a file, at least up to its present size. Fails with `NotFound` if the job has none of this name.
+    /// Copies one of the job's files to `out`, at least up to its current size. Fails with `NotFound` if there is no
+    /// such file.
     pub fn copy(&mut self, name: &Name, out: &mut dyn Write) -> io::Result<()> {
         if self.job.status.is_ended() {
             return self.copy_stored(name, out);
         }
-        let mut cursor = Cursor::default();
+        let mut cursor = ReadCursor::default();
         let mut end = u64::MAX;
         while cursor.position < end {
             let rewritten = || io::Error::other(format!("the job rewrote {name:?} during the transfer; try again"));
@@ -158,14 +161,14 @@ impl JobDirectory {
         Ok(())
     }
 
-    /// Saves the regular files at or below `top` in `dir`. One that fails does not keep the others back.
+    /// Saves the regular files at or below `top` in `dir`. If one fails, the others are still saved.
     pub fn save(&mut self, top: &Name, dir: &Path) -> io::Result<()> {
         let mut files = self.list()?;
         files.retain(|(name, _)| name == top || name.is_below(top));
         if files.is_empty() && !top.is_empty() {
             return Err(no_file(top));
         }
-        let saved = Saved::default().for_job(&self.job.job_id);
+        let saved = SavedOutputs::default().for_job(&self.job.job_id);
         saved.make_dir(dir).map_err(at(dir))?;
         let mut outcome = Ok(());
         let sent = self.inputs_while_running();
@@ -177,17 +180,17 @@ impl JobDirectory {
             }
             // The user may have edited an input since it was sent, and the job's copy would revert that.
             let relative = name.to_path()?;
-            let path = real(&dir.join(&relative));
-            let is_users = || path.is_file() && saved.earlier_output(&path, Version::Unknown).is_none();
-            if (sent.get(&name).is_some() || is_in_git(&relative)) && is_users() {
+            let path = canonical(&dir.join(&relative));
+            let is_user_file = || path.is_file() && saved.earlier_output(&path, FileVersion::Unknown).is_none();
+            if (sent.get(&name).is_some() || is_in_git(&relative)) && is_user_file() {
                 inputs.push(relative);
                 continue;
             }
             let any_file = Node::File(FileEntry::plain(Object::of(&[])));
-            // Nothing tells when the job wrote it, so any unknown file may be newer.
+            // The file's modification time on the worker is unknown, so treat any unknown local file as newer.
             let save =
                 |path: PathBuf| replace_as_of(Some(i64::MIN), &path, "live", &saved, |out| self.copy(&name, out));
-            match place(dir, &name, &any_file, &saved).and_then(save) {
+            match prepare_path(dir, &name, &any_file, &saved).and_then(save) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
                     note(&format!("{name:?} is skipped, because it is gone"))
                 }
@@ -197,13 +200,13 @@ impl JobDirectory {
         if !inputs.is_empty() {
             note(&format!(
                 "your own inputs are not replaced: {}; save to a new directory to see the job's copies",
-                some_of(inputs)
+                format_paths(inputs)
             ));
         }
         outcome
     }
 
-    /// The inputs of a job that has not ended. Empty if its master does not tell them.
+    /// The inputs of an unfinished job. Empty if the master does not provide them.
     fn inputs_while_running(&mut self) -> Tree {
         let mut provenance = Provenance::default();
         if !self.job.status.is_ended()
@@ -214,10 +217,11 @@ impl JobDirectory {
         provenance.tree
     }
 
-    /// Writes a file as it grows, like `tail -F`, until the job has ended. It waits through outages and further attempts.
+    /// Streams a file as it grows, like `tail -F`, until the job finishes. It keeps waiting through outages and
+    /// retries.
     pub fn follow(&mut self, name: &Name, out: &mut dyn Write) -> io::Result<()> {
-        let mut cursor = Cursor::default();
-        let mut told = None;
+        let mut cursor = ReadCursor::default();
+        let mut reported = None;
         loop {
             match self.read(name, &mut cursor) {
                 Ok(Some((bytes, size))) => {
@@ -227,21 +231,21 @@ impl JobDirectory {
                     } else if self.job.status.is_ended() {
                         return Ok(());
                     }
-                    sleep(POLL_EVERY);
+                    sleep(POLL_INTERVAL);
                 }
                 Ok(None) => {
                     note(&format!("{name:?} was truncated or replaced, and is shown from its start"));
-                    cursor = Cursor { stored: cursor.stored, ..Cursor::default() };
+                    cursor = ReadCursor { stored: cursor.stored, ..ReadCursor::default() };
                 }
                 Err(error) if self.job.status.is_ended() || error.kind() == ErrorKind::PermissionDenied => {
                     return Err(error);
                 }
                 Err(error) => {
                     let state = Some((error.kind(), self.job.status));
-                    if std::mem::replace(&mut told, state) != state {
+                    if std::mem::replace(&mut reported, state) != state {
                         note(&format!("{error}; waiting"));
                     }
-                    sleep(4 * POLL_EVERY);
+                    sleep(4 * POLL_INTERVAL);
                 }
             }
         }

@@ -1,15 +1,16 @@
-//! The files of jobs, as a client sends and saves them. With a master of an earlier release it uses plain files.
+//! The client side of file transfer: uploads the inputs of jobs and saves their outputs. With an older master it falls
+//! back to plain files.
 //!
 //! ```text
-//!   inputs    finds the inputs of jobs;  upload: sends what the master lacks of them
-//!   outputs   lists and fetches the outputs of a job;  saving: writes them to hidden files
-//!   saved     what an output replaces, and how that is kept;  journal: its memory;  incidental: what does not count as an input
-//!   merge     applies all changes of jobs to the current directory
-//!   edits     which jobs have edited their inputs, so that a repeated command does not do that again
+//!   inputs    finds the inputs of jobs;  upload: sends those that the master lacks
+//!   outputs   lists and downloads a job's outputs;  sinks: writes them to hidden files
+//!   saved     decides what an output replaces;  journal: records saved outputs;  incidental: unintended inputs
+//!   merge     applies the jobs' changes to the current directory
+//!   edits     tracks in-place edits, so that repeating a command does not apply them twice
 //!   datasets  large inputs that jobs only read
 //!   bundle    the conda environment of jobs
 //!   amend     newer inputs for jobs that are retried
-//!   live      the files of a job that may still run
+//!   live      the files of a job that may still be running
 //!   provenance  what produced a result;  reproduce: recreates the directory of a job
 //!   apps      the inputs of an app
 //! ```
@@ -28,7 +29,7 @@ pub mod outputs;
 pub mod provenance;
 pub mod reproduce;
 pub mod saved;
-mod saving;
+mod sinks;
 pub mod upload;
 
 use std::cell::{Cell, RefCell};
@@ -38,47 +39,46 @@ use std::sync::{Arc, OnceLock};
 
 use mutirao_files::link::Link;
 use mutirao_files::sets::Remote;
-pub use saving::replace;
+pub use sinks::replace;
 
 use crate::connection::Connection;
 
-/// From this size a transfer shows its progress.
-const LARGE: u64 = 8 << 20;
+/// The minimum size in bytes for which a transfer shows its progress.
+const PROGRESS_THRESHOLD: u64 = 8 << 20;
 
-/// How many paths a message names.
+/// The maximum number of paths listed in a message.
 const MAX_NAMED: usize = 5;
 
-/// How a program tells its user about transfers. Like a logger, it is set once. Without it, notes are logged.
-pub static WATCHER: OnceLock<Watcher> = OnceLock::new();
+/// The global observer that reports transfers to the user. Like a logger, it is set once. If it is unset, notes are
+/// logged.
+pub static TRANSFER_OBSERVER: OnceLock<TransferObserver> = OnceLock::new();
 
-/// Gets the position in a transfer, in bytes.
-pub type Progress = Arc<dyn Fn(u64) + Send + Sync>;
+/// A callback that receives the position in a transfer, in bytes.
+pub type TransferProgressFn = Arc<dyn Fn(u64) + Send + Sync>;
 
-/// See [`WATCHER`].
-pub struct Watcher {
-    /// Gets the name and the bytes of a large transfer, and returns what gets the position in it.
-    pub progress: fn(&str, u64) -> Progress,
-    /// Gets a sentence for the user.
+/// The callbacks that report transfers to the user. See [`TRANSFER_OBSERVER`].
+pub struct TransferObserver {
+    /// Called with the name and size of a large transfer. Returns its progress callback.
+    pub progress: fn(&str, u64) -> TransferProgressFn,
+    /// Shows a message to the user.
     pub note: fn(&str),
 }
 
-/// What the user must be told at the end of a run, as sentences.
+/// The messages about saved files to show at the end of a run.
 #[derive(Default)]
-pub struct Report {
+pub struct SaveReport {
     pub notes: Vec<String>,
     pub warnings: Vec<String>,
-    /// Any of these fails the run.
+    /// Errors, any of which fails the run.
     pub errors: Vec<String>,
 }
 
-/// The first paths in quotes, from the current directory, and the number of the others.
-pub fn some_of(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> String {
-    let here = crate::user_files::real(Path::new("."));
+/// Formats the first few paths, quoted and relative to the current directory, followed by a count of the rest.
+pub fn format_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> String {
+    let cwd = crate::user_files::canonical(Path::new("."));
     let mut paths = paths.into_iter();
-    let quoted = paths
-        .by_ref()
-        .take(MAX_NAMED)
-        .map(|it| format!("{:?}", it.as_ref().strip_prefix(&here).unwrap_or(it.as_ref())));
+    let quoted =
+        paths.by_ref().take(MAX_NAMED).map(|it| format!("{:?}", it.as_ref().strip_prefix(&cwd).unwrap_or(it.as_ref())));
     let named = Vec::from_iter(quoted).join(", ");
     match paths.count() {
         0 => named,
@@ -87,21 +87,21 @@ pub fn some_of(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> String {
 }
 
 pub(crate) fn note(text: &str) {
-    WATCHER.get().map_or_else(|| log::warn!("{text}"), |watcher| (watcher.note)(text));
+    TRANSFER_OBSERVER.get().map_or_else(|| log::warn!("{text}"), |observer| (observer.note)(text));
 }
 
-fn progress(name: &str, bytes: u64) -> Option<Progress> {
-    WATCHER.get().filter(|_| bytes >= LARGE).map(|watcher| (watcher.progress)(name, bytes))
+fn progress(name: &str, bytes: u64) -> Option<TransferProgressFn> {
+    TRANSFER_OBSERVER.get().filter(|_| bytes >= PROGRESS_THRESHOLD).map(|observer| (observer.progress)(name, bytes))
 }
 
-/// Shows the progress of one transfer after the other.
+/// Reports the progress of consecutive transfers.
 #[derive(Default)]
-struct Meter {
-    shown: RefCell<Option<Progress>>,
+struct TransferMeter {
+    shown: RefCell<Option<TransferProgressFn>>,
     position: Cell<u64>,
 }
 
-impl Meter {
+impl TransferMeter {
     fn begin(&self, name: &str, bytes: u64) {
         self.shown.take();
         self.shown.replace(progress(name, bytes));
@@ -114,14 +114,14 @@ impl Meter {
     }
 }
 
-/// The same folder, which shows the progress of this file if that is large.
-fn showing(remote: &Remote, name: &str, bytes: u64) -> Remote {
+/// A copy of `remote` that reports the progress of this file if it is large.
+fn with_progress(remote: &Remote, name: &str, bytes: u64) -> Remote {
     let mut remote = remote.clone();
     remote.progress = progress(name, bytes).unwrap_or(remote.progress);
     remote
 }
 
-/// The header field with the token. It is made anew for each request, because tokens expire.
+/// Returns a function that builds the `Authorization` header. It is called for each request, because tokens expire.
 fn authorization(master: &Connection) -> impl Fn() -> String + Send + Sync + use<> {
     let login = master.credentials.login.clone();
     move || login.iter().map(|it| format!("Authorization: Bearer {}\r\n", it.token().expose())).collect()
@@ -131,29 +131,29 @@ fn authorization(master: &Connection) -> impl Fn() -> String + Send + Sync + use
 pub fn remote(master: &Connection, path: String) -> Remote {
     let certificates = master.credentials.certificates.clone();
     let mut remote = Remote::new(master.address().clone(), certificates, path, authorization(master));
-    remote.patience = master.patience;
+    remote.patience = master.timeout;
     remote
 }
 
 pub(crate) fn open_link(master: &Connection) -> io::Result<Link> {
-    Link::open(master.address(), master.credentials.certificates.as_ref(), master.patience, &authorization(master)())
+    Link::open(master.address(), master.credentials.certificates.as_ref(), master.timeout, &authorization(master)())
 }
 
-/// Whether the master is of a release that has only plain files. False if it cannot be asked.
+/// Whether the master is an older release that supports only plain files. False if it is unreachable.
 pub fn has_only_plain_files(master: &Connection) -> bool {
     open_link(master).and_then(|mut link| link.confirm()).is_err_and(|error| error.kind() == io::ErrorKind::Unsupported)
 }
 
-/// The size of the largest file that the master takes. `None` if it does not tell.
+/// The maximum file size that the master accepts, or `None` if it does not report one.
 pub fn max_file_bytes(master: &Connection) -> Option<u64> {
-    let mut master = master.another();
+    let mut master = master.duplicate();
     master.connect().ok()?;
-    // Every list has the limit, also that of a set that does not exist.
+    // Every listing includes the limit, even for a set that does not exist.
     remote(&master, format!("/files/{}", mutirao_auth::nonce())).list().ok()?.max_bytes
 }
 
-/// Says which transfer has failed, and at which master.
-fn failed(what: &str, master: &Connection) -> impl Fn(io::Error) -> io::Error {
+/// Adds the name of the transfer and the master's address to an error.
+fn transfer_error(what: &str, master: &Connection) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("cannot transfer {what} (master {}): {error}", master.address()))
 }
 

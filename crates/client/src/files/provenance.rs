@@ -1,4 +1,4 @@
-//! What produced the result of a job: its command, its software and its inputs, as far as its master still has them.
+//! The provenance of a job's result: its command, software and inputs, as far as its master still has them.
 
 use std::io;
 use std::time::Duration;
@@ -18,17 +18,17 @@ use super::open_link;
 use super::outputs::JobOutputs;
 use crate::connection::Connection;
 
-/// See the module.
+/// The command and inputs that produced a job's result.
 #[derive(Default)]
 pub struct Provenance {
-    /// `None` for another service, and if the master has dropped long parameters.
+    /// The job's command. `None` for other services, or if the master has dropped long parameters.
     pub(super) spec: Option<CommandSpec>,
     pub(super) is_command: bool,
     pub(super) has_directory: bool,
-    /// All that the job finds in its directory, and its conda bundle.
+    /// All files in the job's directory at its start, including its conda bundle.
     pub(super) tree: Tree,
     pub(super) main_input: Option<Name>,
-    /// Whether the files of its predecessors are missing, or differ from those that it ran with.
+    /// Whether the files of the job's dependencies are missing, or differ from those that it ran with.
     pub is_outdated: bool,
 }
 
@@ -41,7 +41,7 @@ pub(super) fn name(text: &str) -> Name {
 }
 
 impl Provenance {
-    /// What the record tells. [`Provenance::load_inputs`] adds the rest.
+    /// Builds the provenance from a job's record. [`Provenance::load_inputs`] adds the inputs.
     pub fn of(JobRecord { view, params, options, .. }: &JobRecord) -> Provenance {
         let is_command =
             view.service.as_ref().zip(view.method.as_ref()).is_some_and(|(service, method)| is_shell(service, method));
@@ -56,16 +56,16 @@ impl Provenance {
     /// Fetches the names and hashes of the inputs. Fails for another user's job, and with an older master.
     pub fn load_inputs(&mut self, master: &Connection, record: &JobRecord) -> io::Result<()> {
         let job = &record.view.job_id;
-        let about = Request { job_id: Some(job.to_string()), inputs: true, ..Request::default() };
+        let request = Request { job_id: Some(job.to_string()), inputs: true, ..Request::default() };
         let pool = Pool::default();
-        let dial = |_| open_link(master);
-        let peer = Peer { patience: Duration::ZERO, ..Peer::new(&pool, Some(&dial), about, &|| Ok(())) };
+        let connect = |_| open_link(master);
+        let peer = Peer { patience: Duration::ZERO, ..Peer::new(&pool, Some(&connect), request, &|| Ok(())) };
         let answer = peer.roots()?;
         self.is_outdated = !answer
             .is_exact
             .ok_or_else(|| io::Error::other("the master runs an older version, which does not show inputs"))?;
         self.has_directory |= !answer.roots.is_empty();
-        let read = |root, most| listing::read(root, most, &mut |level| peer.load(level));
+        let read = |root, max| listing::read(root, max, &mut |level| peer.load(level));
         for root in answer.roots {
             self.tree.underlay(&read(root, MAX_ENTRIES)?);
         }
@@ -74,7 +74,7 @@ impl Provenance {
             && let Some(file) = self.tree.file(PARAMS_FILE)
         {
             let mut text = Vec::new();
-            JobOutputs::of_inputs(master, job, Tree::default()).copy(file, &mut text)?;
+            JobOutputs::for_inputs(master, job, Tree::default()).copy(file, &mut text)?;
             self.spec = Some(serde_json::from_slice::<serde_json::Value>(&text)?.into());
         }
         let datasets = self.spec.iter().flat_map(|spec| &spec.datasets).filter_map(|path| listing::unescape(path));
@@ -92,7 +92,7 @@ impl Provenance {
         files.map(|(path, file)| (path, file.content.to_string()[..64].to_owned()))
     }
 
-    /// Labelled facts about the software and the surroundings of a command. Variables appear only by name.
+    /// Labelled rows that describe a command's software and environment. Variables are listed by name only.
     pub fn software(&self, record: &JobRecord) -> Vec<(&'static str, String)> {
         let Some(spec) = &self.spec else { return Vec::new() };
         let needs = record.options.needs.named().iter().map(|(name, _)| name.as_str());
@@ -103,16 +103,16 @@ impl Provenance {
             (None, Some(version)) => format!("Python {version}"),
             (None, None) => "as installed on the worker".to_owned(),
         };
-        let mut facts = vec![
+        let mut rows = vec![
             ("software", software),
             ("setup", spec.setup.as_ref().map(|setup| quoted_line(&setup.command)).unwrap_or_default()),
             ("needs", Vec::from_iter(needs.filter(|name| !name.starts_with(INTERNAL))).join(", ")),
             ("variables", Vec::from_iter(variables).join(", ")),
             ("directory", spec.dir.clone().unwrap_or_default()),
         ];
-        facts.extend(
+        rows.extend(
             spec.datasets_in_place.iter().map(|(path, version)| ("dataset", format!("{path}, version {version}"))),
         );
-        facts
+        rows
     }
 }

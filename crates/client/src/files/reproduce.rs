@@ -1,6 +1,6 @@
 //! Recreates the directory of a job, with a script that starts its command as a worker would. Nothing is executed.
 //!
-//! The inputs go into `files/`, so that no input can take the place of the script. Every text of the job is quoted.
+//! The inputs go into `files/`, so that none can overwrite the script. Every string from the job is shell-quoted.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -17,13 +17,13 @@ use serde_json::{Map, Value};
 
 use super::outputs::JobOutputs;
 use super::provenance::{OUTDATED, Provenance, name};
-use super::saved::Saved;
+use super::saved::SavedOutputs;
 use crate::connection::Connection;
 
 /// The name of the script.
 pub const SCRIPT: &str = "run.sh";
 
-/// Installs the bundle unless that is done, and exports what the installer has recorded.
+/// A shell snippet that installs the conda bundle if necessary, and exports its activation variables.
 const ACTIVATE: &str = r#"[ -n "$BASH_VERSION" ] || exec bash "$job_top/run.sh"
 [ -e "$job_top/conda/activation" ] || (cd "$job_top/conda" && rm -rf env home && env -i PATH="$PATH" \
     $(env | grep -iE '^[a-z]+_proxy=' | tr -d ' ') bash install.sh) >&2
@@ -36,10 +36,10 @@ export PYTHONNOUSERSITE=1
     done
 } <"$job_top/conda/activation""#;
 
-/// A job to reproduce, with what only the crates of a worker know.
+/// A job to reproduce, with the constants from the worker's crates that this crate cannot import.
 pub struct Reproduction<'a> {
     pub record: &'a JobRecord,
-    /// With its inputs loaded.
+    /// The job's provenance, with its inputs loaded.
     pub provenance: &'a Provenance,
     /// The lines of the script's first comment.
     pub heading: &'a [String],
@@ -50,7 +50,8 @@ pub struct Reproduction<'a> {
 }
 
 impl Reproduction<'_> {
-    /// Writes everything into `dir`, which must be new or empty. Returns what the copy lacks, one sentence each.
+    /// Writes everything into `dir`, which must be new or empty. Returns a warning for each thing that cannot be
+    /// reproduced.
     pub fn write(&self, master: &Connection, dir: &Path) -> io::Result<Vec<String>> {
         let spec = match &self.provenance.spec {
             Some(spec) if spec.resident.is_none() => spec,
@@ -66,7 +67,7 @@ impl Reproduction<'_> {
             return Err(at(dir)(io::Error::other("expected a new or empty directory")));
         }
         let files = dir.join("files");
-        let saved = Saved::default().for_job(&self.record.view.job_id);
+        let saved = SavedOutputs::default().for_job(&self.record.view.job_id);
         saved.make_dir(&files).map_err(at(dir))?;
         let write =
             |path: PathBuf, mode, mut bytes: &[u8]| saved.files.write(&path, mode, &mut bytes).map_err(at(&path));
@@ -75,31 +76,31 @@ impl Reproduction<'_> {
             spec.outputs.iter().chain(&spec.optional_outputs).filter(|it| !spec.without_directories.contains(it));
         let checkpoints = self.record.options.checkpoint.iter().chain(&spec.checkpoints).filter_map(Name::parse);
         for output in outputs.filter_map(|path| listing::unescape(path)).chain(checkpoints) {
-            // This fails at the top, and if an input is in the way.
+            // This fails harmlessly for a top-level output, or if an input is in the way.
             let _: io::Result<()> = tree.insert(output.parent(), Node::Directory);
         }
-        let inputs = JobOutputs::of_inputs(master, &self.record.view.job_id, tree);
+        let inputs = JobOutputs::for_inputs(master, &self.record.view.job_id, tree);
         let bundle = spec.conda.as_ref().map(|_| name(BUNDLE));
         inputs.save_all(&files, &Name::default(), bundle.as_slice(), &saved)?;
-        let mut of_conda = Map::new();
+        let mut conda_variables = Map::new();
         if let Some(bundle) = bundle {
-            let place = dir.join("conda").join(BUNDLE);
-            inputs.save_below(&bundle, &place, &saved)?;
-            write(place.with_file_name("install.sh"), 0o666, self.conda_installer.as_bytes())?;
-            if let Ok(text) = fs::read(place.join("variables.json")) {
-                of_conda = serde_json::from_slice(&text)?;
+            let bundle_dir = dir.join("conda").join(BUNDLE);
+            inputs.save_below(&bundle, &bundle_dir, &saved)?;
+            write(bundle_dir.with_file_name("install.sh"), 0o666, self.conda_installer.as_bytes())?;
+            if let Ok(text) = fs::read(bundle_dir.join("variables.json")) {
+                conda_variables = serde_json::from_slice(&text)?;
             }
         }
         if let Some(text) = &spec.stdin {
             write(dir.join(STDIN_FILE), 0o666, text.as_bytes())?;
         }
         write(dir.join("inputs.sha256"), 0o666, &Vec::from_iter(self.provenance.hashes().flat_map(checksum_line)))?;
-        // The values of `--env` are in it.
-        write(dir.join(SCRIPT), 0o700, self.script(spec, &of_conda).as_bytes())?;
-        Ok(self.gaps(spec))
+        // Keep the script private, because it contains the values of `--env`.
+        write(dir.join(SCRIPT), 0o700, self.script(spec, &conda_variables).as_bytes())?;
+        Ok(self.limitations(spec))
     }
 
-    fn gaps(&self, spec: &CommandSpec) -> Vec<String> {
+    fn limitations(&self, spec: &CommandSpec) -> Vec<String> {
         let mut gaps = Vec::new();
         if spec.inherited.is_some() {
             gaps.push("the variables of --inherit-env are missing; export them before you run the script".to_owned());
@@ -120,7 +121,7 @@ impl Reproduction<'_> {
         gaps
     }
 
-    fn script(&self, spec: &CommandSpec, of_conda: &Map<String, Value>) -> String {
+    fn script(&self, spec: &CommandSpec, conda_variables: &Map<String, Value>) -> String {
         let Provenance { tree, main_input, has_directory, .. } = self.provenance;
         let JobRecord { view, options, .. } = self.record;
         let word = |text: &str| quoted(text.as_bytes());
@@ -128,7 +129,7 @@ impl Reproduction<'_> {
         lines.extend(self.heading.iter().map(|line| format!("# {}", one_line(line))));
         lines.push("set -e\njob_top=$(CDPATH= cd -- \"$(dirname -- \"$0\")\" && pwd)".into());
         lines.extend(spec.conda.as_ref().map(|_| ACTIVATE.to_owned()));
-        lines.extend(self.gaps(spec).iter().map(|gap| format!("printf 'warning: %s\\n' {} >&2", word(gap))));
+        lines.extend(self.limitations(spec).iter().map(|gap| format!("printf 'warning: %s\\n' {} >&2", word(gap))));
         lines.push(format!("cd -- {}", shared_dir(spec).map_or("\"$job_top/files\"".into(), word)));
         let slots = options.needs.slots();
         let id = word(view.job_id.as_str());
@@ -145,9 +146,10 @@ impl Reproduction<'_> {
         }
         // A shell cannot export a name such as `a.b`, so `env` sets those.
         let mut unusual = String::new();
-        let of_conda =
-            of_conda.iter().map(|(key, it)| (key.clone(), it.as_str().map_or_else(|| it.to_string(), str::to_owned)));
-        for (key, value) in of_conda.chain(spec.env.clone()) {
+        let conda_variables = conda_variables
+            .iter()
+            .map(|(key, it)| (key.clone(), it.as_str().map_or_else(|| it.to_string(), str::to_owned)));
+        for (key, value) in conda_variables.chain(spec.env.clone()) {
             if is_identifier(&key) {
                 lines.push(format!("export {key}={}", word(&value)));
             } else {
@@ -174,7 +176,7 @@ impl Reproduction<'_> {
             spec.line.as_ref().map_or_else(|| quoted_line(&spec.command), |line| format!("sh -c {}", word(line)));
         let stdin = match input.zip(main_input.as_ref()) {
             _ if spec.stdin.is_some() => format!("\"$job_top/{STDIN_FILE}\""),
-            Some((path, input)) if !opens_itself(spec, &input.to_string()) => path,
+            Some((path, input)) if !opens_input_itself(spec, &input.to_string()) => path,
             _ => "/dev/null".to_owned(),
         };
         lines.push(format!("exec {env}{command} <{stdin}\n"));
@@ -191,8 +193,8 @@ fn is_identifier(key: &str) -> bool {
         && key.chars().all(|it| it.is_ascii_alphanumeric() || it == '_')
 }
 
-/// Whether a command names its only input. A worker then does not make that its standard input.
-fn opens_itself(spec: &CommandSpec, input: &str) -> bool {
+/// Whether a command refers to its only input by name. If so, a worker does not pass that file as standard input.
+fn opens_input_itself(spec: &CommandSpec, input: &str) -> bool {
     let is_on_path = spec.command.first().is_some_and(|program| !program.contains('/'));
     let mut texts = spec.texts().skip(is_on_path.into());
     input != STDIN_FILE && texts.any(|text| shell::names_file(text, input) || shell::names_variable(text, "INPUT"))

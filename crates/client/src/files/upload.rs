@@ -1,5 +1,5 @@
-//! Sends the inputs of jobs to a master. Only what it lacks travels, so a command that is run again goes on where an
-//! earlier one has stopped.
+//! Uploads the inputs of jobs to a master. Only missing content is sent, so a repeated command resumes where an earlier
+//! one stopped.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -19,38 +19,38 @@ use mutirao_os::{create_dir, state_directory};
 use mutirao_wire::files::{FOR_ONE_JOB, MAX_TREE_ENTRIES, OWN_LETTERS, STDIN_FILE};
 use mutirao_wire::{JobOptions, ServiceName};
 
-use super::inputs::Inputs;
-use super::{LARGE, Meter, failed, note, open_link, remote, showing};
+use super::inputs::InputFiles;
+use super::{PROGRESS_THRESHOLD, TransferMeter, note, open_link, remote, transfer_error, with_progress};
 use crate::connection::Connection;
 
-/// How often a command tells the master that it still submits jobs with a set. The master waits for 24 hours.
-const RENEW_HOLD: Duration = Duration::from_secs(3600);
+/// How often the hold on a file set is renewed. The master lets a hold expire after 24 hours.
+const HOLD_RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The pause before a master that had no room is asked again.
-const FULL_PAUSE: Duration = Duration::from_secs(1);
+/// The delay before retrying a master whose storage was full.
+const DISK_FULL_DELAY: Duration = Duration::from_secs(1);
 
 /// Inputs of this many bytes are sent without asking whether they are missing. That saves a round trip.
-const SENT_AT_ONCE: u64 = 16 << 10;
+const EAGER_UPLOAD_BYTES: u64 = 16 << 10;
 
-/// The letters of the name of a set that many jobs share. With [`OWN_LETTERS`] and the name of a user, that is all that a
-/// name may have.
-const SHARED_LETTERS: usize = 18;
+/// The length of the name of a set that many jobs share. Together with [`OWN_LETTERS`] and a user name, it fills the
+/// maximum name length.
+const SHARED_SET_NAME_LEN: usize = 18;
 
 /// Keeps a set on its master even while no job uses it, until this is dropped. If the command is killed, the master
 /// keeps the set for 24 hours.
 #[must_use = "the set may be deleted between two jobs once this is dropped"]
-pub struct Hold {
+pub struct FileSetHold {
     pub(super) remote: Remote,
     pub(super) _renewing: Option<Sender<()>>,
 }
 
-impl Hold {
-    /// Keeps a set that is on hold from expiring.
-    pub(crate) fn renewing(holder: Remote) -> io::Result<Hold> {
+impl FileSetHold {
+    /// Starts a thread that renews an existing hold until the result is dropped.
+    pub(crate) fn renewing(holder: Remote) -> io::Result<FileSetHold> {
         let (renewing, ended) = bounded(0);
-        let hold = Hold { remote: holder.clone(), _renewing: Some(renewing) };
+        let hold = FileSetHold { remote: holder.clone(), _renewing: Some(renewing) };
         thread::Builder::new().spawn(move || {
-            while ended.recv_timeout(RENEW_HOLD) == Err(RecvTimeoutError::Timeout) {
+            while ended.recv_timeout(HOLD_RENEWAL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let _: io::Result<()> = holder.hold(true);
             }
         })?;
@@ -58,90 +58,101 @@ impl Hold {
     }
 }
 
-impl Drop for Hold {
+impl Drop for FileSetHold {
     fn drop(&mut self) {
-        // A master that is away is not waited for.
+        // Do not retry if the master is unavailable.
         self.remote.is_known.set(false);
         let _: io::Result<()> = self.remote.hold(false);
     }
 }
 
-impl Inputs {
-    /// Uploads the inputs of one job, and names them in its options. `master` stays with the one that has them.
+impl InputFiles {
+    /// Uploads the inputs of one job, and names them in its options. `master` stays connected to the master that
+    /// received them.
     pub fn send(mut self, master: &mut Connection, options: &mut JobOptions) -> io::Result<()> {
         if self.is_empty() {
-            // Services may count on an input.
+            // Add an empty input, because services may expect at least one.
             self.add_empty(STDIN_FILE)?;
         }
-        self.tell_of_surprises();
+        self.warn_about_unexpected_files();
         let root = self.root();
-        let way = Way::to(master)?;
+        let uploader = InputUploader::new(master)?;
         let mut set = new_set();
         options.tree = self.needs_tree();
-        if !way.put(vec![(set.clone(), vec![root])], None, &[&self])? {
-            let record =
-                (self.bytes() >= LARGE).then(|| Record::open(&format!("{} {root}", master.address()))).flatten();
+        if !uploader.put(vec![(set.clone(), vec![root])], None, &[&self])? {
+            let record = (self.bytes() >= PROGRESS_THRESHOLD)
+                .then(|| PlainUploadRecord::open(&format!("{} {root}", master.address())))
+                .flatten();
             set = record.as_ref().map_or(set, |record| record.set.clone());
-            options.tree &= way.put_plain(&set, &self.scan.tree, &[&self])?;
+            options.tree &= uploader.put_plain(&set, &self.scan.tree, &[&self])?;
             record.map_or(Ok(()), |record| fs::remove_file(record.path))?;
         }
         options.files = ServiceName::new(set);
         Ok(())
     }
 
-    /// Uploads the inputs of many jobs, and names them in the options of these. `None` if there are no inputs.
+    /// Uploads inputs that many jobs share, and records their set in `options`. Returns `None` if there are no inputs.
     ///
-    /// `master` stays with the one that has them, and the jobs must go there. Keep the result until the last job is
-    /// accepted.
-    pub fn share(self, run: &str, master: &mut Connection, options: &mut JobOptions) -> io::Result<Option<Hold>> {
-        (!self.is_empty()).then(|| Sharing::begin(self, run, master, options).map(|(_, hold)| hold)).transpose()
+    /// `master` stays connected to the master that received the inputs, and the jobs must go there. Keep the result
+    /// until the last job is accepted.
+    pub fn share(
+        self,
+        run: &str,
+        master: &mut Connection,
+        options: &mut JobOptions,
+    ) -> io::Result<Option<FileSetHold>> {
+        (!self.is_empty()).then(|| SharedInputs::begin(self, run, master, options).map(|(_, hold)| hold)).transpose()
     }
 }
 
 /// The inputs of a batch whose jobs may also have inputs of their own.
-pub struct Sharing {
-    way: Way,
+pub struct SharedInputs {
+    uploader: InputUploader,
     set: String,
-    pub(crate) shared: Inputs,
-    /// The own inputs that are still to be sent, each with its set.
-    unsent: Vec<(String, Inputs)>,
-    /// `Some` for a master of an earlier release: whether it takes directories.
-    older: Option<bool>,
-    /// The sets that [`Sharing::add_paths`] has made, by their paths.
+    pub(crate) shared: InputFiles,
+    /// The per-job inputs that have not been uploaded yet, each with its set name.
+    unsent: Vec<(String, InputFiles)>,
+    /// For a master of an earlier release, whether it accepts directories. Otherwise `None`.
+    legacy_takes_dirs: Option<bool>,
+    /// The sets that [`SharedInputs::add_paths`] has made, by their paths.
     with_paths: HashMap<Vec<Name>, Option<ServiceName>>,
 }
 
-impl Sharing {
-    /// Like [`Inputs::share`], also without any input. With the same `run` and unchanged inputs the set is the same.
+impl SharedInputs {
+    /// Like [`InputFiles::share`], but creates a set even if there are no inputs. The same `run` and unchanged inputs
+    /// give the same set.
     pub fn begin(
-        mut shared: Inputs,
+        mut shared: InputFiles,
         run: &str,
         master: &mut Connection,
         options: &mut JobOptions,
-    ) -> io::Result<(Sharing, Hold)> {
-        shared.tell_of_surprises();
+    ) -> io::Result<(SharedInputs, FileSetHold)> {
+        shared.warn_about_unexpected_files();
         let root = shared.root();
-        let set = letters(&format!("{run} {root}"), SHARED_LETTERS);
-        let way = Way::to(master)?;
+        let set = hex_digest(&format!("{run} {root}"), SHARED_SET_NAME_LEN);
+        let uploader = InputUploader::new(master)?;
         let holder = remote(master, format!("/files/{set}"));
-        let mut older = None;
-        if !way.put(vec![(set.clone(), vec![root])], Some(&set), &[&shared])? {
-            // Version 0.1 holds nothing. Any other refusal is repeated by the upload.
+        let mut legacy_takes_dirs = None;
+        if !uploader.put(vec![(set.clone(), vec![root])], Some(&set), &[&shared])? {
+            // Version 0.1 does not support holds. Any other refusal recurs in the upload.
             let _: io::Result<()> = holder.hold(true);
-            older = Some(way.put_plain(&set, &shared.scan.tree, &[&shared])?);
+            legacy_takes_dirs = Some(uploader.put_plain(&set, &shared.scan.tree, &[&shared])?);
         }
         options.files = ServiceName::new(&set);
-        options.tree = shared.needs_tree() && older != Some(false);
-        let hold = Hold::renewing(holder)?;
-        Ok((Sharing { way, set, shared, unsent: Vec::new(), older, with_paths: HashMap::new() }, hold))
+        options.tree = shared.needs_tree() && legacy_takes_dirs != Some(false);
+        let hold = FileSetHold::renewing(holder)?;
+        Ok((
+            SharedInputs { uploader, set, shared, unsent: Vec::new(), legacy_takes_dirs, with_paths: HashMap::new() },
+            hold,
+        ))
     }
 
-    /// Names the shared inputs and these in the options of one job. Call [`Sharing::flush`] before the job is sent.
-    pub fn add(&mut self, mut own: Inputs, options: &mut JobOptions) -> io::Result<()> {
+    /// Sets one job's files to the shared inputs plus its `own`. Call [`SharedInputs::flush`] before the job is sent.
+    pub fn add(&mut self, mut own: InputFiles, options: &mut JobOptions) -> io::Result<()> {
         let shared = &self.shared.scan.tree;
         let differs = |one: &Node, other: &Node| match (one, other) {
             (Node::File(one), Node::File(other)) => one.content != other.content,
-            // The shared inputs may have a link where the path of this one leads through it.
+            // A shared symlink is not a conflict, because the path of the job's own input may pass through it.
             (Node::Link(_), _) => false,
             _ => one != other,
         };
@@ -153,22 +164,22 @@ impl Sharing {
         if shared.len() + own.scan.tree.len() > MAX_ENTRIES {
             return Err(listing::too_many(MAX_ENTRIES));
         }
-        own.tell_of_surprises();
-        let set = format!("{}-{}", self.set, letters(&own.root().to_string(), OWN_LETTERS));
+        own.warn_about_unexpected_files();
+        let set = format!("{}-{}", self.set, hex_digest(&own.root().to_string(), OWN_LETTERS));
         options.files = ServiceName::new(&set);
-        options.tree |= own.needs_tree() && self.older != Some(false);
+        options.tree |= own.needs_tree() && self.legacy_takes_dirs != Some(false);
         self.unsent.push((set, own));
         Ok(())
     }
 
-    /// Like [`Sharing::add`], for a job that finds some of the shared inputs also under these longer paths. An input at
-    /// the top that is in the way of such a path wins.
+    /// Like [`SharedInputs::add`], for a job that also needs some shared inputs under these nested paths. A path that
+    /// conflicts with a top-level input is skipped.
     pub(crate) fn add_paths(&mut self, mut paths: Vec<Name>, options: &mut JobOptions) -> io::Result<()> {
         let shared = &self.shared.scan.tree;
         paths.retain(|path| {
             matches!(shared.get(&path.first()), None | Some(Node::Directory)) && shared.get(path).is_none()
         });
-        if paths.is_empty() || self.older == Some(false) {
+        if paths.is_empty() || self.legacy_takes_dirs == Some(false) {
             return Ok(());
         }
         options.tree = true;
@@ -176,7 +187,7 @@ impl Sharing {
             options.files.clone_from(set);
             return Ok(());
         }
-        let mut own = Inputs::default();
+        let mut own = InputFiles::default();
         for path in &paths {
             let top = path.last();
             for (name, node) in shared.get(&top).map(|node| (&top, node)).into_iter().chain(shared.below(&top)) {
@@ -188,67 +199,68 @@ impl Sharing {
         Ok(())
     }
 
-    /// Whether so much waits to be sent that its jobs should start first.
-    pub fn is_due(&self) -> bool {
-        self.unsent.len() >= 256 || self.unsent.iter().map(|(_, own)| own.bytes()).sum::<u64>() >= LARGE
+    /// Whether enough inputs are pending that they should be flushed and their jobs submitted now.
+    pub fn needs_flush(&self) -> bool {
+        self.unsent.len() >= 256 || self.unsent.iter().map(|(_, own)| own.bytes()).sum::<u64>() >= PROGRESS_THRESHOLD
     }
 
-    /// Uploads the inputs that were added. It waits while the master has no room, as a batch does at a full queue.
+    /// Uploads the inputs that were added. It waits while the master's storage is full, as a batch does at a full
+    /// queue.
     pub fn flush(&mut self) -> io::Result<()> {
         let mut unsent = std::mem::take(&mut self.unsent);
-        let mut has_told = false;
+        let mut has_reported = false;
         loop {
             match self.send(&mut unsent) {
                 Err(error) if error.kind() == ErrorKind::StorageFull => {
-                    if !std::mem::replace(&mut has_told, true) {
+                    if !std::mem::replace(&mut has_reported, true) {
                         note(&format!("{error}; waiting until there is room"));
                     }
-                    thread::sleep(FULL_PAUSE);
+                    thread::sleep(DISK_FULL_DELAY);
                 }
                 sent => return sent,
             }
         }
     }
 
-    fn send(&mut self, unsent: &mut [(String, Inputs)]) -> io::Result<()> {
-        if self.older.is_some() {
+    fn send(&mut self, unsent: &mut [(String, InputFiles)]) -> io::Result<()> {
+        if self.legacy_takes_dirs.is_some() {
             return unsent.iter().try_for_each(|(set, own)| {
                 let mut tree = self.shared.scan.tree.clone();
                 tree.underlay(&own.scan.tree);
-                self.way.put_plain(set, &tree, &[own, &self.shared]).map(drop)
+                self.uploader.put_plain(set, &tree, &[own, &self.shared]).map(drop)
             });
         }
         let shared = self.shared.root();
         let folders = Vec::from_iter(unsent.iter_mut().map(|(set, own)| (set.clone(), vec![shared, own.root()])));
         let all = Vec::from_iter(unsent.iter().map(|(_, own)| own).chain([&self.shared]));
-        match folders.is_empty() || self.way.put(folders, None, &all)? {
+        match folders.is_empty() || self.uploader.put(folders, None, &all)? {
             true => Ok(()),
             false => Err(io::Error::other("the master was replaced by one of an earlier release")),
         }
     }
 }
 
-/// The way to the master that gets the inputs.
-struct Way {
+/// Uploads file sets to one master.
+struct InputUploader {
     master: Connection,
     pool: Pool,
-    /// Whether it has answered. If not, its address is probably wrong, and nothing is repeated.
-    is_known: std::cell::Cell<bool>,
+    /// Whether the master was contacted before. A first failure probably means a wrong address, so it is not retried.
+    was_contacted: std::cell::Cell<bool>,
 }
 
-/// The bytes of several inputs.
+/// Reads objects from several sets of input files.
 #[derive(Clone, Copy)]
-struct Sources<'a>(&'a [&'a Inputs]);
+struct InputSources<'a>(&'a [&'a InputFiles]);
 
-impl Sources<'_> {
-    /// Fails if a file is not as it was when it was hashed.
+impl InputSources<'_> {
+    /// Fails if a file has changed since it was hashed.
     fn check_unchanged(self) -> io::Result<()> {
         let changed = self.0.iter().find_map(|inputs| inputs.scan.local.changed());
         changed.map_or(Ok(()), |path| Err(at(path)(refused("it has changed while it was sent; run the command again"))))
     }
 }
 
-impl Source for Sources<'_> {
+impl Source for InputSources<'_> {
     fn read(&mut self, object: Object, from: u64) -> io::Result<Box<dyn Read + '_>> {
         let has = |local: &&Local| local.files.contains_key(&object) || local.listings.contains_key(&object);
         let all = || self.0.iter().map(|inputs| &inputs.scan.local);
@@ -256,50 +268,50 @@ impl Source for Sources<'_> {
     }
 }
 
-impl Way {
-    /// Picks one of several masters.
-    fn to(master: &mut Connection) -> io::Result<Way> {
-        if master.masters().are_several() {
+impl InputUploader {
+    /// Creates an uploader, after choosing a master if there are several.
+    fn new(master: &mut Connection) -> io::Result<InputUploader> {
+        if master.masters().has_multiple() {
             master.connect().map_err(io::Error::other)?;
         }
-        Ok(Way { master: master.another(), pool: Pool::default(), is_known: false.into() })
+        Ok(InputUploader { master: master.duplicate(), pool: Pool::default(), was_contacted: false.into() })
     }
 
-    /// Uploads sets with their roots. Returns false if the master is of an earlier release.
-    fn put(&self, sets: Vec<(String, Vec<Object>)>, hold: Option<&str>, inputs: &[&Inputs]) -> io::Result<bool> {
+    /// Uploads file sets, each given by its root objects. Returns false if the master is too old to support this.
+    fn put(&self, sets: Vec<(String, Vec<Object>)>, hold: Option<&str>, inputs: &[&InputFiles]) -> io::Result<bool> {
         let mut first = Vec::from_iter(sets.iter().filter_map(|(_, roots)| roots.last().copied()));
         let new = &inputs[..sets.len()];
-        if new.iter().map(|inputs| inputs.bytes()).sum::<u64>() <= SENT_AT_ONCE {
+        if new.iter().map(|inputs| inputs.bytes()).sum::<u64>() <= EAGER_UPLOAD_BYTES {
             first.extend(new.iter().flat_map(|inputs| inputs.scan.local.files.keys()));
         }
-        // A large listing is likely to be there from an earlier run.
-        first.retain(|object| object.size <= SENT_AT_ONCE);
+        // Do not send a large listing eagerly, because the master probably has it from an earlier run.
+        first.retain(|object| object.size <= EAGER_UPLOAD_BYTES);
         let folders = sets.into_iter().map(|(set, roots)| Folder { set, roots, ..Folder::default() }).collect();
-        let meter = Meter::default();
-        let dial = |_| open_link(&self.master);
-        let about = Request { hold: hold.map(str::to_owned), ..Request::default() };
-        let mut peer = Peer::new(&self.pool, Some(&dial), about, &|| Ok(()));
+        let meter = TransferMeter::default();
+        let connect = |_| open_link(&self.master);
+        let request = Request { hold: hold.map(str::to_owned), ..Request::default() };
+        let mut peer = Peer::new(&self.pool, Some(&connect), request, &|| Ok(()));
         let progress = |bytes| meter.add(bytes);
         peer.progress = &progress;
-        if !self.is_known.replace(true) {
+        if !self.was_contacted.replace(true) {
             peer.patience = Duration::ZERO;
         }
-        match peer.put(folders, &first, &mut Sources(inputs), &|bytes| meter.begin("inputs", bytes)) {
+        match peer.put(folders, &first, &mut InputSources(inputs), &|bytes| meter.begin("inputs", bytes)) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == ErrorKind::Unsupported => Ok(false),
             Err(error) if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::Other | ErrorKind::NotFound) => {
-                Sources(inputs).check_unchanged().and(Err(failed("the inputs", &self.master)(error)))
+                InputSources(inputs).check_unchanged().and(Err(transfer_error("the inputs", &self.master)(error)))
             }
-            Err(error) => Err(failed("the inputs", &self.master)(error)),
+            Err(error) => Err(transfer_error("the inputs", &self.master)(error)),
         }
     }
 
-    /// Uploads a tree as plain files. Returns whether the master takes directories.
-    fn put_plain(&self, set: &str, tree: &Tree, inputs: &[&Inputs]) -> io::Result<bool> {
+    /// Uploads a tree as plain files. Returns whether the master supports directories.
+    fn put_plain(&self, set: &str, tree: &Tree, inputs: &[&InputFiles]) -> io::Result<bool> {
         let remote = remote(&self.master, format!("/files/{set}"));
         let has = remote.list()?;
-        let parcel = Parcel::of(tree, Holding::Inputs, has.max_bytes)?;
-        match (has.max_bytes, parcel.unfit.first()) {
+        let packed = Parcel::of(tree, Holding::Inputs, has.max_bytes)?;
+        match (has.max_bytes, packed.unfit.first()) {
             (None, Some(_)) => {
                 let detail =
                     "the master is of an older version, which takes only plain files as inputs and no directories";
@@ -307,21 +319,26 @@ impl Way {
             }
             (Some(_), Some(_)) if tree.len() > MAX_TREE_ENTRIES => return Err(listing::too_many(MAX_TREE_ENTRIES)),
             (Some(max_bytes), Some(name)) => return Err(too_large(format!("with its name, {name:?}"), max_bytes)),
-            (None, None) if parcel.has_executables => {
+            (None, None) if packed.has_executables => {
                 note("the master is of an older version, so no input is executable on the worker")
             }
             _ => {}
         }
-        let sent = parcel.files.iter().try_for_each(|(name, file)| {
-            showing(&remote, name, file.bytes).upload_missing(&has, name, file.bytes, &mut file.open(Sources(inputs)))
+        let sent = packed.files.iter().try_for_each(|(name, file)| {
+            with_progress(&remote, name, file.bytes).upload_missing(
+                &has,
+                name,
+                file.bytes,
+                &mut file.open(InputSources(inputs)),
+            )
         });
-        // Such a master checks no hashes.
-        Sources(inputs).check_unchanged().and(sent).map(|()| has.max_bytes.is_some())
+        // An older master verifies no hashes, so check that no file has changed.
+        InputSources(inputs).check_unchanged().and(sent).map(|()| has.max_bytes.is_some())
     }
 }
 
-/// So many hexadecimal digits that depend on a text.
-fn letters(text: &str, count: usize) -> String {
+/// The first `count` hexadecimal digits of the hash of `text`.
+fn hex_digest(text: &str, count: usize) -> String {
     Object::of(text.as_bytes()).to_string()[..count].to_owned()
 }
 
@@ -330,18 +347,19 @@ fn new_set() -> String {
     format!("{}{FOR_ONE_JOB}", &nonce()[FOR_ONE_JOB.len()..])
 }
 
-/// Remembers the set of an upload of plain files until that has ended, so that the same command can resume it.
-struct Record {
+/// Stores the set name of a plain-file upload until it completes, so that repeating the command resumes it.
+struct PlainUploadRecord {
     path: PathBuf,
     set: String,
     _lock: File,
 }
 
-impl Record {
-    /// `None` if it cannot be stored, or another command uploads the same files. The upload then begins anew.
-    fn open(identity: &str) -> Option<Record> {
+impl PlainUploadRecord {
+    /// Opens and locks the record. `None` if it cannot be stored, or another command is uploading the same files; the
+    /// upload then starts afresh.
+    fn open(identity: &str) -> Option<PlainUploadRecord> {
         let dir = state_directory().ok()?.join("uploads");
-        let path = dir.join(letters(identity, 32));
+        let path = dir.join(hex_digest(identity, 32));
         create_dir(&dir).ok()?;
         let mut file = File::options().create(true).read(true).append(true).open(&path).ok()?;
         file.try_lock().ok().filter(|()| path.exists())?;
@@ -350,6 +368,6 @@ impl Record {
             set = new_set();
             file.write_all(set.as_bytes()).ok()?;
         }
-        ServiceName::new(&set).map(|_| Record { path, set, _lock: file })
+        ServiceName::new(&set).map(|_| PlainUploadRecord { path, set, _lock: file })
     }
 }

@@ -1,5 +1,5 @@
-//! The undo log of one command: a file of JSON lines that begins with a [`Header`]. A change is logged before it is
-//! made, so a log may name changes that did not happen, but it misses none.
+//! The undo log of one command: a file of JSON lines that starts with an [`UndoLogHeader`]. It is a write-ahead log, so
+//! it may list changes that never happened, but it misses none.
 //!
 //! Logs are in `logs/DIRECTORY/` of the home trash, where `DIRECTORY` stands for the command's working directory. If
 //! that cannot be written, they are in the trash of the working directory. A running command holds a lock on its log.
@@ -12,21 +12,21 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use mutirao_os::{create_scratch_dir, nanoseconds_of};
 use serde::{Deserialize, Serialize};
 
-use super::{Version, trash};
+use super::{FileVersion, trash};
 use crate::json_lines::{self, StoredPath};
 
-/// What a command does, as far as it matters for undoing it.
+/// The kind of command that wrote a log.
 #[derive(Clone, Default, Deserialize, PartialEq, Serialize)]
-pub(super) enum Action {
-    /// It submits jobs. The commands of an interrupted run have the same id.
+pub(super) enum LoggedAction {
+    /// The command submits jobs. All commands of an interrupted run have the same id.
     Run {
         id: String,
         is_shared: bool,
     },
-    /// It saves files of jobs that were submitted earlier.
+    /// The command saves the files of jobs that were submitted earlier.
     #[default]
     Save,
-    /// It reverts the changes of its batch, or else of this job.
+    /// The command reverts the changes of its batch, or else of this job.
     Undo {
         job: Option<String>,
     },
@@ -34,20 +34,20 @@ pub(super) enum Action {
 }
 
 #[derive(Clone, Deserialize, Serialize)]
-pub(super) struct Header {
+pub(super) struct UndoLogHeader {
     /// The working directory.
     pub directory: StoredPath,
     pub batch: Option<String>,
-    pub action: Action,
+    pub action: LoggedAction,
 }
 
-/// One change to one path, which is absolute and has no links above it.
+/// One change to one path. The path is absolute, and has no symlinks among its ancestors.
 #[derive(Clone, Deserialize, Serialize)]
-pub struct Change {
+pub struct FileChange {
     pub(crate) path: StoredPath,
-    pub old: Version,
-    pub new: Version,
-    /// The time of the old file, in nanoseconds since 1970.
+    pub old: FileVersion,
+    pub new: FileVersion,
+    /// The old file's modification time, in Unix nanoseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) modified: Option<i64>,
     /// The permissions of the old directory.
@@ -60,69 +60,71 @@ pub struct Change {
     pub(super) job: Option<String>,
 }
 
-impl Change {
-    pub(super) fn new(path: &Path, old: Version, new: Version) -> Change {
-        Change { path: path.into(), old, new, modified: None, mode: None, kept: None, job: None }
+impl FileChange {
+    pub(super) fn new(path: &Path, old: FileVersion, new: FileVersion) -> FileChange {
+        FileChange { path: path.into(), old, new, modified: None, mode: None, kept: None, job: None }
     }
 }
 
 #[derive(Deserialize, Serialize)]
-pub(super) enum Line {
-    Header(Header),
-    /// The command finishes the run with this id.
+pub(super) enum UndoLogLine {
+    Header(UndoLogHeader),
+    /// The command continues the run with this id.
     Continues(String),
     /// Partial downloads may be left in this directory.
     Downloads(StoredPath),
-    Change(Change),
+    Change(FileChange),
 }
 
 /// A stored log.
-pub(super) struct Log {
+pub(super) struct UndoLog {
     pub path: PathBuf,
-    pub header: Header,
+    pub header: UndoLogHeader,
 }
 
-impl Log {
-    /// A name for the log of a command that starts now. Names sort by that time.
+impl UndoLog {
+    /// Generates an id for a new log. Ids sort by creation time.
     pub(super) fn new_id() -> String {
         format!("{:020}-{}", nanoseconds_of(SystemTime::now()), &mutirao_auth::nonce()[..8])
     }
 
     /// Creates a log, and returns it locked. Fails if no trash can be written.
-    pub(super) fn create(id: &str, header: &Header) -> io::Result<File> {
+    pub(super) fn create(id: &str, header: &UndoLogHeader) -> io::Result<File> {
         let create_in = |trash: PathBuf| {
             let dir = directory_in(&trash, &header.directory);
             trash::prepare(&trash).and_then(|()| create_scratch_dir(&dir))?;
             let mut file = File::options().append(true).create_new(true).open(dir.join(id))?;
-            // Some network disks have no locks.
+            // Ignore errors, because some network file systems do not support locks.
             let _: io::Result<()> = file.lock();
-            let written = file.write_all(&json_lines::line(&Line::Header(header.clone()))?);
+            let written = file.write_all(&json_lines::line(&UndoLogLine::Header(header.clone()))?);
             written.map(|()| file).inspect_err(|_| drop(fs::remove_file(dir.join(id))))
         };
         let at_home = trash::home().and_then(create_in);
-        at_home.or_else(|error| create_in(trash::inside(&header.directory)).map_err(|_| error))
+        at_home.or_else(|error| create_in(trash::trash_in(&header.directory)).map_err(|_| error))
     }
 
     /// The logs of the commands that ran in this directory, oldest first.
-    pub(super) fn all_of(directory: &Path) -> Vec<Log> {
-        Log::read_all(trash::with_logs(directory).iter().map(|trash| directory_in(trash, directory)))
+    pub(super) fn for_directory(directory: &Path) -> Vec<UndoLog> {
+        UndoLog::read_all(trash::log_trashes(directory).iter().map(|trash| directory_in(trash, directory)))
     }
 
     /// Reads the logs in every trash that can be found from `directory`, including the logs of other directories.
-    pub(super) fn all(directory: &Path) -> Vec<Log> {
-        Log::read_all(trash::with_logs(directory).iter().flat_map(|trash| trash::entries(&trash.join(trash::LOGS))))
+    pub(super) fn all(directory: &Path) -> Vec<UndoLog> {
+        UndoLog::read_all(
+            trash::log_trashes(directory).iter().flat_map(|trash| trash::entries(&trash.join(trash::LOGS))),
+        )
     }
 
-    /// `None` if the file is no log.
-    pub(super) fn open(path: PathBuf) -> Option<Log> {
+    /// Reads a log's header. `None` if the file is not a log.
+    pub(super) fn open(path: PathBuf) -> Option<UndoLog> {
         match json_lines::read(File::open(&path).ok()?).next()? {
-            Ok(Line::Header(header)) => Some(Log { path, header }),
+            Ok(UndoLogLine::Header(header)) => Some(UndoLog { path, header }),
             _ => None,
         }
     }
 
-    fn read_all(dirs: impl Iterator<Item = PathBuf>) -> Vec<Log> {
-        let mut logs = Vec::from_iter(dirs.flat_map(|dir| trash::entries(&dir)).filter_map(Log::open));
+    fn read_all(dirs: impl Iterator<Item = PathBuf>) -> Vec<UndoLog> {
+        let mut logs = Vec::from_iter(dirs.flat_map(|dir| trash::entries(&dir)).filter_map(UndoLog::open));
         logs.sort_by(|one, other| one.id().cmp(other.id()));
         logs
     }
@@ -131,12 +133,12 @@ impl Log {
         self.path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
     }
 
-    /// When its command started.
+    /// The start time of the command that wrote the log.
     pub(super) fn started(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_nanos(self.id().split('-').next().and_then(|it| it.parse().ok()).unwrap_or(0))
     }
 
-    /// Opens it for appending. Fails with `WouldBlock` while its command runs.
+    /// Opens and locks the log for appending. Fails with `WouldBlock` while its command is running.
     pub(super) fn lock(&self) -> io::Result<File> {
         let file = File::options().append(true).open(&self.path)?;
         match file.try_lock() {
@@ -145,12 +147,12 @@ impl Log {
         }
     }
 
-    pub(super) fn lines(&self) -> io::Result<Vec<Line>> {
+    pub(super) fn lines(&self) -> io::Result<Vec<UndoLogLine>> {
         json_lines::read(File::open(&self.path)?).collect()
     }
 
-    pub(super) fn changes(&self) -> io::Result<Vec<Change>> {
-        let change = |line| if let Line::Change(change) = line { Some(change) } else { None };
+    pub(super) fn changes(&self) -> io::Result<Vec<FileChange>> {
+        let change = |line| if let UndoLogLine::Change(change) = line { Some(change) } else { None };
         Ok(self.lines()?.into_iter().filter_map(change).collect())
     }
 }

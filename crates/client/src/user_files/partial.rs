@@ -1,5 +1,5 @@
-//! A new version of a user's file while it is written. It has a hidden name until it is complete, and an interrupted
-//! download continues in the same hidden file.
+//! Partially written files. A new version of a user's file has a hidden name until it is complete, and an interrupted
+//! download resumes in the same hidden file.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -11,19 +11,19 @@ use mutirao_files::project::is_partial;
 use mutirao_files::{Hasher, Object, pass_on};
 use mutirao_os::{Stamp, copy_extended_attributes};
 
-use super::{Version, real, real_parent, trash};
+use super::{FileVersion, canonical, canonical_parent, trash};
 
 /// Where a file is to be saved.
 #[derive(Clone)]
 pub struct Destination {
-    /// Absolute and without links, unless it is a stream.
+    /// The final path, which is canonical unless it is a stream.
     pub path: PathBuf,
-    /// `None` for standard output, a device or a pipe, which are written directly.
+    /// The hidden temporary file. `None` for standard output, a device or a pipe, which are written directly.
     hidden: Option<PathBuf>,
 }
 
 impl Destination {
-    /// The file that `> path` would write. `source` tells the content from what other commands may write there.
+    /// The file that `> path` would write. `source` distinguishes the hidden file from those of other commands.
     pub fn of(path: &Path, source: &str) -> Destination {
         let stream = || Destination { path: path.to_owned(), hidden: None };
         let real = match path.symlink_metadata() {
@@ -36,14 +36,15 @@ impl Destination {
                 }
             }
             Ok(found) if !found.is_file() => return stream(),
-            _ => real_parent(path),
+            _ => canonical_parent(path),
         };
-        let dir = real.parent().map_or_else(|| self::real(Path::new(".")), Path::to_owned);
-        Destination::via(real, &dir, source)
+        let dir = real.parent().map_or_else(|| self::canonical(Path::new(".")), Path::to_owned);
+        Destination::staged_in(real, &dir, source)
     }
 
-    /// A real path whose directory need not exist yet. The hidden file is in `dir`, which must be above it.
-    pub fn via(path: PathBuf, dir: &Path, source: &str) -> Destination {
+    /// A destination at a canonical path whose directory need not exist yet. The hidden file is created in `dir`, which
+    /// must be an ancestor.
+    pub fn staged_in(path: PathBuf, dir: &Path, source: &str) -> Destination {
         let below = path.strip_prefix(dir).unwrap_or(&path).as_os_str();
         let identity = Object::of(&[source.as_bytes(), below.as_encoded_bytes()].concat());
         Destination { hidden: Some(dir.join(format!(".{}.part", &identity.to_string()[..32]))), path }
@@ -65,22 +66,22 @@ impl Destination {
 }
 
 /// A file that is being written. Dropping it deletes the hidden file.
-pub struct Partial {
+pub struct PartialFile {
     pub(super) destination: Destination,
-    /// `None` for standard output, and once it is closed.
+    /// The open file. `None` for standard output, and after closing.
     file: Option<File>,
-    /// The permissions of the file that it replaces.
+    /// The permissions of the file being replaced.
     inherited_mode: Option<u32>,
-    /// Has seen all that the file has so far.
+    /// The running hash of everything written so far.
     hasher: Hasher,
-    /// What it is once it is complete.
-    pub(super) version: Version,
+    /// The file's version, once it is complete.
+    pub(super) version: FileVersion,
 }
 
-impl Partial {
-    /// Keeps the first `from` bytes that an earlier command has left. It gets the owner, the permissions and the
-    /// extended attributes of the file that it replaces.
-    pub(super) fn begin(destination: Destination, from: u64) -> io::Result<Partial> {
+impl PartialFile {
+    /// Opens the partial file, keeping the first `from` bytes of an earlier download. It gets the owner, permissions
+    /// and extended attributes of the file that it replaces.
+    pub(super) fn begin(destination: Destination, from: u64) -> io::Result<PartialFile> {
         let file = match &destination.hidden {
             None if crate::files::is_dash(&destination.path) => None,
             None => Some(File::create(&destination.path)?),
@@ -92,31 +93,37 @@ impl Partial {
                 Some(file)
             }
         };
-        let mut partial =
-            Partial { destination, file, inherited_mode: None, hasher: Hasher::new(), version: Version::Unknown };
+        let mut partial = PartialFile {
+            destination,
+            file,
+            inherited_mode: None,
+            hasher: Hasher::new(),
+            version: FileVersion::Unknown,
+        };
         let (Some(file), false) = (&partial.file, partial.destination.is_stream()) else { return Ok(partial) };
         let own = Stamp::of(&file.metadata()?);
         let before = partial.destination.path.symlink_metadata().map(|found| Stamp::of(&found));
         if let Some(before) = before.ok().filter(|before| before.kind.is_file()) {
-            // Only root may give a file away, but anybody may keep a group that they are in.
+            // Only root can change a file's owner, but any user can set a group that they belong to.
             #[cfg(unix)]
             if own.owner != before.owner {
                 let _: io::Result<()> = std::os::unix::fs::fchown(file, Some(before.owner.0), Some(before.owner.1))
                     .or_else(|_| std::os::unix::fs::fchown(file, None, Some(before.owner.1)));
             }
-            // The owner keeps these two bits until the end, so that the next command can continue this one.
+            // Keep the file readable and writable by its owner until the end, so that a later command can resume the
+            // download.
             if own.mode != before.mode | 0o600 {
                 set_mode(file, before.mode | 0o600);
             }
             copy_extended_attributes(&partial.destination.path, file)?;
             partial.inherited_mode = Some(before.mode);
         }
-        // ext4 writes a file to the disk at once if it was truncated, even if it was empty.
+        // Truncate only if necessary, because ext4 flushes a truncated file to disk immediately, even if it was empty.
         if own.size != from {
             file.set_len(from)?;
         }
         let mut hasher = Hasher::new();
-        pass_on(file.take(from), |piece| hasher.write_all(piece))??;
+        pass_on(file.take(from), |chunk| hasher.write_all(chunk))??;
         partial.hasher = hasher;
         Ok(partial)
     }
@@ -125,7 +132,7 @@ impl Partial {
         &self.destination
     }
 
-    /// The bytes so far.
+    /// The number of bytes written so far.
     pub fn size(&self) -> u64 {
         self.hasher.size
     }
@@ -135,8 +142,8 @@ impl Partial {
         self.hasher.clone().finish()
     }
 
-    /// Sets its time, in nanoseconds since 1970, and its permissions. `mode` gets those of the file that it replaces,
-    /// if there is one, and those that it has now.
+    /// Sets the modification time (Unix nanoseconds) and the permissions. `mode` computes these from the replaced
+    /// file's permissions, if any, and the current ones.
     pub fn complete(&mut self, modified: Option<i64>, mode: impl FnOnce(Option<u32>, u32) -> u32) -> io::Result<()> {
         self.flush()?;
         let (Some(file), false) = (&self.file, self.destination.is_stream()) else { return Ok(()) };
@@ -146,21 +153,21 @@ impl Partial {
         if mode != present {
             set_mode(file, mode);
         }
-        self.version = Version::File(self.content(), mode);
+        self.version = FileVersion::File(self.content(), mode);
         Ok(())
     }
 
-    /// Waits until its content is on the disk.
+    /// Syncs the file's content to disk.
     pub fn sync(&self) -> io::Result<()> {
         self.file.iter().try_for_each(File::sync_all)
     }
 
-    /// Frees its descriptor, because a job may have more files than a process can keep open.
+    /// Closes the file, because a job may have more files than a process can keep open.
     pub fn close(&mut self) {
         self.file = None;
     }
 
-    /// Leaves the hidden file for the next command to continue.
+    /// Leaves the hidden file on disk, so that a later command can resume it.
     pub fn keep(mut self) {
         self.destination.hidden = None;
     }
@@ -171,7 +178,7 @@ impl Partial {
     }
 }
 
-impl Write for Partial {
+impl Write for PartialFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.file.as_mut().map_or_else(|| io::stdout().write(bytes), |file| file.write(bytes))?;
         self.hasher.update(&bytes[..count]);
@@ -183,7 +190,7 @@ impl Write for Partial {
     }
 }
 
-impl Drop for Partial {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         let _: Option<io::Result<()>> = self.hidden().map(fs::remove_file);
     }

@@ -4,11 +4,11 @@
 //! `.mutirao-trash-UID`, so that keeping a file is always a rename.
 //!
 //! ```text
-//!   runs/LOG/N-NAME~   what the command with this log has replaced or removed; kept for LIFETIME
+//!   runs/LOG/N-NAME~   files replaced or removed by the command with this log; kept for LIFETIME
 //!   outputs/HASH       the previous version of our own unedited output at the path with this hash; also evicted for space
 //!   logs/              see `log`
-//!   locations          in the home trash: the paths of the others, as JSON lines
-//!   JOB_ID/            in the home trash: what 0.5.0 has kept; it never expires
+//!   locations          home trash only: the paths of the other trashes, as JSON lines
+//!   JOB_ID/            home trash only: files kept by release 0.5.0, which never expire
 //! ```
 
 use std::collections::HashSet;
@@ -21,17 +21,17 @@ use mutirao_files::local::at;
 use mutirao_files::project::TRASH_PREFIX;
 use mutirao_os::{Stamp, create_scratch_dir, disk_space, remove_all, state_directory, user_id};
 
-use super::log::{Line, Log};
-use super::{partial, real};
+use super::log::{UndoLog, UndoLogLine};
+use super::{canonical, partial};
 use crate::json_lines::{self, StoredPath};
 
 /// How long after the end of a command its changes can be undone.
 pub const LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// How often commands look for what has expired.
-const EXPIRE_EVERY: Duration = Duration::from_secs(3600);
+/// How often commands check the trash for expired entries.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Space is short below this many free bytes, or a twentieth of the disk if that is less.
+/// A disk is low on space if it has fewer free bytes than this, or than a twentieth of its size if that is less.
 const RESERVE: u64 = 1 << 30;
 
 pub(super) const LOGS: &str = "logs";
@@ -40,7 +40,7 @@ pub(super) const OUTPUTS: &str = "outputs";
 const LOCATIONS: &str = "locations";
 const GIT_IGNORE: &str = ".gitignore";
 
-/// Its time is that of the last search for what has expired.
+/// A marker file whose modification time is that of the last expiry check.
 const EXPIRY_MARK: &str = "expired";
 
 pub(super) fn home() -> io::Result<PathBuf> {
@@ -49,12 +49,12 @@ pub(super) fn home() -> io::Result<PathBuf> {
 }
 
 /// The path of this user's trash in a directory.
-pub(super) fn inside(dir: &Path) -> PathBuf {
+pub(super) fn trash_in(dir: &Path) -> PathBuf {
     dir.join(format!("{TRASH_PREFIX}{}", user_id()))
 }
 
-/// The trashes that may be able to take this file, best first: the home trash, the one in the working directory, and
-/// those in the user's own directories above the file, from the top.
+/// The trash directories that may be usable for this file, best first: the home trash, the one in the working
+/// directory, and those in the file's ancestors that the user owns, outermost first.
 pub(super) fn candidates(path: &Path, directory: &Path) -> Vec<PathBuf> {
     let stamp_near = |path: &Path| path.ancestors().find_map(|dir| Stamp::at(dir).ok());
     let device = path.parent().and_then(stamp_near).map(|stamp| stamp.id.0);
@@ -64,16 +64,16 @@ pub(super) fn candidates(path: &Path, directory: &Path) -> Vec<PathBuf> {
         if is_below { dir.starts_with(directory) } else { is_own() || Some(*dir) == path.parent() }
     };
     let above = Vec::from_iter(path.ancestors().skip(1).filter(is_suitable));
-    let all = home().into_iter().chain(above.into_iter().rev().map(inside));
+    let all = home().into_iter().chain(above.into_iter().rev().map(trash_in));
     all.filter(|trash| stamp_near(trash).map(|stamp| stamp.id.0) == device).collect()
 }
 
-/// Creates a trash unless it exists. Fails if it cannot be written, or if somebody else has made it.
+/// Creates a trash directory if it is missing. Fails if it is not writable, or belongs to another user.
 pub(super) fn prepare(trash: &Path) -> io::Result<()> {
     create_scratch_dir(trash).map_err(at(trash))?;
     let is_home = home().is_ok_and(|home| home == trash);
     let found = Stamp::of(&trash.symlink_metadata()?);
-    // A disk without owners shows the same one for everything.
+    // A file system without ownership reports the same owner for everything, so also accept the parent's owner.
     let is_own = found.owner.0 == user_id() || Stamp::at(trash.join("..")).is_ok_and(|it| it.owner == found.owner);
     let is_trusted = is_home || (found.kind.is_dir() && is_own);
     if !is_trusted {
@@ -83,7 +83,7 @@ pub(super) fn prepare(trash: &Path) -> io::Result<()> {
         fs::write(trash.join(GIT_IGNORE), "*\n").map_err(at(trash))?;
     }
     if !is_home && !all(trash).iter().any(|known| known == trash) {
-        // Without this line the files still expire, but `trash empty` misses them.
+        // If the trash cannot be registered, its files still expire, but `trash empty` misses them.
         let _: io::Result<()> = home().and_then(|home| {
             create_scratch_dir(&home)?;
             let mut file = File::options().create(true).append(true).open(home.join(LOCATIONS))?;
@@ -93,9 +93,10 @@ pub(super) fn prepare(trash: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The trashes that may have logs of this working directory. One that others can enter may have come with the project.
-pub(super) fn with_logs(directory: &Path) -> Vec<PathBuf> {
-    let own = inside(directory);
+/// The trashes that may have logs of this working directory. A trash that other users can access is ignored, because it
+/// may have come with the project.
+pub(super) fn log_trashes(directory: &Path) -> Vec<PathBuf> {
+    let own = trash_in(directory);
     let found = own.symlink_metadata().map(|found| Stamp::of(&found));
     let is_private = found.is_ok_and(|it| it.owner.0 == user_id() && (cfg!(windows) || it.mode & 0o077 == 0));
     home().into_iter().chain(is_private.then_some(own)).collect()
@@ -107,27 +108,27 @@ fn all(directory: &Path) -> Vec<PathBuf> {
     let listed = listed.map_while(Result::ok).map(|StoredPath(path)| path);
     let others = listed.filter(|trash| trash.symlink_metadata().is_ok_and(|found| found.is_dir()));
     let mut seen = HashSet::new();
-    with_logs(directory).into_iter().chain(others).filter(|trash| seen.insert(trash.clone())).collect()
+    log_trashes(directory).into_iter().chain(others).filter(|trash| seen.insert(trash.clone())).collect()
 }
 
 pub(super) fn entries(dir: &Path) -> Vec<PathBuf> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
-/// Whether this is the place of an earlier version of one of our own outputs.
-pub(super) fn is_of_output(kept: &Path) -> bool {
+/// Whether this path is in a trash's `outputs` directory, which holds earlier versions of unedited outputs.
+pub(super) fn is_old_output(kept: &Path) -> bool {
     let is_trash =
-        |dir: &Path| home().is_ok_and(|home| home == dir) || dir.parent().is_some_and(|it| inside(it) == dir);
+        |dir: &Path| home().is_ok_and(|home| home == dir) || dir.parent().is_some_and(|it| trash_in(it) == dir);
     kept.parent().is_some_and(|dir| dir.ends_with(OUTPUTS) && dir.parent().is_some_and(is_trash))
 }
 
-fn here() -> PathBuf {
-    real(Path::new("."))
+fn current_dir() -> PathBuf {
+    canonical(Path::new("."))
 }
 
 /// The bytes in all trashes.
 pub fn size() -> u64 {
-    all(&here()).iter().map(|trash| size_of(trash)).sum()
+    all(&current_dir()).iter().map(|trash| size_of(trash)).sum()
 }
 
 fn size_of(path: &Path) -> u64 {
@@ -138,28 +139,28 @@ fn size_of(path: &Path) -> u64 {
 }
 
 /// An old version that is still kept.
-pub struct Item {
-    /// When the command started that has moved it.
+pub struct TrashItem {
+    /// The start time of the command that moved the file to the trash.
     pub moved: SystemTime,
-    /// The batch of that command, or else the job.
+    /// The batch of the command that moved the file, or else the job's id.
     pub cause: String,
-    /// Where it was.
+    /// The file's original path.
     pub path: PathBuf,
-    /// Where it is.
+    /// The file's current path.
     pub kept: PathBuf,
     pub bytes: u64,
 }
 
-/// What the logs say is kept, oldest first. That includes the files that were set aside in their own directories.
-pub fn list() -> io::Result<Vec<Item>> {
+/// Lists the old versions that are still kept, oldest first, including files set aside in their own directories.
+pub fn list() -> io::Result<Vec<TrashItem>> {
     let mut items = Vec::new();
     let mut seen = HashSet::new();
-    for log in Log::all(&here()).iter().rev() {
+    for log in UndoLog::all(&current_dir()).iter().rev() {
         for change in log.changes()?.into_iter().rev() {
             let Some(StoredPath(kept)) = change.kept else { continue };
             if kept.symlink_metadata().is_ok() && seen.insert(kept.clone()) {
                 let cause = log.header.batch.clone().or(change.job).unwrap_or_default();
-                items.push(Item { moved: log.started(), cause, path: change.path.0, bytes: size_of(&kept), kept });
+                items.push(TrashItem { moved: log.started(), cause, path: change.path.0, bytes: size_of(&kept), kept });
             }
         }
     }
@@ -167,36 +168,36 @@ pub fn list() -> io::Result<Vec<Item>> {
     Ok(items)
 }
 
-/// Deletes everything, except what running commands have moved there. Returns the bytes that were freed.
+/// Empties all trashes, except for what running commands have put there. Returns the number of bytes freed.
 pub fn empty() -> io::Result<u64> {
     let before = size();
-    let logs = Log::all(&here());
-    let running = Vec::from_iter(logs.iter().filter(|log| log.lock().is_err()).map(Log::id));
-    for trash in all(&here()) {
-        let mut doomed = entries(&trash);
+    let logs = UndoLog::all(&current_dir());
+    let running = Vec::from_iter(logs.iter().filter(|log| log.lock().is_err()).map(UndoLog::id));
+    for trash in all(&current_dir()) {
+        let mut to_delete = entries(&trash);
         if !running.is_empty() {
-            doomed.retain(|path| ![LOGS, RUNS, OUTPUTS, LOCATIONS, GIT_IGNORE].iter().any(|it| path.ends_with(it)));
+            to_delete.retain(|path| ![LOGS, RUNS, OUTPUTS, LOCATIONS, GIT_IGNORE].iter().any(|it| path.ends_with(it)));
             let logs = entries(&trash.join(LOGS)).into_iter().flat_map(|dir| entries(&dir));
-            let of_commands = logs.chain(entries(&trash.join(RUNS)));
-            doomed.extend(of_commands.filter(|path| !running.iter().any(|id| path.ends_with(id))));
-            doomed.extend(entries(&trash.join(OUTPUTS)));
+            let per_command = logs.chain(entries(&trash.join(RUNS)));
+            to_delete.extend(per_command.filter(|path| !running.iter().any(|id| path.ends_with(id))));
+            to_delete.extend(entries(&trash.join(OUTPUTS)));
         }
-        // A disk that is not mounted now must be found later.
-        doomed.retain(|path| !path.ends_with(LOCATIONS));
-        doomed.iter().try_for_each(|path| remove_all(path).map_err(at(path)))?;
+        // Keep the list of trashes, so that one on a currently unmounted disk can be found later.
+        to_delete.retain(|path| !path.ends_with(LOCATIONS));
+        to_delete.iter().try_for_each(|path| remove_all(path).map_err(at(path)))?;
         let _: io::Result<()> = fs::remove_dir(&trash);
     }
     Ok(before.saturating_sub(size()))
 }
 
-/// Evicts outputs if space is short, and deletes what has outlived [`LIFETIME`] unless a command has just looked for
-/// that. Whatever fails is tried again later.
+/// Evicts old outputs if space is low, and deletes entries older than [`LIFETIME`] unless that was checked recently.
+/// Failures are retried later.
 pub(super) fn expire(directory: &Path) {
     let is_older = |path: &Path, age| Stamp::at(path).is_ok_and(|it| it.modified.elapsed().is_ok_and(|it| it > age));
-    for trash in with_logs(directory) {
+    for trash in log_trashes(directory) {
         evict(&trash, false);
         let mark = trash.join(EXPIRY_MARK);
-        if (mark.exists() && !is_older(&mark, EXPIRE_EVERY)) || fs::write(&mark, "\n").is_err() {
+        if (mark.exists() && !is_older(&mark, EXPIRY_INTERVAL)) || fs::write(&mark, "\n").is_err() {
             continue;
         }
         // Old runs are also removed by age, because a run's log may have expired while its disk was not mounted.
@@ -206,7 +207,7 @@ pub(super) fn expire(directory: &Path) {
         }
         for dir in entries(&trash.join(LOGS)) {
             let expired = entries(&dir).into_iter().filter(|path| is_older(path, LIFETIME));
-            for log in expired.filter_map(Log::open) {
+            for log in expired.filter_map(UndoLog::open) {
                 let _: io::Result<()> = discard(&log);
             }
             if is_older(&dir, LIFETIME) {
@@ -216,33 +217,34 @@ pub(super) fn expire(directory: &Path) {
     }
 }
 
-/// Deletes a log with what its command has moved to a trash.
-fn discard(log: &Log) -> io::Result<()> {
+/// Deletes a log, and the files that its command moved to a trash.
+fn discard(log: &UndoLog) -> io::Result<()> {
     let _lock = log.lock()?;
     let mut dirs = HashSet::new();
     for line in log.lines()? {
         match line {
-            Line::Downloads(dir) => partial::remove_abandoned(&dir, LIFETIME),
-            Line::Change(change) => {
+            UndoLogLine::Downloads(dir) => partial::remove_abandoned(&dir, LIFETIME),
+            UndoLogLine::Change(change) => {
                 let Some(kept) = change.kept else { continue };
                 dirs.extend(
                     kept.parent().filter(|dir| dir.ends_with(Path::new(RUNS).join(log.id()))).map(Path::to_owned),
                 );
                 // A later command may have put a newer version in its place.
                 let found = kept.symlink_metadata().map(|found| Stamp::of(&found).modified_nanoseconds());
-                if is_of_output(&kept) && found.ok() == change.modified {
+                if is_old_output(&kept) && found.ok() == change.modified {
                     remove_all(&kept)?;
                 }
             }
-            Line::Header(_) | Line::Continues(_) => {}
+            UndoLogLine::Header(_) | UndoLogLine::Continues(_) => {}
         }
     }
     dirs.iter().try_for_each(|dir| remove_all(dir))?;
     fs::remove_file(&log.path)
 }
 
-/// Deletes earlier versions of our own outputs from the disk of `dir`, oldest first, while space is short there.
-/// `is_full`: a write has failed, so all go, because a quota does not show as used space. Returns whether any went.
+/// Deletes old versions of our own outputs from the disk of `dir`, oldest first, while space is short. With `is_full`,
+/// a write has failed and all are deleted, because a quota does not show as used space. Returns whether any was
+/// deleted.
 pub(super) fn evict(dir: &Path, is_full: bool) -> bool {
     let is_short = || is_full || disk_space(dir).is_some_and(|(free, size)| free < RESERVE.min(size / 20));
     if !is_short() {
@@ -250,7 +252,7 @@ pub(super) fn evict(dir: &Path, is_full: bool) -> bool {
     }
     let device = Stamp::at(dir).ok().map(|stamp| stamp.id.0);
     let stamped = |path: PathBuf| Some((Stamp::of(&path.symlink_metadata().ok()?), path));
-    let outputs = all(&here()).into_iter().flat_map(|trash| entries(&trash.join(OUTPUTS))).filter_map(stamped);
+    let outputs = all(&current_dir()).into_iter().flat_map(|trash| entries(&trash.join(OUTPUTS))).filter_map(stamped);
     let mut outputs = Vec::from_iter(outputs.filter(|(stamp, _)| Some(stamp.id.0) == device));
     outputs.sort_by_key(|(stamp, _)| stamp.last_change());
     outputs.iter().take_while(|_| is_short()).filter(|(_, path)| fs::remove_file(path).is_ok()).count() > 0

@@ -1,8 +1,9 @@
 //! Reverts logged changes. It needs no master, and can be repeated after an interruption.
 //!
-//! A path is restored only if it still has what the command left there, or nothing. What is there goes to the trash
-//! like any replaced file, so an undo can be reverted too. All removals come before the first restoration, because a
-//! renamed file is kept only under its new name, and because a disk may not tell the two names apart.
+//! A path is restored only if it is missing or still has the content that the command left. Its current content goes to
+//! the trash like any replaced file, so an undo can itself be undone. All removals happen before any restoration,
+//! because a renamed file exists only under its new name, and a case-insensitive file system may treat both names as
+//! the same.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
@@ -12,21 +13,21 @@ use std::time::Duration;
 
 use mutirao_files::local::set_mode;
 
-use super::log::{Action, Change, Header, Line, Log};
-use super::{Listings, Retention, UserFiles, Version, delay_exit, locked, partial, real, trash};
+use super::log::{FileChange, LoggedAction, UndoLog, UndoLogHeader, UndoLogLine};
+use super::{DirListingCache, FileVersion, OldVersionPolicy, UserFiles, canonical, delay_exit, locked, partial, trash};
 
-/// Whose changes are reverted.
+/// The batch or job whose changes are reverted.
 #[derive(Clone, Copy)]
-pub enum Target<'a> {
-    /// The name of a batch, and how many of its latest runs in this directory.
+pub enum UndoTarget<'a> {
+    /// A batch's name, and how many of its latest runs in this directory to revert.
     Batch(&'a str, usize),
     Job(&'a str),
 }
 
-/// Why nothing was changed.
+/// The reason why an undo could not start. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum UndoError {
-    /// With another directory that has a log of the target, if there is one.
+    /// This directory has no log of the target. Contains another directory that has one, if any.
     #[error("there is no record of it in this directory")]
     NoRecord(Option<PathBuf>),
     #[error("a command that saves its files is still running; stop that first")]
@@ -36,22 +37,22 @@ pub enum UndoError {
 }
 
 /// A path that has its earlier version again.
-pub struct Restored {
+pub struct RestoredPath {
     pub path: PathBuf,
-    pub version: Version,
-    /// Whether that version is one of our own outputs.
+    pub version: FileVersion,
+    /// Whether the restored version is an output saved by this program.
     pub is_output: bool,
 }
 
-/// What an undo has done, and what it could not do.
+/// The results of an undo, including the paths that it could not revert.
 #[derive(Default)]
-pub struct Report {
-    pub restored: Vec<Restored>,
-    /// The files and links that did not exist before.
+pub struct UndoReport {
+    pub restored: Vec<RestoredPath>,
+    /// The files and symlinks that were removed because they did not exist before the run.
     pub removed: Vec<PathBuf>,
-    /// These were changed since, and stay as they are.
+    /// The paths that were edited since, and are left as they are.
     pub edited: Vec<PathBuf>,
-    /// Their earlier versions are no longer kept.
+    /// The paths whose earlier versions are no longer kept.
     pub lost: Vec<PathBuf>,
     pub failed: Vec<(PathBuf, io::Error)>,
     /// Whether the jobs wrote to the user's directory themselves, which no log covers.
@@ -60,33 +61,35 @@ pub struct Report {
     pub has_earlier_runs: bool,
 }
 
-impl Report {
+impl UndoReport {
     /// Whether every path is as it was before.
     pub fn is_complete(&self) -> bool {
         self.edited.is_empty() && self.lost.is_empty() && self.failed.is_empty() && !self.ran_in_shared_directory
     }
 }
 
-/// Reverts the changes that commands in the current directory have made for the target. `is_redo`: reverts its undo.
-pub fn undo(target: Target<'_>, is_redo: bool) -> Result<Report, UndoError> {
-    let directory = real(Path::new("."));
-    let logs = Log::all_of(&directory);
+/// Reverts the changes that commands in the current directory made for the target. With `is_redo`, reverts an earlier
+/// undo instead.
+pub fn undo(target: UndoTarget<'_>, is_redo: bool) -> Result<UndoReport, UndoError> {
+    let directory = canonical(Path::new("."));
+    let logs = UndoLog::for_directory(&directory);
     let (batch, job) = match target {
-        Target::Batch(name, _) => (Some(name.to_owned()), None),
-        Target::Job(id) => (None, Some(id.to_owned())),
+        UndoTarget::Batch(name, _) => (Some(name.to_owned()), None),
+        UndoTarget::Job(id) => (None, Some(id.to_owned())),
     };
-    let (mut chosen, has_earlier_runs) = choose(&logs, target)?;
+    let (mut chosen, has_earlier_runs) = select_logs(&logs, target)?;
     let Some(latest) = chosen.last().map(|log| log.id()) else {
-        let is_of_target = |log: &Log| choose(std::slice::from_ref(log), target).is_ok_and(|(it, _)| !it.is_empty());
+        let matches_target =
+            |log: &UndoLog| select_logs(std::slice::from_ref(log), target).is_ok_and(|(it, _)| !it.is_empty());
         return Err(UndoError::NoRecord(
-            Log::all(&directory).into_iter().rfind(is_of_target).map(|it| it.header.directory.0),
+            UndoLog::all(&directory).into_iter().rfind(matches_target).map(|it| it.header.directory.0),
         ));
     };
-    let is_reversal = |log: &&Log| matches!(log.header.action, Action::Undo { .. } | Action::Redo);
+    let is_reversal = |log: &&UndoLog| matches!(log.header.action, LoggedAction::Undo { .. } | LoggedAction::Redo);
     let reversals = Vec::from_iter(logs.iter().filter(is_reversal).filter(|log| log.id() > chosen[0].id()));
-    let undo = Action::Undo { job: job.clone() };
+    let undo = LoggedAction::Undo { job: job.clone() };
     if is_redo {
-        let is_own = |log: &&Log| log.id() > latest && log.header.batch == batch && log.header.action == undo;
+        let is_own = |log: &&UndoLog| log.id() > latest && log.header.batch == batch && log.header.action == undo;
         chosen = reversals.iter().copied().filter(is_own).collect();
     }
     let is_running =
@@ -101,10 +104,10 @@ pub fn undo(target: Target<'_>, is_redo: bool) -> Result<Report, UndoError> {
     for log in reversals {
         moved.extend(log.changes()?);
     }
-    let action = if is_redo { Action::Redo } else { undo };
-    let files = UserFiles::with_header(Header { directory: directory.as_path().into(), batch, action });
-    let is_shared = |log: &&Log| matches!(log.header.action, Action::Run { is_shared: true, .. });
-    Ok(Report {
+    let action = if is_redo { LoggedAction::Redo } else { undo };
+    let files = UserFiles::with_header(UndoLogHeader { directory: directory.as_path().into(), batch, action });
+    let is_shared = |log: &&UndoLog| matches!(log.header.action, LoggedAction::Run { is_shared: true, .. });
+    Ok(UndoReport {
         has_earlier_runs,
         ran_in_shared_directory: chosen.iter().any(is_shared),
         ..revert(&files, &changes, &moved)
@@ -112,20 +115,22 @@ pub fn undo(target: Target<'_>, is_redo: bool) -> Result<Report, UndoError> {
 }
 
 /// The logs of the target's latest runs, oldest first, and whether it has earlier ones.
-fn choose<'a>(logs: &'a [Log], target: Target<'_>) -> io::Result<(Vec<&'a Log>, bool)> {
-    let logs = logs.iter().filter(|log| matches!(log.header.action, Action::Run { .. } | Action::Save));
+fn select_logs<'a>(logs: &'a [UndoLog], target: UndoTarget<'_>) -> io::Result<(Vec<&'a UndoLog>, bool)> {
+    let logs = logs.iter().filter(|log| matches!(log.header.action, LoggedAction::Run { .. } | LoggedAction::Save));
     let mut chosen = Vec::new();
     // The ids of the runs that are chosen, and of those that they continue.
     let mut runs = HashSet::new();
     let mut count = 0;
     for log in logs.rev() {
-        let id = if let Action::Run { id, .. } = &log.header.action { Some(id) } else { None };
+        let id = if let LoggedAction::Run { id, .. } = &log.header.action { Some(id) } else { None };
         let is_continued = id.is_some_and(|id| runs.contains(id));
-        let (is_of_target, wanted) = match target {
-            Target::Batch(name, wanted) => (is_continued || log.header.batch.as_deref() == Some(name), wanted),
-            Target::Job(job) => (log.changes()?.iter().any(|change| change.job.as_deref() == Some(job)), usize::MAX),
+        let (matches_target, wanted) = match target {
+            UndoTarget::Batch(name, wanted) => (is_continued || log.header.batch.as_deref() == Some(name), wanted),
+            UndoTarget::Job(job) => {
+                (log.changes()?.iter().any(|change| change.job.as_deref() == Some(job)), usize::MAX)
+            }
         };
-        if !is_of_target {
+        if !matches_target {
             continue;
         }
         if !is_continued && count >= wanted {
@@ -135,7 +140,7 @@ fn choose<'a>(logs: &'a [Log], target: Target<'_>) -> io::Result<(Vec<&'a Log>, 
         count += usize::from(id.is_some() && !is_continued);
         runs.extend(id.cloned());
         runs.extend(
-            log.lines()?.into_iter().filter_map(|it| if let Line::Continues(id) = it { Some(id) } else { None }),
+            log.lines()?.into_iter().filter_map(|it| if let UndoLogLine::Continues(id) = it { Some(id) } else { None }),
         );
         chosen.push(log);
     }
@@ -144,16 +149,16 @@ fn choose<'a>(logs: &'a [Log], target: Target<'_>) -> io::Result<(Vec<&'a Log>, 
 }
 
 /// The changes in a log, or only those for a job. Also deletes the partial downloads that its command has left.
-fn changes_to_revert(log: &Log, job: Option<&str>) -> io::Result<Vec<Change>> {
+fn changes_to_revert(log: &UndoLog, job: Option<&str>) -> io::Result<Vec<FileChange>> {
     let mut changes = Vec::new();
     for line in log.lines()? {
         match line {
-            Line::Change(change) => changes.push(change),
-            Line::Downloads(dir) if job.is_none() => partial::remove_abandoned(&dir, Duration::ZERO),
+            UndoLogLine::Change(change) => changes.push(change),
+            UndoLogLine::Downloads(dir) if job.is_none() => partial::remove_abandoned(&dir, Duration::ZERO),
             _ => {}
         }
     }
-    // The directories for a single job are made before it has an id.
+    // Filter only if the log has other jobs too, because a single job's directories are created before it has an id.
     if job.is_some() && changes.iter().any(|change| change.job.is_some() && change.job.as_deref() != job) {
         changes.retain(|change| change.job.as_deref() == job);
     }
@@ -161,15 +166,15 @@ fn changes_to_revert(log: &Log, job: Option<&str>) -> io::Result<Vec<Change>> {
 }
 
 /// Reverts what a killed command has done for a job. `None` if that command still runs, or its log is gone.
-pub fn roll_back_killed(log_id: &str, job: &str) -> Option<Report> {
-    let log = Log::all_of(&real(Path::new("."))).into_iter().find(|log| log.id() == log_id)?;
+pub fn roll_back_killed(log_id: &str, job: &str) -> Option<UndoReport> {
+    let log = UndoLog::for_directory(&canonical(Path::new("."))).into_iter().find(|log| log.id() == log_id)?;
     let file = log.lock().ok()?;
     let mut changes = changes_to_revert(&log, None).ok()?;
     let files = UserFiles { job: Some(job.to_owned()), ..UserFiles::with_header(log.header.clone()) };
     let mut recorder = locked(&files.recorder);
     log_id.clone_into(&mut recorder.id);
     recorder.log = Some(file);
-    let number_of = |change: &Change| change.kept.as_ref()?.file_name()?.to_str()?.split_once('-')?.0.parse().ok();
+    let number_of = |change: &FileChange| change.kept.as_ref()?.file_name()?.to_str()?.split_once('-')?.0.parse().ok();
     recorder.count = changes.iter().filter_map(number_of).max().unwrap_or(0);
     drop(recorder);
     changes.retain(|change| change.job.as_deref() == Some(job));
@@ -177,56 +182,58 @@ pub fn roll_back_killed(log_id: &str, job: &str) -> Option<Report> {
 }
 
 impl UserFiles {
-    /// Reverts what this handle of a job has changed. The caller must not hold [`delay_exit`].
-    pub fn roll_back(&self) -> Report {
+    /// Reverts the changes made through this job's handle. The caller must not hold [`delay_exit`].
+    pub fn roll_back(&self) -> UndoReport {
         let report = revert(self, &self.changes(), &[]);
         locked(&self.done).clear();
         report
     }
 }
 
-/// What must happen to one path.
-struct Reversal<'a> {
-    found: Version,
-    /// The earliest change that is reverted. Its old version is wanted.
-    change: &'a Change,
+/// The planned reversal of one path.
+struct PathReversal<'a> {
+    found: FileVersion,
+    /// The earliest change to revert. Its old version is the one to restore.
+    change: &'a FileChange,
 }
 
-/// Where the wanted versions are, by their contents.
+/// The locations from which old versions can be restored, indexed by content.
 #[derive(Default)]
-struct Sources {
-    /// Places that had these versions. They can be moved.
-    kept: HashMap<Version, Vec<PathBuf>>,
+struct VersionSources {
+    /// The paths at which old versions were kept. These files can be moved.
+    kept: HashMap<FileVersion, Vec<PathBuf>>,
     /// Files in use, which can be copied.
-    in_use: HashMap<Version, PathBuf>,
+    in_use: HashMap<FileVersion, PathBuf>,
 }
 
-impl Sources {
-    /// A place that has the old version of this change, preferably the one to which that moved it.
-    fn find(&mut self, change: &Change) -> Option<PathBuf> {
-        let has_it =
-            |place: &&Path| Version::at(place).matches(change.old) || change.old == Version::Unknown && place.exists();
-        if let Some(own) = change.kept.as_deref().filter(has_it) {
+impl VersionSources {
+    /// A path that holds this change's old version, preferably the one to which the change moved it.
+    fn find(&mut self, change: &FileChange) -> Option<PathBuf> {
+        let has_old_version = |candidate: &&Path| {
+            FileVersion::at(candidate).matches(change.old) || change.old == FileVersion::Unknown && candidate.exists()
+        };
+        if let Some(own) = change.kept.as_deref().filter(has_old_version) {
             return Some(own.to_owned());
         }
-        // Any other directory would have other files.
+        // A directory cannot be substituted, because another one would have different files.
         change.old.content()?;
         let others = self.kept.get_mut(&change.old.without_mode())?;
-        while others.pop_if(|place| !has_it(&place.as_path())).is_some() {}
+        while others.pop_if(|candidate| !has_old_version(&candidate.as_path())).is_some() {}
         others.last().cloned()
     }
 }
 
-/// `moved`: further changes that may have kept a wanted version.
-fn revert(files: &UserFiles, changes: &[Change], moved: &[Change]) -> Report {
-    let mut report = Report::default();
-    let mut sources = Sources::default();
+/// Reverts `changes`. `moved` lists further changes that may have kept a version that is needed.
+fn revert(files: &UserFiles, changes: &[FileChange], moved: &[FileChange]) -> UndoReport {
+    let mut report = UndoReport::default();
+    let mut sources = VersionSources::default();
     for change in changes.iter().chain(moved) {
         sources.kept.entry(change.old.without_mode()).or_default().extend(change.kept.clone().map(|it| it.0));
     }
     let mut reversals = plan(changes, &mut sources, &mut report);
-    reversals.retain(|path, Reversal { found, change }| {
-        let needs_source = !found.matches(change.old) && !matches!(change.old, Version::Absent | Version::Directory);
+    reversals.retain(|path, PathReversal { found, change }| {
+        let needs_source =
+            !found.matches(change.old) && !matches!(change.old, FileVersion::Absent | FileVersion::Directory);
         let is_lost =
             needs_source && !sources.in_use.contains_key(&change.old.without_mode()) && sources.find(change).is_none();
         report.lost.extend(is_lost.then(|| path.to_path_buf()));
@@ -235,13 +242,14 @@ fn revert(files: &UserFiles, changes: &[Change], moved: &[Change]) -> Report {
     let _exit = delay_exit();
     let mut blocked = HashSet::new();
     for (path, reversal) in reversals.iter().rev().filter(|(_, it)| !it.found.matches(it.change.old)) {
-        match take_away(files, path, reversal.found, &mut sources) {
-            Ok(()) if reversal.change.old == Version::Absent && reversal.found != Version::Directory => {
+        match remove_current(files, path, reversal.found, &mut sources) {
+            Ok(()) if reversal.change.old == FileVersion::Absent && reversal.found != FileVersion::Directory => {
                 report.removed.push(path.to_path_buf());
             }
             Ok(()) => {}
             // The user has put files into a directory that the run has made.
-            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty && reversal.change.old == Version::Absent => {}
+            Err(error)
+                if error.kind() == ErrorKind::DirectoryNotEmpty && reversal.change.old == FileVersion::Absent => {}
             Err(error) => {
                 blocked.insert(*path);
                 report.failed.push((path.to_path_buf(), error));
@@ -249,13 +257,13 @@ fn revert(files: &UserFiles, changes: &[Change], moved: &[Change]) -> Report {
         }
     }
     for (path, reversal) in
-        reversals.iter().filter(|(path, it)| it.change.old != Version::Absent && !blocked.contains(*path))
+        reversals.iter().filter(|(path, it)| it.change.old != FileVersion::Absent && !blocked.contains(*path))
     {
-        let Change { old: version, kept, .. } = reversal.change;
+        let FileChange { old: version, kept, .. } = reversal.change;
         match restore(files, path, reversal, &mut sources) {
             Ok(()) => {
-                let is_output = kept.as_deref().is_some_and(trash::is_of_output);
-                report.restored.push(Restored { path: path.to_path_buf(), version: *version, is_output });
+                let is_output = kept.as_deref().is_some_and(trash::is_old_output);
+                report.restored.push(RestoredPath { path: path.to_path_buf(), version: *version, is_output });
             }
             Err(error) => report.failed.push((path.to_path_buf(), error)),
         }
@@ -263,25 +271,29 @@ fn revert(files: &UserFiles, changes: &[Change], moved: &[Change]) -> Report {
     report
 }
 
-/// Compares each path with its changes, from the last one back to where somebody else has changed it.
-fn plan<'a>(changes: &'a [Change], sources: &mut Sources, report: &mut Report) -> BTreeMap<&'a Path, Reversal<'a>> {
-    let mut histories = BTreeMap::<&Path, Vec<&Change>>::new();
+/// Plans the undo: for each path, walks its changes backwards until it reaches a modification made by someone else.
+fn plan<'a>(
+    changes: &'a [FileChange],
+    sources: &mut VersionSources,
+    report: &mut UndoReport,
+) -> BTreeMap<&'a Path, PathReversal<'a>> {
+    let mut histories = BTreeMap::<&Path, Vec<&FileChange>>::new();
     for change in changes {
         histories.entry(&change.path).or_default().push(change);
     }
-    let mut listings = Listings::default();
-    let mut no_directories = HashSet::new();
+    let mut listings = DirListingCache::default();
+    let mut non_directories = HashSet::new();
     let mut reversals = BTreeMap::new();
     for (path, history) in histories {
-        let found = if path.ancestors().any(|above| no_directories.contains(above)) {
-            Version::Absent
-        } else if history.iter().any(|change| change.old == Version::Absent || change.new == Version::Absent) {
+        let found = if path.ancestors().any(|ancestor| non_directories.contains(ancestor)) {
+            FileVersion::Absent
+        } else if history.iter().any(|change| change.old == FileVersion::Absent || change.new == FileVersion::Absent) {
             listings.exact_version(path)
         } else {
-            Version::at(path)
+            FileVersion::at(path)
         };
-        if found != Version::Directory {
-            no_directories.insert(path);
+        if found != FileVersion::Directory {
+            non_directories.insert(path);
         }
         if found.content().is_some() {
             sources.in_use.insert(found.without_mode(), path.to_owned());
@@ -290,19 +302,21 @@ fn plan<'a>(changes: &'a [Change], sources: &mut Sources, report: &mut Report) -
         let mut earliest = None;
         for change in history.iter().rev() {
             // Restoring a missing file loses nothing, and a killed command may have moved it away.
-            if change.new.matches(version) || (version == Version::Absent && change.old != Version::Absent) {
+            if change.new.matches(version) || (version == FileVersion::Absent && change.old != FileVersion::Absent) {
                 version = change.old;
                 earliest = Some(*change);
             }
         }
-        let is_writable = |version: Version| version.mode().map(|mode| mode & 0o200 != 0);
+        let is_writable = |version: FileVersion| version.mode().map(|mode| mode & 0o200 != 0);
         let is_protected_since =
             (is_writable(history[history.len() - 1].new), is_writable(found)) == (Some(true), Some(false));
         match earliest {
             Some(change) if is_protected_since && !found.matches(change.old) => report.edited.push(path.to_owned()),
             // The user has deleted a file whose content the command had not changed.
-            Some(change) if found == Version::Absent && change.old.matches(history[history.len() - 1].new) => {}
-            Some(change) if !is_done(path, found, change) => _ = reversals.insert(path, Reversal { found, change }),
+            Some(change) if found == FileVersion::Absent && change.old.matches(history[history.len() - 1].new) => {}
+            Some(change) if !is_reverted(path, found, change) => {
+                _ = reversals.insert(path, PathReversal { found, change })
+            }
             None if !history.iter().any(|change| change.old.matches(found)) => report.edited.push(path.to_owned()),
             _ => {}
         }
@@ -310,46 +324,52 @@ fn plan<'a>(changes: &'a [Change], sources: &mut Sources, report: &mut Report) -
     reversals
 }
 
-/// Whether a path that is `found` needs nothing to be as before this change.
-fn is_done(path: &Path, found: Version, change: &Change) -> bool {
+/// Whether a path, whose current version is `found`, is already as it was before this change.
+fn is_reverted(path: &Path, found: FileVersion, change: &FileChange) -> bool {
     let has_time = || {
         mutirao_os::Stamp::at(path).is_ok_and(|it| change.modified.is_none_or(|old| old == it.modified_nanoseconds()))
     };
     found.matches(change.old) && (found.mode().is_none() || (wanted_mode(found, change) == found.mode() && has_time()))
 }
 
-/// A `chmod` by the user stays if the content does.
-fn wanted_mode(found: Version, change: &Change) -> Option<u32> {
+/// The permissions to restore. A `chmod` by the user is kept if the content is unchanged.
+fn wanted_mode(found: FileVersion, change: &FileChange) -> Option<u32> {
     if found.matches(change.old) && change.old == change.new { found.mode() } else { change.old.mode() }
 }
 
-fn take_away(files: &UserFiles, path: &Path, found: Version, sources: &mut Sources) -> io::Result<()> {
+fn remove_current(files: &UserFiles, path: &Path, found: FileVersion, sources: &mut VersionSources) -> io::Result<()> {
     match found {
-        Version::Absent => Ok(()),
-        Version::Directory => files.remove_dir(path),
+        FileVersion::Absent => Ok(()),
+        FileVersion::Directory => files.remove_dir(path),
         _ => {
-            let kept = files.remove(path, found, Retention::Trash)?;
+            let kept = files.remove(path, found, OldVersionPolicy::Trash)?;
             sources.kept.entry(found.without_mode()).or_default().push(kept);
             Ok(())
         }
     }
 }
 
-fn restore(files: &UserFiles, path: &Path, reversal: &Reversal<'_>, sources: &mut Sources) -> io::Result<()> {
-    let Reversal { found, change } = *reversal;
+fn restore(
+    files: &UserFiles,
+    path: &Path,
+    reversal: &PathReversal<'_>,
+    sources: &mut VersionSources,
+) -> io::Result<()> {
+    let PathReversal { found, change } = *reversal;
     let content = change.old.without_mode();
     if !found.matches(change.old) {
         path.parent().map(|dir| files.create_dirs(dir)).transpose()?;
         match sources.find(change) {
             Some(kept) => files.move_in(&kept, path, change.old)?,
-            None if change.old == Version::Directory => {
-                // FUSE may still find a removed directory under another spelling, so only creating it tells.
+            None if change.old == FileVersion::Directory => {
+                // FUSE may still find a removed directory under a different case, so try to create it instead of
+                // checking first.
                 files.create_dir(path).or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })?;
-                // The files below it come later, so it must stay writable.
+                // Keep the directory writable, because its files are restored later.
                 File::open(path).into_iter().zip(change.mode).for_each(|(dir, mode)| set_mode(&dir, mode | 0o700));
             }
             None => {
-                let original = sources.in_use.get(&content).filter(|it| Version::at(it).matches(content));
+                let original = sources.in_use.get(&content).filter(|it| FileVersion::at(it).matches(content));
                 files.copy_in(original.ok_or(ErrorKind::NotFound)?, path)?;
             }
         }
@@ -364,9 +384,9 @@ mod tests {
 
     use super::*;
 
-    /// The version that an undo wants for a path that has the last of these contents. `-` is no file, and each pair
-    /// before that is a change.
-    fn wanted(history: &str) -> Result<Option<Version>, &'static str> {
+    /// The version that an undo would restore. `history` has a pair of characters (old and new content) for each
+    /// change, followed by the current content. `-` means no file.
+    fn wanted(history: &str) -> Result<Option<FileVersion>, &'static str> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let (changes, found) = history.rsplit_once(' ').unwrap();
@@ -374,21 +394,22 @@ mod tests {
             std::fs::write(&path, found).unwrap();
         }
         let changes =
-            Vec::from_iter(changes.split(' ').map(|it| Change::new(&path, version(&it[..1]), version(&it[1..]))));
-        let mut report = Report::default();
-        let wanted = plan(&changes, &mut Sources::default(), &mut report).into_values().next().map(|it| it.change.old);
+            Vec::from_iter(changes.split(' ').map(|it| FileChange::new(&path, version(&it[..1]), version(&it[1..]))));
+        let mut report = UndoReport::default();
+        let wanted =
+            plan(&changes, &mut VersionSources::default(), &mut report).into_values().next().map(|it| it.change.old);
         if report.edited.is_empty() { Ok(wanted) } else { Err("edited") }
     }
 
-    fn version(content: &str) -> Version {
-        if content == "-" { Version::Absent } else { Version::File(Object::of(content.as_bytes()), 0o644) }
+    fn version(content: &str) -> FileVersion {
+        if content == "-" { FileVersion::Absent } else { FileVersion::File(Object::of(content.as_bytes()), 0o644) }
     }
 
     #[test]
-    fn a_path_goes_back_until_somebody_else_has_changed_it() {
+    fn a_path_is_reverted_only_as_far_as_the_last_outside_change() {
         assert_eq!(wanted("ab bc c"), Ok(Some(version("a"))));
         assert_eq!(wanted("ab xc c"), Ok(Some(version("x"))), "the user's edit between two commands stays");
-        assert_eq!(wanted("-a a"), Ok(Some(Version::Absent)));
+        assert_eq!(wanted("-a a"), Ok(Some(FileVersion::Absent)));
         assert_eq!(wanted("ab x"), Err("edited"));
     }
 

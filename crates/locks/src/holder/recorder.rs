@@ -138,7 +138,9 @@ fn publish_all(queue: &Receiver<PendingRecord>, own: (String, String)) {
 
 /// Publishes a value. The first time, it tells the user if the previous holder's schedule differed from `own`.
 fn publish(node: &Address, write: &PendingRecord, own: &mut Option<(String, String)>) -> Result<(), AskError> {
-    let mut client = Client::over(Connection::new(node.clone(), PUBLISH_TIMEOUT).showing(credentials::current()));
+    let mut client = Client::from_connection(
+        Connection::new(node.clone(), PUBLISH_TIMEOUT).with_credentials(credentials::current()),
+    );
     if let Some((key, schedule)) = own {
         let before = client.read(key)?.and_then(|value| serde_json::from_slice::<ScheduleRecord>(&value).ok());
         if let Some(before) = before.filter(|before| before.schedule != *schedule) {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_cli_support::{ProgramName, credentials, exit};
-use mutirao_client::ask::{line, refusal};
+use mutirao_client::ask::{encode_line, refusal};
 use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_process::tree::{self, Lease, Rules, Tree};
 use mutirao_wire as wire;
@@ -262,8 +262,9 @@ impl<'a> CandidateRunner<'a> {
         let unused = || idle.lock().expect("no holder of this lock panics");
         let known = unused().iter().position(|client| *client.address() == node);
         let client = known.map(|known| unused().swap_remove(known));
-        let client =
-            client.unwrap_or_else(|| Connection::abrupt(node, self.options.timeout).showing(credentials::current()));
+        let client = client.unwrap_or_else(|| {
+            Connection::with_reset_on_close(node, self.options.timeout).with_credentials(credentials::current())
+        });
         let known_group = Arc::clone(&self.known_group);
         let work = move || {
             let (answer, client) = send_to_member(client, body, connect_timeout, timeout, &known_group);
@@ -362,13 +363,13 @@ fn send_request(
     known_group: &Mutex<KnownGroup>,
 ) -> (CandidateAnswer, Option<Connection>) {
     let timeout = deadline.saturating_duration_since(Instant::now());
-    let line = match line(&Message::plain(body)) {
+    let line = match encode_line(&Message::plain(body)) {
         Ok(line) => line,
         Err(error) => return (CandidateAnswer::Failed(error.to_string()), Some(client)),
     };
-    client.patience = connect_timeout;
+    client.timeout = connect_timeout;
     let received = client.send_bytes(&line).and_then(|()| {
-        client.patience = timeout;
+        client.timeout = timeout;
         client.next_line(Some(deadline))
     });
     match received {

@@ -15,7 +15,7 @@ use mutirao_cli_support::credentials;
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{all_pages, question};
-use mutirao_client::waiting::{nobody_offers, status_query};
+use mutirao_client::waiting::{check_no_worker, status_query};
 use mutirao_os::PROGRAM;
 use mutirao_service::SumRange;
 use mutirao_state_machine::LoadConfig;
@@ -85,7 +85,7 @@ pub(crate) fn generate(GenerateArgs { node, load, seed }: GenerateArgs) -> Gener
     // a probe with one extra key.
     let question = probe(&master).line().replacen('{', r#"{"TASK":"WORKERS","#, 1);
     let is_native = may_be_native && connection.ask(&question).is_ok_and(|answer| answer.contains("\"WORKERS\":["));
-    connection.hang_up();
+    connection.disconnect();
     if is_native && fetch_job(connection, seed, 0, Duration::ZERO).is_ok() {
         return Err(format!("this master already has the tasks of seed {seed}; choose another --seed").into());
     }
@@ -121,9 +121,9 @@ impl TaskLoadArgs {
         let started = Instant::now();
         let failure = OnceLock::new();
         let address = connection.address();
-        let timeout = connection.patience;
+        let timeout = connection.timeout;
         let sender = &|first: u32| {
-            let connection = &mut Connection::new(address.clone(), timeout).showing(credentials::current());
+            let connection = &mut Connection::new(address.clone(), timeout).with_credentials(credentials::current());
             for number in (first..self.tasks).step_by(SENDERS as usize).take_while(|_| failure.get().is_none()) {
                 sleep((self.every.0 * number).saturating_sub(started.elapsed()));
                 let id = task_id(seed, number);
@@ -156,7 +156,7 @@ impl TaskLoadArgs {
             let job = fetch_job(connection, seed, number, Duration::from_secs(5))?.job;
             if !job.status.is_ended() {
                 note =
-                    note.or_else(|| nobody_offers(connection, &job.job_id).inspect(|note| eprintln!("note: {note}")));
+                    note.or_else(|| check_no_worker(connection, &job.job_id).inspect(|note| eprintln!("note: {note}")));
             } else if job.result.is_some_and(|result| result.value()["sum"] == RANGE.sum()) {
                 workers.push(job.worker);
             } else {

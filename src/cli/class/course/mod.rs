@@ -79,14 +79,14 @@ fn probe(master: &Party) -> Envelope {
 
 /// Sends a request on a new connection. Returns the decoded response and its raw line.
 fn exchange(connection: &mut Connection, request: &Envelope) -> Result<(Envelope, String), ConnectionError> {
-    connection.hang_up();
+    connection.disconnect();
     connection.send_bytes((request.line() + "\n").as_bytes())?;
-    let deadline = Instant::now() + connection.patience;
+    let deadline = Instant::now() + connection.timeout;
     loop {
         let line = connection.answer(Some(deadline))?;
         let answer = Envelope::decode(line.as_bytes());
         if !matches!(answer.payload, Payload::Heartbeat { .. }) {
-            connection.hang_up();
+            connection.disconnect();
             return Ok((answer, line));
         }
     }

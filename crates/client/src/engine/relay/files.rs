@@ -12,40 +12,40 @@ use mutirao_wire::{JobId, JobOptions, Json};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::lanes::Lane;
-use super::project::{Collector, Project};
-use super::variables::{Inherit, Stored};
-use super::{PAUSE, Shared, locked};
+use super::project::{ProjectCollector, ProjectFiles};
+use super::sessions::RelaySession;
+use super::variables::{InheritRequest, VariableSets};
+use super::{RETRY_INTERVAL, SharedRelay, locked};
 use crate::connection::Connection;
-use crate::engine::saving::Links;
-use crate::files::inputs::{Exclusions, Inputs, Naming};
+use crate::engine::saving::FileLinkPools;
+use crate::files::inputs::{Exclusions, InputFiles, InputNaming};
 use crate::files::outputs::JobOutputs;
-use crate::files::upload::{Hold, Sharing};
+use crate::files::upload::{FileSetHold, SharedInputs};
 use crate::user_files::UserFiles;
 
-/// How often a transfer is begun. Between two attempts a master must be back.
-const ATTEMPTS: usize = 3;
+/// The maximum number of attempts for a transfer. Each retry waits until a master is available.
+const MAX_ATTEMPTS: usize = 3;
 
 #[derive(Deserialize)]
 #[serde(tag = "TASK", rename_all = "UPPERCASE", rename_all_fields = "SCREAMING_SNAKE_CASE")]
-enum Request {
-    Upload(Upload),
-    Inherit(Inherit),
-    /// Saves an output that a worker has added, such as `output` or `stdout`.
+enum RelayFileRequest {
+    Upload(RelayUpload),
+    Inherit(InheritRequest),
+    /// Saves an output created by the worker itself, such as `output` or `stdout`.
     Download {
         job_id: String,
         name: String,
-        /// It shows whether `stdout` and `stderr` are the streams, or files of the job.
+        /// The job's result, which shows whether `stdout` and `stderr` are its streams or ordinary files.
         result: Option<Value>,
         path: PathBuf,
     },
-    /// Saves what a job has written among the files of a [`Project`]. Tiny files are in its `result`.
+    /// Saves the files that a job wrote in its copy of the [`ProjectFiles`]. Tiny files are inlined in its `result`.
     Collect {
         job_id: String,
         result: Value,
         path: PathBuf,
     },
-    /// Moves files that the program has collected and checked to their places among the user's.
+    /// Moves files that the program has downloaded and checked into the user's directory.
     Install {
         job_id: String,
         from: PathBuf,
@@ -53,31 +53,31 @@ enum Request {
     },
 }
 
-/// Makes a set of these files and directories. With `with`, that set also has the files of this earlier one.
+/// A request to upload files and directories as a set. `with` names an earlier set whose files are included.
 #[derive(Clone, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
-struct Upload {
+struct RelayUpload {
     paths: Vec<PathBuf>,
     with: Option<String>,
-    /// It takes the place of `paths`.
-    project: Option<Project>,
-    /// Keeps the set apart from others with the same files, which may end their holds earlier.
+    /// The user's project files, uploaded instead of `paths`.
+    project: Option<ProjectFiles>,
+    /// Distinguishes this set from others with the same files, whose holds may be released earlier.
     #[serde(skip, default = "mutirao_auth::nonce")]
     run: String,
 }
 
-/// The sets of a program.
+/// The file sets that a program has uploaded.
 #[derive(Default)]
-pub(super) struct Uploads {
-    held: HashMap<String, (Sharing, Hold)>,
-    done: Vec<Upload>,
-    pub(super) variables: Stored,
+pub(super) struct RelayUploads {
+    held: HashMap<String, (SharedInputs, FileSetHold)>,
+    done: Vec<RelayUpload>,
+    pub(super) variables: VariableSets,
 }
 
-impl Uploads {
-    /// Uploads all sets to another master, as far as their files are still there. Unchanged sets keep their names.
-    pub(super) fn repeat_at(&mut self, master: &mut Connection) -> Vec<String> {
-        // Ending a hold waits for its master, which is away.
+impl RelayUploads {
+    /// Uploads all sets whose files still exist to another master. Unchanged sets keep their names.
+    pub(super) fn reupload_to(&mut self, master: &mut Connection) -> Vec<String> {
+        // Release the holds on another thread, because that waits for their unavailable master.
         let former = mem::take(&mut self.held);
         let _: io::Result<_> = thread::Builder::new().spawn(move || drop(former));
         mem::take(&mut self.done)
@@ -87,11 +87,11 @@ impl Uploads {
             .collect()
     }
 
-    /// Returns the set, and the other members of the answer.
-    fn send(&mut self, upload: &Upload, master: &mut Connection) -> io::Result<(String, Value)> {
+    /// Uploads a set. Returns its name, and the other fields of the answer.
+    fn send(&mut self, upload: &RelayUpload, master: &mut Connection) -> io::Result<(String, Value)> {
         let (inputs, answer) = match &upload.project {
             Some(project) => project.find()?,
-            None => (Inputs::find(&upload.paths, Naming::LastPart, &Exclusions::default())?, json!({})),
+            None => (InputFiles::find(&upload.paths, InputNaming::LastPart, &Exclusions::default())?, json!({})),
         };
         let mut options = JobOptions::default();
         let name = |options: &JobOptions| options.files.as_ref().map(ToString::to_string).unwrap_or_default();
@@ -99,7 +99,7 @@ impl Uploads {
             Some(None) => return Err(io::Error::other("`WITH` is no set that this bridge has made")),
             Some(Some((sharing, _))) => sharing.add(inputs, &mut options).and_then(|()| sharing.flush())?,
             None => {
-                let shared = Sharing::begin(inputs, &upload.run, master, &mut options)?;
+                let shared = SharedInputs::begin(inputs, &upload.run, master, &mut options)?;
                 self.held.insert(name(&options), shared);
             }
         }
@@ -108,65 +108,70 @@ impl Uploads {
     }
 }
 
-/// Serves one request after the other, until they end.
-pub(super) fn serve(shared: &Shared, requests: &Receiver<Vec<u8>>, files: UserFiles) {
-    let mut links = Links::default();
-    let mut collector = Collector::new(files);
+/// Serves requests one at a time until the channel is closed.
+pub(super) fn serve(shared: &SharedRelay, requests: &Receiver<Vec<u8>>, files: UserFiles) {
+    let mut links = FileLinkPools::default();
+    let mut collector = ProjectCollector::new(files);
     for line in requests {
         let fields: Value = serde_json::from_slice(&line).unwrap_or_default();
-        let request = Request::deserialize(&fields).map_err(io::Error::other);
-        let outcome = request.and_then(|request| persist(shared, &request, &mut links, &mut collector));
+        let request = RelayFileRequest::deserialize(&fields).map_err(io::Error::other);
+        let outcome = request.and_then(|request| serve_with_retries(shared, &request, &mut links, &mut collector));
         let mut answer = outcome.unwrap_or_else(|error| json!({"ERROR": "FAILED", "DETAIL": error.to_string()}));
         answer["ID"] = fields["ID"].clone();
-        shared.say(&answer);
+        shared.emit(&answer);
     }
 }
 
-fn persist(shared: &Shared, request: &Request, links: &mut Links, collector: &mut Collector) -> io::Result<Value> {
+fn serve_with_retries(
+    shared: &SharedRelay,
+    request: &RelayFileRequest,
+    links: &mut FileLinkPools,
+    collector: &mut ProjectCollector,
+) -> io::Result<Value> {
     let mut attempt = 1;
     loop {
         let outcome = match request {
-            Request::Upload(request) => upload(shared, request),
-            Request::Inherit(request) => request.serve(shared),
-            Request::Download { job_id, name, result, path } => {
+            RelayFileRequest::Upload(request) => upload(shared, request),
+            RelayFileRequest::Inherit(request) => request.serve(shared),
+            RelayFileRequest::Download { job_id, name, result, path } => {
                 let missing = || io::Error::new(ErrorKind::NotFound, format!("job {job_id} has no output `{name}`"));
                 download(shared, job_id, result.as_ref().map(Json::of).as_ref(), links, &mut |outputs| {
                     outputs
-                        .copy(&outputs.ours(name)?.ok_or_else(missing)?, &mut File::create(path)?)
+                        .copy(&outputs.internal_output(name)?.ok_or_else(missing)?, &mut File::create(path)?)
                         .map(|()| json!({}))
                 })
             }
-            Request::Collect { job_id, result, path } => {
+            RelayFileRequest::Collect { job_id, result, path } => {
                 let job = &job_id_of(job_id)?;
                 download(shared, job_id, Some(&Json::of(result)), links, &mut |outputs| {
                     collector.save(job, outputs, path)
                 })
             }
-            Request::Install { job_id, from, path } => {
+            RelayFileRequest::Install { job_id, from, path } => {
                 return collector.install(&job_id_of(job_id)?, from, path).map(|()| json!({}));
             }
         };
         match outcome {
             Ok(Some(answer)) => return Ok(answer),
             Ok(None) => {}
-            Err(error) if attempt < ATTEMPTS && mutirao_files::is_passing(&error) => attempt += 1,
+            Err(error) if attempt < MAX_ATTEMPTS && mutirao_files::is_passing(&error) => attempt += 1,
             Err(error) => return Err(error),
         }
-        thread::sleep(PAUSE);
+        thread::sleep(RETRY_INTERVAL);
     }
 }
 
-/// `None` while the master for new jobs is away.
-fn upload(shared: &Shared, request: &Upload) -> io::Result<Option<Value>> {
-    // No other master takes the new jobs while this lock is held.
+/// Uploads a file set. Returns `None` while the master for new jobs is unavailable.
+fn upload(shared: &SharedRelay, request: &RelayUpload) -> io::Result<Option<Value>> {
+    // Holding this lock prevents a failover to another master during the upload.
     let mut uploads = locked(&shared.uploads);
-    let home = locked(&shared.lanes).home;
-    let Some(mut master) = locked(&shared.lanes).all[home].connected_master() else { return Ok(None) };
+    let primary = locked(&shared.sessions).primary;
+    let Some(mut master) = locked(&shared.sessions).all[primary].connected_master() else { return Ok(None) };
     let (set, mut answer) = match uploads.send(request, &mut master) {
         Err(_) if master.connect().is_err_and(|error| error.is_unreachable()) => return Ok(None),
         sent => sent?,
     };
-    locked(&shared.lanes).sets.insert(set.clone(), home);
+    locked(&shared.sessions).sets.insert(set.clone(), primary);
     answer["SET"] = set.into();
     Ok(Some(answer))
 }
@@ -175,16 +180,16 @@ fn job_id_of(text: &str) -> io::Result<JobId> {
     JobId::new(text).ok_or_else(|| io::Error::other("`JOB_ID` is no id of a job"))
 }
 
-/// Tries each master that is there. `None` while all are away.
+/// Downloads a job's outputs, trying each connected master. Returns `None` while none is connected.
 fn download(
-    shared: &Shared,
+    shared: &SharedRelay,
     job: &str,
     result: Option<&Json>,
-    links: &mut Links,
+    links: &mut FileLinkPools,
     save: &mut dyn FnMut(&JobOutputs) -> io::Result<Value>,
 ) -> io::Result<Option<Value>> {
     let job = job_id_of(job)?;
-    let masters = Vec::from_iter(locked(&shared.lanes).all.iter().filter_map(Lane::connected_master));
+    let masters = Vec::from_iter(locked(&shared.sessions).all.iter().filter_map(RelaySession::connected_master));
     let mut failure = None;
     for master in masters.iter().rev() {
         match save(&links.outputs_of(master, &job, result)) {

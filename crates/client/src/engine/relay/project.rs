@@ -1,4 +1,5 @@
-//! The files of a program's user. In a job they are in the directory `work`, apart from those of the program itself.
+//! Transfers the user's project files for a relayed program. In a job they are in the directory `work`, separate from
+//! the program's own files.
 
 use std::collections::HashMap;
 use std::fs;
@@ -12,77 +13,78 @@ use mutirao_wire::command::CommandSpec;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::files::datasets::Datasets;
-use crate::files::inputs::{Exclusions, Inputs, Naming};
+use crate::files::datasets::JobDatasets;
+use crate::files::inputs::{Exclusions, InputFiles, InputNaming};
 use crate::files::outputs::JobOutputs;
-use crate::files::saved::Saved;
-use crate::user_files::{Retention, UserFiles, real};
+use crate::files::saved::SavedOutputs;
+use crate::user_files::{OldVersionPolicy, UserFiles, canonical};
 
-fn work() -> Name {
+fn work_dir() -> Name {
     Name::default().child("work".as_ref())
 }
 
-/// The options of `node each` with these names, as they would be typed in the directory `base`.
+/// The user's project files, given as the `node each` options of the same names. Paths are relative to `base`.
 #[derive(Clone, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub(super) struct Project {
+pub(super) struct ProjectFiles {
     base: PathBuf,
     input: Vec<PathBuf>,
     dataset: Vec<PathBuf>,
     output_dir: Option<PathBuf>,
 }
 
-impl Project {
+impl ProjectFiles {
     /// Returns the inputs, and an object with their `DIGEST` and the `PARAMS` that name the datasets.
-    pub(super) fn find(&self) -> io::Result<(Inputs, Value)> {
-        let datasets = Datasets::default().with_those_in(&self.base, &work(), &self.dataset)?;
+    pub(super) fn find(&self) -> io::Result<(InputFiles, Value)> {
+        let datasets = JobDatasets::default().with_paths_in(&self.base, &work_dir(), &self.dataset)?;
         let exclusions = Exclusions::new(&[], self.output_dir.as_deref())?;
-        let inputs = Inputs::find_in(&self.base, &self.input, &self.dataset, Naming::AsTyped, &exclusions)?;
+        let inputs = InputFiles::find_in(&self.base, &self.input, &self.dataset, InputNaming::AsTyped, &exclusions)?;
         let mut spec = CommandSpec::default();
-        datasets.name_in(&mut spec);
-        let about = json!({"DIGEST": inputs.digest() + &datasets.spelled(), "PARAMS": spec.to_value()});
-        Ok((inputs.moved_into(&work())?, about))
+        datasets.add_to_spec(&mut spec);
+        let about = json!({"DIGEST": inputs.digest() + &datasets.fingerprint(), "PARAMS": spec.to_value()});
+        Ok((inputs.moved_into(&work_dir())?, about))
     }
 }
 
-/// Saves the files of many jobs in the same directories.
-pub(super) struct Collector {
-    saved: Saved,
+/// Saves the outputs of many jobs into the same project directories.
+pub(super) struct ProjectCollector {
+    saved: SavedOutputs,
     written: HashMap<PathBuf, Object>,
 }
 
-impl Collector {
-    /// `files` has the name of the program's batch, if it has one.
-    pub(super) fn new(files: UserFiles) -> Collector {
-        let mut saved = Saved::default();
+impl ProjectCollector {
+    /// Creates a collector that writes through `files`, which carries the name of the program's batch, if any.
+    pub(super) fn new(files: UserFiles) -> ProjectCollector {
+        let mut saved = SavedOutputs::default();
         saved.files = files;
-        Collector { saved, written: HashMap::new() }
+        ProjectCollector { saved, written: HashMap::new() }
     }
 
-    /// Moves all that is in the directory `from` to the same paths below `dir`. Old versions go to the trash.
+    /// Moves the contents of `from` to the same relative paths below `dir`. Replaced files go to the trash.
     pub(super) fn install(&self, job: &JobId, from: &Path, dir: &Path) -> io::Result<()> {
         let files = self.saved.files.for_job(job);
         files.create_dirs(dir).map_err(at(dir))?;
         for entry in fs::read_dir(from)? {
             let entry = entry?;
-            let path = &real(&dir.join(entry.file_name()));
+            let path = &canonical(&dir.join(entry.file_name()));
             if entry.file_type()?.is_dir() {
                 self.install(job, &entry.path(), path)?;
             } else {
-                files.rename(&entry.path(), path, Retention::Trash).map_err(at(path))?;
+                files.rename(&entry.path(), path, OldVersionPolicy::Trash).map_err(at(path))?;
             }
         }
         Ok(())
     }
 
-    /// Returns the names that an earlier job has written too, as `REPEATED`, and what was `SET_ASIDE`.
+    /// Saves a job's outputs in `dir`. Returns the names that an earlier job also wrote as `REPEATED`, and the files
+    /// `SET_ASIDE`.
     pub(super) fn save(&mut self, job: &JobId, outputs: &JobOutputs, dir: &Path) -> io::Result<Value> {
         let saved = self.saved.for_job(job);
         let tree = match outputs.tree() {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(json!({})),
             tree => tree?.without_links()?,
         };
-        let work = work();
+        let work = work_dir();
         let mut repeated = Vec::new();
         let mut files = Vec::new();
         for (name, node) in tree.below(&work) {

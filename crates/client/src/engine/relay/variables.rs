@@ -1,4 +1,4 @@
-//! Serves the request `INHERIT`, which does for the variables of a program what `--inherit-env` does for a terminal's.
+//! Handles the `INHERIT` request, the equivalent of `--inherit-env` for a relayed program's environment variables.
 
 use std::collections::HashMap;
 use std::io;
@@ -8,49 +8,49 @@ use mutirao_wire::{BatchName, ServiceName};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Shared, locked};
-use crate::engine::changes::Changes;
-use crate::engine::terminal::Inherited;
+use super::{SharedRelay, locked};
+use crate::engine::changes::InputChanges;
+use crate::engine::terminal::InheritedEnv;
 use crate::files::remote;
-use crate::files::upload::Hold;
+use crate::files::upload::FileSetHold;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "SCREAMING_SNAKE_CASE")]
-pub(super) struct Inherit {
+pub(super) struct InheritRequest {
     variables: Variables,
     has_conda: bool,
-    /// Whether the master gets the values. Otherwise only their digest is wanted.
+    /// Whether to upload the values to the master, rather than only compute their digest.
     store: bool,
-    /// The batch with whose last run they are compared.
+    /// The batch whose previous run the variables are compared with.
     batch: Option<String>,
 }
 
 /// The sets that the master keeps for a program, by the digests of their variables.
-pub(super) type Stored = HashMap<String, (ServiceName, Hold)>;
+pub(super) type VariableSets = HashMap<String, (ServiceName, FileSetHold)>;
 
-impl Inherit {
-    /// Returns the answer, or `None` while the master for new jobs is away.
-    pub(super) fn serve(&self, shared: &Shared) -> io::Result<Option<Value>> {
+impl InheritRequest {
+    /// Returns the answer, or `None` while the master for new jobs is unavailable.
+    pub(super) fn serve(&self, shared: &SharedRelay) -> io::Result<Option<Value>> {
         let mut variables = self.variables.clone();
         if variables.0.get("TZ") == std::env::var_os("TZ").as_ref() {
             variables.0.extend(shared.zone.map(|zone| ("TZ".to_owned(), zone.into())));
         }
-        let inherited = Inherited::new(variables, self.has_conda)
+        let inherited = InheritedEnv::new(variables, self.has_conda)
             .map_err(|error| io::Error::other(format!("--inherit-env cannot store its key: {error}")))?;
         let stored = &mut locked(&shared.uploads).variables;
         if self.store && !stored.contains_key(&inherited.digest) {
-            let Some(mut master) = locked(&shared.lanes).pin() else { return Ok(None) };
+            let Some(mut master) = locked(&shared.sessions).pin() else { return Ok(None) };
             let set = match inherited.upload(&mut master) {
                 Err(_) if master.connect().is_err_and(|error| error.is_unreachable()) => return Ok(None),
                 uploaded => uploaded?,
             };
             let holder = remote(&master, format!("/files/{set}"));
             holder.hold(true)?;
-            stored.insert(inherited.digest.clone(), (set, Hold::renewing(holder)?));
+            stored.insert(inherited.digest.clone(), (set, FileSetHold::renewing(holder)?));
         }
         let set = stored.get(&inherited.digest).map(|(set, _)| set.as_str());
         let batch = self.batch.clone().and_then(BatchName::new);
-        let changed = batch.map(|batch| Changes::replace_variables(&batch, &inherited));
+        let changed = batch.map(|batch| InputChanges::replace_variables(&batch, &inherited));
         Ok(Some(json!({"SET": set, "DIGEST": inherited.digest, "CHANGED": changed})))
     }
 }

@@ -1,7 +1,7 @@
-//! The variables of `--inherit-env`: which are passed on, what stands for them in the identity of a job, and their upload.
+//! The variables of `--inherit-env`: which are passed on, how they count in a job's identity, and their upload.
 //!
-//! Identities are listed, so every digest here is keyed with a secret of the account. Otherwise it would confirm a guess
-//! of a password.
+//! Job identities are visible in listings, so every digest here is keyed with a per-account secret. Otherwise it could
+//! be used to confirm a guessed password.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsStr;
@@ -20,40 +20,42 @@ use ring::hmac;
 use crate::connection::Connection;
 use crate::files::open_link;
 
-/// Tools keep their own state in these. Jobs get them, but they differ between terminals without changing a result.
+/// Variables in which tools keep their own state. Jobs inherit them, but they differ between terminals without
+/// affecting results.
 const BOOKKEEPING: &str = "CONDA_SHLVL CONDA_PREFIX_* CONDA_PROMPT_MODIFIER VIRTUAL_ENV_PROMPT _OLD_VIRTUAL_* _ModuleTable* \
     __LMOD_* __MODULES_* DIRENV_* __MISE_* FNM_MULTISHELL_PATH LS_COLORS GIT_ASKPASS BROWSER";
 
-/// A conda environment that is sent with the jobs replaces the active one.
-const OF_ACTIVE_ENVIRONMENT: &str = "CONDA_* VIRTUAL_ENV PYTHONHOME";
+/// The variables of the active Python or conda environment, which are dropped if the jobs have their own conda
+/// environment.
+const ACTIVE_ENV_VARIABLES: &str = "CONDA_* VIRTUAL_ENV PYTHONHOME";
 
-/// What the jobs of one run inherit.
+/// The environment variables that the jobs of one run inherit.
 #[derive(Clone, Debug)]
-pub struct Inherited {
-    /// The shell of the terminal, if that is bash or reads the same quotes.
+pub struct InheritedEnv {
+    /// The user's shell, if it is bash or has the same quoting rules.
     pub shell: Option<&'static str>,
     variables: Variables,
-    /// A number for each variable whose change reruns a job.
+    /// A fingerprint of each variable whose change makes a job run again.
     pub(crate) fingerprints: BTreeMap<String, u64>,
-    /// Stands for all of these.
+    /// A digest of all the fingerprints.
     pub(crate) digest: String,
 }
 
-impl Inherited {
-    /// Selects among the `exported` variables. `has_conda`: the jobs have a conda environment of their own.
-    /// Fails if the key for the digests can be neither read nor stored.
-    pub fn new(exported: Variables, has_conda: bool) -> io::Result<Inherited> {
-        Ok(Inherited::with_key(exported, has_conda, &account_key()?))
+impl InheritedEnv {
+    /// Selects the `exported` variables that jobs inherit. `has_conda` means that the jobs have their own conda
+    /// environment. Fails if the digest key can be neither read nor created.
+    pub fn new(exported: Variables, has_conda: bool) -> io::Result<InheritedEnv> {
+        Ok(InheritedEnv::with_key(exported, has_conda, &account_key()?))
     }
 
-    fn with_key(mut variables: Variables, has_conda: bool, key: &[u8]) -> Inherited {
-        // GNU screen numbers its windows in a variable whose name users choose too.
+    fn with_key(mut variables: Variables, has_conda: bool, key: &[u8]) -> InheritedEnv {
+        // GNU screen sets `WINDOW`, but users may use that name too, so it is dropped only inside screen.
         let is_in_screen = variables.0.contains_key("STY");
         variables.0.retain(|name, value| {
             let is_deleted = ENVIRONMENTS.iter().any(|(known, _)| known == name) && !Path::new(value).is_dir();
-            let is_replaced = has_conda && is_listed(OF_ACTIVE_ENVIRONMENT, name);
-            let is_of_screen = is_in_screen && name == "WINDOW" && value.len() == 1;
-            is_inherited(name) && !is_deleted && !is_replaced && !is_of_screen
+            let is_replaced = has_conda && is_listed(ACTIVE_ENV_VARIABLES, name);
+            let is_set_by_screen = is_in_screen && name == "WINDOW" && value.len() == 1;
+            is_inherited(name) && !is_deleted && !is_replaced && !is_set_by_screen
         });
         let key = hmac::Key::new(hmac::HMAC_SHA256, key);
         let counted = variables.0.iter().filter(|(name, _)| !is_listed(BOOKKEEPING, name));
@@ -61,7 +63,7 @@ impl Inherited {
             counted.map(|(name, value)| (name.clone(), digest([hmac::sign(&key, &normalised(name, value))]))),
         );
         let digest = format!("{:x}", digest(fingerprints.iter().map(|(name, number)| format!("{name}={number}"))));
-        Inherited { shell: shell_of(&variables), variables, fingerprints, digest }
+        InheritedEnv { shell: shell_of(&variables), variables, fingerprints, digest }
     }
 
     /// Whether the terminal exports a function of this name.
@@ -69,13 +71,14 @@ impl Inherited {
         self.variables.0.keys().any(|variable| function_in(variable) == Some(name))
     }
 
-    /// Stores the variables at a master, and returns their set. It is deleted after a day unless a job names it.
+    /// Uploads the variables to a master, and returns the name of their set. The set is deleted after a day unless a
+    /// job refers to it.
     pub(crate) fn upload(&self, master: &mut Connection) -> io::Result<ServiceName> {
         master.connect().map_err(io::Error::other)?;
         let set = nonce()[..24].to_owned();
-        let about = Request { variables: Some((set.clone(), self.variables.clone())), ..Request::default() };
-        let dial = |_| open_link(master);
-        Peer::new(&Pool::default(), Some(&dial), about, &|| Ok(())).variables().map_err(|error| {
+        let request = Request { variables: Some((set.clone(), self.variables.clone())), ..Request::default() };
+        let connect = |_| open_link(master);
+        Peer::new(&Pool::default(), Some(&connect), request, &|| Ok(())).variables().map_err(|error| {
             let why = match error.kind() {
                 ErrorKind::Unsupported | ErrorKind::InvalidInput => {
                     "it runs an earlier release; upgrade it, or name the variables with --env".to_owned()
@@ -91,7 +94,7 @@ impl Inherited {
     }
 }
 
-/// `SHELL` names the login shell, so a shell that has started this process comes first.
+/// Detects the user's shell. The parent process takes precedence over `SHELL`, which only names the login shell.
 fn shell_of(variables: &Variables) -> Option<&'static str> {
     let known = |path: &Path| ["bash", "zsh", "ksh"].into_iter().find(|name| path.ends_with(name));
     #[cfg(unix)]
@@ -104,7 +107,7 @@ fn shell_of(variables: &Variables) -> Option<&'static str> {
     if has_functions { Some("bash") } else { known(variables.0.get("SHELL")?.as_ref()) }
 }
 
-/// Each nested shell repeats the entries that a profile adds to a search path, which changes nothing.
+/// Removes duplicate entries from a search path, because each nested shell adds its profile's entries again.
 fn normalised(name: &str, value: &OsStr) -> Vec<u8> {
     if !name.ends_with("PATH") && !name.ends_with("_DIRS") {
         return value.as_encoded_bytes().to_vec();
@@ -122,7 +125,7 @@ fn account_key() -> io::Result<Vec<u8>> {
         let mut file = tempfile::NamedTempFile::new_in(&dir)?;
         file.write_all(nonce().as_bytes())?;
         file.as_file().sync_all()?;
-        // If another client was quicker, both use its key.
+        // If another client created the key first, use that one.
         let _: Result<_, _> = file.persist_noclobber(&path);
     }
     fs::read(path)
@@ -134,7 +137,7 @@ mod tests {
 
     fn digest_of(variables: &str, key: &[u8]) -> String {
         let pairs = variables.split(' ').filter_map(|pair| pair.split_once('='));
-        Inherited::with_key(Variables(pairs.map(|(name, value)| (name.into(), value.into())).collect()), false, key)
+        InheritedEnv::with_key(Variables(pairs.map(|(name, value)| (name.into(), value.into())).collect()), false, key)
             .digest
     }
 

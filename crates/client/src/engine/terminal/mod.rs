@@ -1,7 +1,7 @@
-//! Makes a job do what its command does in the user's terminal, or says why it may not.
+//! Makes a job behave as its command would in the user's terminal, or warns about the differences.
 //!
 //! ```text
-//!   survey      finds what a command takes from the terminal, so that its worker can compare
+//!   survey      finds what a command uses from the terminal's environment, so that its worker can compare
 //!   inherited   selects and uploads the variables of `--inherit-env`
 //!   warnings    turns the differences that workers report into one warning each
 //! ```
@@ -10,10 +10,10 @@ mod inherited;
 mod survey;
 mod warnings;
 
-pub use inherited::Inherited;
+pub use inherited::InheritedEnv;
 use mutirao_wire::terminal::Variables;
-pub use survey::Survey;
-pub use warnings::Warnings;
+pub use survey::TerminalSurvey;
+pub use warnings::TerminalWarnings;
 
 /// The environment variables of this process.
 pub fn exported() -> Variables {

@@ -1,7 +1,8 @@
-//! Finds what a command takes from the terminal: variables, functions, programs and the working directory.
+//! Finds what a command uses from the user's terminal environment: variables, shell functions, programs and the working
+//! directory.
 //!
-//! It searches the command, its setup and the scripts that they name. Only the analysis of the command line itself can
-//! keep a job from starting. All else is a search for words, which causes a warning if the worker differs.
+//! It scans the command, its setup and the scripts that they refer to. Only the analysis of the command line itself can
+//! stop a job from starting. The rest is a word-based heuristic, which only causes a warning if the worker differs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
@@ -20,16 +21,18 @@ use mutirao_wire::terminal::{
 
 const SHELLS: &str = "sh bash dash zsh ksh";
 
-/// Shells set these themselves.
-const OF_SHELL: &str = "_ PWD OLDPWD SHLVL IFS PS1 PS2 PS4 OPTIND PPID UID RANDOM HOSTNAME OSTYPE HOSTTYPE MACHTYPE";
+/// Variables that shells set themselves.
+const SHELL_VARIABLES: &str =
+    "_ PWD OLDPWD SHLVL IFS PS1 PS2 PS4 OPTIND PPID UID RANDOM HOSTNAME OSTYPE HOSTTYPE MACHTYPE";
 
-/// In other languages, the name of an environment variable follows one of these.
-const LOOKUPS: [&str; 8] = ["environ", "environ.get", "getenv", "ENV", "ENVIRON", "env", "printenv", "get(ENV"];
+/// The expressions that precede an environment variable's name in languages other than shell.
+const ENV_ACCESSORS: [&str; 8] = ["environ", "environ.get", "getenv", "ENV", "ENVIRON", "env", "printenv", "get(ENV"];
 
-/// Programs that load or start others, so that an active environment matters even if they are the system's.
+/// Programs that load or start other software, so that an active environment affects them even if they are
+/// system-installed.
 const RUNNERS: &str = "python* pip pip3 R Rscript perl ruby julia java make cmake gcc g++ cc gfortran mpirun mpiexec";
 
-/// Variables that change the results of these programs, although no command names them.
+/// For each list of programs, the variables that affect their results without being mentioned in the command.
 const SETTINGS: [(&str, &str); 10] = [
     ("python*", "PYTHONPATH PYTHONHOME PYTHONHASHSEED"),
     ("R Rscript", "R_LIBS R_LIBS_USER"),
@@ -43,68 +46,68 @@ const SETTINGS: [(&str, &str); 10] = [
     ("date", "TZ"),
 ];
 
-/// How many words of a run are looked for on the `PATH`. The later ones are the values of inputs.
+/// The maximum number of words per run to look up on the `PATH`. Any later words are input values.
 const MAX_LOOKUPS: usize = 2000;
 
 /// How many scripts and file versions are remembered.
 const MAX_CACHED: usize = 1000;
 
-/// What one line or script mentions.
+/// The variables, programs and files that a command line or script mentions.
 #[derive(Default)]
-struct Mentions {
+struct ScriptMentions {
     variables: BTreeMap<String, Use>,
-    /// Each with its directory, unless that is of no interest.
+    /// The programs, each with a checksum of its directory if that matters.
     programs: BTreeMap<String, Option<u32>>,
     files: Vec<String>,
-    /// Whether an active environment may influence it.
+    /// Whether an active software environment may affect the script.
     uses_software: bool,
     selects_software: bool,
     directives: Option<Directives>,
-    /// Whether it may pass a script to `sbatch`, which does read its directives.
+    /// Whether the text may pass a script to `sbatch`, which does read `#SBATCH` lines.
     calls_sbatch: bool,
 }
 
-/// The search through the jobs of one run.
-pub struct Survey {
+/// Finds what the jobs of one run take from the user's terminal, and caches the lookups.
+pub struct TerminalSurvey {
     /// The value for [`Terminal::refuses_copy`].
     pub refuses_copy: bool,
     exported: Variables,
-    /// The variable of each exported function.
+    /// Maps each exported shell function to the variable that defines it.
     functions: HashMap<String, String>,
-    here: PathBuf,
+    cwd: PathBuf,
     directory: Option<(PathBuf, Option<DirectoryId>)>,
     programs: HashMap<String, Option<PathBuf>>,
-    scripts: HashMap<PathBuf, Arc<Mentions>>,
+    scripts: HashMap<PathBuf, Arc<ScriptMentions>>,
     versions: HashMap<PathBuf, Option<u16>>,
-    /// The first script with `#SBATCH` lines that a job runs, and the line of that job.
-    for_sbatch: Option<(Arc<Mentions>, String)>,
+    /// The first script with `#SBATCH` lines that a job runs, and that job's command line.
+    sbatch_script: Option<(Arc<ScriptMentions>, String)>,
     has_warned: bool,
 }
 
-impl Survey {
+impl TerminalSurvey {
     /// A survey of a terminal with these variables and this working directory.
-    pub fn new(mut exported: Variables, here: PathBuf) -> Survey {
-        exported.0.retain(|name, value| !value.is_empty() && !is_listed(OF_SHELL, name));
+    pub fn new(mut exported: Variables, cwd: PathBuf) -> TerminalSurvey {
+        exported.0.retain(|name, value| !value.is_empty() && !is_listed(SHELL_VARIABLES, name));
         let functions = exported.0.keys().filter_map(|name| Some((function_in(name)?.to_owned(), name.clone())));
-        Survey {
+        TerminalSurvey {
             refuses_copy: false,
             functions: functions.collect(),
             exported,
-            here,
+            cwd,
             directory: None,
             programs: HashMap::new(),
             scripts: HashMap::new(),
             versions: HashMap::new(),
-            for_sbatch: None,
+            sbatch_script: None,
             has_warned: false,
         }
     }
 
-    /// What the worker of this command should compare.
+    /// Describes the parts of the terminal's environment that the command's worker should compare with its own.
     pub(crate) fn describe(&mut self, spec: &CommandSpec) -> Terminal {
-        let dir = self.here.join(spec.dir.as_deref().unwrap_or_default());
-        let line = spec.line.clone().unwrap_or_else(|| line_of(&spec.command));
-        let setup = spec.setup.as_ref().map(|setup| line_of(&setup.command));
+        let dir = self.cwd.join(spec.dir.as_deref().unwrap_or_default());
+        let line = spec.line.clone().unwrap_or_else(|| shell_line(&spec.command));
+        let setup = spec.setup.as_ref().map(|setup| shell_line(&setup.command));
         let mut all =
             Vec::from_iter([&line].into_iter().chain(&setup).map(|line| Arc::new(self.search(line, true, &dir))));
         let mut files: Vec<String> = Vec::new();
@@ -115,7 +118,7 @@ impl Survey {
             files.push(file);
         }
         if !self.has_warned && !all.iter().any(|it| it.calls_sbatch && it.directives.is_none()) {
-            self.for_sbatch = all.iter().find(|it| it.directives.is_some()).map(|it| (Arc::clone(it), line.clone()));
+            self.sbatch_script = all.iter().find(|it| it.directives.is_some()).map(|it| (Arc::clone(it), line.clone()));
         }
 
         let mut terminal = Terminal::default();
@@ -130,8 +133,8 @@ impl Survey {
         if spec.inherited.is_none() && spec.conda.is_none() {
             self.add_software(&mut terminal, &all, spec);
         }
-        // Any other directory is one that the user expects on the worker.
-        if spec.dir.as_ref().is_some_and(|dir| Path::new(dir).starts_with(&self.here)) {
+        // Only directories below the current one are compared. The user expects any other to exist on the worker.
+        if spec.dir.as_ref().is_some_and(|dir| Path::new(dir).starts_with(&self.cwd)) {
             terminal.runs_anywhere = setup.is_none() && shell::ignores_directory(&line);
             if !terminal.runs_anywhere {
                 self.add_directory(&mut terminal, &dir, files);
@@ -140,9 +143,9 @@ impl Survey {
         terminal
     }
 
-    /// The lines of a warning about `#SBATCH` in the job that was just described. A run gets only one.
+    /// A warning that the `#SBATCH` lines of the job just described are ignored. It is returned at most once per run.
     pub(crate) fn sbatch_warning(&mut self, spec: &CommandSpec, is_only_job: bool) -> Option<String> {
-        let (script, line) = self.for_sbatch.take()?;
+        let (script, line) = self.sbatch_script.take()?;
         let directives = script.directives.as_ref()?;
         self.has_warned = true;
         let advice = if spec.env.contains_key(JOB_NAME) {
@@ -153,7 +156,7 @@ impl Survey {
         Some(format!("warning: the #SBATCH lines of {} are ignored. {advice}", directives.file))
     }
 
-    fn add_software(&self, terminal: &mut Terminal, all: &[Arc<Mentions>], spec: &CommandSpec) {
+    fn add_software(&self, terminal: &mut Terminal, all: &[Arc<ScriptMentions>], spec: &CommandSpec) {
         let programs = || all.iter().flat_map(|it| &it.programs);
         let concerned = SETTINGS.iter().filter(|(list, _)| programs().any(|(name, _)| is_listed(list, name)));
         let mut names = BTreeSet::from_iter(concerned.flat_map(|(_, variables)| variables.split(' ')));
@@ -183,13 +186,13 @@ impl Survey {
         }
     }
 
-    fn search_file(&mut self, dir: &Path, file: &str) -> Arc<Mentions> {
+    fn search_file(&mut self, dir: &Path, file: &str) -> Arc<ScriptMentions> {
         let path = dir.join(file);
         if let Some(known) = self.scripts.get(&path) {
             return Arc::clone(known);
         }
-        let mut found = Mentions::default();
-        // Read as a shell script, a Makefile shows its variables and the programs of its recipes.
+        let mut found = ScriptMentions::default();
+        // Scan a Makefile as a shell script, which finds its variables and the programs in its recipes.
         let is_makefile = file == "Makefile";
         let script = if is_makefile {
             fs::read_to_string(&path).ok().map(|text| text.replace("$(", "${"))
@@ -203,13 +206,14 @@ impl Survey {
                 || SHELLS.split(' ').any(|it| shell::names_program(interpreter, it));
             let lines = script.lines().filter(|line| !line.trim_start().starts_with('#'));
             found = self.search(&Vec::from_iter(lines).join("\n"), is_shell, dir);
-            interpreter.split(' ').for_each(|word| self.note_program(word, &mut found));
+            interpreter.split(' ').for_each(|word| self.record_program(word, &mut found));
             found.directives = Directives::of(file, &script);
-            // A script may not reach the line, and may expect to run without a session.
+            // A script's variables are only possibly used: it may never reach that line, and may be meant to run
+            // without a login session.
             found.variables.retain(|name, _| is_inherited(name));
             found.variables.values_mut().for_each(|usage| *usage = Use::Possible);
         } else {
-            // A program of the user may need the libraries of a module. A Python that is named by its path does not.
+            // A user's own binary may need libraries from an environment module. A Python invoked by its path does not.
             let is_executable = Stamp::at(&path).is_ok_and(|stamp| stamp.mode & 0o111 != 0);
             found.uses_software = is_executable && file.starts_with("./") && !file.contains("/bin/python");
         }
@@ -219,10 +223,10 @@ impl Survey {
         Arc::clone(self.scripts.entry(path).or_insert(Arc::new(found)))
     }
 
-    fn search(&mut self, text: &str, is_shell: bool, dir: &Path) -> Mentions {
-        let mut found = Mentions::default();
+    fn search(&mut self, text: &str, is_shell: bool, dir: &Path) -> ScriptMentions {
+        let mut found = ScriptMentions::default();
         let is_exported = |name: &str| self.exported.0.contains_key(name);
-        for (at, lookup) in LOOKUPS.iter().flat_map(|lookup| text.match_indices(lookup)) {
+        for (at, lookup) in ENV_ACCESSORS.iter().flat_map(|lookup| text.match_indices(lookup)) {
             let rest = text[at + lookup.len()..].trim_start_matches(|letter| "([{.,'\"\\ ".contains(letter));
             let name = rest.split(|letter| !is_in_name(letter)).next().unwrap_or_default();
             if is_exported(name) && !rest[name.len()..].starts_with('=') {
@@ -234,7 +238,7 @@ impl Survey {
             found.variables.extend(used.into_iter().map(|(name, usage)| (name.to_owned(), usage)));
             found.calls_sbatch = shell::names_program(text, "sbatch");
             found.selects_software = shell::selects_software(text);
-            shell::words([text]).iter().for_each(|word| self.note_program(word, &mut found));
+            shell::words([text]).iter().for_each(|word| self.record_program(word, &mut found));
         }
         let mut paths = if is_shell { shell::possible_paths(text, false) } else { paths_in_code(text) };
         paths.extend(found.programs.contains_key("make").then(|| "Makefile".to_owned()));
@@ -246,7 +250,7 @@ impl Survey {
         found
     }
 
-    fn note_program(&mut self, word: &str, found: &mut Mentions) {
+    fn record_program(&mut self, word: &str, found: &mut ScriptMentions) {
         if word.contains('/') || !word.starts_with(char::is_alphabetic) {
             return;
         }
@@ -256,15 +260,15 @@ impl Survey {
             self.programs.insert(word.to_owned(), dir);
         }
         let Some(Some(dir)) = self.programs.get(word) else { return };
-        let is_of_system = is_listed("/bin /sbin /usr/bin /usr/sbin", &dir.to_string_lossy());
-        let matters = !is_of_system || is_listed(RUNNERS, word);
+        let is_system = is_listed("/bin /sbin /usr/bin /usr/sbin", &dir.to_string_lossy());
+        let matters = !is_system || is_listed(RUNNERS, word);
         found.uses_software |= matters;
         found.programs.insert(word.to_owned(), matters.then(|| checksum(dir)));
     }
 }
 
-/// The line that a command gives to its shell, or else a line that does what the command does.
-fn line_of(command: &[String]) -> String {
+/// The line that a command passes to `sh -c`, or else the command quoted as an equivalent shell line.
+fn shell_line(command: &[String]) -> String {
     let is_shell = |program: &str| is_listed(SHELLS, program.rsplit('/').next().unwrap_or_default());
     // A login shell may get the variables from the worker's profile.
     let takes_line = |option: &str| option.trim_matches(['-', 'e', 'u', 'x']) == "c";
@@ -293,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_a_command_may_use_is_described_and_no_value() {
+    fn the_snapshot_has_only_what_a_command_may_use_and_no_values() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("bin")).unwrap();
         for (name, text) in [
@@ -310,7 +314,7 @@ mod tests {
         let names = ["KEY", "TERM", "PWD", "VIRTUAL_ENV", "BASH_FUNC_f%%"];
         let mut exported = Variables(names.map(|name| (name.into(), "hunter2".into())).into());
         exported.0.insert("PATH".into(), dir.path().join("bin").into());
-        let mut survey = Survey::new(exported, dir.path().to_owned());
+        let mut survey = TerminalSurvey::new(exported, dir.path().to_owned());
         for (line, expected) in [
             ("echo $PWD $OTHER > b.py", "|||"),
             ("f $KEY", "KEY|BASH_FUNC_f%%||"),

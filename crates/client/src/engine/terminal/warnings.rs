@@ -1,4 +1,4 @@
-//! Tells the user how the surroundings of ended jobs differed from the terminal. Each difference is named once.
+//! Tells the user how the environment of finished jobs differed from the terminal. Each difference is reported once.
 
 use std::collections::HashSet;
 
@@ -9,33 +9,34 @@ use mutirao_wire::text::one_line;
 use mutirao_wire::{JobView, ServerId};
 
 use crate::connection::Connection;
-use crate::engine::checkpoints::member;
-use crate::engine::{Event, Show};
-use crate::question::farm;
+use crate::engine::checkpoints::result_field;
+use crate::engine::{EngineEvent, EventHandler};
+use crate::question::list_workers;
 
-/// A stale copy may differ in the input of every job. Only this many files are named.
+/// The maximum number of differing files to report. In a stale copy of the directory, every job's input may differ.
 const MAX_FILES: usize = 20;
 
 /// The warnings of one run.
 #[derive(Default)]
-pub struct Warnings {
-    /// Each warning, with its worker if that matters.
-    told: HashSet<(Option<ServerId>, String)>,
+pub struct TerminalWarnings {
+    /// The warnings already shown, each with its worker if that matters.
+    reported: HashSet<(Option<ServerId>, String)>,
     files: HashSet<String>,
 }
 
-impl Warnings {
-    /// Shows what is new about this job. Its `master` is asked only for the name of a worker.
-    pub fn tell(&mut self, job: &JobView, master: &Connection, show: Show) {
-        let Some(found) = job.result.as_ref().and_then(|result| member::<Differences>(result, DIFFERENCES)) else {
+impl TerminalWarnings {
+    /// Shows this job's differences that were not reported yet. `master` is asked only for the worker's name.
+    pub fn report(&mut self, job: &JobView, master: &Connection, show: EventHandler) {
+        let Some(found) = job.result.as_ref().and_then(|result| result_field::<Differences>(result, DIFFERENCES))
+        else {
             return;
         };
-        let mut new = about_environment(&found);
-        new.retain(|text| self.told.insert((None, text.clone())));
+        let mut new = describe_differences(&found);
+        new.retain(|text| self.reported.insert((None, text.clone())));
         let copy = format!(
             "has only a copy of this directory, so the files that jobs write stay on that machine; {SEND_DIRECTORY}"
         );
-        if found.is_copy && self.told.insert((job.worker.clone(), copy.clone())) {
+        if found.is_copy && self.reported.insert((job.worker.clone(), copy.clone())) {
             new.push(copy);
         }
         let mut files = found.files;
@@ -47,15 +48,15 @@ impl Warnings {
         if new.is_empty() {
             return;
         }
-        let (_, workers) = farm(&mut master.another()).unwrap_or_default();
+        let (_, workers) = list_workers(&mut master.duplicate()).unwrap_or_default();
         let name = workers.into_iter().find(|it| Some(&it.worker) == job.worker.as_ref()).map(|worker| worker.name);
         let worker = name.map_or_else(|| format!("the worker of job {}", job.job_id), |name| format!("worker {name}"));
-        new.iter().for_each(|text| show(Event::Explained(&one_line(&format!("warning: {worker} {text}")))));
+        new.iter().for_each(|text| show(EngineEvent::Explanation(&one_line(&format!("warning: {worker} {text}")))));
     }
 }
 
-/// Clauses whose subject is the worker.
-fn about_environment(found: &Differences) -> Vec<String> {
+/// Describes the environment differences, each as a clause that follows "worker NAME".
+fn describe_differences(found: &Differences) -> Vec<String> {
     let advice = |name: &str| {
         let inherit = if is_inherited(name) { "--inherit-env, or " } else { "" };
         format!("add {inherit}--env {name} if others may see the value")

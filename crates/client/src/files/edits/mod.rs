@@ -7,10 +7,10 @@
 //! | after a complete run | by an update of the same batch, unless the job's other inputs have changed |
 //! | once its files are as they were before | never |
 //!
-//! A merged job that has only written outputs is skipped too after an unfinished run, unless anything has changed but
-//! the files that only the failed jobs name.
+//! After an unfinished run, a merged job that only wrote outputs is skipped too, provided that nothing has changed
+//! except files which only the failed jobs name.
 
-mod ledger;
+mod edit_log;
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -22,118 +22,126 @@ use mutirao_os::{PROGRAM, wall_clock};
 use mutirao_wire::JobId;
 use mutirao_wire::batch::digest;
 
-use self::ledger::{Edit, Job, Ledger, Line, Run, Snapshot, Stage};
+use self::edit_log::{EditJob, EditLog, EditLogLine, EditRun, FileEdit, InputSnapshot, SaveStage};
 use super::incidental::NamedPaths;
-use super::inputs::Inputs;
-use super::saved::Saved;
-use super::{Report, some_of};
-use crate::engine::record::CONTINUED;
+use super::inputs::InputFiles;
+use super::saved::SavedOutputs;
+use super::{SaveReport, format_paths};
+use crate::engine::record::RESUME_WINDOW;
 use crate::json_lines::StoredPath;
-use crate::user_files::{Listings, Version, locked, real};
+use crate::user_files::{DirListingCache, FileVersion, canonical, locked};
 
-/// What the earlier runs had left when this command began.
+/// The state that earlier runs had left when this command started.
 #[derive(Default)]
-struct Past {
+struct EditHistory {
     unfinished_runs: HashSet<String>,
     /// The versions that jobs have left at each path.
-    results: HashMap<PathBuf, Vec<Version>>,
-    /// The digests of those paths.
+    results: HashMap<PathBuf, Vec<FileVersion>>,
+    /// The digests of the paths that jobs have edited.
     touched: HashSet<u64>,
-    /// By the id of a run: how its shared inputs differ from today's.
-    changes: HashMap<String, InputChanges>,
-    /// The digests of the paths that the jobs name whose files were not saved.
+    /// For each earlier run's id, how its shared inputs differ from the current ones.
+    changes: HashMap<String, SnapshotDiff>,
+    /// The digests of the paths named by jobs whose files were not saved.
     named_by_failed: HashSet<u64>,
-    listings: Listings,
+    listings: DirListingCache,
 }
 
-/// How two snapshots differ, apart from what the jobs have done.
+/// The differences between two input snapshots, excluding the jobs' own edits.
 #[derive(Default)]
-struct InputChanges {
+struct SnapshotDiff {
     /// The digests of the paths that were modified or deleted.
     modified: HashSet<u64>,
     added: HashSet<u64>,
 }
 
 #[derive(Default)]
-struct State {
-    ledger: Ledger,
-    past: Past,
+struct EditTrackerState {
+    log: EditLog,
+    history: EditHistory,
     /// This command's run. Its id is empty until it starts, and nothing is written before that.
-    run: Run,
+    run: EditRun,
     is_run_stored: bool,
-    /// How often each input has come.
+    /// How often each input has occurred so far.
     counts: HashMap<u64, u32>,
-    /// The jobs that may edit files: by the numbers of their inputs until they are accepted, and then by their ids.
-    unsent: HashMap<u64, Job>,
-    accepted: HashMap<String, Job>,
-    /// The ids of the earlier jobs that stand for skipped inputs, and of their runs.
+    /// The jobs that may edit files, by input number. Once accepted, they move to `accepted`, keyed by job id.
+    unsent: HashMap<u64, EditJob>,
+    accepted: HashMap<String, EditJob>,
+    /// The ids of the earlier jobs that are kept for skipped inputs, and the ids of their runs.
     skipped: HashSet<String>,
     continued_runs: HashSet<String>,
-    /// The edited files of skipped jobs that may need to run again, and of those that do run again.
-    doubtful: Vec<PathBuf>,
+    /// Files edited by skipped jobs that may need to run again. `repeated` has the files of jobs that do run again.
+    maybe_outdated: Vec<PathBuf>,
     repeated: Vec<PathBuf>,
 }
 
-/// The edits of one command in the current directory. The threads that submit and collect share it.
-pub struct Edits(Mutex<State>);
+/// Tracks the in-place edits of one command in the current directory. The submitting and collecting threads share it.
+pub struct EditTracker(Mutex<EditTrackerState>);
 
-/// An input of the command, as [`Edits::skips`] needs it.
-pub struct Candidate<'a> {
+/// An input of the command, as [`EditTracker::already_applied_by`] needs it.
+pub struct EditCandidate<'a> {
     pub number: u64,
     pub values: &'a str,
-    /// Its shell command line.
+    /// The job's shell command line.
     pub line: &'a str,
-    /// The outputs that may replace its inputs. With `--output .`, its values as paths.
+    /// The outputs that may replace the job's inputs. With `--output .`, its input values as paths.
     pub targets: Vec<PathBuf>,
-    pub own_inputs: Option<&'a Inputs>,
-    /// Whether it also depends on something that is not among the inputs, such as another job.
+    pub own_inputs: Option<&'a InputFiles>,
+    /// Whether the job also depends on something other than its inputs, such as another job.
     pub has_dependencies: bool,
 }
 
-impl Edits {
-    /// `command` is a digest of what the jobs run, and `updated` the batch of an update. `again` forgets all edits.
-    /// Unless `saved` is missing, as in a dry run, a job that a killed command was saving is rolled back.
-    pub fn open(command: u64, updated: Option<String>, again: bool, saved: Option<&Saved>) -> Edits {
-        let mut ledger = Ledger::of(command);
-        saved.into_iter().for_each(|saved| ledger.roll_back(saved));
+impl EditTracker {
+    /// Loads a command's edits. `command` is a digest of what the jobs run, and `updated` the batch of an update.
+    /// `again` forgets all edits. A job that a killed command was saving is rolled back, unless `saved` is `None`, as
+    /// in a dry run.
+    pub fn open(command: u64, updated: Option<String>, again: bool, saved: Option<&SavedOutputs>) -> EditTracker {
+        let mut log = EditLog::of(command);
+        saved.into_iter().for_each(|saved| log.roll_back(saved));
         match saved {
-            Some(_) if again => ledger.clear(),
-            None if again => ledger.jobs.clear(),
+            Some(_) if again => log.clear(),
+            None if again => log.jobs.clear(),
             _ => {}
         }
-        let mut past = Past { unfinished_runs: ledger.unfinished_runs(), ..Past::default() };
-        let failed = ledger.jobs.values().filter(|job| !matches!(job.stage, Stage::Saved(..)));
-        past.named_by_failed = failed.flat_map(|job| job.named.iter().copied()).collect();
-        let here = real(Path::new("."));
-        for edit in ledger.jobs.values().flat_map(Job::edits) {
-            past.results.entry(edit.path.0.clone()).or_default().push(edit.to);
-            past.touched
-                .extend(edit.path.strip_prefix(&here).ok().and_then(Name::of_path).map(|name| digest_of(&name)));
+        let mut history = EditHistory { unfinished_runs: log.unfinished_runs(), ..EditHistory::default() };
+        let failed = log.jobs.values().filter(|job| !matches!(job.stage, SaveStage::Saved(..)));
+        history.named_by_failed = failed.flat_map(|job| job.named.iter().copied()).collect();
+        let cwd = canonical(Path::new("."));
+        for edit in log.jobs.values().flat_map(EditJob::edits) {
+            history.results.entry(edit.path.0.clone()).or_default().push(edit.to);
+            history
+                .touched
+                .extend(edit.path.strip_prefix(&cwd).ok().and_then(Name::of_path).map(|name| digest_of(&name)));
         }
-        Edits(Mutex::new(State { ledger, past, run: Run { updated, ..Run::default() }, ..State::default() }))
+        EditTracker(Mutex::new(EditTrackerState {
+            log,
+            history,
+            run: EditRun { updated, ..EditRun::default() },
+            ..EditTrackerState::default()
+        }))
     }
 
-    /// The commands in the current directory that have jobs whose files are not saved yet.
-    pub fn awaiting() -> Vec<Edits> {
-        let states = Ledger::all().map(|ledger| {
-            let awaited = ledger.jobs.values().filter(|job| !matches!(job.stage, Stage::Saved(..)));
+    /// Loads a tracker for each command in the current directory that has jobs with unsaved files.
+    pub fn with_unsaved_jobs() -> Vec<EditTracker> {
+        let states = EditLog::all().map(|log| {
+            let awaited = log.jobs.values().filter(|job| !matches!(job.stage, SaveStage::Saved(..)));
             let accepted = awaited.map(|job| (job.id.clone(), job.clone())).collect();
-            State { ledger, accepted, is_run_stored: true, ..State::default() }
+            EditTrackerState { log, accepted, is_run_stored: true, ..EditTrackerState::default() }
         });
-        states.filter(|state| !state.accepted.is_empty()).map(|state| Edits(Mutex::new(state))).collect()
+        states.filter(|state| !state.accepted.is_empty()).map(|state| EditTracker(Mutex::new(state))).collect()
     }
 
     /// Whether an earlier run has edited or merged files, and has not finished.
     pub fn is_unfinished(&self) -> bool {
-        let State { ledger, past, .. } = &*locked(&self.0);
-        ledger.jobs.values().any(|job| !job.edits().is_empty() && past.unfinished_runs.contains(&job.run))
+        let EditTrackerState { log, history, .. } = &*locked(&self.0);
+        log.jobs.values().any(|job| !job.edits().is_empty() && history.unfinished_runs.contains(&job.run))
     }
 
-    /// Notes the inputs of all jobs.
-    pub fn share(&self, inputs: &Inputs) {
-        let State { ledger, past, run, .. } = &mut *locked(&self.0);
+    /// Records the inputs shared by all jobs.
+    pub fn set_shared_inputs(&self, inputs: &InputFiles) {
+        let EditTrackerState { log, history, run, .. } = &mut *locked(&self.0);
         run.inputs = snapshot(inputs);
-        past.changes = ledger.runs.values().map(|it| (it.id.clone(), past.compare(&it.inputs, &run.inputs))).collect();
+        history.changes =
+            log.runs.values().map(|it| (it.id.clone(), history.compare(&it.inputs, &run.inputs))).collect();
     }
 
     /// Starts or resumes the run with this id.
@@ -141,45 +149,46 @@ impl Edits {
         run.clone_into(&mut locked(&self.0).run.id);
     }
 
-    /// The earlier job that stands for this input, if its edits must not be applied again. Call it once for each input.
-    pub fn skips(&self, candidate: Candidate<'_>, saved: &Saved) -> Option<JobId> {
+    /// The earlier job whose edits for this input must not be applied again, if there is one. Call it once for each
+    /// input.
+    pub fn already_applied_by(&self, candidate: EditCandidate<'_>, saved: &SavedOutputs) -> Option<JobId> {
         let state = &mut *locked(&self.0);
         let values = digest([candidate.values]);
         let count = state.counts.entry(values).or_default();
         let input = (values, std::mem::replace(count, *count + 1));
-        let targets = candidate.targets.iter().map(|path| StoredPath(real(path))).collect();
+        let targets = candidate.targets.iter().map(|path| StoredPath(canonical(path))).collect();
         let own_inputs = candidate.own_inputs.map(snapshot).unwrap_or_default();
         let named = NamedPaths::of(candidate.line).read().map(digest_of).collect();
-        let new = Job {
+        let new = EditJob {
             input,
             id: String::new(),
             run: state.run.id.clone(),
             targets,
             own_inputs,
             named,
-            stage: Stage::Awaited,
+            stage: SaveStage::Awaited,
         };
         let Some(earlier) =
-            state.ledger.jobs.get(&input).cloned().filter(|it| state.is_applied(it, &new, candidate.has_dependencies))
+            state.log.jobs.get(&input).cloned().filter(|it| state.is_applied(it, &new, candidate.has_dependencies))
         else {
             state.unsent.insert(candidate.number, new);
             return None;
         };
-        earlier.edits().iter().for_each(|edit| saved.spare(&edit.path));
+        earlier.edits().iter().for_each(|edit| saved.protect(&edit.path));
         state.skipped.insert(earlier.id.clone());
-        let is_continued = state.past.unfinished_runs.contains(&earlier.run) && !state.run.id.is_empty();
+        let is_continued = state.history.unfinished_runs.contains(&earlier.run) && !state.run.id.is_empty();
         if is_continued && state.continued_runs.insert(earlier.run.clone()) {
             saved.files.continue_run(&earlier.run);
         }
         let id = JobId::new(&earlier.id);
-        state.store(Job { id: earlier.id, stage: earlier.stage, ..new });
+        state.store(EditJob { id: earlier.id, stage: earlier.stage, ..new });
         id
     }
 
-    /// Notes the id of the job for the input with this number. `is_detached`: a later command saves its files.
-    pub fn accept(&self, number: u64, id: &JobId, is_detached: bool) {
+    /// Records the job id for the input with this number. `is_detached` means that a later command will save its files.
+    pub fn on_accepted(&self, number: u64, id: &JobId, is_detached: bool) {
         let state = &mut *locked(&self.0);
-        let Some(job) = state.unsent.remove(&number).map(|job| Job { id: id.to_string(), ..job }) else { return };
+        let Some(job) = state.unsent.remove(&number).map(|job| EditJob { id: id.to_string(), ..job }) else { return };
         if is_detached {
             state.store(job);
         } else {
@@ -187,45 +196,45 @@ impl Edits {
         }
     }
 
-    /// Whether this job stands for a skipped input, so that its files must not be saved again.
+    /// Whether this earlier job was kept for a skipped input, so that its files must not be saved again.
     pub fn is_skipped(&self, job: &JobId) -> bool {
         locked(&self.0).skipped.contains(job.as_str())
     }
 
-    /// Lets `save` save the files of an ended job through `saved`, which must be [that job's](Saved::for_job), and
-    /// records its edits if one of `all` awaits it. `save` returns `None` if the job has failed or was not merged, and
-    /// otherwise the paths that a merge has edited in place.
+    /// Calls `save` to save a finished job's files through `saved`, which must be [that job's](SavedOutputs::for_job),
+    /// and records the edits if one of the trackers in `all` is waiting for the job. `save` returns `None` if the job
+    /// failed or was not merged, and otherwise the paths that the merge edited in place.
     pub fn record<'a>(
-        all: impl IntoIterator<Item = &'a Edits>,
+        all: impl IntoIterator<Item = &'a EditTracker>,
         (id, line): (&JobId, &str),
-        saved: &Saved,
+        saved: &SavedOutputs,
         save: impl FnOnce() -> io::Result<Option<Vec<PathBuf>>>,
     ) -> io::Result<Option<Vec<PathBuf>>> {
-        let take = |edits: &'a Edits| Some((edits, locked(&edits.0).accepted.remove(id.as_str())?));
+        let take = |edits: &'a EditTracker| Some((edits, locked(&edits.0).accepted.remove(id.as_str())?));
         let Some((edits, job)) = all.into_iter().find_map(take) else { return save() };
-        locked(&edits.0).store(Job { stage: Stage::Saving(saved.files.log_id()), ..job.clone() });
+        locked(&edits.0).store(EditJob { stage: SaveStage::Saving(saved.files.log_id()), ..job.clone() });
         let merged = save()?;
-        let stage = merged
-            .as_ref()
-            .map_or(Stage::Awaited, |merged| Stage::Saved(edits_of(&job, merged, line, saved), wall_clock().as_secs()));
-        locked(&edits.0).store(Job { stage, ..job });
+        let stage = merged.as_ref().map_or(SaveStage::Awaited, |merged| {
+            SaveStage::Saved(edits_of(&job, merged, line, saved), wall_clock().as_secs())
+        });
+        locked(&edits.0).store(EditJob { stage, ..job });
         Ok(merged)
     }
 
-    /// Says that the run has submitted all its inputs and has seen the end of each job, unless it is detached.
+    /// Records that the run has submitted all its inputs and, unless it is detached, has seen every job finish.
     pub fn finish(&self) {
         let state = &mut *locked(&self.0);
         if state.is_run_stored {
             state.run.has_ended = true;
-            state.ledger.add(Line::Run(state.run.clone()));
-            state.ledger.compact();
+            state.log.add(EditLogLine::Run(state.run.clone()));
+            state.log.compact();
         }
     }
 
-    /// What the user must know about the skipped and the repeated edits of this batch.
-    pub fn report(&self, batch: &str) -> Report {
+    /// The messages for the user about this batch's skipped and repeated edits.
+    pub fn report(&self, batch: &str) -> SaveReport {
         let state = locked(&self.0);
-        let mut report = Report::default();
+        let mut report = SaveReport::default();
         let start_over = format!("To start over, type `{PROGRAM} batch undo {batch}` and repeat the command");
         if !state.skipped.is_empty() {
             let advice = if state.continued_runs.is_empty() { "" } else { &format!(". {start_over}") };
@@ -235,67 +244,68 @@ impl Edits {
                 state.skipped.len()
             ));
         }
-        if !state.doubtful.is_empty() {
+        if !state.maybe_outdated.is_empty() {
             report.errors.push(format!(
                 "{} may be outdated: they or their jobs' programs have changed since those jobs edited them. {start_over}",
-                some_of(&state.doubtful)
+                format_paths(&state.maybe_outdated)
             ));
         }
         if !state.repeated.is_empty() {
             report.warnings.push(format!(
                 "inputs have changed, so jobs run again on {}, which they had modified before. If that applies an \
                  edit twice, `{PROGRAM} batch undo {batch}` reverts it",
-                some_of(&state.repeated)
+                format_paths(&state.repeated)
             ));
         }
         report
     }
 }
 
-impl State {
-    /// Whether the changes of the `earlier` job stand for those of the `new` one. Notes what the user must be told.
-    fn is_applied(&mut self, earlier: &Job, new: &Job, has_dependencies: bool) -> bool {
-        let Stage::Saved(edits, time) = &earlier.stage else { return false };
-        let is_unfinished = self.past.unfinished_runs.contains(&earlier.run);
-        let updated = self.ledger.runs.get(&earlier.run).and_then(|run| run.updated.as_ref());
+impl EditTrackerState {
+    /// Whether the `earlier` job's changes make the `new` job unnecessary. Also collects the files to warn about.
+    fn is_applied(&mut self, earlier: &EditJob, new: &EditJob, has_dependencies: bool) -> bool {
+        let SaveStage::Saved(edits, time) = &earlier.stage else { return false };
+        let is_unfinished = self.history.unfinished_runs.contains(&earlier.run);
+        let updated = self.log.runs.get(&earlier.run).and_then(|run| run.updated.as_ref());
         let is_update = self.run.updated.is_some();
         let updates_its_batch = is_update && updated == self.run.updated.as_ref();
         if !is_unfinished && !updates_its_batch {
             return false;
         }
-        // An update compares by itself, and a daily job must run again on the next day.
-        let is_recent = !is_update && wall_clock().as_secs() < time + CONTINUED.as_secs();
-        let own = self.past.compare(&earlier.own_inputs, &new.own_inputs);
+        // An update does its own comparison, and a job that is run daily must run again the next day.
+        let is_recent = !is_update && wall_clock().as_secs() < time + RESUME_WINDOW.as_secs();
+        let own = self.history.compare(&earlier.own_inputs, &new.own_inputs);
         let in_place = Vec::from_iter(edits.iter().filter(|edit| edit.is_in_place));
         if in_place.is_empty() {
-            let is_repair = |path: &u64| self.past.named_by_failed.contains(path) && !new.named.contains(path);
-            let shared = self.past.changes.get(&earlier.run);
+            let is_repair = |path: &u64| self.history.named_by_failed.contains(path) && !new.named.contains(path);
+            let shared = self.history.changes.get(&earlier.run);
             return is_recent
                 && !has_dependencies
                 && own.paths().next().is_none()
                 && shared.is_some_and(|changes| changes.paths().all(is_repair))
-                && edits.iter().all(|edit| Version::at(&edit.path).matches(edit.to));
+                && edits.iter().all(|edit| FileVersion::at(&edit.path).matches(edit.to));
         }
-        let found = Vec::from_iter(in_place.iter().map(|edit| self.past.version_after(edit)));
+        let found = Vec::from_iter(in_place.iter().map(|edit| self.history.version_after(edit)));
         let mut both = in_place.iter().zip(&found);
         if both.clone().all(|(edit, found)| found.matches(edit.from)) {
             return false;
         }
         let paths = in_place.iter().map(|edit| edit.path.0.clone());
-        if !both.all(|(edit, found)| self.past.results[&*edit.path].iter().any(|result| result.matches(*found))) {
-            // Otherwise a file that the user has changed is a new input.
+        if !both.all(|(edit, found)| self.history.results[&*edit.path].iter().any(|result| result.matches(*found))) {
+            // A file was changed after the edit. Unless the run was recent, it counts as a new input.
             if is_recent {
-                self.doubtful.extend(paths);
+                self.maybe_outdated.extend(paths);
             }
             return is_recent;
         }
-        let mut changes = [&own].into_iter().chain(self.past.changes.get(&earlier.run));
+        let mut changes = [&own].into_iter().chain(self.history.changes.get(&earlier.run));
         let edits_its_value = in_place.iter().any(|edit| new.targets.iter().any(|it| edit.path.starts_with(&it.0)));
         if is_unfinished {
-            // Such a job may only have overwritten an old result, which its corrected program would change.
+            // A job that did not edit its own input may only have overwritten an old result, which a corrected program
+            // would change.
             let has_new_program = changes.any(|it| new.named.iter().any(|path| it.modified.contains(path)));
             if has_new_program && !edits_its_value {
-                self.doubtful.extend(paths);
+                self.maybe_outdated.extend(paths);
             }
             return true;
         }
@@ -309,35 +319,40 @@ impl State {
         !is_changed
     }
 
-    fn store(&mut self, job: Job) {
+    fn store(&mut self, job: EditJob) {
         if job.run.is_empty() {
             return;
         }
         if !std::mem::replace(&mut self.is_run_stored, true) {
-            self.ledger.add(Line::Run(self.run.clone()));
+            self.log.add(EditLogLine::Run(self.run.clone()));
         }
-        self.ledger.add(Line::Job(job));
+        self.log.add(EditLogLine::Job(job));
     }
 }
 
-impl InputChanges {
+impl SnapshotDiff {
     fn paths(&self) -> impl Iterator<Item = &u64> {
         self.modified.iter().chain(&self.added)
     }
 }
 
-impl Past {
-    /// What is at the path of an edit now. A disk that ignores case also finds a renamed file under its old name.
-    fn version_after(&mut self, edit: &Edit) -> Version {
-        if edit.to == Version::Absent { self.listings.exact_version(&edit.path) } else { Version::at(&edit.path) }
+impl EditHistory {
+    /// The current version at an edit's path. A deleted path is matched exactly, because a case-insensitive disk finds
+    /// a renamed file under its old name.
+    fn version_after(&mut self, edit: &FileEdit) -> FileVersion {
+        if edit.to == FileVersion::Absent {
+            self.listings.exact_version(&edit.path)
+        } else {
+            FileVersion::at(&edit.path)
+        }
     }
 
-    fn compare(&self, old: &Snapshot, new: &Snapshot) -> InputChanges {
-        let untouched = |all: &Snapshot| {
+    fn compare(&self, old: &InputSnapshot, new: &InputSnapshot) -> SnapshotDiff {
+        let untouched = |all: &InputSnapshot| {
             HashMap::<u64, u64>::from_iter(all.iter().copied().filter(|(path, _)| !self.touched.contains(path)))
         };
         let [old, new] = [old, new].map(untouched);
-        InputChanges {
+        SnapshotDiff {
             modified: old
                 .iter()
                 .filter(|(path, content)| new.get(path) != Some(content))
@@ -348,28 +363,29 @@ impl Past {
     }
 }
 
-/// The changes of a job to files and links, or nothing if no later command needs them. `merged`: see
-/// [`Edits::record`].
-fn edits_of(job: &Job, merged: &[PathBuf], line: &str, saved: &Saved) -> Vec<Edit> {
+/// A job's changes to files and symlinks, or nothing if no later command needs them. For `merged`, see
+/// [`EditTracker::record`].
+fn edits_of(job: &EditJob, merged: &[PathBuf], line: &str, saved: &SavedOutputs) -> Vec<FileEdit> {
     let merged: HashSet<&Path> = merged.iter().map(PathBuf::as_path).collect();
-    let here = real(Path::new("."));
-    let replaces_input = |edit: &Edit| {
+    let cwd = canonical(Path::new("."));
+    let replaces_input = |edit: &FileEdit| {
         let is_overwritten = |name: Name| NamedPaths::of(line).is_only_overwritten(&name);
         saved.merging_command.is_none()
-            && edit.from != Version::Absent
+            && edit.from != FileVersion::Absent
             && job.targets.iter().any(|target| edit.path.starts_with(&target.0))
             && saved.earlier_output(&edit.path, edit.to).is_none()
-            && !edit.path.strip_prefix(&here).ok().and_then(Name::of_path).is_some_and(is_overwritten)
+            && !edit.path.strip_prefix(&cwd).ok().and_then(Name::of_path).is_some_and(is_overwritten)
     };
     let mut edits = HashMap::new();
     for change in saved.files.changes() {
-        let first = Edit { path: change.path.clone(), from: change.old, to: change.new, is_in_place: false };
+        let first = FileEdit { path: change.path.clone(), from: change.old, to: change.new, is_in_place: false };
         edits.entry(change.path.0).or_insert(first).to = change.new;
     }
-    let is_of_content =
-        |edit: &Edit| !edit.from.matches(edit.to) && edit.from.content().or(edit.to.content()).is_some();
-    let judge = |edit: Edit| Edit { is_in_place: merged.contains(&*edit.path) || replaces_input(&edit), ..edit };
-    let edits = Vec::from_iter(edits.into_values().filter(is_of_content).map(judge));
+    let changes_content =
+        |edit: &FileEdit| !edit.from.matches(edit.to) && edit.from.content().or(edit.to.content()).is_some();
+    let classify =
+        |edit: FileEdit| FileEdit { is_in_place: merged.contains(&*edit.path) || replaces_input(&edit), ..edit };
+    let edits = Vec::from_iter(edits.into_values().filter(changes_content).map(classify));
     let may_be_resumed = saved.merging_command.is_some() && !saved.is_update;
     if may_be_resumed || edits.iter().any(|edit| edit.is_in_place) { edits } else { Vec::new() }
 }
@@ -378,8 +394,8 @@ fn digest_of(name: &Name) -> u64 {
     digest([name.to_bytes()])
 }
 
-fn snapshot(inputs: &Inputs) -> Snapshot {
+fn snapshot(inputs: &InputFiles) -> InputSnapshot {
     let tree = inputs.compared();
-    let contents = tree.iter().filter_map(|(name, node)| Some((name, Version::of(node).content()?)));
+    let contents = tree.iter().filter_map(|(name, node)| Some((name, FileVersion::of(node).content()?)));
     contents.map(|(name, content)| (digest_of(name), digest([content.hash]))).collect()
 }

@@ -1,5 +1,5 @@
-//! Carries out the plan for one job: first it downloads all files, and then it renames them. If a rename fails, those
-//! before it are reverted, so the project has all of the job's changes or none.
+//! Applies one job's merge plan: it downloads all files first, and then renames them into place. If a rename fails, the
+//! earlier ones are rolled back, so the project gets all of the job's changes or none.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -8,38 +8,38 @@ use std::path::{Path, PathBuf};
 use mutirao_files::local::at;
 use mutirao_files::{FileEntry, Node};
 
-use super::plan::{Plan, Write, merged_mode, stamp_at, starts_with};
-use super::report::Difference;
+use super::plan::{MergePlan, PlannedWrite, merged_mode, stamp_at, starts_with};
+use super::report::MergeDifference;
 use crate::files::incidental::NamedPaths;
 use crate::files::outputs::JobOutputs;
-use crate::files::saved::{Saved, Source};
-use crate::user_files::{Destination, Partial, Retention, Version, delay_exit};
+use crate::files::saved::{FileSource, SavedOutputs};
+use crate::user_files::{Destination, FileVersion, OldVersionPolicy, PartialFile, delay_exit};
 
-/// Why a plan was not carried out. The project is as it was.
-pub(super) enum Abort {
+/// The reason why a merge plan was not applied. The project is unchanged.
+pub(super) enum MergeAbort {
     /// Something has changed on the disk since the plan was made.
-    Obstacle(Difference, PathBuf),
+    Obstacle(MergeDifference, PathBuf),
     Failed(io::Error),
 }
 
-pub(super) struct Commit<'a> {
-    pub plan: &'a Plan,
-    pub saved: &'a Saved,
+pub(super) struct MergeCommit<'a> {
+    pub plan: &'a MergePlan,
+    pub saved: &'a SavedOutputs,
     pub named: &'a NamedPaths,
     pub modes_kept: bool,
 }
 
-impl Commit<'_> {
-    /// Returns the paths that the job has edited in place: a second run of it would start from its own result there.
-    /// `before_changes` is called once nothing else can keep them from being made.
-    pub(super) fn run(&self, outputs: &JobOutputs, before_changes: impl FnOnce()) -> Result<Vec<PathBuf>, Abort> {
-        let mut downloads = self.download(outputs).map_err(Abort::Failed)?;
+impl MergeCommit<'_> {
+    /// Applies the plan, and returns the paths that the job edited in place, where a rerun would start from its own
+    /// result. `before_changes` is called after all checks, just before the first change.
+    pub(super) fn run(&self, outputs: &JobOutputs, before_changes: impl FnOnce()) -> Result<Vec<PathBuf>, MergeAbort> {
+        let mut downloads = self.download(outputs).map_err(MergeAbort::Failed)?;
         let removals = self.plan.removals.iter().map(|it| (&it.path, it.stamp));
         let stamps = removals.chain(self.plan.writes.iter().map(|it| (&it.path, it.stamp)));
         for (path, stamp) in stamps.filter(|(_, stamp)| stamp.is_some_and(|stamp| !stamp.kind.is_dir())) {
-            // The inode numbers of some disks do not last.
+            // Compare only size and time, because inode numbers are not stable on some file systems.
             if stamp_at(path).map(|it| it.size_and_time()) != stamp.map(|it| it.size_and_time()) {
-                return Err(Abort::Obstacle(Difference::Changed, path.clone()));
+                return Err(MergeAbort::Obstacle(MergeDifference::Changed, path.clone()));
             }
         }
         let edits =
@@ -50,32 +50,34 @@ impl Commit<'_> {
         drop(exit);
         if let Err((path, error)) = applied {
             let report = self.saved.files.roll_back();
-            self.saved.note_restored(&report);
+            self.saved.record_restored(&report);
             return Err(match report.failed.first() {
                 Some((stuck, why)) => {
                     let detail =
                         format!("{error}; the job is merged in part, because {stuck:?} cannot be restored: {why}");
-                    Abort::Failed(at(&path)(io::Error::other(detail)))
+                    MergeAbort::Failed(at(&path)(io::Error::other(detail)))
                 }
                 None if matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::DirectoryNotEmpty) => {
-                    Abort::Obstacle(Difference::Blocked, path)
+                    MergeAbort::Obstacle(MergeDifference::Blocked, path)
                 }
-                None => Abort::Failed(at(&path)(error)),
+                None => MergeAbort::Failed(at(&path)(error)),
             });
         }
         let written = self.plan.writes.iter().zip(edits).filter(|(_, is_edit)| *is_edit).map(|(write, _)| &write.path);
         let removed =
-            self.plan.removals.iter().filter(|it| !it.is_own && it.found != Version::Directory).map(|it| &it.path);
+            self.plan.removals.iter().filter(|it| !it.is_own && it.found != FileVersion::Directory).map(|it| &it.path);
         Ok(written.chain(removed).cloned().collect())
     }
 
-    fn download(&self, outputs: &JobOutputs) -> io::Result<HashMap<PathBuf, Partial>> {
+    fn download(&self, outputs: &JobOutputs) -> io::Result<HashMap<PathBuf, PartialFile>> {
         let mut bases = HashMap::new();
         let mut files = Vec::new();
-        for write in self.plan.writes.iter().filter(|write| !write.is_present() && write.renamed.is_none()) {
+        for write in self.plan.writes.iter().filter(|write| !write.is_present() && write.rename_source.is_none()) {
             if let Node::File(file) = write.node {
-                files
-                    .push((Destination::via(write.path.clone(), &write.existing_dir, &file.content.to_string()), file));
+                files.push((
+                    Destination::staged_in(write.path.clone(), &write.existing_dir, &file.content.to_string()),
+                    file,
+                ));
                 bases.insert(&write.path, write.base);
             }
         }
@@ -83,7 +85,7 @@ impl Commit<'_> {
         outputs.download(files, &self.saved.files, &mut |mut partial, file| {
             let path = partial.destination().path.clone();
             let mode = |inherited: Option<u32>, present| match bases[&path] {
-                base @ Version::File(..) => merged_mode(file, base, inherited.unwrap_or(present), self.modes_kept),
+                base @ FileVersion::File(..) => merged_mode(file, base, inherited.unwrap_or(present), self.modes_kept),
                 base => merged_mode(file, base, present, self.modes_kept),
             };
             partial.complete(file.modified, mode)?;
@@ -94,62 +96,63 @@ impl Commit<'_> {
         Ok(downloads)
     }
 
-    /// Whether the job may have made the new version from the old one. Nothing shows that for certain, so only an
-    /// evident overwrite does not count.
-    fn is_edit(&self, write: &Write, download: Option<&Partial>) -> bool {
+    /// Whether the job may have derived the new version from the old one. This cannot be known for certain, so anything
+    /// but an obvious overwrite counts.
+    fn is_edit(&self, write: &PlannedWrite, download: Option<&PartialFile>) -> bool {
         let is_update = self.saved.is_update;
-        if !matches!(write.node, Node::File(_)) || write.base.matches(Version::of(&write.node)) {
+        if !matches!(write.node, Node::File(_)) || write.base.matches(FileVersion::of(&write.node)) {
             return false;
         }
-        let Version::File(old, _) = write.base else {
+        let FileVersion::File(old, _) = write.base else {
             // An update does not send its outputs, so a job never appends to them.
             return !is_update && self.named.is_appended(&write.name);
         };
-        let has_grown = || download.and_then(Partial::hidden).is_some_and(|hidden| starts_with(hidden, old));
+        let has_grown = || download.and_then(PartialFile::hidden).is_some_and(|hidden| starts_with(hidden, old));
         match write.earlier {
             _ if self.named.is_only_overwritten(&write.name) => false,
-            Some(earlier) if earlier.is_edited && earlier.is_of_batch && is_update => false,
-            Some(earlier) if earlier.is_of_command && !earlier.is_edited => {
+            Some(earlier) if earlier.is_edited && earlier.is_same_batch && is_update => false,
+            Some(earlier) if earlier.is_same_command && !earlier.is_edited => {
                 self.named.is_appended(&write.name) || has_grown()
             }
             _ => true,
         }
     }
 
-    /// `edits` has [`Commit::is_edit`] for each write. The error comes with its path.
-    fn apply(&self, downloads: &mut HashMap<PathBuf, Partial>, edits: &[bool]) -> Result<(), (PathBuf, io::Error)> {
+    /// Performs the removals and writes. `edits` has [`MergeCommit::is_edit`] for each write. An error comes with its
+    /// path.
+    fn apply(&self, downloads: &mut HashMap<PathBuf, PartialFile>, edits: &[bool]) -> Result<(), (PathBuf, io::Error)> {
         let files = &self.saved.files;
         let mut trashed = HashMap::new();
         for (index, removal) in self.plan.removals.iter().enumerate().rev() {
             let removed = match removal.found {
-                Version::Directory => files.remove_dir(&removal.path),
-                found => {
-                    files.remove(&removal.path, found, Retention::Trash).map(|kept| _ = trashed.insert(index, kept))
-                }
+                FileVersion::Directory => files.remove_dir(&removal.path),
+                found => files
+                    .remove(&removal.path, found, OldVersionPolicy::Trash)
+                    .map(|kept| _ = trashed.insert(index, kept)),
             };
             removed.map_err(|error| (removal.path.clone(), error))?;
         }
         let consumes_input = self.consumes_input(edits);
         for (write, is_edit) in self.plan.writes.iter().zip(edits) {
-            let Write { path, found, .. } = write;
-            let was_own = write.earlier.is_some_and(|it| it.is_of_batch && (!it.is_edited || self.saved.is_update));
-            let is_own = !consumes_input && (write.base == Version::Absent || was_own);
-            let source = if is_own { Source::Written } else { Source::Input };
-            let new = Version::of(&write.node);
+            let PlannedWrite { path, found, .. } = write;
+            let was_own = write.earlier.is_some_and(|it| it.is_same_batch && (!it.is_edited || self.saved.is_update));
+            let is_own = !consumes_input && (write.base == FileVersion::Absent || was_own);
+            let source = if is_own { FileSource::Written } else { FileSource::Input };
+            let new = FileVersion::of(&write.node);
             let put = |change: &mut dyn FnMut() -> io::Result<()>| {
-                self.saved.put(path, new.content(), source, *found == Version::Absent, change)
+                self.saved.put(path, new.content(), source, *found == FileVersion::Absent, change)
             };
             let written = match &write.node {
-                _ if write.is_present() => self.confirm(write, source),
-                Node::Directory => self.saved.put(path, None, Source::Written, true, || files.create_dir(path)),
+                _ if write.is_present() => self.accept_existing(write, source),
+                Node::Directory => self.saved.put(path, None, FileSource::Written, true, || files.create_dir(path)),
                 Node::Link(text) => put(&mut || files.create_link(text, path)),
                 Node::File(file) => put(&mut || {
-                    let retention = self.retention(write, *is_edit);
-                    let kept = match write.renamed {
+                    let retention = self.old_version_policy(write, *is_edit);
+                    let kept = match write.rename_source {
                         Some(index) => self.rename(write, file, index, &trashed[&index], retention)?,
                         None => files.install(downloads.remove(path).ok_or(ErrorKind::NotFound)?, *found, retention)?,
                     };
-                    self.saved.tell_if_set_aside(path, kept, retention);
+                    self.saved.report_if_set_aside(path, kept, retention);
                     Ok(())
                 }),
             };
@@ -158,55 +161,56 @@ impl Commit<'_> {
         Ok(())
     }
 
-    /// Whether the job removes or replaces a file of the user. After `gzip a`, its output is the only copy of the data,
-    /// so that becomes the user's too, and no update removes it.
+    /// Whether the job removes or replaces one of the user's files. After `gzip a`, for example, the output is the only
+    /// copy of the data, so it is treated as a user file and no update removes it.
     fn consumes_input(&self, edits: &[bool]) -> bool {
-        let replaces_users_file = |(write, is_edit): (&Write, &bool)| {
-            write.base != Version::Absent && (*is_edit || (!write.is_present() && write.earlier.is_none()))
+        let replaces_users_file = |(write, is_edit): (&PlannedWrite, &bool)| {
+            write.base != FileVersion::Absent && (*is_edit || (!write.is_present() && write.earlier.is_none()))
         };
-        self.plan.removals.iter().any(|removal| !removal.is_own && removal.base != Version::Absent)
+        self.plan.removals.iter().any(|removal| !removal.is_own && removal.base != FileVersion::Absent)
             || self.plan.writes.iter().zip(edits).any(replaces_users_file)
     }
 
-    /// Takes what is there already for the job's version.
-    fn confirm(&self, write: &Write, source: Source) -> io::Result<()> {
+    /// Accepts an existing file that already equals the job's version.
+    fn accept_existing(&self, write: &PlannedWrite, source: FileSource) -> io::Result<()> {
         match write.found.content() {
-            None => self.saved.note_current(&write.path),
-            Some(content) if source == Source::Written => self.saved.note_equal(&write.path, content),
+            None => self.saved.mark_current(&write.path),
+            Some(content) if source == FileSource::Written => self.saved.record_unchanged(&write.path, content),
             content => self.saved.put(&write.path, content, source, true, || Ok(()))?,
         }
         let Node::File(file) = &write.node else { return Ok(()) };
         self.set_attributes(&write.path, write.found, write.base, file)
     }
 
-    fn retention(&self, write: &Write, is_edit: bool) -> Retention {
+    fn old_version_policy(&self, write: &PlannedWrite, is_edit: bool) -> OldVersionPolicy {
         match write.earlier {
-            Some(earlier) if earlier.is_edited && earlier.is_of_batch && self.saved.is_update => {
-                Retention::Beside("edited")
+            Some(earlier) if earlier.is_edited && earlier.is_same_batch && self.saved.is_update => {
+                OldVersionPolicy::Beside("edited")
             }
-            Some(earlier) if !earlier.is_edited && !is_edit => Retention::Output,
-            _ => Retention::Trash,
+            Some(earlier) if !earlier.is_edited && !is_edit => OldVersionPolicy::Output,
+            _ => OldVersionPolicy::Trash,
         }
     }
 
-    /// Moves a removed file from the trash to its new name. Returns where the file is that had this name.
+    /// Moves a removed file from the trash to its new name. Returns where the previous file of that name was put.
     fn rename(
         &self,
-        write: &Write,
+        write: &PlannedWrite,
         file: &FileEntry,
         index: usize,
         trashed: &Path,
-        retention: Retention,
+        retention: OldVersionPolicy,
     ) -> io::Result<Option<PathBuf>> {
         let files = &self.saved.files;
         let removal = &self.plan.removals[index];
-        let kept =
-            (write.found != Version::Absent).then(|| files.remove(&write.path, write.found, retention)).transpose()?;
+        let kept = (write.found != FileVersion::Absent)
+            .then(|| files.remove(&write.path, write.found, retention))
+            .transpose()?;
         files.move_in(trashed, &write.path, removal.found)?;
         self.set_attributes(&write.path, removal.found, removal.base, file).map(|()| kept)
     }
 
-    fn set_attributes(&self, path: &Path, found: Version, base: Version, file: &FileEntry) -> io::Result<()> {
+    fn set_attributes(&self, path: &Path, found: FileVersion, base: FileVersion, file: &FileEntry) -> io::Result<()> {
         let mode = found.mode().map(|present| merged_mode(file, base, present, self.modes_kept));
         self.saved.files.set_attributes(path, found, mode, file.modified)
     }

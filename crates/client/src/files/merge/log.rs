@@ -13,29 +13,29 @@ use mutirao_os::create_scratch_dir;
 use mutirao_wire::batch::digest;
 use serde::{Deserialize, Serialize};
 
-use crate::engine::record::LASTING;
+use crate::engine::record::LONG_RESUME_WINDOW;
 use crate::files::incidental::is_cache;
-use crate::files::inputs::Inputs;
+use crate::files::inputs::InputFiles;
 use crate::files::journal;
 use crate::json_lines;
-use crate::user_files::Version;
+use crate::user_files::FileVersion;
 
-/// Paths are escaped as in a listing.
+/// One line of the merge log. Paths are escaped as in a listing.
 #[derive(Deserialize, Serialize)]
-enum Line {
-    /// A command starts or continues the run. It merges all jobs, including those that were merged before.
+enum MergeLogLine {
+    /// A command started or resumed the run. It merges all jobs, including those that were merged before.
     Started,
     Sent {
         fingerprint: u64,
         digest: String,
-        entries: Vec<(String, Version)>,
+        entries: Vec<(String, FileVersion)>,
     },
     Changed {
         path: String,
         job: String,
-        to: Version,
+        to: FileVersion,
     },
-    /// The job was submitted by an earlier command of the run, and so has not seen what the run has changed.
+    /// The job was submitted before the run was resumed, so it has not seen the run's changes.
     Kept {
         job: String,
     },
@@ -47,62 +47,62 @@ enum Line {
 
 struct LastChange {
     job: String,
-    to: Version,
-    /// Whether it came after the files were last sent.
+    to: FileVersion,
+    /// Whether the change came after the files were last sent.
     is_unsent: bool,
 }
 
-/// The state of one run.
+/// The state of one merging run, as recorded in its log.
 #[derive(Default)]
-pub(super) struct Log {
+pub(super) struct MergeLog {
     file: Option<File>,
     path: PathBuf,
-    /// What the jobs got from the project.
-    sent: BTreeMap<Name, Version>,
+    /// The version of each project file that was sent to the jobs.
+    sent: BTreeMap<Name, FileVersion>,
     /// The last change of each path.
     merged: HashMap<Name, LastChange>,
-    /// See [`Line::Kept`].
+    /// The jobs that an earlier command of the run submitted. See [`MergeLogLine::Kept`].
     kept: HashSet<String>,
-    /// The jobs that a retry may repair.
+    /// The failed or postponed jobs, which may still be merged later.
     pub(super) failed: HashSet<String>,
     /// For each changed path, the original version and then those of the jobs.
-    history: BTreeMap<Name, Vec<Version>>,
+    history: BTreeMap<Name, Vec<FileVersion>>,
     /// The digest of each set of inputs, by its fingerprint.
     digests: HashMap<u64, String>,
 }
 
-impl Log {
+impl MergeLog {
     /// The logs for the current directory whose names begin with `prefix`. Expired ones of any name are deleted.
-    pub(super) fn all(prefix: &str) -> impl Iterator<Item = Log> {
+    pub(super) fn all(prefix: &str) -> impl Iterator<Item = MergeLog> {
         let entries = directory().and_then(fs::read_dir).into_iter().flatten().flatten();
         entries.filter_map(move |entry| {
-            if entry.metadata().ok()?.modified().ok()?.elapsed().is_ok_and(|age| age > LASTING) {
+            if entry.metadata().ok()?.modified().ok()?.elapsed().is_ok_and(|age| age > LONG_RESUME_WINDOW) {
                 let _: io::Result<()> = fs::remove_file(entry.path());
                 return None;
             }
-            if entry.file_name().to_str()?.starts_with(prefix) { Log::open(&entry.path()).ok() } else { None }
+            if entry.file_name().to_str()?.starts_with(prefix) { MergeLog::open(&entry.path()).ok() } else { None }
         })
     }
 
     /// Starts or continues the log with this name. Fails if the state directory cannot be written.
-    pub(super) fn start(name: &str) -> io::Result<Log> {
+    pub(super) fn start(name: &str) -> io::Result<MergeLog> {
         let dir = directory()?;
         create_scratch_dir(&dir)?;
-        let mut log = Log::open(&dir.join(name))?;
-        log.add(Line::Started);
+        let mut log = MergeLog::open(&dir.join(name))?;
+        log.add(MergeLogLine::Started);
         Ok(log)
     }
 
-    fn open(path: &Path) -> io::Result<Log> {
+    fn open(path: &Path) -> io::Result<MergeLog> {
         let file = File::options().create(true).read(true).append(true).open(path)?;
-        let mut log = Log { path: path.to_owned(), ..Log::default() };
+        let mut log = MergeLog { path: path.to_owned(), ..MergeLog::default() };
         for line in json_lines::read(&file) {
             log.apply(line?);
         }
-        Ok(Log { file: Some(file), ..log })
+        Ok(MergeLog { file: Some(file), ..log })
     }
 
-    /// Deletes the log. If a retry needs it, it gets a name under which no run continues it.
+    /// Deletes the log. If failed jobs may still be retried, it is renamed instead, so that no run resumes it.
     pub(super) fn finish(&mut self) {
         if self.file.take().is_some() {
             let name = format!("failed-{}", self.path.file_name().unwrap_or_default().display());
@@ -114,31 +114,31 @@ impl Log {
         }
     }
 
-    pub(super) fn note_sent(&mut self, inputs: &Inputs, digest: String) {
+    pub(super) fn record_sent(&mut self, inputs: &InputFiles, digest: String) {
         // An input such as `../a.csv` arrives as `a.csv`, which is a different file in the project.
         let is_in_project = |name| inputs.source_of(name).is_some_and(|(input, _)| Name::of_path(input).is_some());
         let entries = inputs.scan.tree.iter().filter(|(name, _)| is_in_project(name));
-        let entries = entries.map(|(name, node)| (escape(name), Version::of(node))).collect();
-        self.add(Line::Sent { fingerprint: fingerprint(&versions(inputs)), digest, entries });
+        let entries = entries.map(|(name, node)| (escape(name), FileVersion::of(node))).collect();
+        self.add(MergeLogLine::Sent { fingerprint: fingerprint(&versions(inputs)), digest, entries });
     }
 
-    pub(super) fn note_change(&mut self, name: &Name, job: &str, to: Version) {
+    pub(super) fn record_change(&mut self, name: &Name, job: &str, to: FileVersion) {
         if self.merged.get(name).is_none_or(|last| last.to != to || !last.is_unsent) {
-            self.add(Line::Changed { path: escape(name), job: job.to_owned(), to });
+            self.add(MergeLogLine::Changed { path: escape(name), job: job.to_owned(), to });
         }
     }
 
-    pub(super) fn note_kept(&mut self, job: &str) {
-        self.add(Line::Kept { job: job.to_owned() });
+    pub(super) fn record_kept(&mut self, job: &str) {
+        self.add(MergeLogLine::Kept { job: job.to_owned() });
     }
 
-    pub(super) fn note_end(&mut self, job: &str, is_ok: bool) {
+    pub(super) fn record_end(&mut self, job: &str, is_ok: bool) {
         if !is_ok || self.failed.contains(job) {
-            self.add(Line::Ended { job: job.to_owned(), is_ok });
+            self.add(MergeLogLine::Ended { job: job.to_owned(), is_ok });
         }
     }
 
-    fn add(&mut self, line: Line) {
+    fn add(&mut self, line: MergeLogLine) {
         if let Some(Err(error)) = self.file.as_mut().map(|file| file.write_all(&json_lines::line(&line)?)) {
             warn_unrecorded(&error);
             self.file = None;
@@ -146,34 +146,34 @@ impl Log {
         self.apply(line);
     }
 
-    fn apply(&mut self, line: Line) {
+    fn apply(&mut self, line: MergeLogLine) {
         match line {
-            Line::Started => {
+            MergeLogLine::Started => {
                 self.sent.clear();
                 self.merged.values_mut().for_each(|change| change.is_unsent = false);
                 self.kept.clear();
                 self.failed.clear();
             }
-            Line::Sent { fingerprint, digest, entries } => {
+            MergeLogLine::Sent { fingerprint, digest, entries } => {
                 self.digests.insert(fingerprint, digest);
                 for (name, version) in entries.iter().filter_map(|(path, it)| Some((unescape(path)?, *it))) {
                     self.sent.entry(name).or_insert(version);
                 }
             }
-            Line::Changed { path, job, to } => {
+            MergeLogLine::Changed { path, job, to } => {
                 let Some(name) = unescape(&path) else { return };
                 let original = self.sent_at(&name);
                 self.history.entry(name.clone()).or_insert_with(|| vec![original]).push(to);
                 self.merged.insert(name, LastChange { job, to, is_unsent: true });
             }
-            Line::Kept { job } => _ = self.kept.insert(job),
-            Line::Ended { job, is_ok: true } => _ = self.failed.remove(&job),
-            Line::Ended { job, is_ok: false } => _ = self.failed.insert(job),
+            MergeLogLine::Kept { job } => _ = self.kept.insert(job),
+            MergeLogLine::Ended { job, is_ok: true } => _ = self.failed.remove(&job),
+            MergeLogLine::Ended { job, is_ok: false } => _ = self.failed.insert(job),
         }
     }
 
-    fn sent_at(&self, name: &Name) -> Version {
-        self.sent.get(name).copied().unwrap_or(Version::Absent)
+    fn sent_at(&self, name: &Name) -> FileVersion {
+        self.sent.get(name).copied().unwrap_or(FileVersion::Absent)
     }
 
     /// The inputs with this name or below it, each directory before its entries.
@@ -182,21 +182,21 @@ impl Log {
     }
 
     /// The version that a job has started from.
-    pub(super) fn base(&self, name: &Name, job: &str) -> Version {
+    pub(super) fn base(&self, name: &Name, job: &str) -> FileVersion {
         match self.history.get(name) {
             Some(history) if self.kept.contains(job) => history[0],
             _ => self.sent_at(name),
         }
     }
 
-    /// What another job has put at a path without this one seeing it.
-    pub(super) fn rival(&self, name: &Name, job: &str) -> Option<Version> {
+    /// The version that another job wrote at this path, if `job` did not see it.
+    pub(super) fn concurrent_change(&self, name: &Name, job: &str) -> Option<FileVersion> {
         let last = self.merged.get(name)?;
         (last.job != job && (last.is_unsent || self.kept.contains(job))).then_some(last.to)
     }
 
-    /// Whether the last change of a path was to this version, by an attempt of this job.
-    pub(super) fn has_put(&self, name: &Name, job: &str, version: Version) -> bool {
+    /// Whether the last change to a path was an attempt of this job writing this version.
+    pub(super) fn was_written_by(&self, name: &Name, job: &str, version: FileVersion) -> bool {
         self.merged.get(name).is_some_and(|last| last.job == job && last.to.matches(version))
     }
 
@@ -205,11 +205,11 @@ impl Log {
     }
 
     /// The digest that these inputs had when the run sent them, if only its own jobs have changed them since.
-    pub(super) fn original_digest(&self, inputs: &Inputs) -> Option<String> {
+    pub(super) fn original_digest(&self, inputs: &InputFiles) -> Option<String> {
         let mut all = versions(inputs);
         for top in inputs.named.keys() {
             for (name, history) in self.history.range(top..).take_while(|(it, _)| *it == top || it.is_below(top)) {
-                let now = all.entry(name.clone()).or_insert(Version::Absent);
+                let now = all.entry(name.clone()).or_insert(FileVersion::Absent);
                 if history[1..].iter().any(|it| it.matches(*now)) && !name.to_path().is_ok_and(|it| is_cache(&it)) {
                     *now = history[0];
                 }
@@ -227,11 +227,11 @@ fn directory() -> io::Result<PathBuf> {
     Ok(journal::location()?.with_extension("merges"))
 }
 
-fn versions(inputs: &Inputs) -> BTreeMap<Name, Version> {
-    inputs.compared().iter().map(|(name, node)| (name.clone(), Version::of(node))).collect()
+fn versions(inputs: &InputFiles) -> BTreeMap<Name, FileVersion> {
+    inputs.compared().iter().map(|(name, node)| (name.clone(), FileVersion::of(node))).collect()
 }
 
-fn fingerprint(all: &BTreeMap<Name, Version>) -> u64 {
-    let present = all.iter().filter(|(_, version)| **version != Version::Absent);
+fn fingerprint(all: &BTreeMap<Name, FileVersion>) -> u64 {
+    let present = all.iter().filter(|(_, version)| **version != FileVersion::Absent);
     digest(present.map(|(name, version)| serde_json::json!([escape(name), version]).to_string()))
 }

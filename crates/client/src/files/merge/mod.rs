@@ -1,11 +1,11 @@
-//! Applies what each job has done in its private directory to the current directory, for `each --output .`.
+//! Merges the changes that each job made in its private directory into the current directory, for `each --output .`.
 //!
-//! A successful job is merged wholly or not at all, and of a failed one only the new files are. The files of a job that
-//! cannot be merged go to [`CONFLICTS`]. Results are untrusted: nothing is changed in `.git`, or behind a link that a job
-//! has made.
+//! A successful job is merged completely or not at all. For a failed job, only new files are merged. The files of a job
+//! that cannot be merged go to [`CONFLICTS`]. Results are untrusted: nothing is changed in `.git`, or through a symlink
+//! that a job created.
 //!
 //! ```text
-//!   plan     what to do to each path, and what is in the way;  commit: does that
+//!   plan     decides what to do with each path, and finds conflicts;  commit: applies the plan
 //!   log      what the run has sent and changed
 //!   report   how the result differs from that of a local loop
 //! ```
@@ -26,72 +26,73 @@ use mutirao_files::{Name, Node, Tree};
 use mutirao_wire::JobId;
 use mutirao_wire::batch::digest;
 
-use self::commit::{Abort, Commit};
-use self::log::Log;
-use self::plan::{Plan, Planner};
-use self::report::{Difference, Differences};
-use super::Report;
+use self::commit::{MergeAbort, MergeCommit};
+use self::log::MergeLog;
+use self::plan::{MergePlan, MergePlanner};
+use self::report::{MergeDifference, MergeDifferences};
+use super::SaveReport;
 use super::incidental::NamedPaths;
-use super::inputs::Inputs;
+use super::inputs::InputFiles;
 use super::outputs::JobOutputs;
-use super::saved::Saved;
-use crate::engine::saving::{folder_of, left_behind};
-use crate::user_files::{Version, locked};
+use super::saved::SavedOutputs;
+use crate::engine::saving::{folder_of, left_behind_message};
+use crate::user_files::{FileVersion, locked};
 
-/// The merge of one run. The threads that submit and collect share it.
+/// The merge state of one run, shared by the submitting and collecting threads.
 #[derive(Default)]
-pub struct Merge {
-    /// The start of the name of its log, which identifies the command.
+pub struct OutputMerge {
+    /// The prefix of the log's name, which identifies the command.
     prefix: OnceLock<String>,
-    /// It is not locked during downloads, so that these do not delay submissions.
-    log: Mutex<Log>,
-    differences: Mutex<Differences>,
+    /// The merge log. It is unlocked during downloads, so that they do not delay submissions.
+    log: Mutex<MergeLog>,
+    differences: Mutex<MergeDifferences>,
 }
 
-/// An ended job.
-pub struct Ended<'a> {
+/// A finished job whose changes are to be merged.
+pub struct JobToMerge<'a> {
     pub id: &'a JobId,
     pub is_ok: bool,
-    /// Its shell command line.
+    /// The job's shell command line.
     pub line: &'a str,
     pub outputs: &'a JobOutputs,
 }
 
-impl Merge {
+impl OutputMerge {
     /// The merges of the interrupted and failed runs in the current directory.
-    pub fn earlier() -> impl Iterator<Item = Merge> {
-        Log::all("").map(|log| Merge { log: Mutex::new(log), ..Merge::default() })
+    pub fn load_unfinished() -> impl Iterator<Item = OutputMerge> {
+        MergeLog::all("").map(|log| OutputMerge { log: Mutex::new(log), ..OutputMerge::default() })
     }
 
-    /// The digests that these inputs had in interrupted runs of this `command`, if only the jobs of such a run have
-    /// changed them since. Call it before [`Merge::start`], so that this run can be found in the same way.
-    pub fn original_digests(&self, command: &str, inputs: &Inputs) -> Vec<String> {
+    /// The digests that these inputs had in interrupted runs of this `command`, if only that run's jobs have changed
+    /// them since. Call this before [`OutputMerge::start`], so that this run can be found in the same way.
+    pub fn original_digests(&self, command: &str, inputs: &InputFiles) -> Vec<String> {
         let prefix = self.prefix.get_or_init(|| format!("{:016x}-", digest([command])));
-        Log::all(prefix).filter_map(|log| log.original_digest(inputs)).collect()
+        MergeLog::all(prefix).filter_map(|log| log.original_digest(inputs)).collect()
     }
 
     /// Starts or continues the run with this id. `shared` are the inputs of all jobs, which `digest` identifies.
-    pub fn start(&self, run: &str, shared: &Inputs, digest: &str) {
+    pub fn start(&self, run: &str, shared: &InputFiles, digest: &str) {
         let mut log = locked(&self.log);
         let name = self.prefix.get().cloned().unwrap_or_default() + run;
-        *log = Log::start(&name).inspect_err(log::warn_unrecorded).unwrap_or_default();
-        log.note_sent(shared, digest.to_owned());
+        *log = MergeLog::start(&name).inspect_err(log::warn_unrecorded).unwrap_or_default();
+        log.record_sent(shared, digest.to_owned());
     }
 
-    /// Notes the inputs of one job. If the run has edited them, they keep their digest, so the job is not repeated.
-    pub fn add_inputs(&self, own: &mut Inputs) {
+    /// Records one job's inputs. If this run edited them, they keep their original digest, so that the job is not
+    /// repeated.
+    pub fn add_inputs(&self, own: &mut InputFiles) {
         own.original_digest = locked(&self.log).original_digest(own);
-        locked(&self.log).note_sent(own, own.digest());
+        locked(&self.log).record_sent(own, own.digest());
     }
 
-    /// Notes a job that an earlier command of the run has submitted.
+    /// Records a job that was submitted before the run was resumed.
     pub fn keep(&self, job: &JobId) {
-        locked(&self.log).note_kept(job.as_str());
+        locked(&self.log).record_kept(job.as_str());
     }
 
     /// Leaves a job for a later command to merge.
     pub fn postpone(&self, job: &JobId) {
-        locked(&self.log).note_end(job.as_str(), false);
+        locked(&self.log).record_end(job.as_str(), false);
     }
 
     /// Whether this job has failed in the run or was postponed, and has not been merged since.
@@ -99,20 +100,20 @@ impl Merge {
         locked(&self.log).failed.contains(job.as_str())
     }
 
-    /// Call it when the run will not be continued.
+    /// Closes the log of a run that will not be resumed.
     pub fn finish(&self) {
         locked(&self.log).finish();
     }
 
-    /// Merges a job through `saved`, which must be [that job's](Saved::for_job). Returns the paths that it has edited in
-    /// place, or `None` if it has failed or cannot be merged; the [report](Merge::report) then says why. After an error,
-    /// the project has none of its changes.
-    pub fn apply(&self, job: &Ended<'_>, saved: &Saved) -> io::Result<Option<Vec<PathBuf>>> {
-        let Ended { id, is_ok, outputs, .. } = *job;
+    /// Merges a job through `saved`, which must be [that job's](SavedOutputs::for_job). Returns the paths that it has
+    /// edited in place, or `None` if it has failed or cannot be merged; the [report](OutputMerge::report) then says
+    /// why. After an error, the project has none of its changes.
+    pub fn apply(&self, job: &JobToMerge<'_>, saved: &SavedOutputs) -> io::Result<Option<Vec<PathBuf>>> {
+        let JobToMerge { id, is_ok, outputs, .. } = *job;
         if !is_ok {
-            locked(&self.log).note_end(id.as_str(), false);
+            locked(&self.log).record_end(id.as_str(), false);
             // Any file of an earlier update may be this job's last good output.
-            saved.spare(Path::new("."));
+            saved.protect(Path::new("."));
         }
         let mut tree = match outputs.tree() {
             Err(error) if error.kind() == ErrorKind::NotFound && !is_ok => return Ok(None),
@@ -124,33 +125,33 @@ impl Merge {
         let attached = Attached::of(&outputs.result).unwrap_or_default();
         let deleted = self.deleted_by(job, &attached, &mut tree)?;
         let named = &NamedPaths::of(job.line);
-        let plan = &Planner::new(self, job, saved, named, attached.modes_kept).plan(&mut tree, deleted)?;
-        let lost = left_behind(outputs);
+        let plan = &MergePlanner::new(self, job, saved, named, attached.modes_kept).plan(&mut tree, deleted)?;
+        let lost = left_behind_message(outputs);
         let mut obstacles = Vec::from_iter(plan.differences.iter().filter(|(it, _)| it.is_obstacle()).cloned());
         let mut edited = None;
         if obstacles.is_empty() && (lost.is_none() || !is_ok) {
-            match (Commit { plan, saved, named, modes_kept: attached.modes_kept })
-                .run(outputs, || self.note_changes(id, plan))
+            match (MergeCommit { plan, saved, named, modes_kept: attached.modes_kept })
+                .run(outputs, || self.log_changes(id, plan))
             {
                 Ok(paths) => edited = Some(paths),
-                Err(Abort::Obstacle(difference, path)) => obstacles.push((difference, path)),
-                Err(Abort::Failed(error)) => return Err(error),
+                Err(MergeAbort::Obstacle(difference, path)) => obstacles.push((difference, path)),
+                Err(MergeAbort::Failed(error)) => return Err(error),
             }
         }
         if edited.is_some() {
-            self.note_merged(plan, &attached);
+            self.record_merged(plan, &attached);
         } else if is_ok {
-            obstacles.into_iter().for_each(|(difference, path)| self.note(difference, path));
+            obstacles.into_iter().for_each(|(difference, path)| self.add_difference(difference, path));
             self.reject(job, &tree, saved)?;
         }
         if is_ok && edited.is_some() {
-            locked(&self.log).note_end(id.as_str(), true);
+            locked(&self.log).record_end(id.as_str(), true);
         }
         lost.map_or(Ok(if is_ok { edited } else { None }), |text| Err(io::Error::other(text)))
     }
 
-    /// The inputs that a job has deleted, without what was below them. A long list is one of its `outputs`.
-    fn deleted_by(&self, job: &Ended<'_>, attached: &Attached, outputs: &mut Tree) -> io::Result<Vec<Name>> {
+    /// The topmost inputs that a job has deleted. A long list arrives as a file among its `outputs`.
+    fn deleted_by(&self, job: &JobToMerge<'_>, attached: &Attached, outputs: &mut Tree) -> io::Result<Vec<Name>> {
         let list = outputs.remove(&aside(DELETED_FILE));
         match (attached.deleted(), list) {
             _ if !job.is_ok => Ok(Vec::new()),
@@ -162,48 +163,52 @@ impl Merge {
                 names.ok_or_else(|| io::Error::other("its list of deleted files is damaged"))
             }
             (None, _) => {
-                self.note(Difference::DeletionsUnknown, job.id.as_str().into());
+                self.add_difference(MergeDifference::DeletionsUnknown, job.id.as_str().into());
                 Ok(Vec::new())
             }
         }
     }
 
     /// Logs the changes before they are made, so that a killed client leaves none unrecorded.
-    fn note_changes(&self, job: &JobId, plan: &Plan) {
+    fn log_changes(&self, job: &JobId, plan: &MergePlan) {
         let mut log = locked(&self.log);
         for removal in &plan.removals {
-            log.note_change(&removal.name, job.as_str(), Version::Absent);
+            log.record_change(&removal.name, job.as_str(), FileVersion::Absent);
         }
         for write in plan.writes.iter().filter(|write| !write.is_present() || write.node != Node::Directory) {
-            log.note_change(&write.name, job.as_str(), Version::of(&write.node));
+            log.record_change(&write.name, job.as_str(), FileVersion::of(&write.node));
         }
     }
 
-    /// Notes what the user must be told of a job that was merged.
-    fn note_merged(&self, plan: &Plan, attached: &Attached) {
+    /// Records the differences to report for a merged job.
+    fn record_merged(&self, plan: &MergePlan, attached: &Attached) {
         let mut is_trashed = Vec::from_iter(plan.removals.iter().map(|it| it.found.mode().is_some() && !it.is_own));
-        plan.writes.iter().filter_map(|write| write.renamed).for_each(|index| is_trashed[index] = false);
+        plan.writes.iter().filter_map(|write| write.rename_source).for_each(|index| is_trashed[index] = false);
         let trashed = plan.removals.iter().zip(is_trashed).filter(|(_, is_trashed)| *is_trashed);
-        trashed.for_each(|(removal, _)| self.note(Difference::Trashed, removal.path.clone()));
-        plan.differences.iter().for_each(|(difference, path)| self.note(*difference, path.clone()));
+        trashed.for_each(|(removal, _)| self.add_difference(MergeDifference::Trashed, removal.path.clone()));
+        plan.differences.iter().for_each(|(difference, path)| self.add_difference(*difference, path.clone()));
         let with_mode = attached.directory_with_mode.as_deref().and_then(unescape).and_then(|it| it.to_path().ok());
         let is_skipped = |dir: &PathBuf| plan.differences.iter().any(|(_, skipped)| dir.starts_with(skipped));
-        with_mode.filter(|dir| !is_skipped(dir)).into_iter().for_each(|dir| self.note(Difference::DirectoryMode, dir));
+        with_mode
+            .filter(|dir| !is_skipped(dir))
+            .into_iter()
+            .for_each(|dir| self.add_difference(MergeDifference::DirectoryMode, dir));
     }
 
     /// Saves the files of a job that cannot be merged in its folder of [`CONFLICTS`].
-    fn reject(&self, job: &Ended<'_>, outputs: &Tree, saved: &Saved) -> io::Result<()> {
+    fn reject(&self, job: &JobToMerge<'_>, outputs: &Tree, saved: &SavedOutputs) -> io::Result<()> {
         locked(&self.differences).rejected += 1;
         let folder = Name::of_path(&folder_of(Path::new(CONFLICTS), job.id)).ok_or(ErrorKind::InvalidFilename)?;
         job.outputs.save_entries(Path::new("."), saved, outputs.iter().map(|(name, node)| (folder.join(name), node)))
     }
 
-    fn note(&self, difference: Difference, path: PathBuf) {
+    fn add_difference(&self, difference: MergeDifference, path: PathBuf) {
         locked(&self.differences).add(difference, path);
     }
 
-    /// How the result differs from that of a local loop. `batch` is the name of the run's batch.
-    pub fn report(&self, batch: &str) -> Report {
+    /// Reports how the merged result differs from running the commands in a local loop. `batch` is the name of the
+    /// run's batch.
+    pub fn report(&self, batch: &str) -> SaveReport {
         locked(&self.differences).report(batch)
     }
 }

@@ -1,5 +1,5 @@
-//! Takes outputs from a transfer, and writes them to streams or to the hidden files that then replace the user's. A
-//! large download that was interrupted is continued the next time.
+//! Sinks that write downloaded outputs to streams, or to hidden temporary files that then replace the user's files. An
+//! interrupted large download is resumed the next time.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -10,25 +10,26 @@ use mutirao_files::local::at;
 use mutirao_files::store::BATCH_OBJECTS;
 use mutirao_files::{FileEntry, Hasher, LARGE, Object, pass_on};
 
-use super::saved::Saved;
-use crate::user_files::{Destination, Partial, UserFiles};
+use super::saved::SavedOutputs;
+use crate::user_files::{Destination, PartialFile, UserFiles};
 
-/// Lets `write` fill a hidden file, which then gets the name `path`. `source` tells it from what other commands write.
+/// Lets `write` fill a hidden file, which is then renamed to `path`. `source` distinguishes it from other commands'
+/// hidden files.
 pub fn replace(
     path: &Path,
     source: &str,
-    saved: &Saved,
+    saved: &SavedOutputs,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> io::Result<()> {
     replace_as_of(None, path, source, saved, write)
 }
 
-/// Like [`replace`], for content that was `written` at this time: see [`Saved::install`].
+/// Like [`replace`], for content that was `written` at this time: see [`SavedOutputs::install`].
 pub(super) fn replace_as_of(
     written: Option<i64>,
     path: &Path,
     source: &str,
-    saved: &Saved,
+    saved: &SavedOutputs,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut partial = saved.files.begin(Destination::of(path, source), 0).map_err(at(path))?;
@@ -37,34 +38,34 @@ pub(super) fn replace_as_of(
     completed.and_then(|()| saved.install(partial, written)).map_err(at(path))
 }
 
-/// Adds the executable bit for whoever may read.
+/// Adds execute permission wherever the mode has read permission.
 pub(super) fn executable(mode: u32) -> u32 {
     mode | ((mode & 0o444) >> 2)
 }
 
-/// Takes a file once it has all its bytes.
-pub(super) type Finish<'a> = &'a mut dyn FnMut(Partial, &FileEntry) -> io::Result<()>;
+/// A callback that receives each completely downloaded file.
+pub(super) type OnFileComplete<'a> = &'a mut dyn FnMut(PartialFile, &FileEntry) -> io::Result<()>;
 
-/// Writes some files, one after the other.
-pub(super) struct Saver<'a> {
+/// Writes downloaded files to disk, one after another.
+pub(super) struct FileSink<'a> {
     user_files: &'a UserFiles,
-    finish: Finish<'a>,
+    finish: OnFileComplete<'a>,
     files: VecDeque<(Destination, FileEntry)>,
     has_hashes: bool,
-    /// The first of them, if its transfer was cut.
-    begun: Option<Partial>,
-    /// Those that could not be written.
+    /// The partial download of the first file, if its transfer was interrupted.
+    interrupted: Option<PartialFile>,
+    /// The files that could not be written.
     failed: Vec<(Destination, FileEntry, io::Error)>,
 }
 
-impl<'a> Saver<'a> {
+impl<'a> FileSink<'a> {
     pub(super) fn new(
         files: Vec<(Destination, FileEntry)>,
         has_hashes: bool,
         user_files: &'a UserFiles,
-        finish: Finish<'a>,
-    ) -> Saver<'a> {
-        Saver { user_files, finish, files: files.into(), has_hashes, begun: None, failed: Vec::new() }
+        finish: OnFileComplete<'a>,
+    ) -> FileSink<'a> {
+        FileSink { user_files, finish, files: files.into(), has_hashes, interrupted: None, failed: Vec::new() }
     }
 
     /// The size of the files that are still to be saved.
@@ -72,22 +73,22 @@ impl<'a> Saver<'a> {
         self.files.iter().map(|(_, file)| file.content.size).sum()
     }
 
-    /// Writes the first file. The outer error is that of the transfer, and the inner one that of the disk.
+    /// Writes the first queued file. The outer error is a transfer error, and the inner one a disk error.
     fn write(&mut self, (object, from): Part, bytes: &mut dyn Read) -> io::Result<io::Result<()>> {
         let (destination, entry) = &self.files[0];
         let begin = || self.user_files.begin(destination.clone(), from);
-        let mut partial = match self.begun.take().map_or_else(begin, Ok) {
+        let mut partial = match self.interrupted.take().map_or_else(begin, Ok) {
             Ok(begun) => begun,
             Err(error) => return Ok(Err(error)),
         };
-        match pass_on(bytes.take(object.size - partial.size()), |piece| partial.write_all(piece)) {
-            Err(cut) => {
-                self.begun = Some(partial);
-                Err(cut)
+        match pass_on(bytes.take(object.size - partial.size()), |chunk| partial.write_all(chunk)) {
+            Err(transfer_error) => {
+                self.interrupted = Some(partial);
+                Err(transfer_error)
             }
             Ok(Err(error)) => Ok(Err(error)),
             Ok(Ok(())) => match object.check(partial.content()) {
-                // What has gone into a pipe cannot be taken back.
+                // Data written to a stream cannot be retracted, so a wrong hash is final there.
                 Err(wrong) if self.has_hashes && destination.is_stream() => Ok(Err(wrong)),
                 Err(wrong) if self.has_hashes => Err(wrong),
                 _ => Ok((self.finish)(partial, entry)),
@@ -95,20 +96,21 @@ impl<'a> Saver<'a> {
         }
     }
 
-    /// Queues the files again for which the disk had no room, if old outputs could be evicted. Returns whether it has.
+    /// Requeues the files that failed on a full disk, if old outputs could be evicted. Returns whether it did.
     pub(super) fn retry_after_evicting(&mut self) -> bool {
-        let lacks_room =
+        let is_disk_full =
             |(.., error): &(_, _, io::Error)| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
-        let may_retry = self.failed.iter().any(lacks_room) && self.user_files.make_room(true);
+        let may_retry = self.failed.iter().any(is_disk_full) && self.user_files.free_space(true);
         if may_retry {
-            self.files.extend(self.failed.extract_if(.., |failed| lacks_room(failed)).map(|(to, file, _)| (to, file)));
+            self.files
+                .extend(self.failed.extract_if(.., |failed| is_disk_full(failed)).map(|(to, file, _)| (to, file)));
         }
         may_retry
     }
 
     /// Fails if any file could not be written. A closed pipe is reported only if nothing else has failed.
     pub(super) fn end(mut self) -> io::Result<()> {
-        if let Some(partial) = self.begun.take().filter(|partial| partial.size() > 0)
+        if let Some(partial) = self.interrupted.take().filter(|partial| partial.size() > 0)
             && self.files[0].1.content.size >= LARGE
         {
             partial.keep();
@@ -124,14 +126,14 @@ impl<'a> Saver<'a> {
     }
 }
 
-impl Sink for Saver<'_> {
+impl Sink for FileSink<'_> {
     fn wanted(&mut self) -> io::Result<Vec<Part>> {
         let part_of = |(destination, file): &(Destination, FileEntry)| {
             let written = if file.content.size >= LARGE { destination.written() } else { 0 };
             (file.content, if written < file.content.size { written } else { 0 })
         };
         let mut parts = Vec::from_iter(self.files.iter().take(BATCH_OBJECTS).map(part_of));
-        if let Some(((_, from), begun)) = parts.first_mut().zip(self.begun.as_ref()) {
+        if let Some(((_, from), begun)) = parts.first_mut().zip(self.interrupted.as_ref()) {
             *from = begun.size();
         }
         Ok(parts)
@@ -142,7 +144,7 @@ impl Sink for Saver<'_> {
         let (destination, file) = self.files.pop_front().ok_or(ErrorKind::NotFound)?;
         match written {
             Ok(()) => {}
-            // Nobody wants the rest of this transfer.
+            // The reader has closed the pipe and no other file is left, so abort the transfer.
             Err(error) if error.kind() == ErrorKind::BrokenPipe && self.files.is_empty() && self.failed.is_empty() => {
                 return Err(error);
             }
@@ -153,30 +155,30 @@ impl Sink for Saver<'_> {
 }
 
 /// Writes one object to a stream.
-pub(super) struct Streaming<'a> {
+pub(super) struct StreamSink<'a> {
     object: Object,
     has_hash: bool,
     out: &'a mut dyn Write,
     hasher: Hasher,
 }
 
-impl<'a> Streaming<'a> {
-    pub(super) fn new(object: Object, has_hash: bool, out: &'a mut dyn Write) -> Streaming<'a> {
-        Streaming { object, has_hash, out, hasher: Hasher::new() }
+impl<'a> StreamSink<'a> {
+    pub(super) fn new(object: Object, has_hash: bool, out: &'a mut dyn Write) -> StreamSink<'a> {
+        StreamSink { object, has_hash, out, hasher: Hasher::new() }
     }
 
-    /// Fails if what was written is not the object.
+    /// Fails if the written data does not match the object's hash.
     pub(super) fn end(self) -> io::Result<()> {
         if self.has_hash { self.object.check(self.hasher.finish()) } else { Ok(()) }
     }
 }
 
-impl Sink for Streaming<'_> {
+impl Sink for StreamSink<'_> {
     fn wanted(&mut self) -> io::Result<Vec<Part>> {
         Ok(Vec::from_iter((self.hasher.size < self.object.size).then_some((self.object, self.hasher.size))))
     }
 
     fn take(&mut self, (object, from): Part, bytes: &mut dyn Read) -> io::Result<()> {
-        pass_on(bytes.take(object.size - from), |piece| self.out.write_all(piece).map(|()| self.hasher.update(piece)))?
+        pass_on(bytes.take(object.size - from), |chunk| self.out.write_all(chunk).map(|()| self.hasher.update(chunk)))?
     }
 }

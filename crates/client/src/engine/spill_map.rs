@@ -1,5 +1,5 @@
-//! Keeps any number of values in a limited amount of memory. What does not fit goes to temporary files, which have no
-//! name and vanish with the process. If these cannot be written, the values stay in memory.
+//! A map and a queue that use bounded memory by spilling to anonymous temporary files. If those cannot be written, the
+//! values stay in memory.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,44 +12,45 @@ use mutirao_wire::JobId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The most bytes that a shelf keeps in memory.
-const IN_MEMORY: usize = 2 << 20;
+/// The maximum number of bytes that a map keeps in memory.
+const MAX_MEMORY_BYTES: usize = 2 << 20;
 
-/// What a value in memory costs beside its own bytes.
+/// The memory overhead of each value, in bytes.
 const OVERHEAD: usize = 64;
 
 /// The size of an entry of the index: the position and the length of a value.
-const ENTRY: u64 = 16;
+const INDEX_ENTRY_BYTES: u64 = 16;
 
-/// Values under numbers. The numbers should be dense, because the index on disk has room for all up to the highest.
+/// A map from numbers to values that spills to disk. The numbers should be dense, because the on-disk index has a slot
+/// for each up to the highest.
 #[derive(Debug)]
-pub struct Shelf<T> {
+pub struct SpillMap<T> {
     memory: BTreeMap<u64, Box<[u8]>>,
     bytes: usize,
-    disk: Option<Disk>,
+    disk: Option<SpillFiles>,
     values: PhantomData<T>,
 }
 
 #[derive(Debug)]
-struct Disk {
+struct SpillFiles {
     index: File,
     data: File,
     /// How many values were written and not taken yet.
     count: u64,
 }
 
-impl<T> Default for Shelf<T> {
+impl<T> Default for SpillMap<T> {
     fn default() -> Self {
-        Shelf { memory: BTreeMap::new(), bytes: 0, disk: None, values: PhantomData }
+        SpillMap { memory: BTreeMap::new(), bytes: 0, disk: None, values: PhantomData }
     }
 }
 
-impl<T: Serialize + DeserializeOwned> Shelf<T> {
-    /// Keeps a value, in place of an earlier one with this number.
+impl<T: Serialize + DeserializeOwned> SpillMap<T> {
+    /// Inserts a value, replacing any existing one with this number.
     pub fn put(&mut self, number: u64, value: &T) {
         let bytes = serde_json::to_vec(value).expect("values on a shelf have only texts and numbers");
         self.take_from_memory(number);
-        if self.bytes < IN_MEMORY || self.write(number, &bytes).is_err() {
+        if self.bytes < MAX_MEMORY_BYTES || self.write(number, &bytes).is_err() {
             self.bytes += bytes.len() + OVERHEAD;
             self.memory.insert(number, bytes.into());
         }
@@ -58,7 +59,7 @@ impl<T: Serialize + DeserializeOwned> Shelf<T> {
     /// Takes the value with this number. Once it is taken, that number must not be asked for again.
     ///
     /// # Errors
-    /// If a temporary file cannot be read.
+    /// Fails if a temporary file cannot be read.
     pub fn take(&mut self, number: u64) -> io::Result<Option<T>> {
         let unread = |error| io::Error::other(format!("cannot read a temporary file: {error}"));
         let bytes = match self.take_from_memory(number) {
@@ -77,11 +78,11 @@ impl<T: Serialize + DeserializeOwned> Shelf<T> {
     fn write(&mut self, number: u64, bytes: &[u8]) -> io::Result<()> {
         let disk = match &mut self.disk {
             Some(disk) => disk,
-            none => none.insert(Disk { index: tempfile::tempfile()?, data: tempfile::tempfile()?, count: 0 }),
+            none => none.insert(SpillFiles { index: tempfile::tempfile()?, data: tempfile::tempfile()?, count: 0 }),
         };
         let position = disk.data.seek(SeekFrom::End(0))?;
         disk.data.write_all(bytes)?;
-        disk.index.seek(SeekFrom::Start(number.saturating_mul(ENTRY)))?;
+        disk.index.seek(SeekFrom::Start(number.saturating_mul(INDEX_ENTRY_BYTES)))?;
         disk.index.write_all([position, bytes.len() as u64].map(u64::to_le_bytes).as_flattened())?;
         disk.count += 1;
         Ok(())
@@ -90,7 +91,7 @@ impl<T: Serialize + DeserializeOwned> Shelf<T> {
     fn read(&mut self, number: u64) -> io::Result<Option<Box<[u8]>>> {
         let Some(disk) = &mut self.disk else { return Ok(None) };
         let mut entry = [[0; 8]; 2];
-        disk.index.seek(SeekFrom::Start(number.saturating_mul(ENTRY)))?;
+        disk.index.seek(SeekFrom::Start(number.saturating_mul(INDEX_ENTRY_BYTES)))?;
         match disk.index.read_exact(entry.as_flattened_mut()) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
             read => read?,
@@ -108,47 +109,47 @@ impl<T: Serialize + DeserializeOwned> Shelf<T> {
     }
 }
 
-/// Accepted jobs that another thread hands over one after the other, each with what is known about it.
-pub trait Source<T> {
+/// A stream of accepted jobs from another thread, each with the caller's data about it.
+pub trait AcceptedJobs<T> {
     /// The next job. `None` if there is none now; with `may_wait`, only if no more will follow.
     ///
     /// # Errors
-    /// If a temporary file cannot be read.
+    /// Fails if a temporary file cannot be read.
     fn next(&self, may_wait: bool) -> io::Result<Option<(JobId, T)>>;
 }
 
-impl<T> Source<T> for Receiver<(JobId, T)> {
+impl<T> AcceptedJobs<T> for Receiver<(JobId, T)> {
     fn next(&self, may_wait: bool) -> io::Result<Option<(JobId, T)>> {
         Ok(if may_wait { self.recv().ok() } else { self.try_recv().ok() })
     }
 }
 
-/// A queue of jobs between two threads, on a shelf. Adding never waits for the thread that takes.
-pub struct Backlog<T> {
-    queue: Mutex<Queue<T>>,
+/// A queue of jobs between two threads, which spills to disk. Adding never waits for the consumer.
+pub struct SpillQueue<T> {
+    queue: Mutex<SpillQueueState<T>>,
     changed: Condvar,
 }
 
-struct Queue<T> {
-    shelf: Shelf<(String, T)>,
+struct SpillQueueState<T> {
+    map: SpillMap<(String, T)>,
     added: u64,
     taken: u64,
     is_closed: bool,
 }
 
-impl<T> Default for Backlog<T> {
+impl<T> Default for SpillQueue<T> {
     fn default() -> Self {
-        let queue = Queue { shelf: Shelf::default(), added: 0, taken: 0, is_closed: false };
-        Backlog { queue: Mutex::new(queue), changed: Condvar::new() }
+        let queue = SpillQueueState { map: SpillMap::default(), added: 0, taken: 0, is_closed: false };
+        SpillQueue { queue: Mutex::new(queue), changed: Condvar::new() }
     }
 }
 
-impl<T: Serialize + DeserializeOwned> Backlog<T> {
+impl<T: Serialize + DeserializeOwned> SpillQueue<T> {
     /// Adds jobs at the end.
     pub fn extend(&self, jobs: impl IntoIterator<Item = (JobId, T)>) {
         let queue = &mut *self.lock();
-        for (id, about) in jobs {
-            queue.shelf.put(queue.added, &(id.to_string(), about));
+        for (id, info) in jobs {
+            queue.map.put(queue.added, &(id.to_string(), info));
             queue.added += 1;
         }
         self.changed.notify_one();
@@ -159,26 +160,26 @@ impl<T: Serialize + DeserializeOwned> Backlog<T> {
         self.lock().added
     }
 
-    /// Tells the thread that takes that no more jobs follow.
+    /// Tells the consumer that no more jobs will follow.
     pub fn close(&self) {
         self.lock().is_closed = true;
         self.changed.notify_one();
     }
 
-    fn lock(&self) -> MutexGuard<'_, Queue<T>> {
+    fn lock(&self) -> MutexGuard<'_, SpillQueueState<T>> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<T: Serialize + DeserializeOwned> Source<T> for Backlog<T> {
+impl<T: Serialize + DeserializeOwned> AcceptedJobs<T> for SpillQueue<T> {
     fn next(&self, may_wait: bool) -> io::Result<Option<(JobId, T)>> {
-        let must_wait = |queue: &mut Queue<T>| may_wait && queue.taken == queue.added && !queue.is_closed;
+        let must_wait = |queue: &mut SpillQueueState<T>| may_wait && queue.taken == queue.added && !queue.is_closed;
         let queue = &mut *self.changed.wait_while(self.lock(), must_wait).unwrap_or_else(PoisonError::into_inner);
         if queue.taken == queue.added {
             return Ok(None);
         }
         queue.taken += 1;
-        let job = queue.shelf.take(queue.taken - 1)?.and_then(|(id, about)| Some((JobId::new(id)?, about)));
+        let job = queue.map.take(queue.taken - 1)?.and_then(|(id, info)| Some((JobId::new(id)?, info)));
         job.map(Some).ok_or_else(|| io::Error::other("a temporary file is damaged"))
     }
 }
@@ -190,19 +191,19 @@ mod tests {
     #[test]
     fn values_beyond_the_limit_of_memory_come_back_from_the_disk() {
         let value = |number: u64| format!("{number:01000}");
-        let mut shelf = Shelf::default();
-        (0..5000).rev().filter(|number| *number != 7).for_each(|number| shelf.put(number, &value(number)));
-        assert!(shelf.bytes < IN_MEMORY + 2000 && shelf.disk.is_some());
-        assert_eq!(shelf.take(9000).unwrap(), None);
+        let mut map = SpillMap::default();
+        (0..5000).rev().filter(|number| *number != 7).for_each(|number| map.put(number, &value(number)));
+        assert!(map.bytes < MAX_MEMORY_BYTES + 2000 && map.disk.is_some());
+        assert_eq!(map.take(9000).unwrap(), None);
         for number in 0..5000 {
-            assert_eq!(shelf.take(number).unwrap(), (number != 7).then(|| value(number)));
+            assert_eq!(map.take(number).unwrap(), (number != 7).then(|| value(number)));
         }
-        assert!(shelf.bytes == 0 && shelf.disk.is_none());
+        assert!(map.bytes == 0 && map.disk.is_none());
     }
 
     #[test]
-    fn a_backlog_keeps_the_order_and_ends_when_it_is_closed() {
-        let backlog = Backlog::default();
+    fn a_spill_queue_keeps_the_order_and_ends_when_it_is_closed() {
+        let backlog = SpillQueue::default();
         assert_eq!(backlog.next(false).unwrap(), None);
         let jobs = (0..30_000_u32).map(|number| (JobId::new(format!("a-1-{number}")).unwrap(), number));
         std::thread::scope(|scope| {

@@ -1,4 +1,4 @@
-//! Refuses a command that names a file which two runs of a predecessor have both written. Its job would find that file
+//! Refuses a command that names a file which two runs of a dependency have both written. Its job would find that file
 //! only in the numbered folders, and so would fail or miss it.
 
 use std::collections::{BTreeMap, HashMap};
@@ -13,36 +13,36 @@ use mutirao_wire::{BatchName, JobOptions, JobStatus, Json};
 
 use super::Error;
 use crate::Client;
-use crate::batches::{Census, Identity};
+use crate::batches::{BatchSummary, JobIdentity};
 use crate::connection::Connection;
 use crate::files::outputs::JobOutputs;
 
-/// The outputs of at most this many jobs of each batch are looked at.
+/// The maximum number of jobs per batch whose outputs are examined.
 const MAX_JOBS: usize = 200;
 
-/// The paths that two runs have written, or are going to, each with its batch.
+/// The output paths that two runs of a dependency have written or will write, each with its batch.
 #[derive(Default)]
 pub struct WrittenTwice(BTreeMap<Name, BatchName>);
 
 impl WrittenTwice {
-    /// Looks at the predecessors, which `to` has. `own`: the inputs and outputs of the new jobs. What cannot be found
-    /// out counts as written once.
+    /// Examines the dependencies on the master `to`. `own` lists the inputs and outputs of the new jobs. A file that
+    /// cannot be checked counts as written once.
     pub fn find(to: &Connection, options: &JobOptions, own: &[PathBuf]) -> WrittenTwice {
         let mut twice = WrittenTwice::default();
         for batch in options.after.iter().flat_map(|after| &after.names) {
-            let Ok(census) = Census::take(to, Some(batch)) else { continue };
-            let jobs = census.jobs(&BatchQuery::of(batch)).unwrap_or_default();
-            let paths = paths_of(to, jobs.into_iter().map(|(_, job)| job));
+            let Ok(summary) = BatchSummary::fetch(to, Some(batch)) else { continue };
+            let jobs = summary.jobs(&BatchQuery::of(batch)).unwrap_or_default();
+            let paths = conflicting_paths(to, jobs.into_iter().map(|(_, job)| job));
             twice.0.extend(paths.into_iter().map(|path| (path, batch.clone())));
         }
         for path in own.iter().filter_map(|path| Name::of_path(path)) {
-            let is_here = |name: &Name| name.is_below(&path) && name.to_path().is_ok_and(|it| it.exists());
-            twice.0.retain(|name, _| *name != path && *name != path.last() && !is_here(name));
+            let exists_locally = |name: &Name| name.is_below(&path) && name.to_path().is_ok_and(|it| it.exists());
+            twice.0.retain(|name, _| *name != path && *name != path.last() && !exists_locally(name));
         }
         twice
     }
 
-    /// Fails if the command in these parameters reads such a file by its plain path.
+    /// Fails if the command in these parameters reads one of the conflicting files by its plain path.
     pub fn check(&self, params: &Json) -> Result<(), Error> {
         if self.0.is_empty() {
             return Ok(());
@@ -61,24 +61,25 @@ impl WrittenTwice {
     }
 }
 
-/// The paths that two jobs with the same input have written. A job that has not ended is taken to write what the same
-/// command has written before.
-fn paths_of(to: &Connection, jobs: impl Iterator<Item = BatchJob>) -> Vec<Name> {
+/// The paths written by two jobs with the same input. An unfinished job is assumed to write the same files as the same
+/// command did before.
+fn conflicting_paths(to: &Connection, jobs: impl Iterator<Item = BatchJob>) -> Vec<Name> {
     let mut by_input = BTreeMap::<u64, Vec<_>>::new();
-    for (identity, job) in jobs.filter_map(|job| Some((Identity::of_job(&job)?, job))) {
+    for (identity, job) in jobs.filter_map(|job| Some((JobIdentity::from_job(&job)?, job))) {
         by_input.entry(identity.input).or_default().push((identity, job));
     }
     let repeated = by_input.values().filter(|runs| runs.len() > 1).flatten();
-    let mut client = Client::over(to.twin());
+    let mut client = Client::from_connection(to.duplicate_interactive());
     let pool = Arc::default();
     let mut writers = HashMap::<(u64, Name), usize>::new();
     for (identity, job) in repeated.filter(|(_, job)| job.status == JobStatus::Ok).take(MAX_JOBS) {
         let Ok(view) = client.status(&job.job_id, Duration::ZERO) else { break };
         let outputs = JobOutputs::new(to, &job.job_id, view.result.as_ref(), Arc::clone(&pool));
         let runs = by_input[&identity.input].iter();
-        let coming = runs.filter(|(other, job)| other.command == identity.command && !job.status.is_ended()).count();
+        let unfinished =
+            runs.filter(|(other, job)| other.command == identity.command && !job.status.is_ended()).count();
         for (path, _) in outputs.tree().into_iter().flat_map(|tree| tree.files()) {
-            *writers.entry((identity.input, path.clone())).or_default() += 1 + coming;
+            *writers.entry((identity.input, path.clone())).or_default() += 1 + unfinished;
         }
     }
     writers.into_iter().filter(|(_, count)| *count > 1).map(|((_, path), _)| path).collect()

@@ -7,26 +7,27 @@ use std::time::{Duration, Instant};
 use mutirao_wire::batch::OpenMark;
 use mutirao_wire::{BatchName, MAX_DELAY, OPEN_PREFIX, literal};
 
-use super::has_records;
+use super::supports_batch;
 use crate::connection::Connection;
-use crate::masters::AWAY;
+use crate::masters::OUTAGE_TIMEOUT;
 use crate::{Client, Error};
 
-/// A client that stops waits no longer than this for its master.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+/// How long an exiting client waits for its master to record the interruption.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The marks stay until [`OpenBatches::close`], also if the process is killed. Dropping this tells those who wait for
-/// the batches that no more jobs will come.
-pub struct OpenBatches(Arc<Mutex<Option<Marks>>>);
+/// Marks batches as incomplete until [`OpenBatches::close`], even if the process is killed. Dropping this tells waiting
+/// clients that no more jobs will come.
+pub struct OpenBatches(Arc<Mutex<Option<PublishedMarks>>>);
 
-struct Marks {
+struct PublishedMarks {
     client: Client,
     keys: Vec<String>,
     jobs: Option<u64>,
 }
 
 impl OpenBatches {
-    /// Marks the batches for this run, which means to submit this many `jobs`. An empty `run` stands for all runs.
+    /// Marks the batches as open for a run that plans to submit `jobs` jobs. An empty `run` uses the mark shared by all
+    /// runs.
     pub fn begin<'n>(
         master: &Connection,
         batches: impl IntoIterator<Item = &'n BatchName>,
@@ -34,10 +35,10 @@ impl OpenBatches {
         jobs: Option<usize>,
     ) -> Result<OpenBatches, Error> {
         let jobs = jobs.map(|count| count as u64);
-        let mut marks = Marks { client: Client::over(master.another()), keys: Vec::new(), jobs };
+        let mut marks = PublishedMarks { client: Client::from_connection(master.duplicate()), keys: Vec::new(), jobs };
         for batch in batches {
-            // An earlier release knows only one mark for all clients, and may refuse that.
-            let is_newer = has_records(&mut marks.client.node);
+            // An older master supports only one mark shared by all clients, and may refuse even that.
+            let is_newer = supports_batch(&mut marks.client.node);
             let key = if is_newer && !run.is_empty() {
                 format!("{OPEN_PREFIX}{batch}:{run}")
             } else {
@@ -56,35 +57,36 @@ impl OpenBatches {
         Ok(OpenBatches(Arc::new(Mutex::new(Some(marks)))))
     }
 
-    /// Marks nothing.
+    /// Creates a handle that marks no batch.
     pub fn none() -> OpenBatches {
         OpenBatches(Arc::default())
     }
 
-    /// The same marks, for another thread. The first of the two that is closed or dropped decides.
+    /// A second handle to these marks, for another thread. Whichever handle is closed or dropped first takes effect.
     pub fn share(&self) -> OpenBatches {
         OpenBatches(Arc::clone(&self.0))
     }
 
-    fn take(&self) -> Option<Marks> {
+    fn take(&self) -> Option<PublishedMarks> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Says that this run has submitted all its jobs.
+    /// Removes the marks, because this run has submitted all its jobs.
     pub fn close(&self) -> Result<(), Error> {
         let Some(mut marks) = self.take() else { return Ok(()) };
         marks.keys.iter().try_for_each(|key| delete(&mut marks.client, key))
     }
 
-    /// Ends the marks of all other runs too.
+    /// Removes the batch's marks, including those of all other runs.
     pub(super) fn close_all(&self, batch: &BatchName) -> Result<(), Error> {
         self.take().map_or(Ok(()), |mut marks| delete(&mut marks.client, &format!("{OPEN_PREFIX}{batch}")))
     }
 
-    /// Says that no more jobs will come although some are missing, unless the batches are closed.
+    /// Marks the submission as interrupted: jobs are missing, but no more will come. Does nothing if the batches are
+    /// closed.
     pub fn stop(&self) {
-        let Some(Marks { client, keys, jobs }) = self.take() else { return };
-        let mut client = client.patience(LAST_WORDS);
+        let Some(PublishedMarks { client, keys, jobs }) = self.take() else { return };
+        let mut client = client.patience(STOP_TIMEOUT);
         let stopped = literal!(OpenMark { jobs, is_stopped: true, ..OpenMark::default() }).to_value();
         // If this fails, the batch counts as still being submitted.
         let _: Result<(), _> = keys.iter().try_for_each(|key| client.publish_for(key, &stopped, MAX_DELAY).map(drop));
@@ -97,9 +99,9 @@ impl Drop for OpenBatches {
     }
 }
 
-/// The master may just be restarting.
+/// Deletes a mark, retrying for a while because the master may be restarting.
 fn delete(client: &mut Client, key: &str) -> Result<(), Error> {
-    let until = Instant::now() + AWAY;
+    let until = Instant::now() + OUTAGE_TIMEOUT;
     loop {
         match client.delete(key) {
             Err(error) if error.retry() && Instant::now() < until => sleep(Duration::from_millis(200)),

@@ -1,4 +1,5 @@
-//! Notices the user's files that a command or its values name, and that are neither sent nor a dataset.
+//! Detects local files that a job's command or input values refer to, but that are neither sent as inputs nor part of a
+//! dataset.
 
 use std::collections::HashSet;
 use std::env;
@@ -11,40 +12,41 @@ use mutirao_wire::files::is_optional;
 use mutirao_wire::{is_shell, shell};
 use serde_json::Value;
 
-use super::Draft;
-use crate::files::inputs::Inputs;
+use super::JobDraft;
+use crate::files::inputs::InputFiles;
 
-/// Each worker has its own files in these directories.
-const OF_SYSTEM: &str =
+/// System directories, whose files every worker has itself.
+const SYSTEM_DIRS: &str =
     "/bin /sbin /lib /lib64 /usr /etc /opt /nix /snap /proc /sys /dev /run /System /Library /private/etc";
 
-/// The most files that are named, and the most words that are remembered.
+/// The maximum number of files to report, and of words to cache.
 const MAX_NAMED: usize = 5;
 const MAX_REMEMBERED: usize = 1024;
 
-/// The search through the jobs of one run.
+/// Searches the jobs of one run for local files that they name but do not receive.
 #[derive(Default)]
-pub struct Forgotten {
-    /// Paths at which the run saves outputs, beside those that its jobs name.
+pub struct UnsentFileCheck {
+    /// Paths to which the run saves outputs, in addition to those that its jobs declare.
     pub outputs: Vec<PathBuf>,
-    /// Words that are no file here. Most are in every job.
+    /// A cache of words that are not local files. Most words recur in every job.
     absent: HashSet<String>,
     has_found: bool,
 }
 
-impl Forgotten {
-    /// The forgotten files of a job. They are empty once an earlier job has had any. `shared`: the inputs of all jobs.
+impl UnsentFileCheck {
+    /// The local files that a job names but does not receive. Empty once an earlier job has had any. `shared` has the
+    /// inputs of all jobs.
     ///
     /// A job can read absolute paths and its working directory in place, so these matter only to an update, which
     /// would miss their changes.
     pub(super) fn find(
         &mut self,
-        draft: &Draft,
+        draft: &JobDraft,
         spec: &CommandSpec,
-        shared: Option<&Inputs>,
+        shared: Option<&InputFiles>,
         is_update: bool,
     ) -> Vec<String> {
-        let Draft { submit, options, files, .. } = draft;
+        let JobDraft { submit, options, files, .. } = draft;
         let inputs = Vec::from_iter(files.iter().chain(shared));
         let has_unknown_inputs =
             inputs.is_empty() && options.files.as_ref().is_some_and(|set| !is_optional(set.as_str()));
@@ -59,21 +61,21 @@ impl Forgotten {
         let written = Vec::from_iter(redirected.chain(self.outputs.iter().map(PathBuf::as_path)));
         // A name may have spaces if it is an argument of its own, or is in quotes.
         let quoted = spec.texts().flat_map(shell::between_quotes);
-        let values = texts(&row["INPUTS"]).chain(spec.env.values().map(String::as_str));
+        let values = string_values(&row["INPUTS"]).chain(spec.env.values().map(String::as_str));
         let mut found: Vec<String> = Vec::new();
         for word in words.iter().map(String::as_str).chain(quoted).chain(values).map(before_wildcard) {
             if word.is_empty() || self.absent.contains(word) || found.iter().any(|known| known == word) {
                 continue;
             }
-            let typed = with_home(word);
+            let typed = expand_home(word);
             if typed.is_absolute() && !is_update {
                 continue;
             }
             let path = dir.join(&typed);
             // A bare word such as `test` is seldom meant as the directory of that name.
             let may_be_directory =
-                word.contains('/') || !inputs.is_empty() || texts(&row["INPUTS"]).any(|value| value == word);
-            let Some(real) = of_user(&path, may_be_directory) else {
+                word.contains('/') || !inputs.is_empty() || string_values(&row["INPUTS"]).any(|value| value == word);
+            let Some(real) = user_file(&path, may_be_directory) else {
                 if self.absent.len() < MAX_REMEMBERED {
                     self.absent.insert(word.to_owned());
                 }
@@ -81,7 +83,7 @@ impl Forgotten {
             };
             let mut in_place = spec.datasets_in_place.keys().map(Path::new);
             let is_known = written.iter().any(|output| output.starts_with(&typed))
-                || Name::of_path(&typed).is_some_and(|name| is_made_on_worker(&name, draft, spec))
+                || Name::of_path(&typed).is_some_and(|name| is_created_on_worker(&name, draft, spec))
                 || in_place
                     .any(|top| path.starts_with(top) || top.canonicalize().is_ok_and(|top| real.starts_with(top)))
                 || inputs.iter().any(|inputs| inputs.covers(&typed));
@@ -94,8 +96,8 @@ impl Forgotten {
     }
 }
 
-/// The texts in a list or an object.
-fn texts(value: &Value) -> impl Iterator<Item = &str> {
+/// The strings in a JSON array or object.
+fn string_values(value: &Value) -> impl Iterator<Item = &str> {
     let members = value.as_object().into_iter().flat_map(|members| members.values());
     value.as_array().into_iter().flatten().chain(members).filter_map(Value::as_str)
 }
@@ -105,26 +107,27 @@ fn before_wildcard(word: &str) -> &str {
     word.split_once('*').map_or(word, |(start, _)| start.trim_end_matches(|letter| letter != '/'))
 }
 
-fn with_home(word: &str) -> PathBuf {
+fn expand_home(word: &str) -> PathBuf {
     let below = ["~/", "$HOME/"].iter().find_map(|start| word.strip_prefix(start));
     below.and_then(|below| Some(env::home_dir()?.join(below))).unwrap_or_else(|| word.into())
 }
 
-/// The real path, if the user has data or a script there. Installed programs and places such as `/tmp` or `..` are neither.
-fn of_user(path: &Path, may_be_directory: bool) -> Option<PathBuf> {
+/// Returns the canonical path if it holds the user's data or scripts. Installed programs and generic directories such
+/// as `/tmp` or `..` are excluded.
+fn user_file(path: &Path, may_be_directory: bool) -> Option<PathBuf> {
     let found = path.metadata().ok()?;
     let real = path.canonicalize().ok()?;
     let here = Path::new(".").canonicalize().ok()?;
     let is_in_project = here.parent().is_some() && real.starts_with(&here);
-    let is_installed = OF_SYSTEM.split(' ').any(|dir| real.starts_with(dir)) || real.parent()?.ends_with("bin");
-    let is_place = here.starts_with(&real) || real.ends_with("tmp");
-    let has_data = found.is_file() || may_be_directory && !is_place && real.read_dir().ok()?.next().is_some();
-    // `/dev/stdin` may lead to any file.
+    let is_installed = SYSTEM_DIRS.split(' ').any(|dir| real.starts_with(dir)) || real.parent()?.ends_with("bin");
+    let is_generic_dir = here.starts_with(&real) || real.ends_with("tmp");
+    let has_data = found.is_file() || may_be_directory && !is_generic_dir && real.read_dir().ok()?.next().is_some();
+    // Exclude `/dev`, because `/dev/stdin` may resolve to any file.
     (has_data && !path.starts_with("/dev") && (is_in_project || !is_installed)).then_some(real)
 }
 
-/// Whether the job writes this path, or may get it from its setup or its predecessors. If it does not, the job fails.
-fn is_made_on_worker(name: &Name, Draft { options, .. }: &Draft, spec: &CommandSpec) -> bool {
+/// Whether the job writes this path, or may get it from its setup or its dependencies. If it does not, the job fails.
+fn is_created_on_worker(name: &Name, JobDraft { options, .. }: &JobDraft, spec: &CommandSpec) -> bool {
     let outputs = spec.outputs.iter().filter_map(|path| listing::unescape(path));
     let mut written = outputs.chain(options.checkpoint.iter().chain(&spec.checkpoints).filter_map(Name::parse));
     let is_taken = |pattern: &String| {

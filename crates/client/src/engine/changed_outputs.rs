@@ -1,5 +1,5 @@
-//! Lets an update keep a job although `--output` has changed. A master stores all files that a job writes, but the paths
-//! of `--output` are part of its parameters, and so of its stored identity. If anything cannot be asked, the job runs.
+//! Lets an update keep a job although `--output` has changed. A master stores all files that a job writes, but the
+//! paths of `--output` are part of its parameters, and so of its stored identity. If a query fails, the job runs again.
 
 use mutirao_files::attached::wanted;
 use mutirao_files::listing::unescape;
@@ -8,30 +8,32 @@ use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::LEFT_BEHIND_FIELD;
 use mutirao_wire::{JobRecord, JobStatus, Submit};
 
-use super::saving::Links;
-use crate::batches::Identity;
+use super::saving::FileLinkPools;
+use crate::batches::JobIdentity;
 use crate::connection::Connection;
 use crate::waiting::record_of;
 
-/// Each job costs a round trip, so the search ends after this many jobs in a row whose commands have really changed.
+/// Matching stops after this many consecutive jobs whose commands really changed, because each check costs a round
+/// trip.
 const MAX_MISSES: usize = 50;
 
-/// The search through the jobs of one update.
+/// Matches an update's jobs with earlier ones that differ only in `--output`.
 #[derive(Default)]
-pub(super) struct OtherOutputs {
-    links: Links,
+pub(super) struct OutputChangeMatcher {
+    links: FileLinkPools,
     misses: usize,
 }
 
-impl OtherOutputs {
-    /// The identity under which the `earlier` job is kept for a new one, if only their outputs differ and it has the files.
+impl OutputChangeMatcher {
+    /// Returns the identity that matches the `earlier` job, if the new job differs only in its outputs and the earlier
+    /// one has those files.
     pub(super) fn identity(
         &mut self,
         master: &mut Connection,
         earlier: &BatchJob,
         (submit, spec): (&Submit, &CommandSpec),
-        identify: &dyn Fn(&Submit, &CommandSpec) -> Identity,
-    ) -> Option<Identity> {
+        identify: &dyn Fn(&Submit, &CommandSpec) -> JobIdentity,
+    ) -> Option<JobIdentity> {
         let has_failed = earlier.status.is_ended() && earlier.status != JobStatus::Ok;
         if has_failed || earlier.is_outdated || self.misses >= MAX_MISSES {
             return None;
@@ -44,18 +46,18 @@ impl OtherOutputs {
         as_before.in_place.clone_from(&before.in_place);
         let params = as_before.to_params();
         let identity = identify(&Submit { params: params.clone(), ..submit.clone() }, &CommandSpec::parse(&params));
-        if identity.command != Identity::of_job(earlier)?.command {
+        if identity.command != JobIdentity::from_job(earlier)?.command {
             return None;
         }
         self.misses = 0;
         let mut added = spec.outputs.iter().filter(|path| !before.outputs.contains(path));
-        added.all(|path| self.has(master, &record, path, spec.outputs.len() == 1)).then_some(identity)
+        added.all(|path| self.has_output(master, &record, path, spec.outputs.len() == 1)).then_some(identity)
     }
 
-    fn has(&mut self, master: &Connection, job: &JobRecord, path: &str, is_only: bool) -> bool {
+    fn has_output(&mut self, master: &Connection, job: &JobRecord, path: &str, is_only: bool) -> bool {
         let Some(name) = unescape(path) else { return false };
         if !job.view.status.is_ended() {
-            // If the job does not write it, an old file here would pass for its output.
+            // If the job never writes this output, a stale local file would be mistaken for it.
             return name.to_path().is_ok_and(|path| !path.exists());
         }
         let outputs = self.links.outputs_of(master, &job.view.job_id, job.view.result.as_ref());

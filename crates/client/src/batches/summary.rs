@@ -1,0 +1,273 @@
+//! Combines the views that all masters have of a batch, including which jobs are missing.
+
+use std::collections::{BTreeMap, HashMap};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use mutirao_sorted::Order;
+use mutirao_wire::batch::{BatchAnswer, BatchChange, BatchJob, BatchQuery, Gaps, MARK, Part};
+use mutirao_wire::{
+    Address, BatchName, BatchView, BatchesAnswer, Body, ErrorAnswer, ErrorCode, HelloAnswer, JobCounts, JobStatus,
+    NamesQuery, ServerId,
+};
+
+use crate::ask::AskError;
+use crate::connection::Connection;
+use crate::masters::OUTAGE_TIMEOUT;
+use crate::question::{all_pages, question};
+
+/// The extra timeout for a BATCH request, which may have to process a very large number of files.
+const BATCH_EXTRA_TIME: Duration = Duration::from_secs(60);
+
+/// How long a client waits for the other masters to learn about its jobs.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The answer of one master to BATCHES.
+pub struct MasterBatches {
+    pub address: Address,
+    id: ServerId,
+    /// False for an earlier release, which neither supports BATCH nor reports missing jobs.
+    pub supports_batch: bool,
+    pub lines: Vec<String>,
+    pub batches: Vec<BatchView>,
+}
+
+/// The answers of all masters about a batch, the connected master first. Only [`BatchSummary::merged`] is valid for
+/// several batches.
+pub struct BatchSummary {
+    pub(super) connection: Connection,
+    /// The full names of other users' batches with the same name, which were removed from the answers.
+    pub(super) same_named: Vec<BatchName>,
+    pub answers: Vec<MasterBatches>,
+    /// The errors of the masters that could not be queried.
+    pub unavailable: Vec<AskError>,
+}
+
+fn has_jobs(batch: &BatchView) -> bool {
+    batch.counts != JobCounts::default()
+}
+
+/// Asks a master to check its file store for lost outputs of a listed batch. Only masters that report `OUTDATED`
+/// support that.
+fn has_lost_outputs(connection: &mut Connection, pages: &[BatchesAnswer]) -> bool {
+    let mut batches = pages.iter().flat_map(|page| &page.batches);
+    let Some(batch) = batches.find(|batch| batch.is_outdated.is_some() && batch.counts.ok > 0) else { return false };
+    let check = Body::Batch(Box::new(BatchQuery { wants_check: true, ..BatchQuery::of(&batch.name) }));
+    question::<BatchAnswer>(connection, check, BATCH_EXTRA_TIME).is_ok_and(|(_, answer)| answer.lost > Some(0))
+}
+
+impl BatchSummary {
+    /// Waits briefly until the other masters know that `master` holds jobs of this batch, in case it crashes.
+    pub fn await_propagation(master: &Connection, name: &BatchName) {
+        let until = Instant::now() + PROPAGATION_TIMEOUT;
+        let is_pending = |summary: BatchSummary| {
+            let [own, others @ ..] = &summary.answers[..] else { return false };
+            let lists = |answer: &MasterBatches, fits: &dyn Fn(&Part) -> bool| {
+                answer.batches.iter().any(|batch| batch.gaps.elsewhere.iter().any(fits))
+            };
+            // Replicas of another master's jobs do not count as a part.
+            let has_part =
+                own.supports_batch && own.batches.iter().any(has_jobs) && !lists(own, &|part| part.is_copied);
+            has_part
+                && others
+                    .iter()
+                    .any(|other| other.supports_batch && !lists(other, &|part| part.master == own.id.short()))
+        };
+        while master.masters().has_multiple()
+            && Instant::now() < until
+            && BatchSummary::fetch(master, Some(name)).is_ok_and(is_pending)
+        {
+            sleep(Duration::from_millis(10));
+        }
+    }
+
+    /// Queries all masters for one batch, or for all batches. Fails only if no master answers.
+    pub fn fetch(connection: &Connection, name: Option<&BatchName>) -> Result<BatchSummary, AskError> {
+        let ask = |other: &mut Connection| {
+            let (_, hello) = question::<HelloAnswer>(other, Body::Hello, Duration::ZERO)?;
+            other.timeout = connection.timeout;
+            let page = |after| Body::Batches(Box::new(NamesQuery { name: name.cloned(), after }));
+            let mut listing = all_pages::<BatchesAnswer>(other, Duration::ZERO, page)?;
+            if has_lost_outputs(other, &listing.1) {
+                listing = all_pages(other, Duration::ZERO, page)?;
+            }
+            let (lines, pages) = listing;
+            let batches = pages.into_iter().flat_map(|page| page.batches).collect();
+            let supports_batch = hello.dialects.iter().any(|word| word == MARK);
+            Ok(MasterBatches {
+                address: other.address().clone(),
+                id: hello.presence.server_id,
+                supports_batch,
+                lines,
+                batches,
+            })
+        };
+        let mut summary = BatchSummary {
+            connection: connection.duplicate(),
+            same_named: Vec::new(),
+            answers: Vec::new(),
+            unavailable: Vec::new(),
+        };
+        for (_, outcome) in connection.query_all(ask) {
+            match outcome {
+                // Skip duplicates: the user may have given a different address for a master than its peers use.
+                Ok(answer) if summary.answers.iter().any(|known| known.id == answer.id) => {}
+                Ok(answer) => summary.answers.push(answer),
+                Err(error) => summary.unavailable.push(error),
+            }
+        }
+        if summary.answers.is_empty() {
+            summary.unavailable.order_by_key(|error| (error.is_code(&ErrorCode::NotAMaster), !error.retry()));
+            return Err(summary.unavailable.remove(0));
+        }
+        summary.unavailable.retain(|error| !error.is_code(&ErrorCode::NotAMaster));
+        // A master that does not know the user's batch yet answers with another user's batch of that name.
+        if let Some(name) = name
+            && summary.all_views().any(|batch| batch.is_own == Some(true))
+        {
+            summary.drop_same_named(name);
+        }
+        Ok(summary)
+    }
+
+    /// Each batch with its cluster-wide gaps, and the masters that hold its jobs. With several such masters, the counts
+    /// are only those of the first.
+    pub fn merged(&self) -> Vec<(BatchView, Vec<&MasterBatches>)> {
+        let mut all = BTreeMap::<&BatchName, Vec<_>>::new();
+        for answer in &self.answers {
+            answer.batches.iter().for_each(|batch| all.entry(&batch.name).or_default().push((answer, batch)));
+        }
+        all.into_values().filter_map(|views| self.merge(&views)).collect()
+    }
+
+    fn merge<'c>(&self, views: &[(&'c MasterBatches, &BatchView)]) -> Option<(BatchView, Vec<&'c MasterBatches>)> {
+        let holders = Vec::from_iter(views.iter().filter(|(_, view)| has_jobs(view)));
+        let mut merged = holders.first().copied().or(views.first())?.1.clone();
+        merged.traffic = Default::default();
+        for (_, view) in views {
+            merged.age = merged.age.max(view.age);
+            merged.remaining = merged.remaining.max(view.remaining);
+            merged.traffic = merged.traffic.plus(view.traffic);
+            if merged.held.is_none() {
+                merged.held.clone_from(&view.held);
+                merged.sent_cause = view.sent_cause;
+            }
+            // Take the maximum, because a sum would count replicas twice.
+            merged.gaps.expired = merged.gaps.expired.max(view.gaps.expired);
+            merged.gaps.expired_ok = merged.gaps.expired_ok.max(view.gaps.expired_ok);
+            merged.gaps.cut = merged.gaps.cut.max(view.gaps.cut);
+            merged.gaps.lost = merged.gaps.lost.max(view.gaps.lost);
+            merged.is_outdated = merged.is_outdated.max(view.is_outdated);
+        }
+        // A master with replicas may lack their dependencies, and then cannot tell which changes matter.
+        let defers = |view: &BatchView| {
+            let has_answered = |part: &Part| self.answers.iter().any(|answer| answer.id.short() == part.master);
+            view.is_outdated != Some(true)
+                && view.gaps.elsewhere.iter().any(|part| part.is_copied && has_answered(part))
+        };
+        merged.gaps.is_mixed = views.iter().any(|(_, view)| view.gaps.is_mixed && !defers(view));
+        // Use the fewest open markers, because a removal takes a moment to reach the other masters.
+        let marks = holders.iter().filter(|(answer, _)| answer.supports_batch).map(|(_, view)| &view.gaps.open);
+        if let Some(open) = marks.min_by_key(|open| open.len()) {
+            merged.gaps.open.clone_from(open);
+        }
+        let mut absent = self.unavailable_parts(views.iter().map(|(_, view)| *view));
+        // With two masters unavailable, one may hold the other's replicas.
+        absent.retain(|part| !part.is_copied || holders.is_empty() || self.unavailable.len() > 1);
+        merged.gaps.elsewhere = absent;
+        let exists = !holders.is_empty() || merged.gaps != Gaps::default();
+        exists.then(|| (merged, holders.iter().map(|(answer, _)| *answer).collect()))
+    }
+
+    /// The parts of the batch that are held by masters that did not answer.
+    fn unavailable_parts<'v>(&self, views: impl Iterator<Item = &'v BatchView>) -> Vec<Part> {
+        let mut parts = Vec::from_iter(views.flat_map(|view| view.gaps.elsewhere.iter().cloned()));
+        parts.retain(|part| self.answers.iter().all(|answer| answer.id.short() != part.master));
+        parts.order_by_key(|part| part.master.clone());
+        parts.dedup();
+        parts
+    }
+
+    /// The masters that have jobs of the batch.
+    pub fn holders(&self) -> impl Iterator<Item = &MasterBatches> {
+        self.answers.iter().filter(|answer| answer.batches.iter().any(has_jobs))
+    }
+
+    /// Builds a refusal for a problem with the batch that the client detected itself.
+    pub(super) fn refusal(&self, code: ErrorCode, detail: String) -> AskError {
+        AskError::Refused(self.connection.address().clone(), ErrorAnswer::new("BATCH", code, detail))
+    }
+
+    /// Fails unless every master that has accepted jobs of the batch is reachable and supports removing them.
+    pub fn check_changeable(&self, name: &BatchName) -> Result<(), AskError> {
+        let mut gaps = Gaps::default();
+        gaps.elsewhere = self.unavailable_parts(self.answers.iter().flat_map(|answer| &answer.batches));
+        let older = self.holders().find(|answer| !answer.supports_batch).map(|MasterBatches { address, .. }| {
+            format!(
+                "batch `{name}` has jobs at {address}, whose earlier release cannot remove them; upgrade that master"
+            )
+        });
+        let why = older.or_else(|| gaps.describe(name.as_str()).pop());
+        why.map_or(Ok(()), |why| Err(self.refusal(ErrorCode::WrongState, format!("nothing was changed: {why}"))))
+    }
+
+    /// Sends BATCH to one master, retrying while it is unavailable or busy.
+    pub fn ask(&self, master: &Address, request: &Body) -> Result<BatchAnswer, AskError> {
+        let mut connection = self.connection.pinned_to(master);
+        let until = Instant::now() + OUTAGE_TIMEOUT;
+        loop {
+            match question(&mut connection, request.clone(), BATCH_EXTRA_TIME) {
+                Err(error) if (error.is_unavailable() || error.is_code(&ErrorCode::Busy)) && Instant::now() < until => {
+                    sleep(Duration::from_millis(100))
+                }
+                outcome => return outcome.map(|(_, answer)| answer),
+            }
+        }
+    }
+
+    /// Lists the batch's jobs, each with the master on which it has progressed furthest.
+    pub fn jobs(&self, query: &BatchQuery) -> Result<Vec<(&Address, BatchJob)>, AskError> {
+        let progress = |job: &BatchJob| {
+            (
+                job.status == JobStatus::Ok,
+                job.status != JobStatus::Delayed,
+                job.is_lost,
+                !job.is_outdated,
+                job.schedule.is_some(),
+            )
+        };
+        let mut jobs = Vec::<(&Address, BatchJob)>::new();
+        let mut indexes = HashMap::new();
+        let should_query =
+            |answer: &&MasterBatches| answer.batches.iter().any(|batch| has_jobs(batch) || query.with_displaced);
+        for MasterBatches { address, .. } in self.answers.iter().filter(should_query) {
+            let mut connection = self.connection.pinned_to(address);
+            let page = |after| Body::Batch(Box::new(BatchQuery { after, ..query.clone() }));
+            let (_, pages) = all_pages::<BatchAnswer>(&mut connection, Duration::ZERO, page)?;
+            for job in pages.into_iter().flat_map(|page| page.jobs) {
+                let index = *indexes.entry(job.job_id.clone()).or_insert(jobs.len());
+                match jobs.get_mut(index) {
+                    None => jobs.push((address, job)),
+                    Some(known) if progress(&job) > progress(&known.1) => *known = (address, job),
+                    Some(_) => {}
+                }
+            }
+        }
+        Ok(jobs)
+    }
+
+    /// Applies a change on every master that knows the batch.
+    pub fn change(&self, change: BatchChange) -> Result<(), AskError> {
+        let request = Body::BatchChange(Box::new(change));
+        for answer in self.answers.iter().filter(|answer| !answer.batches.is_empty()) {
+            while self.ask(&answer.address, &request)?.more {}
+        }
+        Ok(())
+    }
+}
+
+/// Whether the connected master responds and supports the BATCH request.
+pub fn supports_batch(connection: &mut Connection) -> bool {
+    let hello = question::<HelloAnswer>(connection, Body::Hello, Duration::ZERO);
+    hello.is_ok_and(|(_, hello)| hello.dialects.iter().any(|word| word == MARK))
+}

@@ -1,0 +1,49 @@
+//! Tells the user which workers a batch's jobs are failing on. The master is queried only after a job has failed or
+//! been retried, so a healthy batch causes no extra requests.
+
+use std::time::{Duration, Instant};
+
+use mutirao_sorted::SortedSet;
+use mutirao_wire::sentences::shown::failing_workers;
+use mutirao_wire::text::printable;
+use mutirao_wire::{Body, JobId, JobRef, JobStatus, JobView, WhyAnswer, WhyQuery};
+
+use super::EngineEvent;
+use super::exchange::PipelinedRequests;
+use crate::question::question;
+
+/// The minimum interval between queries, except for the final one.
+const QUERY_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(crate) struct FailingWorkers {
+    /// The job to ask about next.
+    job: Option<JobId>,
+    queried_at: Option<Instant>,
+    /// The workers that were already reported.
+    reported: SortedSet<String>,
+}
+
+impl FailingWorkers {
+    /// Remembers a finished job for the next query, if it failed or was retried.
+    pub(crate) fn on_job_ended(&mut self, job: &JobView) {
+        if job.attempt > 1 || job.status == JobStatus::Nok {
+            self.job = Some(job.job_id.clone());
+        }
+    }
+
+    /// Reports each new failing worker, if a query is due. `is_last` means that no more jobs will finish.
+    pub(crate) fn report(&mut self, exchange: &PipelinedRequests, is_last: bool) {
+        let is_due = is_last || self.queried_at.is_none_or(|at| at.elapsed() >= QUERY_INTERVAL);
+        let Some(job) = self.job.take_if(|_| is_due) else { return };
+        let query = Body::Why(Box::new(WhyQuery::Job(JobRef::Id(job))));
+        let answer = question::<WhyAnswer>(&mut exchange.client.duplicate(), query, Duration::ZERO);
+        self.queried_at = Some(Instant::now());
+        let why = answer.ok().and_then(|(_, answer)| answer.why).unwrap_or_default();
+        for (worker, reason) in failing_workers(&why) {
+            if self.reported.insert(worker.to_owned()) {
+                (exchange.show)(EngineEvent::Explanation(&format!("note: {}", printable(reason))));
+            }
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! Stores the edits of one command as JSON lines. The last line about an input or a run wins.
+//!
+//! The line that marks a job as saved is its commit record. If it is missing, the next run of the command rolls that
+//! job back.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::PathBuf;
+
+use mutirao_os::{Commit, create_scratch_dir, replace_private};
+use serde::{Deserialize, Serialize};
+
+use crate::engine::record::LONG_RESUME_WINDOW;
+use crate::files::saved::SavedOutputs;
+use crate::files::{journal, note};
+use crate::json_lines::{self, StoredPath};
+use crate::user_files::FileVersion;
+use crate::user_files::undo::roll_back_killed;
+
+/// The digests of the path and of the content of each input file.
+pub(super) type InputSnapshot = Vec<(u64, u64)>;
+
+/// One job's change to one path.
+#[derive(Clone, Deserialize, Serialize)]
+pub(super) struct FileEdit {
+    pub path: StoredPath,
+    pub from: FileVersion,
+    pub to: FileVersion,
+    /// Whether the job edited the file in place, as opposed to writing an ordinary output.
+    pub is_in_place: bool,
+}
+
+#[derive(Clone, Deserialize, Serialize)]
+pub(super) enum SaveStage {
+    /// The job's files are not saved yet. A retry or a later download may still save them.
+    Awaited,
+    /// The command with this undo log is saving the job's files.
+    Saving(String),
+    /// The job's files were saved with these edits, at this time in Unix seconds.
+    Saved(Vec<FileEdit>, u64),
+}
+
+/// The latest job for one input.
+#[derive(Clone, Deserialize, Serialize)]
+pub(super) struct EditJob {
+    /// The digest of the input's values, and how many equal inputs came before it.
+    pub input: (u64, u32),
+    pub id: String,
+    pub run: String,
+    /// The outputs that may replace the job's inputs. With `--output .`, its input values as paths.
+    pub targets: Vec<StoredPath>,
+    /// The inputs that only this job has.
+    pub own_inputs: InputSnapshot,
+    /// The digests of the paths that the job's command line names and may read.
+    pub named: Vec<u64>,
+    pub stage: SaveStage,
+}
+
+#[derive(Clone, Default, Deserialize, Serialize)]
+pub(super) struct EditRun {
+    pub id: String,
+    /// The name of the run's batch, if the run is an update.
+    pub updated: Option<String>,
+    /// Whether the run has submitted all its inputs, and recorded which jobs are still awaited.
+    pub has_ended: bool,
+    /// The inputs shared by all jobs.
+    pub inputs: InputSnapshot,
+}
+
+#[derive(Deserialize, Serialize)]
+pub(super) enum EditLogLine {
+    Job(EditJob),
+    Run(EditRun),
+}
+
+/// The persistent log of one command's edits.
+#[derive(Default)]
+pub(super) struct EditLog {
+    path: PathBuf,
+    /// The log file, which is opened for the first new line and holds a shared lock.
+    file: Option<File>,
+    has_failed: bool,
+    pub jobs: HashMap<(u64, u32), EditJob>,
+    pub runs: HashMap<String, EditRun>,
+}
+
+impl EditJob {
+    pub(super) fn edits(&self) -> &[FileEdit] {
+        if let SaveStage::Saved(edits, _) = &self.stage { edits } else { &[] }
+    }
+}
+
+impl EditLog {
+    /// Loads the log of the command with this digest in the current directory.
+    pub(super) fn of(command: u64) -> EditLog {
+        // Do not warn about a missing state directory, because the submission record has already done so.
+        let without_state = EditLog { has_failed: true, ..EditLog::default() };
+        directory().map_or(without_state, |dir| EditLog::read(dir.join(format!("{command:016x}"))))
+    }
+
+    /// Loads the logs of all commands in the current directory.
+    pub(super) fn all() -> impl Iterator<Item = EditLog> {
+        directory().and_then(fs::read_dir).into_iter().flatten().flatten().map(|entry| EditLog::read(entry.path()))
+    }
+
+    /// Forgets all jobs, and deletes the log file.
+    pub(super) fn clear(&mut self) {
+        self.jobs.clear();
+        self.file = None;
+        let _: io::Result<()> = fs::remove_file(&self.path);
+    }
+
+    /// Reads a log. One that has expired or is unreadable counts as empty.
+    fn read(path: PathBuf) -> EditLog {
+        if mutirao_os::Stamp::at(&path)
+            .is_ok_and(|stamp| stamp.modified.elapsed().is_ok_and(|age| age > LONG_RESUME_WINDOW))
+        {
+            let _: io::Result<()> = fs::remove_file(&path);
+        }
+        let lines = File::open(&path).into_iter().flat_map(json_lines::read).map_while(Result::ok);
+        let mut log = EditLog { path, ..EditLog::default() };
+        lines.for_each(|line| log.apply(line));
+        log
+    }
+
+    fn apply(&mut self, line: EditLogLine) {
+        match line {
+            EditLogLine::Job(EditJob { input, stage: SaveStage::Saved(edits, _), .. }) if edits.is_empty() => {
+                _ = self.jobs.remove(&input)
+            }
+            EditLogLine::Job(job) => _ = self.jobs.insert(job.input, job),
+            EditLogLine::Run(run) => _ = self.runs.insert(run.id.clone(), run),
+        }
+    }
+
+    pub(super) fn add(&mut self, line: EditLogLine) {
+        let open = || {
+            self.path.parent().map_or(Ok(()), create_scratch_dir)?;
+            let file = File::options().create(true).read(cfg!(unix)).append(true).open(&self.path)?;
+            // Ignore errors: some network file systems have no locks. Windows refuses this lock, which would block all
+            // writers there anyway.
+            let _: io::Result<()> = file.lock_shared();
+            Ok(file)
+        };
+        let file = self.file.take().map_or_else(open, Ok);
+        match file.and_then(|mut file| file.write_all(&json_lines::line(&line)?).map(|()| file)) {
+            Ok(file) => self.file = Some(file),
+            Err(error) if !std::mem::replace(&mut self.has_failed, true) => {
+                note(&format!(
+                    "cannot record which files are edited, so repeating this command edits them again: {error}"
+                ));
+            }
+            Err(_) => {}
+        }
+        self.apply(line);
+    }
+
+    pub(super) fn unfinished_runs(&self) -> HashSet<String> {
+        let is_open = |job: &&EditJob| {
+            !matches!(job.stage, SaveStage::Saved(..)) || !self.runs.get(&job.run).is_some_and(|run| run.has_ended)
+        };
+        self.jobs.values().filter(is_open).map(|job| job.run.clone()).collect()
+    }
+
+    pub(super) fn roll_back(&mut self, saved: &SavedOutputs) {
+        for job in Vec::from_iter(self.jobs.values().filter(|job| matches!(job.stage, SaveStage::Saving(_))).cloned()) {
+            if let SaveStage::Saving(log) = &job.stage
+                && let Some(report) = roll_back_killed(log, &job.id)
+            {
+                saved.record_restored(&report);
+                if !report.is_complete() {
+                    note(&format!(
+                        "job {} was interrupted while its files were saved, and some of them remain",
+                        job.id
+                    ));
+                }
+                self.add(EditLogLine::Job(EditJob { stage: SaveStage::Awaited, ..job }));
+            }
+        }
+    }
+
+    /// Drops the lines that no later command needs, unless another command is using the file.
+    pub(super) fn compact(&mut self) {
+        let Some(file) = self.file.take() else { return };
+        if matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock)) {
+            return;
+        }
+        let stored = EditLog::read(self.path.clone());
+        let unfinished = stored.unfinished_runs();
+        let EditLog { path, mut jobs, mut runs, .. } = stored;
+        runs.retain(|id, run| unfinished.contains(id) || run.updated.is_some());
+        jobs.retain(|_, job| runs.contains_key(&job.run));
+        let used: HashSet<_> = jobs.values().map(|job| job.run.clone()).collect();
+        let lines = runs
+            .into_values()
+            .filter(|run| used.contains(&run.id))
+            .map(EditLogLine::Run)
+            .chain(jobs.into_values().map(EditLogLine::Job));
+        // If compaction fails, the original file remains and is still valid.
+        let _: io::Result<()> =
+            lines.map(|line| json_lines::line(&line)).collect::<io::Result<Vec<_>>>().and_then(|lines| {
+                match path.parent().zip(path.file_name()) {
+                    Some((dir, name)) if !lines.is_empty() => {
+                        replace_private(dir, name, &lines.concat(), Commit::UNSYNCED)
+                    }
+                    _ => fs::remove_file(&path),
+                }
+            });
+    }
+}
+
+fn directory() -> io::Result<PathBuf> {
+    Ok(journal::location()?.with_extension("edits"))
+}

@@ -1,0 +1,84 @@
+//! Tells a master that the reader of a job's output is still active, and how far it has read.
+//!
+//! On the main connection, a slow pipe looks like a suspended laptop. So a thread sends the read cursor on a second
+//! connection while much output flows or a write blocks. The job waits for a reader that reports, and continues without
+//! one that does not.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use mutirao_wire::cause::Extra;
+use mutirao_wire::reader::Bookmark;
+use mutirao_wire::{JobOutput, JobRef};
+
+use crate::ask::ask;
+use crate::connection::Connection;
+use crate::waiting::status_query;
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The cursor is reported only after this many new bytes, unless a write is blocking.
+const MIN_REPORT_BYTES: usize = 16 * 1024;
+
+/// Reports the read position for the duration of one request.
+pub(crate) struct PositionReporter {
+    /// The connection for the reports, which moves to a thread when the first output arrives.
+    connection: Option<Connection>,
+    state: Arc<Mutex<PositionReporterState>>,
+}
+
+#[derive(Default)]
+struct PositionReporterState {
+    cursor: Bookmark,
+    is_writing: bool,
+    unreported: usize,
+}
+
+fn locked(state: &Mutex<PositionReporterState>) -> MutexGuard<'_, PositionReporterState> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl PositionReporter {
+    /// Creates a reporter. Without a connection, it reports nothing.
+    pub(crate) fn new(connection: Option<Connection>) -> PositionReporter {
+        PositionReporter { connection, state: Arc::default() }
+    }
+
+    /// Calls `print`, which may block. `cursor` is the position after this output.
+    pub(crate) fn print_output(&mut self, output: &JobOutput, cursor: Bookmark, print: &mut dyn FnMut(&JobOutput)) {
+        if let Some(connection) = self.connection.take() {
+            self.start(connection, JobRef::Id(output.job_id.clone()));
+        }
+        let mut state = locked(&self.state);
+        *state = PositionReporterState {
+            cursor,
+            is_writing: true,
+            unreported: state.unreported.saturating_add(output.data.len()),
+        };
+        drop(state);
+        print(output);
+        locked(&self.state).is_writing = false;
+    }
+
+    fn start(&self, mut connection: Connection, job: JobRef) {
+        let shared = Arc::downgrade(&self.state);
+        let report = move || {
+            loop {
+                thread::sleep(REPORT_INTERVAL);
+                let Some(shared) = shared.upgrade() else { return };
+                let mut state = locked(&shared);
+                if state.is_writing || state.unreported >= MIN_REPORT_BYTES {
+                    state.unreported = 0;
+                    let query = status_query(job.clone(), None).with(Extra::Bookmark(state.cursor.clone()));
+                    drop(state);
+                    // Ignore errors, because the main connection handles an unavailable master.
+                    let _: Result<_, _> = ask(&mut connection, query, Duration::ZERO);
+                }
+            }
+        };
+        if let Err(error) = thread::Builder::new().name("bookmarks".into()).spawn(report) {
+            log::debug!("cannot report how far the output was read: {error}");
+        }
+    }
+}
