@@ -1,7 +1,8 @@
-//! Answers `POST /lab` at a master: admits the holder of an invitation, and gives members their current credentials.
+//! Handles `POST /lab` on a master: admits machines that present an invitation, and issues current credentials to
+//! members.
 //!
-//! A request can be repeated: a key that is known uses up no invitation. It runs beside the event loop, and waits for
-//! the disk. A refusal has the code `UNAUTHORIZED`, and changes nothing.
+//! Requests are idempotent: a key that is already known does not consume an invitation. The handler runs outside the
+//! event loop and blocks on the disk. A refusal has the code `UNAUTHORIZED` and changes nothing.
 
 use std::time::Duration;
 
@@ -14,103 +15,108 @@ use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::card::{Addresses, Card};
-use crate::circles::{Circles, Greeting, serving};
-use crate::clones::{self, Standing};
-use crate::contacts::About;
-use crate::home::Home;
-use crate::invitation::Offers;
-use crate::proof::{LabProof, Proof};
-use crate::roster::{Member, Role, Roster, parse_name};
-use crate::{CredentialError, Outcome, renewal};
+use crate::circles::{CircleGreeting, Circles, serving};
+use crate::clones::{self, CloneStatus};
+use crate::contacts::MachineInfo;
+use crate::home::LabHome;
+use crate::invitation::IssuedInvitations;
+use crate::profile::{MasterAddresses, MemberProfile};
+use crate::proof::{LabProof, MemberProof};
+use crate::roster::{LabRoster, MemberRole, RosterMember, parse_name};
+use crate::{CredentialError, LabResult, renewal};
 
-/// In seconds.
+/// One day, in seconds.
 pub const DAY: u64 = 86_400;
 
-/// A command that runs for this long on a client, while no other one is typed there, loses its token.
+/// The lifetime of a token. On a client, a command that runs this long loses its token unless another command is run
+/// there in the meantime.
 const TOKEN_TTL: Duration = Duration::from_secs(365 * DAY);
 
 /// The body of `POST /lab`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Request {
-    pub proof: Proof,
-    pub about: About,
-    /// With this, a login node asks how many jobs wait for Slurm. The caller of [`answer`] adds the reply.
+pub struct AdmissionRequest {
+    pub proof: MemberProof,
+    #[serde(rename = "about")]
+    pub info: MachineInfo,
+    /// A login node's query for the number of jobs waiting for Slurm. The caller of [`handle_request`] adds the reply.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slurm: Option<Value>,
     /// The secret of an invitation.
     pub invitation: String,
-    /// The name that a machine would like to have.
+    /// The name that the machine requests.
     pub name: String,
-    /// Shows as whom the machine has joined before, so that it keeps its name.
-    pub previous: Option<Proof>,
+    /// Proof of the machine's previous membership, which lets it keep its name.
+    pub previous: Option<MemberProof>,
     /// The private key for `previous`.
     #[serde(skip)]
     pub previous_key: Option<String>,
-    /// Asks for a membership beside `previous`, instead of in its place.
+    /// Requests a membership in addition to `previous`, instead of replacing it.
     pub clone: bool,
-    /// The [place](clones::place) of a worker's machine.
-    pub place: Option<String>,
-    /// Ends the membership.
+    /// The [id](clones::machine_id) of a worker's machine, used to detect clones.
+    #[serde(rename = "place")]
+    pub machine_id: Option<String>,
+    /// Whether the sender is leaving the lab.
     pub leaves: bool,
-    /// Shows which lab a neighbour is.
+    /// Proof of the identity of a neighbouring lab.
     pub lab: Option<LabProof>,
-    /// The contents of `ca.pem` and `ca.key`, for `lab`.
+    /// The contents of `ca.pem` and `ca.key`, used to create the `lab` proof.
     #[serde(skip)]
-    pub authority_files: Option<(String, String)>,
-    /// Whether the lab that is asked may call this neighbour already.
-    pub called: bool,
-    /// Where a master can be reached.
+    pub ca_files: Option<(String, String)>,
+    /// Whether the receiving lab is already allowed to connect to this neighbour.
+    #[serde(rename = "called")]
+    pub accepts_connection: bool,
+    /// The sender's addresses, if it is a master.
     pub addresses: Vec<String>,
-    /// False from releases without circles.
+    /// False if the sender runs a release that does not support circles.
     pub knows_circles: bool,
-    pub circle: Option<Greeting>,
+    pub circle: Option<CircleGreeting>,
 }
 
-/// What a master gives to a member.
+/// A master's response to `POST /lab`.
 #[derive(Default, Serialize, Deserialize)]
-pub struct Answer {
-    /// The id of the master that answers.
+pub struct AdmissionAnswer {
+    /// The id of the responding master.
     pub master: String,
     /// The name of the lab.
     pub lab: String,
     /// The name of the member.
     pub name: String,
-    pub masters: Addresses,
-    /// The answer to the question of a login node.
+    pub masters: MasterAddresses,
+    /// The reply to a login node's Slurm query.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slurm: Option<Value>,
-    /// Credentials, by the names of their files.
+    /// The contents of the credential files, keyed by file name.
     pub files: SortedMap<String, String>,
-    /// Whether the asking machine is a clone. `None` if its request names no place.
-    pub standing: Option<Standing>,
-    /// Only for masters.
-    pub roster: Option<Roster>,
-    /// Only for masters.
+    /// Whether the requesting machine is a clone. `None` if the request has no machine id.
+    #[serde(rename = "standing")]
+    pub clone_status: Option<CloneStatus>,
+    /// The lab's member list, which is only sent to masters.
+    pub roster: Option<LabRoster>,
+    /// The lab's circles, which are only sent to masters.
     pub circles: Option<Circles>,
-    /// The answer to a greeting, or to an invitation to a circle.
-    pub circle: Option<Greeting>,
-    /// The id of the member that was served, if the asker is one.
+    /// The response to a circle greeting or to a request to join a circle.
+    pub circle: Option<CircleGreeting>,
+    /// The requester's member id, if it is a member.
     #[serde(skip)]
     pub member: Option<String>,
 }
 
-/// Answers a request whose sender nobody has checked. `revoked`: the ids of the tokens that the node refuses.
-/// `note_contact` gets the id of a member that was served.
-pub fn answer(
-    home: &Home,
+/// Handles a request that has not been authenticated yet. `revoked` holds the ids of revoked tokens. `record_contact`
+/// is called with the id of the member that was served.
+pub fn handle_request(
+    home: &LabHome,
     body: &Value,
     revoked: &[String],
-    note_contact: &dyn Fn(&str, &About),
+    record_contact: &dyn Fn(&str, &MachineInfo),
 ) -> Result<Value, (ErrorAnswer, Cause)> {
     let failure = |code, detail: &str| (ErrorAnswer::new("", code, detail), Cause::Other);
-    let request = Request::deserialize(body)
+    let request = AdmissionRequest::deserialize(body)
         .map_err(|error| failure(ErrorCode::BadField, &format!("the body is invalid: {error}")))?;
     match admit(home, &request, revoked, crate::now()) {
         Ok(Ok(answer)) => {
             if let Some(id) = &answer.member {
-                note_contact(id, &request.about);
+                record_contact(id, &request.info);
             }
             Ok(json!(answer))
         }
@@ -123,33 +129,39 @@ pub fn answer(
     }
 }
 
-/// The inner error is a refusal.
-fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcome<Result<Answer, CredentialError>> {
-    let _editing = home.edit()?;
+/// Authenticates the request, admits the sender if it is new, and returns its credentials. The inner error is a
+/// refusal.
+fn admit(
+    home: &LabHome,
+    request: &AdmissionRequest,
+    revoked: &[String],
+    now: u64,
+) -> LabResult<Result<AdmissionAnswer, CredentialError>> {
+    let _lock = home.lock_for_edit()?;
     let certificate = CertificateDer::from_pem_slice(home.read("cert.pem")?.as_bytes())?;
-    let Some(id) = request.proof.member(&certificate) else {
+    let Some(id) = request.proof.verify(&certificate) else {
         let refusal = "the proof is not for the current certificate of this master; try again";
         return Ok(Err(CredentialError::Refused(refusal.to_owned())));
     };
-    let lab = request.lab.as_ref().and_then(|proof| proof.lab(&certificate));
-    if serving::concerns(home, request)? {
+    let lab = request.lab.as_ref().and_then(|proof| proof.verify(&certificate));
+    if serving::is_circle_request(home, request)? {
         return serving::serve(home, request, lab.as_deref(), revoked);
     }
-    let mut roster: Roster = home.load()?;
-    // Whoever revokes a token of a member must not see it come back with the next renewal.
+    let mut roster: LabRoster = home.load()?;
+    // Revoking a member's token revokes the member too, or the next renewal would reissue the token.
     for (id, member) in roster.members.iter_mut() {
-        member.revoked |= member.role != Role::Master && revoked.contains(id);
+        member.revoked |= member.role != MemberRole::Master && revoked.contains(id);
     }
     if !roster.members.contains_key(&id) {
-        let mut offers: Offers = home.load()?;
-        let previous = request.previous.as_ref().and_then(|proof| proof.member(&certificate));
+        let mut invitations: IssuedInvitations = home.load()?;
+        let previous = request.previous.as_ref().and_then(|proof| proof.verify(&certificate));
         let admitted = if request.clone {
             clones::admit(&roster, &previous.unwrap_or_default(), &request.name)
         } else {
             if let Some(previous) = previous.and_then(|id| roster.members.get_mut(&id)) {
-                previous.revoked |= previous.role != Role::Master;
+                previous.revoked |= previous.role != MemberRole::Master;
             }
-            redeem(&mut offers, &mut roster, request, lab.as_deref(), now)
+            redeem(&mut invitations, &mut roster, request, lab.as_deref(), now)
         };
         match admitted {
             Ok(member) => {
@@ -158,24 +170,24 @@ fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcom
             }
             Err(refusal) => return Ok(Err(CredentialError::Refused(refusal))),
         }
-        home.save(&offers)?;
+        home.save(&invitations)?;
     }
     if let Some(member) = roster.members.get_mut(&id).filter(|member| member.is_unknown_lab()) {
         member.lab.clone_from(&lab);
     }
-    // If each of two labs calls the other, their connections displace each other. One of them gives way.
+    // If two labs both connect to each other, the connections displace each other, so one lab stops connecting.
     if let Some(lab) = &lab
         && !roster.members[&id].revoked
-        && roster.caller(lab).is_some()
-        && home.load::<Card>()?.fingerprint < *lab
+        && roster.inbound_name(lab).is_some()
+        && home.load::<MemberProfile>()?.fingerprint < *lab
     {
-        roster.stop_calling(lab);
+        roster.stop_outbound(lab);
     }
     if request.leaves {
         renewal::end_membership(home, &mut roster, &id)?;
     }
     let member = roster.members.get_mut(&id).expect("it is known or was just added");
-    if member.role == Role::Master && !member.revoked && !request.addresses.is_empty() {
+    if member.role == MemberRole::Master && !member.revoked && !request.addresses.is_empty() {
         member.addresses.clone_from(&request.addresses);
     }
     let member = member.clone();
@@ -183,20 +195,20 @@ fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcom
     if member.revoked {
         return Ok(Err(CredentialError::Revoked));
     }
-    let is_master = member.role == Role::Master;
-    let mut files = if is_master { SortedMap::new() } else { tokens(home, &id, &member, now)? };
+    let is_master = member.role == MemberRole::Master;
+    let mut files = if is_master { SortedMap::new() } else { issue_tokens(home, &id, &member, now)? };
     for name in if is_master { &["ca.pem", "ca.key", "secret"][..] } else { &["ca.pem"] } {
         files.insert((*name).to_owned(), home.read(name)?);
     }
-    Ok(Ok(Answer {
-        master: home.load::<Card>()?.id(),
+    Ok(Ok(AdmissionAnswer {
+        master: home.load::<MemberProfile>()?.id(),
         lab: roster.name.clone(),
         name: member.name,
         masters: roster.masters(),
         slurm: None,
         files,
-        standing: request.place.as_ref().map(|place| clones::hear(&id, place, now)),
-        // An earlier release would take the members of circles for invited neighbours.
+        clone_status: request.machine_id.as_ref().map(|machine_id| clones::record_request(&id, machine_id, now)),
+        // An older release would mistake circle members for invited neighbours.
         roster: is_master.then(|| if request.knows_circles { roster } else { roster.without_circles() }),
         circles: is_master.then(|| home.load()).transpose()?,
         circle: None,
@@ -204,32 +216,37 @@ fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcom
     }))
 }
 
-/// Uses an invitation once. `lab`: the fingerprint that a neighbour has proved.
+/// Consumes one use of an invitation. `lab` is the verified fingerprint of a neighbour.
 fn redeem(
-    offers: &mut Offers,
-    roster: &mut Roster,
-    request: &Request,
+    invitations: &mut IssuedInvitations,
+    roster: &mut LabRoster,
+    request: &AdmissionRequest,
     lab: Option<&str>,
     now: u64,
-) -> Result<Member, String> {
+) -> Result<RosterMember, String> {
     let refusal = |why: &str| format!("{why}; `node invite` on a master prints a new invitation");
-    let offer = match offers.invitations.get_mut(&fingerprint(request.invitation.as_bytes())) {
+    let invitation = match invitations.invitations.get_mut(&fingerprint(request.invitation.as_bytes())) {
         None if request.invitation.is_empty() => return Err(refusal("the master does not know this member")),
         None => return Err(refusal("the invitation was revoked, has expired, or comes from another master")),
-        Some(offer) => offer,
+        Some(invitation) => invitation,
     };
-    offer.check(now).map_err(|why| refusal(&why))?;
-    offer.uses -= 1;
-    let name = match offer.role {
-        Role::Client => offer.name.clone(),
-        Role::Neighbour => roster.welcome(&offer.name, lab, request.called)?,
-        Role::Worker | Role::Master => roster.free_name(&parse_name(&request.name)?),
+    invitation.check(now).map_err(|why| refusal(&why))?;
+    invitation.uses -= 1;
+    let name = match invitation.role {
+        MemberRole::Client => invitation.name.clone(),
+        MemberRole::Neighbour => roster.admit_neighbour(&invitation.name, lab, request.accepts_connection)?,
+        MemberRole::Worker | MemberRole::Master => roster.unused_name(&parse_name(&request.name)?),
     };
-    Ok(Member { name, role: offer.role, ..Member::default() })
+    Ok(RosterMember { name, role: invitation.role, ..RosterMember::default() })
 }
 
-/// The tokens of a member, by the names of their files. They change once a day, so that files are seldom written.
-pub(crate) fn tokens(home: &Home, id: &str, member: &Member, now: u64) -> Outcome<SortedMap<String, String>> {
+/// Issues a member's tokens, keyed by file name. The tokens only change once a day, so the files rarely need rewriting.
+pub(crate) fn issue_tokens(
+    home: &LabHome,
+    id: &str,
+    member: &RosterMember,
+    now: u64,
+) -> LabResult<SortedMap<String, String>> {
     let secret = Secret::read(home.path("secret"))?;
     let claims = |role, methods: &[&str]| {
         let subject = Some(member.name.clone());
@@ -243,13 +260,13 @@ pub(crate) fn tokens(home: &Home, id: &str, member: &Member, now: u64) -> Outcom
     let worker = ("token", secret.sign(&claims(TokenRole::Worker, &[])?)?);
     let client = ("client.token", secret.sign(&claims(TokenRole::Client, &["*", "shell.*"])?)?);
     let tokens = match member.role {
-        Role::Neighbour => match &member.circle {
+        MemberRole::Neighbour => match &member.circle {
             Some(circle) => vec![("token", secret.sign_for_circle(&claims(TokenRole::Client, &[])?, circle)?)],
             None => vec![("token", secret.sign_for_neighbour(&claims(TokenRole::Client, &[])?, None, true)?)],
         },
-        Role::Client => vec![client],
-        Role::Worker => vec![worker, client],
-        Role::Master => vec![worker, ("client.token", secret.sign(&claims(TokenRole::Admin, &[])?)?)],
+        MemberRole::Client => vec![client],
+        MemberRole::Worker => vec![worker, client],
+        MemberRole::Master => vec![worker, ("client.token", secret.sign(&claims(TokenRole::Admin, &[])?)?)],
     };
     Ok(tokens.into_iter().map(|(name, token)| (name.to_owned(), format!("{}\n", token.expose()))).collect())
 }
@@ -260,31 +277,32 @@ mod tests {
     use mutirao_wire::Token;
 
     use super::*;
-    use crate::invitation::Offer;
+    use crate::invitation::IssuedInvitation;
 
-    fn lab(role: Role, uses: u32) -> (tempfile::TempDir, Home) {
+    fn lab(role: MemberRole, uses: u32) -> (tempfile::TempDir, LabHome) {
         let dir = tempfile::tempdir().unwrap();
-        let home = Home(dir.path().to_owned());
+        let home = LabHome(dir.path().to_owned());
         Secret::create(home.path("secret")).unwrap();
         home.write("cert.pem", "-----BEGIN CERTIFICATE-----\nYWJj\n-----END CERTIFICATE-----\n").unwrap();
-        let offer = Offer { role, name: "rui".into(), uses, expires: DAY, circle: None };
-        home.save(&Offers { invitations: [(fingerprint(b"open"), offer)].into_iter().collect() }).unwrap();
+        let invitation = IssuedInvitation { role, name: "rui".into(), uses, expires: DAY, circle: None };
+        home.save(&IssuedInvitations { invitations: [(fingerprint(b"open"), invitation)].into_iter().collect() })
+            .unwrap();
         (dir, home)
     }
 
-    fn join(home: &Home, key: &str, now: u64) -> Result<Answer, CredentialError> {
-        let request = Request {
-            proof: Proof::new(key, b"abc"),
+    fn join(home: &LabHome, key: &str, now: u64) -> Result<AdmissionAnswer, CredentialError> {
+        let request = AdmissionRequest {
+            proof: MemberProof::new(key, b"abc"),
             invitation: "open".into(),
             name: "pc".into(),
-            ..Request::default()
+            ..AdmissionRequest::default()
         };
         admit(home, &request, &[], now).unwrap()
     }
 
     #[test]
-    fn an_invitation_has_its_uses_and_its_time_and_a_repeated_request_costs_none() {
-        let (_dir, home) = lab(Role::Worker, 2);
+    fn invitations_have_limited_uses_and_expire_and_a_repeated_request_is_free() {
+        let (_dir, home) = lab(MemberRole::Worker, 2);
         assert!(join(&home, "a", DAY).err().unwrap().to_string().contains("expired"));
         assert_eq!(["a", "a", "b"].map(|key| join(&home, key, 0).unwrap().name), ["pc", "pc", "pc-2"]);
         assert!(join(&home, "c", 0).err().unwrap().to_string().contains("already used"));
@@ -292,15 +310,16 @@ mod tests {
 
     #[test]
     fn a_member_is_renewed_after_years_unless_one_of_its_tokens_was_revoked() {
-        let (_dir, home) = lab(Role::Neighbour, 1);
+        let (_dir, home) = lab(MemberRole::Neighbour, 1);
         let token =
             |now| AnyClaims::inspect(&Token::new(join(&home, "a", now).unwrap().files.remove("token").unwrap()));
         let first = token(0).unwrap();
         let later = token(1000 * DAY).unwrap();
         assert!(later.expires() > 1300 * DAY && later.id() == first.id());
         assert!(matches!(later, AnyClaims::Neighbour(claims) if claims.confined && claims.name() == "rui"));
-        let request = Request { proof: Proof::new("a", b"abc"), ..Request::default() };
-        let (refusal, cause) = answer(&home, &json!(request), &[first.id().to_owned()], &|_, _| ()).unwrap_err();
+        let request = AdmissionRequest { proof: MemberProof::new("a", b"abc"), ..AdmissionRequest::default() };
+        let (refusal, cause) =
+            handle_request(&home, &json!(request), &[first.id().to_owned()], &|_, _| ()).unwrap_err();
         assert_eq!([cause, mutirao_wire::sentences::of_admission(None, &refusal.detail)], [Cause::Revoked; 2]);
         assert_eq!(
             join(&home, "a", 2000 * DAY).err().unwrap().to_string(),
@@ -309,12 +328,12 @@ mod tests {
     }
 
     #[test]
-    fn only_a_master_gets_the_secret_the_key_of_the_authority_and_the_roster() {
-        for role in Role::ALL {
+    fn only_a_master_gets_the_secret_the_ca_key_and_the_roster() {
+        for role in MemberRole::ALL {
             let (_dir, home) = lab(role, 1);
-            let Answer { files, roster, .. } = join(&home, "a", 0).unwrap();
+            let AdmissionAnswer { files, roster, .. } = join(&home, "a", 0).unwrap();
             let got = [files.contains_key("secret"), files.contains_key("ca.key"), roster.is_some()];
-            assert_eq!(got, [role == Role::Master; 3]);
+            assert_eq!(got, [role == MemberRole::Master; 3]);
         }
     }
 }

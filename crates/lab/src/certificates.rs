@@ -1,5 +1,5 @@
-//! Makes a certificate authority (CA) and the certificates that it signs, as `NAME.pem` and `NAME.key` in one directory.
-//! It only adds files.
+//! Creates a certificate authority (CA) and the certificates that it signs, as `NAME.pem` and `NAME.key` in one
+//! directory. Existing files are never overwritten.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -14,25 +14,25 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use crate::Outcome;
+use crate::LabResult;
 
 const DAY: Duration = Duration::from_secs(86_400);
 const CA_DAYS: u32 = 7300;
 
-/// The names under which a machine reaches itself.
+/// The loopback host names and addresses.
 pub const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// A CA that can sign.
-pub type Authority = Issuer<'static, KeyPair>;
+/// A CA together with its signing key.
+pub type CaIssuer = Issuer<'static, KeyPair>;
 
 /// The paths of a certificate and its key.
 pub fn files(dir: &Path, name: &str) -> [PathBuf; 2] {
-    ["pem", "key"].map(|ending| dir.join(format!("{name}.{ending}")))
+    ["pem", "key"].map(|extension| dir.join(format!("{name}.{extension}")))
 }
 
-/// Writes a new key and the certificate that `sign` makes for it, unless both exist. Returns whether they are new. Fails
-/// if only one of them exists.
-pub fn add(dir: &Path, name: &str, sign: impl FnOnce(&KeyPair) -> Outcome<String>) -> Outcome<bool> {
+/// Generates a key and a certificate signed by `sign`, unless both files exist. Returns whether they were created.
+/// Fails if only one of them exists.
+pub fn ensure_certificate(dir: &Path, name: &str, sign: impl FnOnce(&KeyPair) -> LabResult<String>) -> LabResult<bool> {
     let [certificate, key] = files(dir, name);
     let both = format!("{} and {}", certificate.display(), key.display());
     match (certificate.exists(), key.exists()) {
@@ -48,37 +48,38 @@ pub fn add(dir: &Path, name: &str, sign: impl FnOnce(&KeyPair) -> Outcome<String
     }
 }
 
-/// Like [`add`], for the CA. A missing one is an error if `signed` names something that depends on it.
-pub fn add_authority(dir: &Path, signed: Option<&Path>) -> Outcome<bool> {
-    add(dir, "ca", |key| match signed {
+/// Like [`ensure_certificate`], but for the CA. A missing CA is an error if `signed` gives the path of a file that
+/// depends on it.
+pub fn ensure_ca(dir: &Path, signed: Option<&Path>) -> LabResult<bool> {
+    ensure_certificate(dir, "ca", |key| match signed {
         Some(path) => Err(format!("the CA of {} is missing; restore it, or use another directory", path.display()))?,
-        None => Ok(authority(key)?.self_signed(key)?.pem()),
+        None => Ok(ca_params(key)?.self_signed(key)?.pem()),
     })
 }
 
-/// The stored CA. Fails unless this program has made it.
-pub fn read_authority(dir: &Path) -> Outcome<Authority> {
+/// Loads the stored CA. Fails unless it was created by this program.
+pub fn load_ca(dir: &Path) -> LabResult<CaIssuer> {
     Ok(issuer(dir).ok_or_else(|| {
         let dir = dir.display();
         format!("ca.pem and ca.key in {dir} are unreadable, or not a pair from this program; use another directory")
     })?)
 }
 
-fn issuer(dir: &Path) -> Option<Authority> {
+fn issuer(dir: &Path) -> Option<CaIssuer> {
     let [certificate, key] = files(dir, "ca");
     let key = KeyPair::from_pem(&fs::read_to_string(key).ok()?).ok()?;
-    memchr::memmem::find(&CertificateDer::from_pem_file(certificate).ok()?, authority_name(&key).as_bytes())?;
-    Some(Issuer::new(authority(&key).ok()?, key))
+    memchr::memmem::find(&CertificateDer::from_pem_file(certificate).ok()?, ca_name(&key).as_bytes())?;
+    Some(Issuer::new(ca_params(&key).ok()?, key))
 }
 
-/// All names for which the certificate of a master with these hosts is valid.
-pub fn names_of_master(hosts: &[String]) -> Vec<&str> {
+/// The subject alternative names for the certificate of a master with these hosts.
+pub fn master_alt_names(hosts: &[String]) -> Vec<&str> {
     let own = hosts.iter().map(String::as_str).filter(|host| !LOOPBACK.contains(host));
     own.chain(LOOPBACK).chain([ANY_MASTER]).collect()
 }
 
-/// A certificate (PEM) for `key`. Without `hosts` it is valid only for a client.
-pub fn sign(issuer: &Authority, key: &KeyPair, name: &str, hosts: &[&str], days: u32) -> Outcome<String> {
+/// Issues a PEM certificate for `key`. If `hosts` is empty, it is only valid for client authentication.
+pub fn sign(issuer: &CaIssuer, key: &KeyPair, name: &str, hosts: &[&str], days: u32) -> LabResult<String> {
     let mut params = params(name, hosts, days)?;
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![DigitalSignature];
@@ -86,25 +87,26 @@ pub fn sign(issuer: &Authority, key: &KeyPair, name: &str, hosts: &[&str], days:
     Ok(params.signed_by(key, issuer)?.pem())
 }
 
-/// The name of a CA follows from its key, so that the key is enough to sign more certificates later.
-fn authority_name(key: &KeyPair) -> String {
+/// Derives the CA's name from its key, so that the key alone is enough to sign more certificates later.
+fn ca_name(key: &KeyPair) -> String {
     format!("mutirao CA {:08x}", crc32fast::hash(key.public_key_raw()))
 }
 
-fn authority(key: &KeyPair) -> Outcome<CertificateParams> {
-    let mut params = params(&authority_name(key), &[], CA_DAYS)?;
+fn ca_params(key: &KeyPair) -> LabResult<CertificateParams> {
+    let mut params = params(&ca_name(key), &[], CA_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyCertSign, CrlSign];
     Ok(params)
 }
 
-fn params(name: &str, hosts: &[&str], days: u32) -> Outcome<CertificateParams> {
+fn params(name: &str, hosts: &[&str], days: u32) -> LabResult<CertificateParams> {
     let mut params = CertificateParams::new(hosts.iter().map(ToString::to_string).collect::<Vec<_>>())?;
-    // By default the number follows from the key, which a renewal keeps. Firefox refuses a number that it has seen.
+    // The default serial number is derived from the key, which a renewal keeps, and Firefox rejects reused serial
+    // numbers.
     params.serial_number = Some(data_encoding::HEXLOWER.decode(format!("01{}", nonce()).as_bytes())?.into());
-    // RFC 5280 allows 64 characters.
+    // RFC 5280 limits the common name to 64 characters.
     params.distinguished_name.push(DnType::CommonName, format!("{name:.64}"));
-    // Valid since yesterday, because the clocks of other machines may be behind.
+    // Backdate the certificate by a day, because the clocks of other machines may be behind.
     let now = rcgen::date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed()?;
     params.not_before = now - DAY;
     params.not_after = now + DAY * days;

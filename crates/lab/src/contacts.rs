@@ -1,87 +1,90 @@
-//! When each member last asked this master for its credentials, and what it said about itself.
+//! Tracks when each member last requested credentials from this master, and what it reported about itself.
 //!
-//! Members ask every few seconds, so the master keeps this in memory and stores it only now and then. After a crash, a
-//! time may be a minute too early. Times are seconds since 1970 on the clock of the master.
+//! Members poll every few seconds, so the master keeps the contacts in memory and only persists them periodically.
+//! After a crash, a timestamp may be up to a minute stale. Timestamps are Unix seconds on the master's clock.
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::quote;
 use serde::{Deserialize, Serialize};
 
-use crate::home::{Home, Stored};
+use crate::home::{LabFile, LabHome};
 
 /// The version of this program.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Seconds between two writes while members keep asking.
-const STORE_EVERY: u64 = 60;
+/// The interval between writes while members keep sending requests, in seconds.
+const STORE_INTERVAL_SECS: u64 = 60;
 
-/// After this many seconds without a further contact, the last one is stored.
-const STORE_AFTER_SILENCE: u64 = 10;
+/// A member's last contact is persisted once the member has been silent for this many seconds.
+const STORE_AFTER_IDLE_SECS: u64 = 10;
 
-/// What a machine runs. Its worker stores this, because that may be older than the process that asks.
+/// A machine's report on what it is running. The worker writes it, because it may be an older version than the process
+/// that sends the report.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct About {
-    /// Empty for version 0.3.0, which does not tell it.
+pub struct MachineInfo {
+    /// The program's version. Empty for 0.3.0, which does not report it.
     pub version: String,
-    /// The id of its worker. Empty if it has none, or does not tell it.
+    /// The id of the machine's worker. Empty if it has none or does not report it.
     pub worker: String,
-    /// Whether its worker has ended as its owner has planned, so that it is not absent.
+    /// Whether the worker stopped as its owner planned, and so should not be reported as absent.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_ended: bool,
-    /// Whether it is a login node, whose workers come and go.
+    /// Whether the machine is a Slurm login node, whose workers come and go.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub slurm: bool,
-    /// What has gone wrong with its allocations.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub trouble: Option<String>,
+    /// The last error with the machine's Slurm allocations.
+    #[serde(rename = "trouble", skip_serializing_if = "Option::is_none")]
+    pub slurm_error: Option<String>,
 }
 
-impl Stored for About {
+impl LabFile for MachineInfo {
     const FILE: &str = "about.json";
 }
 
-impl About {
-    /// What the member with this home says about itself.
-    pub fn of(home: &Home) -> About {
-        let stored: About = home.load().unwrap_or_default();
+impl MachineInfo {
+    /// Builds the report for the member that owns this lab directory.
+    pub fn current(home: &LabHome) -> MachineInfo {
+        let stored: MachineInfo = home.load().unwrap_or_default();
         if stored.version.is_empty() && !home.is_running("worker") {
-            return About { version: VERSION.to_owned(), ..stored };
+            return MachineInfo { version: VERSION.to_owned(), ..stored };
         }
         stored
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Contact {
+pub struct MemberContact {
     pub time: u64,
-    pub about: About,
+    #[serde(rename = "about")]
+    pub info: MachineInfo,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Contacts {
-    /// By the ids of the members.
-    pub members: SortedMap<String, Contact>,
+    /// The last contact with each member, by id.
+    pub members: SortedMap<String, MemberContact>,
 }
 
-impl Stored for Contacts {
+impl LabFile for Contacts {
     const FILE: &str = "contacts.json";
 }
 
 impl Contacts {
-    /// Notes a contact with a member that has proved who it is.
-    pub fn note(&mut self, id: &str, about: &About, now: u64) {
-        let trouble = about.trouble.as_ref().map(|text| quote(text, 1400));
-        let about = About { version: quote(&about.version, 32), worker: quote(&about.worker, 64), trouble, ..*about };
-        self.members.insert(id.to_owned(), Contact { time: now, about });
+    /// Records a contact with an authenticated member.
+    pub fn record(&mut self, id: &str, info: &MachineInfo, now: u64) {
+        let slurm_error = info.slurm_error.as_ref().map(|text| quote(text, 1400));
+        let info =
+            MachineInfo { version: quote(&info.version, 32), worker: quote(&info.worker, 64), slurm_error, ..*info };
+        self.members.insert(id.to_owned(), MemberContact { time: now, info });
     }
 
     /// Whether enough has changed since `stored` to write the file again.
-    pub fn is_worth_storing(&self, stored: &Contacts, now: u64) -> bool {
+    pub fn needs_saving(&self, stored: &Contacts, now: u64) -> bool {
         self.members.iter().any(|(id, contact)| {
             let Some(earlier) = stored.members.get(id) else { return true };
-            let has_fallen_silent = contact != earlier && now.abs_diff(contact.time) >= STORE_AFTER_SILENCE;
-            has_fallen_silent || contact.about != earlier.about || contact.time.abs_diff(earlier.time) >= STORE_EVERY
+            let is_silent = contact != earlier && now.abs_diff(contact.time) >= STORE_AFTER_IDLE_SECS;
+            is_silent || contact.info != earlier.info || contact.time.abs_diff(earlier.time) >= STORE_INTERVAL_SECS
         })
     }
 }
@@ -97,9 +100,9 @@ mod tests {
         let mut times = Vec::new();
         for now in (0..300).step_by(5) {
             if now <= 135 {
-                contacts.note("a", &About::default(), now);
+                contacts.record("a", &MachineInfo::default(), now);
             }
-            if contacts.is_worth_storing(&stored, now) {
+            if contacts.needs_saving(&stored, now) {
                 stored = contacts.clone();
                 times.push(stored.members["a"].time);
             }

@@ -1,7 +1,7 @@
-//! The private directory in which a machine keeps its part of a lab. `docs/contributing/formats.md` lists the files.
+//! The lab directory, in which a machine keeps its private lab state. `docs/contributing/formats.md` lists the files.
 //!
-//! Files are replaced atomically, so reading needs no lock. Whoever changes one holds [`Home::edit`]. Errors name the
-//! file.
+//! Files are replaced atomically, so readers need no lock. Writers hold [`LabHome::lock_for_edit`]. Errors include the
+//! file name.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,18 +14,18 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::Outcome;
+use crate::LabResult;
 
-/// The first format of all JSON files here.
+/// The initial format version of the JSON files in a lab directory.
 const FORMAT: u64 = 1;
 
-/// Time between two looks at a file that another process may change.
-pub const POLL: Duration = Duration::from_millis(200);
+/// The interval for polling a file that another process may change.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug)]
-pub struct Home(pub PathBuf);
+pub struct LabHome(pub PathBuf);
 
-/// A name for this machine: its host name without the domain.
+/// This machine's host name, without the domain.
 pub fn host_name() -> String {
     let name = sysinfo::System::host_name().unwrap_or_default();
     let name: String =
@@ -33,45 +33,46 @@ pub fn host_name() -> String {
     if name.is_empty() { "machine".to_owned() } else { name }
 }
 
-impl Home {
-    /// That of this account on this machine. It need not exist.
-    pub fn find() -> Outcome<Home> {
+impl LabHome {
+    /// Locates the lab directory of this account on this machine. It need not exist.
+    pub fn find() -> LabResult<LabHome> {
         let base = mutirao_store::default_base()?;
-        let plain = Home(base.join("lab"));
-        // Release 0.4.0 has set up this directory there, and its nodes may still be running.
+        let plain = LabHome(base.join("lab"));
+        // Keep a directory that release 0.4.0 set up on a cluster file system, because its nodes may still be running.
         let is_kept = mutirao_os::is_on_cluster_disk(&base) && plain.path("machine.json").exists();
-        // Many labs share home directories between machines. Elsewhere the directory must outlast a new host name.
+        // Network home directories are often shared, so each host gets its own lab directory. On a local disk, the
+        // directory must survive a change of host name.
         Ok(if mutirao_os::is_on_network(&base) && !is_kept { crate::hosts::find(&base) } else { plain })
     }
 
-    /// Where a master keeps what it has from the lab with this fingerprint.
-    pub fn of_neighbour(&self, fingerprint: &str) -> Home {
-        Home(self.0.join("neighbours").join(fingerprint))
+    /// The directory in which a master keeps its credentials for the neighbour with this fingerprint.
+    pub fn neighbour_dir(&self, fingerprint: &str) -> LabHome {
+        LabHome(self.0.join("neighbours").join(fingerprint))
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
-    /// The content of a file. It is empty if the file is missing.
-    pub fn read(&self, name: &str) -> Outcome<String> {
+    /// Reads a file. Returns an empty string if it does not exist.
+    pub fn read(&self, name: &str) -> LabResult<String> {
         match fs::read_to_string(self.path(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
             text => Ok(text.map_err(|error| format!("cannot read {}: {error}", self.path(name).display()))?),
         }
     }
 
-    /// Replaces a file durably, unless it has this content already.
-    pub fn write(&self, name: &str, text: &str) -> Outcome<()> {
+    /// Replaces a file durably, unless its content is unchanged.
+    pub fn write(&self, name: &str, text: &str) -> LabResult<()> {
         self.replace(name, text, Commit::DURABLE)
     }
 
-    /// Like [`Home::write`], but a power cut may leave the file as it was, or empty.
-    pub(crate) fn write_unsynced(&self, name: &str, text: &str) -> Outcome<()> {
+    /// Like [`LabHome::write`], but without fsync, so a power failure may leave the file unchanged or empty.
+    pub(crate) fn write_unsynced(&self, name: &str, text: &str) -> LabResult<()> {
         self.replace(name, text, Commit::UNSYNCED)
     }
 
-    fn replace(&self, name: &str, text: &str, commit: Commit) -> Outcome<()> {
+    fn replace(&self, name: &str, text: &str, commit: Commit) -> LabResult<()> {
         if self.read(name)? == text {
             return Ok(());
         }
@@ -79,102 +80,102 @@ impl Home {
         Ok(written.map_err(|error| format!("cannot write {}: {error}", self.path(name).display()))?)
     }
 
-    /// Removes a file if that is possible.
+    /// Removes a file, ignoring errors.
     pub fn remove(&self, name: &str) {
         let _: io::Result<()> = fs::remove_file(self.path(name));
     }
 
-    /// The time since a file was written. It is endless if the file is missing or comes from the future.
+    /// The time since a file was written, or `Duration::MAX` if it is missing or its timestamp is in the future.
     pub fn age(&self, name: &str) -> Duration {
         let written = fs::metadata(self.path(name)).and_then(|file| file.modified());
         written.ok().and_then(|time| time.elapsed().ok()).unwrap_or(Duration::MAX)
     }
 
-    /// Reads a JSON file, or gives the default if it is missing.
-    pub fn load<T: Stored>(&self) -> Outcome<T> {
+    /// Loads a JSON file, or returns the default value if it does not exist.
+    pub fn load<T: LabFile>(&self) -> LabResult<T> {
         let text = self.read(T::FILE)?;
         if text.is_empty() {
             return Ok(T::default());
         }
         let path = self.path(T::FILE);
         let damaged = |error| format!("{} is damaged: {error}; restore it", path.display());
-        let header: Header = serde_json::from_str(&text).map_err(damaged)?;
+        let header: FormatHeader = serde_json::from_str(&text).map_err(damaged)?;
         if !(FORMAT..=T::NEWEST_FORMAT).any(|format| header.format == format) {
             Err(format!("{} has the format {}; use the version that wrote it", path.display(), header.format))?;
         }
         Ok(serde_json::from_str(&text).map_err(damaged)?)
     }
 
-    pub fn save<T: Stored>(&self, value: &T) -> Outcome<()> {
-        self.write(T::FILE, &text_of(value)?)
+    pub fn save<T: LabFile>(&self, value: &T) -> LabResult<()> {
+        self.write(T::FILE, &to_json_text(value)?)
     }
 
-    pub(crate) fn save_unsynced<T: Stored>(&self, value: &T) -> Outcome<()> {
-        self.write_unsynced(T::FILE, &text_of(value)?)
+    pub(crate) fn save_unsynced<T: LabFile>(&self, value: &T) -> LabResult<()> {
+        self.write_unsynced(T::FILE, &to_json_text(value)?)
     }
 
-    pub fn create(&self) -> Outcome<()> {
+    pub fn create(&self) -> LabResult<()> {
         Ok(mutirao_os::create_dir(&self.0).map_err(|error| format!("cannot create {}: {error}", self.0.display()))?)
     }
 
-    /// Keeps others from changing files until the result is dropped.
-    pub fn edit(&self) -> Outcome<File> {
-        self.wait_for("edit")
+    /// Takes the write lock of the directory. It is held until the result is dropped.
+    pub fn lock_for_edit(&self) -> LabResult<File> {
+        self.wait_for_lock("edit")
     }
 
-    /// Waits until this process is the only one with the lock of this name.
-    pub fn wait_for(&self, name: &str) -> Outcome<File> {
-        let file = append(&self.path(&format!("{name}.lock")))?;
+    /// Blocks until this process holds the exclusive lock with this name.
+    pub fn wait_for_lock(&self, name: &str) -> LabResult<File> {
+        let file = open_append(&self.path(&format!("{name}.lock")))?;
         file.lock().map_err(|error| format!("cannot lock a file in {}: {error}", self.0.display()))?;
         Ok(file)
     }
 
-    /// Marks this process as the one that runs under this name, until the result is dropped. Fails if another does.
-    pub fn claim(&self, name: &str) -> Outcome<File> {
-        let file = append(&self.path(&format!("{name}.lock")))?;
-        // Whoever only looks at the lock also holds it for a moment.
+    /// Takes the single-instance lock `name`, which is held until the result is dropped. Fails if another process holds
+    /// it.
+    pub fn lock_instance(&self, name: &str) -> LabResult<File> {
+        let file = open_append(&self.path(&format!("{name}.lock")))?;
+        // Retry, because a process that only checks the lock also holds it briefly.
         for _ in 0..20 {
             if file.try_lock().is_ok() {
                 return Ok(file);
             }
-            thread::sleep(POLL / 7);
+            thread::sleep(POLL_INTERVAL / 7);
         }
         Err(format!("the {name} of {} is running already", self.0.display()))?
     }
 
-    /// Whether a process has claimed this name.
+    /// Whether a process holds the single-instance lock `name`.
     pub fn is_running(&self, name: &str) -> bool {
         File::open(self.path(&format!("{name}.lock"))).is_ok_and(|file| file.try_lock_shared().is_err())
     }
 }
 
-/// What all JSON files here have.
+/// The field common to all JSON files in a lab directory.
 #[derive(Deserialize)]
-struct Header {
+struct FormatHeader {
     #[serde(default)]
     format: Value,
 }
 
-fn text_of(value: &impl Stored) -> Outcome<String> {
+fn to_json_text(value: &impl LabFile) -> LabResult<String> {
     let mut json = serde_json::to_value(value)?;
     json["format"] = value.format().into();
     Ok(format!("{json:#}\n"))
 }
 
-/// Opens a file to add to its end.
-pub fn append(path: &Path) -> Outcome<File> {
+pub fn open_append(path: &Path) -> LabResult<File> {
     let opened = File::options().create(true).read(true).append(true).open(path);
     Ok(opened.map_err(|error| format!("cannot open {}: {error}", path.display()))?)
 }
 
-/// The content of a JSON file in a [`Home`].
-pub trait Stored: Default + Serialize + DeserializeOwned {
+/// A type that is stored as a JSON file in a [`LabHome`].
+pub trait LabFile: Default + Serialize + DeserializeOwned {
     const FILE: &str;
 
-    /// The highest format that can be read.
+    /// The newest format version that this release can read.
     const NEWEST_FORMAT: u64 = FORMAT;
 
-    /// The format that this content needs.
+    /// The format version required to store this value.
     fn format(&self) -> u64 {
         FORMAT
     }

@@ -1,7 +1,7 @@
-//! The text of an invitation, `HOST:PORT/CODE`, and the list of those that are open.
+//! The text form of an invitation, `HOST:PORT/CODE`, and a master's list of open invitations.
 //!
-//! Only the master that has made an invitation accepts it, so its uses are counted exactly. That master stores only the
-//! hash of the secret. Errors never quote the code.
+//! An invitation is only accepted by the master that issued it, so its uses are counted exactly. That master stores
+//! only a hash of the secret. Error messages never include the code.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -13,19 +13,19 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::{Address, Iso8601};
 use serde::{Deserialize, Serialize};
 
-use crate::circles::{CircleView, Ticket};
-use crate::home::Stored;
-use crate::roster::Role;
+use crate::circles::{CircleInvitation, CircleView};
+use crate::home::LabFile;
+use crate::roster::MemberRole;
 
 #[derive(Clone, PartialEq)]
 pub struct Invitation {
     pub address: Address,
-    /// Further addresses of that master, with the same port, for networks on which its name is unknown.
+    /// More addresses of the inviting master, on the same port, for networks that cannot resolve its name.
     pub ips: Vec<IpAddr>,
-    pub role: Role,
-    /// Of the lab's authority, as 32 hexadecimal digits.
+    pub role: MemberRole,
+    /// The fingerprint of the lab's CA, as 32 hexadecimal digits.
     pub fingerprint: String,
-    /// 32 hexadecimal digits.
+    /// The secret, as 32 hexadecimal digits.
     pub secret: String,
 }
 
@@ -47,7 +47,7 @@ impl Invitation {
             ips.push(<[u8; 4]>::try_from(ip).map(IpAddr::from).or(<[u8; 16]>::try_from(ip).map(IpAddr::from)).ok()?);
             rest = tail;
         }
-        let role = *Role::ALL.get(usize::from(*role))?;
+        let role = *MemberRole::ALL.get(usize::from(*role))?;
         Some(Invitation {
             address,
             ips,
@@ -58,7 +58,7 @@ impl Invitation {
     }
 }
 
-/// Tells a mistake in copying from an impostor, which a wrong fingerprint would suggest.
+/// The checksum distinguishes a copying mistake from an impostor, which a wrong fingerprint would otherwise suggest.
 fn checksum(bytes: &[u8]) -> [u8; 2] {
     (crc32fast::hash(bytes) as u16).to_be_bytes()
 }
@@ -90,22 +90,23 @@ impl fmt::Display for Invitation {
     }
 }
 
-/// What a master knows of an invitation that it has made.
+/// A master's record of an invitation that it issued.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Offer {
-    pub role: Role,
-    /// The name of a client or neighbour. Machines bring their own, and this one only serves to revoke the invitation.
+pub struct IssuedInvitation {
+    pub role: MemberRole,
+    /// The name of the invited client or neighbour. Machines choose their own names, so for them it only identifies the
+    /// invitation for revoking.
     pub name: String,
-    /// How many more can join with it.
+    /// The number of remaining uses.
     pub uses: u32,
-    /// Seconds since 1970.
+    /// The expiry time, in seconds since 1970.
     pub expires: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub circle: Option<Ticket>,
+    pub circle: Option<CircleInvitation>,
 }
 
-impl Offer {
-    /// Fails if it is used up or has expired. `now` is in seconds since 1970.
+impl IssuedInvitation {
+    /// Fails if the invitation is used up or has expired. `now` is in seconds since 1970.
     pub fn check(&self, now: u64) -> Result<(), String> {
         if self.uses == 0 {
             return Err("the invitation was already used".to_owned());
@@ -117,17 +118,17 @@ impl Offer {
     }
 
     pub fn is_for(&self, circle: &CircleView) -> bool {
-        self.circle.as_ref().is_some_and(|ticket| ticket.id == circle.id)
+        self.circle.as_ref().is_some_and(|invitation| invitation.id == circle.id)
     }
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Offers {
-    /// By the hash of their secret.
-    pub invitations: SortedMap<String, Offer>,
+pub struct IssuedInvitations {
+    /// The invitations, keyed by the hash of their secret.
+    pub invitations: SortedMap<String, IssuedInvitation>,
 }
 
-impl Stored for Offers {
+impl LabFile for IssuedInvitations {
     const FILE: &str = "invitations.json";
 }
 
@@ -136,11 +137,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_invitation_is_read_back_in_any_case_and_refused_if_cut_or_mistyped() {
+    fn parsing_ignores_case_and_rejects_truncated_or_mistyped_invitations() {
         let invitation = Invitation {
             address: "lab-1:9101".parse().unwrap(),
             ips: vec!["10.0.0.7".parse().unwrap(), "fd00::7".parse().unwrap()],
-            role: Role::Worker,
+            role: MemberRole::Worker,
             fingerprint: "0123456789abcdef".repeat(2),
             secret: "fedcba9876543210".repeat(2),
         };

@@ -1,33 +1,33 @@
-//! The secret and the authority of a protected cluster. `node up` and `node admin setup` both build on this.
+//! The secret and the certificate authority of a secured cluster. Used by both `node up` and `node admin setup`.
 
 use std::path::Path;
 
 use mutirao_auth::Secret;
 use rcgen::KeyPair;
 
-use crate::Outcome;
-use crate::certificates::{self, Authority};
+use crate::LabResult;
+use crate::certificates::{self, CaIssuer};
 
-pub struct Keys {
+pub struct ClusterKeys {
     pub secret: Secret,
-    authority: Authority,
+    ca: CaIssuer,
 }
 
-impl Keys {
-    /// Reads `secret`, `ca.pem` and `ca.key` in `dir`. Missing ones are created, unless `signed` names something that
-    /// depends on them.
-    pub fn open(dir: &Path, signed: Option<&Path>) -> Outcome<Keys> {
+impl ClusterKeys {
+    /// Loads `secret`, `ca.pem` and `ca.key` from `dir`. Missing files are created, unless `signed` gives a path that
+    /// depends on the originals.
+    pub fn open(dir: &Path, signed: Option<&Path>) -> LabResult<ClusterKeys> {
         let secret = match dir.join("secret") {
             path if path.exists() => Secret::read(path)?,
             path if signed.is_some() => Err(format!("{} is missing; restore it from a master", path.display()))?,
             path => Secret::create(path)?,
         };
-        certificates::add_authority(dir, signed)?;
-        Ok(Keys { secret, authority: certificates::read_authority(dir)? })
+        certificates::ensure_ca(dir, signed)?;
+        Ok(ClusterKeys { secret, ca: certificates::load_ca(dir)? })
     }
 
-    /// The certificate (PEM) of a master with these names and addresses, of which there is at least one.
-    pub fn certificate(&self, key: &KeyPair, hosts: &[String], days: u32) -> Outcome<String> {
-        certificates::sign(&self.authority, key, &hosts[0], &certificates::names_of_master(hosts), days)
+    /// Issues a PEM certificate for a master with these host names and addresses. `hosts` must not be empty.
+    pub fn certificate(&self, key: &KeyPair, hosts: &[String], days: u32) -> LabResult<String> {
+        certificates::sign(&self.ca, key, &hosts[0], &certificates::master_alt_names(hosts), days)
     }
 }

@@ -1,125 +1,130 @@
-//! Keeps two labs one pair of neighbours, whichever has invited the other and however often.
+//! Ensures that two labs form only one pair of neighbours, regardless of who invited whom and how often.
 //!
-//! In a roster, a lab that calls this one is a member, and a lab that this one calls is an inviter. The fingerprint of
-//! its authority shows that both are the same. Release 0.3.0 proves none, so there the names have to do.
+//! In a roster, a lab that connects to this one is a member, and a lab that this one connects to is an inviter. The CA
+//! fingerprint shows when both are the same lab. Release 0.3.0 proves no fingerprint, so such labs are matched by name.
 
-use crate::Outcome;
-use crate::admission::Request;
-use crate::home::Home;
-use crate::roster::{Member, Role, Roster, numbered};
+use crate::LabResult;
+use crate::admission::AdmissionRequest;
+use crate::home::LabHome;
+use crate::roster::{LabRoster, MemberRole, RosterMember, numbered};
 
-/// The request with which the lab of this home shows a neighbour who it is.
-pub fn introduction(home: &Home) -> Outcome<Request> {
-    Ok(Request { authority_files: Some((home.read("ca.pem")?, home.read("ca.key")?)), ..Request::default() })
+/// Builds a request that proves this lab's identity to a neighbour.
+pub fn identity_request(home: &LabHome) -> LabResult<AdmissionRequest> {
+    Ok(AdmissionRequest { ca_files: Some((home.read("ca.pem")?, home.read("ca.key")?)), ..AdmissionRequest::default() })
 }
 
-/// The refusal of an invitation that would connect two labs a second time.
-pub fn already(name: &str) -> String {
+/// The error message for an invitation between two labs that are already neighbours.
+pub fn already_neighbours_message(name: &str) -> String {
     format!(
         "the two labs are neighbours already, and lend in both directions; one knows the other as {name}. To connect \
          them anew, revoke that first"
     )
 }
 
-impl Member {
-    /// Whether this is a neighbour that has not proved which lab it is.
+impl RosterMember {
+    /// Whether this is a neighbour whose fingerprint has not been verified.
     pub fn is_unknown_lab(&self) -> bool {
-        self.role == Role::Neighbour && self.lab.is_none()
+        self.role == MemberRole::Neighbour && self.lab.is_none()
     }
 }
 
-impl Roster {
-    /// The name of the lab with this fingerprint, if it may call this one.
-    pub fn caller(&self, lab: &str) -> Option<&str> {
+impl LabRoster {
+    /// The name of the lab with this fingerprint, if it may connect to this lab.
+    pub fn inbound_name(&self, lab: &str) -> Option<&str> {
         let member = self.members.values().find(|member| !member.revoked && member.lab.as_deref() == Some(lab))?;
         Some(&member.name)
     }
 
-    /// The name of the lab with this fingerprint, if this one calls it.
-    pub fn called(&self, lab: &str) -> Option<&str> {
-        self.inviters.get(lab).filter(|inviter| inviter.card.is_some()).map(|inviter| inviter.name.as_str())
+    /// The name of the lab with this fingerprint, if this lab connects to it.
+    pub fn outbound_name(&self, lab: &str) -> Option<&str> {
+        self.inviters.get(lab).filter(|inviter| inviter.profile.is_some()).map(|inviter| inviter.name.as_str())
     }
 
-    /// The fingerprint, name and circle of each neighbour that has proved its lab, once for each direction.
-    pub(crate) fn pairs(&self) -> impl Iterator<Item = (&str, &str, Option<&str>)> {
-        let callers = self.members.values().filter(|member| !member.revoked);
-        let called = self.inviters.iter().filter(|(_, inviter)| inviter.card.is_some());
-        callers
+    /// The fingerprint, name and circle of each verified neighbour, once per connection direction.
+    pub(crate) fn pairings(&self) -> impl Iterator<Item = (&str, &str, Option<&str>)> {
+        let inbound = self.members.values().filter(|member| !member.revoked);
+        let outbound = self.inviters.iter().filter(|(_, inviter)| inviter.profile.is_some());
+        inbound
             .filter_map(|member| Some((member.lab.as_deref()?, member.name.as_str(), member.circle.as_deref())))
-            .chain(called.map(|(lab, inviter)| (lab.as_str(), inviter.name.as_str(), inviter.circle.as_deref())))
+            .chain(outbound.map(|(lab, inviter)| (lab.as_str(), inviter.name.as_str(), inviter.circle.as_deref())))
     }
 
     /// The name and circle of a lab, if it is a neighbour.
-    pub(crate) fn pair_with(&self, lab: &str) -> Option<(&str, Option<&str>)> {
-        self.pairs().find(|(known, ..)| *known == lab).map(|(_, name, circle)| (name, circle))
+    pub(crate) fn pairing_with(&self, lab: &str) -> Option<(&str, Option<&str>)> {
+        self.pairings().find(|(known, ..)| *known == lab).map(|(_, name, circle)| (name, circle))
     }
 
     /// Whether a lab is a neighbour through an invitation.
     pub fn is_invited(&self, lab: &str) -> bool {
-        self.pairs().any(|(known, _, circle)| circle.is_none() && known == lab)
+        self.pairings().any(|(known, _, circle)| circle.is_none() && known == lab)
     }
 
-    /// Whether it is or was one.
+    /// Whether a lab is or ever was a neighbour by invitation.
     pub(crate) fn was_invited(&self, lab: &str) -> bool {
         self.inviters.get(lab).is_some_and(|inviter| inviter.circle.is_none())
             || self.members.values().any(|member| member.circle.is_none() && member.lab.as_deref() == Some(lab))
     }
 
-    /// The roster without the neighbours that circles have introduced.
-    pub fn without_circles(mut self) -> Roster {
+    /// Returns the roster without the neighbours that were added through circles.
+    pub fn without_circles(mut self) -> LabRoster {
         self.members.retain(|_, member| member.circle.is_none());
         self.inviters.retain(|_, inviter| inviter.circle.is_none());
         self
     }
 
-    /// Ends the pair that a circle has made with a lab.
-    pub fn end_introduced(&mut self, lab: &str) {
+    /// Ends the pairing with a lab, if a circle created it.
+    pub fn end_circle_pairing(&mut self, lab: &str) {
         if self.inviters.get(lab).is_some_and(|inviter| inviter.circle.is_some()) {
-            self.stop_calling(lab);
+            self.stop_outbound(lab);
         }
         for member in self.members.values_mut() {
             member.revoked |= member.circle.is_some() && member.lab.as_deref() == Some(lab);
         }
     }
 
-    pub(crate) fn stop_calling(&mut self, lab: &str) {
-        if let Some(inviter) = self.inviters.get_mut(lab).filter(|inviter| inviter.card.is_some()) {
+    pub(crate) fn stop_outbound(&mut self, lab: &str) {
+        if let Some(inviter) = self.inviters.get_mut(lab).filter(|inviter| inviter.profile.is_some()) {
             inviter.version += 1;
-            inviter.card = None;
+            inviter.profile = None;
         }
     }
 
-    /// Ends what this lab has with another one, in both directions.
-    pub fn part_from(&mut self, lab: &str) {
-        self.stop_calling(lab);
+    /// Ends the pairing with another lab, in both directions.
+    pub fn unpair(&mut self, lab: &str) {
+        self.stop_outbound(lab);
         for member in self.members.values_mut() {
             member.revoked |= member.lab.as_deref() == Some(lab);
         }
     }
 
-    /// Makes room for a `lab` that was invited under this name, and returns the name that it gets. `is_called`: it says
-    /// that this lab may call it. The error is a refusal.
-    pub(crate) fn welcome(&mut self, name: &str, lab: Option<&str>, is_called: bool) -> Result<String, String> {
+    /// Clears any earlier pairing with a `lab` that was invited under `name`, and returns the name that it gets.
+    /// `accepts_connection` means that it already lets this lab connect. The error is a refusal.
+    pub(crate) fn admit_neighbour(
+        &mut self,
+        name: &str,
+        lab: Option<&str>,
+        accepts_connection: bool,
+    ) -> Result<String, String> {
         if let Some(lab) = lab {
-            self.end_introduced(lab);
-            if is_called && let Some(known) = self.called(lab) {
-                return Err(already(known));
+            self.end_circle_pairing(lab);
+            if accepts_connection && let Some(known) = self.outbound_name(lab) {
+                return Err(already_neighbours_message(known));
             }
-            self.part_from(lab);
-        } else if self.inviters.keys().any(|lab| self.called(lab) == Some(name)) {
-            return Err(already(name));
+            self.unpair(lab);
+        } else if self.inviters.keys().any(|lab| self.outbound_name(lab) == Some(name)) {
+            return Err(already_neighbours_message(name));
         }
-        // A person may have one name as a client and for a desktop.
-        let is_taken = self.names().any(|known| known == (name, Role::Neighbour));
-        Ok(if is_taken { self.free_name(name) } else { name.to_owned() })
+        // A user may have the same name as a client and for a desktop, so only other neighbours conflict.
+        let is_taken = self.names().any(|known| known == (name, MemberRole::Neighbour));
+        Ok(if is_taken { self.unused_name(name) } else { name.to_owned() })
     }
 
-    /// The fingerprint of the lab that a member is, if it is a neighbour.
-    pub(crate) fn lab_of<'a>(&'a self, member: &'a Member) -> Option<&'a String> {
-        // Release 0.3.0 has added a number if the lab had the name of a member.
-        let is_namesake = |name: &str| name == member.name || name == numbered(&member.name, 2);
+    /// The fingerprint of a member's lab, if the member is a neighbour.
+    pub(crate) fn lab_of<'a>(&'a self, member: &'a RosterMember) -> Option<&'a String> {
+        // Release 0.3.0 appended a number if the lab had the same name as a member.
+        let has_same_name = |name: &str| name == member.name || name == numbered(&member.name, 2);
         if member.is_unknown_lab() && !member.revoked {
-            return self.inviters.keys().find(|lab| self.called(lab).is_some_and(is_namesake));
+            return self.inviters.keys().find(|lab| self.outbound_name(lab).is_some_and(has_same_name));
         }
         member.lab.as_ref()
     }
@@ -128,37 +133,46 @@ impl Roster {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::card::Card;
+    use crate::profile::MemberProfile;
     use crate::roster::Inviter;
 
-    /// After both have invited each other with release 0.3.0.
-    fn doubled(name: &str, proved: Option<&str>) -> Roster {
-        let member =
-            Member { name: name.into(), role: Role::Neighbour, lab: proved.map(str::to_owned), ..Member::default() };
-        let inviter = Inviter { name: "west-2".into(), version: 0, card: Some(Card::default()), circle: None };
-        Roster {
+    /// The roster of a lab after it and another lab have invited each other with release 0.3.0.
+    fn mutually_invited(name: &str, proved: Option<&str>) -> LabRoster {
+        let member = RosterMember {
+            name: name.into(),
+            role: MemberRole::Neighbour,
+            lab: proved.map(str::to_owned),
+            ..RosterMember::default()
+        };
+        let inviter =
+            Inviter { name: "west-2".into(), version: 0, profile: Some(MemberProfile::default()), circle: None };
+        LabRoster {
             members: [("id".into(), member)].into(),
             inviters: [("f".into(), inviter)].into(),
-            ..Roster::default()
+            ..LabRoster::default()
         }
     }
 
     #[test]
-    fn either_name_of_a_lab_means_both_directions() {
+    fn either_name_of_a_lab_selects_both_connection_directions() {
         for (first, proved) in [("rui", Some("f")), ("west", None)] {
             for name in [first, "west-2"] {
-                assert_eq!(doubled(first, proved).meant_by(name).names().count(), 2, "{first} {name}");
+                assert_eq!(
+                    mutually_invited(first, proved).affected_by_revoking(name).names().count(),
+                    2,
+                    "{first} {name}"
+                );
             }
         }
-        assert_eq!(doubled("west", Some("another")).meant_by("west").names().count(), 1);
+        assert_eq!(mutually_invited("west", Some("another")).affected_by_revoking("west").names().count(), 1);
     }
 
     #[test]
-    fn each_lab_has_one_name_of_its_own() {
-        let mut roster = doubled("rui", Some("f"));
-        assert_eq!(roster.welcome("rui", Some("another"), false).unwrap(), "rui-2");
-        assert_eq!(roster.welcome("rui", Some("f"), true), Err(already("west-2")));
-        assert_eq!(roster.welcome("rui", Some("f"), false).unwrap(), "rui");
+    fn each_lab_has_one_unique_name() {
+        let mut roster = mutually_invited("rui", Some("f"));
+        assert_eq!(roster.admit_neighbour("rui", Some("another"), false).unwrap(), "rui-2");
+        assert_eq!(roster.admit_neighbour("rui", Some("f"), true), Err(already_neighbours_message("west-2")));
+        assert_eq!(roster.admit_neighbour("rui", Some("f"), false).unwrap(), "rui");
         assert_eq!(roster.names().count(), 0);
     }
 }

@@ -1,6 +1,6 @@
-//! How a member shows who it is: it signs the certificate of the master that it asks, with Ed25519.
+//! Member authentication: a member signs the certificate of the master that it contacts, using Ed25519.
 //!
-//! A proof is of no use at any other master. So a master that is revoked cannot pose as the members that it has served.
+//! A proof is only valid at that master, so a revoked master cannot impersonate the members that it has served.
 
 use data_encoding::HEXLOWER;
 use mutirao_auth::fingerprint;
@@ -10,32 +10,32 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 
-/// Both fields are hexadecimal digits.
+/// A public key and a signature, both in hexadecimal.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Proof {
+pub struct MemberProof {
     public: String,
     signature: String,
 }
 
-fn pair(key: &str) -> Ed25519KeyPair {
+fn key_pair(key: &str) -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(fingerprint(key.as_bytes()).as_bytes()).expect("a fingerprint has 32 digits")
 }
 
-/// The id of the member with this private key, which is any random text.
-pub(crate) fn id_of(key: &str) -> String {
-    fingerprint(pair(key).public_key().as_ref())
+/// Derives a member's id from its private key, which can be any random string.
+pub(crate) fn member_id(key: &str) -> String {
+    fingerprint(key_pair(key).public_key().as_ref())
 }
 
-impl Proof {
-    /// `certificate` is in DER.
-    pub(crate) fn new(key: &str, certificate: &[u8]) -> Proof {
-        let pair = pair(key);
+impl MemberProof {
+    /// Signs a master's DER-encoded `certificate` with the member's private key.
+    pub(crate) fn new(key: &str, certificate: &[u8]) -> MemberProof {
+        let pair = key_pair(key);
         let signature = HEXLOWER.encode(pair.sign(certificate).as_ref());
-        Proof { public: HEXLOWER.encode(pair.public_key().as_ref()), signature }
+        MemberProof { public: HEXLOWER.encode(pair.public_key().as_ref()), signature }
     }
 
-    /// The id of the member, if the proof was made for this certificate.
-    pub(crate) fn member(&self, certificate: &[u8]) -> Option<String> {
+    /// Returns the member's id if the proof is valid for this certificate.
+    pub(crate) fn verify(&self, certificate: &[u8]) -> Option<String> {
         let public = HEXLOWER.decode(self.public.as_bytes()).ok()?;
         let signature = HEXLOWER.decode(self.signature.as_bytes()).ok()?;
         UnparsedPublicKey::new(&ED25519, &public).verify(certificate, &signature).ok()?;
@@ -43,43 +43,44 @@ impl Proof {
     }
 }
 
-/// How a lab shows a neighbour who it is: the same kind of proof, made with the key of its authority.
+/// Proves a lab's identity to a neighbour. It works like a member's proof, but is signed with the key of the lab's CA.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct LabProof {
-    /// The certificate of the authority, in PEM.
+    /// The PEM-encoded CA certificate.
     authority: String,
     #[serde(flatten)]
-    proof: Proof,
+    proof: MemberProof,
 }
 
-/// Precedes what an authority signs here, so that the signature is of no use in a certificate.
-const PURPOSE: &[u8] = b"mutirao neighbour\n";
+/// A prefix for the signed data, so that the CA's signature cannot be reused in a certificate.
+const SIGNATURE_CONTEXT: &[u8] = b"mutirao neighbour\n";
 
 impl LabProof {
-    /// `None` if `key` is no key in PEM, as on a machine that has no lab yet.
+    /// Returns `None` if `key` is not a PEM key, as on a machine that has no lab yet.
     pub(crate) fn new(authority: &str, key: &str, certificate: &[u8]) -> Option<LabProof> {
-        LabProof::sign(authority, key, PURPOSE, certificate)
+        LabProof::sign(authority, key, SIGNATURE_CONTEXT, certificate)
     }
 
-    /// The same for any content, after a line that says what it is.
+    /// Signs arbitrary content, prefixed with a line that states its purpose.
     pub(crate) fn sign(authority: &str, key: &str, purpose: &[u8], content: &[u8]) -> Option<LabProof> {
-        let pair = rcgen::KeyPair::from_pem(key).ok()?;
-        let signature = HEXLOWER.encode(&pair.sign(&[purpose, content].concat()).ok()?);
-        let proof = Proof { public: HEXLOWER.encode(pair.public_key_raw()), signature };
+        let key_pair = rcgen::KeyPair::from_pem(key).ok()?;
+        let signature = HEXLOWER.encode(&key_pair.sign(&[purpose, content].concat()).ok()?);
+        let proof = MemberProof { public: HEXLOWER.encode(key_pair.public_key_raw()), signature };
         Some(LabProof { authority: authority.to_owned(), proof })
     }
 
-    /// The fingerprint of the lab, if the proof was made for this certificate.
-    pub(crate) fn lab(&self, certificate: &[u8]) -> Option<String> {
-        self.signer(PURPOSE, certificate)
+    /// Returns the lab's fingerprint if the proof is valid for this certificate.
+    pub(crate) fn verify(&self, certificate: &[u8]) -> Option<String> {
+        self.signer(SIGNATURE_CONTEXT, certificate)
     }
 
-    /// The fingerprint of the lab, if it has signed this.
+    /// The fingerprint of the lab, if the proof is its valid signature of `content`.
     pub(crate) fn signer(&self, purpose: &[u8], content: &[u8]) -> Option<String> {
         let authority = CertificateDer::from_pem_slice(self.authority.as_bytes()).ok()?;
         let public = HEXLOWER.decode(self.proof.public.as_bytes()).ok()?;
         let signature = HEXLOWER.decode(self.proof.signature.as_bytes()).ok()?;
-        // Searching is enough: whoever puts another key into these bytes changes their fingerprint.
+        // A substring search is enough, because inserting another key into the certificate would change its
+        // fingerprint.
         memchr::memmem::find(&authority, &public)?;
         let signed = [purpose, content].concat();
         UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &public).verify(&signed, &signature).ok()?;
@@ -92,17 +93,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lab_is_proved_only_with_the_key_of_its_authority() {
+    fn a_lab_proof_requires_the_ca_key() {
         let [own, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(Vec::<String>::new()).unwrap());
         let proof = |key: &rcgen::KeyPair| LabProof::new(&own.cert.pem(), &key.serialize_pem(), b"first").unwrap();
-        assert_eq!(proof(&own.signing_key).lab(b"first"), Some(fingerprint(own.cert.der())));
-        assert_eq!([proof(&own.signing_key).lab(b"second"), proof(&other.signing_key).lab(b"first")], [None, None]);
+        assert_eq!(proof(&own.signing_key).verify(b"first"), Some(fingerprint(own.cert.der())));
+        assert_eq!(
+            [proof(&own.signing_key).verify(b"second"), proof(&other.signing_key).verify(b"first")],
+            [None, None]
+        );
     }
 
     #[test]
-    fn a_proof_counts_only_at_the_master_that_it_was_made_for() {
-        let proof = Proof::new("key", b"first");
-        assert_eq!([proof.member(b"first"), proof.member(b"second")], [Some(id_of("key")), None]);
-        assert_eq!(Proof::default().member(b"first"), None);
+    fn a_proof_is_only_valid_at_its_target_master() {
+        let proof = MemberProof::new("key", b"first");
+        assert_eq!([proof.verify(b"first"), proof.verify(b"second")], [Some(member_id("key")), None]);
+        assert_eq!(MemberProof::default().verify(b"first"), None);
     }
 }

@@ -1,4 +1,5 @@
-//! Follows masters to new addresses. An address counts only after it has shown the fingerprint of its lab.
+//! Tracks masters that change address. A new address is only used once the server there has proved the lab's
+//! fingerprint.
 
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
@@ -6,65 +7,69 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;
 
-use crate::admission::Request;
-use crate::card::Card;
-use crate::contacts::About;
-use crate::home::Home;
-use crate::renewal::{self, RENEW_EVERY};
-use crate::roster::Role;
-use crate::{Outcome, now};
+use crate::admission::AdmissionRequest;
+use crate::contacts::MachineInfo;
+use crate::home::LabHome;
+use crate::profile::MemberProfile;
+use crate::renewal::{self, RENEW_INTERVAL};
+use crate::roster::MemberRole;
+use crate::{LabResult, now};
 
-/// How long a command waits for a route before it looks for another one.
-const KNOCK: Duration = Duration::from_secs(1);
+/// The timeout for probing a route before a command tries another one.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Makes an address the route to the master that answers there. Fails unless that is of the lab of this home.
-pub fn learn(home: &Home, role: Role, address: &Address) -> Outcome<()> {
-    let mut card = renewal::current_card(home, role)?;
-    let answer = card.ask_at(&address.to_string(), &Request { about: About::of(home), ..Request::default() })?;
-    if answer.master == card.id() {
+/// Records `address` as the route to the master that answers there. Fails unless that master belongs to this lab.
+pub fn learn_address(home: &LabHome, role: MemberRole, address: &Address) -> LabResult<()> {
+    let mut profile = renewal::current_profile(home, role)?;
+    let answer = profile.request_at(
+        &address.to_string(),
+        &AdmissionRequest { info: MachineInfo::current(home), ..AdmissionRequest::default() },
+    )?;
+    if answer.master == profile.id() {
         return Ok(());
     }
-    let _editing = home.edit()?;
-    renewal::store(home, role, &mut card, answer)
+    let _lock = home.lock_for_edit()?;
+    renewal::store(home, role, &mut profile, answer)
 }
 
-/// Whether anything takes a connection on a route of this card.
-pub(crate) fn is_open(card: &Card) -> bool {
-    let mut sockets = card.routes.values().filter_map(|route| route.to_socket_addrs().ok()).flatten();
-    sockets.any(|socket| TcpStream::connect_timeout(&socket, KNOCK).is_ok())
+/// Whether any route in this profile accepts a TCP connection.
+pub(crate) fn is_reachable(profile: &MemberProfile) -> bool {
+    let mut sockets = profile.routes.values().filter_map(|route| route.to_socket_addrs().ok()).flatten();
+    sockets.any(|socket| TcpStream::connect_timeout(&socket, PROBE_TIMEOUT).is_ok())
 }
 
-/// Renews the credentials and routes of a machine without a supervisor, if they are old or no route works. The calls
-/// of this process follow the new routes.
-pub fn refresh(home: &Home, role: Role) -> Outcome<()> {
-    let before: Card = home.load()?;
-    if home.age("asked") <= RENEW_EVERY * 4 && is_open(&before) {
+/// Renews the credentials and routes of a machine without a supervisor, if they are old or no route works. This
+/// process's connections then use the new routes.
+pub fn refresh(home: &LabHome, role: MemberRole) -> LabResult<()> {
+    let before: MemberProfile = home.load()?;
+    if home.age("asked") <= RENEW_INTERVAL * 4 && is_reachable(&before) {
         return Ok(());
     }
-    renewal::renew_from(home, role, None, &Request::default())?;
-    let told: Card = home.load()?;
-    // Asking every master each time would make all commands wait for one that is switched off.
-    let has_moved = before.routes != told.routes;
-    for (id, addresses) in &told.masters {
+    renewal::renew_from(home, role, None, &AdmissionRequest::default())?;
+    let after: MemberProfile = home.load()?;
+    // Contact the other masters only after an address change. Otherwise every command would wait for a master that is
+    // offline.
+    let has_moved = before.routes != after.routes;
+    for (id, addresses) in &after.masters {
         if has_moved || before.masters.get(id) != Some(addresses) {
-            let _: Result<(), _> = renewal::renew_from(home, role, Some(id), &Request::default());
+            let _: Result<(), _> = renewal::renew_from(home, role, Some(id), &AdmissionRequest::default());
         }
     }
-    let mut aliases = Aliases::default();
-    aliases.follow(&[before]);
-    mutirao_transport::routes::set(aliases.follow(&[home.load()?]));
+    let mut aliases = MasterAliases::default();
+    aliases.update(&[before]);
+    mutirao_transport::routes::set(aliases.update(&[home.load()?]));
     home.write("asked", &now().to_string())
 }
 
-/// Lets a command follow a master that moves while it runs, as soon as this home has the new route.
-pub fn follow_moves(home: &Home) {
-    let Ok(card) = home.load::<Card>() else { return };
-    let mut aliases = Aliases::default();
-    aliases.follow(&[card]);
+/// Lets a running command follow a master to a new address as soon as the lab directory has the new route.
+pub fn follow_moves(home: &LabHome) {
+    let Ok(profile) = home.load::<MemberProfile>() else { return };
+    let mut aliases = MasterAliases::default();
+    aliases.update(&[profile]);
     let home = home.clone();
     mutirao_transport::routes::on_reload(move || {
-        if let Ok(card) = home.load::<Card>() {
-            mutirao_transport::routes::set(aliases.clone().follow(&[card]));
+        if let Ok(profile) = home.load::<MemberProfile>() {
+            mutirao_transport::routes::set(aliases.clone().update(&[profile]));
         }
     });
 }
@@ -72,34 +77,34 @@ pub fn follow_moves(home: &Home) {
 /// The fingerprint of a lab, and the id of one of its masters.
 type MasterId = (String, String);
 
-/// The addresses by which a running process knows masters, whatever the routes to them are now.
+/// The addresses by which a running process refers to masters. They stay valid when a master's route changes.
 #[derive(Clone, Default)]
-pub struct Aliases {
+pub struct MasterAliases {
     /// The route on which each master was first reached.
     first: SortedMap<MasterId, String>,
-    /// Whose each announced address is, or last was.
+    /// The master that announces, or last announced, each address.
     announced: SortedMap<String, MasterId>,
 }
 
-impl Aliases {
-    /// Lets the addresses that the masters of this card announce stand for their routes too.
-    pub fn add_announced(&mut self, card: &Card) {
-        for (id, addresses) in &card.masters {
+impl MasterAliases {
+    /// Registers the addresses announced by the masters in this profile as aliases for their routes.
+    pub fn add_announced(&mut self, profile: &MemberProfile) {
+        for (id, addresses) in &profile.masters {
             for address in addresses {
-                // Many machines have the same address on the bridge to their containers.
-                if card.masters.values().filter(|all| all.contains(address)).count() == 1 {
-                    self.announced.insert(address.clone(), (card.fingerprint.clone(), id.clone()));
+                // Skip addresses that several masters announce, as happens with container bridges.
+                if profile.masters.values().filter(|all| all.contains(address)).count() == 1 {
+                    self.announced.insert(address.clone(), (profile.fingerprint.clone(), id.clone()));
                 }
             }
         }
     }
 
-    /// Takes the current cards, and returns the table for [`mutirao_transport::routes::set`]. An address at which a
-    /// master is reached now always means that master.
-    pub fn follow(&mut self, cards: &[Card]) -> Vec<(Address, Address)> {
+    /// Builds the table for [`mutirao_transport::routes::set`] from the current profiles. An address that is currently
+    /// a master's route is never redirected.
+    pub fn update(&mut self, profiles: &[MemberProfile]) -> Vec<(Address, Address)> {
         let mut current = SortedMap::new();
-        for card in cards {
-            current.extend(card.routes.iter().map(|(id, route)| ((card.fingerprint.clone(), id.clone()), route)));
+        for profile in profiles {
+            current.extend(profile.routes.iter().map(|(id, route)| ((profile.fingerprint.clone(), id.clone()), route)));
         }
         let is_route = |address: &String| current.values().any(|route| *route == address);
         self.first.retain(|master, address| current.contains_key(master) && !is_route(address));
@@ -113,14 +118,14 @@ impl Aliases {
             .collect()
     }
 
-    /// The card with the routes on which its masters were first reached.
-    pub fn as_first_reached(&self, mut card: Card) -> Card {
-        for (id, route) in &mut card.routes {
-            if let Some(first) = self.first.get(&(card.fingerprint.clone(), id.clone())) {
+    /// Returns the profile with each route replaced by the one on which its master was first reached.
+    pub fn with_original_routes(&self, mut profile: MemberProfile) -> MemberProfile {
+        for (id, route) in &mut profile.routes {
+            if let Some(first) = self.first.get(&(profile.fingerprint.clone(), id.clone())) {
                 route.clone_from(first);
             }
         }
-        card
+        profile
     }
 }
 
@@ -128,17 +133,21 @@ impl Aliases {
 mod tests {
     use super::*;
 
-    fn card(lab: &str, route: &str) -> Card {
-        Card { fingerprint: lab.into(), routes: [("id".into(), route.into())].into(), ..Card::default() }
+    fn profile(lab: &str, route: &str) -> MemberProfile {
+        MemberProfile {
+            fingerprint: lab.into(),
+            routes: [("id".into(), route.into())].into(),
+            ..MemberProfile::default()
+        }
     }
 
     #[test]
     fn an_old_address_leads_to_its_master_until_another_one_is_reached_there() {
-        let mut aliases = Aliases::default();
-        assert_eq!(aliases.follow(&[card("east", "old:1")]), []);
-        assert_eq!(aliases.follow(&[card("east", "new:1")]), [("old:1".parse().unwrap(), "new:1".parse().unwrap())]);
-        assert_eq!(aliases.as_first_reached(card("east", "new:1")).addresses(""), ["old:1"]);
-        assert_eq!(aliases.follow(&[card("east", "new:1"), card("west", "old:1")]), []);
-        assert_eq!(aliases.as_first_reached(card("east", "new:1")).addresses(""), ["new:1"]);
+        let mut aliases = MasterAliases::default();
+        assert_eq!(aliases.update(&[profile("east", "old:1")]), []);
+        assert_eq!(aliases.update(&[profile("east", "new:1")]), [("old:1".parse().unwrap(), "new:1".parse().unwrap())]);
+        assert_eq!(aliases.with_original_routes(profile("east", "new:1")).addresses(""), ["old:1"]);
+        assert_eq!(aliases.update(&[profile("east", "new:1"), profile("west", "old:1")]), []);
+        assert_eq!(aliases.with_original_routes(profile("east", "new:1")).addresses(""), ["new:1"]);
     }
 }

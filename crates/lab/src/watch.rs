@@ -1,33 +1,33 @@
-//! Tells a loop when files are worth reading again. Reading them at every turn would keep an idle machine busy.
+//! Tells a polling loop when to reread files. Reading them on every iteration would keep an idle machine busy.
 //!
-//! The files of a [`Home`](crate::home::Home) are replaced by renaming, so its directory changes with each of them. A
-//! coarse clock or a network disk can hide a change, so a look is also due after some time without one.
+//! Files in a [`LabHome`](crate::home::LabHome) are replaced by renaming, so the directory changes whenever one of them
+//! does. A coarse clock or a network disk can hide a change, so files are also reread periodically.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use mutirao_os::Stamp;
 
-/// The pause of a loop for which no look is due. Waking up is most of what an idle lab costs.
-pub const CALM_POLL: Duration = Duration::from_millis(500);
+/// The polling interval while nothing changes. Wake-ups are the main cost of an idle lab.
+pub const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub struct Watch {
+pub struct FileWatch {
     stamps: Vec<Option<Stamp>>,
-    alert_for: Duration,
-    at_least_every: Duration,
+    active_period: Duration,
+    max_interval: Duration,
     changed_at: Option<Instant>,
-    looked_at: Option<Instant>,
+    last_read: Option<Instant>,
 }
 
-impl Watch {
-    /// After a change, every look is due for the time `alert_for`.
-    pub fn new(alert_for: Duration, at_least_every: Duration) -> Watch {
-        Watch { stamps: Vec::new(), alert_for, at_least_every, changed_at: None, looked_at: None }
+impl FileWatch {
+    /// After a change, files are reread on every poll for the duration of `active_period`.
+    pub fn new(active_period: Duration, max_interval: Duration) -> FileWatch {
+        FileWatch { stamps: Vec::new(), active_period, max_interval, changed_at: None, last_read: None }
     }
 
-    /// For the directory of a lab, in which one change usually leads to others.
-    pub fn of_home() -> Watch {
-        Watch::new(Duration::from_secs(1), Duration::from_secs(2))
+    /// A watch tuned for a lab directory, where one change usually leads to others.
+    pub fn for_lab_home() -> FileWatch {
+        FileWatch::new(Duration::from_secs(1), Duration::from_secs(2))
     }
 
     /// Whether these files or directories should be read now.
@@ -37,17 +37,17 @@ impl Watch {
             self.stamps = stamps;
             self.changed_at = Some(now);
         }
-        let is_due = self.changed_at.is_some_and(|time| now <= time + self.alert_for)
-            || self.looked_at.is_none_or(|time| now >= time + self.at_least_every);
+        let is_due = self.changed_at.is_some_and(|time| now <= time + self.active_period)
+            || self.last_read.is_none_or(|time| now >= time + self.max_interval);
         if is_due {
-            self.looked_at = Some(now);
+            self.last_read = Some(now);
         }
         is_due
     }
 
-    /// Makes the next look due.
-    pub fn look_again(&mut self) {
-        self.looked_at = None;
+    /// Makes the next poll reread the files.
+    pub fn force_read(&mut self) {
+        self.last_read = None;
     }
 }
 
@@ -56,15 +56,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_look_is_due_soon_after_a_change_and_otherwise_rarely() {
+    fn files_are_reread_soon_after_a_change_and_otherwise_rarely() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("card.json");
         let start = Instant::now();
-        let mut watch = Watch::new(Duration::from_secs(1), Duration::from_secs(10));
+        let mut watch = FileWatch::new(Duration::from_secs(1), Duration::from_secs(10));
         let due = (0..20).filter(|second| {
             match second {
                 14 => std::fs::write(&path, "new").unwrap(),
-                18 => watch.look_again(),
+                18 => watch.force_read(),
                 _ => {}
             }
             watch.is_due([&path], start + Duration::from_secs(*second))

@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::{env, fs};
 
-use mutirao_lab::Outcome;
-use mutirao_lab::home::Home;
+use mutirao_lab::LabResult;
+use mutirao_lab::home::LabHome;
 use mutirao_wire::shell::shell_word;
 
 use crate::machine::MachineConfig;
@@ -38,11 +38,11 @@ fn loginctl_flag(args: &[&str]) -> bool {
 
 /// The systemd unit name, which also tags the crontab entry. It includes a hash of the path, because an account can
 /// have several lab directories.
-fn unit_name(home: &Home) -> String {
+fn unit_name(home: &LabHome) -> String {
     format!("mutirao-{:08x}.service", crc32fast::hash(home.0.as_os_str().as_encoded_bytes()))
 }
 
-fn unit_path(home: &Home) -> Option<PathBuf> {
+fn unit_path(home: &LabHome) -> Option<PathBuf> {
     let chosen = env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).filter(|dir| dir.has_root());
     Some(chosen.or(Some(env::home_dir()?.join(".config")))?.join("systemd/user").join(unit_name(home)))
 }
@@ -52,7 +52,7 @@ fn unit_path(home: &Home) -> Option<PathBuf> {
 const WAIT_FOR_MOUNT_SCRIPT: &str = r#"until [ -x "$0" ] && [ -d "${2#*=}" ]; do sleep 5; done; exec "$0" "$@""#;
 
 /// Starts a supervisor unless one is running. Returns a message that says whether it survives logouts and reboots.
-pub fn start(home: &Home, machine: &MachineConfig, cli: CliHooks) -> Outcome<String> {
+pub fn start(home: &LabHome, machine: &MachineConfig, cli: CliHooks) -> LabResult<String> {
     let survives = install_and_start(home, machine, cli)?;
     if mutirao_os::needs_ticket(&home.0) || mutirao_os::needs_ticket(&machine.program) {
         return Ok(
@@ -64,7 +64,7 @@ pub fn start(home: &Home, machine: &MachineConfig, cli: CliHooks) -> Outcome<Str
     Ok(survives)
 }
 
-fn install_and_start(home: &Home, machine: &MachineConfig, cli: CliHooks) -> Outcome<String> {
+fn install_and_start(home: &LabHome, machine: &MachineConfig, cli: CliHooks) -> LabResult<String> {
     let name = unit_name(home);
     let args = ["/bin/sh", "-c", WAIT_FOR_MOUNT_SCRIPT]
         .map(str::to_owned)
@@ -122,7 +122,7 @@ fn unit_command([program, arguments @ ..]: [String; 3]) -> String {
     Vec::from_iter(args.map(|word| format!("\"{}\"", escaped(word)))).join(" ")
 }
 
-pub fn install_unit(home: &Home, machine: &MachineConfig) -> Option<()> {
+pub fn install_unit(home: &LabHome, machine: &MachineConfig) -> Option<()> {
     let lingers = || loginctl_flag(&["show-user", &machine.user, "--property=Linger"]);
     let may_linger = || run_program(&["loginctl", "--no-ask-password", "enable-linger"], b"").is_ok();
     (systemctl(&["show-environment"]) && (lingers() || may_linger())).then_some(())?;
@@ -143,7 +143,7 @@ pub fn install_unit(home: &Home, machine: &MachineConfig) -> Option<()> {
 }
 
 /// Adds, replaces or removes the crontab entry for this lab directory. Returns whether it succeeded.
-fn set_crontab(home: &Home, command: Option<&str>) -> bool {
+fn set_crontab(home: &LabHome, command: Option<&str>) -> bool {
     let before = match run_program(&["crontab", "-l"], b"") {
         Ok(table) => table,
         Err(error) if error.contains("no crontab") => Vec::new(),
@@ -158,7 +158,7 @@ fn set_crontab(home: &Home, command: Option<&str>) -> bool {
 }
 
 /// Removes the autostart set up by [`start`]. Lingering stays enabled, because other units may need it.
-pub(crate) fn remove(home: &Home) {
+pub(crate) fn remove(home: &LabHome) {
     if let Some(path) = unit_path(home).filter(|path| path.exists()) {
         systemctl(&["disable", &unit_name(home)]);
         // A leftover unit is harmless: after `node down`, the supervisor that it starts exits immediately.

@@ -3,12 +3,12 @@
 
 use std::{fs, thread};
 
-use mutirao_lab::admission::Request;
-use mutirao_lab::card::Card;
-use mutirao_lab::clones::{self, Standing};
-use mutirao_lab::home::{Home, POLL};
-use mutirao_lab::roster::Role;
-use mutirao_lab::{Outcome, renewal};
+use mutirao_lab::admission::AdmissionRequest;
+use mutirao_lab::clones::{self, CloneStatus};
+use mutirao_lab::home::{LabHome, POLL_INTERVAL};
+use mutirao_lab::profile::MemberProfile;
+use mutirao_lab::roster::MemberRole;
+use mutirao_lab::{LabResult, renewal};
 use mutirao_os::PROGRAM;
 
 use crate::machine::MachineConfig;
@@ -16,8 +16,8 @@ use crate::machine::MachineConfig;
 /// Asks the lab whether this machine is a clone. This runs before the nodes start, because a node with another node's
 /// id would terminate that node's jobs. It can take 20 s. Without an answer, the machine counts as the original. Fails
 /// on a cloned master.
-pub fn check(home: &Home, machine: &mut MachineConfig) -> Outcome<()> {
-    if machine.role == Role::Master
+pub fn check(home: &LabHome, machine: &mut MachineConfig) -> LabResult<()> {
+    if machine.role == MemberRole::Master
         && let Some(address) = clones::original_master(home)?
     {
         Err(format!(
@@ -26,27 +26,27 @@ pub fn check(home: &Home, machine: &mut MachineConfig) -> Outcome<()> {
             machine.name
         ))?;
     }
-    if machine.role != Role::Worker || home.is_running("worker") {
+    if machine.role != MemberRole::Worker || home.is_running("worker") {
         return Ok(());
     }
-    let request = Request { place: Some(clones::place(home)), ..Request::default() };
-    while renewal::renew(home, Role::Worker, &request).is_ok() {
-        if home.load::<Card>()?.standing != Standing::Unsure {
+    let request = AdmissionRequest { machine_id: Some(clones::machine_id(home)), ..AdmissionRequest::default() };
+    while renewal::renew(home, MemberRole::Worker, &request).is_ok() {
+        if home.load::<MemberProfile>()?.clone_status != CloneStatus::Unsure {
             return rejoin_if_clone(home, machine);
         }
-        thread::sleep(POLL * 5);
+        thread::sleep(POLL_INTERVAL * 5);
     }
     Ok(())
 }
 
 /// Obtains and stores a new membership and name, if the last master contacted reported this machine as a clone.
-pub(crate) fn rejoin_if_clone(home: &Home, machine: &mut MachineConfig) -> Outcome<()> {
-    if home.load::<Card>()?.standing != Standing::Clone {
+pub(crate) fn rejoin_if_clone(home: &LabHome, machine: &mut MachineConfig) -> LabResult<()> {
+    if home.load::<MemberProfile>()?.clone_status != CloneStatus::Clone {
         return Ok(());
     }
     forget_worker_id(home, machine)?;
     home.remove("seed");
-    let name = clones::separate(home)?;
+    let name = clones::rejoin_as_clone(home)?;
     eprintln!("note: this machine is a clone of {}, so it is now the worker {name}", machine.display_name());
     machine.up_options.remove("name");
     machine.name = name;
@@ -56,8 +56,8 @@ pub(crate) fn rejoin_if_clone(home: &Home, machine: &mut MachineConfig) -> Outco
 }
 
 /// Deletes the worker's id, so that it generates a new one at its next start.
-pub fn forget_worker_id(home: &Home, machine: &MachineConfig) -> Outcome<()> {
-    while let Some(state) = machine.state_dir(home, Role::Worker) {
+pub fn forget_worker_id(home: &LabHome, machine: &MachineConfig) -> LabResult<()> {
+    while let Some(state) = machine.state_dir(home, MemberRole::Worker) {
         fs::remove_file(state.join("identity.json"))?;
     }
     Ok(())

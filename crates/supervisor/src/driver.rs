@@ -8,11 +8,11 @@ use std::thread;
 use std::time::Instant;
 
 use mutirao_cli_support::interrupts::interrupts;
-use mutirao_lab::Outcome;
-use mutirao_lab::home::{Home, POLL, Stored};
-use mutirao_lab::hosts::Host;
-use mutirao_lab::roster::Role;
-use mutirao_lab::watch::Watch;
+use mutirao_lab::LabResult;
+use mutirao_lab::home::{LabFile, LabHome, POLL_INTERVAL};
+use mutirao_lab::hosts::HostIdentity;
+use mutirao_lab::roster::MemberRole;
+use mutirao_lab::watch::FileWatch;
 use mutirao_os::now;
 
 use crate::log_file::{self, log};
@@ -29,8 +29,8 @@ use crate::{
 /// Runs the supervisor until `node down` or a signal, then waits for the nodes to exit.
 ///
 /// Fails if this machine is a clone of a master or, in the foreground, if another supervisor is running.
-pub fn run(home: &Home, cli: CliHooks, is_in_foreground: bool) -> Outcome<()> {
-    let _instance_lock = match home.claim(SUPERVISOR) {
+pub fn run(home: &LabHome, cli: CliHooks, is_in_foreground: bool) -> LabResult<()> {
+    let _instance_lock = match home.lock_instance(SUPERVISOR) {
         // Exit successfully, because systemd would keep retrying after a failure.
         Err(_) if !is_in_foreground && home.is_running(SUPERVISOR) => return Ok(()),
         claim => claim?,
@@ -52,7 +52,7 @@ pub fn run(home: &Home, cli: CliHooks, is_in_foreground: bool) -> Outcome<()> {
         cli,
         is_in_foreground,
         planner: SupervisorPlanner::new(is_in_foreground),
-        watch: Watch::of_home(),
+        watch: FileWatch::for_lab_home(),
         machine: MachineConfig::default(),
         children: Vec::new(),
         _local_disk: None,
@@ -77,11 +77,11 @@ pub fn run(home: &Home, cli: CliHooks, is_in_foreground: bool) -> Outcome<()> {
 }
 
 struct SupervisorDriver<'a> {
-    home: &'a Home,
+    home: &'a LabHome,
     cli: CliHooks,
     is_in_foreground: bool,
     planner: SupervisorPlanner,
-    watch: Watch,
+    watch: FileWatch,
     /// The configuration as of the last observation, so that a node's options match the revision that the planner asks
     /// for.
     machine: MachineConfig,
@@ -119,7 +119,7 @@ impl SupervisorDriver<'_> {
                 log(home, &format!("the {} has ended ({status}), and is started again", node.as_str()));
                 home.write(&format!("{}.failed", node.as_str()), &revision)?;
             }
-            SupervisorAction::RecordHost if home.host().is_some() => home.save(&Host::here())?,
+            SupervisorAction::RecordHost if home.host().is_some() => home.save(&HostIdentity::current())?,
             SupervisorAction::RotateLog => log_file::rotate(home)?,
             SupervisorAction::Log(line) => log(home, &line),
             SupervisorAction::SkipDrain => {
@@ -150,7 +150,7 @@ impl SupervisorDriver<'_> {
         self.handle(SupervisorInput::Polled { has_changed });
     }
 
-    fn observe(&mut self) -> Outcome<SupervisorInput> {
+    fn observe(&mut self) -> LabResult<SupervisorInput> {
         let home = self.home;
         self.machine = home.load()?;
         let machine = &self.machine;
@@ -163,7 +163,7 @@ impl SupervisorDriver<'_> {
         if let Some(mask) = machine.umask {
             mutirao_os::set_umask(mask);
         }
-        let status = |node: Role| -> Outcome<NodeStatus> {
+        let status = |node: MemberRole| -> LabResult<NodeStatus> {
             let is_wanted = machine.nodes().contains(&node);
             Ok(NodeStatus {
                 is_wanted,
@@ -174,9 +174,9 @@ impl SupervisorDriver<'_> {
         Ok(SupervisorInput::Observed(MachineStatus {
             // This call may block on the network, so make it before checking the locks.
             upgrade_blocker: waiting::upgrade_blocker(home, machine),
-            master: status(Role::Master)?,
-            worker: status(Role::Worker)?,
-            is_master_ready: readiness::is_ready(home, machine, Role::Master)?,
+            master: status(MemberRole::Master)?,
+            worker: status(MemberRole::Worker)?,
+            is_master_ready: readiness::is_ready(home, machine, MemberRole::Master)?,
             // Read this after checking the lock, because a worker records its exit before it releases the lock.
             has_worker_ended: lifetime::has_ended(home),
             is_standby_wanted: machine.slurm.is_some() && machine.nodes().is_empty(),
@@ -184,17 +184,17 @@ impl SupervisorDriver<'_> {
         }))
     }
 
-    fn start_node(&mut self, node: Role, revision: &str) -> Result<(), ActionError> {
+    fn start_node(&mut self, node: MemberRole, revision: &str) -> Result<(), ActionError> {
         let home = self.home;
         let machine = &self.machine;
-        if node == Role::Worker {
+        if node == MemberRole::Worker {
             home.remove(waiting::SKIP_DRAIN_FILE);
             self._local_disk = local_disk::prepare(home, machine)?;
         }
         waiting::clear_reason(home, node);
         home.remove(&format!("{}.ready", node.as_str()));
         let mut command =
-            launch::background_command(home, machine, self.cli, node == Role::Master || self.is_in_foreground)?;
+            launch::background_command(home, machine, self.cli, node == MemberRole::Master || self.is_in_foreground)?;
         command.args(machine.arguments(home, node)?);
         command.env(supervised::SUPERVISED_VARIABLE, format!("{revision} {}", home.0.display()));
         // Use a separate process group so that Ctrl-C only reaches the supervisor, which stops the nodes in the right
@@ -212,7 +212,7 @@ impl SupervisorDriver<'_> {
         self.handle(SupervisorInput::Started(process));
     }
 
-    fn finish(mut self) -> Outcome<()> {
+    fn finish(mut self) -> LabResult<()> {
         // Also wait for the child processes, because a node that just started may not have taken its lock yet.
         for (process, child) in &mut self.children {
             if *process != ManagedProcess::Standby {
@@ -224,16 +224,16 @@ impl SupervisorDriver<'_> {
 }
 
 /// Tells a process to stop, and waits until it has released its lock.
-fn stop(home: &Home, process: ManagedProcess) {
+fn stop(home: &LabHome, process: ManagedProcess) {
     home.remove(&process.wanted_file());
     while home.is_running(process.name()) {
-        thread::sleep(POLL / 4);
+        thread::sleep(POLL_INTERVAL / 4);
         home.remove(&process.wanted_file());
     }
 }
 
 /// Marks the machine as down, and waits for its supervisor, allocations and nodes to stop.
-pub fn shut_down(home: &Home, machine: MachineConfig) -> Outcome<()> {
+pub fn shut_down(home: &LabHome, machine: MachineConfig) -> LabResult<()> {
     if let Err(error) = home.save(&MachineConfig { is_up: false, ..machine }) {
         // A full disk has no space for a new file, but the old one can be overwritten with text of the same length.
         let text = home.read(MachineConfig::FILE)?.replace(r#""is_up": true"#, r#""is_up":false"#);
@@ -241,7 +241,7 @@ pub fn shut_down(home: &Home, machine: MachineConfig) -> Outcome<()> {
         file.and_then(|mut file| file.write_all(text.as_bytes()).and(file.sync_all())).map_err(|_| error)?;
     }
     autostart::remove(home);
-    drop(home.wait_for(SUPERVISOR)?);
+    drop(home.wait_for_lock(SUPERVISOR)?);
     let released = slurm::release(home);
     for process in STOP_ORDER {
         stop(home, process);

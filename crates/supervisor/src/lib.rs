@@ -45,7 +45,7 @@ use std::time::Duration;
 
 use mutirao_builders::setup::Setup;
 use mutirao_core::Ends;
-use mutirao_lab::Outcome;
+use mutirao_lab::LabResult;
 use mutirao_runtime::inside::Controls;
 
 pub use self::driver::{run, shut_down};
@@ -59,7 +59,7 @@ pub struct CliHooks {
     /// The environment variables that set an option of a master or worker.
     pub option_variables: fn() -> Vec<OsString>,
     /// Parses the arguments of a worker, beginning with its subcommand. It ignores environment variables.
-    pub parse_worker: fn(Vec<String>) -> Outcome<WorkerOptions>,
+    pub parse_worker: fn(Vec<String>) -> LabResult<WorkerOptions>,
     /// Applies the lifetime limits to a running worker, given how much of `--end-after` has elapsed.
     pub apply_lifetime: fn(Ends, Duration, &Controls),
 }

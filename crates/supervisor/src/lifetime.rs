@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use mutirao_core::Ending;
-use mutirao_lab::admission::Request;
-use mutirao_lab::contacts::About;
-use mutirao_lab::home::{Home, Stored};
-use mutirao_lab::roster::Role;
-use mutirao_lab::{Outcome, renewal};
+use mutirao_lab::admission::AdmissionRequest;
+use mutirao_lab::contacts::MachineInfo;
+use mutirao_lab::home::{LabFile, LabHome};
+use mutirao_lab::roster::MemberRole;
+use mutirao_lab::{LabResult, renewal};
 use serde::{Deserialize, Serialize};
 
 use crate::machine::MachineConfig;
@@ -31,13 +31,13 @@ struct WorkerLifetime {
     has_failed: bool,
 }
 
-impl Stored for WorkerLifetime {
+impl LabFile for WorkerLifetime {
     const FILE: &str = "lifetime.json";
 }
 
 /// Starts the lifetime on `up` or `join`. For a worker that is already up, the timer only restarts if `--end-after` has
 /// changed.
-pub fn begin(home: &Home, before: &MachineConfig, machine: &MachineConfig, is_in_foreground: bool) -> Outcome<()> {
+pub fn begin(home: &LabHome, before: &MachineConfig, machine: &MachineConfig, is_in_foreground: bool) -> LabResult<()> {
     let limit = machine.worker.get("end-after");
     if before.is_up && !is_in_foreground && !has_ended(home) && before.worker.get("end-after") == limit {
         return Ok(());
@@ -53,26 +53,26 @@ pub fn begin(home: &Home, before: &MachineConfig, machine: &MachineConfig, is_in
 }
 
 /// How much of `--end-after` has passed.
-pub fn elapsed(home: &Home) -> Duration {
+pub fn elapsed(home: &LabHome) -> Duration {
     let started_at = home.load::<WorkerLifetime>().unwrap_or_default().started_at;
     started_at
         .map_or(Duration::ZERO, |started_at| mutirao_os::wall_clock().saturating_sub(Duration::from_millis(started_at)))
 }
 
 /// Records why the worker ended. The worker calls this before it releases its lock.
-pub fn record_end(home: &Home, ending: Ending) -> Outcome<()> {
+pub fn record_end(home: &LabHome, ending: Ending) -> LabResult<()> {
     let has_failed = matches!(ending, Ending::NeverServed(_));
     let (Ending::AsPlanned(why) | Ending::NeverServed(why)) = ending;
-    home.save(&About { has_ended: !has_failed, ..About::of(home) })?;
+    home.save(&MachineInfo { has_ended: !has_failed, ..MachineInfo::current(home) })?;
     home.save(&WorkerLifetime { started_at: None, exit_reason: Some(why), has_failed })
 }
 
-pub(crate) fn has_ended(home: &Home) -> bool {
+pub(crate) fn has_ended(home: &LabHome) -> bool {
     home.load::<WorkerLifetime>().is_ok_and(|lifetime| lifetime.exit_reason.is_some())
 }
 
 /// Returns a message that explains why the worker exited, if it has. Fails if it exited without ever reaching a master.
-pub fn report(home: &Home) -> Outcome<Option<String>> {
+pub fn report(home: &LabHome) -> LabResult<Option<String>> {
     match home.load::<WorkerLifetime>()? {
         WorkerLifetime { exit_reason: Some(why), has_failed: true, .. } => Err(NeverServed(why))?,
         WorkerLifetime { exit_reason, .. } => Ok(exit_reason.map(|why| format!("the worker has ended: {why}"))),
@@ -80,16 +80,16 @@ pub fn report(home: &Home) -> Outcome<Option<String>> {
 }
 
 /// Whether nothing is left to supervise.
-pub(crate) fn is_finished(home: &Home, machine: &MachineConfig) -> bool {
-    machine.role == Role::Worker && has_ended(home)
+pub(crate) fn is_finished(home: &LabHome, machine: &MachineConfig) -> bool {
+    machine.role == MemberRole::Worker && has_ended(home)
 }
 
 /// If nothing is left to supervise, marks the machine as down and notifies its lab.
-pub(crate) fn finish(home: &Home) -> Outcome<()> {
+pub(crate) fn finish(home: &LabHome) -> LabResult<()> {
     let Some(machine) = home.load().ok().filter(|machine| is_finished(home, machine)) else { return Ok(()) };
     home.save(&MachineConfig { is_up: false, ..machine })?;
     crate::autostart::remove(home);
     // Best effort: don't wait for a master that is offline.
-    let _: Result<(), _> = renewal::renew(home, Role::Worker, &Request::default());
+    let _: Result<(), _> = renewal::renew(home, MemberRole::Worker, &AdmissionRequest::default());
     Ok(())
 }

@@ -5,9 +5,9 @@
 use std::fs::{self, File};
 use std::path::PathBuf;
 
-use mutirao_lab::Outcome;
-use mutirao_lab::home::Home;
-use mutirao_lab::roster::Role;
+use mutirao_lab::LabResult;
+use mutirao_lab::home::LabHome;
+use mutirao_lab::roster::MemberRole;
 use mutirao_store::files::{DATASETS, FILES, SETUPS, WORK};
 
 use crate::machine::MachineConfig;
@@ -15,12 +15,12 @@ use crate::machine::MachineConfig;
 const IDENTITY: &str = "identity.json";
 
 /// Whether the worker's state would be on a network disk that its owner has not explicitly chosen.
-pub fn is_needed(home: &Home, machine: &MachineConfig) -> bool {
+pub fn is_needed(home: &LabHome, machine: &MachineConfig) -> bool {
     !machine.up_options.contains_key("data-dir") && mutirao_os::is_on_network(&home.0)
 }
 
 /// The worker's state directory on a local disk, if it needs one and a local disk is available.
-pub fn state_dir(home: &Home, machine: &MachineConfig) -> Option<PathBuf> {
+pub fn state_dir(home: &LabHome, machine: &MachineConfig) -> Option<PathBuf> {
     if !is_needed(home, machine) {
         return None;
     }
@@ -29,9 +29,10 @@ pub fn state_dir(home: &Home, machine: &MachineConfig) -> Option<PathBuf> {
 
 /// Prepares the local state directory. Call it while no worker is running. Returns a lock that stops systemd from
 /// deleting old files there.
-pub(crate) fn prepare(home: &Home, machine: &MachineConfig) -> Outcome<Option<File>> {
-    let Some(local) = state_dir(home, machine).map(Home) else { return Ok(None) };
-    let shared = Home(machine.state_dir(home, Role::Worker).unwrap_or_else(|| home.path("worker").join("state")));
+pub(crate) fn prepare(home: &LabHome, machine: &MachineConfig) -> LabResult<Option<File>> {
+    let Some(local) = state_dir(home, machine).map(LabHome) else { return Ok(None) };
+    let shared =
+        LabHome(machine.state_dir(home, MemberRole::Worker).unwrap_or_else(|| home.path("worker").join("state")));
     if shared.read(IDENTITY)?.is_empty() {
         shared.create()?;
         shared.write(IDENTITY, &serde_json::json!({"format": 1, "server_id": uuid::Uuid::new_v4()}).to_string())?;

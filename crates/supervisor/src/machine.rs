@@ -4,11 +4,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use mutirao_cli_support::option_types::{AdvertiseArg, BindHost};
-use mutirao_lab::Outcome;
-use mutirao_lab::card::MAX_ADDRESSES;
-use mutirao_lab::home::{Home, Stored};
-use mutirao_lab::renewal::current_card;
-use mutirao_lab::roster::{Role, parse_name};
+use mutirao_lab::LabResult;
+use mutirao_lab::home::{LabFile, LabHome};
+use mutirao_lab::profile::MAX_ADDRESSES;
+use mutirao_lab::renewal::current_profile;
+use mutirao_lab::roster::{MemberRole, parse_name};
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_transport::tls::server_name;
 use mutirao_wire::{Address, Host};
@@ -27,7 +27,7 @@ const BRIDGE_PREFIXES: [&str; 6] = ["docker", "br-", "virbr", "lxc", "cni", "pod
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct MachineConfig {
     /// Never `Neighbour`, because a neighbour is a master in its own lab.
-    pub role: Role,
+    pub role: MemberRole,
     /// The machine's name in the roster. Empty if the machine is not set up.
     pub name: String,
     /// The account name. On a master, it is the owner of the jobs submitted there.
@@ -62,7 +62,7 @@ pub struct MachineConfig {
     pub slurm: Option<crate::slurm::SlurmSite>,
 }
 
-impl Stored for MachineConfig {
+impl LabFile for MachineConfig {
     const FILE: &str = "machine.json";
 }
 
@@ -76,13 +76,13 @@ impl MachineConfig {
     }
 
     /// The nodes that this machine runs, in start order.
-    pub fn nodes(&self) -> &'static [Role] {
+    pub fn nodes(&self) -> &'static [MemberRole] {
         match self.role {
-            Role::Master if self.max_allocations().is_some() => &[Role::Master],
-            Role::Worker if self.max_allocations().is_some() => &[],
-            Role::Master => &[Role::Master, Role::Worker],
-            Role::Worker => &[Role::Worker],
-            Role::Client | Role::Neighbour => &[],
+            MemberRole::Master if self.max_allocations().is_some() => &[MemberRole::Master],
+            MemberRole::Worker if self.max_allocations().is_some() => &[],
+            MemberRole::Master => &[MemberRole::Master, MemberRole::Worker],
+            MemberRole::Worker => &[MemberRole::Worker],
+            MemberRole::Client | MemberRole::Neighbour => &[],
         }
     }
 
@@ -121,12 +121,12 @@ impl MachineConfig {
     }
 
     /// The parent of a node's state directory.
-    pub fn data_dir(&self, home: &Home, node: Role) -> PathBuf {
+    pub fn data_dir(&self, home: &LabHome, node: MemberRole) -> PathBuf {
         value(&self.up_options, "data-dir").unwrap_or_else(|| home.0.clone()).join(node.as_str())
     }
 
     /// A node's existing state directory. The node would not find it by itself after its port or name has changed.
-    pub fn state_dir(&self, home: &Home, node: Role) -> Option<PathBuf> {
+    pub fn state_dir(&self, home: &LabHome, node: MemberRole) -> Option<PathBuf> {
         let entries = self.data_dir(home, node).read_dir().ok()?.flatten();
         entries.map(|entry| entry.path()).filter(|dir| dir.join("identity.json").exists()).min()
     }
@@ -166,14 +166,14 @@ impl MachineConfig {
     }
 
     /// The masters that this machine's worker and commands use, the preferred one first.
-    pub fn masters(&self, home: &Home) -> Outcome<Vec<String>> {
-        let own = (self.role == Role::Master).then(|| self.local_address().to_string());
-        Ok(own.into_iter().chain(current_card(home, self.role)?.addresses(&self.inviter)).collect())
+    pub fn masters(&self, home: &LabHome) -> LabResult<Vec<String>> {
+        let own = (self.role == MemberRole::Master).then(|| self.local_address().to_string());
+        Ok(own.into_iter().chain(current_profile(home, self.role)?.addresses(&self.inviter)).collect())
     }
 
     /// The user who owns the jobs submitted on this machine.
     pub fn job_owner(&self) -> &str {
-        if self.role == Role::Master && parse_name(&self.user).is_ok() { &self.user } else { &self.name }
+        if self.role == MemberRole::Master && parse_name(&self.user).is_ok() { &self.user } else { &self.name }
     }
 
     /// Whether the machine's lending policy also applies to the jobs of other users in the lab.
@@ -182,8 +182,8 @@ impl MachineConfig {
     }
 
     /// The options given for a node, merged with a lab's defaults.
-    pub fn node_options(&self, node: Role) -> Vec<String> {
-        let is_master = node == Role::Master;
+    pub fn node_options(&self, node: MemberRole) -> Vec<String> {
+        let is_master = node == MemberRole::Master;
         let name = if node == self.role { self.display_name() } else { format!("{}-worker", self.display_name()) };
         let mut all = if is_master { self.master.clone() } else { self.worker.clone() };
         if !is_master && self.is_desktop() {
@@ -198,14 +198,14 @@ impl MachineConfig {
 
     /// A hash of all the configuration that a node must apply. Without `--env`, a 0.3.0 supervisor computes the same
     /// value.
-    pub(crate) fn revision(&self, home: &Home, node: Role) -> Outcome<String> {
-        let own_master = (self.role == Role::Master).then(|| self.bind());
+    pub(crate) fn revision(&self, home: &LabHome, node: MemberRole) -> LabResult<String> {
+        let own_master = (self.role == MemberRole::Master).then(|| self.bind());
         let parts = (own_master, &self.program, &self.build, self.node_options(node), self.data_dir(home, node));
         let mut text = serde_json::to_string(&parts)?;
-        if node == Role::Worker && self.variable_edits > 0 {
+        if node == MemberRole::Worker && self.variable_edits > 0 {
             text += &self.variable_edits.to_string();
         }
-        if node == Role::Master {
+        if node == MemberRole::Master {
             let is_forwarded =
                 |name: &String| mutirao_service::locale::is_sent(name) && self.named_variables.contains(name);
             let forwarded = self.environment.iter().filter(|(name, _)| is_forwarded(name));
@@ -215,15 +215,15 @@ impl MachineConfig {
     }
 
     /// A node's full argument list, starting with the subcommand.
-    pub(crate) fn arguments(&self, home: &Home, node: Role) -> Outcome<Vec<String>> {
+    pub(crate) fn arguments(&self, home: &LabHome, node: MemberRole) -> LabResult<Vec<String>> {
         let path = |name: &str| home.path(name).display().to_string();
         let masters = self.masters(home)?.into_iter();
-        let mut options = if node == Role::Master { master_options(path) } else { worker_options(path) };
+        let mut options = if node == MemberRole::Master { master_options(path) } else { worker_options(path) };
         match node {
-            Role::Master => options.extend(masters.skip(1).map(|peer| ("peer", peer))),
+            MemberRole::Master => options.extend(masters.skip(1).map(|peer| ("peer", peer))),
             _ => options.extend(masters.map(|master| ("master", master))),
         }
-        let local = if node == Role::Worker { crate::local_disk::state_dir(home, self) } else { None };
+        let local = if node == MemberRole::Worker { crate::local_disk::state_dir(home, self) } else { None };
         let state = local.or_else(|| self.state_dir(home, node)).unwrap_or_else(|| self.data_dir(home, node));
         options.push(("data-dir", state.display().to_string()));
         let options = options.into_iter().map(|(option, value)| format!("--{option}={value}"));

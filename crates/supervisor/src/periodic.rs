@@ -6,12 +6,12 @@
 use std::thread;
 use std::time::Duration;
 
-use mutirao_lab::admission::Request;
-use mutirao_lab::circles::Rounds;
-use mutirao_lab::home::Home;
-use mutirao_lab::renewal::{self, RENEW_EVERY};
-use mutirao_lab::roster::Role;
-use mutirao_lab::{CredentialError, Outcome};
+use mutirao_lab::admission::AdmissionRequest;
+use mutirao_lab::circles::CircleGreeter;
+use mutirao_lab::home::LabHome;
+use mutirao_lab::renewal::{self, RENEW_INTERVAL};
+use mutirao_lab::roster::MemberRole;
+use mutirao_lab::{CredentialError, LabResult};
 use mutirao_wire::time::Time;
 
 use crate::log_file::{ErrorFilter, log};
@@ -35,7 +35,7 @@ impl TaskSchedule {
     }
 
     /// Records the result of a run and schedules the next. Returns a message to log, if any.
-    fn handle(&mut self, result: Outcome<()>, now: Time) -> Option<String> {
+    fn handle(&mut self, result: LabResult<()>, now: Time) -> Option<String> {
         self.deadline = now + if result.is_ok() { self.after_success } else { self.after_error };
         self.errors.begin_round();
         self.errors.report(&result.err()?)
@@ -43,11 +43,11 @@ impl TaskSchedule {
 }
 
 /// Spawns all periodic tasks. Each one runs immediately.
-pub(crate) fn start(home: &Home, cli: CliHooks) {
-    spawn(home, TaskSchedule::new(RENEW_EVERY, RENEW_EVERY), renew);
-    spawn(home, TaskSchedule::new(RENEW_EVERY, RENEW_EVERY), renewal::renew_neighbours);
+pub(crate) fn start(home: &LabHome, cli: CliHooks) {
+    spawn(home, TaskSchedule::new(RENEW_INTERVAL, RENEW_INTERVAL), renew);
+    spawn(home, TaskSchedule::new(RENEW_INTERVAL, RENEW_INTERVAL), renewal::renew_neighbours);
     // The circle greeter has its own schedule, and blocks until something is due.
-    let mut circles = Rounds::new(home.clone());
+    let mut circles = CircleGreeter::new(home.clone());
     spawn(home, TaskSchedule::new(Duration::ZERO, Duration::ZERO), move |_| circles.step());
     let mut relay = LoginRelay::default();
     spawn(home, TaskSchedule::new(agent::STEP_INTERVAL, agent::STEP_INTERVAL), move |home| relay.step(home));
@@ -57,7 +57,7 @@ pub(crate) fn start(home: &Home, cli: CliHooks) {
     });
 }
 
-fn spawn(home: &Home, mut schedule: TaskSchedule, mut task: impl FnMut(&Home) -> Outcome<()> + Send + 'static) {
+fn spawn(home: &LabHome, mut schedule: TaskSchedule, mut task: impl FnMut(&LabHome) -> LabResult<()> + Send + 'static) {
     let home = home.clone();
     thread::spawn(move || {
         loop {
@@ -70,19 +70,19 @@ fn spawn(home: &Home, mut schedule: TaskSchedule, mut task: impl FnMut(&Home) ->
     });
 }
 
-fn renew(home: &Home) -> Outcome<()> {
+fn renew(home: &LabHome) -> LabResult<()> {
     let machine: MachineConfig = home.load()?;
-    let mut request = Request::default();
-    if machine.role == Role::Master {
+    let mut request = AdmissionRequest::default();
+    if machine.role == MemberRole::Master {
         renewal::renew_own(home, &machine.user, &machine.addresses())?;
         request.addresses = machine.addresses().iter().map(ToString::to_string).collect();
     } else {
-        request.place = Some(mutirao_lab::clones::place(home));
+        request.machine_id = Some(mutirao_lab::clones::machine_id(home));
     }
     match renewal::renew(home, machine.role, &request) {
         Ok(()) => clones::rejoin_if_clone(home, &mut home.load()?),
         // Shut a revoked master down. Its secret is accepted for a little longer, so it would rejoin the group.
-        Err(error @ CredentialError::Revoked) if machine.role == Role::Master => {
+        Err(error @ CredentialError::Revoked) if machine.role == MemberRole::Master => {
             log(home, &error.to_string());
             home.save(&MachineConfig { is_up: false, ..machine })
         }

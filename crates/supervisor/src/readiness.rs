@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use mutirao_lab::Outcome;
-use mutirao_lab::home::{Home, POLL};
-use mutirao_lab::roster::Role;
+use mutirao_lab::LabResult;
+use mutirao_lab::home::{LabHome, POLL_INTERVAL};
+use mutirao_lab::roster::MemberRole;
 use mutirao_wire::time::Time;
 
 use crate::machine::MachineConfig;
@@ -21,7 +21,7 @@ const SHORT_JOB_WAIT: Duration = Duration::from_secs(2);
 /// The polling interval for a node that was started `age` ago and is not ready yet. It is short at first, because most
 /// nodes start in well under the normal interval.
 pub(crate) fn startup_poll_interval(age: Duration) -> Duration {
-    if age < Duration::from_secs(1) { POLL / 8 } else { POLL }
+    if age < Duration::from_secs(1) { POLL_INTERVAL / 8 } else { POLL_INTERVAL }
 }
 
 /// Why a node is not ready. In both cases, the supervisor keeps trying.
@@ -29,14 +29,14 @@ pub(crate) fn startup_poll_interval(age: Duration) -> Duration {
 pub enum NotReady {
     /// The node exited with the new options. Its error message is in the log.
     #[error("the {} does not start", .0.as_str())]
-    Failed(Role),
+    Failed(MemberRole),
     #[error(
         "the {} {} yet, and goes on trying; see {}",
         .node.as_str(),
-        if *.node == Role::Worker { "has reached no master" } else { "is not ready" },
+        if *.node == MemberRole::Worker { "has reached no master" } else { "is not ready" },
         .log.display()
     )]
-    TimedOut { node: Role, log: PathBuf },
+    TimedOut { node: MemberRole, log: PathBuf },
 }
 
 /// A node's startup progress, as read from its files.
@@ -53,14 +53,14 @@ enum StartupStatus {
 }
 
 struct StartupWait {
-    node: Role,
+    node: MemberRole,
     log: PathBuf,
     started_at: Time,
     deadline: Time,
 }
 
 impl StartupWait {
-    fn new(node: Role, log: PathBuf, now: Time) -> StartupWait {
+    fn new(node: MemberRole, log: PathBuf, now: Time) -> StartupWait {
         StartupWait { node, log, started_at: now, deadline: now + START_TIMEOUT }
     }
 
@@ -85,17 +85,17 @@ impl StartupWait {
 /// Waits until a node runs with the options of `machine`, or has reported which jobs are delaying its restart.
 ///
 /// Fails with [`NotReady`], with [`lifetime::NeverServed`], or because a file cannot be read.
-pub fn wait(home: &Home, machine: &MachineConfig, node: Role) -> Outcome<()> {
+pub fn wait(home: &LabHome, machine: &MachineConfig, node: MemberRole) -> LabResult<()> {
     let mut wait = StartupWait::new(node, home.path("log"), mutirao_os::now());
     loop {
         if let Some(result) = wait.handle(status(home, machine, node)?, mutirao_os::now()) {
             return Ok(result?);
         }
-        thread::sleep(POLL / 4);
+        thread::sleep(POLL_INTERVAL / 4);
     }
 }
 
-fn status(home: &Home, machine: &MachineConfig, node: Role) -> Outcome<StartupStatus> {
+fn status(home: &LabHome, machine: &MachineConfig, node: MemberRole) -> LabResult<StartupStatus> {
     let name = node.as_str();
     Ok(if is_ready(home, machine, node)? || lifetime::report(home)?.is_some() {
         StartupStatus::Done
@@ -111,7 +111,7 @@ fn status(home: &Home, machine: &MachineConfig, node: Role) -> Outcome<StartupSt
 }
 
 /// Whether a node is running with the machine's current options. A worker must also have connected to a master.
-pub(crate) fn is_ready(home: &Home, machine: &MachineConfig, node: Role) -> Outcome<bool> {
+pub(crate) fn is_ready(home: &LabHome, machine: &MachineConfig, node: MemberRole) -> LabResult<bool> {
     let name = node.as_str();
     Ok(home.is_running(name) && home.read(&format!("{name}.ready"))? == machine.revision(home, node)?)
 }
@@ -122,7 +122,7 @@ mod tests {
 
     /// Simulates waiting for a worker. Returns the elapsed seconds and the result.
     fn simulate_wait(status: impl Fn(u64) -> StartupStatus) -> (u64, Result<(), NotReady>) {
-        let mut wait = StartupWait::new(Role::Worker, "log".into(), Time::ZERO);
+        let mut wait = StartupWait::new(MemberRole::Worker, "log".into(), Time::ZERO);
         let at = |second| Time::ZERO + Duration::from_secs(second);
         (0..1000).find_map(|second| Some((second, wait.handle(status(second), at(second))?))).unwrap()
     }
@@ -142,6 +142,6 @@ mod tests {
     fn only_short_jobs_are_awaited() {
         assert_eq!(simulate_wait(|_| StartupStatus::Postponed), (3, Ok(())));
         let fails_after_its_job = |second| if second < 2 { StartupStatus::Postponed } else { StartupStatus::Failed };
-        assert_eq!(simulate_wait(fails_after_its_job), (2, Err(NotReady::Failed(Role::Worker))));
+        assert_eq!(simulate_wait(fails_after_its_job), (2, Err(NotReady::Failed(MemberRole::Worker))));
     }
 }

@@ -11,9 +11,9 @@ use mutirao_client::Client;
 use mutirao_client::connection::Connection;
 use mutirao_client::credentials::{Credentials, TokenSource};
 use mutirao_client::question::list_workers;
-use mutirao_lab::Outcome;
-use mutirao_lab::home::Home;
-use mutirao_lab::roster::Role;
+use mutirao_lab::LabResult;
+use mutirao_lab::home::LabHome;
+use mutirao_lab::roster::MemberRole;
 use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::{JobStatus, JobsQuery};
 
@@ -27,20 +27,20 @@ pub const SKIP_DRAIN_FILE: &str = "hurry";
 
 const MAX_LISTED: usize = 8;
 
-pub fn skip_drain(home: &Home) -> std::io::Result<()> {
+pub fn skip_drain(home: &LabHome) -> std::io::Result<()> {
     fs::write(home.path(SKIP_DRAIN_FILE), "")
 }
 
-pub(crate) fn write_reason(home: &Home, node: Role, revision: &str, text: &str) -> Outcome<()> {
+pub(crate) fn write_reason(home: &LabHome, node: MemberRole, revision: &str, text: &str) -> LabResult<()> {
     home.write(&format!("{}.waiting", node.as_str()), &format!("{revision} {text}"))
 }
 
-pub fn clear_reason(home: &Home, node: Role) {
+pub fn clear_reason(home: &LabHome, node: MemberRole) {
     home.remove(&format!("{}.waiting", node.as_str()));
 }
 
 /// The reason why the node has not applied its machine's current options yet, if any.
-pub fn read_reason(home: &Home, machine: &MachineConfig, node: Role) -> Option<String> {
+pub fn read_reason(home: &LabHome, machine: &MachineConfig, node: MemberRole) -> Option<String> {
     if !home.is_running(node.as_str()) || home.path(SKIP_DRAIN_FILE).exists() {
         return None;
     }
@@ -58,7 +58,7 @@ pub(crate) fn describe_jobs(jobs: Vec<String>) -> String {
 }
 
 /// Describes the jobs running on the selected workers of a master. Fails if the master does not answer.
-pub fn running_jobs(home: &Home, master: &str, is_selected: &dyn Fn(&str) -> bool) -> Outcome<Option<String>> {
+pub fn running_jobs(home: &LabHome, master: &str, is_selected: &dyn Fn(&str) -> bool) -> LabResult<Option<String>> {
     let credentials = Credentials {
         login: Some(TokenSource::Fixed(TokenFile::read(&home.path("client.token"))?.0)),
         certificates: Some(Certificates::files().authority(home.path("ca.pem")).load()?),
@@ -74,18 +74,18 @@ pub fn running_jobs(home: &Home, master: &str, is_selected: &dyn Fn(&str) -> boo
     Ok(Some(if ids.is_empty() { "the jobs of guests".to_owned() } else { describe_jobs(ids) }))
 }
 
-pub fn worker_id(home: &Home, machine: &MachineConfig) -> Option<String> {
-    let identity = fs::read(machine.state_dir(home, Role::Worker)?.join("identity.json")).ok()?;
+pub fn worker_id(home: &LabHome, machine: &MachineConfig) -> Option<String> {
+    let identity = fs::read(machine.state_dir(home, MemberRole::Worker)?.join("identity.json")).ok()?;
     Some(serde_json::from_slice::<serde_json::Value>(&identity).ok()?["server_id"].as_str()?.to_owned())
 }
 
-pub fn has_legacy_worker(home: &Home) -> bool {
+pub fn has_legacy_worker(home: &LabHome) -> bool {
     home.is_running("worker") && !home.is_running(DRAINABLE_LOCK)
 }
 
 /// Returns why the running nodes must not be upgraded yet, if the worker is a busy 0.3.0 worker. The master must wait
 /// too, because the worker would drop its jobs if it failed over during the master's restart.
-pub(crate) fn upgrade_blocker(home: &Home, machine: &MachineConfig) -> Option<String> {
+pub(crate) fn upgrade_blocker(home: &LabHome, machine: &MachineConfig) -> Option<String> {
     if !has_legacy_worker(home) || home.path(SKIP_DRAIN_FILE).exists() {
         return None;
     }
@@ -95,7 +95,7 @@ pub(crate) fn upgrade_blocker(home: &Home, machine: &MachineConfig) -> Option<St
     let answers = Vec::from_iter(masters.iter().map(ask));
     let Some(jobs) = answers.iter().flatten().flatten().next() else {
         // If no master answers, the jobs may still be running.
-        return if answers.iter().all(Option::is_none) { read_reason(home, machine, Role::Worker) } else { None };
+        return if answers.iter().all(Option::is_none) { read_reason(home, machine, MemberRole::Worker) } else { None };
     };
     Some(format!(
         "The new program and all new options wait until the worker of the earlier release is idle. It runs {jobs}, and \

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mutirao_cli_support::ProgramName;
-use mutirao_lab::Outcome;
-use mutirao_lab::certificates::{self, LOOPBACK, names_of_master, sign};
+use mutirao_lab::LabResult;
+use mutirao_lab::certificates::{self, LOOPBACK, master_alt_names, sign};
 use mutirao_transport::tls::server_name;
 use mutirao_wire::shell::shell_word;
 
@@ -57,11 +57,11 @@ pub(crate) fn run(args: &CertArgs) -> u8 {
 }
 
 impl CertArgs {
-    fn create(&self, out: &mut String) -> Outcome<()> {
+    fn create(&self, out: &mut String) -> LabResult<()> {
         fs::create_dir_all(&self.dir).map_err(|error| format!("cannot create {}: {error}", self.dir.display()))?;
         let mut wanted = Vec::new();
         for master in &self.masters {
-            wanted.push((master.file(), names_of_master(&master.0)));
+            wanted.push((master.file(), master_alt_names(&master.0)));
         }
         // A worker only makes outgoing connections, so one certificate works on every machine. Its own port is for
         // local queries.
@@ -73,10 +73,13 @@ impl CertArgs {
             let verb = if is_new { "created" } else { "kept" };
             *out += &format!("{verb:7} {} and {}\n", certificate.display(), key.display());
         };
-        report("ca", certificates::add_authority(&self.dir, signed.as_deref())?);
-        let issuer = certificates::read_authority(&self.dir)?;
+        report("ca", certificates::ensure_ca(&self.dir, signed.as_deref())?);
+        let issuer = certificates::load_ca(&self.dir)?;
         for (name, hosts) in &wanted {
-            report(name, certificates::add(&self.dir, name, |key| sign(&issuer, key, name, hosts, self.days))?);
+            report(
+                name,
+                certificates::ensure_certificate(&self.dir, name, |key| sign(&issuer, key, name, hosts, self.days))?,
+            );
         }
         *out += &self.usage();
         Ok(())

@@ -21,9 +21,9 @@ use clap::Args;
 use mutirao_auth::{TokenRequest, TokenRole};
 use mutirao_cli_support::ProgramName;
 use mutirao_cli_support::option_types::AdvertiseArg;
-use mutirao_lab::Outcome;
+use mutirao_lab::LabResult;
 use mutirao_lab::certificates::write_new;
-use mutirao_lab::keys::Keys;
+use mutirao_lab::keys::ClusterKeys;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_supervisor::credential_options::{master_options, worker_options};
 use mutirao_transport::Certificates;
@@ -116,7 +116,7 @@ pub(crate) fn run(args: &SetupArgs) -> u8 {
 }
 
 impl SetupArgs {
-    fn create(&self) -> Outcome<String> {
+    fn create(&self) -> LabResult<String> {
         let dir = std::path::absolute(&self.dir)?;
         let mut machines = stored_machines(&dir)?;
         let earlier = machines.keys().next().map(|name| dir.join(name));
@@ -127,7 +127,7 @@ impl SetupArgs {
             Err(format!("{} has no master; name at least one HOST after it. Nothing was written", dir.display()))?;
         }
         create_private_dir(&dir)?;
-        let keys = Keys::open(&dir, earlier.as_deref())?;
+        let keys = ClusterKeys::open(&dir, earlier.as_deref())?;
         let unused = (1..).map(|number| dir.join(format!("replaced-{number}"))).find(|path| !path.exists());
         let replaced = unused.filter(|_| self.renew);
         let has_ipv6 = machines.values().any(|machine| machine.address.socket().is_some_and(|it| it.is_ipv6()));
@@ -144,7 +144,7 @@ impl SetupArgs {
         Ok(report + &cluster.write_for_admin(expires)?)
     }
 
-    fn add_named(&self, machines: &mut Machines) -> Outcome<()> {
+    fn add_named(&self, machines: &mut Machines) -> LabResult<()> {
         let masters = self.masters.iter().flat_map(|named| [(named, SetupRole::Master), (named, SetupRole::Worker)]);
         let workers = self.worker.iter().map(|named| (named, SetupRole::Worker));
         let proxies = self.proxy.iter().map(|named| (named, SetupRole::Proxy));
@@ -168,7 +168,7 @@ impl SetupArgs {
 }
 
 /// Loads the machines that previous runs set up in `dir`.
-fn stored_machines(dir: &Path) -> Outcome<Machines> {
+fn stored_machines(dir: &Path) -> LabResult<Machines> {
     let mut machines = Machines::new();
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(machines),
@@ -192,7 +192,7 @@ struct ClusterWriter {
     dir: PathBuf,
     /// The directory to which `--renew` moves the old files.
     replaced: Option<PathBuf>,
-    keys: Keys,
+    keys: ClusterKeys,
     /// The addresses of all masters. There is at least one.
     masters: Vec<Address>,
     has_ipv6: bool,
@@ -203,7 +203,7 @@ struct ClusterWriter {
 
 impl ClusterWriter {
     /// Writes a machine's directory. Returns the earliest expiry of its tokens and certificates, as a Unix time.
-    fn write_machine(&self, name: &str, machine: &SetupMachine, index: usize) -> Outcome<Duration> {
+    fn write_machine(&self, name: &str, machine: &SetupMachine, index: usize) -> LabResult<Duration> {
         let file = |file: &str| Path::new(name).join(file);
         let host = machine.address.host.to_string();
         // A worker prefers the master of its own machine. The other workers are spread over the masters.
@@ -240,7 +240,7 @@ impl ClusterWriter {
 
     /// Writes the cluster's CA certificates to `file`, keeping any extra ones that it already has, such as a
     /// neighbour's.
-    fn put_ca_bundle(&self, file: &Path) -> Outcome<()> {
+    fn put_ca_bundle(&self, file: &Path) -> LabResult<()> {
         let common = self.dir.join("ca.pem");
         let path = self.dir.join(file);
         let mut text = read(&common)?;
@@ -264,7 +264,7 @@ impl ClusterWriter {
 
     /// Writes a master's certificate and key if needed. Returns the earlier of the certificate's and the CA's expiry
     /// times.
-    fn put_certificate(&self, folder: &Path, host: &str) -> Outcome<Duration> {
+    fn put_certificate(&self, folder: &Path, host: &str) -> LabResult<Duration> {
         let files = ["cert.pem", "cert.key"].map(|file| folder.join(file));
         let present = files.iter().filter(|file| self.dir.join(file).exists()).count();
         if present == 1 && self.replaced.is_none() {
@@ -279,7 +279,7 @@ impl ClusterWriter {
     }
 
     /// Writes a token if needed. Returns the expiry time of the token in `folder`, which may be from a previous run.
-    fn put_token(&self, folder: &Path, role: TokenRole, host: &str) -> Outcome<Duration> {
+    fn put_token(&self, folder: &Path, role: TokenRole, host: &str) -> LabResult<Duration> {
         let ttl = Duration::from_secs(86_400) * self.days;
         let request = literal!(TokenRequest { subject: Some(format!("{host:.64}")), ttl, ..TokenRequest::new(role) });
         let file = folder.join("token");
@@ -331,7 +331,7 @@ data-dir = "/var/lib/mutirao"
     }
 
     /// Writes `admin.env`, the environment for the administrator's commands. Returns the final part of the report.
-    fn write_for_admin(&self, expires: Duration) -> Outcome<String> {
+    fn write_for_admin(&self, expires: Duration) -> LabResult<String> {
         let masters: Vec<String> = self.masters.iter().map(Address::to_string).collect();
         let variables = format!(
             "export NODE_TO={}\nexport NODE_SECRET_FILE={}\nexport NODE_TLS_CA={}\n",
@@ -360,7 +360,7 @@ data-dir = "/var/lib/mutirao"
     }
 
     /// The commands that install the directory `name` on its machine.
-    fn commands(&self, name: &str, machine: &SetupMachine) -> Outcome<String> {
+    fn commands(&self, name: &str, machine: &SetupMachine) -> LabResult<String> {
         let roles = ROLES.iter().filter(|(role, _)| machine.roles.contains(role));
         let roles: Vec<&str> = roles.map(|(_, name)| *name).collect();
         let host = machine.address.host.to_string();
@@ -380,7 +380,7 @@ data-dir = "/var/lib/mutirao"
 
     /// Like [`ClusterWriter::renew`], for a file that rarely changes. A replacement is noted in the report, in case
     /// someone had edited the file.
-    fn put(&self, file: &Path, text: &str) -> Outcome<()> {
+    fn put(&self, file: &Path, text: &str) -> LabResult<()> {
         if self.renew(file, text)? {
             let path = quoted_path(&self.dir.join(file));
             *self.notes.borrow_mut() += &format!("{path} is replaced. If you had edited it, edit it again.\n");
@@ -390,7 +390,7 @@ data-dir = "/var/lib/mutirao"
 
     /// Like [`ClusterWriter::write_if_missing`], but with `--renew`, an existing file with different content is first
     /// moved aside. Returns whether that happened.
-    fn renew(&self, file: &Path, text: &str) -> Outcome<bool> {
+    fn renew(&self, file: &Path, text: &str) -> LabResult<bool> {
         let path = self.dir.join(file);
         let differs = || fs::read(&path).is_ok_and(|present| present != text.as_bytes());
         let replaced = self.replaced.as_ref().filter(|_| differs());
@@ -404,7 +404,7 @@ data-dir = "/var/lib/mutirao"
     }
 
     /// Writes a private file under the directory of the cluster, unless it exists.
-    fn write_if_missing(&self, file: &Path, text: &str) -> Outcome<()> {
+    fn write_if_missing(&self, file: &Path, text: &str) -> LabResult<()> {
         let path = self.dir.join(file);
         if !path.exists() {
             create_private_dir(path.parent().unwrap_or(&self.dir))?;

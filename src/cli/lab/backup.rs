@@ -7,12 +7,12 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
-use mutirao_lab::Outcome;
-use mutirao_lab::admission::Request;
-use mutirao_lab::card::Card;
-use mutirao_lab::home::{Home, Stored};
-use mutirao_lab::renewal::current_card;
-use mutirao_lab::roster::{Role, Roster};
+use mutirao_lab::LabResult;
+use mutirao_lab::admission::AdmissionRequest;
+use mutirao_lab::home::{LabFile, LabHome};
+use mutirao_lab::profile::MemberProfile;
+use mutirao_lab::renewal::current_profile;
+use mutirao_lab::roster::{LabRoster, MemberRole};
 use mutirao_os::PROGRAM;
 use mutirao_store::backup::{Contents, LabFiles};
 use mutirao_supervisor::SUPERVISOR;
@@ -33,7 +33,7 @@ const MACHINE_SPECIFIC_FILES: [&str; 2] = ["about.json", "host.json"];
 
 /// The master of a lab on this machine.
 pub(crate) struct LocalLabMaster {
-    home: Home,
+    home: LabHome,
     /// The directory where the master keeps its state, or would create it.
     pub(crate) dir: PathBuf,
     pub(crate) has_state: bool,
@@ -42,15 +42,15 @@ pub(crate) struct LocalLabMaster {
 impl LocalLabMaster {
     /// Returns `None` if this machine is not a lab master, or if its files cannot be read.
     pub(crate) fn find() -> Option<LocalLabMaster> {
-        let home = Home::find().ok()?;
+        let home = LabHome::find().ok()?;
         let machine: MachineConfig = home.load().ok()?;
-        (machine.exists() && machine.role == Role::Master).then(|| LocalLabMaster::new(home, &machine))
+        (machine.exists() && machine.role == MemberRole::Master).then(|| LocalLabMaster::new(home, &machine))
     }
 
-    fn new(home: Home, machine: &MachineConfig) -> LocalLabMaster {
-        let state = machine.state_dir(&home, Role::Master);
+    fn new(home: LabHome, machine: &MachineConfig) -> LocalLabMaster {
+        let state = machine.state_dir(&home, MemberRole::Master);
         let has_state = state.is_some();
-        LocalLabMaster { dir: state.unwrap_or_else(|| machine.data_dir(&home, Role::Master)), has_state, home }
+        LocalLabMaster { dir: state.unwrap_or_else(|| machine.data_dir(&home, MemberRole::Master)), has_state, home }
     }
 
     pub(crate) fn is_up(&self) -> bool {
@@ -64,9 +64,9 @@ impl LocalLabMaster {
     }
 
     /// The files to back up: the lab's credentials, members and options, and its credentials for neighbours.
-    pub(crate) fn files(&self) -> Outcome<LabFiles> {
-        let _lock = self.home.edit()?;
-        let roster: Roster = self.home.load()?;
+    pub(crate) fn files(&self) -> LabResult<LabFiles> {
+        let _lock = self.home.lock_for_edit()?;
+        let roster: LabRoster = self.home.load()?;
         let mut folders = vec![String::new()];
         folders.extend(roster.inviters.keys().map(|fingerprint| format!("neighbours/{fingerprint}/")));
         let mut files = LabFiles::new();
@@ -81,7 +81,7 @@ impl LocalLabMaster {
                 }
             }
         }
-        for needed in ["secret", "ca.pem", "ca.key", Card::FILE, Roster::FILE] {
+        for needed in ["secret", "ca.pem", "ca.key", MemberProfile::FILE, LabRoster::FILE] {
             files.get(needed).ok_or_else(|| format!("{} is missing", self.home.path(needed).display()))?;
         }
         if roster.masters().len() > 1 {
@@ -91,7 +91,7 @@ impl LocalLabMaster {
     }
 }
 
-fn is_up(home: &Home) -> bool {
+fn is_up(home: &LabHome) -> bool {
     [SUPERVISOR, "master", "worker"].iter().any(|name| home.is_running(name))
 }
 
@@ -102,32 +102,32 @@ pub(crate) fn restore(
     backup: &Contents,
     port: Option<u16>,
     data_dir: Option<&Path>,
-    restore_state: impl FnOnce(&Path, u16) -> Outcome<()>,
-) -> Outcome<String> {
-    let home = Home::find()?;
+    restore_state: impl FnOnce(&Path, u16) -> LabResult<()>,
+) -> LabResult<String> {
+    let home = LabHome::find()?;
     home.create()?;
-    let lock = home.wait_for("command")?;
+    let lock = home.wait_for_lock("command")?;
     if is_up(&home) {
         let text = format!("this machine is up; type `{PROGRAM} down` first. Nothing was changed");
         Err(NodeRunError::StateDir { text, code: exit::STATE_IN_USE })?;
     }
     let scratch = tempfile::tempdir_in(&home.0)?;
-    let saved = Home(scratch.path().to_owned());
+    let saved = LabHome(scratch.path().to_owned());
     write_missing(&saved, &backup.lab)?;
-    let mut profile = current_card(&saved, Role::Master)?;
-    let is_same_master = home.load::<Card>().is_ok_and(|own| own.key == profile.key);
+    let mut profile = current_profile(&saved, MemberRole::Master)?;
+    let is_same_master = home.load::<MemberProfile>().is_ok_and(|own| own.key == profile.key);
     let present = home.load::<MachineConfig>().ok().filter(|machine| is_same_master && machine.exists());
     let is_new = present.is_none();
     let mut machine = present.map_or_else(|| saved.load(), Ok)?;
     drop(scratch);
-    if profile.ask(Some(&profile.id()), &Request::default()).is_ok() {
+    if profile.request(Some(&profile.id()), &AdmissionRequest::default()).is_ok() {
         Err(format!(
             "{} still runs on another machine; type `{PROGRAM} down` there first. Nothing was changed",
             machine.name
         ))?;
     }
     adapt(&mut machine, port, data_dir)?;
-    if !is_same_master && home.path(Card::FILE).exists() {
+    if !is_same_master && home.path(MemberProfile::FILE).exists() {
         print!("{}", move_aside(&home)?);
     }
     restore_state(&LocalLabMaster::new(home.clone(), &machine).dir, machine.bind().port())?;
@@ -152,7 +152,7 @@ pub(crate) fn restore(
 }
 
 /// Adapts the backed-up options to this machine.
-fn adapt(machine: &mut MachineConfig, port: Option<u16>, data_dir: Option<&Path>) -> Outcome<()> {
+fn adapt(machine: &mut MachineConfig, port: Option<u16>, data_dir: Option<&Path>) -> LabResult<()> {
     if let Some(port) = port {
         machine.master.insert("port".to_owned(), vec![port.to_string()]);
     }
@@ -170,7 +170,7 @@ fn adapt(machine: &mut MachineConfig, port: Option<u16>, data_dir: Option<&Path>
 
 /// Writes the files that are missing or damaged in the lab directory. Intact files are kept, because they are newer and
 /// include later revocations.
-fn write_missing(home: &Home, files: &LabFiles) -> Outcome<()> {
+fn write_missing(home: &LabHome, files: &LabFiles) -> LabResult<()> {
     for (name, text) in files.iter() {
         let present = home.read(name).unwrap_or_default();
         let is_damaged = name.ends_with(".json") && serde_json::from_str::<serde_json::Value>(&present).is_err();

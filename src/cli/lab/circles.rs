@@ -2,10 +2,10 @@
 
 use mutirao_cli_support::ProgramName;
 use mutirao_lab::circles::{self, CircleView, MemberView, PairState};
-use mutirao_lab::home::Home;
-use mutirao_lab::invitation::Offers;
-use mutirao_lab::roster::Roster;
-use mutirao_lab::{Outcome, now};
+use mutirao_lab::home::LabHome;
+use mutirao_lab::invitation::IssuedInvitations;
+use mutirao_lab::roster::LabRoster;
+use mutirao_lab::{LabResult, now};
 use mutirao_os::PROGRAM;
 use mutirao_process::confine::Sandbox;
 use mutirao_sorted::SortedSet;
@@ -18,7 +18,7 @@ use crate::cli::doctor::findings::{DoctorFinding, ok, warning};
 const MAX_NAMED: usize = 8;
 
 /// Warns about each `--trust-circle` name that matches none of this master's circles, since it may be a typo.
-pub(super) fn warn_of_unknown(home: &Home, trusted: &[String]) -> Outcome<()> {
+pub(super) fn warn_of_unknown(home: &LabHome, trusted: &[String]) -> LabResult<()> {
     let known = circles::overview(home)?;
     for name in trusted.iter().flat_map(|names| names.split(',')) {
         if known.iter().all(|circle| circle.name != name.trim_start_matches('@')) {
@@ -87,10 +87,14 @@ pub(super) enum CircleRevocation {
 
 /// Revokes the circle or circle member with this name. An invited member or neighbour of the same name takes
 /// precedence.
-pub(super) fn revoke(home: &Home, name: &str) -> Outcome<CircleRevocation> {
+pub(super) fn revoke(home: &LabHome, name: &str) -> LabResult<CircleRevocation> {
     let all = circles::overview(home)?;
-    let is_invited = home.load::<Roster>()?.without_circles().names().any(|(known, _)| known == name)
-        || home.load::<Offers>()?.invitations.values().any(|entry| entry.name == name && entry.check(now()).is_ok());
+    let is_invited = home.load::<LabRoster>()?.without_circles().names().any(|(known, _)| known == name)
+        || home
+            .load::<IssuedInvitations>()?
+            .invitations
+            .values()
+            .any(|entry| entry.name == name && entry.check(now()).is_ok());
     let found = if is_invited { Vec::new() } else { find_by_name(&all, name) };
     let report = match found[..] {
         [] => return Ok(CircleRevocation::Invited(name.to_owned())),
@@ -100,7 +104,7 @@ pub(super) fn revoke(home: &Home, name: &str) -> Outcome<CircleRevocation> {
             return Ok(CircleRevocation::Invited(name.clone()));
         }
         [(_, Some(member))] => {
-            circles::refuse(home, &Roster::default(), Some(&member.lab))?;
+            circles::refuse(home, &LabRoster::default(), Some(&member.lab))?;
             format!(
                 "revoked {}. It stays in the circle, but no longer lends to this lab or borrows from it",
                 member.name
@@ -117,10 +121,10 @@ pub(super) fn revoke(home: &Home, name: &str) -> Outcome<CircleRevocation> {
     Ok(CircleRevocation::Done(report))
 }
 
-fn leave(home: &Home, circle: &CircleView) -> Outcome<String> {
+fn leave(home: &LabHome, circle: &CircleView) -> LabResult<String> {
     circles::leave(home, circle)?;
-    let _lock = home.edit()?;
-    let mut issued: Offers = home.load()?;
+    let _lock = home.lock_for_edit()?;
+    let mut issued: IssuedInvitations = home.load()?;
     issued.invitations.values_mut().filter(|entry| entry.is_for(circle)).for_each(|entry| entry.uses = 0);
     home.save(&issued)?;
     Ok(match circle.is_founder {
@@ -129,13 +133,13 @@ fn leave(home: &Home, circle: &CircleView) -> Outcome<String> {
     })
 }
 
-fn remove(home: &Home, circle: &CircleView, member: &MemberView) -> Outcome<String> {
+fn remove(home: &LabHome, circle: &CircleView, member: &MemberView) -> LabResult<String> {
     circles::remove(home, circle, &member.lab)?;
     let mut report = format!("removed {} from the circle, for all its members", member.name);
     if let (PairState::Invited, Some(name)) = (member.state, &member.neighbour) {
         report += &format!(". It stays your neighbour {name}");
     }
-    let issued: Offers = home.load()?;
+    let issued: IssuedInvitations = home.load()?;
     for entry in issued.invitations.values().filter(|entry| entry.is_for(circle) && entry.check(now()).is_ok()) {
         let program = ProgramName::invocation();
         report += &format!(
@@ -148,7 +152,7 @@ fn remove(home: &Home, circle: &CircleView, member: &MemberView) -> Outcome<Stri
 
 /// Prevents circles from reintroducing the neighbours in `ended`. Returns a note if they remain in a circle that this
 /// lab founded.
-pub(super) fn keep_revoked(home: &Home, ended: &Roster) -> Outcome<String> {
+pub(super) fn keep_revoked(home: &LabHome, ended: &LabRoster) -> LabResult<String> {
     circles::refuse(home, ended, None)?;
     let founded = circles::overview(home)?.into_iter().filter(|circle| circle.is_founder);
     let staying = founded.flat_map(|circle| circle.members).filter(|member| ended.is_invited(&member.lab));
@@ -159,8 +163,9 @@ pub(super) fn keep_revoked(home: &Home, ended: &Roster) -> Outcome<String> {
 /// The `doctor` findings for a circle, such as labs that cannot reach each other.
 pub(super) fn findings(circle: &CircleView) -> Vec<DoctorFinding> {
     let with_state = |state| circle.members.iter().filter(move |member| member.state == state);
-    let own = with_state(PairState::NoPort).map(|member| format!("{} and {}", circle.own_name, member.name));
-    let pairs = own.chain(circle.without_port.iter().map(|(one, other)| format!("{one} and {other}")));
+    let own =
+        with_state(PairState::MutuallyUnreachable).map(|member| format!("{} and {}", circle.own_name, member.name));
+    let pairs = own.chain(circle.mutually_unreachable.iter().map(|(one, other)| format!("{one} and {other}")));
     let mut found = Vec::new();
     if let Some(pairs) = abbreviated_list(pairs.collect()) {
         found.push(warning(
@@ -178,7 +183,7 @@ pub(super) fn findings(circle: &CircleView) -> Vec<DoctorFinding> {
             "they are probably off; if not, one of each pair needs a reachable port. `node invite --list` names all",
         ));
     }
-    if circle.misses_founder {
+    if circle.founder_unreachable {
         found.push(ok(format!(
             "circle {}: its founder {} does not answer, which affects only joining and removing. If it is lost \
              without a backup, type `{PROGRAM} invite --circle NEW-NAME --uses {}` and let the members join that",

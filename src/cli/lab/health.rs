@@ -1,8 +1,8 @@
 //! The `node doctor` checks that only read this machine's lab directory, without querying a node.
 
-use mutirao_lab::circles::{lost, overview};
-use mutirao_lab::home::Home;
-use mutirao_lab::roster::Role;
+use mutirao_lab::circles::{former_circles, overview};
+use mutirao_lab::home::LabHome;
+use mutirao_lab::roster::MemberRole;
 use mutirao_process::confine::Sandbox;
 use mutirao_supervisor::machine::MachineConfig;
 use mutirao_supervisor::{SUPERVISOR, lifetime, slurm, waiting};
@@ -11,15 +11,15 @@ use crate::cli::doctor::findings::{DoctorFinding, ok, problem, warning};
 
 /// Probes how well a worker of this account can sandbox commands.
 pub(crate) fn sandbox() -> Sandbox {
-    Sandbox::probe(Home::find().ok().map(|home| home.0).as_slice())
+    Sandbox::probe(LabHome::find().ok().map(|home| home.0).as_slice())
 }
 
 /// The findings about this machine. Empty unless it should be running nodes.
 pub(crate) fn findings() -> Vec<DoctorFinding> {
-    let Ok(home) = Home::find() else { return Vec::new() };
+    let Ok(home) = LabHome::find() else { return Vec::new() };
     let machine: MachineConfig = home.load().unwrap_or_default();
     let mut found = Vec::new();
-    if !machine.is_up || machine.role < Role::Worker {
+    if !machine.is_up || machine.role < MemberRole::Worker {
         return found;
     }
     if !machine.program.exists() {
@@ -28,7 +28,7 @@ pub(crate) fn findings() -> Vec<DoctorFinding> {
         found.push(problem(detail, "type `node up` with a program that stays installed; running jobs go on"));
     }
     for node in machine.nodes().iter().filter(|node| !home.is_running(node.as_str())) {
-        if *node == Role::Worker && matches!(lifetime::report(&home), Ok(Some(_))) {
+        if *node == MemberRole::Worker && matches!(lifetime::report(&home), Ok(Some(_))) {
             continue;
         }
         let detail =
@@ -38,10 +38,10 @@ pub(crate) fn findings() -> Vec<DoctorFinding> {
     if machine.max_allocations().is_some() && !home.is_running(SUPERVISOR) {
         found.push(problem("the process that asks Slurm for allocations is not running", "`node up` starts it"));
     }
-    let waits = waiting::read_reason(&home, &machine, Role::Worker);
+    let waits = waiting::read_reason(&home, &machine, MemberRole::Worker);
     found.extend(waits.map(|text| warning(text, "wait, or stop these jobs with `node up --now`")));
     found.extend(overview(&home).unwrap_or_default().iter().flat_map(super::circles::findings));
-    for (name, why) in lost(&home).unwrap_or_default() {
+    for (name, why) in former_circles(&home).unwrap_or_default() {
         found.push(ok(format!(
             "circle {name}: {why}, so its members are no longer neighbours; a new invitation undoes that"
         )));

@@ -7,13 +7,13 @@ use clap::Args;
 use mutirao_auth::{fingerprint, nonce};
 use mutirao_cli_support::{ProgramName, credentials};
 use mutirao_client::question::{CONSENSUS_TIMEOUT, question};
-use mutirao_lab::admission::{DAY, Request};
-use mutirao_lab::card::Card;
-use mutirao_lab::circles::{CircleView, found, lost, offer_key, overview, parse_circle_name};
-use mutirao_lab::home::Home;
-use mutirao_lab::invitation::{Invitation, Offer, Offers};
-use mutirao_lab::roster::{Role, Roster, parse_name};
-use mutirao_lab::{Outcome, now, renewal};
+use mutirao_lab::admission::{AdmissionRequest, DAY};
+use mutirao_lab::circles::{CircleView, create_circle, former_circles, invitation_key, overview, parse_circle_name};
+use mutirao_lab::home::LabHome;
+use mutirao_lab::invitation::{Invitation, IssuedInvitation, IssuedInvitations};
+use mutirao_lab::profile::MemberProfile;
+use mutirao_lab::roster::{LabRoster, MemberRole, parse_name};
+use mutirao_lab::{LabResult, now, renewal};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::{Order, SortedSet};
 use mutirao_supervisor::machine::MachineConfig;
@@ -68,27 +68,27 @@ pub(crate) struct InviteArgs {
 }
 
 /// Loads the lab directory and the machine configuration. Fails unless this machine is a lab master.
-fn require_master() -> Outcome<(Home, MachineConfig)> {
-    let home = Home::find()?;
+fn require_master() -> LabResult<(LabHome, MachineConfig)> {
+    let home = LabHome::find()?;
     let machine: MachineConfig = home.load()?;
     super::login_node::reject_if_on_other_node(&home, "invite")?;
     match machine.role {
         _ if !machine.exists() => Err(format!("this machine has no lab yet; `{PROGRAM} up` starts one"))?,
-        Role::Master => Ok((home, machine)),
+        MemberRole::Master => Ok((home, machine)),
         role => Err(format!("this machine is a {}; type this on a master of its lab", role.as_str()))?,
     }
 }
 
-pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
+pub(crate) fn run(args: &InviteArgs) -> LabResult<CommandOutput> {
     let (home, machine) = require_master()?;
-    let _lock = home.edit()?;
-    let roster: Roster = home.load()?;
-    let mut issued: Offers = home.load()?;
+    let _lock = home.lock_for_edit()?;
+    let roster: LabRoster = home.load()?;
+    let mut issued: IssuedInvitations = home.load()?;
     if args.list {
         return Ok(list(
             &roster.without_circles(),
             &overview(&home)?,
-            lost(&home)?,
+            former_circles(&home)?,
             &issued,
             OutputStyle::for_stdout(args.json),
         ));
@@ -102,20 +102,20 @@ pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
     let secret = nonce();
     let id = fingerprint(secret.as_bytes());
     let (role, name) = match (&args.neighbour, &args.client) {
-        (Some(name), _) => (Role::Neighbour, name.clone()),
-        (_, Some(name)) => (Role::Client, name.clone()),
-        _ if args.circle.is_some() => (Role::Neighbour, format!("invitation-{id:.6}")),
-        _ => (if args.master { Role::Master } else { Role::Worker }, format!("invitation-{id:.6}")),
+        (Some(name), _) => (MemberRole::Neighbour, name.clone()),
+        (_, Some(name)) => (MemberRole::Client, name.clone()),
+        _ if args.circle.is_some() => (MemberRole::Neighbour, format!("invitation-{id:.6}")),
+        _ => (if args.master { MemberRole::Master } else { MemberRole::Worker }, format!("invitation-{id:.6}")),
     };
-    if let Some((_, other)) = roster.names().find(|known| known.0 == name && known.1 >= Role::Worker) {
+    if let Some((_, other)) = roster.names().find(|known| known.0 == name && known.1 >= MemberRole::Worker) {
         Err(usage(format!("{name} is the name of a {} of this lab; expected another one", other.as_str())))?;
     }
     let expires = now() + args.ttl.as_secs() + 1;
     // Expired invitations are kept for a while, so that a latecomer is told why it is refused.
     issued.invitations.retain(|_, entry| now() < entry.expires + 30 * DAY);
-    let circle = args.circle.as_ref().map(|circle| found(&home, circle)).transpose()?;
-    let key = if circle.is_some() { offer_key(&secret) } else { id };
-    issued.invitations.insert(key, Offer { role, name: name.clone(), uses: args.uses, expires, circle });
+    let circle = args.circle.as_ref().map(|circle| create_circle(&home, circle)).transpose()?;
+    let key = if circle.is_some() { invitation_key(&secret) } else { id };
+    issued.invitations.insert(key, IssuedInvitation { role, name: name.clone(), uses: args.uses, expires, circle });
     home.save(&issued)?;
 
     let mut addresses = machine.addresses();
@@ -128,7 +128,7 @@ pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
     }
     let ips = addresses.iter().filter(|it| it.port == address.port).filter_map(|it| Some(it.socket()?.ip())).collect();
     let invitation =
-        Invitation { address, ips, role, fingerprint: home.load::<Card>()?.fingerprint, secret }.to_string();
+        Invitation { address, ips, role, fingerprint: home.load::<MemberProfile>()?.fingerprint, secret }.to_string();
     let until = Iso8601(Duration::from_secs(expires)).to_string();
     let times = if args.uses == 1 { "once".to_owned() } else { format!("{} times", args.uses) };
     let joiner = args.circle.as_ref().map_or(role.as_str().to_owned(), |circle| format!("member of {circle}"));
@@ -139,10 +139,10 @@ pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
 }
 
 fn list(
-    roster: &Roster,
+    roster: &LabRoster,
     joined: &[CircleView],
     lost: Vec<(String, String)>,
-    issued: &Offers,
+    issued: &IssuedInvitations,
     style: OutputStyle,
 ) -> CommandOutput {
     const COLUMNS: TableColumns =
@@ -166,21 +166,21 @@ fn list(
 
 /// Whether this is the name of a current or former member, neighbour, circle or invitation in this machine's lab.
 pub(crate) fn is_known_name(name: &str) -> bool {
-    let lookup = || -> Outcome<bool> {
+    let lookup = || -> LabResult<bool> {
         let (home, _) = require_master()?;
-        let roster: Roster = home.load()?;
+        let roster: LabRoster = home.load()?;
         Ok(roster.members.values().any(|it| it.name == name)
             || roster.inviters.values().any(|it| it.name == name)
             || !circles::find_by_name(&overview(&home)?, name).is_empty()
-            || home.load::<Offers>()?.invitations.values().any(|it| it.name == name))
+            || home.load::<IssuedInvitations>()?.invitations.values().any(|it| it.name == name))
     };
     lookup().unwrap_or(false)
 }
 
 /// Tells a master to leave its group. If it were only removed, it would rejoin while the previous secret is still
 /// accepted.
-fn request_leave(profile: &mut Card, id: &str, request: &RequestArgs) -> Outcome<()> {
-    profile.ask(Some(id), &Request::default())?;
+fn request_leave(profile: &mut MemberProfile, id: &str, request: &RequestArgs) -> LabResult<()> {
+    profile.request(Some(id), &AdmissionRequest::default())?;
     let address = profile.routes.get(id).ok_or("it cannot be reached")?.parse()?;
     let mut connection = credentials::connection(&address, request.to.timeout.0);
     question::<MembersDone>(&mut connection, Body::Members(Box::new(MembersAction::Leave)), CONSENSUS_TIMEOUT)?;
@@ -188,24 +188,24 @@ fn request_leave(profile: &mut Card, id: &str, request: &RequestArgs) -> Outcome
 }
 
 /// Revokes everything with this name. It is safe to repeat after an error.
-pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Outcome<CommandOutput> {
+pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> LabResult<CommandOutput> {
     let (home, machine) = require_master()?;
     let name = &*match circles::revoke(&home, name)? {
         CircleRevocation::Done(report) => return Ok(request.style().text_or_json(report, &json!({"REVOKED": name}))),
         CircleRevocation::Invited(name) => name,
     };
-    let mut profile = renewal::current_card(&home, Role::Master)?;
+    let mut profile = renewal::current_profile(&home, MemberRole::Master)?;
     let mut connection = request.to.open();
     let mut report = format!("revoked {name}");
-    let ended = home.load::<Roster>()?.meant_by(name);
+    let ended = home.load::<LabRoster>()?.affected_by_revoking(name);
     for (other, role) in ended.names().filter(|(other, _)| *other != name) {
-        report += &format!(", and its {} {other}", if role == Role::Neighbour { "other name" } else { "clone" });
+        report += &format!(", and its {} {other}", if role == MemberRole::Neighbour { "other name" } else { "clone" });
     }
     if ended.members.contains_key(&profile.id()) {
         Err(format!("{name} is this machine; revoke it on another master, or type `{PROGRAM} down --leave`"))?;
     }
     for (id, member) in ended.members.iter() {
-        if member.role != Role::Master {
+        if member.role != MemberRole::Master {
             let revoke = Auth::Revoke { token_id: id.clone(), expires: None };
             question::<AuthAnswer>(&mut connection, Body::Auth(Box::new(revoke)), CONSENSUS_TIMEOUT)?;
         } else if let Some(server_id) = ServerId::new(name).filter(|_| !member.revoked) {
@@ -227,7 +227,7 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Out
         );
     }
     let mut output = request.style().text_or_json(report, &json!({"REVOKED": name}));
-    let users = ended.members.values().filter(|member| matches!(member.role, Role::Client | Role::Worker));
+    let users = ended.members.values().filter(|member| matches!(member.role, MemberRole::Client | MemberRole::Worker));
     for name in SortedSet::from_iter(users.map(|member| member.name.as_str())) {
         // Keep the jobs if the name is also that of this account, because they may be the account's own.
         output =

@@ -9,13 +9,13 @@ use std::{fs, io};
 use clap::Args;
 use mutirao_auth::{fingerprint, nonce};
 use mutirao_cli_support::ProgramName;
-use mutirao_lab::admission::{Answer, Request};
-use mutirao_lab::card::Card;
-use mutirao_lab::clones::{may_be_shared, note_origin};
-use mutirao_lab::home::Home;
+use mutirao_lab::admission::{AdmissionAnswer, AdmissionRequest};
+use mutirao_lab::clones::{may_be_shared, record_origin};
+use mutirao_lab::home::LabHome;
 use mutirao_lab::invitation::Invitation;
-use mutirao_lab::roster::{Inviter, Member, Role, Roster};
-use mutirao_lab::{CredentialError, Outcome, circles, neighbours, renewal};
+use mutirao_lab::profile::MemberProfile;
+use mutirao_lab::roster::{Inviter, LabRoster, MemberRole, RosterMember};
+use mutirao_lab::{CredentialError, LabResult, circles, neighbours, renewal};
 use mutirao_os::PROGRAM;
 use mutirao_process::confine::Sandbox;
 use mutirao_supervisor::clones;
@@ -51,7 +51,7 @@ pub(crate) fn is_legacy_member_join(arguments: &[OsString]) -> bool {
     words().any(|word| is_address(word) || options.contains(&word)) && !words().any(is_invitation)
 }
 
-pub(crate) fn run(args: &JoinArgs) -> Outcome<String> {
+pub(crate) fn run(args: &JoinArgs) -> LabResult<String> {
     let text = if args.invitation == "-" { io::stdin().lines().next().transpose()? } else { None };
     let text = text.as_deref().unwrap_or(&args.invitation).split_whitespace().last().unwrap_or_default();
     let invitation: Invitation = text.trim_matches('\'').parse().map_err(|why: String| usage(why))?;
@@ -60,16 +60,16 @@ pub(crate) fn run(args: &JoinArgs) -> Outcome<String> {
         Err(usage("--master: put the address before the `/` of the invitation"))?;
     }
     change.check_clone()?;
-    let own: Card = change.home.load()?;
+    let own: MemberProfile = change.home.load()?;
     let message = match invitation.role {
-        Role::Neighbour => join_as_neighbour(&mut change, &args.up, &invitation, &own)?,
+        MemberRole::Neighbour => join_as_neighbour(&mut change, &args.up, &invitation, &own)?,
         _ => join_as_member(&mut change, &args.up, &invitation, &own)?,
     };
     change.commit(&args.up, &message)
 }
 
 /// Derives this machine's private key for an invitation.
-fn key_for(home: &Home, invitation: &Invitation) -> Outcome<String> {
+fn key_for(home: &LabHome, invitation: &Invitation) -> LabResult<String> {
     if home.read("seed")?.is_empty() {
         home.write("seed", &(nonce() + &nonce()))?;
     }
@@ -78,27 +78,34 @@ fn key_for(home: &Home, invitation: &Invitation) -> Outcome<String> {
 
 /// Presents the invitation to the master that issued it. `previous` is this machine's existing profile for the same
 /// lab.
-fn redeem(change: &MachineChange, invitation: &Invitation, previous: Option<&Card>) -> Outcome<(Card, Answer)> {
+fn redeem(
+    change: &MachineChange,
+    invitation: &Invitation,
+    previous: Option<&MemberProfile>,
+) -> LabResult<(MemberProfile, AdmissionAnswer)> {
     let key = key_for(&change.home, invitation)?;
-    let mut profile = Card { fingerprint: invitation.fingerprint.clone(), key, ..Card::default() };
+    let mut profile = MemberProfile { fingerprint: invitation.fingerprint.clone(), key, ..MemberProfile::default() };
     profile.masters.insert(String::new(), invitation.addresses());
-    let addresses = change.machine.addresses().into_iter().filter(|_| invitation.role == Role::Master);
-    let introduction =
-        if invitation.role == Role::Neighbour { neighbours::introduction(&change.home)? } else { Request::default() };
-    let request = Request {
+    let addresses = change.machine.addresses().into_iter().filter(|_| invitation.role == MemberRole::Master);
+    let introduction = if invitation.role == MemberRole::Neighbour {
+        neighbours::identity_request(&change.home)?
+    } else {
+        AdmissionRequest::default()
+    };
+    let request = AdmissionRequest {
         invitation: invitation.secret.clone(),
         name: change.machine.display_name(),
         previous_key: previous.map(|profile| profile.key.clone()).filter(|key| !key.is_empty()),
         addresses: addresses.map(|address| address.to_string()).collect(),
-        called: change.home.load::<Roster>()?.caller(&invitation.fingerprint).is_some(),
+        accepts_connection: change.home.load::<LabRoster>()?.inbound_name(&invitation.fingerprint).is_some(),
         ..introduction
     };
-    match profile.ask(None, &request) {
+    match profile.request(None, &request) {
         Ok(answer) => {
-            profile.keep(&answer.master, &invitation.address.to_string());
+            profile.add_fallback(&answer.master, &invitation.address.to_string());
             Ok((profile, answer))
         }
-        Err(CredentialError::Unreached(why)) => Err(format!(
+        Err(CredentialError::Unreachable(why)) => Err(format!(
             "cannot reach the lab: {why}. Nothing was changed, and the invitation can be tried again. If the master has \
              another address from here, put that before the `/`. {}",
             PROGRAM.substitute(IPV6_HINT)
@@ -107,13 +114,18 @@ fn redeem(change: &MachineChange, invitation: &Invitation, previous: Option<&Car
     }
 }
 
-fn join_as_member(change: &mut MachineChange, args: &UpArgs, invitation: &Invitation, own: &Card) -> Outcome<String> {
+fn join_as_member(
+    change: &mut MachineChange,
+    args: &UpArgs,
+    invitation: &Invitation,
+    own: &MemberProfile,
+) -> LabResult<String> {
     let role = invitation.role;
     let before = change.before.clone();
     let is_same_lab = own.fingerprint == invitation.fingerprint;
     let is_repeated = own.key == key_for(&change.home, invitation)?;
     let starts_fresh = before.exists() && (!is_same_lab || role < before.role);
-    if before.is_up && !is_repeated && (starts_fresh || before.role == Role::Master) {
+    if before.is_up && !is_repeated && (starts_fresh || before.role == MemberRole::Master) {
         Err(format!(
             "this machine is already a {} of {}. To make it a {} instead, type `{PROGRAM} down --leave` and join \
              again. To keep both labs and lend to each other, use `{PROGRAM} invite --neighbour NAME`. The invitation \
@@ -128,11 +140,11 @@ fn join_as_member(change: &mut MachineChange, args: &UpArgs, invitation: &Invita
         change.before = MachineConfig::default();
     }
     change.machine.role = role;
-    if role == Role::Master {
+    if role == MemberRole::Master {
         change.avoid_taken_port();
     }
     // Only enable forwarding by default for a new worker. A worker that rejoins keeps its previous setting.
-    if role == Role::Worker && (starts_fresh || !before.exists() || before.role < Role::Worker) {
+    if role == MemberRole::Worker && (starts_fresh || !before.exists() || before.role < MemberRole::Worker) {
         change.machine.worker.entry("forward".to_owned()).or_insert(vec!["true".to_owned()]);
     }
     change.prepare(&args.given)?;
@@ -142,26 +154,26 @@ fn join_as_member(change: &mut MachineChange, args: &UpArgs, invitation: &Invita
     if starts_fresh || !is_same_lab && !own.key.is_empty() {
         message += &move_aside(&change.home)?;
     }
-    if role >= Role::Worker {
+    if role >= MemberRole::Worker {
         let unless = if sandbox().obstacle().is_none() { ", unless you add --confine" } else { "" };
         message += &format!("The lab's users can run any command here as your account{unless}.\n");
     }
-    if role == Role::Worker && change.machine.worker.get("forward").is_some_and(|values| *values == ["true"]) {
+    if role == MemberRole::Worker && change.machine.worker.get("forward").is_some_and(|values| *values == ["true"]) {
         message += "The worker opens a port to forward large inputs within the lab, unless you add --forward=false.\n";
     }
     change.machine.up_options.remove("name");
     change.machine.name.clone_from(&answer.name);
     change.machine.inviter.clone_from(&answer.master);
-    let lock = change.home.edit()?;
+    let lock = change.home.lock_for_edit()?;
     renewal::store(&change.home, role, &mut profile, answer)?;
     drop(lock);
     // Discover routes to the other masters. If that fails, the machine just uses the master that invited it.
-    let _: Result<(), _> = renewal::renew(&change.home, role, &Request::default());
+    let _: Result<(), _> = renewal::renew(&change.home, role, &AdmissionRequest::default());
     if !is_repeated {
-        note_origin(&change.home)?;
+        record_origin(&change.home)?;
         // Clones of this disk may have the same worker id and, with a multi-use invitation, even the same key.
         clones::forget_worker_id(&change.home, &change.machine)?;
-        if role == Role::Worker && !before.is_up {
+        if role == MemberRole::Worker && !before.is_up {
             clones::check(&change.home, &mut change.machine)?;
         }
     }
@@ -169,8 +181,8 @@ fn join_as_member(change: &mut MachineChange, args: &UpArgs, invitation: &Invita
 }
 
 /// Moves the files of the previous lab out of the way. Returns a message that says where they are.
-pub(super) fn move_aside(home: &Home) -> Outcome<String> {
-    let mut places = (1..).map(|number| Home(home.0.with_extension(format!("before-{number}"))));
+pub(super) fn move_aside(home: &LabHome) -> LabResult<String> {
+    let mut places = (1..).map(|number| LabHome(home.0.with_extension(format!("before-{number}"))));
     let aside = places.find(|place| !place.0.exists()).expect("the numbers are unlimited");
     aside.create()?;
     for entry in fs::read_dir(&home.0)?.collect::<Result<Vec<_>, _>>()? {
@@ -185,15 +197,15 @@ fn join_as_neighbour(
     change: &mut MachineChange,
     args: &UpArgs,
     invitation: &Invitation,
-    own: &Card,
-) -> Outcome<String> {
+    own: &MemberProfile,
+) -> LabResult<String> {
     if own.fingerprint == invitation.fingerprint {
         Err(format!(
             "this invitation is for another lab, but this machine belongs to the one that has made it. It was not \
              used. To become a neighbour instead, type `{PROGRAM} down --leave` and join again"
         ))?;
     }
-    if change.machine.role != Role::Master {
+    if change.machine.role != MemberRole::Master {
         Err(format!(
             "this invitation connects two labs, so type it on a master of yours. It was not used. To lend only \
              this machine, type `{PROGRAM} down --leave` and join again"
@@ -201,25 +213,25 @@ fn join_as_neighbour(
     }
     change.avoid_taken_port();
     change.prepare(&args.given)?;
-    let theirs = change.home.of_neighbour(&invitation.fingerprint);
+    let theirs = change.home.neighbour_dir(&invitation.fingerprint);
     let (mut profile, answer) = redeem(change, invitation, Some(&theirs.load()?))?;
     change.create_lab_if_new()?;
     if let Some(offered) = &answer.circle {
         renewal::renew_own(&change.home, &change.machine.user, &change.machine.addresses())?;
         return Ok(super::circles::join_message(&circles::join(&change.home, profile, &invitation.secret, offered)?));
     }
-    let _lock = change.home.edit()?;
-    let mut roster: Roster = change.home.load()?;
+    let _lock = change.home.lock_for_edit()?;
+    let mut roster: LabRoster = change.home.load()?;
     let lab = &invitation.fingerprint;
-    roster.end_introduced(lab);
-    let known = roster.called(lab).or(roster.caller(lab)).map(str::to_owned);
-    let has_same_name = |member: &Member| member.is_unknown_lab() && !member.revoked && member.name == answer.lab;
+    roster.end_circle_pairing(lab);
+    let known = roster.outbound_name(lab).or(roster.inbound_name(lab)).map(str::to_owned);
+    let has_same_name = |member: &RosterMember| member.is_unknown_lab() && !member.revoked && member.name == answer.lab;
     if known.is_none() && roster.members.values().any(has_same_name) {
-        Err(neighbours::already(&answer.lab))?;
+        Err(neighbours::already_neighbours_message(&answer.lab))?;
     }
-    roster.part_from(lab);
+    roster.unpair(lab);
     let version = roster.inviters.get(lab).map_or(0, |earlier| earlier.version + 1);
-    let name = known.unwrap_or_else(|| roster.free_name(&answer.lab));
+    let name = known.unwrap_or_else(|| roster.unused_name(&answer.lab));
     let sandbox_note = match sandbox() {
         Sandbox::Complete | Sandbox::WithoutNamespaces(_) => "Its commands run here only confined.",
         Sandbox::Broken(_) => "Its commands do not run here, because the sandbox does not work.",
@@ -233,12 +245,13 @@ fn join_as_neighbour(
          {sandbox_note} `{program} loan pause` frees this machine, and `{program} admin revoke {name}` ends it.\n",
         answer.name
     );
-    roster
-        .inviters
-        .insert(invitation.fingerprint.clone(), Inviter { name, version, card: Some(profile.clone()), circle: None });
+    roster.inviters.insert(
+        invitation.fingerprint.clone(),
+        Inviter { name, version, profile: Some(profile.clone()), circle: None },
+    );
     change.home.save(&roster)?;
     theirs.create()?;
-    let _their_lock = theirs.edit()?;
-    renewal::store(&theirs, Role::Neighbour, &mut profile, answer)?;
+    let _their_lock = theirs.lock_for_edit()?;
+    renewal::store(&theirs, MemberRole::Neighbour, &mut profile, answer)?;
     Ok(message)
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_cli_support::{ProgramName, credentials};
 use mutirao_client::question::{CONSENSUS_TIMEOUT, question};
-use mutirao_lab::admission::Request;
-use mutirao_lab::home::Home;
-use mutirao_lab::roster::{Role, Roster};
-use mutirao_lab::{CredentialError, Outcome, clones, renewal};
+use mutirao_lab::admission::AdmissionRequest;
+use mutirao_lab::home::LabHome;
+use mutirao_lab::roster::{LabRoster, MemberRole};
+use mutirao_lab::{CredentialError, LabResult, clones, renewal};
 use mutirao_os::PROGRAM;
 use mutirao_supervisor::machine::MachineConfig;
 use mutirao_wire::{Body, JobsAnswer, MembersAction, MembersDone};
@@ -29,7 +29,7 @@ pub(crate) struct LeaveArgs {
     force: bool,
 }
 
-pub(crate) fn run(args: &LeaveArgs) -> Outcome<String> {
+pub(crate) fn run(args: &LeaveArgs) -> LabResult<String> {
     let mut change = MachineChange::begin()?;
     let home = &change.home.clone();
     let role = change.machine.role;
@@ -38,8 +38,8 @@ pub(crate) fn run(args: &LeaveArgs) -> Outcome<String> {
         return Ok("this machine is in no lab".to_owned());
     }
     // A clone must not end the membership of its original.
-    let is_member = role != Role::Master || clones::original_master(home)?.is_none();
-    if role != Role::Master {
+    let is_member = role != MemberRole::Master || clones::original_master(home)?.is_none();
+    if role != MemberRole::Master {
         change.check_clone()?;
     } else if is_member && let Err(error) = retire_master(home, &change.machine, args.force) {
         if !args.force {
@@ -50,11 +50,11 @@ pub(crate) fn run(args: &LeaveArgs) -> Outcome<String> {
     let name = change.machine.name.clone();
     mutirao_supervisor::shut_down(home, change.machine.clone())?;
     let program = ProgramName::invocation();
-    if role != Role::Master && clones::may_be_shared(home) {
+    if role != MemberRole::Master && clones::may_be_shared(home) {
         eprintln!(
             "note: {name} stays a member, because this may be a clone; if not, type `{program} admin revoke {name}` on a master"
         );
-    } else if is_member && let Err(error) = renewal::resign(home, role) {
+    } else if is_member && let Err(error) = renewal::leave(home, role) {
         eprintln!("warning: the lab does not know it yet ({error}); type `{program} admin revoke {name}` on a master");
     }
     // Remove the seed too, or an invitation with remaining uses would produce the key that was just revoked.
@@ -66,13 +66,16 @@ pub(crate) fn run(args: &LeaveArgs) -> Outcome<String> {
 
 /// Removes this master from its consensus group, so that the others keep their quorum. Fails if the lab still depends
 /// on it.
-fn retire_master(home: &Home, machine: &MachineConfig, force: bool) -> Outcome<()> {
-    if renewal::renew(home, Role::Master, &Request::default()) == Err(CredentialError::Revoked) {
+fn retire_master(home: &LabHome, machine: &MachineConfig, force: bool) -> LabResult<()> {
+    if renewal::renew(home, MemberRole::Master, &AdmissionRequest::default()) == Err(CredentialError::Revoked) {
         return Ok(());
     }
-    let roster: Roster = home.load()?;
+    let roster: LabRoster = home.load()?;
     let is_last = roster.masters().len() == 1;
-    if is_last && let Some((name, _)) = roster.names().find(|(_, role)| matches!(role, Role::Worker | Role::Client)) {
+    if is_last
+        && let Some((name, _)) =
+            roster.names().find(|(_, role)| matches!(role, MemberRole::Worker | MemberRole::Client))
+    {
         Err(format!("this is the only master of {name}; `{PROGRAM} invite --master` adds another"))?;
     }
     if !home.is_running("master") {

@@ -27,7 +27,7 @@ mod routes;
 pub(super) mod stored;
 pub(super) mod up;
 
-use mutirao_lab::Outcome;
+use mutirao_lab::LabResult;
 use mutirao_supervisor::CliHooks;
 
 use super::output::command_output::CommandOutput;
@@ -39,7 +39,7 @@ pub(super) const CLI: CliHooks = CliHooks {
 };
 
 /// Prints the report or the error of a command, and returns the exit code.
-pub(super) fn finish(outcome: Outcome<impl Into<CommandOutput>>) -> u8 {
+pub(super) fn finish(outcome: LabResult<impl Into<CommandOutput>>) -> u8 {
     match outcome.map_err(|error| error.downcast::<super::node::run::NodeRunError>()) {
         Ok(report) => report.into().print(),
         Err(Ok(failure)) => super::exit::error(failure.exit_code(), format!("{failure}. Nothing was changed")),

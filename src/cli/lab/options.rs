@@ -7,8 +7,8 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use mutirao_lab::Outcome;
-use mutirao_lab::roster::{Role, parse_name};
+use mutirao_lab::LabResult;
+use mutirao_lab::roster::{MemberRole, parse_name};
 use mutirao_supervisor::WorkerOptions;
 use mutirao_supervisor::machine::{MachineConfig, OptionValues};
 
@@ -36,14 +36,14 @@ fn contains_word(list: &str, name: &str) -> bool {
 }
 
 /// The definitions of `node master` or `node worker`.
-fn definitions(node: Role) -> Command {
+fn definitions(node: MemberRole) -> Command {
     let command = Command::new(node.as_str());
-    if node == Role::Master { RunArgs::augment_args(command) } else { WorkerArgs::augment_args(command) }
+    if node == MemberRole::Master { RunArgs::augment_args(command) } else { WorkerArgs::augment_args(command) }
 }
 
 /// The environment variables that set an option of a master or worker.
 pub(super) fn variables() -> Vec<OsString> {
-    let commands = [Role::Master, Role::Worker].map(definitions);
+    let commands = [MemberRole::Master, MemberRole::Worker].map(definitions);
     commands.iter().flat_map(Command::get_arguments).filter_map(Arg::get_env).map(OsString::from).collect()
 }
 
@@ -75,7 +75,7 @@ fn add_options(command: Command) -> Command {
     let unset = Arg::new("unset").long("unset").value_name("OPTION").action(ArgAction::Append);
     let mut command =
         command.args(machine_options()).arg(unset.help("Reset an option, such as lend-hours, to its default"));
-    for arg in [Role::Master, Role::Worker].map(definitions).iter().flat_map(Command::get_arguments) {
+    for arg in [MemberRole::Master, MemberRole::Worker].map(definitions).iter().flat_map(Command::get_arguments) {
         let name = arg.get_long().unwrap_or_default();
         if !contains_word(RESERVED_OPTIONS, name) && !has_option(&command, name) {
             command = command.arg(
@@ -129,7 +129,7 @@ impl GivenNodeOptions {
     }
 
     /// Applies these options to a machine's configuration. Fails if an option applies to none of its nodes.
-    pub(super) fn apply(&self, machine: &mut MachineConfig) -> Outcome<()> {
+    pub(super) fn apply(&self, machine: &mut MachineConfig) -> LabResult<()> {
         for name in self.0.get("unset").into_iter().flatten() {
             if name == "env" {
                 mutirao_supervisor::variables::forget_named(machine);
@@ -140,11 +140,11 @@ impl GivenNodeOptions {
                 values.remove(name);
             }
         }
-        let [master, worker] = [Role::Master, Role::Worker].map(definitions);
+        let [master, worker] = [MemberRole::Master, MemberRole::Worker].map(definitions);
         for (name, values) in self.0.iter().filter(|(name, _)| *name != "unset") {
             let for_master =
-                machine.role == Role::Master && has_option(&master, name) && !contains_word(FOR_WORKER, name);
-            let for_worker = machine.role >= Role::Worker
+                machine.role == MemberRole::Master && has_option(&master, name) && !contains_word(FOR_WORKER, name);
+            let for_worker = machine.role >= MemberRole::Worker
                 && has_option(&worker, name)
                 && !(for_master && contains_word(FOR_MASTER, name));
             let targets = match (for_master, for_worker) {
@@ -163,30 +163,31 @@ impl GivenNodeOptions {
 }
 
 /// Validates a machine's options as its nodes would, before any node is stopped or an invitation is redeemed.
-pub(super) fn check(machine: &MachineConfig) -> Outcome<()> {
+pub(super) fn check(machine: &MachineConfig) -> LabResult<()> {
     // Use a temporary secret, because some options require one and a joining machine has none yet.
     let scratch = tempfile::tempdir()?;
     let secret = scratch.path().join("secret");
     mutirao_auth::Secret::create(&secret)?;
-    for node in [Role::Master, Role::Worker].iter().filter(|node| **node <= machine.role) {
+    for node in [MemberRole::Master, MemberRole::Worker].iter().filter(|node| **node <= machine.role) {
         let mut words = vec![node.as_str().to_owned(), format!("--secret-file={}", secret.display())];
         words.extend(machine.node_options(*node));
-        words.extend((*node == Role::Worker).then(|| format!("--master={}", crate::cli::node_args::DEFAULT_NODE)));
+        words
+            .extend((*node == MemberRole::Worker).then(|| format!("--master={}", crate::cli::node_args::DEFAULT_NODE)));
         run::check_services(&resolve(*node, words)?.setup)?;
     }
     Ok(())
 }
 
-pub(super) fn parse_worker(words: Vec<String>) -> Outcome<WorkerOptions> {
-    let NodeOptions { setup, lifetime, .. } = resolve(Role::Worker, words)?;
+pub(super) fn parse_worker(words: Vec<String>) -> LabResult<WorkerOptions> {
+    let NodeOptions { setup, lifetime, .. } = resolve(MemberRole::Worker, words)?;
     Ok(WorkerOptions { setup, lifetime })
 }
 
 /// Parses a node's command line, ignoring environment variables.
-fn resolve(node: Role, words: Vec<String>) -> Outcome<NodeOptions> {
+fn resolve(node: MemberRole, words: Vec<String>) -> LabResult<NodeOptions> {
     let matches = definitions(node).mut_args(|arg| arg.env(None::<&str>)).try_get_matches_from(words)?;
     Ok(match node {
-        Role::Master => run::options(RunArgs::from_arg_matches(&matches)?)?,
+        MemberRole::Master => run::options(RunArgs::from_arg_matches(&matches)?)?,
         _ => worker::options(WorkerArgs::from_arg_matches(&matches)?)?,
     })
 }
@@ -207,11 +208,11 @@ mod tests {
         up(&mut machine, "up --port 9200 --slots 3 --has a --has b --timeout 9 --keep-for 1h").unwrap();
         up(&mut machine, "up --slots 4 --unset keep-for").unwrap();
         assert_eq!(
-            machine.node_options(Role::Master).join(" "),
+            machine.node_options(MemberRole::Master).join(" "),
             "--host=0.0.0.0 --job-timeout=none --keep-for=30d --name=pc --output=none --port=9200 --timeout=9"
         );
         assert_eq!(
-            machine.node_options(Role::Worker).join(" "),
+            machine.node_options(MemberRole::Worker).join(" "),
             "--allow-exec=true --has=a --has=b --name=pc-worker --output=none --slots=4 --timeout=9"
         );
     }
@@ -224,7 +225,7 @@ mod tests {
             ("up --unset slot", "name of an option"),
             ("up --services absent", "absent"),
         ] {
-            let mut machine = MachineConfig { name: "pc".into(), role: Role::Worker, ..MachineConfig::default() };
+            let mut machine = MachineConfig { name: "pc".into(), role: MemberRole::Worker, ..MachineConfig::default() };
             assert!(up(&mut machine, line).unwrap_err().contains(cause), "{line}");
         }
     }

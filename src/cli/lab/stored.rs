@@ -8,18 +8,18 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 
 use clap::{Arg, Command};
-use mutirao_lab::card::Card;
-use mutirao_lab::home::Home;
-use mutirao_lab::renewal::current_card;
-use mutirao_lab::roster::Role;
-use mutirao_lab::{Outcome, routes};
+use mutirao_lab::home::LabHome;
+use mutirao_lab::profile::MemberProfile;
+use mutirao_lab::renewal::current_profile;
+use mutirao_lab::roster::MemberRole;
+use mutirao_lab::{LabResult, routes};
 use mutirao_supervisor::SUPERVISOR;
 use mutirao_supervisor::machine::MachineConfig;
 use mutirao_supervisor::slurm::relay;
 use mutirao_wire::Address;
 
 struct StoredLab {
-    home: Home,
+    home: LabHome,
     machine: MachineConfig,
     /// The default for `--to`. `None` while the machine is down, because the user may then mean a manually started
     /// master.
@@ -32,16 +32,16 @@ static LAB: OnceLock<StoredLab> = OnceLock::new();
 
 /// Loads this account's stored lab, if it has one. Call it before the other functions in this module.
 pub(crate) fn load() {
-    let read = |home: Home| -> Outcome<()> {
+    let read = |home: LabHome| -> LabResult<()> {
         let machine: MachineConfig = home.load()?;
-        let runs = machine.role != Role::Master || home.is_running(SUPERVISOR) || home.is_running("master");
+        let runs = machine.role != MemberRole::Master || home.is_running(SUPERVISOR) || home.is_running("master");
         let mut masters = machine.masters(&home)?;
         masters.retain(|_| machine.is_up && runs);
         let to = (!masters.is_empty()).then(|| masters.join(","));
         LAB.get_or_init(|| StoredLab { home, machine, to, is_from_other_host: false });
         Ok(())
     };
-    let Ok(home) = Home::find() else { return };
+    let Ok(home) = LabHome::find() else { return };
     let outcome = if home.path("machine.json").exists() { read(home) } else { load_from_other_host(&home) };
     if let Err(error) = outcome {
         eprintln!("warning: ignoring the lab of this machine: {error}");
@@ -49,17 +49,19 @@ pub(crate) fn load() {
 }
 
 /// On a machine without its own lab, such as another login node, uses the lab of a host that shares its home directory.
-fn load_from_other_host(own: &Home) -> Outcome<()> {
-    let read = |home: Home| Some((home.load::<MachineConfig>().ok()?, home.load::<Card>().ok()?.fingerprint, home));
+fn load_from_other_host(own: &LabHome) -> LabResult<()> {
+    let read = |home: LabHome| {
+        Some((home.load::<MachineConfig>().ok()?, home.load::<MemberProfile>().ok()?.fingerprint, home))
+    };
     let others =
-        Vec::from_iter(own.of_other_hosts().into_iter().filter_map(read).filter(|(machine, ..)| machine.is_up));
+        Vec::from_iter(own.other_host_dirs().into_iter().filter_map(read).filter(|(machine, ..)| machine.is_up));
     if others.iter().any(|(_, lab, _)| *lab != others[0].1) {
         let hosts = Vec::from_iter(others.iter().filter_map(|(.., home)| home.host())).join(", ");
         Err(format!("the machines {hosts} share this home directory but not one lab; join one as a client"))?;
     }
     let best = others.into_iter().max_by_key(|(machine, _, home)| (machine.role, home.0.clone()));
     let Some((machine, _, home)) = best else { return Ok(()) };
-    let profile = current_card(&home, machine.role)?;
+    let profile = current_profile(&home, machine.role)?;
     let masters =
         profile.masters.get(&profile.id()).into_iter().flatten().cloned().chain(profile.addresses(&machine.inviter));
     let to = Some(Vec::from_iter(masters).join(",")).filter(|to| !to.is_empty());
@@ -83,7 +85,7 @@ pub(crate) fn set_defaults(path: &str, command: &mut Command) {
     let Some(StoredLab { home, machine, to: Some(to), .. }) = LAB.get() else { return };
     let complete = |arg: Arg| match arg.get_env().and_then(|name| name.to_str()) {
         Some("NODE_TO") => arg.default_value(to.as_str()),
-        Some("NODE_SECRET_FILE") if path == "admin token" && machine.role == Role::Master => {
+        Some("NODE_SECRET_FILE") if path == "admin token" && machine.role == MemberRole::Master => {
             arg.required(false).default_value(&*home.path("secret").display().to_string().leak())
         }
         _ => arg,
@@ -107,18 +109,18 @@ pub(crate) fn credentials_for(targets: &[Address], tries_unknown: bool) -> Optio
         if !tries_unknown || lab.to.is_none() {
             return None;
         }
-        targets.iter().find(|address| routes::learn(home, machine.role, address).is_ok())?;
-    } else if machine.role != Role::Master && !home.is_running(SUPERVISOR) {
+        targets.iter().find(|address| routes::learn_address(home, machine.role, address).is_ok())?;
+    } else if machine.role != MemberRole::Master && !home.is_running(SUPERVISOR) {
         // If the lab is unreachable or refuses, the command itself reports that.
-        let _: Outcome<()> = routes::refresh(home, machine.role);
+        let _: LabResult<()> = routes::refresh(home, machine.role);
     }
     Some(files)
 }
 
 impl StoredLab {
-    fn is_master_address(&self, address: &Address) -> Outcome<bool> {
+    fn is_master_address(&self, address: &Address) -> LabResult<bool> {
         let text = address.to_string();
-        let mut profile = current_card(&self.home, self.machine.role)?;
+        let mut profile = current_profile(&self.home, self.machine.role)?;
         if self.to.is_none() {
             profile.masters.remove(&profile.id());
         }

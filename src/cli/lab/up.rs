@@ -11,11 +11,11 @@ use clap::Args;
 use mutirao_batch::fields::parse_env;
 use mutirao_builders::setup::listen;
 use mutirao_cli_support::ProgramName;
-use mutirao_lab::admission::Request;
-use mutirao_lab::home::{Home, POLL, host_name};
-use mutirao_lab::hosts::CHOICE;
-use mutirao_lab::roster::Role;
-use mutirao_lab::{CredentialError, Outcome, renewal};
+use mutirao_lab::admission::AdmissionRequest;
+use mutirao_lab::home::{LabHome, POLL_INTERVAL, host_name};
+use mutirao_lab::hosts::HOST_VARIABLE;
+use mutirao_lab::roster::MemberRole;
+use mutirao_lab::{CredentialError, LabResult, renewal};
 use mutirao_os::PROGRAM;
 use mutirao_process::confine::{ALLOW_NAMESPACES, Sandbox};
 use mutirao_supervisor::machine::MachineConfig;
@@ -70,17 +70,17 @@ pub(crate) struct UpArgs {
     pub(super) given: GivenNodeOptions,
 }
 
-pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
+pub(crate) fn up(args: &UpArgs) -> LabResult<String> {
     if let Some(dir) = &args.supervise {
         mutirao_os::leave_terminal();
-        return mutirao_supervisor::run(&Home(dir.clone()), CLI, false).map(|()| "stopped".to_owned());
+        return mutirao_supervisor::run(&LabHome(dir.clone()), CLI, false).map(|()| "stopped".to_owned());
     }
     if let Some(dir) = &args.stand_by {
-        return slurm::standby::run(&Home(dir.clone()), CLI).map(|()| "stopped".to_owned());
+        return slurm::standby::run(&LabHome(dir.clone()), CLI).map(|()| "stopped".to_owned());
     }
     if let Some(dir) = &args.allocation {
         let master = args.for_master.as_deref().unwrap_or_default();
-        return slurm::allocation::run(&Home(dir.clone()), master, args.allocation_kind.unwrap_or(0));
+        return slurm::allocation::run(&LabHome(dir.clone()), master, args.allocation_kind.unwrap_or(0));
     }
     let mut change = MachineChange::begin()?;
     login_node::reject_if_on_other_node(&change.home, "up")?;
@@ -90,7 +90,7 @@ pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
     change.prepare(&args.given)?;
     change.create_lab_if_new()?;
     if change.before.exists()
-        && let Err(error) = renewal::renew(&change.home, change.machine.role, &Request::default())
+        && let Err(error) = renewal::renew(&change.home, change.machine.role, &AdmissionRequest::default())
     {
         if error == CredentialError::Revoked {
             Err(format!("{error}. After `{PROGRAM} down --leave`, this machine can start a lab of its own"))?;
@@ -105,26 +105,26 @@ pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
 
 /// A pending change to this machine's configuration. A lock ensures that only one command makes a change at a time.
 pub(super) struct MachineChange {
-    pub(super) home: Home,
+    pub(super) home: LabHome,
     pub(super) before: MachineConfig,
     pub(super) machine: MachineConfig,
     lock: fs::File,
 }
 
 impl MachineChange {
-    pub(super) fn begin() -> Outcome<MachineChange> {
-        let home = Home::find()?;
+    pub(super) fn begin() -> LabResult<MachineChange> {
+        let home = LabHome::find()?;
         home.create()?;
-        let lock = home.wait_for("command")?;
+        let lock = home.wait_for_lock("command")?;
         let before: MachineConfig = home.load()?;
         Ok(MachineChange { home, machine: before.clone(), before, lock })
     }
 
     /// Applies and validates the options. Nothing is stored yet.
-    pub(super) fn prepare(&mut self, given: &GivenNodeOptions) -> Outcome<()> {
+    pub(super) fn prepare(&mut self, given: &GivenNodeOptions) -> LabResult<()> {
         let MachineChange { home, before, machine, .. } = self;
         given.apply(machine)?;
-        if machine.role == Role::Master && !(before.exists() && before.role == Role::Master) {
+        if machine.role == MemberRole::Master && !(before.exists() && before.role == MemberRole::Master) {
             // This limit is stored instead of being a default, so that a master from an earlier release keeps its old
             // limit.
             machine.master.entry("max-file-bytes".to_owned()).or_insert(vec!["1T".to_owned()]);
@@ -142,12 +142,16 @@ impl MachineChange {
             variables::capture_account(machine);
             machine.user = ["USER", "LOGNAME", "USERNAME"].iter().find_map(|it| env::var(it).ok()).unwrap_or_default();
         }
-        if before.state_dir(home, Role::Master).is_some() && machine.state_dir(home, Role::Master).is_none() {
-            let [from, to] = [&*before, &*machine].map(|it| it.data_dir(home, Role::Master).display().to_string());
+        if before.state_dir(home, MemberRole::Master).is_some() && machine.state_dir(home, MemberRole::Master).is_none()
+        {
+            let [from, to] =
+                [&*before, &*machine].map(|it| it.data_dir(home, MemberRole::Master).display().to_string());
             Err(usage(format!("--data-dir: the jobs are in {from}; after `{PROGRAM} down`, move that to {to}")))?;
         }
-        let keeps_port = before.role == Role::Master && before.bind().port() == machine.bind().port();
-        if machine.role == Role::Master && !(keeps_port && (home.is_running(SUPERVISOR) || home.is_running("master"))) {
+        let keeps_port = before.role == MemberRole::Master && before.bind().port() == machine.bind().port();
+        if machine.role == MemberRole::Master
+            && !(keeps_port && (home.is_running(SUPERVISOR) || home.is_running("master")))
+        {
             let port = listen(machine.bind()).map_err(NodeRunError::Start)?.local_addr().port();
             machine.master.insert("port".to_owned(), vec![port.to_string()]);
         }
@@ -159,7 +163,7 @@ impl MachineChange {
     }
 
     /// Checks that this machine is not a clone using another's identity. A running supervisor checks that itself.
-    pub(super) fn check_clone(&mut self) -> Outcome<()> {
+    pub(super) fn check_clone(&mut self) -> LabResult<()> {
         if self.machine.exists() && !self.home.is_running(SUPERVISOR) {
             clones::check(&self.home, &mut self.machine)?;
         }
@@ -167,26 +171,26 @@ impl MachineChange {
     }
 
     /// Prevents a machine that may just have been renamed from accidentally creating a second lab.
-    fn check_other_hosts(&self) -> Outcome<()> {
+    fn check_other_hosts(&self) -> LabResult<()> {
         let has_left_a_lab = self.home.0.with_extension("before-1").exists();
-        if self.before.exists() || has_left_a_lab || env::var_os(CHOICE).is_some() {
+        if self.before.exists() || has_left_a_lab || env::var_os(HOST_VARIABLE).is_some() {
             return Ok(());
         }
         if let Some(hint) = renamed_host_hint(&self.home, "up") {
             let own = host_name();
             Err(usage(format!(
                 "{hint}. To add this machine to that lab, use `{PROGRAM} invite` there. For a separate lab, type \
-                 `{CHOICE}={own} {PROGRAM} up`"
+                 `{HOST_VARIABLE}={own} {PROGRAM} up`"
             )))?;
         }
-        if let Some(host) = self.home.of_other_hosts().iter().find_map(Home::host) {
+        if let Some(host) = self.home.other_host_dirs().iter().find_map(LabHome::host) {
             eprintln!("note: this starts a new lab, separate from that of {host}, which has the same home directory");
         }
         Ok(())
     }
 
     /// Refuses to change the master's address while busy workers still need it to deliver their results.
-    fn check_busy_workers(&self) -> Outcome<()> {
+    fn check_busy_workers(&self) -> LabResult<()> {
         let [old, new] = [self.before.bind(), self.machine.bind()];
         let stays = old == new || old.port() == new.port() && new.ip().is_unspecified();
         // Ignore this machine's own worker, which picks up the new address automatically.
@@ -208,15 +212,15 @@ impl MachineChange {
         }
     }
 
-    pub(super) fn create_lab_if_new(&self) -> Outcome<()> {
+    pub(super) fn create_lab_if_new(&self) -> LabResult<()> {
         if self.before.exists() || self.home.path("card.json").exists() && self.home.path("secret").exists() {
             return Ok(());
         }
-        renewal::found(&self.home, &self.machine.name)
+        renewal::create_lab(&self.home, &self.machine.name)
     }
 
     /// Stores the change and waits for the nodes. Returns the report, which starts with `preamble`.
-    pub(super) fn commit(mut self, args: &UpArgs, preamble: &str) -> Outcome<String> {
+    pub(super) fn commit(mut self, args: &UpArgs, preamble: &str) -> LabResult<String> {
         if !args.now {
             self.check_busy_workers()?;
         }
@@ -235,7 +239,7 @@ impl MachineChange {
         if args.foreground && home.is_running(SUPERVISOR) {
             Err(usage(format!("--foreground: this machine is up already; type `{PROGRAM} down` first")))?;
         }
-        if machine.role == Role::Master {
+        if machine.role == MemberRole::Master {
             renewal::renew_own(home, &machine.user, &machine.addresses())?;
             if let Some(trusted) = machine.worker.get("trust-circle") {
                 super::circles::warn_of_unknown(home, trusted)?;
@@ -243,7 +247,7 @@ impl MachineChange {
         }
         if !before.is_up {
             // Wait for any supervisor that is still exiting after an interrupted `down`.
-            drop(home.wait_for(SUPERVISOR)?);
+            drop(home.wait_for_lock(SUPERVISOR)?);
         }
         let logged = fs::metadata(home.path("log")).map_or(0, |file| file.len() as usize);
         machine.nodes().iter().for_each(|node| home.remove(&format!("{}.failed", node.as_str())));
@@ -261,7 +265,7 @@ impl MachineChange {
         if args.now || machine.uses_sandbox() && !before.uses_sandbox() && waiting::has_legacy_worker(home) {
             waiting::skip_drain(home)?;
         }
-        if machine.role < Role::Worker {
+        if machine.role < MemberRole::Worker {
             return Ok(format!(
                 "{preamble}Commands on this machine go to the lab at {}.",
                 machine.masters(home)?.join(", ")
@@ -287,7 +291,7 @@ impl MachineChange {
             }
         }
         slurm::announce(home, machine, CLI)?;
-        if machine.role == Role::Worker
+        if machine.role == MemberRole::Worker
             && !machine.is_desktop()
             && ["lend-hours", "lend-when"].iter().any(|it| machine.worker.contains_key(*it))
         {
@@ -295,14 +299,14 @@ impl MachineChange {
                 "note: the terms of lending do not limit the jobs of its own master; with --desktop, they cover everybody's but yours"
             );
         }
-        if before.exists() && before.role == Role::Master && before.bind().port() != machine.bind().port() {
+        if before.exists() && before.role == MemberRole::Master && before.bind().port() != machine.bind().port() {
             eprintln!(
                 "warning: the port has changed, so machines that know only this master need `{PROGRAM} up --master \
                  HOST:PORT`"
             );
         }
         home.remove(waiting::SKIP_DRAIN_FILE);
-        if let Some(waits) = waiting::read_reason(home, machine, Role::Worker) {
+        if let Some(waits) = waiting::read_reason(home, machine, MemberRole::Worker) {
             survives += &format!(
                 "\n{waits}\n`{} up --now` stops the jobs instead, and queues them again.",
                 ProgramName::invocation()
@@ -312,7 +316,7 @@ impl MachineChange {
     }
 
     /// Restores the previous options, or else shuts down. Returns a message that says which.
-    fn roll_back(&self) -> Outcome<&'static str> {
+    fn roll_back(&self) -> LabResult<&'static str> {
         let MachineConfig { master, worker, up_options, environment, named_variables, umask, .. } = self.before.clone();
         let previous =
             MachineConfig { master, worker, up_options, environment, named_variables, umask, ..self.machine.clone() };
@@ -322,7 +326,7 @@ impl MachineChange {
         mutirao_supervisor::shut_down(&self.home, previous).map(|()| "Nothing is running")
     }
 
-    fn report(&self, survives: &str, inherits_variables: bool) -> Outcome<String> {
+    fn report(&self, survives: &str, inherits_variables: bool) -> LabResult<String> {
         let MachineChange { home, machine, .. } = self;
         let differing = variables::differing(machine).join(", ");
         if !differing.is_empty() {
@@ -337,7 +341,7 @@ impl MachineChange {
             machine.max_allocations().map(|max| format!("workers in Slurm's allocations (at most {max})"));
         let workers = in_allocations.as_deref().unwrap_or("a worker");
         let what = match machine.role {
-            Role::Master => format!("a master on port {} and {workers}", machine.bind().port()),
+            MemberRole::Master => format!("a master on port {} and {workers}", machine.bind().port()),
             _ => format!("{workers} for {master}"),
         };
         let mut text = format!("{} is up, with {what}.\n{survives}\n\n", machine.display_name());
@@ -378,7 +382,7 @@ impl MachineChange {
         text += &format!("password   cat {}\n", word("client.token"));
         text += &format!("log        {}\n", word("log"));
         text += &format!("try        {program} each 'echo hello {{}}' ::: 1 2 3\n");
-        if machine.role == Role::Master {
+        if machine.role == MemberRole::Master {
             text += &format!("add more   {program} invite\n");
         }
         Ok(text + &format!("stop       {program} down"))
@@ -387,18 +391,18 @@ impl MachineChange {
 
 /// If this machine may have been renamed, returns a hint on how to run `command` with the lab directory of its previous
 /// host name.
-fn renamed_host_hint(home: &Home, command: &str) -> Option<String> {
-    let others = home.of_other_hosts();
-    let hosts = Vec::from_iter(others.iter().filter(|other| other.may_be_own()).filter_map(Home::host));
+fn renamed_host_hint(home: &LabHome, command: &str) -> Option<String> {
+    let others = home.other_host_dirs();
+    let hosts = Vec::from_iter(others.iter().filter(|other| other.may_be_this_host()).filter_map(LabHome::host));
     let name = if hosts.len() > 1 { "NAME" } else { hosts.first()? };
     let hosts = hosts.join(", ");
     Some(format!(
-        "this home directory has the lab of {hosts}. If this machine was called {name}, type `{CHOICE}={name} node {command}`"
+        "this home directory has the lab of {hosts}. If this machine was called {name}, type `{HOST_VARIABLE}={name} node {command}`"
     ))
 }
 
-pub(crate) fn down() -> Outcome<String> {
-    let home = Home::find()?;
+pub(crate) fn down() -> LabResult<String> {
+    let home = LabHome::find()?;
     if !home.load::<MachineConfig>()?.exists() {
         if let Some((host, false)) = login_node::other_login_node(&home) {
             return Ok(format!("your lab on {host} is down already"));
@@ -411,7 +415,7 @@ pub(crate) fn down() -> Outcome<String> {
     }
     let change = MachineChange::begin()?;
     thread::spawn(|| {
-        thread::sleep(POLL * 15);
+        thread::sleep(POLL_INTERVAL * 15);
         eprintln!("{WAITING_NOTICE}");
     });
     mutirao_supervisor::shut_down(&change.home, change.machine)?;

@@ -1,97 +1,109 @@
-//! What the owner of a lab does about circles.
+//! The operations that a lab's owner performs on circles: founding, joining, leaving, and removing or refusing members.
 //!
-//! Leaving and removing tell all members that can be reached before they return, because the machine may be switched
-//! off next. The others hear it later.
+//! Leaving and removing notify all reachable members before they return, because the machine may be switched off right
+//! afterwards. The other members find out later.
 
 use mutirao_auth::fingerprint;
 use serde::{Deserialize, Serialize};
 
-use super::greeting::{Greeting, Stance};
-use super::lab::Lab;
-use super::list::{List, Signed, Status};
+use super::greeting::{CircleGreeting, PeeringState};
+use super::lab_state::LabState;
+use super::member_list::{CircleList, MembershipStatus, SignedList};
 use super::overview::CircleView;
-use super::{now, visit};
-use crate::Outcome;
-use crate::admission::Request;
-use crate::card::Card;
-use crate::home::Home;
-use crate::roster::Roster;
+use super::{exchange, now};
+use crate::LabResult;
+use crate::admission::AdmissionRequest;
+use crate::home::LabHome;
+use crate::profile::MemberProfile;
+use crate::roster::LabRoster;
 
-/// What makes an invitation one to a circle.
+/// The circle-specific part of an invitation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Ticket {
-    /// Of the circle.
+pub struct CircleInvitation {
+    /// The id of the circle.
     pub id: String,
-    /// It undoes only revocations from before this time.
-    made: u64,
+    /// When the invitation was created. It only undoes earlier revocations.
+    #[serde(rename = "made")]
+    created_at: u64,
 }
 
-/// Where an invitation to a circle is stored. An earlier release would admit an ordinary neighbour if it found it.
-pub fn offer_key(secret: &str) -> String {
+/// The key under which a circle invitation is stored. The prefix hides it from older releases, which would admit the
+/// holder as an ordinary neighbour.
+pub fn invitation_key(secret: &str) -> String {
     format!("circle-{}", fingerprint(secret.as_bytes()))
 }
 
-/// Founds a circle, unless this lab has done that. Fails if the name is that of another founder's circle. The caller
-/// holds [`Home::edit`].
-pub fn found(home: &Home, name: &str) -> Outcome<Ticket> {
-    Lab::change_locked(home, |lab| lab.found(name, now()))
+/// Founds a circle, unless this lab already has. Fails if the name belongs to another founder's circle. The caller
+/// holds [`LabHome::lock_for_edit`].
+pub fn create_circle(home: &LabHome, name: &str) -> LabResult<CircleInvitation> {
+    LabState::update_locked(home, |lab| lab.create_circle(name, now()))
 }
 
-/// Uses the `secret` of an invitation at the master on the `card`, which has answered it with `offered`.
-pub fn join(home: &Home, mut card: Card, secret: &str, offered: &Greeting) -> Outcome<CircleView> {
-    let before = Lab::load(home)?;
+/// Joins a circle by redeeming an invitation's `secret` at the master in `profile`. `offered` is that master's first
+/// answer to the invitation.
+pub fn join(
+    home: &LabHome,
+    mut profile: MemberProfile,
+    secret: &str,
+    offered: &CircleGreeting,
+) -> LabResult<CircleView> {
+    let before = LabState::load(home)?;
     let id = &offered.id;
-    let founder = card.fingerprint.clone();
+    let founder = profile.fingerprint.clone();
     let known = before.circles.known.get(id).map(|circle| &circle.signed);
     if known.is_some_and(|signed| signed.list.founder != founder) {
         Err("the invitation does not come from the founder of its circle")?;
     }
-    let greeting = Greeting { list: known.cloned(), ..before.greeting(id, &founder) };
-    let request =
-        Request { invitation: secret.to_owned(), name: before.roster.name.clone(), ..before.request(greeting) };
-    let mut answer = card.ask(None, &request)?.circle.unwrap_or_default();
+    let greeting = CircleGreeting { list: known.cloned(), ..before.greeting(id, &founder) };
+    let request = AdmissionRequest {
+        invitation: secret.to_owned(),
+        name: before.roster.name.clone(),
+        ..before.request(greeting)
+    };
+    let mut answer = profile.request(None, &request)?.circle.unwrap_or_default();
     let signed = answer.list.take().filter(|signed| signed.is_valid_for(id) && signed.list.founder == founder);
     let signed = signed.ok_or("the founder has sent no valid list of the circle")?;
-    Lab::change(home, |lab| {
-        lab.enter(signed)?;
-        lab.reconcile(&founder, answer.stance, now());
-        lab.circles.note(&founder).typed = card.routes.values().next().cloned();
+    LabState::update(home, |lab| {
+        lab.accept_membership(signed)?;
+        lab.undo_revocations(&founder, answer.peering, now());
+        lab.circles.reachability_mut(&founder).manual_address = profile.routes.values().next().cloned();
         Ok(lab.view(id))
     })
 }
 
-/// Leaves a circle. If this lab has founded it, the circle ends for all.
-pub fn leave(home: &Home, circle: &CircleView) -> Outcome<()> {
-    change_and_tell(home, &circle.id, &|lab| lab.leave(&circle.id, now()))
+/// Leaves a circle. If this lab is the founder, the circle is dissolved.
+pub fn leave(home: &LabHome, circle: &CircleView) -> LabResult<()> {
+    change_and_notify(home, &circle.id, &|lab| lab.leave(&circle.id, now()))
 }
 
-/// Takes a member off the list of a circle that this lab has founded.
-pub fn remove(home: &Home, circle: &CircleView, member: &str) -> Outcome<()> {
-    change_and_tell(home, &circle.id, &|lab| lab.remove(&circle.id, member, now()))
+/// Removes a member from a circle that this lab founded.
+pub fn remove(home: &LabHome, circle: &CircleView, member: &str) -> LabResult<()> {
+    change_and_notify(home, &circle.id, &|lab| lab.remove(&circle.id, member, now()))
 }
 
-/// Keeps all circles from introducing the labs in `ended`, and `other`.
-pub fn refuse(home: &Home, ended: &Roster, other: Option<&str>) -> Outcome<()> {
-    Lab::change(home, |lab| {
-        // A member that has left by itself could otherwise return with the same invitation.
-        let callers = ended.members.values().filter(|member| !member.revoked || member.circle.is_some());
-        let labs = callers.filter_map(|member| member.lab.as_ref()).chain(ended.inviters.keys());
-        labs.map(String::as_str).chain(other).for_each(|refused| lab.circles.decide(refused, true, now()));
+/// Prevents every circle from pairing this lab with the labs in `ended` or with `other`.
+pub fn refuse(home: &LabHome, ended: &LabRoster, other: Option<&str>) -> LabResult<()> {
+    LabState::update(home, |lab| {
+        // Include circle members that left voluntarily, because they could otherwise return with the same invitation.
+        let inbound = ended.members.values().filter(|member| !member.revoked || member.circle.is_some());
+        let labs = inbound.filter_map(|member| member.lab.as_ref()).chain(ended.inviters.keys());
+        labs.map(String::as_str).chain(other).for_each(|refused| lab.circles.set_refused(refused, true, now()));
         Ok(())
     })
 }
 
-fn change_and_tell(home: &Home, id: &str, change: &dyn Fn(&mut Lab) -> Outcome<()>) -> Outcome<()> {
-    // The change drops the addresses of those who depart.
-    let before = Lab::load(home)?;
-    let cards = before.others(id).into_iter().map(|other| visit::card_for(home, &before, id, other)).collect();
-    Lab::change(home, change)?;
-    visit::all(home, id, cards).map(drop)
+fn change_and_notify(home: &LabHome, id: &str, change: &dyn Fn(&mut LabState) -> LabResult<()>) -> LabResult<()> {
+    // Load the addresses first, because the change drops those of departing members.
+    let before = LabState::load(home)?;
+    let profiles =
+        before.other_members(id).into_iter().map(|other| exchange::profile_for(home, &before, id, other)).collect();
+    LabState::update(home, change)?;
+    exchange::greet_all(home, id, profiles).map(drop)
 }
 
-impl Lab {
-    pub(super) fn found(&mut self, name: &str, now: u64) -> Outcome<Ticket> {
-        let new = List { founder: self.own.clone(), name: name.to_owned(), ..List::default() };
+impl LabState {
+    pub(super) fn create_circle(&mut self, name: &str, now: u64) -> LabResult<CircleInvitation> {
+        let new = CircleList { founder: self.fingerprint.clone(), name: name.to_owned(), ..CircleList::default() };
         let mut list = match self.circles.names.iter().find(|(_, known)| *known == name) {
             Some((id, _)) => self.own_list(id).ok_or_else(|| {
                 let founder = self.view(id).founder;
@@ -102,33 +114,39 @@ impl Lab {
             })?,
             None => self.own_list(&new.id()).unwrap_or(new),
         };
-        if list.member(&self.own).is_none() {
-            list.add(&self.own, &self.roster.name, self.addresses(), now);
+        if list.member(&self.fingerprint).is_none() {
+            list.add(&self.fingerprint, &self.roster.name, self.addresses(), now);
         }
-        // The clock may have been set back, or be behind that of another master.
-        let verdicts = self.circles.verdicts.values().map(|verdict| verdict.time);
-        let made = list.labs.values().map(|entry| entry.changed).chain(verdicts).fold(now, u64::max).saturating_add(1);
+        // The invitation must be newer than every recorded change, even if the clock was set back or lags behind
+        // another master's.
+        let decisions = self.circles.decisions.values().map(|decision| decision.time);
+        let created_at =
+            list.labs.values().map(|entry| entry.changed).chain(decisions).fold(now, u64::max).saturating_add(1);
         let id = list.id();
         self.publish(list)?;
-        Ok(Ticket { id, made })
+        Ok(CircleInvitation { id, created_at })
     }
 
-    /// Fails if the circle has ended, or the `joiner` was revoked, since the invitation was made.
-    pub(super) fn honours(&self, ticket: &Ticket, joiner: Option<&str>) -> Result<(), &'static str> {
-        let list = self.own_list(&ticket.id).unwrap_or_default();
-        if list.member(&self.own).is_none_or(|founder| founder.joined > ticket.made) {
+    /// Fails if the circle was dissolved or `joiner` was revoked after the invitation was created.
+    pub(super) fn check_invitation(
+        &self,
+        invitation: &CircleInvitation,
+        joiner: Option<&str>,
+    ) -> Result<(), &'static str> {
+        let list = self.own_list(&invitation.id).unwrap_or_default();
+        if list.member(&self.fingerprint).is_none_or(|founder| founder.joined > invitation.created_at) {
             return Err("the circle has ended");
         }
         let Some(joiner) = joiner else { return Ok(()) };
-        let removal = list.labs.get(joiner).filter(|entry| entry.status == Status::Removed);
-        if removal.map(|entry| entry.changed).max(self.refused_at(joiner)) >= Some(ticket.made) {
+        let removal = list.labs.get(joiner).filter(|entry| entry.status == MembershipStatus::Removed);
+        if removal.map(|entry| entry.changed).max(self.refused_at(joiner)) >= Some(invitation.created_at) {
             return Err("the founder has revoked this lab since it made the invitation");
         }
         Ok(())
     }
 
-    /// Puts a lab on a list of this one, unless it is there. Returns false if there is no room.
-    pub(super) fn enrol(&mut self, id: &str, lab: &str, name: &str, addresses: &[String], now: u64) -> Outcome<bool> {
+    /// Adds a lab to a circle that this lab founded, unless it is already a member. Returns false if the list is full.
+    pub(super) fn enrol(&mut self, id: &str, lab: &str, name: &str, addresses: &[String], now: u64) -> LabResult<bool> {
         let mut list = self.own_list(id).ok_or("only the founder admits members")?;
         if list.member(lab).is_none() {
             list.add(lab, name, addresses.to_vec(), now);
@@ -139,42 +157,49 @@ impl Lab {
         self.publish(list).map(|()| true)
     }
 
-    /// Agrees to the membership of this lab in a valid list.
-    pub(super) fn enter(&mut self, signed: Signed) -> Outcome<()> {
-        let joined = signed.list.member(&self.own).ok_or("the founder has not put this lab on its list")?.joined;
+    /// Accepts this lab's membership in a member list that has been validated.
+    pub(super) fn accept_membership(&mut self, signed: SignedList) -> LabResult<()> {
+        let joined =
+            signed.list.member(&self.fingerprint).ok_or("the founder has not put this lab on its list")?.joined;
         let known = self.circles.known.get(&signed.list.id()).map(|circle| &circle.signed);
-        let newest = known.filter(|known| known.replaces(&signed)).cloned().unwrap_or(signed);
+        let newest = known.filter(|known| known.supersedes(&signed)).cloned().unwrap_or(signed);
         self.circles.put(newest).consent = joined;
         Ok(())
     }
 
-    /// An invitation undoes revocations between the founder and the joiner. `theirs`: the other's stance before it.
-    pub(super) fn reconcile(&mut self, lab: &str, theirs: Stance, now: u64) {
-        if theirs == Stance::Refuses {
-            // What is left of the pair that the other one has ended would be in the way of a new one.
-            self.roster.part_from(lab);
+    /// Undoes revocations between the founder and a joining lab, as an invitation requires. `theirs` is the other lab's
+    /// peering state before the invitation.
+    pub(super) fn undo_revocations(&mut self, lab: &str, theirs: PeeringState, now: u64) {
+        if theirs == PeeringState::Refuses {
+            // The other lab ended the pairing. Remove its remains here, which would block a new one.
+            self.roster.unpair(lab);
         }
         if self.refused_at(lab).is_some() {
-            self.circles.decide(lab, false, now);
+            self.circles.set_refused(lab, false, now);
         }
-        self.circles.note(lab).refuses = false;
+        self.circles.reachability_mut(lab).refuses = false;
     }
 
-    pub(super) fn leave(&mut self, id: &str, now: u64) -> Outcome<()> {
+    pub(super) fn leave(&mut self, id: &str, now: u64) -> LabResult<()> {
         if let Some(mut list) = self.own_list(id) {
-            self.circles.known[id].signed.list.labs.keys().for_each(|lab| list.set(lab, Status::Left, &[], now));
+            self.circles.known[id]
+                .signed
+                .list
+                .labs
+                .keys()
+                .for_each(|lab| list.set(lab, MembershipStatus::Left, &[], now));
             self.publish(list)?;
         } else if let Some(circle) = self.circles.known.get_mut(id) {
-            circle.note_left(&self.own, circle.consent);
+            circle.record_left(&self.fingerprint, circle.consent);
         }
         Ok(())
     }
 
-    pub(super) fn remove(&mut self, id: &str, lab: &str, now: u64) -> Outcome<()> {
+    pub(super) fn remove(&mut self, id: &str, lab: &str, now: u64) -> LabResult<()> {
         let mut list = self.own_list(id).ok_or("only the founder removes members")?;
-        list.set(lab, Status::Removed, &[], now);
+        list.set(lab, MembershipStatus::Removed, &[], now);
         if !self.roster.is_invited(lab) {
-            self.circles.decide(lab, true, now);
+            self.circles.set_refused(lab, true, now);
         }
         self.publish(list)
     }

@@ -1,35 +1,36 @@
-//! Circles: labs that become each other's neighbours because a founder lists them. `docs/circles.md` is the manual.
+//! Circles: groups of labs that all become neighbours of each other, based on a member list signed by the founder. See
+//! `docs/circles.md`.
 //!
-//! A lab is named by the fingerprint of its authority. Times are milliseconds since 1970.
+//! A lab is identified by the fingerprint of its CA. Times are milliseconds since 1970.
 //!
 //! ```text
-//!   list       what the founder signs;  stored: what a master keeps of its circles
-//!   lab        the files of a master in memory, and which pairs may exist
-//!   greeting   what two members tell each other, and who then calls whom
-//!   serving    answers a greeting or an invitation;  visit: sends one;  rounds: decides when
-//!   changes    founding, joining, leaving, refusing and removing;  overview: what users see
+//!   member_list  the list that the founder signs;  stored: a master's persistent circle state
+//!   lab_state    the roster and circles in memory, and which pairings are valid
+//!   greeting     the message that two members exchange, which decides who connects to whom
+//!   serving      handles greetings and invitations;  exchange: sends a greeting;  greeter: schedules them
+//!   changes      founding, joining, leaving, refusing and removing;  overview: the view shown to users
 //! ```
 
 mod changes;
+mod exchange;
+mod greeter;
 mod greeting;
-mod lab;
-mod list;
+mod lab_state;
+mod member_list;
 mod overview;
-mod rounds;
 pub(crate) mod serving;
 mod stored;
 #[cfg(test)]
 mod tests;
-mod visit;
 
-pub use changes::{Ticket, found, join, leave, offer_key, refuse, remove};
-pub use greeting::Greeting;
-pub(crate) use lab::merge;
-pub use list::parse_circle_name;
-pub use overview::{CircleView, MemberView, PairState, lost, overview};
-pub use rounds::Rounds;
+pub use changes::{CircleInvitation, create_circle, invitation_key, join, leave, refuse, remove};
+pub use exchange::learn_address;
+pub use greeter::CircleGreeter;
+pub use greeting::CircleGreeting;
+pub(crate) use lab_state::merge;
+pub use member_list::parse_circle_name;
+pub use overview::{CircleView, MemberView, PairState, former_circles, overview};
 pub use stored::Circles;
-pub use visit::learn;
 
 fn now() -> u64 {
     mutirao_os::wall_clock().as_millis() as u64

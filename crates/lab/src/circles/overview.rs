@@ -1,13 +1,13 @@
-//! The circles of a lab as its users see them. It reads only the files of this master.
+//! A user-facing view of a lab's circles, built only from this master's local files.
 
 use mutirao_sorted::{Order, SortedSet};
 
-use super::lab::Lab;
-use super::list::Status;
-use crate::Outcome;
-use crate::home::Home;
+use super::lab_state::LabState;
+use super::member_list::MembershipStatus;
+use crate::LabResult;
+use crate::home::LabHome;
 
-/// A circle that this lab is in.
+/// A circle that this lab belongs to.
 #[derive(Clone, Debug)]
 pub struct CircleView {
     pub id: String,
@@ -18,40 +18,41 @@ pub struct CircleView {
     /// This lab, as `NAME@CIRCLE`.
     pub own_name: String,
     pub is_founder: bool,
-    /// Whether this master has failed to reach the founder at its last attempt.
-    pub misses_founder: bool,
-    /// All members but this lab, ordered by name.
+    /// Whether this master's last attempt to reach the founder failed.
+    pub founder_unreachable: bool,
+    /// All members except this lab, sorted by name.
     pub members: Vec<MemberView>,
-    /// The pairs of other members that have reported that neither reaches the other.
-    pub without_port: SortedSet<(String, String)>,
+    /// Pairs of other members that both report being unable to reach each other.
+    pub mutually_unreachable: SortedSet<(String, String)>,
 }
 
 #[derive(Clone, Debug)]
 pub struct MemberView {
-    /// Its fingerprint.
+    /// The fingerprint of the member's CA.
     pub lab: String,
-    /// `NAME@CIRCLE`.
+    /// The member's name, as `NAME@CIRCLE`.
     pub name: String,
-    /// Its name in the roster, if it is a neighbour. That differs if an invitation or another circle came first.
+    /// The member's name in the roster, if it is a neighbour. It differs from `name` if an invitation or another circle
+    /// paired the labs first.
     pub neighbour: Option<String>,
     pub state: PairState,
 }
 
-/// What this lab has with another member.
+/// The state of this lab's pairing with another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PairState {
-    /// They are neighbours through a circle. The other one may be off.
+    /// The labs are neighbours through a circle. The other lab may be offline.
     Paired,
-    /// They are neighbours through an invitation.
+    /// The labs are neighbours by invitation.
     Invited,
-    /// They have not met yet, and nothing shows that the other one is on.
+    /// The labs have had no contact yet, and there is no sign that the other lab is online.
     Unreached,
-    /// Both were on, and neither has reached the other.
-    NoPort,
+    /// Both labs were online, but neither could reach the other.
+    MutuallyUnreachable,
     /// This lab has revoked the other one.
-    Refused,
-    /// The other one has revoked this lab.
-    Refuses,
+    RefusedLocally,
+    /// The other lab has revoked this one.
+    RefusedByPeer,
 }
 
 impl PairState {
@@ -59,48 +60,53 @@ impl PairState {
         match self {
             PairState::Paired | PairState::Invited => "joined",
             PairState::Unreached => "not reached yet",
-            PairState::NoPort => "no reachable port",
-            PairState::Refused => "revoked here",
-            PairState::Refuses => "refuses this lab",
+            PairState::MutuallyUnreachable => "no reachable port",
+            PairState::RefusedLocally => "revoked here",
+            PairState::RefusedByPeer => "refuses this lab",
         }
     }
 }
 
 /// The circles that this lab belongs to. Empty unless the machine is a master.
-pub fn overview(home: &Home) -> Outcome<Vec<CircleView>> {
-    let lab = Lab::load(home)?;
-    Ok(lab.circles.known.keys().filter(|id| lab.is_in(id)).map(|id| lab.view(id)).collect())
+pub fn overview(home: &LabHome) -> LabResult<Vec<CircleView>> {
+    let lab = LabState::load(home)?;
+    Ok(lab.circles.known.keys().filter(|id| lab.is_member_of(id)).map(|id| lab.view(id)).collect())
 }
 
-/// The local names of the circles that this lab has lost without leaving them, each with what has happened.
-pub fn lost(home: &Home) -> Outcome<Vec<(String, String)>> {
-    let lab = Lab::load(home)?;
+/// The circles that have ended or removed this lab, each as its local name and the reason.
+pub fn former_circles(home: &LabHome) -> LabResult<Vec<(String, String)>> {
+    let lab = LabState::load(home)?;
     let lost = lab.circles.known.iter().filter_map(|(id, circle)| {
         let list = &circle.signed.list;
         let CircleView { name, founder, is_founder: false, .. } = lab.view(id) else { return None };
-        if list.labs.get(&lab.own)?.status == Status::Removed {
+        if list.labs.get(&lab.fingerprint)?.status == MembershipStatus::Removed {
             return Some((name, format!("this lab was removed by {founder}")));
         }
-        (circle.has(&lab.own) && !circle.has(&list.founder)).then(|| (name, format!("ended by {founder}")))
+        (circle.has_member(&lab.fingerprint) && !circle.has_member(&list.founder))
+            .then(|| (name, format!("ended by {founder}")))
     });
     Ok(lost.collect())
 }
 
-impl Lab {
+impl LabState {
     pub(super) fn view(&self, id: &str) -> CircleView {
         let name_of = |lab: &str| self.circles.name_of(id, lab).unwrap_or_default();
         let founder = &self.circles.known[id].signed.list.founder;
         let reported = |lab: &str| {
-            self.circles.notes.get(lab).and_then(|note| note.without_port.get(id)).map_or(&[][..], Vec::as_slice)
+            self.circles
+                .reachability
+                .get(lab)
+                .and_then(|reachability| reachability.mutually_unreachable.get(id))
+                .map_or(&[][..], Vec::as_slice)
         };
         let mut members = Vec::new();
-        let mut without_port = SortedSet::default();
-        for lab in self.others(id) {
-            let neighbour = self.roster.pair_with(lab).map(|(name, _)| name.to_owned());
-            members.push(MemberView { lab: lab.clone(), name: name_of(lab), neighbour, state: self.state_of(lab) });
+        let mut mutually_unreachable = SortedSet::default();
+        for lab in self.other_members(id) {
+            let neighbour = self.roster.pairing_with(lab).map(|(name, _)| name.to_owned());
+            members.push(MemberView { lab: lab.clone(), name: name_of(lab), neighbour, state: self.pair_state(lab) });
             for other in reported(lab) {
-                if self.shares(id, other) && reported(other).contains(lab) && name_of(lab) < name_of(other) {
-                    without_port.insert((name_of(lab), name_of(other)));
+                if self.shares_circle(id, other) && reported(other).contains(lab) && name_of(lab) < name_of(other) {
+                    mutually_unreachable.insert((name_of(lab), name_of(other)));
                 }
             }
         }
@@ -109,21 +115,25 @@ impl Lab {
             id: id.to_owned(),
             name: self.circles.names.get(id).cloned().unwrap_or_default(),
             founder: name_of(founder),
-            own_name: name_of(&self.own),
-            is_founder: *founder == self.own,
-            misses_founder: self.circles.notes.get(founder).is_some_and(|note| note.missed_since.is_some()),
+            own_name: name_of(&self.fingerprint),
+            is_founder: *founder == self.fingerprint,
+            founder_unreachable: self
+                .circles
+                .reachability
+                .get(founder)
+                .is_some_and(|reachability| reachability.unreachable_since.is_some()),
             members,
-            without_port,
+            mutually_unreachable,
         }
     }
 
-    pub(super) fn state_of(&self, lab: &str) -> PairState {
-        match self.circles.notes.get(lab) {
+    pub(super) fn pair_state(&self, lab: &str) -> PairState {
+        match self.circles.reachability.get(lab) {
             _ if self.roster.is_invited(lab) => PairState::Invited,
-            _ if self.refused_at(lab).is_some() => PairState::Refused,
-            Some(note) if note.refuses => PairState::Refuses,
-            Some(note) if note.has_no_port => PairState::NoPort,
-            _ if self.roster.pair_with(lab).is_some() => PairState::Paired,
+            _ if self.refused_at(lab).is_some() => PairState::RefusedLocally,
+            Some(reachability) if reachability.refuses => PairState::RefusedByPeer,
+            Some(reachability) if reachability.is_mutually_unreachable => PairState::MutuallyUnreachable,
+            _ if self.roster.pairing_with(lab).is_some() => PairState::Paired,
             _ => PairState::Unreached,
         }
     }

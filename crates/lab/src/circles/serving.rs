@@ -1,147 +1,170 @@
-//! Answers the requests of `POST /lab` that concern a circle: a greeting, or an invitation to one.
+//! Handles the `POST /lab` requests that concern a circle: greetings and circle invitations.
 //!
-//! Only the proof of the lab counts here, and not the key of the request. The caller holds [`Home::edit`].
+//! These requests are authenticated by the lab's proof, not by the member key. The caller holds
+//! [`LabHome::lock_for_edit`].
 
 use std::sync::{LazyLock, Mutex, PoisonError};
 
 use mutirao_sorted::SortedMap;
 
-use super::changes::{Ticket, offer_key};
-use super::greeting::{Greeting, Sighting, Stance};
-use super::lab::Lab;
+use super::changes::{CircleInvitation, invitation_key};
+use super::greeting::{CircleGreeting, LastContact, PeeringState};
+use super::lab_state::LabState;
 use super::now;
-use crate::admission::{Answer, Request, tokens};
-use crate::card::Card;
-use crate::home::Home;
-use crate::invitation::{Offer, Offers};
+use crate::admission::{AdmissionAnswer, AdmissionRequest, issue_tokens};
+use crate::home::LabHome;
+use crate::invitation::{IssuedInvitation, IssuedInvitations};
+use crate::profile::MemberProfile;
 use crate::roster::parse_name;
-use crate::{CredentialError, Outcome, routes};
+use crate::{CredentialError, LabResult, routes};
 
 /// The time and content of the last request of each member, by circle and lab.
-type LastRequests = SortedMap<(String, String), (u64, Greeting)>;
+type LastRequests = SortedMap<(String, String), (u64, CircleGreeting)>;
 
 static LAST_REQUESTS: LazyLock<Mutex<LastRequests>> = LazyLock::new(Mutex::default);
 
-/// For how many milliseconds a request is told to others. Each member asks each other one within that time.
-const SIGHTING_LASTS: u64 = 1_800_000;
+/// How long a contact is reported to other members, in milliseconds. Every member greets every other member within that
+/// time.
+const CONTACT_TTL_MS: u64 = 1_800_000;
 
-/// The inner error is a refusal.
-type Served = Outcome<Result<Answer, CredentialError>>;
+/// The result of handling a request. The inner error means that the request was refused.
+type ServeResult = LabResult<Result<AdmissionAnswer, CredentialError>>;
 
-fn refusal(why: &str) -> Served {
+fn refusal(why: &str) -> ServeResult {
     Ok(Err(CredentialError::Refused(why.to_owned())))
 }
 
-/// Whether [`serve`] is to answer this request.
-pub(crate) fn concerns(home: &Home, request: &Request) -> Outcome<bool> {
+/// Whether this request should be handled by [`serve`].
+pub(crate) fn is_circle_request(home: &LabHome, request: &AdmissionRequest) -> LabResult<bool> {
     Ok(request.circle.is_some()
         || !request.invitation.is_empty()
-            && home.load::<Offers>()?.invitations.contains_key(&offer_key(&request.invitation)))
+            && home.load::<IssuedInvitations>()?.invitations.contains_key(&invitation_key(&request.invitation)))
 }
 
-/// `sender`: the fingerprint that it has proved. `revoked`: the ids of the tokens that the node refuses.
-pub(crate) fn serve(home: &Home, request: &Request, sender: Option<&str>, revoked: &[String]) -> Served {
-    Lab::change_locked(home, |lab| match (sender, &request.circle) {
-        (_, Some(greeting)) if !greeting.is_sound() => refusal("the greeting is invalid"),
-        (Some(sender), _) if sender == lab.own => refusal("a lab cannot be its own neighbour"),
-        _ if !request.invitation.is_empty() => invited(home, lab, request, sender),
-        (Some(sender), Some(greeting)) => greeted(home, lab, sender, greeting, revoked),
+/// Handles a circle request. `sender` is the requester's verified fingerprint, and `revoked` holds the ids of revoked
+/// tokens.
+pub(crate) fn serve(
+    home: &LabHome,
+    request: &AdmissionRequest,
+    sender: Option<&str>,
+    revoked: &[String],
+) -> ServeResult {
+    LabState::update_locked(home, |lab| match (sender, &request.circle) {
+        (_, Some(greeting)) if !greeting.is_valid() => refusal("the greeting is invalid"),
+        (Some(sender), _) if sender == lab.fingerprint => refusal("a lab cannot be its own neighbour"),
+        _ if !request.invitation.is_empty() => on_invitation(home, lab, request, sender),
+        (Some(sender), Some(greeting)) => on_greeting(home, lab, sender, greeting, revoked),
         _ => refusal("the request does not prove which lab has sent it"),
     })
 }
 
-fn answer(home: &Home, lab: &Lab, greeting: Greeting) -> Outcome<Answer> {
-    Ok(Answer {
-        master: home.load::<Card>()?.id(),
+fn answer(home: &LabHome, lab: &LabState, greeting: CircleGreeting) -> LabResult<AdmissionAnswer> {
+    Ok(AdmissionAnswer {
+        master: home.load::<MemberProfile>()?.id(),
         lab: lab.roster.name.clone(),
         name: lab.roster.name.clone(),
         masters: lab.roster.masters(),
         circle: Some(greeting),
-        ..Answer::default()
+        ..AdmissionAnswer::default()
     })
 }
 
-fn greeted(home: &Home, lab: &mut Lab, sender: &str, asked: &Greeting, revoked: &[String]) -> Served {
-    let id = &asked.id;
-    if !lab.hear(sender, asked, now())? {
+fn on_greeting(
+    home: &LabHome,
+    lab: &mut LabState,
+    sender: &str,
+    received: &CircleGreeting,
+    revoked: &[String],
+) -> ServeResult {
+    let id = &received.id;
+    if !lab.on_greeting(sender, received, now())? {
         return refusal("the master knows no such circle with this lab");
     }
-    // A connection that has come back by itself must stay, because it may carry jobs.
-    let is_cut_off = lab.stance(id, sender) == Stance::Calls
-        && lab.circles.note(sender).missed_since.is_some()
-        && !routes::is_open(&home.of_neighbour(sender).load()?);
-    let member = lab.let_call(sender, asked, is_cut_off, revoked);
+    // Keep a connection that has recovered by itself, because it may be carrying jobs.
+    let is_cut_off = lab.peering(id, sender) == PeeringState::Outbound
+        && lab.circles.reachability_mut(sender).unreachable_since.is_some()
+        && !routes::is_reachable(&home.neighbour_dir(sender).load()?);
+    let member = lab.accept_inbound(sender, received, is_cut_off, revoked);
     let mut greeting = lab.greeting(id, sender);
-    if greeting.digest != asked.digest {
+    if greeting.digest != received.digest {
         greeting.list = Some(lab.circles.known[id].signed.clone());
     }
-    if lab.shares(id, sender) {
+    if lab.shares_circle(id, sender) {
         let mut last = LAST_REQUESTS.lock().unwrap_or_else(PoisonError::into_inner);
-        greeting.sightings = sightings(&mut last, sender, asked, now());
+        greeting.last_contacts = record_contact(&mut last, sender, received, now());
     }
     let mut answer = answer(home, lab, greeting)?;
     if let Some(member) = &member {
-        answer.files = tokens(home, member, &lab.roster.members[member], crate::now())?;
-        answer.files.insert("ca.pem".to_owned(), lab.authority.0.clone());
+        answer.files = issue_tokens(home, member, &lab.roster.members[member], crate::now())?;
+        answer.files.insert("ca.pem".to_owned(), lab.ca_files.0.clone());
     }
-    Ok(Ok(Answer { member, ..answer }))
+    Ok(Ok(AdmissionAnswer { member, ..answer }))
 }
 
-/// Notes a request, and returns what is known of the members that its sender misses.
-pub(super) fn sightings(
+/// Records a request, and returns the last contact with each member that its sender cannot reach.
+pub(super) fn record_contact(
     last: &mut LastRequests,
     sender: &str,
-    asked: &Greeting,
+    received: &CircleGreeting,
     now: u64,
-) -> SortedMap<String, Sighting> {
-    last.retain(|_, (time, _)| now.abs_diff(*time) < SIGHTING_LASTS);
-    last.insert((asked.id.clone(), sender.to_owned()), (now, Greeting { list: None, ..asked.clone() }));
-    let sighting = |lab: &String| {
-        let (time, theirs) = last.get(&(asked.id.clone(), lab.clone()))?;
-        let misses_you = theirs.misses.iter().any(|missed| missed == sender);
-        Some((lab.clone(), Sighting { age: now.abs_diff(*time), addresses: theirs.addresses.clone(), misses_you }))
+) -> SortedMap<String, LastContact> {
+    last.retain(|_, (time, _)| now.abs_diff(*time) < CONTACT_TTL_MS);
+    last.insert((received.id.clone(), sender.to_owned()), (now, CircleGreeting { list: None, ..received.clone() }));
+    let last_contact = |lab: &String| {
+        let (time, theirs) = last.get(&(received.id.clone(), lab.clone()))?;
+        let cannot_reach_you = theirs.unreachable.iter().any(|missed| missed == sender);
+        Some((
+            lab.clone(),
+            LastContact { age: now.abs_diff(*time), addresses: theirs.addresses.clone(), cannot_reach_you },
+        ))
     };
-    asked.misses.iter().filter_map(sighting).collect()
+    received.unreachable.iter().filter_map(last_contact).collect()
 }
 
-/// The first request only learns which circle the invitation is for, because its sender may have no lab yet.
-fn invited(home: &Home, lab: &mut Lab, request: &Request, sender: Option<&str>) -> Served {
+/// Redeems a circle invitation. The first request only finds out which circle it is for, because the sender may not
+/// have a lab yet.
+fn on_invitation(home: &LabHome, lab: &mut LabState, request: &AdmissionRequest, sender: Option<&str>) -> ServeResult {
     if !request.knows_circles {
         return refusal("this invitation is for a circle, which this release cannot join; upgrade, and type it again");
     }
-    let mut offers: Offers = home.load()?;
-    let offer = offers.invitations.get_mut(&offer_key(&request.invitation));
-    let Some((Some(ticket), offer)) = offer.map(|offer| (offer.circle.clone(), offer)) else {
+    let mut invitations: IssuedInvitations = home.load()?;
+    let invitation = invitations.invitations.get_mut(&invitation_key(&request.invitation));
+    let Some((Some(circle), invitation)) = invitation.map(|invitation| (invitation.circle.clone(), invitation)) else {
         return refusal("the invitation was revoked; ask the founder for a new one");
     };
-    let id = &ticket.id;
+    let id = &circle.id;
     let joiner = sender.zip(request.circle.as_ref());
-    if let Some((sender, asked)) = joiner {
-        lab.hear(sender, asked, now())?;
+    if let Some((sender, received)) = joiner {
+        lab.on_greeting(sender, received, now())?;
     }
-    let is_repeated = sender.is_some_and(|sender| lab.shares(id, sender) && lab.refused_at(sender).is_none());
-    if !is_repeated && let Err(why) = check(lab, offer, &ticket, sender) {
+    let is_repeated = sender.is_some_and(|sender| lab.shares_circle(id, sender) && lab.refused_at(sender).is_none());
+    if !is_repeated && let Err(why) = check(lab, invitation, &circle, sender) {
         return refusal(&format!("{why}; ask the founder for a new invitation"));
     }
-    let Some((sender, asked)) = joiner else {
-        return answer(home, lab, Greeting { id: id.clone(), ..Greeting::default() }).map(Ok);
+    let Some((sender, received)) = joiner else {
+        return answer(home, lab, CircleGreeting { id: id.clone(), ..CircleGreeting::default() }).map(Ok);
     };
     let Ok(name) = parse_name(&request.name) else { return refusal("the name of the lab is invalid") };
-    let stance = lab.stance(id, sender);
-    if !lab.enrol(id, sender, &name, &asked.addresses, now())? {
+    let peering = lab.peering(id, sender);
+    if !lab.enrol(id, sender, &name, &received.addresses, now())? {
         return refusal("the circle is full; its founder can remove members, or found another one");
     }
-    lab.reconcile(sender, asked.stance, now());
+    lab.undo_revocations(sender, received.peering, now());
     if !is_repeated {
         log::info!("lab: {} has joined the circle", lab.circles.name_of(id, sender).unwrap_or_default());
-        offer.uses -= 1;
-        home.save(&offers)?;
+        invitation.uses -= 1;
+        home.save(&invitations)?;
     }
     let list = Some(lab.circles.known[id].signed.clone());
-    answer(home, lab, Greeting { list, stance, ..lab.greeting(id, sender) }).map(Ok)
+    answer(home, lab, CircleGreeting { list, peering, ..lab.greeting(id, sender) }).map(Ok)
 }
 
-fn check(lab: &Lab, offer: &Offer, ticket: &Ticket, sender: Option<&str>) -> Result<(), String> {
-    lab.honours(ticket, sender)?;
-    offer.check(crate::now())
+fn check(
+    lab: &LabState,
+    invitation: &IssuedInvitation,
+    circle: &CircleInvitation,
+    sender: Option<&str>,
+) -> Result<(), String> {
+    lab.check_invitation(circle, sender)?;
+    invitation.check(crate::now())
 }

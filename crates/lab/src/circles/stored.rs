@@ -1,116 +1,123 @@
-//! `circles.json`: what a master keeps of circles. Circles that have ended stay, so that no name gets a new meaning.
+//! `circles.json`: a master's persistent circle state. Ended circles are kept so that their names are never reused.
 
 use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 
-use super::list::{Signed, unused_name};
-use crate::home::Stored;
+use super::member_list::{SignedList, unused_name};
+use crate::home::LabFile;
 
-/// Local names, by the id of a circle or the fingerprint of a lab. Each occurs once.
-pub(super) type Names = SortedMap<String, String>;
+/// Unique local names, keyed by circle id or lab fingerprint.
+pub(super) type LocalNames = SortedMap<String, String>;
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Circles {
-    /// By id.
+    /// All known circles, by id.
     pub(super) known: SortedMap<String, Circle>,
-    pub(super) names: Names,
-    /// By lab.
-    pub(super) verdicts: SortedMap<String, Verdict>,
-    /// By lab. Unlike the rest, each master has its own.
-    pub(super) notes: SortedMap<String, Note>,
+    pub(super) names: LocalNames,
+    /// The owner's decisions about other labs, by fingerprint.
+    #[serde(rename = "verdicts")]
+    pub(super) decisions: SortedMap<String, RefusalDecision>,
+    /// The reachability of other labs, by fingerprint. Unlike the other fields, this is specific to each master.
+    #[serde(rename = "notes")]
+    pub(super) reachability: SortedMap<String, MemberReachability>,
 }
 
-impl Stored for Circles {
+impl LabFile for Circles {
     const FILE: &str = "circles.json";
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Circle {
-    pub signed: Signed,
-    /// The `joined` of the membership that this lab has asked for. So a founder cannot bring it back unasked.
+    pub signed: SignedList,
+    /// The join time of the membership that this lab requested. It prevents a founder from re-adding the lab without
+    /// consent.
     pub consent: u64,
-    /// The `joined` of memberships that their labs have given up, which the founder may not know yet.
+    /// For each lab that has left, the join time of the membership it gave up. The founder may not know of these yet.
     pub left: SortedMap<String, u64>,
-    pub names: Names,
+    pub names: LocalNames,
 }
 
-/// What the owner of this lab has last decided about another one.
+/// The owner's latest decision on whether to refuse another lab.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Verdict {
+pub(super) struct RefusalDecision {
     pub time: u64,
     pub is_refused: bool,
 }
 
-/// What this master has found out about another member.
+/// This master's observations about another circle member.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Note {
-    /// Its addresses, if they differ from those in the list.
+pub(super) struct MemberReachability {
+    /// The member's addresses, if they differ from those in the member list.
     pub addresses: Vec<String>,
-    /// An address that a user has typed, such as a forwarded port.
-    pub typed: Option<String>,
-    /// How often it has replaced its secret.
+    /// An address entered by a user, such as a forwarded port.
+    #[serde(rename = "typed")]
+    pub manual_address: Option<String>,
+    /// How many times the member has replaced its secret.
     pub generation: u64,
-    /// Since when this master does not reach it.
-    pub missed_since: Option<u64>,
-    /// It does not reach this lab either.
-    pub has_no_port: bool,
-    /// The labs of which it says that, by circle.
-    pub without_port: SortedMap<String, Vec<String>>,
+    /// Since when this master has been unable to reach the member.
+    #[serde(rename = "missed_since")]
+    pub unreachable_since: Option<u64>,
+    /// Whether the member cannot reach this lab either.
+    #[serde(rename = "has_no_port")]
+    pub is_mutually_unreachable: bool,
+    /// The labs that the member reports as mutually unreachable, by circle.
+    #[serde(rename = "without_port")]
+    pub mutually_unreachable: SortedMap<String, Vec<String>>,
     pub refuses: bool,
 }
 
 impl Circle {
-    /// Whether a lab is a member, as far as this one knows.
-    pub(super) fn has(&self, lab: &str) -> bool {
+    /// Whether `lab` is a member, as far as this master knows.
+    pub(super) fn has_member(&self, lab: &str) -> bool {
         self.signed.list.member(lab).is_some_and(|entry| self.left.get(lab) < Some(&entry.joined))
     }
 
-    pub(super) fn note_left(&mut self, lab: &str, joined: u64) {
+    pub(super) fn record_left(&mut self, lab: &str, joined: u64) {
         let known = self.left.entry(lab.to_owned()).or_default();
         *known = joined.max(*known);
     }
 }
 
 impl Circles {
-    /// `NAME@CIRCLE`.
+    /// The local name of a member, as `NAME@CIRCLE`.
     pub(super) fn name_of(&self, id: &str, lab: &str) -> Option<String> {
         Some(format!("{}@{}", self.known.get(id)?.names.get(lab)?, self.names.get(id)?))
     }
 
-    pub(super) fn note(&mut self, lab: &str) -> &mut Note {
-        self.notes.entry(lab.to_owned()).or_default()
+    pub(super) fn reachability_mut(&mut self, lab: &str) -> &mut MemberReachability {
+        self.reachability.entry(lab.to_owned()).or_default()
     }
 
-    /// Keeps a list that was checked, and names what is new in it.
-    pub(super) fn put(&mut self, signed: Signed) -> &mut Circle {
+    /// Stores a validated member list, and assigns local names to the circle and to new members.
+    pub(super) fn put(&mut self, signed: SignedList) -> &mut Circle {
         let id = signed.list.id();
-        give_name(&mut self.names, &id, &signed.list.name);
-        let new = || Circle { signed: signed.clone(), consent: 0, left: SortedMap::new(), names: Names::new() };
+        assign_name(&mut self.names, &id, &signed.list.name);
+        let new = || Circle { signed: signed.clone(), consent: 0, left: SortedMap::new(), names: LocalNames::new() };
         let circle = self.known.entry(id).or_insert_with(new);
         for (lab, entry) in &signed.list.labs {
-            give_name(&mut circle.names, lab, &entry.name);
+            assign_name(&mut circle.names, lab, &entry.name);
         }
         circle.signed = signed;
         circle
     }
 
-    pub(super) fn decide(&mut self, lab: &str, is_refused: bool, now: u64) {
-        let time = self.verdicts.get(lab).map_or(now, |earlier| now.max(earlier.time + 1));
-        self.verdicts.insert(lab.to_owned(), Verdict { time, is_refused });
+    pub(super) fn set_refused(&mut self, lab: &str, is_refused: bool, now: u64) {
+        let time = self.decisions.get(lab).map_or(now, |earlier| now.max(earlier.time + 1));
+        self.decisions.insert(lab.to_owned(), RefusalDecision { time, is_refused });
     }
 }
 
-fn give_name(names: &mut Names, key: &str, wanted: &str) {
+fn assign_name(names: &mut LocalNames, key: &str, wanted: &str) {
     if !names.contains_key(key) {
         let name = unused_name(wanted, &|name| names.values().any(|taken| taken == name));
         names.insert(key.to_owned(), name);
     }
 }
 
-/// Adds the names of another master, with the same result at both. If they have given one name to two, neither keeps
-/// it, because what was granted to that name was meant for only one of them.
-pub(super) fn merge_names(names: &mut Names, theirs: &Names) {
+/// Merges another master's names, with the same result on both masters. If they assigned the same name to two different
+/// keys, neither keeps it, because rights granted to that name were meant for only one of them.
+pub(super) fn merge_names(names: &mut LocalNames, theirs: &LocalNames) {
     for (key, name) in theirs {
         if names.get(key) < Some(name) {
             names.insert(key.clone(), name.clone());

@@ -13,9 +13,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use std::{io, mem};
 
-use mutirao_lab::home::POLL;
-use mutirao_lab::roster::Role;
-use mutirao_lab::watch::CALM_POLL;
+use mutirao_lab::home::POLL_INTERVAL;
+use mutirao_lab::roster::MemberRole;
+use mutirao_lab::watch::IDLE_POLL_INTERVAL;
 use mutirao_wire::time::{Backoff, Time};
 
 use crate::log_file::ErrorFilter;
@@ -55,8 +55,8 @@ impl ManagedProcess {
         format!("{}.wanted", self.name())
     }
 
-    pub(crate) fn from_role(node: Role) -> ManagedProcess {
-        if node == Role::Master { ManagedProcess::Master } else { ManagedProcess::Worker }
+    pub(crate) fn from_role(node: MemberRole) -> ManagedProcess {
+        if node == MemberRole::Master { ManagedProcess::Master } else { ManagedProcess::Worker }
     }
 }
 
@@ -142,25 +142,25 @@ pub(crate) enum SupervisorAction {
     Observe,
     /// Write the revision to `NODE.wanted`, which a running node watches.
     SetRevision {
-        node: Role,
+        node: MemberRole,
         revision: String,
     },
     /// Remove `NAME.wanted`, which tells the process to stop. Do not wait for it.
     RequestStop(ManagedProcess),
     /// Postpone a restart by writing `NODE.waiting` instead of `NODE.wanted`.
     Postpone {
-        node: Role,
+        node: MemberRole,
         revision: String,
         reason: String,
     },
     StartNode {
-        node: Role,
+        node: MemberRole,
         revision: String,
     },
     StartStandby,
     /// Log the exit, and write `NODE.failed`.
     RecordFailure {
-        node: Role,
+        node: MemberRole,
         revision: String,
         status: String,
     },
@@ -216,7 +216,7 @@ pub(crate) struct SupervisorPlanner {
     /// The remaining actions of this round.
     actions: VecDeque<SupervisorAction>,
     /// The node and revision being started, until the driver reports the result.
-    starting: Option<(Role, String)>,
+    starting: Option<(MemberRole, String)>,
     /// The delay after this round. `None` between rounds.
     delay: Option<Duration>,
     next_round: Time,
@@ -240,16 +240,16 @@ impl SupervisorPlanner {
             SupervisorInput::Failed(error) => self.fail(&error, now),
             _ if self.is_stopping => {}
             SupervisorInput::Exited { process: ManagedProcess::Master, failure } => {
-                self.on_exit(Role::Master, failure, now)
+                self.on_exit(MemberRole::Master, failure, now)
             }
             SupervisorInput::Exited { process: ManagedProcess::Worker, failure } => {
-                self.on_exit(Role::Worker, failure, now)
+                self.on_exit(MemberRole::Worker, failure, now)
             }
             SupervisorInput::Exited { process: ManagedProcess::Standby, .. } => self.has_standby_child = false,
             SupervisorInput::Polled { has_changed } => {
                 if has_changed || !self.master.is_settled() || !self.worker.is_settled() {
                     self.errors.begin_round();
-                    self.delay = Some(POLL);
+                    self.delay = Some(POLL_INTERVAL);
                     self.actions.extend([SupervisorAction::Observe, SupervisorAction::RotateLog]);
                 }
             }
@@ -276,15 +276,15 @@ impl SupervisorPlanner {
         if now < self.deadline() {
             return None;
         }
-        self.delay = Some(CALM_POLL);
+        self.delay = Some(IDLE_POLL_INTERVAL);
         Some(SupervisorAction::Poll)
     }
 
-    fn node(&mut self, node: Role) -> &mut NodeTracker {
-        if node == Role::Master { &mut self.master } else { &mut self.worker }
+    fn node(&mut self, node: MemberRole) -> &mut NodeTracker {
+        if node == MemberRole::Master { &mut self.master } else { &mut self.worker }
     }
 
-    fn on_exit(&mut self, node: Role, failure: Option<String>, now: Time) {
+    fn on_exit(&mut self, node: MemberRole, failure: Option<String>, now: Time) {
         let node = self.node(node);
         node.has_child = false;
         node.early_exits = if node.since_start(now) > STABLE_AFTER { 0 } else { node.early_exits.saturating_add(1) };
@@ -296,7 +296,7 @@ impl SupervisorPlanner {
         let state = self.node(node);
         state.has_child = has_child;
         state.last_start = Some((revision, now));
-        if has_child && node == Role::Master {
+        if has_child && node == MemberRole::Master {
             // Poll quickly, because the worker cannot start until the master is ready.
             self.delay = Some(startup_poll_interval(Duration::ZERO));
         }
@@ -304,14 +304,14 @@ impl SupervisorPlanner {
 
     fn plan(&mut self, observed: &MachineStatus, now: Time) {
         let afterwards = mem::take(&mut self.actions);
-        let mut delay = POLL;
-        for (node, status) in [(Role::Master, &observed.master), (Role::Worker, &observed.worker)] {
+        let mut delay = POLL_INTERVAL;
+        for (node, status) in [(MemberRole::Master, &observed.master), (MemberRole::Worker, &observed.worker)] {
             if let Some(reason) = observed.upgrade_blocker.clone()
                 && status.is_running
             {
                 self.actions.push_back(SupervisorAction::Postpone { node, revision: status.revision.clone(), reason });
                 // Poll less often, because each check for a blocker opens a connection to the master.
-                delay += POLL * 2;
+                delay += POLL_INTERVAL * 2;
             } else if status.is_wanted {
                 self.keep_running(node, status, observed, now);
             } else {
@@ -331,7 +331,7 @@ impl SupervisorPlanner {
         self.actions.extend(afterwards);
     }
 
-    fn keep_running(&mut self, node: Role, status: &NodeStatus, observed: &MachineStatus, now: Time) {
+    fn keep_running(&mut self, node: MemberRole, status: &NodeStatus, observed: &MachineStatus, now: Time) {
         let state = self.node(node);
         let may_start = !status.is_running && state.may_start(&status.revision, now);
         if let Some((status, (revision, _))) = state.failure.take().zip(state.last_start.clone()) {
@@ -339,17 +339,17 @@ impl SupervisorPlanner {
         }
         // Wait for the local master, or the worker would connect to another one. Also, options that make the master
         // fail are rolled back, so they must not reach the worker.
-        if node == Role::Worker && observed.master.is_wanted && !observed.is_master_ready {
+        if node == MemberRole::Worker && observed.master.is_wanted && !observed.is_master_ready {
             return;
         }
         self.actions.push_back(SupervisorAction::SetRevision { node, revision: status.revision.clone() });
-        if may_start && !(node == Role::Worker && observed.has_worker_ended) {
+        if may_start && !(node == MemberRole::Worker && observed.has_worker_ended) {
             self.actions.push_back(SupervisorAction::StartNode { node, revision: status.revision.clone() });
         }
     }
 
     /// Stops a node that is no longer configured, for example because the machine has become a login node.
-    fn request_stop(&mut self, node: Role) {
+    fn request_stop(&mut self, node: MemberRole) {
         self.actions.push_back(SupervisorAction::RequestStop(ManagedProcess::from_role(node)));
         let state = self.node(node);
         if !state.has_child {

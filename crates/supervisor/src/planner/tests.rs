@@ -192,7 +192,7 @@ impl SupervisorSim {
                 });
             }
             SupervisorAction::StartNode { node, revision } => {
-                assert!(node == Role::Master || !self.has_worker_ended);
+                assert!(node == MemberRole::Master || !self.has_worker_ended);
                 self.start(ManagedProcess::from_role(node), revision);
             }
             SupervisorAction::StartStandby => {
@@ -219,7 +219,7 @@ impl SupervisorSim {
         self.history.iter().filter(|(_, action)| filter(action)).map(|(time, _)| *time).collect()
     }
 
-    fn starts(&self, role: Role) -> Vec<Time> {
+    fn starts(&self, role: MemberRole) -> Vec<Time> {
         self.times(|action| matches!(action, SupervisorAction::StartNode { node, .. } if *node == role))
     }
 
@@ -241,8 +241,8 @@ fn gaps_in_millis(times: &[Time]) -> Vec<u128> {
 fn the_worker_starts_as_soon_as_its_master_is_ready() {
     let mut sim = SupervisorSim::new(&[Master, Worker]);
     sim.run(SECOND);
-    assert_eq!(sim.starts(Role::Master), [Time::ZERO]);
-    assert_eq!(sim.starts(Role::Worker), [Time::ZERO + Duration::from_millis(75)]);
+    assert_eq!(sim.starts(MemberRole::Master), [Time::ZERO]);
+    assert_eq!(sim.starts(MemberRole::Worker), [Time::ZERO + Duration::from_millis(75)]);
 }
 
 #[test]
@@ -257,15 +257,15 @@ fn a_failing_node_restarts_with_backoff_and_a_new_revision_starts_at_once() {
     let mut sim = SupervisorSim::new(&[Worker]);
     sim.up(BAD_REVISION);
     sim.run(35 * SECOND);
-    assert_eq!(gaps_in_millis(&sim.starts(Role::Worker)), [400, 800, 1600, 3200, 6400, 10_000, 10_000]);
+    assert_eq!(gaps_in_millis(&sim.starts(MemberRole::Worker)), [400, 800, 1600, 3200, 6400, 10_000, 10_000]);
     let failure = SupervisorAction::RecordFailure {
-        node: Role::Worker,
+        node: MemberRole::Worker,
         revision: BAD_REVISION.to_owned(),
         status: "exit status: 2".to_owned(),
     };
     assert_eq!(sim.times(|action| *action == failure).len(), 8);
     sim.up("b");
-    sim.run(POLL);
+    sim.run(POLL_INTERVAL);
     assert_eq!(sim.revisions(), [(Worker, "b")]);
 }
 
@@ -294,7 +294,7 @@ fn options_that_the_master_fails_with_never_reach_the_worker() {
     sim.up("a");
     sim.run(SECOND);
     assert_eq!(sim.revisions(), [(Master, "a"), (Worker, "a")]);
-    assert_eq!(sim.starts(Role::Worker), []);
+    assert_eq!(sim.starts(MemberRole::Worker), []);
 }
 
 #[test]
@@ -304,7 +304,7 @@ fn a_new_supervisor_adopts_running_nodes_and_restarts_them_after_a_crash() {
     sim.run(10 * SECOND);
     sim.exit_process(Worker, Some("signal: 9"));
     sim.run(SECOND);
-    assert_eq!([Role::Master, Role::Worker].map(|node| sim.starts(node).len()), [0, 1]);
+    assert_eq!([MemberRole::Master, MemberRole::Worker].map(|node| sim.starts(node).len()), [0, 1]);
 }
 
 #[test]
@@ -315,7 +315,7 @@ fn a_busy_worker_of_an_older_release_postpones_the_upgrade_of_both_nodes() {
     sim.changes_until = Time::FAR;
     sim.run(4 * SECOND);
     assert_eq!(sim.revisions(), [(Master, "a"), (Worker, "a")]);
-    let notes = sim.times(|action| matches!(action, SupervisorAction::Postpone { node: Role::Worker, .. }));
+    let notes = sim.times(|action| matches!(action, SupervisorAction::Postpone { node: MemberRole::Worker, .. }));
     assert_eq!(gaps_in_millis(&notes), [1000; 3]);
     sim.upgrade_blocker = None;
     sim.run(3 * SECOND);
@@ -348,11 +348,11 @@ fn a_standby_replaces_the_worker_of_a_machine_that_becomes_a_login_node() {
 fn a_persistent_error_is_logged_once_and_retried_until_it_clears() {
     let mut sim = SupervisorSim { is_disk_full: true, is_program_missing: true, ..SupervisorSim::new(&[Worker]) };
     sim.run(10 * SECOND);
-    assert_eq!(sim.starts(Role::Worker), []);
+    assert_eq!(sim.starts(MemberRole::Worker), []);
     sim.is_disk_full = false;
     sim.run(10 * SECOND);
     sim.is_program_missing = false;
-    sim.run(POLL);
+    sim.run(POLL_INTERVAL);
     assert_eq!(sim.log(), ["the disk is full; trying again", "cannot start mutirao: it is gone; trying again"]);
     assert_eq!(sim.revisions(), [(Worker, "a")]);
 }

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_core::Prospect;
-use mutirao_lab::Outcome;
-use mutirao_lab::contacts::{About, VERSION};
-use mutirao_lab::home::Home;
-use mutirao_lab::roster::Role;
+use mutirao_lab::LabResult;
+use mutirao_lab::contacts::{MachineInfo, VERSION};
+use mutirao_lab::home::LabHome;
+use mutirao_lab::roster::MemberRole;
 use mutirao_slurm::commands::{Slurm, end_of, last_words};
 use mutirao_slurm::planner::{Action, Activity, Census, Demand, Id, Input, Listed, Phase, Planner};
 use mutirao_wire::MAX_SLOTS;
@@ -31,7 +31,7 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(15);
 pub(super) const WAITING_TEXT: &str = "has to get an allocation from Slurm";
 
 pub(crate) struct SlurmAgent {
-    home: Home,
+    home: LabHome,
     cli: CliHooks,
     /// The configuration that was last passed to the planner.
     machine: MachineConfig,
@@ -50,11 +50,11 @@ pub(crate) struct SlurmAgent {
 
 /// Runs one step of the agent. It does nothing on a machine that never had `--slurm`. After an error, the next step
 /// restarts from the stored state.
-pub(crate) fn step(home: &Home, cli: CliHooks, cached: &mut Option<SlurmAgent>) -> Outcome<()> {
+pub(crate) fn step(home: &LabHome, cli: CliHooks, cached: &mut Option<SlurmAgent>) -> LabResult<()> {
     if home.load::<MachineConfig>()?.slurm.is_none() {
         return Ok(());
     }
-    let _lock = home.wait_for(LOCK_NAME)?;
+    let _lock = home.wait_for_lock(LOCK_NAME)?;
     let machine: MachineConfig = home.load()?;
     let Some(site) = &machine.slurm else { return Ok(()) };
     if !machine.is_up {
@@ -72,7 +72,7 @@ pub(crate) fn step(home: &Home, cli: CliHooks, cached: &mut Option<SlurmAgent>) 
 }
 
 impl SlurmAgent {
-    fn new(home: &Home, cli: CliHooks) -> Outcome<SlurmAgent> {
+    fn new(home: &LabHome, cli: CliHooks) -> LabResult<SlurmAgent> {
         let state: AgentState = directory(home).load()?;
         Ok(SlurmAgent {
             home: home.clone(),
@@ -96,8 +96,8 @@ impl SlurmAgent {
         self.planner.handle(input, self.now());
     }
 
-    fn configure(&mut self, machine: &MachineConfig, site: &SlurmSite) -> Outcome<()> {
-        let revision = machine.revision(&self.home, Role::Worker)? + &sbatch_values(machine).join("\n");
+    fn configure(&mut self, machine: &MachineConfig, site: &SlurmSite) -> LabResult<()> {
+        let revision = machine.revision(&self.home, MemberRole::Worker)? + &sbatch_values(machine).join("\n");
         let has_new_options = revision != self.state.revision;
         if has_new_options || site.edits != self.state.edits {
             let (first_kind, other_kinds) = estimate_workers(&self.home, machine, site, self.cli)?;
@@ -110,7 +110,7 @@ impl SlurmAgent {
         Ok(())
     }
 
-    fn step(&mut self, site: &SlurmSite) -> Outcome<()> {
+    fn step(&mut self, site: &SlurmSite) -> LabResult<()> {
         let query = self.query();
         let answers = self.masters.poll(&self.home, &self.machine, &query)?;
         match &answers {
@@ -193,7 +193,7 @@ impl SlurmAgent {
         self.handle(Input::Census(report));
     }
 
-    fn execute(&mut self, action: Action, slurm: &Slurm) -> Outcome<()> {
+    fn execute(&mut self, action: Action, slurm: &Slurm) -> LabResult<()> {
         match action {
             Action::Submit(kind) => {
                 let [program, home] =
@@ -251,28 +251,28 @@ impl SlurmAgent {
 }
 
 /// Stores this machine's Slurm status for `doctor`, which reads it locally or through the masters.
-pub(super) fn publish_status(home: &Home, error: Option<&str>) -> Outcome<()> {
+pub(super) fn publish_status(home: &LabHome, error: Option<&str>) -> LabResult<()> {
     if home.load::<MachineConfig>()?.max_allocations().is_none() {
         return Ok(());
     }
     let error = error.map(str::to_owned);
     if let Some(text) = &error
-        && error != About::of(home).trouble
+        && error != MachineInfo::current(home).slurm_error
     {
         log(home, &format!("slurm: {text}"));
     }
-    home.save(&About { version: VERSION.to_owned(), slurm: true, trouble: error, ..About::default() })
+    home.save(&MachineInfo { version: VERSION.to_owned(), slurm: true, slurm_error: error, ..MachineInfo::default() })
 }
 
 /// Estimates the worker resources of the first and the other kinds of allocation from the options. Unspecified
 /// resources are assumed to fit any job until the first worker reports them.
 pub(super) fn estimate_workers(
-    home: &Home,
+    home: &LabHome,
     machine: &MachineConfig,
     site: &SlurmSite,
     cli: CliHooks,
-) -> Outcome<(Prospect, Vec<Prospect>)> {
-    let setup = (cli.parse_worker)(machine.arguments(home, Role::Worker)?)?.setup;
+) -> LabResult<(Prospect, Vec<Prospect>)> {
+    let setup = (cli.parse_worker)(machine.arguments(home, MemberRole::Worker)?)?.setup;
     let resources = &setup.protocols.stock;
     let end_after = machine.worker_option::<DurationArg>("end-after").map(|duration| duration.0);
     let mut expected_workers = allocation_kinds(machine)?.into_iter().map(|sbatch| {

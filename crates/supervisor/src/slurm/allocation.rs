@@ -9,11 +9,11 @@ use std::{env, io, thread};
 
 use crossbeam_channel::Receiver;
 use mutirao_cli_support::interrupts::interrupts;
-use mutirao_lab::Outcome;
-use mutirao_lab::card::Card;
-use mutirao_lab::home::{Home, POLL, host_name};
-use mutirao_lab::roster::Role;
-use mutirao_lab::routes::Aliases;
+use mutirao_lab::LabResult;
+use mutirao_lab::home::{LabHome, POLL_INTERVAL, host_name};
+use mutirao_lab::profile::MemberProfile;
+use mutirao_lab::roster::MemberRole;
+use mutirao_lab::routes::MasterAliases;
 use mutirao_runtime::inside::Controls;
 use mutirao_service::Allocation;
 use mutirao_slurm::planner::Id;
@@ -54,7 +54,7 @@ pub(super) fn allocation_file(id: Id, kind: &str) -> String {
 }
 
 /// Removes an allocation's files from the login node's directory.
-pub(super) fn remove_files(dir: &Home, id: Id) {
+pub(super) fn remove_files(dir: &LabHome, id: Id) {
     [OUTPUT_EXTENSION, END_MARKER, RETIRE_MARKER, relay::REQUEST_EXTENSION]
         .into_iter()
         .for_each(|kind| dir.remove(&allocation_file(id, kind)));
@@ -66,7 +66,7 @@ pub(super) fn worker_name(machine: &MachineConfig, id: Id) -> String {
 
 /// Runs until the worker exits. `home` is the login node's lab directory, `master` is the id of the preferred master,
 /// and `kind` is the index of the allocation's `--sbatch` value.
-pub fn run(home: &Home, master: &str, kind: usize) -> Outcome<String> {
+pub fn run(home: &LabHome, master: &str, kind: usize) -> LabResult<String> {
     ignore_warning_signals()?;
     let started_at = mutirao_os::wall_clock();
     let id: Id = env::var("SLURM_JOB_ID").map_err(|_| "SLURM_JOB_ID is not set")?.parse()?;
@@ -79,7 +79,7 @@ pub fn run(home: &Home, master: &str, kind: usize) -> Outcome<String> {
     let signals = interrupts(true)?;
     let scratch = ScratchDir::create(&machine, site)?;
     let local = &scratch.dir;
-    local.save(&Card { key: String::new(), ..profile.clone() })?;
+    local.save(&MemberProfile { key: String::new(), ..profile.clone() })?;
     let mut config = machine.clone();
     config.worker.insert("name".to_owned(), vec![worker_name(&machine, id)]);
     if is_relayed {
@@ -120,7 +120,7 @@ fn ignore_warning_signals() -> io::Result<()> {
     Ok(())
 }
 
-fn worker_command(home: &Home, mut config: MachineConfig, site: &SlurmSite, local: &Home) -> Outcome<Command> {
+fn worker_command(home: &LabHome, mut config: MachineConfig, site: &SlurmSite, local: &LabHome) -> LabResult<Command> {
     // Don't use fixed ports, because several allocations may share a node.
     config.worker.remove("port");
     config.worker.remove("forward-port");
@@ -137,7 +137,7 @@ fn worker_command(home: &Home, mut config: MachineConfig, site: &SlurmSite, loca
         *path += &format!(":{slurm_path}");
     }
     let mut command = Command::new(env::current_exe()?);
-    command.arg("worker").args(config.node_options(Role::Worker));
+    command.arg("worker").args(config.node_options(MemberRole::Worker));
     for (option, path) in worker_options(|name| home.path(name).display().to_string()) {
         command.arg(format!("--{option}={path}"));
     }
@@ -162,12 +162,12 @@ fn worker_command(home: &Home, mut config: MachineConfig, site: &SlurmSite, loca
 fn wait_for_worker(
     mut worker: Child,
     signals: &Receiver<()>,
-    local: &Home,
+    local: &LabHome,
     requested_marker: impl Fn() -> Option<&'static str>,
 ) -> io::Result<ExitStatus> {
     let mut polled_at = Instant::now();
     loop {
-        thread::sleep(POLL);
+        thread::sleep(POLL_INTERVAL);
         if signals.try_recv().is_ok() {
             mark(local, STOP_MARKER);
         }
@@ -182,32 +182,32 @@ fn wait_for_worker(
 }
 
 /// Creates a marker file. Errors are ignored, because a full disk must not stop the jobs.
-fn mark(local: &Home, name: &str) {
+fn mark(local: &LabHome, name: &str) {
     let _: io::Result<File> = File::create_new(local.path(name));
 }
 
 /// The worker's directory, which is removed when this is dropped.
 struct ScratchDir {
-    dir: Home,
+    dir: LabHome,
     _instance_lock: File,
 }
 
 impl ScratchDir {
     /// Creates the directory, and removes those that killed allocations have left on this node.
-    fn create(machine: &MachineConfig, site: &SlurmSite) -> Outcome<ScratchDir> {
+    fn create(machine: &MachineConfig, site: &SlurmSite) -> LabResult<ScratchDir> {
         let is_local = |dir: &PathBuf| dir.is_dir() && !mutirao_os::is_on_network(dir);
         let job_tmp_dir =
             ["SLURM_TMPDIR", "TMPDIR"].into_iter().filter_map(env::var_os).map(PathBuf::from).find(is_local);
         // On a master, `--data-dir` is where its queue is stored, so it does not apply here.
-        let chosen = if machine.role == Role::Worker { machine.up_options.get("data-dir") } else { None };
+        let chosen = if machine.role == MemberRole::Worker { machine.up_options.get("data-dir") } else { None };
         let chosen = chosen.and_then(|values| values.last()).map(PathBuf::from);
         let base = chosen.or(job_tmp_dir).or_else(mutirao_os::local_directory).unwrap_or_else(env::temp_dir);
         let prefix = format!("{}-{}.", site.job_name, host_name());
-        let dir = Home(base.join(format!("{prefix}{}", &mutirao_auth::nonce()[..12])));
+        let dir = LabHome(base.join(format!("{prefix}{}", &mutirao_auth::nonce()[..12])));
         dir.create()?;
-        let scratch = ScratchDir { _instance_lock: dir.claim("allocation")?, dir };
+        let scratch = ScratchDir { _instance_lock: dir.lock_instance("allocation")?, dir };
         for entry in fs::read_dir(&base).into_iter().flatten().flatten() {
-            let other = Home(entry.path());
+            let other = LabHome(entry.path());
             let is_ours =
                 entry.file_name().to_string_lossy().starts_with(&prefix) && have_same_owner(&other.0, &scratch.dir.0);
             // A directory without a profile may belong to an allocation that is about to take its lock.
@@ -243,22 +243,22 @@ fn remove(dir: &Path) {
 }
 
 /// The part that runs inside the worker process and watches the marker files.
-pub struct AllocatedWorker(Home);
+pub struct AllocatedWorker(LabHome);
 
 impl AllocatedWorker {
     /// Returns `None` unless [`run`] started this process. A node started by one of the worker's jobs is recognised by
     /// its different directory.
     pub fn find() -> Option<AllocatedWorker> {
-        let local = Home(env::var_os(WORKER_DIR_VARIABLE)?.into());
+        let local = LabHome(env::var_os(WORKER_DIR_VARIABLE)?.into());
         env::args_os().any(|word| local.path("state") == word).then_some(AllocatedWorker(local))
     }
 
     /// Spawns the background thread that watches the marker files.
     pub fn start(self, controls: Controls) -> io::Result<()> {
-        let profile: Card = self.0.load().map_err(|error| io::Error::other(error.to_string()))?;
-        let mut aliases = Aliases::default();
+        let profile: MemberProfile = self.0.load().map_err(|error| io::Error::other(error.to_string()))?;
+        let mut aliases = MasterAliases::default();
         aliases.add_announced(&profile);
-        mutirao_transport::routes::set(aliases.follow(&[profile]));
+        mutirao_transport::routes::set(aliases.update(&[profile]));
         thread::Builder::new().name("allocation".into()).spawn(move || self.watch_markers(&controls)).map(drop)
     }
 
@@ -277,7 +277,7 @@ impl AllocatedWorker {
             } else if retires {
                 break;
             }
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
         controls.hurry();
         controls.stop();

@@ -4,13 +4,13 @@
 use std::time::{Duration, Instant};
 
 use mutirao_core::{Announcement, Backlog, Prospect};
-use mutirao_lab::admission::Request;
-use mutirao_lab::card::Card;
-use mutirao_lab::contacts::About;
-use mutirao_lab::home::Home;
-use mutirao_lab::renewal::current_card;
-use mutirao_lab::roster::{Role, Roster};
-use mutirao_lab::{CredentialError, Outcome};
+use mutirao_lab::admission::AdmissionRequest;
+use mutirao_lab::contacts::MachineInfo;
+use mutirao_lab::home::LabHome;
+use mutirao_lab::profile::MemberProfile;
+use mutirao_lab::renewal::current_profile;
+use mutirao_lab::roster::{LabRoster, MemberRole};
+use mutirao_lab::{CredentialError, LabResult};
 use mutirao_runtime::inside::Controls;
 use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
@@ -52,9 +52,9 @@ pub(super) enum DemandError {
 pub(super) type MasterBacklogs = SortedMap<String, Backlog>;
 
 /// A login node's profile, including a route to its own master if it has one.
-pub(super) fn login_node_profile(home: &Home, machine: &MachineConfig) -> Outcome<Card> {
-    let mut profile = current_card(home, machine.role)?;
-    if machine.role == Role::Master {
+pub(super) fn login_node_profile(home: &LabHome, machine: &MachineConfig) -> LabResult<MemberProfile> {
+    let mut profile = current_profile(home, machine.role)?;
+    if machine.role == MemberRole::Master {
         profile.routes.insert(profile.id(), machine.local_address().to_string());
     }
     Ok(profile)
@@ -69,12 +69,16 @@ pub(super) struct DemandPoller {
 impl DemandPoller {
     pub(super) fn poll(
         &mut self,
-        home: &Home,
+        home: &LabHome,
         machine: &MachineConfig,
         query: &DemandQuery,
-    ) -> Outcome<Result<MasterBacklogs, DemandError>> {
+    ) -> LabResult<Result<MasterBacklogs, DemandError>> {
         let profile = login_node_profile(home, machine)?;
-        let request = Request { about: About::of(home), slurm: Some(json!(query)), ..Request::default() };
+        let request = AdmissionRequest {
+            info: MachineInfo::current(home),
+            slurm: Some(json!(query)),
+            ..AdmissionRequest::default()
+        };
         let mut backlogs = MasterBacklogs::new();
         let mut reason = DemandError::Unreachable;
         self.skip_until.retain(|_, until| *until > Instant::now());
@@ -83,7 +87,7 @@ impl DemandPoller {
                 continue;
             }
             let started_at = Instant::now();
-            match profile.clone().ask(Some(id), &request).map(|answer| answer.slurm) {
+            match profile.clone().request(Some(id), &request).map(|answer| answer.slurm) {
                 Ok(Some(backlog)) => _ = backlogs.insert(id.clone(), serde_json::from_value(backlog)?),
                 Ok(None) => reason = reason.max(DemandError::TooOld),
                 Err(CredentialError::Revoked) => reason = DemandError::Revoked,
@@ -98,16 +102,17 @@ impl DemandPoller {
 }
 
 /// Tells the masters to expect no more workers. Masters that miss the message time out after a while.
-pub(super) fn withdraw(home: &Home, machine: &MachineConfig) {
-    let _: Outcome<_> = DemandPoller::default().poll(home, machine, &DemandQuery::default());
+pub(super) fn withdraw(home: &LabHome, machine: &MachineConfig) {
+    let _: LabResult<_> = DemandPoller::default().poll(home, machine, &DemandQuery::default());
 }
 
 /// Answers the query of the authenticated member with this id. Returns `None` if there is no query or the member may
 /// not add workers.
-pub(crate) fn handle_query(home: &Home, id: &str, body: &Value, controls: &Controls) -> Option<Value> {
+pub(crate) fn handle_query(home: &LabHome, id: &str, body: &Value, controls: &Controls) -> Option<Value> {
     let DemandQuery { first_kind: expected, other_kinds, status, workers } =
         DemandQuery::deserialize(body.get("slurm")?).ok()?;
-    let member = home.load::<Roster>().ok()?.members.remove(id).filter(|member| member.role >= Role::Worker)?;
+    let member =
+        home.load::<LabRoster>().ok()?.members.remove(id).filter(|member| member.role >= MemberRole::Worker)?;
     let expected_workers = [expected].into_iter().chain(other_kinds).take(super::MAX_KINDS).collect();
     let announcement = Announcement { member: member.name, prospects: expected_workers, news: status };
     Some(json!(controls.expect_workers(announcement, workers).unwrap_or_default()))

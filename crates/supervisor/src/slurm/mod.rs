@@ -25,9 +25,9 @@ use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use mutirao_core::Prospect;
-use mutirao_lab::Outcome;
-use mutirao_lab::home::{Home, POLL, Stored};
-use mutirao_lab::roster::Role;
+use mutirao_lab::LabResult;
+use mutirao_lab::home::{LabFile, LabHome, POLL_INTERVAL};
+use mutirao_lab::roster::MemberRole;
 use mutirao_os::PROGRAM;
 use mutirao_slurm::commands::Slurm;
 use mutirao_slurm::options::Options;
@@ -107,13 +107,13 @@ impl AgentState {
     }
 }
 
-impl Stored for AgentState {
+impl LabFile for AgentState {
     const FILE: &str = "allocations.json";
 }
 
 /// The directory that holds the [`AgentState`] and the files of each allocation.
-fn directory(home: &Home) -> Home {
-    Home(home.path("slurm"))
+fn directory(home: &LabHome) -> LabHome {
+    LabHome(home.path("slurm"))
 }
 
 /// The values of `--sbatch`. There is at least one.
@@ -130,7 +130,7 @@ fn current_env() -> impl Iterator<Item = (String, String)> {
 }
 
 impl SlurmSite {
-    fn commands(&self, home: &Home) -> Outcome<Slurm> {
+    fn commands(&self, home: &LabHome) -> LabResult<Slurm> {
         let dir = directory(home);
         dir.create()?;
         Ok(Slurm { name: self.job_name.clone(), dir: dir.0, variables: self.variables.clone() })
@@ -154,7 +154,7 @@ impl SlurmSite {
 /// with Slurm.
 ///
 /// Fails with [`InvalidOptions`] if the user has to correct them.
-pub fn prepare(home: &Home, machine: &mut MachineConfig, is_explicit: bool) -> Outcome<()> {
+pub fn prepare(home: &LabHome, machine: &mut MachineConfig, is_explicit: bool) -> LabResult<()> {
     if machine.max_allocations().is_none() {
         if is_explicit {
             Err(InvalidOptions::SbatchWithoutSlurm)?;
@@ -162,7 +162,7 @@ pub fn prepare(home: &Home, machine: &mut MachineConfig, is_explicit: bool) -> O
         machine.up_options.remove("sbatch");
         return Ok(());
     }
-    if machine.role < Role::Worker {
+    if machine.role < MemberRole::Worker {
         Err(InvalidOptions::OnClient)?;
     }
     let kinds = allocation_kinds(machine).map_err(InvalidOptions::Unparsable)?;
@@ -226,7 +226,7 @@ pub fn requests_signal(machine: &MachineConfig) -> bool {
 
 /// Waits until no worker runs on this login node, and announces its allocations to the masters. Fails if they are too
 /// old to report waiting jobs.
-pub fn announce(home: &Home, machine: &MachineConfig, cli: CliHooks) -> Outcome<()> {
+pub fn announce(home: &LabHome, machine: &MachineConfig, cli: CliHooks) -> LabResult<()> {
     let Some(site) = &machine.slurm else { return Ok(()) };
     if machine.max_allocations().is_none() {
         demand::withdraw(home, machine);
@@ -234,7 +234,7 @@ pub fn announce(home: &Home, machine: &MachineConfig, cli: CliHooks) -> Outcome<
     }
     crate::launch::wait_until_running(home, true);
     while home.is_running("worker") {
-        thread::sleep(POLL / 4);
+        thread::sleep(POLL_INTERVAL / 4);
     }
     // Announce the workers now, so that a job submitted right after `up` is told what it is waiting for.
     let (first_kind, other_kinds) = agent::estimate_workers(home, machine, site, cli)?;
@@ -249,17 +249,17 @@ pub fn announce(home: &Home, machine: &MachineConfig, cli: CliHooks) -> Outcome<
 
 /// Cancels all our allocations, and gives their workers time to return their jobs. No new allocation is requested until
 /// the returned lock is dropped.
-pub(crate) fn release(home: &Home) -> Outcome<Option<File>> {
+pub(crate) fn release(home: &LabHome) -> LabResult<Option<File>> {
     let machine: MachineConfig = home.load()?;
     let Some(site) = &machine.slurm else { return Ok(None) };
-    let lock = home.wait_for(LOCK_NAME)?;
+    let lock = home.wait_for_lock(LOCK_NAME)?;
     cancel_all(home, site)?;
     relay::remove_files(&directory(home));
     demand::withdraw(home, &machine);
     Ok(Some(lock))
 }
 
-fn cancel_all(home: &Home, site: &SlurmSite) -> Outcome<()> {
+fn cancel_all(home: &LabHome, site: &SlurmSite) -> LabResult<()> {
     let dir = directory(home);
     let state = dir.load::<AgentState>();
     if state.as_ref().is_ok_and(|state| state.table.is_empty()) {
@@ -270,7 +270,7 @@ fn cancel_all(home: &Home, site: &SlurmSite) -> Outcome<()> {
     slurm.cancel(&[]).map_err(|why| format!("allocations may be left, because {why}; {hint}"))?;
     let started_at = Instant::now();
     while started_at.elapsed() < CANCEL_TIMEOUT && slurm.list().is_ok_and(|rows| !rows.is_empty()) {
-        thread::sleep(POLL * 5 + started_at.elapsed() / 2);
+        thread::sleep(POLL_INTERVAL * 5 + started_at.elapsed() / 2);
     }
     // Keep the directory itself, because a job may have written its results there.
     state.unwrap_or_default().table.allocations.keys().for_each(|id| allocation::remove_files(&dir, *id));

@@ -7,7 +7,7 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use mutirao_lab::Outcome;
+use mutirao_lab::LabResult;
 use mutirao_slurm::commands::last_words;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::terminal::{MODULES, function_in, is_listed};
@@ -72,7 +72,7 @@ impl EnvModules {
 
     /// Loads the modules in a separate shell, and returns its variables and exported functions. `base` holds the stored
     /// job variables. Fails with the module system's message if a module cannot be loaded.
-    pub(super) fn load(&self, base: &SortedMap<String, String>) -> Outcome<SortedMap<String, String>> {
+    pub(super) fn load(&self, base: &SortedMap<String, String>) -> LabResult<SortedMap<String, String>> {
         if self.loaded.is_empty() && !self.init.is_file() {
             return Ok(SortedMap::new());
         }

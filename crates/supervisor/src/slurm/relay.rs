@@ -9,11 +9,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use mutirao_lab::admission::Request;
-use mutirao_lab::card::{Addresses, Card};
-use mutirao_lab::contacts::About;
-use mutirao_lab::home::{Home, POLL, Stored, host_name};
-use mutirao_lab::{CredentialError, Outcome};
+use mutirao_lab::admission::AdmissionRequest;
+use mutirao_lab::contacts::MachineInfo;
+use mutirao_lab::home::{LabFile, LabHome, POLL_INTERVAL, host_name};
+use mutirao_lab::profile::{MasterAddresses, MemberProfile};
+use mutirao_lab::{CredentialError, LabResult};
 use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 
@@ -41,10 +41,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Default, Serialize, Deserialize)]
 struct RelayAddresses {
     /// The login node's relay addresses for each master.
-    masters: Addresses,
+    masters: MasterAddresses,
 }
 
-impl Stored for RelayAddresses {
+impl LabFile for RelayAddresses {
     const FILE: &str = "relay.json";
 }
 
@@ -54,7 +54,7 @@ pub(crate) struct LoginRelay(SortedMap<String, RelayPort>);
 
 impl LoginRelay {
     /// Opens and closes ports to match the current relay requests. Call it every second.
-    pub(crate) fn step(&mut self, home: &Home) -> Outcome<()> {
+    pub(crate) fn step(&mut self, home: &LabHome) -> LabResult<()> {
         let dir = directory(home);
         let clients = allowed_clients(&dir)?;
         if clients.is_empty() {
@@ -100,13 +100,13 @@ impl LoginRelay {
     }
 }
 
-fn requests(dir: &Home) -> impl Iterator<Item = String> {
+fn requests(dir: &LabHome) -> impl Iterator<Item = String> {
     let names =
         dir.0.read_dir().into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
     names.filter(|name| name.rsplit_once('.').is_some_and(|(_, extension)| extension == REQUEST_EXTENSION))
 }
 
-fn allowed_clients(dir: &Home) -> Outcome<Vec<IpAddr>> {
+fn allowed_clients(dir: &LabHome) -> LabResult<Vec<IpAddr>> {
     let mut clients = Vec::new();
     for name in requests(dir) {
         // The age is `Duration::MAX` if the file server's clock is ahead.
@@ -119,42 +119,54 @@ fn allowed_clients(dir: &Home) -> Outcome<Vec<IpAddr>> {
 }
 
 /// Removes the relay files that do not belong to an allocation.
-pub(super) fn remove_files(dir: &Home) {
+pub(super) fn remove_files(dir: &LabHome) {
     requests(dir).filter(|name| name.starts_with(CLIENT_PREFIX)).for_each(|name| dir.remove(&name));
     dir.remove(RelayAddresses::FILE);
 }
 
 /// The addresses on which this login node is currently relaying connections.
-pub fn addresses(home: &Home) -> Vec<String> {
+pub fn addresses(home: &LabHome) -> Vec<String> {
     directory(home).load::<RelayAddresses>().unwrap_or_default().masters.values().flatten().cloned().collect()
 }
 
 /// Returns the login node's profile with the routes that work from this machine, and whether any of them uses the
 /// relay. `name` names the relay request, and `preferred` is a master's id. Fails if no master answers in time.
-pub(super) fn find_masters(home: &Home, machine: &MachineConfig, name: &str, preferred: &str) -> Outcome<(Card, bool)> {
+pub(super) fn find_masters(
+    home: &LabHome,
+    machine: &MachineConfig,
+    name: &str,
+    preferred: &str,
+) -> LabResult<(MemberProfile, bool)> {
     let started_at = Instant::now();
     let dir = directory(home);
     let file = format!("{name}.{REQUEST_EXTENSION}");
-    let request = Request { about: About::of(home), ..Request::default() };
+    let request = AdmissionRequest { info: MachineInfo::current(home), ..AdmissionRequest::default() };
     loop {
         // Listing the directory also refreshes the NFS cache, so that new files become visible.
         let has_requested = requests(&dir).any(|other| other == file);
         if has_requested {
             request_relay(&dir, &file)?;
         }
-        let relayed =
-            if has_requested { dir.load::<RelayAddresses>().unwrap_or_default().masters } else { Addresses::new() };
+        let relayed = if has_requested {
+            dir.load::<RelayAddresses>().unwrap_or_default().masters
+        } else {
+            MasterAddresses::new()
+        };
         let mut profile = login_node_profile(home, machine)?;
         // All addresses are tried concurrently, and the direct ones get a head start.
         for (id, route) in std::mem::take(&mut profile.routes) {
             profile.masters.entry(id.clone()).or_default().insert(0, route);
-            profile.spare.entry(id.clone()).or_default().extend(relayed.get(&id).cloned().unwrap_or_default());
+            profile
+                .fallback_routes
+                .entry(id.clone())
+                .or_default()
+                .extend(relayed.get(&id).cloned().unwrap_or_default());
         }
-        let mut last_error = CredentialError::Unreached("none is known".to_owned());
+        let mut last_error = CredentialError::Unreachable("none is known".to_owned());
         let candidates = profile.masters.clone();
         for id in candidates.keys() {
             profile.masters.insert(id.clone(), candidates[id].clone());
-            if let Err(error) = profile.ask(Some(id), &request) {
+            if let Err(error) = profile.request(Some(id), &request) {
                 last_error = error;
             }
         }
@@ -171,11 +183,11 @@ pub(super) fn find_masters(home: &Home, machine: &MachineConfig, name: &str, pre
             Err(format!("{} cannot reach a master, directly or through the login node: {last_error}", host_name()))?;
         }
         request_relay(&dir, &file)?;
-        thread::sleep(super::agent::STEP_INTERVAL + POLL);
+        thread::sleep(super::agent::STEP_INTERVAL + POLL_INTERVAL);
     }
 }
 
-fn request_relay(dir: &Home, file: &str) -> Outcome<()> {
+fn request_relay(dir: &LabHome, file: &str) -> LabResult<()> {
     dir.create()?;
     let lines = String::from_iter(interfaces(true).iter().map(|ip| format!("{ip}\n")));
     // Including the hour makes the file change regularly, so that a client's request does not expire.
@@ -183,16 +195,16 @@ fn request_relay(dir: &Home, file: &str) -> Outcome<()> {
 }
 
 /// Routes this process's connections through a tunnel on another login node. Returns false if that node has no tunnel.
-pub fn use_remote_tunnel(home: &Home, machine: &MachineConfig) -> Outcome<bool> {
+pub fn use_remote_tunnel(home: &LabHome, machine: &MachineConfig) -> LabResult<bool> {
     let theirs = login_node_profile(home, machine)?.routes;
     let is_tunnel = |route: &String| route.parse().is_ok_and(|address: mutirao_wire::Address| address.is_loopback());
     if machine.max_allocations().is_none() || !machine.nodes().is_empty() || !theirs.values().any(is_tunnel) {
         return Ok(false);
     }
     let (profile, _) = find_masters(home, machine, &format!("{CLIENT_PREFIX}{}", host_name()), "")?;
-    let mut aliases = mutirao_lab::routes::Aliases::default();
+    let mut aliases = mutirao_lab::routes::MasterAliases::default();
     aliases.add_announced(&profile);
-    aliases.follow(&[Card { routes: theirs, ..profile.clone() }]);
-    mutirao_transport::routes::set(aliases.follow(&[profile]));
+    aliases.update(&[MemberProfile { routes: theirs, ..profile.clone() }]);
+    mutirao_transport::routes::set(aliases.update(&[profile]));
     Ok(true)
 }

@@ -4,28 +4,28 @@
 use std::process::Child;
 use std::thread;
 
-use mutirao_lab::Outcome;
-use mutirao_lab::home::{Home, POLL};
+use mutirao_lab::LabResult;
+use mutirao_lab::home::{LabHome, POLL_INTERVAL};
 
 use crate::machine::MachineConfig;
 use crate::planner::ManagedProcess::Standby;
 use crate::watchdog::SupervisorWatchdog;
 use crate::{CliHooks, SUPERVISOR, launch};
 
-pub(crate) fn start(home: &Home, machine: &MachineConfig, cli: CliHooks) -> Outcome<Child> {
+pub(crate) fn start(home: &LabHome, machine: &MachineConfig, cli: CliHooks) -> LabResult<Child> {
     home.write(&Standby.wanted_file(), "\n")?;
     Ok(launch::background_command(home, machine, cli, true)?.args(["up", "--stand-by"]).arg(&home.0).spawn()?)
 }
 
 /// The standby process's main loop. Fails if another standby is running or a supervisor cannot be started.
-pub fn run(home: &Home, cli: CliHooks) -> Outcome<()> {
-    let _instance_lock = home.claim(Standby.name())?;
+pub fn run(home: &LabHome, cli: CliHooks) -> LabResult<()> {
+    let _instance_lock = home.lock_instance(Standby.name())?;
     let mut watchdog = SupervisorWatchdog::new(Standby);
     while home.path(&Standby.wanted_file()).exists() {
         if watchdog.handle(home.is_running(SUPERVISOR), mutirao_os::now()) {
             launch::detach(home, &home.load()?, cli)?;
         }
-        thread::sleep(POLL * 2);
+        thread::sleep(POLL_INTERVAL * 2);
     }
     Ok(())
 }

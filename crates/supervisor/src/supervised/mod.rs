@@ -13,12 +13,12 @@ use std::fs::File;
 use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
-use mutirao_lab::card::Card;
-use mutirao_lab::contacts::About;
-use mutirao_lab::home::{Home, POLL};
-use mutirao_lab::roster::{Role, Roster};
-use mutirao_lab::watch::{CALM_POLL, Watch};
-use mutirao_lab::{Outcome, admission};
+use mutirao_lab::contacts::MachineInfo;
+use mutirao_lab::home::{LabHome, POLL_INTERVAL};
+use mutirao_lab::profile::MemberProfile;
+use mutirao_lab::roster::{LabRoster, MemberRole};
+use mutirao_lab::watch::{FileWatch, IDLE_POLL_INTERVAL};
+use mutirao_lab::{LabResult, admission};
 use mutirao_loans::slots::Grant;
 use mutirao_runtime::NeighbourLogin;
 use mutirao_runtime::inside::Controls;
@@ -43,9 +43,9 @@ pub(crate) const SUPERVISED_VARIABLE: &str = "MUTIRAO_SUPERVISED";
 const REREAD_INTERVAL: Duration = Duration::from_secs(30);
 
 pub struct SupervisedNode {
-    pub home: Home,
+    pub home: LabHome,
     cli: CliHooks,
-    node: Role,
+    node: MemberRole,
     revision: String,
     /// The member id of the master that this worker was started for, if that master is on another machine.
     home_master: Option<String>,
@@ -63,20 +63,20 @@ pub struct SupervisedNode {
     /// Whether the node has become ready since it started.
     was_ready: bool,
     watchdog: SupervisorWatchdog,
-    directory_watch: Watch,
-    profile_watch: Watch,
+    directory_watch: FileWatch,
+    profile_watch: FileWatch,
 }
 
 impl SupervisedNode {
     /// Takes the node's locks, which the caller must keep until the node exits. Returns `None` if this process was not
     /// started by a supervisor. Fails if such a node is already running.
-    pub fn claim(is_worker: bool, cli: CliHooks) -> Outcome<Option<(SupervisedNode, Vec<File>)>> {
+    pub fn claim(is_worker: bool, cli: CliHooks) -> LabResult<Option<(SupervisedNode, Vec<File>)>> {
         let variable = env::var(SUPERVISED_VARIABLE).unwrap_or_default();
         let Some((revision, dir)) = variable.split_once(' ') else { return Ok(None) };
-        let home = Home(dir.into());
-        let node = if is_worker { Role::Worker } else { Role::Master };
-        let mut locks = Vec::from_iter(is_worker.then(|| home.claim(DRAINABLE_LOCK)).transpose()?);
-        locks.insert(0, home.claim(node.as_str())?);
+        let home = LabHome(dir.into());
+        let node = if is_worker { MemberRole::Worker } else { MemberRole::Master };
+        let mut locks = Vec::from_iter(is_worker.then(|| home.lock_instance(DRAINABLE_LOCK)).transpose()?);
+        locks.insert(0, home.lock_instance(node.as_str())?);
         Ok(Some((
             SupervisedNode {
                 home,
@@ -92,8 +92,8 @@ impl SupervisedNode {
                 tokens: SortedMap::new(),
                 was_ready: false,
                 watchdog: SupervisorWatchdog::new(ManagedProcess::from_role(node)),
-                directory_watch: Watch::of_home(),
-                profile_watch: Watch::new(Duration::ZERO, REREAD_INTERVAL),
+                directory_watch: FileWatch::for_lab_home(),
+                profile_watch: FileWatch::new(Duration::ZERO, REREAD_INTERVAL),
             },
             locks,
         )))
@@ -101,17 +101,17 @@ impl SupervisedNode {
 
     /// Spawns the node's background threads for the lab.
     pub fn start(self, controls: Controls) -> io::Result<()> {
-        if self.node == Role::Master {
+        if self.node == MemberRole::Master {
             let home = self.home.clone();
             let record_contact = presence::serve(home.clone(), &controls)?;
             let node = controls.clone();
             controls.serve_lab(move |request| {
                 let served = Cell::new(None);
-                let on_contact = |id: &str, info: &About| {
+                let on_contact = |id: &str, info: &MachineInfo| {
                     served.set(Some(id.to_owned()));
                     record_contact(id, info);
                 };
-                let mut answer = admission::answer(&home, &request.body, &request.revoked, &on_contact)?;
+                let mut answer = admission::handle_request(&home, &request.body, &request.revoked, &on_contact)?;
                 if let Some(id) = served.take()
                     && let Some(backlog) = crate::slurm::demand::handle_query(&home, &id, &request.body, &node)
                 {
@@ -128,13 +128,14 @@ impl SupervisedNode {
         let mut errors = ErrorFilter::default();
         // If the stored options have changed since this process started, it cannot tell what differs, and simply
         // restarts.
-        let is_own =
-            |machine: &MachineConfig| machine.revision(&self.home, Role::Worker).is_ok_and(|own| own == self.revision);
+        let is_own = |machine: &MachineConfig| {
+            machine.revision(&self.home, MemberRole::Worker).is_ok_and(|own| own == self.revision)
+        };
         let mut reloader = self.home.load().ok().filter(is_own).map(|machine| Reloader::new(machine, self.cli));
         loop {
             let is_waiting = self.watchdog.deadline().is_some() || reloader.as_ref().is_some_and(Reloader::is_waiting);
             if !self.directory_watch.is_due([&self.home.0], Instant::now()) && !is_waiting {
-                thread::sleep(CALM_POLL);
+                thread::sleep(IDLE_POLL_INTERVAL);
                 continue;
             }
             if controls.is_stopping() {
@@ -151,27 +152,27 @@ impl SupervisedNode {
             if self.is_orphaned(controls).unwrap_or(false) {
                 break;
             }
-            if self.node == Role::Master && routes::has_moved_peer(&self.home) {
+            if self.node == MemberRole::Master && routes::has_moved_peer(&self.home) {
                 log::info!("lab: another master has a new address, so this one restarts; its jobs go on");
                 controls.hurry();
                 break;
             }
             thread::sleep(if self.was_ready {
-                POLL
+                POLL_INTERVAL
             } else {
                 startup_poll_interval(mutirao_os::now().since(started_at))
             });
         }
         controls.stop();
         while !self.home.path(SKIP_DRAIN_FILE).exists() {
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
         controls.hurry();
     }
 
     /// Applies the wanted revision if possible, and returns whether the node keeps running. Only a worker has a
     /// `reloader`.
-    fn check_revision(&mut self, reloader: Option<&mut Reloader>, controls: &Controls) -> Outcome<bool> {
+    fn check_revision(&mut self, reloader: Option<&mut Reloader>, controls: &Controls) -> LabResult<bool> {
         let wanted = self.home.read(&ManagedProcess::from_role(self.node).wanted_file())?;
         if wanted == self.revision && !reloader.as_ref().is_some_and(|reloader| reloader.is_waiting()) {
             return Ok(true);
@@ -202,11 +203,11 @@ impl SupervisedNode {
 
     /// Whether this is a worker that needs a restart because its master has left the lab and no other would adopt it.
     /// It first finishes any jobs for another master.
-    fn is_orphaned(&mut self, controls: &Controls) -> Outcome<bool> {
-        if self.node != Role::Worker {
+    fn is_orphaned(&mut self, controls: &Controls) -> LabResult<bool> {
+        if self.node != MemberRole::Worker {
             return Ok(false);
         }
-        let profile: Card = self.home.load()?;
+        let profile: MemberProfile = self.home.load()?;
         if self.home_master.is_none() {
             let first = env::args_os().find_map(|word| Some(word.to_str()?.strip_prefix("--master=")?.to_owned()));
             self.home_master =
@@ -216,7 +217,7 @@ impl SupervisedNode {
             && self.home_master.as_ref().is_some_and(|id| !profile.masters.contains_key(id)))
     }
 
-    fn poll(&mut self, controls: &Controls) -> Outcome<()> {
+    fn poll(&mut self, controls: &Controls) -> LabResult<()> {
         if self.watchdog.handle(self.home.is_running(SUPERVISOR), mutirao_os::now()) {
             log::warn!("lab: the supervisor has ended, and is started again");
             launch::detach(&self.home, &self.home.load()?, self.cli)?;
@@ -224,21 +225,21 @@ impl SupervisedNode {
         let ready = format!("{}.ready", self.node.as_str());
         let is_starting = self.home.read(&ready)? != self.revision;
         if is_starting {
-            self.directory_watch.look_again();
+            self.directory_watch.force_read();
         }
         if is_starting && controls.is_ready() {
-            if self.node == Role::Worker {
+            if self.node == MemberRole::Worker {
                 presence::store_worker_info(&self.home, controls)?;
             }
             self.home.write(&ready, &self.revision)?;
             self.was_ready = true;
         }
-        self.reload_profiles(controls).inspect_err(|_| self.profile_watch.look_again())
+        self.reload_profiles(controls).inspect_err(|_| self.profile_watch.force_read())
     }
 
-    fn reload_profiles(&mut self, controls: &Controls) -> Outcome<()> {
+    fn reload_profiles(&mut self, controls: &Controls) -> LabResult<()> {
         let mut files = ["machine.json", "roster.json", "card.json"].map(|name| self.home.path(name)).to_vec();
-        if self.node == Role::Master {
+        if self.node == MemberRole::Master {
             let neighbours = self.home.path("neighbours").read_dir().into_iter().flatten().flatten();
             files.extend(neighbours.flat_map(|dir| ["card.json", "token"].map(|name| dir.path().join(name))));
         }
@@ -246,18 +247,19 @@ impl SupervisedNode {
             return Ok(());
         }
         self.routes.update(&self.home, self.node, controls)?;
-        if self.node == Role::Master { self.sync_neighbours(controls) } else { Ok(()) }
+        if self.node == MemberRole::Master { self.sync_neighbours(controls) } else { Ok(()) }
     }
 
-    fn sync_neighbours(&mut self, controls: &Controls) -> Outcome<()> {
-        let roster: Roster = self.home.load()?;
+    fn sync_neighbours(&mut self, controls: &Controls) -> LabResult<()> {
+        let roster: LabRoster = self.home.load()?;
         // Revoke the tokens here, because circle pairings can end without any command being run on this machine.
         for (id, member) in &roster.members {
             if member.revoked && member.circle.is_some() && self.revoked.insert(id.clone()) {
                 controls.revoke_token(id.clone());
             }
         }
-        let neighbours = roster.names().filter(|(_, role)| *role == Role::Neighbour).map(|(name, _)| name.to_owned());
+        let neighbours =
+            roster.names().filter(|(_, role)| *role == MemberRole::Neighbour).map(|(name, _)| name.to_owned());
         for name in std::mem::replace(&mut self.neighbours, neighbours.collect()) {
             if !self.neighbours.contains(&name) {
                 controls.revoke_neighbour(name);
@@ -266,9 +268,9 @@ impl SupervisedNode {
         // Both labs may use the same private addresses. The addresses of this lab's own masters take precedence.
         let own = roster.masters();
         let mut wanted = SortedMap::new();
-        for (fingerprint, inviter) in roster.inviters.iter().filter(|(_, inviter)| inviter.card.is_some()) {
-            let theirs = self.home.of_neighbour(fingerprint);
-            let profile = self.routes.aliases.as_first_reached(theirs.load()?);
+        for (fingerprint, inviter) in roster.inviters.iter().filter(|(_, inviter)| inviter.profile.is_some()) {
+            let theirs = self.home.neighbour_dir(fingerprint);
+            let profile = self.routes.aliases.with_original_routes(theirs.load()?);
             for address in profile.addresses("").iter().filter(|_| theirs.path("token").exists()) {
                 let is_reached = profile.routes.values().any(|route| route == address);
                 let is_taken = own.values().flatten().any(|it| it == address) || wanted.contains_key(&address.parse()?);
@@ -277,7 +279,7 @@ impl SupervisedNode {
                 }
             }
         }
-        let own_addresses = own.get(&self.home.load::<Card>()?.id()).cloned().unwrap_or_default();
+        let own_addresses = own.get(&self.home.load::<MemberProfile>()?.id()).cloned().unwrap_or_default();
         let last_routes =
             wanted.keys().map(|it| (it.clone(), (mutirao_transport::routes::to(it), own_addresses.clone()))).collect();
         let before = std::mem::replace(&mut self.last_routes, last_routes);
@@ -312,8 +314,8 @@ impl SupervisedNode {
         controls: &Controls,
         address: Address,
         (grant, fingerprint): (Grant, String),
-    ) -> Outcome<()> {
-        let theirs = self.home.of_neighbour(&fingerprint);
+    ) -> LabResult<()> {
+        let theirs = self.home.neighbour_dir(&fingerprint);
         let (token, _) = TokenFile::read(&theirs.path("token"))?;
         let token = TokenFile::without_thread(token, Some(theirs.path("token")));
         let login = NeighbourLogin {

@@ -4,50 +4,52 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mutirao_dashboard::{Attendance, LabMember, LabRole};
-use mutirao_lab::card::Card;
 use mutirao_lab::circles::{self, PairState};
-use mutirao_lab::contacts::{About, Contacts, VERSION};
-use mutirao_lab::home::Home;
-use mutirao_lab::roster::{Role, Roster};
-use mutirao_lab::{Outcome, now};
+use mutirao_lab::contacts::{Contacts, MachineInfo, VERSION};
+use mutirao_lab::home::LabHome;
+use mutirao_lab::profile::MemberProfile;
+use mutirao_lab::roster::{LabRoster, MemberRole};
+use mutirao_lab::{LabResult, now};
 use mutirao_runtime::inside::Controls;
 use mutirao_sorted::Order;
 
 /// Registers the handler with a master. Returns a function that records a contact with the member of a given id.
-pub(super) fn serve(home: Home, controls: &Controls) -> io::Result<impl Fn(&str, &About) + Send + use<>> {
+pub(super) fn serve(home: LabHome, controls: &Controls) -> io::Result<impl Fn(&str, &MachineInfo) + Send + use<>> {
     // If the file is damaged, only the contact times are lost.
     let mut stored: Contacts = home.load().unwrap_or_default();
     let shared = Arc::new(Mutex::new(stored.clone()));
     let recorded = Arc::clone(&shared);
     controls.serve_attendance(move || {
         let contacts = shared.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        if contacts.is_worth_storing(&stored, now()) && home.save(&contacts).is_ok() {
+        if contacts.needs_saving(&stored, now()) && home.save(&contacts).is_ok() {
             stored = contacts.clone();
         }
         // Errors are ignored here, because the thread that watches the roster logs them.
         Attendance { now: now(), version: VERSION.to_owned(), members: members(&home, contacts).unwrap_or_default() }
     })?;
-    Ok(move |id: &str, info: &About| recorded.lock().unwrap_or_else(PoisonError::into_inner).note(id, info, now()))
+    Ok(move |id: &str, info: &MachineInfo| {
+        recorded.lock().unwrap_or_else(PoisonError::into_inner).record(id, info, now())
+    })
 }
 
 /// Stores the id and version of this machine's worker, to be sent with the next request to each master.
-pub(super) fn store_worker_info(home: &Home, controls: &Controls) -> Outcome<()> {
+pub(super) fn store_worker_info(home: &LabHome, controls: &Controls) -> LabResult<()> {
     let worker = controls.server_id().map(|id| id.to_string()).unwrap_or_default();
-    home.save(&About { version: VERSION.to_owned(), worker, ..About::default() })
+    home.save(&MachineInfo { version: VERSION.to_owned(), worker, ..MachineInfo::default() })
 }
 
-fn members(home: &Home, mut contacts: Contacts) -> Outcome<Vec<LabMember>> {
-    let roster: Roster = home.load()?;
-    contacts.note(&home.load::<Card>()?.id(), &About::of(home), now());
+fn members(home: &LabHome, mut contacts: Contacts) -> LabResult<Vec<LabMember>> {
+    let roster: LabRoster = home.load()?;
+    contacts.record(&home.load::<MemberProfile>()?.id(), &MachineInfo::current(home), now());
     let mut all = Vec::new();
     for (id, member) in roster.members {
-        let (seen, info) = contacts.members.remove(&id).map(|contact| (contact.time, contact.about)).unzip();
-        let About { version, worker, has_ended, slurm, trouble } = info.unwrap_or_default();
+        let (seen, info) = contacts.members.remove(&id).map(|contact| (contact.time, contact.info)).unzip();
+        let MachineInfo { version, worker, has_ended, slurm, slurm_error } = info.unwrap_or_default();
         let role = match member.role {
-            Role::Master => LabRole::Master,
-            Role::Worker => LabRole::Worker,
-            Role::Client => LabRole::Client,
-            Role::Neighbour => LabRole::Neighbour,
+            MemberRole::Master => LabRole::Master,
+            MemberRole::Worker => LabRole::Worker,
+            MemberRole::Client => LabRole::Client,
+            MemberRole::Neighbour => LabRole::Neighbour,
         };
         all.push(LabMember {
             name: member.name,
@@ -55,15 +57,15 @@ fn members(home: &Home, mut contacts: Contacts) -> Outcome<Vec<LabMember>> {
             circle: member.circle,
             worker,
             slurm,
-            trouble,
+            trouble: slurm_error,
             seen,
             version,
             absent: false,
             has_ended: member.revoked || has_ended,
         });
     }
-    for (fingerprint, inviter) in roster.inviters.into_iter().filter(|(_, inviter)| inviter.card.is_some()) {
-        let seen = home.of_neighbour(&fingerprint).read("answered")?.parse().ok();
+    for (fingerprint, inviter) in roster.inviters.into_iter().filter(|(_, inviter)| inviter.profile.is_some()) {
+        let seen = home.neighbour_dir(&fingerprint).read("answered")?.parse().ok();
         all.push(LabMember {
             name: inviter.name,
             role: LabRole::Neighbour,
@@ -75,7 +77,9 @@ fn members(home: &Home, mut contacts: Contacts) -> Outcome<Vec<LabMember>> {
     for circle in circles::overview(home)? {
         // A circle member is only in the roster once the two labs have made contact.
         for member in circle.members {
-            if member.neighbour.is_none() && matches!(member.state, PairState::Unreached | PairState::NoPort) {
+            if member.neighbour.is_none()
+                && matches!(member.state, PairState::Unreached | PairState::MutuallyUnreachable)
+            {
                 let circle = Some(circle.name.clone());
                 all.push(LabMember { name: member.name, role: LabRole::Neighbour, circle, ..LabMember::default() });
             }

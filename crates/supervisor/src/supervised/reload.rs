@@ -3,9 +3,9 @@
 //! The lending policy and limits are applied in the running process. Everything else needs a [`PendingRestart`].
 
 use mutirao_builders::setup::add_capabilities;
-use mutirao_lab::Outcome;
-use mutirao_lab::home::Home;
-use mutirao_lab::roster::Role;
+use mutirao_lab::LabResult;
+use mutirao_lab::home::LabHome;
+use mutirao_lab::roster::MemberRole;
 use mutirao_runtime::inside::{Controls, Reload};
 
 use super::restart::{LIFETIME_OPTIONS, PendingRestart, changes, options_differ, with_reloadable_options};
@@ -38,7 +38,7 @@ impl Reloader {
     }
 
     /// Takes the next step towards the `wanted` revision.
-    pub(super) fn advance(&mut self, home: &Home, wanted: &str, controls: &Controls) -> Outcome<ReloadProgress> {
+    pub(super) fn advance(&mut self, home: &LabHome, wanted: &str, controls: &Controls) -> LabResult<ReloadProgress> {
         if self.restart.as_ref().is_none_or(|(revision, _)| revision != wanted) {
             let machine: MachineConfig = home.load()?;
             let held = match self.apply(home, &machine, controls) {
@@ -59,18 +59,20 @@ impl Reloader {
         controls.set_closed(!restart.accepts_jobs(&controls.held_attempts()));
         // Read the attempts again, because a job may have arrived just before the worker stopped accepting new ones.
         match restart.wait_reason(&controls.held_attempts()) {
-            Some(text) => waiting::write_reason(home, Role::Worker, wanted, &text).map(|()| ReloadProgress::Waiting),
+            Some(text) => {
+                waiting::write_reason(home, MemberRole::Worker, wanted, &text).map(|()| ReloadProgress::Waiting)
+            }
             None => Ok(ReloadProgress::MayRestart),
         }
     }
 
     /// Applies the lending policy and limits of `machine`.
-    fn apply(&mut self, home: &Home, machine: &MachineConfig, controls: &Controls) -> Outcome<()> {
+    fn apply(&mut self, home: &LabHome, machine: &MachineConfig, controls: &Controls) -> LabResult<()> {
         let next = with_reloadable_options(&self.in_use, machine);
         if next == self.in_use {
             return Ok(());
         }
-        let WorkerOptions { mut setup, lifetime } = (self.cli.parse_worker)(next.arguments(home, Role::Worker)?)?;
+        let WorkerOptions { mut setup, lifetime } = (self.cli.parse_worker)(next.arguments(home, MemberRole::Worker)?)?;
         if setup.services.allow_exec {
             add_capabilities(&mut setup.protocols.stock, &setup.services.services);
         }

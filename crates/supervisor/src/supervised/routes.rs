@@ -2,12 +2,12 @@
 
 use std::env;
 
-use mutirao_lab::Outcome;
-use mutirao_lab::card::Card;
-use mutirao_lab::home::Home;
-use mutirao_lab::renewal::current_card;
-use mutirao_lab::roster::{Role, Roster};
-use mutirao_lab::routes::Aliases;
+use mutirao_lab::LabResult;
+use mutirao_lab::home::LabHome;
+use mutirao_lab::profile::MemberProfile;
+use mutirao_lab::renewal::current_profile;
+use mutirao_lab::roster::{LabRoster, MemberRole};
+use mutirao_lab::routes::MasterAliases;
 use mutirao_runtime::inside::Controls;
 use mutirao_wire::Address;
 
@@ -15,9 +15,9 @@ use crate::machine::MachineConfig;
 
 /// Whether this master was started with a peer address that the peer no longer uses. It reaches the peer on the new
 /// route, but would keep redirecting clients to the old address.
-pub(super) fn has_moved_peer(home: &Home) -> bool {
+pub(super) fn has_moved_peer(home: &LabHome) -> bool {
     let is_withdrawn = |peer: &Address| {
-        current_card(home, Role::Master)
+        current_profile(home, MemberRole::Master)
             .is_ok_and(|profile| !profile.masters.values().flatten().any(|announced| *announced == peer.to_string()))
     };
     env::args_os()
@@ -28,7 +28,7 @@ pub(super) fn has_moved_peer(home: &Home) -> bool {
 /// The masters and routes that have been passed to the running node.
 #[derive(Clone, Default)]
 pub(super) struct NodeRoutes {
-    pub(super) aliases: Aliases,
+    pub(super) aliases: MasterAliases,
     masters: Vec<Address>,
     /// The route to the master whose jobs the worker was running when it was last connected.
     busy_for: Option<String>,
@@ -36,33 +36,33 @@ pub(super) struct NodeRoutes {
 
 impl NodeRoutes {
     /// Whether the worker is running jobs for one of the masters in this profile.
-    pub(super) fn is_busy_for(&mut self, profile: &Card, controls: &Controls) -> bool {
+    pub(super) fn is_busy_for(&mut self, profile: &MemberProfile, controls: &Controls) -> bool {
         if let Some((master, jobs)) = controls.serving() {
             self.busy_for = (jobs > 0).then(|| mutirao_transport::routes::to(&master).to_string());
         }
-        let mut known = profile.routes.values().chain(profile.spare.values().flatten());
+        let mut known = profile.routes.values().chain(profile.fallback_routes.values().flatten());
         known.any(|route| Some(route) == self.busy_for.as_ref())
     }
 
     /// Updates the node's routes from the stored profiles, without interrupting connections or jobs.
-    pub(super) fn update(&mut self, home: &Home, node: Role, controls: &Controls) -> Outcome<()> {
+    pub(super) fn update(&mut self, home: &LabHome, node: MemberRole, controls: &Controls) -> LabResult<()> {
         let machine: MachineConfig = home.load()?;
-        let mut own = current_card(home, machine.role)?;
-        if machine.role == Role::Master {
+        let mut own = current_profile(home, machine.role)?;
+        if machine.role == MemberRole::Master {
             own.routes.insert(own.id(), machine.local_address().to_string());
         }
         let mut profiles = vec![own.clone()];
-        if node == Role::Worker {
+        if node == MemberRole::Worker {
             // Masters redirect a worker to each other's announced addresses, which it may not be able to reach.
             self.aliases.add_announced(&own);
         } else {
             // Without aliases, the master would mistake a neighbour's new address for a different neighbour.
-            for lab in home.load::<Roster>()?.inviters.keys() {
-                profiles.push(home.of_neighbour(lab).load()?);
+            for lab in home.load::<LabRoster>()?.inviters.keys() {
+                profiles.push(home.neighbour_dir(lab).load()?);
             }
         }
-        mutirao_transport::routes::set(self.aliases.follow(&profiles));
-        for route in self.aliases.as_first_reached(own).routes.values() {
+        mutirao_transport::routes::set(self.aliases.update(&profiles));
+        for route in self.aliases.with_original_routes(own).routes.values() {
             let address: Address = route.parse()?;
             if !self.masters.contains(&address) {
                 controls.add_master(address.clone());
