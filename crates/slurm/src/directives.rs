@@ -1,49 +1,58 @@
-//! Translates the `#SBATCH` lines of a submitted script into a command of this program. The result is only shown.
+//! Translates the `#SBATCH` directives of a submitted script into an equivalent `node` command. The command is only
+//! suggested to the user, never run.
 
 use mutirao_wire::shell::shell_word;
 
-use crate::options::{Options, bytes};
+use crate::options::{SbatchOptions, parse_size};
 
-/// The variable that every translated command sets. A job that has it needs no second translation.
+/// An environment variable that every suggested command sets. If a job has it, its directives have already been
+/// translated.
 pub const JOB_NAME: &str = "SLURM_JOB_NAME";
 
-/// The long and short names of the options that choose an allocation, and so belong to `node up --sbatch`.
-const OF_ALLOCATION: [(&str, &str); 5] =
+/// The long and short names of the options that select an allocation, and therefore belong in `node up --sbatch`.
+const ALLOCATION_OPTIONS: [(&str, &str); 5] =
     [("partition", "-p"), ("account", "-A"), ("qos", "-q"), ("constraint", "-C"), ("reservation", "")];
 
-/// A script that has `#SBATCH` lines.
-pub struct Directives {
+/// A script with its parsed `#SBATCH` directives.
+pub struct SbatchDirectives {
     pub file: String,
-    options: Options,
+    options: SbatchOptions,
     script: String,
 }
 
-impl Directives {
-    /// `None` if the script has no such lines.
-    pub fn of(file: &str, script: &str) -> Option<Directives> {
-        Some(Directives { options: Options::of_script(script)?, file: file.to_owned(), script: script.to_owned() })
+impl SbatchDirectives {
+    /// Returns `None` if the script has no `#SBATCH` lines.
+    pub fn parse(file: &str, script: &str) -> Option<SbatchDirectives> {
+        Some(SbatchDirectives {
+            options: SbatchOptions::from_script(script)?,
+            file: file.to_owned(),
+            script: script.to_owned(),
+        })
     }
 
-    /// What to type instead. `line` is the shell line that runs the script, or `None` if each job has its own.
+    /// Suggests the equivalent command. `line` is the shell line that runs the script, or `None` if each job has its
+    /// own.
     pub fn advice(&self, line: Option<&str>) -> String {
         let options = self.job_options().join(" ");
         let mut advice = match (line, self.options.value("array", "-a")) {
             (None, _) => format!("The equivalent command is:\n  node each {options} COMMAND ::: INPUTS"),
             (Some(line), None) => {
-                let line = shell_word(&self.redirected(line, "0"));
+                let line = shell_word(&self.with_redirections(line, "0"));
                 format!("The equivalent command is:\n  node submit --workdir \"$PWD\" {options} --shell sh -- {line}")
             }
             (Some(line), Some(array)) => {
-                let (ranges, at_once) = array.split_once('%').unwrap_or((array, ""));
-                let line = shell_word(&format!("export SLURM_ARRAY_TASK_ID={{}}; {}", self.redirected(line, "{}")));
-                let (more, inputs) = self.array(ranges, at_once).unwrap_or((String::new(), "INDICES".to_owned()));
+                let (ranges, max_parallel) = array.split_once('%').unwrap_or((array, ""));
+                let line =
+                    shell_word(&format!("export SLURM_ARRAY_TASK_ID={{}}; {}", self.with_redirections(line, "{}")));
+                let (more, inputs) =
+                    self.translate_array(ranges, max_parallel).unwrap_or((String::new(), "INDICES".to_owned()));
                 format!("The equivalent command is:\n  node each {options}{more} {line} ::: {inputs}")
             }
         };
         let given = |(long, short): &(&str, &str)| Some(format!("--{long}={}", self.options.value(long, short)?));
-        let of_allocation = Vec::from_iter(OF_ALLOCATION.iter().filter_map(given)).join(" ");
-        if !of_allocation.is_empty() {
-            advice += &format!("\nAdd {of_allocation} to `node up --sbatch`.");
+        let allocation_options = Vec::from_iter(ALLOCATION_OPTIONS.iter().filter_map(given)).join(" ");
+        if !allocation_options.is_empty() {
+            advice += &format!("\nAdd {allocation_options} to `node up --sbatch`.");
         }
         if self.options.value("nodes", "-N").is_some_and(|count| count.split('-').next() != Some("1")) {
             advice += "\nA job runs on one machine, so --nodes has no equivalent.";
@@ -62,7 +71,8 @@ impl Directives {
         let options = &self.options;
         let per_task = options.value("cpus-per-task", "-c").and_then(|count| count.parse::<u32>().ok());
         let slots = per_task.unwrap_or(1).saturating_mul(options.tasks().unwrap_or(1));
-        let memory = options.memory().or_else(|| bytes(options.value("mem-per-cpu", "")?)?.checked_mul(slots.into()));
+        let memory =
+            options.memory().or_else(|| parse_size(options.value("mem-per-cpu", "")?)?.checked_mul(slots.into()));
         let words = [
             (options.value("export", "") != Some("NONE")).then(|| "--inherit-env".to_owned()),
             (slots > 1).then(|| format!("--slots {slots}")),
@@ -71,7 +81,7 @@ impl Directives {
             options.gpus().filter(|count| *count > 0).map(|count| format!("--needs gpu={count}")),
             Some(format!("--env {JOB_NAME}={}", shell_word(self.name()))),
             options.tasks().map(|tasks| format!("--env SLURM_NTASKS={tasks}")),
-            // The job may also run on a worker outside Slurm, which would not set these.
+            // Set these variables explicitly, because the job may also run on a worker outside Slurm.
             per_task.map(|count| format!("--env SLURM_CPUS_PER_TASK={count}")),
             self.script.contains("SLURM_SUBMIT_DIR").then(|| "--env SLURM_SUBMIT_DIR=\"$PWD\"".to_owned()),
         ];
@@ -79,8 +89,9 @@ impl Directives {
         words.into_iter().flatten().chain(exported.map(|entry| format!("--env {}", shell_word(entry)))).collect()
     }
 
-    /// Further options and the inputs for a list such as `1-9:2,20`. `None` if it is malformed.
-    fn array(&self, ranges: &str, at_once: &str) -> Option<(String, String)> {
+    /// Translates an `--array` list such as `1-9:2,20` into extra options and inputs. Returns `None` if it is
+    /// malformed.
+    fn translate_array(&self, ranges: &str, max_parallel: &str) -> Option<(String, String)> {
         let mut inputs = Vec::new();
         let mut ends = Vec::new();
         let mut count = 0;
@@ -97,7 +108,7 @@ impl Directives {
                 _ => format!("$(seq {first} {step} {last})"),
             });
         }
-        let mut more = at_once.parse::<u32>().map(|count| format!(" --jobs {count}")).unwrap_or_default();
+        let mut more = max_parallel.parse::<u32>().map(|count| format!(" --jobs {count}")).unwrap_or_default();
         for (name, value) in [
             ("SLURM_ARRAY_TASK_COUNT", count.to_string()),
             ("SLURM_ARRAY_TASK_MIN", ends.iter().min()?.to_string()),
@@ -111,22 +122,23 @@ impl Directives {
         Some((more, inputs.join(" ")))
     }
 
-    /// The line with the redirections of `--output` and `--error`. `index` stands for the index in the array.
-    fn redirected(&self, line: &str, index: &str) -> String {
+    /// Appends the redirections for `--output` and `--error` to a shell line. `index` is substituted for the array
+    /// index.
+    fn with_redirections(&self, line: &str, index: &str) -> String {
         let literal = |text: &str| if text.is_empty() { String::new() } else { shell_word(text) };
         let path = |pattern: &str| {
             let mut parts = pattern.split('%');
             let mut path = literal(parts.next().unwrap_or_default());
             for part in parts {
-                let mut letters = part.trim_start_matches(|letter: char| letter.is_ascii_digit()).chars();
-                path += &match letters.next() {
+                let mut chars = part.trim_start_matches(|letter: char| letter.is_ascii_digit()).chars();
+                path += &match chars.next() {
                     Some('a') => index.to_owned(),
                     Some('x') => literal(self.name()),
                     Some('u') => "\"$USER\"".to_owned(),
                     Some('N') => "$(hostname -s)".to_owned(),
                     _ => "\"$JOB_ID\"".to_owned(),
                 };
-                path += &literal(letters.as_str());
+                path += &literal(chars.as_str());
             }
             path
         };
@@ -145,7 +157,7 @@ mod tests {
 
     fn advice(header: &str) -> Option<String> {
         let script = format!("#!/bin/sh\n\n{header}\necho $SLURM_ARRAY_TASK_COUNT\n#SBATCH --mem=9T");
-        Some(Directives::of("jobs/a.sh", &script)?.advice(Some("sh a.sh")))
+        Some(SbatchDirectives::parse("jobs/a.sh", &script)?.advice(Some("sh a.sh")))
     }
 
     #[test]

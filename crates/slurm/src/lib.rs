@@ -1,5 +1,5 @@
-//! When a login node asks Slurm for allocations, and how. The crate `supervisor` connects this with a lab, and
-//! `docs/slurm.md` is the manual. Errors are sentences for the user.
+//! Decides when a login node requests Slurm allocations, and runs Slurm's commands. The `supervisor` crate connects
+//! this to a lab, and `docs/slurm.md` is the manual. Errors are messages for the user.
 
 pub mod commands;
 pub mod directives;

@@ -1,46 +1,47 @@
-//! Reads the value of `--sbatch`. It refuses what would break "one allocation, one worker", and finds out what it can
-//! about the size of an allocation. Slurm judges all the rest.
+//! Parses the value of `--sbatch`. It rejects options that would break the rule of one worker per allocation, and
+//! infers the size of an allocation where possible. Slurm validates everything else.
 
 use std::time::Duration;
 
-const ONE_WORKER: &str = "an allocation is one worker on one node, and --slurm says how many there may be";
-const OWN_FILES: &str = "allocations keep their output in the directory of the lab, where `node doctor` reads it";
-const OWN_START: &str = "mutirao starts, follows and replaces the allocations itself";
+const SINGLE_WORKER_REASON: &str = "an allocation is one worker on one node, and --slurm says how many there may be";
+const MANAGED_FILES_REASON: &str =
+    "allocations keep their output in the directory of the lab, where `node doctor` reads it";
+const MANAGED_START_REASON: &str = "mutirao starts, follows and replaces the allocations itself";
 
-/// Long and short names, each with the reason.
-const REFUSED: [(&str, &str, &str); 13] = [
-    ("array", "-a", ONE_WORKER),
+/// The rejected options: long name, short name and reason.
+const REJECTED_OPTIONS: [(&str, &str, &str); 13] = [
+    ("array", "-a", SINGLE_WORKER_REASON),
     ("job-name", "-J", "the name tells these allocations from your other jobs; use --comment"),
-    ("output", "-o", OWN_FILES),
-    ("error", "-e", OWN_FILES),
-    ("chdir", "-D", OWN_FILES),
-    ("wrap", "", OWN_START),
-    ("wait", "-W", OWN_START),
-    ("quiet", "-Q", OWN_START),
-    ("requeue", "", OWN_START),
-    ("test-only", "", OWN_START),
-    ("help", "-h", OWN_START),
-    ("usage", "", OWN_START),
-    ("version", "-V", OWN_START),
+    ("output", "-o", MANAGED_FILES_REASON),
+    ("error", "-e", MANAGED_FILES_REASON),
+    ("chdir", "-D", MANAGED_FILES_REASON),
+    ("wrap", "", MANAGED_START_REASON),
+    ("wait", "-W", MANAGED_START_REASON),
+    ("quiet", "-Q", MANAGED_START_REASON),
+    ("requeue", "", MANAGED_START_REASON),
+    ("test-only", "", MANAGED_START_REASON),
+    ("help", "-h", MANAGED_START_REASON),
+    ("usage", "", MANAGED_START_REASON),
+    ("version", "-V", MANAGED_START_REASON),
 ];
 
-/// The words of `--sbatch`.
+/// A list of `sbatch` arguments, as given in `--sbatch`.
 #[derive(Clone, Debug, Default)]
-pub struct Options(pub(crate) Vec<String>);
+pub struct SbatchOptions(pub(crate) Vec<String>);
 
-impl Options {
-    /// Splits the text as a shell does. Fails if a quote is open or an option is refused.
-    pub fn parse(text: &str) -> Result<Options, String> {
-        let options = Options(shlex::split(text).ok_or("a quote is not closed")?);
-        for (long, short, reason) in REFUSED {
-            // sbatch also takes the beginning of a name.
+impl SbatchOptions {
+    /// Splits `text` using shell quoting rules. Fails on an unclosed quote or a disallowed option.
+    pub fn parse(text: &str) -> Result<SbatchOptions, String> {
+        let options = SbatchOptions(shlex::split(text).ok_or("a quote is not closed")?);
+        for (long, short, reason) in REJECTED_OPTIONS {
+            // sbatch also accepts abbreviated option names.
             if (2..=long.len()).any(|length| options.value(&long[..length], short).is_some()) {
                 return Err(format!("leave out --{long}: {reason}"));
             }
         }
         let has_more_nodes = options.value("nodes", "-N").is_some_and(|count| !["1", "1-1"].contains(&count));
         if has_more_nodes || options.0.iter().any(|word| word == ":") {
-            return Err(format!("expected --nodes=1: {ONE_WORKER}"));
+            return Err(format!("expected --nodes=1: {SINGLE_WORKER_REASON}"));
         }
         if options.cluster().is_some_and(|name| name.contains(',') || name == "all") {
             return Err("expected only one name in --clusters".to_owned());
@@ -48,14 +49,14 @@ impl Options {
         Ok(options)
     }
 
-    /// The options in the `#SBATCH` lines of a script. Like `sbatch`, it stops at the first command.
-    pub fn of_script(script: &str) -> Option<Options> {
+    /// Parses the `#SBATCH` lines of a script. Like `sbatch`, it stops at the first command.
+    pub fn from_script(script: &str) -> Option<SbatchOptions> {
         let header = script.lines().take_while(|line| line.trim().is_empty() || line.trim_start().starts_with('#'));
         let words = Vec::from_iter(header.filter_map(|line| shlex::split(line.strip_prefix("#SBATCH")?)).flatten());
-        (!words.is_empty()).then_some(Options(words))
+        (!words.is_empty()).then_some(SbatchOptions(words))
     }
 
-    /// The last value of an option. `short` is empty if it has no such name.
+    /// The last value of an option. `short` is empty if the option has no short form.
     pub fn value(&self, long: &str, short: &str) -> Option<&str> {
         self.0.iter().enumerate().rev().find_map(|(index, word)| {
             let next = self.0.get(index + 1).map_or("", String::as_str);
@@ -68,12 +69,12 @@ impl Options {
         })
     }
 
-    /// The cluster, unless it is that of the login node.
+    /// The cluster selected by the options. `None` means the login node's own.
     pub fn cluster(&self) -> Option<&str> {
         self.value("clusters", "-M").or(self.value("cluster", ""))
     }
 
-    /// The cores of an allocation, if the options settle that.
+    /// The number of cores in an allocation, if the options determine it.
     pub fn cores(&self) -> Option<u32> {
         if self.value("exclusive", "").or(self.value("mincpus", "")).is_some() {
             return None;
@@ -85,42 +86,43 @@ impl Options {
         self.value("ntasks", "-n").or(self.value("ntasks-per-node", ""))?.parse().ok()
     }
 
-    /// How many GPUs it asks for, if the options say so.
+    /// The number of GPUs requested, if the options specify it.
     pub fn gpus(&self) -> Option<u32> {
         let count = |text: &str| text.rsplit(':').next().and_then(|last| last.parse().ok()).unwrap_or(1u32);
         let resource = self.value("gres", "").and_then(|list| list.split(',').find(|entry| entry.starts_with("gpu")));
-        let of_node = self.value("gpus", "-G").or(self.value("gpus-per-node", "")).or(resource).map(count);
-        of_node.or_else(|| count(self.value("gpus-per-task", "")?).checked_mul(self.tasks().unwrap_or(1)))
+        let per_node = self.value("gpus", "-G").or(self.value("gpus-per-node", "")).or(resource).map(count);
+        per_node.or_else(|| count(self.value("gpus-per-task", "")?).checked_mul(self.tasks().unwrap_or(1)))
     }
 
-    /// Its memory in bytes, if the options settle that.
+    /// The memory of an allocation in bytes, if the options determine it.
     pub fn memory(&self) -> Option<u64> {
         match self.value("mem", "") {
-            Some(size) => bytes(size),
-            None => bytes(self.value("mem-per-cpu", "")?)?.checked_mul(self.cores()?.into()),
+            Some(size) => parse_size(size),
+            None => parse_size(self.value("mem-per-cpu", "")?)?.checked_mul(self.cores()?.into()),
         }
     }
 
-    /// Whether it may have GPUs.
+    /// Whether an allocation may have GPUs.
     pub fn may_have_gpus(&self) -> bool {
         self.0.iter().any(|word| word.contains("gpu")) || self.value("exclusive", "-G").is_some()
     }
 
-    /// Its time limit, if the options have one.
+    /// The time limit of an allocation, if the options set one.
     pub fn time(&self) -> Option<Duration> {
-        time_limit(self.value("time", "-t")?)
+        parse_time_limit(self.value("time", "-t")?)
     }
 }
 
-/// `None` also for 0, which means all memory of the node.
-pub(crate) fn bytes(size: &str) -> Option<u64> {
+/// Parses a memory size. Also returns `None` for 0, which means all of the node's memory.
+pub(crate) fn parse_size(size: &str) -> Option<u64> {
     let digits = size.trim_end_matches(char::is_alphabetic);
     let unit = size[digits.len()..].chars().next().unwrap_or('M').to_ascii_uppercase();
     digits.parse::<u64>().ok()?.checked_mul(1024 << (10 * "KMGT".find(unit)?)).filter(|bytes| *bytes > 0)
 }
 
-/// Reads a time limit in any of Slurm's forms, and rounds it up to minutes as Slurm does. `None` if there is no limit.
-pub(crate) fn time_limit(text: &str) -> Option<Duration> {
+/// Parses a time limit in any of Slurm's formats, rounding up to whole minutes as Slurm does. Returns `None` if there
+/// is no limit.
+pub(crate) fn parse_time_limit(text: &str) -> Option<Duration> {
     let units: &[u64] = match (text.contains('-'), text.matches(':').count()) {
         (true, _) => &[86_400, 3600, 60, 1],
         (false, 2) => &[3600, 60, 1],
@@ -145,7 +147,7 @@ mod tests {
             ("--mem=2gb --time=1:30 --export=NONE", None, Some(2048), Some(2)),
             ("--time=UNLIMITED", None, None, None),
         ] {
-            let options = Options::parse(text).unwrap();
+            let options = SbatchOptions::parse(text).unwrap();
             assert_eq!(options.cores(), cores, "{text}");
             assert_eq!(options.memory().map(|bytes| bytes >> 20), megabytes, "{text}");
             assert_eq!(options.time().map(|time| time.as_secs() / 60), minutes, "{text}");
@@ -156,7 +158,7 @@ mod tests {
     fn options_that_would_hide_or_multiply_allocations_are_refused() {
         for text in ["-N2", "--nodes 1-4", "--arr=1-9", "-a 1-2", "-Jx", "--output=x", "-W", "-c1 : -c2", "-M a,b", "'"]
         {
-            assert!(Options::parse(text).is_err(), "{text}");
+            assert!(SbatchOptions::parse(text).is_err(), "{text}");
         }
     }
 }

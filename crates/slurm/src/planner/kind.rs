@@ -1,45 +1,45 @@
-//! What the planner knows about one kind of allocation: how many are needed, and whether requests are paused.
+//! The planner's state for one kind of allocation: how many are needed, and whether requests are paused.
 
 use std::time::Duration;
 
 use mutirao_wire::time::{Backoff, Time};
 
-pub(super) const PAUSES: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_secs(30 * 60));
+pub(super) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_secs(30 * 60));
 
-/// After this many allocations have run none of the waiting jobs, no more are requested until new jobs arrive.
+/// Once this many allocations have stayed idle despite waiting jobs, no more are requested until new jobs arrive.
 pub(super) const MAX_UNUSED: usize = 2;
 
-/// The waiting jobs for which a kind is the first that fits.
+/// The demand from the waiting jobs for which this kind of allocation is the first that fits.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Demand {
+pub struct KindDemand {
     pub jobs: u64,
     /// How many allocations the waiting jobs would fill.
     pub wanted: usize,
-    /// Whether other jobs are not counted because they fail in such allocations.
+    /// Whether some waiting jobs are excluded from the count because they fail in this kind of allocation.
     pub has_failing: bool,
 }
 
 #[derive(Default)]
-pub(super) struct Kind {
-    pub(super) demand: Demand,
-    /// Since when jobs have been waiting without a break, or since when none has.
+pub(super) struct KindState {
+    pub(super) demand: KindDemand,
+    /// When the number of waiting jobs last changed between zero and non-zero.
     pub(super) demand_since: Time,
-    /// When all its pending allocations were last needed.
+    /// The last time that all pending allocations of this kind were needed.
     pub(super) needed_at: Time,
     pub(super) failures: u32,
     pub(super) paused_until: Time,
-    /// How many allocations have run nothing since new jobs last arrived.
+    /// The number of allocations that have run no job since new jobs last arrived.
     pub(super) unused: usize,
     pub(super) failure: Option<String>,
-    /// Whether that failure is a refusal by `sbatch`, which may be due to a temporary limit.
+    /// Whether `failure` is a rejection by `sbatch`, which may be due to a temporary limit.
     pub(super) is_refused: bool,
-    /// Why Slurm will not start its pending allocations.
-    pub(super) obstacle: Option<String>,
+    /// Why Slurm will not start the pending allocations of this kind.
+    pub(super) blocked_reason: Option<String>,
 }
 
-impl Kind {
-    pub(super) fn count(&mut self, demand: Demand, now: Time) {
-        // A shrinking backlog is no reason to try again, because other workers may be the ones that drain it.
+impl KindState {
+    pub(super) fn set_demand(&mut self, demand: KindDemand, now: Time) {
+        // Only retry when the backlog grows. A shrinking backlog may be due to other workers.
         if demand.jobs > self.demand.jobs {
             self.unused = 0;
         }
@@ -53,16 +53,16 @@ impl Kind {
     }
 
     pub(super) fn fail(&mut self, failure: String, now: Time) {
-        // Allocations that fail together count once.
+        // Failures within the same backoff period count as one.
         if now >= self.paused_until {
-            self.paused_until = now + PAUSES.pause(self.failures);
+            self.paused_until = now + RETRY_BACKOFF.pause(self.failures);
             self.failures = self.failures.saturating_add(1);
         }
         self.failure = Some(failure);
         self.is_refused = false;
     }
 
-    pub(super) fn count_unused(&mut self, id: super::Id, now: Time) {
+    pub(super) fn count_unused(&mut self, id: super::AllocationId, now: Time) {
         self.unused += 1;
         if self.unused >= MAX_UNUSED {
             self.fail(format!("allocation {id} has stayed idle, although jobs waited that seemed to fit"), now);
@@ -78,10 +78,10 @@ impl Kind {
     }
 }
 
-/// Whether an allocation that `squeue` lists with this reason code stays pending until somebody intervenes.
-pub(super) fn is_obstacle(code: &str) -> bool {
+/// Whether this `squeue` reason code means that the allocation stays pending until someone intervenes.
+pub(super) fn blocks_permanently(code: &str) -> bool {
     const PARTS: &str =
         "Partition Invalid NotAllowed BadConstraints NeverSatisfied JobHeld PerJob PerNode QOSMin GrpWall Deleted";
-    // A budget of minutes does not grow back by waiting, but a limit on the minutes of running jobs does.
+    // Waiting does not replenish a budget of minutes, but it does free up a limit on the minutes of running jobs.
     PARTS.split(' ').any(|part| code.contains(part)) || code.contains("Minutes") && !code.contains("RunMinutes")
 }

@@ -1,8 +1,8 @@
-//! Decides when allocations are requested, listed and cancelled. It knows no clock, file or process.
+//! Decides when Slurm allocations are requested, listed and cancelled. It uses no clock, file or process.
 //!
-//! Its driver passes a [`Census`] every few seconds, and then carries out [`Planner::next_action`] until there is none.
-//! It stores the [`Holdings`] before each action, and passes the result of an action before it asks for the next.
-//! A *kind* of allocation is one value of `--sbatch`, numbered from 0.
+//! The driver supplies a [`DemandReport`] every few seconds, then executes [`SlurmPlanner::next_action`] until it
+//! returns `None`. It must persist the [`AllocationTable`] before each action, and report each action's result before
+//! asking for the next. Each value of `--sbatch` defines one *kind* of allocation. Kinds are numbered from 0.
 
 mod kind;
 #[cfg(test)]
@@ -14,310 +14,324 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::time::{Backoff, Time};
 use serde::{Deserialize, Serialize};
 
-pub use self::kind::Demand;
-use self::kind::{Kind, MAX_UNUSED, PAUSES, is_obstacle};
+pub use self::kind::KindDemand;
+use self::kind::{KindState, MAX_UNUSED, RETRY_BACKOFF, blocks_permanently};
 
-/// While allocations start promptly, one may be pending, and one more for each worker that has connected within this time.
-const RECENT: Duration = Duration::from_secs(30);
+/// The ramp-up window. While allocations start promptly, one may be pending, plus one for each worker that connected
+/// within this time.
+const RAMP_UP_WINDOW: Duration = Duration::from_secs(30);
 
-/// The time between two listings, which grows while nothing happens.
-const LISTINGS: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(60));
+/// The interval between `squeue` calls, which grows while nothing changes.
+const LIST_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(60));
 
-/// A short gap between two batches does not cost an allocation its place in Slurm's queue.
-const KEEP_UNNEEDED: Duration = Duration::from_secs(5);
+/// How long an unneeded pending allocation is kept, so that a short gap between batches does not cost its position in
+/// Slurm's queue.
+const SURPLUS_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// No allocation is requested for an older census.
-const FRESH: Duration = Duration::from_secs(10);
+/// No allocation is requested if the last demand report is older than this.
+const MAX_REPORT_AGE: Duration = Duration::from_secs(10);
 
-/// How long to wait for a silent master, for the worker of a running allocation, and for a lost request to show up.
-const PATIENCE: Duration = Duration::from_secs(5 * 60);
+/// How long to wait for an unresponsive master, for the worker of a running allocation, and for a request with a lost
+/// reply to appear in `squeue`.
+const TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// A worker that takes none of the waiting jobs for this long makes room for a new allocation.
-const USELESS_AFTER: Duration = Duration::from_secs(15);
+/// A worker that stays idle for this long while jobs are waiting is retired to make way for a new allocation.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The job id of an allocation.
-pub type Id = u64;
+/// The Slurm job id of an allocation.
+pub type AllocationId = u64;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Phase {
+pub enum AllocationPhase {
     #[default]
     Waiting,
-    /// It runs, but no master has had its worker yet.
+    /// The allocation is running, but its worker has not connected to a master yet.
     Starting,
     Serving,
-    /// Its worker is gone.
+    /// The allocation's worker has disconnected.
     Ending,
 }
 
 /// A row of `squeue`.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Listed {
-    pub id: Id,
-    pub phase: Phase,
-    /// Its time limit.
+pub struct SqueueRow {
+    pub id: AllocationId,
+    pub phase: AllocationPhase,
+    /// The allocation's time limit.
     pub time: Option<Duration>,
-    /// Why it waits.
+    /// Slurm's reason why the allocation is pending.
     pub reason: String,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Allocation {
-    pub phase: Phase,
+pub struct TrackedAllocation {
+    pub phase: AllocationPhase,
     #[serde(default)]
     pub kind: usize,
-    /// It has outdated options, exceeds the limit, or is of no use to the waiting jobs.
+    /// Whether the allocation has outdated options, exceeds the limit, or is useless for the waiting jobs.
     pub is_unwanted: bool,
-    /// It was cancelled, or told to end after its jobs.
+    /// Whether the allocation was cancelled, or told to stop after its jobs.
     is_dismissed: bool,
     has_worked: bool,
-    /// When it was requested, then when it started, and then when its worker connected.
+    /// The time of the allocation's latest step: being requested, starting, or its worker connecting.
     #[serde(skip)]
     since: Time,
-    /// Whether a listing has shown it in Slurm's queue.
+    /// Whether a listing has shown the allocation waiting in Slurm's queue.
     #[serde(skip)]
     was_queued: bool,
-    /// Since when its worker has been idle although jobs wait for its kind.
+    /// Since when the worker has been idle while jobs are waiting for this kind of allocation.
     #[serde(skip)]
     idle_since: Option<Time>,
 }
 
-impl Allocation {
-    fn stays(&self) -> bool {
-        !self.is_unwanted && !self.is_dismissed && self.phase != Phase::Ending
+impl TrackedAllocation {
+    fn is_active(&self) -> bool {
+        !self.is_unwanted && !self.is_dismissed && self.phase != AllocationPhase::Ending
     }
 }
 
-/// What must survive a restart.
+/// The planner state that must survive a restart.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Holdings {
-    pub allocations: SortedMap<Id, Allocation>,
-    /// Whether Slurm may have one whose id was not heard.
-    may_have_more: bool,
-    /// The kind of the last request, which is taken for that of such an allocation.
+pub struct AllocationTable {
+    pub allocations: SortedMap<AllocationId, TrackedAllocation>,
+    /// Whether Slurm may have an allocation whose id we never received.
+    #[serde(rename = "may_have_more")]
+    may_have_untracked: bool,
+    /// The kind of the last request. An unknown allocation is assumed to be of this kind.
     #[serde(default)]
     last_kind: usize,
 }
 
-impl Holdings {
-    /// Whether Slurm surely has no allocation of ours.
+impl AllocationTable {
+    /// Whether we are certain that we have no allocations in Slurm.
     pub fn is_empty(&self) -> bool {
-        self.allocations.is_empty() && !self.may_have_more
+        self.allocations.is_empty() && !self.may_have_untracked
     }
 }
 
-/// What the masters say together.
+/// The combined report of all masters on waiting jobs and connected workers.
 #[derive(Clone, Debug, Default)]
-pub struct Census {
-    /// The demand for each kind.
-    pub kinds: Vec<Demand>,
+pub struct DemandReport {
+    /// The demand for each kind of allocation.
+    pub kinds: Vec<KindDemand>,
     /// The allocations whose workers are connected.
-    pub workers: SortedMap<Id, Activity>,
+    pub workers: SortedMap<AllocationId, WorkerActivity>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Activity {
+pub struct WorkerActivity {
     pub has_worked: bool,
     pub is_idle: bool,
 }
 
-pub enum Input {
-    /// The owner allows this many allocations, and may have repaired something.
+pub enum SlurmInput {
+    /// The owner has set the allocation limit and options, and may have fixed the cause of earlier failures.
     Configured {
-        most: usize,
-        /// At least 1.
+        max_allocations: usize,
+        /// The number of allocation kinds, at least 1.
         kinds: usize,
         has_new_options: bool,
     },
-    Census(Census),
-    Submitted(Result<Id, String>),
-    Listed(Result<Vec<Listed>, String>),
-    /// Whether the worker has had a job, or the last words of an allocation that has failed.
-    Examined(Id, Result<bool, String>),
+    DemandReport(DemandReport),
+    Submitted(Result<AllocationId, String>),
+    Listed(Result<Vec<SqueueRow>, String>),
+    /// Whether the worker ran a job, or the last output lines of a failed allocation.
+    Examined(AllocationId, Result<bool, String>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Action {
-    /// Request one of this kind.
+pub enum SlurmAction {
+    /// Request an allocation of this kind.
     Submit(usize),
     List,
-    /// Find out how it has ended, and remove its files.
-    Examine(Id),
-    /// Cancel it, unless it has started meanwhile. The next listing shows whether that has worked.
-    Withdraw(Id),
-    Cancel(Id),
-    /// Tell its worker to end after its jobs.
-    Retire(Id),
+    /// Find out how the allocation ended, and remove its files.
+    Examine(AllocationId),
+    /// Cancel the allocation unless it has started in the meantime. The next listing shows whether that worked.
+    CancelPending(AllocationId),
+    Cancel(AllocationId),
+    /// Tell the allocation's worker to stop after its running jobs.
+    Retire(AllocationId),
 }
 
 #[derive(Default)]
-pub struct Planner {
-    holdings: Holdings,
-    most: usize,
-    kinds: Vec<Kind>,
-    counted_at: Time,
-    /// Those that Slurm no longer lists.
-    ended: Vec<Id>,
-    /// Nothing is requested until a listing has succeeded.
+pub struct SlurmPlanner {
+    table: AllocationTable,
+    max_allocations: usize,
+    kinds: Vec<KindState>,
+    last_report: Time,
+    /// The allocations that Slurm no longer lists.
+    ended: Vec<AllocationId>,
+    /// Whether `squeue` must succeed before another allocation may be requested.
     must_list: bool,
-    list_at: Time,
+    next_list_at: Time,
     quiet_listings: u32,
-    /// Until then, a request without an answer may still show up.
-    doubt_until: Time,
+    /// Until this time, a request that got no reply may still appear in Slurm's queue.
+    uncertain_until: Time,
     listing_error: Option<String>,
 }
 
-impl Planner {
-    /// Continues with what was stored, at [`Time::ZERO`]. Pass [`Input::Configured`] first.
-    pub fn new(holdings: Holdings) -> Planner {
-        let doubt_until = if holdings.may_have_more { Time::ZERO + PATIENCE } else { Time::ZERO };
-        Planner { holdings, doubt_until, must_list: true, ..Planner::default() }
+impl SlurmPlanner {
+    /// Resumes from the stored state, at [`Time::ZERO`]. Pass [`SlurmInput::Configured`] first.
+    pub fn new(table: AllocationTable) -> SlurmPlanner {
+        let uncertain_until = if table.may_have_untracked { Time::ZERO + TIMEOUT } else { Time::ZERO };
+        SlurmPlanner { table, uncertain_until, must_list: true, ..SlurmPlanner::default() }
     }
 
-    pub fn holdings(&self) -> &Holdings {
-        &self.holdings
+    pub fn table(&self) -> &AllocationTable {
+        &self.table
     }
 
-    /// What has last gone wrong, unless a new allocation has worked since.
-    pub fn trouble(&self) -> Option<&str> {
-        let of_kinds = self.kinds.iter().find_map(|kind| kind.obstacle.as_deref().or(kind.failure.as_deref()));
-        self.listing_error.as_deref().or(of_kinds)
+    /// The most recent error, unless a new allocation has run a job since.
+    pub fn last_error(&self) -> Option<&str> {
+        let kind_error = self.kinds.iter().find_map(|kind| kind.blocked_reason.as_deref().or(kind.failure.as_deref()));
+        self.listing_error.as_deref().or(kind_error)
     }
 
-    pub fn handle(&mut self, input: Input, now: Time) {
+    pub fn handle(&mut self, input: SlurmInput, now: Time) {
         match input {
-            Input::Configured { most, kinds, has_new_options } => {
-                self.most = most;
-                self.kinds.resize_with(kinds, Kind::default);
-                self.kinds.iter_mut().for_each(Kind::recover);
-                self.holdings.last_kind = self.holdings.last_kind.min(kinds - 1);
-                for held in self.holdings.allocations.values_mut() {
-                    held.is_unwanted |= has_new_options;
-                    held.kind = held.kind.min(kinds - 1);
+            SlurmInput::Configured { max_allocations, kinds, has_new_options } => {
+                self.max_allocations = max_allocations;
+                self.kinds.resize_with(kinds, KindState::default);
+                self.kinds.iter_mut().for_each(KindState::recover);
+                self.table.last_kind = self.table.last_kind.min(kinds - 1);
+                for allocation in self.table.allocations.values_mut() {
+                    allocation.is_unwanted |= has_new_options;
+                    allocation.kind = allocation.kind.min(kinds - 1);
                 }
             }
-            Input::Census(census) => self.count(&census, now),
-            Input::Submitted(Ok(id)) => {
-                let kind = self.holdings.last_kind;
+            SlurmInput::DemandReport(report) => self.on_report(&report, now),
+            SlurmInput::Submitted(Ok(id)) => {
+                let kind = self.table.last_kind;
                 if self.kinds[kind].is_refused {
                     self.kinds[kind].recover();
                 }
-                self.holdings.allocations.insert(id, Allocation { kind, since: now, ..Allocation::default() });
-                self.holdings.may_have_more = now < self.doubt_until;
+                self.table
+                    .allocations
+                    .insert(id, TrackedAllocation { kind, since: now, ..TrackedAllocation::default() });
+                self.table.may_have_untracked = now < self.uncertain_until;
                 self.list_soon(now);
             }
-            Input::Submitted(Err(error)) => {
-                let kind = &mut self.kinds[self.holdings.last_kind];
+            SlurmInput::Submitted(Err(error)) => {
+                let kind = &mut self.kinds[self.table.last_kind];
                 kind.fail(error, now);
                 kind.is_refused = true;
                 self.must_list = true;
-                self.doubt_until = now + PATIENCE;
-                self.list_at = now + PAUSES.first;
+                self.uncertain_until = now + TIMEOUT;
+                self.next_list_at = now + RETRY_BACKOFF.first;
             }
-            Input::Listed(listing) => {
-                self.list_at = now + LISTINGS.pause(self.quiet_listings);
+            SlurmInput::Listed(listing) => {
+                self.next_list_at = now + LIST_BACKOFF.pause(self.quiet_listings);
                 self.quiet_listings = self.quiet_listings.saturating_add(1);
                 self.must_list = listing.is_err();
-                self.listing_error = listing.map(|rows| self.compare(&rows, now)).err();
+                self.listing_error = listing.map(|rows| self.on_listing(&rows, now)).err();
             }
-            Input::Examined(id, outcome) => self.forget(id, outcome, now),
+            SlurmInput::Examined(id, outcome) => self.on_examined(id, outcome, now),
         }
     }
 
-    fn count(&mut self, census: &Census, now: Time) {
+    fn on_report(&mut self, report: &DemandReport, now: Time) {
         for (index, kind) in self.kinds.iter_mut().enumerate() {
-            kind.count(census.kinds.get(index).copied().unwrap_or_default(), now);
+            kind.set_demand(report.kinds.get(index).copied().unwrap_or_default(), now);
         }
-        let mut has_lost_one = false;
-        for (id, held) in self.holdings.allocations.iter_mut() {
-            let Some(Activity { has_worked, is_idle }) = census.workers.get(id).copied() else {
-                if held.phase == Phase::Serving {
-                    held.phase = Phase::Ending;
-                    has_lost_one = true;
+        let mut has_lost_worker = false;
+        for (id, allocation) in self.table.allocations.iter_mut() {
+            let Some(WorkerActivity { has_worked, is_idle }) = report.workers.get(id).copied() else {
+                if allocation.phase == AllocationPhase::Serving {
+                    allocation.phase = AllocationPhase::Ending;
+                    has_lost_worker = true;
                 }
                 continue;
             };
-            if held.phase != Phase::Serving {
-                held.phase = Phase::Serving;
-                held.since = now;
-                held.is_dismissed = false;
+            if allocation.phase != AllocationPhase::Serving {
+                allocation.phase = AllocationPhase::Serving;
+                allocation.since = now;
+                allocation.is_dismissed = false;
             }
-            let kind = &mut self.kinds[held.kind];
-            if has_worked && !held.has_worked {
-                held.has_worked = true;
+            let kind = &mut self.kinds[allocation.kind];
+            if has_worked && !allocation.has_worked {
+                allocation.has_worked = true;
                 kind.recover();
             }
-            let leaves_jobs = is_idle && (kind.demand.jobs > 0 || kind.demand.has_failing);
-            held.idle_since = leaves_jobs.then(|| held.idle_since.unwrap_or(now));
-            if !held.is_unwanted && held.idle_since.is_some_and(|since| now.since(since) >= USELESS_AFTER) {
-                held.is_unwanted = true;
-                if !held.has_worked && kind.demand.jobs > 0 && kind.demand_since <= held.since {
+            let is_idle_with_backlog = is_idle && (kind.demand.jobs > 0 || kind.demand.has_failing);
+            allocation.idle_since = is_idle_with_backlog.then(|| allocation.idle_since.unwrap_or(now));
+            if !allocation.is_unwanted && allocation.idle_since.is_some_and(|since| now.since(since) >= IDLE_TIMEOUT) {
+                allocation.is_unwanted = true;
+                if !allocation.has_worked && kind.demand.jobs > 0 && kind.demand_since <= allocation.since {
                     kind.count_unused(*id, now);
                 }
             }
         }
-        if has_lost_one {
+        if has_lost_worker {
             self.list_soon(now);
         }
-        self.counted_at = now;
+        self.last_report = now;
         self.rebalance(now);
     }
 
-    /// Keeps one kind from holding allocations at the expense of another.
+    /// Prevents one kind of allocation from starving the others.
     fn rebalance(&mut self, now: Time) {
-        for held in self.holdings.allocations.values_mut().filter(|held| held.phase == Phase::Serving) {
-            // Otherwise a backlog of CPU jobs would keep a GPU allocation alive.
-            let kind = &self.kinds[held.kind];
-            held.is_unwanted |= kind.demand.jobs == 0
-                && now.since(kind.demand_since) >= PATIENCE
-                && self.kinds[..held.kind].iter().any(|earlier| earlier.demand.jobs > 0);
+        for allocation in
+            self.table.allocations.values_mut().filter(|allocation| allocation.phase == AllocationPhase::Serving)
+        {
+            // Release an allocation that only serves an earlier kind's jobs. Otherwise a backlog of CPU jobs would keep
+            // a GPU allocation alive.
+            let kind = &self.kinds[allocation.kind];
+            allocation.is_unwanted |= kind.demand.jobs == 0
+                && now.since(kind.demand_since) >= TIMEOUT
+                && self.kinds[..allocation.kind].iter().any(|earlier| earlier.demand.jobs > 0);
         }
-        let staying = self.holdings.allocations.iter().filter(|(_, held)| held.stays());
-        if staying.count() < self.most {
+        let active = self.table.allocations.iter().filter(|(_, allocation)| allocation.is_active());
+        if active.count() < self.max_allocations {
             return;
         }
-        let Some(fewest) = self.neediest(now).map(|kind| self.held_by(kind)) else { return };
-        let counts = Vec::from_iter((0..self.kinds.len()).map(|kind| self.held_by(kind)));
-        let spare = self.holdings.allocations.values_mut().filter(|held| {
-            held.stays() && counts[held.kind] > fewest + 1 && (held.phase == Phase::Waiting || fewest == 0)
+        let Some(fewest) = self.next_kind_to_request(now).map(|kind| self.active_count(kind)) else { return };
+        let counts = Vec::from_iter((0..self.kinds.len()).map(|kind| self.active_count(kind)));
+        let spare = self.table.allocations.values_mut().filter(|allocation| {
+            allocation.is_active()
+                && counts[allocation.kind] > fewest + 1
+                && (allocation.phase == AllocationPhase::Waiting || fewest == 0)
         });
-        if let Some(held) = spare.max_by_key(|held| held.phase == Phase::Waiting) {
-            held.is_unwanted = true;
+        if let Some(allocation) = spare.max_by_key(|allocation| allocation.phase == AllocationPhase::Waiting) {
+            allocation.is_unwanted = true;
         }
     }
 
-    fn compare(&mut self, rows: &[Listed], now: Time) {
-        let Holdings { allocations, may_have_more, last_kind } = &mut self.holdings;
-        *may_have_more = now < self.doubt_until;
+    fn on_listing(&mut self, rows: &[SqueueRow], now: Time) {
+        let AllocationTable { allocations, may_have_untracked, last_kind } = &mut self.table;
+        *may_have_untracked = now < self.uncertain_until;
         self.ended = allocations.keys().copied().filter(|id| rows.iter().all(|row| row.id != *id)).collect();
-        self.kinds.iter_mut().for_each(|kind| kind.obstacle = None);
-        for Listed { id, phase, reason, .. } in rows {
-            let held = allocations.entry(*id).or_insert(Allocation { kind: *last_kind, ..Allocation::default() });
-            // The attempt to end it may have failed, so it is repeated.
-            held.is_dismissed &= *phase == Phase::Ending;
-            if held.phase == Phase::Waiting {
-                held.was_queued = now.since(held.since) >= LISTINGS.first;
-                if *phase != Phase::Waiting {
-                    held.since = now;
-                } else if is_obstacle(reason) && !held.is_unwanted {
-                    self.kinds[held.kind].obstacle = Some(format!("Slurm will not start allocation {id}: {reason}"));
+        self.kinds.iter_mut().for_each(|kind| kind.blocked_reason = None);
+        for SqueueRow { id, phase, reason, .. } in rows {
+            let allocation = allocations
+                .entry(*id)
+                .or_insert(TrackedAllocation { kind: *last_kind, ..TrackedAllocation::default() });
+            // An attempt to end the allocation may have failed, so repeat it.
+            allocation.is_dismissed &= *phase == AllocationPhase::Ending;
+            if allocation.phase == AllocationPhase::Waiting {
+                allocation.was_queued = now.since(allocation.since) >= LIST_BACKOFF.first;
+                if *phase != AllocationPhase::Waiting {
+                    allocation.since = now;
+                } else if blocks_permanently(reason) && !allocation.is_unwanted {
+                    self.kinds[allocation.kind].blocked_reason =
+                        Some(format!("Slurm will not start allocation {id}: {reason}"));
                 }
             }
-            if held.phase == Phase::Waiting || *phase == Phase::Ending {
-                held.phase = *phase;
+            if allocation.phase == AllocationPhase::Waiting || *phase == AllocationPhase::Ending {
+                allocation.phase = *phase;
             }
         }
     }
 
-    fn forget(&mut self, id: Id, outcome: Result<bool, String>, now: Time) {
-        let Some(held) = self.holdings.allocations.remove(&id) else { return };
-        let kind = &mut self.kinds[held.kind];
+    fn on_examined(&mut self, id: AllocationId, outcome: Result<bool, String>, now: Time) {
+        let Some(allocation) = self.table.allocations.remove(&id) else { return };
+        let kind = &mut self.kinds[allocation.kind];
         match outcome {
-            _ if held.is_dismissed || held.is_unwanted => {}
-            Err(words) => kind.fail(format!("allocation {id} has failed: {words}"), now),
-            Ok(true) if !held.has_worked => kind.recover(),
-            // Jobs that have arrived since its start may have come too late for it.
-            Ok(false) if !held.has_worked && kind.demand.jobs > 0 && kind.demand_since <= held.since => {
+            _ if allocation.is_dismissed || allocation.is_unwanted => {}
+            Err(output) => kind.fail(format!("allocation {id} has failed: {output}"), now),
+            Ok(true) if !allocation.has_worked => kind.recover(),
+            // Don't count jobs that arrived after the allocation started, because they may have come too late for it.
+            Ok(false) if !allocation.has_worked && kind.demand.jobs > 0 && kind.demand_since <= allocation.since => {
                 kind.count_unused(id, now);
             }
             Ok(_) => {}
@@ -326,98 +340,115 @@ impl Planner {
 
     fn list_soon(&mut self, now: Time) {
         self.quiet_listings = 0;
-        if self.list_at <= now || self.list_at > now + LISTINGS.first {
-            self.list_at = now + LISTINGS.first;
+        if self.next_list_at <= now || self.next_list_at > now + LIST_BACKOFF.first {
+            self.next_list_at = now + LIST_BACKOFF.first;
         }
     }
 
-    /// What is to be done now.
-    pub fn next_action(&mut self, now: Time) -> Option<Action> {
+    /// Returns the next action that is due, if any.
+    pub fn next_action(&mut self, now: Time) -> Option<SlurmAction> {
         if let Some(id) = self.ended.pop() {
-            return Some(Action::Examine(id));
+            return Some(SlurmAction::Examine(id));
         }
-        let wanted = if self.holdings.allocations.len() < self.most { self.neediest(now) } else { None };
-        if now >= self.list_at && (!self.holdings.is_empty() || wanted.is_some() && self.must_list) {
-            return Some(Action::List);
+        let wanted =
+            if self.table.allocations.len() < self.max_allocations { self.next_kind_to_request(now) } else { None };
+        if now >= self.next_list_at && (!self.table.is_empty() || wanted.is_some() && self.must_list) {
+            return Some(SlurmAction::List);
         }
         if let Some(kind) = wanted
             && !self.must_list
         {
-            self.holdings.may_have_more = true;
-            self.holdings.last_kind = kind;
-            return Some(Action::Submit(kind));
+            self.table.may_have_untracked = true;
+            self.table.last_kind = kind;
+            return Some(SlurmAction::Submit(kind));
         }
         self.dismiss_one(now)
     }
 
-    fn in_phase(&self, kind: usize, phase: Phase) -> impl Iterator<Item = &Allocation> {
-        let all = self.holdings.allocations.values();
-        all.filter(move |held| held.kind == kind && held.phase == phase && !held.is_dismissed)
+    fn in_phase(&self, kind: usize, phase: AllocationPhase) -> impl Iterator<Item = &TrackedAllocation> {
+        let all = self.table.allocations.values();
+        all.filter(move |allocation| allocation.kind == kind && allocation.phase == phase && !allocation.is_dismissed)
     }
 
-    fn held_by(&self, kind: usize) -> usize {
-        self.holdings.allocations.values().filter(|held| held.kind == kind && held.stays()).count()
+    fn active_count(&self, kind: usize) -> usize {
+        self.table.allocations.values().filter(|allocation| allocation.kind == kind && allocation.is_active()).count()
     }
 
-    /// How many allocations have yet to bring their worker.
-    fn coming(&self, kind: usize) -> usize {
-        self.in_phase(kind, Phase::Waiting).chain(self.in_phase(kind, Phase::Starting)).count()
+    /// The number of allocations whose worker has not connected yet.
+    fn pending_count(&self, kind: usize) -> usize {
+        self.in_phase(kind, AllocationPhase::Waiting).chain(self.in_phase(kind, AllocationPhase::Starting)).count()
     }
 
-    /// Of the kinds that want another allocation, the one that has the fewest.
-    fn neediest(&self, now: Time) -> Option<usize> {
-        (0..self.kinds.len()).filter(|kind| self.wants_another(*kind, now)).min_by_key(|kind| self.held_by(*kind))
+    /// Among the kinds that need another allocation, returns the one that currently has the fewest.
+    fn next_kind_to_request(&self, now: Time) -> Option<usize> {
+        (0..self.kinds.len())
+            .filter(|kind| self.needs_allocation(*kind, now))
+            .min_by_key(|kind| self.active_count(*kind))
     }
 
-    fn wants_another(&self, index: usize, now: Time) -> bool {
+    fn needs_allocation(&self, index: usize, now: Time) -> bool {
         let kind = &self.kinds[index];
         let in_phase = |phase| self.in_phase(index, phase);
-        let is_healthy = (kind.failures == 0 || kind.is_refused) && kind.unused == 0 && kind.obstacle.is_none();
-        // Growing step by step would wait in Slurm's queue once for each step.
-        let most_coming = if is_healthy && in_phase(Phase::Waiting).any(|held| held.was_queued) {
-            self.most
+        let is_healthy = (kind.failures == 0 || kind.is_refused) && kind.unused == 0 && kind.blocked_reason.is_none();
+        // If allocations have to queue, request them all at once. Ramping up would wait in Slurm's queue once per step.
+        let max_pending = if is_healthy && in_phase(AllocationPhase::Waiting).any(|allocation| allocation.was_queued) {
+            self.max_allocations
         } else {
-            1 + in_phase(Phase::Serving).filter(|held| now.since(held.since) < RECENT).count()
+            1 + in_phase(AllocationPhase::Serving)
+                .filter(|allocation| now.since(allocation.since) < RAMP_UP_WINDOW)
+                .count()
         };
-        // The next worker would not take the jobs either.
-        let has_unused = in_phase(Phase::Serving).any(|held| !held.has_worked);
-        let unexamined = in_phase(Phase::Ending).filter(|held| !held.has_worked).count();
-        self.coming(index) < kind.demand.wanted.min(most_coming)
-            && now.since(self.counted_at) < FRESH
+        // If a connected worker has taken none of the jobs, another one would not take them either.
+        let has_unused = in_phase(AllocationPhase::Serving).any(|allocation| !allocation.has_worked);
+        let unexamined = in_phase(AllocationPhase::Ending).filter(|allocation| !allocation.has_worked).count();
+        self.pending_count(index) < kind.demand.wanted.min(max_pending)
+            && now.since(self.last_report) < MAX_REPORT_AGE
             && now >= kind.paused_until
             && !has_unused
             && kind.unused + unexamined < MAX_UNUSED
     }
 
-    fn dismiss_one(&mut self, now: Time) -> Option<Action> {
-        let silence = now.since(self.counted_at);
+    fn dismiss_one(&mut self, now: Time) -> Option<SlurmAction> {
+        let report_age = now.since(self.last_report);
         for index in 0..self.kinds.len() {
-            let coming = self.coming(index);
+            let pending = self.pending_count(index);
             let kind = &mut self.kinds[index];
-            if (coming == 0 || coming <= kind.demand.wanted && kind.unused < MAX_UNUSED) && silence < PATIENCE {
+            if (pending == 0 || pending <= kind.demand.wanted && kind.unused < MAX_UNUSED) && report_age < TIMEOUT {
                 kind.needed_at = now;
             }
         }
-        let has_surplus = |kind: usize| now.since(self.kinds[kind].needed_at) >= KEEP_UNNEEDED;
-        let allocations = &mut self.holdings.allocations;
-        allocations.values_mut().filter(|held| held.stays()).skip(self.most).for_each(|held| held.is_unwanted = true);
-        let choices = allocations.iter_mut().filter(|(_, held)| !held.is_dismissed).filter_map(|(id, held)| {
-            let action = match held.phase {
-                Phase::Waiting if held.is_unwanted || has_surplus(held.kind) => Action::Withdraw(*id),
-                Phase::Starting if now.since(held.since) >= PATIENCE && silence < FRESH => Action::Cancel(*id),
-                Phase::Starting | Phase::Serving if held.is_unwanted => Action::Retire(*id),
-                _ => return None,
-            };
-            Some((*id, held, action))
-        });
-        // The newest has the worst place in Slurm's queue.
-        let (_, held, action) = choices.max_by_key(|(id, ..)| *id)?;
-        held.is_dismissed = true;
+        let has_surplus = |kind: usize| now.since(self.kinds[kind].needed_at) >= SURPLUS_GRACE_PERIOD;
+        let allocations = &mut self.table.allocations;
+        allocations
+            .values_mut()
+            .filter(|allocation| allocation.is_active())
+            .skip(self.max_allocations)
+            .for_each(|allocation| allocation.is_unwanted = true);
+        let choices =
+            allocations.iter_mut().filter(|(_, allocation)| !allocation.is_dismissed).filter_map(|(id, allocation)| {
+                let action = match allocation.phase {
+                    AllocationPhase::Waiting if allocation.is_unwanted || has_surplus(allocation.kind) => {
+                        SlurmAction::CancelPending(*id)
+                    }
+                    AllocationPhase::Starting
+                        if now.since(allocation.since) >= TIMEOUT && report_age < MAX_REPORT_AGE =>
+                    {
+                        SlurmAction::Cancel(*id)
+                    }
+                    AllocationPhase::Starting | AllocationPhase::Serving if allocation.is_unwanted => {
+                        SlurmAction::Retire(*id)
+                    }
+                    _ => return None,
+                };
+                Some((*id, allocation, action))
+            });
+        // Dismiss the newest allocation, which has the worst position in Slurm's queue.
+        let (_, allocation, action) = choices.max_by_key(|(id, ..)| *id)?;
+        allocation.is_dismissed = true;
         match action {
-            Action::Cancel(id) => {
-                self.kinds[held.kind].fail(format!("allocation {id} has started, but its worker has not come"), now)
-            }
-            Action::Withdraw(_) => self.list_at = self.list_at.min(now + LISTINGS.first),
+            SlurmAction::Cancel(id) => self.kinds[allocation.kind]
+                .fail(format!("allocation {id} has started, but its worker has not come"), now),
+            SlurmAction::CancelPending(_) => self.next_list_at = self.next_list_at.min(now + LIST_BACKOFF.first),
             _ => {}
         }
         Some(action)

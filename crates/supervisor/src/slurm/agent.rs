@@ -1,5 +1,5 @@
-//! The supervisor's Slurm thread on a login node. It feeds reports from the masters and from Slurm to the [`Planner`],
-//! executes its actions, and learns which resources an allocation provides.
+//! The supervisor's Slurm thread on a login node. It feeds reports from the masters and from Slurm to the
+//! [`SlurmPlanner`], executes its actions, and learns which resources an allocation provides.
 
 use std::fs::File;
 use std::time::{Duration, Instant};
@@ -10,8 +10,11 @@ use mutirao_lab::LabResult;
 use mutirao_lab::contacts::{MachineInfo, VERSION};
 use mutirao_lab::home::LabHome;
 use mutirao_lab::roster::MemberRole;
-use mutirao_slurm::commands::{Slurm, end_of, last_words};
-use mutirao_slurm::planner::{Action, Activity, Census, Demand, Id, Input, Listed, Phase, Planner};
+use mutirao_slurm::commands::{Slurm, last_lines, read_tail};
+use mutirao_slurm::planner::{
+    AllocationId, AllocationPhase, DemandReport, KindDemand, SlurmAction, SlurmInput, SlurmPlanner, SqueueRow,
+    WorkerActivity,
+};
 use mutirao_wire::MAX_SLOTS;
 use mutirao_wire::needs::{MAX_COUNT, MAX_MEMORY};
 use mutirao_wire::shell::shell_word;
@@ -36,7 +39,7 @@ pub(crate) struct SlurmAgent {
     /// The configuration that was last passed to the planner.
     machine: MachineConfig,
     started_at: Instant,
-    planner: Planner,
+    planner: SlurmPlanner,
     state: AgentState,
     masters: DemandPoller,
     /// For each kind of allocation, the id of the master with the most waiting jobs. The next worker connects to that
@@ -64,7 +67,7 @@ pub(crate) fn step(home: &LabHome, cli: CliHooks, cached: &mut Option<SlurmAgent
     if machine != agent.machine {
         agent.configure(&machine, site)?;
     }
-    if machine.max_allocations().is_some() || !agent.planner.holdings().is_empty() {
+    if machine.max_allocations().is_some() || !agent.planner.table().is_empty() {
         agent.step(site)?;
     }
     *cached = Some(agent);
@@ -79,7 +82,7 @@ impl SlurmAgent {
             cli,
             machine: MachineConfig::default(),
             started_at: Instant::now(),
-            planner: Planner::new(state.table.clone()),
+            planner: SlurmPlanner::new(state.table.clone()),
             state,
             masters: DemandPoller::default(),
             busiest_masters: Vec::new(),
@@ -92,7 +95,7 @@ impl SlurmAgent {
         Time::ZERO + self.started_at.elapsed()
     }
 
-    fn handle(&mut self, input: Input) {
+    fn handle(&mut self, input: SlurmInput) {
         self.planner.handle(input, self.now());
     }
 
@@ -106,7 +109,11 @@ impl SlurmAgent {
         self.machine = machine.clone();
         let kinds = 1 + self.state.other_kinds.len();
         self.busiest_masters.resize(kinds, String::new());
-        self.handle(Input::Configured { most: machine.max_allocations().unwrap_or(0), kinds, has_new_options });
+        self.handle(SlurmInput::Configured {
+            max_allocations: machine.max_allocations().unwrap_or(0),
+            kinds,
+            has_new_options,
+        });
         Ok(())
     }
 
@@ -124,7 +131,7 @@ impl SlurmAgent {
         let slurm = site.commands(&self.home)?;
         loop {
             let action = self.planner.next_action(self.now());
-            self.state.table = self.planner.holdings().clone();
+            self.state.table = self.planner.table().clone();
             directory(&self.home).save(&self.state)?;
             let Some(action) = action else { break };
             if let Err(error) = self.execute(action, &slurm) {
@@ -138,11 +145,11 @@ impl SlurmAgent {
     }
 
     fn last_error(&self) -> Option<&str> {
-        self.unserved_reason.as_deref().or(self.planner.trouble())
+        self.unserved_reason.as_deref().or(self.planner.last_error())
     }
 
     fn query(&self) -> DemandQuery {
-        let allocations = &self.planner.holdings().allocations;
+        let allocations = &self.planner.table().allocations;
         let status = match (self.last_error(), &self.pending_reason) {
             (Some(error), _) => format!("pauses between its requests to Slurm, because {error}"),
             (None, Some(reason)) => format!("{WAITING_TEXT} ({reason})"),
@@ -161,7 +168,8 @@ impl SlurmAgent {
     }
 
     fn on_backlogs(&mut self, backlogs: &MasterBacklogs) {
-        let mut report = Census { kinds: vec![Demand::default(); self.busiest_masters.len()], ..Census::default() };
+        let mut report =
+            DemandReport { kinds: vec![KindDemand::default(); self.busiest_masters.len()], ..DemandReport::default() };
         let mut most_jobs = vec![0; self.busiest_masters.len()];
         self.unserved_reason = None;
         for (master, backlog) in backlogs.iter() {
@@ -182,20 +190,20 @@ impl SlurmAgent {
                     self.busiest_masters[kind].clone_from(master);
                 }
             }
-            for (id, allocation) in self.planner.holdings().allocations.iter() {
+            for (id, allocation) in self.planner.table().allocations.iter() {
                 let Some(worker) = backlog.workers.get(&worker_name(&self.machine, *id)) else { continue };
-                report.workers.insert(*id, Activity { has_worked: worker.has_worked, is_idle: worker.is_idle });
+                report.workers.insert(*id, WorkerActivity { has_worked: worker.has_worked, is_idle: worker.is_idle });
                 if !allocation.is_unwanted {
                     self.state.kind_mut(allocation.kind).learn(worker);
                 }
             }
         }
-        self.handle(Input::Census(report));
+        self.handle(SlurmInput::DemandReport(report));
     }
 
-    fn execute(&mut self, action: Action, slurm: &Slurm) -> LabResult<()> {
+    fn execute(&mut self, action: SlurmAction, slurm: &Slurm) -> LabResult<()> {
         match action {
-            Action::Submit(kind) => {
+            SlurmAction::Submit(kind) => {
                 let [program, home] =
                     [&self.machine.program, &self.home.0].map(|path| shell_word(&path.to_string_lossy()));
                 let master = shell_word(&self.busiest_masters[kind]);
@@ -205,25 +213,25 @@ impl SlurmAgent {
                 if let Ok(id) = submitted {
                     log(&self.home, &format!("slurm: allocation {id} is requested"));
                 }
-                self.handle(Input::Submitted(submitted));
+                self.handle(SlurmInput::Submitted(submitted));
             }
-            Action::List => {
+            SlurmAction::List => {
                 let listing = slurm.list();
                 self.on_listing(listing.as_deref().unwrap_or_default());
-                self.handle(Input::Listed(listing));
+                self.handle(SlurmInput::Listed(listing));
             }
-            Action::Examine(id) => self.handle(Input::Examined(id, self.examine(id))),
-            Action::Withdraw(id) => slurm.cancel(&["--state=PENDING", &id.to_string()])?,
-            Action::Cancel(id) => slurm.cancel(&[&id.to_string()])?,
-            Action::Retire(id) => directory(&self.home).write(&allocation_file(id, RETIRE_MARKER), "\n")?,
+            SlurmAction::Examine(id) => self.handle(SlurmInput::Examined(id, self.examine(id))),
+            SlurmAction::CancelPending(id) => slurm.cancel(&["--state=PENDING", &id.to_string()])?,
+            SlurmAction::Cancel(id) => slurm.cancel(&[&id.to_string()])?,
+            SlurmAction::Retire(id) => directory(&self.home).write(&allocation_file(id, RETIRE_MARKER), "\n")?,
         }
         Ok(())
     }
 
-    fn on_listing(&mut self, rows: &[Listed]) {
-        let waiting = rows.iter().find(|row| row.phase == Phase::Waiting && row.reason != "None");
+    fn on_listing(&mut self, rows: &[SqueueRow]) {
+        let waiting = rows.iter().find(|row| row.phase == AllocationPhase::Waiting && row.reason != "None");
         self.pending_reason = waiting.map(|row| row.reason.clone());
-        let allocations = &self.planner.holdings().allocations;
+        let allocations = &self.planner.table().allocations;
         for row in rows {
             if let Some((allocation, time)) =
                 allocations.get(&row.id).filter(|allocation| !allocation.is_unwanted).zip(row.time)
@@ -233,13 +241,13 @@ impl SlurmAgent {
         }
     }
 
-    fn examine(&self, id: Id) -> Result<bool, String> {
+    fn examine(&self, id: AllocationId) -> Result<bool, String> {
         let dir = directory(&self.home);
         let has_worked = dir.read(&allocation_file(id, END_MARKER)).ok().and_then(|text| text.parse().ok());
         let output = dir.path(&allocation_file(id, OUTPUT_EXTENSION));
-        let outcome = has_worked.ok_or_else(|| match File::open(&output).and_then(|mut file| end_of(&mut file)) {
+        let outcome = has_worked.ok_or_else(|| match File::open(&output).and_then(|mut file| read_tail(&mut file)) {
             Ok(text) if text.is_empty() => "it has printed nothing".to_owned(),
-            Ok(text) => last_words(&text),
+            Ok(text) => last_lines(&text),
             Err(_) => format!("it was cancelled before its start, or its node cannot write to {}", dir.0.display()),
         });
         // This fails if the allocation never started, and so has no output.

@@ -16,7 +16,7 @@ use mutirao_lab::roster::MemberRole;
 use mutirao_lab::routes::MasterAliases;
 use mutirao_runtime::inside::Controls;
 use mutirao_service::Allocation;
-use mutirao_slurm::planner::Id;
+use mutirao_slurm::planner::AllocationId;
 
 use super::{SlurmSite, allocation_kinds, directory, modules, relay};
 use crate::credential_options::worker_options;
@@ -49,18 +49,18 @@ const HOST_SPECIFIC_VARIABLES: &[&str] =
 const SHARED_DISK_POLL: Duration = Duration::from_secs(2);
 
 /// The name of one of an allocation's files in the login node's directory.
-pub(super) fn allocation_file(id: Id, kind: &str) -> String {
+pub(super) fn allocation_file(id: AllocationId, kind: &str) -> String {
     format!("{id}.{kind}")
 }
 
 /// Removes an allocation's files from the login node's directory.
-pub(super) fn remove_files(dir: &LabHome, id: Id) {
+pub(super) fn remove_files(dir: &LabHome, id: AllocationId) {
     [OUTPUT_EXTENSION, END_MARKER, RETIRE_MARKER, relay::REQUEST_EXTENSION]
         .into_iter()
         .for_each(|kind| dir.remove(&allocation_file(id, kind)));
 }
 
-pub(super) fn worker_name(machine: &MachineConfig, id: Id) -> String {
+pub(super) fn worker_name(machine: &MachineConfig, id: AllocationId) -> String {
     format!("{:.40}-slurm-{id}", machine.name)
 }
 
@@ -69,7 +69,7 @@ pub(super) fn worker_name(machine: &MachineConfig, id: Id) -> String {
 pub fn run(home: &LabHome, master: &str, kind: usize) -> LabResult<String> {
     ignore_warning_signals()?;
     let started_at = mutirao_os::wall_clock();
-    let id: Id = env::var("SLURM_JOB_ID").map_err(|_| "SLURM_JOB_ID is not set")?.parse()?;
+    let id: AllocationId = env::var("SLURM_JOB_ID").map_err(|_| "SLURM_JOB_ID is not set")?.parse()?;
     let machine: MachineConfig = home.load()?;
     let site = machine.slurm.as_ref().ok_or_else(|| format!("{} does not see {}", host_name(), home.0.display()))?;
     if !machine.is_up || machine.max_allocations().is_none() {

@@ -30,8 +30,8 @@ use mutirao_lab::home::{LabFile, LabHome, POLL_INTERVAL};
 use mutirao_lab::roster::MemberRole;
 use mutirao_os::PROGRAM;
 use mutirao_slurm::commands::Slurm;
-use mutirao_slurm::options::Options;
-use mutirao_slurm::planner::Holdings;
+use mutirao_slurm::options::SbatchOptions;
+use mutirao_slurm::planner::AllocationTable;
 use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 
@@ -89,7 +89,7 @@ pub struct SlurmSite {
 #[derive(Default, Serialize, Deserialize)]
 struct AgentState {
     #[serde(rename = "holdings")]
-    table: Holdings,
+    table: AllocationTable,
     /// Identifies the options with which the allocations were requested.
     revision: String,
     /// The expected worker resources for the first and the other kinds of allocation, and the [`SlurmSite::edits`]
@@ -121,8 +121,8 @@ fn sbatch_values(machine: &MachineConfig) -> Vec<String> {
     machine.up_options.get("sbatch").filter(|values| !values.is_empty()).cloned().unwrap_or(vec![String::new()])
 }
 
-fn allocation_kinds(machine: &MachineConfig) -> Result<Vec<Options>, String> {
-    sbatch_values(machine).iter().map(|text| Options::parse(text)).collect()
+fn allocation_kinds(machine: &MachineConfig) -> Result<Vec<SbatchOptions>, String> {
+    sbatch_values(machine).iter().map(|text| SbatchOptions::parse(text)).collect()
 }
 
 fn current_env() -> impl Iterator<Item = (String, String)> {
@@ -138,7 +138,7 @@ impl SlurmSite {
 
     /// Captures the variables of this terminal. Stored variables needed to reach Slurm are kept if the terminal lacks
     /// them.
-    fn capture_variables(&mut self, options: &Options) {
+    fn capture_variables(&mut self, options: &SbatchOptions) {
         self.variables.retain(|name, _| PASSED_VARIABLES.contains(&name.as_str()) && name != CLUSTER_VARIABLE);
         let is_default = |name: &str| name.starts_with("SBATCH_") && !IGNORED_DEFAULTS.contains(&name);
         self.variables
@@ -181,7 +181,7 @@ pub fn prepare(home: &LabHome, machine: &mut MachineConfig, is_explicit: bool) -
             Err(InvalidOptions::ClusterInUse)?;
         }
         let slurm = site.commands(home)?;
-        kinds.iter().try_for_each(|kind| slurm.test(kind)).map_err(InvalidOptions::Rejected)?;
+        kinds.iter().try_for_each(|kind| slurm.validate(kind)).map_err(InvalidOptions::Rejected)?;
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use mutirao_lab::LabResult;
-use mutirao_slurm::commands::last_words;
+use mutirao_slurm::commands::last_lines;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::terminal::{MODULES, function_in, is_listed};
 use serde::{Deserialize, Serialize};
@@ -83,7 +83,7 @@ impl EnvModules {
         command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin").envs(self.settings.iter());
         let output = command.envs(base.iter().filter(|(name, _)| !name.ends_with("PATH"))).output()?;
         if !output.status.success() {
-            let why = last_words(&String::from_utf8_lossy(&output.stderr));
+            let why = last_lines(&String::from_utf8_lossy(&output.stderr));
             Err(format!("cannot load the modules {}: {why}", self.loaded.join(" ")))?;
         }
         let printed = String::from_utf8_lossy(&output.stdout);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use mutirao_os::Stamp;
 use mutirao_os::surroundings::{boot, directory_id, directory_of_program, file_version, read_script};
-use mutirao_slurm::directives::{Directives, JOB_NAME};
+use mutirao_slurm::directives::{JOB_NAME, SbatchDirectives};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{self, Use, is_in_name};
 use mutirao_wire::terminal::{
@@ -62,7 +62,7 @@ struct ScriptMentions {
     /// Whether an active software environment may affect the script.
     uses_software: bool,
     selects_software: bool,
-    directives: Option<Directives>,
+    directives: Option<SbatchDirectives>,
     /// Whether the text may pass a script to `sbatch`, which does read `#SBATCH` lines.
     calls_sbatch: bool,
 }
@@ -207,7 +207,7 @@ impl TerminalSurvey {
             let lines = script.lines().filter(|line| !line.trim_start().starts_with('#'));
             found = self.search(&Vec::from_iter(lines).join("\n"), is_shell, dir);
             interpreter.split(' ').for_each(|word| self.record_program(word, &mut found));
-            found.directives = Directives::of(file, &script);
+            found.directives = SbatchDirectives::parse(file, &script);
             // A script's variables are only possibly used: it may never reach that line, and may be meant to run
             // without a login session.
             found.variables.retain(|name, _| is_inherited(name));
