@@ -92,7 +92,7 @@ impl Member {
     /// The key of the member's own tag. `None` unless the member runs and has a tag.
     fn tag_key(&self) -> Option<String> {
         let (running, _) = self.running.as_ref().filter(|_| self.tag.is_some())?;
-        running.look(|node, _| format!("{TAG_PREFIX}{}", node.identity().server_id))
+        running.inspect(|node, _| format!("{TAG_PREFIX}{}", node.identity().server_id))
     }
 
     /// Adds a master or member as a seed peer, given as `host:port`, before or after starting. One peer is enough to
@@ -135,7 +135,7 @@ impl Member {
         let (running, own) = self.running.as_mut().ok_or(Error::Stopped)?;
         let read =
             |node: CoreView<'_>, now| (node.masters(now).split_off(1), node.readiness(now).iter().all(|it| it.1));
-        let (peers, is_ready) = running.look(read).ok_or(Error::Stopped)?;
+        let (peers, is_ready) = running.inspect(read).ok_or(Error::Stopped)?;
         // The member's only peer is itself.
         let Some(first) = peers.first() else { return Ok(()) };
         let theirs = peer_clients(own, &peers).iter_mut().find_map(versions);
@@ -197,7 +197,7 @@ impl Member {
 
     /// The live masters and members, beginning with this one. Empty while it is stopped.
     pub fn get(&self) -> Vec<NodeEntry> {
-        let all = self.running.as_ref().and_then(|(running, _)| running.look(|node, now| node.masters(now)));
+        let all = self.running.as_ref().and_then(|(running, _)| running.inspect(|node, now| node.masters(now)));
         all.into_iter().flatten().filter(|node| node.status == Status::Alive).collect()
     }
 

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use mutirao_auth::Secret;
-use mutirao_runtime::{Launch, Running, Stop};
+use mutirao_runtime::{NodeLaunch, Running, Stop};
 use mutirao_service::{Context, ExecutorConfig, Failure, Redis, Service, System};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Config, WorkerConfig};
@@ -67,7 +67,7 @@ impl BuilderParts {
     }
 
     /// Opens the port, the state and the stores.
-    fn open(self) -> Result<(Launch, OnEvent), StartError> {
+    fn open(self) -> Result<(NodeLaunch, OnEvent), StartError> {
         let BuilderParts { mut setup, methods, events, first_error } = self;
         first_error.map_or(Ok(()), Err)?;
         let methods = methods.into_iter().map(|(name, methods)| Box::new(Methods(name, methods)) as Box<dyn Service>);
@@ -288,7 +288,7 @@ impl Worker {
     /// Declares a resource that jobs can require, as `NAME` or `NAME=COUNT`, such as `gpu=2`. Call it for up to 32
     /// names. Counts range from 1 to 1024. A name without a count is a property that any number of jobs can require.
     pub fn has(mut self, amount: &str) -> Worker {
-        let added = self.0.setup.protocols.stock.named.add(amount);
+        let added = self.0.setup.protocols.resources.named.add(amount);
         self.0.read(added.map_err(StartError::Has));
         self
     }
@@ -296,7 +296,7 @@ impl Worker {
     /// Sets the total memory in bytes that jobs can reserve. The default, 0, means all memory available to this
     /// process.
     pub fn memory(mut self, bytes: u64) -> Worker {
-        self.0.setup.protocols.stock.memory = bytes;
+        self.0.setup.protocols.resources.memory = bytes;
         self
     }
 

@@ -11,8 +11,8 @@ use mutirao_group::AgreementConfig;
 use mutirao_loans::whole::LoanConfig;
 use mutirao_runtime as runtime;
 use mutirao_runtime::{
-    BindError, Discovery, GroupAtRest, JobsAtRest, Launch, Listener, Protocols, RunError, Security, Settings, Storage,
-    Supervisor, Tls,
+    BindError, Discovery, GroupAtRest, JobsAtRest, Listener, NodeLaunch, ProtocolConfig, RunError, Security, Settings,
+    StorageConfig, Supervisor, Tls,
 };
 use mutirao_service::{ExecutorConfig, Redis};
 use mutirao_state_machine::{Config, Identity, StoredGroup};
@@ -142,7 +142,7 @@ pub struct Setup {
     pub redis: Option<Redis>,
     /// The settings that only the command line sets.
     #[doc(hidden)]
-    pub protocols: Protocols,
+    pub protocols: ProtocolConfig,
 }
 
 /// The parts of a node that survive a restart.
@@ -171,7 +171,7 @@ impl Setup {
             tls: None,
             security: Security::default(),
             redis: None,
-            protocols: Protocols::default(),
+            protocols: ProtocolConfig::default(),
         }
     }
 
@@ -193,14 +193,14 @@ impl Setup {
         if self.services.allow_exec && !bind.ip().to_canonical().is_loopback() && secret.is_none() && token.is_none() {
             return Err(StartError::OpenCommands(bind));
         }
-        mutirao_service::check_devices(&self.protocols.stock).map_err(StartError::Has)
+        mutirao_service::check_devices(&self.protocols.resources).map_err(StartError::Has)
     }
 
     /// Performs all startup steps after binding the port.
-    pub(super) fn open_all(self, listener: Listener) -> Result<Launch, StartError> {
+    pub(super) fn open_all(self, listener: Listener) -> Result<NodeLaunch, StartError> {
         let mut dir = self.find_state(&listener)?;
         if let Some(dir) = &mut dir {
-            let shutdown = listener.brake().clone();
+            let shutdown = listener.shutdown_handle().clone();
             dir.keep_marked(move |lost| {
                 log::error!("{lost}; this node stops at once");
                 shutdown.force();
@@ -265,7 +265,7 @@ impl Setup {
 
     /// Opens a master's stores and assembles the launch configuration.
     #[doc(hidden)]
-    pub fn open(self, listener: Listener, state: PersistentState) -> Result<Launch, StartError> {
+    pub fn open(self, listener: Listener, state: PersistentState) -> Result<NodeLaunch, StartError> {
         let Setup { mut config, mut services, mut protocols, security, .. } = self;
         let PersistentState { dir, identity, mut dialects, writer } = state;
         let storage = storage_config(&security).dir(dir.as_ref().map(StateDir::dir));
@@ -286,7 +286,7 @@ impl Setup {
             let slots = if protocols.is_lab { mutirao_wire::MAX_SLOTS } else { worker.slots };
             services.threads = services.threads.max(slots as usize + CALL_THREADS).min(4096);
             if services.allow_exec {
-                add_capabilities(&mut protocols.stock, &services.services);
+                add_capabilities(&mut protocols.resources, &services.services);
             }
         }
         if dir.is_none() {
@@ -306,7 +306,7 @@ impl Setup {
             Some(dir) => open_jobs(dir, config.queue.durability, &identity.server_id)?,
             None => (None, None),
         };
-        let storage = storage.lineage(jobs.as_ref().map(JobStore::lineage).unwrap_or_default());
+        let storage = storage.restore_history(jobs.as_ref().map(JobStore::lineage).unwrap_or_default());
         let jobs = jobs.filter(|_| config.queue.durability != Durability::Memory);
         let (boot, stored) = recovered.map_or((1, Vec::new()), |found| (found.boot, found.jobs));
         let directory = dir.as_ref().map_or_else(|| ".".into(), |dir| dir.path().to_owned());
@@ -332,7 +332,7 @@ impl Setup {
             supervisor: supervisor.map(|address| Supervisor { address, tls: self.tls, directory }),
             ..Settings::new(config, identity, seed())
         };
-        Ok(Launch::new(listener, settings).security(security).storage(storage).protocols(protocols))
+        Ok(NodeLaunch::new(listener, settings).security(security).storage(storage).protocols(protocols))
     }
 }
 
@@ -356,10 +356,10 @@ pub fn add_capabilities(resources: &mut mutirao_wire::needs::Stock, services: &[
 }
 
 /// Extracts the storage settings that library users set in [`Security`].
-fn storage_config(security: &Security) -> Storage {
-    let mut storage = Storage::default().sealed(security.seal_key.is_some());
+fn storage_config(security: &Security) -> StorageConfig {
+    let mut storage = StorageConfig::default().encrypted(security.seal_key.is_some());
     if let Some(replicas) = security.copies {
-        storage = storage.copies(replicas);
+        storage = storage.replicas(replicas);
     }
     if let Some(bytes) = security.max_cache_bytes {
         storage = storage.max_cache_bytes(bytes);

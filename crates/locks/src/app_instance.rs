@@ -9,7 +9,7 @@ use std::{env, io, thread};
 use crossbeam_channel::bounded;
 use mutirao_group::apps::{GRACE, Launch, Limits, ProcessNews};
 use mutirao_process::tree::{self, End, Lease, Rules, Tree};
-use mutirao_runtime::instances::{Guarded, Tell};
+use mutirao_runtime::instances::{ProcessEventFn, WatchedProcess};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 
@@ -24,7 +24,7 @@ const SCRIPT_EXTENSIONS: [&str; 8] = [".py", ".js", ".mjs", ".sh", ".rb", ".pl",
 
 struct InstanceTree(Tree);
 
-impl Guarded for InstanceTree {
+impl WatchedProcess for InstanceTree {
     fn extend(&mut self, limits: Limits) {
         self.0.extend(lease_of(limits));
     }
@@ -48,7 +48,12 @@ fn lease_of(Limits { term_at, kill_at }: Limits) -> Lease {
 
 /// Starts an instance with this port, under a watchdog. `files` is the directory with its inputs. Unless it fails, it
 /// reports the output and the end from other threads.
-pub fn launch(launch: &Launch, port: u16, files: Option<&Path>, notify: Tell) -> io::Result<Box<dyn Guarded>> {
+pub fn launch(
+    launch: &Launch,
+    port: u16,
+    files: Option<&Path>,
+    notify: ProcessEventFn,
+) -> io::Result<Box<dyn WatchedProcess>> {
     let spec = &launch.spec;
     let first = spec.command.first().map_or("", String::as_str);
     let mut dir = files.map_or_else(|| env::current_dir().unwrap_or_default(), Path::to_owned);

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use mutirao_auth::{Rights, forbidden};
-use mutirao_runtime::inside::Inside;
+use mutirao_runtime::in_process::InProcessLink;
 use mutirao_sorted::SortedMap;
 use mutirao_wire as wire;
 use mutirao_wire::{
@@ -104,7 +104,7 @@ pub(super) struct MqttJobs {
 
 impl MqttJobs {
     /// Creates the tracker, and starts searching for jobs submitted before this start.
-    pub(super) fn new(rights: Option<Rights>, node: &Inside) -> MqttJobs {
+    pub(super) fn new(rights: Option<Rights>, node: &InProcessLink) -> MqttJobs {
         search(node, None);
         MqttJobs { rights, started_at: Some(Instant::now()), ..MqttJobs::default() }
     }
@@ -151,7 +151,7 @@ impl MqttJobs {
     }
 
     /// Passes waiting jobs to the node, as long as there is capacity for them and their answers.
-    pub(super) fn submit(&mut self, node: &Inside, outbox: &mut MqttOutbox) {
+    pub(super) fn submit(&mut self, node: &InProcessLink, outbox: &mut MqttOutbox) {
         if self.is_nearly_full() {
             self.resubmit(MAX_SUBMITTING, node);
         }
@@ -184,7 +184,7 @@ impl MqttJobs {
     }
 
     /// Resubmits up to `count` of the jobs that were refused because the queue was full.
-    fn resubmit(&mut self, count: usize, node: &Inside) {
+    fn resubmit(&mut self, count: usize, node: &InProcessLink) {
         for number in self.to_retry.drain(..count.min(self.to_retry.len())) {
             if let Some((_, job)) = self.submitting.get(&number).and_then(|message| message.job.clone()) {
                 node.send(request(&number.to_string(), Body::SubmitWith(Box::new(job))));
@@ -282,7 +282,7 @@ impl MqttJobs {
     }
 
     /// Handles the node's answer to the request with this id.
-    pub(super) fn on_answer(&mut self, id: &str, answer: Body, node: &Inside, outbox: &mut MqttOutbox) {
+    pub(super) fn on_answer(&mut self, id: &str, answer: Body, node: &InProcessLink, outbox: &mut MqttOutbox) {
         if let Ok(number) = id.parse()
             && let Some(since) = self.submitting.get(&number).map(|message| message.since)
         {
@@ -319,7 +319,7 @@ impl MqttJobs {
     }
 
     /// Watches the earlier jobs that were unfinished when this master started.
-    fn on_search_page(&mut self, page: RecordsAnswer, node: &Inside) {
+    fn on_search_page(&mut self, page: RecordsAnswer, node: &InProcessLink) {
         for job in &page.jobs {
             let ended_ago = job.started.zip(job.duration).map(|(started, took)| started.saturating_sub(took));
             let needs_result = !job.view.status.is_ended()
@@ -334,25 +334,25 @@ impl MqttJobs {
         }
     }
 
-    fn follow(&mut self, job: JobId, key: &str, node: &Inside) {
+    fn follow(&mut self, job: JobId, key: &str, node: &InProcessLink) {
         if self.open.insert(job.clone(), key.to_owned()).is_none() {
             watch(&job, node);
         }
     }
 
     /// Retries submissions that found the queue full, and renews RESULT requests that ended before their job did.
-    pub(super) fn tick(&mut self, node: &Inside) {
+    pub(super) fn tick(&mut self, node: &InProcessLink) {
         self.resubmit(MAX_SUBMITTING, node);
         self.unwatched.drain(..).for_each(|job| watch(&job, node));
     }
 }
 
-fn search(node: &Inside, after: Option<JobId>) {
+fn search(node: &InProcessLink, after: Option<JobId>) {
     let query = literal!(RecordsQuery { queue: QueueName::new(QUEUE), after, ..RecordsQuery::default() });
     node.send(request(SEARCH_REQUEST_ID, Body::Records(Box::new(query))));
 }
 
-fn watch(job: &JobId, node: &Inside) {
+fn watch(job: &JobId, node: &InProcessLink) {
     let query = ResultQuery { job: JobRef::Id(job.clone()), wait: Some(MAX_WAIT), output: Watch::No };
     node.send(request(job.as_str(), Body::Result(Box::new(query))));
 }

@@ -29,7 +29,7 @@ use crossbeam_channel::{Receiver, bounded, never, select, tick};
 use devices::{HomeAssistantDevices, MasterSnapshot};
 use jobs::MqttJobs;
 use link::{BrokerEvent, LinkCommand, MqttSession};
-use mutirao_runtime::inside::{Heard, Inside};
+use mutirao_runtime::in_process::{InProcessLink, InProcessMessage};
 use mutirao_state_machine::Identity;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId};
 pub use options::{MqttOptions, RawMqttOptions};
@@ -67,7 +67,12 @@ impl Drop for BridgeHandle {
 
 /// Starts the bridge for this master. `has_stable_name` says whether the master will have the same name after a
 /// restart.
-pub fn start(options: MqttOptions, master: Identity, has_stable_name: bool, node: Inside) -> io::Result<BridgeHandle> {
+pub fn start(
+    options: MqttOptions,
+    master: Identity,
+    has_stable_name: bool,
+    node: InProcessLink,
+) -> io::Result<BridgeHandle> {
     let is_persistent = has_stable_name || options.topic.is_some();
     let base = options.topic.clone().unwrap_or_else(|| format!("mutirao/{}", slug(&master.name)));
     let birth_topic = format!("{}/status", options.discovery);
@@ -106,7 +111,7 @@ pub fn start(options: MqttOptions, master: Identity, has_stable_name: bool, node
 }
 
 struct MqttBridge {
-    node: Inside,
+    node: InProcessLink,
     jobs: MqttJobs,
     devices: HomeAssistantDevices,
     outbox: MqttOutbox,
@@ -126,9 +131,9 @@ impl MqttBridge {
         loop {
             let has_capacity = self.jobs.has_capacity() && self.pending_switches < MAX_PENDING_SWITCHES;
             select! {
-                recv(self.node.heard) -> received => match received {
-                    Ok(Heard::Answer(message)) => self.on_answer(message),
-                    Ok(Heard::Event(event)) => self.outbox.publish("events", None, Body::Event(Box::new(event))),
+                recv(self.node.incoming) -> received => match received {
+                    Ok(InProcessMessage::Answer(message)) => self.on_answer(message),
+                    Ok(InProcessMessage::Event(event)) => self.outbox.publish("events", None, Body::Event(Box::new(event))),
                     Err(_) => return,
                 },
                 recv(if has_capacity { link_events } else { &paused }) -> link_events => match link_events {
@@ -190,7 +195,7 @@ impl MqttBridge {
 
     fn update(&mut self) {
         if self.outbox.client.is_some()
-            && let Some(snapshot) = self.node.look(MasterSnapshot::capture)
+            && let Some(snapshot) = self.node.inspect(MasterSnapshot::capture)
         {
             self.devices.update(&snapshot, &mut self.outbox);
         }

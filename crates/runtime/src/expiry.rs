@@ -1,4 +1,4 @@
-//! Shows tokens and certificates that expire soon in metrics.
+//! Exports the expiry times of tokens and certificates as metrics.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -7,13 +7,13 @@ use mutirao_os::wall_clock;
 use mutirao_sorted::Order;
 use mutirao_wire::expiry::{Lifetime, Urgency};
 
-use crate::metrics::page::Page;
-use crate::metrics::page::Value::Gauge;
+use crate::metrics::page::MetricValue::Gauge;
+use crate::metrics::page::MetricsPage;
 
 /// The metrics of these credentials, in the Prometheus text format. No two may have the same holder and kind.
 pub fn metrics(lifetimes: &[Lifetime]) -> String {
     let now = wall_clock().as_secs();
-    let mut page = Page::default();
+    let mut page = MetricsPage::default();
     let mut add = |name, help, value: &dyn Fn(&Lifetime) -> u64| {
         let metric = page.metric(name, help);
         for lifetime in lifetimes {
@@ -25,7 +25,8 @@ pub fn metrics(lifetimes: &[Lifetime]) -> String {
     page.into_text()
 }
 
-/// Keeps one lifetime for each holder and kind, because names need not be unique. The most urgent are first.
+/// Keeps only the most urgent lifetime for each holder and kind, since holder names need not be unique. Sorts the
+/// result by urgency.
 pub fn most_urgent_of_each(mut all: Vec<Lifetime>) -> Vec<Lifetime> {
     let now = wall_clock().as_secs();
     let mut seen = HashSet::new();

@@ -6,19 +6,19 @@
 //!
 //! ```text
 //!   lib          the public interface: Listener, Settings, Watcher, run, start
-//!   launch       all that a node starts with: Launch, Storage, Protocols
+//!   launch       everything that a node starts with: NodeLaunch, its storage and ProtocolConfig
 //!   event_loop   waits, reads, fires timers, drives the core, writes; messages from other threads
-//!   sockets      accepts, dials, reads, writes and closes TCP connections, plain or through TLS
+//!   sockets      accepts, opens, reads, writes and closes TCP connections, with or without TLS
 //!   access       authenticates connections and checks permissions
 //!   expiry       metrics of tokens and certificates that expire soon
 //!   web          HTTP connections, and the requests to other nodes that they cause
 //!   dashboard    collects the state of the cluster for its viewers; the port of a supervisor
 //!   datagrams    discovery of masters, and gossip
 //!   disk         interfaces to the threads that store jobs, the group, history and values
-//!   work         services, instances, and what they print
-//!   files        moves the files of jobs, on threads of their own
+//!   work         runs services and app instances, and collects their output
+//!   files        transfers the files of jobs on separate threads
 //!   supervisor   sends a master's reports, on a thread of its own
-//!   metrics      counts what happens, for Prometheus
+//!   metrics      Prometheus metrics
 //!   host         measures this machine
 //!   limits       all limits, with their reasons
 //!   os           differences between operating systems
@@ -60,24 +60,24 @@ mod tests;
 
 pub use access::NeighbourLogin;
 pub use dashboard::class;
-pub use datagrams::udp::Discovery;
+pub use datagrams::discovery::Discovery;
 pub use disk::stores::{GroupAtRest, GroupLog, GroupNote, Jobs, JobsAtRest, StoreNote, TellGroup, TellStored};
-pub use event_loop::inside;
-pub use host::terms;
-pub use launch::{Launch, Protocols, Storage};
+pub use event_loop::in_process;
+pub use host::lending_policy;
+pub use launch::{NodeLaunch, ProtocolConfig, StorageConfig};
 pub use mutirao_service::{Services, ServicesAtRest};
-pub use os::Alarm;
+pub use os::PollAlarm;
 pub use security::Security;
 pub use sockets::listener;
 pub use sockets::listener::Listener;
-pub use supervisor::{Reporting, Supervisor, Tls, TlsError};
+pub use supervisor::{ReportOptions, Supervisor, Tls, TlsError};
 pub use work::instances;
 
 /// The log target of the event loop and the core. It begins with the library's name, so that one filter covers all
 /// targets.
 const LOG: &str = "mutirao::node";
 
-/// Everything that a node is started with.
+/// The settings with which a node is started.
 pub struct Settings {
     /// The settings of the core. `bind` and `supervisor` are replaced by the addresses of the listener and of the
     /// supervisor below.
@@ -90,8 +90,8 @@ pub struct Settings {
     pub dialects: DialectMemory,
     /// Stores newly learnt dialects; `None` with `--ephemeral`.
     pub writer: Option<Writer>,
-    /// How often this node was started with this identity, including this start. Never the same twice; 1 if nothing
-    /// is stored.
+    /// The boot number: how many times this node has started with this identity, including this start. It is never
+    /// reused, and is 1 if nothing is stored.
     pub boot: u32,
     /// The stored jobs of earlier runs, in the order of their numbers.
     pub stored: Vec<StoredJob>,
@@ -105,7 +105,7 @@ pub struct Settings {
     pub agreement: AgreementConfig,
     /// Settings for lending and borrowing workers. `None` for a worker, or a master that does neither.
     pub loans: Option<LoanConfig>,
-    /// How long a master that is told to stop may go on with its jobs. Zero: it only hands over its leadership.
+    /// How long a master that is asked to stop may continue its jobs. With zero, it only hands over its leadership.
     pub stop_grace: Duration,
     /// Unpredictable bytes from the operating system, from which the group's keys and challenges are derived.
     /// [`Settings::new`] draws them.
@@ -114,7 +114,7 @@ pub struct Settings {
     pub services: Option<Box<dyn ServicesAtRest>>,
     /// Answers discovery (master) or asks for masters (worker). `None` for neither.
     pub discovery: Option<Discovery>,
-    /// Receives the reports of a master. `None` for a worker, or if nobody does.
+    /// The supervisor that receives a master's reports. `None` for a worker, or if there is no supervisor.
     pub supervisor: Option<Supervisor>,
 }
 
@@ -149,14 +149,14 @@ impl Settings {
 
 /// Stops a node from any thread, even one that is still starting.
 #[derive(Clone, Debug, Default)]
-pub struct Brake(Arc<OnceLock<event_loop::mailbox::Stopper>>);
+pub struct ShutdownHandle(Arc<OnceLock<event_loop::mailbox::Stopper>>);
 
-impl Brake {
+impl ShutdownHandle {
     fn set(&self, stopper: event_loop::mailbox::Stopper) {
         self.0.set(stopper).expect("a listener serves one node");
     }
 
-    /// Asks the node to stop at once, without goodbyes. Waits until its event loop has been set up.
+    /// Stops the node immediately, without notifying its peers. Blocks until the event loop has been set up.
     pub fn force(&self) {
         let stopper = self.0.wait();
         stopper.stop();
@@ -171,35 +171,37 @@ pub fn entropy() -> Option<[u8; 32]> {
     Some(bytes)
 }
 
-/// A number from the operating system. Its two highest bits are fixed.
+/// A random number from the operating system. Its two highest bits are fixed.
 fn random() -> u64 {
     uuid::Uuid::new_v4().as_u64_pair().1
 }
 
-/// Displays what the node does. Called on the event loop, so it must never block.
+/// An observer of the node's state and events. It is called on the event loop, so it must never block.
 pub trait Watcher {
-    /// Shows the registry, as `NODES` returns it, and the load of this node. Called every interval, for the first
-    /// time after one interval but at most a second.
+    /// Reports the registry, as `NODES` returns it, and the load of this node. Called every interval; the first call
+    /// comes after at most a second.
     ///
-    /// `group`: this node's role in its group; `None` if it takes no part in agreement.
+    /// `group` is this node's role in its consensus group, or `None` if it takes no part in consensus.
     fn registry(&mut self, identity: &Identity, load: &LoadAnswer, group: Option<GroupStanding>, nodes: &[NodeEntry]);
-    /// Shows the workers of a master, each time before its registry. Does nothing by default.
+    /// Reports the workers of a master before each registry report. Does nothing by default.
     fn farm(&mut self, _farm: FarmView) {}
-    /// Says that somebody uses agreement. From then on it is called in each turn, before the events.
+    /// Reports that consensus features are in use. From then on it is called in each loop iteration, before the events.
     #[doc(hidden)]
     fn agreement_is_used(&mut self) {}
-    /// Says, before each registry, why jobs wait without help from other masters. `None` if none does.
+    /// Reports, before each registry, why waiting jobs get no help from other masters. `None` if there are no such
+    /// jobs.
     #[doc(hidden)]
-    fn no_help(&mut self, _why: Option<String>) {}
-    /// Says, before each empty registry, which peers it omits because they answer with this node's id.
+    fn unassisted_reason(&mut self, _why: Option<String>) {}
+    /// Reports, before each empty registry, the peers that are omitted because they answer with this node's id.
     #[doc(hidden)]
-    fn doubles(&mut self, _addresses: Vec<mutirao_wire::Address>) {}
-    /// Whether it shows the present state, and so also wants the registry right after the start and after each change.
+    fn duplicate_ids(&mut self, _addresses: Vec<mutirao_wire::Address>) {}
+    /// Whether the watcher displays live state, and so also wants the registry right after the start and after each
+    /// change.
     #[doc(hidden)]
     fn is_live(&self) -> bool {
         false
     }
-    /// Takes the place of [`Watcher::event`] for a live watcher, except for the ends of jobs. `entry` has the names.
+    /// Replaces [`Watcher::event`] for a live watcher, except for job completions. `entry` adds the names of the nodes.
     #[doc(hidden)]
     fn named_event(&mut self, event: &Event, _entry: mutirao_wire::HistoryEntry) {
         self.event(event);
@@ -208,7 +210,7 @@ pub trait Watcher {
     fn event(&mut self, event: &Event);
 }
 
-/// A closure that gets each event.
+/// Lets a closure act as a watcher that receives only events.
 impl<F: FnMut(&Event)> Watcher for F {
     fn registry(&mut self, _: &Identity, _: &LoadAnswer, _: Option<GroupStanding>, _: &[NodeEntry]) {}
 
@@ -228,13 +230,13 @@ pub enum BindError {
     Other(SocketAddr, io::Error),
 }
 
-/// Why a node ended without being told to.
+/// An error that stopped a node.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// The settings contradict each other.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The stored state of the group contradicts itself.
+    /// The stored group state is inconsistent.
     #[error(
         "the stored state of the group cannot be used: {0}; start once with --fresh to discard it and join as a new member"
     )]
@@ -244,13 +246,13 @@ pub enum RunError {
     Io(#[from] io::Error),
 }
 
-/// How a node ended that was told to stop.
+/// How a node ended after a request to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// The node said goodbye to its peers and wrote open answers, as far as possible within 800 ms. A worker had its
-    /// grace period before that.
+    /// The node notified its peers and sent pending answers, as far as possible within 800 ms. A worker had its grace
+    /// period before that.
     Graceful,
-    /// The node was told to stop twice and dropped everything.
+    /// The node received a second stop request and exited immediately.
     Forced,
 }
 
@@ -261,32 +263,32 @@ pub enum Stop {
 /// does, [`RunError::Io`] if the operating system refuses something that the event loop needs. In all cases the node
 /// has ended.
 pub fn run(listener: Listener, settings: Settings, watcher: &mut dyn Watcher) -> Result<Stop, RunError> {
-    Launch::new(listener, settings).run(watcher)
+    NodeLaunch::new(listener, settings).run(watcher)
 }
 
 /// Runs a node on its own thread until [`Running::stop`] is called. It does not handle signals. For tests, benchmarks
 /// and programs that embed a node.
 ///
 /// # Errors
-/// As [`run`]. Later errors are returned by [`Running::join`].
+/// The same errors as [`run`]. Errors after startup are returned by [`Running::join`].
 pub fn start(
     listener: Listener,
     settings: Settings,
     watcher: impl Watcher + Send + 'static,
 ) -> Result<Running, RunError> {
-    Launch::new(listener, settings).start(watcher)
+    NodeLaunch::new(listener, settings).start(watcher)
 }
 
 /// A node on its own thread. Dropping this asks the node to stop and does not wait.
 pub struct Running {
     address: SocketAddr,
     stopper: event_loop::mailbox::Stopper,
-    post: event_loop::mailbox::Post,
+    mailbox: event_loop::mailbox::MailboxSender,
     thread: Option<JoinHandle<Result<Stop, RunError>>>,
 }
 
 impl Running {
-    /// The address on which it listens.
+    /// The address on which the node listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -299,7 +301,7 @@ impl Running {
     /// Waits until the node has ended. If its thread panicked, this panics too.
     ///
     /// # Errors
-    /// As [`run`].
+    /// The same errors as [`run`].
     pub fn join(mut self) -> Result<Stop, RunError> {
         let thread = self.thread.take().expect("only join takes the thread, and it takes self");
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))

@@ -1,23 +1,23 @@
 //! The metrics of a node in the Prometheus text format. `docs/monitoring.md` describes them.
 //!
-//! Recording adds to plain integers, and allocates only for the first use of a route, a status or an error code. The
-//! state of the core is read when a scrape arrives. The event loop calls:
+//! Recording only increments integers, and allocates only on the first use of a route, status or error code. The core's
+//! state is read at scrape time. The event loop records metrics at these points:
 //!
 //! ```text
-//!   turn                   loop_delay(now - deadline) for the earliest deadline that is due, before the timers fire
-//!   received, decoded      lines_received(1) for each message, stray line and ignored line of a line connection
-//!   pass_heartbeats        lines_received(count) and lines_sent(count)
-//!   collect_from_session   session_errors(session); also before a connection is dropped
-//!   write_to               lines_sent(1) for each message on a line connection
+//!   each iteration         loop_delay(now - deadline) for the earliest deadline that is due, before the timers fire
+//!   reading a line         lines_received(1) for each message, stray line and ignored line of a line connection
+//!   batched heartbeats     lines_received(count) and lines_sent(count)
+//!   polling a session      session_errors(session); also before a connection is dropped
+//!   sending a line         lines_sent(1) for each message on a line connection
 //!   any error answer       error(code), for lines and HTTP, unless the session wrote it by itself
-//!   perform                event(event) for Output::Event
+//!   core output            event(event) for Output::Event
 //!   any HTTP response      http(..)
-//!   GET /metrics           pass_heartbeats and end_burst, then cache(counts) and render
+//!   GET /metrics           passes pending input to the core, then cache(counts) and render
 //! ```
 
 mod apps;
 mod calls;
-mod favours;
+mod credit;
 mod gossip;
 pub mod page;
 
@@ -32,10 +32,10 @@ use mutirao_wire::{
     ElectAnswer, ErrorCode, ErrorCounts, Event, EventKind, GroupRole, JobStatus, LedgerAnswer, Role, Session, Status,
     WorkersReport,
 };
-use page::Value::{Counter, Durations, Gauge, Ratio, Seconds};
-use page::{Histogram, Page};
+use page::MetricValue::{Counter, Durations, Gauge, Ratio, Seconds};
+use page::{Histogram, MetricsPage};
 
-/// The values of the label `outcome` of loans, and the events that they count.
+/// Maps each `outcome` label of the loans metric to the event that it counts.
 const LOAN_OUTCOMES: [(&str, EventKind); 8] = [
     ("asked", EventKind::LoanAsked),
     ("accepted", EventKind::LoanAccepted),
@@ -47,7 +47,7 @@ const LOAN_OUTCOMES: [(&str, EventKind); 8] = [
     ("ended", EventKind::LoanEnded),
 ];
 
-/// What the event loop has counted since the start.
+/// The counters of the event loop since the start.
 #[derive(Default)]
 pub struct Metrics {
     loop_delay: Histogram,
@@ -55,9 +55,9 @@ pub struct Metrics {
     lines_sent: u64,
     errors: ErrorCounts,
     events: EventCounts,
-    routes: Vec<Route>,
+    routes: Vec<RouteMetrics>,
     cache: CacheCounts,
-    /// The free space on the disk of the state, as of the last scrape.
+    /// The free space on the state directory's disk at the last scrape.
     pub(super) free_bytes: Option<u64>,
     pub(super) packets: gossip::PacketCounts,
 }
@@ -71,11 +71,11 @@ impl Default for EventCounts {
 }
 
 #[derive(Default)]
-struct Route {
+struct RouteMetrics {
     path: &'static str,
-    /// The statuses that have occurred, each with its count.
+    /// The number of responses for each HTTP status seen.
     statuses: Vec<(u16, u64)>,
-    took: Histogram,
+    latency: Histogram,
 }
 
 impl Metrics {
@@ -102,7 +102,8 @@ impl Metrics {
         self.errors.add(code, 1);
     }
 
-    /// Counts the errors that a session has answered by itself, each with one line received and one sent.
+    /// Counts the error responses that a session sent without involving the core. Each also counts as one line received
+    /// and one sent.
     #[inline]
     pub(super) fn session_errors(&mut self, session: &mut Session) {
         let Some(errors) = session.take_errors() else { return };
@@ -122,30 +123,30 @@ impl Metrics {
     #[inline]
     pub(super) fn http(&mut self, route: usize, path: &'static str, status: u16, took: Duration) {
         if route >= self.routes.len() {
-            self.routes.resize_with(route + 1, Route::default);
+            self.routes.resize_with(route + 1, RouteMetrics::default);
         }
         let route = &mut self.routes[route];
         route.path = path;
-        route.took.record(took);
+        route.latency.record(took);
         match route.statuses.iter_mut().find(|(known, _)| *known == status) {
             Some((_, count)) => *count += 1,
             None => route.statuses.push((status, 1)),
         }
     }
 
-    /// Sets the counts of the result cache, which counts for itself.
+    /// Stores a snapshot of the result cache's own counters.
     pub(super) fn cache(&mut self, counts: CacheCounts) {
         self.cache = counts;
     }
 
     /// The body of the response to a scrape.
     pub(super) fn render(&self, node: CoreView<'_>, connections: usize, now: Time) -> String {
-        let mut page = Page::default();
+        let mut page = MetricsPage::default();
         let statistics = node.statistics(now);
         add_node(&mut page, node, &statistics, now);
-        page.one("connections", "Open inbound connections.", Gauge(connections as u64));
+        page.scalar("connections", "Open inbound connections.", Gauge(connections as u64));
         if let Some(free) = self.free_bytes {
-            page.one("disk_free_bytes", "Free space on the disk of the state directory.", Gauge(free));
+            page.scalar("disk_free_bytes", "Free space on the disk of the state directory.", Gauge(free));
         }
         self.add_traffic(&mut page);
         self.add_http(&mut page);
@@ -154,7 +155,7 @@ impl Metrics {
         if node.config().role == Role::Master {
             add_jobs(&mut page, node, &statistics);
             self.add_workers(&mut page, &statistics.workers);
-            favours::add_to(&mut page, node.favours());
+            credit::add_to(&mut page, node.favours());
             apps::add_to(&mut page, node);
             self.packets.add_to(&mut page, node);
         }
@@ -164,31 +165,31 @@ impl Metrics {
         page.into_text()
     }
 
-    fn count_of(&self, kind: EventKind) -> page::Value {
+    fn event_count(&self, kind: EventKind) -> page::MetricValue {
         Counter(self.events.0[kind as usize])
     }
 
-    fn add_traffic(&self, page: &mut Page) {
+    fn add_traffic(&self, page: &mut MetricsPage) {
         let delay = Durations(self.loop_delay.clone().into());
-        page.one("event_loop_delay_seconds", "How late the event loop handled its deadlines.", delay);
-        page.one("lines_received", "Lines received.", Counter(self.lines_received));
-        page.one("lines_sent", "Lines sent.", Counter(self.lines_sent));
+        page.scalar("event_loop_delay_seconds", "How late the event loop handled its deadlines.", delay);
+        page.scalar("lines_received", "Lines received.", Counter(self.lines_received));
+        page.scalar("lines_sent", "Lines sent.", Counter(self.lines_sent));
         let errors = page.metric("errors", "Error answers sent.");
         for (code, count) in self.errors.iter() {
             errors.add(&[("code", code.as_str())], Counter(count));
         }
         let events = page.metric("events", "Events on this node.");
-        // The core leaves out most JOB_ENDED events while nobody listens, so their count would be wrong.
+        // The core omits most JOB_ENDED events when there are no subscribers, so their count would be wrong.
         for kind in EventKind::ALL.into_iter().filter(|kind| *kind != EventKind::JobEnded) {
-            events.add(&[("event", kind.as_str())], self.count_of(kind));
+            events.add(&[("event", kind.as_str())], self.event_count(kind));
         }
     }
 
-    fn add_http(&self, page: &mut Page) {
+    fn add_http(&self, page: &mut MetricsPage) {
         let mut counts = SortedMap::new();
         let mut took = SortedMap::<_, Box<Histogram>>::new();
         for route in self.routes.iter().filter(|route| !route.statuses.is_empty()) {
-            took.entry(route.path).or_default().merge(&route.took);
+            took.entry(route.path).or_default().merge(&route.latency);
             for (status, count) in &route.statuses {
                 *counts.entry((route.path, status)).or_default() += count;
             }
@@ -203,30 +204,30 @@ impl Metrics {
         }
     }
 
-    fn add_cache(&self, page: &mut Page) {
+    fn add_cache(&self, page: &mut MetricsPage) {
         page.metric("cache_lookups", "Calls of methods that have a cache time.")
             .add(&[("result", "memory_hit")], Counter(self.cache.memory_hits))
             .add(&[("result", "redis_hit")], Counter(self.cache.redis_hits))
             .add(&[("result", "miss")], Counter(self.cache.misses));
-        page.one("cache_redis_errors", "Failed requests to Redis.", Counter(self.cache.redis_errors));
+        page.scalar("cache_redis_errors", "Failed requests to Redis.", Counter(self.cache.redis_errors));
     }
 
-    fn add_workers(&self, page: &mut Page, workers: &WorkersReport) {
+    fn add_workers(&self, page: &mut MetricsPage, workers: &WorkersReport) {
         let away = |out| Gauge(workers.away_from_home.iter().filter(|worker| worker.out == out).count() as u64);
         page.metric("workers", "Workers that this master owns or has borrowed.")
             .add(&[("kind", "local")], Gauge(workers.home))
             .add(&[("kind", "lent")], away(true))
             .add(&[("kind", "borrowed")], away(false));
-        page.one("workers_failed", "Workers that are silent or quarantined.", Gauge(workers.failed));
-        page.one("worker_slots_free", "Jobs that the workers could start now.", Gauge(workers.available));
-        page.one("worker_utilization_ratio", "Share of the workers' slots in use.", Ratio(workers.utilization));
+        page.scalar("workers_failed", "Workers that are silent or quarantined.", Gauge(workers.failed));
+        page.scalar("worker_slots_free", "Jobs that the workers could start now.", Gauge(workers.available));
+        page.scalar("worker_utilization_ratio", "Share of the workers' slots in use.", Ratio(workers.utilization));
         let loans = page.metric("loans", "Steps of loans, as the owner or as the borrower.");
         for (outcome, kind) in LOAN_OUTCOMES {
-            loans.add(&[("outcome", outcome)], self.count_of(kind));
+            loans.add(&[("outcome", outcome)], self.event_count(kind));
         }
     }
 
-    fn add_consensus(&self, page: &mut Page, election: &ElectAnswer, ledger: &LedgerAnswer) {
+    fn add_consensus(&self, page: &mut MetricsPage, election: &ElectAnswer, ledger: &LedgerAnswer) {
         for (name, help, value) in [
             ("consensus_term", "The latest known term.", election.term),
             ("consensus_is_leader", "1 if this node leads.", (election.state == GroupRole::Leader).into()),
@@ -237,17 +238,17 @@ impl Metrics {
             ("consensus_commit_index", "Index of the last committed entry.", ledger.committed),
             ("consensus_applied_index", "Index of the last applied entry.", ledger.applied),
         ] {
-            page.one(name, help, Gauge(value));
+            page.scalar(name, help, Gauge(value));
         }
-        page.one(
+        page.scalar(
             "consensus_leader_changes",
             "Terms in which this node saw a leader.",
-            self.count_of(EventKind::Leader),
+            self.event_count(EventKind::Leader),
         );
     }
 }
 
-fn add_node(page: &mut Page, node: CoreView<'_>, statistics: &Statistics, now: Time) {
+fn add_node(page: &mut MetricsPage, node: CoreView<'_>, statistics: &Statistics, now: Time) {
     let config = node.config();
     let identity = node.identity();
     let load = node.load().load;
@@ -256,13 +257,13 @@ fn add_node(page: &mut Page, node: CoreView<'_>, statistics: &Statistics, now: T
     let role = config.role.as_str();
     let labels = [("server_id", id), ("name", &identity.name), ("role", role), ("group", &config.group)];
     page.metric("node_info", "The identity of this node.").add(&labels, Gauge(1));
-    page.one("uptime_seconds", "Time since the start.", Seconds(statistics.uptime));
-    page.one("load_cpu_ratio", "CPU use of the whole machine.", Ratio(load.cpu));
-    page.one("load_memory_ratio", "Memory use of the whole machine.", Ratio(load.memory));
-    page.one("load_pending_jobs", "Jobs that wait for a worker.", Gauge(load.pending));
-    page.one("load_running_jobs", "Jobs that run.", Gauge(load.running));
-    page.one("load_saturated", "1 if this node is saturated.", Gauge(load.saturated.into()));
-    page.one("heartbeats", "Heartbeats answered.", Counter(statistics.heartbeats));
+    page.scalar("uptime_seconds", "Time since the start.", Seconds(statistics.uptime));
+    page.scalar("load_cpu_ratio", "CPU use of the whole machine.", Ratio(load.cpu));
+    page.scalar("load_memory_ratio", "Memory use of the whole machine.", Ratio(load.memory));
+    page.scalar("load_pending_jobs", "Jobs that wait for a worker.", Gauge(load.pending));
+    page.scalar("load_running_jobs", "Jobs that run.", Gauge(load.running));
+    page.scalar("load_saturated", "1 if this node is saturated.", Gauge(load.saturated.into()));
+    page.scalar("heartbeats", "Heartbeats answered.", Counter(statistics.heartbeats));
     let registry = node.registry(now);
     let peers = page.metric("peers", "Nodes in the registry.");
     for status in Status::ALL {
@@ -271,8 +272,8 @@ fn add_node(page: &mut Page, node: CoreView<'_>, statistics: &Statistics, now: T
     }
 }
 
-fn add_jobs(page: &mut Page, node: CoreView<'_>, statistics: &Statistics) {
-    /// No service can have a name with brackets.
+fn add_jobs(page: &mut MetricsPage, node: CoreView<'_>, statistics: &Statistics) {
+    /// "(other)" cannot clash with a service name, because names cannot contain parentheses.
     fn labels(counts: &ServiceCounts, status: JobStatus) -> [(&'static str, &str); 2] {
         [("service", counts.service.as_ref().map_or("(other)", |name| name.as_str())), ("state", status.as_str())]
     }
@@ -286,11 +287,11 @@ fn add_jobs(page: &mut Page, node: CoreView<'_>, statistics: &Statistics) {
         ended.add(&labels(counts, status), Counter(counts.reached(status)));
     }
     let limits = &node.config().queue;
-    page.one("oldest_job_age_seconds", "How long the oldest QUEUED job has waited.", Seconds(statistics.oldest_job));
-    page.one("queue_bytes", "Size of all jobs and results.", Gauge(statistics.job_bytes));
-    page.one("queue_max_bytes", "The value of --max-bytes.", Gauge(limits.max_bytes));
-    page.one("queue_max_jobs", "The value of --max-jobs.", Gauge(limits.max_jobs));
-    page.one("disk_healthy", "0 while writes fail or are slow.", Gauge(statistics.disk_works.into()));
+    page.scalar("oldest_job_age_seconds", "How long the oldest QUEUED job has waited.", Seconds(statistics.oldest_job));
+    page.scalar("queue_bytes", "Size of all jobs and results.", Gauge(statistics.job_bytes));
+    page.scalar("queue_max_bytes", "The value of --max-bytes.", Gauge(limits.max_bytes));
+    page.scalar("queue_max_jobs", "The value of --max-jobs.", Gauge(limits.max_jobs));
+    page.scalar("disk_healthy", "0 while writes fail or are slow.", Gauge(statistics.disk_works.into()));
 }
 
 #[cfg(test)]

@@ -1,42 +1,44 @@
 //! The settings that decide who may use a node.
 //!
-//! Programs also set gossip over UDP, files, copies and encryption here, since these fields are published. They are
-//! passed on to [`Protocols`](crate::Protocols) and [`Storage`](crate::Storage), where new settings belong.
+//! Programs also configure gossip over UDP, files, replication and encryption here, since these fields are published.
+//! They are passed on to [`ProtocolConfig`](crate::ProtocolConfig) and [`StorageConfig`](crate::StorageConfig), where
+//! new settings belong.
 
 use ipnet::IpNet;
 use mutirao_auth::Secret;
 use mutirao_store::SealKey;
 use mutirao_wire::Token;
 
-/// Who may use a node. By default, everybody who reaches its port.
+/// The access control settings of a node. By default, everybody who reaches its port may use it.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Security {
-    /// Other nodes must prove this secret, and clients need a token that is signed with it.
+    /// The cluster secret. Other nodes must prove that they know it, and clients need a token signed with it.
     pub secret: Option<Secret>,
-    /// What a worker without the secret authenticates with. Its own port then serves only what is public.
+    /// The token with which a worker without the secret authenticates. The worker's own port then serves only public
+    /// requests.
     pub token: Option<Token>,
-    /// Follows the file that `token` was read from.
+    /// Watches the file that `token` was read from for changes.
     #[doc(hidden)]
     pub token_file: Option<mutirao_transport::TokenFile>,
     /// Addresses that need neither a token nor TLS. They cannot run commands or manage tokens.
     pub allow_open: Vec<IpNet>,
-    /// TLS on the port, and to other nodes.
+    /// The TLS certificates for inbound connections and for connections to other nodes.
     pub certificates: Option<mutirao_transport::Certificates>,
     /// Names that HTTP clients may use for this node, besides IP addresses, `localhost` and its own names.
     pub hosts: Vec<String>,
     /// Origins, such as `https://app.example`, whose pages may use the HTTP API.
     pub origins: Vec<String>,
-    /// A master opens no UDP port for gossip, which then uses only TCP and is slower.
+    /// Disables a master's UDP port for gossip. Gossip then uses only TCP, which is slower.
     pub no_udp: bool,
-    /// The size of the largest file of a job that a master takes. `None`: 1 GiB.
+    /// The maximum size of a job file that a master accepts. The default is 1 GiB.
     pub max_file_bytes: Option<u64>,
-    /// How many bytes of inputs a worker keeps for later jobs. 0 keeps none. `None`: 10 GiB.
+    /// The size of a worker's input cache in bytes. 0 disables the cache. The default is 10 GiB.
     pub max_cache_bytes: Option<u64>,
-    /// How many masters store a job that does not say so itself: 1 or 2. `None`: 1.
+    /// The default replication factor, which is the number of masters that store a job: 1 or 2. `None`: 1.
     pub copies: Option<u32>,
-    /// Encrypts and authenticates what the node stores. Plain state is converted at the start.
+    /// The key for encryption at rest, which also authenticates stored data. Unencrypted state is converted at startup.
     pub seal_key: Option<SealKey>,
-    /// Converts state that is encrypted with `seal_key` back to plain at the start.
+    /// Whether to convert state encrypted with `seal_key` back to plain text at startup.
     pub unseal: bool,
 }

@@ -46,7 +46,7 @@ use std::time::Duration;
 use mutirao_builders::setup::Setup;
 use mutirao_core::Ends;
 use mutirao_lab::LabResult;
-use mutirao_runtime::inside::Controls;
+use mutirao_runtime::in_process::NodeControls;
 
 pub use self::driver::{run, shut_down};
 
@@ -61,7 +61,7 @@ pub struct CliHooks {
     /// Parses the arguments of a worker, beginning with its subcommand. It ignores environment variables.
     pub parse_worker: fn(Vec<String>) -> LabResult<WorkerOptions>,
     /// Applies the lifetime limits to a running worker, given how much of `--end-after` has elapsed.
-    pub apply_lifetime: fn(Ends, Duration, &Controls),
+    pub apply_lifetime: fn(Ends, Duration, &NodeControls),
 }
 
 /// The parsed command line of a worker.

@@ -285,11 +285,11 @@ impl Watcher for Console {
         self.farm = Some(farm);
     }
 
-    fn doubles(&mut self, addresses: Vec<Address>) {
+    fn duplicate_ids(&mut self, addresses: Vec<Address>) {
         self.condition.duplicate_ids = addresses;
     }
 
-    fn no_help(&mut self, why: Option<String>) {
+    fn unassisted_reason(&mut self, why: Option<String>) {
         let before = std::mem::replace(&mut self.no_borrow_reason, why.as_deref().map(without_numbers));
         if let Some(why) = why
             && before != self.no_borrow_reason

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use clap::ValueEnum;
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_lab::roster::parse_name;
-use mutirao_runtime::terms::Terms;
+use mutirao_runtime::lending_policy::LendingPolicy;
 use mutirao_store::pause::PauseDir;
 use serde::Deserialize;
 
@@ -71,12 +71,16 @@ pub(super) fn trusted_circles(values: &[String]) -> Result<Vec<String>, OptionEr
 }
 
 /// The lending policy of a worker with these options.
-pub(super) fn lending_policy(hours: Option<LendHours>, when: Option<LendWhen>, owners: Option<Vec<String>>) -> Terms {
+pub(super) fn lending_policy(
+    hours: Option<LendHours>,
+    when: Option<LendWhen>,
+    owners: Option<Vec<String>>,
+) -> LendingPolicy {
     let minute_of_day = || {
         let now = jiff::ZonedDateTime::now();
         now.hour() as u16 * 60 + now.minute() as u16
     };
-    Terms {
+    LendingPolicy {
         hours: hours.map(|LendHours(from, to)| (from, to)),
         minute_of_day,
         only_idle: when == Some(LendWhen::Idle),

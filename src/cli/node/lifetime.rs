@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_core::Ends;
-use mutirao_runtime::inside::Controls;
+use mutirao_runtime::in_process::NodeControls;
 use mutirao_service::Allocation;
 use mutirao_wire::MAX_JOB_TIME;
 
@@ -39,9 +39,9 @@ pub(super) fn from_options(
 }
 
 /// Passes the lifetime limits to a running worker. `used` is how much of `--end-after` has elapsed.
-pub(crate) fn apply(lifetime: Ends, used: Duration, controls: &Controls) {
+pub(crate) fn apply(lifetime: Ends, used: Duration, controls: &NodeControls) {
     let allocation_time_left = || ALLOCATION_END.map(|end| end.duration_since(SystemTime::now()).unwrap_or_default());
-    controls.set_ends(Ends {
+    controls.set_lifetime_limits(Ends {
         after: lifetime.after.map(|after| after.saturating_sub(used)).or_else(allocation_time_left),
         ..lifetime
     });
@@ -57,7 +57,7 @@ pub(super) fn prepare(lifetime: Option<Ends>) {
 
 /// Enforces the allocation's memory limit, and notifies the worker of the SIGCONT that Slurm sends before SIGTERM.
 #[cfg(unix)]
-pub(super) fn watch_slurm(controls: Controls) -> io::Result<()> {
+pub(super) fn watch_slurm(controls: NodeControls) -> io::Result<()> {
     Allocation::current().map(Allocation::guard_memory).transpose()?;
     let mut signals = signal_hook::iterator::Signals::new([signal_hook::consts::SIGCONT])?;
     let watch = move || signals.forever().for_each(|_| controls.expect_signal());
@@ -65,6 +65,6 @@ pub(super) fn watch_slurm(controls: Controls) -> io::Result<()> {
 }
 
 #[cfg(not(unix))]
-pub(super) fn watch_slurm(_controls: Controls) -> io::Result<()> {
+pub(super) fn watch_slurm(_controls: NodeControls) -> io::Result<()> {
     Ok(())
 }

@@ -11,7 +11,7 @@ use mutirao_group::AgreementConfig;
 use mutirao_loans::slots::{Rule, SlotConfig};
 use mutirao_loans::whole::{Lend, LoanConfig};
 use mutirao_mqtt::MqttOptions;
-use mutirao_runtime::{Reporting, Security};
+use mutirao_runtime::{ReportOptions, Security};
 use mutirao_service::{ExecutorConfig, System};
 use mutirao_state_machine::{Config, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
 use mutirao_transport::Certificates;
@@ -155,7 +155,7 @@ impl NodeOptions {
             queue.durability = Durability::Memory;
         }
 
-        let reporting = Reporting {
+        let reporting = ReportOptions {
             path: args.supervisor.as_ref().and_then(|supervisor| supervisor.path.clone()),
             name: args.supervisor_name.as_ref().and_then(|name| mutirao_wire::ServerId::new(name.0.as_str())),
         };
@@ -245,7 +245,7 @@ impl NodeOptions {
         self.setup.dialects = peers.iter().filter_map(|peer| Some((peer.address.clone(), peer.dialect?))).collect();
         let course_peers = peers.iter().filter(|peer| peer.speaks_course).map(|peer| peer.address.clone()).collect();
         self.setup.protocols.set_course(team.settings);
-        self.setup.protocols.set_speakers(course_peers);
+        self.setup.protocols.set_course_peers(course_peers);
         NodeOptions { manifests: team.files, ..self }
     }
 

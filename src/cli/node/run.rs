@@ -14,8 +14,8 @@ use mutirao_builders::{Setup, StartError, StatePlace};
 use mutirao_cli_support::options::OptionError;
 use mutirao_core::Ending;
 use mutirao_os::PROGRAM;
-use mutirao_runtime::inside::run_beside;
-use mutirao_runtime::{Launch, Listener, RunError, Stop, Tls, TlsError};
+use mutirao_runtime::in_process::run_with_link;
+use mutirao_runtime::{Listener, NodeLaunch, RunError, Stop, Tls, TlsError};
 use mutirao_sorted::Order;
 use mutirao_store as store;
 use mutirao_store::{StateDir, StateError};
@@ -125,8 +125,8 @@ fn run_node(mut options: NodeOptions) -> Result<Stop, NodeRunError> {
         let master = launch.settings.identity.clone();
         let stop = match (mqtt, supervised) {
             (None, None) if lifetime.is_none() => launch.run(&mut console),
-            (mqtt, supervised) => run_beside(launch, &mut console, |node| {
-                node.controls().on_ending(exit_reason_sender);
+            (mqtt, supervised) => run_with_link(launch, &mut console, |node| {
+                node.controls().on_exit(exit_reason_sender);
                 if let Some(lifetime) = lifetime {
                     super::lifetime::apply(
                         lifetime,
@@ -167,7 +167,7 @@ fn open_state(
     is_first_sprint: bool,
     listener: Listener,
     console: &Console,
-) -> Result<Launch, NodeRunError> {
+) -> Result<NodeLaunch, NodeRunError> {
     let worker_name = setup.name.as_deref().filter(|_| setup.config.worker.is_some());
     let mut dir = setup.find_state(&listener).map_err(|error| explain(error, worker_name))?;
     if let Some(dir) = &mut dir {

@@ -312,7 +312,7 @@ impl WorkerArgs {
             ..RunArgs::default()
         };
         let mut options = NodeOptions::resolve(args, Some(worker))?;
-        options.setup.protocols.terms =
+        options.setup.protocols.lending_policy =
             Some(lending_policy(self.lend_hours, self.lend_when, owners(self.desktop, self.owner)?));
         options.setup.protocols.fallback = DEFAULT_NODE.parse().ok().filter(|_| uses_defaults);
         options.setup.protocols.max_stop_within = self.max_stop_within.map(|duration| duration.0);
@@ -320,11 +320,11 @@ impl WorkerArgs {
         options.setup.protocols.forward_port = forwards.then(|| self.forward_port.unwrap_or(0));
         options.lifetime = super::lifetime::from_options(self.end_when_idle, self.end_after, self.max_stop_within)?;
         options.setup.config.commands_for_anybody = exec_from_anybody;
-        options.setup.protocols.stock =
+        options.setup.protocols.resources =
             parse_resources(&self.has.unwrap_or_default()).map_err(|why| OptionError(format!("--has: {why}")))?;
-        let memory = options.setup.protocols.stock.memory;
-        options.setup.protocols.stock.lend_slots = self.lend_slots;
-        options.setup.protocols.stock.trusted_circles = trusted_circles(&self.trust_circle.unwrap_or_default())?;
+        let memory = options.setup.protocols.resources.memory;
+        options.setup.protocols.resources.lend_slots = self.lend_slots;
+        options.setup.protocols.resources.trusted_circles = trusted_circles(&self.trust_circle.unwrap_or_default())?;
         let sandbox_policy = Confinement {
             is_for_all: self.confine == Some(true),
             shared: self.share.unwrap_or_default(),

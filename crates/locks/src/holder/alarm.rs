@@ -48,7 +48,7 @@ impl AlarmThread {
     pub(super) fn new(mut ring: impl FnMut() + Send + 'static) -> io::Result<AlarmThread> {
         let mut poll = Poll::new()?;
         let waker = Waker::new(poll.registry(), Token(0))?;
-        let mut timer = runtime::Alarm::new(poll.registry(), Token(1))?;
+        let mut timer = runtime::PollAlarm::new(poll.registry(), Token(1))?;
         let at = Arc::new(AtomicU64::new(Time::FAR.as_micros()));
         let due = Arc::clone(&at);
         let wait = move || {

@@ -4,8 +4,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use mutirao_runtime::metrics::page;
-use mutirao_runtime::metrics::page::Page;
-use mutirao_runtime::metrics::page::Value::{Counter, Gauge, Seconds};
+use mutirao_runtime::metrics::page::MetricValue::{Counter, Gauge, Seconds};
+use mutirao_runtime::metrics::page::MetricsPage;
 use mutirao_sorted::SortedMap;
 use serde_json::{Value, json};
 
@@ -64,12 +64,12 @@ pub(super) fn status(shared: &ProxyState, protected: bool, now: Instant) -> Valu
 
 /// The body of `/proxy/metrics`.
 pub(super) fn metrics(shared: &ProxyState, now: Instant) -> String {
-    let mut page = Page::default();
+    let mut page = MetricsPage::default();
     let counters = &shared.counters;
-    page.one("proxy_uptime_seconds", "Time since the start.", Seconds(now - shared.started));
-    page.one("proxy_clients", "Open connections of clients.", Gauge(counters.clients.load(Relaxed)));
-    page.one("proxy_queued", "Requests that wait for a free backend.", Gauge(counters.queued.load(Relaxed)));
-    page.one("proxy_tunnels", "Open WebSockets.", Gauge(counters.tunnels.load(Relaxed)));
+    page.scalar("proxy_uptime_seconds", "Time since the start.", Seconds(now - shared.started));
+    page.scalar("proxy_clients", "Open connections of clients.", Gauge(counters.clients.load(Relaxed)));
+    page.scalar("proxy_queued", "Requests that wait for a free backend.", Gauge(counters.queued.load(Relaxed)));
+    page.scalar("proxy_tunnels", "Open WebSockets.", Gauge(counters.tunnels.load(Relaxed)));
     let metric = page.metric("proxy_errors", "Error responses of the proxy itself.");
     for (kind, count) in errors(counters) {
         metric.add(&[("kind", kind)], Counter(count));
@@ -78,8 +78,8 @@ pub(super) fn metrics(shared: &ProxyState, now: Instant) -> String {
     page.into_text()
 }
 
-fn add_backends(page: &mut Page, reports: &SortedMap<&str, BackendReport>) {
-    let mut add = |name, help, value: fn(&BackendReport) -> page::Value| {
+fn add_backends(page: &mut MetricsPage, reports: &SortedMap<&str, BackendReport>) {
+    let mut add = |name, help, value: fn(&BackendReport) -> page::MetricValue| {
         let metric = page.metric(name, help);
         for (url, report) in reports {
             metric.add(&[("backend", url)], value(report));

@@ -12,7 +12,7 @@ use crossbeam_channel::{Receiver, Sender, unbounded};
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Registry, Token, Waker};
 use mutirao_runtime::Listener;
-use mutirao_runtime::listener::{Accepted, Acceptor};
+use mutirao_runtime::listener::{AcceptOutcome, Acceptor};
 use slab::Slab;
 use smol_str::SmolStr;
 
@@ -294,9 +294,9 @@ impl EventLoop {
     fn accept(&mut self) {
         let mut sockets = Vec::new();
         self.next_accept = match self.acceptor.as_mut().map(|acceptor| acceptor.accept(&mut sockets)) {
-            None | Some(Accepted::Drained) => None,
-            Some(Accepted::More) => Some(self.cx.now),
-            Some(Accepted::Pause) => Some(self.cx.now + TIMER_RESOLUTION),
+            None | Some(AcceptOutcome::Drained) => None,
+            Some(AcceptOutcome::More) => Some(self.cx.now),
+            Some(AcceptOutcome::Pause) => Some(self.cx.now + TIMER_RESOLUTION),
         };
         for socket in sockets {
             self.last_assigned = (self.last_assigned + 1) % self.cx.common.mailboxes.len();

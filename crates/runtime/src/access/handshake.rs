@@ -1,4 +1,4 @@
-//! Authenticates both ends of a connection between nodes. `docs/protocol/auth.md` has the messages.
+//! Mutual authentication of connections between nodes. `docs/protocol/auth.md` describes the messages.
 //!
 //! ```text
 //!   caller ── CHALLENGE ──> callee
@@ -6,7 +6,7 @@
 //!          ──── PROVE ────>          the callee grants rights
 //! ```
 //!
-//! A caller that switches to another secret or token repeats this on its open connections, which go on working
+//! A caller that switches to another secret or token repeats the handshake on its open connections, which keep working
 //! meanwhile.
 
 use std::io;
@@ -24,64 +24,64 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Auth, AuthProof, Body, Decoded, ErrorAnswer, ErrorCode, Message, quote};
 
 use super::renewal::REPORT_ID;
-use super::{Access, AccessControl, describe};
-use crate::event_loop::subjects::Gate;
+use super::{AccessControl, ConnectionAuth, auth_answer};
+use crate::event_loop::subjects::AccessGate;
 use crate::sockets::canonical;
-use crate::sockets::connection::Phase;
+use crate::sockets::connection::ConnectionPhase;
 
-/// Time for the proof of a node that was called.
-const PROOF_WITHIN: Duration = Duration::from_secs(5);
+/// How long the node that accepted a connection has to send its proof.
+const PROOF_TIMEOUT: Duration = Duration::from_secs(5);
 
-const UNPROVED: &str = "it did not prove the secret; give it the same --secret-file, or name it in --allow-open";
+const MISSING_PROOF: &str = "it did not prove the secret; give it the same --secret-file, or name it in --allow-open";
 
-const OTHER_SECRET: &str = "it was made with a secret that the node does not have";
+const WRONG_SECRET: &str = "it was made with a secret that the node does not have";
 
-/// How far the handshake of a connection has come. `Bits` are the fingerprint of its secret, unless it uses a token.
+/// The progress of a connection's handshake. `Bits` is the fingerprint of its secret, unless it uses a token.
 #[derive(Default)]
-pub(crate) enum Handshake {
+pub(crate) enum AuthHandshake {
     #[default]
     None,
-    /// This node has called an address of `--allow-open`. It sends a challenge only if a native node answers there,
-    /// because other programs would not understand it.
+    /// This node has connected to an address of `--allow-open`. It sends a challenge only if a native node answers
+    /// there, because other programs would not understand it.
     Optional,
-    /// This node waits for the proof of the node that it has called. `None`: the connection works without it.
+    /// This node has connected and waits for the other side's proof. Without a deadline, the connection works without
+    /// the proof.
     Challenged(Box<Challenge>, Option<Time>, Option<Bits>),
-    /// This node has answered with this nonce, and grants these rights for the caller's proof.
+    /// This node has answered a challenge with this nonce, and will grant these rights once the caller's proof arrives.
     Answered(Box<Challenge>, String, Rights, Option<Bits>),
 }
 
-impl Handshake {
-    /// When the connection fails without a proof.
+impl AuthHandshake {
+    /// The time by which the peer's proof must arrive, if one is required.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        if let Handshake::Challenged(_, until, _) = self { *until } else { None }
+        if let AuthHandshake::Challenged(_, until, _) = self { *until } else { None }
     }
 }
 
-impl Access {
-    /// The secret that the connection has proved, and the one that it is about to prove.
+impl ConnectionAuth {
+    /// The fingerprints of the secret that authenticated the connection, and of the one in a pending handshake.
     fn secrets(&self) -> [Option<Bits>; 2] {
         match self.handshake {
-            Handshake::Challenged(.., pending) | Handshake::Answered(.., pending) => [self.proved, pending],
-            Handshake::None | Handshake::Optional => [self.proved, None],
+            AuthHandshake::Challenged(.., pending) | AuthHandshake::Answered(.., pending) => [self.proved, pending],
+            AuthHandshake::None | AuthHandshake::Optional => [self.proved, None],
         }
     }
 }
 
-/// What an input has meant for the handshake of a connection that this node has opened.
+/// The effect of an input on the handshake of an outbound connection.
 pub(crate) enum HandshakeStep {
-    /// Nothing: the input goes its usual way.
+    /// The input is not part of the handshake, and is handled normally.
     Unrelated,
-    /// The handshake has used it up.
-    Taken,
-    /// It was the proof, so the core may learn of the connection.
+    /// The handshake has consumed the input.
+    Consumed,
+    /// The input was the proof, so the core may learn of the connection.
     Proved,
     /// The connection must be closed, for this reason.
     Failed(String),
 }
 
 impl AccessControl {
-    /// Adds TLS to a connection that this node has opened, if it is needed. Also returns whether only a native node can
-    /// be at the other end.
+    /// Wraps an outbound connection in TLS if required. Also returns whether the peer must be a native node.
     pub(crate) fn secure(&self, socket: TcpStream, link: LinkId, address: &Address) -> io::Result<(Stream, bool)> {
         if let Some(neighbour) = self.neighbour_at(link, address) {
             return Ok(match &self.neighbours[neighbour].certificates {
@@ -96,20 +96,20 @@ impl AccessControl {
     }
 }
 
-impl Gate<'_> {
-    /// Begins the handshake of a connection that this node has opened. Returns whether the core may learn of it now,
-    /// and not only after the other side's proof.
-    pub(crate) fn greet(&mut self, slot: usize) -> bool {
-        if self.called_neighbour(slot).is_some() {
+impl AccessGate<'_> {
+    /// Starts the handshake of an outbound connection. Returns `true` if the core may use the connection immediately,
+    /// and `false` if it must wait for the peer's proof.
+    pub(crate) fn begin_handshake(&mut self, slot: usize) -> bool {
+        if self.outbound_neighbour(slot).is_some() {
             self.grant(slot, Rights::Neighbour(None), None);
-            self.challenge(slot, Some(self.scheduler.now + PROOF_WITHIN));
+            self.challenge(slot, Some(self.scheduler.now + PROOF_TIMEOUT));
             return false;
         }
         if self.access.authority.is_protected() {
             match self.access_of(slot) {
-                Some(Access { rights: Rights::Open, handshake, .. }) => *handshake = Handshake::Optional,
+                Some(ConnectionAuth { rights: Rights::Open, handshake, .. }) => *handshake = AuthHandshake::Optional,
                 _ => {
-                    self.challenge(slot, Some(self.scheduler.now + PROOF_WITHIN));
+                    self.challenge(slot, Some(self.scheduler.now + PROOF_TIMEOUT));
                     return false;
                 }
             }
@@ -117,41 +117,42 @@ impl Gate<'_> {
         true
     }
 
-    /// After a change of the secrets: ends the connections of those that are no longer accepted, and moves the ones
-    /// that this node has opened to the current secret.
-    pub(crate) fn follow_rotation(&mut self) {
+    /// After a secret rotation, closes the connections whose secret is no longer accepted, and re-authenticates
+    /// outbound connections with the current secret.
+    pub(crate) fn apply_secret_rotation(&mut self) {
         let keys = self.access.authority.secret.as_ref().map(|secret| secret.accepted());
         let Some(keys) = keys.filter(|keys| !Arc::ptr_eq(keys, &self.access.keys)) else { return };
-        let open = self.sockets.connections.iter().filter(|(_, connection)| connection.phase == Phase::Open);
+        let open = self.sockets.connections.iter().filter(|(_, connection)| connection.phase == ConnectionPhase::Open);
         let open: Vec<_> = open.filter_map(|(slot, it)| Some((slot, it.link, it.access.as_ref()?.secrets()))).collect();
         let is_retired = |used: &Bits| keys.iter().all(|key| key.fingerprint != *used);
         for (slot, link, secrets) in open {
             match secrets {
                 _ if secrets.iter().flatten().any(is_retired) => {
-                    self.writer().hang_up_later(slot, "its secret was replaced")
+                    self.writer().disconnect_later(slot, "its secret was replaced")
                 }
                 [Some(proved), _] if link.is_outbound() && proved != keys[0].fingerprint => self.challenge(slot, None),
-                _ => _ = self.expel_if_invalid(link),
+                _ => _ = self.disconnect_if_invalid(link),
             }
         }
         self.access.keys = keys;
     }
 
     pub(super) fn challenge(&mut self, slot: usize, until: Option<Time>) {
-        let neighbour = self.called_neighbour(slot);
+        let neighbour = self.outbound_neighbour(slot);
         let is_open = self.rights(slot) == Rights::Open;
         let secret =
             self.access.authority.secret.as_ref().filter(|_| neighbour.is_none()).map(|secret| secret.current());
-        // A connection that works without the proof loses nothing by trying a token that was refused before.
-        let token = self.access.shown_to(neighbour).0.map(|it| if until.is_none() { it.newest() } else { it.token() });
+        // If the connection works without the proof, there is no risk in retrying a previously refused token.
+        let token =
+            self.access.credentials_for(neighbour).0.map(|it| if until.is_none() { it.newest() } else { it.token() });
         let (key, claims) = match (&secret, &token) {
             (Some(secret), _) => (secret.node_key(), None),
             (None, Some(token)) => (token.clone(), Some(auth::unsigned(token).to_owned())),
             (None, None) => return,
         };
         let Some(connection) = self.sockets.connections.get(slot) else { return };
-        // Strangers can be at an address that the operator did not choose, and could pass the challenge on to a real
-        // node. Chosen addresses are not named, so that they may be forwarded ports.
+        // An unknown party can be at an address that the operator did not choose, and could relay the challenge to a
+        // real node. Chosen addresses are not named in the challenge, so that they may be forwarded ports.
         let config = self.core.view().config();
         let chosen = config.worker.as_ref().map_or(&config.peers, |worker| &worker.masters);
         let is_listed = connection.outbound.as_ref().is_some_and(|it| chosen.contains(&it.address));
@@ -161,55 +162,56 @@ impl Gate<'_> {
         let to: Vec<Address> = called.into_iter().chain(reached).filter(|_| !is_chosen).collect();
         let link = connection.link;
         let nonce = auth::marked_nonce(&key);
-        let challenge = Challenge::new(&key, &nonce, &text(&to));
+        let challenge = Challenge::new(&key, &nonce, &join_addresses(&to));
         if let Some(access) = self.access_of(slot) {
-            access.handshake = Handshake::Challenged(Box::new(challenge), until, secret.map(|it| it.fingerprint));
-            access.shown.token = token;
-            access.shown.retry_at = None;
+            access.handshake = AuthHandshake::Challenged(Box::new(challenge), until, secret.map(|it| it.fingerprint));
+            access.credentials.token = token;
+            access.credentials.retry_at = None;
         }
         self.writer().send(link, &Message::plain(Body::Auth(Box::new(Auth::Challenge { nonce, claims, to }))));
     }
 
-    /// Takes what belongs to the handshake of a connection that this node has opened.
+    /// Handles the handshake messages of an outbound connection.
     pub(crate) fn continue_handshake(&mut self, slot: usize, decoded: &Decoded) -> HandshakeStep {
-        let neighbour = self.called_neighbour(slot);
-        let open = self.sockets.connections.get(slot).filter(|it| it.link.is_outbound() && it.phase == Phase::Open);
+        let neighbour = self.outbound_neighbour(slot);
+        let open =
+            self.sockets.connections.get(slot).filter(|it| it.link.is_outbound() && it.phase == ConnectionPhase::Open);
         let Some((link, Some(access))) = open.map(|it| (it.link, it.access.as_mut())) else {
             return HandshakeStep::Unrelated;
         };
         let message = if let Decoded::Message(message) = decoded { Some(message) } else { None };
         if message.and_then(|it| it.id.as_ref()).is_some_and(|id| id.as_str() == REPORT_ID) {
-            return HandshakeStep::Taken;
+            return HandshakeStep::Consumed;
         }
         let body = message.map(|message| &message.body);
         match (&access.handshake, body) {
-            (Handshake::Optional, Some(Body::HeartbeatAnswer(answer))) if answer.presence.is_some() => {
+            (AuthHandshake::Optional, Some(Body::HeartbeatAnswer(answer))) if answer.presence.is_some() => {
                 self.challenge(slot, None);
                 return HandshakeStep::Unrelated;
             }
-            (Handshake::Challenged(challenge, _, secret), Some(Body::AuthProof(answer)))
+            (AuthHandshake::Challenged(challenge, _, secret), Some(Body::AuthProof(answer)))
                 if challenge.is_proved(Side::Callee, &answer.nonce, &answer.proof) =>
             {
                 let proof = challenge.proof(Side::Caller, &answer.nonce);
                 let secret = *secret;
-                access.handshake = Handshake::None;
-                self.token_answered(slot, Ok(()));
+                access.handshake = AuthHandshake::None;
+                self.on_token_result(slot, Ok(()));
                 self.writer().send(link, &Message::plain(Body::Auth(Box::new(Auth::Prove { proof }))));
-                // A neighbour knows only its token, not our secret, so its proof gives it no more rights.
+                // A neighbour's proof covers only the token, not our secret, so it grants no additional rights.
                 if neighbour.is_none() {
                     self.grant(slot, Rights::All, secret);
                 }
                 return HandshakeStep::Proved;
             }
-            (Handshake::Challenged(_, None, _), Some(Body::AuthProof(_))) => {
-                access.handshake = Handshake::None;
-                self.token_answered(slot, Err(OTHER_SECRET));
+            (AuthHandshake::Challenged(_, None, _), Some(Body::AuthProof(_))) => {
+                access.handshake = AuthHandshake::None;
+                self.on_token_result(slot, Err(WRONG_SECRET));
             }
-            (Handshake::Challenged(_, None, _), Some(Body::Error(error))) if error.task == "AUTH" => {
-                access.handshake = Handshake::None;
-                // Other errors come from a neighbour that takes this token only on a new connection.
+            (AuthHandshake::Challenged(_, None, _), Some(Body::Error(error))) if error.task == "AUTH" => {
+                access.handshake = AuthHandshake::None;
+                // Other errors mean that a neighbour accepts this token only on a new connection.
                 if error.code == ErrorCode::Unauthorized {
-                    self.token_answered(slot, Err(&quote(&error.detail, 200)));
+                    self.on_token_result(slot, Err(&quote(&error.detail, 200)));
                 }
             }
             (handshake, Some(Body::Error(error)))
@@ -218,35 +220,37 @@ impl Gate<'_> {
             {
                 let detail = quote(&error.detail, 200);
                 if handshake.deadline().is_some() && error.code == ErrorCode::Unauthorized {
-                    self.token_answered(slot, Err(&detail));
+                    self.on_token_result(slot, Err(&detail));
                 }
                 return HandshakeStep::Failed(match neighbour {
-                    Some(_) => self.why_turned_away(slot, Some(error)),
+                    Some(_) => self.rejection_reason(slot, Some(error)),
                     None => format!("it refuses this node: {detail}"),
                 });
             }
-            (Handshake::Challenged(_, Some(_), _), Some(Body::AuthProof(_))) => {
-                self.token_answered(slot, Err(OTHER_SECRET));
-                return HandshakeStep::Failed(self.why_unproved(slot));
+            (AuthHandshake::Challenged(_, Some(_), _), Some(Body::AuthProof(_))) => {
+                self.on_token_result(slot, Err(WRONG_SECRET));
+                return HandshakeStep::Failed(self.missing_proof_reason(slot));
             }
-            (Handshake::Challenged(_, Some(_), _), _) => return HandshakeStep::Failed(self.why_unproved(slot)),
+            (AuthHandshake::Challenged(_, Some(_), _), _) => {
+                return HandshakeStep::Failed(self.missing_proof_reason(slot));
+            }
             (_, Some(Body::AuthProof(_) | Body::AuthAnswer(_))) => {}
             (_, Some(Body::Error(error))) if error.task == "AUTH" => {}
             _ => return HandshakeStep::Unrelated,
         }
-        HandshakeStep::Taken
+        HandshakeStep::Consumed
     }
 
-    /// Why a connection ends whose other side has not given its proof.
-    pub(crate) fn why_unproved(&mut self, slot: usize) -> String {
-        match self.called_neighbour(slot) {
-            Some(_) => self.why_turned_away(slot, None),
-            None => UNPROVED.to_owned(),
+    /// The reason for closing a connection whose other side has not sent its proof.
+    pub(crate) fn missing_proof_reason(&mut self, slot: usize) -> String {
+        match self.outbound_neighbour(slot) {
+            Some(_) => self.rejection_reason(slot, None),
+            None => MISSING_PROOF.to_owned(),
         }
     }
 
     /// Answers the challenge of a caller.
-    pub(super) fn challenged(
+    pub(super) fn on_challenge(
         &mut self,
         slot: usize,
         their_nonce: &str,
@@ -270,22 +274,22 @@ impl Gate<'_> {
             Some(_) => (authority.check(&key, wall_clock().as_secs())?, None),
             None => (Rights::All, Some(secret.fingerprint)),
         };
-        let challenge = Box::new(Challenge::new(&key, their_nonce, &text(to)));
+        let challenge = Box::new(Challenge::new(&key, their_nonce, &join_addresses(to)));
         let nonce = auth::nonce();
         let proof = challenge.proof(Side::Callee, &nonce);
         if let Some(access) = self.access_of(slot) {
-            access.handshake = Handshake::Answered(challenge, nonce.clone(), rights, secret);
+            access.handshake = AuthHandshake::Answered(challenge, nonce.clone(), rights, secret);
         }
         Ok(Some(Body::AuthProof(Box::new(AuthProof { nonce, proof }))))
     }
 
-    /// Checks the proof of a caller. A challenge allows one try.
-    pub(super) fn proved(&mut self, slot: usize, proof: &str) -> Result<Option<Body>, ErrorAnswer> {
+    /// Verifies a caller's proof. Each challenge allows one attempt.
+    pub(super) fn on_proof(&mut self, slot: usize, proof: &str) -> Result<Option<Body>, ErrorAnswer> {
         match self.access_of(slot).map(|access| std::mem::take(&mut access.handshake)) {
-            Some(Handshake::Answered(challenge, nonce, rights, secret))
+            Some(AuthHandshake::Answered(challenge, nonce, rights, secret))
                 if challenge.is_proved(Side::Caller, &nonce, proof) =>
             {
-                let answer = describe(&rights);
+                let answer = auth_answer(&rights);
                 self.grant(slot, rights, secret);
                 Ok(Some(answer))
             }
@@ -294,6 +298,6 @@ impl Gate<'_> {
     }
 }
 
-fn text(addresses: &[Address]) -> String {
+fn join_addresses(addresses: &[Address]) -> String {
     addresses.iter().map(Address::to_string).collect::<Vec<_>>().join(",")
 }

@@ -1,13 +1,14 @@
-//! Stands between the connections of a protected node and its core. The core sees only messages that their senders may
-//! send, over lines and over HTTP alike. Others are answered `UNAUTHORIZED` or `FORBIDDEN` and change nothing.
+//! Access control between a protected node's connections and its core. The core sees only authorised messages, whether
+//! they arrive over the line protocol or HTTP. Others are answered with `UNAUTHORIZED` or `FORBIDDEN` and have no
+//! effect.
 //!
 //! `handshake` authenticates connections between nodes, `neighbours` those with other clusters, and `revoke` stores and
-//! spreads revocations. `users` keeps users apart, and `people` the batches of a lab. `renewal` follows credentials
-//! that change or expire.
+//! spreads revocations. `users` isolates users from each other, and `batch_names` separates the batches of a lab's
+//! users. `renewal` tracks credentials that change or expire.
 
+mod batch_names;
 mod handshake;
 mod neighbours;
-mod people;
 mod renewal;
 mod revoke;
 mod users;
@@ -16,7 +17,7 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-pub(super) use handshake::{Handshake, HandshakeStep};
+pub(super) use handshake::{AuthHandshake, HandshakeStep};
 use ipnet::IpNet;
 use mutirao_auth::{Authority, Key, Revocations, Rights, unauthorized};
 use mutirao_core::{CoreInput, CoreView, Forbidden};
@@ -34,8 +35,8 @@ use mutirao_wire::{
 
 pub use self::neighbours::NeighbourLogin;
 use super::Security;
-use crate::event_loop::subjects::Gate;
-use crate::sockets::connection::Connection;
+use crate::event_loop::subjects::AccessGate;
+use crate::sockets::connection::SocketConnection;
 use crate::sockets::connections::Connections;
 use mutirao_os::wall_clock;
 use mutirao_transport::{Certificates, TokenFile};
@@ -46,46 +47,48 @@ pub(super) struct AccessControl {
     pub(super) is_active: bool,
     role: Role,
     pub(super) authority: Authority,
-    /// Signs what lets workers and partners exchange the files of jobs. `None` until the first of them.
-    pub(super) passes: Option<mutirao_auth::Secret>,
+    /// Signs the transfer tokens with which workers and other masters exchange the files of jobs. `None` until the
+    /// first token.
+    pub(super) transfer_key: Option<mutirao_auth::Secret>,
     pub(super) certificates: Option<Certificates>,
     allow_open: Vec<IpNet>,
-    /// The token of a worker that does not have the secret.
+    /// The token that a worker uses if it does not have the cluster secret.
     token: Option<TokenFile>,
     neighbours: Vec<NeighbourLogin>,
-    pub(super) people: people::People,
-    callers: renewal::Callers,
-    saves: revoke::Saves,
+    pub(super) batch_names: batch_names::LabBatchNames,
+    callers: renewal::CallerCredentials,
+    revocation_saver: revoke::RevocationSaver,
     /// The accepted secrets, as of the last check of all connections.
     keys: Arc<[Key]>,
 }
 
 /// The security state of a line connection.
-pub(super) struct Access {
+pub(super) struct ConnectionAuth {
     rights: Rights,
-    /// The fingerprint of the secret that the other side has proved.
+    /// The fingerprint of the secret with which the peer has authenticated.
     proved: Option<Bits>,
-    pub(super) handshake: Handshake,
-    /// `Some` while a master does not know whether it has called its own cluster, with the revocations that have come.
-    withheld: Option<Revocations>,
-    shown: renewal::Shown,
+    pub(super) handshake: AuthHandshake,
+    /// The revocations received while a master does not yet know whether it has connected to its own cluster. `None`
+    /// otherwise.
+    deferred_revocations: Option<Revocations>,
+    credentials: renewal::PresentedCredentials,
 }
 
-/// What becomes of a message that has been checked.
-pub(crate) enum Verdict {
-    /// It goes on to the core.
+/// What to do with a message after its access check.
+pub(crate) enum AccessVerdict {
+    /// Pass the message to the core.
     Pass,
-    /// It goes on after this input, which tells the core about its sender.
+    /// Pass the message after this input, which tells the core about its sender.
     PassAfter(CoreInput),
-    /// The core gets this input in its place.
+    /// Pass this input to the core instead of the message.
     Replace(CoreInput),
-    /// It was dealt with here.
+    /// The access control has handled the message itself.
     Handled,
 }
 
 /// Where the answer to a request goes.
 #[derive(Clone)]
-struct Asker {
+struct ReplyTarget {
     link: LinkId,
     turn: Option<Turn>,
     id: Option<RequestId>,
@@ -101,7 +104,7 @@ impl AccessControl {
         role: Role,
     ) -> io::Result<AccessControl> {
         let Security { secret, token, token_file, allow_open, certificates, .. } = security;
-        let passes = crate::files::passes::stored_key(state_dir.as_ref());
+        let transfer_key = crate::files::transfer_token::load_key(state_dir.as_ref());
         let dir = state_dir.filter(|_| secret.is_some());
         let revoked = dir.as_ref().map(revocations::load).transpose()?.unwrap_or_default();
         let token = token.map(|token| token_file.map_or_else(|| TokenFile::follow(token, None), Ok)).transpose()?;
@@ -112,19 +115,19 @@ impl AccessControl {
             is_active,
             role,
             authority,
-            passes,
+            transfer_key,
             certificates,
             allow_open,
             token,
             neighbours: logins,
-            people: people::People::default(),
-            callers: renewal::Callers::default(),
-            saves: revoke::Saves::new(dir),
+            batch_names: batch_names::LabBatchNames::default(),
+            callers: renewal::CallerCredentials::default(),
+            revocation_saver: revoke::RevocationSaver::new(dir),
             keys: Arc::default(),
         })
     }
 
-    /// What a caller may do before it has shown a token.
+    /// The rights of a caller that has not presented a token yet.
     pub(super) fn basic_rights(&self, ip: IpAddr, encrypted: bool) -> Rights {
         let lacks_tls = !encrypted && self.certificates.as_ref().is_some_and(Certificates::has_authority);
         match (lacks_tls, self.authority.is_protected()) {
@@ -135,32 +138,32 @@ impl AccessControl {
         }
     }
 
-    /// The security state of a line connection, which is made when it is first needed.
-    fn state_of<'a>(&self, connection: &'a mut Connection) -> &'a mut Access {
-        let is_unsure = connection.link.is_outbound() && self.role == Role::Master;
+    /// Returns the security state of a line connection, creating it on first use.
+    fn auth_state<'a>(&self, connection: &'a mut SocketConnection) -> &'a mut ConnectionAuth {
+        let is_cluster_unknown = connection.link.is_outbound() && self.role == Role::Master;
         connection.access.get_or_insert_with(|| {
             let encrypted = connection.stream.is_encrypted();
             let remote = connection.stream.socket().peer_addr();
-            Box::new(Access {
+            Box::new(ConnectionAuth {
                 rights: remote.map_or(Rights::Unencrypted, |remote| self.basic_rights(remote.ip(), encrypted)),
                 proved: None,
-                handshake: Handshake::None,
-                withheld: is_unsure.then(Default::default),
-                shown: renewal::Shown::default(),
+                handshake: AuthHandshake::None,
+                deferred_revocations: is_cluster_unknown.then(Default::default),
+                credentials: renewal::PresentedCredentials::default(),
             })
         })
     }
 
-    /// What the connection in a slot may do now.
+    /// The current rights of the connection in a slot.
     pub(super) fn rights(&self, connections: &mut Connections, slot: usize) -> Rights {
         let Some(connection) = connections.get(slot) else { return Rights::Anonymous };
         match &connection.http {
             Some(session) => session.caller.rights.clone(),
-            None => self.state_of(connection).rights.clone(),
+            None => self.auth_state(connection).rights.clone(),
         }
     }
 
-    /// Removes from a list of jobs or batches what the client on this link could not ask for.
+    /// Removes from a list of jobs or batches the details that the client on this link may not see.
     pub(super) fn hide_results_from(
         &self,
         connections: &mut Connections,
@@ -171,127 +174,130 @@ impl AccessControl {
         if let Some(slot) = connections.find(link).filter(|_| self.is_active) {
             let rights = self.rights(connections, slot);
             hide_results(page, &rights);
-            users::show(page, rights.user());
-            self.people.show(&rights, page, node);
+            users::translate_answer(page, rights.user());
+            self.batch_names.translate_answer(&rights, page, node);
         }
     }
 }
 
-impl Gate<'_> {
-    fn access_of(&mut self, slot: usize) -> Option<&mut Access> {
-        Some(self.access.state_of(self.sockets.connections.get(slot)?))
+impl AccessGate<'_> {
+    fn access_of(&mut self, slot: usize) -> Option<&mut ConnectionAuth> {
+        Some(self.access.auth_state(self.sockets.connections.get(slot)?))
     }
 
     pub(super) fn rights(&mut self, slot: usize) -> Rights {
         self.access.rights(&mut self.sockets.connections, slot)
     }
 
-    /// Checks a message that has arrived, and answers it if the core is not to see it.
+    /// Checks an incoming message, and answers it here if it must not reach the core.
     #[inline(never)]
-    pub(super) fn admit(&mut self, slot: usize, turn: Option<Turn>, message: &mut Message) -> Verdict {
+    pub(super) fn admit(&mut self, slot: usize, turn: Option<Turn>, message: &mut Message) -> AccessVerdict {
         let Some(link) = self.sockets.connections.get(slot).map(|connection| connection.link) else {
-            return Verdict::Handled;
+            return AccessVerdict::Handled;
         };
         let rights = self.rights(slot);
         let now = wall_clock().as_secs();
-        // The checks below must see these messages without their further keys.
+        // The checks below must see these messages without their extra fields.
         let extra = if matches!(message.body.bare(), Body::Cancel(_) | Body::Result(_) | Body::HeartbeatAnswer(_)) {
             message.body.take_extra()
         } else {
             None
         };
-        let asker = Asker { link, turn, id: message.id.clone(), task: message.body.task() };
+        let requester = ReplyTarget { link, turn, id: message.id.clone(), task: message.body.task() };
         if let Err(error) = self.access.authority.recheck(&rights, now) {
-            self.reply(&asker, Err(error));
-            self.writer().hang_up_later(slot, "its token is no longer valid");
-            return Verdict::Handled;
+            self.reply(&requester, Err(error));
+            self.writer().disconnect_later(slot, "its token is no longer valid");
+            return AccessVerdict::Handled;
         }
         let is_protected = self.access.authority.is_protected();
-        self.note_caller(slot, &message.body);
-        users::sign(&rights, &mut message.body);
-        let confine = |user| users::confine(&rights, user, &mut message.body, self.core.view(), self.scheduler.now);
-        let checked = match rights.user().map_or(Ok(None), confine) {
+        self.record_caller(slot, &message.body);
+        users::set_owner(&rights, &mut message.body);
+        let authorise = |user| users::authorise(&rights, user, &mut message.body, self.core.view(), self.scheduler.now);
+        let checked = match rights.user().map_or(Ok(None), authorise) {
             Ok(Some(mut listing)) => {
                 hide_results(&mut listing, &rights);
-                self.reply(&asker, Ok(Some(listing)));
-                return Verdict::Handled;
+                self.reply(&requester, Ok(Some(listing)));
+                return AccessVerdict::Handled;
             }
             Ok(None) => {
                 let resolved =
-                    self.access.people.resolve(&rights, &mut message.body, self.core.view(), self.scheduler.now);
+                    self.access.batch_names.resolve(&rights, &mut message.body, self.core.view(), self.scheduler.now);
                 resolved.and_then(|()| permits(&rights, &message.body, self.core.view()))
             }
             Err(error) => Err(error),
         };
         let answer = match (checked, &mut message.body) {
-            // Everybody gets an answer, but the core must not take a stranger for a peer.
+            // Every heartbeat gets an answer, but the core must not treat an unauthenticated sender as a peer.
             (Err(_), Body::Heartbeat(heartbeat)) => Ok(Some(self.core.view().heartbeat_answer(link, heartbeat))),
             (Err(_), Body::Piggyback(line)) if matches!(**line, mutirao_wire::Piggyback::Heartbeat(_)) => {
                 Ok(Some(Body::NoTask))
             }
             (Err(_), Body::Error(_) | Body::HeartbeatAnswer(_) | Body::StatusAck(_)) => Ok(None),
             (Err(error), Body::Course(request)) => {
-                let forbidden = Forbidden { link, turn, id: asker.id, request: (**request).clone(), error };
-                return Verdict::Replace(CoreInput::Forbidden(Box::new(forbidden)));
+                let forbidden = Forbidden { link, turn, id: requester.id, request: (**request).clone(), error };
+                return AccessVerdict::Replace(CoreInput::Forbidden(Box::new(forbidden)));
             }
             (Err(error), _) => Err(error),
             (Ok(()), Body::Login(token)) if is_protected => match self.access.authority.check(token, now) {
                 Ok(rights) => {
                     self.grant(slot, rights, None);
-                    return Verdict::Pass;
+                    return AccessVerdict::Pass;
                 }
                 Err(error) => Err(error),
             },
-            (Ok(()), Body::AuthQuestion) => Ok(Some(describe(&rights))),
+            (Ok(()), Body::AuthQuestion) => Ok(Some(auth_answer(&rights))),
             (Ok(()), Body::Auth(auth)) if is_protected => match &**auth {
-                Auth::Challenge { nonce, claims, to } => self.challenged(slot, nonce, claims.as_deref(), to),
-                Auth::Prove { proof } => self.proved(slot, proof),
-                Auth::Revoked { token_id, expires } => self.take_revocation(link, token_id, *expires).map(|()| None),
+                Auth::Challenge { nonce, claims, to } => self.on_challenge(slot, nonce, claims.as_deref(), to),
+                Auth::Prove { proof } => self.on_proof(slot, proof),
+                Auth::Revoked { token_id, expires } => self.on_revocation(link, token_id, *expires).map(|()| None),
                 Auth::Revoke { token_id, expires } => match self.revoke(Some(link), token_id, *expires) {
                     Ok(()) => {
-                        self.save_revocations(Some((asker, describe(&rights))));
-                        return Verdict::Handled;
+                        self.save_revocations(Some((requester, auth_answer(&rights))));
+                        return AccessVerdict::Handled;
                     }
                     Err(error) => Err(error),
                 },
             },
             (Ok(()), Body::WorkerWelcome(welcome)) if rights != Rights::All => {
                 welcome.open = Some(true);
-                return Verdict::Pass;
+                return AccessVerdict::Pass;
             }
             (Ok(()), Body::Slots(message)) => {
                 match (&mut **message, &rights) {
                     (SlotMessage::Hello(hello), Rights::Open) => hello.open = true,
                     (SlotMessage::Hello(_), Rights::Neighbour(Some(claims))) => {
-                        return Verdict::PassAfter(CoreInput::Neighbour(link, Box::new(neighbours::grant_of(claims))));
+                        return AccessVerdict::PassAfter(CoreInput::Neighbour(
+                            link,
+                            Box::new(neighbours::grant_of(claims)),
+                        ));
                     }
                     _ => {}
                 }
-                return Verdict::Pass;
+                return AccessVerdict::Pass;
             }
             (Ok(()), Body::Error(_)) if matches!(rights, Rights::Neighbour(_)) => {
-                // It must not pass for the answer to a request that went to somebody else.
+                // A neighbour's error must not be mistaken for the answer to a request that went to somebody else.
                 message.id = None;
-                return Verdict::Pass;
+                return AccessVerdict::Pass;
             }
             (Ok(()), body @ Body::Cancel(_)) => {
-                let subject = rights.owner().map(|person| Extra::Sender(Sender { person: person.to_owned() }));
-                // Another master passes on the name of its own caller.
+                let subject = rights.owner().map(|name| Extra::Sender(Sender { person: name.to_owned() }));
+                // A master that forwards a cancellation supplies the name of the original caller.
                 let sender = if rights == Rights::All { extra } else { subject };
                 if let Some(sender) = sender {
                     *body = body.clone().with(sender);
                 }
-                return Verdict::Pass;
+                return AccessVerdict::Pass;
             }
             (Ok(()), body) => {
                 if let Some(extra) = extra {
                     *body = body.clone().with(extra);
                 }
-                return Verdict::Pass;
+                return AccessVerdict::Pass;
             }
         };
-        self.reply(&asker, answer);
-        Verdict::Handled
+        self.reply(&requester, answer);
+        AccessVerdict::Handled
     }
 
     /// Gives rights to a line connection.
@@ -299,25 +305,25 @@ impl Gate<'_> {
         let Some(access) = self.access_of(slot) else { return };
         access.rights = rights;
         access.proved = proved;
-        if access.rights == Rights::All && access.withheld.is_none() {
+        if access.rights == Rights::All && access.deferred_revocations.is_none() {
             self.share_revocations(slot);
         }
     }
 
-    /// Writes a message that answers no request, unless its receiver must not get it.
+    /// Sends an unsolicited message, unless the receiver is not allowed to see it.
     #[inline]
     pub(super) fn send(&mut self, link: LinkId, message: &Message) {
         if self.access.is_active {
-            self.expel_if_invalid(link);
+            self.disconnect_if_invalid(link);
             self.trust_if_member(link, &message.body);
-            if self.is_withheld(link, &message.body) {
+            if self.is_hidden_from(link, &message.body) {
                 return;
             }
         }
         self.writer().send(link, message);
     }
 
-    /// Writes an answer, without what its receiver must not see.
+    /// Writes an answer, after removing the parts that its receiver must not see.
     #[inline]
     pub(super) fn answer(&mut self, link: LinkId, turn: Turn, mut message: Option<&mut Message>) {
         if let Some(Message {
@@ -331,51 +337,51 @@ impl Gate<'_> {
         self.writer().answer(link, turn, message.as_deref());
     }
 
-    fn reply(&mut self, asker: &Asker, answer: Result<Option<Body>, ErrorAnswer>) {
-        let named = |error| Some(Body::Error(Box::new(ErrorAnswer { task: asker.task.to_owned(), ..error })));
-        let message = answer.unwrap_or_else(named).map(|body| Message { id: asker.id.clone(), body });
-        match (asker.link, asker.turn, message) {
+    fn reply(&mut self, requester: &ReplyTarget, answer: Result<Option<Body>, ErrorAnswer>) {
+        let named = |error| Some(Body::Error(Box::new(ErrorAnswer { task: requester.task.to_owned(), ..error })));
+        let message = answer.unwrap_or_else(named).map(|body| Message { id: requester.id.clone(), body });
+        match (requester.link, requester.turn, message) {
             (link, Some(turn), mut message) => self.answer(link, turn, message.as_mut()),
             (link, None, Some(message)) => self.send(link, &message),
             (_, None, None) => {}
         }
     }
 
-    /// Whether the client on this link may look at the cluster.
+    /// Whether the client on this link may read the state of the cluster.
     pub(super) fn may_read(&mut self, link: LinkId) -> bool {
         !self.access.is_active
             || self.sockets.connections.find(link).is_some_and(|slot| self.rights(slot).has(Permission::Read))
     }
 
-    /// Whether the client on this link must not get this message, which answers no request.
-    fn is_withheld(&mut self, link: LinkId, body: &Body) -> bool {
+    /// Whether this unsolicited message must be hidden from the client on this link.
+    fn is_hidden_from(&mut self, link: LinkId, body: &Body) -> bool {
         if !matches!(body.bare(), Body::Event(_) | Body::Incident(_)) {
             return false;
         }
         let rights = self.sockets.connections.find(link).map(|slot| self.rights(slot));
-        rights.as_ref().and_then(Rights::user).is_some_and(|user| !users::may_hear(user, body, self.core.view()))
+        rights.as_ref().and_then(Rights::user).is_some_and(|user| !users::may_receive(user, body, self.core.view()))
     }
 
-    /// Ends a line connection whose token has expired or was revoked, so that it gets no more events or jobs.
-    /// Returns whether it does.
-    fn expel_if_invalid(&mut self, link: LinkId) -> bool {
+    /// Closes a line connection whose token has expired or was revoked, so that it gets no more events or jobs. Returns
+    /// whether the connection is being closed.
+    fn disconnect_if_invalid(&mut self, link: LinkId) -> bool {
         let Some(slot) = self.sockets.connections.find(link) else { return false };
         let Some(access) = self.sockets.connections.get(slot).and_then(|connection| connection.access.as_ref()) else {
             return false;
         };
         let Err(error) = self.access.authority.recheck(&access.rights, wall_clock().as_secs()) else { return false };
         self.writer().send(link, &Message::plain(Body::Error(Box::new(error))));
-        self.writer().hang_up_later(slot, "its token is no longer valid");
+        self.writer().disconnect_later(slot, "its token is no longer valid");
         true
     }
 }
 
-/// Checks the permission of a message, and the method that it uses.
+/// Checks that `rights` allow this message and any service method that it refers to.
 fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
     match rights {
         Rights::All => return Ok(()),
         Rights::Neighbour(claims) => return neighbours::permits(claims.as_deref(), body),
-        // `users::confine` has checked the task.
+        // `users::authorise` has already checked that a user may send this type of message.
         Rights::User(_) => {}
         _ => rights.require(body.permission())?,
     }
@@ -392,18 +398,18 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
         }
         Body::Submit(_) | Body::SubmitWith(_) => body.as_submit().map_or(Ok(()), |submit| {
             method(&submit.service, &submit.method)?;
-            // The jobs of an awaited batch may change, so they are checked when their outputs are sent.
+            // The jobs in a dependency batch may change, so they are checked only when their outputs are sent.
             let after = if let Body::SubmitWith(with) = body { with.options.after.as_ref() } else { None };
             let ids = after.iter().flat_map(|after| &after.names).filter_map(|name| JobId::new(name.as_str()));
             ids.map(JobRef::Id).try_for_each(|id| job(&id))?;
-            // A key that is in use gives the result of its job.
+            // Reusing a key returns the existing job's result, so the caller needs access to that job too.
             submit.key.clone().map_or(Ok(()), |key| job(&JobRef::Key(key)))
         }),
         Body::Call(call) => method(&call.service, &call.method),
         Body::InnerCall(call) => method(&call.service, &call.method),
         Body::Broadcast(call) => method(&call.service, &call.method),
         Body::FleetChange(_) | Body::FleetLogs(_) => rights.require_method("shell", "run"),
-        // The answer has the environment of services.
+        // The answer contains the environment variables of services.
         Body::FleetSync(_) if *rights == Rights::Open => rights.require_method("shell", "run"),
         Body::Query { .. } => rights.require_method("query", "run"),
         Body::Course(it) if matches!(it.payload, Payload::Submit { .. }) => rights.require_method(SUM_RANGE, "run"),
@@ -414,7 +420,8 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
         Body::Cancel(named) | Body::Bury(named) | Body::Kick(named) => job(named),
         Body::Retry(retry) => {
             job(&retry.job)?;
-            // A new program would get the outputs of the predecessors with the rights of the submitter.
+            // New inputs could contain a new program, which would get the dependencies' outputs with the submitter's
+            // rights.
             let after = node.options_of(&retry.job).and_then(|options| options.after.as_ref());
             let has_other_rights = after.is_some_and(|after| after.methods != rights.method_patterns());
             if retry.files.is_some() && has_other_rights && !rights.has_all_methods() {
@@ -450,7 +457,7 @@ pub(super) fn hide_results(page: &mut Body, rights: &Rights) {
     }
 }
 
-fn describe(rights: &Rights) -> Body {
+fn auth_answer(rights: &Rights) -> Body {
     let permissions = Permission::ALL.into_iter().filter(|permission| rights.has(*permission)).collect();
     let subject = match rights {
         Rights::Neighbour(Some(claims)) => Some(claims.name().to_owned()),

@@ -1,5 +1,5 @@
-//! Shows renewed credentials on the connections that this node has opened, and keeps track of when the credentials of
-//! its callers expire: those of workers, masters, neighbours and proxies.
+//! Presents renewed credentials on outbound connections, and tracks when the credentials of inbound callers expire:
+//! those of workers, masters, neighbours and proxies.
 
 use std::time::Duration;
 
@@ -14,62 +14,63 @@ use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Message, Permission, RequestId, Token};
 
-use super::{AccessControl, Handshake};
-use crate::event_loop::subjects::Gate;
+use super::{AccessControl, AuthHandshake};
+use crate::event_loop::subjects::AccessGate;
 use crate::expiry::most_urgent_of_each;
-use crate::sockets::connection::Phase;
+use crate::sockets::connection::ConnectionPhase;
 
-/// Time between two looks at all connections. It needs no timer, because the sampler wakes the loop.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often all connections are checked. No timer is needed, because the sampler wakes the loop.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time until a refused token is offered again. The other side may have got its secret by then.
+/// The delay before a refused token is retried. The peer may have received the matching secret by then.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-/// A caller that goes away within this many seconds before its credential expires was probably thrown out for that.
+/// A caller that disconnects within this many seconds before its credential expires was probably dropped for that
+/// reason.
 const LAPSE_SECONDS: u64 = 10;
 
-/// For this many seconds after that, its credential is still listed.
+/// How many seconds after its expiry the credential of a dropped caller is still listed.
 const LISTED_SECONDS: u64 = 3600;
 
-/// The most credentials of callers that are known at a time.
-const MAX_KNOWN: usize = 50_000;
+/// The maximum number of caller credentials that are tracked.
+const MAX_TRACKED: usize = 50_000;
 
-/// The id of the request that tells the certificates of this node. Its answer is dropped.
+/// The id of the request that reports this node's certificates. Its answer is dropped.
 pub(super) const REPORT_ID: &str = "own-certificates";
 
-/// What is known about the credentials of the side that has opened a connection.
+/// The credentials presented by the side that opened a connection.
 #[derive(Default)]
-pub(super) struct Shown {
-    /// Who has called this node. Empty for clients.
+pub(super) struct PresentedCredentials {
+    /// A description of the node that has connected. Empty for clients.
     holder: String,
-    /// The certificates of the caller. TLS shows them only once, so it reports later ones.
+    /// The caller's certificates. TLS presents them only once, so the caller reports renewed ones itself.
     certificates: Vec<Lifetime>,
-    /// The token in the last challenge of this node.
+    /// The token that this node used in its last challenge.
     pub(super) token: Option<Token>,
-    /// When to offer it again, if it was refused.
+    /// When to offer the token again, if it was refused.
     pub(super) retry_at: Option<Time>,
 }
 
 /// The credentials of callers, by holder and kind.
 #[derive(Default)]
-pub(super) struct Callers {
-    known: SortedMap<(String, CredentialKind), Known>,
-    /// Whether any caller has ever said who it is.
-    are_named: bool,
-    look_at: Option<Time>,
+pub(super) struct CallerCredentials {
+    known: SortedMap<(String, CredentialKind), TrackedCredential>,
+    /// Whether any caller has ever identified itself.
+    any_identified: bool,
+    check_at: Option<Time>,
 }
 
-struct Known {
+struct TrackedCredential {
     lifetime: Lifetime,
     warned: Warned,
-    /// When a connection last had it, in seconds since 1970.
-    seen: u64,
+    /// When a connection last used the credential, in seconds since 1970.
+    last_seen: u64,
     is_listed: bool,
 }
 
 impl AccessControl {
-    /// What this node shows to this neighbour, or else within its cluster.
-    pub(super) fn shown_to(&self, neighbour: Option<usize>) -> (Option<&TokenFile>, Option<&Certificates>) {
+    /// The credentials that this node presents to this neighbour, or within its own cluster if `None`.
+    pub(super) fn credentials_for(&self, neighbour: Option<usize>) -> (Option<&TokenFile>, Option<&Certificates>) {
         match neighbour.map(|index| &self.neighbours[index]) {
             Some(login) => (Some(&login.token), login.certificates.as_ref()),
             None => (self.token.as_ref(), self.certificates.as_ref()),
@@ -77,62 +78,64 @@ impl AccessControl {
     }
 }
 
-impl Gate<'_> {
-    /// Renews open connections and warns of callers, if that is due.
-    pub(crate) fn follow_expiry(&mut self) {
+impl AccessGate<'_> {
+    /// Renews the credentials of open connections, and warns about callers' expiring credentials, if a check is due.
+    pub(crate) fn check_expiry(&mut self) {
         let callers = &mut self.access.callers;
-        if !(self.access.is_active || callers.are_named) || Some(self.scheduler.now) < callers.look_at {
+        if !(self.access.is_active || callers.any_identified) || Some(self.scheduler.now) < callers.check_at {
             return;
         }
-        callers.look_at = Some(self.scheduler.now + LOOK_INTERVAL);
+        callers.check_at = Some(self.scheduler.now + CHECK_INTERVAL);
         let opened = self
             .sockets
             .connections
             .iter()
-            .filter(|(_, it)| it.link.is_outbound() && it.in_core && it.phase == Phase::Open);
+            .filter(|(_, it)| it.link.is_outbound() && it.in_core && it.phase == ConnectionPhase::Open);
         for (slot, link) in opened.map(|(slot, it)| (slot, it.link)).collect::<Vec<_>>() {
             self.renew(slot, link);
         }
-        self.look_at_callers();
+        self.check_callers();
     }
 
     fn renew(&mut self, slot: usize, link: LinkId) {
-        let neighbour = self.called_neighbour(slot);
-        let (token, certificates) = self.access.shown_to(neighbour);
+        let neighbour = self.outbound_neighbour(slot);
+        let (token, certificates) = self.access.credentials_for(neighbour);
         let Some(connection) = self.sockets.connections.get(slot) else { return };
-        let Some(access) = connection.access.as_mut().filter(|it| matches!(it.handshake, Handshake::None)) else {
+        let Some(access) = connection.access.as_mut().filter(|it| matches!(it.handshake, AuthHandshake::None)) else {
             return;
         };
-        let shown = &mut access.shown;
-        let is_due = shown.retry_at.is_some_and(|at| at <= self.scheduler.now);
+        let presented = &mut access.credentials;
+        let is_due = presented.retry_at.is_some_and(|at| at <= self.scheduler.now);
         let newest = token.map(TokenFile::newest);
         let own =
             certificates.filter(|_| connection.stream.is_encrypted()).map(Certificates::lifetimes).unwrap_or_default();
-        if shown.token.is_some() && (shown.token != newest || is_due) {
+        if presented.token.is_some() && (presented.token != newest || is_due) {
             self.challenge(slot, None);
-        } else if shown.certificates != own {
-            shown.certificates.clone_from(&own);
+        } else if presented.certificates != own {
+            presented.certificates.clone_from(&own);
             let body = Body::Expiry(Box::new(ExpiryQuery { expiry: false, own }));
             self.writer().send(link, &Message { id: RequestId::new(REPORT_ID), body });
         }
     }
 
-    /// Tells the token's file how the other side has answered the last challenge on a connection.
-    pub(super) fn token_answered(&mut self, slot: usize, answer: Result<(), &str>) {
-        let neighbour = self.called_neighbour(slot);
+    /// Reports to the token file whether the peer accepted the token in the connection's last challenge.
+    pub(super) fn on_token_result(&mut self, slot: usize, answer: Result<(), &str>) {
+        let neighbour = self.outbound_neighbour(slot);
         let Some(access) = self.sockets.connections.get(slot).and_then(|it| it.access.as_mut()) else { return };
-        let (Some(file), Some(token)) = (self.access.shown_to(neighbour).0, &access.shown.token) else { return };
+        let (Some(file), Some(token)) = (self.access.credentials_for(neighbour).0, &access.credentials.token) else {
+            return;
+        };
         match answer {
             Ok(()) => file.accepted(token),
             Err(why) => {
                 file.refused(token, why);
-                access.shown.retry_at = Some(self.scheduler.now + RETRY_AFTER);
+                access.credentials.retry_at = Some(self.scheduler.now + RETRY_AFTER);
             }
         }
     }
 
-    /// Learns from a message who has called this node, or which certificates it uses now.
-    pub(crate) fn note_caller(&mut self, slot: usize, body: &Body) {
+    /// Learns from a message who has connected to this node, or which certificates that caller uses now.
+    pub(crate) fn record_caller(&mut self, slot: usize, body: &Body) {
         let is_hello = matches!(body, Body::Slots(message) if matches!(**message, SlotMessage::Hello(_)));
         if !is_hello && !matches!(body, Body::WorkerAlive(_) | Body::Heartbeat(_) | Body::Expiry(_)) {
             return;
@@ -144,16 +147,16 @@ impl Gate<'_> {
             return;
         }
         let Some(connection) = self.sockets.connections.get(slot).filter(|it| !it.link.is_outbound()) else { return };
-        let Some(shown) = connection.access.as_mut().map(|access| &mut access.shown) else { return };
+        let Some(presented) = connection.access.as_mut().map(|access| &mut access.credentials) else { return };
         if let Body::Expiry(report) = body
             && !report.expiry
         {
-            // A proxy has the most: a certificate and an authority each for its site, its registry and its backends.
-            shown.certificates = report.own.iter().take(6).map(|it| it.clone().of("")).collect();
-        } else if shown.certificates.is_empty() {
-            shown.certificates.extend(connection.stream.peer_lifetime());
+            // Six is enough for a proxy: a certificate and a CA each for its site, its registry and its backends.
+            presented.certificates = report.own.iter().take(6).map(|it| it.clone().of("")).collect();
+        } else if presented.certificates.is_empty() {
+            presented.certificates.extend(connection.stream.peer_lifetime());
         }
-        if shown.holder.is_empty() {
+        if presented.holder.is_empty() {
             let holder = match (body, &rights) {
                 (_, Rights::Neighbour(Some(claims))) => Some(format!("neighbour {}", claims.name())),
                 (Body::Expiry(report), _) if !report.expiry && connection.http.is_some() => connection
@@ -169,41 +172,42 @@ impl Gate<'_> {
                 }
                 _ => None,
             };
-            self.access.callers.are_named |= holder.is_some();
-            shown.holder = holder.unwrap_or_default();
+            self.access.callers.any_identified |= holder.is_some();
+            presented.holder = holder.unwrap_or_default();
         }
     }
 
-    fn look_at_callers(&mut self) {
+    fn check_callers(&mut self) {
         let now = wall_clock().as_secs();
         let own = self.access.certificates.as_ref().map(Certificates::lifetimes).unwrap_or_default();
         let is_own_authority = |it: &Lifetime| it.kind == CredentialKind::Authority && own.contains(it);
         let mut current = Vec::new();
         for (_, connection) in self.sockets.connections.iter() {
-            let Some(access) = connection.access.as_ref().filter(|it| !it.shown.holder.is_empty()) else { continue };
+            let Some(access) = connection.access.as_ref().filter(|it| !it.credentials.holder.is_empty()) else {
+                continue;
+            };
             let rights = connection.http.as_ref().map_or(&access.rights, |session| &session.caller.rights);
-            let certificates = access.shown.certificates.iter().filter(|it| !is_own_authority(it)).cloned();
-            current.extend(certificates.chain(rights.lifetime()).map(|it| it.of(&access.shown.holder)));
+            let certificates = access.credentials.certificates.iter().filter(|it| !is_own_authority(it)).cloned();
+            current.extend(certificates.chain(rights.lifetime()).map(|it| it.of(&access.credentials.holder)));
         }
         let known = &mut self.access.callers.known;
-        // Callers that have gone are remembered, so that one that keeps connecting causes no further warnings.
+        // Remember disconnected callers, so that one that keeps reconnecting does not repeat the warnings.
         known.retain(|_, it| {
-            it.is_listed = it.lifetime.expires <= it.seen + LAPSE_SECONDS;
+            it.is_listed = it.lifetime.expires <= it.last_seen + LAPSE_SECONDS;
             it.lifetime.urgency(now) >= Urgency::Soon && now < it.lifetime.expires + LISTED_SECONDS
-                || now < it.seen + LAPSE_SECONDS
+                || now < it.last_seen + LAPSE_SECONDS
         });
         for lifetime in most_urgent_of_each(current) {
             let key = (lifetime.holder.clone(), lifetime.kind);
             let warned = known.remove(&key).map(|it| it.warned).unwrap_or_default();
-            if known.len() < MAX_KNOWN {
-                known.insert(key, Known { lifetime, warned, seen: now, is_listed: true });
+            if known.len() < MAX_TRACKED {
+                known.insert(key, TrackedCredential { lifetime, warned, last_seen: now, is_listed: true });
             }
         }
         known.values_mut().filter(|it| it.is_listed).for_each(|it| it.warned.follow(&it.lifetime, now));
     }
 
-    /// The lifetimes of this node's credentials, and of those of its callers if that is asked for. The most urgent are
-    /// first.
+    /// Lists the lifetimes of this node's credentials, and optionally of its callers', most urgent first.
     pub(crate) fn lifetimes(&mut self, with_callers: bool, limit: usize) -> Vec<Lifetime> {
         let view = self.core.view();
         let name = format!("{} {}", view.config().role.as_str(), view.identity().name);
@@ -211,13 +215,13 @@ impl Gate<'_> {
         let calls = calls.map(|(index, login)| (Some(index), format!("{name} for the neighbour {}", login.address)));
         let mut all = Vec::new();
         for (neighbour, holder) in calls.chain([(None, name.clone())]) {
-            let (token, certificates) = self.access.shown_to(neighbour);
+            let (token, certificates) = self.access.credentials_for(neighbour);
             let own =
                 certificates.into_iter().flat_map(Certificates::lifetimes).chain(token.and_then(TokenFile::lifetime));
             all.extend(own.map(|it| it.of(&holder)));
         }
         if with_callers {
-            self.look_at_callers();
+            self.check_callers();
             all.extend(self.access.callers.known.values().filter(|it| it.is_listed).map(|it| it.lifetime.clone()));
         }
         let mut all = most_urgent_of_each(all);

@@ -1,8 +1,9 @@
-//! Records who makes jobs and schedules, and confines a token with the role `user` to what it owns.
+//! Records the owners of jobs and schedules, and restricts a token with the role `user` to what it owns.
 //!
-//! [`confine`] lists all that a user may send; anything else is refused. Requests get the names under which the master
-//! stores the user's keys, batches and sets, and [`show`] turns them back. A job of somebody else looks like one that
-//! does not exist. A user adds to a table only while it has less of it than is still free, so others always find room.
+//! [`authorise`] lists everything that a user may send; anything else is refused. Requests get the names under which
+//! the master stores the user's keys, batches and sets, and [`translate_answer`] translates them back. Another user's
+//! job appears not to exist. A user may add to a table only while holding less of it than is still free, so others
+//! always find space.
 
 use mutirao_auth::{Rights, UserClaims, forbidden, is_common_queue, shown_key};
 use mutirao_core::CoreView;
@@ -18,7 +19,7 @@ use serde_json::{Map, Value};
 
 /// Sets the owner of a new job or schedule to the subject of the caller's token, whatever the request says.
 /// A job with `AFTER` also records whose results its submitter may read.
-pub(super) fn sign(rights: &Rights, body: &mut Body) {
+pub(super) fn set_owner(rights: &Rights, body: &mut Body) {
     if let Body::SubmitWith(with) = body
         && let Some(after) = &mut with.options.after
     {
@@ -36,7 +37,9 @@ pub(super) fn sign(rights: &Rights, body: &mut Body) {
             let options = literal!(JobOptions { owner: Some(owner.to_owned()), ..JobOptions::default() });
             *body = Body::submit((**submit).clone(), options);
         }
-        (Body::Publish(publish), Some(owner)) if publish.key.starts_with(SCHEDULE_PREFIX) && is_whole(publish) => {
+        (Body::Publish(publish), Some(owner))
+            if publish.key.starts_with(SCHEDULE_PREFIX) && is_single_chunk(publish) =>
+        {
             let record = publish.value.as_ref().and_then(|it| serde_json::from_slice::<Map<_, _>>(it).ok());
             if let Some(mut record) = record {
                 record.insert("OWNER".to_owned(), owner.into());
@@ -47,12 +50,13 @@ pub(super) fn sign(rights: &Rights, body: &mut Body) {
     }
 }
 
-fn is_whole(publish: &Publish) -> bool {
+fn is_single_chunk(publish: &Publish) -> bool {
     publish.offset == 0 && !publish.more
 }
 
-/// Checks and rewrites the request of a user. Returns the answer to a listing, or `None` if the core is to answer.
-pub(super) fn confine(
+/// Authorises and rewrites a user's request. Returns the answer for listings that are served here, or `None` if the
+/// core should answer.
+pub(super) fn authorise(
     rights: &Rights,
     user: &UserClaims,
     body: &mut Body,
@@ -64,23 +68,23 @@ pub(super) fn confine(
     let stored = |name: &Option<ServiceName>| name.as_ref().map(|name| user.stored_name(name.as_str())).transpose();
     match body {
         _ if !matches!(permission, Permission::Read | Permission::Submit) => rights.require(permission)?,
-        // A client needs these to find masters and services. They say nothing about other users.
+        // Clients need these requests to find masters and services. They reveal nothing about other users.
         Body::AuthQuestion | Body::Usage(_) | Body::Call(_) | Body::Calls | Body::WhereTo { .. } => {}
         Body::Nodes(_) | Body::NodesOffering(_) | Body::MembersQuestion | Body::ElectQuestion => {}
         // Changing a setting needs another permission.
         Body::Settings(_) => {}
-        // `may_hear` chooses among the events.
+        // `may_receive` filters the events.
         Body::Events => {}
-        // A worker refuses these.
+        // A worker refuses these requests itself.
         Body::Jobs(_) | Body::Queues(_) | Body::Keys(_) if !is_master => {}
 
-        // `sign` has given each job of a user an option.
-        Body::SubmitWith(with) => confine_job(user, &mut with.submit, &mut with.options, node)?,
-        Body::Result(query) => find_own(user, &mut query.job, node)?,
-        Body::Cancel(job) | Body::Bury(job) | Body::Kick(job) => find_own(user, job, node)?,
-        Body::Retry(retry) => confine_retry(user, retry, node)?,
+        // `set_owner` has added an owner to every job of a user, so a plain `Submit` cannot occur.
+        Body::SubmitWith(with) => authorise_job(user, &mut with.submit, &mut with.options, node)?,
+        Body::Result(query) => resolve_own_job(user, &mut query.job, node)?,
+        Body::Cancel(job) | Body::Bury(job) | Body::Kick(job) => resolve_own_job(user, job, node)?,
+        Body::Retry(retry) => authorise_retry(user, retry, node)?,
         Body::Why(query) => match &mut **query {
-            WhyQuery::Job(job) => find_own(user, job, node)?,
+            WhyQuery::Job(job) => resolve_own_job(user, job, node)?,
             _ => rights.require(permission)?,
         },
         Body::Jobs(query) => return Ok(Some(Body::JobsAnswer(Box::new(node.jobs_of(user.name(), query, now))))),
@@ -90,7 +94,7 @@ pub(super) fn confine(
         }
         Body::Batches(query) => {
             query.name = stored(&query.name)?;
-            // The stored names of its batches follow each other, so `show` only has to cut the page.
+            // The stored names of a user's batches are adjacent, so `translate_answer` only has to truncate the page.
             query.after = Some(user.stored_name(query.after.as_ref().map_or("", ServiceName::as_str))?);
         }
         Body::Batch(query) => {
@@ -103,7 +107,7 @@ pub(super) fn confine(
             *name = user.stored_name(name.as_str())?;
         }
         Body::Queues(query) => {
-            // A queue that no admin has set up may have the name of somebody's batch.
+            // Hide queues that no admin has configured: their names could reveal another user's batch.
             let page = node.queues_where(query, |name, is_set_up| is_set_up && is_common_queue(name));
             return Ok(Some(Body::QueuesAnswer(Box::new(page))));
         }
@@ -114,7 +118,7 @@ pub(super) fn confine(
 
         Body::Publish(publish) if publish.key.starts_with(OPEN_PREFIX) => {
             publish.key = stored_mark(user, &publish.key)?;
-            check_room(user, publish, node)?;
+            check_quota(user, publish, node)?;
         }
         Body::Publish(publish) => check_write(user, publish, node)?,
         Body::Read(read) if read.key.starts_with(OPEN_PREFIX) => read.key = stored_mark(user, &read.key)?,
@@ -134,7 +138,7 @@ pub(super) fn confine(
         Body::Lease(request) => {
             let acquires = matches!(request.action, LeaseAction::Acquire { .. });
             if acquires && node.has_enough_leases(&request.name, |name| user.has_lease(name)) {
-                return Err(has_enough(ErrorCode::Busy, "leases"));
+                return Err(quota_error(ErrorCode::Busy, "leases"));
             }
         }
         Body::LeaseQuestion { after, .. } => {
@@ -147,7 +151,7 @@ pub(super) fn confine(
     Ok(None)
 }
 
-fn confine_job(
+fn authorise_job(
     user: &UserClaims,
     submit: &mut Submit,
     options: &mut JobOptions,
@@ -163,31 +167,31 @@ fn confine_job(
     options.files = options.files.as_ref().map(|set| user.stored_set(set.as_str())).transpose()?;
     options.variables = options.variables.as_ref().map(|set| user.stored_set(set.as_str())).transpose()?;
     for name in options.after.iter_mut().flat_map(|after| after.names.iter_mut().chain(&mut after.any)) {
-        // The job of somebody else is taken for a batch, which does not exist.
+        // The id of another user's job is treated as the name of a batch, which does not exist.
         if JobId::new(name.as_str()).is_none_or(|id| node.owner_of(&JobRef::Id(id)) != Some(user.name())) {
             *name = user.stored_name(name.as_str())?;
         }
     }
     let is_repeated = || submit.key.clone().is_some_and(|key| node.method_of(&JobRef::Key(key)).is_some());
     if node.has_enough_jobs(user.name(), submit, options) && !is_repeated() {
-        return Err(has_enough(ErrorCode::QueueFull, "jobs"));
+        return Err(quota_error(ErrorCode::QueueFull, "jobs"));
     }
     Ok(())
 }
 
-fn confine_retry(user: &UserClaims, retry: &mut Retry, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
-    find_own(user, &mut retry.job, node)?;
+fn authorise_retry(user: &UserClaims, retry: &mut Retry, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
+    resolve_own_job(user, &mut retry.job, node)?;
     retry.files = retry.files.as_ref().map(|set| user.stored_set(set.as_str())).transpose()?;
     let Some((service, method)) = node.method_of(&retry.job) else { return Ok(()) };
     let submit = Submit::new(service.clone(), method.clone(), Json::null());
     if node.has_enough_jobs(user.name(), &submit, &retry.applied_to(node.options_of(&retry.job))) {
-        return Err(has_enough(ErrorCode::QueueFull, "jobs"));
+        return Err(quota_error(ErrorCode::QueueFull, "jobs"));
     }
     Ok(())
 }
 
-/// Lets `job` name a job of the user, or fails as if there were none.
-fn find_own(user: &UserClaims, job: &mut JobRef, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
+/// Resolves `job` to one of the user's own jobs, or fails as if it did not exist.
+fn resolve_own_job(user: &UserClaims, job: &mut JobRef, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
     let detail = match job {
         JobRef::Id(id) => format!("there is no job `{id}` here; it may be another master's, or forgotten"),
         JobRef::Key(key) => {
@@ -202,7 +206,7 @@ fn find_own(user: &UserClaims, job: &mut JobRef, node: CoreView<'_>) -> Result<(
     Err(ErrorAnswer { retry: false, ..ErrorAnswer::new("", ErrorCode::NotFound, detail) })
 }
 
-/// The key that marks a batch of the user as open, as the master stores it.
+/// Translates the key of a user's open-batch mark to the key that the master stores.
 fn stored_mark(user: &UserClaims, key: &str) -> Result<String, ErrorAnswer> {
     let rest = key.strip_prefix(OPEN_PREFIX).unwrap_or(key);
     let (batch, run) = rest.split_at(rest.find(':').unwrap_or(rest.len()));
@@ -214,29 +218,29 @@ fn check_write(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Resu
     if !user.has_value(key) {
         return Err(user.outside(key));
     }
-    if lease_of(key).is_some() && !is_whole(publish) {
+    if lease_of(key).is_some() && !is_single_chunk(publish) {
         return Err(forbidden("the record of a schedule must come in one piece, so that it can get its owner"));
     }
-    check_room(user, publish, node)
+    check_quota(user, publish, node)
 }
 
-fn check_room(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
+fn check_quota(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
     let open_batch = |key: &str| user.shown_name(&marked_batch(key)?);
     let is_own = |key: &str| user.has_value(key) || open_batch(key).is_some();
     let size = publish.value.as_ref().map(|piece| piece.len().saturating_add(publish.offset as usize));
     if size.is_some_and(|size| node.has_enough_values(&publish.key, size, is_own)) {
-        return Err(has_enough(ErrorCode::QueueFull, "values"));
+        return Err(quota_error(ErrorCode::QueueFull, "values"));
     }
     Ok(())
 }
 
-fn has_enough(code: ErrorCode, what: &str) -> ErrorAnswer {
+fn quota_error(code: ErrorCode, what: &str) -> ErrorAnswer {
     let detail = format!("the {what} of this user take as much room as is left for all others; nothing was added");
     ErrorAnswer::new("", code, detail)
 }
 
-/// Gives keys and batches in an answer the names that their user knows, and removes the batches of others.
-pub(super) fn show(answer: &mut Body, user: Option<&UserClaims>) {
+/// Translates the keys and batch names in an answer back to the user's names, and removes other users' batches.
+pub(super) fn translate_answer(answer: &mut Body, user: Option<&UserClaims>) {
     match (answer, user) {
         (Body::RecordsAnswer(page), _) => {
             for job in &mut page.jobs {
@@ -257,8 +261,8 @@ pub(super) fn show(answer: &mut Body, user: Option<&UserClaims>) {
     }
 }
 
-/// Whether an event is the end of a job of this user.
-pub(super) fn may_hear(user: &UserClaims, event: &Body, node: CoreView<'_>) -> bool {
+/// Whether the user may receive an event, which is only the case if it reports the end of one of their jobs.
+pub(super) fn may_receive(user: &UserClaims, event: &Body, node: CoreView<'_>) -> bool {
     let Body::Explained(explained) = event else { return false };
     matches!(&explained.1, Extra::Job(job) if node.owner_of(&JobRef::Id(job.clone())) == Some(user.name()))
 }

@@ -1,7 +1,7 @@
-//! The port of a supervisor. It takes reports and serves the dashboard, plainly or over TLS.
+//! The server of the course supervisor. It receives reports and serves the class dashboard, with or without TLS.
 //!
-//! Each connection has a thread, which never holds the lock while it uses its socket. When there are too many, the
-//! address with the most connections loses its oldest one, so a report always gets in.
+//! Each connection has its own thread, which never holds the lock during socket I/O. At the connection limit, the
+//! oldest connection of the address with the most connections is closed, so new reports are always accepted.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
@@ -24,34 +24,34 @@ use mutirao_wire::{Documents, HEAD_DEADLINE, LINE_DEADLINE, Opening, judge};
 use serde_json::Value;
 
 use crate::Listener;
-use crate::event_loop::clock::Clock;
+use crate::event_loop::clock::LoopClock;
 
 const MAX_CONNECTIONS: usize = 512;
 const MAX_VIEWERS: usize = 256;
-/// Patches that may wait for a viewer. A slower one is dropped, and its page connects again.
+/// The maximum number of patches queued per viewer. A slower viewer is dropped, and its page reconnects.
 const MAX_PATCHES: usize = 8;
-/// Time between two patches, and between two looks at the deadline of a silent connection.
+/// The interval between patches, and between deadline checks on a silent connection.
 const TICK: Duration = Duration::from_secs(1);
 
-/// What the threads share.
-struct Server {
-    board: Mutex<Board>,
+/// The state that the threads share.
+struct ClassServer {
+    board: Mutex<ClassBoard>,
     sites: Sites,
     certificates: Option<Certificates>,
 }
 
 #[derive(Default)]
-struct Board {
+struct ClassBoard {
     class: Class,
     feed: Feed,
     viewers: Vec<Sender<Arc<str>>>,
-    clock: Clock,
-    /// What turns a reading of `clock` into a time since 1970.
+    clock: LoopClock,
+    /// The offset that converts a reading of `clock` into a time since 1970.
     offset: Duration,
     files: Option<[File; 2]>,
 }
 
-/// Opens `reports.jsonl` and `reports.csv` for appending. Creates what is missing.
+/// Opens `reports.jsonl` and `reports.csv` for appending, creating them and the directory if necessary.
 pub fn open_files(dir: &Path) -> io::Result<[File; 2]> {
     fs::create_dir_all(dir)?;
     let open = |name| File::options().create(true).append(true).open(dir.join(name));
@@ -71,10 +71,10 @@ pub fn run(
     stop: &Receiver<()>,
 ) -> io::Result<()> {
     crate::os::raise_descriptor_limit();
-    let mut board = Board { files, ..Board::default() };
+    let mut board = ClassBoard { files, ..ClassBoard::default() };
     board.offset = wall_clock().saturating_sub(board.now().since(Time::ZERO));
     board.tick();
-    let server = Arc::new(Server { board: Mutex::new(board), sites, certificates: tls });
+    let server = Arc::new(ClassServer { board: Mutex::new(board), sites, certificates: tls });
     let shared = Arc::clone(&server);
     listener.socket.set_nonblocking(false)?;
     thread::Builder::new().name("accept".into()).spawn(move || accept(&listener.socket, &shared))?;
@@ -84,13 +84,13 @@ pub fn run(
     Ok(())
 }
 
-impl Server {
-    fn board(&self) -> MutexGuard<'_, Board> {
+impl ClassServer {
+    fn board(&self) -> MutexGuard<'_, ClassBoard> {
         self.board.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Board {
+impl ClassBoard {
     fn now(&mut self) -> Time {
         self.clock.now() + self.offset
     }
@@ -103,7 +103,7 @@ impl Board {
     }
 }
 
-fn accept(listener: &TcpListener, server: &Arc<Server>) {
+fn accept(listener: &TcpListener, server: &Arc<ClassServer>) {
     let mut open: SortedMap<IpAddr, Vec<Weak<TcpStream>>> = SortedMap::new();
     loop {
         let accepted = listener.accept().and_then(|(socket, from)| {
@@ -112,7 +112,8 @@ fn accept(listener: &TcpListener, server: &Arc<Server>) {
             let server = Arc::clone(server);
             open.entry(ip).or_default().push(Arc::downgrade(&socket));
             let deadline = server.board().now() + LINE_DEADLINE;
-            thread::Builder::new().spawn(move || Visit { server: &server, ip, deadline, events: None }.run(&socket))
+            thread::Builder::new()
+                .spawn(move || ClassConnection { server: &server, ip, deadline, events: None }.run(&socket))
         });
         open.values_mut().for_each(|sockets| sockets.retain(|socket| socket.strong_count() > 0));
         open.retain(|_, sockets| !sockets.is_empty());
@@ -121,24 +122,24 @@ fn accept(listener: &TcpListener, server: &Arc<Server>) {
         if starved || open.values().map(Vec::len).sum::<usize>() > MAX_CONNECTIONS {
             let oldest = open.values_mut().max_by_key(|sockets| sockets.len()).and_then(|it| it.remove(0).upgrade());
             let _ = oldest.map(|socket| socket.shutdown(Shutdown::Both));
-            // Its thread needs a moment to end.
+            // The closed connection's thread needs a moment to exit.
             thread::sleep(Duration::from_millis(2));
         }
     }
 }
 
-/// One connection.
-struct Visit<'a> {
-    server: &'a Server,
+/// A connection from a reporting node or a dashboard viewer.
+struct ClassConnection<'a> {
+    server: &'a ClassServer,
     ip: IpAddr,
     /// When the request or the next valid report must be complete.
     deadline: Time,
     events: Option<Receiver<Arc<str>>>,
 }
 
-impl Visit<'_> {
+impl ClassConnection<'_> {
     fn run(mut self, socket: &TcpStream) {
-        // Only failures of TLS are worth an event: anybody may just go away.
+        // Only TLS failures are reported as events, because ordinary disconnects are normal.
         if let Err(error) = self.open(socket)
             && error.kind() == ErrorKind::InvalidData
         {
@@ -149,14 +150,14 @@ impl Visit<'_> {
     fn open(&mut self, mut socket: &TcpStream) -> io::Result<()> {
         socket.set_read_timeout(Some(TICK))?;
         socket.set_write_timeout(Some(HEAD_DEADLINE))?;
-        let first = self.opening(&mut socket)?;
+        let first = self.read_prefix(&mut socket)?;
         if judge(&first) != Opening::Tls {
             return self.serve(&mut socket, first, false);
         }
         let invalid = |cause| io::Error::new(ErrorKind::InvalidData, cause);
         let plain = || invalid("it uses TLS, but the supervisor has no --tls-cert");
         let mut stream = self.server.certificates.as_ref().ok_or_else(plain)?.accept_one_way(socket, &first)?;
-        let first = self.opening(&mut stream).map_err(|error| {
+        let first = self.read_prefix(&mut stream).map_err(|error| {
             let gave_up = stream.is_handshaking() && error.kind() != ErrorKind::InvalidData;
             if gave_up {
                 invalid("it gave up the TLS handshake; perhaps it does not trust the certificate")
@@ -168,7 +169,7 @@ impl Visit<'_> {
     }
 
     /// Reads until the protocol is known.
-    fn opening(&self, stream: &mut (impl Read + Write)) -> io::Result<Vec<u8>> {
+    fn read_prefix(&self, stream: &mut (impl Read + Write)) -> io::Result<Vec<u8>> {
         let mut first = Vec::new();
         while judge(&first) == Opening::Open {
             first.extend(self.read(stream)?);
@@ -176,10 +177,10 @@ impl Visit<'_> {
         Ok(first)
     }
 
-    /// What arrives within a tick, which may be nothing. The end of the input and the deadline are errors.
+    /// Reads the bytes that arrive within a tick, possibly none. End of input and the deadline are errors.
     fn read(&self, stream: &mut (impl Read + Write)) -> io::Result<Vec<u8>> {
         use ErrorKind::{Interrupted, TimedOut, UnexpectedEof, WouldBlock};
-        // This continues a handshake. If it fails because the sender is gone, its report can still be read.
+        // Flushing advances a TLS handshake. If it fails because the sender has left, its report can still be read.
         let _ = stream.flush();
         let mut buffer = [0; 8192];
         match stream.read(&mut buffer) {
@@ -192,7 +193,7 @@ impl Visit<'_> {
 
     fn serve(&mut self, stream: &mut (impl Read + Write), mut input: Vec<u8>, encrypted: bool) -> io::Result<()> {
         if judge(&input) != Opening::Http {
-            return self.take_reports(stream, input);
+            return self.read_reports(stream, input);
         }
         let mut exchange = Exchange { reader: Default::default(), sites: &self.server.sites, encrypted };
         let mut out = Vec::new();
@@ -205,8 +206,8 @@ impl Visit<'_> {
         self.events.iter().flatten().try_for_each(|event| send(event.as_bytes()))
     }
 
-    /// Reports are never answered, because their senders do not read.
-    fn take_reports(&mut self, stream: &mut (impl Read + Write), mut input: Vec<u8>) -> io::Result<()> {
+    /// Reads reports until the connection ends. They are never answered, because their senders do not read.
+    fn read_reports(&mut self, stream: &mut (impl Read + Write), mut input: Vec<u8>) -> io::Result<()> {
         let mut documents = Documents::new();
         loop {
             let mut rest = &input[..];
@@ -236,7 +237,7 @@ impl Visit<'_> {
     }
 }
 
-impl Backend for Visit<'_> {
+impl Backend for ClassConnection<'_> {
     fn state(&mut self) -> String {
         self.server.board().feed.json().to_owned()
     }

@@ -1,7 +1,8 @@
-//! The UDP socket of gossip, at the address and port of a master's TCP listener.
+//! The UDP socket for gossip. It is bound to the same address and port as the master's TCP listener.
 //!
-//! With a secret, only sealed packets reach the core, which rejects replays. The source of a datagram may be forged, so
-//! it gets nothing but echoes: few of them, and none longer than its request. Nothing is logged for a single datagram.
+//! With a secret, only encrypted packets reach the core, which rejects replays. The source of a datagram may be forged,
+//! so it gets nothing but echoes: few of them, and none longer than its request. Nothing is logged for a single
+//! datagram.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -16,21 +17,21 @@ use mutirao_wire::{DISCOVERY_PORT, Role, ServerId};
 use socket2::{Domain, Socket, Type};
 
 use super::Datagrams;
-use super::udp::Window;
-use crate::event_loop::scheduler::Scheduler;
+use super::discovery::SourceRateLimiter;
+use crate::event_loop::scheduler::LoopScheduler;
 use crate::event_loop::tokens;
 use crate::metrics::Metrics;
 use crate::{Discovery, LOG, Security};
 
 const _: () = assert!(MAX_PACKET_BYTES + SEAL_BYTES <= MAX_DATAGRAM_BYTES);
 
-/// For each IP address. One run of `node doctor` usually needs two.
+/// The echo rate limit per IP address. One run of `node doctor` usually needs two echoes.
 const ECHOES_PER_SECOND: u32 = 32;
 
 pub(crate) struct GossipSocket {
     socket: UdpSocket,
     is_ipv6: bool,
-    echoes: Window,
+    echoes: SourceRateLimiter,
 }
 
 impl GossipSocket {
@@ -50,7 +51,7 @@ impl GossipSocket {
         } else if security.secret.is_none() && security.certificates.as_ref().is_some_and(Certificates::has_authority) {
             UdpState::NoSecret
         } else if address.port() == DISCOVERY_PORT || discovery.is_some_and(|it| it.port() == address.port()) {
-            // Even without --discovery: other programs on this machine may need the port for it.
+            // Leave the discovery port free even without --discovery: other programs on this machine may need it.
             UdpState::Discovery
         } else {
             return GossipSocket::bind(address, registry).map_err(|error| {
@@ -71,35 +72,35 @@ impl GossipSocket {
         socket.bind(&address.into())?;
         let mut socket = UdpSocket::from_std(socket.into());
         registry.register(&mut socket, tokens::GOSSIP, Interest::READABLE)?;
-        Ok(GossipSocket { socket, is_ipv6: address.is_ipv6(), echoes: Window::default() })
+        Ok(GossipSocket { socket, is_ipv6: address.is_ipv6(), echoes: SourceRateLimiter::default() })
     }
 
-    /// Returns whether the system has taken the datagram.
+    /// Sends a datagram, and returns whether the OS accepted it.
     fn send(&self, bytes: &[u8], to: SocketAddr) -> bool {
         let to = match to {
             SocketAddr::V4(to) if self.is_ipv6 => (to.ip().to_ipv6_mapped(), to.port()).into(),
             to => to,
         };
-        // No member reads there, but a classroom program might.
+        // No member reads gossip on the discovery port, but a classroom program might.
         to.port() != DISCOVERY_PORT && self.socket.send_to(bytes, to).is_ok()
     }
 }
 
 impl Datagrams {
-    /// Reads one datagram, and returns it if it is a packet for the core. `own`: the id with which echoes are answered.
+    /// Reads one datagram, and returns it if it is a gossip packet. Echo requests are answered with the id `own`.
     pub(crate) fn receive_packet(
         &mut self,
         secret: Option<&Secret>,
         own: &ServerId,
         metrics: &mut Metrics,
-        scheduler: &mut Scheduler,
+        scheduler: &mut LoopScheduler,
     ) -> Option<Packet> {
         let gossip = self.gossip.as_mut().ok()?;
-        // A longer datagram is cut, and still too long to be valid.
+        // The extra byte ensures that an oversized datagram is still invalid after truncation.
         let mut buffer = [0; MAX_DATAGRAM_BYTES + 1];
         let (bytes, from) = match gossip.socket.recv_from(&mut buffer) {
             Ok((count, from)) => (&buffer[..count], from),
-            // Some systems also report here that an earlier datagram found no receiver, or that one is too long.
+            // Some systems also return an error if an earlier datagram was undeliverable, or if this one is too long.
             Err(error) => {
                 self.gossip_is_ready = error.kind() != ErrorKind::WouldBlock;
                 return None;
@@ -126,7 +127,7 @@ impl Datagrams {
         None
     }
 
-    /// Sends a packet of the core. One that the system does not take is lost, as it could be on its way.
+    /// Sends a gossip packet. If the OS does not accept it, it is dropped like any other lost datagram.
     pub(crate) fn send_packet(&self, to: SocketAddr, packet: &Packet, secret: Option<&Secret>, metrics: &mut Metrics) {
         let Ok(gossip) = &self.gossip else { return };
         let mut plain = Vec::with_capacity(MAX_PACKET_BYTES);

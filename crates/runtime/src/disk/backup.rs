@@ -1,4 +1,4 @@
-//! Sends the backup of a running master, and notes when a restored one has caught up.
+//! Streams a backup of a running master, and records when a restored master has caught up with its group.
 
 use std::collections::HashSet;
 use std::io::{self, BufWriter, Write};
@@ -11,22 +11,23 @@ use mutirao_store::Dir;
 use mutirao_store::backup::Snapshot;
 use mutirao_wire::{Durability, ErrorCode};
 
-use super::Disk;
+use super::NodeStores;
 
-/// The size of a backup is not known in advance, so it ends with the connection. Its checksum shows that it is whole.
+/// The response head. A backup's size is unknown in advance, so closing the connection ends the body. The backup's
+/// checksum detects truncation.
 const HEAD: &[u8] =
     b"HTTP/1.1 200 OK\r\nContent-Type: application/x-tar\r\nCache-Control: no-store\r\nConnection: close\r\n\r\n";
 
-/// What the thread that sends a backup needs to know about the master.
-pub(crate) struct Source {
+/// The details of the master that the backup thread needs.
+pub(crate) struct BackupSource {
     dir: Option<Dir>,
     address: SocketAddr,
     has_jobs: bool,
 }
 
-impl Source {
-    /// Sends the backup. If none can be made, it sends nothing and returns the error response for the caller to send.
-    /// `cached` names the files of jobs that it can do without.
+impl BackupSource {
+    /// Sends the backup. If it cannot be created, sends nothing and returns an error response for the caller to send.
+    /// `cached` lists the job files to leave out.
     pub(crate) fn send(
         &self,
         to: &mut dyn Write,
@@ -48,13 +49,13 @@ impl Source {
     }
 }
 
-impl Disk {
-    pub(crate) fn backup_source(&self, config: &Config) -> Source {
+impl NodeStores {
+    pub(crate) fn backup_source(&self, config: &Config) -> BackupSource {
         let has_jobs = config.queue.durability != Durability::Memory;
-        Source { dir: self.dir.clone(), address: config.bind, has_jobs }
+        BackupSource { dir: self.dir.clone(), address: config.bind, has_jobs }
     }
 
-    pub(crate) fn note_caught_up(&self) {
+    pub(crate) fn record_caught_up(&self) {
         if let Some(Err(error)) = self.dir.as_ref().map(mutirao_store::jobs::caught_up) {
             log::warn!(target: crate::LOG, "the next start will wait for the group as after a restore: {error}");
         }

@@ -1,4 +1,4 @@
-//! Passes new records of the history to its store, at most once a second.
+//! Saves new history records to disk, at most once a second.
 
 use std::io;
 use std::time::Duration;
@@ -14,19 +14,19 @@ use mutirao_wire::time::Time;
 use crate::event_loop::timers::{TimerOwner, Timers};
 use crate::os;
 
-const PAUSE: Duration = Duration::from_secs(1);
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps the history of a master on disk.
 pub(crate) struct HistorySaver {
     store: HistoryStore,
     /// The store has all records up to this number.
     saved: u64,
-    /// Set while there are newer records.
+    /// When to save next. Set only while there are unsaved records.
     due: Option<Time>,
 }
 
 impl HistorySaver {
-    /// Gives a new node the history from its state directory.
+    /// Opens the history store, and loads its records into `startup`.
     pub(crate) fn open(
         dir: &Dir,
         own: &ServerId,
@@ -41,13 +41,13 @@ impl HistorySaver {
         Ok(HistorySaver { store, saved, due: None })
     }
 
-    /// Called at the end of each turn.
-    pub(crate) fn turn(&mut self, history: &History, timers: &mut Timers, now: Time) {
+    /// Saves new records if a save is due, or schedules one. Called at the end of each loop iteration.
+    pub(crate) fn save_if_due(&mut self, history: &History, timers: &mut Timers, now: Time) {
         if self.due.take_if(|due| *due <= now).is_some() && !self.store.is_busy() {
             self.save(history);
         }
         if self.due.is_none() && self.saved < history.seq() {
-            timers.arm(*self.due.insert(now + PAUSE), TimerOwner::History);
+            timers.arm(*self.due.insert(now + SAVE_INTERVAL), TimerOwner::History);
         }
     }
 
@@ -57,7 +57,7 @@ impl HistorySaver {
     }
 }
 
-/// The zero of the node's clock, in milliseconds since 1970.
+/// The origin of the node's clock, in milliseconds since the Unix epoch.
 fn epoch() -> i64 {
     wall_clock().as_millis() as i64 - millis(os::now())
 }

@@ -1,5 +1,5 @@
-//! Passes what must survive a restart to the threads that store it. Nothing here blocks after the start. The result of
-//! a write reaches the core through the mailbox.
+//! Hands the node's persistent state to the threads that write it to disk. Nothing here blocks after startup. Write
+//! results reach the core through the mailbox.
 
 pub(crate) mod backup;
 mod history;
@@ -26,66 +26,67 @@ use self::history::HistorySaver;
 use self::stores::{GroupLog, Jobs, group_input, job_input};
 use self::values::ValueSaver;
 use crate::event_loop::driver::CoreDriver;
-use crate::event_loop::mailbox::{Note, Post};
-use crate::event_loop::scheduler::Scheduler;
+use crate::event_loop::mailbox::{LoopMessage, MailboxSender};
+use crate::event_loop::scheduler::LoopScheduler;
 use crate::event_loop::timers::TimerOwner;
 use crate::{Settings, random};
 
-/// While jobs wait for a slot, the ends of commands are gathered for this long and stored together. The next job does
-/// not wait for that, and a sync for each end would be a large part of what a short command costs the master.
-const GATHER_ENDS: Duration = Duration::from_millis(10);
+/// While jobs wait for a slot, the completion records of commands are collected for this long and stored together. The
+/// next job does not wait for that, and one sync per completion would be a large part of what a short command costs the
+/// master.
+const END_BATCH_DELAY: Duration = Duration::from_millis(10);
 
 fn is_end_of_command(write: &JobWrite) -> bool {
     let JobWrite::State { state: StoredState::Ended(end), .. } = write else { return false };
     end.result.as_ref().and_then(Usage::of).is_some()
 }
 
-/// The stores of a node. With `--ephemeral` it has none, and a worker has few.
-pub(crate) struct Disk {
+/// A node's persistent stores. There are none with `--ephemeral`, and most exist only on masters.
+pub(crate) struct NodeStores {
     dir: Option<Dir>,
     jobs: Option<Box<dyn Jobs>>,
     group: Option<Box<dyn GroupLog>>,
-    /// Whether the queued writes of these two are made durable at the end of this turn.
+    /// Whether to flush the queued job and group writes at the end of this loop iteration.
     must_flush: bool,
-    /// When the queued writes that may wait are made durable. [`Time::FAR`] if there are none.
+    /// When to flush the delayed writes, or [`Time::FAR`] if there are none.
     flush_at: Time,
     history: Option<HistorySaver>,
     pub(crate) values: ValueSaver,
-    favours: Option<FavoursStore>,
+    credit: Option<FavoursStore>,
     guests: GuestWriter,
     pub(crate) peers: Option<PeersStore>,
     /// Stores the dialects of peers, and keeps the state directory locked.
     writer: Option<Writer>,
 }
 
-impl Disk {
-    /// Opens the stores in the state directory, and gives a new core what they hold.
+impl NodeStores {
+    /// Opens the stores in the state directory, and loads their contents into `startup`.
     pub(crate) fn open(
         dir: Option<Dir>,
         settings: &Settings,
         course: course::Settings,
         startup: &mut Startup,
         now: Time,
-    ) -> io::Result<Disk> {
+    ) -> io::Result<NodeStores> {
         let master_dir = dir.as_ref().filter(|_| settings.config.role == Role::Master);
         let own = &settings.identity.server_id;
         let history = master_dir.map(|dir| HistorySaver::open(dir, own, startup, settings.boot, now)).transpose()?;
         startup.course(course, dir.as_ref().map(mutirao_store::course::load).transpose()?, random());
         let values = ValueSaver::open(master_dir, startup)?;
-        let (favours, account) = master_dir.and_then(FavoursStore::open).unzip();
+        let (credit, account) = master_dir.and_then(FavoursStore::open).unzip();
         if let Some(account) = account {
             startup.favours(account);
         }
         if let Some(dir) = master_dir {
             startup.guests(mutirao_store::guests::take(dir));
         }
-        let (peers, occupants) = master_dir.map(PeersStore::open).unzip();
-        startup.occupants(occupants.unwrap_or_default());
-        // A group that was stored without a directory is in a store of the embedding program, which cannot be copied.
+        let (peers, expected) = master_dir.map(PeersStore::open).unzip();
+        startup.occupants(expected.unwrap_or_default());
+        // Without a state directory, a stored group lives in the embedding program's store, which cannot be archived.
         if master_dir.map_or(!startup.has_stored_group(), |dir| !mutirao_store::group::was_protected(dir)) {
             startup.may_be_exercise();
         }
-        Ok(Disk {
+        Ok(NodeStores {
             dir,
             jobs: None,
             group: None,
@@ -93,22 +94,22 @@ impl Disk {
             flush_at: Time::FAR,
             history,
             values,
-            favours,
+            credit,
             guests: GuestWriter::default(),
             peers,
             writer: None,
         })
     }
 
-    /// Takes over the stores that the program has opened, and starts their threads.
-    pub(crate) fn start(&mut self, settings: &mut Settings, post: &Post) -> io::Result<()> {
+    /// Takes the already opened stores out of `settings`, and starts their threads.
+    pub(crate) fn start(&mut self, settings: &mut Settings, mailbox: &MailboxSender) -> io::Result<()> {
         if let Some(jobs) = settings.jobs.take() {
-            let post = post.clone();
-            self.jobs = Some(jobs.start(Box::new(move |note| post.send(Note::Input(job_input(note)))))?);
+            let mailbox = mailbox.clone();
+            self.jobs = Some(jobs.start(Box::new(move |note| mailbox.send(LoopMessage::Input(job_input(note)))))?);
         }
         if let Some(group) = settings.group.take() {
-            let post = post.clone();
-            self.group = Some(group.start(Box::new(move |note| post.send(Note::Input(group_input(note)))))?);
+            let mailbox = mailbox.clone();
+            self.group = Some(group.start(Box::new(move |note| mailbox.send(LoopMessage::Input(group_input(note)))))?);
         }
         self.writer = settings.writer.take();
         Ok(())
@@ -119,18 +120,18 @@ impl Disk {
         self.dir.as_ref().map(|dir| dir.join("."))
     }
 
-    /// The free space on the disk of the state, if there is one and the system tells it.
+    /// The free space on the state directory's disk, if there is a directory and the system reports it.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
         crate::os::free_bytes(&self.path()?)
     }
 
-    /// Queues a write of the job store.
+    /// Queues a write to the job store.
     pub(crate) fn write_job(
         &mut self,
         ticket: Ticket,
         write: Box<JobWrite>,
         core: &mut CoreDriver,
-        scheduler: &mut Scheduler,
+        scheduler: &mut LoopScheduler,
     ) {
         let may_wait = is_end_of_command(&write) && core.view().waiting_lanes().next().is_some();
         match &mut self.jobs {
@@ -139,7 +140,7 @@ impl Disk {
                 if !may_wait {
                     self.must_flush = true;
                 } else if self.flush_at == Time::FAR {
-                    self.flush_at = scheduler.now + GATHER_ENDS;
+                    self.flush_at = scheduler.now + END_BATCH_DELAY;
                     scheduler.timers.arm(self.flush_at, TimerOwner::Flush);
                 }
             }
@@ -150,7 +151,7 @@ impl Disk {
         }
     }
 
-    /// Queues a write of the group store.
+    /// Queues a write to the group store.
     pub(crate) fn write_group(&mut self, ticket: LogTicket, write: GroupWrite, core: &mut CoreDriver) {
         match &mut self.group {
             Some(group) => {
@@ -164,18 +165,18 @@ impl Disk {
         }
     }
 
-    /// Handles the timer of the writes that have waited.
-    pub(crate) fn flush_is_due(&mut self) {
+    /// Handles the timer for delayed writes.
+    pub(crate) fn on_flush_timer(&mut self) {
         self.must_flush = true;
     }
 
-    /// Makes the core's writes of this turn durable, all together.
-    pub(crate) fn flush(&mut self, scheduler: &mut Scheduler) {
+    /// Flushes this loop iteration's writes to disk as one batch.
+    pub(crate) fn flush(&mut self, scheduler: &mut LoopScheduler) {
         if !std::mem::take(&mut self.must_flush) {
             return;
         }
         scheduler.timers.cancel(std::mem::replace(&mut self.flush_at, Time::FAR), TimerOwner::Flush);
-        // The group first, because other masters wait for its votes and entries.
+        // Flush the group first, because other masters are waiting for its votes and entries.
         if let Some(group) = &mut self.group {
             group.flush();
         }
@@ -184,24 +185,24 @@ impl Disk {
         }
     }
 
-    /// Stores the new records of the history, if that is due. Called at the end of each turn.
-    pub(crate) fn store_history(&mut self, node: CoreView<'_>, scheduler: &mut Scheduler) {
+    /// Saves new history records if a save is due. Called at the end of each loop iteration.
+    pub(crate) fn store_history(&mut self, node: CoreView<'_>, scheduler: &mut LoopScheduler) {
         if let Some(saver) = &mut self.history {
-            saver.turn(node.history(), &mut scheduler.timers, scheduler.now);
+            saver.save_if_due(node.history(), &mut scheduler.timers, scheduler.now);
         }
     }
 
-    /// Stores the book of generation 2026/2. The core asks for one write at a time.
-    pub(crate) fn store_book(&self, book: Box<Book>, scheduler: &Scheduler) {
+    /// Stores the loans and epochs of generation 2026/2. The core requests one write at a time.
+    pub(crate) fn store_course_state(&self, state: Box<Book>, scheduler: &LoopScheduler) {
         let Some(dir) = self.dir.clone() else { return };
         scheduler.in_background(
-            move || mutirao_store::course::save(&dir, &book),
+            move || mutirao_store::course::save(&dir, &state),
             |reactor, result| reactor.pass_core_input(CoreInput::BookStored(result.map_err(|error| error.to_string()))),
         );
     }
 
-    /// Keeps a copy of the group that the core is about to leave.
-    pub(crate) fn archive_group(&self, scheduler: &Scheduler) {
+    /// Archives the stored state of the consensus group that the core is about to leave.
+    pub(crate) fn archive_group(&self, scheduler: &LoopScheduler) {
         let dir = self.dir.clone();
         scheduler.in_background(
             move || dir.as_ref().map(mutirao_store::group::archive).transpose(),
@@ -214,8 +215,8 @@ impl Disk {
         );
     }
 
-    pub(crate) fn store_favours(&mut self, totals: Vec<Favours>) {
-        if let Some(store) = &mut self.favours {
+    pub(crate) fn store_credit(&mut self, totals: Vec<Favours>) {
+        if let Some(store) = &mut self.credit {
             store.save(totals);
         }
     }
@@ -232,24 +233,24 @@ impl Disk {
         }
     }
 
-    /// Queues what is otherwise stored only from time to time. Called when the loop has ended.
-    pub(crate) fn store_rest(&mut self, node: CoreView<'_>) {
+    /// Queues the data that is otherwise stored only periodically. Called when the loop has ended.
+    pub(crate) fn flush_remaining(&mut self, node: CoreView<'_>) {
         if let Some(saver) = &mut self.history {
             saver.save(node.history());
         }
-        // A write in the background must not replace the last one.
+        // Drop the background writer first, so that it cannot overwrite this final save.
         self.guests = GuestWriter::default();
         if let Some(Err(error)) = self.dir.as_ref().map(|dir| mutirao_store::guests::save(dir, &node.kept_guests())) {
             log::warn!(target: crate::LOG, "the jobs of other masters that run here will start again: {error}");
         }
         if node.has_unsaved_favours() {
-            self.store_favours(node.favours());
+            self.store_credit(node.favours());
         }
     }
 
-    /// Closes the stores, which write what is queued. Returns what still keeps the state directory locked.
+    /// Closes the stores, which flush their queues. Returns the writer that still holds the state directory's lock.
     pub(crate) fn close(self) -> Option<Writer> {
-        drop((self.group, self.jobs, self.history, self.values, self.favours, self.peers));
+        drop((self.group, self.jobs, self.history, self.values, self.credit, self.peers));
         self.writer
     }
 }

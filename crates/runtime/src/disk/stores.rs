@@ -1,4 +1,4 @@
-//! The interfaces between the event loop and the stores of jobs and of the group.
+//! The traits through which the event loop uses the job store and the consensus group's store.
 
 use std::io;
 
@@ -17,11 +17,11 @@ pub trait JobsAtRest: Send {
     /// Starts the store.
     ///
     /// # Errors
-    /// The operating system refuses to create a thread. The node does not start then.
-    fn start(self: Box<Self>, tell: TellStored) -> io::Result<Box<dyn Jobs>>;
+    /// Fails if a thread cannot be spawned, in which case the node does not start.
+    fn start(self: Box<Self>, notify: TellStored) -> io::Result<Box<dyn Jobs>>;
 }
 
-/// A running job store. Dropping it writes what is queued, for a limited time.
+/// A running job store. Dropping it flushes the queued writes, subject to a timeout.
 pub trait Jobs: Send {
     /// Queues a write. Never blocks. Tickets are consecutive.
     fn push(&mut self, ticket: Ticket, write: Box<JobWrite>);
@@ -30,8 +30,8 @@ pub trait Jobs: Send {
 }
 
 impl JobsAtRest for JobStore {
-    fn start(self: Box<Self>, tell: TellStored) -> io::Result<Box<dyn Jobs>> {
-        Ok(Box::new(JobStore::start(*self, tell)?))
+    fn start(self: Box<Self>, notify: TellStored) -> io::Result<Box<dyn Jobs>> {
+        Ok(Box::new(JobStore::start(*self, notify)?))
     }
 }
 
@@ -54,11 +54,11 @@ pub trait GroupAtRest: Send {
     /// Starts the store.
     ///
     /// # Errors
-    /// The operating system refuses to create a thread. The node does not start then.
-    fn start(self: Box<Self>, tell: TellGroup) -> io::Result<Box<dyn GroupLog>>;
+    /// Fails if a thread cannot be spawned, in which case the node does not start.
+    fn start(self: Box<Self>, notify: TellGroup) -> io::Result<Box<dyn GroupLog>>;
 }
 
-/// A running group store. Dropping it writes what is queued, for a limited time.
+/// A running group store. Dropping it flushes the queued writes, subject to a timeout.
 pub trait GroupLog: Send {
     /// Queues a write. Never blocks. Tickets are ascending.
     fn push(&mut self, ticket: LogTicket, write: GroupWrite);
@@ -67,8 +67,8 @@ pub trait GroupLog: Send {
 }
 
 impl GroupAtRest for GroupStore {
-    fn start(self: Box<Self>, tell: TellGroup) -> io::Result<Box<dyn GroupLog>> {
-        Ok(Box::new(GroupStore::start(*self, tell)?))
+    fn start(self: Box<Self>, notify: TellGroup) -> io::Result<Box<dyn GroupLog>> {
+        Ok(Box::new(GroupStore::start(*self, notify)?))
     }
 }
 
@@ -82,7 +82,7 @@ impl GroupLog for GroupWriter {
     }
 }
 
-/// What a note of the job store means for the core.
+/// Converts a report of the job store into an input for the core.
 pub(crate) fn job_input(note: StoreNote) -> Input {
     match note {
         StoreNote::Written { through } => Input::Written { through },
@@ -90,7 +90,7 @@ pub(crate) fn job_input(note: StoreNote) -> Input {
     }
 }
 
-/// What a note of the group store means for the core.
+/// Converts a report of the group store into an input for the core.
 pub(crate) fn group_input(note: GroupNote) -> Input {
     match note {
         GroupNote::Written { through } => Input::GroupWritten { through },

@@ -1,4 +1,4 @@
-//! Passes shared values to their store.
+//! Persists the shared key-value store on a writer thread.
 
 use std::io;
 
@@ -8,12 +8,12 @@ use mutirao_peers::values::Batch;
 use mutirao_store::values::{ValueStore, Write};
 use mutirao_store::{Dir, LogWriter};
 
-use crate::event_loop::scheduler::Scheduler;
+use crate::event_loop::scheduler::LoopScheduler;
 
 /// Keeps the shared values on disk. With `--ephemeral` it has neither a store nor a writer.
 #[derive(Default)]
 pub(crate) struct ValueSaver {
-    /// The first write turns the store into the writer.
+    /// The opened store, until the first write moves it to the writer thread.
     store: Option<ValueStore>,
     writer: Option<io::Result<LogWriter<(), Write>>>,
     wants_table: bool,
@@ -21,7 +21,7 @@ pub(crate) struct ValueSaver {
 }
 
 impl ValueSaver {
-    /// Gives a new master the values from its state directory. An error wraps a `StateError`.
+    /// Opens the value store, and loads its values into `startup`. An error wraps a `StateError`.
     pub(crate) fn open(dir: Option<&Dir>, startup: &mut Startup) -> io::Result<ValueSaver> {
         let (store, stored) = dir.map(ValueStore::open).transpose().map_err(io::Error::other)?.unzip();
         startup.values(stored.unwrap_or_default());
@@ -29,15 +29,15 @@ impl ValueSaver {
     }
 
     /// Queues a write. Returns its result for the core if no thread will report it.
-    pub(crate) fn save(&mut self, batch: Batch, node: CoreView<'_>, scheduler: &Scheduler) -> Option<CoreInput> {
+    pub(crate) fn save(&mut self, batch: Batch, node: CoreView<'_>, scheduler: &LoopScheduler) -> Option<CoreInput> {
         let table = node.values().filter(|_| self.wants_table);
         let table = table.map(|table| table.all().cloned().collect());
         let write = Write { batch, table, now: scheduler.now, wall: wall_clock() };
         if let Some(store) = self.store.take() {
-            let post = scheduler.post.clone();
+            let mailbox = scheduler.mailbox.clone();
             self.writer = Some(store.start(move |result, wants_table| {
-                post.run_on_loop(move |reactor| {
-                    let stored = reactor.disk.values.stored(result, wants_table);
+                mailbox.run_on_loop(move |reactor| {
+                    let stored = reactor.disk.values.on_stored(result, wants_table);
                     reactor.pass_core_input(stored);
                 });
             }));
@@ -51,11 +51,11 @@ impl ValueSaver {
             Some(Err(error)) => Err(format!("cannot start the thread that writes: {error}; restart this node")),
             None => Ok(()),
         };
-        Some(self.stored(result, false))
+        Some(self.on_stored(result, false))
     }
 
-    /// Notes the end of a write, and returns the input that reports it.
-    fn stored(&mut self, result: Result<(), String>, wants_table: bool) -> CoreInput {
+    /// Handles a completed write, and returns the input that reports it to the core.
+    fn on_stored(&mut self, result: Result<(), String>, wants_table: bool) -> CoreInput {
         match (&result, std::mem::replace(&mut self.is_failing, result.is_err())) {
             (Err(reason), false) => log::error!(target: crate::LOG, "values: {reason}"),
             (Ok(()), true) => log::info!(target: crate::LOG, "values: storing works again"),

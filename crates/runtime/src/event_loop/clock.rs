@@ -1,4 +1,4 @@
-//! The clock of the event loop.
+//! The event loop's monotonic clock.
 
 use mutirao_wire::time::Time;
 
@@ -6,17 +6,16 @@ use crate::os;
 
 /// Reads the operating system's clock, but never goes backwards.
 #[derive(Debug, Default)]
-pub(crate) struct Clock {
+pub(crate) struct LoopClock {
     last: Time,
 }
 
-impl Clock {
+impl LoopClock {
     /// The time of the last reading.
     pub(crate) fn last(&self) -> Time {
         self.last
     }
 
-    /// The current time.
     pub(crate) fn now(&mut self) -> Time {
         self.last = self.last.max(os::now());
         self.last
@@ -29,9 +28,9 @@ mod tests {
 
     #[test]
     fn the_clock_moves_forwards_only() {
-        let mut clock = Clock { last: Time::from_micros(u64::MAX / 2) };
+        let mut clock = LoopClock { last: Time::from_micros(u64::MAX / 2) };
         assert_eq!(clock.now(), Time::from_micros(u64::MAX / 2));
-        let mut clock = Clock::default();
+        let mut clock = LoopClock::default();
         let first = clock.now();
         assert!(first > Time::ZERO);
         while clock.now() == first {}

@@ -1,6 +1,6 @@
-//! What another thread of the process can change in a running node: its neighbours, who answers `POST /lab`, and its end.
+//! Lets another thread of the process control a running node: change its neighbours, serve `POST /lab`, or stop it.
 //!
-//! The changes take effect in the next turn of the loop, and do nothing once the node has ended.
+//! Changes take effect in the next loop iteration, and are ignored once the node has stopped.
 
 use std::{io, thread};
 
@@ -13,30 +13,30 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::{Address, ErrorAnswer, ErrorCode};
 use serde_json::Value;
 
-use super::mailbox::Post;
+use super::mailbox::MailboxSender;
 use super::reactor::Reactor;
 use crate::NeighbourLogin;
 
-/// The most requests that wait for their answer. Anybody can send them.
+/// The maximum number of queued `POST /lab` requests, which anybody can send.
 const MAX_WAITING: usize = 256;
 
-/// A request of `POST /lab`, whose sender nobody has checked.
+/// An unauthenticated `POST /lab` request.
 pub struct LabRequest {
     link: LinkId,
-    /// A JSON object.
+    /// The request body, a JSON object.
     pub body: Value,
-    /// The ids of the tokens that this node refuses.
+    /// The ids of the revoked tokens.
     pub revoked: Vec<String>,
 }
 
-/// Where such requests go. `None` if the node takes none.
+/// The channel for `POST /lab` requests. `None` if the node accepts none.
 pub(crate) type LabRequests = Option<Sender<LabRequest>>;
 
-/// The handle of the other thread.
+/// A handle with which another thread controls the node.
 #[derive(Clone)]
-pub struct Controls(pub(super) Post);
+pub struct NodeControls(pub(super) MailboxSender);
 
-impl Controls {
+impl NodeControls {
     /// Stops the node as SIGTERM does, unless it is stopping already.
     pub fn stop(&self) {
         self.0.run_on_loop(|reactor| {
@@ -46,12 +46,12 @@ impl Controls {
         });
     }
 
-    /// Whether the loop runs and, for a worker, a master has accepted it. Waits for the next turn.
+    /// Whether the loop is running and, on a worker, a master has accepted it. Blocks until the next loop iteration.
     pub fn is_ready(&self) -> bool {
-        self.0.look(|node, _| node.config().worker.is_none() || node.native_master_link().is_some()) == Some(true)
+        self.0.inspect(|node, _| node.config().worker.is_none() || node.native_master_link().is_some()) == Some(true)
     }
 
-    /// Ends the connections to the neighbour at this address, and calls it anew unless `terms` is `None`.
+    /// Closes the connections to the neighbour at this address, and reconnects unless `terms` is `None`.
     pub fn set_neighbour(&self, address: Address, terms: Option<(Grant, NeighbourLogin)>) {
         self.0.run_on_loop(move |reactor| {
             let (grant, login) = terms.unzip();
@@ -60,17 +60,17 @@ impl Controls {
         });
     }
 
-    /// The master that a worker is connected to, and how many jobs it runs. Waits for the next turn.
-    pub fn serving(&self) -> Option<(Address, u64)> {
-        self.0.look(|node, _| node.native_master_link().and(node.master_address().zip(node.running_jobs())))?
+    /// Returns a worker's current master and its number of running jobs. Blocks until the next loop iteration.
+    pub fn worker_status(&self) -> Option<(Address, u64)> {
+        self.0.inspect(|node, _| node.native_master_link().and(node.master_address().zip(node.running_jobs())))?
     }
 
-    /// Gives a worker a further master to try when it has none. A master ignores this.
+    /// Adds a master for a worker to try while it has none. Has no effect on a master.
     pub fn add_master(&self, address: Address) {
         self.0.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::AddMaster(Box::new(address))));
     }
 
-    /// Refuses the tokens with this id from now on, and ends their connections.
+    /// Revokes the tokens with this id, and closes the connections that use them.
     pub fn revoke_token(&self, id: String) {
         self.0.run_on_loop(move |reactor| {
             if let Err(error) = reactor.gate().revoke(None, &id, None) {
@@ -79,26 +79,26 @@ impl Controls {
         });
     }
 
-    /// Stops waiting for a neighbour that is revoked. Its jobs here end, and those that it ran start again.
+    /// Stops waiting for a revoked neighbour. Its jobs here are ended, and the jobs that it was running are restarted.
     pub fn revoke_neighbour(&self, name: String) {
         self.0.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::NeighbourRevoked(name)));
     }
 
-    /// Answers `POST /lab` on a new thread, one request after the other. Fails if the system has no thread.
+    /// Answers `POST /lab` on a new thread, one request at a time. Fails if the thread cannot be started.
     pub fn serve_lab(
         &self,
         answer: impl Fn(&LabRequest) -> Result<Value, (ErrorAnswer, Cause)> + Send + 'static,
     ) -> io::Result<()> {
         let (sender, requests) = bounded::<LabRequest>(MAX_WAITING);
-        let post = self.0.clone();
-        post.run_on_loop(|reactor| reactor.web.lab = Some(sender));
+        let mailbox = self.0.clone();
+        mailbox.run_on_loop(|reactor| reactor.web.lab = Some(sender));
         let serve = move || {
             for request in requests {
                 let response = match answer(&request) {
                     Ok(json) => Response::json(&json),
                     Err((error, cause)) => Response::from(error).because(cause),
                 };
-                post.run_on_loop(move |reactor| reactor.http().respond(request.link, response));
+                mailbox.run_on_loop(move |reactor| reactor.http().respond(request.link, response));
             }
         };
         thread::Builder::new().name("admission".into()).spawn(serve).map(drop)

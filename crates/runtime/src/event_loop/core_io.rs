@@ -1,13 +1,13 @@
-//! Passes inputs to the core, and routes its outputs to the parts that carry them out.
+//! Passes inputs to the core, and dispatches its outputs to the parts of the runtime that execute them.
 //!
 //! The core does some work only once for a *burst* of inputs, such as assigning jobs. `CoreInput::Settle` ends a burst.
 //!
 //! ```text
-//!   pass_input        an input that comes alone
-//!   pass_core_input   the same for the rarer inputs, which the published `Input` lacks
-//!   pass_in_burst      an input that others may follow in this turn;  end_burst: none follows
-//!   pass_result       the result of the output that is being carried out, if it is known at once
-//!   pass_deferred     the inputs that parts have left with `CoreDriver::defer`
+//!   pass_input        a single input
+//!   pass_core_input   a single internal input, which the public `Input` does not cover
+//!   pass_in_burst     one of several inputs in this loop iteration; `end_burst` follows the last
+//!   pass_result       the immediate result of the output being executed
+//!   pass_deferred     the inputs queued with `CoreDriver::defer`
 //! ```
 
 use mutirao_core::{CoreInput, CoreOutput, SERVICES_LINK};
@@ -17,72 +17,72 @@ use mutirao_state_machine::{Input, LinkId, LogLevel, Output, Run};
 use mutirao_wire::Body;
 use mutirao_wire::time::Time;
 
-use super::inside::INSIDE_LINK;
+use super::in_process::IN_PROCESS_LINK;
 use super::reactor::Reactor;
 use crate::limits::OUTPUTS_PER_INPUT;
-use crate::web::questions::OWN_LINK;
-use crate::work::instances::{FETCH_WITHIN, Fetched};
+use crate::web::queries::OWN_LINK;
+use crate::work::instances::{FETCH_TIMEOUT, InputFetchOutcome};
 
-/// Inputs.
+/// Passing inputs to the core.
 impl Reactor {
-    /// Passes one input to the core, and carries out the resulting outputs.
+    /// Passes one input to the core, and executes the resulting outputs.
     pub(crate) fn pass_input(&mut self, input: Input) {
         self.pass_heartbeats();
         #[cfg(test)]
-        self.core.heard.push(input.clone());
+        self.core.inputs_seen.push(input.clone());
         self.scheduler.worked |= !matches!(input, Input::Tick);
         let begins_burst = matches!(input, Input::Message { .. } | Input::Request { .. } | Input::Finished { .. });
         self.core.node.handle(input.into(), self.scheduler.now);
         if begins_burst {
             self.core.node.handle(CoreInput::Settle, self.scheduler.now);
         }
-        self.carry_out();
+        self.process_outputs();
     }
 
-    /// Like [`Reactor::pass_input`], for an input that [`Input`] lacks.
+    /// Like [`Reactor::pass_input`], for internal inputs that the public [`Input`] does not cover.
     pub(crate) fn pass_core_input(&mut self, input: CoreInput) {
         self.scheduler.worked = true;
         self.core.node.handle(input, self.scheduler.now);
-        self.carry_out();
+        self.process_outputs();
     }
 
-    /// Like [`Reactor::pass_input`], but the core postpones what it does once for a burst until [`Reactor::end_burst`].
+    /// Like [`Reactor::pass_input`], but postpones batched work, such as assigning jobs, until [`Reactor::end_burst`].
     #[inline(always)]
     pub(super) fn pass_in_burst(&mut self, input: Input) {
         self.pass_heartbeats();
         #[cfg(test)]
-        self.core.heard.push(input.clone());
+        self.core.inputs_seen.push(input.clone());
         self.core.node.handle(input.into(), self.scheduler.now);
         self.core.is_in_burst = true;
         self.poller.expects_more = true;
         self.scheduler.worked = true;
-        self.carry_out();
+        self.process_outputs();
     }
 
-    /// Has the core do the work that it has postponed during a burst.
+    /// Runs the work that the core postponed during a burst of inputs.
     pub(super) fn end_burst(&mut self) {
         while std::mem::take(&mut self.core.is_in_burst) {
             self.core.node.handle(CoreInput::Settle, self.scheduler.now);
-            self.carry_out();
+            self.process_outputs();
         }
     }
 
-    /// Passes the result of the output that is being carried out. The outputs that follow from it are left to the
-    /// running [`Reactor::perform_all`], so that they stay behind the earlier ones.
+    /// Passes the core the immediate result of the output being executed. Any new outputs are left to the enclosing
+    /// [`Reactor::perform_all`], which preserves their order.
     fn pass_result(&mut self, input: CoreInput) {
         self.core.node.handle(input, self.scheduler.now);
         self.core.deadline = None;
     }
 
-    /// Passes the deferred inputs. Those that are deferred meanwhile wait for the next call.
+    /// Passes the deferred inputs to the core. Inputs deferred during this call wait for the next one.
     pub(super) fn pass_deferred(&mut self) {
         for input in std::mem::take(&mut self.core.deferred) {
             self.pass_input(input);
         }
     }
 
-    /// Passes the number of plain heartbeats that sessions have answered. This happens before every other input, so
-    /// that each view of the core includes them, without any cost per heartbeat.
+    /// Tells the core how many plain heartbeats the sessions have answered. Doing this before every other input keeps
+    /// the core's count current without any per-heartbeat cost.
     #[inline]
     pub(super) fn pass_heartbeats(&mut self) {
         let count = std::mem::take(&mut self.core.heartbeats);
@@ -90,29 +90,29 @@ impl Reactor {
             self.metrics.lines_received(count);
             self.metrics.lines_sent(count);
             self.core.node.handle(Input::HeartbeatsAnswered { count }.into(), self.scheduler.now);
-            self.carry_out();
+            self.process_outputs();
         }
     }
 
-    pub(crate) fn pass_process_news(&mut self, process: u64, news: ProcessNews) {
-        let input = self.work.processes.note(process, news);
+    pub(crate) fn pass_process_event(&mut self, process: u64, event: ProcessNews) {
+        let input = self.work.processes.on_event(process, event);
         self.pass_core_input(input);
     }
 
-    /// Has the core hand over the writes and transfers that it has collected in this turn. That changes none of its
-    /// timers, so the known deadline stays valid, and an idle turn does not compute it again.
+    /// Collects the writes and transfers that the core has accumulated in this loop iteration. This changes no timers,
+    /// so the cached deadline stays valid and idle iterations need not recompute it.
     pub(super) fn collect_writes(&mut self) {
         self.end_burst();
         self.core.node.handle(CoreInput::Settle, self.scheduler.now);
         self.perform_all();
     }
 
-    /// Has the core send changes of shared values to the watchers that have room for them. Called at the end of each
-    /// turn, after output was written. What it sends causes another turn.
+    /// Sends changes of shared values to the watchers that have buffer space. Called at the end of each loop iteration,
+    /// after output has been written. Sending anything triggers another iteration.
     pub(super) fn serve_watchers(&mut self) {
         for link in self.core.view().watchers_behind() {
             let Some(slot) = self.sockets.connections.find(link) else { continue };
-            while self.sockets.has_room_for_changes(slot) {
+            while self.sockets.can_take_changes(slot) {
                 self.core.node.handle(CoreInput::WatcherHasRoom(link), self.scheduler.now);
                 if !self.perform_all() {
                     break;
@@ -121,22 +121,22 @@ impl Reactor {
         }
     }
 
-    /// The core's next deadline. It is computed once after inputs, not before each wait.
+    /// The core's next deadline, which is cached until the next input.
     pub(super) fn core_deadline(&mut self) -> Time {
         self.end_burst();
         *self.core.deadline.get_or_insert_with(|| self.core.node.deadline().unwrap_or(Time::FAR))
     }
 }
 
-/// Outputs.
+/// Executing the core's outputs.
 impl Reactor {
-    /// Carries out the outputs of an input, and forgets the core's deadline, which the input may have changed.
-    fn carry_out(&mut self) {
+    /// Executes the outputs of an input, and invalidates the cached deadline, which the input may have changed.
+    fn process_outputs(&mut self) {
         self.perform_all();
         self.core.deadline = None;
     }
 
-    /// Carries out the core's pending outputs. Returns whether there were any.
+    /// Executes the core's pending outputs. Returns whether there were any.
     pub(super) fn perform_all(&mut self) -> bool {
         let mut count = 0;
         while let Some(output) = self.core.node.poll_output() {
@@ -154,25 +154,26 @@ impl Reactor {
                 }
                 CoreOutput::DropWatcher(link) => {
                     if let Some(slot) = self.sockets.connections.find(link) {
-                        self.writer().hang_up_later(slot, "read the changes of shared values too slowly");
+                        self.writer().disconnect_later(slot, "read the changes of shared values too slowly");
                     }
                 }
-                CoreOutput::StoreBook(book) => self.disk.store_book(book, &self.scheduler),
+                CoreOutput::StoreBook(state) => self.disk.store_course_state(state, &self.scheduler),
                 CoreOutput::StoreFavours(totals) => {
-                    self.disk.store_favours(totals);
-                    // The account changes for as long as guests run, so a crash finds them stored too.
-                    if self.access.people.is_lab {
+                    self.disk.store_credit(totals);
+                    // The lending credit changes for as long as guests run, so store the guests with it in case of a
+                    // crash.
+                    if self.access.batch_names.is_lab {
                         self.disk.store_guests(self.core.view());
                     }
                 }
                 CoreOutput::ArchiveGroup => self.disk.archive_group(&self.scheduler),
-                CoreOutput::CaughtUp => self.disk.note_caught_up(),
-                CoreOutput::StoreOccupants(occupants) => {
+                CoreOutput::CaughtUp => self.disk.record_caught_up(),
+                CoreOutput::StoreOccupants(expected) => {
                     if let Some(store) = &mut self.disk.peers {
-                        store.save(occupants);
+                        store.save(expected);
                     }
                 }
-                CoreOutput::Process(process, order) => self.order_process(process, order),
+                CoreOutput::Process(process, command) => self.command_process(process, command),
                 CoreOutput::Raise(run, timeout, memory) => {
                     self.work.services.iter().for_each(|services| services.raise(run, timeout, memory));
                 }
@@ -185,16 +186,15 @@ impl Reactor {
         count > 0
     }
 
-    /// Carries out one output.
     pub(crate) fn perform(&mut self, mut output: Output) {
         if let Output::Send { link, message } | Output::Answer { link, message: Some(message), .. } = &mut output {
             self.complete_answer(*link, &mut message.body);
         }
         match output {
             Output::Send { link: OWN_LINK, message } => {
-                _ = self.questions.take_answer(OWN_LINK, &message, self.scheduler.now)
+                _ = self.queries.take_answer(OWN_LINK, &message, self.scheduler.now)
             }
-            Output::Send { link: INSIDE_LINK, message } => self.observers.inside.answer(message),
+            Output::Send { link: IN_PROCESS_LINK, message } => self.observers.in_process.answer(message),
             Output::Send { link: SERVICES_LINK, message } => self.work.open_calls.answer(message),
             Output::Send { link, mut message } => {
                 self.transfers().add_files(link, &mut message.body);
@@ -204,7 +204,7 @@ impl Reactor {
                 link,
                 turn,
                 message: Some(mutirao_wire::Message { id, body: Body::BatchAnswer(answer) }),
-            } if !answer.sets.is_empty() || answer.lost.is_some() => self.answer_about_files(link, turn, id, answer),
+            } if !answer.sets.is_empty() || answer.lost.is_some() => self.finish_batch_answer(link, turn, id, answer),
             Output::Answer { link, turn, mut message } => self.gate().answer(link, turn, message.as_mut()),
             Output::Postpone { link, turn } => self.writer().postpone(link, turn),
             Output::Open { link, address, within } => {
@@ -231,14 +231,14 @@ impl Reactor {
                 self.transfers().stop_transfers(run);
                 self.work.stop(run);
             }
-            Output::Taken { run, through } => self.work.taken(run, through),
+            Output::Taken { run, through } => self.work.ack_output(run, through),
             Output::Datagram { to, datagram } => self.datagrams.send_discovery(to, &datagram),
             Output::Report(report) => self.observers.report(report, self.core.view()),
-            Output::Stopped => self.shutdown.node_stopped(&mut self.sockets, &mut self.scheduler),
+            Output::Stopped => self.shutdown.on_node_stopped(&mut self.sockets, &mut self.scheduler),
         }
     }
 
-    /// Adds to an answer what the core does not know.
+    /// Fills in the fields of an answer that only the runtime knows.
     #[inline]
     fn complete_answer(&mut self, link: LinkId, body: &mut Body) {
         match body {
@@ -259,10 +259,10 @@ impl Reactor {
 
     fn start_run(&mut self, run: Run) {
         let id = run.run;
-        if let Some(warden) = self.work.warden.as_ref().filter(|_| self.core.view().has_guests()) {
-            warden.guests_run();
+        if let Some(enforcer) = self.work.enforcer.as_ref().filter(|_| self.core.view().has_guests()) {
+            enforcer.monitor_guests();
         }
-        self.work.allot(id, self.core.view());
+        self.work.grant_resources(id, self.core.view());
         let Some(run) = self.transfers().start_with_files(run) else { return };
         if let Some(outcome) = self.work.run(run, &mut self.core) {
             self.pass_result(Input::Finished { run: id, outcome }.into());
@@ -270,41 +270,46 @@ impl Reactor {
         }
     }
 
-    fn order_process(&mut self, process: u64, order: ProcessOrder) {
-        let news = match order {
-            ProcessOrder::Start(launch) => self.start_process(process, launch, self.scheduler.now + FETCH_WITHIN),
-            order => self.work.processes.order(process, order, &self.scheduler),
+    fn command_process(&mut self, process: u64, command: ProcessOrder) {
+        let event = match command {
+            ProcessOrder::Start(launch) => self.start_process(process, launch, self.scheduler.now + FETCH_TIMEOUT),
+            command => self.work.processes.execute(process, command, &self.scheduler),
         };
-        if let Some(news) = news {
-            self.pass_result(CoreInput::Process(process, news));
+        if let Some(event) = event {
+            self.pass_result(CoreInput::Process(process, event));
         }
     }
 
-    /// Returns `None` if the process has to wait for its inputs, which are asked for `until` then.
+    /// Starts a process. Returns `None` if it must first wait for its inputs, whose fetch is retried until the time
+    /// `until`.
     fn start_process(&mut self, process: u64, launch: Box<Launch>, until: Time) -> Option<ProcessNews> {
-        let files = launch.spec.input.as_ref().and_then(|_| self.transfers().directory_of(launch.fence));
+        let files = launch.spec.input.as_ref().and_then(|_| self.transfers().instance_dir(launch.fence));
         if launch.spec.input.is_none() || files.is_some() {
             return Some(self.work.processes.start(
                 process,
                 &launch,
                 files.as_deref(),
                 self.core.view(),
-                &self.scheduler.post,
+                &self.scheduler.mailbox,
             ));
         }
         let stop = self.work.processes.await_inputs(process, launch.clone(), until);
         let fetch = self.transfers().fetch_for_instance(&launch, stop);
         let fence = launch.fence;
         self.scheduler.in_background(fetch, move |reactor, fetched| {
-            let result = fetched.map(|directory| reactor.transfers().keep_directory(fence, directory));
-            let news = match reactor.work.processes.fetched(process, result, reactor.core.view(), reactor.scheduler.now)
-            {
-                Fetched::Retry(launch, until) => reactor.start_process(process, launch, until),
-                Fetched::Failed(news) => Some(news),
-                Fetched::Unwanted => None,
+            let result = fetched.map(|directory| reactor.transfers().register_instance_dir(fence, directory));
+            let event = match reactor.work.processes.on_inputs_fetched(
+                process,
+                result,
+                reactor.core.view(),
+                reactor.scheduler.now,
+            ) {
+                InputFetchOutcome::Retry(launch, until) => reactor.start_process(process, launch, until),
+                InputFetchOutcome::Failed(event) => Some(event),
+                InputFetchOutcome::Cancelled => None,
             };
-            if let Some(news) = news {
-                reactor.pass_process_news(process, news);
+            if let Some(event) = event {
+                reactor.pass_process_event(process, event);
             }
         });
         None

@@ -1,5 +1,5 @@
-//! The core, with the inputs that are still owed to it. All parts may look at it and defer inputs. Only the event loop
-//! passes inputs to it, in `core_io` and `transfers`.
+//! The core and its pending inputs. All parts may read the core and defer inputs. Only the event loop passes inputs to
+//! it, in `core_io` and `transfers`.
 
 use std::mem::take;
 
@@ -9,36 +9,36 @@ use mutirao_state_machine::Input;
 use mutirao_wire::Role;
 use mutirao_wire::time::Time;
 
-use crate::{Protocols, RunError, Settings, Storage, random};
+use crate::{ProtocolConfig, RunError, Settings, StorageConfig, random};
 
 pub(crate) struct CoreDriver {
     pub(super) node: Core,
     /// Whether the core has postponed work, because more inputs of the same burst may follow.
     pub(super) is_in_burst: bool,
-    /// The core's next deadline; `None` after each input, until it is queried.
+    /// The core's cached next deadline. Each input resets it to `None`.
     pub(super) deadline: Option<Time>,
     /// Plain heartbeats that sessions have answered, and that the core has not counted yet.
     pub(super) heartbeats: u64,
-    /// Inputs that wait for the end of the turn.
+    /// Inputs deferred until the end of this loop iteration.
     pub(super) deferred: Vec<Input>,
-    /// All inputs of the core.
+    /// A log of the inputs passed to the core, for tests.
     #[cfg(test)]
-    pub(crate) heard: Vec<Input>,
+    pub(crate) inputs_seen: Vec<Input>,
 }
 
-/// Takes from the settings what the core starts with. `has_launcher`: whether this process can start instances.
+/// Builds the core's startup data from the settings. `has_launcher` says whether this process can start instances.
 pub(super) fn startup(
     settings: &mut Settings,
-    storage: &Storage,
-    protocols: &mut Protocols,
+    storage: &StorageConfig,
+    protocols: &mut ProtocolConfig,
     has_launcher: bool,
 ) -> Result<Startup, RunError> {
     let Settings { boot, seed, .. } = *settings;
     let mut startup = Startup::new(settings.config.clone(), settings.identity.clone(), boot, seed)?;
     startup.jobs(take(&mut settings.stored));
-    startup.lineage(storage.lineage);
+    startup.lineage(storage.restore_history);
     startup.stop_grace(settings.stop_grace);
-    startup.default_copies(storage.copies);
+    startup.default_copies(storage.replicas);
     if let Some(stored) = settings.stored_group.take() {
         startup.group(take(&mut settings.agreement), stored, settings.entropy, seed.rotate_left(32));
     }
@@ -50,16 +50,16 @@ pub(super) fn startup(
         if has_launcher {
             startup.instances(crate::work::session::begin(storage.dir.as_ref(), random()));
         }
-        let mut stock = take(&mut protocols.stock);
-        if stock.memory == 0 {
-            stock.memory = mutirao_service::usable_memory();
+        let mut resources = take(&mut protocols.resources);
+        if resources.memory == 0 {
+            resources.memory = mutirao_service::usable_memory();
         }
-        stock.checkpoints = true;
-        stock.raises = true;
-        stock.terms = protocols.terms.is_some();
-        stock.owners = protocols.terms.as_ref().and_then(|terms| terms.owners.clone());
-        stock.tag = protocols.tag.take().filter(|tag| !tag.is_empty());
-        startup.stock(stock);
+        resources.checkpoints = true;
+        resources.raises = true;
+        resources.terms = protocols.lending_policy.is_some();
+        resources.owners = protocols.lending_policy.as_ref().and_then(|policy| policy.owners.clone());
+        resources.tag = protocols.tag.take().filter(|tag| !tag.is_empty());
+        startup.stock(resources);
         startup.fallback(protocols.fallback.take());
     }
     startup.lab(protocols.is_lab);
@@ -76,7 +76,7 @@ impl CoreDriver {
             heartbeats: 0,
             deferred: Vec::new(),
             #[cfg(test)]
-            heard: Vec::new(),
+            inputs_seen: Vec::new(),
         })
     }
 
@@ -85,13 +85,14 @@ impl CoreDriver {
         self.node.view()
     }
 
-    /// Keeps an input for the end of the turn. That is safe even while the outputs of another input are carried out.
+    /// Defers an input until the end of this loop iteration. This is safe while another input's outputs are being
+    /// executed.
     pub(crate) fn defer(&mut self, input: Input) {
         self.deferred.push(input);
     }
 
-    /// Passes an input at once. Its outputs wait until the loop takes them.
-    pub(crate) fn tell(&mut self, input: mutirao_core::CoreInput, now: Time) {
+    /// Passes an input to the core immediately. Its outputs stay queued until the loop polls them.
+    pub(crate) fn pass_now(&mut self, input: mutirao_core::CoreInput, now: Time) {
         self.node.handle(input, now);
         self.deadline = None;
     }

@@ -1,4 +1,4 @@
-//! Lets the program that has started a node use its core, between two inputs.
+//! Gives a program that embeds a node access to the node's core, between inputs.
 
 use mutirao_core::{CoreInput, CoreView};
 use mutirao_wire::Address;
@@ -9,25 +9,25 @@ use crate::Running;
 impl Running {
     /// Runs `read` on the node's thread and waits for its result. `None` if the node has ended.
     #[doc(hidden)]
-    pub fn look<T: Send + 'static>(&self, read: fn(CoreView<'_>, Time) -> T) -> Option<T> {
-        self.post.look(read)
+    pub fn inspect<T: Send + 'static>(&self, read: fn(CoreView<'_>, Time) -> T) -> Option<T> {
+        self.mailbox.inspect(read)
     }
 
-    /// Makes the node call this address from now on. A later [`Running::look`] sees that.
+    /// Makes the node connect to this peer from now on. A later [`Running::inspect`] sees the change.
     #[doc(hidden)]
     pub fn add_peer(&self, address: Address) {
         let input = CoreInput::AddPeer(Box::new(address));
-        self.post.run_on_loop(|reactor| reactor.pass_core_input(input));
+        self.mailbox.run_on_loop(|reactor| reactor.pass_core_input(input));
     }
 }
 
-impl super::mailbox::Post {
+impl super::mailbox::MailboxSender {
     /// Runs `read` on the node's thread and waits for its result. `None` if the node has ended.
-    pub(crate) fn look<T: Send + 'static>(&self, read: fn(CoreView<'_>, Time) -> T) -> Option<T> {
+    pub(crate) fn inspect<T: Send + 'static>(&self, read: fn(CoreView<'_>, Time) -> T) -> Option<T> {
         let (sender, result) = crossbeam_channel::bounded(1);
         self.run_on_loop(move |reactor| {
             reactor.end_burst();
-            // The caller waits, so this cannot fail.
+            // The caller is blocked on the receiver, so sending cannot fail.
             let _ = sender.send(read(reactor.core.view(), reactor.scheduler.now));
         });
         result.recv().ok()

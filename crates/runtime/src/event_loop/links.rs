@@ -1,4 +1,4 @@
-//! Routes the beginning and the end of connections between the sockets, the access control and the core.
+//! Opens, flushes and closes connections, and keeps access control and the core informed.
 
 use std::io;
 
@@ -11,33 +11,39 @@ use mutirao_state_machine::links::LinkOwner;
 
 use super::reactor::Reactor;
 use crate::host::open_ports;
-use crate::limits::SETTLE_ROUNDS;
-use crate::sockets::connection::{Connection, Overdue, Phase};
-use crate::sockets::dialer::{Context, Dialer, Dialled};
+use crate::limits::FLUSH_ROUNDS;
+use crate::sockets::connection::{ConnectionPhase, Overdue, SocketConnection};
+use crate::sockets::dialer::{DialContext, DialResult, Dialer};
 
 impl Reactor {
     /// Accepts waiting connections, up to a limit.
     pub(crate) fn accept(&mut self) {
-        for stream in self.sockets.entrance.accept(&mut self.scheduler) {
-            if let Some(slot) = self.sockets.add_accepted(stream, self.poller.registry(), self.scheduler.now) {
-                self.settle(slot);
+        for stream in self.sockets.accept_gate.accept(&mut self.scheduler) {
+            if let Some(slot) = self.sockets.add_inbound(stream, self.poller.registry(), self.scheduler.now) {
+                self.flush_connection(slot);
             }
         }
     }
 
     /// Runs `step` on the dialer, then handles each connection attempt that succeeded or failed.
-    pub(super) fn dial<D: IntoIterator<Item = Dialled>>(&mut self, step: impl FnOnce(&mut Dialer, &mut Context) -> D) {
-        let mut context =
-            Context { registry: self.poller.registry(), timers: &mut self.scheduler.timers, now: self.scheduler.now };
+    pub(super) fn dial<D: IntoIterator<Item = DialResult>>(
+        &mut self,
+        step: impl FnOnce(&mut Dialer, &mut DialContext) -> D,
+    ) {
+        let mut context = DialContext {
+            registry: self.poller.registry(),
+            timers: &mut self.scheduler.timers,
+            now: self.scheduler.now,
+        };
         for dialled in step(&mut self.sockets.dialer, &mut context) {
             match dialled {
-                Dialled::Refused { link, address, reason } => {
+                DialResult::Refused { link, address, reason } => {
                     self.sockets.dialects.unreachable(&address);
                     self.pass_input(Input::LinkRefused { link, reason });
                 }
-                Dialled::Connected { .. } if self.shutdown.is_flushing() => {}
-                Dialled::Connected { link, address, stream } => {
-                    if let Err(error) = self.connected(link, address, stream) {
+                DialResult::Connected { .. } if self.shutdown.is_flushing() => {}
+                DialResult::Connected { link, address, stream } => {
+                    if let Err(error) = self.on_connected(link, address, stream) {
                         self.pass_input(Input::LinkRefused { link, reason: error.to_string() });
                     }
                 }
@@ -45,23 +51,23 @@ impl Reactor {
         }
     }
 
-    fn connected(&mut self, link: LinkId, address: Address, stream: TcpStream) -> io::Result<()> {
+    fn on_connected(&mut self, link: LinkId, address: Address, stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let (stream, is_native) = self.access.secure(stream, link, &address)?;
         let slot =
-            self.sockets.add_opened(stream, link, address, is_native, self.poller.registry(), self.scheduler.now)?;
-        if self.gate().greet(slot) {
-            self.introduce(slot);
+            self.sockets.add_outbound(stream, link, address, is_native, self.poller.registry(), self.scheduler.now)?;
+        if self.gate().begin_handshake(slot) {
+            self.announce_to_core(slot);
         }
-        self.settle(slot);
+        self.flush_connection(slot);
         Ok(())
     }
 
-    /// Announces a connection to the core; an accepted one just before its first message. Returns whether the core
-    /// knows the connection.
-    pub(super) fn introduce(&mut self, slot: usize) -> bool {
+    /// Announces a connection to the core. For inbound connections, this happens just before the first message. Returns
+    /// whether the core now knows the connection.
+    pub(super) fn announce_to_core(&mut self, slot: usize) -> bool {
         let Some(connection) = self.sockets.connections.get(slot) else { return false };
-        if connection.in_core || connection.phase != Phase::Open {
+        if connection.in_core || connection.phase != ConnectionPhase::Open {
             return connection.in_core;
         }
         match connection.link_opened() {
@@ -78,7 +84,7 @@ impl Reactor {
         }
     }
 
-    /// Tells the core whether other machines can be sent to a peer that it has reached on loopback.
+    /// Checks whether a peer reached over loopback is also open to other machines, and tells the core.
     fn check_local_peer(&self, opened: &Input) {
         let Input::LinkOpened { link, remote, .. } = opened else { return };
         if LinkOwner::Registry.owns(*link) && remote.ip().is_loopback() && self.core.view().config().is_open() {
@@ -92,9 +98,9 @@ impl Reactor {
         }
     }
 
-    /// Settles all marked connections and passes on the resulting inputs, repeatedly if these lead to more output.
-    pub(crate) fn settle_all(&mut self) {
-        for _ in 0..SETTLE_ROUNDS {
+    /// Flushes all dirty connections and passes on the resulting inputs, repeatedly if these lead to more output.
+    pub(crate) fn flush_connections(&mut self) {
+        for _ in 0..FLUSH_ROUNDS {
             self.end_burst();
             self.write_dirty();
             self.pass_deferred();
@@ -104,41 +110,41 @@ impl Reactor {
         }
     }
 
-    /// Settles all marked connections.
+    /// Flushes all dirty connections.
     pub(super) fn write_dirty(&mut self) {
         let count = self.sockets.dirty.len();
         for at in 0..count {
             let slot = self.sockets.dirty[at];
             if self.sockets.connections.get(slot).is_some_and(|connection| connection.dirty) {
-                self.settle(slot);
+                self.flush_connection(slot);
             }
         }
-        // Connections that were marked meanwhile stay for the next round.
+        // Connections that became dirty during this round are left for the next one.
         self.sockets.dirty.drain(..count);
     }
 
     /// Writes a connection's pending output, and closes the connection if it has ended.
     #[inline]
-    pub(crate) fn settle(&mut self, slot: usize) {
-        if let Err(reason) = self.sockets.settle(slot, !self.shutdown.has_begun(), &mut self.scheduler) {
+    pub(crate) fn flush_connection(&mut self, slot: usize) {
+        if let Err(reason) = self.sockets.flush(slot, !self.shutdown.has_begun(), &mut self.scheduler) {
             self.close(slot, &reason);
         }
     }
 
     /// Handles the timer of a connection.
-    pub(super) fn expired(&mut self, slot: usize) {
+    pub(super) fn on_connection_timer(&mut self, slot: usize) {
         let Some(connection) = self.sockets.connections.get(slot) else { return };
         match connection.timer_fired(self.scheduler.now) {
             Overdue::Nothing => {}
             Overdue::Stuck(reason) => return self.close(slot, reason),
             Overdue::Proof => {
-                let reason = self.gate().why_unproved(slot);
+                let reason = self.gate().missing_proof_reason(slot);
                 return self.close(slot, &reason);
             }
-            Overdue::Idle => self.hang_up(slot, "idle for too long"),
+            Overdue::Idle => self.disconnect(slot, "idle for too long"),
             Overdue::Session => self.expire_session(slot),
         }
-        self.settle(slot);
+        self.flush_connection(slot);
     }
 
     fn expire_session(&mut self, slot: usize) {
@@ -146,19 +152,19 @@ impl Reactor {
             return;
         }
         while let Some(connection) =
-            self.sockets.connections.get(slot).filter(|connection| connection.phase == Phase::Open)
+            self.sockets.connections.get(slot).filter(|connection| connection.phase == ConnectionPhase::Open)
         {
             let out = connection.out.buffer(&mut self.sockets.pool);
             let Some(decoded) = connection.session.expire(&self.sockets.prepared, self.scheduler.now, out) else {
                 break;
             };
-            self.decoded(slot, decoded);
+            self.on_decoded(slot, decoded);
         }
         self.collect_from_session(slot);
     }
 
     /// Tells the core that a connection has ended, and closes it once its output is written.
-    pub(super) fn hang_up(&mut self, slot: usize, reason: &str) {
+    pub(super) fn disconnect(&mut self, slot: usize, reason: &str) {
         if let Some(ended) = self.sockets.finish(slot, reason, self.scheduler.now) {
             self.pass_input(ended);
         }
@@ -170,11 +176,11 @@ impl Reactor {
     }
 
     /// Like [`Reactor::close`], but the socket stays open until the returned connection is dropped.
-    pub(super) fn detach(&mut self, slot: usize, reason: &str) -> Option<Connection> {
+    pub(super) fn detach(&mut self, slot: usize, reason: &str) -> Option<SocketConnection> {
         let mut connection = self.sockets.remove(slot, &mut self.scheduler.timers)?;
         self.metrics.session_errors(&mut connection.session);
         if connection.link.is_outbound() {
-            self.questions.link_ended(connection.link, self.scheduler.now);
+            self.queries.on_link_closed(connection.link, self.scheduler.now);
         }
         self.web.connections -= usize::from(connection.http.is_some());
         // Learn the dialect of the last input: the core may have closed the connection because of it.

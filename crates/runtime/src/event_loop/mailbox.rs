@@ -1,9 +1,9 @@
-//! Messages from other threads to the event loop, and waking the loop.
+//! The mailbox through which other threads send messages to the event loop and wake it.
 //!
-//! There is one queue, so that the messages of a thread arrive in their order: what a run prints comes before its
-//! end. Sending never blocks, because the sender may be the loop itself (a run that ends while it is being started),
-//! or a thread that the loop is about to wait for. The number of messages is bounded by their causes, and
-//! measurements are dropped when many messages wait.
+//! A single queue preserves the order of each thread's messages, so a job's output arrives before its completion.
+//! Sending never blocks, because the sender may be the loop itself (if a run finishes while being started) or a thread
+//! that the loop is about to wait for. The number of messages is bounded by the work that produces them, and load
+//! samples are dropped when the queue is long.
 //!
 //! Waking the loop costs a system call, so it is done only while the loop sleeps. Before it sleeps, the loop clears
 //! the flag `awake` and then checks the queue again. A sender first queues its message and then sets the flag. So
@@ -19,25 +19,25 @@ use mio::{Registry, Token, Waker};
 use mutirao_state_machine::Input;
 
 use super::reactor::Reactor;
-use crate::limits::NOTES;
+use crate::limits::MAILBOX_SOFT_LIMIT;
 
 /// A message to the event loop.
 #[derive(Debug)]
-pub(crate) enum Note {
-    /// An input for the core: a measurement, or news of a store, a run, the services or a report.
+pub(crate) enum LoopMessage {
+    /// An input for the core: a measurement, or an update from a store, a run, the services or the reporter.
     Input(Input),
-    /// A step on another thread has ended.
+    /// A closure to run on the loop, typically after background work has finished.
     Continue(Continuation),
-    /// The result of a name look-up.
+    /// The result of a DNS lookup.
     Resolved {
         /// The requested name.
         name: String,
-        /// Its addresses, best first, or why there are none.
+        /// The addresses found, best first, or why there are none.
         found: Result<Vec<IpAddr>, String>,
     },
 }
 
-/// What the event loop does when a step has ended.
+/// A closure that the event loop runs when a step on another thread has finished.
 pub(crate) struct Continuation(pub(super) Box<dyn FnOnce(&mut Reactor) + Send>);
 
 impl fmt::Debug for Continuation {
@@ -47,93 +47,92 @@ impl fmt::Debug for Continuation {
 }
 
 /// The receiving end, in the event loop.
-pub(crate) struct Mailbox {
-    notes: Receiver<Note>,
+pub(crate) struct LoopMailbox {
+    messages: Receiver<LoopMessage>,
     /// The sending end, to be cloned for other threads.
-    pub(crate) post: Post,
+    pub(crate) sender: MailboxSender,
 }
 
 /// The sending end, in other threads. Also wakes the loop.
 #[derive(Clone)]
-pub(crate) struct Post {
-    notes: Sender<Note>,
-    bell: Arc<Bell>,
+pub(crate) struct MailboxSender {
+    messages: Sender<LoopMessage>,
+    loop_waker: Arc<LoopWaker>,
 }
 
-/// Asks the event loop to stop: the first time gracefully, the second time at once.
+/// A handle for stopping the event loop. The first request is graceful, and the second is immediate.
 #[derive(Clone, Debug)]
-pub(crate) struct Stopper(Arc<Bell>);
+pub(crate) struct Stopper(Arc<LoopWaker>);
 
 /// Wakes the event loop.
 #[derive(Debug)]
-struct Bell {
+struct LoopWaker {
     waker: Waker,
     /// The loop will check the mailbox before it sleeps, because it is awake or was just woken.
     awake: AtomicBool,
-    /// Requests to stop that the loop has not taken yet.
+    /// The number of stop requests that the loop has not handled yet.
     stops: AtomicU32,
 }
 
-impl Mailbox {
-    /// A mailbox that wakes the poll with an event of `token`.
-    pub(crate) fn new(registry: &Registry, token: Token) -> io::Result<Mailbox> {
+impl LoopMailbox {
+    /// Creates a mailbox that wakes the poller with `token`.
+    pub(crate) fn new(registry: &Registry, token: Token) -> io::Result<LoopMailbox> {
         let waker = Waker::new(registry, token)?;
-        let bell = Arc::new(Bell { waker, awake: AtomicBool::new(false), stops: AtomicU32::new(0) });
-        let (sender, notes) = unbounded();
-        Ok(Mailbox { notes, post: Post { notes: sender, bell } })
+        let loop_waker = Arc::new(LoopWaker { waker, awake: AtomicBool::new(false), stops: AtomicU32::new(0) });
+        let (sender, messages) = unbounded();
+        Ok(LoopMailbox { messages, sender: MailboxSender { messages: sender, loop_waker } })
     }
 
     /// The next message, if there is one.
-    pub(crate) fn take(&self) -> Option<Note> {
-        self.notes.try_recv().ok()
+    pub(crate) fn take(&self) -> Option<LoopMessage> {
+        self.messages.try_recv().ok()
     }
 
-    /// How often the loop was asked to stop since the last call.
+    /// Returns the number of stop requests since the last call.
     pub(crate) fn take_stops(&self) -> u32 {
-        let stops = &self.post.bell.stops;
+        let stops = &self.sender.loop_waker.stops;
         if stops.load(Ordering::Acquire) == 0 { 0 } else { stops.swap(0, Ordering::AcqRel) }
     }
 
-    /// Announces that the loop wants to sleep. `false`: it must not, because messages are waiting. `true`: the next
-    /// message will wake it.
+    /// Prepares the loop to sleep. Returns `false` if messages are pending. Otherwise, the next message will wake it.
     pub(crate) fn may_sleep(&self) -> bool {
-        self.post.bell.awake.swap(false, Ordering::AcqRel);
-        if !self.notes.is_empty() {
-            self.wakes_up();
+        self.sender.loop_waker.awake.swap(false, Ordering::AcqRel);
+        if !self.messages.is_empty() {
+            self.mark_awake();
             return false;
         }
         true
     }
 
     /// Announces that the loop is awake and will check the mailbox before it sleeps again.
-    pub(crate) fn wakes_up(&self) {
-        self.post.bell.awake.swap(true, Ordering::AcqRel);
+    pub(crate) fn mark_awake(&self) {
+        self.sender.loop_waker.awake.swap(true, Ordering::AcqRel);
     }
 }
 
-impl Post {
+impl MailboxSender {
     /// Sends a message that must not be lost, and wakes the loop if it sleeps.
-    pub(crate) fn send(&self, note: Note) {
-        if self.notes.send(note).is_ok() && !self.bell.awake.swap(true, Ordering::AcqRel) {
-            self.bell.wake();
+    pub(crate) fn send(&self, message: LoopMessage) {
+        if self.messages.send(message).is_ok() && !self.loop_waker.awake.swap(true, Ordering::AcqRel) {
+            self.loop_waker.wake();
         }
     }
 
-    /// Has the event loop run `step` between two inputs of the core.
+    /// Schedules `step` to run on the event loop, between inputs to the core.
     pub(crate) fn run_on_loop(&self, step: impl FnOnce(&mut Reactor) + Send + 'static) {
-        self.send(Note::Continue(Continuation(Box::new(step))));
+        self.send(LoopMessage::Continue(Continuation(Box::new(step))));
     }
 
-    /// Sends a message that a later one replaces. Drops it if many messages are waiting.
-    pub(crate) fn offer(&self, note: Note) {
-        if self.notes.len() < NOTES {
-            self.send(note);
+    /// Sends a message that a later one will supersede, or drops it if the queue is long.
+    pub(crate) fn send_lossy(&self, message: LoopMessage) {
+        if self.messages.len() < MAILBOX_SOFT_LIMIT {
+            self.send(message);
         }
     }
 
     /// A handle that can only ask the loop to stop.
     pub(crate) fn stopper(&self) -> Stopper {
-        Stopper(Arc::clone(&self.bell))
+        Stopper(Arc::clone(&self.loop_waker))
     }
 }
 
@@ -141,12 +140,12 @@ impl Stopper {
     /// Asks the loop to stop. Does nothing if it has ended.
     pub(crate) fn stop(&self) {
         self.0.stops.fetch_add(1, Ordering::AcqRel);
-        // Wake the loop in any case: before it sleeps it checks messages, but not this counter.
+        // Always wake the loop: before sleeping, it checks for messages but does not check this counter.
         self.0.wake();
     }
 }
 
-impl Bell {
+impl LoopWaker {
     fn wake(&self) {
         if let Err(error) = self.waker.wake() {
             log::warn!(target: crate::LOG, "cannot wake the event loop: {error}");
@@ -164,11 +163,11 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
-    fn mailbox() -> (Poll, Mailbox) {
+    fn mailbox() -> (Poll, LoopMailbox) {
         let poll = Poll::new().unwrap();
-        let mailbox = Mailbox::new(poll.registry(), Token(3)).unwrap();
+        let mailbox = LoopMailbox::new(poll.registry(), Token(3)).unwrap();
         (poll, mailbox)
     }
 
@@ -176,61 +175,61 @@ mod tests {
         LoadSample { cpu: Permille::new(cpu), memory: Permille::new(6) }
     }
 
-    /// Tokens that show up within `patience`.
-    fn woken(poll: &mut Poll, patience: Duration) -> Vec<Token> {
+    /// The poll tokens that become ready within `timeout`.
+    fn woken(poll: &mut Poll, timeout: Duration) -> Vec<Token> {
         let mut events = Events::with_capacity(4);
-        poll.poll(&mut events, Some(patience)).unwrap();
+        poll.poll(&mut events, Some(timeout)).unwrap();
         events.iter().map(|event| event.token()).collect()
     }
 
     #[test]
-    fn a_note_from_another_thread_wakes_the_poll() {
+    fn a_message_from_another_thread_wakes_the_poll() {
         let (mut poll, mailbox) = mailbox();
         assert!(mailbox.may_sleep());
-        let post = mailbox.post.clone();
-        let thread = std::thread::spawn(move || post.send(Note::Input(Input::LoadSample(sample(5)))));
-        assert_eq!(woken(&mut poll, PATIENCE), [Token(3)]);
+        let sender = mailbox.sender.clone();
+        let thread = std::thread::spawn(move || sender.send(LoopMessage::Input(Input::LoadSample(sample(5)))));
+        assert_eq!(woken(&mut poll, TIMEOUT), [Token(3)]);
         thread.join().unwrap();
-        assert!(matches!(mailbox.take(), Some(Note::Input(Input::LoadSample(got))) if got == sample(5)));
+        assert!(matches!(mailbox.take(), Some(LoopMessage::Input(Input::LoadSample(got))) if got == sample(5)));
         assert!(mailbox.take().is_none());
     }
 
     #[test]
-    fn who_is_awake_is_not_woken_and_does_not_fall_asleep_over_notes() {
+    fn an_awake_loop_is_not_woken_and_does_not_sleep_with_pending_messages() {
         let (mut poll, mailbox) = mailbox();
-        mailbox.wakes_up();
-        mailbox.post.send(Note::Input(Input::LoadSample(sample(1))));
+        mailbox.mark_awake();
+        mailbox.sender.send(LoopMessage::Input(Input::LoadSample(sample(1))));
         assert_eq!(woken(&mut poll, Duration::ZERO), []);
         assert!(!mailbox.may_sleep());
         assert!(mailbox.take().is_some() && mailbox.may_sleep());
         for _ in 0..3 {
-            mailbox.post.send(Note::Input(Input::LoadSample(sample(1))));
+            mailbox.sender.send(LoopMessage::Input(Input::LoadSample(sample(1))));
         }
-        assert_eq!(woken(&mut poll, PATIENCE), [Token(3)]);
+        assert_eq!(woken(&mut poll, TIMEOUT), [Token(3)]);
     }
 
     #[test]
-    fn no_note_is_slept_over_however_tellers_and_the_loop_meet() {
+    fn no_wakeup_is_lost_however_senders_and_the_loop_interleave() {
         const NOTES: u64 = 50_000;
         let (mut poll, mailbox) = mailbox();
         let tellers: Vec<_> = (0..2)
             .map(|_| {
-                let post = mailbox.post.clone();
+                let sender = mailbox.sender.clone();
                 std::thread::spawn(move || {
-                    (0..NOTES).for_each(|_| post.send(Note::Input(Input::LoadSample(sample(1)))))
+                    (0..NOTES).for_each(|_| sender.send(LoopMessage::Input(Input::LoadSample(sample(1)))))
                 })
             })
             .collect();
         let mut events = Events::with_capacity(4);
         let mut count = 0;
-        let give_up = Instant::now() + PATIENCE;
+        let give_up = Instant::now() + TIMEOUT;
         while count < 2 * NOTES {
             if mailbox.may_sleep() {
                 // A missed message would make the loop sleep for a long time.
                 let begun = Instant::now();
-                poll.poll(&mut events, Some(PATIENCE)).unwrap();
-                assert!(begun.elapsed() < PATIENCE, "slept over a note");
-                mailbox.wakes_up();
+                poll.poll(&mut events, Some(TIMEOUT)).unwrap();
+                assert!(begun.elapsed() < TIMEOUT, "slept over a note");
+                mailbox.mark_awake();
             }
             while mailbox.take().is_some() {
                 count += 1;
@@ -243,21 +242,23 @@ mod tests {
     }
 
     #[test]
-    fn many_notes_leave_samples_out_and_keep_what_must_not_be_lost() {
+    fn a_full_mailbox_drops_samples_but_keeps_other_messages() {
         let (_poll, mailbox) = mailbox();
-        for _ in 0..NOTES + 10 {
-            mailbox.post.offer(Note::Input(Input::LoadSample(sample(1))));
+        for _ in 0..MAILBOX_SOFT_LIMIT + 10 {
+            mailbox.sender.send_lossy(LoopMessage::Input(Input::LoadSample(sample(1))));
         }
         for run in 0..1000 {
-            mailbox.post.send(Note::Input(Input::Finished { run: RunId(run), outcome: Outcome::Ok(Json::null()) }));
+            mailbox
+                .sender
+                .send(LoopMessage::Input(Input::Finished { run: RunId(run), outcome: Outcome::Ok(Json::null()) }));
         }
-        assert_eq!(std::iter::from_fn(|| mailbox.take()).count(), NOTES + 1000);
+        assert_eq!(std::iter::from_fn(|| mailbox.take()).count(), MAILBOX_SOFT_LIMIT + 1000);
     }
 
     #[test]
     fn stops_are_counted() {
         let (_poll, mailbox) = mailbox();
-        let stopper = mailbox.post.stopper();
+        let stopper = mailbox.sender.stopper();
         stopper.stop();
         stopper.clone().stop();
         assert_eq!(mailbox.take_stops(), 2);

@@ -1,4 +1,4 @@
-//! Those who follow what the node does: the program's watcher, another thread of this process, and the supervisor.
+//! The observers of a node: the program's watcher, another thread of this process, and the course's supervisor.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,64 +8,65 @@ use mutirao_core::CoreView;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Event, EventKind, MasterReport};
 
-use super::inside::InsideSender;
-use super::scheduler::Scheduler;
+use super::in_process::InProcessSender;
+use super::scheduler::LoopScheduler;
 use super::timers::TimerOwner;
 use crate::host::sampler::Sampler;
-use crate::limits::{FIRST_REGISTRY, HELP_WITHIN, LIVE_REGISTRIES, LIVE_REGISTRY_PAUSE};
-use crate::supervisor::Reporter;
-use crate::{Reporting, Settings, Watcher};
+use crate::limits::{EXPLAIN_WAIT_AFTER, FIRST_REGISTRY_DELAY, LIVE_REGISTRY_INTERVAL, LIVE_REGISTRY_UPDATES};
+use crate::supervisor::SupervisorReporter;
+use crate::{ReportOptions, Settings, Watcher};
 
 pub(super) struct Observers {
-    /// Events for the watcher at the end of the turn, each with the log lines that have followed it.
+    /// Events to show to the watcher at the end of this loop iteration, each with the log lines that followed it.
     events: Vec<(Event, Vec<(log::Level, String)>)>,
-    pub(super) inside: InsideSender,
-    reporter: Option<Reporter>,
-    /// Measures the load. It slows down together with the registry.
+    pub(super) in_process: InProcessSender,
+    reporter: Option<SupervisorReporter>,
+    /// Samples the machine's load. Like the registry updates, it slows down on an idle node in a large cluster.
     sampler: Sampler,
     interval: Duration,
     /// When to show the registry to the watcher next.
     registry_at: Time,
-    /// Intervals in which the registry is not shown if nothing happens.
+    /// How many more periodic registry updates to skip, unless an event occurs.
     registry_skips: usize,
-    /// How often a live watcher will still get the registry out of turn, and when next.
+    /// How many more unscheduled registry updates a live watcher gets, and when the next one is due.
     live_left: u8,
     live_at: Time,
 }
 
 impl Observers {
-    /// Starts the threads that measure and report. `state`: the directory whose disk is watched.
+    /// Starts the sampler and reporter threads. `state` is the directory whose disk is monitored.
     pub(super) fn start(
         settings: &mut Settings,
-        reporting: Reporting,
+        reporting: ReportOptions,
         state: Option<PathBuf>,
-        scheduler: &mut Scheduler,
+        scheduler: &mut LoopScheduler,
     ) -> io::Result<Observers> {
-        let sampler = Sampler::start(scheduler.post.clone(), state)?;
+        let sampler = Sampler::start(scheduler.mailbox.clone(), state)?;
         let supervisor = settings.supervisor.take();
-        let reporter = supervisor.map(|it| Reporter::start(it, reporting, scheduler.post.clone())).transpose()?;
+        let reporter =
+            supervisor.map(|it| SupervisorReporter::start(it, reporting, scheduler.mailbox.clone())).transpose()?;
         let interval = settings.config.interval;
-        let registry_at = scheduler.now + interval.min(FIRST_REGISTRY);
+        let registry_at = scheduler.now + interval.min(FIRST_REGISTRY_DELAY);
         scheduler.timers.arm(registry_at, TimerOwner::Registry);
         Ok(Observers {
             events: Vec::new(),
-            inside: InsideSender::default(),
+            in_process: InProcessSender::default(),
             reporter,
             sampler,
             interval,
             registry_at,
             registry_skips: 0,
-            live_left: LIVE_REGISTRIES,
-            live_at: scheduler.now + LIVE_REGISTRY_PAUSE,
+            live_left: LIVE_REGISTRY_UPDATES,
+            live_at: scheduler.now + LIVE_REGISTRY_INTERVAL,
         })
     }
 
     pub(super) fn event(&mut self, event: Event) {
-        self.inside.event(&event);
+        self.in_process.event(&event);
         self.events.push((event, Vec::new()));
     }
 
-    /// Logs a line of the core, but not before the events that precede it.
+    /// Logs a line from the core. If events are pending, the line is queued behind them to preserve the order.
     pub(super) fn log(&mut self, level: log::Level, text: String) {
         match self.events.last_mut() {
             Some((_, lines)) => lines.push((level, text)),
@@ -79,7 +80,7 @@ impl Observers {
         }
     }
 
-    /// Shows the events of this turn to the watcher.
+    /// Delivers this loop iteration's events to the watcher.
     pub(super) fn show_events(&mut self, watcher: &mut dyn Watcher, node: CoreView<'_>) {
         if node.uses_agreement() {
             watcher.agreement_is_used();
@@ -95,30 +96,35 @@ impl Observers {
             }
             self.registry_skips = 0;
             if event.kind.is_change() {
-                self.live_left = LIVE_REGISTRIES;
+                self.live_left = LIVE_REGISTRY_UPDATES;
             }
         }
     }
 
     /// Shows a live watcher the registry without waiting for the interval, if something has changed.
-    pub(super) fn show_changes(&mut self, watcher: &mut dyn Watcher, node: CoreView<'_>, scheduler: &mut Scheduler) {
+    pub(super) fn show_changes(
+        &mut self,
+        watcher: &mut dyn Watcher,
+        node: CoreView<'_>,
+        scheduler: &mut LoopScheduler,
+    ) {
         if self.live_left == 0 || !watcher.is_live() {
             return;
         }
         if self.live_at <= scheduler.now {
             self.live_left -= 1;
-            self.live_at = scheduler.now + LIVE_REGISTRY_PAUSE;
+            self.live_at = scheduler.now + LIVE_REGISTRY_INTERVAL;
             self.show_registry(watcher, node, scheduler.now);
         }
         scheduler.timers.arm(self.live_at, TimerOwner::Registry);
     }
 
     /// Begins the next interval if it is due. Returns whether to show the registry now.
-    pub(super) fn advance(&mut self, node: CoreView<'_>, scheduler: &mut Scheduler) -> bool {
+    pub(super) fn advance(&mut self, node: CoreView<'_>, scheduler: &mut LoopScheduler) -> bool {
         if scheduler.now < self.registry_at {
             return false;
         }
-        // After a suspension, skip the missed ones.
+        // After a suspend, skip the missed intervals.
         self.registry_at = (self.registry_at + self.interval).max(scheduler.now + Duration::from_micros(1));
         let may_skip = is_idle_in_large_cluster(node);
         self.sampler.set_slow(may_skip);
@@ -134,14 +140,14 @@ impl Observers {
     pub(super) fn show_registry(&mut self, watcher: &mut dyn Watcher, node: CoreView<'_>, now: Time) {
         if let Some(farm) = node.farm_view(now) {
             watcher.farm(farm);
-            watcher.no_help(node.why_nothing_is_borrowed(HELP_WITHIN, now));
+            watcher.unassisted_reason(node.why_nothing_is_borrowed(EXPLAIN_WAIT_AFTER, now));
         }
         let nodes = node.registry(now);
         if nodes.is_empty() {
-            watcher.doubles(node.doubles());
+            watcher.duplicate_ids(node.doubles());
         }
         watcher.registry(node.identity(), &node.load(), node.group_standing(), &nodes);
-        // So an idle node shows as many rows a second in a large cluster as in a small one.
+        // Skip enough intervals that an idle node shows as many rows per second in a large cluster as in a small one.
         self.registry_skips =
             if is_idle_in_large_cluster(node) { nodes.len() / mutirao_state_machine::FEW_MASTERS } else { 0 };
     }

@@ -1,4 +1,4 @@
-//! Waits for the next event: of a socket, of the mailbox, of the alarm, or a signal.
+//! Waits for the event loop's next socket event, mailbox message, timer or signal.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -7,21 +7,22 @@ use mio::{Events, Poll, Registry};
 use mutirao_wire::time::Time;
 
 use super::busy_poll::BusyPoll;
-use super::clock::Clock;
-use super::mailbox::Mailbox;
-use super::scheduler::Scheduler;
+use super::clock::LoopClock;
+use super::mailbox::LoopMailbox;
+use super::scheduler::LoopScheduler;
 use super::spin_guard::SpinGuard;
 use super::tokens;
 use crate::os;
 
 pub(crate) struct Poller {
     poll: Poll,
-    pub(super) mailbox: Mailbox,
-    pub(super) alarm: os::Alarm,
+    pub(super) mailbox: LoopMailbox,
+    pub(super) alarm: os::PollAlarm,
     signals: Option<os::Signals>,
     busy_poll: BusyPoll,
     spin_guard: SpinGuard,
-    /// Whether the core got a message in this turn for which others wait. Their next one is likely to follow at once.
+    /// Whether the core received a message in this iteration whose sender is waiting, and so is likely to send another
+    /// soon.
     pub(super) expects_more: bool,
 }
 
@@ -29,8 +30,8 @@ impl Poller {
     pub(super) fn new() -> io::Result<Poller> {
         let poll = Poll::new()?;
         Ok(Poller {
-            alarm: os::Alarm::new(poll.registry(), tokens::ALARM)?,
-            mailbox: Mailbox::new(poll.registry(), tokens::WAKER)?,
+            alarm: os::PollAlarm::new(poll.registry(), tokens::ALARM)?,
+            mailbox: LoopMailbox::new(poll.registry(), tokens::WAKER)?,
             poll,
             signals: None,
             busy_poll: BusyPoll::default(),
@@ -39,31 +40,30 @@ impl Poller {
         })
     }
 
-    /// Where sockets are registered.
     pub(crate) fn registry(&self) -> &Registry {
         self.poll.registry()
     }
 
     /// Makes signals stop the node gracefully instead of killing the process.
     pub(crate) fn watch_signals(&mut self) -> io::Result<()> {
-        let stopper = self.mailbox.post.stopper();
+        let stopper = self.mailbox.sender.stopper();
         self.signals = Some(os::Signals::watch(self.poll.registry(), tokens::SIGNALS, stopper)?);
         Ok(())
     }
 
-    /// Takes the signals that have come. `Some`: they ask to stop; `true` if they may also force that.
+    /// Takes the pending signals. Returns `Some` if they request a stop, with `true` if they may also force it.
     pub(super) fn take_signals(&mut self) -> Option<bool> {
         self.signals.as_mut().and_then(os::Signals::pending)
     }
 
-    /// The shortest wait of this turn. It is zero unless the loop has been spinning without work.
-    pub(super) fn rest(&self, now: Time) -> Duration {
-        self.spin_guard.rest(now)
+    /// The minimum wait for this loop iteration. It is zero unless the loop has been spinning without doing work.
+    pub(super) fn min_wait(&self, now: Time) -> Duration {
+        self.spin_guard.min_wait(now)
     }
 
-    /// Notes whether the turn that ends has done any work.
-    pub(super) fn end_turn(&mut self, scheduler: &mut Scheduler) {
-        if self.spin_guard.turned(std::mem::take(&mut scheduler.worked), scheduler.now) {
+    /// Records whether this loop iteration did any work, and warns if the loop is spinning.
+    pub(super) fn end_turn(&mut self, scheduler: &mut LoopScheduler) {
+        if self.spin_guard.record_turn(std::mem::take(&mut scheduler.worked), scheduler.now) {
             log::warn!(
                 target: crate::LOG,
                 "bug: the event loop of this node spins without doing any work. The node continues, with a pause of 10 ms after each idle turn. \
@@ -72,12 +72,12 @@ impl Poller {
         }
     }
 
-    /// Waits for events, at most for `timeout`, and sets the time of the turn.
+    /// Waits up to `timeout` for events, then updates `scheduler.now`.
     pub(super) fn wait(
         &mut self,
         events: &mut Events,
         timeout: Option<Duration>,
-        scheduler: &mut Scheduler,
+        scheduler: &mut LoopScheduler,
     ) -> io::Result<()> {
         // Poll briefly only after messages for the core. Requests that the sessions answer themselves are handled more
         // cheaply in larger bursts.
@@ -86,10 +86,10 @@ impl Poller {
         if !(is_busy && self.poll_briefly(events, begun, &mut scheduler.clock)?) {
             self.poll_once(events, timeout)?;
         }
-        self.mailbox.wakes_up();
+        self.mailbox.mark_awake();
         scheduler.now = scheduler.clock.now();
         if is_busy {
-            self.busy_poll.waited(scheduler.now.since(begun));
+            self.busy_poll.record_wait(scheduler.now.since(begun));
         }
         Ok(())
     }
@@ -108,8 +108,8 @@ impl Poller {
 
     /// Polls for events for a short time instead of sleeping, if that is likely to help. Returns whether there are
     /// any, the alarm included.
-    fn poll_briefly(&mut self, events: &mut Events, begun: Time, clock: &mut Clock) -> io::Result<bool> {
-        let until = begun + self.busy_poll.time();
+    fn poll_briefly(&mut self, events: &mut Events, begun: Time, clock: &mut LoopClock) -> io::Result<bool> {
+        let until = begun + self.busy_poll.spin_duration();
         if until == begun {
             return Ok(false);
         }
@@ -119,7 +119,7 @@ impl Poller {
                 return Ok(true);
             }
             if clock.now() >= until {
-                self.busy_poll.in_vain();
+                self.busy_poll.record_miss();
                 return Ok(false);
             }
             std::thread::yield_now();

@@ -1,4 +1,4 @@
-//! The parts of a running node, and the order in which one turn of the loop serves them.
+//! The reactor, which owns all parts of a running node and drives them in each iteration ("turn") of the event loop.
 
 use std::mem::take;
 use std::time::Duration;
@@ -11,79 +11,81 @@ use mutirao_state_machine::{Command, Input};
 use mutirao_wire::time::Time;
 
 use super::driver::{self, CoreDriver};
-use super::mailbox::{Note, Stopper};
+use super::mailbox::{LoopMessage, Stopper};
 use super::observers::Observers;
 use super::poller::Poller;
-use super::scheduler::Scheduler;
+use super::scheduler::LoopScheduler;
 use super::shutdown::Shutdown;
 use super::timers::TimerOwner;
-use super::tokens::{self, Source};
+use super::tokens::{self, EventSource};
 use crate::access::AccessControl;
 use crate::dashboard::Dashboard;
 use crate::datagrams::Datagrams;
-use crate::disk::Disk;
-use crate::files::Files;
-use crate::limits::{CATCH_UP_ROUNDS, DATAGRAMS_PER_TURN, EVENTS_PER_TURN, NOTES_PER_TURN, READ_BUFFER};
+use crate::disk::NodeStores;
+use crate::files::TransferState;
+use crate::limits::{CATCH_UP_ROUNDS, DATAGRAMS_PER_TURN, EVENTS_PER_TURN, MAILBOX_MESSAGES_PER_TURN, READ_BUFFER};
 use crate::metrics::Metrics;
-use crate::sockets::{Sockets, entrance};
+use crate::sockets::{Sockets, accept_gate};
 use crate::web::Web;
-use crate::web::questions::Questions;
-use crate::work::Work;
-use crate::{Launch, RunError, Stop, Watcher, random};
+use crate::web::queries::MasterQueries;
+use crate::work::Execution;
+use crate::{NodeLaunch, RunError, Stop, Watcher, random};
 
-/// A node and everything around it.
+/// A node's core, together with its sockets, stores, timers and threads.
 ///
 /// One turn of the loop waits for events, reads the clock once, reads sockets, fires timers, and writes.
 pub(crate) struct Reactor {
     pub(crate) poller: Poller,
-    pub(crate) scheduler: Scheduler,
+    pub(crate) scheduler: LoopScheduler,
     pub(crate) core: CoreDriver,
     pub(super) observers: Observers,
-    pub(crate) work: Work,
+    pub(crate) work: Execution,
     pub(crate) sockets: Sockets,
     pub(super) datagrams: Datagrams,
     pub(crate) access: AccessControl,
     pub(crate) web: Web,
-    pub(super) questions: Questions,
-    /// It exists only while somebody looks.
+    pub(super) queries: MasterQueries,
+    /// The dashboard, which exists only while it has viewers.
     pub(super) dashboard: Option<Box<Dashboard>>,
-    pub(super) files: Files,
-    pub(crate) disk: Disk,
+    pub(super) files: TransferState,
+    pub(crate) disk: NodeStores,
     pub(super) metrics: Metrics,
     pub(crate) shutdown: Shutdown,
 }
 
 impl Reactor {
-    /// Prepares a node. Its socket already listens, but nothing is answered before it runs.
-    pub(crate) fn new(launch: Launch) -> Result<Reactor, RunError> {
-        let Launch { listener, mut settings, security, storage, mut protocols, launcher } = launch;
+    /// Sets up a node. Its socket is already listening, but no requests are answered until `run` is called.
+    pub(crate) fn new(launch: NodeLaunch) -> Result<Reactor, RunError> {
+        let NodeLaunch { listener, mut settings, security, storage, mut protocols, launcher } = launch;
         settings.config.bind = listener.local_addr();
         settings.config.supervisor = settings.supervisor.as_ref().map(|supervisor| supervisor.address.clone());
-        let max_accepted = entrance::make_room(&settings);
+        let max_accepted = accept_gate::reserve_descriptors(&settings);
         let poller = Poller::new()?;
-        let mut scheduler = Scheduler::new(poller.mailbox.post.clone());
+        let mut scheduler = LoopScheduler::new(poller.mailbox.sender.clone());
         let logins = take(&mut protocols.neighbour_logins);
         let mut access = AccessControl::new(security.clone(), logins, storage.dir.clone(), settings.config.role)?;
-        access.people.is_lab = protocols.is_lab;
-        let mut files = Files::new(&storage, &settings.config, &protocols, &scheduler.post);
+        access.batch_names.is_lab = protocols.is_lab;
+        let mut files = TransferState::new(&storage, &settings.config, &protocols, &scheduler.mailbox);
         if protocols.is_lab {
-            files.patience = Patience::Growing;
+            files.grace_policy = Patience::Growing;
         }
 
         let mut startup = driver::startup(&mut settings, &storage, &mut protocols, launcher.is_some())?;
         startup.protected(access.authority.is_protected());
-        let mut disk = Disk::open(storage.dir, &settings, protocols.course, &mut startup, scheduler.now)?;
+        let mut disk = NodeStores::open(storage.dir, &settings, protocols.course, &mut startup, scheduler.now)?;
         let datagrams = Datagrams::open(&mut settings, &security, protocols.no_udp, poller.registry())?;
         startup.gossip(random(), datagrams.why_no_gossip().is_none());
         let core = CoreDriver::start(startup, scheduler.now)?;
 
-        listener.brake().set(scheduler.post.stopper());
+        listener.shutdown_handle().set(scheduler.mailbox.stopper());
         let observers = Observers::start(&mut settings, protocols.reporting, disk.path(), &mut scheduler)?;
-        let sockets = Sockets::new(listener, max_accepted, &mut settings, poller.registry(), &scheduler.post)?;
-        let mut work = Work::start(settings.services.take(), launcher, &scheduler.post)?;
-        work.warden =
-            protocols.terms.map(|terms| terms.enforce(&settings.identity.name, &scheduler.post)).transpose()?;
-        disk.start(&mut settings, &scheduler.post)?;
+        let sockets = Sockets::new(listener, max_accepted, &mut settings, poller.registry(), &scheduler.mailbox)?;
+        let mut work = Execution::start(settings.services.take(), launcher, &scheduler.mailbox)?;
+        work.enforcer = protocols
+            .lending_policy
+            .map(|policy| policy.enforce(&settings.identity.name, &scheduler.mailbox))
+            .transpose()?;
+        disk.start(&mut settings, &scheduler.mailbox)?;
         Ok(Reactor {
             poller,
             scheduler,
@@ -94,7 +96,7 @@ impl Reactor {
             datagrams,
             access,
             web: Web::new(&security, &settings.config),
-            questions: Questions::default(),
+            queries: MasterQueries::default(),
             dashboard: None,
             files,
             disk,
@@ -105,28 +107,28 @@ impl Reactor {
 
     /// A handle that asks the node to stop.
     pub(crate) fn stopper(&self) -> Stopper {
-        self.scheduler.post.stopper()
+        self.scheduler.mailbox.stopper()
     }
 
     /// Runs until the node has stopped, then ends the other threads.
     pub(crate) fn run(mut self, watcher: &mut dyn Watcher) -> Result<Stop, RunError> {
-        let ended = self.turns(watcher);
-        if let Some((listener, ending)) = self.shutdown.on_ending.take().zip(self.core.view().ending()) {
+        let ended = self.run_loop(watcher);
+        if let Some((listener, ending)) = self.shutdown.on_exit.take().zip(self.core.view().ending()) {
             _ = listener.send(ending);
         }
-        self.disk.store_rest(self.core.view());
+        self.disk.flush_remaining(self.core.view());
         // Drop the mailbox first, so that no thread waits for the loop to receive something.
         drop(self.poller.mailbox);
         self.work.finish(matches!(ended, Ok(Stop::Graceful)));
-        // The files delete their scratch directory, which must happen before another node may use the state directory.
+        // Dropping `files` deletes the scratch directory, which must happen before the state directory is unlocked.
         let lock = self.disk.close();
         drop(self.files);
         drop(lock);
         ended
     }
 
-    /// Repeats turns until the node has stopped.
-    fn turns(&mut self, watcher: &mut dyn Watcher) -> Result<Stop, RunError> {
+    /// Runs the event loop until the node has stopped.
+    fn run_loop(&mut self, watcher: &mut dyn Watcher) -> Result<Stop, RunError> {
         let mut events = Events::with_capacity(EVENTS_PER_TURN);
         let mut buffer = vec![0; READ_BUFFER];
         loop {
@@ -136,7 +138,7 @@ impl Reactor {
         }
     }
 
-    /// Runs one turn. Returns how the node has stopped, once it has.
+    /// Runs one loop iteration. Returns `Some` once the node has stopped.
     pub(crate) fn turn(
         &mut self,
         watcher: &mut dyn Watcher,
@@ -145,7 +147,7 @@ impl Reactor {
     ) -> Result<Option<Stop>, RunError> {
         let timeout = self.timeout();
         let slept_at = self.scheduler.now;
-        self.take_events(events, timeout, true, buffer)?;
+        self.poll_events(events, timeout, true, buffer)?;
         self.continue_reading(buffer);
         self.serve_queues(buffer);
         self.read_mailbox();
@@ -156,7 +158,7 @@ impl Reactor {
             self.read_mailbox();
             self.fire_timers();
             if self.core_deadline() <= self.scheduler.now {
-                // With a group, this happens several times a second.
+                // In a group, the wall clock is thus refreshed several times a second.
                 self.core.node.handle(CoreInput::WallClock(wall_clock()), self.scheduler.now);
                 self.pass_input(Input::Tick);
             }
@@ -167,13 +169,13 @@ impl Reactor {
         if self.sockets.held_until().is_some_and(|until| until <= self.scheduler.now) {
             self.sockets.flush_held_back();
         }
-        self.settle_all();
+        self.flush_connections();
         self.collect_writes();
         self.disk.flush(&mut self.scheduler);
         self.serve_watchers();
         self.transfers().serve_files();
         self.disk.store_history(self.core.view(), &mut self.scheduler);
-        for reader in self.sockets.check_printing() {
+        for reader in self.sockets.check_congestion() {
             self.pass_input(reader);
         }
         self.observers.show_events(watcher, self.core.view());
@@ -183,25 +185,25 @@ impl Reactor {
         }
         self.observers.show_changes(watcher, self.core.view(), &mut self.scheduler);
         self.poller.end_turn(&mut self.scheduler);
-        if self.shutdown.is_flushing() && self.files.are_being_saved() {
+        if self.shutdown.is_flushing() && self.files.has_pending_saves() {
             return Ok(None);
         }
-        Ok(self.shutdown.ended(&mut self.sockets, buffer, self.scheduler.now))
+        Ok(self.shutdown.poll_exit(&mut self.sockets, buffer, self.scheduler.now))
     }
 
-    /// How long this turn may wait. `None` means until an event; the alarm is one.
+    /// The poll timeout for this iteration. `None` waits for the next event, which may be the alarm.
     fn timeout(&mut self) -> Option<Duration> {
-        let rest = self.poller.rest(self.scheduler.now);
+        let min_wait = self.poller.min_wait(self.scheduler.now);
         if self.has_work_left() || !self.poller.mailbox.may_sleep() {
-            return Some(rest);
+            return Some(min_wait);
         }
-        let asking =
-            self.questions.deadline().min(self.dashboard.as_ref().map_or(Time::FAR, |dashboard| dashboard.deadline()));
-        if asking <= self.scheduler.now {
-            return Some(rest);
+        let query_deadline =
+            self.queries.deadline().min(self.dashboard.as_ref().map_or(Time::FAR, |dashboard| dashboard.deadline()));
+        if query_deadline <= self.scheduler.now {
+            return Some(min_wait);
         }
-        let next = self.next_deadline().min(asking);
-        let next = if rest.is_zero() { next } else { next.max(self.scheduler.now + rest) };
+        let next = self.next_deadline().min(query_deadline);
+        let next = if min_wait.is_zero() { next } else { next.max(self.scheduler.now + min_wait) };
         let timeout = self.poller.alarm.arm(next, self.scheduler.now);
         let Some(held_until) = self.sockets.held_until() else { return timeout };
         // Held-back output is not urgent: a rough timeout is enough, without setting the alarm.
@@ -209,14 +211,14 @@ impl Reactor {
         Some(timeout.map_or(held, |timeout| timeout.min(held)))
     }
 
-    /// Whether a part can continue without a new event.
+    /// Whether there is work that can proceed without waiting for an event.
     fn has_work_left(&self) -> bool {
-        !self.sockets.again.is_empty()
+        !self.sockets.to_reread.is_empty()
             || !self.sockets.dirty.is_empty()
             || !self.core.deferred.is_empty()
             || self.web.has_queued()
-            || (self.work.run_output.is_waiting() && !self.sockets.is_congested())
-            || self.sockets.entrance.is_ready
+            || (self.work.run_output.has_queued() && !self.sockets.is_congested())
+            || self.sockets.accept_gate.is_ready
             || self.datagrams.discovery_is_ready
             || self.datagrams.gossip_is_ready
     }
@@ -227,7 +229,7 @@ impl Reactor {
     }
 
     /// Waits for events, reads the clock, and handles the events. Returns how many there were.
-    fn take_events(
+    fn poll_events(
         &mut self,
         events: &mut Events,
         timeout: Option<Duration>,
@@ -238,26 +240,26 @@ impl Reactor {
         if is_new_turn {
             self.web.begin_slice(self.scheduler.now);
         }
-        self.gate().follow_rotation();
-        self.gate().follow_expiry();
+        self.gate().apply_secret_rotation();
+        self.gate().check_expiry();
         for event in &*events {
             match tokens::source(event.token()) {
-                Source::Connection(slot) => self.ready(slot, event, buffer),
-                Source::Dial(key) => self.dial(|dialer, context| dialer.ready(key, context)),
-                Source::Listener => self.sockets.entrance.is_ready = true,
-                Source::Alarm => self.poller.alarm.rang(),
-                Source::Discovery => self.datagrams.discovery_is_ready = true,
-                Source::Gossip => self.datagrams.gossip_is_ready = true,
-                // Every turn reads the mailbox.
-                Source::Waker => {}
-                Source::Signals => {
+                EventSource::Connection(slot) => self.on_socket_event(slot, event, buffer),
+                EventSource::Dial(key) => self.dial(|dialer, context| dialer.on_ready(key, context)),
+                EventSource::Listener => self.sockets.accept_gate.is_ready = true,
+                EventSource::Alarm => self.poller.alarm.rang(),
+                EventSource::Discovery => self.datagrams.discovery_is_ready = true,
+                EventSource::Gossip => self.datagrams.gossip_is_ready = true,
+                // The mailbox is read in every iteration anyway.
+                EventSource::Waker => {}
+                EventSource::Signals => {
                     if let Some(may_force) = self.poller.take_signals() {
                         self.stop_on_signal(may_force);
                     }
                 }
             }
         }
-        if self.sockets.entrance.is_ready {
+        if self.sockets.accept_gate.is_ready {
             self.accept();
         }
         if self.datagrams.discovery_is_ready {
@@ -271,7 +273,7 @@ impl Reactor {
         Ok(events.iter().count())
     }
 
-    /// Passes a limited number of packets of gossip to the core, so that a flood does not starve connections.
+    /// Passes a limited number of gossip packets to the core, so that a flood cannot starve connections.
     fn receive_packets(&mut self) {
         for _ in 0..DATAGRAMS_PER_TURN {
             let secret = self.access.authority.secret.as_ref();
@@ -284,43 +286,45 @@ impl Reactor {
         }
     }
 
-    /// Passes the waiting messages of the mailbox to the core, up to a limit.
+    /// Handles pending mailbox messages, up to a limit.
     fn read_mailbox(&mut self) {
         for _ in 0..self.poller.mailbox.take_stops() {
             self.stop(!self.shutdown.is_in_allocation);
         }
-        self.work.run_output.begin(self.sockets.is_congested());
+        self.work.run_output.reset_budget(self.sockets.is_congested());
         while let Some(input) = self.work.run_output.next() {
             self.pass_input(input);
         }
-        for _ in 0..NOTES_PER_TURN {
-            let Some(note) = self.poller.mailbox.take() else { break };
-            match note {
-                Note::Input(input) => {
-                    match self.transfers().keep_outputs(input).and_then(|input| self.work.run_output.admit(input)) {
+        for _ in 0..MAILBOX_MESSAGES_PER_TURN {
+            let Some(message) = self.poller.mailbox.take() else { break };
+            match message {
+                LoopMessage::Input(input) => {
+                    match self.transfers().intercept_finished(input).and_then(|input| self.work.run_output.admit(input))
+                    {
                         Some(input @ Input::Finished { .. }) => self.pass_in_burst(input),
                         Some(input) => self.pass_input(input),
                         None => {}
                     }
                 }
-                Note::Continue(continuation) => {
+                LoopMessage::Continue(continuation) => {
                     self.end_burst();
                     self.scheduler.worked = true;
                     (continuation.0)(self);
                 }
-                Note::Resolved { name, found } => {
-                    self.dial(|dialer, context| dialer.resolved(&name, &found, context));
+                LoopMessage::Resolved { name, found } => {
+                    self.dial(|dialer, context| dialer.on_resolved(&name, &found, context));
                 }
             }
         }
         self.end_burst();
     }
 
-    /// A signal may have gone to all processes, as at the time limit of a batch system. So a master first takes the
-    /// checkpoints that its jobs save because of it.
+    /// Handles a stop signal. The jobs may have received it too, for example at a batch system's time limit, so a
+    /// master first waits for the checkpoints that they save in response.
     fn stop_on_signal(&mut self, may_force: bool) {
         if self.shutdown.is_in_allocation {
-            // Slurm and a batch script may each send one, and checkpoints must still be saved.
+            // Never force the stop: Slurm and a batch script may each send a signal, and checkpoints must still be
+            // saved.
             self.adjust(mutirao_core::Adjustment::Signalled);
             return self.stop(false);
         }
@@ -335,7 +339,7 @@ impl Reactor {
         if self.shutdown.has_begun() {
             return;
         }
-        match self.transfers().awaits_last_checkpoints(signalled_at) {
+        match self.transfers().final_checkpoint_deadline(signalled_at) {
             Some(until) => self.scheduler.timers.arm(until, TimerOwner::Stop),
             None => self.stop(false),
         }
@@ -344,17 +348,17 @@ impl Reactor {
     /// Handles a request to stop. The first one is graceful. A second one ends the loop at once if `may_force`.
     fn stop(&mut self, may_force: bool) {
         if !self.shutdown.has_begun() {
-            self.begin_to_stop();
+            self.begin_shutdown();
             self.pass_input(Input::Command(Command::Stop));
         } else if may_force {
-            // A worker says goodbye even now, as far as that can be written at once.
+            // Even on a forced stop, a worker notifies its master if it can do so without blocking.
             self.pass_input(Input::Command(Command::Stop));
             self.shutdown.force();
         }
     }
 
-    /// Sets the deadline by which the loop ends, whatever the core does.
-    pub(crate) fn begin_to_stop(&mut self) {
+    /// Starts the shutdown, and sets a deadline at which the loop exits even if the core has not stopped.
+    pub(crate) fn begin_shutdown(&mut self) {
         self.shutdown.begin(self.core.view(), &mut self.sockets, &mut self.scheduler);
     }
 
@@ -362,7 +366,7 @@ impl Reactor {
     /// answers arrived in time and are still in socket buffers.
     fn catch_up(&mut self, events: &mut Events, buffer: &mut [u8]) -> Result<(), RunError> {
         for _ in 0..CATCH_UP_ROUNDS {
-            if self.take_events(events, Some(Duration::ZERO), false, buffer)? < EVENTS_PER_TURN {
+            if self.poll_events(events, Some(Duration::ZERO), false, buffer)? < EVENTS_PER_TURN {
                 break;
             }
         }
@@ -371,15 +375,15 @@ impl Reactor {
 
     /// Fires all timers that are due.
     pub(crate) fn fire_timers(&mut self) {
-        while let Some(who) = self.scheduler.timers.expire(self.scheduler.now) {
-            match who {
-                TimerOwner::Connection(slot) => self.expired(slot as usize),
-                TimerOwner::Dial(key) => self.dial(|dialer, context| dialer.expired(key as usize, context)),
+        while let Some(owner) = self.scheduler.timers.expire(self.scheduler.now) {
+            match owner {
+                TimerOwner::Connection(slot) => self.on_connection_timer(slot as usize),
+                TimerOwner::Dial(key) => self.dial(|dialer, context| dialer.on_timeout(key as usize, context)),
                 TimerOwner::Acceptor => self.accept(),
-                TimerOwner::Polls => self.tend_servers(),
+                TimerOwner::Polls => self.maintain_servers(),
                 TimerOwner::Inputs => self.with_transfers(|transfers| transfers.report_slow_inputs()),
-                TimerOwner::Flush => self.disk.flush_is_due(),
-                // The end of the turn checks the time.
+                TimerOwner::Flush => self.disk.on_flush_timer(),
+                // These timers only wake the loop. Their deadlines are checked at the end of the iteration.
                 TimerOwner::Stop | TimerOwner::History | TimerOwner::Registry => {}
             }
         }

@@ -9,35 +9,35 @@ use mutirao_state_machine::Input;
 use mutirao_wire::{Body, CloseReason, Decoded, Message, Opening, Permission, Turn};
 
 use super::reactor::Reactor;
-use crate::access::{HandshakeStep, Verdict};
+use crate::access::{AccessVerdict, HandshakeStep};
 use crate::host::open_ports;
-use crate::limits::{BATCH, HIGH_WATER, LINGER_BYTES, PIECE, READS_PER_TURN, SMALL_BUFFER};
-use crate::sockets::connection::Phase;
+use crate::limits::{EARLY_FLUSH_MESSAGES, HIGH_WATER, INPUT_CHUNK_BYTES, LINGER_BYTES, READS_PER_TURN, SMALL_BUFFER};
+use crate::sockets::connection::ConnectionPhase;
 
 impl Reactor {
-    /// Handles an event of a connection's socket.
-    pub(super) fn ready(&mut self, slot: usize, event: &mio::event::Event, buffer: &mut [u8]) {
+    /// Handles a readiness event on a connection's socket.
+    pub(super) fn on_socket_event(&mut self, slot: usize, event: &mio::event::Event, buffer: &mut [u8]) {
         let Some(connection) = self.sockets.connections.get(slot) else { return };
-        if connection.ended && (event.is_error() || event.is_write_closed()) {
+        if connection.peer_closed && (event.is_error() || event.is_write_closed()) {
             return self.close(slot, "the connection broke");
         }
         // The connection is not being read, so reading would not notice the error.
-        if (connection.session.is_full() || connection.held.is_some()) && event.is_error() {
+        if (connection.session.is_full() || connection.deferred_input.is_some()) && event.is_error() {
             return self.close(slot, "the connection broke while answers were pending");
         }
-        // It is settled below, so outputs of the core need not mark it.
+        // The connection is flushed below, so outputs of the core need not queue it.
         connection.dirty = true;
         let to_end = event.is_read_closed() || event.is_error();
         self.sockets.messages_read = 0;
-        if (to_end || event.is_readable()) && !self.http().waits_for_slice(slot) {
+        if (to_end || event.is_readable()) && !self.http().defer_if_no_slice(slot) {
             self.read(slot, to_end, buffer);
         }
         self.write_after_reading(slot);
     }
 
-    /// Writes the results of a connection's input, now or at the end of the turn.
+    /// Flushes the output caused by a connection's input, either now or at the end of this loop iteration.
     fn write_after_reading(&mut self, slot: usize) {
-        if self.sockets.messages_read >= BATCH {
+        if self.sockets.messages_read >= EARLY_FLUSH_MESSAGES {
             // Write at once, so that the receivers can start while this node continues.
             self.end_burst();
             self.sockets.dirty.push(slot);
@@ -46,7 +46,7 @@ impl Reactor {
             // More output for the same connections may follow; then it is written together.
             self.sockets.dirty.push(slot);
         } else {
-            self.settle(slot);
+            self.flush_connection(slot);
         }
     }
 
@@ -56,34 +56,35 @@ impl Reactor {
         self.sockets.connections.get(slot).is_some_and(|it| it.http.is_some() && it.out.pending() <= SMALL_BUFFER)
     }
 
-    /// Continues with connections that used up their share in the last turn.
+    /// Resumes the connections that exhausted their read budget in the previous loop iteration.
     pub(super) fn continue_reading(&mut self, buffer: &mut [u8]) {
-        for slot in std::mem::take(&mut self.sockets.again) {
+        for slot in std::mem::take(&mut self.sockets.to_reread) {
             let Some(connection) = self.sockets.connections.get(slot) else { continue };
-            if std::mem::take(&mut connection.again) && !self.http().waits_for_slice(slot) {
+            if std::mem::take(&mut connection.needs_reread) && !self.http().defer_if_no_slice(slot) {
                 self.resume(slot, buffer);
             }
         }
     }
 
-    /// Continues with the input of a connection that had to wait.
+    /// Resumes a paused connection, starting with its buffered input.
     pub(super) fn resume(&mut self, slot: usize, buffer: &mut [u8]) {
-        let Some(connection) = self.sockets.connections.get(slot).filter(|connection| !connection.blocked()) else {
+        let Some(connection) = self.sockets.connections.get(slot).filter(|connection| !connection.is_read_blocked())
+        else {
             return;
         };
         connection.dirty = true;
         self.sockets.messages_read = 0;
         let mut spent = 0;
-        if let Some(held) = connection.held.take() {
+        if let Some(held) = connection.deferred_input.take() {
             self.decode(slot, &held, &mut spent);
         }
-        // The event that reported the end of input is gone, so read until the socket itself reports it.
+        // Any EOF event has already been consumed, so keep reading even after a short read.
         self.read(slot, true, buffer);
         self.write_after_reading(slot);
     }
 
-    /// Reads a connection until it is empty or has used up its share of the turn. `to_end`: the end of input may
-    /// follow a short read.
+    /// Reads from a connection until it is drained or has exhausted its budget for this iteration. With `to_end`,
+    /// continues after a short read, because EOF may follow.
     fn read(&mut self, slot: usize, to_end: bool, buffer: &mut [u8]) {
         let mut spent = 0;
         for _ in 0..READS_PER_TURN {
@@ -93,16 +94,16 @@ impl Reactor {
                 Ok(0) => return self.end_of_input(slot),
                 Ok(count) => {
                     self.scheduler.worked = true;
-                    if connection.phase == Phase::Lingering {
+                    if connection.phase == ConnectionPhase::Lingering {
                         connection.discarded =
                             connection.discarded.saturating_add(u32::try_from(count).unwrap_or(u32::MAX));
                         if connection.discarded > LINGER_BYTES {
                             return self.close(slot, "continued to send after the connection had ended");
                         }
                     } else {
-                        connection.active = self.scheduler.now;
+                        connection.last_active = self.scheduler.now;
                         if let Some(outbound) = &mut connection.outbound {
-                            outbound.heard = true;
+                            outbound.has_received = true;
                         }
                         self.decode(slot, &buffer[..count], &mut spent);
                         if self.must_wait(slot, &mut spent) {
@@ -118,10 +119,10 @@ impl Reactor {
                 Err(error) => return self.close(slot, &error.to_string()),
             }
         }
-        self.sockets.read_again(slot);
+        self.sockets.schedule_reread(slot);
     }
 
-    /// Decodes input and passes it on, as long as there is room for the answers.
+    /// Decodes and dispatches input until the connection hits backpressure.
     fn decode(&mut self, slot: usize, mut input: &[u8], spent: &mut usize) {
         if self.sockets.connections.get(slot).is_some_and(|connection| connection.http.is_some()) {
             return self.serve_http(slot, input);
@@ -130,21 +131,21 @@ impl Reactor {
             return;
         }
         while !input.is_empty() {
-            let length = piece(input);
+            let length = next_chunk_len(input);
             let mut rest = &input[..length];
-            // The rest of the piece as text, once a job or call has come. More are likely to follow, and checking the
-            // encoding of all at once is cheaper.
+            // The rest of the chunk as UTF-8, set once a job or call has been decoded. More are likely to follow, and
+            // validating them all at once is cheaper.
             let mut jobs = None;
             loop {
                 let Some(connection) = self.sockets.connections.get(slot) else { return };
-                if connection.phase != Phase::Open {
+                if connection.phase != ConnectionPhase::Open {
                     return;
                 }
                 if let Some(text) = &mut jobs
                     && let Some(message) = connection.session.poll_job(text)
                 {
                     rest = text.as_bytes();
-                    self.received(slot, message);
+                    self.on_message(slot, message);
                 } else {
                     let out = connection.out.buffer(&mut self.sockets.pool);
                     let Some(decoded) =
@@ -163,32 +164,32 @@ impl Reactor {
                         ) => str::from_utf8(rest).ok(),
                         _ => None,
                     };
-                    self.decoded(slot, decoded);
+                    self.on_decoded(slot, decoded);
                 }
                 if !rest.is_empty() && self.must_wait(slot, spent) {
-                    return self.hold(slot, &input[length - rest.len()..]);
+                    return self.buffer_input(slot, &input[length - rest.len()..]);
                 }
             }
             input = &input[length..];
             if !input.is_empty() && self.must_wait(slot, spent) {
-                return self.hold(slot, input);
+                return self.buffer_input(slot, input);
             }
         }
         self.collect_from_session(slot);
     }
 
-    /// Gives an accepted connection the protocol that its first bytes show: TLS, HTTP or lines. Inside TLS they decide
-    /// again. Returns `false` if the input is for the line session.
+    /// Switches an inbound connection to TLS or HTTP if its first bytes call for it. Detection is repeated inside TLS.
+    /// Returns `false` if the input belongs to the line protocol.
     #[inline]
     fn switch_protocol(&mut self, slot: usize, input: &[u8]) -> bool {
         let Some(connection) = self.sockets.connections.get(slot) else { return true };
         match connection.session.opening(input) {
             Some((Opening::Http, before)) => {
                 let input = [before, input].concat();
-                if self.http().begin(slot).is_err() {
+                if self.http().start_session(slot).is_err() {
                     self.close(slot, "the connection broke");
-                } else if self.http().waits_for_slice(slot) {
-                    self.hold(slot, &input);
+                } else if self.http().defer_if_no_slice(slot) {
+                    self.buffer_input(slot, &input);
                 } else {
                     self.serve_http(slot, &input);
                 }
@@ -205,18 +206,18 @@ impl Reactor {
         }
     }
 
-    /// Keeps input until there is room for its answers.
-    pub(super) fn hold(&mut self, slot: usize, input: &[u8]) {
+    /// Buffers unprocessed input until the connection is resumed.
+    pub(super) fn buffer_input(&mut self, slot: usize, input: &[u8]) {
         if let Some(connection) = self.sockets.connections.get(slot)
-            && connection.phase == Phase::Open
+            && connection.phase == ConnectionPhase::Open
         {
-            connection.held = Some(input.into());
+            connection.deferred_input = Some(input.into());
         }
         self.collect_from_session(slot);
     }
 
-    /// Whether the rest of a connection's input must wait: because too many of its requests are unanswered, too much
-    /// output is pending, or it has used up its share of the turn. Each of these also makes reading resume later.
+    /// Whether reading must pause because the connection has too many unanswered requests, too much pending output, or
+    /// no budget left in this iteration. In each case, reading resumes automatically.
     #[inline]
     fn must_wait(&mut self, slot: usize, spent: &mut usize) -> bool {
         let Some(connection) = self.sockets.connections.get(slot) else { return true };
@@ -226,20 +227,20 @@ impl Reactor {
 
     #[cold]
     fn must_wait_for_output(&mut self, slot: usize, spent: &mut usize) -> bool {
-        self.sockets.relieve(slot, spent, self.scheduler.now).unwrap_or_else(|error| {
+        self.sockets.flush_backlog(slot, spent, self.scheduler.now).unwrap_or_else(|error| {
             self.close(slot, &error.to_string());
             true
         })
     }
 
-    /// Passes on what a session has decoded.
-    pub(super) fn decoded(&mut self, slot: usize, decoded: Decoded) {
+    /// Dispatches an item that a session has decoded.
+    pub(super) fn on_decoded(&mut self, slot: usize, decoded: Decoded) {
         if self.access.is_active {
             match self.gate().continue_handshake(slot, &decoded) {
                 HandshakeStep::Unrelated => {}
-                HandshakeStep::Taken => return,
+                HandshakeStep::Consumed => return,
                 HandshakeStep::Proved => {
-                    self.introduce(slot);
+                    self.announce_to_core(slot);
                     return;
                 }
                 HandshakeStep::Failed(reason) => return self.close(slot, &reason),
@@ -247,10 +248,10 @@ impl Reactor {
         }
         self.metrics.lines_received(u64::from(matches!(decoded, Decoded::Stray { .. } | Decoded::Ignored { .. })));
         match decoded {
-            // Strangers must not write to the log.
+            // Unauthorised senders must not be able to write to the log.
             Decoded::Ignored { .. } if self.access.is_active && !self.gate().rights(slot).has(Permission::Work) => {}
             Decoded::Message(mut message) => {
-                if !self.introduce(slot) {
+                if !self.announce_to_core(slot) {
                     return;
                 }
                 let Some(connection) = self.sockets.connections.get(slot) else { return };
@@ -258,13 +259,13 @@ impl Reactor {
                     && welcome.open.is_none()
                     && !self.core.view().config().commands_for_anybody
                 {
-                    // Masters of version 0.1 do not say whether other machines can reach them. For one on this
-                    // machine it can be looked up.
+                    // Version 0.1 masters do not report whether other machines can reach them. For a local master,
+                    // check its listening port instead.
                     let master = connection.stream.socket().peer_addr().ok();
                     let near = master.filter(|master| master.ip().to_canonical().is_loopback());
                     welcome.open = near.and_then(|master| open_ports::is_open(master.port()));
                 }
-                self.received(slot, message);
+                self.on_message(slot, message);
             }
             Decoded::Refused(_) => debug_assert!(false, "the session writes refusals"),
             Decoded::Stray { line, wrong } => {
@@ -272,7 +273,7 @@ impl Reactor {
                 self.pass_input(Input::Stray { link, line, wrong });
             }
             Decoded::Ignored { why, line, refusal } => {
-                if !self.introduce(slot) {
+                if !self.announce_to_core(slot) {
                     return;
                 }
                 let Some(connection) = self.sockets.connections.get(slot) else { return };
@@ -280,16 +281,16 @@ impl Reactor {
                 let link = connection.link;
                 self.pass_input(Input::Ignored { link, turn, why, line, refusal });
             }
-            Decoded::Close(reason) => self.hang_up(slot, explain(reason)),
+            Decoded::Close(reason) => self.disconnect(slot, explain(reason)),
         }
     }
 
-    /// Passes on a message of a connection that the core knows.
+    /// Dispatches a message from a connection that has been announced to the core.
     #[inline(always)]
-    fn received(&mut self, slot: usize, mut message: Message) {
+    fn on_message(&mut self, slot: usize, mut message: Message) {
         let Some(connection) = self.sockets.connections.get(slot) else { return };
         let link = connection.link;
-        // Heartbeats that came before the message on the same connection count first.
+        // First count the heartbeats that preceded this message on the connection.
         self.core.heartbeats += connection.session.take_heartbeats();
         self.sockets.messages_read += 1;
         self.metrics.lines_received(1);
@@ -297,7 +298,7 @@ impl Reactor {
         if self.access.is_active && !self.admit(slot, turn, &mut message) {
             return;
         }
-        if turn.is_none() && self.questions.take_answer(link, &message, self.scheduler.now) {
+        if turn.is_none() && self.queries.take_answer(link, &message, self.scheduler.now) {
             return;
         }
         let input = match turn {
@@ -307,12 +308,12 @@ impl Reactor {
         self.pass_in_burst(input);
     }
 
-    /// Has the access control check a message. Returns whether it goes on to the core.
+    /// Runs the access check on a message. Returns whether the message is passed to the core.
     #[inline(never)]
     pub(super) fn admit(&mut self, slot: usize, turn: Option<Turn>, message: &mut Message) -> bool {
         let verdict = self.gate().admit(slot, turn, message);
-        let passes = matches!(verdict, Verdict::Pass | Verdict::PassAfter(_));
-        if let Verdict::PassAfter(input) | Verdict::Replace(input) = verdict {
+        let passes = matches!(verdict, AccessVerdict::Pass | AccessVerdict::PassAfter(_));
+        if let AccessVerdict::PassAfter(input) | AccessVerdict::Replace(input) = verdict {
             self.pass_core_input(input);
         }
         passes
@@ -321,19 +322,19 @@ impl Reactor {
     /// Handles the end of input. Requests received before that are still answered.
     fn end_of_input(&mut self, slot: usize) {
         let Some(connection) = self.sockets.connections.get(slot) else { return };
-        connection.ended = true;
-        if connection.phase == Phase::Lingering {
+        connection.peer_closed = true;
+        if connection.phase == ConnectionPhase::Lingering {
             return self.close(slot, "finished");
         }
         if connection.http.is_some() {
             return;
         }
         while let Some(connection) =
-            self.sockets.connections.get(slot).filter(|connection| connection.phase == Phase::Open)
+            self.sockets.connections.get(slot).filter(|connection| connection.phase == ConnectionPhase::Open)
         {
             let out = connection.out.buffer(&mut self.sockets.pool);
             match connection.session.finish(&self.sockets.prepared, self.scheduler.now, out) {
-                Some(decoded) => self.decoded(slot, decoded),
+                Some(decoded) => self.on_decoded(slot, decoded),
                 None => break,
             }
         }
@@ -346,31 +347,33 @@ impl Reactor {
         let Some(connection) = self.sockets.connections.get(slot) else { return };
         self.core.heartbeats += connection.session.take_heartbeats();
         self.metrics.session_errors(&mut connection.session);
-        let ends_trial = connection.has_answered_trial(&self.sockets.dialects);
+        let ends_probe = connection.has_answered_dialect_probe(&self.sockets.dialects);
         if connection.learn_dialect(&mut self.sockets.dialects) {
             self.disk.store_dialects(&self.sockets.dialects);
         }
-        // A native master answers an older form without describing itself, and so would never take part in elections.
-        if ends_trial && self.core.view().config().role == mutirao_wire::Role::Master {
-            self.writer().hang_up_later(slot, "the full heartbeat is tried once more");
+        // A native master does not identify itself when answering a legacy heartbeat, so without a reconnect it would
+        // never take part in elections.
+        if ends_probe && self.core.view().config().role == mutirao_wire::Role::Master {
+            self.writer().disconnect_later(slot, "the full heartbeat is tried once more");
         }
     }
 }
 
-/// The length of the next piece of input for a session: whole lines, about [`PIECE`] bytes. The session's own answers
-/// are bounded only by the length of its input. A longer line has one answer and is passed whole, unless it may contain
-/// many objects without newlines.
-fn piece(input: &[u8]) -> usize {
-    let Some(head) = input.get(..PIECE) else { return input.len() };
+/// The length of the next chunk to feed to a session: whole lines, about [`INPUT_CHUNK_BYTES`] in total. This bounds
+/// the output that the session generates by itself. A longer line has a single answer and is passed whole, unless it
+/// may contain many objects without newlines.
+fn next_chunk_len(input: &[u8]) -> usize {
+    let Some(head) = input.get(..INPUT_CHUNK_BYTES) else { return input.len() };
     if let Some(end) = memchr::memrchr(b'\n', head) {
         return end + 1;
     }
-    let line = memchr::memchr(b'\n', &input[PIECE..]).map_or(input, |end| &input[..PIECE + end + 1]);
+    let line =
+        memchr::memchr(b'\n', &input[INPUT_CHUNK_BYTES..]).map_or(input, |end| &input[..INPUT_CHUNK_BYTES + end + 1]);
     let is_followed = |end: usize| {
         let next = line[end + 1..].iter().find(|byte| **byte > b' ');
         next.is_some_and(|next| matches!(next, b'{' | b'0'..=b'9' | 0xef))
     };
-    if memchr::memchr_iter(b'}', line).any(is_followed) { PIECE } else { line.len() }
+    if memchr::memchr_iter(b'}', line).any(is_followed) { INPUT_CHUNK_BYTES } else { line.len() }
 }
 
 fn explain(reason: CloseReason) -> &'static str {
@@ -388,17 +391,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_are_whole_lines_and_short_unless_one_line_is_long() {
-        assert_eq!(piece(b"a\nb"), 3, "what is short goes whole");
+    fn chunks_are_whole_lines_and_short_unless_one_line_is_long() {
+        assert_eq!(next_chunk_len(b"a\nb"), 3, "what is short goes whole");
         let lines = b"0123456789\n".repeat(1000);
-        let length = piece(&lines);
-        assert!(length <= PIECE && length > PIECE - 11 && lines[length - 1] == b'\n');
-        let mut long = vec![b'x'; PIECE * 2];
-        assert_eq!(piece(&long), long.len());
+        let length = next_chunk_len(&lines);
+        assert!(length <= INPUT_CHUNK_BYTES && length > INPUT_CHUNK_BYTES - 11 && lines[length - 1] == b'\n');
+        let mut long = vec![b'x'; INPUT_CHUNK_BYTES * 2];
+        assert_eq!(next_chunk_len(&long), long.len());
         long.push(b'\n');
         let end = long.len();
         long.extend_from_slice(&lines);
-        assert_eq!(piece(&long), end, "what follows a long line waits for its own piece");
-        assert_eq!(piece(&b"{} ".repeat(PIECE)), PIECE, "each of these is answered");
+        assert_eq!(next_chunk_len(&long), end, "what follows a long line waits for its own piece");
+        assert_eq!(next_chunk_len(&b"{} ".repeat(INPUT_CHUNK_BYTES)), INPUT_CHUNK_BYTES, "each of these is answered");
     }
 }

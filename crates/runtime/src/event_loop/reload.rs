@@ -1,4 +1,4 @@
-//! Gives a running worker new terms and limits, and prepares a node for its restart.
+//! Gives a running worker a new lending policy and new limits, and prepares a node for its restart.
 
 use std::io;
 
@@ -8,32 +8,32 @@ use mutirao_service::Service;
 use mutirao_state_machine::WorkerConfig;
 use mutirao_wire::Attempt;
 
-use super::controls::Controls;
+use super::controls::NodeControls;
 use super::reactor::Reactor;
-use crate::Protocols;
+use crate::ProtocolConfig;
 
 /// The settings of a worker that can change while it runs jobs.
-pub struct Reload {
-    /// How it calls itself when it answers a pause.
+pub struct WorkerReload {
+    /// The name with which the worker acknowledges a pause.
     pub name: String,
-    /// Its slots and its grace period count.
+    /// Only the slots and the grace period are applied.
     pub worker: WorkerConfig,
-    /// The stock, the terms and `max_stop_within` count.
-    pub protocols: Protocols,
-    /// `None` for the default.
+    /// Only the resources, the lending policy and `max_stop_within` are applied.
+    pub protocols: ProtocolConfig,
+    /// The cache size limit, or `None` for the default.
     pub max_cache_bytes: Option<u64>,
-    /// Runs the commands that start from now on.
+    /// The shell service for commands started after the reload.
     pub shell: Option<Box<dyn Service>>,
-    /// Whether all commands must now be confined, so that the running ones that are not have to stop.
-    pub begins_to_confine: bool,
+    /// Whether all commands must now be sandboxed, so that running unsandboxed ones have to stop.
+    pub begins_sandboxing: bool,
 }
 
-impl Controls {
-    /// Returns when the settings apply. Fails if the system has no thread, or the node has ended.
-    pub fn reload(&self, reload: Reload) -> io::Result<()> {
-        let (tell, told) = bounded(1);
-        self.0.run_on_loop(move |reactor| _ = tell.send(reactor.reload(reload)));
-        told.recv().map_err(io::Error::other)?
+impl NodeControls {
+    /// Returns once the settings apply. Fails if a thread cannot be started, or the node has ended.
+    pub fn reload(&self, reload: WorkerReload) -> io::Result<()> {
+        let (sender, receiver) = bounded(1);
+        self.0.run_on_loop(move |reactor| _ = sender.send(reactor.reload(reload)));
+        receiver.recv().map_err(io::Error::other)?
     }
 
     /// Sets whether a worker refuses new jobs.
@@ -41,17 +41,18 @@ impl Controls {
         self.0.run_on_loop(move |reactor| reactor.adjust(Adjustment::Closed(is_closed)));
     }
 
-    /// Sets when a worker ends by itself.
-    pub fn set_ends(&self, ends: Ends) {
+    /// Sets the limits at which a worker exits by itself.
+    pub fn set_lifetime_limits(&self, limits: Ends) {
         self.0.run_on_loop(move |reactor| {
-            reactor.shutdown.is_in_allocation = ends.is_in_allocation;
-            reactor.adjust(Adjustment::Ends(ends));
+            reactor.shutdown.is_in_allocation = limits.is_in_allocation;
+            reactor.adjust(Adjustment::Ends(limits));
         });
     }
 
-    /// Has a worker say why it has ended, if it ends by itself. The channel must have room.
-    pub fn on_ending(&self, listener: Sender<Ending>) {
-        self.0.run_on_loop(move |reactor| reactor.shutdown.on_ending = Some(listener));
+    /// Registers a channel that receives the reason if the worker exits by itself. The channel must have spare
+    /// capacity.
+    pub fn on_exit(&self, listener: Sender<Ending>) {
+        self.0.run_on_loop(move |reactor| reactor.shutdown.on_exit = Some(listener));
     }
 
     /// Tells a worker in an allocation that its jobs may be about to get SIGTERM.
@@ -59,20 +60,20 @@ impl Controls {
         self.0.run_on_loop(|reactor| reactor.adjust(Adjustment::SignalExpected));
     }
 
-    /// The attempts that a restart of this worker would lose. Waits for the next turn.
+    /// The attempts that a restart of this worker would lose. Blocks until the next loop iteration.
     pub fn held_attempts(&self) -> Vec<Attempt> {
-        self.0.look(|node, _| node.held_attempts()).unwrap_or_default()
+        self.0.inspect(|node, _| node.held_attempts()).unwrap_or_default()
     }
 
-    /// Whether the node was told to stop. Waits for the next turn.
+    /// Whether shutdown has begun. Blocks until the next loop iteration.
     pub fn is_stopping(&self) -> bool {
-        let (tell, told) = bounded(1);
-        self.0.run_on_loop(move |reactor| _ = tell.send(reactor.shutdown.has_begun()));
-        told.recv().unwrap_or(true)
+        let (sender, receiver) = bounded(1);
+        self.0.run_on_loop(move |reactor| _ = sender.send(reactor.shutdown.has_begun()));
+        receiver.recv().unwrap_or(true)
     }
 
-    /// Keeps the node from waiting for jobs when it stops. They still get their time to save checkpoints.
-    pub fn hurry(&self) {
+    /// Makes the node stop without waiting for running jobs. They still get time to save checkpoints.
+    pub fn skip_grace_period(&self) {
         self.0.run_on_loop(|reactor| reactor.pass_core_input(CoreInput::Hurry));
     }
 }
@@ -82,24 +83,24 @@ impl Reactor {
         self.pass_core_input(CoreInput::Adjust(Box::new(adjustment)));
     }
 
-    fn reload(&mut self, reload: Reload) -> io::Result<()> {
-        let Protocols { mut stock, terms, max_stop_within, .. } = reload.protocols;
+    fn reload(&mut self, reload: WorkerReload) -> io::Result<()> {
+        let ProtocolConfig { mut resources, lending_policy: policy, max_stop_within, .. } = reload.protocols;
         let WorkerConfig { slots, grace, .. } = reload.worker;
-        if let Some(terms) = terms {
-            self.work.warden.insert(terms.enforce(&reload.name, &self.scheduler.post)?).guests_run();
+        if let Some(policy) = policy {
+            self.work.enforcer.insert(policy.enforce(&reload.name, &self.scheduler.mailbox)?).monitor_guests();
         }
         self.files.set_limits(reload.max_cache_bytes, max_stop_within);
         self.shutdown.set_grace(grace);
-        if stock.memory == 0 {
-            stock.memory = mutirao_service::usable_memory();
+        if resources.memory == 0 {
+            resources.memory = mutirao_service::usable_memory();
         }
         if let Some((services, shell)) = self.work.services.as_mut().zip(reload.shell) {
             let plain_commands = services.replace_shell(shell);
-            if reload.begins_to_confine {
+            if reload.begins_sandboxing {
                 self.adjust(Adjustment::HandBack(plain_commands));
             }
         }
-        self.adjust(Adjustment::Limits { slots, stock: Box::new(stock), grace });
+        self.adjust(Adjustment::Limits { slots, stock: Box::new(resources), grace });
         Ok(())
     }
 }

@@ -1,25 +1,25 @@
-//! Which parts of the reactor each handler may touch.
+//! Declares which parts of the reactor each group of handlers may access.
 //!
-//! Most handlers are methods of one part. Those that need several are methods of a *subject*, as in
+//! Most handlers are methods of one part. Handlers that need several parts are methods of a *subject*, as in
 //! `reactor.gate().admit(...)`. A subject stores nothing. It borrows the parts that its row below names, so the row
-//! shows all that its handlers can read or change, and the compiler checks that. They look at the core, and can only
-//! defer inputs for it. `transfers.rs` explains the one exception.
+//! shows everything that its handlers can read or change, and the compiler checks that. Handlers may read the core, but
+//! can only defer inputs for it. `transfers.rs` explains the one exception.
 
 use super::driver::CoreDriver;
 use super::reactor::Reactor;
-use super::scheduler::Scheduler;
+use super::scheduler::LoopScheduler;
 use crate::access::AccessControl;
 use crate::dashboard::Dashboard;
-use crate::disk::Disk;
-use crate::files::Files;
+use crate::disk::NodeStores;
+use crate::files::TransferState;
 use crate::metrics::Metrics;
 use crate::sockets::Sockets;
 use crate::web::Web;
-use crate::web::questions::Questions;
-use crate::work::Work;
+use crate::web::queries::MasterQueries;
+use crate::work::Execution;
 
-/// Declares each row as a struct of references, with a method of [`Reactor`] that makes one. `uses` gives a subject
-/// that method of another one, whose parts must be among its own.
+/// Declares each row as a struct of references, with a method of [`Reactor`] that constructs it. `uses` lets a subject
+/// construct another subject, whose parts must be among its own.
 macro_rules! subjects {
     ($(
         $(#[$doc:meta])+
@@ -51,41 +51,42 @@ macro_rules! subjects {
 }
 
 subjects! {
-    /// Writes messages to connections, of lines or of HTTP. In `sockets/writing.rs`.
-    Writer as writer {
+    /// Writes messages to line and HTTP connections. Implemented in `sockets/writing.rs`.
+    MessageWriter as writer {
         reads: access: AccessControl;
-        changes: sockets: Sockets, web: Web, metrics: Metrics, core: CoreDriver, scheduler: Scheduler;
+        changes: sockets: Sockets, web: Web, metrics: Metrics, core: CoreDriver, scheduler: LoopScheduler;
         uses: http;
     }
-    /// Runs the sessions of HTTP connections. In `web`.
+    /// Drives HTTP sessions. Implemented in `web`.
     HttpServer as http {
         reads: access: AccessControl;
-        changes: sockets: Sockets, web: Web, metrics: Metrics, core: CoreDriver, scheduler: Scheduler;
+        changes: sockets: Sockets, web: Web, metrics: Metrics, core: CoreDriver, scheduler: LoopScheduler;
         uses: writer;
     }
-    /// Authenticates connections, and checks the messages that come and go. In `access`.
-    Gate as gate {
+    /// Authenticates connections, and authorises incoming and outgoing messages. Implemented in `access`.
+    AccessGate as gate {
         changes: access: AccessControl,
-            sockets: Sockets, web: Web, metrics: Metrics, core: CoreDriver, scheduler: Scheduler;
+            sockets: Sockets, web: Web, metrics: Metrics, core: CoreDriver, scheduler: LoopScheduler;
         uses: writer;
     }
-    /// Responds to the HTTP clients for which other masters are asked. In `web/questions.rs` and `web/roll_calls.rs`.
-    Relay as relay {
+    /// Responds to the HTTP clients on whose behalf other masters are queried. In `web/queries.rs` and
+    /// `web/roll_calls.rs`.
+    QueryRelay as relay {
         reads: access: AccessControl;
-        changes: questions: Questions,
-            sockets: Sockets, web: Web, metrics: Metrics, core: CoreDriver, scheduler: Scheduler;
+        changes: queries: MasterQueries,
+            sockets: Sockets, web: Web, metrics: Metrics, core: CoreDriver, scheduler: LoopScheduler;
         uses: http;
     }
-    /// Collects the state of the cluster, and sends it to the viewers. In `dashboard`.
-    Publisher as publisher {
+    /// Collects the cluster's state, and sends it to dashboard viewers. Implemented in `dashboard`.
+    DashboardPublisher as publisher {
         reads: access: AccessControl;
         changes: dashboard: Option<Box<Dashboard>>,
-            sockets: Sockets, web: Web, metrics: Metrics, core: CoreDriver, scheduler: Scheduler;
+            sockets: Sockets, web: Web, metrics: Metrics, core: CoreDriver, scheduler: LoopScheduler;
         uses: http;
     }
-    /// Decides who may use which files, and starts the threads that move them. In `files`.
+    /// Authorises file access, and starts the transfer threads. Implemented in `files`.
     Transfers as transfers {
-        reads: sockets: Sockets, disk: Disk, work: Work;
-        changes: files: Files, access: AccessControl, core: CoreDriver, scheduler: Scheduler;
+        reads: sockets: Sockets, disk: NodeStores, work: Execution;
+        changes: files: TransferState, access: AccessControl, core: CoreDriver, scheduler: LoopScheduler;
     }
 }

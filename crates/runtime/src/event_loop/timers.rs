@@ -1,4 +1,4 @@
-//! Timers of the event loop.
+//! The event loop's timer queue.
 
 use mutirao_sorted::SortedSet;
 use mutirao_wire::time::Time;
@@ -10,41 +10,41 @@ pub(crate) enum TimerOwner {
     Connection(u32),
     /// The connection attempt in this slot of the dialer.
     Dial(u32),
-    /// The acceptor, after a pause.
+    /// Resumes accepting connections after a backoff.
     Acceptor,
-    /// The registry, which the watcher sees regularly.
+    /// The periodic registry update for the watcher.
     Registry,
     /// The polls of registered HTTP servers.
     Polls,
     /// The next write of the history.
     History,
-    /// The writes of jobs that were gathered.
+    /// The flush of batched job writes.
     Flush,
-    /// The runs whose inputs are slow to arrive.
+    /// The check for runs whose inputs are slow to arrive.
     Inputs,
-    /// The deadline for stopping.
+    /// The shutdown deadline.
     Stop,
 }
 
-/// Timers, ordered by time. The owner remembers the time and cancels the timer by it. So a timer never outlives its
-/// owner or wakes the next owner of the same slot.
+/// Timers, ordered by deadline. Each owner remembers its deadline and uses it to cancel the timer, so a timer never
+/// outlives its owner or fires for a reused slot.
 #[derive(Debug, Default)]
 pub(crate) struct Timers {
     armed: SortedSet<(Time, TimerOwner)>,
 }
 
 impl Timers {
-    /// Arms a timer for `who` at time `at`. [`Time::FAR`] means never, and takes no memory.
-    pub(crate) fn arm(&mut self, at: Time, who: TimerOwner) {
+    /// Arms a timer for `owner` at time `at`. [`Time::FAR`] means never, and takes no memory.
+    pub(crate) fn arm(&mut self, at: Time, owner: TimerOwner) {
         if at != Time::FAR {
-            self.armed.insert((at, who));
+            self.armed.insert((at, owner));
         }
     }
 
     /// Removes the timer that was armed for exactly this time, if it has not fired.
-    pub(crate) fn cancel(&mut self, at: Time, who: TimerOwner) {
+    pub(crate) fn cancel(&mut self, at: Time, owner: TimerOwner) {
         if at != Time::FAR {
-            self.armed.remove(&(at, who));
+            self.armed.remove(&(at, owner));
         }
     }
 
@@ -58,7 +58,7 @@ impl Timers {
         if self.next()? > now {
             return None;
         }
-        self.armed.pop_first().map(|(_, who)| who)
+        self.armed.pop_first().map(|(_, owner)| owner)
     }
 }
 
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_timer_wakes_nobody_and_others_of_the_same_time_stay() {
+    fn cancelling_a_timer_keeps_others_with_the_same_deadline() {
         let mut timers = Timers::default();
         timers.arm(at(10), TimerOwner::Connection(1));
         timers.arm(at(10), TimerOwner::Connection(2));
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn never_takes_no_memory() {
+    fn an_infinite_deadline_is_not_stored() {
         let mut timers = Timers::default();
         timers.arm(Time::FAR, TimerOwner::Connection(1));
         assert_eq!(timers.next(), None);

@@ -12,27 +12,21 @@ pub(crate) const SIGNALS: Token = Token(2);
 pub(crate) const ALARM: Token = Token(3);
 /// The discovery socket.
 pub(crate) const DISCOVERY: Token = Token(4);
-/// The socket of gossip.
+/// The gossip socket.
 pub(crate) const GOSSIP: Token = Token(5);
 
-/// Even, so that connections have even tokens and connection attempts odd ones.
-const FIRST: usize = 6;
+/// The first token for slots. It is even, so that connections get even tokens and connection attempts odd ones.
+const FIRST_SLOT_TOKEN: usize = 6;
 
-/// An event source. Slots are reused, so a late event may refer to the successor in a slot. So every event is only a
-/// hint to check that slot.
+/// The source of a poll event. Slots are reused, so a stale event may reach a slot's new occupant. Events are therefore
+/// only hints to check the slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Source {
-    /// [`WAKER`].
+pub(crate) enum EventSource {
     Waker,
-    /// [`LISTENER`].
     Listener,
-    /// [`SIGNALS`].
     Signals,
-    /// [`ALARM`].
     Alarm,
-    /// [`DISCOVERY`].
     Discovery,
-    /// [`GOSSIP`].
     Gossip,
     /// The connection in this slot.
     Connection(usize),
@@ -42,25 +36,25 @@ pub(crate) enum Source {
 
 /// The token of the connection in a slot.
 pub(crate) const fn connection(slot: usize) -> Token {
-    Token(FIRST + 2 * slot)
+    Token(FIRST_SLOT_TOKEN + 2 * slot)
 }
 
 /// The token of the connection attempt in a slot.
 pub(crate) const fn dial(slot: usize) -> Token {
-    Token(FIRST + 2 * slot + 1)
+    Token(FIRST_SLOT_TOKEN + 2 * slot + 1)
 }
 
 /// The source that a token refers to.
-pub(crate) const fn source(token: Token) -> Source {
+pub(crate) const fn source(token: Token) -> EventSource {
     match token.0 {
-        0 => Source::Waker,
-        1 => Source::Listener,
-        2 => Source::Signals,
-        3 => Source::Alarm,
-        4 => Source::Discovery,
-        5 => Source::Gossip,
-        number if number % 2 == 0 => Source::Connection((number - FIRST) / 2),
-        number => Source::Dial((number - FIRST) / 2),
+        0 => EventSource::Waker,
+        1 => EventSource::Listener,
+        2 => EventSource::Signals,
+        3 => EventSource::Alarm,
+        4 => EventSource::Discovery,
+        5 => EventSource::Gossip,
+        number if number % 2 == 0 => EventSource::Connection((number - FIRST_SLOT_TOKEN) / 2),
+        number => EventSource::Dial((number - FIRST_SLOT_TOKEN) / 2),
     }
 }
 
@@ -69,16 +63,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_read_back() {
-        assert_eq!(source(WAKER), Source::Waker);
-        assert_eq!(source(LISTENER), Source::Listener);
-        assert_eq!(source(SIGNALS), Source::Signals);
-        assert_eq!(source(ALARM), Source::Alarm);
-        assert_eq!(source(DISCOVERY), Source::Discovery);
-        assert_eq!(source(GOSSIP), Source::Gossip);
+    fn tokens_round_trip() {
+        assert_eq!(source(WAKER), EventSource::Waker);
+        assert_eq!(source(LISTENER), EventSource::Listener);
+        assert_eq!(source(SIGNALS), EventSource::Signals);
+        assert_eq!(source(ALARM), EventSource::Alarm);
+        assert_eq!(source(DISCOVERY), EventSource::Discovery);
+        assert_eq!(source(GOSSIP), EventSource::Gossip);
         for slot in [0, 1, 2, 77, 1_000_000] {
-            assert_eq!(source(connection(slot)), Source::Connection(slot));
-            assert_eq!(source(dial(slot)), Source::Dial(slot));
+            assert_eq!(source(connection(slot)), EventSource::Connection(slot));
+            assert_eq!(source(dial(slot)), EventSource::Dial(slot));
         }
     }
 }

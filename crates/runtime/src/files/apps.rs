@@ -1,8 +1,9 @@
-//! The inputs of apps. Each is a set with one archive, whose hash is in the name of the set.
+//! Distributes the input files of apps. An app's inputs are a file set with a single archive, whose hash is part of the
+//! set's name.
 //!
-//! The client uploads it to the masters that it reaches. A master keeps the sets that its ledger names, and fetches
-//! those that it lacks from the other members. A worker downloads a set from its own master into its store. Each
-//! instance gets a copy, which stays while the instance is restarted in place.
+//! The client uploads the set to every master that it can reach. Each master keeps the sets that its ledger refers to,
+//! and fetches missing ones from other members. Workers download sets from their own master into their store. Each
+//! instance gets a copy, which survives restarts in place.
 
 use std::io::{self, ErrorKind};
 use std::mem;
@@ -23,15 +24,15 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{ServiceName, SetName};
 
 use super::HOUR;
-use super::worker::provide_plain;
+use super::worker::check_out_app_inputs;
 use crate::event_loop::subjects::Transfers;
 
-/// A set outlives its last use by this time, because the ledger of a master may be a little behind.
-const KEPT_FOR: Duration = Duration::from_secs(5);
+/// How long a set is kept after its last use, because a master's ledger may lag slightly.
+const RETENTION: Duration = Duration::from_secs(5);
 
-/// The time limit for a connection, and the pause of a worker before it reports a failed download.
-const CONNECT_WITHIN: Duration = Duration::from_secs(2);
-const PAUSE: Duration = Duration::from_millis(250);
+/// The connection timeout, and the delay before a worker reports a failed download.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const FAILURE_DELAY: Duration = Duration::from_millis(250);
 
 /// No folder can have this name, so a ticket for it only allows reading the inputs.
 const NO_FOLDER: &str = "-.";
@@ -39,27 +40,27 @@ const NO_FOLDER: &str = "-.";
 /// The inputs of apps on one node.
 #[derive(Default)]
 pub(crate) struct AppFiles {
-    /// On a master: the sets that are in use, or were so a moment ago.
-    sets: SortedMap<SetName, Stored>,
+    /// On a master: the sets that are in use or were used recently.
+    sets: SortedMap<SetName, AppSetState>,
     is_fetching: bool,
-    /// On a worker: the directories of instances, by their fencing numbers.
-    copies: SortedMap<u64, Checkout>,
+    /// On a worker: the directories of instances, by their fencing tokens.
+    instance_dirs: SortedMap<u64, Checkout>,
 }
 
 #[derive(Default)]
-struct Stored {
-    used: Time,
+struct AppSetState {
+    last_used: Time,
     is_complete: bool,
     has_warned: bool,
 }
 
-/// A master.
+/// The master's side.
 impl Transfers<'_> {
-    /// Lets the worker that gets these orders read the inputs of its new instances.
+    /// Adds access tickets to a worker's app assignments, so that it can download the inputs of its new instances.
     pub(crate) fn add_tickets(&self, answer: &mut AppOrders) {
         for order in &mut answer.orders {
             let set = order.spec.as_ref().and_then(|spec| ServiceName::new(spec.input.as_ref()?));
-            // The worker gets no second ticket, however long it has to try.
+            // The ticket is long-lived because it is never reissued, however long the worker retries.
             order.ticket = set.and_then(|set| self.ticket(set.as_str(), NO_FOLDER, HOUR * 24 * 30));
         }
     }
@@ -69,22 +70,22 @@ impl Transfers<'_> {
     }
 
     /// Whether an app uses this set, or the ledger may be too far behind to tell.
-    pub(super) fn may_serve_an_app(&self, set: &str) -> bool {
+    pub(super) fn may_be_used_by_app(&self, set: &str) -> bool {
         let view = self.core.view();
-        let is_behind = || view.uptime(self.scheduler.now) < KEPT_FOR || !self.knows_leader();
+        let is_behind = || view.uptime(self.scheduler.now) < RETENTION || !self.knows_leader();
         set.starts_with(OF_APP) && (is_behind() || view.app_inputs().any(|used| used == set))
     }
 
     /// Releases the sets that no app uses any more, and fetches those that this master lacks.
-    pub(super) fn tend_app_inputs(&mut self) {
+    pub(super) fn sync_app_inputs(&mut self) {
         let used = Vec::from_iter(self.core.view().app_inputs().filter_map(ServiceName::new));
         let released = self.files.released.extract_if(.., |set| set.as_str().starts_with(OF_APP));
         for set in released.chain(used.iter().cloned()) {
-            self.files.apps.sets.entry(set).or_default().used = self.scheduler.now;
+            self.files.apps.sets.entry(set).or_default().last_used = self.scheduler.now;
         }
         let mut sets = mem::take(&mut self.files.apps.sets);
         sets.retain(|set, it| {
-            let is_kept = self.scheduler.now < it.used + KEPT_FOR || self.may_serve_an_app(set.as_str());
+            let is_kept = self.scheduler.now < it.last_used + RETENTION || self.may_be_used_by_app(set.as_str());
             self.files.released.extend((!is_kept).then(|| set.clone()));
             is_kept
         });
@@ -96,14 +97,14 @@ impl Transfers<'_> {
     }
 
     fn fetch_sets(&mut self, sets: Vec<SetName>) {
-        let fellows = self.core.view().fellow_addresses();
+        let members = self.core.view().fellow_addresses();
         let sources =
-            |set: &SetName| Vec::from_iter(fellows.iter().map(|at| self.on_master(at, set.as_str(), NO_FOLDER)));
+            |set: &SetName| Vec::from_iter(members.iter().map(|at| self.remote_folder(at, set.as_str(), NO_FOLDER)));
         let work = Vec::from_iter(sets.iter().map(|set| (set.clone(), sources(set))));
         let store = Arc::clone(&self.files.shared.sets);
         let fetch = move |(set, sources): (ServiceName, _)| (fetch_set(&store, set.as_str(), sources), set);
         let fetch_all = move || Ok(Vec::from_iter(work.into_iter().map(fetch)));
-        self.on_thread(fetch_all, |transfers, results| {
+        self.in_background(fetch_all, |transfers, results| {
             transfers.files.apps.is_fetching = false;
             for (result, set) in results.unwrap_or_default() {
                 let Some(stored) = transfers.files.apps.sets.get_mut(&set) else { continue };
@@ -116,11 +117,11 @@ impl Transfers<'_> {
     }
 }
 
-/// Makes sure that the store has a set. The error is that of the last source.
+/// Downloads a set unless it is already stored, trying each source in order. If all fail, returns the last error.
 fn fetch_set(store: &FileStore, set: &str, sources: Vec<Remote>) -> io::Result<()> {
     let name = archive_name(1);
     let fetch = |mut remote: Remote| {
-        remote.patience = CONNECT_WITHIN;
+        remote.patience = CONNECT_TIMEOUT;
         let bytes = remote.list()?.files.remove(&name).ok_or_else(|| io::Error::other("no other master has them"))?;
         let mut upload = store.write(set, INPUTS, &name, 0, Some(bytes))?;
         remote.read(&name, 0, |from| {
@@ -131,15 +132,15 @@ fn fetch_set(store: &FileStore, set: &str, sources: Vec<Remote>) -> io::Result<(
     sources.into_iter().fold(store.read(set, INPUTS, &name).map(drop), |done, source| done.or_else(|_| fetch(source)))
 }
 
-/// A worker.
+/// The worker's side.
 impl Transfers<'_> {
-    /// The directory of an instance that has got its inputs, unless somebody has deleted it.
-    pub(crate) fn directory_of(&self, fence: u64) -> Option<PathBuf> {
-        self.files.apps.copies.get(&fence).map(Checkout::dir).filter(|path| path.exists())
+    /// The directory with an instance's inputs, if they have been fetched and it still exists.
+    pub(crate) fn instance_dir(&self, fence: u64) -> Option<PathBuf> {
+        self.files.apps.instance_dirs.get(&fence).map(Checkout::dir).filter(|path| path.exists())
     }
 
-    /// Returns the step for a thread that tries once to make the directory of an instance. Dropping the sender of `stop`
-    /// cuts it short.
+    /// Returns a background task that makes one attempt to fetch an instance's inputs into a directory. Dropping the
+    /// sender of `stop` cancels it.
     pub(crate) fn fetch_for_instance(
         &mut self,
         launch: &Launch,
@@ -147,44 +148,44 @@ impl Transfers<'_> {
     ) -> impl FnOnce() -> io::Result<Checkout> + use<> {
         let set = launch.spec.input.clone().unwrap_or_default();
         let master = self.core.view().current_master().map(|(at, link)| (at.clone(), link));
-        let remote = master.map(|(at, link)| Remote::of_node(at, self.tls_like(link), &set, launch.ticket.clone()));
+        let remote = master.map(|(at, link)| Remote::of_node(at, self.tls_for_link(link), &set, launch.ticket.clone()));
         let shared = Arc::clone(&self.files.shared);
-        self.files.is_used(self.scheduler.now);
+        self.files.mark_used(self.scheduler.now);
         let path = self.files.scratch.join(nonce());
         move || {
             let provide = |mut remote: Remote| {
                 remote.stop = stop.clone();
-                remote.patience = CONNECT_WITHIN;
+                remote.patience = CONNECT_TIMEOUT;
                 let listing = remote.list()?;
                 if listing.files.is_empty() {
                     let kind = if listing.partial.is_empty() { ErrorKind::NotFound } else { ErrorKind::ResourceBusy };
                     return Err(io::Error::new(kind, "its master lacks them; send them again with --update --input"));
                 }
-                provide_plain(&shared, &remote, &listing, &set, &path)
+                check_out_app_inputs(&shared, &remote, &listing, &set, &path)
             };
             let inputs = remote.ok_or_else(|| io::Error::other("the worker has no master")).and_then(provide);
             if inputs.is_err() {
-                let _ = stop.recv_timeout(PAUSE);
+                let _ = stop.recv_timeout(FAILURE_DELAY);
             }
             inputs
         }
     }
 
     /// Keeps the directory of an instance until the instance leaves this worker.
-    pub(crate) fn keep_directory(&mut self, fence: u64, directory: Checkout) {
-        self.files.apps.copies.insert(fence, directory);
+    pub(crate) fn register_instance_dir(&mut self, fence: u64, directory: Checkout) {
+        self.files.apps.instance_dirs.insert(fence, directory);
     }
 
     /// Deletes the directories of the instances that have left this worker.
-    pub(super) fn remove_unused_copies(&mut self) {
+    pub(super) fn remove_unused_instance_dirs(&mut self) {
         let is_unused = |fence: &u64| !self.core.view().keeper().is_some_and(|keeper| keeper.keeps(*fence));
-        for fence in Vec::from_iter(self.files.apps.copies.keys().copied().filter(is_unused)) {
-            let copy = self.files.apps.copies.remove(&fence);
+        for fence in Vec::from_iter(self.files.apps.instance_dirs.keys().copied().filter(is_unused)) {
+            let dir = self.files.apps.instance_dirs.remove(&fence);
             let remove = move || {
-                drop(copy);
+                drop(dir);
                 Ok(())
             };
-            self.on_thread(remove, |_, _| {});
+            self.in_background(remove, |_, _| {});
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Checks, measures or deletes the files of a batch, before the core's answer to BATCH goes out.
+//! Checks, measures or deletes a batch's files before the core's answer to a `BATCH` request is sent.
 
 use std::collections::HashSet;
 use std::io;
@@ -8,11 +8,11 @@ use std::time::Duration;
 use mutirao_wire::Body;
 use mutirao_wire::batch::BatchAnswer;
 
-use super::{Files, Shared};
+use super::{SharedFiles, TransferState};
 
-impl Files {
-    /// Returns the step for a thread that does the work on the `sets` of an answer, and completes the answer.
-    pub(crate) fn work_for_batch(&self, mut answer: Box<BatchAnswer>) -> impl FnOnce() -> io::Result<Body> + use<> {
+impl TransferState {
+    /// Returns a background task that checks, measures or deletes the file sets in `answer`, and completes the answer.
+    pub(crate) fn batch_task(&self, mut answer: Box<BatchAnswer>) -> impl FnOnce() -> io::Result<Body> + use<> {
         let shared = Arc::clone(&self.shared);
         move || {
             let sets = HashSet::from_iter(answer.sets.drain(..).map(|set| set.to_string()));
@@ -20,7 +20,8 @@ impl Files {
                 Some(bytes) => *bytes += shared.bytes_of(&sets)?,
                 None if answer.lost.is_some() => {
                     shared.find_lost()?;
-                    answer.lost = Some(shared.post.ask_transfers(|transfers| transfers.core.view().lost_outputs())?);
+                    answer.lost =
+                        Some(shared.mailbox.query_transfers(|transfers| transfers.core.view().lost_outputs())?);
                 }
                 None => shared.discard(&sets)?,
             }
@@ -29,7 +30,7 @@ impl Files {
     }
 }
 
-impl Shared {
+impl SharedFiles {
     fn bytes_of(&self, sets: &HashSet<String>) -> io::Result<u64> {
         let mut bytes = self.store.objects_of(sets)?.iter().map(|object| object.size).sum();
         for set in sets.iter().filter(|set| self.sets.has(set)) {
@@ -38,9 +39,10 @@ impl Shared {
         Ok(bytes)
     }
 
-    /// Plain files are left to the sweep, which deletes them as soon as no job uses them.
+    /// Discards the sets from the object store. Their plain files are deleted by the periodic sweep once no job uses
+    /// them.
     fn discard(&self, sets: &HashSet<String>) -> io::Result<()> {
-        // What was laid out for successors would keep the outputs in the store.
+        // The cached layouts for dependents would keep the outputs pinned in the store.
         self.forget_older_than(Duration::ZERO);
         self.store.discard(sets)
     }

@@ -1,7 +1,7 @@
-//! A master takes the files of a cancelled job, which arrive after the job has ended.
+//! Receives a cancelled job's files, which reach the master after the job has ended.
 //!
-//! The queue and the loans forget a stopped attempt at once, so no slot waits for the upload. Only a client that asks
-//! for the outputs waits, until the worker has finished or fallen silent.
+//! The queue and the loans release a stopped attempt immediately, so the upload does not occupy a slot. Only a client
+//! that requests the outputs waits, until the worker finishes or times out.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -15,41 +15,42 @@ use mutirao_wire::spelling::spelled;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobStatus};
 
-use super::grants::{Grant, Writing, forbidden};
+use super::grants::{TransferGrant, WriteGrant, forbidden};
 use crate::event_loop::subjects::Transfers;
 
-/// How long a silent worker is waited for. One that has files to send reports every second.
-const SILENCE: Duration = Duration::from_secs(5);
+/// How long to wait for an unresponsive worker. A worker with files to send reports every second.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The stopped attempts that may still send files: until when, and on which link they were stopped.
+/// The stopped attempts that may still upload files, each with its deadline and the link on which it was stopped.
 #[derive(Default)]
-pub(super) struct Stopped(SortedMap<Attempt, (Time, Option<LinkId>)>);
+pub(super) struct StoppedAttempts(SortedMap<Attempt, (Time, Option<LinkId>)>);
 
-impl Stopped {
-    /// Files of an attempt are arriving. Reports from the same lender may be queued behind them.
-    pub(super) fn sends(&mut self, attempt: &Attempt, now: Time) {
+impl StoppedAttempts {
+    /// Extends the deadlines while an attempt's files arrive, because reports from the same lender may be queued behind
+    /// them.
+    pub(super) fn on_progress(&mut self, attempt: &Attempt, now: Time) {
         let Some(&(_, busy)) = self.0.get(attempt) else { return };
         for (until, _) in self.0.values_mut().filter(|(until, link)| *link == busy && now < *until) {
-            *until = now + SILENCE;
+            *until = now + SILENCE_TIMEOUT;
         }
     }
 
-    /// How many may send through the lender on this link.
-    pub(super) fn behind(&self, lender: LinkId, now: Time) -> usize {
+    /// The number of stopped attempts that may still send files through the lender on this link.
+    pub(super) fn count_via(&self, lender: LinkId, now: Time) -> usize {
         self.0.values().filter(|(until, link)| *link == Some(lender) && now < *until).count()
     }
 
-    pub(super) fn forget_silent(&mut self, now: Time) {
+    pub(super) fn remove_expired(&mut self, now: Time) {
         self.0.retain(|_, (until, _)| now < *until);
     }
 }
 
 impl Transfers<'_> {
-    /// Notes that the worker or lender on this link is told to stop an attempt.
+    /// Records that the worker or lender on this link is being told to stop an attempt, and may still upload its files.
     pub(super) fn expect_files_of(&mut self, attempt: &Attempt, link: LinkId) {
         if self.has_directory(&attempt.job_id) {
-            self.files.stopped.0.insert(attempt.clone(), (self.scheduler.now + SILENCE, Some(link)));
-            self.files.is_used(self.scheduler.now);
+            self.files.stopped.0.insert(attempt.clone(), (self.scheduler.now + SILENCE_TIMEOUT, Some(link)));
+            self.files.mark_used(self.scheduler.now);
         }
     }
 
@@ -65,13 +66,14 @@ impl Transfers<'_> {
                 .is_some_and(|(_, job)| job.status == JobStatus::Cancelled)
     }
 
-    /// Decides about a `PUT` with `STOPPED`. A worker does not know why its attempt was stopped, so it always asks.
-    pub(super) fn grant_to_stopped(
+    /// Authorises a `PUT` with `STOPPED`. A worker does not know why its attempt was stopped, so it always offers the
+    /// files.
+    pub(super) fn grant_stopped_upload(
         &mut self,
         folder: &str,
         lender: Option<String>,
         request: &Request,
-    ) -> io::Result<Grant> {
+    ) -> io::Result<TransferGrant> {
         let unwanted = || forbidden("the job was not cancelled during this attempt");
         let now = self.scheduler.now;
         let view = self.core.view();
@@ -86,12 +88,12 @@ impl Transfers<'_> {
             _ => return Err(unwanted()),
         }
         let (until, _) = self.files.stopped.0.entry(attempt.clone()).or_default();
-        *until = if request.stopped == Some(true) { now + SILENCE } else { now };
+        *until = if request.stopped == Some(true) { now + SILENCE_TIMEOUT } else { now };
         let Some(root) = request.folders.first().and_then(|folder| folder.roots.first()) else {
-            return Ok(Grant::Nothing { wait: false });
+            return Ok(TransferGrant::Nothing { wait: false });
         };
         let folders = vec![Folder { set: set.to_string(), folder: folder_of(&job), roots: vec![*root] }];
         let scope = Scope::of(&spelled("workers %", &[&lender]).0);
-        Ok(Grant::Write(Writing { scope, folders, hold: None, attempt: Some(attempt), is_newest: false }))
+        Ok(TransferGrant::Write(WriteGrant { scope, folders, hold: None, attempt: Some(attempt), is_newest: false }))
     }
 }

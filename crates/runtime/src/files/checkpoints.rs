@@ -1,7 +1,7 @@
-//! A master takes the checkpoints of its jobs, and hands them over from one attempt to the next.
+//! Receives job checkpoints on the master, and passes them from one attempt to the next.
 //!
-//! The queue starts the next attempt as soon as one is stopped. That one asks for its inputs, and is told to wait until
-//! the earlier one has said that it saves nothing more, or has fallen silent.
+//! The queue starts the next attempt as soon as one is stopped. When the new attempt asks for its inputs, it is told to
+//! wait until the earlier one has reported that it saves nothing more, or has timed out.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -16,73 +16,78 @@ use mutirao_wire::spelling::spelled;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobId, JobStatus, quote};
 
-use super::Shared;
-use super::grants::{Grant, Writing};
+use super::SharedFiles;
+use super::grants::{TransferGrant, WriteGrant};
 use crate::event_loop::subjects::Transfers;
 
-/// How long a silent attempt is waited for. One that is stopping speaks every second.
-const SILENCE: Duration = Duration::from_secs(10);
+/// How long to wait for a silent attempt. An attempt that is stopping reports every second.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long one that keeps speaking is waited for, beyond the time that its command has after SIGTERM.
+/// How long to wait for an attempt that keeps reporting, beyond the time that its command has after SIGTERM.
 const MAX_WAIT: Duration = Duration::from_secs(600);
 
-/// How long a signal to all processes takes to show at the master, and how long that then waits for checkpoints.
-const SIGNAL_SPREADS: Duration = Duration::from_millis(500);
+/// How long a signal to all processes takes to become visible at the master, and how long the master then waits for
+/// checkpoints.
+const SIGNAL_LATENCY: Duration = Duration::from_millis(500);
 const MAX_STOP_DELAY: Duration = Duration::from_secs(30);
 
-/// The latest attempt of a job whose command has begun.
+/// Tracks whether a job's most recently started attempt may still save a checkpoint.
 #[derive(Default)]
-struct Saver {
-    /// 0 if it is not known.
+struct CheckpointSaver {
+    /// The attempt number, or 0 if it is not known.
     attempt: u32,
     lender: Option<String>,
     is_done: bool,
-    heard: Time,
+    last_seen: Time,
     awaited_since: Option<Time>,
 }
 
-/// Who may still save a checkpoint, by job.
+/// The attempts that may still save a checkpoint, by job.
 #[derive(Default)]
-pub(super) struct Savers(SortedMap<JobId, Saver>);
+pub(super) struct CheckpointSavers(SortedMap<JobId, CheckpointSaver>);
 
-impl Savers {
-    /// An attempt is ordered. If it is not the first and nothing is known, one from before a restart may be saving.
-    pub(super) fn ordered(&mut self, attempt: &Attempt) {
-        self.0.entry(attempt.job_id.clone()).or_insert(Saver { is_done: attempt.attempt == 1, ..Saver::default() });
+impl CheckpointSavers {
+    /// Records an assignment. If it is not the first attempt and the job is unknown, an attempt from before a restart
+    /// may still be saving.
+    pub(super) fn on_assigned(&mut self, attempt: &Attempt) {
+        self.0
+            .entry(attempt.job_id.clone())
+            .or_insert(CheckpointSaver { is_done: attempt.attempt == 1, ..CheckpointSaver::default() });
     }
 
-    fn says(&mut self, attempt: &Attempt, lender: Option<String>, is_done: bool, now: Time) {
+    fn on_report(&mut self, attempt: &Attempt, lender: Option<String>, is_done: bool, now: Time) {
         let saver = self.0.entry(attempt.job_id.clone()).or_default();
         if saver.attempt < attempt.attempt {
-            *saver = Saver { attempt: attempt.attempt, lender, ..Saver::default() };
+            *saver = CheckpointSaver { attempt: attempt.attempt, lender, ..CheckpointSaver::default() };
         }
         if saver.attempt == attempt.attempt {
             saver.is_done |= is_done;
-            saver.heard = now;
+            saver.last_seen = now;
         }
     }
 
-    /// Files of an attempt are arriving. Others behind the same lender may be waiting for its link.
-    pub(super) fn sends(&mut self, attempt: &Attempt, now: Time) {
+    /// Records that an attempt's files are arriving. Other attempts at the same lender count as alive too, because they
+    /// may be waiting for its link.
+    pub(super) fn on_progress(&mut self, attempt: &Attempt, now: Time) {
         let Some(lender) = self.0.get(&attempt.job_id).and_then(|saver| saver.lender.clone()) else { return };
-        self.0.values_mut().filter(|it| it.lender.as_ref() == Some(&lender)).for_each(|it| it.heard = now);
+        self.0.values_mut().filter(|it| it.lender.as_ref() == Some(&lender)).for_each(|it| it.last_seen = now);
     }
 
-    /// Whether an attempt before this one may be about to save.
+    /// Whether `attempt` must wait because an earlier attempt may still save a checkpoint.
     fn must_wait(&mut self, job: &JobId, attempt: u32, after_term: Duration, now: Time) -> bool {
         let Some(saver) = self.0.get_mut(job).filter(|it| it.attempt < attempt && !it.is_done) else { return false };
         let since = *saver.awaited_since.get_or_insert(now);
-        saver.is_done = saver.heard.max(since) + SILENCE <= now || since + after_term + MAX_WAIT <= now;
+        saver.is_done = saver.last_seen.max(since) + SILENCE_TIMEOUT <= now || since + after_term + MAX_WAIT <= now;
         !saver.is_done
     }
 
-    /// How many may save through this lender.
-    pub(super) fn behind(&self, lender: &str) -> usize {
+    /// The number of attempts that may still save a checkpoint through this lender.
+    pub(super) fn count_via(&self, lender: &str) -> usize {
         self.0.values().filter(|it| !it.is_done && it.lender.as_deref() == Some(lender)).count()
     }
 }
 
-impl Shared {
+impl SharedFiles {
     /// The roots of the checkpoints of a job, the newest first.
     pub(super) fn checkpoints(&self, set: &str, job: &JobId) -> io::Result<Vec<Object>> {
         Ok(self.store.checkpoints(set, &series_of(job))?.into_iter().flat_map(|folder| folder.roots).collect())
@@ -90,33 +95,35 @@ impl Shared {
 }
 
 impl Transfers<'_> {
-    /// The status of a job that has a checkpoint and may still use it.
+    /// The job's status, or `None` if it does not use checkpoints or has already succeeded.
     pub(super) fn status_with_checkpoint(&self, job: &JobId) -> Option<JobStatus> {
         let view = self.core.view();
         view.job_options(job)?.checkpoint.as_ref()?;
         Some(view.files_of(job, self.scheduler.now)?.1.status).filter(|status| *status != JobStatus::Ok)
     }
 
-    /// Whether the checkpoint that this attempt would get now may not be the newest. The wait is not its time.
+    /// Whether this attempt must wait because a newer checkpoint may still arrive. The wait does not count towards its
+    /// time limit.
     pub(super) fn awaits_checkpoint(&mut self, attempt: &Attempt) -> bool {
         let after_term = self.core.view().job_options(&attempt.job_id).and_then(|options| options.time_after_term());
         let savers = &mut self.files.savers;
         let waits =
             after_term.is_some_and(|time| savers.must_wait(&attempt.job_id, attempt.attempt, time, self.scheduler.now));
         if waits {
-            self.tell_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::AwaitsCheckpoint));
+            self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::AwaitsCheckpoint));
         }
         waits
     }
 
-    /// Decides about a `PUT` with `SAVING`. Its attempt may have been given up, and its job may have failed.
-    pub(super) fn grant_saving(
+    /// Authorises a checkpoint upload (`PUT` with `SAVING`). This is allowed even if the attempt was abandoned or the
+    /// job has failed.
+    pub(super) fn grant_checkpoint_upload(
         &mut self,
         set: String,
         attempt: Attempt,
         lender: Option<String>,
         request: &Request,
-    ) -> io::Result<Grant> {
+    ) -> io::Result<TransferGrant> {
         let job = &attempt.job_id;
         if self.status_with_checkpoint(job).is_none() {
             return Err(io::Error::new(ErrorKind::PermissionDenied, "the job of this pass needs no checkpoint"));
@@ -130,39 +137,40 @@ impl Transfers<'_> {
             self.files.savers.0.remove(job);
         }
         let scope = Scope::of(&spelled("workers %", &[&lender]).0);
-        self.files.savers.says(&attempt, lender, request.saving == Some(false), self.scheduler.now);
-        self.tell_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::Delivers));
+        self.files.savers.on_report(&attempt, lender, request.saving == Some(false), self.scheduler.now);
+        self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::Delivers));
         if let Some(why) = &request.unsaved {
             let why = mutirao_wire::text::one_line(&quote(why, 300));
             log::warn!(target: crate::LOG, "attempt {} of job {job} has not saved its checkpoint: {why}", attempt.attempt);
         }
         let folders = match (request.checkpoint, &request.folders[..]) {
-            (None, []) => return Ok(Grant::Nothing { wait: false }),
+            (None, []) => return Ok(TransferGrant::Nothing { wait: false }),
             (Some(number), [Folder { roots, .. }]) if roots.len() == 1 => {
                 vec![Folder { set, folder: folder_of(job, attempt.attempt, number), roots: roots.clone() }]
             }
             _ => return Err(refused("expected CHECKPOINT with one of FOLDERS and one of ROOTS, or neither")),
         };
-        Ok(Grant::Write(Writing { scope, folders, hold: None, attempt: Some(attempt), is_newest }))
+        Ok(TransferGrant::Write(WriteGrant { scope, folders, hold: None, attempt: Some(attempt), is_newest }))
     }
 
-    /// Until when a master that has got a signal to stop should wait for the last checkpoints of ending attempts.
-    pub(crate) fn awaits_last_checkpoints(&self, signalled_at: Time) -> Option<Time> {
+    /// The time until which a master that received a stop signal should wait for final checkpoints, or `None` if it can
+    /// stop now.
+    pub(crate) fn final_checkpoint_deadline(&self, signalled_at: Time) -> Option<Time> {
         let savers = self.files.savers.0.iter().filter(|(_, saver)| saver.attempt > 0);
         let ends = savers.map(|(job, saver)| match self.core.view().running_attempt(job) {
             Some((attempt, is_ending)) if attempt == saver.attempt => {
-                signalled_at + if is_ending { MAX_STOP_DELAY } else { SIGNAL_SPREADS }
+                signalled_at + if is_ending { MAX_STOP_DELAY } else { SIGNAL_LATENCY }
             }
-            // Its worker does not end before the end of the attempt is acknowledged.
-            _ if saver.is_done => saver.heard + SIGNAL_SPREADS,
-            _ => saver.heard.max(signalled_at) + SILENCE / 4,
+            // The attempt's worker does not exit before the end of the attempt is acknowledged.
+            _ if saver.is_done => saver.last_seen + SIGNAL_LATENCY,
+            _ => saver.last_seen.max(signalled_at) + SILENCE_TIMEOUT / 4,
         });
         let until = ends.max()?.min(signalled_at + MAX_STOP_DELAY);
         (self.scheduler.now < until).then_some(until)
     }
 
-    /// Forgets the jobs that will not run again.
-    pub(super) fn forget_savers(&mut self) {
+    /// Stops tracking checkpoints for jobs that will not run again.
+    pub(super) fn prune_savers(&mut self) {
         let mut savers = std::mem::take(&mut self.files.savers);
         savers.0.retain(|job, _| self.status_with_checkpoint(job).is_some());
         self.files.savers = savers;
@@ -177,30 +185,30 @@ mod tests {
         Attempt { job_id: JobId::new("a-1-1").unwrap(), attempt }
     }
 
-    fn waits(savers: &mut Savers, nth: u32, at: Duration) -> bool {
-        savers.ordered(&attempt(nth));
+    fn waits(savers: &mut CheckpointSavers, nth: u32, at: Duration) -> bool {
+        savers.on_assigned(&attempt(nth));
         savers.must_wait(&attempt(nth).job_id, nth, Duration::ZERO, Time::ZERO + at)
     }
 
     #[test]
     fn a_checkpoint_is_awaited_until_the_attempt_that_has_run_last_is_done() {
-        let mut savers = Savers::default();
+        let mut savers = CheckpointSavers::default();
         assert!(!waits(&mut savers, 1, Duration::ZERO) && !waits(&mut savers, 2, Duration::ZERO));
-        savers.says(&attempt(2), None, false, Time::ZERO);
-        savers.says(&attempt(1), None, true, Time::ZERO);
+        savers.on_report(&attempt(2), None, false, Time::ZERO);
+        savers.on_report(&attempt(1), None, true, Time::ZERO);
         assert!(waits(&mut savers, 3, MAX_WAIT) && waits(&mut savers, 4, MAX_WAIT));
-        savers.says(&attempt(2), None, true, Time::ZERO + MAX_WAIT);
-        savers.says(&attempt(2), None, false, Time::ZERO + MAX_WAIT);
+        savers.on_report(&attempt(2), None, true, Time::ZERO + MAX_WAIT);
+        savers.on_report(&attempt(2), None, false, Time::ZERO + MAX_WAIT);
         assert!(!waits(&mut savers, 4, MAX_WAIT));
     }
 
     #[test]
     fn the_wait_for_a_checkpoint_ends_after_silence_and_has_a_limit() {
-        let mut savers = Savers::default();
+        let mut savers = CheckpointSavers::default();
         assert!(waits(&mut savers, 2, Duration::ZERO), "after a restart, the first attempt is not known");
-        assert!(!waits(&mut savers, 2, SILENCE));
-        for (at, expected) in [(SILENCE, true), (MAX_WAIT, true), (MAX_WAIT + SILENCE, false)] {
-            savers.says(&attempt(2), None, false, Time::ZERO + at);
+        assert!(!waits(&mut savers, 2, SILENCE_TIMEOUT));
+        for (at, expected) in [(SILENCE_TIMEOUT, true), (MAX_WAIT, true), (MAX_WAIT + SILENCE_TIMEOUT, false)] {
+            savers.on_report(&attempt(2), None, false, Time::ZERO + at);
             assert_eq!(waits(&mut savers, 3, at), expected);
         }
     }

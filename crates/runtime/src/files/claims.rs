@@ -1,9 +1,9 @@
 //! Keeps a set of files from being deleted while a client or another master uploads it for a new job.
 //!
-//! A client or another master lists a set, uploads what is missing, and only then sends the job or its copy. Until that
-//! job arrives, nothing uses the set, and the end of an older job may have released it. So such a transfer claims its
-//! set, and the claim lasts a little longer than the transfer. If the set is already being deleted, the transfer waits
-//! for that, and finds it empty.
+//! A client or another master lists a set, uploads what is missing, and only then sends the job or its replica. Until
+//! that job arrives, nothing uses the set, and the end of an older job may have released it. So such a transfer claims
+//! its set, and the claim lasts a little longer than the transfer. If the set is already being deleted, the transfer
+//! waits for that, and finds it empty.
 
 use std::time::Duration;
 
@@ -11,23 +11,23 @@ use crossbeam_channel::Receiver;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 
-/// How long after a transfer its job may arrive.
+/// How long a claim outlasts its transfer, to give the job time to arrive.
 const GRACE: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
-struct Claim {
+struct SetClaim {
     transfers: usize,
     until: Time,
 }
 
 #[derive(Default)]
-pub(super) struct Claims {
-    claims: SortedMap<String, Claim>,
-    /// Each channel is closed when its set has been deleted.
+pub(super) struct SetClaims {
+    claims: SortedMap<String, SetClaim>,
+    /// The sets being deleted, each with a channel that is closed when the deletion finishes.
     deleting: SortedMap<String, Receiver<()>>,
 }
 
-impl Claims {
+impl SetClaims {
     /// Claims a set for one transfer. If the set is being deleted, the transfer must wait until the returned channel is
     /// closed.
     pub(super) fn begin(&mut self, set: &str) -> Option<Receiver<()>> {
@@ -35,7 +35,7 @@ impl Claims {
         self.deleting.get(set).cloned()
     }
 
-    /// One transfer of a claimed set has ended.
+    /// Records that a transfer of a claimed set has finished.
     pub(super) fn end(&mut self, set: &str, now: Time) {
         if let Some(claim) = self.claims.get_mut(set) {
             claim.transfers -= 1;
@@ -43,12 +43,13 @@ impl Claims {
         }
     }
 
-    /// Forgets the claims that are over.
+    /// Removes the expired claims.
     pub(super) fn expire(&mut self, now: Time) {
         self.claims.retain(|_, claim| claim.transfers > 0 || now < claim.until);
     }
 
-    /// Whether a set may be deleted. If so, new transfers wait until `deleted` is closed.
+    /// Marks a set as being deleted, or returns `false` if it is claimed. New transfers then wait until `deleted` is
+    /// closed.
     pub(super) fn begin_deleting(&mut self, set: &str, deleted: &Receiver<()>) -> bool {
         if self.claims.contains_key(set) {
             return false;
@@ -69,8 +70,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_stays_until_its_last_transfer_and_the_grace_time_are_over() {
-        let mut claims = Claims::default();
+    fn a_set_stays_claimed_for_a_grace_period_after_its_last_transfer() {
+        let mut claims = SetClaims::default();
         claims.begin("a");
         claims.begin("a");
         claims.end("a", Time::ZERO);
@@ -86,7 +87,7 @@ mod tests {
 
     #[test]
     fn only_transfers_of_a_set_that_is_being_deleted_wait() {
-        let mut claims = Claims::default();
+        let mut claims = SetClaims::default();
         assert!(claims.begin_deleting("a", &never()));
         assert!(claims.begin("a").is_some());
         assert!(claims.begin("b").is_none());

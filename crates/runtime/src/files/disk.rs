@@ -1,5 +1,5 @@
-//! Keeps the files of a [`Store`](mutirao_files::store::Store) in the state directory, as one set that no job can name.
-//! So they are sealed, converted and saved in backups like the files of all other sets.
+//! Stores the files of an [`ObjectStore`](mutirao_files::store::ObjectStore) in the state directory, as a reserved file
+//! set that no job can name. They are therefore encrypted, converted and backed up like any other set.
 
 use std::io;
 use std::time::SystemTime;
@@ -8,7 +8,7 @@ use mutirao_files::ReadSeek;
 use mutirao_files::store::{Disk, FileName, Writing};
 use mutirao_store::files::{FileStore, Upload};
 
-/// That set.
+/// The set that holds the files of the object store.
 pub(super) const OBJECTS: &str = "+store";
 
 pub(super) struct StateDisk(pub(super) FileStore);
@@ -31,7 +31,7 @@ impl Disk for StateDisk {
     }
 
     fn write(&self, name: &FileName, from: u64, size: u64) -> io::Result<Box<dyn Writing + '_>> {
-        Ok(Box::new(Growing(self.0.write(OBJECTS, &name.content, &name.scope, from, Some(size))?)))
+        Ok(Box::new(PartialUpload(self.0.write(OBJECTS, &name.content, &name.scope, from, Some(size))?)))
     }
 
     fn remove(&self, name: &FileName) -> io::Result<()> {
@@ -43,19 +43,19 @@ impl Disk for StateDisk {
     }
 }
 
-struct Growing<'a>(Upload<'a>);
+struct PartialUpload<'a>(Upload<'a>);
 
-impl Writing for Growing<'_> {
+impl Writing for PartialUpload<'_> {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.append(bytes).map_err(as_full)
+        self.0.append(bytes).map_err(quota_as_disk_full)
     }
 
     fn end(self: Box<Self>) -> io::Result<()> {
-        self.0.end().map(drop).map_err(as_full)
+        self.0.end().map(drop).map_err(quota_as_disk_full)
     }
 }
 
-/// A quota is a full disk too.
-fn as_full(error: io::Error) -> io::Error {
+/// Treats an exceeded quota as a full disk.
+fn quota_as_disk_full(error: io::Error) -> io::Error {
     if error.kind() == io::ErrorKind::QuotaExceeded { io::Error::new(io::ErrorKind::StorageFull, error) } else { error }
 }

@@ -1,7 +1,8 @@
-//! What a master has in the folders of its sets. Everything blocks.
+//! Reads the input and output folders of jobs from a master's file sets. All functions here block.
 //!
-//! A folder is a record in the store, or is in the result of its job, or has plain files that curl or an earlier release
-//! has uploaded. Each can be read both as trees and as plain files, so senders and receivers of any release fit together.
+//! A folder is stored as a record in the object store, inline in its job's result, or as plain files uploaded by curl
+//! or an older release. Each form can be read both as a tree and as plain files, so senders and receivers of all
+//! releases interoperate.
 
 use std::collections::HashSet;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
@@ -19,65 +20,65 @@ use mutirao_wire::batch::sort_by_place;
 use mutirao_wire::files::{INPUTS, Listing, folder_of, is_optional};
 use mutirao_wire::{JobId, JobStatus, Json};
 
-use super::Shared;
+use super::SharedFiles;
 
-/// The scope of what the master makes from the files of jobs. Nobody else can send or ask in it.
-pub(super) const OWN: &str = "master";
+/// The scope of the objects that the master derives from the files of jobs. Nobody else can write or query it.
+pub(super) const MASTER_SCOPE: &str = "master";
 
-/// A folder.
+/// Identifies a folder of a set.
 #[derive(Clone)]
-pub(super) struct Place {
+pub(super) struct FolderRef {
     pub(super) set: String,
     pub(super) folder: String,
-    /// The result of its job, if that has succeeded with this attempt.
+    /// The result of the folder's job, if the job has succeeded with this attempt.
     pub(super) result: Option<Json>,
 }
 
-impl Place {
-    pub(super) fn inputs(set: &str) -> Place {
-        Place { set: set.to_owned(), folder: INPUTS.to_owned(), result: None }
+impl FolderRef {
+    pub(super) fn inputs(set: &str) -> FolderRef {
+        FolderRef { set: set.to_owned(), folder: INPUTS.to_owned(), result: None }
     }
 
-    /// `None` if the job has no files.
-    pub(super) fn of(predecessor: &Predecessor) -> Option<Place> {
-        let set = predecessor.files.as_ref()?.to_string();
-        Some(Place { set, folder: folder_of(&predecessor.job), result: predecessor.job.result.clone() })
+    /// The output folder of a dependency. `None` if it has no files.
+    pub(super) fn of(dependency: &Predecessor) -> Option<FolderRef> {
+        let set = dependency.files.as_ref()?.to_string();
+        Some(FolderRef { set, folder: folder_of(&dependency.job), result: dependency.job.result.clone() })
     }
 
-    fn holding(&self) -> Holding {
+    fn kind(&self) -> Holding {
         if self.folder == INPUTS { Holding::Inputs } else { Holding::Outputs }
     }
 }
 
 /// How a folder is stored.
-pub(super) enum Held {
+pub(super) enum StoredFolder {
     Roots(Vec<Object>),
     Attached(Tree, Local),
-    /// It is empty if the folder does not exist.
+    /// Plain files. The listing is empty if the folder does not exist.
     Plain(Listing),
 }
 
-/// A folder as plain files.
+/// A view of a folder as plain files, regardless of how it is stored.
 pub(super) struct PlainFolder<'a> {
-    shared: &'a Shared,
-    place: Place,
+    shared: &'a SharedFiles,
+    location: FolderRef,
     pub(super) listing: Listing,
-    /// Unless they are stored as such: how they are put together, and their bytes if these are not in the store.
-    parcel: Option<(Arc<Parcel>, Option<Local>)>,
+    /// If the folder is not stored as plain files: how to assemble them, and their bytes if those are not in the store.
+    packed: Option<(Arc<Parcel>, Option<Local>)>,
 }
 
-/// Bytes that can be read from any position, on this thread.
-pub(super) trait Content: Read + Seek {}
+/// A seekable reader that need not be `Send`.
+pub(super) trait FolderReader: Read + Seek {}
 
-impl<T: Read + Seek> Content for T {}
+impl<T: Read + Seek> FolderReader for T {}
 
 impl PlainFolder<'_> {
     /// Fails with `NotFound` if there is no such file.
-    pub(super) fn open(&self, name: &str) -> io::Result<Box<dyn Content + '_>> {
-        let Some((parcel, local)) = &self.parcel else {
-            return Ok(Box::new(self.shared.sets.read(&self.place.set, &self.place.folder, name)?));
+    pub(super) fn open(&self, name: &str) -> io::Result<Box<dyn FolderReader + '_>> {
+        let Some((packed, local)) = &self.packed else {
+            return Ok(Box::new(self.shared.sets.read(&self.location.set, &self.location.folder, name)?));
         };
-        let file = parcel.files.get(name).ok_or(ErrorKind::NotFound)?;
+        let file = packed.files.get(name).ok_or(ErrorKind::NotFound)?;
         Ok(match local {
             Some(local) => Box::new(file.open(local)),
             None => Box::new(file.open(self.shared.store.reader())),
@@ -85,40 +86,42 @@ impl PlainFolder<'_> {
     }
 }
 
-/// What a job gets from its predecessors.
+/// Specifies which files a job gets from its dependencies.
 #[derive(Clone)]
-pub(super) struct Inheritance {
+pub(super) struct DependencySpec {
     pub(super) job: JobId,
-    /// The same for two jobs only if they have the same predecessors, and the same right to read them.
+    /// A cache key that two jobs share only if they have the same dependencies and the same right to read them.
     pub(super) tag: String,
     pub(super) take: Vec<String>,
     pub(super) params: Json,
 }
 
-/// The tree of an [`Inheritance`]. Its listings are only in memory, because they can be made again.
-pub(super) struct Inherited {
+/// The tree that a [`DependencySpec`] selects. Its listings are only in memory, because they can be rebuilt.
+pub(super) struct DependencyTree {
     pub(super) root: Object,
     pub(super) listings: Listings,
     pub(super) contents: HashSet<Object>,
     tree: Tree,
-    /// The paths that several predecessors have written.
+    /// The paths that several dependencies have written.
     clashes: Vec<Name>,
-    /// Keeps the contents in the store.
+    /// Pins the tree's contents in the store.
     _layout: Arc<(Layout, Pin)>,
 }
 
-impl Shared {
-    pub(super) fn held(&self, place: &Place) -> io::Result<Held> {
-        if let Some((tree, local)) = place.result.as_ref().and_then(Attached::of).map_or(Ok(None), Attached::outputs)? {
-            return Ok(Held::Attached(tree, local));
+impl SharedFiles {
+    pub(super) fn stored_folder(&self, location: &FolderRef) -> io::Result<StoredFolder> {
+        if let Some((tree, local)) =
+            location.result.as_ref().and_then(Attached::of).map_or(Ok(None), Attached::outputs)?
+        {
+            return Ok(StoredFolder::Attached(tree, local));
         }
-        match self.store.roots(&place.set, &place.folder)? {
-            Some(roots) => Ok(Held::Roots(roots)),
-            None => self.sets.list(&place.set, &place.folder).map(Held::Plain),
+        match self.store.roots(&location.set, &location.folder)? {
+            Some(roots) => Ok(StoredFolder::Roots(roots)),
+            None => self.sets.list(&location.set, &location.folder).map(StoredFolder::Plain),
         }
     }
 
-    /// The inputs of a set have only one form.
+    /// Fails if the set has plain inputs, because the inputs of a set may have only one form.
     pub(super) fn check_no_plain_inputs(&self, set: &str) -> io::Result<()> {
         if self.sets.has(set) && !self.sets.list(set, INPUTS)?.files.is_empty() {
             return Err(mutirao_files::link::HasPlainInputs::error());
@@ -126,82 +129,89 @@ impl Shared {
         Ok(())
     }
 
-    pub(super) fn plain(&self, place: Place) -> io::Result<PlainFolder<'_>> {
+    pub(super) fn plain_folder(&self, location: FolderRef) -> io::Result<PlainFolder<'_>> {
         let max_bytes = self.sets.max_bytes;
-        let pack = |tree: &Tree| self.pack(tree, place.holding());
-        let (parcel, version) = match self.held(&place)? {
-            Held::Plain(listing) => return Ok(PlainFolder { shared: self, place, listing, parcel: None }),
-            Held::Attached(tree, local) => ((Arc::new(pack(&tree)?), Some(local)), place.folder.clone()),
-            Held::Roots(roots) => {
-                let key = format!("{:?} {roots:?}", place.holding());
-                let parcel = self.parcels.get(&key, &|| Ok(()), || pack(&self.store.tree(&roots, MAX_ENTRIES)?))?;
-                ((parcel, None), Object::of(key.as_bytes()).to_string()[..32].to_owned())
+        let pack = |tree: &Tree| self.pack(tree, location.kind());
+        let (packed, version) = match self.stored_folder(&location)? {
+            StoredFolder::Plain(listing) => return Ok(PlainFolder { shared: self, location, listing, packed: None }),
+            StoredFolder::Attached(tree, local) => ((Arc::new(pack(&tree)?), Some(local)), location.folder.clone()),
+            StoredFolder::Roots(roots) => {
+                let key = format!("{:?} {roots:?}", location.kind());
+                let packed =
+                    self.packed_trees.get(&key, &|| Ok(()), || pack(&self.store.tree(&roots, MAX_ENTRIES)?))?;
+                ((packed, None), Object::of(key.as_bytes()).to_string()[..32].to_owned())
             }
         };
-        let version = Some(version).filter(|_| !parcel.0.files.is_empty());
-        let listing = Listing { version, max_bytes: Some(max_bytes), ..parcel.0.listing() };
-        Ok(PlainFolder { shared: self, place, listing, parcel: Some(parcel) })
+        let version = Some(version).filter(|_| !packed.0.files.is_empty());
+        let listing = Listing { version, max_bytes: Some(max_bytes), ..packed.0.listing() };
+        Ok(PlainFolder { shared: self, location, listing, packed: Some(packed) })
     }
 
-    fn pack(&self, tree: &Tree, holding: Holding) -> io::Result<Parcel> {
-        // An archive that is put together here may be larger than the files that the master takes.
-        let parcel = Parcel::of(tree, holding, Some(self.sets.max_bytes.saturating_add(8192)))?;
+    fn pack(&self, tree: &Tree, folder_kind: Holding) -> io::Result<Parcel> {
+        // An archive assembled here may slightly exceed the master's upload size limit.
+        let packed = Parcel::of(tree, folder_kind, Some(self.sets.max_bytes.saturating_add(8192)))?;
         let detail = "these files are too many for the routes of plain files";
-        if parcel.unfit.is_empty() { Ok(parcel) } else { Err(io::Error::new(ErrorKind::FileTooLarge, detail)) }
+        if packed.unfit.is_empty() { Ok(packed) } else { Err(io::Error::new(ErrorKind::FileTooLarge, detail)) }
     }
 
-    /// A part of a folder as plain files. Its objects are in the store.
-    pub(super) fn plain_part(&self, place: Place, part: &Tree) -> io::Result<PlainFolder<'_>> {
-        let parcel = Arc::new(self.pack(part, place.holding())?);
-        Ok(PlainFolder { shared: self, place, listing: parcel.listing(), parcel: Some((parcel, None)) })
+    /// Presents part of a folder as plain files. Its objects must be in the store.
+    pub(super) fn plain_part(&self, location: FolderRef, part: &Tree) -> io::Result<PlainFolder<'_>> {
+        let packed = Arc::new(self.pack(part, location.kind())?);
+        Ok(PlainFolder { shared: self, location, listing: packed.listing(), packed: Some((packed, None)) })
     }
 
-    /// What a job takes of each predecessor, in the order of [`headers`]. The pin keeps that in the store.
-    pub(super) fn taken(&self, Inheritance { job, tag, take, .. }: &Inheritance) -> io::Result<(Vec<Tree>, Pin)> {
-        let layout = self.layouts.get(tag, &|| Ok(()), || self.lay_out(job.clone(), &|| Ok(())))?;
+    /// The files that a job takes from each dependency, in the order of [`headers`]. The pin keeps them in the store.
+    pub(super) fn taken_by_dependency(
+        &self,
+        DependencySpec { job, tag, take, .. }: &DependencySpec,
+    ) -> io::Result<(Vec<Tree>, Pin)> {
+        let layout = self.layouts.get(tag, &|| Ok(()), || self.build_layout(job.clone(), &|| Ok(())))?;
         Ok((layout.0.select_by_job(take)?, layout.1.clone()))
     }
 
-    /// The roots of the inputs of a job with this set.
-    pub(super) fn inputs(&self, set: &str, pulse: Pulse<'_>) -> io::Result<Vec<Object>> {
+    /// Returns the roots of a set's input trees, importing plain files if necessary.
+    pub(super) fn inputs(&self, set: &str, keepalive: Pulse<'_>) -> io::Result<Vec<Object>> {
         if is_optional(set) {
             return Ok(Vec::new());
         }
-        let place = Place::inputs(set);
-        match self.held(&place)? {
-            Held::Roots(roots) => Ok(roots),
-            Held::Plain(listing) => check_inputs(&listing).and_then(|()| self.import(&place, &listing, pulse)),
-            Held::Attached(..) => unreachable!("inputs have no result"),
+        let location = FolderRef::inputs(set);
+        match self.stored_folder(&location)? {
+            StoredFolder::Roots(roots) => Ok(roots),
+            StoredFolder::Plain(listing) => {
+                check_inputs(&listing).and_then(|()| self.import(&location, &listing, keepalive))
+            }
+            StoredFolder::Attached(..) => unreachable!("inputs have no result"),
         }
     }
 
-    /// Puts plain files into the store, once for each version of their folder.
-    fn import(&self, place: &Place, listing: &Listing, pulse: Pulse<'_>) -> io::Result<Vec<Object>> {
+    /// Imports plain files into the object store, once per version of their folder.
+    fn import(&self, location: &FolderRef, listing: &Listing, keepalive: Pulse<'_>) -> io::Result<Vec<Object>> {
         let Some(version) = &listing.version else { return Ok(Vec::new()) };
-        let folder = format!("{} {version}", place.folder);
-        self.imports.alone(&format!("{} {folder}", place.set), pulse, || {
-            if let Some(roots) = self.store.roots(&place.set, &folder)? {
+        let folder = format!("{} {version}", location.folder);
+        self.imports.alone(&format!("{} {folder}", location.set), keepalive, || {
+            if let Some(roots) = self.store.roots(&location.set, &folder)? {
                 return Ok(roots);
             }
-            let mut intake = self.store.intake(Scope::of(OWN), &self.store.pin()?);
-            let mut unpacker = Unpacker::new(place.holding());
+            let mut writer = self.store.intake(Scope::of(MASTER_SCOPE), &self.store.pin()?);
+            let mut unpacker = Unpacker::new(location.kind());
             for (name, size) in Unpacker::in_order(listing) {
-                let mut bytes = io::BufReader::new(Pulsing(self.sets.read(&place.set, &place.folder, &name)?, pulse));
-                unpacker.add(&name, size, &mut bytes, &mut |size, bytes| intake.add(size, bytes))?;
+                let mut bytes =
+                    io::BufReader::new(Pulsing(self.sets.read(&location.set, &location.folder, &name)?, keepalive));
+                unpacker.add(&name, size, &mut bytes, &mut |size, bytes| writer.add(size, bytes))?;
             }
-            let roots = vec![intake.add_tree(&unpacker.tree)?];
-            intake.record(&[Folder { set: place.set.clone(), folder, roots: roots.clone() }]).map(|()| roots)
+            let roots = vec![writer.add_tree(&unpacker.tree)?];
+            writer.record(&[Folder { set: location.set.clone(), folder, roots: roots.clone() }]).map(|()| roots)
         })
     }
 
-    /// The outputs of an attempt. Those that are not in the store yet are put there.
-    fn outputs(&self, place: &Place, intake: &mut Intake<'_>, pulse: Pulse<'_>) -> io::Result<Tree> {
-        let roots = match self.held(place)? {
-            Held::Roots(roots) => roots,
-            Held::Plain(listing) => self.import(place, &listing, pulse)?,
-            Held::Attached(tree, local) => {
+    /// Returns an attempt's output tree, first importing any files that are not in the store yet.
+    fn outputs(&self, location: &FolderRef, writer: &mut Intake<'_>, keepalive: Pulse<'_>) -> io::Result<Tree> {
+        let roots = match self.stored_folder(location)? {
+            StoredFolder::Roots(roots) => roots,
+            StoredFolder::Plain(listing) => self.import(location, &listing, keepalive)?,
+            StoredFolder::Attached(tree, local) => {
                 for (_, file) in tree.files() {
-                    intake.receive(file.content, 0, &mut local.open(file.content, 0)?)?;
+                    writer.receive(file.content, 0, &mut local.open(file.content, 0)?)?;
                 }
                 return Ok(tree);
             }
@@ -209,17 +219,17 @@ impl Shared {
         self.store.tree(&roots, MAX_ENTRIES)
     }
 
-    pub(super) fn inherited(
+    pub(super) fn dependency_tree(
         &self,
-        Inheritance { job, tag, take, params }: &Inheritance,
-        pulse: Pulse<'_>,
-    ) -> io::Result<Arc<Inherited>> {
-        let inherited = self.inherited.get(&format!("{tag} {take:?}"), pulse, || {
-            let layout = self.layouts.get(tag, pulse, || self.lay_out(job.clone(), pulse))?;
+        DependencySpec { job, tag, take, params }: &DependencySpec,
+        keepalive: Pulse<'_>,
+    ) -> io::Result<Arc<DependencyTree>> {
+        let selected = self.dependency_trees.get(&format!("{tag} {take:?}"), keepalive, || {
+            let layout = self.layouts.get(tag, keepalive, || self.build_layout(job.clone(), keepalive))?;
             let (tree, clashes) = layout.0.select_with_clashes(take)?;
             let mut listings = Listings::new();
             let root = listing::write(&tree, &mut listings);
-            Ok(Inherited {
+            Ok(DependencyTree {
                 root,
                 listings,
                 contents: tree.files().map(|(_, file)| file.content).collect(),
@@ -228,71 +238,77 @@ impl Shared {
                 _layout: layout,
             })
         })?;
-        check_clashes(params, &inherited.tree, &inherited.clashes).map(|()| inherited)
+        check_clashes(params, &selected.tree, &selected.clashes).map(|()| selected)
     }
 
-    /// A root of the inputs in a set, in which the files that a job takes have replaced those with the same paths. Workers of
-    /// all releases let inputs come first, so this is done here.
-    pub(super) fn give_way(&self, set: &str, root: Object, taken: &Inherited, pulse: Pulse<'_>) -> io::Result<Object> {
+    /// Returns a version of an input root in which files taken from dependencies replace inputs with the same paths.
+    /// The master does this because workers of all releases give precedence to inputs.
+    pub(super) fn overlay_taken(
+        &self,
+        set: &str,
+        root: Object,
+        taken: &DependencyTree,
+        keepalive: Pulse<'_>,
+    ) -> io::Result<Object> {
         let folder = format!("taken {root} {}", taken.root);
         if let Some(&[replaced]) = self.store.roots(set, &folder)?.as_deref() {
             return Ok(replaced);
         }
-        let inputs = self.input_trees.get(&root.to_string(), pulse, || self.store.tree(&[root], MAX_ENTRIES))?;
+        let inputs = self.input_trees.get(&root.to_string(), keepalive, || self.store.tree(&[root], MAX_ENTRIES))?;
         let names = taken.tree.files().map(|(name, _)| name).chain(&taken.clashes);
-        let in_the_way = Vec::from_iter(names.filter(|name| inputs.get(name).is_some()));
-        if in_the_way.is_empty() {
+        let shadowed = Vec::from_iter(names.filter(|name| inputs.get(name).is_some()));
+        if shadowed.is_empty() {
             return Ok(root);
         }
         let mut tree = Tree::clone(&inputs);
-        for name in in_the_way {
+        for name in shadowed {
             tree.remove(name);
             if let Some(node) = taken.tree.get(name) {
                 tree.insert(name.clone(), node.clone())?;
             }
         }
-        let mut intake = self.store.intake(Scope::of(OWN), &self.store.pin()?);
-        let replaced = intake.add_tree(&tree)?;
-        intake.record(&[Folder { set: set.to_owned(), folder, roots: vec![replaced] }]).map(|()| replaced)
+        let mut writer = self.store.intake(Scope::of(MASTER_SCOPE), &self.store.pin()?);
+        let replaced = writer.add_tree(&tree)?;
+        writer.record(&[Folder { set: set.to_owned(), folder, roots: vec![replaced] }]).map(|()| replaced)
     }
 
-    fn lay_out(&self, job: JobId, pulse: Pulse<'_>) -> io::Result<(Layout, Pin)> {
-        let found = self.post.ask_transfers(move |transfers| {
+    fn build_layout(&self, job: JobId, keepalive: Pulse<'_>) -> io::Result<(Layout, Pin)> {
+        let found = self.mailbox.query_transfers(move |transfers| {
             let view = transfers.core.view();
             view.after_of(&job).map(|_| mutirao_http::predecessors_of(view, &job, transfers.scheduler.now))
         })?;
-        // A removed job has no predecessors, and the other jobs with its tag must not get that empty layout.
+        // A removed job has no dependencies, and the other jobs with its tag must not get that empty layout.
         let found = found.ok_or_else(|| refused("the job has been removed"))?;
-        let predecessors = found.map_err(|error| refused(error.detail))?;
+        let dependencies = found.map_err(|error| refused(error.detail))?;
         let pin = self.store.pin()?;
-        let mut intake = self.store.intake(Scope::of(OWN), &pin);
+        let mut writer = self.store.intake(Scope::of(MASTER_SCOPE), &pin);
         let mut layout = Layout::default();
-        for (header, place) in headers(&predecessors) {
-            pulse()?;
-            if let Some(place) = &place
-                && self.is_lost(place)?
+        for (header, location) in headers(&dependencies) {
+            keepalive()?;
+            if let Some(location) = &location
+                && self.is_lost(location)?
             {
                 let job = &header.job_id;
                 return Err(refused(format!(
                     "the master has lost outputs of its predecessor {job}; run that job again"
                 )));
             }
-            let outputs = place.map(|place| self.outputs(&place, &mut intake, pulse)).transpose()?;
+            let outputs = location.map(|location| self.outputs(&location, &mut writer, keepalive)).transpose()?;
             layout.add(&header, &outputs.unwrap_or_default())?;
         }
-        layout.finish(&self.store, &mut intake, pulse)?;
+        layout.finish(&self.store, &mut writer, keepalive)?;
         Ok((layout, pin))
     }
 
-    /// All objects that these roots stand for.
-    pub(super) fn closures(&self, roots: &[Object], pulse: Pulse<'_>) -> io::Result<Vec<Arc<HashSet<Object>>>> {
+    /// All objects reachable from each of these roots.
+    pub(super) fn closures(&self, roots: &[Object], keepalive: Pulse<'_>) -> io::Result<Vec<Arc<HashSet<Object>>>> {
         let of_root =
-            |root: &Object| self.closures.get(&root.to_string(), pulse, || Ok(self.store.survey(&[*root])?.seen));
+            |root: &Object| self.closures.get(&root.to_string(), keepalive, || Ok(self.store.survey(&[*root])?.seen));
         roots.iter().map(of_root).collect()
     }
 }
 
-/// Fails unless the plain files of a set can be the inputs of a job.
+/// Checks that a set's plain input files exist and are fully uploaded.
 pub(super) fn check_inputs(listing: &Listing) -> io::Result<()> {
     if let Some(name) = listing.partial.keys().next() {
         return Err(refused(format!("the upload of `{name}` was not complete when the job began")));
@@ -303,42 +319,42 @@ pub(super) fn check_inputs(listing: &Listing) -> io::Result<()> {
     Ok(())
 }
 
-/// The predecessors in the order in which a job gets them, each with the folder of its outputs.
-pub(super) fn headers(predecessors: &[Predecessor]) -> Vec<(Header, Option<Place>)> {
+/// The dependencies in the order in which a job gets them, each with the folder of its outputs.
+pub(super) fn headers(dependencies: &[Predecessor]) -> Vec<(Header, Option<FolderRef>)> {
     let text = |json: &Option<Json>| json.as_ref().map_or("null", Json::as_str).to_owned();
     let mut headers = Vec::new();
-    for of_name in predecessors.chunk_by(|one, other| one.name == other.name) {
-        let width = of_name.len().to_string().len();
-        for (predecessor, number) in in_input_order(of_name).into_iter().zip(1..) {
+    for same_name in dependencies.chunk_by(|one, other| one.name == other.name) {
+        let width = same_name.len().to_string().len();
+        for (dependency, number) in in_input_order(same_name).into_iter().zip(1..) {
             let header = Header {
-                name: predecessor.name.to_string(),
+                name: dependency.name.to_string(),
                 number: format!("{number:0width$}"),
-                job_id: predecessor.job.job_id.to_string(),
-                row: text(&predecessor.row),
-                params: text(&predecessor.params),
-                result: text(&predecessor.job.result),
+                job_id: dependency.job.job_id.to_string(),
+                row: text(&dependency.row),
+                params: text(&dependency.params),
+                result: text(&dependency.job.result),
                 files: Vec::new(),
-                ending: predecessor.may_fail.then(|| Ending {
-                    status: predecessor.job.status.as_str().to_owned(),
-                    reason: predecessor.job.reason.clone(),
+                ending: dependency.may_fail.then(|| Ending {
+                    status: dependency.job.status.as_str().to_owned(),
+                    reason: dependency.job.reason.clone(),
                 }),
             };
-            // What a failed job has written may be half of a file.
-            headers.push((header, Place::of(predecessor).filter(|_| predecessor.job.status == JobStatus::Ok)));
+            // A failed job's outputs are omitted, because they may be incomplete.
+            headers.push((header, FolderRef::of(dependency).filter(|_| dependency.job.status == JobStatus::Ok)));
         }
     }
     headers
 }
 
-/// Sorts the jobs of a batch by the `N` of their `ROW`, because a full queue may have accepted them in another order.
-/// If these numbers do not tell them apart, they stay in the order of their acceptance.
+/// Sorts a batch's jobs by input position (`N` in `ROW`), because a full queue may have accepted them out of order. If
+/// the positions are ambiguous, the order of acceptance is kept.
 fn in_input_order(jobs: &[Predecessor]) -> Vec<&Predecessor> {
     let mut jobs = Vec::from_iter(jobs);
     sort_by_place(&mut jobs, |job| job.row.as_ref()?.member("N")?.as_str().parse().ok());
     jobs
 }
 
-/// Lets `take` read a plain file from byte `from` on.
+/// Opens a plain file at offset `from`, and passes the reader to the callback.
 pub(super) fn read_from(
     folder: &PlainFolder<'_>,
     name: &str,
@@ -358,7 +374,7 @@ mod tests {
 
     #[test]
     fn the_jobs_of_a_batch_are_numbered_in_the_order_of_their_inputs() {
-        let predecessor = |number: u64| {
+        let dependency = |number: u64| {
             let line = format!(r#"{{"TASK":"RESULT","RESPONSE":"OK","JOB_ID":"a-1-{number}","STATUS":"OK"}}"#);
             let Body::JobAnswer(answer) = decode(line.as_bytes()).unwrap().body else { panic!("it is about a job") };
             let row = Json::new(format!(r#"{{"N":{number}}}"#));
@@ -371,7 +387,7 @@ mod tests {
                 may_fail: false,
             }
         };
-        let headers = headers(&[10, 1, 2, 3, 4, 5, 6, 7, 8, 9].map(predecessor));
+        let headers = headers(&[10, 1, 2, 3, 4, 5, 6, 7, 8, 9].map(dependency));
         let ends = [&headers[0].0, &headers[9].0].map(|it| (it.number.as_str(), it.job_id.as_str()));
         assert_eq!(ends, [("01", "a-1-1"), ("10", "a-1-10")]);
     }

@@ -1,7 +1,8 @@
-//! A master lets the user of a job read its inputs and, while it runs, its directory.
+//! Lets a job's owner read its inputs and, while it runs, its working directory through the master.
 //!
-//! Workers need no open port: each parks one link at its master, and answers `LOOK` on it. A job on a slot of another
-//! master of the cluster is reached through that master. Nothing is stored on the way.
+//! Workers need no open port: each keeps one idle ("parked") link to its master, on which it answers `LOOK` requests. A
+//! job on a slot borrowed from another master of the cluster is reached through that master. Nothing is stored in
+//! transit.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -18,24 +19,24 @@ use mutirao_wire::files::{attempt_of, folder_of, is_optional};
 use mutirao_wire::{Address, Attempt, JobId, JobRef, JobView, Json, Permission, ServerId};
 
 use super::disk::OBJECTS;
-use super::folders::Inheritance;
-use super::grants::{Grant, as_error, forbidden};
-use super::passes::Pass;
+use super::folders::DependencySpec;
+use super::grants::{TransferGrant, forbidden, to_io_error};
+use super::transfer_token::TransferToken;
 use crate::event_loop::subjects::Transfers;
 
-/// The next hop of a `LOOK`.
-pub(super) struct Route {
+/// The next hop for a `LOOK` request, which reads a running job's directory.
+pub(super) struct PeekRoute {
     pool: Arc<Pool>,
-    /// `None`: the worker parks its link in the pool.
+    /// The lender to connect to. `None` if the worker parks its link in the pool.
     lender: Option<(Address, Option<Certificates>)>,
     request: Request,
 }
 
-impl Route {
-    pub(super) fn ask(self, pulse: Pulse<'_>) -> io::Result<Answer> {
+impl PeekRoute {
+    pub(super) fn send(self, keepalive: Pulse<'_>) -> io::Result<Answer> {
         let fields = &String::from_iter(self.request.ticket.iter().map(|ticket| format!("File-Ticket: {ticket}\r\n")));
-        let dial = self.lender.as_ref().map(|(to, tls)| move |_| Link::open(to, tls.as_ref(), STALLED, fields));
-        let peer = Peer::new(&self.pool, dial.as_ref().map(|dial| dial as _), self.request, pulse);
+        let connect = self.lender.as_ref().map(|(to, tls)| move |_| Link::open(to, tls.as_ref(), STALLED, fields));
+        let peer = Peer::new(&self.pool, connect.as_ref().map(|connect| connect as _), self.request, keepalive);
         Peer { patience: Duration::ZERO, ..peer }.look().map_err(|error| {
             if is_cut(&error) || error.kind() == ErrorKind::InvalidInput {
                 return io::Error::other("the worker of the job does not answer; it may run an older version");
@@ -54,11 +55,11 @@ impl Transfers<'_> {
         })
     }
 
-    /// The set and the state of the job in a request, if the caller is its user or an admin. `None` if it has
-    /// no private directory.
-    fn own_job(&self, rights: &Rights, request: &Request) -> io::Result<Option<(String, JobView)>> {
+    /// Checks that the caller owns the requested job or is an admin, and returns the job's file set and state. Returns
+    /// `None` if it has no private directory.
+    fn authorise_job(&self, rights: &Rights, request: &Request) -> io::Result<Option<(String, JobView)>> {
         if rights.user().is_none() {
-            rights.require(Permission::Read).map_err(as_error)?;
+            rights.require(Permission::Read).map_err(to_io_error)?;
         }
         let view = self.core.view();
         let denied = || forbidden("only the user of a job or an admin may look into it");
@@ -68,29 +69,30 @@ impl Transfers<'_> {
             return Err(denied());
         }
         let (service, method) = view.method_of(&named).ok_or_else(denied)?;
-        rights.require_method(service.as_str(), method.as_str()).map_err(as_error)?;
+        rights.require_method(service.as_str(), method.as_str()).map_err(to_io_error)?;
         let found = if self.has_directory(&id) { view.files_of(&id, self.scheduler.now) } else { None };
         Ok(found.map(|(set, job)| (set.to_string(), job)))
     }
 
-    pub(super) fn grant_inspecting(&mut self, rights: &Rights, request: &Request) -> io::Result<Grant> {
-        let Some((set, JobView { job_id: job, attempt, .. })) = self.own_job(rights, request)? else {
+    pub(super) fn grant_inspection(&mut self, rights: &Rights, request: &Request) -> io::Result<TransferGrant> {
+        let Some((set, JobView { job_id: job, attempt, .. })) = self.authorise_job(rights, request)? else {
             // A set with this name has no inputs.
-            return Ok(Grant::Inspect { set: "_".to_owned(), inheritance: None, is_exact: true });
+            return Ok(TransferGrant::Inspect { set: "_".to_owned(), dependency_spec: None, is_exact: true });
         };
         let Some(take) = self.core.view().after_of(&job).map(|after| after.take.clone()) else {
-            return Ok(Grant::Inspect { set, inheritance: None, is_exact: true });
+            return Ok(TransferGrant::Inspect { set, dependency_spec: None, is_exact: true });
         };
-        self.tell_core(CoreInput::Files(Box::new(Attempt { job_id: job.clone(), attempt }), FileNews::Inspected));
+        self.notify_core(CoreInput::Files(Box::new(Attempt { job_id: job.clone(), attempt }), FileNews::Inspected));
         let Some((version, is_exact)) = self.core.view().inspected() else {
-            return Ok(Grant::Inspect { set, inheritance: None, is_exact: false });
+            return Ok(TransferGrant::Inspect { set, dependency_spec: None, is_exact: false });
         };
-        // Without parameters, a clash of names that has failed the job does not fail this request too.
-        let inheritance = Inheritance { tag: format!("inspected {job} {version}"), job, take, params: Json::null() };
-        Ok(Grant::Inspect { set, inheritance: Some(inheritance), is_exact })
+        // Omit the parameters, so that a file name clash which failed the job does not fail this request too.
+        let dependency_spec =
+            DependencySpec { tag: format!("inspected {job} {version}"), job, take, params: Json::null() };
+        Ok(TransferGrant::Inspect { set, dependency_spec: Some(dependency_spec), is_exact })
     }
 
-    /// The links of the own worker that runs the attempt with this folder.
+    /// The link pool of the local worker that runs the attempt with this folder.
     fn pool_of(&mut self, folder: &str, borrower: Option<&str>) -> Option<Arc<Pool>> {
         let view = self.core.view();
         let attempt = attempt_of(folder)?;
@@ -104,19 +106,19 @@ impl Transfers<'_> {
                     .worker?
             }
         };
-        Some(Arc::clone(self.files.to_workers.entry(worker).or_default()))
+        Some(Arc::clone(self.files.worker_links.entry(worker).or_default()))
     }
 
-    pub(super) fn grant_parking(&mut self, pass: Pass) -> io::Result<Grant> {
-        let pool = match pass {
-            Pass::Own(folder, None) => self.pool_of(&folder, None),
-            Pass::Guest(folder, borrower, _) => self.pool_of(&folder, Some(&borrower)),
+    pub(super) fn grant_parking(&mut self, token: TransferToken) -> io::Result<TransferGrant> {
+        let pool = match token {
+            TransferToken::Own(folder, None) => self.pool_of(&folder, None),
+            TransferToken::Guest(folder, borrower, _) => self.pool_of(&folder, Some(&borrower)),
             _ => None,
         };
-        pool.map(Grant::Park).ok_or_else(|| forbidden("the job of this pass does not run here"))
+        pool.map(TransferGrant::Park).ok_or_else(|| forbidden("the job of this pass does not run here"))
     }
 
-    pub(super) fn grant_looking(&mut self, rights: &Rights, request: &Request) -> io::Result<Grant> {
+    pub(super) fn grant_peek(&mut self, rights: &Rights, request: &Request) -> io::Result<TransferGrant> {
         if request.look.borrower.is_some() {
             let both = request.ticket.as_ref().zip(self.access.authority.secret.as_ref());
             let is_master =
@@ -126,30 +128,39 @@ impl Transfers<'_> {
             }
             return Ok(self.route_to_worker(request.look.clone()));
         }
-        let without = || forbidden("the job has no private directory; only jobs with files get one");
-        let (_, job) = self.own_job(rights, request)?.ok_or_else(without)?;
-        let mut look = Look { folder: folder_of(&job), ..request.look.clone() };
+        let no_directory = || forbidden("the job has no private directory; only jobs with files get one");
+        let (_, job) = self.authorise_job(rights, request)?.ok_or_else(no_directory)?;
+        let mut peek = Look { folder: folder_of(&job), ..request.look.clone() };
         let attempt = Attempt { job_id: job.job_id, attempt: job.attempt };
         let view = self.core.view();
         if !view.runs(&attempt) {
-            return Ok(Grant::Nothing { wait: true });
+            return Ok(TransferGrant::Nothing { wait: true });
         }
         let Some(lender) = view.slots().and_then(|slots| slots.lender_of(&attempt)) else {
-            return Ok(self.route_to_worker(look));
+            return Ok(self.route_to_worker(peek));
         };
-        let fellow = view.masters(self.scheduler.now).into_iter().find(|it| it.server_id.as_ref() == Some(lender));
-        let away = || io::Error::other("the job runs at a neighbour; its files arrive when it ends or is cancelled");
-        let address = fellow.ok_or_else(away)?.address;
-        look.borrower = Some(view.identity().server_id.to_string());
-        let request = Request { look, ticket: self.ticket(OBJECTS, "*", Duration::ZERO), ..Request::default() };
+        let member = view.masters(self.scheduler.now).into_iter().find(|it| it.server_id.as_ref() == Some(lender));
+        let at_neighbour =
+            || io::Error::other("the job runs at a neighbour; its files arrive when it ends or is cancelled");
+        let address = member.ok_or_else(at_neighbour)?.address;
+        peek.borrower = Some(view.identity().server_id.to_string());
+        let request = Request { look: peek, ticket: self.ticket(OBJECTS, "*", Duration::ZERO), ..Request::default() };
         let tls = self.tls_to(&address);
-        Ok(Grant::Look(Box::new(Route { pool: self.files.pool_to(&address), lender: Some((address, tls)), request })))
+        Ok(TransferGrant::Peek(Box::new(PeekRoute {
+            pool: self.files.pool_to(&address),
+            lender: Some((address, tls)),
+            request,
+        })))
     }
 
-    fn route_to_worker(&mut self, look: Look) -> Grant {
-        let Some(pool) = self.pool_of(&look.folder, look.borrower.as_deref()) else {
-            return Grant::Nothing { wait: true };
+    fn route_to_worker(&mut self, peek: Look) -> TransferGrant {
+        let Some(pool) = self.pool_of(&peek.folder, peek.borrower.as_deref()) else {
+            return TransferGrant::Nothing { wait: true };
         };
-        Grant::Look(Box::new(Route { pool, lender: None, request: Request { look, ..Request::default() } }))
+        TransferGrant::Peek(Box::new(PeekRoute {
+            pool,
+            lender: None,
+            request: Request { look: peek, ..Request::default() },
+        }))
     }
 }

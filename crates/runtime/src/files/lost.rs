@@ -1,6 +1,7 @@
-//! Finds the OK jobs whose outputs are no longer in the store, and tells the core. Everything blocks.
+//! Finds successful jobs whose outputs are no longer in the store, and reports them to the core. All functions here
+//! block.
 //!
-//! All jobs are looked at once after the start, and then only when the store has lost something.
+//! All jobs are checked once after the start, and then only when the store has lost something.
 
 use std::io::{self, ErrorKind};
 use std::sync::PoisonError;
@@ -11,70 +12,77 @@ use mutirao_files::attached::has_written;
 use mutirao_wire::files::{RESULT_IN_FILE, folder_of};
 use mutirao_wire::{Attempt, Json};
 
-use super::Shared;
-use super::folders::{Held, Place};
+use super::SharedFiles;
+use super::folders::{FolderRef, StoredFolder};
 
-/// How many jobs the event loop hands over at a time.
-const AT_ONCE: usize = 2000;
+/// The number of jobs fetched from the event loop at a time.
+const PAGE_SIZE: usize = 2000;
 
-/// A store is not listed again for this long for each thousand of its files, which is about 20 times what that takes.
-const REST: Duration = Duration::from_millis(200);
+/// The minimum time between two listings of the store, per thousand files. It is about 20 times the cost of a listing.
+const COOLDOWN_PER_1000_FILES: Duration = Duration::from_millis(200);
 
-/// The last search.
-pub(super) struct Search {
+/// The result of the last search for lost outputs.
+pub(super) struct LostOutputSearch {
     losses: u64,
-    rests_until: Instant,
+    next_at: Instant,
 }
 
-impl Shared {
-    /// Returns when the core knows of all losses.
+impl SharedFiles {
+    /// Searches for lost outputs, unless that was done very recently. Blocks until the core has been told of each loss.
     pub(super) fn find_lost(&self) -> io::Result<()> {
         let mut last = self.last_search.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.as_ref().is_some_and(|last| Instant::now() < last.rests_until) {
+        if last.as_ref().is_some_and(|last| Instant::now() < last.next_at) {
             return Ok(());
         }
         let (files, losses) = self.store.take_stock()?;
         if last.as_ref().is_none_or(|last| last.losses != losses) {
-            // What was laid out for successors may be gone too.
+            // The cached layouts for dependents may refer to lost objects too.
             self.forget_older_than(Duration::ZERO);
             self.check_all_jobs()?;
         }
-        *last = Some(Search { losses, rests_until: Instant::now() + REST * (files / 1000) as u32 });
+        *last = Some(LostOutputSearch {
+            losses,
+            next_at: Instant::now() + COOLDOWN_PER_1000_FILES * (files / 1000) as u32,
+        });
         Ok(())
     }
 
     fn check_all_jobs(&self) -> io::Result<()> {
         let mut after = None;
         loop {
-            let jobs = self.post.ask_transfers(move |transfers| {
-                Vec::from_iter(transfers.core.view().jobs_with_outputs(after, transfers.scheduler.now).take(AT_ONCE))
+            let jobs = self.mailbox.query_transfers(move |transfers| {
+                Vec::from_iter(transfers.core.view().jobs_with_outputs(after, transfers.scheduler.now).take(PAGE_SIZE))
             })?;
             if jobs.is_empty() {
                 return Ok(());
             }
             for (number, set, job) in jobs {
                 after = Some(number);
-                if self.is_lost(&Place { set: set.to_string(), folder: folder_of(&job), result: job.result })? {
+                if self.is_lost(&FolderRef { set: set.to_string(), folder: folder_of(&job), result: job.result })? {
                     let attempt = Box::new(Attempt { job_id: job.job_id, attempt: job.attempt });
-                    self.post
-                        .ask_transfers(|transfers| transfers.tell_core(CoreInput::Files(attempt, FileNews::Lost)))?;
+                    self.mailbox.query_transfers(|transfers| {
+                        transfers.notify_core(CoreInput::Files(attempt, FileNews::Lost))
+                    })?;
                 }
             }
         }
     }
 
-    /// Whether any output of an OK job is missing. If the record of its folder is gone, only its result can tell.
-    pub(super) fn is_lost(&self, place: &Place) -> io::Result<bool> {
+    /// Whether any output of a successful job is missing. If the folder's record is gone, the job's result shows
+    /// whether there were outputs.
+    pub(super) fn is_lost(&self, location: &FolderRef) -> io::Result<bool> {
         let promises_files = |result: &Json| {
             has_written(result)
                 || result.as_str() == RESULT_IN_FILE
                 || result.value()["STDOUT_LEFT_OUT"].as_u64() > Some(0)
         };
-        let Some(roots) = self.store.roots(&place.set, &place.folder)? else {
-            let is_expected = place.result.as_ref().is_some_and(promises_files);
-            return Ok(is_expected && matches!(self.held(place), Ok(Held::Plain(listing)) if listing.files.is_empty()));
+        let Some(roots) = self.store.roots(&location.set, &location.folder)? else {
+            let is_expected = location.result.as_ref().is_some_and(promises_files);
+            return Ok(is_expected
+                && matches!(self.stored_folder(location), Ok(StoredFolder::Plain(listing)) if listing.files.is_empty()));
         };
-        match self.store.survey(&roots).and_then(|survey| self.store.check_presence(&Vec::from_iter(survey.seen))) {
+        match self.store.survey(&roots).and_then(|reachable| self.store.check_presence(&Vec::from_iter(reachable.seen)))
+        {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => Ok(true),
             checked => checked.map(|()| false),
         }

@@ -1,26 +1,26 @@
-//! Moves the files of jobs, with the crate `files`. Threads do that, on connections of their own, so the event loop sees
-//! none of the bytes, and no heartbeat, order or result waits behind them. What must run on the event loop is a method of
-//! [`Transfers`], and `event_loop/transfers.rs` has the ways between it and the threads.
+//! Transfers the files of jobs, using the crate `files`. Threads do that on their own connections, so the event loop
+//! sees none of the bytes, and no heartbeat, assignment or result waits behind them. Code that must run on the event
+//! loop is in methods of [`Transfers`], and `event_loop/transfers.rs` connects it with the threads.
 //!
 //! ```text
-//!   mod       the state, and what orders say about files
-//!   passes    signed rights for workers and partners;  grants: what a request may do
-//!   links     a master serves the requests of a link;  relay: a lender passes them on
-//!   admission  which large transfers run now;  pacing: makes the others wait
-//!   forwarding  workers pass large inputs on to each other
-//!   server    a master serves one request for plain files
-//!   folders   what a master has in its sets, in both forms;  disk: where objects are stored
-//!   copies    copies files to the master that has the copy of a job
-//!   checkpoints   a master takes them, and lets an attempt wait for that of the one before
-//!   cancelled  a master takes the files of a cancelled job;  inspection: shows a job's directory and inputs
-//!   amend     makes the set for a job that is retried with newer inputs
-//!   variables  stores inherited environment variables, and gives them to running attempts
-//!   sweep     deletes files;  claims: keeps a set from that while it is uploaded for a new job
-//!   caches    makes room on a full disk
-//!   locality  tells the core which large files jobs need and workers have
-//!   lost      finds the jobs whose outputs are no longer stored
-//!   worker    fetches the inputs before a run, and delivers the outputs after it
-//!   apps      keeps the inputs of apps on every master, and gives each instance a copy
+//!   mod             shared state, and the file instructions in job assignments
+//!   transfer_token  signed access rights for workers and other masters;  grants: authorises requests
+//!   links           serves requests on a master;  relay: forwards them through a lender
+//!   admission       chooses which large transfers run;  pacing: throttles the others
+//!   forwarding      lets workers forward large inputs to each other
+//!   server          serves HTTP requests for plain files on a master
+//!   folders         reads a master's file sets, as objects or plain files;  disk: object storage
+//!   replication     copies files to the master that holds a job's replica
+//!   checkpoints     receives checkpoints, and makes an attempt wait for the previous attempt's
+//!   cancelled       receives a cancelled job's files;  inspection: shows a job's directory and inputs
+//!   amend           builds the file set for a job that is retried with newer inputs
+//!   variables       stores inherited environment variables, and serves them to running attempts
+//!   sweep           deletes unused files;  claims: protects a set while it is uploaded for a new job
+//!   caches          frees space on a full disk
+//!   locality        tells the core which large files jobs need and workers have
+//!   lost            finds the jobs whose outputs are no longer stored
+//!   worker          fetches the inputs before a run, and delivers the outputs after it
+//!   apps            keeps the inputs of apps on every master, and gives each instance a copy
 //! ```
 
 mod admission;
@@ -31,7 +31,6 @@ mod caches;
 mod cancelled;
 mod checkpoints;
 mod claims;
-mod copies;
 mod disk;
 mod fetched;
 mod folders;
@@ -42,10 +41,11 @@ mod links;
 mod locality;
 mod lost;
 mod pacing;
-pub(crate) mod passes;
 mod relay;
+mod replication;
 pub(crate) mod server;
 mod sweep;
+pub(crate) mod transfer_token;
 mod variables;
 mod worker;
 
@@ -80,87 +80,89 @@ use mutirao_wire::files::{FileOrder, INPUTS, attempt_of, folder_of};
 use mutirao_wire::slots::{Side, SlotMessage};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Attempt, Body, Durability, JobOrder, JobStatus, Role, ServerId, ServiceName};
-use passes::Pass;
+use transfer_token::TransferToken;
 
-use super::{Protocols, Storage};
-use crate::event_loop::mailbox::Post;
+use super::{ProtocolConfig, StorageConfig};
+use crate::event_loop::mailbox::MailboxSender;
 use crate::event_loop::subjects::Transfers;
 
 pub(crate) const DEFAULT_MAX_BYTES: u64 = 1 << 30;
 pub(crate) const DEFAULT_CACHE_BYTES: u64 = 10 << 30;
 
-/// How often abandoned sets are searched for. Also how much longer than needed a ticket lasts, because clocks differ.
+/// The interval between searches for abandoned sets, and the margin for clock skew in a ticket's lifetime.
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Released sets are collected for this long, because each sweep looks at all jobs with files.
-const SWEEP_PAUSE: Duration = Duration::from_secs(1);
+/// Released sets are collected for this long, because each sweep scans all jobs with files.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 const MAX_PUSHES: usize = 8;
 
-/// What the threads for files share.
-struct Shared {
+/// The state that the file transfer threads share.
+struct SharedFiles {
     store: Store,
-    /// The plain files of sets, and their holds.
+    /// Stores the plain files of sets, and the holds that protect sets from deletion.
     sets: Arc<FileStore>,
-    post: Post,
+    mailbox: MailboxSender,
     /// How many links are being served.
     links: AtomicUsize,
     pacer: pacing::Pacer,
-    tracker: std::sync::Mutex<forwarding::tracker::Tracker>,
-    /// On a master, by root: all objects that it stands for.
+    tracker: std::sync::Mutex<forwarding::tracker::ForwardTracker>,
+    /// On a master: all objects reachable from each root.
     closures: Recent<HashSet<Object>>,
-    /// The same, summarised for the scheduler.
+    /// A summary of each root's objects, for the scheduler.
     contents: Recent<Vec<mutirao_core::Content>>,
-    parcels: Recent<Parcel>,
+    packed_trees: Recent<Parcel>,
     layouts: Recent<(Layout, Pin)>,
-    inherited: Recent<folders::Inherited>,
-    /// The inputs of jobs with `TAKE`, by root.
+    dependency_trees: Recent<folders::DependencyTree>,
+    /// The input trees of jobs that use `TAKE`, keyed by root.
     input_trees: Recent<mutirao_files::Tree>,
-    last_search: std::sync::Mutex<Option<lost::Search>>,
-    /// Lets one thread at a time put the same plain files into the store.
+    last_search: std::sync::Mutex<Option<lost::LostOutputSearch>>,
+    /// Prevents several threads from importing the same plain files into the store at once.
     imports: Recent<()>,
-    /// Many jobs share their variables, and a master takes only one upload of a file at a time.
+    /// Serialises the replication of environment variables. Many jobs share them, and a master accepts only one upload
+    /// of a file at a time.
     pushing_variables: std::sync::Mutex<()>,
-    /// On a worker.
-    trees: Recent<worker::Inputs>,
+    /// On a worker: the recently used input trees.
+    trees: Recent<worker::RunInputs>,
     spares: Spares,
     forwarder: Option<worker::Forwarder>,
-    /// The bytes per second of its last large delivery, or 0.
+    /// The rate of the worker's last large upload of outputs, in bytes per second, or 0.
     delivery_rate: AtomicU64,
     /// How many more stopped guests may keep their directories for an upload.
-    room_for_stopped: AtomicUsize,
+    stopped_guest_quota: AtomicUsize,
     /// How many threads are copying delivered outputs into the store.
     caching: AtomicUsize,
     datasets: Datasets,
     setups: Arc<Setups>,
-    /// A sealed worker keeps no spares, because they are plain text.
-    is_sealed: bool,
+    /// Whether state is encrypted at rest. If so, a worker keeps no spare directories, because they are unencrypted.
+    is_encrypted: bool,
 }
 
-impl Shared {
-    fn tell(&self, attempt: &Attempt, news: FileNews) {
+impl SharedFiles {
+    fn notify(&self, attempt: &Attempt, event: FileNews) {
         let attempt = attempt.clone();
-        self.post.tell_transfers(move |transfers| {
-            transfers.files.savers.sends(&attempt, transfers.scheduler.now);
-            transfers.files.stopped.sends(&attempt, transfers.scheduler.now);
-            transfers.tell_core(CoreInput::Files(Box::new(attempt), news));
+        self.mailbox.notify_transfers(move |transfers| {
+            transfers.files.savers.on_progress(&attempt, transfers.scheduler.now);
+            transfers.files.stopped.on_progress(&attempt, transfers.scheduler.now);
+            transfers.notify_core(CoreInput::Files(Box::new(attempt), event));
         });
     }
 
     fn forget_older_than(&self, age: Duration) {
         self.closures.forget_older_than(age);
-        self.parcels.forget_older_than(age);
+        self.packed_trees.forget_older_than(age);
         self.input_trees.forget_older_than(age);
         self.imports.forget_older_than(age);
         self.trees.forget_older_than(age);
-        // These take longer to make again.
-        self.inherited.forget_older_than(30 * age);
+        // These two caches are kept longer, because their entries are expensive to rebuild.
+        self.dependency_trees.forget_older_than(30 * age);
         self.layouts.forget_older_than(30 * age);
     }
 
-    /// The most bytes of spare directories. Objects come first, because a transfer costs more than a copy.
-    fn room_for_spares(&self) -> io::Result<u64> {
-        if self.is_sealed {
+    /// The size limit for spare run directories. Cached objects take priority, because a download costs more than a
+    /// local copy.
+    fn max_spare_bytes(&self) -> io::Result<u64> {
+        if self.is_encrypted {
             return Ok(0);
         }
         Ok(self.store.left_of_limit()?.unwrap_or(0).min(self.store.room()))
@@ -172,106 +174,116 @@ impl Shared {
             (self.store.reclaim)(1);
         }
         self.setups.leave_headroom();
-        self.room_for_spares().map(|bytes| self.spares.trim(bytes))
+        self.max_spare_bytes().map(|bytes| self.spares.trim(bytes))
     }
 }
 
 /// The state of all transfers of a node.
-pub(super) struct Files {
-    shared: Arc<Shared>,
+pub(super) struct TransferState {
+    shared: Arc<SharedFiles>,
     dir: Option<Dir>,
     /// Holds the files of runs, and the store of a node without a state directory. Deleted when the node ends.
     scratch: PathBuf,
-    /// Tells this process from earlier ones.
-    process: String,
-    serving: usize,
-    pushing: usize,
+    /// A random id that distinguishes this process from earlier ones.
+    process_nonce: String,
+    active_requests: usize,
+    active_pushes: usize,
     pub(super) pushes: VecDeque<FilePush>,
-    /// The links to the masters that this node calls for files.
+    /// The link pools for the masters to which this node connects for files.
     pools: SortedMap<Address, Arc<Pool>>,
-    relays: relay::Relays,
+    relays: relay::RelayLinks,
     /// The sets that the next sweep deletes, unless they are in use then.
     pub(super) released: Vec<ServiceName>,
-    claims: claims::Claims,
+    claims: claims::SetClaims,
     sweep_at: Time,
     search_at: Time,
     trim_at: Time,
     is_trimming: bool,
-    runs: SortedMap<RunId, worker::FileRun>,
+    runs: SortedMap<RunId, worker::FileRunEntry>,
     prefetching: usize,
-    savers: checkpoints::Savers,
-    stopped: cancelled::Stopped,
-    /// On a master: the links that its workers have parked for `LOOK`.
-    to_workers: SortedMap<ServerId, Arc<Pool>>,
-    /// On a worker: the masters at which a thread parks such a link.
-    showing_to: Vec<Address>,
-    /// How long transfers wait for a silent master.
-    pub(super) patience: Patience,
+    savers: checkpoints::CheckpointSavers,
+    stopped: cancelled::StoppedAttempts,
+    /// On a master: the idle links that its workers keep open for `LOOK` requests.
+    worker_links: SortedMap<ServerId, Arc<Pool>>,
+    /// On a worker: the masters at which a thread keeps a link parked for `LOOK`.
+    parked_at: Vec<Address>,
+    /// How long transfers wait for an unresponsive master.
+    pub(super) grace_policy: Patience,
     /// On a worker: how many runs may still save a checkpoint.
     saving: usize,
     max_stop_within: Duration,
-    /// When the runs that wait for inputs are looked at.
-    look_at: Time,
+    /// When to check the runs that wait for inputs.
+    check_inputs_at: Time,
     pub(super) apps: apps::AppFiles,
 }
 
-impl Files {
-    pub(super) fn new(storage: &Storage, config: &Config, protocols: &Protocols, post: &Post) -> Files {
+impl TransferState {
+    pub(super) fn new(
+        storage: &StorageConfig,
+        config: &Config,
+        protocols: &ProtocolConfig,
+        mailbox: &MailboxSender,
+    ) -> TransferState {
         let temporary = || std::env::temp_dir().join(format!("mutirao-{}", nonce()));
         let scratch = storage.dir.as_ref().map_or_else(temporary, |dir| dir.join(WORK));
-        // Commands run in other directories.
+        // The path must be absolute, because commands run in other directories.
         let scratch = std::path::absolute(&scratch).unwrap_or(scratch);
-        // A node that was killed has left it behind.
+        // A node that was killed may have left the directory behind.
         let _ = remove_all(&scratch);
-        let (dir, seal) = match &storage.dir {
+        let (dir, cipher) = match &storage.dir {
             Some(dir) => (dir.join(FILES), dir.seal.clone()),
-            None if storage.is_sealed => (scratch.join(FILES), Seal::temporary()),
+            None if storage.is_encrypted => (scratch.join(FILES), Seal::temporary()),
             None => (scratch.join(FILES), Seal::default()),
         };
         let is_master = config.role == Role::Master;
         let has_files = dir.exists();
-        // With jobs in memory, stored files may belong to a job log that this start has left alone.
+        // If jobs are kept in memory, stored files may belong to an existing job log that was not loaded.
         let has_other_jobs = config.queue.durability == Durability::Memory
             && storage.dir.as_ref().is_some_and(|dir| dir.join("jobs").exists());
         let syncs = is_master && config.queue.durability == Durability::Fsync;
-        let sets = Arc::new(FileStore::new(dir.clone(), seal.clone(), storage.max_file_bytes, syncs));
-        let for_needs = (Arc::clone(&sets), post.clone());
+        let sets = Arc::new(FileStore::new(dir.clone(), cipher.clone(), storage.max_file_bytes, syncs));
+        let for_needs = (Arc::clone(&sets), mailbox.clone());
         let needs = move |sets: &mut HashSet<String>| match is_master {
             true if has_other_jobs => Ok(()),
-            true => sweep::keep_needed(sets, &for_needs.0, &for_needs.1),
+            true => sweep::retain_needed(sets, &for_needs.0, &for_needs.1),
             false => {
                 sets.clear();
                 Ok(())
             }
         };
-        let disk = disk::StateDisk(FileStore::new(dir, seal, u64::MAX, syncs));
-        // Datasets and what a setup makes are plain text, so a sealed worker keeps them only while it runs.
-        let is_kept = storage.dir.is_some() && !storage.is_sealed;
+        let disk = disk::StateDisk(FileStore::new(dir, cipher, u64::MAX, syncs));
+        // Datasets and the results of setups are plain text, so a worker with encrypted state keeps them only while it
+        // runs.
+        let is_kept = storage.dir.is_some() && !storage.is_encrypted;
         let plain: &Path = if is_kept { scratch.parent().unwrap_or(&scratch) } else { &scratch };
         let setups = plain.join(SETUPS);
         let slots = config.worker.as_ref().map_or(0, |worker| worker.slots as usize);
         let mut store = Store::new(Box::new(disk), Box::new(needs), storage.max_cache_bytes);
-        store.evict = is_master.then(|| sweep::evictor(post.clone()));
+        store.evict = is_master.then(|| sweep::evictor(mailbox.clone()));
         let shared = Arc::new_cyclic(|shared| {
-            let caches = caches::Caches::of(shared);
+            let caches = caches::CacheReclaimer::new(shared);
             let state = plain.to_owned();
             store.reclaim = match is_master {
-                true => Box::new(move |bytes| caches::ask_worker(&state, bytes)),
+                true => Box::new(move |bytes| caches::request_space(&state, bytes)),
                 false => Box::new(move |bytes| caches.reclaim(bytes)),
             };
-            Shared {
+            SharedFiles {
                 store,
-                setups: Arc::new(Setups::new(setups, storage.max_cache_bytes, Box::new(caches::Caches::of(shared)))),
+                setups: Arc::new(Setups::new(
+                    setups,
+                    storage.max_cache_bytes,
+                    Box::new(caches::CacheReclaimer::new(shared)),
+                )),
                 sets,
-                post: post.clone(),
+                mailbox: mailbox.clone(),
                 links: AtomicUsize::new(0),
                 pacer: pacing::Pacer::default(),
                 tracker: Default::default(),
                 closures: Recent::default(),
                 contents: Recent::default(),
-                parcels: Recent::default(),
+                packed_trees: Recent::default(),
                 layouts: Recent::default(),
-                inherited: Recent::default(),
+                dependency_trees: Recent::default(),
                 input_trees: Recent::default(),
                 last_search: Default::default(),
                 imports: Recent::default(),
@@ -281,26 +293,26 @@ impl Files {
                 forwarder: protocols.forward_port.map(worker::Forwarder::new),
                 delivery_rate: AtomicU64::new(0),
                 caching: AtomicUsize::new(0),
-                room_for_stopped: AtomicUsize::new(2 * slots.max(8)),
+                stopped_guest_quota: AtomicUsize::new(2 * slots.max(8)),
                 datasets: Datasets::new(plain.join(DATASETS), scratch.clone(), storage.max_cache_bytes, slots),
-                is_sealed: storage.is_sealed,
+                is_encrypted: storage.is_encrypted,
             }
         });
         if !is_master {
-            caches::serve_master(plain.to_owned(), Arc::downgrade(&shared));
+            caches::serve_space_requests(plain.to_owned(), Arc::downgrade(&shared));
         }
-        Files {
+        TransferState {
             shared,
             dir: storage.dir.clone(),
             scratch,
-            process: nonce(),
-            serving: 0,
-            pushing: 0,
+            process_nonce: nonce(),
+            active_requests: 0,
+            active_pushes: 0,
             pushes: VecDeque::new(),
             pools: SortedMap::new(),
-            relays: relay::Relays::default(),
+            relays: relay::RelayLinks::default(),
             released: Vec::new(),
-            claims: claims::Claims::default(),
+            claims: claims::SetClaims::default(),
             sweep_at: if is_master { Time::ZERO } else { Time::FAR },
             search_at: match (has_other_jobs, has_files) {
                 (true, _) => Time::FAR,
@@ -311,19 +323,19 @@ impl Files {
             is_trimming: false,
             runs: SortedMap::new(),
             prefetching: 0,
-            savers: checkpoints::Savers::default(),
-            stopped: cancelled::Stopped::default(),
-            to_workers: SortedMap::new(),
-            showing_to: Vec::new(),
-            patience: Patience::Strict,
+            savers: checkpoints::CheckpointSavers::default(),
+            stopped: cancelled::StoppedAttempts::default(),
+            worker_links: SortedMap::new(),
+            parked_at: Vec::new(),
+            grace_policy: Patience::Strict,
             saving: 0,
             max_stop_within: protocols.max_stop_within.unwrap_or(DEFAULT_MAX_STOP_WITHIN),
-            look_at: Time::FAR,
+            check_inputs_at: Time::FAR,
             apps: apps::AppFiles::default(),
         }
     }
 
-    /// Changes the limits of a worker. `None` stands for the default.
+    /// Changes a worker's limits. `None` selects the default.
     pub(super) fn set_limits(&mut self, max_cache_bytes: Option<u64>, max_stop_within: Option<Duration>) {
         for limit in
             [&self.shared.store.max_cache_bytes, &self.shared.datasets.max_bytes, &self.shared.setups.max_bytes]
@@ -339,7 +351,7 @@ impl Files {
     }
 }
 
-impl Drop for Files {
+impl Drop for TransferState {
     fn drop(&mut self) {
         self.shared.spares.trim(0);
         let _ = remove_all(&self.scratch);
@@ -347,44 +359,49 @@ impl Drop for Files {
 }
 
 impl Transfers<'_> {
-    /// Tells the worker or the lender that gets this message about the files of its job, if it has any.
+    /// Adds file instructions or a transfer token to a message for a worker or another master, if it needs them.
     #[inline]
     pub(super) fn add_files(&mut self, link: LinkId, body: &mut Body) {
         match body {
-            Body::Job(order) => match self.file_order(order, None) {
+            Body::Job(order) => match self.file_instructions(order, None) {
                 Some(files) => files.wrap(Arc::make_mut(order)),
-                None if FileOrder::may_be_in(&order.service, &order.params) => self.pass_guest_on(Arc::make_mut(order)),
+                None if FileOrder::may_be_in(&order.service, &order.params) => {
+                    self.rewrite_guest_assignment(Arc::make_mut(order))
+                }
                 None => {}
             },
             Body::JobStop(stop) => self.expect_files_of(&stop.attempt, link),
             Body::Slots(message) => match &mut **message {
                 SlotMessage::Stop { attempt, .. } => self.expect_files_of(attempt, link),
-                SlotMessage::Run { order, .. } => match self.file_order(order, Some(link)) {
+                SlotMessage::Run { order, .. } => match self.file_instructions(order, Some(link)) {
                     Some(files) => files.wrap(order),
-                    // Only a client can have written that.
+                    // The job has no files, so any file instructions in its parameters came from a client. Remove them.
                     None => _ = FileOrder::change(order, |_| false),
                 },
                 SlotMessage::Hello(hello) if hello.side == Side::Lender => {
-                    hello.files = Some(Pass::Parking(link.0, self.files.process.clone()).sign(self.pass_key()));
+                    hello.files = Some(
+                        TransferToken::Parking(link.0, self.files.process_nonce.clone()).sign(self.transfer_key()),
+                    );
                 }
-                // A neighbour gets a link for files before it needs one.
-                SlotMessage::Hello(_) => _ = self.pass_key(),
+                // Create the transfer key now, so that a file link to the neighbour is opened before it is needed.
+                SlotMessage::Hello(_) => _ = self.transfer_key(),
                 _ => {}
             },
             _ => {}
         }
     }
 
-    fn pass_key(&mut self) -> &Secret {
-        self.access.passes.get_or_insert_with(|| passes::new_key(self.files.dir.as_ref()))
+    fn transfer_key(&mut self) -> &Secret {
+        self.access.transfer_key.get_or_insert_with(|| transfer_token::new_key(self.files.dir.as_ref()))
     }
 
-    /// `to_lender`: the link on which the order goes to a lender.
+    /// Builds the file instructions for an assignment. `to_lender` is the lender's link if the job will run on a
+    /// borrowed slot.
     #[inline]
-    fn file_order(&mut self, order: &JobOrder, to_lender: Option<LinkId>) -> Option<FileOrder> {
+    fn file_instructions(&mut self, order: &JobOrder, to_lender: Option<LinkId>) -> Option<FileOrder> {
         let view = self.core.view();
         let (set, mut job) = view.files_of(&order.attempt.job_id, self.scheduler.now)?;
-        // This master may store the copy of a guest job, whose files come from its borrower all the same.
+        // This master may store the replica of a guest job, whose files still come from its borrower.
         if job.status != JobStatus::Running {
             return None;
         }
@@ -393,7 +410,7 @@ impl Transfers<'_> {
         if let Some(worker) = view.speculating_worker(&order.attempt) {
             job.attempt = order.attempt.attempt;
             job.worker = Some(worker.clone());
-            // It saves nothing, and a job may be waiting for its slot.
+            // A speculative attempt saves no checkpoint, and a job may be waiting for its slot.
             time_after_term = time_after_term.and(Some(Duration::ZERO));
         }
         let mut files = FileOrder {
@@ -415,7 +432,7 @@ impl Transfers<'_> {
         };
         let has_directory = files.has_directory();
         if files.checkpoint.is_some() {
-            self.files.savers.ordered(&order.attempt);
+            self.files.savers.on_assigned(&order.attempt);
         } else if has_directory && !files.after {
             let roots = self.files.shared.store.roots_at_once(&files.set, INPUTS);
             if to_lender.is_some() && order.params.as_str().len() < mutirao_wire::MAX_JSON_BYTES / 2 {
@@ -428,37 +445,39 @@ impl Transfers<'_> {
         if lender.is_some() {
             self.files.relays.review_at = Time::ZERO;
             if has_directory {
-                self.files.relays.note_job(self.scheduler.now);
+                self.files.relays.record_job(self.scheduler.now);
             }
         }
         let is_protected = self.access.authority.secret.is_some();
-        let key = self.pass_key();
+        let key = self.transfer_key();
         let expires = (wall_clock() + order.timeout + HOUR).as_secs();
         files.ticket = is_protected.then(|| key.ticket(&files.set, &files.folder, expires));
-        // The workers of a lender of an earlier release come here for plain files.
-        files.pass =
-            (to_lender.is_none() || lender.is_some()).then(|| Pass::Own(files.folder.clone(), lender).sign(key));
+        // Lenders running older releases get no token: their workers fetch plain files directly from this master.
+        files.pass = (to_lender.is_none() || lender.is_some())
+            .then(|| TransferToken::Own(files.folder.clone(), lender).sign(key));
         Some(files)
     }
 
-    /// Lets the worker of a guest exchange its files with this master. If the order is no guest's, what it says about
-    /// files is from a client, and is removed.
-    fn pass_guest_on(&mut self, order: &mut JobOrder) {
+    /// Lets a guest job's worker exchange files with this master. If the job is not a guest, its file instructions came
+    /// from a client and are removed.
+    fn rewrite_guest_assignment(&mut self, order: &mut JobOrder) {
         let attempt = order.attempt.clone();
-        let key = self.pass_key().clone();
+        let key = self.transfer_key().clone();
         let slots = self.core.view().slots();
         let is_guest = |files: &FileOrder| {
             let borrower = files.scope.as_deref().and_then(ServerId::new);
             borrower.zip(slots).is_some_and(|(borrower, slots)| slots.is_guest_of(&borrower, &attempt))
         };
-        let with_own_pass = |files: &mut FileOrder| {
-            let theirs = files.pass.take().filter(|_| attempt_of(&files.folder).as_ref() == Some(&attempt));
-            let both = theirs.zip(files.scope.clone());
-            files.pass = both.map(|(theirs, borrower)| Pass::Guest(files.folder.clone(), borrower, theirs).sign(&key));
+        let with_own_token = |files: &mut FileOrder| {
+            let borrower_token = files.pass.take().filter(|_| attempt_of(&files.folder).as_ref() == Some(&attempt));
+            let both = borrower_token.zip(files.scope.clone());
+            files.pass = both.map(|(borrower_token, borrower)| {
+                TransferToken::Guest(files.folder.clone(), borrower, borrower_token).sign(&key)
+            });
             is_guest(files)
         };
-        if !FileOrder::change(order, with_own_pass) {
-            // Without a pass, the worker goes to the borrower itself.
+        if !FileOrder::change(order, with_own_token) {
+            // Without a transfer token, the worker contacts the borrower directly.
             FileOrder::change(order, |files| {
                 files.pass = None;
                 is_guest(files)
@@ -466,15 +485,16 @@ impl Transfers<'_> {
         }
     }
 
-    /// The certificates for a transfer, unless this link to the same master does without them.
-    fn tls_like(&self, link: Option<LinkId>) -> Option<Certificates> {
+    /// The TLS certificates for a transfer, or `None` if `link`, which leads to the same master, is unencrypted.
+    fn tls_for_link(&self, link: Option<LinkId>) -> Option<Certificates> {
         let is_plain = link.is_some_and(|link| self.sockets.connections.is_plain(link));
         if is_plain { None } else { self.access.certificates.clone() }
     }
 
-    /// Starts the pushes and deletions that the core has asked for. Called at the end of each turn.
+    /// Starts the replication pushes and deletions that the core has requested. Called at the end of each loop
+    /// iteration.
     pub(super) fn serve_files(&mut self) {
-        while self.files.pushing < MAX_PUSHES
+        while self.files.active_pushes < MAX_PUSHES
             && let Some(push) = self.files.pushes.pop_front()
         {
             self.push_set(push);
@@ -487,11 +507,11 @@ impl Transfers<'_> {
                 // A trim also finds out whether the store has lost outputs while this master was down.
                 self.files.trim_at = Time::ZERO;
             }
-            self.files.sweep_at = self.scheduler.now + SWEEP_PAUSE;
-            self.tend_app_inputs();
+            self.files.sweep_at = self.scheduler.now + SWEEP_INTERVAL;
+            self.sync_app_inputs();
             self.sweep();
         }
-        self.remove_unused_copies();
+        self.remove_unused_instance_dirs();
         if self.files.trim_at <= self.scheduler.now && !self.files.is_trimming {
             self.trim();
         }

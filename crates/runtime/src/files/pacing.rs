@@ -1,7 +1,7 @@
-//! Makes the threads that send large inputs to other machines follow `admission`.
+//! Throttles the threads that send large inputs to other machines, as decided by `admission`.
 //!
-//! A transfer that has to wait still sends a few bytes twice a second. Workers and lenders of every release take that
-//! for a slow link, and can stop their job at any time.
+//! A waiting transfer still sends a few bytes twice a second. To workers and lenders of any release this looks like a
+//! slow link, and they can still stop the job at any time.
 
 use std::io::{self, Read};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -13,71 +13,72 @@ use mutirao_os::now;
 use mutirao_wire::files::attempt_of;
 use mutirao_wire::time::Time;
 
-use super::Shared;
-use super::admission::{Admission, Load, Recipient};
-use super::passes::Pass;
+use super::SharedFiles;
+use super::admission::{Recipient, TransferAdmission, UplinkLoad};
+use super::transfer_token::TransferToken;
 use crate::event_loop::subjects::Transfers;
 
-/// Smaller requests are answered at once.
+/// Requests below this size bypass the admission queue.
 const MIN_BYTES: u64 = 1 << 20;
 const TRICKLE_BYTES: usize = 64;
-const TRICKLE_EVERY: Duration = Duration::from_millis(500);
-const TICK_EVERY: Duration = Duration::from_millis(100);
+const TRICKLE_INTERVAL: Duration = Duration::from_millis(500);
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A lender of 0.4.0 without room in its cache passes on only full buffers, and its worker gives up after 30 s.
+/// A 0.4.0 lender without cache space forwards only full buffers, and its worker gives up after 30 s.
 const TRICKLE_BYTES_FOR_OLD_LENDERS: usize = 4096;
 
-/// What the sending threads share.
+/// The admission queue that the sending threads share.
 #[derive(Default)]
 pub(super) struct Pacer {
-    /// The time is that of the next tick.
-    state: Mutex<(Admission, Time)>,
+    /// The queue, and the time of its next tick.
+    state: Mutex<(TransferAdmission, Time)>,
     changed: Condvar,
 }
 
 impl Pacer {
-    fn lock(&self) -> MutexGuard<'_, (Admission, Time)> {
+    fn lock(&self) -> MutexGuard<'_, (TransferAdmission, Time)> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn load(&self) -> Load {
+    pub(super) fn load(&self) -> UplinkLoad {
         self.lock().0.load()
     }
 
-    /// Counts what a transfer has sent, and waits a moment for its turn. Returns whether it has to go on waiting.
+    /// Counts what a transfer has sent, and waits briefly for its turn. Returns whether it must keep waiting.
     fn wait(&self, id: u64, sent: usize) -> bool {
         let mut state = self.lock();
         let (admission, tick_at) = &mut *state;
         let now = now();
-        admission.sent(id, sent as u64, now);
+        admission.record_sent(id, sent as u64, now);
         if *tick_at <= now {
-            *tick_at = now + TICK_EVERY;
+            *tick_at = now + TICK_INTERVAL;
             admission.tick(now);
             self.changed.notify_all();
         }
-        let waited = self.changed.wait_timeout_while(state, TRICKLE_EVERY, |(admission, _)| !admission.is_running(id));
+        let waited =
+            self.changed.wait_timeout_while(state, TRICKLE_INTERVAL, |(admission, _)| !admission.is_running(id));
         waited.is_ok_and(|(_, wait)| wait.timed_out())
     }
 }
 
-/// A place in the queue, until it is dropped.
-struct Turn<'a> {
+/// A transfer's position in the admission queue, released on drop.
+struct QueuePosition<'a> {
     pacer: &'a Pacer,
     id: u64,
     trickle_bytes: usize,
-    /// The bytes of the last read. The socket has taken them when the next one begins.
+    /// The size of the last read. It is counted at the next read, by which time it has been written to the socket.
     unreported: usize,
 }
 
-impl Drop for Turn<'_> {
+impl Drop for QueuePosition<'_> {
     fn drop(&mut self) {
         self.pacer.lock().0.remove(self.id, now());
         self.pacer.changed.notify_all();
     }
 }
 
-/// A source, or one of its objects, that is read only as fast as its turn allows.
-struct Paced<'a, 'b, T>(T, &'a mut Turn<'b>);
+/// Wraps an object source or a reader, and throttles it while its transfer waits in the admission queue.
+struct Paced<'a, 'b, T>(T, &'a mut QueuePosition<'b>);
 
 impl<S: Source> Source for Paced<'_, '_, S> {
     fn read(&mut self, object: Object, from: u64) -> io::Result<Box<dyn Read + '_>> {
@@ -87,21 +88,27 @@ impl<S: Source> Source for Paced<'_, '_, S> {
 
 impl<R: Read> Read for Paced<'_, '_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let Paced(bytes, turn) = self;
-        let most =
-            if turn.pacer.wait(turn.id, turn.unreported) { turn.trickle_bytes } else { usize::MAX }.min(buffer.len());
-        turn.unreported = bytes.read(&mut buffer[..most])?;
-        Ok(turn.unreported)
+        let Paced(bytes, position) = self;
+        let limit =
+            if position.pacer.wait(position.id, position.unreported) { position.trickle_bytes } else { usize::MAX }
+                .min(buffer.len());
+        position.unreported = bytes.read(&mut buffer[..limit])?;
+        Ok(position.unreported)
     }
 }
 
-/// Answers a `GET` that has been granted and checked.
-pub(super) fn answer(shared: &Shared, request: &Request, link: &mut Link, mut source: impl Source) -> io::Result<()> {
+/// Answers an authorised and validated `GET`, throttling it if necessary.
+pub(super) fn answer(
+    shared: &SharedFiles,
+    request: &Request,
+    link: &mut Link,
+    mut source: impl Source,
+) -> io::Result<()> {
     let size = bytes_of(&request.objects);
     if link.is_remote
         && size >= MIN_BYTES
-        && let Some(pass) = request.pass.clone()
-        && let Some(mut to) = shared.post.ask_transfers(move |transfers| transfers.recipient(&pass))?
+        && let Some(token) = request.pass.clone()
+        && let Some(mut to) = shared.mailbox.query_transfers(move |transfers| transfers.recipient(&token))?
     {
         if request.next {
             to.key += " next";
@@ -113,15 +120,18 @@ pub(super) fn answer(shared: &Shared, request: &Request, link: &mut Link, mut so
         }
         let trickle_bytes = if is_old && to.is_neighbour { TRICKLE_BYTES_FOR_OLD_LENDERS } else { TRICKLE_BYTES };
         let id = shared.pacer.lock().0.add(to, size, now());
-        let mut turn = Turn { pacer: &shared.pacer, id, trickle_bytes, unreported: 0 };
-        return link.answer_with(&request.objects, &mut Paced(source, &mut turn));
+        let mut position = QueuePosition { pacer: &shared.pacer, id, trickle_bytes, unreported: 0 };
+        return link.answer_with(&request.objects, &mut Paced(source, &mut position));
     }
     link.answer_with(&request.objects, &mut source)
 }
 
 impl Transfers<'_> {
-    fn recipient(&self, pass: &str) -> Option<Recipient> {
-        let Pass::Own(folder, lender) = Pass::read(pass, self.access.passes.as_ref())? else { return None };
+    fn recipient(&self, token: &str) -> Option<Recipient> {
+        let TransferToken::Own(folder, lender) = TransferToken::verify(token, self.access.transfer_key.as_ref())?
+        else {
+            return None;
+        };
         let job_id = attempt_of(&folder)?.job_id;
         let view = self.core.view();
         let (_, job) = view.files_of(&job_id, self.scheduler.now)?;

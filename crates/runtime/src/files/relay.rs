@@ -1,12 +1,12 @@
-//! Files follow the job: a lender passes the files of its guests on, so its workers talk to nobody else.
+//! A lender relays the files of its guests, so its workers talk to no other master.
 //!
 //! ```text
 //!   worker ── link ──> lender ── link ──> borrower
-//!                        │ keeps the inputs, so they cross once for all its workers
+//!                        │ caches the inputs, so they are fetched once for all its workers
 //! ```
 //!
-//! The links between the two masters are opened by the one that has opened their connection for slots, so one
-//! reachable port is enough. If that is the borrower, it *parks* links at the lender and serves them.
+//! The links between the two masters are opened by the one that opened their slot-lending connection, so one reachable
+//! port is enough. If that is the borrower, it *parks* links at the lender and serves them.
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};
@@ -23,178 +23,183 @@ use mutirao_transport::Certificates;
 use mutirao_wire::time::{Backoff, Time};
 use mutirao_wire::{Address, ServerId};
 
-use super::Shared;
-use super::links::{self, with_beats};
+use super::SharedFiles;
+use super::links::{self, with_keepalive};
 use crate::event_loop::subjects::Transfers;
 
-/// How long a lender tries to get inputs from a borrower that does not answer. Then the job goes back.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// How long a lender tries to fetch inputs from an unresponsive borrower before the job is returned.
+const BORROWER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How often a master looks which partners it has.
-const REVIEW_EVERY: Duration = Duration::from_millis(250);
+/// How often a master reviews its lenders and borrowers.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a lender gets more than one link after the last job with inputs or outputs.
-const BUSY_FOR: Duration = Duration::from_secs(60);
+/// How long extra links to a lender are allowed after the last job with inputs or outputs.
+const BUSY_PERIOD: Duration = Duration::from_secs(60);
 
-/// A master that this one calls.
+/// Another master to which this one connects.
 #[derive(Clone)]
-struct Callee {
+struct RelayEndpoint {
     address: Address,
     tls: Option<Certificates>,
 }
 
-impl Callee {
-    fn open(&self, pass: &str) -> io::Result<Link> {
-        let fields = format!("File-Pass: {pass}\r\n");
-        Link::open(&self.address, self.tls.as_ref(), PATIENCE, &fields)
+impl RelayEndpoint {
+    fn open(&self, token: &str) -> io::Result<Link> {
+        let fields = format!("File-Pass: {token}\r\n");
+        Link::open(&self.address, self.tls.as_ref(), BORROWER_TIMEOUT, &fields)
     }
 }
 
-/// The threads that park links at one lender.
+/// The desired and actual number of threads that keep links open to one lender.
 #[derive(Default)]
-struct Crew {
+struct ParkingThreads {
     wanted: usize,
-    working: usize,
+    running: usize,
 }
 
-fn lock(crew: &Mutex<Crew>) -> MutexGuard<'_, Crew> {
-    crew.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(threads: &Mutex<ParkingThreads>) -> MutexGuard<'_, ParkingThreads> {
+    threads.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The links of a master to its partners.
+/// A master's file transfer links to its lenders and borrowers.
 #[derive(Default)]
-pub(super) struct Relays {
-    /// As a lender, by borrower.
+pub(super) struct RelayLinks {
+    /// As a lender: the link pool of each borrower.
     pools: SortedMap<ServerId, Arc<Pool>>,
-    /// As a borrower, by the link for slots.
-    crews: SortedMap<LinkId, Arc<Mutex<Crew>>>,
+    /// As a borrower: the parking threads for each slot-lending link.
+    parking_threads: SortedMap<LinkId, Arc<Mutex<ParkingThreads>>>,
     pub(super) review_at: Time,
     busy_until: Time,
 }
 
-impl Relays {
-    /// A job with a directory of its own has gone to a lender.
-    pub(super) fn note_job(&mut self, now: Time) {
-        self.busy_until = now + BUSY_FOR;
+impl RelayLinks {
+    /// Records that a job with a private directory was sent to a lender.
+    pub(super) fn record_job(&mut self, now: Time) {
+        self.busy_until = now + BUSY_PERIOD;
     }
 }
 
-impl Drop for Relays {
+impl Drop for RelayLinks {
     fn drop(&mut self) {
-        self.crews.values().for_each(|crew| lock(crew).wanted = 0);
+        self.parking_threads.values().for_each(|threads| lock(threads).wanted = 0);
     }
 }
 
 impl Transfers<'_> {
-    fn callee(&self, link: LinkId, address: Address) -> Callee {
-        let tls = self.access.certificates_for_neighbour(link, &address).unwrap_or_else(|| self.tls_like(Some(link)));
-        Callee { address, tls }
+    fn endpoint(&self, link: LinkId, address: Address) -> RelayEndpoint {
+        let tls =
+            self.access.certificates_for_neighbour(link, &address).unwrap_or_else(|| self.tls_for_link(Some(link)));
+        RelayEndpoint { address, tls }
     }
 
-    /// The way to a borrower, for a request with its pass. `None` while it is not connected.
-    pub(super) fn upstream(&mut self, borrower: &ServerId, pass: String) -> Option<Upstream> {
+    /// The route to a borrower, for a request with its transfer token. `None` while the borrower is not connected.
+    pub(super) fn upstream(&mut self, borrower: &ServerId, token: String) -> Option<BorrowerRoute> {
         let route = self.core.view().slots()?.routes_to_borrowers().find(|route| route.partner == borrower)?;
         let called = route.called.cloned().map(|address| (route.link, address));
-        let callee = called.map(|(link, address)| self.callee(link, address));
+        let endpoint = called.map(|(link, address)| self.endpoint(link, address));
         let pool = Arc::clone(self.files.relays.pools.entry(borrower.clone()).or_default());
-        Some(Upstream { pool, callee, pass, scope: Scope::of(&format!("borrower {borrower}")) })
+        Some(BorrowerRoute { pool, endpoint, token, scope: Scope::of(&format!("borrower {borrower}")) })
     }
 
-    /// The pool in which the borrower on this link for slots parks its links.
-    pub(super) fn parking(&mut self, link: LinkId) -> Option<Arc<Pool>> {
+    /// The pool in which the borrower on this slot-lending link parks its links.
+    pub(super) fn parking_pool(&mut self, link: LinkId) -> Option<Arc<Pool>> {
         let route = self.core.view().slots()?.routes_to_borrowers().find(|route| route.link == link)?;
         Some(Arc::clone(self.files.relays.pools.entry(route.partner.clone()).or_default()))
     }
 
-    /// Parks as many links at each lender as its jobs may need at once, and forgets the partners that have gone.
+    /// Keeps as many links open to each lender as its jobs may need at once, and drops the state of disconnected
+    /// masters.
     pub(super) fn review_relays(&mut self) {
         let relays = &mut self.files.relays;
-        relays.review_at = self.scheduler.now + REVIEW_EVERY;
-        let Some(slots) = self.core.view().slots().filter(|_| self.access.passes.is_some()) else { return };
-        // A request that still waits at a pool must get the links that its borrower parks when it is back.
+        relays.review_at = self.scheduler.now + REVIEW_INTERVAL;
+        let Some(slots) = self.core.view().slots().filter(|_| self.access.transfer_key.is_some()) else { return };
+        // Keep pools that requests are still waiting on, so that they receive the borrower's links when it reconnects.
         relays.pools.retain(|borrower, pool| {
             Arc::strong_count(pool) > 1 || slots.routes_to_borrowers().any(|route| route.partner == borrower)
         });
-        let most = if self.scheduler.now < relays.busy_until { MAX_LINKS } else { 1 };
+        let max_links = if self.scheduler.now < relays.busy_until { MAX_LINKS } else { 1 };
         let mut wanted = SortedMap::new();
         for route in slots.routes_to_lenders() {
-            let running = route.running.max(self.files.savers.behind(route.partner.as_str()))
-                + self.files.stopped.behind(route.link, self.scheduler.now);
-            // An invited neighbour always has one, because opening it may take several slow round trips.
-            let count = running.min(most).max(route.is_kept_ready.into());
-            if let Some((address, pass)) = route.called.zip(route.pass).filter(|_| count > 0) {
-                wanted.insert(route.link, (count, address.clone(), pass.to_owned()));
+            let running = route.running.max(self.files.savers.count_via(route.partner.as_str()))
+                + self.files.stopped.count_via(route.link, self.scheduler.now);
+            // An invited neighbour always has one link, because opening it may take several slow round trips.
+            let count = running.min(max_links).max(route.is_kept_ready.into());
+            if let Some((address, token)) = route.called.zip(route.pass).filter(|_| count > 0) {
+                wanted.insert(route.link, (count, address.clone(), token.to_owned()));
             }
         }
-        for (link, crew) in relays.crews.iter() {
-            lock(crew).wanted = wanted.get(link).map_or(0, |(count, ..)| *count);
+        for (link, threads) in relays.parking_threads.iter() {
+            lock(threads).wanted = wanted.get(link).map_or(0, |(count, ..)| *count);
         }
-        relays.crews.retain(|link, crew| wanted.contains_key(link) || lock(crew).working > 0);
-        for (link, (count, address, pass)) in wanted {
-            let callee = self.callee(link, address);
-            let crew = self.files.relays.crews.entry(link).or_default();
-            let mut state = lock(crew);
+        relays.parking_threads.retain(|link, threads| wanted.contains_key(link) || lock(threads).running > 0);
+        for (link, (count, address, token)) in wanted {
+            let endpoint = self.endpoint(link, address);
+            let threads = self.files.relays.parking_threads.entry(link).or_default();
+            let mut state = lock(threads);
             state.wanted = count;
-            while state.working < count {
-                let work = (Arc::clone(&self.files.shared), Arc::clone(crew), callee.clone(), pass.clone());
+            while state.running < count {
+                let work = (Arc::clone(&self.files.shared), Arc::clone(threads), endpoint.clone(), token.clone());
                 let thread = std::thread::Builder::new().name("files".into());
                 if thread.spawn(move || park(&work.0, &work.1, &work.2, &work.3)).is_err() {
                     break;
                 }
-                state.working += 1;
+                state.running += 1;
             }
         }
     }
 }
 
-/// Keeps one link open at a lender and serves it, as long as the crew is not too large.
-fn park(shared: &Shared, crew: &Mutex<Crew>, lender: &Callee, pass: &str) {
-    let new_pauses = || Backoff::new(Duration::from_millis(5), Duration::from_secs(1));
-    let mut pauses = new_pauses();
+/// Keeps one link open at a lender and serves it, until there are more threads than wanted.
+fn park(shared: &SharedFiles, threads: &Mutex<ParkingThreads>, lender: &RelayEndpoint, token: &str) {
+    let new_backoff = || Backoff::new(Duration::from_millis(5), Duration::from_secs(1));
+    let mut backoff = new_backoff();
     loop {
-        let mut state = lock(crew);
-        if state.working > state.wanted {
-            state.working -= 1;
+        let mut state = lock(threads);
+        if state.running > state.wanted {
+            state.running -= 1;
             return;
         }
         drop(state);
         let opened = Instant::now();
-        // A lender has no rights here but those of the passes that it shows.
+        // A lender has no rights here except those of the transfer tokens that it presents.
         let served = lender
-            .open(pass)
+            .open(token)
             .and_then(|mut link| link.confirm().and_then(|()| links::serve(shared, link, &Rights::Anonymous)));
         if opened.elapsed() > STALLED / 30 {
-            pauses = new_pauses();
+            backoff = new_backoff();
         } else if let Err(error) = served {
             log::debug!(target: crate::LOG, "a link for files to {} has ended: {error}", lender.address);
         }
-        std::thread::sleep(pauses.fail());
+        std::thread::sleep(backoff.fail());
     }
 }
 
-/// The way from a lender to the borrower of one guest.
-pub(super) struct Upstream {
+/// The route from a lender to the borrower of one guest.
+pub(super) struct BorrowerRoute {
     pool: Arc<Pool>,
-    /// `None`: the borrower parks its links in the pool.
-    callee: Option<Callee>,
-    pass: String,
+    /// Where to connect, or `None` if the borrower opens the links and leaves them in the pool.
+    endpoint: Option<RelayEndpoint>,
+    token: String,
     scope: Scope,
 }
 
-impl Upstream {
-    /// Answers the request of a worker. Returns whether another round of an upload follows.
-    pub(super) fn serve(&self, shared: &Shared, request: &Request, worker: &mut Link) -> io::Result<bool> {
-        let dial = self.callee.as_ref().map(|callee| |_| callee.open(&self.pass));
-        let about = Request { pass: Some(self.pass.clone()), next: request.next, ..Request::default() };
+impl BorrowerRoute {
+    /// Serves a worker's request. Returns whether another upload round follows.
+    pub(super) fn serve(&self, shared: &SharedFiles, request: &Request, worker: &mut Link) -> io::Result<bool> {
+        let connect = self.endpoint.as_ref().map(|endpoint| |_| endpoint.open(&self.token));
+        let template = Request { pass: Some(self.token.clone()), next: request.next, ..Request::default() };
         let ask = |worker: &mut Link, work: &dyn Fn(&Peer<'_>) -> io::Result<Answer>| {
-            let dial = dial.as_ref().map(|dial| dial as _);
+            let connect = connect.as_ref().map(|connect| connect as _);
             let worker = RefCell::new(worker);
-            let pulse = &|| worker.borrow_mut().beat();
-            // Workers of earlier releases state no size, and take only empty beats.
+            let keepalive = &|| worker.borrow_mut().beat();
+            // Workers of earlier releases state no size, and accept only empty keepalives.
             let progress = &|bytes: u64| worker.borrow_mut().relayed += if request.bytes > 0 { bytes } else { 0 };
-            let done =
-                work(&Peer { patience: PATIENCE, progress, ..Peer::new(&self.pool, dial, about.clone(), pulse) });
-            // For the worker, only its own link can be cut.
+            let done = work(&Peer {
+                patience: BORROWER_TIMEOUT,
+                progress,
+                ..Peer::new(&self.pool, connect, template.clone(), keepalive)
+            });
+            // A lost connection to the borrower must not look like a failure of the worker's own link.
             done.map_err(|error| if is_cut(&error) { io::Error::other(error.to_string()) } else { error })
         };
         match request.action {
@@ -215,7 +220,7 @@ impl Upstream {
                 let pin = shared.store.pin();
                 let fetch = |peer: &Peer<'_>| {
                     let pin = pin.as_ref().map_err(|error| io::Error::other(error.to_string()))?;
-                    // If its own copy is damaged, the store forgets it, and it is fetched again.
+                    // If the lender's copy is damaged, the store forgets it, and it is fetched again.
                     let _: Option<io::Result<()>> =
                         objects.first().filter(|_| request.verify).map(|it| shared.store.verify(*it));
                     peer.fetch(&shared.store, self.scope, &objects, pin).map(|()| Answer::default())
@@ -234,41 +239,43 @@ impl Upstream {
         }
     }
 
-    /// Passes a request and its answer on, without keeping anything.
+    /// Proxies a request and its answer without caching anything.
     fn forward(&self, request: &Request, worker: &mut Link) -> io::Result<bool> {
         let mut permit = self.pool.permit(request.action, request.bytes);
-        with_beats(worker, |pulse| permit.wait(pulse))?;
-        let (mut lease, answer) = match self.send(request, worker) {
+        with_keepalive(worker, |keepalive| permit.wait(keepalive))?;
+        let (mut pooled, answer) = match self.send(request, worker) {
             Ok(sent) => sent,
-            // The worker tries again, and goes on where the borrower is.
+            // The worker retries, and resumes from what the borrower already has.
             Err(error) => {
                 return worker.answer(Err(io::Error::new(ErrorKind::ResourceBusy, error.to_string()))).map(|()| false);
             }
         };
         let has_next_round = answer.as_ref().is_ok_and(|answer| !answer.missing.is_empty());
         worker.send(&answer.unwrap_or_else(|error| Answer::of(&error)))?;
-        pass_objects(&mut lease.link, worker)?;
-        lease.give_back();
+        copy_objects(&mut pooled.link, worker)?;
+        pooled.give_back();
         Ok(has_next_round)
     }
 
-    /// The inner error is the answer of the borrower.
+    /// Sends a worker's request to the borrower. The outer error is a transport failure, and the inner one is the
+    /// borrower's answer.
     fn send(&self, request: &Request, worker: &mut Link) -> io::Result<(Lease<'_>, io::Result<Answer>)> {
-        let open = self.callee.as_ref().map(|callee| || callee.open(&self.pass));
-        let mut lease = with_beats(worker, |pulse| self.pool.take(open.as_ref().map(|open| open as _), pulse))?;
-        lease.link.send(&Request { pass: Some(self.pass.clone()), ..request.clone() })?;
-        pass_objects(worker, &mut lease.link)?;
+        let open = self.endpoint.as_ref().map(|endpoint| || endpoint.open(&self.token));
+        let mut pooled =
+            with_keepalive(worker, |keepalive| self.pool.take(open.as_ref().map(|open| open as _), keepalive))?;
+        pooled.link.send(&Request { pass: Some(self.token.clone()), ..request.clone() })?;
+        copy_objects(worker, &mut pooled.link)?;
         let worker = RefCell::new(worker);
-        let beat: Pulse<'_> = &|| worker.borrow_mut().beat();
-        match lease.link.read_answer(beat) {
+        let send_keepalive: Pulse<'_> = &|| worker.borrow_mut().beat();
+        match pooled.link.read_answer(send_keepalive) {
             Err(error) if is_cut(&error) => Err(error),
-            answer => Ok((lease, answer)),
+            answer => Ok((pooled, answer)),
         }
     }
 }
 
-/// Passes the rest of a message on.
-fn pass_objects(from: &mut Link, to: &mut Link) -> io::Result<()> {
+/// Copies the remaining objects of a message from one link to another.
+fn copy_objects(from: &mut Link, to: &mut Link) -> io::Result<()> {
     while let Some(part) = from.next_object()? {
         to.send_object(part, Ok(&mut *from))??;
     }

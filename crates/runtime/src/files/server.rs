@@ -1,5 +1,5 @@
-//! Serves a connection that has left the event loop. A thread answers one request for plain files or for a backup, and
-//! then closes the connection; or it makes the connection a link.
+//! Serves file requests on connections detached from the event loop. A thread either answers one HTTP request for plain
+//! files or a backup and closes the connection, or upgrades it to a file transfer link.
 
 use std::collections::HashSet;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -26,29 +26,29 @@ use mutirao_wire::{ErrorCode, Json, MAX_NAME_BYTES, ServiceName};
 use serde_json::json;
 use socket2::SockRef;
 
-use super::Shared;
+use super::SharedFiles;
 use super::disk::OBJECTS;
-use super::folders::{Place, PlainFolder, headers, read_from};
-use super::grants::Grant;
+use super::folders::{FolderRef, PlainFolder, headers, read_from};
+use super::grants::TransferGrant;
 use super::links::{self, MAX_SERVED};
-use super::passes::Pass;
-use crate::disk::backup::Source;
+use super::transfer_token::TransferToken;
+use crate::disk::backup::BackupSource;
 use crate::event_loop::subjects::Transfers;
 use crate::limits::LINGER_BYTES;
 
-/// How many files `GET /inputs/JOB_ID` names.
+/// The maximum number of files listed by `GET /inputs/JOB_ID`.
 const LISTED_INPUTS: usize = 200;
 
-/// Requests for plain files that are served at a time. Each has a thread and one [`BUFFER`].
-const MAX_SERVING: usize = 64;
+/// The maximum number of concurrent plain file requests. Each uses a thread and a buffer of [`BUFFER_BYTES`].
+const MAX_PLAIN_REQUESTS: usize = 64;
 
-/// A connection that has left the event loop. It is read behind what had arrived before.
-pub(crate) struct Taken {
+/// A connection that has left the event loop. Reads first return the input that had already arrived.
+pub(crate) struct DetachedStream {
     stream: Stream,
     input: io::Cursor<Vec<u8>>,
 }
 
-impl Read for Taken {
+impl Read for DetachedStream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self.input.read(buffer)? {
             0 => self.stream.read(buffer),
@@ -57,7 +57,7 @@ impl Read for Taken {
     }
 }
 
-impl Write for Taken {
+impl Write for DetachedStream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.stream.write(bytes)
     }
@@ -67,36 +67,40 @@ impl Write for Taken {
     }
 }
 
-impl Taken {
-    /// Makes the connection a blocking one, and writes what the event loop has left `unsent`. `input`: what has arrived
-    /// after the head of the request.
-    pub(crate) fn new(mut stream: Stream, unsent: &[u8], input: Vec<u8>) -> io::Result<Taken> {
+impl DetachedStream {
+    /// Switches the connection to blocking mode, and writes the event loop's `unsent` output. `input` holds the bytes
+    /// already received after the request head.
+    pub(crate) fn new(mut stream: Stream, unsent: &[u8], input: Vec<u8>) -> io::Result<DetachedStream> {
         let socket = SockRef::from(&*stream.socket());
         socket.set_nonblocking(false)?;
         socket.set_read_timeout(Some(STALLED))?;
         socket.set_write_timeout(Some(STALLED))?;
         stream.write_all(unsent)?;
-        Ok(Taken { stream, input: io::Cursor::new(input) })
+        Ok(DetachedStream { stream, input: io::Cursor::new(input) })
     }
 }
 
-/// Gives a connection to the thread that calls it. It may block.
-type Take = Box<dyn FnOnce() -> io::Result<Taken> + Send>;
+/// A closure that hands a detached connection to the calling thread. It may block.
+type DetachFn = Box<dyn FnOnce() -> io::Result<DetachedStream> + Send>;
 
 impl Transfers<'_> {
-    /// Decides whether a request is served. Returns the pool if it opens a link that is to be parked.
+    /// Accepts or rejects a request. If it opens a link that should be kept idle for later use, returns that link's
+    /// pool.
     pub(crate) fn admit(&mut self, transfer: &Transfer) -> Result<Option<Arc<Pool>>, Response> {
-        if let Operation::Link { pass, ticket, .. } = &transfer.operation {
-            return self.admit_link(pass.as_deref(), ticket.as_deref());
+        if let Operation::Link { pass: token, ticket, .. } = &transfer.operation {
+            return self.admit_link(token.as_deref(), ticket.as_deref());
         }
-        if self.files.serving >= MAX_SERVING {
-            return Err(Response::error(ErrorCode::Busy, format!("this master transfers {MAX_SERVING} files already")));
+        if self.files.active_requests >= MAX_PLAIN_REQUESTS {
+            return Err(Response::error(
+                ErrorCode::Busy,
+                format!("this master transfers {MAX_PLAIN_REQUESTS} files already"),
+            ));
         }
         Ok(None)
     }
 
-    /// Serves a request on a thread. `parking`: what [`Self::admit`] has returned for it.
-    pub(crate) fn serve_request(&mut self, take: Take, transfer: Box<Transfer>, parking: Option<Arc<Pool>>) {
+    /// Serves a request on a background thread. `parking` is the pool returned by [`Self::admit`].
+    pub(crate) fn serve_request(&mut self, take: DetachFn, transfer: Box<Transfer>, parking: Option<Arc<Pool>>) {
         if let Operation::Link { rights, .. } = transfer.operation {
             return self.serve_link(take, rights, parking);
         }
@@ -114,16 +118,16 @@ impl Transfers<'_> {
             .and_then(|it| view.result_of(&it.job_id, now));
         let released = ServiceName::new(&transfer.set).filter(|_| matches!(transfer.operation, Operation::Hold(false)));
         let serve = move || {
-            let mut taken = take()?;
+            let mut detached = take()?;
             if let Some(deleted) = deleted {
                 let _: Result<(), RecvError> = deleted.recv();
             }
-            serve(&shared, &backup, &transfer, result, &mut taken)?;
-            close(&mut *taken.stream)
+            serve(&shared, &backup, &transfer, result, &mut detached)?;
+            close(&mut *detached.stream)
         };
-        self.files.serving += 1;
-        self.on_thread(serve, |transfers, result| {
-            transfers.files.serving -= 1;
+        self.files.active_requests += 1;
+        self.in_background(serve, |transfers, result| {
+            transfers.files.active_requests -= 1;
             if let Some(set) = claimed {
                 transfers.files.claims.end(&set, transfers.scheduler.now);
             }
@@ -134,18 +138,21 @@ impl Transfers<'_> {
         });
     }
 
-    /// Checks what the opener of a link has shown in place of a token. Returns the pool if the link is to be parked.
-    fn admit_link(&mut self, pass: Option<&str>, ticket: Option<&str>) -> Result<Option<Arc<Pool>>, Response> {
+    /// Checks the transfer token or ticket with which a link is opened. Returns the pool if the link is to be parked.
+    fn admit_link(&mut self, token: Option<&str>, ticket: Option<&str>) -> Result<Option<Arc<Pool>>, Response> {
         let wrong = || Response::from(unauthorized("the pass or the ticket is not from this master, or is too old"));
         let secret = self.access.authority.secret.as_ref();
-        let is_right =
+        let is_valid =
             |ticket| secret.is_none_or(|secret| secret.admits(ticket, OBJECTS, "*", false, wall_clock().as_secs()));
-        if !ticket.is_none_or(is_right) {
+        if !ticket.is_none_or(is_valid) {
             return Err(wrong());
         }
-        match pass.map(|pass| Pass::read(pass, self.access.passes.as_ref()).ok_or_else(wrong)).transpose()? {
-            Some(Pass::Parking(link, process)) => (process == self.files.process)
-                .then(|| self.parking(LinkId(link)))
+        match token
+            .map(|token| TransferToken::verify(token, self.access.transfer_key.as_ref()).ok_or_else(wrong))
+            .transpose()?
+        {
+            Some(TransferToken::Parking(link, process)) => (process == self.files.process_nonce)
+                .then(|| self.parking_pool(LinkId(link)))
                 .flatten()
                 .map(Some)
                 .ok_or_else(wrong),
@@ -157,15 +164,15 @@ impl Transfers<'_> {
         }
     }
 
-    fn serve_link(&mut self, take: Take, rights: Rights, parking: Option<Arc<Pool>>) {
+    fn serve_link(&mut self, take: DetachFn, rights: Rights, parking: Option<Arc<Pool>>) {
         let shared = Arc::clone(&self.files.shared);
-        self.files.is_used(self.scheduler.now);
+        self.files.mark_used(self.scheduler.now);
         shared.links.fetch_add(1, Relaxed);
         let serve = move || {
-            let mut taken = take()?;
-            taken.write_all(ACCEPTED).and_then(|()| taken.flush())?;
-            let is_remote = mutirao_files::link::prepare(&SockRef::from(&*taken.stream.socket()));
-            let mut link = Link::new(Box::new(taken));
+            let mut detached = take()?;
+            detached.write_all(ACCEPTED).and_then(|()| detached.flush())?;
+            let is_remote = mutirao_files::link::prepare(&SockRef::from(&*detached.stream.socket()));
+            let mut link = Link::new(Box::new(detached));
             link.is_remote = is_remote;
             match parking {
                 Some(pool) => pool.park(link),
@@ -173,25 +180,25 @@ impl Transfers<'_> {
             }
             Ok(())
         };
-        // A link ends when the other side closes it, so its error is no news.
-        self.on_thread(serve, |transfers, _| _ = transfers.files.shared.links.fetch_sub(1, Relaxed));
+        // A link ends when the other side closes it, so its error is expected.
+        self.in_background(serve, |transfers, _| _ = transfers.files.shared.links.fetch_sub(1, Relaxed));
     }
 }
 
-/// `result`: that of the job whose outputs are in the folder.
+/// Answers one HTTP request. `result` is the result of the job whose outputs are in the folder.
 fn serve(
-    shared: &Shared,
-    backup: &Source,
+    shared: &SharedFiles,
+    backup: &BackupSource,
     transfer: &Transfer,
     result: Option<Json>,
-    stream: &mut Taken,
+    stream: &mut DetachedStream,
 ) -> io::Result<()> {
     let Transfer { set, folder, name, .. } = transfer;
     let store = &*shared.sets;
-    let respond = |stream: &mut Taken, response: io::Result<Response>| {
+    let respond = |stream: &mut DetachedStream, response: io::Result<Response>| {
         stream.write_all(&transfer.render(response.unwrap_or_else(|error| refusal(name, &error)), wall_clock()))
     };
-    let plain = || shared.plain(Place { set: set.clone(), folder: folder.clone(), result });
+    let plain = || shared.plain_folder(FolderRef { set: set.clone(), folder: folder.clone(), result });
     let response = match transfer.operation {
         Operation::Link { .. } => unreachable!("a link is served by itself"),
         Operation::Backup => match backup.send(stream, || cached_files(shared))? {
@@ -225,7 +232,7 @@ fn serve(
             Err(error) => Err(error),
             Ok(folder) => {
                 let opened = folder.open(name).and_then(|mut file| {
-                    let (response, from, bytes) = select(range, file.seek(SeekFrom::End(0))?);
+                    let (response, from, bytes) = resolve_range(range, file.seek(SeekFrom::End(0))?);
                     file.seek(SeekFrom::Start(from)).map(|_| (response, file.take(if head_only { 0 } else { bytes })))
                 });
                 let (response, content) = match opened {
@@ -236,13 +243,13 @@ fn serve(
                 return pass_on(content, |piece| stream.write_all(piece))?;
             }
         },
-        Operation::GetOutputs { range, ref predecessors } => match bundle(shared, folder, predecessors) {
+        Operation::GetOutputs { range, predecessors: ref dependencies } => match bundle(shared, folder, dependencies) {
             Err(error) if error.kind() == ErrorKind::InvalidInput => {
                 Ok(Response::error(ErrorCode::WrongState, error.to_string()))
             }
             Err(error) => Err(error),
             Ok((bundle, folders, _pin)) => {
-                let (response, from, bytes) = select((range.0, None), bundle.bytes);
+                let (response, from, bytes) = resolve_range((range.0, None), bundle.bytes);
                 respond(stream, Ok(response))?;
                 let open = |job: usize, name: &str, from, take: &mut dyn FnMut(&mut dyn Read) -> io::Result<()>| {
                     folders[job].as_ref().map_or(Ok(()), |folder| read_from(folder, name, from, take))
@@ -258,9 +265,9 @@ fn serve(
                 receive(upload, body, &mut *stream)
             });
             let attempt = attempt_of(folder);
-            shared.note_shortage(response.as_ref().err(), attempt.as_ref());
+            shared.report_disk_full(response.as_ref().err(), attempt.as_ref());
             match response {
-                // A worker then keeps its outputs, and tries again.
+                // Report a full disk as busy, so that the worker keeps its outputs and retries.
                 Err(error) if error.kind() == ErrorKind::StorageFull && attempt.is_some() => {
                     Err(io::Error::new(ErrorKind::ResourceBusy, error))
                 }
@@ -271,41 +278,42 @@ fn serve(
     respond(stream, response)
 }
 
-/// The names in a backup of the files that no job needs.
-fn cached_files(shared: &Shared) -> HashSet<String> {
+/// The cached files that no job needs, under the names that they would have in a backup.
+fn cached_files(shared: &SharedFiles) -> HashSet<String> {
     let cached = shared.store.cached_files().unwrap_or_default();
     cached.iter().map(|file| shared.sets.name_in_backup(OBJECTS, &file.content, &file.scope)).collect()
 }
 
-/// The outputs of some predecessors as one file, the folder of each, and what keeps them in the store. `folder`: that of
-/// the attempt that gets them.
+/// Returns the outputs of some dependencies as one file, the folder of each, and a pin that keeps them in the store.
+/// `folder` belongs to the attempt that gets them.
 fn bundle<'a>(
-    shared: &'a Shared,
+    shared: &'a SharedFiles,
     folder: &str,
-    predecessors: &[mutirao_core::Predecessor],
+    dependencies: &[mutirao_core::Predecessor],
 ) -> io::Result<(Bundle, Vec<Option<PlainFolder<'a>>>, Option<Pin>)> {
     let attempt = attempt_of(folder).ok_or(ErrorKind::NotFound)?;
-    if predecessors.iter().any(|it| it.may_fail) {
+    if dependencies.iter().any(|it| it.may_fail) {
         return Err(mutirao_files::refused(
             "a worker or lender of an earlier release cannot run a job with --after-any",
         ));
     }
-    // Whoever asks for a bundle does not apply `TAKE`.
-    let (parts, pin) = match shared.post.ask_transfers(move |transfers| transfers.inputs_of(&attempt.job_id, None))? {
-        Some(Grant::Inputs(_, Some(inheritance), _)) => {
-            // This also finds outputs that are not whole.
-            Some(shared.taken(&inheritance)?).filter(|_| !inheritance.take.is_empty())
+    // A worker that asks for a bundle does not apply `TAKE`, so the master does.
+    let (parts, pin) =
+        match shared.mailbox.query_transfers(move |transfers| transfers.inputs_of(&attempt.job_id, None))? {
+            Some(TransferGrant::Inputs(_, Some(dependency_spec), _)) => {
+                // This also detects incomplete outputs.
+                Some(shared.taken_by_dependency(&dependency_spec)?).filter(|_| !dependency_spec.take.is_empty())
+            }
+            _ => None,
         }
-        _ => None,
-    }
-    .unzip();
+        .unzip();
     let mut parts = parts.into_iter().flatten();
     let mut all = Vec::new();
     let mut folders = Vec::new();
-    for (mut header, place) in headers(predecessors) {
-        let folder = match (place, parts.next()) {
-            (Some(place), Some(part)) => Some(shared.plain_part(place, &part)?),
-            (Some(place), None) => Some(shared.plain(place)?),
+    for (mut header, location) in headers(dependencies) {
+        let folder = match (location, parts.next()) {
+            (Some(location), Some(part)) => Some(shared.plain_part(location, &part)?),
+            (Some(location), None) => Some(shared.plain_folder(location)?),
             (None, _) => None,
         };
         header.files = folder.as_ref().map(|folder| Unpacker::in_order(&folder.listing)).unwrap_or_default();
@@ -315,7 +323,12 @@ fn bundle<'a>(
     Ok((Bundle::new(all)?, folders, pin))
 }
 
-fn begin_upload<'a>(shared: &'a Shared, transfer: &Transfer, from: u64, total: Option<u64>) -> io::Result<Upload<'a>> {
+fn begin_upload<'a>(
+    shared: &'a SharedFiles,
+    transfer: &Transfer,
+    from: u64,
+    total: Option<u64>,
+) -> io::Result<Upload<'a>> {
     let Transfer { set, folder, name, .. } = transfer;
     if folder == INPUTS && shared.store.roots(set, folder)?.is_some() {
         return Err(io::Error::new(ErrorKind::AlreadyExists, "this set was made over a link, and cannot change"));
@@ -340,7 +353,7 @@ fn close(stream: &mut dyn Transport) -> io::Result<()> {
     Ok(())
 }
 
-/// Stores who has made a set, unless an earlier or a concurrent upload does.
+/// Records a set's owner, unless an earlier or concurrent upload has done so.
 fn record_owner(store: &FileStore, set: &str, owner: &str) -> io::Result<()> {
     if store.read(set, OWNER, OWNER).is_ok() {
         return Ok(());
@@ -353,8 +366,8 @@ fn record_owner(store: &FileStore, set: &str, owner: &str) -> io::Result<()> {
     file.end().map(drop)
 }
 
-/// The response for a range of a file with this size, and the start and length of its content.
-fn select(range: (Option<u64>, Option<u64>), size: u64) -> (Response, u64, u64) {
+/// Resolves an HTTP range against a file's size. Returns the response, and the offset and length of its body.
+fn resolve_range(range: (Option<u64>, Option<u64>), size: u64) -> (Response, u64, u64) {
     let (from, end) = match range {
         (None, None) => return (Response::file(size), 0, size),
         (None, Some(tail)) => (size.saturating_sub(tail), size),

@@ -1,4 +1,5 @@
-//! Deletes the files that no job needs any more: the plain files of sets at once, and objects when they leave the cache.
+//! Garbage-collects files that no job needs any more. Plain files are deleted immediately, and objects when they are
+//! evicted from the cache.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -14,34 +15,35 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, ServiceName};
 
 use super::disk::OBJECTS;
-use super::{Files, HOUR};
-use crate::event_loop::mailbox::Post;
+use super::{HOUR, TransferState};
+use crate::event_loop::mailbox::MailboxSender;
 use crate::event_loop::subjects::Transfers;
 
 /// A set that no job uses is deleted after this time. Until then its upload can be resumed.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 /// How often the cache is brought within its limits.
-const TRIM_PAUSE: Duration = Duration::from_secs(60);
+const TRIM_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How soon that is done after files were released. The store keeps a new record for a little less.
+/// How soon the cache is trimmed after files were released. The store's grace period for a new record is slightly
+/// shorter.
 const TRIM_AFTER_RELEASE: Duration = Duration::from_secs(4);
 
-/// Displaced results give way until the free space is the size of the store divided by this. Running jobs and other
-/// programs may write to the same disk, and cannot ask for room.
+/// Displaced results are evicted until the free space is the size of the store divided by this. Running jobs and other
+/// programs may write to the same disk, and cannot ask for space.
 const HEADROOM_DIVISOR: u64 = 10;
 
-/// Lets the store of a master delete displaced results when the disk is full.
-pub(super) fn evictor(post: Post) -> Evict {
-    Box::new(move |most| {
-        post.ask_transfers(move |transfers| {
-            let jobs = Vec::from_iter(transfers.core.view().evictable().take(most));
+/// Returns the callback with which a master's store evicts displaced (superseded) results when the disk is full.
+pub(super) fn evictor(mailbox: MailboxSender) -> Evict {
+    Box::new(move |limit| {
+        mailbox.query_transfers(move |transfers| {
+            let jobs = Vec::from_iter(transfers.core.view().evictable().take(limit));
             for (_, job) in &jobs {
                 let attempt = Attempt { job_id: job.clone(), attempt: 0 };
-                transfers.tell_core(CoreInput::Files(Box::new(attempt), FileNews::Evicted));
+                transfers.notify_core(CoreInput::Files(Box::new(attempt), FileNews::Evicted));
             }
             if !jobs.is_empty() {
-                // What was laid out for successors would keep the outputs in the store.
+                // The cached layouts for dependents would keep the outputs pinned in the store.
                 transfers.files.shared.forget_older_than(Duration::ZERO);
             }
             jobs
@@ -49,14 +51,14 @@ pub(super) fn evictor(post: Post) -> Evict {
     })
 }
 
-/// Keeps those of some sets that are on hold, or that a job names.
-pub(super) fn keep_needed(sets: &mut HashSet<String>, plain: &FileStore, post: &Post) -> io::Result<()> {
-    // Holds come first, because a client ends its hold only after its last job was accepted.
+/// Retains only the sets that are on hold, or that a job names.
+pub(super) fn retain_needed(sets: &mut HashSet<String>, plain: &FileStore, mailbox: &MailboxSender) -> io::Result<()> {
+    // Check holds before jobs, because a client releases its hold only after its last job has been accepted.
     let names = HashSet::<&str>::from_iter(sets.iter().flat_map(|set| [Some(set.as_str()), parent_of(set)]).flatten());
     let held = HashSet::<String>::from_iter(names.into_iter().filter(|set| plain.is_held(set)).map(str::to_owned));
     let is_held = |set: &String| held.contains(set) || parent_of(set).is_some_and(|parent| held.contains(parent));
     let mut unused = HashSet::<String>::from_iter(sets.iter().filter(|set| !is_held(set)).cloned());
-    let unused = post.ask_transfers(move |transfers| {
+    let unused = mailbox.query_transfers(move |transfers| {
         transfers.core.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
         unused
     })?;
@@ -85,7 +87,7 @@ impl Transfers<'_> {
             let released = released.into_iter().filter(|set| shared.sets.has(set)).map(|set| (set, false));
             Ok((released.chain(idle).collect(), has_records))
         };
-        self.on_thread(find, move |transfers, found: io::Result<(SortedMap<String, bool>, bool)>| {
+        self.in_background(find, move |transfers, found: io::Result<(SortedMap<String, bool>, bool)>| {
             let (mut unused, has_records) = found.unwrap_or_default();
             if has_records {
                 transfers.files.trim_soon(transfers.scheduler.now + TRIM_AFTER_RELEASE);
@@ -93,13 +95,13 @@ impl Transfers<'_> {
             let shared = Arc::clone(&transfers.files.shared);
             if !unused.is_empty() {
                 transfers.core.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
-                unused.retain(|set, _| !transfers.may_serve_an_app(set));
+                unused.retain(|set, _| !transfers.may_be_used_by_app(set));
             }
             let (deleting, deleted) = crossbeam_channel::bounded(0);
-            let Files { claims, released, .. } = transfers.files;
+            let TransferState { claims, released, .. } = transfers.files;
             unused.retain(|set, is_abandoned| {
                 let is_free = claims.begin_deleting(set, &deleted);
-                // The job of a claim may never come, so the next sweep looks again.
+                // The job of a claim may never arrive, so the next sweep checks again.
                 if !is_free && !*is_abandoned {
                     released.extend(ServiceName::new(set));
                 }
@@ -113,25 +115,26 @@ impl Transfers<'_> {
                 drop(deleting);
                 Ok(())
             };
-            transfers.on_thread(remove, move |transfers, _| {
+            transfers.in_background(remove, move |transfers, _| {
                 transfers.files.claims.end_deleting();
                 transfers.files.sweep_at = next;
             });
         });
     }
 
-    /// Brings the cache within its limits, and forgets what was kept in memory for transfers that are over.
+    /// Brings the cache within its limits, and drops the in-memory state of finished transfers.
     pub(super) fn trim(&mut self) {
         self.files.trim_at = Time::FAR;
         self.files.is_trimming = true;
-        self.forget_savers();
-        self.files.stopped.forget_silent(self.scheduler.now);
-        self.files.to_workers.retain(|_, pool| pool.has_idle() || Arc::strong_count(pool) > 1);
+        self.prune_savers();
+        self.files.stopped.remove_expired(self.scheduler.now);
+        self.files.worker_links.retain(|_, pool| pool.has_idle() || Arc::strong_count(pool) > 1);
         self.files.pools.values().for_each(|pool| pool.tidy());
         let shared = Arc::clone(&self.files.shared);
         let is_master = self.core.view().config().role == mutirao_wire::Role::Master;
         let has_displaced = self.core.view().evictable().next().is_some();
-        // A full worker may share this disk, and its inputs are no larger than the store.
+        // A worker that is out of space may share this disk. Its inputs are no larger than the store, so free that
+        // much.
         let divisor = if self.core.view().has_full_worker(self.scheduler.now) { 1 } else { HEADROOM_DIVISOR };
         let trim = move || {
             if is_master && let Err(error) = shared.find_lost() {
@@ -140,28 +143,29 @@ impl Transfers<'_> {
             let begun = Instant::now();
             shared.forget_older_than(TRIM_AFTER_RELEASE / 2);
             if has_displaced {
-                // A disk that stays full is reported by the transfers that wait for it.
+                // Errors are ignored: if the disk stays full, the transfers that need space report it.
                 let _: io::Result<()> = shared.store.make_room(shared.store.bytes()? / divisor);
             }
             shared.store.trim(0).and_then(|()| shared.trim_spares()).map(|()| begun.elapsed())
         };
-        self.on_thread(trim, |transfers, took| {
+        self.in_background(trim, |transfers, took| {
             if let Err(error) = &took {
                 log::warn!(target: crate::LOG, "cannot delete files from the cache: {error}");
             }
-            // With very many files, a trim must not take much of the time.
+            // Wait at least 20 times as long as the trim took, so that trimming very many files takes only a small
+            // share of the time.
             let now = transfers.scheduler.now;
             transfers.files.trim_at =
-                transfers.files.trim_at.min(now + TRIM_PAUSE).max(now + took.unwrap_or(TRIM_PAUSE / 20) * 20);
+                transfers.files.trim_at.min(now + TRIM_INTERVAL).max(now + took.unwrap_or(TRIM_INTERVAL / 20) * 20);
             transfers.files.is_trimming = false;
         });
     }
 }
 
-impl Files {
-    /// Says that the store is in use. It is trimmed from then on.
-    pub(super) fn is_used(&mut self, now: Time) {
-        self.trim_soon(now + TRIM_PAUSE);
+impl TransferState {
+    /// Marks the store as in use, so that it is trimmed from now on.
+    pub(super) fn mark_used(&mut self, now: Time) {
+        self.trim_soon(now + TRIM_INTERVAL);
     }
 
     fn trim_soon(&mut self, at: Time) {

@@ -1,7 +1,8 @@
-//! Keeps the environment variables of `--inherit-env` on a master.
+//! Stores the environment variables sent with `--inherit-env` on the master, and serves them to workers.
 //!
-//! They are one plain file in a set of their own, so they are sealed like other files, never enter a cache, and are
-//! deleted with their last job. Only the running attempt of such a job can fetch them, and only on this master's workers.
+//! The variables are one plain file in their own set, so they are encrypted like other files, never enter a cache, and
+//! are deleted with their last job. Only the running attempt of such a job can fetch them, and only on this master's
+//! workers.
 
 use std::io::{self, BufReader, ErrorKind};
 
@@ -11,32 +12,34 @@ use mutirao_files::refused;
 use mutirao_wire::Attempt;
 use mutirao_wire::terminal::{MAX_VARIABLES_BYTES, VARIABLES_FILE};
 
-use super::Shared;
-use super::grants::Grant;
+use super::SharedFiles;
+use super::grants::TransferGrant;
 use crate::event_loop::subjects::Transfers;
 
 impl Transfers<'_> {
-    pub(super) fn grant_storing_variables(&self, rights: &Rights, request: &Request) -> io::Result<Grant> {
+    pub(super) fn grant_store_variables(&self, rights: &Rights, request: &Request) -> io::Result<TransferGrant> {
         let (set, _) = request.variables.as_ref().ok_or_else(|| refused("expected PASS or VARIABLES"))?;
-        self.stored_set(rights, request, set, false).map(Grant::StoreVariables)
+        self.stored_set(rights, request, set, false).map(TransferGrant::StoreVariables)
     }
 
-    pub(super) fn grant_fetching_variables(&self, attempt: &Attempt, is_lent: bool) -> io::Result<Grant> {
+    pub(super) fn grant_fetch_variables(&self, attempt: &Attempt, is_lent: bool) -> io::Result<TransferGrant> {
         let view = self.core.view();
         match view.job_options(&attempt.job_id).and_then(|options| options.variables.as_ref()) {
             _ if is_lent => Err(io::Error::new(ErrorKind::PermissionDenied, "variables never go to a lender")),
-            // After a restart the attempt may not be claimed yet. If it was taken back, its worker is told to stop.
+            // After a restart, the worker may not have reclaimed the attempt yet. If the attempt was revoked, the
+            // worker is told to stop.
             _ if !view.runs(attempt) => {
                 Err(io::Error::new(ErrorKind::ResourceBusy, "the job does not run this attempt"))
             }
-            Some(set) => Ok(Grant::FetchVariables(set.to_string())),
+            Some(set) => Ok(TransferGrant::FetchVariables(set.to_string())),
             None => Err(io::Error::new(ErrorKind::NotFound, "the master has none for this job")),
         }
     }
 }
 
-impl Shared {
-    /// A set that has variables keeps them, so that a request can be repeated but cannot change a job.
+impl SharedFiles {
+    /// Stores the variables unless the set already has some, so a request can be retried but cannot alter an existing
+    /// job.
     pub(super) fn store_variables(&self, set: &str, request: &Request) -> io::Result<Answer> {
         let text = serde_json::to_vec(&request.variables.as_ref().map(|(_, variables)| variables))?;
         if text.len() > MAX_VARIABLES_BYTES {

@@ -1,55 +1,63 @@
-//! Measures the cores that this process may use, within its affinity and the quota of its control groups. Needs Linux.
+//! Measures the CPU capacity available to this process, given its affinity mask and cgroup quotas. Linux only.
 //!
-//! Tests name a stand-in for `/proc/stat` in `MUTIRAO_CPU_TIMES`. If that lists no core, nothing is measured.
+//! Tests can set `MUTIRAO_CPU_TIMES` to a file that replaces `/proc/stat`. If the file lists no cores, nothing is
+//! measured.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
-use super::activity::{TICK_MS, cpu_of};
+use super::activity::{TICK_MS, total_cpu_time};
 
-/// The counters at one moment.
-pub(super) struct Reading {
+/// A snapshot of the CPU time counters.
+pub(super) struct CpuReading {
     pub(super) at: Instant,
     allowed: usize,
     idle: Duration,
-    /// The lowest quota in cores, and the CPU time of the group that has it.
+    /// The lowest cgroup quota in cores, and the CPU time used by that cgroup.
     quota: Option<(f32, Duration)>,
 }
 
-impl Reading {
-    pub(super) fn take() -> Option<Reading> {
+impl CpuReading {
+    pub(super) fn take() -> Option<CpuReading> {
         let status = fs::read_to_string("/proc/self/status").ok()?;
         let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?;
         let times = fs::read_to_string(env::var_os("MUTIRAO_CPU_TIMES").unwrap_or("/proc/stat".into())).ok()?;
         let idle = Vec::from_iter(times.lines().filter_map(|line| idle_time(line, allowed.trim())));
-        let quotas = groups().into_iter().filter_map(|group| Some((quota_of(&group)?, cpu_of_group(&group))));
+        let quotas =
+            cgroup_dirs().into_iter().filter_map(|group| Some((cgroup_quota(&group)?, cgroup_cpu_time(&group))));
         let quota = quotas.min_by(|one, other| one.0.total_cmp(&other.0));
-        (!idle.is_empty()).then(|| Reading { at: Instant::now(), allowed: idle.len(), idle: idle.iter().sum(), quota })
+        (!idle.is_empty()).then(|| CpuReading {
+            at: Instant::now(),
+            allowed: idle.len(),
+            idle: idle.iter().sum(),
+            quota,
+        })
     }
 
     pub(super) fn cores(&self) -> f32 {
         self.quota.map_or(f32::MAX, |(quota, _)| quota).min(self.allowed as f32)
     }
 
-    /// How many of the cores nobody has used.
-    pub(super) fn idle_since(&self, before: &Reading) -> f32 {
+    /// The average number of idle cores since `before`, limited by the unused quota.
+    pub(super) fn idle_since(&self, before: &CpuReading) -> f32 {
         let rate = |now: Duration, then| now.saturating_sub(then).div_duration_f32(self.at - before.at);
         let unspent = self.quota.zip(before.quota).map(|((quota, now), (_, then))| quota - rate(now, then));
         rate(self.idle, before.idle).min(unspent.unwrap_or(f32::MAX)).max(0.0)
     }
 }
 
-/// Whether this process is in a group with a share of the CPU of its own. Priority then counts only within that group.
-pub(super) fn has_own_share() -> bool {
-    groups().iter().any(|group| {
+/// Whether this process is in a cgroup with its own CPU weight. If so, process priority only applies within that
+/// cgroup.
+pub(super) fn has_cgroup_weight() -> bool {
+    cgroup_dirs().iter().any(|group| {
         let has = |file| group.join(file).exists();
-        // In version 1 the topmost group has shares too. Only it has an agent.
+        // In cgroups v1 the root group has shares too. It is the only group with a `release_agent`.
         has("cpu.weight") || has("cpu.shares") && !has("release_agent")
     })
 }
 
-/// The idle time in a line of `/proc/stat`, if that is about a core in a list such as `0-3,8`.
+/// Parses the idle time from a line of `/proc/stat`, if its core is in `allowed`, a list such as `0-3,8`.
 fn idle_time(line: &str, allowed: &str) -> Option<Duration> {
     let (core, times) = line.strip_prefix("cpu")?.split_once(' ')?;
     let core: u32 = core.parse().ok()?;
@@ -58,13 +66,13 @@ fn idle_time(line: &str, allowed: &str) -> Option<Duration> {
         Some(first.parse::<u32>().ok()?..=last.parse().ok()?)
     });
     let ticks = Vec::from_iter(times.split(' ').filter_map(|field| field.parse::<u64>().ok()));
-    // What the host of a virtual machine takes is no work of the owner.
-    let [_, _, _, idle, awaits_disk, _, _, stolen, ..] = ticks[..] else { return None };
-    ranges.any(|range| range.contains(&core)).then(|| Duration::from_millis((idle + awaits_disk + stolen) * TICK_MS))
+    // Time stolen by a virtual machine's host counts as idle, because it is not the owner's work.
+    let [_, _, _, idle, iowait, _, _, stolen, ..] = ticks[..] else { return None };
+    ranges.any(|range| range.contains(&core)).then(|| Duration::from_millis((idle + iowait + stolen) * TICK_MS))
 }
 
-/// The directories of this process's control group for the CPU and of those above it, in either version.
-fn groups() -> Vec<PathBuf> {
+/// The directories of this process's CPU cgroup and its ancestors, for cgroups v1 and v2.
+fn cgroup_dirs() -> Vec<PathBuf> {
     let text = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let own = text.lines().filter_map(|line| match line.split_once(':')?.1.split_once(":/")? {
         ("", group) => Some(("/sys/fs/cgroup", group)),
@@ -73,25 +81,25 @@ fn groups() -> Vec<PathBuf> {
     own.flat_map(|(root, group)| Path::new(group).ancestors().map(move |group| Path::new(root).join(group))).collect()
 }
 
-/// The nth word of a file, as a number.
-fn number(group: &Path, file: &str, nth: usize) -> Option<u64> {
+/// Parses the `nth` word of a cgroup file as a number.
+fn read_number(group: &Path, file: &str, nth: usize) -> Option<u64> {
     fs::read_to_string(group.join(file)).ok()?.split_whitespace().nth(nth)?.parse().ok()
 }
 
-fn quota_of(group: &Path) -> Option<f32> {
-    let quota = number(group, "cpu.max", 0).or_else(|| number(group, "cpu.cfs_quota_us", 0))?;
-    let period = number(group, "cpu.max", 1).or_else(|| number(group, "cpu.cfs_period_us", 0))?;
+fn cgroup_quota(group: &Path) -> Option<f32> {
+    let quota = read_number(group, "cpu.max", 0).or_else(|| read_number(group, "cpu.cfs_quota_us", 0))?;
+    let period = read_number(group, "cpu.max", 1).or_else(|| read_number(group, "cpu.cfs_period_us", 0))?;
     Some(quota as f32 / period as f32)
 }
 
-fn cpu_of_group(group: &Path) -> Duration {
+fn cgroup_cpu_time(group: &Path) -> Duration {
     let counted = match group.join("cpu.max").exists() {
-        true => number(group, "cpu.stat", 1).map(Duration::from_micros),
-        false => number(group, "cpuacct.usage", 0).map(Duration::from_nanos),
+        true => read_number(group, "cpu.stat", 1).map(Duration::from_micros),
+        false => read_number(group, "cpuacct.usage", 0).map(Duration::from_nanos),
     };
     counted.unwrap_or_else(|| {
         let members = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
-        cpu_of(&Vec::from_iter(members.lines().filter_map(|id| id.parse().ok())))
+        total_cpu_time(&Vec::from_iter(members.lines().filter_map(|id| id.parse().ok())))
     })
 }
 
@@ -112,8 +120,8 @@ mod tests {
         let start = Instant::now();
         let [before, after] = [0, 1].map(Duration::from_secs).map(|time| {
             fs::write(group.path().join("cpu.stat"), format!("usage_usec {}\n", time.as_micros())).unwrap();
-            let quota = quota_of(group.path()).map(|quota| (quota, cpu_of_group(group.path())));
-            Reading { at: start + time, allowed: 8, idle: time * 7, quota }
+            let quota = cgroup_quota(group.path()).map(|quota| (quota, cgroup_cpu_time(group.path())));
+            CpuReading { at: start + time, allowed: 8, idle: time * 7, quota }
         });
         assert_eq!((after.cores(), after.idle_since(&before)), (1.5, 0.5));
     }

@@ -2,7 +2,7 @@
 
 pub(crate) mod activity;
 mod cores;
+pub mod lending_policy;
 pub(crate) mod open_ports;
 pub(crate) mod sampler;
-mod spare;
-pub mod terms;
+mod throttle;

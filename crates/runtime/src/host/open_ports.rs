@@ -1,30 +1,30 @@
-//! Finds the addresses on which programs of this machine listen. Works on Linux only.
+//! Checks whether a local listening port is exposed to other machines. Linux only.
 
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr};
 
-/// The code for a listening socket in these tables (include/net/tcp_states.h).
-const LISTENS: &str = "0A";
+/// The state code of a listening socket in `/proc/net/tcp` (include/net/tcp_states.h).
+const TCP_LISTEN: &str = "0A";
 
-/// Whether a program listens on this port at an address that other machines may reach. `None` if no program listens
-/// there, or it is unknown.
+/// Whether a program listens on `port` at a non-loopback address. `None` if nothing listens on it, or this cannot be
+/// determined.
 pub(crate) fn is_open(port: u16) -> Option<bool> {
     let tables =
         ["/proc/self/net/tcp", "/proc/self/net/tcp6"].map(|table| fs::read_to_string(table).unwrap_or_default());
-    among(&tables.concat(), port)
+    is_open_in_table(&tables.concat(), port)
 }
 
-fn among(table: &str, port: u16) -> Option<bool> {
-    let found = table.lines().filter_map(listener).filter(|(_, at)| *at == port);
+fn is_open_in_table(table: &str, port: u16) -> Option<bool> {
+    let found = table.lines().filter_map(parse_listener).filter(|(_, at)| *at == port);
     found.map(|(ip, _)| !ip.to_canonical().is_loopback()).reduce(|one, other| one || other)
 }
 
-/// The address of a table line, if its socket listens. It is in the second field, such as `0100007F:238D`, in words
-/// of the machine's byte order.
-fn listener(line: &str) -> Option<(IpAddr, u16)> {
+/// Parses the local address from a line of `/proc/net/tcp`, if the socket is listening. The address is the second
+/// field, such as `0100007F:238D`, and consists of 32-bit words in native byte order.
+fn parse_listener(line: &str) -> Option<(IpAddr, u16)> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     let (ip, port) = fields.next()?.split_once(':')?;
-    if fields.nth(1)? != LISTENS {
+    if fields.nth(1)? != TCP_LISTEN {
         return None;
     }
     let word = |at: usize| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
@@ -65,7 +65,7 @@ mod tests {
             + &line("127.0.0.1", 5, "0A")
             + &line("192.0.2.7", 5, "0A")
             + &line("::ffff:127.0.0.1", 6, "0A");
-        let found: Vec<_> = (1..8).map(|port| among(&table, port)).collect();
+        let found: Vec<_> = (1..8).map(|port| is_open_in_table(&table, port)).collect();
         let open = Some(true);
         let near = Some(false);
         assert_eq!(found, [near, open, near, open, open, near, None]);
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn this_system_tells_of_real_listeners() {
+    fn real_listeners_are_found_on_this_system() {
         let near = TcpListener::bind("127.0.0.1:0").unwrap();
         let open = TcpListener::bind("0.0.0.0:0").unwrap();
         let port = |listener: &TcpListener| listener.local_addr().unwrap().port();

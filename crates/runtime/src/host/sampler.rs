@@ -1,4 +1,4 @@
-//! The thread that measures the machine, so that no request waits for a measurement.
+//! A background thread that samples CPU and memory usage, so that requests never wait for a measurement.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,13 +12,13 @@ use mutirao_wire::Permille;
 use mutirao_wire::doctor::{FULL_BELOW, LOW_BELOW};
 use sysinfo::{CpuRefreshKind, MINIMUM_CPU_UPDATE_INTERVAL, MemoryRefreshKind, System};
 
-use crate::event_loop::mailbox::{Note, Post};
+use crate::event_loop::mailbox::{LoopMessage, MailboxSender};
 use crate::limits::SAMPLE_INTERVAL;
 
-/// The intervals that one measurement of a slow sampler covers.
+/// The number of sample intervals between measurements in slow mode.
 const SLOW_INTERVALS: u32 = 4;
 
-/// Measures once a second until it is dropped.
+/// A handle for the thread that samples the load once a second. Dropping it stops the thread.
 pub(crate) struct Sampler {
     /// Closing this channel ends the thread.
     _alive: Sender<()>,
@@ -26,27 +26,28 @@ pub(crate) struct Sampler {
 }
 
 impl Sampler {
-    /// Starts the thread. It also warns when the disk of the directory `state` fills up.
-    pub(crate) fn start(post: Post, state: Option<PathBuf>) -> io::Result<Sampler> {
+    /// Starts the thread, which also logs a warning when the disk holding `state` fills up.
+    pub(crate) fn start(mailbox: MailboxSender, state: Option<PathBuf>) -> io::Result<Sampler> {
         let (alive, ended) = bounded::<()>(0);
         let is_slow = Arc::new(AtomicBool::new(false));
         let sampler = Sampler { _alive: alive, is_slow: Arc::clone(&is_slow) };
         thread::Builder::new().name("sampler".into()).stack_size(256 * 1024).spawn(move || {
             let mut system = System::new();
-            // CPU usage is the difference between two measurements. This is the first.
+            // Take a baseline, because CPU usage is the difference between two measurements.
             measure(&mut system);
             // Take the first sample early, because LOAD may be requested right after the start.
             let mut wait = MINIMUM_CPU_UPDATE_INTERVAL;
             let mut intervals = 1;
-            let mut warns_below = LOW_BELOW;
+            let mut warn_threshold = LOW_BELOW;
             while ended.recv_timeout(wait) == Err(RecvTimeoutError::Timeout) {
-                // One sample for each interval, so that the average follows as fast as ever.
+                // Send the sample once per elapsed interval, so that the moving average responds equally fast in slow
+                // mode.
                 let sample = measure(&mut system);
-                (0..intervals).for_each(|_| post.offer(Note::Input(Input::LoadSample(sample))));
+                (0..intervals).for_each(|_| mailbox.send_lossy(LoopMessage::Input(Input::LoadSample(sample))));
                 intervals = if is_slow.load(Ordering::Relaxed) { SLOW_INTERVALS } else { 1 };
                 wait = SAMPLE_INTERVAL * intervals;
                 if let Some((dir, free)) = state.as_ref().and_then(|dir| Some((dir, crate::os::free_bytes(dir)?)))
-                    && let Some(fault) = judge_disk(free, &mut warns_below)
+                    && let Some(fault) = disk_warning(free, &mut warn_threshold)
                 {
                     let dir = dir.components().as_path().display();
                     log::warn!(target: crate::LOG, "the disk of {dir} is {fault}: {} KiB are free; free space there, and the node goes on by itself", free >> 10);
@@ -56,21 +57,21 @@ impl Sampler {
         Ok(sampler)
     }
 
-    /// Measures less often, for an idle node of a large cluster, whose load others hear of only now and then.
+    /// Measures less often, for an idle node of a large cluster, whose load is only occasionally reported to others.
     pub(crate) fn set_slow(&self, is_slow: bool) {
         self.is_slow.store(is_slow, Ordering::Relaxed);
     }
 }
 
-/// Says once that a disk is nearly full and once that it is full, and again only after it has had ample room.
-fn judge_disk(free: u64, warns_below: &mut u64) -> Option<&'static str> {
+/// Warns once when a disk is nearly full and once when it is full, and again only after it has had ample free space.
+fn disk_warning(free: u64, warn_threshold: &mut u64) -> Option<&'static str> {
     let (next, fault) = match free {
         _ if free >= 2 * LOW_BELOW => (LOW_BELOW, None),
-        _ if free >= *warns_below => return None,
+        _ if free >= *warn_threshold => return None,
         0..FULL_BELOW => (0, Some("full")),
         _ => (FULL_BELOW, Some("nearly full")),
     };
-    *warns_below = next;
+    *warn_threshold = next;
     fault
 }
 
@@ -89,18 +90,18 @@ mod tests {
     use mio::{Poll, Token};
 
     use super::*;
-    use crate::event_loop::mailbox::Mailbox;
+    use crate::event_loop::mailbox::LoopMailbox;
 
     #[test]
     fn a_disk_that_stays_at_a_limit_is_logged_once() {
-        let mut warns_below = LOW_BELOW;
+        let mut warn_threshold = LOW_BELOW;
         let faults =
-            [400, 127, 129, 127, 0, 2, 0, 400, 0].map(|mib| judge_disk(mib << 20, &mut warns_below).unwrap_or(""));
+            [400, 127, 129, 127, 0, 2, 0, 400, 0].map(|mib| disk_warning(mib << 20, &mut warn_threshold).unwrap_or(""));
         assert_eq!(faults, ["", "nearly full", "", "", "full", "", "", "", "full"]);
     }
 
     #[test]
-    fn shares_are_thousandths_and_survive_any_numbers() {
+    fn permille_handles_extreme_values() {
         assert_eq!(Permille::of(1, 4).get(), 250);
         assert_eq!(Permille::of(0, 0).get(), 0);
         assert_eq!(Permille::of(u64::MAX, u64::MAX).get(), 1000);
@@ -108,15 +109,15 @@ mod tests {
     }
 
     #[test]
-    fn the_machine_has_memory_in_use_and_the_thread_ends_when_told() {
+    fn the_sampler_reports_memory_use_and_can_be_stopped() {
         let mut poll = Poll::new().unwrap();
-        let mailbox = Mailbox::new(poll.registry(), Token(0)).unwrap();
-        let sampler = Sampler::start(mailbox.post.clone(), None).unwrap();
+        let mailbox = LoopMailbox::new(poll.registry(), Token(0)).unwrap();
+        let sampler = Sampler::start(mailbox.sender.clone(), None).unwrap();
         let mut events = mio::Events::with_capacity(1);
         let give_up = Instant::now() + Duration::from_secs(20);
         let sample = loop {
             poll.poll(&mut events, Some(Duration::from_millis(100))).unwrap();
-            if let Some(Note::Input(Input::LoadSample(sample))) = mailbox.take() {
+            if let Some(LoopMessage::Input(Input::LoadSample(sample))) = mailbox.take() {
                 break sample;
             }
             assert!(Instant::now() < give_up, "no sample came");

@@ -2,8 +2,8 @@
 
 use mutirao_core::CoreView;
 
-use super::page::Page;
-use super::page::Value::{Counter, Gauge};
+use super::page::MetricValue::{Counter, Gauge};
+use super::page::MetricsPage;
 
 const METRICS: [(&str, &str); 5] = [
     ("service_instances_wanted", "Instances that shall run."),
@@ -13,17 +13,17 @@ const METRICS: [(&str, &str); 5] = [
     ("service_rollbacks", "Updates that were rolled back while this master was leader."),
 ];
 
-pub(super) fn add_to(page: &mut Page, node: CoreView<'_>) {
+pub(super) fn add_to(page: &mut MetricsPage, node: CoreView<'_>) {
     let Some(group) = node.group_of_apps() else { return };
     let mut metrics = METRICS.map(|_| Vec::new());
     for (name, record) in &group.apps().records {
-        let tally = group.tally(name);
+        let stats = group.tally(name);
         let values = [
             Gauge(record.copies.into()),
             Gauge(group.apps().ready(name).len() as u64),
-            Counter(tally.restarts),
-            Counter(tally.moves),
-            Counter(tally.rollbacks),
+            Counter(stats.restarts),
+            Counter(stats.moves),
+            Counter(stats.rollbacks),
         ];
         metrics.iter_mut().zip(values).for_each(|(samples, value)| samples.push((name, value)));
     }

@@ -3,20 +3,20 @@
 use mutirao_core::CoreView;
 use mutirao_farm::calls::Tally;
 
-use super::page::Value::{Counter, Durations};
-use super::page::{Page, Value};
+use super::page::MetricValue::{Counter, Durations};
+use super::page::{MetricValue, MetricsPage};
 
-pub(super) fn add_to(page: &mut Page, node: CoreView<'_>) {
-    let mut add = |name, help, value: fn(&Tally) -> Value| {
+pub(super) fn add_to(page: &mut MetricsPage, node: CoreView<'_>) {
+    let mut add = |name, help, value: fn(&Tally) -> MetricValue| {
         let metric = page.metric(name, help);
-        for ((names, place), tally) in node.call_counts() {
-            // No service or method can have a name with brackets.
+        for ((names, place), stats) in node.call_counts() {
+            // "(other)" cannot clash with a service or method name, because names cannot contain parentheses.
             let service = names.as_ref().map_or("(other)", |(service, _)| service.as_str());
             let method = names.as_ref().map_or("(other)", |(_, method)| method.as_str());
-            metric.add(&[("service", service), ("method", method), ("where", place.as_str())], value(tally));
+            metric.add(&[("service", service), ("method", method), ("where", place.as_str())], value(stats));
         }
     };
-    add("calls", "Calls answered.", |tally| Counter(tally.took.buckets.iter().sum()));
-    add("call_errors", "Calls answered with an error.", |tally| Counter(tally.errors));
-    add("call_duration_seconds", "Time from a call to its answer.", |tally| Durations(tally.took.clone().into()));
+    add("calls", "Calls answered.", |stats| Counter(stats.took.buckets.iter().sum()));
+    add("call_errors", "Calls answered with an error.", |stats| Counter(stats.errors));
+    add("call_duration_seconds", "Time from a call to its answer.", |stats| Durations(stats.took.clone().into()));
 }

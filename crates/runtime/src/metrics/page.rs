@@ -14,9 +14,9 @@ use prometheus_client::registry::Registry;
 
 /// The value of a sample. All samples of a metric have the same variant.
 #[derive(Debug)]
-pub enum Value {
+pub enum MetricValue {
     Counter(u64),
-    /// A counter of time.
+    /// A counter of accumulated time, exported in seconds.
     TotalSeconds(Duration),
     Gauge(u64),
     Seconds(Duration),
@@ -28,30 +28,30 @@ pub enum Value {
 pub struct Metric {
     name: &'static str,
     help: &'static str,
-    samples: Vec<(Vec<(&'static str, String)>, Value)>,
+    samples: Vec<(Vec<(&'static str, String)>, MetricValue)>,
 }
 
 impl Metric {
     /// Adds a sample. No two samples may have the same labels.
-    pub fn add(&mut self, labels: &[(&'static str, &str)], value: Value) -> &mut Metric {
+    pub fn add(&mut self, labels: &[(&'static str, &str)], value: MetricValue) -> &mut Metric {
         self.samples.push((labels.iter().map(|(name, value)| (*name, (*value).to_owned())).collect(), value));
         self
     }
 }
 
 #[derive(Debug, Default)]
-pub struct Page(Vec<Metric>);
+pub struct MetricsPage(Vec<Metric>);
 
-impl Page {
-    /// Begins a metric. Its name gets the prefix `mutirao_`, and the suffix `_total` if it is a counter. It is left out
-    /// if it gets no sample.
+impl MetricsPage {
+    /// Adds a metric. Its name gets the prefix `mutirao_` and, for a counter, the suffix `_total`. A metric without
+    /// samples is omitted.
     pub fn metric(&mut self, name: &'static str, help: &'static str) -> &mut Metric {
         self.0.push(Metric { name, help, samples: Vec::new() });
         self.0.last_mut().expect("it was just pushed")
     }
 
     /// Adds a metric without labels.
-    pub fn one(&mut self, name: &'static str, help: &'static str, value: Value) {
+    pub fn scalar(&mut self, name: &'static str, help: &'static str, value: MetricValue) {
         self.metric(name, help).add(&[], value);
     }
 
@@ -64,28 +64,28 @@ impl Page {
     }
 }
 
-impl Collector for Page {
+impl Collector for MetricsPage {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let seconds = |micros: u64| micros as f64 / 1e6;
         for Metric { name, help, samples } in &self.0 {
             let kind = match samples.first() {
                 None => continue,
-                Some((_, Value::Counter(_) | Value::TotalSeconds(_))) => MetricType::Counter,
-                Some((_, Value::Durations(_))) => MetricType::Histogram,
+                Some((_, MetricValue::Counter(_) | MetricValue::TotalSeconds(_))) => MetricType::Counter,
+                Some((_, MetricValue::Durations(_))) => MetricType::Histogram,
                 Some(_) => MetricType::Gauge,
             };
             let mut metric = encoder.encode_descriptor(name, help, None, kind)?;
             for (labels, value) in samples {
                 let mut sample = metric.encode_family(labels)?;
                 match value {
-                    Value::Counter(count) => sample.encode_counter::<NoLabelSet, _, u64>(count, None),
-                    Value::TotalSeconds(time) => {
+                    MetricValue::Counter(count) => sample.encode_counter::<NoLabelSet, _, u64>(count, None),
+                    MetricValue::TotalSeconds(time) => {
                         sample.encode_counter::<NoLabelSet, _, u64>(&seconds(micros(*time)), None)
                     }
-                    Value::Gauge(count) => sample.encode_gauge(count),
-                    Value::Seconds(duration) => sample.encode_gauge(&seconds(micros(*duration))),
-                    Value::Ratio(share) => sample.encode_gauge(&(share.get() as f64 / 1e3)),
-                    Value::Durations(histogram) => {
+                    MetricValue::Gauge(count) => sample.encode_gauge(count),
+                    MetricValue::Seconds(duration) => sample.encode_gauge(&seconds(micros(*duration))),
+                    MetricValue::Ratio(share) => sample.encode_gauge(&(share.get() as f64 / 1e3)),
+                    MetricValue::Durations(histogram) => {
                         let bounds = BOUNDS.into_iter().map(seconds).chain([f64::INFINITY]);
                         let buckets: Vec<_> = bounds.zip(histogram.buckets).collect();
                         let count = histogram.buckets.iter().sum();

@@ -6,21 +6,21 @@ use mutirao_wire::{Decoded, Durability, MAX_LINE_BYTES, Prepared, ServerId};
 
 use super::*;
 
-struct Master {
+struct MetricsFixture {
     node: Core,
     session: Session,
     metrics: Metrics,
 }
 
-impl Master {
-    fn new() -> Master {
+impl MetricsFixture {
+    fn new() -> MetricsFixture {
         let mut config = Config::default();
         config.queue.durability = Durability::Memory;
         config.queue.keep_results = 0;
         let identity = Identity { server_id: ServerId::new("self").unwrap(), name: r#"a"b\c"#.to_owned() };
         let startup = Startup::new(config, identity, 1, 1).unwrap();
         let node = Core::start(startup, std::time::Duration::ZERO, Time::ZERO).unwrap();
-        Master { node, session: Session::accepted(), metrics: Metrics::default() }
+        MetricsFixture { node, session: Session::accepted(), metrics: Metrics::default() }
     }
 
     fn send(&mut self, lines: &str) {
@@ -37,7 +37,7 @@ impl Master {
     }
 
     #[track_caller]
-    fn shows(&self, samples: &[&str]) -> String {
+    fn assert_samples(&self, samples: &[&str]) -> String {
         let text = self.metrics.render(self.node.view(), 0, Time::from_micros(1_500_000));
         for sample in samples {
             assert!(text.contains(&format!("\nmutirao_{sample}\n")), "no {sample} in\n{text}");
@@ -48,11 +48,11 @@ impl Master {
 
 #[test]
 fn a_bucket_includes_its_bound_and_all_buckets_below() {
-    let mut master = Master::new();
+    let mut master = MetricsFixture::new();
     for micros in [1000, 1001, 60_000_000] {
         master.metrics.loop_delay(Duration::from_micros(micros));
     }
-    master.shows(&[
+    master.assert_samples(&[
         r#"event_loop_delay_seconds_bucket{le="0.00025"} 0"#,
         r#"event_loop_delay_seconds_bucket{le="0.001"} 1"#,
         r#"event_loop_delay_seconds_bucket{le="0.0025"} 2"#,
@@ -63,13 +63,13 @@ fn a_bucket_includes_its_bound_and_all_buckets_below() {
 
 #[test]
 fn errors_of_the_session_count_once_and_unknown_codes_count_together() {
-    let mut master = Master::new();
+    let mut master = MetricsFixture::new();
     master.send("nonsense\n{\"TASK\":\"DANCE\"}\nnonsense");
     master.send(&"x".repeat(MAX_LINE_BYTES + 2));
     for code in ["BAD_JSON", "ODD", "STRANGE"] {
         master.metrics.error(&ErrorCode::parse(code));
     }
-    let text = master.shows(&[
+    let text = master.assert_samples(&[
         r#"errors_total{code="BAD_JSON"} 3"#,
         r#"errors_total{code="UNKNOWN_TASK"} 1"#,
         r#"errors_total{code="LINE_TOO_LONG"} 1"#,
@@ -82,11 +82,11 @@ fn errors_of_the_session_count_once_and_unknown_codes_count_together() {
 
 #[test]
 fn routes_with_one_path_are_reported_together() {
-    let mut master = Master::new();
+    let mut master = MetricsFixture::new();
     for (route, status) in [(7, 200), (2, 200), (2, 400)] {
         master.metrics.http(route, "/jobs", status, Duration::ZERO);
     }
-    let text = master.shows(&[
+    let text = master.assert_samples(&[
         r#"http_requests_total{route="/jobs",code="200"} 2"#,
         r#"http_requests_total{route="/jobs",code="400"} 1"#,
         r#"http_request_duration_seconds_count{route="/jobs"} 3"#,
@@ -96,7 +96,7 @@ fn routes_with_one_path_are_reported_together() {
 
 #[test]
 fn services_above_the_limit_count_together_and_counts_outlive_their_jobs() {
-    let mut master = Master::new();
+    let mut master = MetricsFixture::new();
     master.send(r#"{"TASK":"SUBMIT","SERVICE":"first","KEY":"k"}"#);
     master.send(r#"{"TASK":"CANCEL","KEY":"k"}"#);
     master.node.handle(Input::Tick.into(), Time::from_micros(250_000));
@@ -104,7 +104,7 @@ fn services_above_the_limit_count_together_and_counts_outlive_their_jobs() {
         master.send(&format!(r#"{{"TASK":"SUBMIT","SERVICE":"s{nth}"}}"#));
     }
     master.send(r#"{"TASK":"SUBMIT","SERVICE":"s0","METHOD":"second"}"#);
-    master.shows(&[
+    master.assert_samples(&[
         r#"jobs{service="first",state="CANCELLED"} 0"#,
         r#"jobs{service="first",state="QUEUED"} 0"#,
         r#"jobs_ended_total{service="first",state="CANCELLED"} 1"#,

@@ -1,9 +1,9 @@
-//! An alarm that wakes the poll, made with a timerfd.
+//! A timerfd that wakes the event loop's poller at a deadline.
 //!
-//! A poll with a timeout arms and disarms a kernel timer each time. Under load, a node waits some hundred thousand
-//! times per second, while its next deadline is seconds away. So the alarm is set only when the deadline becomes
-//! earlier, and the poll waits without a timeout. The clock counts suspension: a deadline that passes while the
-//! machine sleeps wakes the loop as soon as the machine wakes up.
+//! Polling with a timeout arms and disarms a kernel timer on each call. Under load, a node polls on the order of a
+//! hundred thousand times per second, while its next deadline is seconds away. It therefore polls without a timeout,
+//! and resets the alarm when the deadline moves earlier. The clock includes suspended time, so a deadline that passes
+//! during system sleep fires on resume.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -16,28 +16,28 @@ use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
 
-/// An alarm that is this far from both now and the wanted time is put off, which costs an idle node less than waking.
-const FAR_APART: Duration = Duration::from_millis(100);
+/// An alarm that is this far from both now and the wanted time is postponed, which costs an idle node less than waking.
+const POSTPONE_THRESHOLD: Duration = Duration::from_millis(100);
 
-/// An alarm for one poll.
-pub struct Alarm {
+/// A timer that wakes one poller.
+pub struct PollAlarm {
     timer: OwnedFd,
-    /// When the alarm rings; [`Time::FAR`] if it is not set.
+    /// When the alarm fires, or [`Time::FAR`] if it is not set.
     at: Time,
 }
 
-impl Alarm {
-    /// An alarm that wakes the poll with an event of `token`.
-    pub fn new(registry: &Registry, token: Token) -> io::Result<Alarm> {
+impl PollAlarm {
+    /// Creates an alarm that wakes the poller with an event for `token`.
+    pub fn new(registry: &Registry, token: Token) -> io::Result<PollAlarm> {
         let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
         registry.register(&mut SourceFd(&timer.as_raw_fd()), token, Interest::READABLE)?;
-        Ok(Alarm { timer, at: Time::FAR })
+        Ok(PollAlarm { timer, at: Time::FAR })
     }
 
     /// Ensures that the poll wakes up at `at` or earlier. Returns the timeout that the poll needs for that, if any.
     pub fn arm(&mut self, at: Time, now: Time) -> Option<Duration> {
-        let is_needless = self.at.since(now).min(at.since(self.at)) > FAR_APART && at < Time::FAR;
-        if at >= self.at && !is_needless {
+        let is_too_early = self.at.since(now).min(at.since(self.at)) > POSTPONE_THRESHOLD && at < Time::FAR;
+        if at >= self.at && !is_too_early {
             return None;
         }
         let us = at.as_micros();
@@ -51,12 +51,12 @@ impl Alarm {
                 self.at = at;
                 None
             }
-            // This is not known to happen. If it does, the poll's own timeout is used.
+            // No such failure is known, but fall back to a poll timeout.
             Err(_) => Some(at.since(now)),
         }
     }
 
-    /// Records that the alarm rang. Nothing needs to be read, because setting the alarm again clears the event.
+    /// Records that the alarm has fired. The timerfd need not be read, because rearming it clears the event.
     pub fn rang(&mut self) {
         self.at = Time::FAR;
     }
@@ -70,9 +70,9 @@ mod tests {
     use crate::os;
 
     #[test]
-    fn it_wakes_the_poll_at_its_time_again_and_again() {
+    fn the_alarm_fires_on_time_and_can_be_rearmed() {
         let mut poll = Poll::new().unwrap();
-        let mut alarm = Alarm::new(poll.registry(), Token(7)).unwrap();
+        let mut alarm = PollAlarm::new(poll.registry(), Token(7)).unwrap();
         let mut events = Events::with_capacity(4);
         for _ in 0..3 {
             let now = os::now();

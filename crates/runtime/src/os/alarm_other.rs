@@ -6,13 +6,13 @@ use std::time::Duration;
 use mio::{Registry, Token};
 use mutirao_wire::time::Time;
 
-/// An alarm for one poll.
-pub struct Alarm;
+/// A stand-in for a timer that wakes the poller. It only computes poll timeouts.
+pub struct PollAlarm;
 
-impl Alarm {
+impl PollAlarm {
     /// An alarm that never causes an event.
-    pub fn new(_registry: &Registry, _token: Token) -> io::Result<Alarm> {
-        Ok(Alarm)
+    pub fn new(_registry: &Registry, _token: Token) -> io::Result<PollAlarm> {
+        Ok(PollAlarm)
     }
 
     /// The timeout that the poll needs to wake up at `at`.

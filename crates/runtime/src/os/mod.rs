@@ -1,4 +1,4 @@
-//! All differences between operating systems. Each file offers the same names:
+//! Platform-specific code for the event loop. Every platform provides the same items:
 //!
 //! | name | what |
 //! |---|---|
@@ -11,7 +11,7 @@
 //! | `REUSE_ADDRESS` | whether the option SO_REUSEADDR has the same meaning as on Unix |
 //! | `share_port` | lets several programs of this machine receive the same datagrams |
 //! | `Signals` | requests to stop from outside |
-//! | `Alarm` | wakes the poll at a given time |
+//! | `PollAlarm` | wakes the poll at a given time |
 
 #[cfg(unix)]
 mod unix;
@@ -26,9 +26,9 @@ pub use other::*;
 #[cfg(any(target_os = "linux", target_os = "android"))]
 mod alarm_linux;
 #[cfg(any(target_os = "linux", target_os = "android"))]
-pub use alarm_linux::Alarm;
+pub use alarm_linux::PollAlarm;
 
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 mod alarm_other;
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
-pub use alarm_other::Alarm;
+pub use alarm_other::PollAlarm;

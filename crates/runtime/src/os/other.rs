@@ -1,4 +1,4 @@
-//! Windows, and other systems that are not Unix.
+//! Socket options and signal handling for Windows and other non-Unix systems.
 
 use std::io;
 
@@ -6,27 +6,27 @@ use mio::{Registry, Token};
 pub(crate) use mutirao_os::now;
 use socket2::{Socket, TcpKeepalive};
 
-use super::super::limits::{CONNECTIONS, KEEPALIVE_IDLE};
+use super::super::limits::{KEEPALIVE_IDLE, MAX_CONNECTIONS};
 use crate::event_loop::mailbox::Stopper;
 
 pub(crate) fn free_bytes(_directory: &std::path::Path) -> Option<u64> {
     None
 }
 
-/// Not guaranteed here.
+/// Accepted sockets are not guaranteed to inherit the listener's options on this system.
 pub(crate) const ACCEPTED_INHERIT: bool = false;
 
-/// On Windows the option of this name lets another process steal the port.
+/// On Windows, `SO_REUSEADDR` would let another process steal the port.
 pub(crate) const REUSE_ADDRESS: bool = false;
 
-/// Allows several programs to use a UDP port. This is the only option for it here.
+/// Lets several programs bind the same UDP port. `SO_REUSEADDR` is the only way to do so on this platform.
 pub(crate) fn share_port(socket: &Socket) -> io::Result<()> {
     socket.set_reuse_address(true)
 }
 
-/// There is no limit to raise.
+/// Returns the connection limit, because this platform has no descriptor limit to raise.
 pub fn raise_descriptor_limit() -> usize {
-    CONNECTIONS
+    MAX_CONNECTIONS
 }
 
 /// Whether accepting failed because of too few sockets (WSAEMFILE) or too little memory (WSAENOBUFS).
@@ -34,7 +34,7 @@ pub fn out_of_descriptors(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(10_024 | 10_055))
 }
 
-/// TCP keepalive, with the times that can be set here.
+/// The TCP keepalive settings that this platform supports.
 pub(crate) fn keepalive() -> TcpKeepalive {
     TcpKeepalive::new().with_time(KEEPALIVE_IDLE)
 }
@@ -49,7 +49,7 @@ impl Signals {
         Ok(Signals)
     }
 
-    /// Requests to stop never arrive through the poll here.
+    /// Always `None`, because shutdown requests do not arrive through the poller on this platform.
     pub(crate) fn pending(&mut self) -> Option<bool> {
         None
     }

@@ -1,4 +1,4 @@
-//! Linux, macOS and the BSDs.
+//! Socket options, disk space and signal handling for Linux, macOS and the BSDs.
 
 use std::io;
 
@@ -14,7 +14,8 @@ use crate::event_loop::mailbox::Stopper;
 
 pub(crate) fn free_bytes(directory: &std::path::Path) -> Option<u64> {
     let disk = rustix::fs::statvfs(directory).ok().filter(|disk| disk.f_blocks > 0)?;
-    // Without a free inode, no file can be replaced. Some file systems do not count them.
+    // A disk without free inodes counts as full, because no file can be replaced. Some file systems report no inode
+    // counts.
     let lacks_inodes = disk.f_files > 0 && disk.f_favail == 0;
     Some(if lacks_inodes { 0 } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
 }
@@ -26,8 +27,8 @@ pub(crate) const ACCEPTED_INHERIT: bool = cfg!(target_os = "linux");
 /// another process.
 pub(crate) const REUSE_ADDRESS: bool = true;
 
-/// Allows several programs to use a UDP port. The BSDs need the second option for multicast. Linux needs it for
-/// sharing with programs that set only that one.
+/// Lets several programs bind the same UDP port. The BSDs need `SO_REUSEPORT` for multicast, and Linux needs it to
+/// share with programs that set only that option.
 pub(crate) fn share_port(socket: &Socket) -> io::Result<()> {
     socket.set_reuse_address(true)?;
     #[cfg(not(any(target_os = "solaris", target_os = "illumos", target_os = "cygwin")))]
@@ -41,7 +42,7 @@ pub fn out_of_descriptors(error: &io::Error) -> bool {
     [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM].iter().any(|want| code == Some(want.raw_os_error()))
 }
 
-/// TCP keepalive, with the times that can be set here.
+/// The TCP keepalive settings that this platform supports.
 pub(crate) fn keepalive() -> TcpKeepalive {
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE);
     #[cfg(any(target_os = "linux", target_os = "android", target_os = "macos", target_os = "freebsd"))]
@@ -64,8 +65,8 @@ impl Signals {
         Ok(Signals(signals))
     }
 
-    /// Whether a request to stop came since the last call, and if so, whether a second one like it ends the node at
-    /// once. SIGHUP does not, because service managers send it together with SIGTERM.
+    /// Returns `Some` if a shutdown signal has arrived since the last call. The value says whether it forces an
+    /// immediate exit as a repeated request. SIGHUP does not, because service managers send it together with SIGTERM.
     pub(crate) fn pending(&mut self) -> Option<bool> {
         let mut request = None;
         for signal in self.0.pending() {
@@ -80,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn running_out_of_descriptors_is_told_from_other_errors() {
+    fn running_out_of_descriptors_is_distinguished_from_other_errors() {
         assert!(out_of_descriptors(&io::Error::from(Errno::MFILE)));
         assert!(out_of_descriptors(&io::Error::from(Errno::NFILE)));
         assert!(!out_of_descriptors(&io::Error::from(Errno::CONNABORTED)));

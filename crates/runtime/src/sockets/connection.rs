@@ -11,86 +11,85 @@ use mutirao_wire::{Address, Dialect, DialectMemory, HEAD_DEADLINE, Session};
 use socket2::SockRef;
 
 use super::canonical;
-use super::outbox::{Outbox, Pool};
-use crate::access::Access;
+use super::send_buffer::{BufferPool, SendBuffer};
+use crate::access::ConnectionAuth;
 use crate::limits::{
-    ASKED_LIMIT, HELD_BACK, HIGH_WATER, IDLE_DEADLINE, LINGER, OUTPUT_LIMIT, PROBE_INTERVAL, READER_DEADLINE,
-    WRITE_DEADLINE,
+    HARD_OUTPUT_LIMIT, HIGH_WATER, IDLE_DEADLINE, LINGER, MAX_HELD_BYTES, OUTPUT_LIMIT, PROBE_INTERVAL,
+    READER_DEADLINE, WRITE_DEADLINE,
 };
 
 /// One connection. There may be tens of thousands of idle ones, so rarely used fields are boxed.
-pub(crate) struct Connection {
-    /// Where its bytes come from and go to.
+pub(crate) struct SocketConnection {
+    /// The socket, plain or with TLS.
     pub(crate) stream: Stream,
     /// The id of the connection in the core.
     pub(crate) link: LinkId,
     /// Converts bytes to messages and back.
     pub(crate) session: Session,
-    /// Takes the place of `session` if the connection speaks HTTP.
+    /// Used instead of `session` on an HTTP connection.
     pub(crate) http: Option<Box<http::Session>>,
-    /// The rights of a line connection of a protected node.
-    pub(crate) access: Option<Box<Access>>,
+    /// The authentication state and permissions of a line-protocol connection on a secured node.
+    pub(crate) access: Option<Box<ConnectionAuth>>,
     /// Output that is not written yet.
-    pub(crate) out: Outbox,
+    pub(crate) out: SendBuffer,
     /// When something was last received or sent.
-    pub(crate) active: Time,
-    /// When pending output last made progress. In [`Phase::Finishing`] and [`Phase::Lingering`] also when that phase
-    /// began.
-    pub(crate) moved: Time,
-    /// The time of the armed timer: at or before [`Connection::deadline`].
-    pub(crate) armed: Time,
+    pub(crate) last_active: Time,
+    /// When pending output last made progress. In [`ConnectionPhase::Finishing`] and [`ConnectionPhase::Lingering`]
+    /// also when that phase began.
+    pub(crate) last_progress: Time,
+    /// When the connection's timer fires, which is no later than [`SocketConnection::deadline`].
+    pub(crate) timer_at: Time,
     /// Input that is not processed until earlier output is written.
-    pub(crate) held: Option<Box<[u8]>>,
+    pub(crate) deferred_input: Option<Box<[u8]>>,
     /// Additional state of a connection that this node opened.
-    pub(crate) outbound: Option<Box<Outbound>>,
-    /// Bytes of pending output that nobody is waiting for. If that is all pending output, writing it can wait for
-    /// more.
-    pub(crate) unhurried: u32,
+    pub(crate) outbound: Option<Box<OutboundState>>,
+    /// The number of pending bytes that are not urgent. If no other output is pending, the write can be delayed to
+    /// coalesce it.
+    pub(crate) deferrable_bytes: u32,
     /// Bytes of input that were discarded while lingering.
     pub(crate) discarded: u32,
-    /// The phase of its life.
-    pub(crate) phase: Phase,
+    pub(crate) phase: ConnectionPhase,
     /// Whether the core knows this connection.
     pub(crate) in_core: bool,
-    /// The other side has closed its sending direction.
-    pub(crate) ended: bool,
+    /// The peer has half-closed the connection.
+    pub(crate) peer_closed: bool,
     /// The last flush did not write everything.
-    pub(crate) waits: bool,
-    /// Not read, because too much output is pending.
+    pub(crate) write_blocked: bool,
+    /// Reading is paused because too much output is pending.
     pub(crate) paused: bool,
-    /// The pending output contains what a job printed.
-    pub(crate) prints: bool,
-    /// The core was told that this connection is too slow for what jobs print.
-    pub(crate) slow: bool,
-    /// It carries an `EVENTS` stream.
-    pub(crate) streams: bool,
-    /// It watches shared values. These may never change, so only a probe reveals that the client is gone.
-    pub(crate) watches: bool,
-    /// Marked to be settled at the end of the turn.
+    /// The send buffer contains streamed job output.
+    pub(crate) has_job_output: bool,
+    /// The core has been notified that this connection cannot keep up with job output.
+    pub(crate) reported_slow: bool,
+    /// The connection carries an `EVENTS` stream.
+    pub(crate) streams_events: bool,
+    /// The client watches shared values. These may never change, so only a probe reveals that the client is gone.
+    pub(crate) watches_values: bool,
+    /// The connection will be flushed at the end of this loop iteration.
     pub(crate) dirty: bool,
-    /// Its output is held back for a moment.
+    /// The pending output is held back for a moment.
     pub(crate) held_back: bool,
-    /// Marked to be read again in the next turn.
-    pub(crate) again: bool,
-    /// Waits for a time slice for HTTP and TLS handshakes.
+    /// The connection will be read again in the next loop iteration.
+    pub(crate) needs_reread: bool,
+    /// The connection is queued for the time slice reserved for HTTP and TLS handshakes.
     pub(crate) queued: bool,
 }
 
 /// Additional state of a connection that this node opened.
-pub(crate) struct Outbound {
-    /// The called address.
+pub(crate) struct OutboundState {
+    /// The address that this node connected to.
     pub(crate) address: Address,
     /// The last detected dialect of the other side.
-    pub(crate) spoken: Option<Dialect>,
+    pub(crate) dialect: Option<Dialect>,
     /// Whether a heartbeat was sent.
-    pub(crate) asked: bool,
+    pub(crate) sent_heartbeat: bool,
     /// Whether anything was received.
-    pub(crate) heard: bool,
+    pub(crate) has_received: bool,
 }
 
-/// The phases of a connection's life.
+/// The lifecycle phase of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(crate) enum ConnectionPhase {
     /// Requests are read and answered.
     Open,
     /// Nothing is read; pending output is being written.
@@ -102,64 +101,63 @@ pub(crate) enum Phase {
 /// Which deadline of a connection has passed.
 pub(crate) enum Overdue {
     Nothing,
-    /// It must be closed at once, for this reason.
+    /// The connection must be closed immediately, for this reason.
     Stuck(&'static str),
-    /// The node that was called has not proved the secret.
+    /// The other end of an outbound connection has not proved the secret.
     Proof,
     Idle,
-    /// That of its session, for example for the rest of a line.
+    /// The session's deadline, for example for the rest of a line.
     Session,
 }
 
-impl Connection {
-    /// A connection that begins at `now`.
-    pub(crate) fn new(stream: Stream, link: LinkId, session: Session, now: Time) -> Connection {
-        Connection {
+impl SocketConnection {
+    pub(crate) fn new(stream: Stream, link: LinkId, session: Session, now: Time) -> SocketConnection {
+        SocketConnection {
             stream,
             http: None,
             access: None,
             link,
             session,
-            out: Outbox::default(),
-            active: now,
-            moved: now,
-            armed: Time::FAR,
-            held: None,
+            out: SendBuffer::default(),
+            last_active: now,
+            last_progress: now,
+            timer_at: Time::FAR,
+            deferred_input: None,
             outbound: None,
-            unhurried: 0,
+            deferrable_bytes: 0,
             discarded: 0,
-            phase: Phase::Open,
+            phase: ConnectionPhase::Open,
             in_core: false,
-            ended: false,
-            waits: false,
+            peer_closed: false,
+            write_blocked: false,
             paused: false,
-            prints: false,
-            slow: false,
-            streams: false,
-            watches: false,
+            has_job_output: false,
+            reported_slow: false,
+            streams_events: false,
+            watches_values: false,
             dirty: false,
             held_back: false,
-            again: false,
+            needs_reread: false,
             queued: false,
         }
     }
 
-    /// Stops answering: pending output is still written, then the connection ends. Does nothing if this has begun
-    /// already.
+    /// Starts a graceful close: no more requests are answered, but pending output is still written. Does nothing if the
+    /// connection is already closing.
     pub(crate) fn finish(&mut self, now: Time) {
-        if self.phase == Phase::Open {
+        if self.phase == ConnectionPhase::Open {
             if let Some(session) = &mut self.http {
-                session.end(self.out.buffer(&mut Pool::default()));
+                session.end(self.out.buffer(&mut BufferPool::default()));
             }
-            self.phase = Phase::Finishing;
-            self.moved = now;
-            self.held = None;
+            self.phase = ConnectionPhase::Finishing;
+            self.last_progress = now;
+            self.deferred_input = None;
             self.paused = false;
             self.in_core = false;
         }
     }
 
-    /// The input that announces it to the core.
+    /// The input that announces the connection to the core.
     pub(crate) fn link_opened(&mut self) -> io::Result<Input> {
         let socket = self.stream.socket();
         Ok(Input::LinkOpened {
@@ -169,41 +167,41 @@ impl Connection {
         })
     }
 
-    /// The input that reports its end, if the core knows it or waits for it.
+    /// The input that reports the end of the connection, if the core knows it or waits for it.
     pub(crate) fn link_ended(&self, reason: &str) -> Option<Input> {
         let link = self.link;
         if self.in_core {
             return Some(Input::LinkClosed { link, reason: reason.to_owned() });
         }
-        (link.is_outbound() && self.phase == Phase::Open)
+        (link.is_outbound() && self.phase == ConnectionPhase::Open)
             .then(|| Input::LinkRefused { link, reason: reason.to_owned() })
     }
 
-    /// Whether the first answer has just come to a heartbeat in a form that is only being tried.
+    /// Whether the first answer has just arrived to a heartbeat in an unconfirmed dialect.
     #[inline]
-    pub(crate) fn has_answered_trial(&self, dialects: &DialectMemory) -> bool {
+    pub(crate) fn has_answered_dialect_probe(&self, dialects: &DialectMemory) -> bool {
         self.outbound.as_ref().is_some_and(|outbound| {
-            outbound.spoken.is_none()
+            outbound.dialect.is_none()
                 && self.session.spoken().is_some_and(|dialect| dialect != Dialect::Native)
                 && LinkOwner::Registry.owns(self.link)
                 && dialects.get(&outbound.address) != dialects.confirmed(&outbound.address)
         })
     }
 
-    /// Remembers the dialect of the node that was called, if the session has detected another one. Returns whether
+    /// Remembers the dialect of an outbound connection's peer, if the session has detected a new one. Returns whether
     /// `dialects` must be stored.
     #[inline]
     pub(crate) fn learn_dialect(&mut self, dialects: &mut DialectMemory) -> bool {
         let Some(outbound) = &mut self.outbound else { return false };
-        let Some(dialect) = self.session.spoken().filter(|it| outbound.spoken != Some(*it)) else { return false };
-        outbound.spoken = Some(dialect);
+        let Some(dialect) = self.session.spoken().filter(|it| outbound.dialect != Some(*it)) else { return false };
+        outbound.dialect = Some(dialect);
         dialects.learn(&outbound.address, dialect)
     }
 
-    /// Handles its timer. It sends a probe by itself, and returns what else is due.
+    /// Handles the connection's timer. Sends a probe if one is due, and returns any other deadline that has passed.
     pub(crate) fn timer_fired(&mut self, now: Time) -> Overdue {
-        self.armed = Time::FAR;
-        if self.phase != Phase::Open {
+        self.timer_at = Time::FAR;
+        if self.phase != ConnectionPhase::Open {
             if self.deadline() <= now {
                 return Overdue::Stuck("the other side did not close it in time");
             }
@@ -224,34 +222,34 @@ impl Connection {
     /// The earliest time at which something must be done for this connection.
     pub(crate) fn deadline(&self) -> Time {
         match self.phase {
-            Phase::Open => {
+            ConnectionPhase::Open => {
                 let input = self.session_deadline().min(self.idle_deadline()).min(self.proof_deadline());
                 input.min(self.write_deadline()).min(self.probe_deadline())
             }
-            Phase::Finishing => self.moved + WRITE_DEADLINE,
-            Phase::Lingering => self.moved + LINGER,
+            ConnectionPhase::Finishing => self.last_progress + WRITE_DEADLINE,
+            ConnectionPhase::Lingering => self.last_progress + LINGER,
         }
     }
 
-    /// The session's deadline. None while the connection is not being read, because then its silence is this node's
-    /// doing.
+    /// The session's deadline. It is suspended while this node is not reading, because the peer is then not to blame
+    /// for the delay.
     pub(crate) fn session_deadline(&self) -> Time {
         let deadline = match &self.http {
             Some(session) if session.is_busy() => session.deadline(),
-            _ if self.blocked() || self.held.is_some() || self.queued => None,
+            _ if self.is_read_blocked() || self.deferred_input.is_some() || self.queued => None,
             Some(session) => session.deadline(),
             None => self.session.deadline(),
         };
         deadline.unwrap_or(Time::FAR)
     }
 
-    /// When the node that this node has called must have proved the secret.
+    /// When the other end of an outbound connection must have proved the secret.
     pub(crate) fn proof_deadline(&self) -> Time {
         self.access.as_ref().and_then(|access| access.handshake.deadline()).unwrap_or(Time::FAR)
     }
 
-    /// Whether it was accepted and has not shown yet whether it speaks HTTP or lines.
-    pub(crate) fn is_opening(&self) -> bool {
+    /// Whether this accepted connection has not yet shown whether it speaks HTTP or lines.
+    pub(crate) fn is_protocol_unknown(&self) -> bool {
         self.http.is_none() && self.session.opening(&[]).is_some()
     }
 
@@ -262,49 +260,55 @@ impl Connection {
 
     /// When pending output must have made progress. Output that has not been offered to the socket yet has no deadline.
     pub(crate) fn write_deadline(&self) -> Time {
-        let within = if self.prints { READER_DEADLINE } else { WRITE_DEADLINE };
-        if self.waits && self.out.pending() > 0 { self.moved + within } else { Time::FAR }
+        let timeout = if self.has_job_output { READER_DEADLINE } else { WRITE_DEADLINE };
+        if self.write_blocked && self.out.pending() > 0 { self.last_progress + timeout } else { Time::FAR }
     }
 
-    /// When silence ends the connection. There is no limit for links that this node opened, which the core closes,
-    /// and for clients that follow a stream or wait for an answer. HTTP sessions have their own.
+    /// When the connection times out as idle. Outbound links (which the core closes) and clients that follow a stream
+    /// or await a response never do. HTTP sessions have their own timeout.
     pub(crate) fn idle_deadline(&self) -> Time {
-        let listens = self.streams || self.is_waiting();
+        let listens = self.streams_events || self.is_waiting();
         if self.stream.is_encrypted() && self.stream.is_handshaking() {
-            return self.active + HEAD_DEADLINE;
+            return self.last_active + HEAD_DEADLINE;
         }
 
-        if listens || self.http.is_some() || self.link.is_outbound() { Time::FAR } else { self.active + IDLE_DEADLINE }
+        if listens || self.http.is_some() || self.link.is_outbound() {
+            Time::FAR
+        } else {
+            self.last_active + IDLE_DEADLINE
+        }
     }
 
-    /// When to check whether the other side still exists. It has closed its sending direction and waits for an
-    /// answer, perhaps a lease. If its process has ended, only sending something reveals that.
+    /// When to probe a peer that has half-closed the connection and awaits a response, such as a lease. Only sending
+    /// data reveals whether its process has exited.
     pub(crate) fn probe_deadline(&self) -> Time {
-        let waits =
-            self.ended && (self.watches || self.is_waiting()) && self.outbound.is_none() && self.out.pending() == 0;
-        if waits { self.active + PROBE_INTERVAL } else { Time::FAR }
+        let waits = self.peer_closed
+            && (self.watches_values || self.is_waiting())
+            && self.outbound.is_none()
+            && self.out.pending() == 0;
+        if waits { self.last_active + PROBE_INTERVAL } else { Time::FAR }
     }
 
-    /// Sends a space as out-of-band data. A live process does not notice it, and the system of a dead one answers
-    /// with a reset. If it is received in-band, it is harmless white space before a JSON object.
+    /// Sends a space as out-of-band data. A live peer does not notice it, while a dead peer's OS responds with a reset.
+    /// If received in-band, it is harmless white space before a JSON object.
     pub(crate) fn probe(&mut self, now: Time) {
-        self.active = now;
-        // An error is an event of the socket, too.
+        self.last_active = now;
+        // Errors can be ignored here, because the poller reports them too.
         let _ = SockRef::from(&*self.stream.socket()).send_out_of_band(b" ");
     }
 
-    /// The amount of pending output above which the connection is closed. A client may read requested answers slowly,
-    /// but the reader of an event stream must keep up. What jobs print is held back instead.
+    /// The amount of pending output above which the connection is closed. A client may read responses slowly, but an
+    /// event subscriber must keep up. Job output is throttled instead.
     pub(crate) fn output_limit(&self) -> usize {
-        let stream = (self.streams || self.http.is_some()) && self.outbound.is_none();
-        // The longest shared value needs room for its head, and for short responses before it.
+        let stream = (self.streams_events || self.http.is_some()) && self.outbound.is_none();
+        // A shared value of maximum size needs extra space for its HTTP headers and for short responses queued before
+        // it.
         let extra = if self.http.is_some() { mutirao_http_framing::MAX_BODY_BYTES } else { 0 };
-        if stream { OUTPUT_LIMIT + extra } else { ASKED_LIMIT }
+        if stream { OUTPUT_LIMIT + extra } else { HARD_OUTPUT_LIMIT }
     }
 
-    /// The amount of pending output above which the connection is not read: a client that does not read answers may
-    /// not ask more. Connections that this node opened are always read, because the other side may need to send
-    /// before it reads.
+    /// The amount of pending output above which reading pauses, as backpressure on clients that do not read responses.
+    /// Outbound connections are always read, because the peer may need to send before it reads.
     pub(crate) fn read_limit(&self) -> usize {
         match (&self.outbound, &self.http) {
             (Some(_), _) => usize::MAX,
@@ -313,35 +317,37 @@ impl Connection {
         }
     }
 
-    /// Updates which pending output may wait, after output was appended to `before` pending bytes. `may_wait`: nobody
-    /// waits for the new output.
-    pub(crate) fn added(&mut self, before: usize, may_wait: bool) {
+    /// Updates `deferrable_bytes` after output was appended. `before` is the previous number of pending bytes, and
+    /// `may_wait` is true if the new output is not urgent.
+    pub(crate) fn on_output_added(&mut self, before: usize, may_wait: bool) {
         if !may_wait {
-            self.unhurried = 0;
-        } else if before == 0 || before == self.unhurried as usize {
-            self.unhurried = u32::try_from(self.out.pending()).unwrap_or(0);
+            self.deferrable_bytes = 0;
+        } else if before == 0 || before == self.deferrable_bytes as usize {
+            self.deferrable_bytes = u32::try_from(self.out.pending()).unwrap_or(0);
         }
     }
 
-    /// Whether its output may be held back for a moment: nobody waits for it, and nothing else depends on writing it.
-    pub(crate) fn may_be_held_back(&self) -> bool {
+    /// Whether the flush can be delayed briefly, because the pending output is not urgent and nothing depends on
+    /// writing it.
+    pub(crate) fn can_defer_flush(&self) -> bool {
         let pending = self.out.pending();
-        let calm = self.phase == Phase::Open && !self.ended && !self.waits && !self.blocked();
-        calm && pending > 0 && pending == self.unhurried as usize && pending <= HELD_BACK
+        let is_healthy =
+            self.phase == ConnectionPhase::Open && !self.peer_closed && !self.write_blocked && !self.is_read_blocked();
+        is_healthy && pending > 0 && pending == self.deferrable_bytes as usize && pending <= MAX_HELD_BYTES
     }
 
-    /// Whether its socket may be read now.
+    /// Whether the socket may be read now.
     #[inline]
     pub(crate) fn is_readable(&self) -> bool {
         match self.phase {
-            Phase::Open => !self.blocked() && !self.ended && self.held.is_none(),
-            Phase::Finishing => false,
-            Phase::Lingering => true,
+            ConnectionPhase::Open => !self.is_read_blocked() && !self.peer_closed && self.deferred_input.is_none(),
+            ConnectionPhase::Finishing => false,
+            ConnectionPhase::Lingering => true,
         }
     }
 
     /// Whether reading is suspended, because answers do not keep up with requests.
-    pub(crate) fn blocked(&self) -> bool {
+    pub(crate) fn is_read_blocked(&self) -> bool {
         self.paused || self.session.is_full()
     }
 }
@@ -354,10 +360,10 @@ mod tests {
     fn a_timer_that_fires_between_a_request_and_its_answer_finds_nothing_overdue() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = mio::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let mut connection = Connection::new(Stream::Plain(socket), LinkId(2), Session::accepted(), Time::ZERO);
-        connection.out.buffer(&mut Pool::default()).push(b'x');
+        let mut connection = SocketConnection::new(Stream::Plain(socket), LinkId(2), Session::accepted(), Time::ZERO);
+        connection.out.buffer(&mut BufferPool::default()).push(b'x');
         assert_eq!(connection.write_deadline(), Time::FAR);
-        connection.waits = true;
+        connection.write_blocked = true;
         assert_eq!(connection.write_deadline(), Time::ZERO + WRITE_DEADLINE);
     }
 }

@@ -1,4 +1,4 @@
-//! All connections, found by slot or by link.
+//! The connection table, indexed by slot and by link id.
 
 use std::io;
 
@@ -11,16 +11,16 @@ use mutirao_wire::Session;
 use mutirao_wire::time::Time;
 use slab::Slab;
 
-use super::connection::Connection;
+use super::connection::SocketConnection;
 
-/// Bits for the slot in the id of an accepted link. The other bits are a serial number. So ids never repeat, and the
-/// slot is found without a map.
+/// The number of bits that hold the slot in an inbound link's id. The rest is a serial number, so ids never repeat and
+/// the slot can be found without a map.
 const SLOT_BITS: u32 = 20;
 
 /// All open connections.
 #[derive(Default)]
 pub(crate) struct Connections {
-    slots: Slab<Connection>,
+    slots: Slab<SocketConnection>,
     /// The slots of connections that this node opened, whose link ids the core chose.
     outbound: SortedMap<LinkId, usize>,
     serial: u64,
@@ -28,16 +28,16 @@ pub(crate) struct Connections {
 
 impl Connections {
     /// Adds an accepted connection. `None` if no slot is free.
-    pub(crate) fn accepted(&mut self, stream: TcpStream, session: Session, now: Time) -> Option<usize> {
+    pub(crate) fn insert_inbound(&mut self, stream: TcpStream, session: Session, now: Time) -> Option<usize> {
         let slot = self.vacant()?;
         self.serial += 1;
         let link = LinkOwner::Listener.link((self.serial << SLOT_BITS) | slot as u64);
-        self.slots.insert(Connection::new(Stream::Plain(stream), link, session, now));
+        self.slots.insert(SocketConnection::new(Stream::Plain(stream), link, session, now));
         Some(slot)
     }
 
-    /// Adds a connection that this node opened, in the slot that [`Connections::vacant`] has named.
-    pub(crate) fn opened(&mut self, connection: Connection) {
+    /// Inserts an outbound connection into the slot returned by [`Connections::vacant`].
+    pub(crate) fn insert_outbound(&mut self, connection: SocketConnection) {
         self.outbound.insert(connection.link, self.slots.insert(connection));
     }
 
@@ -61,27 +61,25 @@ impl Connections {
         self.find(link).is_some_and(|slot| !self.slots[slot].stream.is_encrypted())
     }
 
-    /// The connection in a slot.
-    pub(crate) fn get(&mut self, slot: usize) -> Option<&mut Connection> {
+    pub(crate) fn get(&mut self, slot: usize) -> Option<&mut SocketConnection> {
         self.slots.get_mut(slot)
     }
 
-    /// Replaces the stream of an accepted connection. After an error the connection is gone, and the time of its timer
-    /// is returned.
-    pub(crate) fn change_stream(
+    /// Replaces the stream of an inbound connection. On error, removes the connection and returns its timer's deadline,
+    /// so that the caller can cancel the timer.
+    pub(crate) fn replace_stream(
         &mut self,
         slot: usize,
         change: impl FnOnce(Stream) -> io::Result<Stream>,
     ) -> Result<(), (Time, io::Error)> {
         let Some(mut connection) = self.slots.try_remove(slot) else { return Ok(()) };
-        connection.stream = change(connection.stream).map_err(|error| (connection.armed, error))?;
-        let again = self.slots.insert(connection);
-        debug_assert_eq!(again, slot, "a slab reuses the slot that was freed last");
+        connection.stream = change(connection.stream).map_err(|error| (connection.timer_at, error))?;
+        let new_slot = self.slots.insert(connection);
+        debug_assert_eq!(new_slot, slot, "a slab reuses the slot that was freed last");
         Ok(())
     }
 
-    /// Removes a connection.
-    pub(crate) fn remove(&mut self, slot: usize) -> Option<Connection> {
+    pub(crate) fn remove(&mut self, slot: usize) -> Option<SocketConnection> {
         let connection = self.slots.try_remove(slot)?;
         if connection.link.is_outbound() {
             self.outbound.remove(&connection.link);
@@ -89,13 +87,12 @@ impl Connections {
         Some(connection)
     }
 
-    /// The number of open connections that were accepted.
-    pub(crate) fn inbound(&self) -> usize {
+    /// The number of open inbound connections.
+    pub(crate) fn inbound_count(&self) -> usize {
         self.slots.len() - self.outbound.len()
     }
 
-    /// All open connections.
-    pub(crate) fn iter(&mut self) -> impl Iterator<Item = (usize, &mut Connection)> {
+    pub(crate) fn iter(&mut self) -> impl Iterator<Item = (usize, &mut SocketConnection)> {
         self.slots.iter_mut()
     }
 }

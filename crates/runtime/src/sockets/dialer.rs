@@ -19,216 +19,226 @@ use crate::event_loop::tokens;
 
 /// The result of a connection attempt.
 #[derive(Debug)]
-pub(crate) enum Dialled {
+pub(crate) enum DialResult {
     /// The connection is open. The caller registers it under its own token.
     Connected {
         /// The link id of the request.
         link: LinkId,
         /// The requested address.
         address: Address,
-        /// The connection.
         stream: TcpStream,
     },
     /// The connection could not be opened.
     Refused {
         /// The link id of the request.
         link: LinkId,
-        /// The called address.
+        /// The requested address.
         address: Address,
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
 }
 
-/// What the dialer needs from the event loop.
-pub(crate) struct Context<'a> {
-    /// Registers sockets.
+/// The parts of the event loop that the dialer uses.
+pub(crate) struct DialContext<'a> {
     pub(crate) registry: &'a Registry,
-    /// Arms deadlines.
     pub(crate) timers: &'a mut Timers,
-    /// The time of this turn.
+    /// The time of the current loop iteration.
     pub(crate) now: Time,
 }
 
 /// All running connection attempts.
 pub(crate) struct Dialer {
-    dials: Slab<Dial>,
+    attempts: Slab<ConnectAttempt>,
     resolver: Resolver,
-    /// Names that are being looked up. One look-up serves all attempts that wait for the name, even later ones. So a
-    /// slow name server cannot pile up look-ups.
-    looked_up: SortedSet<String>,
+    /// Host names with a DNS lookup in progress. All attempts for a name share one lookup, even those that start later,
+    /// so lookups cannot pile up behind a slow name server.
+    pending_lookups: SortedSet<String>,
 }
 
-struct Dial {
+struct ConnectAttempt {
     link: LinkId,
     address: Address,
-    /// Where that address is reached now.
+    /// The address through which `address` is currently reached.
     route: Address,
-    within: Duration,
+    timeout: Duration,
     /// Deadline of the whole attempt.
     deadline: Time,
-    /// The time of the armed timer: the end of the current address's share, or of the look-up.
-    armed: Time,
+    /// When the timer fires: the deadline for the current address or for the DNS lookup.
+    timer_at: Time,
     /// Addresses that are still to be tried.
-    left: VecDeque<SocketAddr>,
+    untried: VecDeque<SocketAddr>,
     /// The address that is being tried. `None` during the name look-up.
-    trying: Option<(SocketAddr, TcpStream)>,
+    current: Option<(SocketAddr, TcpStream)>,
     /// Why the last address failed.
     failure: Option<String>,
 }
 
 impl Dialer {
-    /// A dialer without attempts.
     pub(crate) fn new(resolver: Resolver) -> Dialer {
-        Dialer { dials: Slab::new(), resolver, looked_up: SortedSet::new() }
+        Dialer { attempts: Slab::new(), resolver, pending_lookups: SortedSet::new() }
     }
 
-    /// Begins an attempt. Returns its result if it is known at once; otherwise a later call returns it.
+    /// Starts a connection attempt. Returns the result if it is known immediately; otherwise a later call returns it.
     pub(crate) fn open(
         &mut self,
         link: LinkId,
         address: Address,
-        within: Duration,
-        context: &mut Context<'_>,
-    ) -> Option<Dialled> {
-        let deadline = context.now + within;
+        timeout: Duration,
+        context: &mut DialContext<'_>,
+    ) -> Option<DialResult> {
+        let deadline = context.now + timeout;
         let route = mutirao_transport::routes::to(&address);
-        let left = route.socket().into_iter().collect();
-        let mut dial =
-            Dial { link, address, route, within, deadline, armed: Time::FAR, left, trying: None, failure: None };
-        if !dial.left.is_empty() {
-            let key = self.dials.insert(dial);
+        let untried = route.socket().into_iter().collect();
+        let mut attempt = ConnectAttempt {
+            link,
+            address,
+            route,
+            timeout,
+            deadline,
+            timer_at: Time::FAR,
+            untried,
+            current: None,
+            failure: None,
+        };
+        if !attempt.untried.is_empty() {
+            let key = self.attempts.insert(attempt);
             return self.try_next(key, context);
         }
-        let name = dial.route.host.to_string();
-        if !self.looked_up.contains(&name) {
-            if let Err(error) = self.resolver.resolve(&name, self.looked_up.len()) {
-                return Some(Dialled::Refused {
+        let name = attempt.route.host.to_string();
+        if !self.pending_lookups.contains(&name) {
+            if let Err(error) = self.resolver.resolve(&name, self.pending_lookups.len()) {
+                return Some(DialResult::Refused {
                     link,
-                    address: dial.address,
+                    address: attempt.address,
                     reason: format!("cannot look up {name}: {error}"),
                 });
             }
-            self.looked_up.insert(name);
+            self.pending_lookups.insert(name);
         }
-        dial.armed = deadline;
-        let key = self.dials.insert(dial);
-        context.timers.arm(deadline, TimerOwner::Dial(index(key)));
+        attempt.timer_at = deadline;
+        let key = self.attempts.insert(attempt);
+        context.timers.arm(deadline, TimerOwner::Dial(timer_index(key)));
         None
     }
 
     /// Cancels an attempt. Returns whether there was one.
     pub(crate) fn cancel(&mut self, link: LinkId, timers: &mut Timers) -> bool {
-        let Some((key, _)) = self.dials.iter().find(|(_, dial)| dial.link == link) else { return false };
+        let Some((key, _)) = self.attempts.iter().find(|(_, attempt)| attempt.link == link) else { return false };
         self.remove(key, timers);
         true
     }
 
-    /// Continues all attempts that wait for this name.
-    pub(crate) fn resolved(
+    /// Resumes all attempts that were waiting for `name` to be resolved.
+    pub(crate) fn on_resolved(
         &mut self,
         name: &str,
         found: &Result<Vec<IpAddr>, String>,
-        context: &mut Context<'_>,
-    ) -> Vec<Dialled> {
-        self.looked_up.remove(name);
-        let waits = |dial: &Dial| matches!(dial.looks_up(), Some(Host::Name(wanted)) if wanted == name);
-        let waiting: Vec<usize> = self.dials.iter().filter(|(_, dial)| waits(dial)).map(|(key, _)| key).collect();
+        context: &mut DialContext<'_>,
+    ) -> Vec<DialResult> {
+        self.pending_lookups.remove(name);
+        let waits =
+            |attempt: &ConnectAttempt| matches!(attempt.unresolved_host(), Some(Host::Name(wanted)) if wanted == name);
+        let waiting: Vec<usize> =
+            self.attempts.iter().filter(|(_, attempt)| waits(attempt)).map(|(key, _)| key).collect();
         let mut results = Vec::new();
         for key in waiting {
-            let dial = &mut self.dials[key];
+            let attempt = &mut self.attempts[key];
             match found {
-                Ok(addresses) => dial.left.extend(addresses.iter().map(|ip| SocketAddr::new(*ip, dial.route.port))),
-                Err(reason) => dial.failure = Some(reason.clone()),
+                Ok(addresses) => {
+                    attempt.untried.extend(addresses.iter().map(|ip| SocketAddr::new(*ip, attempt.route.port)))
+                }
+                Err(reason) => attempt.failure = Some(reason.clone()),
             }
             results.extend(self.try_next(key, context));
         }
         results
     }
 
-    /// Handles an event of an attempt's socket.
-    pub(crate) fn ready(&mut self, key: usize, context: &mut Context<'_>) -> Option<Dialled> {
-        let dial = self.dials.get_mut(key)?;
-        let (address, stream) = dial.trying.as_ref()?;
-        match connected(stream) {
+    /// Handles a readiness event on an attempt's socket.
+    pub(crate) fn on_ready(&mut self, key: usize, context: &mut DialContext<'_>) -> Option<DialResult> {
+        let attempt = self.attempts.get_mut(key)?;
+        let (address, stream) = attempt.current.as_ref()?;
+        match is_connected(stream) {
             Ok(false) => None,
             Ok(true) => {
-                let dial = self.remove(key, context.timers);
-                let (_, stream) = dial.trying?;
-                Some(Dialled::Connected { link: dial.link, address: dial.address, stream })
+                let attempt = self.remove(key, context.timers);
+                let (_, stream) = attempt.current?;
+                Some(DialResult::Connected { link: attempt.link, address: attempt.address, stream })
             }
             Err(error) => {
-                dial.failure = Some(explain(*address, &error));
+                attempt.failure = Some(describe_error(*address, &error));
                 self.try_next(key, context)
             }
         }
     }
 
     /// Handles the timer of an attempt.
-    pub(crate) fn expired(&mut self, key: usize, context: &mut Context<'_>) -> Option<Dialled> {
-        let dial = self.dials.get_mut(key)?;
+    pub(crate) fn on_timeout(&mut self, key: usize, context: &mut DialContext<'_>) -> Option<DialResult> {
+        let attempt = self.attempts.get_mut(key)?;
         // The timer has fired and no longer exists.
-        dial.armed = Time::FAR;
-        if let Some((address, _)) = &dial.trying {
-            dial.failure = Some(format!("{address} did not answer in time"));
+        attempt.timer_at = Time::FAR;
+        if let Some((address, _)) = &attempt.current {
+            attempt.failure = Some(format!("{address} did not answer in time"));
         } else {
-            dial.failure = Some(format!("looking up {} took more than {:?}", dial.route.host, dial.within));
+            attempt.failure = Some(format!("looking up {} took more than {:?}", attempt.route.host, attempt.timeout));
         }
         self.try_next(key, context)
     }
 
-    /// Tries addresses until one is being connected. Each gets an equal share of the remaining time.
-    fn try_next(&mut self, key: usize, context: &mut Context<'_>) -> Option<Dialled> {
-        let dial = self.dials.get_mut(key)?;
+    /// Tries the remaining addresses until a connect is in progress. Each address gets an equal share of the remaining
+    /// time.
+    fn try_next(&mut self, key: usize, context: &mut DialContext<'_>) -> Option<DialResult> {
+        let attempt = self.attempts.get_mut(key)?;
         // Dropping the old socket also removes it from the poll.
-        dial.trying = None;
-        context.timers.cancel(dial.armed, TimerOwner::Dial(index(key)));
-        dial.armed = Time::FAR;
-        while context.now < dial.deadline
-            && let Some(address) = dial.left.pop_front()
+        attempt.current = None;
+        context.timers.cancel(attempt.timer_at, TimerOwner::Dial(timer_index(key)));
+        attempt.timer_at = Time::FAR;
+        while context.now < attempt.deadline
+            && let Some(address) = attempt.untried.pop_front()
         {
-            let begun = TcpStream::connect(address).and_then(|mut stream| {
+            let connecting = TcpStream::connect(address).and_then(|mut stream| {
                 let interest = Interest::READABLE | Interest::WRITABLE;
                 context.registry.register(&mut stream, tokens::dial(key), interest)?;
                 Ok(stream)
             });
-            match begun {
+            match connecting {
                 Ok(stream) => {
-                    let tries = u32::try_from(dial.left.len() + 1).unwrap_or(u32::MAX);
-                    dial.trying = Some((address, stream));
-                    dial.armed = context.now + dial.deadline.since(context.now) / tries;
-                    context.timers.arm(dial.armed, TimerOwner::Dial(index(key)));
+                    let tries = u32::try_from(attempt.untried.len() + 1).unwrap_or(u32::MAX);
+                    attempt.current = Some((address, stream));
+                    attempt.timer_at = context.now + attempt.deadline.since(context.now) / tries;
+                    context.timers.arm(attempt.timer_at, TimerOwner::Dial(timer_index(key)));
                     return None;
                 }
-                Err(error) => dial.failure = Some(explain(address, &error)),
+                Err(error) => attempt.failure = Some(describe_error(address, &error)),
             }
         }
-        let dial = self.remove(key, context.timers);
-        let reason = dial.failure.unwrap_or_else(|| format!("no answer within {:?}", dial.within));
-        Some(Dialled::Refused { link: dial.link, address: dial.address, reason })
+        let attempt = self.remove(key, context.timers);
+        let reason = attempt.failure.unwrap_or_else(|| format!("no answer within {:?}", attempt.timeout));
+        Some(DialResult::Refused { link: attempt.link, address: attempt.address, reason })
     }
 
-    fn remove(&mut self, key: usize, timers: &mut Timers) -> Dial {
-        let dial = self.dials.remove(key);
-        timers.cancel(dial.armed, TimerOwner::Dial(index(key)));
-        dial
-    }
-}
-
-impl Dial {
-    /// The name that this attempt waits for.
-    fn looks_up(&self) -> Option<&Host> {
-        (self.trying.is_none() && self.left.is_empty() && self.failure.is_none()).then_some(&self.route.host)
+    fn remove(&mut self, key: usize, timers: &mut Timers) -> ConnectAttempt {
+        let attempt = self.attempts.remove(key);
+        timers.cancel(attempt.timer_at, TimerOwner::Dial(timer_index(key)));
+        attempt
     }
 }
 
-/// The dialer has few slots: one per link that the core wants.
-fn index(key: usize) -> u32 {
+impl ConnectAttempt {
+    /// The host that is being resolved for this attempt, if any.
+    fn unresolved_host(&self) -> Option<&Host> {
+        (self.current.is_none() && self.untried.is_empty() && self.failure.is_none()).then_some(&self.route.host)
+    }
+}
+
+/// Converts a slab key to a timer index. Keys are small, because there is only one per link requested by the core.
+fn timer_index(key: usize) -> u32 {
     u32::try_from(key).unwrap_or(u32::MAX)
 }
 
 /// Whether the connection is established.
-fn connected(stream: &TcpStream) -> io::Result<bool> {
+fn is_connected(stream: &TcpStream) -> io::Result<bool> {
     if let Some(error) = stream.take_error()? {
         return Err(error);
     }
@@ -237,15 +247,15 @@ fn connected(stream: &TcpStream) -> io::Result<bool> {
         Err(error) if error.kind() == ErrorKind::NotConnected => return Ok(false),
         Err(error) => return Err(error),
     };
-    // If nobody listens on a port of the ephemeral range, the system may give it to the caller itself. The socket
-    // then connects to itself by a simultaneous open.
+    // When connecting to an unused ephemeral port, the OS may pick that same port as the source. The socket then
+    // connects to itself through a TCP simultaneous open.
     if stream.local_addr()? == remote {
         return Err(io::Error::new(ErrorKind::ConnectionRefused, "connected to itself"));
     }
     Ok(true)
 }
 
-fn explain(address: SocketAddr, error: &io::Error) -> String {
+fn describe_error(address: SocketAddr, error: &io::Error) -> String {
     let why = match error.kind() {
         ErrorKind::ConnectionRefused => "connection refused; nobody listens there".to_owned(),
         ErrorKind::HostUnreachable => "no route to the host".to_owned(),
@@ -264,57 +274,57 @@ mod tests {
     use mio::{Events, Poll};
 
     use super::*;
-    use crate::event_loop::clock::Clock;
-    use crate::event_loop::mailbox::{Mailbox, Note};
+    use crate::event_loop::clock::LoopClock;
+    use crate::event_loop::mailbox::{LoopMailbox, LoopMessage};
 
-    /// An event loop that only dials.
+    /// A minimal event loop that drives only the dialer.
     struct TestLoop {
         poll: Poll,
-        mailbox: Mailbox,
+        mailbox: LoopMailbox,
         timers: Timers,
-        clock: Clock,
+        clock: LoopClock,
         dialer: Dialer,
     }
 
     impl TestLoop {
         fn new() -> TestLoop {
             let poll = Poll::new().unwrap();
-            let mailbox = Mailbox::new(poll.registry(), tokens::WAKER).unwrap();
-            let dialer = Dialer::new(Resolver::new(mailbox.post.clone()));
-            TestLoop { poll, mailbox, timers: Timers::default(), clock: Clock::default(), dialer }
+            let mailbox = LoopMailbox::new(poll.registry(), tokens::WAKER).unwrap();
+            let dialer = Dialer::new(Resolver::new(mailbox.sender.clone()));
+            TestLoop { poll, mailbox, timers: Timers::default(), clock: LoopClock::default(), dialer }
         }
 
-        fn open(&mut self, link: u64, address: &str, within: Duration) -> Option<Dialled> {
+        fn open(&mut self, link: u64, address: &str, timeout: Duration) -> Option<DialResult> {
             let now = self.clock.now();
-            let mut context = Context { registry: self.poll.registry(), timers: &mut self.timers, now };
-            self.dialer.open(LinkId(link), address.parse().unwrap(), within, &mut context)
+            let mut context = DialContext { registry: self.poll.registry(), timers: &mut self.timers, now };
+            self.dialer.open(LinkId(link), address.parse().unwrap(), timeout, &mut context)
         }
 
         /// Runs the loop until an attempt has a result.
-        fn result(&mut self) -> Dialled {
+        fn result(&mut self) -> DialResult {
             let mut events = Events::with_capacity(16);
-            let give_up = self.clock.now() + Duration::from_secs(60);
+            let deadline = self.clock.now() + Duration::from_secs(60);
             loop {
                 let timeout = self.timers.next().map_or(Duration::from_secs(1), |at| at.since(self.clock.now()));
                 self.poll.poll(&mut events, Some(timeout)).unwrap();
                 let now = self.clock.now();
-                assert!(now < give_up, "nothing came");
-                let mut context = Context { registry: self.poll.registry(), timers: &mut self.timers, now };
+                assert!(now < deadline, "nothing came");
+                let mut context = DialContext { registry: self.poll.registry(), timers: &mut self.timers, now };
                 for event in &events {
-                    if let tokens::Source::Dial(key) = tokens::source(event.token())
-                        && let Some(result) = self.dialer.ready(key, &mut context)
+                    if let tokens::EventSource::Dial(key) = tokens::source(event.token())
+                        && let Some(result) = self.dialer.on_ready(key, &mut context)
                     {
                         return result;
                     }
                 }
-                while let Some(Note::Resolved { name, found }) = self.mailbox.take() {
-                    if let Some(result) = self.dialer.resolved(&name, &found, &mut context).pop() {
+                while let Some(LoopMessage::Resolved { name, found }) = self.mailbox.take() {
+                    if let Some(result) = self.dialer.on_resolved(&name, &found, &mut context).pop() {
                         return result;
                     }
                 }
-                while let Some(who) = context.timers.expire(now) {
-                    let TimerOwner::Dial(key) = who else { panic!("{who:?}") };
-                    if let Some(result) = self.dialer.expired(key as usize, &mut context) {
+                while let Some(owner) = context.timers.expire(now) {
+                    let TimerOwner::Dial(key) = owner else { panic!("{owner:?}") };
+                    if let Some(result) = self.dialer.on_timeout(key as usize, &mut context) {
                         return result;
                     }
                 }
@@ -322,18 +332,18 @@ mod tests {
         }
     }
 
-    const LONG: Duration = Duration::from_secs(30);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
     #[test]
-    fn a_number_is_connected_and_leaves_no_timer() {
+    fn an_ip_address_is_connected_and_leaves_no_timer() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut test_loop = TestLoop::new();
-        assert!(test_loop.open(1, &listener.local_addr().unwrap().to_string(), LONG).is_none());
-        let Dialled::Connected { link, stream, .. } = test_loop.result() else { panic!("refused") };
+        assert!(test_loop.open(1, &listener.local_addr().unwrap().to_string(), LONG_TIMEOUT).is_none());
+        let DialResult::Connected { link, stream, .. } = test_loop.result() else { panic!("refused") };
         assert_eq!(link, LinkId(1));
         assert_eq!(stream.peer_addr().unwrap(), listener.local_addr().unwrap());
         assert_eq!(test_loop.timers.next(), None);
-        assert!(test_loop.dialer.dials.is_empty());
+        assert!(test_loop.dialer.attempts.is_empty());
     }
 
     #[test]
@@ -343,9 +353,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let mut test_loop = TestLoop::new();
-        assert!(test_loop.open(3, &format!("localhost:{port}"), LONG).is_none());
+        assert!(test_loop.open(3, &format!("localhost:{port}"), LONG_TIMEOUT).is_none());
         let result = test_loop.result();
-        assert!(matches!(result, Dialled::Connected { link: LinkId(3), .. }), "{result:?}");
+        assert!(matches!(result, DialResult::Connected { link: LinkId(3), .. }), "{result:?}");
     }
 
     #[test]
@@ -353,67 +363,68 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let mut test_loop = TestLoop::new();
-        assert!(test_loop.open(5, &format!("two.invalid:{port}"), LONG).is_none());
-        // Replace the name server's answer: nobody listens on 127.0.0.9.
+        assert!(test_loop.open(5, &format!("two.invalid:{port}"), LONG_TIMEOUT).is_none());
+        // Fake the DNS response. Nothing listens on 127.0.0.9.
         let found = Ok(vec!["127.0.0.9".parse().unwrap(), "127.0.0.1".parse().unwrap()]);
         let now = test_loop.clock.now();
-        let mut context = Context { registry: test_loop.poll.registry(), timers: &mut test_loop.timers, now };
-        let at_once = test_loop.dialer.resolved("two.invalid", &found, &mut context).pop();
+        let mut context = DialContext { registry: test_loop.poll.registry(), timers: &mut test_loop.timers, now };
+        let at_once = test_loop.dialer.on_resolved("two.invalid", &found, &mut context).pop();
         let result = at_once.unwrap_or_else(|| test_loop.result());
-        let Dialled::Connected { stream, .. } = result else { panic!("{result:?}") };
+        let DialResult::Connected { stream, .. } = result else { panic!("{result:?}") };
         assert_eq!(stream.peer_addr().unwrap(), listener.local_addr().unwrap());
     }
 
     #[test]
-    fn a_closed_port_is_refused_with_a_reason_for_people() {
+    fn a_closed_port_is_refused_with_a_readable_reason() {
         let port = {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             listener.local_addr().unwrap().port()
         };
         let mut test_loop = TestLoop::new();
-        let result = test_loop.open(7, &format!("127.0.0.1:{port}"), LONG).unwrap_or_else(|| test_loop.result());
-        let Dialled::Refused { link, reason, .. } = result else { panic!("connected") };
+        let result =
+            test_loop.open(7, &format!("127.0.0.1:{port}"), LONG_TIMEOUT).unwrap_or_else(|| test_loop.result());
+        let DialResult::Refused { link, reason, .. } = result else { panic!("connected") };
         assert_eq!(link, LinkId(7));
         assert_eq!(reason, format!("127.0.0.1:{port}: connection refused; nobody listens there"));
         assert_eq!(test_loop.timers.next(), None);
     }
 
     #[test]
-    fn an_unknown_name_is_refused_and_names_the_name() {
+    fn an_unknown_host_is_named_in_the_error() {
         let mut test_loop = TestLoop::new();
-        assert!(test_loop.open(9, "nobody.invalid:9101", LONG).is_none());
-        let Dialled::Refused { reason, .. } = test_loop.result() else { panic!("connected") };
+        assert!(test_loop.open(9, "nobody.invalid:9101", LONG_TIMEOUT).is_none());
+        let DialResult::Refused { reason, .. } = test_loop.result() else { panic!("connected") };
         assert!(reason.contains("nobody.invalid"), "{reason}");
     }
 
     #[test]
-    fn a_look_up_that_takes_too_long_is_given_up() {
+    fn a_slow_lookup_times_out() {
         let mut test_loop = TestLoop::new();
         assert!(test_loop.open(11, "nobody.invalid:9101", Duration::from_micros(1)).is_none());
         let at = test_loop.timers.next().unwrap();
         assert_eq!(test_loop.timers.expire(at), Some(TimerOwner::Dial(0)));
-        let mut context = Context { registry: test_loop.poll.registry(), timers: &mut test_loop.timers, now: at };
-        let result = test_loop.dialer.expired(0, &mut context);
-        let Some(Dialled::Refused { reason, .. }) = result else { panic!("{result:?}") };
+        let mut context = DialContext { registry: test_loop.poll.registry(), timers: &mut test_loop.timers, now: at };
+        let result = test_loop.dialer.on_timeout(0, &mut context);
+        let Some(DialResult::Refused { reason, .. }) = result else { panic!("{result:?}") };
         assert!(reason.contains("looking up"), "{reason}");
-        assert!(test_loop.dialer.dials.is_empty());
+        assert!(test_loop.dialer.attempts.is_empty());
     }
 
     #[test]
-    fn two_attempts_wait_for_one_look_up_and_a_cancelled_one_hears_nothing() {
+    fn two_attempts_share_one_look_up_and_a_cancelled_one_gets_no_result() {
         let mut test_loop = TestLoop::new();
         for link in [1, 3, 5] {
-            assert!(test_loop.open(link, "nobody.invalid:9101", LONG).is_none());
+            assert!(test_loop.open(link, "nobody.invalid:9101", LONG_TIMEOUT).is_none());
         }
         assert!(test_loop.dialer.cancel(LinkId(3), &mut test_loop.timers));
         assert!(!test_loop.dialer.cancel(LinkId(3), &mut test_loop.timers));
         let now = test_loop.clock.now();
-        let mut context = Context { registry: test_loop.poll.registry(), timers: &mut test_loop.timers, now };
-        let results = test_loop.dialer.resolved("nobody.invalid", &Err("gone".into()), &mut context);
+        let mut context = DialContext { registry: test_loop.poll.registry(), timers: &mut test_loop.timers, now };
+        let results = test_loop.dialer.on_resolved("nobody.invalid", &Err("gone".into()), &mut context);
         let links: Vec<LinkId> = results
             .iter()
             .map(|result| match result {
-                Dialled::Refused { link, .. } | Dialled::Connected { link, .. } => *link,
+                DialResult::Refused { link, .. } | DialResult::Connected { link, .. } => *link,
             })
             .collect();
         assert_eq!(links, [LinkId(1), LinkId(5)]);
@@ -423,14 +434,14 @@ mod tests {
     /// Not every system connects a socket to itself.
     #[test]
     #[cfg(target_os = "linux")]
-    fn a_connection_to_itself_is_none() {
-        // Bound and connected to the same port: this causes on purpose what otherwise happens by chance.
+    fn a_connection_to_itself_is_refused() {
+        // Force a self-connection, which normally happens only by chance, by binding and connecting to the same port.
         let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
         socket.bind(&"127.0.0.1:0".parse::<SocketAddr>().unwrap().into()).unwrap();
         let own = socket.local_addr().unwrap();
         socket.connect(&own).unwrap();
         socket.set_nonblocking(true).unwrap();
         let stream = TcpStream::from_std(socket.into());
-        assert_eq!(connected(&stream).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        assert_eq!(is_connected(&stream).unwrap_err().kind(), ErrorKind::ConnectionRefused);
     }
 }

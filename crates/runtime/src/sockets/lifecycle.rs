@@ -1,4 +1,4 @@
-//! Adds connections, and ends them.
+//! Registers new connections with the event loop, arms their timers, and closes them.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -13,59 +13,62 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Dialect, Session};
 
 use super::Sockets;
-use super::connection::{Connection, Outbound, Phase};
-use super::dialer::{Context, Dialled};
-use crate::event_loop::scheduler::Scheduler;
+use super::connection::{ConnectionPhase, OutboundState, SocketConnection};
+use super::dialer::{DialContext, DialResult};
+use crate::event_loop::scheduler::LoopScheduler;
 use crate::event_loop::timers::{TimerOwner, Timers};
 use crate::event_loop::tokens;
 use crate::limits::{LINGERING_REFUSALS, READS_PER_TURN};
 
-const BOTH: Interest = Interest::READABLE.add(Interest::WRITABLE);
+const READ_WRITE: Interest = Interest::READABLE.add(Interest::WRITABLE);
 
 impl Sockets {
-    /// Gives an accepted connection a slot. One beyond the limit gets only a refusal, and perhaps no slot.
-    pub(crate) fn add_accepted(&mut self, mut stream: TcpStream, registry: &Registry, now: Time) -> Option<usize> {
-        let full = self.connections.inbound() >= self.entrance.max_accepted;
-        if full && self.connections.inbound() >= self.entrance.max_accepted + LINGERING_REFUSALS {
-            // One line fits into the buffer of any socket. If not, the other side does not read anyway.
-            let _ = stream.write(&self.entrance.busy_answer);
+    /// Registers an inbound connection and returns its slot. A connection over the limit is only sent a refusal, and
+    /// may get no slot.
+    pub(crate) fn add_inbound(&mut self, mut stream: TcpStream, registry: &Registry, now: Time) -> Option<usize> {
+        let full = self.connections.inbound_count() >= self.accept_gate.max_accepted;
+        if full && self.connections.inbound_count() >= self.accept_gate.max_accepted + LINGERING_REFUSALS {
+            // Best effort: one line fits into any socket buffer, unless the peer is not reading anyway.
+            let _ = stream.write(&self.accept_gate.busy_answer);
             return None;
         }
-        let slot = self.connections.accepted(stream, Session::accepted().with_causes(), now)?;
+        let slot = self.connections.insert_inbound(stream, Session::accepted().with_causes(), now)?;
         let connection = self.connections.get(slot)?;
-        if let Err(error) = registry.register(connection.stream.socket(), tokens::connection(slot), BOTH) {
+        if let Err(error) = registry.register(connection.stream.socket(), tokens::connection(slot), READ_WRITE) {
             log::warn!(target: crate::LOG, "cannot serve a connection: {error}");
             self.connections.remove(slot);
             return None;
         }
         if full {
-            connection.out.buffer(&mut self.pool).extend_from_slice(&self.entrance.busy_answer);
+            connection.out.buffer(&mut self.pool).extend_from_slice(&self.accept_gate.busy_answer);
             connection.finish(now);
         }
         Some(slot)
     }
 
-    /// Begins to open a link of the core. Returns the input that reports its failure, if that is known at once.
+    /// Starts connecting a link requested by the core. If that fails immediately, returns the input that reports the
+    /// failure.
     pub(crate) fn dial(
         &mut self,
         link: LinkId,
         address: Address,
-        within: Duration,
+        timeout: Duration,
         registry: &Registry,
-        scheduler: &mut Scheduler,
+        scheduler: &mut LoopScheduler,
     ) -> Option<Input> {
-        let mut context = Context { registry, timers: &mut scheduler.timers, now: scheduler.now };
-        Some(match self.dialer.open(link, address, within, &mut context)? {
-            Dialled::Refused { link, reason, .. } => Input::LinkRefused { link, reason },
-            // A non-blocking connect reports success by an event, even on this machine.
-            Dialled::Connected { link, .. } => {
+        let mut context = DialContext { registry, timers: &mut scheduler.timers, now: scheduler.now };
+        Some(match self.dialer.open(link, address, timeout, &mut context)? {
+            DialResult::Refused { link, reason, .. } => Input::LinkRefused { link, reason },
+            // A non-blocking connect reports success through an event, even over loopback.
+            DialResult::Connected { link, .. } => {
                 Input::LinkRefused { link, reason: "connected unexpectedly early".to_owned() }
             }
         })
     }
 
-    /// Gives a slot to a connection that this node has opened. `is_native`: only a native node can be at the other end.
-    pub(crate) fn add_opened(
+    /// Registers an outbound connection and returns its slot. `is_native` is true if the peer is known to be a native
+    /// node.
+    pub(crate) fn add_outbound(
         &mut self,
         stream: Stream,
         link: LinkId,
@@ -82,43 +85,44 @@ impl Sockets {
             self.dialects.confirmed(&address)
         };
         let session = outbound_session(link, dialect, self.dialects.is_told_course(&address));
-        let mut connection = Connection::new(stream, link, session, now);
-        connection.outbound = Some(Box::new(Outbound { address, spoken: None, asked: false, heard: false }));
+        let mut connection = SocketConnection::new(stream, link, session, now);
+        connection.outbound =
+            Some(Box::new(OutboundState { address, dialect: None, sent_heartbeat: false, has_received: false }));
         let full = || io::Error::other("this node has no room for another connection");
         let slot = self.connections.vacant().ok_or_else(full)?;
-        // Until now, events of this socket referred to the connection attempt.
-        registry.reregister(connection.stream.socket(), tokens::connection(slot), BOTH)?;
-        self.connections.opened(connection);
+        // Switch the socket's poll token from the connection attempt to the connection.
+        registry.reregister(connection.stream.socket(), tokens::connection(slot), READ_WRITE)?;
+        self.connections.insert_outbound(connection);
         Ok(slot)
     }
 
-    /// Continues an accepted connection with TLS. `first`: what it has sent so far.
+    /// Upgrades an inbound connection to TLS. `first` holds the bytes already received.
     pub(crate) fn begin_tls(&mut self, slot: usize, first: &[u8], certificates: &Certificates, timers: &mut Timers) {
-        let layered = self.connections.change_stream(slot, |stream| match stream {
+        let layered = self.connections.replace_stream(slot, |stream| match stream {
             Stream::Plain(socket) => certificates.accept(socket, first).map(Stream::Layered),
             layered => Ok(layered),
         });
         if let Err((armed, error)) = layered {
-            timers.cancel(armed, timer_of(slot));
+            timers.cancel(armed, timer_owner(slot));
             log::debug!(target: crate::LOG, "a TLS handshake failed: {error}");
         }
     }
 
     /// Ensures that the connection's timer does not fire too late. A timer that fires too early is armed again then,
     /// so that answering a request does not have to move it.
-    pub(super) fn arm(&mut self, slot: usize, scheduler: &mut Scheduler) {
+    pub(super) fn arm_timer(&mut self, slot: usize, scheduler: &mut LoopScheduler) {
         let Some(connection) = self.connections.get(slot) else { return };
         let wanted = connection.deadline();
-        if wanted < connection.armed {
-            let who = timer_of(slot);
-            scheduler.timers.cancel(connection.armed, who);
+        if wanted < connection.timer_at {
+            let owner = timer_owner(slot);
+            scheduler.timers.cancel(connection.timer_at, owner);
             // Later than now, so that `fire_timers` terminates.
-            connection.armed = wanted.max(scheduler.now + Duration::from_micros(1));
-            scheduler.timers.arm(connection.armed, who);
+            connection.timer_at = wanted.max(scheduler.now + Duration::from_micros(1));
+            scheduler.timers.arm(connection.timer_at, owner);
         }
     }
 
-    /// Ends a connection once its output is written. Returns the input that reports this, if the core needs one.
+    /// Closes a connection once its output is flushed. Returns the input that notifies the core, if one is needed.
     pub(crate) fn finish(&mut self, slot: usize, reason: &str, now: Time) -> Option<Input> {
         let connection = self.connections.get(slot)?;
         let ended = connection.link_ended(reason);
@@ -127,8 +131,8 @@ impl Sockets {
         ended
     }
 
-    /// Ends a link, or the attempt to open it, because the core has asked for that.
-    pub(crate) fn close_for_core(&mut self, link: LinkId, scheduler: &mut Scheduler) {
+    /// Closes a link, or cancels its connection attempt, at the core's request.
+    pub(crate) fn close_for_core(&mut self, link: LinkId, scheduler: &mut LoopScheduler) {
         if let Some(slot) = self.connections.find(link) {
             if let Some(connection) = self.connections.get(slot) {
                 connection.finish(scheduler.now);
@@ -139,21 +143,21 @@ impl Sockets {
         }
     }
 
-    /// Takes a connection out of its slot.
-    pub(crate) fn remove(&mut self, slot: usize, timers: &mut Timers) -> Option<Connection> {
+    /// Removes a connection from the table and cancels its timer.
+    pub(crate) fn remove(&mut self, slot: usize, timers: &mut Timers) -> Option<SocketConnection> {
         let connection = self.connections.remove(slot)?;
-        timers.cancel(connection.armed, timer_of(slot));
+        timers.cancel(connection.timer_at, timer_owner(slot));
         if let Some(outbound) = &connection.outbound
-            && connection.phase == Phase::Open
-            && outbound.asked
-            && !outbound.heard
+            && connection.phase == ConnectionPhase::Open
+            && outbound.sent_heartbeat
+            && !outbound.has_received
         {
             self.dialects.unanswered(&outbound.address);
         }
         Some(connection)
     }
 
-    /// Ends every connection once its output is written.
+    /// Closes every connection once its output is flushed.
     pub(crate) fn finish_all(&mut self, now: Time) {
         let slots: Vec<usize> = self.connections.iter().map(|(slot, _)| slot).collect();
         for slot in slots {
@@ -164,9 +168,9 @@ impl Sockets {
         }
     }
 
-    /// Whether all connections have ended their output.
-    pub(crate) fn have_written_all(&mut self) -> bool {
-        self.connections.iter().all(|(_, connection)| connection.phase == Phase::Lingering)
+    /// Whether all connections have flushed their output and shut down writing.
+    pub(crate) fn are_all_flushed(&mut self) -> bool {
+        self.connections.iter().all(|(_, connection)| connection.phase == ConnectionPhase::Lingering)
     }
 
     /// Reads the remaining input: otherwise closing would send a reset, which may overtake the answers.
@@ -181,6 +185,6 @@ impl Sockets {
     }
 }
 
-fn timer_of(slot: usize) -> TimerOwner {
+fn timer_owner(slot: usize) -> TimerOwner {
     TimerOwner::Connection(u32::try_from(slot).expect("slots have 20 bits"))
 }

@@ -8,15 +8,15 @@ use mio::{Interest, Registry, Token};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
 use crate::limits::{ACCEPTS_PER_TURN, BACKLOG};
-use crate::{BindError, Brake, os};
+use crate::{BindError, ShutdownHandle, os};
 
-/// A bound listening socket. The operating system completes connections from now on; they wait to be accepted.
+/// A bound listening socket. Incoming connections wait in the backlog until they are accepted.
 #[derive(Debug)]
 pub struct Listener {
     #[doc(hidden)]
     pub socket: std::net::TcpListener,
     local: SocketAddr,
-    brake: Brake,
+    shutdown_handle: ShutdownHandle,
 }
 
 impl Listener {
@@ -30,18 +30,18 @@ impl Listener {
             _ => BindError::Other(address, error),
         })?;
         let local = socket.local_addr().map_err(|error| BindError::Other(address, error))?;
-        Ok(Listener { socket, local, brake: Brake::default() })
+        Ok(Listener { socket, local, shutdown_handle: ShutdownHandle::default() })
     }
 
-    /// The address on which it listens, with the actual port if 0 was requested.
+    /// The bound address, with the actual port if port 0 was requested.
     pub fn local_addr(&self) -> SocketAddr {
         self.local
     }
 
-    /// Stops the node that will listen here.
+    /// The handle that stops the node which will listen here.
     #[doc(hidden)]
-    pub fn brake(&self) -> &Brake {
-        &self.brake
+    pub fn shutdown_handle(&self) -> &ShutdownHandle {
+        &self.shutdown_handle
     }
 }
 
@@ -62,26 +62,26 @@ fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     Ok(socket.into())
 }
 
-/// Sets what every connection needs: no delay of small writes, and keepalive.
+/// Enables `TCP_NODELAY` and keepalive, which every connection needs.
 pub fn set_options(socket: SockRef<'_>) -> io::Result<()> {
     socket.set_tcp_nodelay(true)?;
     socket.set_tcp_keepalive(&os::keepalive())
 }
 
-/// Accepts connections for the event loop. Readiness is edge-triggered: after an event, call [`Acceptor::accept`]
-/// until it returns [`Accepted::Drained`], in this turn or later ones.
+/// Accepts connections for the event loop. Readiness is edge-triggered: after an event, call [`Acceptor::accept`] until
+/// it returns [`AcceptOutcome::Drained`], in this turn or later ones.
 pub struct Acceptor {
     listener: TcpListener,
-    /// Accepting has failed, and this was logged.
-    starved: bool,
+    /// Whether an accept failure has been logged and accepting has not recovered yet.
+    is_failing: bool,
 }
 
 /// The result of accepting a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Accepted {
+pub enum AcceptOutcome {
     /// No connection is waiting.
     Drained,
-    /// More connections may be waiting. Continue in the next turn.
+    /// More connections may be waiting. Continue in the next loop iteration.
     More,
     /// Nothing can be accepted at the moment. Try again after a pause.
     Pause,
@@ -92,11 +92,11 @@ impl Acceptor {
     pub fn new(listener: Listener, registry: &Registry, token: Token) -> io::Result<Acceptor> {
         let mut listener = TcpListener::from_std(listener.socket);
         registry.register(&mut listener, token, Interest::READABLE)?;
-        Ok(Acceptor { listener, starved: false })
+        Ok(Acceptor { listener, is_failing: false })
     }
 
-    /// Accepts a limited number of connections into `take`.
-    pub fn accept(&mut self, take: &mut Vec<TcpStream>) -> Accepted {
+    /// Accepts a limited number of connections and appends them to `streams`.
+    pub fn accept(&mut self, streams: &mut Vec<TcpStream>) -> AcceptOutcome {
         for _ in 0..ACCEPTS_PER_TURN {
             match self.listener.accept() {
                 Ok((stream, _)) => {
@@ -104,15 +104,14 @@ impl Acceptor {
                         // The connection was reset in the meantime.
                         continue;
                     }
-                    take.push(stream);
+                    streams.push(stream);
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    // Log this only now, when all waiting connections are accepted, so that a shortage with short
-                    // breaks is logged once.
-                    if std::mem::take(&mut self.starved) {
+                    // Only report recovery once the backlog is drained, so that intermittent failures are logged once.
+                    if std::mem::take(&mut self.is_failing) {
                         log::info!(target: crate::LOG, "accepting connections again");
                     }
-                    return Accepted::Drained;
+                    return AcceptOutcome::Drained;
                 }
                 // This connection is gone; others may be waiting.
                 Err(error)
@@ -121,16 +120,16 @@ impl Acceptor {
                         ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset | ErrorKind::Interrupted
                     ) => {}
                 Err(error) => {
-                    if !self.starved {
-                        self.starved = true;
+                    if !self.is_failing {
+                        self.is_failing = true;
                         let why = if os::out_of_descriptors(&error) { "out of descriptors or memory" } else { "error" };
                         log::warn!(target: crate::LOG, "cannot accept connections for now, {why}: {error}");
                     }
-                    return Accepted::Pause;
+                    return AcceptOutcome::Pause;
                 }
             }
         }
-        Accepted::More
+        AcceptOutcome::More
     }
 }
 
@@ -146,19 +145,19 @@ mod tests {
         SocketAddr::new(host.parse().unwrap(), 0)
     }
 
-    /// Accepts until `count` connections are there.
+    /// Accepts until `count` connections have arrived.
     fn accept(acceptor: &mut Acceptor, count: usize) -> Vec<TcpStream> {
         let mut streams = Vec::new();
-        let give_up = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + Duration::from_secs(20);
         while streams.len() < count {
-            assert!(Instant::now() < give_up, "only {} of {count} came", streams.len());
-            assert_ne!(acceptor.accept(&mut streams), Accepted::Pause);
+            assert!(Instant::now() < deadline, "only {} of {count} came", streams.len());
+            assert_ne!(acceptor.accept(&mut streams), AcceptOutcome::Pause);
         }
         streams
     }
 
     #[test]
-    fn a_port_in_use_is_taken() {
+    fn binding_a_port_in_use_fails() {
         let first = Listener::bind(any_port("127.0.0.1")).unwrap();
         assert_ne!(first.local_addr().port(), 0);
         let second = Listener::bind(first.local_addr()).unwrap_err();
@@ -182,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn accepted_sockets_do_not_wait_and_probe_their_peer() {
+    fn accepted_sockets_have_nodelay_and_keepalive() {
         let poll = Poll::new().unwrap();
         let listener = Listener::bind(any_port("127.0.0.1")).unwrap();
         let address = listener.local_addr();
@@ -209,9 +208,9 @@ mod tests {
         let mut acceptor = Acceptor::new(listener, poll.registry(), crate::event_loop::tokens::LISTENER).unwrap();
         let clients: Vec<_> = (0..300).map(|_| std::net::TcpStream::connect(address).unwrap()).collect();
         let mut streams = Vec::new();
-        assert_eq!(acceptor.accept(&mut streams), Accepted::More);
+        assert_eq!(acceptor.accept(&mut streams), AcceptOutcome::More);
         assert_eq!(streams.len(), ACCEPTS_PER_TURN);
         streams.extend(accept(&mut acceptor, clients.len() - streams.len()));
-        assert_eq!(acceptor.accept(&mut streams), Accepted::Drained);
+        assert_eq!(acceptor.accept(&mut streams), AcceptOutcome::Drained);
     }
 }

@@ -1,17 +1,17 @@
-//! TCP connections, from accepting or dialling them to closing them.
+//! Manages a node's TCP connections: accepting, connecting, writing and closing.
 //!
-//! Functions with a `slot` argument act on the connection in that slot. An empty slot is no error, because the core may
-//! have closed the connection in the meantime. Where a connection must be closed, they return the reason, and the event
+//! A `slot` argument is an index into the connection table. An empty slot is not an error, because the core may have
+//! closed the connection in the meantime. If a connection must be closed, functions return the reason, and the event
 //! loop closes it.
 
+pub(crate) mod accept_gate;
 pub(crate) mod connection;
 pub(crate) mod connections;
 pub(crate) mod dialer;
-pub(crate) mod entrance;
 mod lifecycle;
 pub mod listener;
-pub(crate) mod outbox;
 pub(crate) mod resolver;
+pub(crate) mod send_buffer;
 mod writing;
 
 use std::io;
@@ -21,66 +21,66 @@ use mio::Registry;
 use mutirao_wire::time::Time;
 use mutirao_wire::{DialectMemory, Prepared};
 
+use self::accept_gate::AcceptGate;
 use self::connections::Connections;
 use self::dialer::Dialer;
-use self::entrance::Entrance;
-use self::outbox::Pool;
 use self::resolver::Resolver;
-use crate::event_loop::mailbox::Post;
+use self::send_buffer::BufferPool;
+use crate::event_loop::mailbox::MailboxSender;
 use crate::{Listener, Settings};
 
-/// The connections of a node, and what remains to be done for them.
+/// The connections of a node, and their pending work.
 pub(crate) struct Sockets {
     pub(crate) connections: Connections,
-    pub(crate) entrance: Entrance,
+    pub(crate) accept_gate: AcceptGate,
     pub(crate) dialer: Dialer,
-    /// The dialects of the addresses that this node calls.
+    /// The dialects of the addresses that this node connects to.
     pub(crate) dialects: DialectMemory,
-    /// The answers that sessions give by themselves.
+    /// Precomputed responses that sessions send without involving the core.
     pub(crate) prepared: Prepared,
-    pub(crate) pool: Pool,
-    /// Messages that the connection being read has passed to the core.
+    pub(crate) pool: BufferPool,
+    /// The number of messages passed to the core from the connection currently being read.
     pub(crate) messages_read: usize,
-    /// Slots to continue reading in the next turn.
-    pub(crate) again: Vec<usize>,
-    /// Slots to settle at the end of the turn.
+    /// Connections to continue reading in the next loop iteration.
+    pub(crate) to_reread: Vec<usize>,
+    /// Connections to flush at the end of this loop iteration.
     pub(crate) dirty: Vec<usize>,
-    /// Slots whose output is held back until there is more of it, or until `held_until`.
+    /// Connections whose output is delayed to coalesce writes, until more output follows or `held_until` passes.
     held_back: Vec<usize>,
     held_until: Time,
-    /// Slots of connections whose pending output may contain what jobs printed.
-    printing: Vec<usize>,
-    /// Whether one of these that this node opened has too much pending output.
+    /// Connections whose send buffer may contain streamed job output.
+    with_job_output: Vec<usize>,
+    /// Whether an outbound connection in `with_job_output` has too much pending output.
     congested: bool,
 }
 
 impl Sockets {
-    /// Registers the listener. `max_accepted` comes from [`entrance::make_room`].
+    /// Registers the listener. `max_accepted` comes from [`accept_gate::reserve_descriptors`].
     pub(crate) fn new(
         listener: Listener,
         max_accepted: usize,
         settings: &mut Settings,
         registry: &Registry,
-        post: &Post,
+        mailbox: &MailboxSender,
     ) -> io::Result<Sockets> {
         Ok(Sockets {
             connections: Connections::default(),
-            entrance: Entrance::new(listener, max_accepted, registry)?,
-            dialer: Dialer::new(Resolver::new(post.clone())),
+            accept_gate: AcceptGate::new(listener, max_accepted, registry)?,
+            dialer: Dialer::new(Resolver::new(mailbox.clone())),
             dialects: std::mem::take(&mut settings.dialects),
             prepared: Prepared::new(&settings.identity.server_id),
-            pool: Pool::default(),
+            pool: BufferPool::default(),
             messages_read: 0,
-            again: Vec::new(),
+            to_reread: Vec::new(),
             dirty: Vec::new(),
             held_back: Vec::new(),
             held_until: Time::ZERO,
-            printing: Vec::new(),
+            with_job_output: Vec::new(),
             congested: false,
         })
     }
 
-    /// Marks a connection to be settled at the end of the turn.
+    /// Marks a connection to be flushed at the end of this loop iteration.
     pub(crate) fn mark_dirty(&mut self, slot: usize) {
         if let Some(connection) = self.connections.get(slot)
             && !connection.dirty
@@ -90,13 +90,13 @@ impl Sockets {
         }
     }
 
-    /// Marks a connection to be read again in the next turn.
-    pub(crate) fn read_again(&mut self, slot: usize) {
+    /// Marks a connection to be read again in the next loop iteration.
+    pub(crate) fn schedule_reread(&mut self, slot: usize) {
         if let Some(connection) = self.connections.get(slot)
-            && !connection.again
+            && !connection.needs_reread
         {
-            connection.again = true;
-            self.again.push(slot);
+            connection.needs_reread = true;
+            self.to_reread.push(slot);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Looks up names on separate threads, because the operating system's look-up blocks.
+//! Resolves host names on background threads, because the system resolver blocks.
 
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -6,40 +6,40 @@ use std::thread;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
-use crate::event_loop::mailbox::{Note, Post};
+use crate::event_loop::mailbox::{LoopMessage, MailboxSender};
 use crate::limits::{ADDRESSES_PER_NAME, RESOLVER_THREADS};
 
-/// Controls the look-up threads. They start when needed, and end when this is dropped.
+/// A pool of DNS resolver threads. They start on demand, and exit when the pool is dropped.
 pub(crate) struct Resolver {
-    post: Post,
-    /// Its length is limited by the dialer, which looks up each name only once at a time.
+    mailbox: MailboxSender,
+    /// The queue of names. Its length is limited by the dialer, which looks up each name only once at a time.
     names: Sender<String>,
     queue: Receiver<String>,
     threads: usize,
 }
 
 impl Resolver {
-    /// Answers are sent to `post`.
-    pub(crate) fn new(post: Post) -> Resolver {
+    /// Answers are sent to `mailbox`.
+    pub(crate) fn new(mailbox: MailboxSender) -> Resolver {
         let (names, queue) = unbounded();
-        Resolver { post, names, queue, threads: 0 }
+        Resolver { mailbox, names, queue, threads: 0 }
     }
 
-    /// Starts to look up a name. The addresses arrive as [`Note::Resolved`]. `others` is the number of look-ups that
-    /// are already running.
+    /// Starts to look up a name. The addresses arrive as [`LoopMessage::Resolved`]. `others` is the number of look-ups
+    /// that are already running.
     pub(crate) fn resolve(&mut self, name: &str, others: usize) -> io::Result<()> {
         if self.threads < RESOLVER_THREADS && others >= self.threads {
             let queue = self.queue.clone();
-            let post = self.post.clone();
+            let mailbox = self.mailbox.clone();
             let spawned = thread::Builder::new().name("resolver".into()).stack_size(512 * 1024).spawn(move || {
                 for name in queue {
                     let found = look_up(&name);
-                    post.send(Note::Resolved { name, found });
+                    mailbox.send(LoopMessage::Resolved { name, found });
                 }
             });
             match spawned {
                 Ok(_) => self.threads += 1,
-                // The existing threads can do the work, if there are any.
+                // Failing to spawn is only an error if no resolver thread exists yet.
                 Err(error) if self.threads == 0 => return Err(error),
                 Err(error) => log::debug!(target: crate::LOG, "cannot start another look-up thread: {error}"),
             }
@@ -68,13 +68,13 @@ mod tests {
     use mutirao_sorted::SortedMap;
 
     use super::*;
-    use crate::event_loop::mailbox::Mailbox;
+    use crate::event_loop::mailbox::LoopMailbox;
 
     #[test]
     fn names_are_answered_whether_they_exist_or_not() {
         let mut poll = Poll::new().unwrap();
-        let mailbox = Mailbox::new(poll.registry(), Token(0)).unwrap();
-        let mut resolver = Resolver::new(mailbox.post.clone());
+        let mailbox = LoopMailbox::new(poll.registry(), Token(0)).unwrap();
+        let mut resolver = Resolver::new(mailbox.sender.clone());
         resolver.resolve("localhost", 0).unwrap();
         // RFC 6761: names under `invalid` never exist.
         resolver.resolve("nobody.invalid", 1).unwrap();
@@ -84,7 +84,7 @@ mod tests {
         while answers.len() < 2 {
             assert!(Instant::now() < give_up, "only {answers:?} came");
             poll.poll(&mut events, Some(Duration::from_millis(100))).unwrap();
-            while let Some(Note::Resolved { name, found }) = mailbox.take() {
+            while let Some(LoopMessage::Resolved { name, found }) = mailbox.take() {
                 answers.insert(name, found);
             }
         }

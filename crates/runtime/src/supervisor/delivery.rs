@@ -1,4 +1,5 @@
-//! Sends one report: looks up the name, connects, sends and closes, all within [`REPORT_WITHIN`].
+//! Sends one report to the supervisor. The DNS lookup, connect, send and close must all finish within
+//! [`REPORT_TIMEOUT`].
 
 use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
@@ -10,40 +11,40 @@ use mutirao_transport::blocking::{SHORTEST, Stream, http};
 use mutirao_wire::{Address, Host};
 
 use super::tls::Tls;
-use crate::limits::{LINGER, LINGER_BYTES, REPORT_WITHIN};
+use crate::limits::{LINGER, LINGER_BYTES, REPORT_TIMEOUT};
 use crate::sockets::resolver::look_up;
 
-/// The addresses of a name, or why there are none.
-type Found = Result<Vec<IpAddr>, String>;
+/// The result of a DNS lookup.
+type LookupResult = Result<Vec<IpAddr>, String>;
 
 /// Sends reports to one supervisor, each on its own connection.
-pub(super) struct Courier {
+pub(super) struct ReportSender {
     address: Address,
     tls: Option<Tls>,
-    /// A look-up that took longer than its report could wait. The next report uses its result, so there is only one
-    /// look-up at a time.
-    looking: Option<Receiver<Found>>,
+    /// A DNS lookup that outlasted its report's timeout. The next report uses its result, so only one lookup runs at a
+    /// time.
+    pending_lookup: Option<Receiver<LookupResult>>,
 }
 
-impl Courier {
-    pub(super) fn new(address: Address, tls: Option<Tls>) -> Courier {
-        Courier { address, tls, looking: None }
+impl ReportSender {
+    pub(super) fn new(address: Address, tls: Option<Tls>) -> ReportSender {
+        ReportSender { address, tls, pending_lookup: None }
     }
 
-    /// Sends one line. `Ok` means that the supervisor's system has received it, not that somebody has read it.
+    /// Sends a report as one line. `Ok` means that the supervisor's host received it, not that the application read it.
     pub(super) fn deliver(&mut self, line: &[u8]) -> Result<(), String> {
-        self.deliver_within(line, REPORT_WITHIN)
+        self.deliver_within(line, REPORT_TIMEOUT)
     }
 
     /// Sends a report as an HTTP POST. `Ok` means that the answer has a status of 2xx.
     pub(super) fn post(&mut self, path: &str, body: &[u8]) -> Result<(), String> {
-        let mut stream = self.open(REPORT_WITHIN)?;
+        let mut stream = self.open(REPORT_TIMEOUT)?;
         let fields =
             format!("Content-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n", body.len());
         let head = http::request("POST", path, &self.address, &fields);
-        stream.write_all(&[head.as_bytes(), body].concat()).map_err(|error| unsent(&error))?;
+        stream.write_all(&[head.as_bytes(), body].concat()).map_err(|error| send_error(&error))?;
         let status = http::read_status(&mut BufReader::new(&mut stream));
-        finish(stream);
+        close_gracefully(stream);
         match status {
             Ok(Ok(200..300)) => Ok(()),
             Ok(Ok(status)) => Err(format!("it answered POST {path} with the status {status}")),
@@ -51,45 +52,45 @@ impl Courier {
         }
     }
 
-    fn open(&mut self, within: Duration) -> Result<Stream, String> {
-        let until = Instant::now() + within;
-        let addresses = self.addresses(until)?;
-        let stream = connect(&addresses, self.address.port, until)?;
-        Ok(Stream::new(stream, Some(until)))
+    fn open(&mut self, timeout: Duration) -> Result<Stream, String> {
+        let deadline = Instant::now() + timeout;
+        let addresses = self.addresses(deadline)?;
+        let stream = connect(&addresses, self.address.port, deadline)?;
+        Ok(Stream::new(stream, Some(deadline)))
     }
 
-    fn deliver_within(&mut self, line: &[u8], within: Duration) -> Result<(), String> {
-        let mut stream = self.open(within)?;
+    fn deliver_within(&mut self, line: &[u8], timeout: Duration) -> Result<(), String> {
+        let mut stream = self.open(timeout)?;
         match &self.tls {
-            None => stream.write_all(line).map_err(|error| unsent(&error))?,
+            None => stream.write_all(line).map_err(|error| send_error(&error))?,
             Some(tls) => tls.send(&mut stream, &self.address.host, line)?,
         }
-        finish(stream);
+        close_gracefully(stream);
         Ok(())
     }
 
-    fn addresses(&mut self, until: Instant) -> Found {
+    fn addresses(&mut self, deadline: Instant) -> LookupResult {
         let name = match &self.address.host {
             Host::Ip(ip) => return Ok(vec![*ip]),
             Host::Name(name) => name,
         };
-        let looking = match self.looking.take() {
-            Some(looking) => looking,
+        let pending_lookup = match self.pending_lookup.take() {
+            Some(pending_lookup) => pending_lookup,
             None => {
-                let (answer, looking) = bounded(1);
+                let (answer, pending_lookup) = bounded(1);
                 let wanted = name.clone();
                 let thread = thread::Builder::new().name("supervisor-name".into()).stack_size(256 * 1024);
-                let asks = move || {
+                let run_lookup = move || {
                     let _ = answer.send(look_up(&wanted));
                 };
-                thread.spawn(asks).map_err(|error| format!("cannot look up the name {name}: {error}"))?;
-                looking
+                thread.spawn(run_lookup).map_err(|error| format!("cannot look up the name {name}: {error}"))?;
+                pending_lookup
             }
         };
-        match looking.recv_timeout(left(until)) {
+        match pending_lookup.recv_timeout(time_left(deadline)) {
             Ok(found) => found,
             Err(RecvTimeoutError::Timeout) => {
-                self.looking = Some(looking);
+                self.pending_lookup = Some(pending_lookup);
                 Err(format!("looking up the name {name} takes too long"))
             }
             Err(RecvTimeoutError::Disconnected) => Err(format!("cannot look up the name {name}")),
@@ -98,25 +99,25 @@ impl Courier {
 }
 
 /// Connects to the first address that accepts. Each gets an equal share of the time.
-fn connect(addresses: &[IpAddr], port: u16, until: Instant) -> Result<TcpStream, String> {
-    let mut trouble = "it has no address".to_owned();
+fn connect(addresses: &[IpAddr], port: u16, deadline: Instant) -> Result<TcpStream, String> {
+    let mut failure = "it has no address".to_owned();
     for (nth, ip) in addresses.iter().enumerate() {
         let rest = u32::try_from(addresses.len() - nth).unwrap_or(u32::MAX);
         let socket = SocketAddr::new(*ip, port);
-        match TcpStream::connect_timeout(&socket, (left(until) / rest).max(SHORTEST)) {
+        match TcpStream::connect_timeout(&socket, (time_left(deadline) / rest).max(SHORTEST)) {
             Ok(stream) => return Ok(stream),
-            Err(error) => trouble = format!("cannot connect to {socket}: {error}"),
+            Err(error) => failure = format!("cannot connect to {socket}: {error}"),
         }
     }
-    Err(trouble)
+    Err(failure)
 }
 
-fn left(until: Instant) -> Duration {
-    until.saturating_duration_since(Instant::now())
+fn time_left(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
 }
 
-/// Explains why a report was not sent, for people.
-pub(super) fn unsent(error: &io::Error) -> String {
+/// A human-readable explanation of why a report was not sent.
+pub(super) fn send_error(error: &io::Error) -> String {
     match error.kind() {
         ErrorKind::TimedOut | ErrorKind::WouldBlock => {
             "it accepted the connection, but did not accept the whole report in time".to_owned()
@@ -128,9 +129,9 @@ pub(super) fn unsent(error: &io::Error) -> String {
     }
 }
 
-/// Closes the connection so that everything sent arrives. Reads and discards what the supervisor sends, because
-/// unread input would cause a reset, which may overtake the report.
-fn finish(mut stream: Stream) {
+/// Closes the connection gracefully. Input is drained first, because unread input would cause a reset that may discard
+/// the report.
+fn close_gracefully(mut stream: Stream) {
     if stream.socket.shutdown(Shutdown::Write).is_err() {
         return;
     }
@@ -145,10 +146,10 @@ mod tests {
     use super::*;
 
     const SHORT: Duration = Duration::from_millis(300);
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
-    fn courier(listener: &TcpListener) -> Courier {
-        Courier::new(Address::of(listener.local_addr().unwrap()), None)
+    fn report_sender(listener: &TcpListener) -> ReportSender {
+        ReportSender::new(Address::of(listener.local_addr().unwrap()), None)
     }
 
     fn listener() -> TcpListener {
@@ -156,23 +157,22 @@ mod tests {
     }
 
     #[test]
-    fn a_supervisor_that_never_reads_costs_no_more_than_the_time() {
+    fn a_supervisor_that_never_reads_costs_no_more_than_the_timeout() {
         let listener = listener();
         let begun = Instant::now();
-        // More than the buffers of both sides hold.
-        let reason = courier(&listener).deliver_within(&vec![b'x'; 64 << 20], SHORT).unwrap_err();
+        // The report is larger than the socket buffers on both sides.
+        let reason = report_sender(&listener).deliver_within(&vec![b'x'; 64 << 20], SHORT).unwrap_err();
         assert_eq!(reason, "it accepted the connection, but did not accept the whole report in time");
-        assert!(begun.elapsed() < PATIENCE, "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < TIMEOUT, "{:?}", begun.elapsed());
         // A report that fits into the buffers is accepted.
-        assert_eq!(courier(&listener).deliver_within(b"{}\n", PATIENCE), Ok(()));
+        assert_eq!(report_sender(&listener).deliver_within(b"{}\n", TIMEOUT), Ok(()));
     }
 
     #[test]
-    fn what_the_supervisor_says_does_not_cost_it_the_report() {
+    fn a_supervisor_that_replies_still_gets_the_whole_report() {
         let listener = listener();
-        let mut courier = courier(&listener);
-        // More than the buffers of both sides hold, so that some of it is still in transit when the last byte is
-        // written.
+        let mut courier = report_sender(&listener);
+        // Exceed the socket buffers on both sides, so that data is still in transit when the last byte is written.
         let line = vec![b'y'; 16 << 20];
         let sender = thread::spawn({
             let line = line.clone();
@@ -189,25 +189,25 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_does_not_exist_is_told_as_such() {
+    fn an_unknown_name_is_reported_as_such() {
         // RFC 6761: names under `invalid` never exist.
         let address = Address { host: Host::Name("nobody.invalid".to_owned()), port: 1 };
-        let reason = Courier::new(address, None).deliver_within(b"{}\n", Duration::from_secs(60)).unwrap_err();
+        let reason = ReportSender::new(address, None).deliver_within(b"{}\n", Duration::from_secs(60)).unwrap_err();
         assert!(reason.contains("nobody.invalid"), "{reason}");
     }
 
     #[test]
-    fn a_look_up_that_takes_too_long_answers_the_next_report() {
+    fn a_slow_lookup_is_reused_by_the_next_report() {
         let listener = listener();
         let port = listener.local_addr().unwrap().port();
-        let mut courier = Courier::new(Address { host: Host::Name("slow.invalid".to_owned()), port }, None);
-        let (answer, looking) = bounded(1);
-        courier.looking = Some(looking);
-        let reason = courier.deliver_within(b"{}\n", SHORT).unwrap_err();
+        let mut report_sender = ReportSender::new(Address { host: Host::Name("slow.invalid".to_owned()), port }, None);
+        let (answer, pending_lookup) = bounded(1);
+        report_sender.pending_lookup = Some(pending_lookup);
+        let reason = report_sender.deliver_within(b"{}\n", SHORT).unwrap_err();
         assert_eq!(reason, "looking up the name slow.invalid takes too long");
         answer.send(Ok(vec![IpAddr::from([127, 0, 0, 1])])).unwrap();
-        assert_eq!(courier.deliver_within(b"{}\n", Duration::from_secs(20)), Ok(()));
-        assert!(courier.looking.is_none(), "the next one looks anew");
+        assert_eq!(report_sender.deliver_within(b"{}\n", Duration::from_secs(20)), Ok(()));
+        assert!(report_sender.pending_lookup.is_none(), "the next one looks anew");
     }
 
     #[test]

@@ -1,33 +1,34 @@
-//! Sends the reports of a master to its supervisor, on a separate thread, so that no request waits for them.
+//! Sends a master's status reports to the course's supervisor (a monitoring server). A separate thread does this, so
+//! that it never delays requests.
 //!
 //! ```text
 //!   loop ── offer ──> [newest report] ──> thread: measure, look up, connect, send, close ──> Input::Reported
 //! ```
 //!
 //! - `delivery`: sends one report, within five seconds.
-//! - `tls`: which certificates are trusted, and error messages.
-//! - `computer`: measures the computer.
+//! - `tls`: certificate trust and TLS error messages.
+//! - `host_stats`: collects the machine's load, memory and disk usage.
 
-mod computer;
 mod delivery;
+mod host_stats;
 mod tls;
 
 use std::path::PathBuf;
 use std::time::Duration;
 use std::{io, thread};
 
-use computer::Computer;
 use crossbeam_channel::{Receiver, Sender, bounded};
-use delivery::Courier;
+use delivery::ReportSender;
+use host_stats::HostStatsCollector;
 use mutirao_state_machine::Input;
 use mutirao_wire::{Address, MasterReport, Report, ReportNames, ServerId, encode_named_report};
 pub use tls::{Tls, TlsError};
 use uuid::Uuid;
 
-use crate::event_loop::mailbox::{Note, Post};
+use crate::event_loop::mailbox::{LoopMessage, MailboxSender};
 use mutirao_os::wall_clock;
 
-/// The receiver of a master's reports.
+/// The monitoring server that receives a master's status reports.
 #[derive(Clone, Debug)]
 pub struct Supervisor {
     /// The address to connect to.
@@ -38,60 +39,64 @@ pub struct Supervisor {
     pub directory: PathBuf,
 }
 
-/// What some supervisors expect of a report.
+/// Options for supervisors that expect reports in a particular form.
 #[derive(Clone, Debug, Default)]
-pub struct Reporting {
-    /// Send it as an HTTP POST to this path, without TLS.
+pub struct ReportOptions {
+    /// Sends the report as an HTTP POST to this path, without TLS.
     pub path: Option<String>,
-    /// Its `server_uuid`, in place of the master's id.
+    /// The report's `server_uuid`, in place of the master's id.
     pub name: Option<ServerId>,
 }
 
-/// The sending end, in the event loop. Never blocks.
-pub(super) struct Reporter {
-    outbox: Sender<Dated>,
+/// The event loop's handle for the reporting thread. It never blocks.
+pub(super) struct SupervisorReporter {
+    outbox: Sender<TimestampedReport>,
     /// The receiving end of the same channel, used to remove a waiting report when a newer one comes.
-    stale: Receiver<Dated>,
+    stale: Receiver<TimestampedReport>,
 }
 
-/// A report, its names, and the time of its figures since 1970.
-type Dated = (Box<MasterReport>, ReportNames, Duration);
+/// A report, the display names for it, and the Unix time at which its data was collected.
+type TimestampedReport = (Box<MasterReport>, ReportNames, Duration);
 
-impl Reporter {
-    /// Starts the thread. It ends when this is dropped, after the report that it is sending.
-    pub(super) fn start(supervisor: Supervisor, reporting: Reporting, post: Post) -> io::Result<Reporter> {
-        let (outbox, inbox) = bounded::<Dated>(1);
+impl SupervisorReporter {
+    /// Starts the thread. When the reporter is dropped, the thread finishes its current report and exits.
+    pub(super) fn start(
+        supervisor: Supervisor,
+        reporting: ReportOptions,
+        mailbox: MailboxSender,
+    ) -> io::Result<SupervisorReporter> {
+        let (outbox, inbox) = bounded::<TimestampedReport>(1);
         let stale = inbox.clone();
         let stack = 512 * 1024;
         thread::Builder::new().name("supervisor".into()).stack_size(stack).spawn(move || {
-            let mut computer = Computer::new(supervisor.directory);
-            let mut courier = Courier::new(supervisor.address, supervisor.tls);
+            let mut computer = HostStatsCollector::new(supervisor.directory);
+            let mut sender = ReportSender::new(supervisor.address, supervisor.tls);
             let mut line = Vec::new();
             while let Ok((mut master, mut names, taken)) = inbox.recv() {
-                // A name that was given for the supervisor goes first.
+                // A name that was configured for the supervisor takes precedence.
                 names.master.take_if(|_| reporting.name.is_some());
                 master.server_id = reporting.name.clone().unwrap_or(master.server_id);
                 let report = Report { master: *master, machine: computer.measure(), taken, message_id: Uuid::new_v4() };
                 line.clear();
                 encode_named_report(&report, &names, &mut line);
                 let outcome = match &reporting.path {
-                    Some(path) => courier.post(path, &line),
-                    None => courier.deliver(&line),
+                    Some(path) => sender.post(path, &line),
+                    None => sender.deliver(&line),
                 };
                 if let Err(reason) = &outcome {
                     log::debug!(target: super::LOG, "report {}: {reason}", report.message_id);
                 } else {
                     log::debug!(target: super::LOG, "report {}: {} bytes handed over", report.message_id, line.len());
                 }
-                post.send(Note::Input(Input::Reported(outcome)));
+                mailbox.send(LoopMessage::Input(Input::Reported(outcome)));
             }
         })?;
-        Ok(Reporter { outbox, stale })
+        Ok(SupervisorReporter { outbox, stale })
     }
 
     /// Queues a report. It replaces one that is still waiting.
     pub(super) fn offer(&self, report: Box<MasterReport>, names: ReportNames) {
-        // Only this function adds to the channel, so after removing the waiting report there is room.
+        // This function is the only producer, so the channel has capacity once the queued report is removed.
         let _ = self.stale.try_recv();
         let _ = self.outbox.try_send((report, names, wall_clock()));
     }
@@ -107,9 +112,9 @@ mod tests {
     use mutirao_wire::{Permille, TasksReport, ThresholdsReport, WorkersReport};
 
     use super::*;
-    use crate::event_loop::mailbox::Mailbox;
+    use crate::event_loop::mailbox::LoopMailbox;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     fn report(pending: u64) -> Box<MasterReport> {
         let never = Permille::MAX;
@@ -123,14 +128,14 @@ mod tests {
         })
     }
 
-    fn outcome(poll: &mut Poll, mailbox: &Mailbox) -> Result<(), String> {
+    fn outcome(poll: &mut Poll, mailbox: &LoopMailbox) -> Result<(), String> {
         let mut events = Events::with_capacity(1);
-        let give_up = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            if let Some(Note::Input(Input::Reported(outcome))) = mailbox.take() {
+            if let Some(LoopMessage::Input(Input::Reported(outcome))) = mailbox.take() {
                 return outcome;
             }
-            assert!(Instant::now() < give_up, "nothing is told of the report");
+            assert!(Instant::now() < deadline, "nothing is told of the report");
             poll.poll(&mut events, Some(Duration::from_millis(50))).unwrap();
         }
     }
@@ -138,7 +143,7 @@ mod tests {
     #[test]
     fn the_newest_report_replaces_the_one_that_waits() {
         let (outbox, inbox) = bounded(1);
-        let reporter = Reporter { outbox, stale: inbox.clone() };
+        let reporter = SupervisorReporter { outbox, stale: inbox.clone() };
         for pending in 0..5 {
             reporter.offer(report(pending), ReportNames::default());
         }
@@ -149,18 +154,18 @@ mod tests {
     }
 
     #[test]
-    fn a_report_arrives_with_what_was_measured_and_the_end_of_the_connection() {
+    fn a_report_includes_host_stats_and_then_the_connection_closes() {
         let mut poll = Poll::new().unwrap();
-        let mailbox = Mailbox::new(poll.registry(), Token(0)).unwrap();
+        let mailbox = LoopMailbox::new(poll.registry(), Token(0)).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = Address::of(listener.local_addr().unwrap());
         let supervisor = Supervisor { address, tls: None, directory: ".".into() };
-        let reporter = Reporter::start(supervisor, Reporting::default(), mailbox.post.clone()).unwrap();
+        let reporter = SupervisorReporter::start(supervisor, ReportOptions::default(), mailbox.sender.clone()).unwrap();
         let mut ids = Vec::new();
         for pending in [7, 8] {
             reporter.offer(report(pending), ReportNames::default());
             let (mut stream, _) = listener.accept().unwrap();
-            stream.set_read_timeout(Some(PATIENCE)).unwrap();
+            stream.set_read_timeout(Some(TIMEOUT)).unwrap();
             let mut text = String::new();
             stream.read_to_string(&mut text).unwrap();
             drop(stream);

@@ -1,4 +1,4 @@
-//! TLS to the supervisor: which certificates are trusted, and clear messages for failures.
+//! The TLS client for supervisor reports: its trust roots and its error messages.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -10,9 +10,9 @@ use mutirao_transport::tls::{Trust, client_config, explain, read, server_name};
 use mutirao_wire::Host;
 use rustls::{ClientConfig, ClientConnection, Error};
 
-use super::delivery::unsent;
+use super::delivery::send_error;
 
-/// The certificates that are accepted from a supervisor.
+/// The TLS client configuration, including trusted CAs, for connecting to a supervisor.
 #[derive(Clone)]
 pub struct Tls(Arc<ClientConfig>);
 
@@ -22,21 +22,21 @@ impl fmt::Debug for Tls {
     }
 }
 
-/// Why TLS cannot be set up. Nothing was started.
+/// An error in setting up TLS. Nothing has been started.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// The given certificate file cannot be used. Name another one.
+    /// The given CA file is unreadable or invalid.
     #[error("{}: {what}; expected certificates in PEM form", path.display())]
     File {
-        /// The file.
+        /// The path of the CA file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// What is wrong with the file.
         what: String,
     },
-    /// This system has no trusted authorities, and none was named. Name one.
+    /// The system has no trusted CAs, and no CA file was given.
     #[error("this system has no trusted certificate authorities{what}; name one with --supervisor-ca FILE")]
     NoRoots {
-        /// The error that occurred when they were loaded, if there was one.
+        /// The error from loading the system's CAs, if any.
         what: String,
     },
     /// The TLS library rejects its settings.
@@ -45,10 +45,10 @@ pub enum TlsError {
 }
 
 impl Tls {
-    /// Trusts the authorities of this system and those in `own`, a file of certificates in PEM format.
+    /// Trusts the system's CAs and those in the PEM file `own`.
     ///
     /// # Errors
-    /// `own` cannot be used, or there is no trusted authority at all.
+    /// Fails if `own` is unreadable or invalid, or if there are no trusted CAs at all.
     pub fn new(own: Option<&Path>) -> Result<Tls, TlsError> {
         let system = rustls_native_certs::load_native_certs();
         let mut trust = Trust::new();
@@ -72,28 +72,28 @@ impl Tls {
         let mut connection = connection.map_err(|error| format!("cannot start TLS: {error}"))?;
         connection.set_buffer_limit(None);
         while connection.is_handshaking() {
-            connection.complete_io(stream).map_err(|error| unagreed(&error))?;
+            connection.complete_io(stream).map_err(|error| handshake_error(&error))?;
         }
-        connection.writer().write_all(line).map_err(|error| unsent(&error))?;
+        connection.writer().write_all(line).map_err(|error| send_error(&error))?;
         connection.send_close_notify();
         while connection.wants_write() {
-            if connection.write_tls(stream).map_err(|error| unsent(&error))? == 0 {
-                return Err(unsent(&std::io::ErrorKind::WriteZero.into()));
+            if connection.write_tls(stream).map_err(|error| send_error(&error))? == 0 {
+                return Err(send_error(&std::io::ErrorKind::WriteZero.into()));
             }
         }
         Ok(())
     }
 }
 
-/// Explains a failed TLS handshake, for people.
-fn unagreed(error: &io::Error) -> String {
+/// A human-readable explanation of a failed TLS handshake.
+fn handshake_error(error: &io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     match inner {
         Some(error) => explain(error, "--supervisor-ca FILE"),
         None if error.kind() == io::ErrorKind::UnexpectedEof => {
             "it closed the connection during the TLS handshake".to_owned()
         }
-        None => unsent(error),
+        None => send_error(error),
     }
 }
 
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_holds_no_authority_is_named() {
+    fn a_file_without_a_ca_is_named_in_the_error() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("ca.pem");
         let refusal = || Tls::new(Some(&path)).unwrap_err().to_string();

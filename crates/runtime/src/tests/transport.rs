@@ -1,4 +1,4 @@
-//! A connection through TLS: the event loop treats it like any other.
+//! Tests that the event loop handles a TLS connection like any other.
 
 use std::sync::Arc;
 
@@ -8,15 +8,15 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 use socket2::SockRef;
 
-use super::work::Bench;
+use super::work::LoopFixture;
 use super::*;
 
-struct Encrypted {
+struct TestTlsTransport {
     socket: Socket,
     tls: ServerConnection,
 }
 
-impl Read for Encrypted {
+impl Read for TestTlsTransport {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             match self.tls.reader().read(buffer) {
@@ -29,7 +29,7 @@ impl Read for Encrypted {
     }
 }
 
-impl Write for Encrypted {
+impl Write for TestTlsTransport {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.flush()?;
         self.tls.writer().write(bytes)
@@ -43,7 +43,7 @@ impl Write for Encrypted {
     }
 }
 
-impl Transport for Encrypted {
+impl Transport for TestTlsTransport {
     fn socket(&mut self) -> &mut Socket {
         &mut self.socket
     }
@@ -62,7 +62,7 @@ impl Transport for Encrypted {
 #[test]
 fn a_layer_such_as_tls_needs_nothing_from_the_event_loop() {
     const ROUND: usize = 20_000;
-    let mut bench = Bench::new(|_| {});
+    let mut bench = LoopFixture::new(|_| {});
     let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
     let certificate = made.cert.der().clone();
     let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
@@ -74,7 +74,7 @@ fn a_layer_such_as_tls_needs_nothing_from_the_event_loop() {
 
     let stream = TcpStream::connect(bench.address).unwrap();
     let mut slot = None;
-    bench.until("the connection is accepted", |bench| {
+    bench.run_until("the connection is accepted", |bench| {
         slot = bench.reactor.sockets.connections.iter().next().map(|(slot, _)| slot);
         slot.is_some()
     });
@@ -88,14 +88,14 @@ fn a_layer_such_as_tls_needs_nothing_from_the_event_loop() {
         .registry()
         .register(&mut socket, crate::event_loop::tokens::connection(slot.unwrap()), both)
         .unwrap();
-    let layer = Encrypted { socket, tls: ServerConnection::new(Arc::new(server)).unwrap() };
+    let layer = TestTlsTransport { socket, tls: ServerConnection::new(Arc::new(server)).unwrap() };
     connection.stream = mutirao_transport::stream::Stream::Layered(Box::new(layer));
 
     let asker = thread::spawn(move || {
         let tls = ClientConnection::new(Arc::new(client), "localhost".try_into().unwrap()).unwrap();
         let mut stream = BufReader::new(StreamOwned::new(tls, stream));
         for _ in 0..3 {
-            // The answers are more than the buffers hold.
+            // The responses exceed the buffer capacity.
             stream.get_mut().write_all(&b"{\"TASK\":\"LOAD\"}\n".repeat(ROUND)).unwrap();
             for _ in 0..ROUND {
                 let mut line = String::new();
@@ -104,7 +104,7 @@ fn a_layer_such_as_tls_needs_nothing_from_the_event_loop() {
             }
         }
     });
-    bench.until("everything is answered", |_| asker.is_finished());
+    bench.run_until("everything is answered", |_| asker.is_finished());
     asker.join().unwrap();
-    bench.until("the connection has ended", |bench| bench.reactor.sockets.connections.get(slot.unwrap()).is_none());
+    bench.run_until("the connection has ended", |bench| bench.reactor.sockets.connections.get(slot.unwrap()).is_none());
 }

@@ -1,13 +1,13 @@
 //! Serves HTTP connections on the event loop.
 //!
-//! HTTP requests and TLS handshakes share a time slice in each turn. Connections that are ready after it has ended wait
-//! in a queue. A connection that pipelines more work than its share goes to a second queue, so that it does not delay
-//! clients with single requests. Each queue has its own slice. So a turn ends soon, however many clients there are.
+//! HTTP requests and TLS handshakes share a time slice in each loop iteration, and connections that miss it are queued.
+//! A connection that pipelines more than its budget moves to a second queue, so that it does not delay clients with
+//! single requests. Each queue has its own slice, which keeps iterations short regardless of the number of clients.
 
+mod forward;
+mod peer_polls;
 mod polls;
-pub(crate) mod questions;
-mod roll_calls;
-mod upward;
+pub(crate) mod queries;
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,19 +23,20 @@ use socket2::SockRef;
 use crate::Security;
 use crate::event_loop::subjects::HttpServer;
 use crate::sockets::canonical;
-use crate::sockets::connection::Phase;
+use crate::sockets::connection::ConnectionPhase;
 
-/// Enough for hundreds of small requests, and far below the timeouts of elections.
-const SLICE: Duration = Duration::from_millis(2);
+/// The time slice for HTTP. It is enough for hundreds of small requests, and far below the election timeouts.
+const TIME_SLICE: Duration = Duration::from_millis(2);
 
-/// The share of a connection with pipelined requests: this much time, or this many bytes of responses.
-const SHARE: (Duration, usize) = (Duration::from_micros(200), 32 * 1024);
+/// The budget of a pipelining connection before it must yield, in time and in response bytes.
+const PIPELINE_BUDGET: (Duration, usize) = (Duration::from_micros(200), 32 * 1024);
 
-/// The send buffer of such a connection. By default the system would keep megabytes for each client that does not read.
+/// The send buffer of a pipelining connection. By default the system would keep megabytes for each client that does not
+/// read.
 const SEND_BUFFER: usize = 64 * 1024;
 
 #[derive(Clone, Copy)]
-pub(crate) enum Queue {
+pub(crate) enum SliceQueue {
     Ready,
     /// Connections that pipeline, and viewers of the dashboard.
     Bulk,
@@ -47,16 +48,16 @@ pub(crate) struct Web {
     pub(crate) api: Api,
     /// The number of HTTP connections.
     pub(crate) connections: usize,
-    /// The number of requests that this worker has passed on to its master, and that wait.
-    upward: usize,
-    /// Slots that wait for a time slice, by [`Queue`].
+    /// The number of requests that this worker has forwarded to its master and that await a response.
+    forwarded: usize,
+    /// The connections waiting for a time slice, indexed by [`SliceQueue`].
     queues: [VecDeque<usize>; 2],
     slice_ends: Time,
-    polls: polls::Polls,
+    polls: polls::ServerPolls,
     pub(crate) lab: crate::event_loop::controls::LabRequests,
-    /// Who has joined the lab, and where requests of `GET /lab` go to have that read anew.
-    pub(crate) attendance: mutirao_dashboard::Attendance,
-    pub(crate) attendance_requests: Option<crossbeam_channel::Sender<LinkId>>,
+    /// The members of the lab, and the channel through which `GET /lab` requests have them reloaded.
+    pub(crate) presence: mutirao_dashboard::Attendance,
+    pub(crate) presence_requests: Option<crossbeam_channel::Sender<LinkId>>,
 }
 
 impl Web {
@@ -75,13 +76,13 @@ impl Web {
     }
 
     pub(crate) fn begin_slice(&mut self, now: Time) {
-        self.slice_ends = now + SLICE;
+        self.slice_ends = now + TIME_SLICE;
     }
 }
 
 impl HttpServer<'_> {
     /// Gives a connection an HTTP session. Fails if the connection has broken.
-    pub(crate) fn begin(&mut self, slot: usize) -> io::Result<()> {
+    pub(crate) fn start_session(&mut self, slot: usize) -> io::Result<()> {
         let Some(connection) = self.sockets.connections.get(slot) else { return Ok(()) };
         let local = canonical(connection.stream.socket().local_addr()?);
         let remote = canonical(connection.stream.socket().peer_addr()?);
@@ -90,12 +91,12 @@ impl HttpServer<'_> {
         let caller = Caller::new(remote.ip(), local, encrypted, self.access.basic_rights(remote.ip(), encrypted));
         connection.http = Some(Box::new(Session::new(caller, self.scheduler.now)));
         self.web.connections += 1;
-        // The rest is kept for workers and peers.
-        let most = self.sockets.entrance.max_accepted - self.sockets.entrance.max_accepted / 4;
-        if self.web.connections > most {
+        // A quarter of the connections is reserved for workers and peers.
+        let limit = self.sockets.accept_gate.max_accepted - self.sockets.accept_gate.max_accepted / 4;
+        if self.web.connections > limit {
             self.respond(
                 link,
-                Response::error(ErrorCode::Busy, format!("this node has {most} HTTP connections already")),
+                Response::error(ErrorCode::Busy, format!("this node has {limit} HTTP connections already")),
             );
         }
         Ok(())
@@ -103,23 +104,24 @@ impl HttpServer<'_> {
 
     /// Queues a connection instead of reading it, if it needs a time slice and cannot have one now.
     #[inline]
-    pub(crate) fn waits_for_slice(&mut self, slot: usize) -> bool {
+    pub(crate) fn defer_if_no_slice(&mut self, slot: usize) -> bool {
         let Some(connection) = self.sockets.connections.get(slot) else { return false };
-        let is_sliced = connection.http.is_some() || (self.access.certificates.is_some() && connection.is_opening());
+        let is_sliced =
+            connection.http.is_some() || (self.access.certificates.is_some() && connection.is_protocol_unknown());
         let waits = is_sliced
             && (connection.queued
-                || !self.web.queues[Queue::Ready as usize].is_empty()
+                || !self.web.queues[SliceQueue::Ready as usize].is_empty()
                 || self.scheduler.clock.last() > self.web.slice_ends);
         if waits {
-            self.enqueue(slot, Queue::Ready);
+            self.enqueue(slot, SliceQueue::Ready);
         } else if is_sliced && connection.http.is_none() {
-            // Requests read the clock anyway; handshakes do not.
+            // Refresh the cached clock. Handling a request does that anyway, but a handshake does not.
             self.scheduler.clock.now();
         }
         waits
     }
 
-    pub(crate) fn enqueue(&mut self, slot: usize, queue: Queue) {
+    pub(crate) fn enqueue(&mut self, slot: usize, queue: SliceQueue) {
         if self.sockets.connections.get(slot).is_some_and(|connection| !std::mem::replace(&mut connection.queued, true))
         {
             self.web.queues[queue as usize].push_back(slot);
@@ -127,7 +129,7 @@ impl HttpServer<'_> {
     }
 
     /// Takes the next connection out of a queue, unless the time slice has ended.
-    pub(crate) fn dequeue(&mut self, queue: Queue) -> Option<usize> {
+    pub(crate) fn dequeue(&mut self, queue: SliceQueue) -> Option<usize> {
         while self.scheduler.clock.now() <= self.web.slice_ends {
             let slot = self.web.queues[queue as usize].pop_front()?;
             if self.sockets.connections.get(slot).is_some_and(|connection| std::mem::take(&mut connection.queued)) {
@@ -137,20 +139,20 @@ impl HttpServer<'_> {
         None
     }
 
-    /// The link of a connection, if its next request may be read now. `begun`: when its earlier requests of this turn
-    /// began, if there were any. One that has used up its share is queued.
+    /// Returns the connection's link if its next request may be read now, and queues the connection if it has used up
+    /// its budget. `begun` is when its first request in this loop iteration started, if any.
     #[inline]
     pub(crate) fn may_continue(&mut self, slot: usize, begun: Option<Time>) -> Option<LinkId> {
         let connection = self.sockets.connections.get(slot)?;
         if connection.http.as_ref().is_none_or(|session| session.is_busy()) {
             return None;
         }
-        if begun
-            .is_some_and(|begun| self.scheduler.clock.last() > begun + SHARE.0 || connection.out.pending() > SHARE.1)
-        {
+        if begun.is_some_and(|begun| {
+            self.scheduler.clock.last() > begun + PIPELINE_BUDGET.0 || connection.out.pending() > PIPELINE_BUDGET.1
+        }) {
             // If this fails, the connection only takes more memory.
             let _ = SockRef::from(&*connection.stream.socket()).set_send_buffer_size(SEND_BUFFER);
-            self.enqueue(slot, Queue::Bulk);
+            self.enqueue(slot, SliceQueue::Bulk);
             return None;
         }
         Some(connection.link)
@@ -162,7 +164,7 @@ impl HttpServer<'_> {
         self.with_session(slot, |session, api, view, out| session.respond(api, view, response, out));
     }
 
-    /// Writes what the core sends to an HTTP connection. `None`: the core has dropped the request.
+    /// Writes a message from the core to an HTTP connection. `None` means that the core dropped the request.
     pub(crate) fn write(&mut self, slot: usize, message: Option<&Message>) {
         self.with_session(slot, |session, api, view, out| match message {
             Some(message) => session.answer(api, view, message, out),
@@ -180,12 +182,13 @@ impl HttpServer<'_> {
         slot: usize,
         step: impl FnOnce(&mut Session, &mut Api, View<'_>, &mut Vec<u8>) -> T,
     ) -> Option<T> {
-        let connection = self.sockets.connections.get(slot).filter(|connection| connection.phase == Phase::Open)?;
+        let connection =
+            self.sockets.connections.get(slot).filter(|connection| connection.phase == ConnectionPhase::Open)?;
         let session = connection.http.as_mut()?;
         let view = View {
             node: self.core.view(),
             authority: &self.access.authority,
-            passes: self.access.passes.as_ref(),
+            passes: self.access.transfer_key.as_ref(),
             now: self.scheduler.clock.last(),
             wall: wall_clock(),
         };
@@ -199,9 +202,9 @@ impl HttpServer<'_> {
             }
         }
         if session.is_closing() {
-            self.writer().hang_up_later(slot, "the HTTP exchange has ended");
-        } else if connection.held.is_some() && !session.is_busy() {
-            self.sockets.read_again(slot);
+            self.writer().disconnect_later(slot, "the HTTP exchange has ended");
+        } else if connection.deferred_input.is_some() && !session.is_busy() {
+            self.sockets.schedule_reread(slot);
         }
         self.sockets.mark_dirty(slot);
         Some(result)

@@ -1,4 +1,4 @@
-//! Looks up and polls the HTTP servers that register here. Both happen off the event loop.
+//! Resolves and polls the HTTP servers that register with this node. Both run on background threads.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
@@ -16,30 +16,30 @@ use mutirao_wire::{Address, ErrorCode, Permille};
 use crate::event_loop::subjects::HttpServer;
 use crate::event_loop::timers::TimerOwner;
 
-/// Polls at a time, and also look-ups at a time. Each has a thread and a descriptor.
-const AT_ONCE: usize = 16;
+/// The limit for concurrent polls, and for concurrent look-ups. Each has a thread and a descriptor.
+const MAX_CONCURRENT: usize = 16;
 
-/// Time limit of a poll. A DiNC node takes half a second.
-const POLL_WITHIN: Duration = Duration::from_secs(3);
+/// The timeout of a poll. A DiNC node takes half a second to respond.
+const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What is running.
+/// The state of the running polls and look-ups.
 #[derive(Default)]
-pub(super) struct Polls {
+pub(super) struct ServerPolls {
     running: usize,
     lookups: usize,
-    armed: Time,
+    timer_at: Time,
     announced: Vec<WebServer>,
 }
 
 impl HttpServer<'_> {
-    /// Finds the socket of a server that registers, and responds to it. Returns whether the servers may have changed
-    /// already.
+    /// Resolves a registering server's address, and responds to it. Returns whether that finished synchronously, in
+    /// which case the server list may have changed.
     pub(crate) fn register(&mut self, link: LinkId, registration: Registration) -> bool {
         if let Some(socket) = registration.address.socket() {
-            self.resolved(link, registration, Ok(vec![socket]));
+            self.on_resolved(link, registration, Ok(vec![socket]));
             return true;
         }
-        if self.web.polls.lookups >= AT_ONCE {
+        if self.web.polls.lookups >= MAX_CONCURRENT {
             self.respond(link, Response::error(ErrorCode::Busy, "too many names are being looked up"));
             return false;
         }
@@ -49,15 +49,15 @@ impl HttpServer<'_> {
             move || address.to_socket_addrs().map(Iterator::collect),
             move |reactor, found| {
                 reactor.web.polls.lookups -= 1;
-                reactor.http().resolved(link, registration, found);
-                reactor.tend_servers();
+                reactor.http().on_resolved(link, registration, found);
+                reactor.maintain_servers();
             },
         );
         false
     }
 
-    fn resolved(&mut self, link: LinkId, registration: Registration, found: io::Result<Vec<SocketAddr>>) {
-        let socket = choose(&registration.address, registration.from, found.unwrap_or_default());
+    fn on_resolved(&mut self, link: LinkId, registration: Registration, found: io::Result<Vec<SocketAddr>>) {
+        let socket = choose_address(&registration.address, registration.from, found.unwrap_or_default());
         let response = self.web.api.servers.resolved(registration, socket, self.scheduler.now);
         self.respond(link, response);
     }
@@ -72,13 +72,13 @@ impl HttpServer<'_> {
         Some(CoreInput::WebServers(servers))
     }
 
-    /// Starts the polls that are due, as far as there is room. The end of a poll or a timer leads here again.
+    /// Starts the polls that are due, up to the concurrency limit. Called again when a poll ends or the timer fires.
     pub(crate) fn start_polls(&mut self) {
-        self.scheduler.timers.cancel(self.web.polls.armed, TimerOwner::Polls);
-        while self.web.polls.running < AT_ONCE {
+        self.scheduler.timers.cancel(self.web.polls.timer_at, TimerOwner::Polls);
+        while self.web.polls.running < MAX_CONCURRENT {
             let Some((address, socket)) = self.web.api.servers.due(self.scheduler.now) else {
-                self.web.polls.armed = self.web.api.servers.deadline().unwrap_or(Time::FAR);
-                return self.scheduler.timers.arm(self.web.polls.armed, TimerOwner::Polls);
+                self.web.polls.timer_at = self.web.api.servers.deadline().unwrap_or(Time::FAR);
+                return self.scheduler.timers.arm(self.web.polls.timer_at, TimerOwner::Polls);
             };
             self.web.polls.running += 1;
             let host = address.clone();
@@ -89,33 +89,33 @@ impl HttpServer<'_> {
                         polled.inspect_err(|it| log::debug!(target: crate::LOG, "cannot poll {address}: {it}"));
                     reactor.web.polls.running -= 1;
                     reactor.web.api.servers.polled(&address, polled.ok(), reactor.scheduler.now);
-                    reactor.tend_servers();
+                    reactor.maintain_servers();
                 },
             );
         }
     }
 }
 
-/// The socket among those `found` for the host that is on the machine of the caller.
-fn choose(address: &Address, from: Option<IpAddr>, mut found: Vec<SocketAddr>) -> Result<SocketAddr, Response> {
-    // A caller on this machine may use any name of this machine. Only its addresses can be bound.
-    let is_here = |ip: IpAddr| UdpSocket::bind((ip, 0)).is_ok();
-    let fits = |ip: IpAddr| from.is_none_or(|from| from == ip || (from.is_loopback() && is_here(ip)));
-    // Many servers do not listen on IPv6.
+/// Picks the resolved address in `found` that belongs to the caller's machine.
+fn choose_address(address: &Address, from: Option<IpAddr>, mut found: Vec<SocketAddr>) -> Result<SocketAddr, Response> {
+    // A local caller may register any name of this machine. An address is local if it can be bound.
+    let is_local = |ip: IpAddr| UdpSocket::bind((ip, 0)).is_ok();
+    let matches_caller = |ip: IpAddr| from.is_none_or(|from| from == ip || (from.is_loopback() && is_local(ip)));
+    // Prefer IPv4, because many servers do not listen on IPv6.
     found.order_by_key(SocketAddr::is_ipv6);
-    found.iter().copied().find(|socket| fits(socket.ip().to_canonical())).ok_or_else(|| {
+    found.iter().copied().find(|socket| matches_caller(socket.ip().to_canonical())).ok_or_else(|| {
         let why = if found.is_empty() { "cannot be looked up" } else { "is not the machine that sent this request" };
         let detail = format!("{} {why}; a server may register only itself, unless it has an admin token", address.host);
         Response::error(ErrorCode::Forbidden, detail)
     })
 }
 
-/// Asks a server for its load. Any status below 500 shows that it works.
+/// Requests a server's load. Any status below 500 counts as healthy.
 fn poll(host: &Address, socket: SocketAddr) -> io::Result<Polled> {
-    let begun = Instant::now();
-    let stream = TcpStream::connect_timeout(&socket, POLL_WITHIN)?;
-    let rtt = begun.elapsed();
-    let stream = Stream::new(stream, Some(begun + POLL_WITHIN));
+    let started = Instant::now();
+    let stream = TcpStream::connect_timeout(&socket, POLL_TIMEOUT)?;
+    let rtt = started.elapsed();
+    let stream = Stream::new(stream, Some(started + POLL_TIMEOUT));
     let (status, body) = http::read_short(http::get(stream, "/load", host, "Accept: application/json\r\n")?)?;
     if status >= 500 {
         return Err(io::Error::other(format!("status {status}")));
@@ -131,8 +131,9 @@ mod tests {
     #[test]
     fn only_an_admin_may_register_another_machine() {
         let address: Address = "192.0.2.7:80".parse().unwrap();
-        let may =
-            |from: Option<[u8; 4]>| choose(&address, from.map(IpAddr::from), vec![address.socket().unwrap()]).is_ok();
+        let may = |from: Option<[u8; 4]>| {
+            choose_address(&address, from.map(IpAddr::from), vec![address.socket().unwrap()]).is_ok()
+        };
         assert!(may(None) && may(Some([192, 0, 2, 7])) && !may(Some([192, 0, 2, 8])));
     }
 }

@@ -1,4 +1,4 @@
-//! Starts, checks and stops the processes of instances, as the core orders.
+//! Starts, health-checks and stops the processes of app instances on behalf of the core.
 
 use std::io::{self, ErrorKind, Read};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -14,88 +14,94 @@ use mutirao_transport::blocking::{Stream, http, is_timeout};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 
-use super::listeners::ask_owner;
-use crate::event_loop::mailbox::Post;
-use crate::event_loop::scheduler::Scheduler;
+use super::listeners::check_if_owned;
+use crate::event_loop::mailbox::MailboxSender;
+use crate::event_loop::scheduler::LoopScheduler;
 
-/// The time for the connection of a health check, and again for its answer.
-const CHECK_WITHIN: Duration = Duration::from_secs(2);
+/// The timeout of a health check, applied separately to connecting and to the response.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the download of inputs is tried again before the instance counts as failed.
-pub(crate) const FETCH_WITHIN: Duration = Duration::from_secs(20);
+/// How long to retry downloading inputs before the instance counts as failed.
+pub(crate) const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How much longer a master is waited for that has a part of them.
-const MASTER_FETCHES: Duration = Duration::from_secs(600);
+/// The additional time to wait for a master that has only part of the inputs so far.
+const MASTER_FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A process under a guard. The guard ends it if this process ends, and dropping it kills it.
-pub trait Guarded: Send {
+/// A process under a watchdog, which ends it if this process exits. Dropping the handle kills the process.
+pub trait WatchedProcess: Send {
     fn extend(&mut self, limits: Limits);
     fn stop(&mut self, kill_at: Time);
-    /// Waits for the end, but at most for `time`.
+    /// Waits up to `time` for the process to exit.
     fn wait(&self, time: Duration);
-    /// The ids of its processes.
+    /// The process ids of its process tree.
     fn members(&self) -> Vec<i32>;
 }
 
-/// Passes news of a process to the event loop, and blocks until that has taken them.
-pub type Tell = Arc<dyn Fn(ProcessNews) + Send + Sync>;
+/// Passes a process event to the event loop, and blocks until the loop has handled it.
+pub type ProcessEventFn = Arc<dyn Fn(ProcessNews) + Send + Sync>;
 
-/// Starts a process with this port, in the directory of its inputs if it has any. Unless
-/// it fails, it reports the output and the end from other threads.
-pub type Launcher = fn(&Launch, u16, Option<&Path>, Tell) -> io::Result<Box<dyn Guarded>>;
+/// Starts a process on the given port, in its input directory if it has one. On success, the process's output and exit
+/// are reported from other threads.
+pub type Launcher = fn(&Launch, u16, Option<&Path>, ProcessEventFn) -> io::Result<Box<dyn WatchedProcess>>;
 
-/// The processes of a worker, by their numbers.
+/// A worker's app instance processes, by process number.
 #[derive(Default)]
-pub(crate) struct Processes {
+pub(crate) struct InstanceProcesses {
     launcher: Option<Launcher>,
-    running: SortedMap<u64, Running>,
-    waiting: SortedMap<u64, Waiting>,
+    running: SortedMap<u64, RunningInstance>,
+    waiting: SortedMap<u64, WaitingInstance>,
 }
 
-struct Running {
-    guarded: Box<dyn Guarded>,
+struct RunningInstance {
+    handle: Box<dyn WatchedProcess>,
     /// The time between TERM and KILL.
     grace: Duration,
     has_fixed_port: bool,
 }
 
 /// A process that starts when its inputs have arrived.
-struct Waiting {
+struct WaitingInstance {
     launch: Box<Launch>,
-    /// When a failed download is not tried again.
+    /// The deadline after which a failed download is not retried.
     until: Time,
     /// Dropped to stop the download.
-    _wanted: Sender<()>,
+    _cancel_on_drop: Sender<()>,
 }
 
-/// What becomes of a waiting process when a download of its inputs has ended.
-pub(crate) enum Fetched {
-    /// Its start is tried again, with the same time limit.
+/// What happens to a waiting process when a download of its inputs has ended.
+pub(crate) enum InputFetchOutcome {
+    /// Try to start the process again, with the same deadline.
     Retry(Box<Launch>, Time),
     Failed(ProcessNews),
-    /// It was stopped meanwhile.
-    Unwanted,
+    /// The process was stopped meanwhile.
+    Cancelled,
 }
 
-impl Processes {
-    pub(super) fn new(launcher: Option<Launcher>) -> Processes {
-        Processes { launcher, ..Processes::default() }
+impl InstanceProcesses {
+    pub(super) fn new(launcher: Option<Launcher>) -> InstanceProcesses {
+        InstanceProcesses { launcher, ..InstanceProcesses::default() }
     }
 
-    /// Carries out an order for a process that has been started. Returns what the core must learn at once.
-    pub(crate) fn order(&mut self, process: u64, order: ProcessOrder, scheduler: &Scheduler) -> Option<ProcessNews> {
-        match (order, self.running.get_mut(&process)) {
-            (ProcessOrder::Extend(limits), Some(it)) => it.guarded.extend(limits),
-            (ProcessOrder::Stop(kill_at), Some(it)) => it.guarded.stop(kill_at),
+    /// Executes a command for a running or waiting process. Returns an event if the core must be notified immediately.
+    pub(crate) fn execute(
+        &mut self,
+        process: u64,
+        command: ProcessOrder,
+        scheduler: &LoopScheduler,
+    ) -> Option<ProcessNews> {
+        match (command, self.running.get_mut(&process)) {
+            (ProcessOrder::Extend(limits), Some(it)) => it.handle.extend(limits),
+            (ProcessOrder::Stop(kill_at), Some(it)) => it.handle.stop(kill_at),
             (ProcessOrder::Check(address, path), Some(it)) => {
-                let members = it.has_fixed_port.then(|| it.guarded.members());
-                let ask = move || if path.is_empty() { Ok(()) } else { check(address, &path) };
+                let members = it.has_fixed_port.then(|| it.handle.members());
+                let probe = move || if path.is_empty() { Ok(()) } else { check_http(address, &path) };
                 let check = move || match members {
-                    Some(members) => ask_owner(address, &members, ask),
-                    None => ask(),
+                    Some(members) => check_if_owned(address, &members, probe),
+                    None => probe(),
                 };
                 scheduler.in_background(check, move |reactor, result| {
-                    reactor.pass_process_news(process, ProcessNews::Checked(result.map_err(|error| error.to_string())));
+                    reactor
+                        .pass_process_event(process, ProcessNews::Checked(result.map_err(|error| error.to_string())));
                 });
             }
             (ProcessOrder::Extend(limits), None) => {
@@ -118,37 +124,52 @@ impl Processes {
         launch: &Launch,
         files: Option<&Path>,
         node: CoreView<'_>,
-        post: &Post,
+        mailbox: &MailboxSender,
     ) -> ProcessNews {
-        let started = self.launch(process, launch, files, post.clone());
-        started.map_or_else(|error| not_started(node, &error.to_string()), ProcessNews::Started)
+        let started = self.launch(process, launch, files, mailbox.clone());
+        started.map_or_else(|error| start_failure(node, &error.to_string()), ProcessNews::Started)
     }
 
-    /// Lets a process wait for its inputs, at most `until` then. The channel is closed when they are no longer wanted.
+    /// Registers a process as waiting for its inputs, with the deadline `until`. The returned channel closes when they
+    /// are no longer needed.
     pub(crate) fn await_inputs(&mut self, process: u64, launch: Box<Launch>, until: Time) -> Receiver<()> {
         let (wanted, stop) = bounded(0);
-        self.waiting.insert(process, Waiting { launch, until, _wanted: wanted });
+        self.waiting.insert(process, WaitingInstance { launch, until, _cancel_on_drop: wanted });
         stop
     }
 
-    /// Ends the wait of a process with the result of a download.
-    pub(crate) fn fetched(&mut self, process: u64, result: io::Result<()>, node: CoreView<'_>, now: Time) -> Fetched {
-        let Some(Waiting { launch, until, .. }) = self.waiting.remove(&process) else { return Fetched::Unwanted };
+    /// Handles the result of a waiting process's input download.
+    pub(crate) fn on_inputs_fetched(
+        &mut self,
+        process: u64,
+        result: io::Result<()>,
+        node: CoreView<'_>,
+        now: Time,
+    ) -> InputFetchOutcome {
+        let Some(WaitingInstance { launch, until, .. }) = self.waiting.remove(&process) else {
+            return InputFetchOutcome::Cancelled;
+        };
         match result {
-            Err(error) if error.kind() == ErrorKind::ResourceBusy && now < until + MASTER_FETCHES => {
-                Fetched::Retry(launch, until)
+            Err(error) if error.kind() == ErrorKind::ResourceBusy && now < until + MASTER_FETCH_TIMEOUT => {
+                InputFetchOutcome::Retry(launch, until)
             }
             Err(error) if until <= now => {
-                Fetched::Failed(not_started(node, &format!("the input files have not arrived: {error}")))
+                InputFetchOutcome::Failed(start_failure(node, &format!("the input files have not arrived: {error}")))
             }
-            _ => Fetched::Retry(launch, until),
+            _ => InputFetchOutcome::Retry(launch, until),
         }
     }
 
-    fn launch(&mut self, process: u64, launch: &Launch, files: Option<&Path>, post: Post) -> io::Result<u16> {
+    fn launch(
+        &mut self,
+        process: u64,
+        launch: &Launch,
+        files: Option<&Path>,
+        mailbox: MailboxSender,
+    ) -> io::Result<u16> {
         let launcher = self.launcher.ok_or(ErrorKind::Unsupported)?;
         let fixed = launch.spec.port.and_then(|port| u16::try_from(port).ok());
-        // Other errors are left to the program, which may have the right to a low port.
+        // Ignore other bind errors, because the program may be allowed to use a privileged port.
         let is_taken =
             |port: &u16| TcpListener::bind((launch.host, *port)).is_err_and(|it| it.kind() == ErrorKind::AddrInUse);
         if let Some(port) = fixed.filter(is_taken) {
@@ -158,46 +179,46 @@ impl Processes {
         }
         let free = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0))?.local_addr().map(|address| address.port());
         let port = fixed.or(launch.former_port.filter(|port| !is_taken(port))).map_or_else(free, Ok)?;
-        let tell = move |news| {
-            // Waiting keeps a process that prints without end from filling the mailbox.
+        let notify = move |event| {
+            // Block until the event is handled, so that a process with endless output cannot flood the mailbox.
             let (taken, wait) = bounded::<()>(0);
-            post.run_on_loop(move |reactor| {
-                reactor.pass_process_news(process, news);
+            mailbox.run_on_loop(move |reactor| {
+                reactor.pass_process_event(process, event);
                 drop(taken);
             });
             let _ = wait.recv();
         };
-        let guarded = launcher(launch, port, files, Arc::new(tell))?;
+        let handle = launcher(launch, port, files, Arc::new(notify))?;
         let grace = launch.spec.stop_within.unwrap_or(GRACE);
-        self.running.insert(process, Running { guarded, grace, has_fixed_port: fixed.is_some() });
+        self.running.insert(process, RunningInstance { handle, grace, has_fixed_port: fixed.is_some() });
         Ok(port)
     }
 
-    /// Notes the news of a process, and returns the input that reports it.
-    pub(crate) fn note(&mut self, process: u64, news: ProcessNews) -> CoreInput {
-        if matches!(news, ProcessNews::Ended(..)) {
+    /// Records a process event, and returns the input that reports it.
+    pub(crate) fn on_event(&mut self, process: u64, event: ProcessNews) -> CoreInput {
+        if matches!(event, ProcessNews::Ended(..)) {
             self.running.remove(&process);
         }
-        CoreInput::Process(process, news)
+        CoreInput::Process(process, event)
     }
 
-    /// Stops the instances that no other worker has taken over, and waits for their end. Unless `is_graceful`, they get
-    /// as little time as after the death of their worker.
+    /// Stops the instances that no other worker has taken over, and waits for them to exit. Unless `is_graceful`, they
+    /// get the same short grace period as after a worker crash.
     pub(super) fn stop_all(mut self, is_graceful: bool) {
         let began = mutirao_os::now();
         let kill_at = |grace| began + if is_graceful { grace } else { Duration::from_secs(1) };
-        self.running.values_mut().for_each(|it| it.guarded.stop(kill_at(it.grace)));
-        self.running.values().for_each(|it| it.guarded.wait(kill_at(it.grace).since(mutirao_os::now())));
+        self.running.values_mut().for_each(|it| it.handle.stop(kill_at(it.grace)));
+        self.running.values().for_each(|it| it.handle.wait(kill_at(it.grace).since(mutirao_os::now())));
     }
 }
 
-fn not_started(node: CoreView<'_>, why: &str) -> ProcessNews {
+fn start_failure(node: CoreView<'_>, why: &str) -> ProcessNews {
     ProcessNews::Ended(Cause::CannotStart, format!("it cannot be started on {}: {why}", node.identity().name))
 }
 
-/// Requests a path. A status from 200 to 399 is a success.
-fn check(address: SocketAddr, path: &str) -> io::Result<()> {
-    let stream = Stream::connect(address, CHECK_WITHIN).map_err(|error| match error.kind() {
+/// Performs an HTTP health check on `path`. Statuses 200 to 399 count as healthy.
+fn check_http(address: SocketAddr, path: &str) -> io::Result<()> {
+    let stream = Stream::connect(address, CHECK_TIMEOUT).map_err(|error| match error.kind() {
         ErrorKind::ConnectionRefused => io::Error::other(format!("nothing listens at {address} (see --port)")),
         _ => error,
     });
@@ -207,8 +228,8 @@ fn check(address: SocketAddr, path: &str) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error),
         status => status.ok().and_then(Result::ok),
     };
-    // Servers log an error if the client hangs up before the response is written.
-    answer.get_mut().until = Some(Instant::now() + CHECK_WITHIN / 20);
+    // Servers log an error if the client disconnects before the response is written.
+    answer.get_mut().until = Some(Instant::now() + CHECK_TIMEOUT / 20);
     let _ = io::copy(&mut answer.take(64 << 10), &mut io::sink());
     match status {
         Some(200..400) => Ok(()),

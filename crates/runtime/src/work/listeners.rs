@@ -1,5 +1,5 @@
-//! Finds out whether the server at an address belongs to an instance. It needs the `/proc` of Linux, and finds no fault
-//! without that.
+//! Verifies that the server listening at an address belongs to an app instance. This relies on Linux's `/proc`, and
+//! always passes without it.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind};
@@ -7,17 +7,21 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 /// The state of a listening socket in `/proc/net/tcp`.
-const LISTEN: &str = "0A";
+const TCP_LISTEN: &str = "0A";
 
-/// Runs a health check, which counts only if no other program listens at the address before or after it. One look is
-/// not enough: the other program may begin to listen just before it answers, or end just after.
-pub(super) fn ask_owner(address: SocketAddr, members: &[i32], ask: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+/// Runs a health check, which counts only if no other program listens at the address before or after it. Testing once
+/// is not enough: the other program may begin to listen just before it answers, or exit just after.
+pub(super) fn check_if_owned(
+    address: SocketAddr,
+    members: &[i32],
+    probe: impl FnOnce() -> io::Result<()>,
+) -> io::Result<()> {
     check_owner(address, members)?;
-    let answer = ask();
+    let answer = probe();
     check_owner(address, members).and(answer)
 }
 
-/// Fails if a socket that none of these processes holds accepts the connections to this address.
+/// Fails if a socket listening on `address` belongs to none of the processes in `members`.
 fn check_owner(address: SocketAddr, members: &[i32]) -> io::Result<()> {
     // Wine shows the `/proc` of its host, which has other process ids.
     if cfg!(windows) {
@@ -27,13 +31,13 @@ fn check_owner(address: SocketAddr, members: &[i32]) -> io::Result<()> {
     for table in ["/proc/net/tcp", "/proc/net/tcp6"].into_iter().flat_map(File::open) {
         // Listening sockets come first, so the many connections of a busy machine are not read.
         let lines = BufReader::new(table).lines().skip(1).map_while(Result::ok);
-        let listeners = lines.map_while(|line| listener(&line)).filter(|(at, _)| at.port() == address.port());
+        let listeners = lines.map_while(|line| parse_listener(&line)).filter(|(at, _)| at.port() == address.port());
         let reached = listeners.filter(|(at, _)| at.ip().is_unspecified() || at.ip() == address.ip());
         sockets.extend(reached.map(|(_, socket)| socket));
     }
     for id in members {
         match fs::read_dir(format!("/proc/{id}/fd")) {
-            // A process with further rights hides its sockets.
+            // The sockets of a more privileged process cannot be inspected.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(()),
             entries => {
                 let held = entries.into_iter().flatten().flatten().filter_map(|entry| fs::read_link(entry.path()).ok());
@@ -52,9 +56,9 @@ fn check_owner(address: SocketAddr, members: &[i32]) -> io::Result<()> {
     }
 }
 
-/// Reads a line of a table: the address of a listening socket, and what the links to it say in `/proc/ID/fd`.
-fn listener(line: &str) -> Option<(SocketAddr, PathBuf)> {
-    let [_, local, _, LISTEN, _, _, _, _, _, inode, ..] = Vec::from_iter(line.split_whitespace())[..] else {
+/// Parses a line of `/proc/net/tcp` into a listening socket's address and its symlink target in `/proc/ID/fd`.
+fn parse_listener(line: &str) -> Option<(SocketAddr, PathBuf)> {
+    let [_, local, _, TCP_LISTEN, _, _, _, _, _, inode, ..] = Vec::from_iter(line.split_whitespace())[..] else {
         return None;
     };
     let (host, port) = local.split_once(':')?;
@@ -81,18 +85,18 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_of_another_program_does_not_count_if_that_comes_or_goes_during_the_check() {
+    fn a_check_fails_if_another_program_listens_before_or_after_it() {
         let leaving = TcpListener::bind("127.0.0.78:0").unwrap();
         let address = leaving.local_addr().unwrap();
         let leave = || {
             drop(leaving);
             Ok(())
         };
-        assert!(ask_owner(address, &[], leave).is_err());
+        assert!(check_if_owned(address, &[], leave).is_err());
 
         let address = SocketAddr::from(([127, 0, 0, 79], address.port()));
         let mut coming = None;
         let come = || TcpListener::bind(address).map(|listener| coming = Some(listener));
-        assert!(ask_owner(address, &[], come).unwrap_err().to_string().contains("in use by another program"));
+        assert!(check_if_owned(address, &[], come).unwrap_err().to_string().contains("in use by another program"));
     }
 }

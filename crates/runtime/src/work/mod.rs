@@ -1,4 +1,4 @@
-//! What a worker runs: services, instances, and what they print.
+//! Runs a worker's services and app instances, and passes on their output.
 
 pub mod instances;
 mod listeners;
@@ -14,52 +14,53 @@ use mutirao_core::CoreView;
 use mutirao_service::{Services, ServicesAtRest};
 use mutirao_state_machine::{Input, Outcome, Run, RunId};
 
-use self::instances::{Launcher, Processes};
+use self::instances::{InstanceProcesses, Launcher};
 use self::run_output::RunOutput;
 use self::services::OpenCalls;
 use crate::event_loop::driver::CoreDriver;
-use crate::event_loop::mailbox::Post;
+use crate::event_loop::mailbox::MailboxSender;
 use crate::limits::SERVICES_DEADLINE;
 
-/// The runs and instances of a node.
-pub(crate) struct Work {
+/// The service runs and app instances that a node is executing.
+pub(crate) struct Execution {
     /// `None` if this node runs no services.
     pub(crate) services: Option<Box<dyn Services>>,
     pub(crate) open_calls: OpenCalls,
     pub(crate) run_output: RunOutput,
-    pub(crate) processes: Processes,
-    /// `None` if this node follows no terms of its machine.
-    pub(crate) warden: Option<crate::terms::Warden>,
+    pub(crate) processes: InstanceProcesses,
+    /// Applies the machine's lending policy. `None` if this node has none.
+    pub(crate) enforcer: Option<crate::lending_policy::PolicyEnforcer>,
 }
 
-impl Work {
+impl Execution {
     /// Starts the executor of services.
     pub(crate) fn start(
         services: Option<Box<dyn ServicesAtRest>>,
         launcher: Option<Launcher>,
-        post: &Post,
-    ) -> io::Result<Work> {
-        Ok(Work {
-            services: services.map(|services| services.start(Arc::new(post.clone()))).transpose()?,
+        mailbox: &MailboxSender,
+    ) -> io::Result<Execution> {
+        Ok(Execution {
+            services: services.map(|services| services.start(Arc::new(mailbox.clone()))).transpose()?,
             open_calls: OpenCalls::default(),
             run_output: RunOutput::default(),
-            processes: Processes::new(launcher),
-            warden: None,
+            processes: InstanceProcesses::new(launcher),
+            enforcer: None,
         })
     }
 
-    /// Tells the executor what the core has set aside for a run.
-    pub(crate) fn allot(&self, run: RunId, node: CoreView<'_>) {
-        if let Some((services, allotment)) = self.services.as_ref().zip(node.allotment(run)) {
-            services.allot(run, allotment);
+    /// Tells the executor which resources the core has reserved for a run.
+    pub(crate) fn grant_resources(&self, run: RunId, node: CoreView<'_>) {
+        if let Some((services, grant)) = self.services.as_ref().zip(node.allotment(run)) {
+            services.allot(run, grant);
         }
     }
 
-    /// Starts a run. Returns its outcome if it has ended at once.
+    /// Starts a run. Returns its outcome if it finished synchronously.
     pub(crate) fn run(&self, run: Run, core: &mut CoreDriver) -> Option<Outcome> {
         match &self.services {
             Some(services) if run.attempt.is_none() && core.view().is_inner_call(run.run) => services.run_inner(run),
-            // The end of a job may have to wait for its output and its files. That of a call has neither.
+            // The end of a job may have to wait for its output and its files. A call has neither, so it may end
+            // immediately.
             Some(services) if run.attempt.is_none() => return services.run_at_once(run),
             Some(services) => services.run(run),
             None => {
@@ -77,14 +78,14 @@ impl Work {
         }
     }
 
-    /// Lets a run print more, because its readers have taken its output up to `through`.
-    pub(crate) fn taken(&self, run: RunId, through: u64) {
+    /// Acknowledges a run's output up to the offset `through`, which allows the run to produce more.
+    pub(crate) fn ack_output(&self, run: RunId, through: u64) {
         if let Some(services) = &self.services {
             services.taken(run, through);
         }
     }
 
-    /// Ends all runs and instances, and waits for that. Called when the loop has ended.
+    /// Stops all runs and instances, and waits for them to exit. Called after the event loop has stopped.
     pub(crate) fn finish(&mut self, is_graceful: bool) {
         if let Some(services) = self.services.take() {
             services.finish(if is_graceful { SERVICES_DEADLINE } else { Duration::ZERO });

@@ -1,8 +1,8 @@
-//! Queues what runs print and passes it to the core at the pace of the connections.
+//! Queues the printed output of runs, and passes it to the core only as fast as the connections take it.
 //!
-//! A printing thread is never blocked here, because it may hold something that the event loop needs next. Instead,
-//! output waits in this queue. Its length is bounded by how far a run may be ahead of its readers (see
-//! `service::running`) and by the number of runs. The end of a run waits behind its output. Everything else overtakes
+//! A thread that produces output is never blocked here, because it may hold a resource that the event loop needs.
+//! Output is queued instead. The queue is bounded by the number of runs and by how far each may get ahead of its
+//! readers (see `service::active_run`). A run's completion is queued behind its output, while all other inputs bypass
 //! the queue.
 
 use std::collections::VecDeque;
@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Input, RunId};
 
-use crate::limits::PRINTED_PIECES;
+use crate::limits::OUTPUT_CHUNKS_PER_TURN;
 
 /// Printed output that the core has not received yet.
 #[derive(Debug, Default)]
@@ -18,26 +18,25 @@ pub(crate) struct RunOutput {
     waiting: VecDeque<Input>,
     /// The number of queued inputs of each run.
     runs: SortedMap<RunId, usize>,
-    /// How many pieces may still be passed on in this turn.
-    room: usize,
+    /// The number of output chunks that may still be forwarded in this loop iteration.
+    budget: usize,
 }
 
 impl RunOutput {
-    /// Begins a turn. If `congested`, no output is passed on in it.
-    pub(crate) fn begin(&mut self, congested: bool) {
-        self.room = if congested { 0 } else { PRINTED_PIECES };
+    /// Resets the budget for a new loop iteration, to zero if `congested`.
+    pub(crate) fn reset_budget(&mut self, congested: bool) {
+        self.budget = if congested { 0 } else { OUTPUT_CHUNKS_PER_TURN };
     }
 
-    /// Whether something is queued.
-    pub(crate) fn is_waiting(&self) -> bool {
+    pub(crate) fn has_queued(&self) -> bool {
         !self.waiting.is_empty()
     }
 
     /// Returns an input if it may be passed on now, or else queues it.
     pub(crate) fn admit(&mut self, input: Input) -> Option<Input> {
         let run = match input {
-            Input::Printed { .. } if self.room > 0 && self.waiting.is_empty() => {
-                self.room -= 1;
+            Input::Printed { .. } if self.budget > 0 && self.waiting.is_empty() => {
+                self.budget -= 1;
                 return Some(input);
             }
             Input::Printed { run, .. } => run,
@@ -53,8 +52,8 @@ impl RunOutput {
     pub(crate) fn next(&mut self) -> Option<Input> {
         let run = match self.waiting.front()? {
             Input::Finished { run, .. } => *run,
-            Input::Printed { run, .. } if self.room > 0 => {
-                self.room -= 1;
+            Input::Printed { run, .. } if self.budget > 0 => {
+                self.budget -= 1;
                 *run
             }
             _ => return None,
@@ -85,29 +84,29 @@ mod tests {
     }
 
     #[test]
-    fn a_turn_has_its_share_and_the_rest_waits_in_order() {
+    fn output_beyond_the_budget_is_queued_in_order() {
         let mut output = RunOutput::default();
-        output.begin(false);
-        assert_eq!((0..3 * PRINTED_PIECES).filter(|_| print(&mut output, 1)).count(), PRINTED_PIECES);
+        output.reset_budget(false);
+        assert_eq!((0..3 * OUTPUT_CHUNKS_PER_TURN).filter(|_| print(&mut output, 1)).count(), OUTPUT_CHUNKS_PER_TURN);
         assert!(!finish(&mut output, 1), "its end waits behind it");
         assert!(finish(&mut output, 2), "another's does not");
         assert!(output.next().is_none());
         for _ in 0..2 {
-            output.begin(false);
-            let told =
+            output.reset_budget(false);
+            let passed =
                 std::iter::from_fn(|| output.next()).filter(|input| matches!(input, Input::Printed { .. })).count();
-            assert_eq!(told, PRINTED_PIECES);
+            assert_eq!(passed, OUTPUT_CHUNKS_PER_TURN);
         }
-        assert!(!output.is_waiting() && output.runs.is_empty(), "the end needs no room");
+        assert!(!output.has_queued() && output.runs.is_empty(), "the end needs no room");
         assert!(finish(&mut output, 1));
     }
 
     #[test]
-    fn nothing_is_told_while_a_link_is_congested_and_nothing_overtakes() {
+    fn nothing_is_passed_on_while_a_link_is_congested_and_nothing_overtakes() {
         let mut output = RunOutput::default();
-        output.begin(true);
-        assert!(!print(&mut output, 1) && output.is_waiting() && output.next().is_none());
-        output.begin(false);
+        output.reset_budget(true);
+        assert!(!print(&mut output, 1) && output.has_queued() && output.next().is_none());
+        output.reset_budget(false);
         assert!(!print(&mut output, 1), "the first comes first");
         assert_eq!(std::iter::from_fn(|| output.next()).count(), 2);
     }

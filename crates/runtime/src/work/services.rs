@@ -1,4 +1,4 @@
-//! Passes the reports of the service executor to the event loop, and the answers to its calls back.
+//! Connects the service executor to the event loop: forwards its reports and outgoing calls, and returns the responses.
 
 use mutirao_core::{CoreInput, SERVICES_LINK, ServiceCall};
 use mutirao_service::{Answer, Failure, Report};
@@ -8,16 +8,16 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::inner_call::Withdrawal;
 use mutirao_wire::{Body, Call, Message, Progress, RequestId, ServiceOffer, Stream};
 
-use crate::event_loop::mailbox::{Note, Post};
+use crate::event_loop::mailbox::{LoopMessage, MailboxSender};
 
 /// Sends the executor's reports to the event loop.
-impl Report for Post {
+impl Report for MailboxSender {
     fn finished(&self, run: RunId, outcome: Outcome) {
-        self.send(Note::Input(Input::Finished { run, outcome }));
+        self.send(LoopMessage::Input(Input::Finished { run, outcome }));
     }
 
     fn printed(&self, run: RunId, stream: Stream, data: Vec<u8>, at: Option<u64>) {
-        self.send(Note::Input(Input::Printed { run, stream, data, at }));
+        self.send(LoopMessage::Input(Input::Printed { run, stream, data, at }));
     }
 
     fn progress(&self, progress: Progress) {
@@ -29,7 +29,7 @@ impl Report for Post {
     }
 
     fn offers(&self, offers: Vec<ServiceOffer>) {
-        self.send(Note::Input(Input::Offers(offers)));
+        self.send(LoopMessage::Input(Input::Offers(offers)));
     }
 
     fn call(&self, run: RunId, call: Call, answer: Answer) {
@@ -41,14 +41,14 @@ impl Report for Post {
 
     fn withdraw_calls(&self, run: RunId) {
         self.run_on_loop(move |reactor| {
-            for withdrawal in reactor.work.open_calls.withdrawals(run) {
-                reactor.pass_input(withdrawal);
+            for cancellation in reactor.work.open_calls.cancellations(run) {
+                reactor.pass_input(cancellation);
             }
         });
     }
 }
 
-/// The calls of services that the core has not answered yet. The executor limits their number.
+/// Outgoing calls from services that the core has not answered yet. The executor limits their number.
 #[derive(Default)]
 pub(crate) struct OpenCalls {
     open: SortedMap<RequestId, (RunId, Answer)>,
@@ -67,7 +67,7 @@ impl OpenCalls {
         });
     }
 
-    /// Numbers a call, and returns the input that makes it.
+    /// Assigns an id to a call, and returns the input that submits it to the core.
     fn begin(&mut self, run: RunId, call: Call, answer: Answer) -> CoreInput {
         self.last_id += 1;
         let id = RequestId::new(self.last_id.to_string()).expect("a number is short");
@@ -75,12 +75,12 @@ impl OpenCalls {
         CoreInput::ServiceCall(Box::new(ServiceCall { run, id, call }))
     }
 
-    /// The inputs that withdraw the open calls of a run.
-    fn withdrawals(&self, run: RunId) -> Vec<Input> {
+    /// Returns the core inputs that cancel a run's pending calls.
+    fn cancellations(&self, run: RunId) -> Vec<Input> {
         let withdraw = |id: &RequestId| {
             let body = Body::Withdrawal(Box::new(Withdrawal { withdraw: true }));
             Input::Message { link: SERVICES_LINK, message: Message { id: Some(id.clone()), body } }
         };
-        self.open.iter().filter(|(_, (asker, _))| *asker == run).map(|(id, _)| withdraw(id)).collect()
+        self.open.iter().filter(|(_, (caller, _))| *caller == run).map(|(id, _)| withdraw(id)).collect()
     }
 }

@@ -281,7 +281,7 @@ pub(super) fn estimate_workers(
     cli: CliHooks,
 ) -> LabResult<(Prospect, Vec<Prospect>)> {
     let setup = (cli.parse_worker)(machine.arguments(home, MemberRole::Worker)?)?.setup;
-    let resources = &setup.protocols.stock;
+    let resources = &setup.protocols.resources;
     let end_after = machine.worker_option::<DurationArg>("end-after").map(|duration| duration.0);
     let mut expected_workers = allocation_kinds(machine)?.into_iter().map(|sbatch| {
         let mut named = Prospect::names_in(resources);

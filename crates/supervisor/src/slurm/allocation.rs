@@ -14,7 +14,7 @@ use mutirao_lab::home::{LabHome, POLL_INTERVAL, host_name};
 use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::roster::MemberRole;
 use mutirao_lab::routes::MasterAliases;
-use mutirao_runtime::inside::Controls;
+use mutirao_runtime::in_process::NodeControls;
 use mutirao_service::Allocation;
 use mutirao_slurm::planner::AllocationId;
 
@@ -254,7 +254,7 @@ impl AllocatedWorker {
     }
 
     /// Spawns the background thread that watches the marker files.
-    pub fn start(self, controls: Controls) -> io::Result<()> {
+    pub fn start(self, controls: NodeControls) -> io::Result<()> {
         let profile: MemberProfile = self.0.load().map_err(|error| io::Error::other(error.to_string()))?;
         let mut aliases = MasterAliases::default();
         aliases.add_announced(&profile);
@@ -262,7 +262,7 @@ impl AllocatedWorker {
         thread::Builder::new().name("allocation".into()).spawn(move || self.watch_markers(&controls)).map(drop)
     }
 
-    fn watch_markers(&self, controls: &Controls) {
+    fn watch_markers(&self, controls: &NodeControls) {
         let local = &self.0;
         while !local.path(STOP_MARKER).exists() && local.is_running("allocation") {
             if controls.is_ready() {
@@ -279,7 +279,7 @@ impl AllocatedWorker {
             }
             thread::sleep(POLL_INTERVAL);
         }
-        controls.hurry();
+        controls.skip_grace_period();
         controls.stop();
     }
 }

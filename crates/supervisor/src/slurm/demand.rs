@@ -11,7 +11,7 @@ use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::renewal::current_profile;
 use mutirao_lab::roster::{LabRoster, MemberRole};
 use mutirao_lab::{CredentialError, LabResult};
-use mutirao_runtime::inside::Controls;
+use mutirao_runtime::in_process::NodeControls;
 use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -108,7 +108,7 @@ pub(super) fn withdraw(home: &LabHome, machine: &MachineConfig) {
 
 /// Answers the query of the authenticated member with this id. Returns `None` if there is no query or the member may
 /// not add workers.
-pub(crate) fn handle_query(home: &LabHome, id: &str, body: &Value, controls: &Controls) -> Option<Value> {
+pub(crate) fn handle_query(home: &LabHome, id: &str, body: &Value, controls: &NodeControls) -> Option<Value> {
     let DemandQuery { first_kind: expected, other_kinds, status, workers } =
         DemandQuery::deserialize(body.get("slurm")?).ok()?;
     let member =

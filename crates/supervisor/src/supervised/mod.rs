@@ -21,7 +21,7 @@ use mutirao_lab::watch::{FileWatch, IDLE_POLL_INTERVAL};
 use mutirao_lab::{LabResult, admission};
 use mutirao_loans::slots::Grant;
 use mutirao_runtime::NeighbourLogin;
-use mutirao_runtime::inside::Controls;
+use mutirao_runtime::in_process::NodeControls;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::Address;
@@ -100,7 +100,7 @@ impl SupervisedNode {
     }
 
     /// Spawns the node's background threads for the lab.
-    pub fn start(self, controls: Controls) -> io::Result<()> {
+    pub fn start(self, controls: NodeControls) -> io::Result<()> {
         if self.node == MemberRole::Master {
             let home = self.home.clone();
             let record_contact = presence::serve(home.clone(), &controls)?;
@@ -123,7 +123,7 @@ impl SupervisedNode {
         thread::Builder::new().name("lab".into()).spawn(move || self.run(&controls)).map(drop)
     }
 
-    fn run(mut self, controls: &Controls) {
+    fn run(mut self, controls: &NodeControls) {
         let started_at = mutirao_os::now();
         let mut errors = ErrorFilter::default();
         // If the stored options have changed since this process started, it cannot tell what differs, and simply
@@ -154,7 +154,7 @@ impl SupervisedNode {
             }
             if self.node == MemberRole::Master && routes::has_moved_peer(&self.home) {
                 log::info!("lab: another master has a new address, so this one restarts; its jobs go on");
-                controls.hurry();
+                controls.skip_grace_period();
                 break;
             }
             thread::sleep(if self.was_ready {
@@ -167,12 +167,12 @@ impl SupervisedNode {
         while !self.home.path(SKIP_DRAIN_FILE).exists() {
             thread::sleep(POLL_INTERVAL);
         }
-        controls.hurry();
+        controls.skip_grace_period();
     }
 
     /// Applies the wanted revision if possible, and returns whether the node keeps running. Only a worker has a
     /// `reloader`.
-    fn check_revision(&mut self, reloader: Option<&mut Reloader>, controls: &Controls) -> LabResult<bool> {
+    fn check_revision(&mut self, reloader: Option<&mut Reloader>, controls: &NodeControls) -> LabResult<bool> {
         let wanted = self.home.read(&ManagedProcess::from_role(self.node).wanted_file())?;
         if wanted == self.revision && !reloader.as_ref().is_some_and(|reloader| reloader.is_waiting()) {
             return Ok(true);
@@ -182,7 +182,7 @@ impl SupervisedNode {
         }
         let Some(reloader) = reloader else {
             // A master's jobs keep running while it restarts.
-            controls.hurry();
+            controls.skip_grace_period();
             return Ok(false);
         };
         Ok(match reloader.advance(&self.home, &wanted, controls)? {
@@ -203,7 +203,7 @@ impl SupervisedNode {
 
     /// Whether this is a worker that needs a restart because its master has left the lab and no other would adopt it.
     /// It first finishes any jobs for another master.
-    fn is_orphaned(&mut self, controls: &Controls) -> LabResult<bool> {
+    fn is_orphaned(&mut self, controls: &NodeControls) -> LabResult<bool> {
         if self.node != MemberRole::Worker {
             return Ok(false);
         }
@@ -217,7 +217,7 @@ impl SupervisedNode {
             && self.home_master.as_ref().is_some_and(|id| !profile.masters.contains_key(id)))
     }
 
-    fn poll(&mut self, controls: &Controls) -> LabResult<()> {
+    fn poll(&mut self, controls: &NodeControls) -> LabResult<()> {
         if self.watchdog.handle(self.home.is_running(SUPERVISOR), mutirao_os::now()) {
             log::warn!("lab: the supervisor has ended, and is started again");
             launch::detach(&self.home, &self.home.load()?, self.cli)?;
@@ -237,7 +237,7 @@ impl SupervisedNode {
         self.reload_profiles(controls).inspect_err(|_| self.profile_watch.force_read())
     }
 
-    fn reload_profiles(&mut self, controls: &Controls) -> LabResult<()> {
+    fn reload_profiles(&mut self, controls: &NodeControls) -> LabResult<()> {
         let mut files = ["machine.json", "roster.json", "card.json"].map(|name| self.home.path(name)).to_vec();
         if self.node == MemberRole::Master {
             let neighbours = self.home.path("neighbours").read_dir().into_iter().flatten().flatten();
@@ -250,7 +250,7 @@ impl SupervisedNode {
         if self.node == MemberRole::Master { self.sync_neighbours(controls) } else { Ok(()) }
     }
 
-    fn sync_neighbours(&mut self, controls: &Controls) -> LabResult<()> {
+    fn sync_neighbours(&mut self, controls: &NodeControls) -> LabResult<()> {
         let roster: LabRoster = self.home.load()?;
         // Revoke the tokens here, because circle pairings can end without any command being run on this machine.
         for (id, member) in &roster.members {
@@ -311,7 +311,7 @@ impl SupervisedNode {
 
     fn add_neighbour(
         &mut self,
-        controls: &Controls,
+        controls: &NodeControls,
         address: Address,
         (grant, fingerprint): (Grant, String),
     ) -> LabResult<()> {

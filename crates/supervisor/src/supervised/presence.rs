@@ -10,16 +10,16 @@ use mutirao_lab::home::LabHome;
 use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::roster::{LabRoster, MemberRole};
 use mutirao_lab::{LabResult, now};
-use mutirao_runtime::inside::Controls;
+use mutirao_runtime::in_process::NodeControls;
 use mutirao_sorted::Order;
 
 /// Registers the handler with a master. Returns a function that records a contact with the member of a given id.
-pub(super) fn serve(home: LabHome, controls: &Controls) -> io::Result<impl Fn(&str, &MachineInfo) + Send + use<>> {
+pub(super) fn serve(home: LabHome, controls: &NodeControls) -> io::Result<impl Fn(&str, &MachineInfo) + Send + use<>> {
     // If the file is damaged, only the contact times are lost.
     let mut stored: Contacts = home.load().unwrap_or_default();
     let shared = Arc::new(Mutex::new(stored.clone()));
     let recorded = Arc::clone(&shared);
-    controls.serve_attendance(move || {
+    controls.serve_presence(move || {
         let contacts = shared.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if contacts.needs_saving(&stored, now()) && home.save(&contacts).is_ok() {
             stored = contacts.clone();
@@ -33,7 +33,7 @@ pub(super) fn serve(home: LabHome, controls: &Controls) -> io::Result<impl Fn(&s
 }
 
 /// Stores the id and version of this machine's worker, to be sent with the next request to each master.
-pub(super) fn store_worker_info(home: &LabHome, controls: &Controls) -> LabResult<()> {
+pub(super) fn store_worker_info(home: &LabHome, controls: &NodeControls) -> LabResult<()> {
     let worker = controls.server_id().map(|id| id.to_string()).unwrap_or_default();
     home.save(&MachineInfo { version: VERSION.to_owned(), worker, ..MachineInfo::default() })
 }

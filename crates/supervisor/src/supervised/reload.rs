@@ -6,7 +6,7 @@ use mutirao_builders::setup::add_capabilities;
 use mutirao_lab::LabResult;
 use mutirao_lab::home::LabHome;
 use mutirao_lab::roster::MemberRole;
-use mutirao_runtime::inside::{Controls, Reload};
+use mutirao_runtime::in_process::{NodeControls, WorkerReload};
 
 use super::restart::{LIFETIME_OPTIONS, PendingRestart, changes, options_differ, with_reloadable_options};
 use crate::machine::MachineConfig;
@@ -38,7 +38,12 @@ impl Reloader {
     }
 
     /// Takes the next step towards the `wanted` revision.
-    pub(super) fn advance(&mut self, home: &LabHome, wanted: &str, controls: &Controls) -> LabResult<ReloadProgress> {
+    pub(super) fn advance(
+        &mut self,
+        home: &LabHome,
+        wanted: &str,
+        controls: &NodeControls,
+    ) -> LabResult<ReloadProgress> {
         if self.restart.as_ref().is_none_or(|(revision, _)| revision != wanted) {
             let machine: MachineConfig = home.load()?;
             let held = match self.apply(home, &machine, controls) {
@@ -67,22 +72,22 @@ impl Reloader {
     }
 
     /// Applies the lending policy and limits of `machine`.
-    fn apply(&mut self, home: &LabHome, machine: &MachineConfig, controls: &Controls) -> LabResult<()> {
+    fn apply(&mut self, home: &LabHome, machine: &MachineConfig, controls: &NodeControls) -> LabResult<()> {
         let next = with_reloadable_options(&self.in_use, machine);
         if next == self.in_use {
             return Ok(());
         }
         let WorkerOptions { mut setup, lifetime } = (self.cli.parse_worker)(next.arguments(home, MemberRole::Worker)?)?;
         if setup.services.allow_exec {
-            add_capabilities(&mut setup.protocols.stock, &setup.services.services);
+            add_capabilities(&mut setup.protocols.resources, &setup.services.services);
         }
-        controls.reload(Reload {
+        controls.reload(WorkerReload {
             name: setup.name.unwrap_or_default(),
             worker: setup.config.worker.ok_or("these are not the options of a worker")?,
             protocols: setup.protocols,
             max_cache_bytes: setup.security.max_cache_bytes,
             shell: setup.services.services.into_iter().find(|service| service.is_shell()),
-            begins_to_confine: next.uses_sandbox() && !self.in_use.uses_sandbox(),
+            begins_sandboxing: next.uses_sandbox() && !self.in_use.uses_sandbox(),
         })?;
         if options_differ(LIFETIME_OPTIONS, &self.in_use, &next) {
             (self.cli.apply_lifetime)(lifetime.unwrap_or_default(), crate::lifetime::elapsed(home), controls);

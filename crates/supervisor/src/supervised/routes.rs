@@ -8,7 +8,7 @@ use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::renewal::current_profile;
 use mutirao_lab::roster::{LabRoster, MemberRole};
 use mutirao_lab::routes::MasterAliases;
-use mutirao_runtime::inside::Controls;
+use mutirao_runtime::in_process::NodeControls;
 use mutirao_wire::Address;
 
 use crate::machine::MachineConfig;
@@ -36,8 +36,8 @@ pub(super) struct NodeRoutes {
 
 impl NodeRoutes {
     /// Whether the worker is running jobs for one of the masters in this profile.
-    pub(super) fn is_busy_for(&mut self, profile: &MemberProfile, controls: &Controls) -> bool {
-        if let Some((master, jobs)) = controls.serving() {
+    pub(super) fn is_busy_for(&mut self, profile: &MemberProfile, controls: &NodeControls) -> bool {
+        if let Some((master, jobs)) = controls.worker_status() {
             self.busy_for = (jobs > 0).then(|| mutirao_transport::routes::to(&master).to_string());
         }
         let mut known = profile.routes.values().chain(profile.fallback_routes.values().flatten());
@@ -45,7 +45,7 @@ impl NodeRoutes {
     }
 
     /// Updates the node's routes from the stored profiles, without interrupting connections or jobs.
-    pub(super) fn update(&mut self, home: &LabHome, node: MemberRole, controls: &Controls) -> LabResult<()> {
+    pub(super) fn update(&mut self, home: &LabHome, node: MemberRole, controls: &NodeControls) -> LabResult<()> {
         let machine: MachineConfig = home.load()?;
         let mut own = current_profile(home, machine.role)?;
         if machine.role == MemberRole::Master {

@@ -1,4 +1,4 @@
-//! Workers of one master pass large inputs on to each other while they receive them.
+//! Peer-to-peer distribution of large inputs: a master's workers forward them to each other while still receiving them.
 //!
 //! ```text
 //!   master ──> worker ──> worker ──> worker       the bytes cross each link once
@@ -8,7 +8,7 @@
 //!   feed      a worker fetches, and changes its source when the master says so
 //! ```
 //!
-//! All of it is optional. The receiver verifies each hash, and gets whatever is left from the master.
+//! Forwarding is best effort. The receiver verifies each hash, and gets whatever is left from the master.
 
 pub(super) mod feed;
 pub(super) mod port;
@@ -22,15 +22,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use mutirao_files::link::{Answer, Request};
 use mutirao_files::{Hasher, Object};
 
-use super::Shared;
+use super::SharedFiles;
 
-/// Fewer bytes come from the master at once, because asking for a source costs two round trips.
+/// Smaller fetches go straight to the master, because asking for a source costs two round trips.
 const MIN_BYTES: u64 = 2 << 20;
 
-/// A ticket is signed like one for this set, which no job can name.
+/// Forwarding tickets are signed as if for a set with this name, which no job can use.
 const TICKET_KIND: &str = "+forward";
 
-/// What a ticket for these objects names.
+/// The digest by which a ticket identifies a list of objects.
 fn digest_of(objects: impl Iterator<Item = Object>) -> String {
     let mut hasher = Hasher::new();
     for object in objects {
@@ -44,15 +44,16 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Shared {
-    /// Answers `SOURCE`. For a new fetch, the caller has checked that a worker of this master may read its objects.
+impl SharedFiles {
+    /// Answers a `SOURCE` request with the node to fetch from. For a new fetch, the caller must have checked that the
+    /// worker may read the objects.
     pub(super) fn route(&self, request: &Request) -> io::Result<Answer> {
         let load = self.pacer.load();
         let route = locked(&self.tracker).answer(request, load, mutirao_os::now())?;
         Ok(Answer { route: Some(route), ..Answer::default() })
     }
 
-    /// Whether a `GET` measures the link to its worker, and so must not wait for a turn.
+    /// Whether a `GET` is a bandwidth trial, which must bypass the admission queue.
     pub(super) fn is_trial(&self, request: &Request) -> bool {
         request.fetch.is_some_and(|fetch| locked(&self.tracker).is_trial(fetch))
     }

@@ -1,8 +1,8 @@
-//! The port on which a worker forwards objects. It is opened with the first large fetch, on the address from which the
-//! worker reaches its master.
+//! The server through which a worker forwards objects to other workers. It starts with the first large fetch, and
+//! listens on the local address that the worker uses to reach its master.
 //!
-//! A connection has TLS with a certificate that lasts as long as the process, and carries one `GET`. Each [`Cache`] has
-//! its own key, and a ticket that the master has signed with it allows reading exactly one list of objects.
+//! Each connection carries one `GET` over TLS, with a certificate generated per process. Each [`ForwardCache`] has its
+//! own key, with which the master signs tickets. A ticket grants read access to exactly one list of objects.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -23,55 +23,56 @@ use rustls::{ClientConnection, ServerConfig, ServerConnection, StreamOwned};
 use super::{TICKET_KIND, digest_of, locked};
 use crate::files::grants::forbidden;
 
-/// The name in every certificate. Only the fingerprint tells them apart.
-const NAME: &str = "worker.mutirao.internal";
+/// The host name in every worker's certificate. Workers are identified by fingerprint instead.
+const TLS_SERVER_NAME: &str = "worker.mutirao.internal";
 
-/// Behind a firewall nothing answers. This allows for one lost packet.
-const CONNECT_WITHIN: Duration = Duration::from_millis(1300);
+/// The timeout is short, because a worker behind a firewall never answers. It allows for one lost packet.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1300);
 
-/// What a caller may use before its ticket is checked. The bytes have room for the longest list of objects.
-const REQUEST_WITHIN: Duration = Duration::from_secs(10);
+/// The time and bytes that a caller may use before its ticket is checked. The bytes suffice for the longest list of
+/// objects.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_REQUEST_BYTES: u64 = 1 << 20;
 const MAX_CONNECTIONS: usize = 32;
 
-/// The longest wait before a growing file is read again, and the pause after a failure to accept.
-const PAUSE: Duration = Duration::from_millis(50);
+/// The maximum delay before a growing file is read again, and the backoff after a failed accept.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Opens a possibly incomplete object at a byte offset.
-pub(in crate::files) type ReadArrived = Box<dyn Fn(Object, u64) -> io::Result<Box<dyn Read>> + Send + Sync>;
+pub(in crate::files) type ReadPartialFn = Box<dyn Fn(Object, u64) -> io::Result<Box<dyn Read>> + Send + Sync>;
 
-/// One scope of the store, or the datasets of one user.
-pub(in crate::files) struct Cache {
+/// A cache that other workers can read from: one access scope of the store, or one user's datasets.
+pub(in crate::files) struct ForwardCache {
     key: String,
-    read: ReadArrived,
-    /// How many fetches are adding to it.
-    pub(super) filling: Mutex<usize>,
+    read: ReadPartialFn,
+    /// How many fetches are adding to the cache.
+    pub(super) writers: Mutex<usize>,
     pub(super) grown: Condvar,
-    /// How many other workers are reading it.
+    /// How many other workers are reading the cache.
     pub(super) readers: AtomicUsize,
 }
 
-/// See the module. Dropping it closes the port.
-pub(in crate::files) struct Port {
+/// The listener on which a worker forwards objects. Dropping it closes the port.
+pub(in crate::files) struct ForwardPort {
     pub(in crate::files) address: SocketAddr,
     fingerprint: String,
     tls: Arc<ServerConfig>,
-    caches: Mutex<SortedMap<String, Arc<Cache>>>,
+    caches: Mutex<SortedMap<String, Arc<ForwardCache>>>,
 }
 
-impl Port {
-    /// Listens at this address. With the number 0, the system chooses the port.
-    pub(in crate::files) fn open(ip: IpAddr, number: u16) -> io::Result<Arc<Port>> {
+impl ForwardPort {
+    /// Starts listening. With port 0, the OS chooses a free port.
+    pub(in crate::files) fn open(ip: IpAddr, number: u16) -> io::Result<Arc<ForwardPort>> {
         let listener = TcpListener::bind((ip, number))?;
-        let identity = rcgen::generate_simple_self_signed([NAME.to_owned()]).map_err(io::Error::other)?;
+        let identity = rcgen::generate_simple_self_signed([TLS_SERVER_NAME.to_owned()]).map_err(io::Error::other)?;
         let certificate = identity.cert.der();
         let key = PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
-        // The caller looks for a pinned authority after the certificate, and this one is its own authority.
+        // Clients expect the pinned CA to follow the leaf certificate, so the self-signed certificate appears twice.
         let chain = vec![certificate.clone(); 2];
         let tls = ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key.into()));
-        let port = Arc::new(Port {
+        let port = Arc::new(ForwardPort {
             address: listener.local_addr()?,
             fingerprint: fingerprint(certificate),
             tls: Arc::new(tls.map_err(io::Error::other)?),
@@ -82,23 +83,29 @@ impl Port {
         Ok(port)
     }
 
-    /// The cache with this name. `read` is used only if it is new.
-    pub(in crate::files) fn cache(&self, name: String, read: ReadArrived) -> Arc<Cache> {
+    /// Returns the cache with this name, creating it with `read` if it does not exist.
+    pub(in crate::files) fn cache(&self, name: String, read: ReadPartialFn) -> Arc<ForwardCache> {
         let new = || {
             let key = nonce() + &nonce();
-            Arc::new(Cache { key, read, filling: Mutex::new(0), grown: Condvar::new(), readers: AtomicUsize::new(0) })
+            Arc::new(ForwardCache {
+                key,
+                read,
+                writers: Mutex::new(0),
+                grown: Condvar::new(),
+                readers: AtomicUsize::new(0),
+            })
         };
         Arc::clone(locked(&self.caches).entry(name).or_insert_with(new))
     }
 
-    pub(super) fn holder(&self, cache: &Cache) -> Holder {
+    pub(super) fn forwarder_info(&self, cache: &ForwardCache) -> Holder {
         let clock = wall_clock().as_secs();
         Holder { address: self.address, fingerprint: self.fingerprint.clone(), key: cache.key.clone(), clock }
     }
 
     fn serve(&self, socket: TcpStream) -> io::Result<()> {
-        let is_remote = prepare(&socket)?;
-        let socket = Limited { socket: socket.take(MAX_REQUEST_BYTES), until: Instant::now() + REQUEST_WITHIN };
+        let is_remote = configure_socket(&socket)?;
+        let socket = LimitedSocket { socket: socket.take(MAX_REQUEST_BYTES), until: Instant::now() + REQUEST_TIMEOUT };
         let tls = ServerConnection::new(Arc::clone(&self.tls)).map_err(io::Error::other)?;
         let mut link = Link::new(Box::new(StreamOwned::new(tls, socket)));
         link.is_remote = is_remote;
@@ -116,7 +123,7 @@ impl Port {
         sent
     }
 
-    fn admit(&self, request: &Request) -> Option<Arc<Cache>> {
+    fn admit(&self, request: &Request) -> Option<Arc<ForwardCache>> {
         if request.action != Action::Get {
             return None;
         }
@@ -127,25 +134,25 @@ impl Port {
     }
 }
 
-impl Drop for Port {
+impl Drop for ForwardPort {
     fn drop(&mut self) {
         // This wakes the thread that owns the listener.
-        let _: io::Result<TcpStream> = TcpStream::connect_timeout(&self.address, PAUSE);
+        let _: io::Result<TcpStream> = TcpStream::connect_timeout(&self.address, POLL_INTERVAL);
     }
 }
 
-fn accept(listener: &TcpListener, port: &Weak<Port>) {
+fn accept(listener: &TcpListener, port: &Weak<ForwardPort>) {
     let connections = Arc::new(());
     for socket in listener.incoming() {
         let Some(port) = port.upgrade() else { return };
         match socket {
-            Err(_) => thread::sleep(PAUSE),
+            Err(_) => thread::sleep(POLL_INTERVAL),
             Ok(_) if Arc::strong_count(&connections) > MAX_CONNECTIONS => {}
             Ok(socket) => {
-                let place = Arc::clone(&connections);
-                // After any failure, the caller gets another source.
+                let permit = Arc::clone(&connections);
+                // Errors can be ignored, because the client is then assigned another source.
                 let _: io::Result<_> = thread::Builder::new().name("forward".into()).spawn(move || {
-                    let _place = place;
+                    let _permit = permit;
                     port.serve(socket)
                 });
             }
@@ -153,8 +160,8 @@ fn accept(listener: &TcpListener, port: &Weak<Port>) {
     }
 }
 
-/// Returns whether the socket leads to another machine.
-fn prepare(socket: &TcpStream) -> io::Result<bool> {
+/// Sets the socket options, and returns whether the peer is on another machine.
+fn configure_socket(socket: &TcpStream) -> io::Result<bool> {
     socket.set_nodelay(true)?;
     socket.set_read_timeout(Some(STALLED))?;
     socket.set_write_timeout(Some(STALLED))?;
@@ -163,20 +170,20 @@ fn prepare(socket: &TcpStream) -> io::Result<bool> {
 
 /// Connects to the port of another worker. Shutting down the returned socket interrupts the link.
 pub(super) fn connect(to: &Referral) -> io::Result<(Link, TcpStream)> {
-    let socket = TcpStream::connect_timeout(&to.address, CONNECT_WITHIN)?;
-    prepare(&socket)?;
-    let name = NAME.try_into().expect("the constant is a host name");
+    let socket = TcpStream::connect_timeout(&to.address, CONNECT_TIMEOUT)?;
+    configure_socket(&socket)?;
+    let name = TLS_SERVER_NAME.try_into().expect("the constant is a host name");
     let tls = ClientConnection::new(client_config(Trust::pinned(&to.fingerprint), None), name);
     Ok((Link::new(Box::new(StreamOwned::new(tls.map_err(io::Error::other)?, socket.try_clone()?))), socket))
 }
 
-/// A socket with limits on the bytes and the time for all reads together.
-struct Limited {
+/// A socket with a total byte limit and an overall deadline for reads.
+struct LimitedSocket {
     socket: io::Take<TcpStream>,
     until: Instant,
 }
 
-impl Read for Limited {
+impl Read for LimitedSocket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let left = self.until.checked_duration_since(Instant::now()).ok_or(ErrorKind::TimedOut)?;
         self.socket.get_ref().set_read_timeout(Some(left))?;
@@ -184,7 +191,7 @@ impl Read for Limited {
     }
 }
 
-impl Write for Limited {
+impl Write for LimitedSocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.socket.get_mut().write(bytes)
     }
@@ -198,33 +205,33 @@ impl Write for Limited {
     }
 }
 
-impl Source for &Cache {
+impl Source for &ForwardCache {
     fn read(&mut self, object: Object, from: u64) -> io::Result<Box<dyn Read + '_>> {
-        Ok(Box::new(Growing { cache: self, object, position: from, file: Box::new(io::empty()) }))
+        Ok(Box::new(GrowingReader { cache: self, object, position: from, file: Box::new(io::empty()) }))
     }
 }
 
-/// Reads an object that may still be arriving. A failure cuts the link, so the receiver keeps what it has.
-struct Growing<'a> {
-    cache: &'a Cache,
+/// Reads an object that may still be arriving. A failure closes the link, so the receiver keeps what it has.
+struct GrowingReader<'a> {
+    cache: &'a ForwardCache,
     object: Object,
     position: u64,
     file: Box<dyn Read>,
 }
 
-impl Read for Growing<'_> {
+impl Read for GrowingReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let until = Instant::now() + STALLED;
         let mut count = self.file.read(buffer).unwrap_or(0);
         while count == 0 {
-            let may_grow = *locked(&self.cache.filling) > 0 && Instant::now() < until;
-            // A sealed file shows only what it had when it was opened.
+            let may_grow = *locked(&self.cache.writers) > 0 && Instant::now() < until;
+            // Reopen the file, because an encrypted file shows only the content that it had when it was opened.
             if let Ok(file) = (self.cache.read)(self.object, self.position) {
                 self.file = file;
                 count = self.file.read(buffer).unwrap_or(0);
             }
             match count {
-                0 if may_grow => drop(self.cache.grown.wait_timeout(locked(&self.cache.filling), PAUSE)),
+                0 if may_grow => drop(self.cache.grown.wait_timeout(locked(&self.cache.writers), POLL_INTERVAL)),
                 0 => return Err(cut("the object is not in the cache")),
                 _ => {}
             }

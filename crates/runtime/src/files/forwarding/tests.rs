@@ -1,4 +1,4 @@
-//! Workers with real ports on loopback, and a small master with a real tracker.
+//! Tests forwarding between workers over loopback, using a minimal master with a real tracker.
 
 use std::io::{ErrorKind, Read};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -10,24 +10,24 @@ use mutirao_files::local::Local;
 use mutirao_wire::time::Time;
 
 use super::feed::Fetcher;
-use super::port::{Cache, Port};
-use super::tracker::Tracker;
+use super::port::{ForwardCache, ForwardPort};
+use super::tracker::ForwardTracker;
 use super::*;
-use crate::files::admission::Load;
+use crate::files::admission::UplinkLoad;
 
 fn content() -> Vec<u8> {
     Vec::from_iter(0..250).repeat(10_000)
 }
 
 #[derive(Default)]
-struct Master {
-    tracker: Mutex<Tracker>,
+struct TrackingMaster {
+    tracker: Mutex<ForwardTracker>,
     sent: Mutex<u64>,
 }
 
-impl Master {
+impl TrackingMaster {
     fn route(&self, request: &Request) -> io::Result<Answer> {
-        let route = locked(&self.tracker).answer(request, Load::Sending, Time::ZERO)?;
+        let route = locked(&self.tracker).answer(request, UplinkLoad::Sending, Time::ZERO)?;
         Ok(Answer { route: Some(route), ..Answer::default() })
     }
 
@@ -46,14 +46,14 @@ impl Master {
     }
 }
 
-/// Its cache has one object.
-struct Worker {
-    port: Arc<Port>,
-    cache: Arc<Cache>,
+/// A worker whose cache has one object.
+struct ForwardingWorker {
+    port: Arc<ForwardPort>,
+    cache: Arc<ForwardCache>,
     bytes: Arc<Mutex<Vec<u8>>>,
 }
 
-impl Sink for &Worker {
+impl Sink for &ForwardingWorker {
     fn wanted(&mut self) -> io::Result<Vec<Part>> {
         Ok(Vec::from_iter(locked(&self.bytes).is_empty().then(|| (Object::of(&content()), 0))))
     }
@@ -65,14 +65,14 @@ impl Sink for &Worker {
     }
 }
 
-/// A new worker that has fetched the object, and the bytes that the master has sent to it.
-fn fetch(master: &Arc<Master>) -> (Worker, u64) {
+/// Fetches the object on a new worker. Returns the worker and the number of bytes that came from the master.
+fn fetch(master: &Arc<TrackingMaster>) -> (ForwardingWorker, u64) {
     let bytes = Arc::new(Mutex::new(Vec::new()));
     let stored = Arc::clone(&bytes);
-    let port = Port::open(Ipv4Addr::LOCALHOST.into(), 0).unwrap();
+    let port = ForwardPort::open(Ipv4Addr::LOCALHOST.into(), 0).unwrap();
     let read = move |_, from| Ok(Box::new(io::Cursor::new(locked(&stored)[from as usize..].to_vec())) as _);
-    let worker = Worker { cache: port.cache(String::new(), Box::new(read)), port, bytes };
-    let dial = |_| {
+    let worker = ForwardingWorker { cache: port.cache(String::new(), Box::new(read)), port, bytes };
+    let connect = |_| {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let near = TcpStream::connect(listener.local_addr()?)?;
         let master = Arc::clone(master);
@@ -81,7 +81,7 @@ fn fetch(master: &Arc<Master>) -> (Worker, u64) {
     };
     let fetcher =
         Fetcher { port: &worker.port, cache: &worker.cache, report: &|it| master.route(&it), is_stopped: &|| false };
-    fetcher.fetch(&Peer::new(&Pool::default(), Some(&dial), Request::default(), &|| Ok(())), &mut &worker).unwrap();
+    fetcher.fetch(&Peer::new(&Pool::default(), Some(&connect), Request::default(), &|| Ok(())), &mut &worker).unwrap();
     assert!(*locked(&worker.bytes) == content());
     (worker, std::mem::take(&mut locked(&master.sent)))
 }
@@ -105,29 +105,29 @@ fn the_master_sends_only_what_a_worker_fails_to_forward() {
 #[test]
 fn a_port_serves_only_the_objects_of_a_valid_ticket_and_only_under_its_fingerprint() {
     let (worker, _) = fetch(&Arc::default());
-    let holder = worker.port.holder(&worker.cache);
+    let forwarder = worker.port.forwarder_info(&worker.cache);
     let object = Object::of(&content());
     let sign = |key: &str, object, expires| {
         Some(Secret::new(key).unwrap().ticket(TICKET_KIND, &digest_of(std::iter::once(object)), expires))
     };
     let ask = |action, ticket, fingerprint: &str| {
-        let referral = Referral { address: holder.address, fingerprint: fingerprint.into(), ticket: String::new() };
+        let referral = Referral { address: forwarder.address, fingerprint: fingerprint.into(), ticket: String::new() };
         let (mut link, _) = port::connect(&referral)?;
         link.send(&Request { action, ticket, objects: vec![(object, 0)], ..Request::default() })?;
         link.end()?;
         link.read_answer(&|| Ok(())).and_then(|_| link.next_object())
     };
-    let valid = sign(&holder.key, object, u64::MAX);
-    assert_eq!(ask(Action::Get, valid.clone(), &holder.fingerprint).unwrap(), Some((object, 0)));
+    let valid = sign(&forwarder.key, object, u64::MAX);
+    assert_eq!(ask(Action::Get, valid.clone(), &forwarder.fingerprint).unwrap(), Some((object, 0)));
     assert!(ask(Action::Get, valid.clone(), &mutirao_auth::fingerprint(b"another worker")).is_err());
     for (action, ticket) in [
         (Action::Get, None),
         (Action::Get, Some(object.to_string())),
         (Action::Get, sign(&mutirao_auth::nonce(), object, u64::MAX)),
-        (Action::Get, sign(&holder.key, Object::of(b"another"), u64::MAX)),
-        (Action::Get, sign(&holder.key, object, holder.clock)),
+        (Action::Get, sign(&forwarder.key, Object::of(b"another"), u64::MAX)),
+        (Action::Get, sign(&forwarder.key, object, forwarder.clock)),
         (Action::Put, valid),
     ] {
-        assert_eq!(ask(action, ticket, &holder.fingerprint).unwrap_err().kind(), ErrorKind::PermissionDenied);
+        assert_eq!(ask(action, ticket, &forwarder.fingerprint).unwrap_err().kind(), ErrorKind::PermissionDenied);
     }
 }

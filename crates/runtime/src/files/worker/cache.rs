@@ -1,7 +1,7 @@
-//! Keeps the large outputs of a run in its worker's store, because the next stage may run here.
+//! Caches a run's large outputs on its worker, because the next pipeline stage may run there too.
 //!
-//! A thread copies them after their delivery, so the job does not wait. They are checked like a download, and a file that
-//! has changed or does not fit is simply not cached.
+//! A background thread copies the outputs after their upload, so the job does not wait. They are verified like
+//! downloads, and a file that has changed or does not fit is skipped.
 
 use std::fs::File;
 use std::io;
@@ -14,37 +14,37 @@ use mutirao_files::store::{Scope, Store};
 use mutirao_files::{LARGE, Object};
 use mutirao_sorted::Order;
 
-use super::Supply;
+use super::RunFiles;
 
-/// These bound the files that are open at a time.
+/// Together, these two limits bound the number of open files.
 const MAX_THREADS: usize = 8;
 const MAX_FILES: usize = 16;
 
-/// A loopback address with fewer bytes per second than this is probably a tunnel to another machine.
+/// A loopback connection slower than this many bytes per second is probably a tunnel to another machine.
 const LOCAL_RATE: u64 = 20 << 20;
 
-/// `took`: how long the delivery has taken.
-pub(super) fn keep(supply: &Supply, outputs: &Local, took: Duration) {
+/// Caches the large outputs in the background. `took` is how long their delivery took.
+pub(super) fn cache_outputs(run_files: &RunFiles, outputs: &Local, took: Duration) {
     let mut large = Vec::from_iter(outputs.files.iter().filter(|(object, _)| object.size >= LARGE));
     let bytes: u64 = large.iter().map(|(object, _)| object.size).sum();
     // On the master's machine, a second copy costs as much as the transfer that it might save.
-    let is_at_master = supply.master.is_loopback() && took.as_secs() <= bytes / LOCAL_RATE;
-    if large.is_empty() || is_at_master || supply.is_guest() {
+    let is_at_master = run_files.master.is_loopback() && took.as_secs() <= bytes / LOCAL_RATE;
+    if large.is_empty() || is_at_master || run_files.is_guest() {
         return;
     }
     large.order_by_key(|(object, _)| u64::MAX - object.size);
-    let store = &supply.shared.store;
-    // One job must neither empty the cache nor take the disk from the next job.
-    let mut room = (store.max_cache_bytes.load(Relaxed) / 2).min(store.room() / (2 * MAX_THREADS as u64));
-    // An open file can still be read when the directory of the run is gone.
+    let store = &run_files.shared.store;
+    // One job must not evict the whole cache or use up the disk space that the next job needs.
+    let mut free = (store.max_cache_bytes.load(Relaxed) / 2).min(store.room() / (2 * MAX_THREADS as u64));
+    // Open the files now, so that they stay readable after the run's directory is deleted.
     let open = |(object, origin): (&Object, &Origin)| {
         let Origin::Path(path, _) = origin else { return None };
-        room = room.checked_sub(object.size)?;
+        free = free.checked_sub(object.size)?;
         Some((*object, File::open(path).ok()?))
     };
     let files = Vec::from_iter(large.into_iter().filter_map(open).take(MAX_FILES));
-    let shared = Arc::clone(&supply.shared);
-    let scope = supply.scope;
+    let shared = Arc::clone(&run_files.shared);
+    let scope = run_files.scope;
     let work = move || {
         if shared.caching.fetch_add(1, Relaxed) < MAX_THREADS {
             let _: io::Result<()> = copy(&shared.store, scope, files);
@@ -60,9 +60,9 @@ fn copy(store: &Store, scope: Scope, files: Vec<(Object, File)>) -> io::Result<(
     for ((object, mut file), claim) in files.into_iter().zip(claims) {
         let claim = claim?;
         if !claim.objects.is_empty() {
-            let mut intake = store.intake(scope, &store.pin()?);
-            intake.receive(object, 0, &mut file)?;
-            intake.flush()?;
+            let mut writer = store.intake(scope, &store.pin()?);
+            writer.receive(object, 0, &mut file)?;
+            writer.flush()?;
         }
     }
     if store.left_of_limit()?.is_none() { store.trim(0) } else { Ok(()) }

@@ -1,5 +1,5 @@
-//! Saves the checkpoint of a run at the master of its job: now and then while the command runs, and when it has ended.
-//! That goes on after the run was stopped, and a worker that stops waits for it.
+//! Saves the checkpoint of a run at the master of its job: periodically while the command runs, and when it has ended.
+//! Saving continues after the run was stopped, and a stopping worker waits for it.
 
 use std::cell::Cell;
 use std::io;
@@ -17,35 +17,35 @@ use mutirao_service::checkpoint::{Checkpoint, Trust, Version};
 use mutirao_state_machine::{Outcome, RunId};
 use mutirao_wire::checkpoint::{NOTES_FILE, Unkept};
 
-use super::Supply;
-use super::resuming::{Notes, THIS_WORKER};
+use super::RunFiles;
+use super::resuming::{CheckpointNotes, WORKER_NONCE};
 use crate::event_loop::subjects::Transfers;
-use crate::files::{Files, HOUR};
+use crate::files::{HOUR, TransferState};
 
-/// The pause between two saves is as long as the command has run, within these limits.
-const FIRST_PAUSE: Duration = Duration::from_secs(5);
-const MAX_PAUSE: Duration = Duration::from_secs(600);
+/// The interval between saves equals the command's run time so far, clamped to these limits.
+const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
-/// How often the checkpoint is looked at, and how often a run that is ending tells its master that it is still there.
-const BEAT: Duration = Duration::from_secs(1);
+/// How often the checkpoint is polled, and how often a run that is ending sends its master a heartbeat.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The thread that saves, as its run sees it. Each channel speaks by being closed.
-pub(super) struct Saving {
+/// A run's handle for the thread that saves its checkpoint. Each channel signals by disconnecting.
+pub(super) struct SaverHandle {
     running: Sender<()>,
-    /// Is closed when the directory of the run is not needed any more.
+    /// Disconnects when the directory of the run is no longer needed.
     copied: Receiver<()>,
-    /// First gets the error, if the last checkpoint is not saved.
+    /// Disconnects when saving has finished. If the last checkpoint was not saved, it delivers the error first.
     saved: Receiver<String>,
 }
 
-impl Saving {
-    /// Says that the command has ended. A run that is still wanted waits until its checkpoint is saved.
-    pub(super) fn finish(self, supply: &Supply, outcome: &mut Outcome) {
+impl SaverHandle {
+    /// Signals that the command has ended. A run that is still wanted waits until its checkpoint is saved.
+    pub(super) fn finish(self, run_files: &RunFiles, outcome: &mut Outcome) {
         drop(self.running);
         let _ = self.copied.recv();
         let unsaved = crossbeam_channel::select! {
             recv(self.saved) -> why => why.ok(),
-            recv(supply.stop) -> _ => None,
+            recv(run_files.stop) -> _ => None,
         };
         if let (Some(why), Outcome::Failed { detail, .. }) = (unsaved, outcome) {
             *detail += &format!("; its last checkpoint is not saved: {why}");
@@ -53,16 +53,17 @@ impl Saving {
     }
 }
 
-impl Files {
-    /// Whether a command is using the time that it has asked for to stop, or a checkpoint is not saved yet.
-    pub(crate) fn are_being_saved(&self) -> bool {
-        self.saving > 0 || self.runs.values().any(|run| run.supply.order.stop_within_ms.is_some())
+impl TransferState {
+    /// Whether shutdown must wait, because a checkpoint is not saved yet or a running command has requested time to
+    /// stop.
+    pub(crate) fn has_pending_saves(&self) -> bool {
+        self.saving > 0 || self.runs.values().any(|run| run.run_files.instructions.stop_within_ms.is_some())
     }
 }
 
 impl Transfers<'_> {
-    /// Begins to save the checkpoint of a run that has started, if it has one.
-    pub(super) fn keep_checkpoint(&mut self, run: RunId) {
+    /// Starts the thread that saves a run's checkpoints, if the run uses them.
+    pub(super) fn start_checkpoint_saver(&mut self, run: RunId) {
         let Some(entry) = self.files.runs.get_mut(&run) else { return };
         let Some(checkpoint) = entry.workspace.checkpoint.clone() else {
             return;
@@ -70,23 +71,23 @@ impl Transfers<'_> {
         let (running, ended) = bounded(0);
         let (copying, copied) = bounded(0);
         let (failure, saved) = bounded(1);
-        entry.saving = Some(Saving { running, copied, saved });
-        let supply = Arc::clone(&entry.supply);
+        entry.saving = Some(SaverHandle { running, copied, saved });
+        let run_files = Arc::clone(&entry.run_files);
         let scratch = self.files.scratch.clone();
         let earlier = entry.workspace.unkept.get().cloned();
-        let saver = Saver {
+        let saver = CheckpointUploader {
             datasets: entry.workspace.datasets.get().cloned().unwrap_or_default(),
-            supply,
+            run_files,
             checkpoint,
             earlier,
-            notes: Notes::default(),
+            notes: CheckpointNotes::default(),
             scratch,
             ended,
             count: 0,
             saved: Version::default(),
         };
         self.files.saving += 1;
-        self.on_thread(
+        self.in_background(
             move || saver.run(copying, &failure),
             |transfers, result| {
                 transfers.files.saving -= 1;
@@ -98,15 +99,20 @@ impl Transfers<'_> {
     }
 }
 
-impl Supply {
-    /// Tells the master whether this attempt may save more, and why it has not saved. That is given up soon, because
-    /// the master does not wait long for a silent attempt.
-    fn say(&self, pool: &Pool, may_save: bool, unsaved: Option<String>) {
-        let until = Instant::now() + 5 * BEAT;
-        let pulse = &|| if Instant::now() < until { Ok(()) } else { Err(stopped()) };
+impl RunFiles {
+    /// Tells the master whether this attempt may save more, and why it has not saved. The request times out quickly,
+    /// because the master does not wait long for a silent attempt.
+    fn report_saving(&self, pool: &Pool, may_save: bool, unsaved: Option<String>) {
+        let until = Instant::now() + 5 * POLL_INTERVAL;
+        let keepalive = &|| if Instant::now() < until { Ok(()) } else { Err(stopped()) };
         let _: io::Result<()> = self.with_peer(|peer| {
-            let about = Request { saving: Some(may_save), unsaved, ..peer.about.clone() };
-            Peer { pool, about, pulse, ..peer }.put(Vec::new(), &[], &mut self.shared.store.reader(), &|_| {})
+            let template = Request { saving: Some(may_save), unsaved, ..peer.about.clone() };
+            Peer { pool, about: template, pulse: keepalive, ..peer }.put(
+                Vec::new(),
+                &[],
+                &mut self.shared.store.reader(),
+                &|_| {},
+            )
         });
     }
 }
@@ -115,28 +121,28 @@ fn is_closed(channel: &Receiver<()>) -> bool {
     channel.try_recv() == Err(TryRecvError::Disconnected)
 }
 
-/// A version of the checkpoint, in a directory that nothing else writes.
-struct Snapshot(Version, Notes, Checkout);
+/// A copy of one version of the checkpoint, in a private directory.
+struct CheckpointCopy(Version, CheckpointNotes, Checkout);
 
-struct Saver {
-    supply: Arc<Supply>,
+struct CheckpointUploader {
+    run_files: Arc<RunFiles>,
     checkpoint: Arc<Checkpoint>,
     datasets: Vec<Arc<dyn mutirao_service::Dataset>>,
-    /// `None` unless the attempt has begun with a checkpoint.
+    /// The outputs that earlier attempts did not save. `None` unless this attempt resumed from a checkpoint.
     earlier: Option<Unkept>,
     scratch: PathBuf,
     ended: Receiver<()>,
-    /// How many uploads it has begun.
+    /// The number of uploads started.
     count: u32,
-    /// What the master has.
+    /// The version that the master has.
     saved: Version,
-    notes: Notes,
+    notes: CheckpointNotes,
 }
 
-impl Saver {
+impl CheckpointUploader {
     fn run(mut self, copying: Sender<()>, failure: &Sender<String>) -> io::Result<()> {
-        let _speaking = self.speak()?;
-        let unsent = self.save_now_and_then();
+        let _heartbeat = self.start_heartbeat()?;
+        let unsent = self.save_periodically();
         let last = self.last_snapshot();
         self.checkpoint.discard_reserve();
         drop(copying);
@@ -148,42 +154,43 @@ impl Saver {
         let in_time = &|| if Instant::now() < until { Ok(()) } else { Err(io::Error::other("it took over an hour")) };
         let result = found.and(snapshot.map_or(Ok(()), |mut snapshot| self.send(&mut snapshot, in_time)));
         let unsaved = result.as_ref().err().map(ToString::to_string);
-        self.supply.say(&Pool::default(), false, unsaved.clone());
+        self.run_files.report_saving(&Pool::default(), false, unsaved.clone());
         let _ = unsaved.map(|why| failure.send(why));
         result
     }
 
-    /// Announces the attempt, and keeps the next one waiting from its stop until the returned channel is closed.
-    fn speak(&self) -> io::Result<Sender<()>> {
-        let (speaking, done) = bounded::<()>(0);
-        let supply = Arc::clone(&self.supply);
+    /// Announces the attempt. Once it is stopping, heartbeats keep the next attempt waiting until the returned sender
+    /// is dropped.
+    fn start_heartbeat(&self) -> io::Result<Sender<()>> {
+        let (stop_sender, done) = bounded::<()>(0);
+        let run_files = Arc::clone(&self.run_files);
         let ended = self.ended.clone();
-        let speak = move || {
-            supply.say(&Pool::default(), true, None);
-            // All shared links may be busy with uploads.
+        let heartbeat = move || {
+            run_files.report_saving(&Pool::default(), true, None);
+            // Use a separate pool, because all shared links may be busy with uploads.
             let pool = Pool::default();
-            while done.recv_timeout(BEAT) == Err(RecvTimeoutError::Timeout) {
-                if is_closed(&ended) || is_closed(&supply.stop) {
-                    supply.say(&pool, true, None);
+            while done.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                if is_closed(&ended) || is_closed(&run_files.stop) {
+                    run_files.report_saving(&pool, true, None);
                 }
             }
         };
-        std::thread::Builder::new().name("files".into()).spawn(speak).map(|_| speaking)
+        std::thread::Builder::new().name("files".into()).spawn(heartbeat).map(|_| stop_sender)
     }
 
-    /// Returns when the command has ended, with a snapshot that has not reached the master.
-    fn save_now_and_then(&mut self) -> Option<Snapshot> {
+    /// Saves checkpoints until the command exits. Returns the latest snapshot if its upload did not complete.
+    fn save_periodically(&mut self) -> Option<CheckpointCopy> {
         let begun = Instant::now();
         let ended = self.ended.clone();
-        let mut due = begun + FIRST_PAUSE;
+        let mut due = begun + MIN_SAVE_INTERVAL;
         let mut unsent = None;
         let mut copy_at = begun;
-        while ended.recv_timeout(BEAT) == Err(RecvTimeoutError::Timeout) {
+        while ended.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             if copy_at <= Instant::now() {
                 copy_at = self.checkpoint.keep_recent(copy_at.elapsed()).unwrap_or(copy_at);
             }
             let is_due = due <= Instant::now();
-            // It also looks when nothing is due, to know a whole checkpoint if the command is killed.
+            // Poll even when no save is due, so that a complete checkpoint is known if the command is killed.
             let take = |version: &Version| if is_due { self.snapshot(version, None, false) } else { Ok(None) };
             let Some(taken) = self.checkpoint.while_whole(due.elapsed(), take) else { continue };
             let Some(snapshot) = taken.transpose() else {
@@ -196,16 +203,16 @@ impl Saver {
                 Err(_) if is_closed(&ended) => {}
                 Err(error) => {
                     log::warn!(target: crate::LOG, "a checkpoint of a job is not saved: {error}");
-                    self.supply.say(&self.supply.pool, true, Some(error.to_string()));
+                    self.run_files.report_saving(&self.run_files.pool, true, Some(error.to_string()));
                 }
             }
-            due = Instant::now() + begun.elapsed().clamp(FIRST_PAUSE, MAX_PAUSE);
+            due = Instant::now() + begun.elapsed().clamp(MIN_SAVE_INTERVAL, MAX_SAVE_INTERVAL);
         }
         unsent
     }
 
-    /// What the next attempt should find, unless the master has that already.
-    fn last_snapshot(&self) -> io::Result<Option<Snapshot>> {
+    /// The snapshot that the next attempt should find, unless the master has it already.
+    fn last_snapshot(&self) -> io::Result<Option<CheckpointCopy>> {
         let last = self.checkpoint.last();
         let has_better = self.saved.has_bytes() || self.earlier.is_some() && self.checkpoint.has_begun_with_bytes();
         match self.checkpoint.trust(last.as_ref().unwrap_or(&Version::default())) {
@@ -213,37 +220,48 @@ impl Saver {
             Trust::Doubtful if has_better => {
                 Err(io::Error::other("the command seems to have failed before it had written it"))
             }
-            Trust::Doubtful => self.snapshot(&last?, Some(THIS_WORKER.clone()), true),
+            Trust::Doubtful => self.snapshot(&last?, Some(WORKER_NONCE.clone()), true),
             Trust::Void if self.count == 0 => Ok(None),
-            // A snapshot without files takes back those that were sent.
-            Trust::Void => self.copy(&Version::default(), Notes::default(), true).map(Some),
+            // An empty snapshot retracts the ones that were sent.
+            Trust::Void => self.copy(&Version::default(), CheckpointNotes::default(), true).map(Some),
         }
     }
 
-    /// `None` if there is nothing new.
-    fn snapshot(&self, version: &Version, only_for: Option<String>, has_ended: bool) -> io::Result<Option<Snapshot>> {
+    /// Copies the checkpoint for upload. Returns `None` if it is empty or unchanged since the last save.
+    fn snapshot(
+        &self,
+        version: &Version,
+        only_for: Option<String>,
+        has_ended: bool,
+    ) -> io::Result<Option<CheckpointCopy>> {
         if version.is_empty() || *version == self.saved && !has_ended {
             return Ok(None);
         }
-        let only_for = if self.checkpoint.is_in_doubt() { Some(THIS_WORKER.clone()) } else { only_for };
-        let notes =
-            Notes { unkept: self.checkpoint.unkept(self.earlier.clone().unwrap_or_default(), version), only_for };
+        let only_for = if self.checkpoint.is_in_doubt() { Some(WORKER_NONCE.clone()) } else { only_for };
+        let notes = CheckpointNotes {
+            unkept: self.checkpoint.unkept(self.earlier.clone().unwrap_or_default(), version),
+            only_for,
+        };
         let is_new = *version != self.saved || notes != self.notes;
         is_new.then(|| self.copy(version, notes, has_ended)).transpose()
     }
 
-    fn copy(&self, version: &Version, notes: Notes, has_ended: bool) -> io::Result<Snapshot> {
-        let place = Checkout::of(&self.scratch.join(nonce()));
-        mutirao_os::create_scratch_dir(&place.dir())?;
-        std::fs::write(place.dir().join(NOTES_FILE), serde_json::to_vec(&notes)?)?;
-        version.copy(&place.dir(), has_ended)?;
-        Ok(Snapshot(version.clone(), notes, place))
+    fn copy(&self, version: &Version, notes: CheckpointNotes, has_ended: bool) -> io::Result<CheckpointCopy> {
+        let copy_dir = Checkout::of(&self.scratch.join(nonce()));
+        mutirao_os::create_scratch_dir(&copy_dir.dir())?;
+        std::fs::write(copy_dir.dir().join(NOTES_FILE), serde_json::to_vec(&notes)?)?;
+        version.copy(&copy_dir.dir(), has_ended)?;
+        Ok(CheckpointCopy(version.clone(), notes, copy_dir))
     }
 
-    fn send(&mut self, Snapshot(version, notes, place): &mut Snapshot, go_on: Pulse<'_>) -> io::Result<()> {
-        // The next attempt must not go on from what was computed with changed data.
+    fn send(
+        &mut self,
+        CheckpointCopy(version, notes, copy_dir): &mut CheckpointCopy,
+        proceed: Pulse<'_>,
+    ) -> io::Result<()> {
+        // The next attempt must not resume from results computed with a modified dataset.
         self.datasets.iter().try_for_each(|dataset| dataset.check())?;
-        let mut files = place.outputs(self.supply.order.max_bytes)?;
+        let mut files = copy_dir.outputs(self.run_files.instructions.max_bytes)?;
         let unfit = |name| format!("{name:?} is a link that leads out, or exceeds the master's --max-file-bytes");
         if let Some(why) = files.refusals.pop().or(files.left_behind.pop().map(unfit)) {
             return Err(refused(why));
@@ -251,21 +269,22 @@ impl Saver {
         let folder =
             Folder { roots: vec![listing::write(&files.tree, &mut files.local.listings)], ..Folder::default() };
         self.count += 1;
-        let moved = Cell::new(Instant::now());
-        let progress = &|_| moved.set(Instant::now());
-        let pulse =
-            &|| if moved.get().elapsed() < AWAY { go_on() } else { Err(io::Error::other("its master is away")) };
-        // With a link of its own, it does not wait behind other transfers.
+        let progress_at = Cell::new(Instant::now());
+        let progress = &|_| progress_at.set(Instant::now());
+        let keepalive = &|| {
+            if progress_at.get().elapsed() < AWAY { proceed() } else { Err(io::Error::other("its master is away")) }
+        };
+        // Use a separate link, so that the checkpoint does not wait behind other transfers.
         let pool = &Pool::default();
-        self.supply.with_peer(|peer| {
-            let about = Request { saving: Some(true), checkpoint: Some(self.count), ..peer.about.clone() };
-            let peer = Peer { pool, about, pulse, progress, ..peer };
+        self.run_files.with_peer(|peer| {
+            let template = Request { saving: Some(true), checkpoint: Some(self.count), ..peer.about.clone() };
+            let peer = Peer { pool, about: template, pulse: keepalive, progress, ..peer };
             if version.is_empty()
-                && let Some(root) = self.supply.first_checkpoint.get()
+                && let Some(root) = self.run_files.first_checkpoint.get()
             {
                 let first = Folder { roots: vec![*root], ..Folder::default() };
-                // If its files have left the cache, the next attempt begins from nothing.
-                if peer.put(vec![first], &[], &mut self.supply.shared.store.reader(), &|_| {}).is_ok() {
+                // If the original checkpoint's files have left the cache, the next attempt starts from scratch.
+                if peer.put(vec![first], &[], &mut self.run_files.shared.store.reader(), &|_| {}).is_ok() {
                     return Ok(());
                 }
             }

@@ -1,4 +1,5 @@
-//! Connects the fetches of a run with [forwarding](crate::files::forwarding), if the worker's owner has turned that on.
+//! Lets a run fetch its inputs from other workers through [forwarding](crate::files::forwarding), if the worker's owner
+//! has enabled it.
 
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
@@ -7,31 +8,31 @@ use std::time::Duration;
 
 use mutirao_files::link::{Peer, Request, Sink};
 
-use super::Supply;
+use super::RunFiles;
 use crate::files::forwarding::feed::{Fetcher, is_worthwhile};
-use crate::files::forwarding::port::Port;
+use crate::files::forwarding::port::ForwardPort;
 
-/// Opens the port when it is needed.
+/// Opens the forwarding port on first use.
 pub(in crate::files) struct Forwarder {
-    number: u16,
-    /// The last address of this machine, and the port there unless it could not be opened.
-    port: Mutex<Option<(IpAddr, Option<Arc<Port>>)>>,
+    port_number: u16,
+    /// The most recent local IP address, and the port bound to it, or `None` if binding failed.
+    port: Mutex<Option<(IpAddr, Option<Arc<ForwardPort>>)>>,
 }
 
 impl Forwarder {
-    pub(in crate::files) fn new(number: u16) -> Forwarder {
-        Forwarder { number, port: Mutex::default() }
+    pub(in crate::files) fn new(port_number: u16) -> Forwarder {
+        Forwarder { port_number, port: Mutex::default() }
     }
 
-    fn port_at(&self, ip: IpAddr) -> Option<Arc<Port>> {
+    fn port_at(&self, ip: IpAddr) -> Option<Arc<ForwardPort>> {
         let mut port = self.port.lock().unwrap_or_else(PoisonError::into_inner);
         port.take_if(|(earlier, _)| *earlier != ip);
         let (_, port) = port.get_or_insert_with(|| {
-            let opened = Port::open(ip, self.number);
+            let opened = ForwardPort::open(ip, self.port_number);
             match &opened {
                 Ok(port) => log::info!(target: crate::LOG, "forwarding inputs to other workers at {}", port.address),
                 Err(error) => log::warn!(target: crate::LOG,
-                    "cannot open --forward-port {} at {ip}, so all inputs come from the master: {error}", self.number),
+                    "cannot open --forward-port {} at {ip}, so all inputs come from the master: {error}", self.port_number),
             }
             (ip, opened.ok())
         });
@@ -39,15 +40,16 @@ impl Forwarder {
     }
 }
 
-impl Supply {
-    /// Does the work of [`mutirao_files::link::Forwarded`] for the store, or for the datasets of a `user`.
+impl RunFiles {
+    /// Implements [`mutirao_files::link::ForwardedFetchFn`] for the object store or, if `user` is given, for that
+    /// user's datasets.
     pub(super) fn forward(&self, master: &Peer<'_>, sink: &mut dyn Sink, user: Option<&str>) -> io::Result<()> {
         let Some(forwarder) = &self.shared.forwarder else { return Ok(()) };
         if !self.reports_traffic() || !is_worthwhile(sink)? {
             return Ok(());
         }
         if self.pool.local_ip().is_none() {
-            // Any request opens a link, which shows the address.
+            // Make any request to open a connection, which reveals the local address.
             master.roots()?;
         }
         let ip = self.pool.local_ip().filter(|ip| !ip.is_loopback());
@@ -64,13 +66,13 @@ impl Supply {
             }
         };
         let report = &|request| {
-            let about = Request { pass: self.order.pass.clone(), ..request };
+            let template = Request { pass: self.instructions.pass.clone(), ..request };
             let once = |peer: Peer<'_>| {
-                Peer { patience: Duration::ZERO, ..Peer::new(peer.pool, peer.dial, about, &|| Ok(())) }.source()
+                Peer { patience: Duration::ZERO, ..Peer::new(peer.pool, peer.dial, template, &|| Ok(())) }.source()
             };
             self.with_peer(once)
         };
-        // A prefetch outlasts its run.
+        // A prefetch continues after the run that started it has ended.
         let is_prefetch = master.about.next;
         let is_stopped = &|| !is_prefetch && self.is_stopped();
         Fetcher { port: &port, cache: &port.cache(name, Box::new(read)), report, is_stopped }.fetch(master, sink)

@@ -1,4 +1,5 @@
-//! Gets the inputs of a run into the store of its worker, and from there into its directory. Everything blocks.
+//! Downloads a run's inputs into the worker's object store, and checks them out into the run's directory. All functions
+//! block.
 
 use std::collections::HashSet;
 use std::fs;
@@ -20,38 +21,39 @@ use mutirao_service::Workspace;
 use mutirao_wire::files::{AFTER_FILE, AFTER_VERSION_FILE, Listing, PARAMS_FILE, PARAMS_MARK, is_optional};
 use mutirao_wire::{Json, MAX_LINE_BYTES};
 
-use super::outputs::Expected;
-use super::{Supply, resuming, setups};
-use crate::files::Shared;
+use super::outputs::ExpectedOutput;
+use super::{RunFiles, resuming, setups};
+use crate::files::SharedFiles;
 use crate::files::folders::check_inputs;
 
-/// A longer file of parameters is not read into memory. The service gets only its path.
-const MAX_READ_PARAMS: u64 = 16 << 20;
+/// The largest parameter file that is read into memory. For a larger one, the service gets only the path.
+const MAX_PARAMS_BYTES: u64 = 16 << 20;
 
-/// How long a job runs before its worker asks for the next one. By then all free slots have got jobs of their own.
-const PREFETCH_AFTER: Duration = Duration::from_millis(50);
+/// How long a job runs before the worker prefetches inputs for the next one. By then, all free slots have been assigned
+/// jobs.
+const PREFETCH_DELAY: Duration = Duration::from_millis(50);
 
-/// What a run finds in its directory.
+/// The files that a run finds in its directory.
 #[derive(Default)]
-pub(in crate::files) struct Inputs {
+pub(in crate::files) struct RunInputs {
     tree: Tree,
-    /// They are not in the tree.
+    /// The datasets, which are not part of `tree`.
     datasets: Vec<Arc<Wanted>>,
-    /// The contents of its files.
+    /// The contents of the files in `tree`.
     objects: Vec<Object>,
     /// The objects that are not shared by the whole batch. With forwarding, they are fetched after the shared ones.
-    own: HashSet<Object>,
-    /// The file that is its standard input.
+    job_specific: HashSet<Object>,
+    /// The file that is the run's standard input.
     input: Option<Name>,
-    /// Whether `params.json` takes the place of `PARAMS`.
-    gives_params: bool,
+    /// Whether the parameters come from the input `params.json` instead of `PARAMS`.
+    has_params_file: bool,
 }
 
-impl Inputs {
-    /// `after`: what it gets from its predecessors. `datasets`: the names of those among its inputs.
-    fn new(mut tree: Tree, after: Option<&Tree>, datasets: &[Name]) -> io::Result<Inputs> {
+impl RunInputs {
+    /// `after` has the files from the job's dependencies, and `datasets` names the inputs that are datasets.
+    fn new(mut tree: Tree, after: Option<&Tree>, datasets: &[Name]) -> io::Result<RunInputs> {
         let name = |text| Name::parse(text).expect("our names are valid");
-        let gives_params = tree.remove(&name(PARAMS_MARK)).is_some();
+        let has_params_file = tree.remove(&name(PARAMS_MARK)).is_some();
         let input = main_input(&tree, datasets);
         if let Some(after) = after {
             if tree.get(&name(DIRECTORY)).is_some_and(|node| *node != Node::Directory) {
@@ -61,22 +63,22 @@ impl Inputs {
             }
             tree.underlay(after);
         }
-        // What the jobs of a setup have in common lacks the datasets of a single one.
+        // The inputs that all jobs of a setup share may lack the datasets of an individual job.
         let present = Vec::from_iter(datasets.iter().filter(|name| tree.get(name).is_some()));
         let datasets =
             present.iter().map(|name| Wanted::take(name, &mut tree).map(Arc::new)).collect::<io::Result<_>>()?;
         let objects = tree.files().map(|(_, file)| file.content).collect();
-        Ok(Inputs { tree, datasets, objects, own: HashSet::new(), input, gives_params })
+        Ok(RunInputs { tree, datasets, objects, job_specific: HashSet::new(), input, has_params_file })
     }
 
-    /// Fetches the files of a checkpoint, and puts them in the place of the inputs at its paths.
+    /// Fetches a checkpoint's files, and returns these inputs with the checkpoint's paths replaced by them.
     fn with_checkpoint(
         &self,
-        Supply { shared, scope, checkpoints, .. }: &Supply,
+        RunFiles { shared, scope, checkpoints, .. }: &RunFiles,
         peer: &Peer<'_>,
         saved: &Tree,
         pin: &Pin,
-    ) -> io::Result<Arc<Inputs>> {
+    ) -> io::Result<Arc<RunInputs>> {
         let mut tree = self.tree.clone();
         for path in checkpoints {
             tree.remove(path);
@@ -86,74 +88,95 @@ impl Inputs {
         }
         let objects = Vec::from_iter(tree.files().map(|(_, file)| file.content));
         peer.fetch(&shared.store, *scope, &objects, pin)?;
-        Ok(Arc::new(Inputs {
+        Ok(Arc::new(RunInputs {
             tree,
             datasets: self.datasets.clone(),
             objects,
-            own: HashSet::new(),
+            job_specific: HashSet::new(),
             input: self.input.clone(),
-            gives_params: self.gives_params,
+            has_params_file: self.has_params_file,
         }))
     }
 }
 
-/// A directory that is ready for its run.
-pub(super) struct Provided {
+/// A run's directory with all inputs in place.
+pub(super) struct PreparedInputs {
     pub(super) checkout: Checkout,
-    /// The parameters, if they are among the inputs.
+    /// The job's parameters, if they were sent as an input file.
     pub(super) params: Option<Json>,
-    /// How long it has waited for the master to have room, for a checkpoint or for a bundle. That time is not the job's.
+    /// The time spent waiting for disk space on the master, a checkpoint or a bundle. It does not count towards the
+    /// job's time limit.
     pub(super) waited: Duration,
     pub(super) watch: Option<Watch>,
 }
 
-/// Puts the inputs into the workspace, and makes the directories above the `expected` outputs.
-pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expected]) -> io::Result<Provided> {
+/// Checks the inputs out into the workspace, and creates the parent directories of the `expected` outputs.
+pub(super) fn prepare(
+    run_files: &RunFiles,
+    workspace: &Workspace,
+    expected: &[ExpectedOutput],
+) -> io::Result<PreparedInputs> {
     let root = &workspace.root;
-    let nested = expected.iter().filter(|output| output.needs_directories);
-    let outputs = &Vec::from_iter(nested.map(|it| it.name.clone()).chain(supply.checkpoints.clone()));
+    let nested = expected.iter().filter(|output| output.needs_parent_dirs);
+    let outputs = &Vec::from_iter(nested.map(|it| it.name.clone()).chain(run_files.checkpoints.clone()));
     let setup = workspace.setups.as_ref().and_then(|access| access.spec.setup.as_ref());
     let mut for_setup = None;
     let mut waited = Duration::ZERO;
-    let (inputs, mut checkout) = match supply.order.pass {
-        Some(_) => supply.with_peer(|peer| {
-            let told = supply.order.roots.as_ref().and_then(|all| all.iter().map(|root| Object::parse(root)).collect());
-            let begun = Instant::now();
+    let (inputs, mut checkout) = match run_files.instructions.pass {
+        Some(_) => run_files.with_peer(|peer| {
+            let assigned_roots = run_files
+                .instructions
+                .roots
+                .as_ref()
+                .and_then(|all| all.iter().map(|root| Object::parse(root)).collect());
+            let started = Instant::now();
             let peer = Peer { waits_for_room: true, ..peer };
-            let roots = told.map_or_else(|| peer.newest_roots(), |roots| Ok(Answer { roots, ..Answer::default() }))?;
-            waited = begun.elapsed();
+            let roots = assigned_roots
+                .map_or_else(|| peer.newest_roots(), |roots| Ok(Answer { roots, ..Answer::default() }))?;
+            waited = started.elapsed();
             let peer = Peer { waits_for_room: false, ..peer };
             if let Some(setup) = setup {
                 let after = if setup.take.is_some() { None } else { roots.after };
                 let common = Answer { roots: Vec::from_iter(roots.roots.first().copied()), after, ..roots.clone() };
-                let pin = supply.shared.store.pin()?;
-                for_setup = Some((fetch(supply, &peer, &roots, &pin)?, fetch(supply, &peer, &common, &pin)?, pin));
+                let pin = run_files.shared.store.pin()?;
+                for_setup =
+                    Some((fetch(run_files, &peer, &roots, &pin)?, fetch(run_files, &peer, &common, &pin)?, pin));
             }
-            let saved = roots.checkpoint.map(|saved| resuming::read(supply, &peer, saved, outputs)).transpose()?;
-            let Some((saved, unkept)) = saved.flatten() else {
-                return check_out(&supply.shared, root, outputs, peer.pulse, |pin| fetch(supply, &peer, &roots, pin));
+            let saved = roots
+                .checkpoint
+                .map(|saved| resuming::read_checkpoint(run_files, &peer, saved, outputs))
+                .transpose()?;
+            let Some((saved, unsaved)) = saved.flatten() else {
+                return check_out(&run_files.shared, root, outputs, peer.pulse, |pin| {
+                    fetch(run_files, &peer, &roots, pin)
+                });
             };
-            let resume = |pin: &Pin| fetch(supply, &peer, &roots, pin)?.with_checkpoint(supply, &peer, &saved, pin);
-            let (inputs, mut checkout) = check_out(&supply.shared, root, outputs, peer.pulse, resume)?;
-            // The outputs of a job must not depend on which attempt has written them.
-            supply.checkpoints.iter().for_each(|path| checkout.count_as_output(path));
-            workspace.unkept.get_or_init(|| unkept);
+            let resume =
+                |pin: &Pin| fetch(run_files, &peer, &roots, pin)?.with_checkpoint(run_files, &peer, &saved, pin);
+            let (inputs, mut checkout) = check_out(&run_files.shared, root, outputs, peer.pulse, resume)?;
+            // Restored files count as outputs, so that a job's outputs do not depend on which attempt wrote them.
+            run_files.checkpoints.iter().for_each(|path| checkout.count_as_output(path));
+            workspace.unkept.get_or_init(|| unsaved);
             Ok((inputs, checkout))
         })?,
-        None if supply.order.checkpoint.is_some() => return Err(io::Error::other("its checkpoint cannot get here")),
-        None if !supply.datasets.is_empty() => return Err(io::Error::other("its datasets cannot get here")),
-        None => provide_from_older(supply, root, outputs)?,
+        None if run_files.instructions.checkpoint.is_some() => {
+            return Err(io::Error::other("its checkpoint cannot get here"));
+        }
+        None if !run_files.datasets.is_empty() => return Err(io::Error::other("its datasets cannot get here")),
+        None => fetch_legacy_inputs(run_files, root, outputs)?,
     };
     checkout.protect_read_only(super::outputs::is_merged(expected))?;
-    if !supply.datasets.is_empty() {
-        waited += supply.with_peer(|peer| super::datasets::provide(supply, &peer, &inputs.datasets, workspace))?;
+    if !run_files.datasets.is_empty() {
+        waited +=
+            run_files.with_peer(|peer| super::datasets::provide(run_files, &peer, &inputs.datasets, workspace))?;
     }
     let dir = checkout.dir();
     if expected.iter().any(|it| !it.is_in_place && checkout.has_input(&it.name)) {
         checkout.settle();
     }
     let mut params = None;
-    if inputs.gives_params && inputs.tree.file(PARAMS_FILE).is_some_and(|file| file.content.size <= MAX_READ_PARAMS) {
+    if inputs.has_params_file && inputs.tree.file(PARAMS_FILE).is_some_and(|file| file.content.size <= MAX_PARAMS_BYTES)
+    {
         let text = fs::read(dir.join(PARAMS_FILE))?;
         let json = serde_json::from_slice::<&serde_json::value::RawValue>(&text);
         params =
@@ -161,42 +184,42 @@ pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expect
     }
     if let Some((access, setup)) = workspace.setups.as_ref().zip(setup) {
         let (all, common) = for_setup.as_ref().map_or((&inputs, &inputs), |(all, common, _)| (all, common));
-        let mut given = setups::given(supply, workspace, setup, &all.tree, &common.tree)?;
-        super::datasets::give_to_setup(setup, &inputs.datasets, workspace, &mut given);
-        given.outputs = setups::paths_of(outputs);
-        given.stdin = inputs.input.as_ref().map(Name::to_path).transpose()?;
-        access.given.get_or_init(|| given);
+        let mut setup_files = setups::setup_inputs(run_files, workspace, setup, &all.tree, &common.tree)?;
+        super::datasets::add_to_setup(setup, &inputs.datasets, workspace, &mut setup_files);
+        setup_files.outputs = setups::to_paths(outputs);
+        setup_files.stdin = inputs.input.as_ref().map(Name::to_path).transpose()?;
+        access.given.get_or_init(|| setup_files);
     }
     if let Some(checkpoint) = &workspace.checkpoint {
-        checkpoint.expect(setups::paths_of(expected.iter().map(|output| &output.name)));
+        checkpoint.expect(setups::to_paths(expected.iter().map(|output| &output.name)));
     }
     workspace.set_inputs(inputs.input.as_ref().map(Name::to_path).transpose()?.as_deref());
-    // A setup reads its own copies, and perhaps has done so before this run.
-    let given = workspace.setups.as_ref().and_then(|access| access.given.get());
-    let is_in_setup = given.is_some_and(|given| given.paths.contains(Path::new(DIRECTORY)));
-    let watch = if supply.order.after && !is_in_setup { Watch::begin(dir.join(DIRECTORY)) } else { None };
-    Ok(Provided { checkout, params, waited, watch })
+    // Reads by a setup cannot be watched: it has its own copies of the files, and may have run earlier.
+    let setup_files = workspace.setups.as_ref().and_then(|access| access.given.get());
+    let is_in_setup = setup_files.is_some_and(|setup_files| setup_files.paths.contains(Path::new(DIRECTORY)));
+    let watch = if run_files.instructions.after && !is_in_setup { Watch::begin(dir.join(DIRECTORY)) } else { None };
+    Ok(PreparedInputs { checkout, params, waited, watch })
 }
 
-/// Makes `root` the directory of a run. `fetch` gets all objects into the store, and adds them to the pin.
+/// Creates a run's directory at `root`. `fetch` must download all objects into the store and pin them.
 fn check_out(
-    shared: &Shared,
+    shared: &SharedFiles,
     root: &Path,
     outputs: &[Name],
-    pulse: Pulse<'_>,
-    fetch: impl Fn(&Pin) -> io::Result<Arc<Inputs>>,
-) -> io::Result<(Arc<Inputs>, Checkout)> {
+    keepalive: Pulse<'_>,
+    fetch: impl Fn(&Pin) -> io::Result<Arc<RunInputs>>,
+) -> io::Result<(Arc<RunInputs>, Checkout)> {
     let pin = shared.store.pin()?;
     let attempt = || {
         let inputs = fetch(&pin)?;
-        shared.spares.provide(&inputs.tree, outputs, &shared.store, root, pulse).map(|checkout| (inputs, checkout))
+        shared.spares.provide(&inputs.tree, outputs, &shared.store, root, keepalive).map(|checkout| (inputs, checkout))
     };
     attempt().or_else(|error| match error.kind() {
-        // Somebody has changed the store, for example a program that cleans the temporary directory.
+        // The store was modified externally, for example by a temporary file cleaner.
         ErrorKind::InvalidData => attempt(),
         ErrorKind::StorageFull => {
             shared.spares.trim(0);
-            // Datasets give way last, because they take longest to fetch again.
+            // Datasets are evicted last, because they take longest to fetch again.
             match attempt() {
                 Err(error) if error.kind() == ErrorKind::StorageFull => {
                     shared.datasets.trim(u64::MAX).and_then(|()| attempt())
@@ -208,180 +231,200 @@ fn check_out(
     })
 }
 
-fn fetch(supply: &Supply, peer: &Peer<'_>, roots: &Answer, pin: &Pin) -> io::Result<Arc<Inputs>> {
-    let inputs = fetch_listings(supply, peer, roots, &supply.datasets, pin)?;
-    if !inputs.own.is_empty() {
-        // The workers that follow this one must not wait while it receives the files of its own job.
-        let common = Vec::from_iter(inputs.objects.iter().copied().filter(|object| !inputs.own.contains(object)));
-        peer.fetch(&supply.shared.store, supply.scope, &common, pin)?;
+fn fetch(run_files: &RunFiles, peer: &Peer<'_>, roots: &Answer, pin: &Pin) -> io::Result<Arc<RunInputs>> {
+    let inputs = fetch_listings(run_files, peer, roots, &run_files.datasets, pin)?;
+    if !inputs.job_specific.is_empty() {
+        // Fetch the shared inputs first, so that downstream workers do not wait for this job's own files.
+        let common =
+            Vec::from_iter(inputs.objects.iter().copied().filter(|object| !inputs.job_specific.contains(object)));
+        peer.fetch(&run_files.shared.store, run_files.scope, &common, pin)?;
     }
-    peer.fetch(&supply.shared.store, supply.scope, &inputs.objects, pin).map(|()| inputs)
+    peer.fetch(&run_files.shared.store, run_files.scope, &inputs.objects, pin).map(|()| inputs)
 }
 
 fn fetch_listings(
-    supply: &Supply,
+    run_files: &RunFiles,
     peer: &Peer<'_>,
     Answer { roots, after, .. }: &Answer,
     datasets: &[Name],
     pin: &Pin,
-) -> io::Result<Arc<Inputs>> {
-    let Supply { shared, scope, .. } = supply;
-    if let Some(listing) = &supply.order.listing {
-        let mut intake = shared.store.intake(*scope, pin);
-        intake.add(listing.len() as u64, &mut listing.as_bytes())?;
-        intake.flush()?;
+) -> io::Result<Arc<RunInputs>> {
+    let RunFiles { shared, scope, .. } = run_files;
+    if let Some(listing) = &run_files.instructions.listing {
+        let mut writer = shared.store.intake(*scope, pin);
+        writer.add(listing.len() as u64, &mut listing.as_bytes())?;
+        writer.flush()?;
     }
-    let tree_of = |root: Object, most| {
+    let tree_of = |root: Object, limit| {
         let read = || {
-            let tree = peer.fetch_tree(&shared.store, *scope, root, most)?;
-            Ok(Inputs { tree, ..Inputs::default() })
+            let tree = peer.fetch_tree(&shared.store, *scope, root, limit)?;
+            Ok(RunInputs { tree, ..RunInputs::default() })
         };
         shared.trees.get(&format!("{scope:?} {root}"), peer.pulse, read)
     };
     shared.trees.get(&format!("{scope:?} {roots:?} {after:?} {datasets:?}"), peer.pulse, || {
-        // The first root is usually shared by the jobs of a batch, so it is not read again for each.
+        // The jobs of a batch usually share the first root, so its tree is cached.
         let mut tree = match &roots[..] {
             [] => Tree::default(),
             [only] if after.is_none() => peer.fetch_tree(&shared.store, *scope, *only, MAX_ENTRIES)?,
             [first, ..] => tree_of(*first, MAX_ENTRIES)?.tree.clone(),
         };
-        let mut own = HashSet::new();
-        let mut note_own = |tree: &Tree| {
+        let mut job_specific = HashSet::new();
+        let mut record_job_specific = |tree: &Tree| {
             if shared.forwarder.is_some() {
-                own.extend(tree.files().map(|(_, file)| file.content));
+                job_specific.extend(tree.files().map(|(_, file)| file.content));
             }
         };
         for root in roots.iter().skip(1) {
-            let further = peer.fetch_tree(&shared.store, *scope, *root, MAX_ENTRIES)?;
-            note_own(&further);
-            tree.underlay(&further);
+            let extra_tree = peer.fetch_tree(&shared.store, *scope, *root, MAX_ENTRIES)?;
+            record_job_specific(&extra_tree);
+            tree.underlay(&extra_tree);
         }
         let after = after.map(|root| tree_of(root, MAX_SELECTED)).transpose()?;
-        let inputs = Inputs::new(tree, after.as_ref().map(|it| &it.tree).inspect(|tree| note_own(tree)), datasets)?;
-        Ok(Inputs { own, ..inputs })
+        let inputs = RunInputs::new(
+            tree,
+            after.as_ref().map(|it| &it.tree).inspect(|tree| record_job_specific(tree)),
+            datasets,
+        )?;
+        Ok(RunInputs { job_specific, ..inputs })
     })
 }
 
-/// Fetches the inputs of the job that this worker will probably get next, and keeps them until the run is over.
-pub(super) fn prefetch(supply: &Supply) -> io::Result<()> {
-    let is_running_after = |time| supply.stop.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
-    supply.with_peer(|peer| {
-        // It goes on when the run ends, because that is when the inputs are needed.
-        let about = Request { next: true, ..peer.about.clone() };
+/// Fetches the inputs of the job that this worker will probably get next.
+pub(super) fn prefetch(run_files: &RunFiles) -> io::Result<()> {
+    let is_running_after = |time| run_files.stop.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
+    run_files.with_peer(|peer| {
+        // The prefetch continues when the run ends, because that is when the inputs are needed.
+        let template = Request { next: true, ..peer.about.clone() };
         let peer = Peer {
             patience: Duration::ZERO,
             forwarded: peer.forwarded,
-            ..Peer::new(peer.pool, peer.dial, about, &|| Ok(()))
+            ..Peer::new(peer.pool, peer.dial, template, &|| Ok(()))
         };
-        let mut pause = PREFETCH_AFTER;
-        while is_running_after(pause) {
+        let mut backoff = PREFETCH_DELAY;
+        while is_running_after(backoff) {
             match peer.roots() {
-                // The client may still be submitting.
-                Err(error) if error.kind() == ErrorKind::NotFound => pause = (pause * 3).min(Duration::from_secs(60)),
-                roots => return fetch_next(supply, &peer, &roots?),
+                // There is no next job yet, but the client may still be submitting.
+                Err(error) if error.kind() == ErrorKind::NotFound => {
+                    backoff = (backoff * 3).min(Duration::from_secs(60))
+                }
+                roots => return fetch_next(run_files, &peer, &roots?),
             }
         }
         Ok(())
     })
 }
 
-fn fetch_next(supply: &Supply, peer: &Peer<'_>, roots: &Answer) -> io::Result<()> {
+fn fetch_next(run_files: &RunFiles, peer: &Peer<'_>, roots: &Answer) -> io::Result<()> {
     let datasets = match &roots.datasets {
-        Some(paths) if supply.order.service == "shell" => super::datasets::named_in(paths),
+        Some(paths) if run_files.instructions.service == "shell" => super::datasets::parse_paths(paths),
         // An older master does not say which inputs are datasets, and those must stay out of the store.
-        None if !supply.datasets.is_empty() => return Ok(()),
+        None if !run_files.datasets.is_empty() => return Ok(()),
         _ => Vec::new(),
     };
-    let store = &supply.shared.store;
+    let store = &run_files.shared.store;
     let pin = store.pin()?;
-    let inputs = fetch_listings(supply, peer, roots, &datasets, &pin)?;
-    let own = || inputs.datasets.iter().filter(|wanted| !supply.datasets.contains(&wanted.name));
-    let missing = bytes_of(&store.missing(supply.scope, &inputs.objects)?);
-    // The running jobs need the disk for their outputs.
+    let inputs = fetch_listings(run_files, peer, roots, &datasets, &pin)?;
+    let own = || inputs.datasets.iter().filter(|wanted| !run_files.datasets.contains(&wanted.name));
+    let missing = bytes_of(&store.missing(run_files.scope, &inputs.objects)?);
+    // Leave enough disk space for the outputs of running jobs.
     if own().map(|wanted| wanted.tree.bytes()).fold(missing, u64::saturating_add) > store.room() / 4 {
         return Ok(());
     }
-    peer.fetch(store, supply.scope, &inputs.objects, &pin)?;
-    own().try_for_each(|wanted| super::datasets::fetch(supply, peer, wanted).map(drop))
+    peer.fetch(store, run_files.scope, &inputs.objects, &pin)?;
+    own().try_for_each(|wanted| super::datasets::fetch(run_files, peer, wanted).map(drop))
 }
 
-/// Each run asks for the list of plain files, so the master decides anew whether it may read them.
-fn provide_from_older(supply: &Supply, root: &Path, outputs: &[Name]) -> io::Result<(Arc<Inputs>, Checkout)> {
-    let Supply { order, .. } = supply;
-    let remote = supply.remote();
+/// Fetches inputs as plain files from an older master. Every run requests the listing, so the master checks access each
+/// time.
+fn fetch_legacy_inputs(run_files: &RunFiles, root: &Path, outputs: &[Name]) -> io::Result<(Arc<RunInputs>, Checkout)> {
+    let RunFiles { instructions, .. } = run_files;
+    let remote = run_files.remote();
     let mut listing = Listing { version: Some(String::new()), ..Listing::default() };
-    if !is_optional(&order.set) {
+    if !is_optional(&instructions.set) {
         listing = remote.list()?;
         check_inputs(&listing)?;
     }
-    let after = order.after.then(|| remote.in_folder(&order.folder));
+    let after = instructions.after.then(|| remote.in_folder(&instructions.folder));
     let mut inherited = io::Cursor::new(vec![0; MAX_LINE_BYTES].into_boxed_slice());
     after.as_ref().map_or(Ok(()), |folder| folder.download(AFTER_VERSION_FILE, 0, &mut inherited))?;
     let inherited = Object::of(&inherited.get_ref()[..inherited.position() as usize]);
-    // The name of a set includes that of its user.
-    let set = if is_optional(&order.set) { "_" } else { &order.set };
+    // The set name already includes the name of the user who owns it.
+    let set = if is_optional(&instructions.set) { "_" } else { &instructions.set };
     let version = listing.version.clone().unwrap_or_else(mutirao_auth::nonce);
-    let plain = Plain { remote: &remote, listing: &listing, after: after.as_ref(), holding: Holding::Inputs, outputs };
-    plain.provide(&supply.shared, supply.scope, &format!("{set} {version} {inherited}"), root)
+    let plain = PlainInputs {
+        remote: &remote,
+        listing: &listing,
+        after: after.as_ref(),
+        folder_kind: Holding::Inputs,
+        outputs,
+    };
+    plain.prepare(&run_files.shared, run_files.scope, &format!("{set} {version} {inherited}"), root)
 }
 
-/// Makes `root` the directory of an instance, with the inputs of its app in this set.
-pub(in crate::files) fn provide_plain(
-    shared: &Shared,
+/// Creates an app instance's directory at `root`, with the app's inputs from `set`.
+pub(in crate::files) fn check_out_app_inputs(
+    shared: &SharedFiles,
     remote: &Remote,
     listing: &Listing,
     set: &str,
     root: &Path,
 ) -> io::Result<Checkout> {
-    let plain = Plain { remote, listing, after: None, holding: Holding::App, outputs: &[] };
-    plain.provide(shared, Scope::of("apps"), set, root).map(|(_, checkout)| checkout)
+    let plain = PlainInputs { remote, listing, after: None, folder_kind: Holding::App, outputs: &[] };
+    plain.prepare(shared, Scope::of("apps"), set, root).map(|(_, checkout)| checkout)
 }
 
 /// Inputs that a master serves as plain files.
-struct Plain<'a> {
+struct PlainInputs<'a> {
     remote: &'a Remote,
     listing: &'a Listing,
-    /// The folder of a run that also gets the outputs of its predecessors.
+    /// The folder of a run that also gets the outputs of its dependencies.
     after: Option<&'a Remote>,
-    holding: Holding,
+    folder_kind: Holding,
     /// The paths that the run is expected to write.
     outputs: &'a [Name],
 }
 
-impl Plain<'_> {
-    /// They are downloaded unless the store has them under this name.
-    fn provide(&self, shared: &Shared, scope: Scope, name: &str, root: &Path) -> io::Result<(Arc<Inputs>, Checkout)> {
-        let Shared { store, imports, .. } = shared;
-        let pulse = &|| self.remote.pause(Duration::ZERO);
+impl PlainInputs<'_> {
+    /// Makes `root` a directory with these inputs. They are downloaded unless the store has them under this name.
+    fn prepare(
+        &self,
+        shared: &SharedFiles,
+        scope: Scope,
+        name: &str,
+        root: &Path,
+    ) -> io::Result<(Arc<RunInputs>, Checkout)> {
+        let SharedFiles { store, imports, .. } = shared;
+        let keepalive = &|| self.remote.pause(Duration::ZERO);
         let name = &scope.record_name(name);
         let read = |roots: &[Object], pin: &Pin| {
-            let inputs = shared.trees.get(name, pulse, || {
+            let inputs = shared.trees.get(name, keepalive, || {
                 let after = roots.get(1).map(|root| store.tree(&[*root], MAX_SELECTED)).transpose()?;
-                Inputs::new(store.tree(&roots[..1], MAX_ENTRIES)?, after.as_ref(), &[])
+                RunInputs::new(store.tree(&roots[..1], MAX_ENTRIES)?, after.as_ref(), &[])
             })?;
             pin.add(&inputs.objects);
             store.check_presence(&inputs.objects).map(|()| inputs)
         };
         let fetch = |pin: &Pin| {
-            imports.alone(name, pulse, || {
+            imports.alone(name, keepalive, || {
                 if let Some(Ok(inputs)) = store.roots(name, "")?.map(|roots| read(&roots, pin)) {
                     return Ok(inputs);
                 }
-                let mut intake = store.intake(scope, pin);
+                let mut writer = store.intake(scope, pin);
                 store.make_room(self.listing.files.values().copied().fold(0, u64::saturating_add))?;
-                let tree = self.remote.import(self.listing, self.holding, &mut intake)?;
-                let mut roots = vec![intake.add_tree(&tree)?];
+                let tree = self.remote.import(self.listing, self.folder_kind, &mut writer)?;
+                let mut roots = vec![writer.add_tree(&tree)?];
                 if let Some(folder) = self.after {
-                    let mut layout = folder.read(AFTER_FILE, 0, |bytes| bundle::read(bytes, &mut intake))?;
-                    layout.finish(store, &mut intake, pulse)?;
-                    roots.push(intake.add_tree(&layout.select(&[])?)?);
+                    let mut layout = folder.read(AFTER_FILE, 0, |bytes| bundle::read(bytes, &mut writer))?;
+                    layout.finish(store, &mut writer, keepalive)?;
+                    roots.push(writer.add_tree(&layout.select(&[])?)?);
                 }
-                intake.record(&[Folder { set: name.clone(), folder: String::new(), roots: roots.clone() }])?;
-                // No job will come that names this record.
+                writer.record(&[Folder { set: name.clone(), folder: String::new(), roots: roots.clone() }])?;
+                // Release the record immediately, because no job will ever refer to it.
                 store.release(std::slice::from_ref(name))?;
                 read(&roots, pin)
             })
         };
-        check_out(shared, root, self.outputs, pulse, fetch)
+        check_out(shared, root, self.outputs, keepalive, fetch)
     }
 }

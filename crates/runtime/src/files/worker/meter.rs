@@ -1,15 +1,15 @@
-//! Counts the bytes that a run fetches or delivers. The event loop looks at regular intervals, and reports transfers
-//! that it sees twice. These reports keep the master from giving up the attempt.
+//! Counts the bytes that a run fetches or delivers. The event loop polls the meter regularly, and reports transfers
+//! that it sees twice. These reports keep the master from giving up on the attempt.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use mutirao_wire::traffic::{Flow, Traffic};
 
-/// A fetch that shows no sign of life for this many looks, or five minutes, is no longer reported. Its disk may hang.
-const MAX_QUIET_LOOKS: u32 = 750;
+/// A fetch that shows no activity for this many polls (five minutes) is no longer reported, because its disk may hang.
+const MAX_IDLE_POLLS: u32 = 750;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum TransferPhase {
     #[default]
     Running,
     Fetching,
@@ -17,34 +17,34 @@ pub(super) enum Phase {
 }
 
 #[derive(Default)]
-struct State {
-    phase: Phase,
+struct MeterState {
+    phase: TransferPhase,
     total_bytes: u64,
     remaining_bytes: u64,
-    quiet_looks: u32,
-    is_seen: bool,
-    /// Whether the master believes that a transfer is under way.
+    idle_polls: u32,
+    was_polled: bool,
+    /// Whether a transfer has been reported to the master as in progress.
     is_reported: bool,
 }
 
 #[derive(Default)]
-pub(super) struct Meter(Mutex<State>);
+pub(super) struct TrafficMeter(Mutex<MeterState>);
 
-impl Meter {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl TrafficMeter {
+    fn state(&self) -> MutexGuard<'_, MeterState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn begin(&self, phase: Phase) {
+    pub(super) fn begin(&self, phase: TransferPhase) {
         let mut state = self.state();
-        *state = State { phase, is_reported: state.is_reported, ..State::default() };
+        *state = MeterState { phase, is_reported: state.is_reported, ..MeterState::default() };
     }
 
-    /// Counts bytes that have moved. Zero is a sign of life.
+    /// Counts transferred bytes. Even zero bytes count as activity.
     pub(super) fn advance(&self, bytes: u64) {
         let mut state = self.state();
         state.remaining_bytes = state.remaining_bytes.saturating_sub(bytes);
-        state.quiet_looks = 0;
+        state.idle_polls = 0;
     }
 
     pub(super) fn set_remaining(&self, bytes: u64) {
@@ -53,18 +53,18 @@ impl Meter {
         state.remaining_bytes = bytes;
     }
 
-    /// Returns what to report, and whether to look again.
-    pub(super) fn look(&self) -> (Option<Traffic>, bool) {
+    /// Returns the traffic to report, and whether to poll again.
+    pub(super) fn poll(&self) -> (Option<Traffic>, bool) {
         let mut state = self.state();
-        state.quiet_looks += 1;
+        state.idle_polls += 1;
         let flow = Flow { jobs: 1, bytes: state.total_bytes - state.remaining_bytes, total_bytes: state.total_bytes };
         let traffic = match state.phase {
-            Phase::Running => return (std::mem::take(&mut state.is_reported).then(Traffic::default), false),
-            Phase::Fetching if state.quiet_looks > MAX_QUIET_LOOKS => return (None, true),
-            Phase::Fetching => Traffic { fetching: flow, ..Traffic::default() },
-            Phase::Delivering => Traffic { delivering: flow, ..Traffic::default() },
+            TransferPhase::Running => return (std::mem::take(&mut state.is_reported).then(Traffic::default), false),
+            TransferPhase::Fetching if state.idle_polls > MAX_IDLE_POLLS => return (None, true),
+            TransferPhase::Fetching => Traffic { fetching: flow, ..Traffic::default() },
+            TransferPhase::Delivering => Traffic { delivering: flow, ..Traffic::default() },
         };
-        state.is_reported |= std::mem::replace(&mut state.is_seen, true);
+        state.is_reported |= std::mem::replace(&mut state.was_polled, true);
         (state.is_reported.then_some(traffic), true)
     }
 }
@@ -74,14 +74,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fetch_is_reported_from_the_second_look_while_it_lives_and_its_end_once() {
-        let meter = Meter::default();
-        meter.begin(Phase::Fetching);
+    fn a_live_fetch_is_reported_from_the_second_poll_and_its_end_once() {
+        let meter = TrafficMeter::default();
+        meter.begin(TransferPhase::Fetching);
         meter.set_remaining(5);
-        assert_eq!((0..1000).filter_map(|_| meter.look().0).count(), MAX_QUIET_LOOKS as usize - 1);
+        assert_eq!((0..1000).filter_map(|_| meter.poll().0).count(), MAX_IDLE_POLLS as usize - 1);
         meter.advance(2);
-        assert_eq!(meter.look().0.unwrap().fetching, Flow { jobs: 1, bytes: 2, total_bytes: 5 });
-        meter.begin(Phase::Running);
-        assert_eq!([meter.look(), meter.look()], [(Some(Traffic::default()), false), (None, false)]);
+        assert_eq!(meter.poll().0.unwrap().fetching, Flow { jobs: 1, bytes: 2, total_bytes: 5 });
+        meter.begin(TransferPhase::Running);
+        assert_eq!([meter.poll(), meter.poll()], [(Some(Traffic::default()), false), (None, false)]);
     }
 }

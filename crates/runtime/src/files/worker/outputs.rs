@@ -1,6 +1,7 @@
-//! Delivers what a run has written to the master of its job. Everything blocks.
+//! Uploads a run's output files to the job's master. All functions block.
 //!
-//! The outputs stay on the worker while the master is away or has no room, for as long as the run is wanted.
+//! The outputs stay on the worker while the master is unreachable or its disk is full, for as long as the run is
+//! wanted.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -21,35 +22,36 @@ use mutirao_wire::files::{FILE_NAME, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT
 use mutirao_wire::{Json, MAX_JSON_BYTES, Stream};
 use serde_json::Value;
 
-use super::Supply;
+use super::RunFiles;
 
-/// Outputs of this many bytes are sent without asking which of them are missing. That saves a round trip.
-const SENT_AT_ONCE: u64 = 64 << 10;
+/// Outputs up to this total size are sent without first asking which objects the master needs, which saves a round
+/// trip.
+const MAX_EAGER_BYTES: u64 = 64 << 10;
 
-/// What a result may gain from its outputs, before the list of deleted inputs is added.
-const ATTACHED_BYTES: usize = 20 << 10;
+/// How many bytes the summary of outputs may add to a result, not counting the list of deleted inputs.
+const MAX_SUMMARY_BYTES: usize = 20 << 10;
 
-/// An output that the client waits for.
+/// An output path that the client has requested.
 #[derive(Clone)]
-pub(super) struct Expected {
-    /// Empty if the client merges the whole directory.
+pub(super) struct ExpectedOutput {
+    /// The output's path, or an empty path if the client merges the whole directory.
     pub(super) name: Name,
-    /// Whether an input of that name will do, although the command has not touched it.
+    /// Whether an input at this path counts as the output even if the command did not modify it.
     pub(super) is_in_place: bool,
-    /// Whether the worker creates the directories above it.
-    pub(super) needs_directories: bool,
-    /// Whether the command has failed if it has not written it.
+    /// Whether the worker creates the output's parent directories.
+    pub(super) needs_parent_dirs: bool,
+    /// Whether the job fails if the command does not write this output.
     is_required: bool,
 }
 
-/// The outputs that a command names.
-pub(super) fn expected(spec: &CommandSpec) -> Vec<Expected> {
+/// The outputs declared in a command's specification.
+pub(super) fn expected_outputs(spec: &CommandSpec) -> Vec<ExpectedOutput> {
     let names = |paths: &[String]| Vec::from_iter(paths.iter().filter_map(|path| listing::unescape(path)));
     let in_place = names(&spec.in_place);
     let bare = names(&spec.without_directories);
-    let expect = |name: Name, is_required| Expected {
+    let expect = |name: Name, is_required| ExpectedOutput {
         is_in_place: name.is_empty() || in_place.contains(&name),
-        needs_directories: !name.is_empty() && !bare.contains(&name),
+        needs_parent_dirs: !name.is_empty() && !bare.contains(&name),
         name,
         is_required,
     };
@@ -59,25 +61,25 @@ pub(super) fn expected(spec: &CommandSpec) -> Vec<Expected> {
 }
 
 /// Whether the client merges the whole directory.
-pub(super) fn is_merged(expected: &[Expected]) -> bool {
+pub(super) fn is_merged(expected: &[ExpectedOutput]) -> bool {
     expected.iter().any(|output| output.name.is_empty())
 }
 
-/// Delivers the files that are new or changed, and what is too long for the result. A file that is refused or missing
-/// does not keep the others back; the error names it.
+/// Uploads new and changed files, and any data too large for the result. If a file is refused or missing, the others
+/// are still uploaded, and the returned error names that file.
 pub(super) fn deliver(
-    supply: &Supply,
+    run_files: &RunFiles,
     workspace: &Workspace,
     checkout: &mut Checkout,
-    expected: &[Expected],
+    expected: &[ExpectedOutput],
     outcome: &mut Outcome,
 ) -> io::Result<()> {
     explain_noexec(checkout, outcome);
     let is_merged = is_merged(expected);
-    let max_bytes = supply.order.max_bytes;
+    let max_bytes = run_files.instructions.max_bytes;
     let mut outputs = if is_merged { checkout.changes(max_bytes)? } else { checkout.outputs(max_bytes)? };
     if is_merged {
-        outputs.left_behind.extend(checkout.strays(is_workers_own));
+        outputs.left_behind.extend(checkout.strays(is_worker_entry));
     }
     checkout.add_ours(&mut outputs, OUTPUT_FILE);
     let count = outputs.tree.iter().filter(|(_, node)| **node != Node::Directory).count();
@@ -88,13 +90,13 @@ pub(super) fn deliver(
             *result = Json::trusted(RESULT_IN_FILE);
         }
     }
-    let archive_bytes = match supply.order.pass {
-        None if workspace.files().is_some() => Some(leave_unfit(supply, &mut outputs)?),
+    let archive_bytes = match run_files.instructions.pass {
+        None if workspace.files().is_some() => Some(drop_unsupported(run_files, &mut outputs)?),
         None => Some(None),
         Some(_) => None,
     };
     if !outputs.left_behind.is_empty() {
-        name_left_behind(&outputs.left_behind, workspace, outcome)?;
+        report_skipped(&outputs.left_behind, workspace, outcome)?;
     }
     for name in [RESULT_FILE, LEFT_BEHIND_FILE, Stream::Out.as_str(), Stream::Err.as_str()] {
         checkout.add_ours(&mut outputs, name);
@@ -103,40 +105,45 @@ pub(super) fn deliver(
     let list = String::from_iter(deleted.iter().map(|name| listing::escape(name) + "\n"));
     if let Outcome::Ok(result) = outcome
         && !deleted.is_empty()
-        && result.as_str().len() + ATTACHED_BYTES + list.len() + 2 * deleted.len() > MAX_JSON_BYTES
+        && result.as_str().len() + MAX_SUMMARY_BYTES + list.len() + 2 * deleted.len() > MAX_JSON_BYTES
     {
         checkout.add_deleted(&mut outputs, &list)?;
     }
-    let is_command = supply.order.service == "shell" && workspace.files().is_some() && outputs.refusals.is_empty();
-    let begun = Instant::now();
+    let is_command =
+        run_files.instructions.service == "shell" && workspace.files().is_some() && outputs.refusals.is_empty();
+    let started = Instant::now();
     match (archive_bytes, outcome) {
-        (Some(archive_bytes), _) => send_plain(supply, &mut outputs, archive_bytes)?,
+        (Some(archive_bytes), _) => send_plain(run_files, &mut outputs, archive_bytes)?,
         (None, Outcome::Ok(result)) if is_command => {
-            send(supply, &mut outputs, Some((result, count, checkout.bytes)))?;
+            send(run_files, &mut outputs, Some((result, count, checkout.bytes)))?;
             if is_merged {
                 Attached::note_changes(result, &deleted, outputs.directory_with_mode.as_ref());
             }
         }
-        (None, _) => send(supply, &mut outputs, None)?,
+        (None, _) => send(run_files, &mut outputs, None)?,
     }
-    super::cache::keep(supply, &outputs.local, begun.elapsed());
-    if outputs.refusals.is_empty() { Ok(()) } else { Err(refused(some_of(&outputs.refusals, "; "))) }
+    super::cache::cache_outputs(run_files, &outputs.local, started.elapsed());
+    if outputs.refusals.is_empty() { Ok(()) } else { Err(refused(join_truncated(&outputs.refusals, "; "))) }
 }
 
-/// Whether the worker gives this name to something beside the directories of its runs.
-fn is_workers_own(name: &str) -> bool {
+/// Whether `name` is one that the worker itself creates next to its run directories.
+fn is_worker_entry(name: &str) -> bool {
     let is_nonce = name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     is_nonce
         || [FILES, SETUPS, DATASETS].contains(&name)
         || ["resident-", "room-", "."].iter().any(|it| name.starts_with(it))
 }
 
-/// What a stopped run has written. It has no result, so a file names what cannot be sent.
-pub(super) fn of_stopped(supply: &Supply, workspace: &Workspace, checkout: &mut Checkout) -> io::Result<Outputs> {
-    let mut outputs = checkout.outputs(supply.order.max_bytes)?;
+/// Collects the outputs of a stopped run. It has no result, so the outputs that cannot be sent are listed in a file.
+pub(super) fn collect_from_stopped(
+    run_files: &RunFiles,
+    workspace: &Workspace,
+    checkout: &mut Checkout,
+) -> io::Result<Outputs> {
+    let mut outputs = checkout.outputs(run_files.instructions.max_bytes)?;
     outputs.leave_refused_behind();
     if !outputs.left_behind.is_empty() {
-        name_left_behind(&outputs.left_behind, workspace, &mut Outcome::Ok(Json::null()))?;
+        report_skipped(&outputs.left_behind, workspace, &mut Outcome::Ok(Json::null()))?;
     }
     for name in attached::OURS {
         checkout.add_ours(&mut outputs, name);
@@ -144,7 +151,7 @@ pub(super) fn of_stopped(supply: &Supply, workspace: &Workspace, checkout: &mut 
     Ok(outputs)
 }
 
-/// Inputs that the setup has deleted or replaced are gone too, but the command has not deleted them.
+/// Filters `deleted` down to the inputs that the command deleted, excluding those that the setup deleted or replaced.
 fn deleted_by_command(workspace: &Workspace, mut deleted: Vec<Name>) -> Vec<Name> {
     if let Some(removed) = workspace.setups.as_ref().and_then(|access| access.given.get()?.removed.get()) {
         deleted.retain(|name| name.to_path().is_ok_and(|path| !path.ancestors().any(|it| removed.contains(it))));
@@ -152,8 +159,9 @@ fn deleted_by_command(workspace: &Workspace, mut deleted: Vec<Name>) -> Vec<Name
     deleted
 }
 
-/// Refuses the outputs if an expected one is missing. If all are there, no other file fails the job.
-fn check_expected(expected: &[Expected], checkout: &Checkout, outputs: &mut Outputs, result: &Json) {
+/// Records an error for each expected output that is lost, or required and missing. If all are present, problems with
+/// other files do not fail the job.
+fn check_expected(expected: &[ExpectedOutput], checkout: &Checkout, outputs: &mut Outputs, result: &Json) {
     let mut has_all = !expected.is_empty();
     for output in expected {
         let name = &output.name;
@@ -162,7 +170,7 @@ fn check_expected(expected: &[Expected], checkout: &Checkout, outputs: &mut Outp
             if !outputs.refusals.contains(&why) {
                 outputs.refusals.push(why);
             }
-        } else if !is_there(output, expected.len() == 1, checkout, outputs, result) {
+        } else if !is_present(output, expected.len() == 1, checkout, outputs, result) {
             has_all = false;
             if output.is_required {
                 outputs.refusals.push(format!("the command has not written its output {name:?}"));
@@ -175,14 +183,14 @@ fn check_expected(expected: &[Expected], checkout: &Checkout, outputs: &mut Outp
 }
 
 /// Whether an expected output was written, or is an input that the command had no need to change.
-fn is_there(expected: &Expected, is_only: bool, checkout: &Checkout, outputs: &Outputs, result: &Json) -> bool {
-    let Expected { name, is_in_place, .. } = expected;
-    // An input that was written again with the same content and time is not among the outputs.
+fn is_present(expected: &ExpectedOutput, is_only: bool, checkout: &Checkout, outputs: &Outputs, result: &Json) -> bool {
+    let ExpectedOutput { name, is_in_place, .. } = expected;
+    // An input rewritten with the same content and modification time is not detected as an output.
     let is_input = || checkout.has_input(name) && (*is_in_place || checkout.is_touched(name));
     attached::wanted(&outputs.tree, result, name, is_only).is_some() || is_input()
 }
 
-/// The system says only "Permission denied" when a program is on a disk that forbids programs.
+/// Adds a hint to the failure if the disk is mounted `noexec`, which the OS reports only as "Permission denied".
 fn explain_noexec(checkout: &Checkout, outcome: &mut Outcome) {
     let is_denied = |text: &str| text.contains("ermission denied");
     let shows_denial = |result: &Json| is_denied(result.as_str()) || result.value()["EXIT"] == 126;
@@ -195,9 +203,10 @@ fn explain_noexec(checkout: &Checkout, outcome: &mut Outcome) {
     }
 }
 
-/// `command`: the result of a command that has succeeded, the number of its own files, and the bytes of its inputs.
+/// Uploads the outputs, unless they fit into the result. For a successful command, `command` holds its result, the
+/// number of files it wrote, and its input size in bytes.
 fn send(
-    supply: &Supply,
+    run_files: &RunFiles,
     Outputs { tree, local, .. }: &mut Outputs,
     command: Option<(&mut Json, usize, u64)>,
 ) -> io::Result<()> {
@@ -209,26 +218,26 @@ fn send(
         return Ok(());
     }
     let mut first = vec![root];
-    if tree.bytes() <= SENT_AT_ONCE {
+    if tree.bytes() <= MAX_EAGER_BYTES {
         first.extend(local.listings.keys().chain(local.files.keys()).filter(|object| **object != root));
     }
     let folder = Folder { roots: vec![root], ..Folder::default() };
     let put = |peer: Peer<'_>| {
         Peer { patience: Duration::MAX, waits_for_room: true, ..peer }.put(vec![folder], &first, &mut &*local, &|_| {})
     };
-    // After a failure the batch may halt, so the next job does not start early.
-    supply.with_peer(|peer| match input_bytes {
-        Some(bytes) => super::overlap::deliver(supply, peer, bytes.saturating_add(tree.bytes()), put),
+    // Only overlap the upload with the next job after a success, because a failure may halt the batch.
+    run_files.with_peer(|peer| match input_bytes {
+        Some(bytes) => super::overlap::deliver(run_files, peer, bytes.saturating_add(tree.bytes()), put),
         None => put(peer),
     })
 }
 
-/// Removes the outputs that a master of an earlier release cannot take. Returns the size of its largest archive.
-fn leave_unfit(supply: &Supply, outputs: &mut Outputs) -> io::Result<Option<u64>> {
+/// Removes the outputs that an older master does not support. Returns that master's maximum archive size.
+fn drop_unsupported(run_files: &RunFiles, outputs: &mut Outputs) -> io::Result<Option<u64>> {
     if !Parcel::of(&outputs.tree, Holding::Outputs, None).map(|it| it.has_tree || it.has_executables)? {
         return Ok(None);
     }
-    let archive_bytes = supply.remote().in_folder(&supply.order.folder).list()?.max_bytes;
+    let archive_bytes = run_files.remote().in_folder(&run_files.instructions.folder).list()?.max_bytes;
     outputs.tree = outputs.tree.without_links()?;
     for name in Parcel::of(&outputs.tree, Holding::Outputs, archive_bytes)?.unfit {
         let is_empty = outputs.tree.below(&name).next().is_none();
@@ -245,16 +254,16 @@ fn leave_unfit(supply: &Supply, outputs: &mut Outputs) -> io::Result<Option<u64>
     Ok(archive_bytes)
 }
 
-fn send_plain(supply: &Supply, outputs: &mut Outputs, archive_bytes: Option<u64>) -> io::Result<()> {
-    let remote = supply.remote().in_folder(&supply.order.folder);
-    // A file of the job that is named like one of ours needs an archive.
-    let has_two_of_a_name = attached::OURS.iter().any(|plain| outputs.tree.get(&attached::aside(plain)).is_some());
-    let archive_bytes = if has_two_of_a_name { remote.list()?.max_bytes } else { archive_bytes };
-    let parcel = Parcel::of(&outputs.tree, Holding::Outputs, archive_bytes)?;
+fn send_plain(run_files: &RunFiles, outputs: &mut Outputs, archive_bytes: Option<u64>) -> io::Result<()> {
+    let remote = run_files.remote().in_folder(&run_files.instructions.folder);
+    // A job's file with the same name as an internal output needs an archive.
+    let has_name_clash = attached::OURS.iter().any(|plain| outputs.tree.get(&attached::aside(plain)).is_some());
+    let archive_bytes = if has_name_clash { remote.list()?.max_bytes } else { archive_bytes };
+    let packed = Parcel::of(&outputs.tree, Holding::Outputs, archive_bytes)?;
     outputs
         .refusals
-        .extend(parcel.unfit.iter().map(|name| format!("the output {name:?} is lost: the master is too old for it")));
-    for (name, file) in &parcel.files {
+        .extend(packed.unfit.iter().map(|name| format!("the output {name:?} is lost: the master is too old for it")));
+    for (name, file) in &packed.files {
         loop {
             match remote.upload(name, &mut file.open(&outputs.local), false) {
                 Err(error) if error.kind() == ErrorKind::StorageFull => remote.pause(Duration::from_secs(1))?,
@@ -267,10 +276,10 @@ fn send_plain(supply: &Supply, outputs: &mut Outputs, archive_bytes: Option<u64>
     Ok(())
 }
 
-/// Names what is left behind in the result of a command. The result of another service is not ours to change, and that
-/// of a command may be full, so then the names go into a file.
-fn name_left_behind(names: &[String], workspace: &Workspace, outcome: &mut Outcome) -> io::Result<()> {
-    let names = some_of(&Vec::from_iter(names.iter().map(|name| format!("{name:?}"))), ", ");
+/// Lists the skipped outputs in a command's result. The list goes into a file instead if the result would be too large,
+/// or comes from another service and so must not be modified.
+fn report_skipped(names: &[String], workspace: &Workspace, outcome: &mut Outcome) -> io::Result<()> {
+    let names = join_truncated(&Vec::from_iter(names.iter().map(|name| format!("{name:?}"))), ", ");
     if let Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. } = outcome
         && let Value::Object(mut fields) = result.value()
         && fields.contains_key("STDOUT")
@@ -285,8 +294,8 @@ fn name_left_behind(names: &[String], workspace: &Workspace, outcome: &mut Outco
     fs::write(workspace.root.join(LEFT_BEHIND_FILE), names + "\n")
 }
 
-/// Joins the first ten texts, and counts the others.
-fn some_of(texts: &[String], separator: &str) -> String {
+/// Joins the first ten texts, followed by the number of remaining ones.
+fn join_truncated(texts: &[String], separator: &str) -> String {
     let (first, others) = texts.split_at(texts.len().min(10));
     let first = first.join(separator);
     if others.is_empty() { first } else { format!("{first} and {} more", others.len()) }

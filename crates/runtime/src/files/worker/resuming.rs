@@ -1,5 +1,5 @@
-//! Decides whether an attempt goes on from a saved checkpoint. Another lab may have made it, so only the paths that the
-//! job names are taken from it.
+//! Decides whether an attempt resumes from a saved checkpoint. Another lab may have made the checkpoint, so only the
+//! paths that the job names are taken from it.
 
 use std::io::{self, Read};
 use std::sync::LazyLock;
@@ -11,24 +11,24 @@ use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::FileOrder;
 use serde::{Deserialize, Serialize};
 
-use super::Supply;
+use super::RunFiles;
 
 const MAX_NOTES_BYTES: u64 = 8 << 10;
 
-/// Stands for this process.
-pub(super) static THIS_WORKER: LazyLock<String> = LazyLock::new(mutirao_auth::nonce);
+/// A random id of this worker process.
+pub(super) static WORKER_NONCE: LazyLock<String> = LazyLock::new(mutirao_auth::nonce);
 
-/// The content of [`NOTES_FILE`].
+/// A checkpoint's metadata, stored in [`NOTES_FILE`].
 #[derive(Clone, Default, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
-pub(super) struct Notes {
+pub(super) struct CheckpointNotes {
     pub(super) unkept: Unkept,
-    /// The worker that has made the checkpoint, if it may be broken. Any other one begins from nothing.
+    /// The worker that made the checkpoint, if the checkpoint may be broken. Any other worker starts from scratch.
     pub(super) only_for: Option<String>,
 }
 
-/// The paths of the checkpoint of a job, without those that are within another one.
-pub(super) fn paths(order: &FileOrder, spec: &CommandSpec) -> Vec<Name> {
+/// A job's checkpoint paths, excluding any that are nested in another.
+pub(super) fn checkpoint_paths(order: &FileOrder, spec: &CommandSpec) -> Vec<Name> {
     let Some(first) = &order.checkpoint else { return Vec::new() };
     let mut paths =
         Vec::from_iter(spec.checkpoints.iter().chain([first]).filter_map(|path| Name::parse(parse_path(path)?)));
@@ -37,17 +37,17 @@ pub(super) fn paths(order: &FileOrder, spec: &CommandSpec) -> Vec<Name> {
     paths
 }
 
-/// The files of the checkpoint at `root`, and what it lacks. `None` if the attempt must begin from nothing.
-/// `outputs`: those that the job names.
-pub(super) fn read(
-    supply: &Supply,
+/// Returns the files of the checkpoint at `root` and the output that was not saved with it, or `None` if the attempt
+/// must start from scratch. `outputs` are the job's declared outputs.
+pub(super) fn read_checkpoint(
+    run_files: &RunFiles,
     peer: &Peer<'_>,
     root: Object,
     outputs: &[Name],
 ) -> io::Result<Option<(Tree, Unkept)>> {
-    let Supply { shared, scope, .. } = supply;
+    let RunFiles { shared, scope, .. } = run_files;
     let saved = peer.fetch_tree(&shared.store, *scope, root, MAX_ENTRIES)?;
-    supply.first_checkpoint.get_or_init(|| root);
+    run_files.first_checkpoint.get_or_init(|| root);
     let mut text = Vec::new();
     if let Some(file) = saved.file(NOTES_FILE).filter(|file| file.content.size <= MAX_NOTES_BYTES) {
         let pin = shared.store.pin()?;
@@ -55,20 +55,20 @@ pub(super) fn read(
         shared.store.reader().read(file.content, 0)?.take(file.content.size).read_to_end(&mut text)?;
     }
     let notes = serde_json::from_slice(&text).unwrap_or_else(|_| {
-        // An earlier release has saved it, so anything may be missing.
+        // An earlier release saved the checkpoint, so anything may be missing.
         let mut unkept = Unkept { stdout: true, ..Unkept::default() };
-        outputs.iter().filter(|name| !supply.is_in_checkpoint(name)).for_each(|name| unkept.add(name.to_string()));
-        Notes { unkept, only_for: None }
+        outputs.iter().filter(|name| !run_files.is_in_checkpoint(name)).for_each(|name| unkept.add(name.to_string()));
+        CheckpointNotes { unkept, only_for: None }
     });
     let mut tree = Tree::default();
-    for (name, node) in saved.iter().filter(|(name, _)| supply.is_in_checkpoint(name)) {
+    for (name, node) in saved.iter().filter(|(name, _)| run_files.is_in_checkpoint(name)) {
         tree.insert(name.clone(), node.clone())?;
     }
-    let is_usable = !tree.is_empty() && notes.only_for.is_none_or(|worker| worker == *THIS_WORKER);
+    let is_usable = !tree.is_empty() && notes.only_for.is_none_or(|worker| worker == *WORKER_NONCE);
     Ok(is_usable.then_some((tree, notes.unkept)))
 }
 
-impl Supply {
+impl RunFiles {
     pub(super) fn is_in_checkpoint(&self, name: &Name) -> bool {
         self.checkpoints.iter().any(|path| name == path || name.is_below(path))
     }

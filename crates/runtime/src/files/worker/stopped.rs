@@ -1,6 +1,6 @@
-//! Offers the files of a stopped run to its master, which takes them if the job was cancelled.
+//! Uploads the partial outputs of a stopped run. The master accepts them if the job was cancelled.
 //!
-//! This uses its own threads and links, so neither the slot nor the transfers of the next job wait for it.
+//! The upload has its own threads and connections, so it blocks neither the slot nor the next job's transfers.
 
 use std::cell::Cell;
 use std::sync::atomic::Ordering::Relaxed;
@@ -15,64 +15,70 @@ use mutirao_files::worker::Checkout;
 use mutirao_files::{AWAY, listing, stopped};
 use mutirao_service::Workspace;
 
-use super::{Supply, outputs, put_away};
+use super::{RunFiles, outputs, release_checkout};
 use crate::files::HOUR;
 
-/// How often the master is told that files will follow.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// How often the master is notified that an upload is pending.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Exists for as long as a run may still send files.
-pub(super) struct Unsent;
+/// A marker that is kept alive while a run may still upload files.
+pub(super) struct UnsentMarker;
 
-impl Supply {
-    /// Sends a `PUT` with `STOPPED`. It gives up after a minute without progress, and after an hour in any case.
+impl RunFiles {
+    /// Sends a `PUT` with `STOPPED`. Times out after a minute without progress, or an hour in total.
     fn put_stopped(&self, pool: &Pool, has_more: bool, folders: Vec<Folder>, mut local: &Local) -> io::Result<()> {
-        let begun = Instant::now();
-        let moved = Cell::new(begun);
-        let progress = &|_| moved.set(Instant::now());
-        let pulse = &|| if moved.get().elapsed() < AWAY && begun.elapsed() < HOUR { Ok(()) } else { Err(stopped()) };
+        let started = Instant::now();
+        let progress_at = Cell::new(started);
+        let progress = &|_| progress_at.set(Instant::now());
+        let keepalive =
+            &|| if progress_at.get().elapsed() < AWAY && started.elapsed() < HOUR { Ok(()) } else { Err(stopped()) };
         self.with_peer(|peer| {
-            let about = Request { stopped: Some(has_more), ..peer.about.clone() };
-            Peer { pool, about, pulse, progress, ..peer }.put(folders, &[], &mut local, &|_| {})
+            let template = Request { stopped: Some(has_more), ..peer.about.clone() };
+            Peer { pool, about: template, pulse: keepalive, progress, ..peer }.put(folders, &[], &mut local, &|_| {})
         })
     }
 }
 
-/// Keeps clients waiting for the files of a run that is being stopped.
-pub(super) fn announce(supply: Arc<Supply>, unsent: Weak<Unsent>) {
+/// Periodically notifies the master that a stopping run has files to upload, so that clients wait for them.
+pub(super) fn announce_pending_upload(run_files: Arc<RunFiles>, unsent: Weak<UnsentMarker>) {
     spawn_logged(move || {
         let pool = Pool::default();
         let mut due = Instant::now();
         while unsent.strong_count() > 0 {
             if due <= Instant::now() {
-                supply.put_stopped(&pool, true, Vec::new(), &Local::default())?;
-                due = Instant::now() + REPORT_EVERY;
+                run_files.put_stopped(&pool, true, Vec::new(), &Local::default())?;
+                due = Instant::now() + REPORT_INTERVAL;
             }
-            thread::sleep(REPORT_EVERY / 20);
+            thread::sleep(REPORT_INTERVAL / 20);
         }
-        supply.put_stopped(&pool, false, Vec::new(), &Local::default())
+        run_files.put_stopped(&pool, false, Vec::new(), &Local::default())
     });
 }
 
-/// Uploads the files of a run whose processes have ended, and then gives up its directory.
-pub(super) fn deliver(supply: Arc<Supply>, workspace: Arc<Workspace>, mut checkout: Checkout, unsent: Arc<Unsent>) {
+/// Uploads the files of a run whose processes have exited, and then releases its directory.
+pub(super) fn deliver(
+    run_files: Arc<RunFiles>,
+    workspace: Arc<Workspace>,
+    mut checkout: Checkout,
+    unsent: Arc<UnsentMarker>,
+) {
     spawn_logged(move || {
-        // A borrower that cancels jobs and reads slowly must not fill this disk.
-        let room = &supply.shared.room_for_stopped;
-        let needed = usize::from(supply.is_guest());
-        room.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(needed)).map_err(|_| stopped())?;
+        // Limit pending guest uploads, so that a borrower cannot fill the disk by cancelling jobs and reading slowly.
+        let quota = &run_files.shared.stopped_guest_quota;
+        let needed = usize::from(run_files.is_guest());
+        quota.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(needed)).map_err(|_| stopped())?;
         let pool = Pool::default();
-        // Asking first saves hashing the files of a job that was only recalled.
-        let sent = supply.put_stopped(&pool, true, Vec::new(), &Local::default()).and_then(|()| {
-            let mut outputs = outputs::of_stopped(&supply, &workspace, &mut checkout)?;
+        // Check first that the master wants the files, to avoid hashing them for a job that was merely recalled.
+        let sent = run_files.put_stopped(&pool, true, Vec::new(), &Local::default()).and_then(|()| {
+            let mut outputs = outputs::collect_from_stopped(&run_files, &workspace, &mut checkout)?;
             let roots = vec![listing::write(&outputs.tree, &mut outputs.local.listings)];
             let folders =
                 if outputs.tree.is_empty() { Vec::new() } else { vec![Folder { roots, ..Folder::default() }] };
-            supply.put_stopped(&pool, true, folders, &outputs.local)
+            run_files.put_stopped(&pool, true, folders, &outputs.local)
         });
         drop(unsent);
-        room.fetch_add(needed, Relaxed);
-        sent.and(put_away(&supply, checkout))
+        quota.fetch_add(needed, Relaxed);
+        sent.and(release_checkout(&run_files, checkout))
     });
 }
 

@@ -1,7 +1,7 @@
-//! Keeps the batches of the people of a lab apart, by the rules of [`Naming`].
+//! Separates the batches of a lab's users, by the rules of [`Naming`].
 //!
-//! Requests get the names under which batches are stored, and answers those that their reader would type. This prevents
-//! accidents, not attacks: `users` confines those who are not trusted.
+//! Batch names in requests are translated to the stored names, and those in answers to the names that the reader would
+//! type. This prevents accidents, not attacks: `users` restricts untrusted users.
 
 use std::time::Duration;
 
@@ -14,21 +14,21 @@ use mutirao_wire::shared::Publish;
 use mutirao_wire::time::Time;
 use mutirao_wire::{BatchName, Body, ErrorAnswer, ErrorCode, JobOptions, MAX_ID_BYTES, OPEN_PREFIX, Permission};
 
-/// How long a name stays reserved after its mark has changed.
-const RESERVED_FOR: Duration = Duration::from_secs(30);
+/// How long a batch name stays reserved after its open-batch mark was published.
+const RESERVATION_TTL: Duration = Duration::from_secs(30);
 
 const MAX_RESERVED: usize = 4096;
 
 #[derive(Default)]
-pub(crate) struct People {
+pub(crate) struct LabBatchNames {
     pub(crate) is_lab: bool,
-    /// The owner of each batch that was just marked, and until when that counts. The core knows no owner while the
-    /// mark waits for the disk, or while an update replaces the only job.
+    /// The owner of each batch that was just marked as open, and when that reservation expires. The core knows no owner
+    /// while the mark waits for the disk, or while an update replaces the only job.
     reserved: SortedMap<BatchName, (String, Time)>,
 }
 
-impl People {
-    fn person<'r>(&self, rights: &'r Rights) -> Option<&'r str> {
+impl LabBatchNames {
+    fn user<'r>(&self, rights: &'r Rights) -> Option<&'r str> {
         if self.is_lab && rights.user().is_none() { rights.owner() } else { None }
     }
 
@@ -40,7 +40,7 @@ impl People {
         owners
     }
 
-    /// Puts the stored names into a request. After an error, it must be refused.
+    /// Replaces the batch names in a request with their stored names. After an error, the request must be refused.
     pub(super) fn resolve(
         &mut self,
         rights: &Rights,
@@ -48,16 +48,16 @@ impl People {
         node: CoreView<'_>,
         now: Time,
     ) -> Result<(), ErrorAnswer> {
-        let Some(person) = self.person(rights) else { return Ok(()) };
+        let Some(user) = self.user(rights) else { return Ok(()) };
         if !rights.has(body.permission()) {
             return Ok(());
         }
         self.reserved.retain(|_, (_, until)| *until > now);
-        let naming = Naming { person, owners: &|name| self.owners(name, node) };
-        let read = |name: &mut BatchName| *name = naming.to_read(name);
+        let resolver = Naming { person: user, owners: &|name| self.owners(name, node) };
+        let read = |name: &mut BatchName| *name = resolver.to_read(name);
         match body {
             Body::SubmitWith(with) => {
-                resolve_job(&naming, &mut with.options)?;
+                resolve_job(&resolver, &mut with.options)?;
                 if let Some(rival) = node.rival_for_key(with) {
                     let detail = format!("a job of {rival} has this key, and may be other work; choose another key");
                     return Err(ErrorAnswer::new("SUBMIT", ErrorCode::WrongState, detail));
@@ -70,14 +70,14 @@ impl People {
             Body::BatchChange(change) => match &mut **change {
                 BatchChange::Close { name } => read(name),
                 BatchChange::Edit { name, .. } => {
-                    let (stored, _) = to_write(&naming, name)?;
-                    check_purpose(&naming, name, &stored)?;
+                    let (stored, _) = resolve_write_target(&resolver, name)?;
+                    require_full_name(&resolver, name, &stored)?;
                     *name = stored;
                 }
                 BatchChange::Remove { name } => {
-                    let stored = naming.to_read(name);
+                    let stored = resolver.to_read(name);
                     if !rights.has(Permission::Admin) {
-                        check_purpose(&naming, name, &stored)?;
+                        require_full_name(&resolver, name, &stored)?;
                     }
                     self.reserved.remove(&stored);
                     *name = stored;
@@ -85,15 +85,15 @@ impl People {
             },
             Body::Read(query) if query.key.starts_with(OPEN_PREFIX) => {
                 let Some(name) = marked_batch(&query.key) else { return Ok(()) };
-                rename_mark(&mut query.key, &name, &naming.to_read(&name))?;
+                rename_mark(&mut query.key, &name, &resolver.to_read(&name))?;
             }
             Body::Publish(publish) if publish.key.starts_with(OPEN_PREFIX) => {
                 let Some(name) = marked_batch(&publish.key) else { return Ok(()) };
-                let (stored, owner) = to_write(&naming, &name)?;
+                let (stored, owner) = resolve_write_target(&resolver, &name)?;
                 rename_mark(&mut publish.key, &name, &stored)?;
-                sign_mark(publish, &owner);
+                add_owner_to_mark(publish, &owner);
                 if self.reserved.len() < MAX_RESERVED {
-                    self.reserved.insert(stored, (owner, now + RESERVED_FOR));
+                    self.reserved.insert(stored, (owner, now + RESERVATION_TTL));
                 }
             }
             _ => {}
@@ -101,11 +101,11 @@ impl People {
         Ok(())
     }
 
-    /// Gives the batches in an answer the names that mean them to its reader.
-    pub(super) fn show(&self, rights: &Rights, answer: &mut Body, node: CoreView<'_>) {
-        let Some(person) = self.person(rights) else { return };
-        let naming = Naming { person, owners: &|name| self.owners(name, node) };
-        let show = |name: &mut BatchName| *name = naming.shown(name);
+    /// Replaces the stored batch names in an answer with the names that its reader uses.
+    pub(super) fn translate_answer(&self, rights: &Rights, answer: &mut Body, node: CoreView<'_>) {
+        let Some(user) = self.user(rights) else { return };
+        let resolver = Naming { person: user, owners: &|name| self.owners(name, node) };
+        let show = |name: &mut BatchName| *name = resolver.shown(name);
         match answer {
             Body::RecordsAnswer(page) => {
                 for JobOptions { batch, after, .. } in page.jobs.iter_mut().map(|job| &mut job.options) {
@@ -119,7 +119,7 @@ impl People {
                     batch.namesakes = node.namesakes_of(&batch.name);
                 }
                 for batch in &mut page.batches {
-                    batch.is_own = Some(naming.owns(&batch.name));
+                    batch.is_own = Some(resolver.owns(&batch.name));
                     show(&mut batch.name);
                 }
             }
@@ -128,43 +128,43 @@ impl People {
     }
 }
 
-fn resolve_job(naming: &Naming<'_>, options: &mut JobOptions) -> Result<(), ErrorAnswer> {
+fn resolve_job(resolver: &Naming<'_>, options: &mut JobOptions) -> Result<(), ErrorAnswer> {
     if let Some(name) = options.batch.take() {
-        let (stored, owner) = to_write(naming, &name)?;
-        // A limit that was set for the queue of this name holds for everybody.
+        let (stored, owner) = resolve_write_target(resolver, &name)?;
+        // A limit on the queue with this name applies to all users.
         if full_name(&owner, &name).as_ref() == Some(&stored) {
             options.queue.get_or_insert(name);
         }
         options.batch = Some(stored);
-        options.batch_owner = Some(owner).filter(|owner| owner != naming.person);
+        options.batch_owner = Some(owner).filter(|owner| owner != resolver.person);
     }
     let Some(after) = &mut options.after else { return Ok(()) };
-    let aliases = after.names.iter().map(|name| Alias { batch: naming.to_read(name), name: name.clone() });
-    // Without an alias, a job would find an own batch under its short name only.
+    let aliases = after.names.iter().map(|name| Alias { batch: resolver.to_read(name), name: name.clone() });
+    // Without an alias, a job would find its user's own batch only under the short name.
     after.aliases =
         aliases.filter(|alias| alias.batch != alias.name || alias.name.as_str().contains(SEPARATOR)).collect();
     for name in after.names.iter_mut().chain(&mut after.any) {
-        *name = naming.to_read(name);
+        *name = resolver.to_read(name);
     }
     after.names.sort();
     after.names.dedup();
     Ok(())
 }
 
-fn to_write(naming: &Naming<'_>, name: &BatchName) -> Result<(BatchName, String), ErrorAnswer> {
-    naming.to_write(name).ok_or_else(|| no_full_name(name))
+fn resolve_write_target(resolver: &Naming<'_>, name: &BatchName) -> Result<(BatchName, String), ErrorAnswer> {
+    resolver.to_write(name).ok_or_else(|| full_name_unavailable(name))
 }
 
-fn no_full_name(name: &BatchName) -> ErrorAnswer {
+fn full_name_unavailable(name: &BatchName) -> ErrorAnswer {
     let detail =
         format!("somebody else has a batch `{name}`, and with its owner in front that name is too long or taken");
     ErrorAnswer::new("", ErrorCode::BadField, detail + "; choose another name")
 }
 
-/// Jobs leave the batch of somebody else only if the request has its full name.
-fn check_purpose(naming: &Naming<'_>, name: &BatchName, stored: &BatchName) -> Result<(), ErrorAnswer> {
-    let owners = (naming.owners)(stored);
-    match owners.iter().find(|owner| *owner != naming.person) {
+/// Jobs may be removed from another user's batch only if the request uses the batch's full name.
+fn require_full_name(resolver: &Naming<'_>, name: &BatchName, stored: &BatchName) -> Result<(), ErrorAnswer> {
+    let owners = (resolver.owners)(stored);
+    match owners.iter().find(|owner| *owner != resolver.person) {
         Some(other) if named_owner(&owners, name).is_none() => Err(not_on_purpose(other, name)),
         _ => Ok(()),
     }
@@ -172,11 +172,11 @@ fn check_purpose(naming: &Naming<'_>, name: &BatchName, stored: &BatchName) -> R
 
 fn rename_mark(key: &mut String, name: &BatchName, stored: &BatchName) -> Result<(), ErrorAnswer> {
     *key = key.replacen(&format!("{OPEN_PREFIX}{name}"), &format!("{OPEN_PREFIX}{stored}"), 1);
-    if key.len() > MAX_ID_BYTES { Err(no_full_name(name)) } else { Ok(()) }
+    if key.len() > MAX_ID_BYTES { Err(full_name_unavailable(name)) } else { Ok(()) }
 }
 
-/// Lets a mark tell all masters whose batch it is, before that has a job.
-fn sign_mark(publish: &mut Publish, owner: &str) {
+/// Adds the owner to an open-batch mark, so that all masters know whose batch it is before it has a job.
+fn add_owner_to_mark(publish: &mut Publish, owner: &str) {
     if let Publish { key, value: Some(value), offset: 0, more: false, .. } = publish {
         let mut gaps = Gaps::default();
         gaps.add_mark(key, value);

@@ -1,7 +1,8 @@
-//! Passes an HTTP request from a worker to its master, on a thread and a connection of its own.
+//! Forwards an HTTP request from a worker to its master, using a dedicated thread and connection.
 //!
-//! The master sees the address of the worker, and perhaps its certificate. Neither may open anything to the caller, and
-//! the caller's token must reach no stranger. Where that is not certain, the caller is redirected to the master.
+//! The master sees the worker's address, and perhaps its certificate. Neither may give the caller extra rights, and the
+//! caller's token must not reach an unauthenticated node. Where that is not certain, the caller is redirected to the
+//! master.
 
 use std::io::{self, BufReader, Write};
 use std::net::SocketAddr;
@@ -16,54 +17,54 @@ use mutirao_wire::ErrorCode;
 
 use crate::event_loop::subjects::HttpServer;
 
-/// Requests at a time. Each has a thread and a descriptor.
-const AT_ONCE: usize = 128;
+/// The maximum number of forwarded requests at a time. Each has a thread and a descriptor.
+const MAX_CONCURRENT: usize = 128;
 
-/// Time for connecting, and for the response once the master has given up on its services.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The connect timeout, and the extra time allowed for the response after the request's own timeout.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
-/// What decides whether a worker acts for a caller.
+/// The conditions that decide whether a worker may forward a caller's request.
 #[derive(Clone, Copy, Default)]
-struct Situation {
-    /// The master has proved the secret, or the worker needs no proof.
+struct ForwardSafety {
+    /// The master has proved that it knows the secret, or the worker requires no proof.
     trusts_master: bool,
-    /// The request came over TLS, and would go on over a network without it.
+    /// The request came over TLS, and would be forwarded over a network without it.
     loses_encryption: bool,
     /// The worker has a secret or a token, so a master that it trusts checks tokens.
     is_protected: bool,
     has_token: bool,
-    /// The caller has shown a certificate of the cluster.
-    is_certified: bool,
+    /// The caller presented a client certificate of this cluster.
+    has_client_cert: bool,
     /// The caller is on this machine, so it has the same address as the worker.
     is_local: bool,
     master_serves_anybody: bool,
 }
 
-impl Situation {
+impl ForwardSafety {
     fn is_safe(self) -> bool {
         let is_admitted = match self.is_protected {
             true => self.has_token,
-            false => self.is_certified || self.is_local || self.master_serves_anybody,
+            false => self.has_client_cert || self.is_local || self.master_serves_anybody,
         };
         self.trusts_master && !self.loses_encryption && is_admitted
     }
 }
 
 impl HttpServer<'_> {
-    pub(crate) fn pass_to_master(&mut self, client: LinkId, request: Upward) {
-        let Some((socket, situation, tls)) = self.way_to_master(&request).filter(|(_, it, _)| it.is_safe()) else {
+    pub(crate) fn forward_to_master(&mut self, client: LinkId, request: Upward) {
+        let Some((socket, safety, tls)) = self.route_to_master(&request).filter(|(_, it, _)| it.is_safe()) else {
             return self.respond(client, request.redirect);
         };
-        if self.web.upward >= AT_ONCE {
-            let detail = format!("this worker passes {AT_ONCE} requests on already; try again, or ask a master");
+        if self.web.forwarded >= MAX_CONCURRENT {
+            let detail = format!("this worker passes {MAX_CONCURRENT} requests on already; try again, or ask a master");
             return self.respond(client, Response::error(ErrorCode::Busy, detail));
         }
-        self.web.upward += 1;
+        self.web.forwarded += 1;
         let master = request.master.clone();
         let step = move || match tls {
-            Some(own) if !situation.is_certified => exchange(&request, socket, Some(own.without_identity()?)),
+            Some(own) if !safety.has_client_cert => exchange(&request, socket, Some(own.without_identity()?)),
             tls => exchange(&request, socket, tls),
         };
         self.scheduler.in_background(step, move |reactor, response| {
@@ -73,36 +74,37 @@ impl HttpServer<'_> {
                     format!("the master {master} did not answer: {cause}; the request may have been carried out");
                 Response::error(ErrorCode::Lost, detail)
             };
-            reactor.web.upward -= 1;
+            reactor.web.forwarded -= 1;
             reactor.http().respond(client, response.unwrap_or_else(lost));
         });
     }
 
-    /// The socket at which this worker has reached its master, and its certificates if it uses TLS there.
-    fn way_to_master(&mut self, request: &Upward) -> Option<(SocketAddr, Situation, Option<Certificates>)> {
+    /// Returns the master's socket address, the conditions for forwarding safely, and the worker's certificates if the
+    /// link uses TLS.
+    fn route_to_master(&mut self, request: &Upward) -> Option<(SocketAddr, ForwardSafety, Option<Certificates>)> {
         let slot = self.sockets.connections.find(self.core.view().native_master_link()?)?;
         let trusts_master = self.access.rights(&mut self.sockets.connections, slot) == Rights::All;
         let stream = &mut self.sockets.connections.get(slot)?.stream;
         let socket = stream.socket().peer_addr().ok()?;
         let own = self.access.certificates.as_ref();
         let tls = own.filter(|_| stream.is_encrypted()).cloned();
-        let situation = Situation {
+        let safety = ForwardSafety {
             trusts_master,
             loses_encryption: request.is_encrypted && tls.is_none() && !socket.ip().to_canonical().is_loopback(),
             is_protected: self.access.authority.is_protected(),
             has_token: request.has_token,
-            is_certified: request.is_encrypted && own.is_some_and(Certificates::authenticates_clients),
+            has_client_cert: request.is_encrypted && own.is_some_and(Certificates::authenticates_clients),
             is_local: request.caller.to_canonical().is_loopback(),
             master_serves_anybody: self.core.view().master_serves_anybody(),
         };
-        Some((socket, situation, tls))
+        Some((socket, safety, tls))
     }
 }
 
-/// Sends the request, and returns the response of the master with the fields that its routes use.
+/// Sends the request and returns the master's response, keeping only the headers that the API uses.
 fn exchange(request: &Upward, socket: SocketAddr, tls: Option<Certificates>) -> io::Result<Response> {
-    let mut stream = Stream::connect(socket, PATIENCE)?.secure(tls.as_ref(), &request.master.host, PATIENCE)?;
-    stream.until = Some(Instant::now() + request.timeout + PATIENCE);
+    let mut stream = Stream::connect(socket, TIMEOUT)?.secure(tls.as_ref(), &request.master.host, TIMEOUT)?;
+    stream.until = Some(Instant::now() + request.timeout + TIMEOUT);
     let fields = format!("{}Content-Length: {}\r\nConnection: close\r\n", request.fields, request.body.len());
     let head = http::request(request.method, &request.target, socket, &fields);
     stream.write_all(&[head.as_bytes(), &request.body].concat())?;
@@ -126,19 +128,20 @@ mod tests {
 
     #[test]
     fn a_caller_gains_nothing_from_the_address_of_the_worker() {
-        let remote = Situation { trusts_master: true, ..Situation::default() };
+        let remote = ForwardSafety { trusts_master: true, ..ForwardSafety::default() };
         assert!(!remote.is_safe());
-        assert!(!Situation { has_token: true, ..remote }.is_safe(), "a master without a secret ignores tokens");
-        assert!(Situation { is_local: true, ..remote }.is_safe());
-        assert!(Situation { master_serves_anybody: true, ..remote }.is_safe());
-        assert!(!Situation { is_protected: true, is_local: true, is_certified: true, ..remote }.is_safe());
+        assert!(!ForwardSafety { has_token: true, ..remote }.is_safe(), "a master without a secret ignores tokens");
+        assert!(ForwardSafety { is_local: true, ..remote }.is_safe());
+        assert!(ForwardSafety { master_serves_anybody: true, ..remote }.is_safe());
+        assert!(!ForwardSafety { is_protected: true, is_local: true, has_client_cert: true, ..remote }.is_safe());
     }
 
     #[test]
-    fn a_token_goes_only_to_a_proved_master_and_stays_encrypted() {
-        let usual = Situation { trusts_master: true, is_protected: true, has_token: true, ..Situation::default() };
+    fn a_token_goes_only_to_an_authenticated_master_and_stays_encrypted() {
+        let usual =
+            ForwardSafety { trusts_master: true, is_protected: true, has_token: true, ..ForwardSafety::default() };
         assert!(usual.is_safe());
-        assert!(!Situation { trusts_master: false, ..usual }.is_safe());
-        assert!(!Situation { loses_encryption: true, ..usual }.is_safe());
+        assert!(!ForwardSafety { trusts_master: false, ..usual }.is_safe());
+        assert!(!ForwardSafety { loses_encryption: true, ..usual }.is_safe());
     }
 }

@@ -23,7 +23,7 @@ use crate::limits::{
 };
 use crate::{BindError, os};
 
-/// The multicast group for discovery, as in the classroom.
+/// The multicast group for discovery, which the classroom protocol also uses.
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 255, 250);
 
 /// A bound discovery socket, for a master that answers or a worker that asks.
@@ -32,7 +32,7 @@ pub struct Discovery {
     socket: std::net::UdpSocket,
     /// The port on which masters listen.
     port: u16,
-    /// The addresses of this machine from which a worker asks.
+    /// The local interface addresses from which a worker sends its requests.
     interfaces: Vec<Ipv4Addr>,
     /// `true` for a master, `false` for a worker.
     listens: bool,
@@ -111,53 +111,54 @@ fn interfaces() -> Vec<Ipv4Addr> {
 }
 
 /// The discovery socket in the event loop.
-pub(crate) struct Udp {
+pub(crate) struct DiscoverySocket {
     socket: UdpSocket,
     port: u16,
     interfaces: Vec<Ipv4Addr>,
     /// Ignores datagrams from other machines.
     local_only: bool,
-    requests: Window,
-    rejects: Window,
+    requests: SourceRateLimiter,
+    rejects: SourceRateLimiter,
     /// Kinds of send errors that were already logged.
-    failed: Vec<ErrorKind>,
+    logged_errors: Vec<ErrorKind>,
     encoded: Vec<u8>,
 }
 
-impl Udp {
+impl DiscoverySocket {
     /// Registers the socket with the event loop. `serves` is the address of the node's TCP listener.
-    pub(crate) fn new(discovery: Discovery, serves: SocketAddr, registry: &Registry) -> io::Result<Udp> {
+    pub(crate) fn new(discovery: Discovery, serves: SocketAddr, registry: &Registry) -> io::Result<DiscoverySocket> {
         let Discovery { socket, port, interfaces, listens } = discovery;
         let mut socket = UdpSocket::from_std(socket);
         registry.register(&mut socket, tokens::DISCOVERY, Interest::READABLE)?;
-        Ok(Udp {
+        Ok(DiscoverySocket {
             socket,
             port,
             interfaces,
             local_only: listens && serves.ip().to_canonical().is_loopback(),
-            requests: Window::default(),
-            rejects: Window::default(),
-            failed: Vec::new(),
+            requests: SourceRateLimiter::default(),
+            rejects: SourceRateLimiter::default(),
+            logged_errors: Vec::new(),
             encoded: Vec::new(),
         })
     }
 
-    /// Receives a limited number of valid datagrams into `take`. Returns whether more may be waiting.
-    pub(crate) fn receive(&mut self, now: Time, take: &mut Vec<(SocketAddr, Datagram)>) -> bool {
+    /// Appends a limited number of valid datagrams to `received`. Returns whether more may be waiting.
+    pub(crate) fn receive(&mut self, now: Time, received: &mut Vec<(SocketAddr, Datagram)>) -> bool {
         // One byte more than allowed, to detect longer datagrams.
         let mut buffer = [0; DATAGRAM_BYTES + 1];
         for _ in 0..DATAGRAMS_PER_TURN {
             match self.socket.recv_from(&mut buffer) {
-                Ok((count, from)) => take.extend(self.understand(&buffer[..count], from, now).map(|it| (from, it))),
+                Ok((count, from)) => received.extend(self.decode(&buffer[..count], from, now).map(|it| (from, it))),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return false,
-                // Some systems report here that an earlier datagram found no receiver, or that one is too long.
+                // Some systems return an error here if an earlier datagram was undeliverable, or if this one is too
+                // long.
                 Err(error) => log::debug!(target: crate::LOG, "discovery: {error}"),
             }
         }
         true
     }
 
-    fn understand(&mut self, bytes: &[u8], from: SocketAddr, now: Time) -> Option<Datagram> {
+    fn decode(&mut self, bytes: &[u8], from: SocketAddr, now: Time) -> Option<Datagram> {
         if self.local_only && !from.ip().is_loopback() {
             return None;
         }
@@ -177,16 +178,16 @@ impl Udp {
                 return None;
             }
         };
-        let asks = matches!(datagram, Datagram::Discovery { .. } | Datagram::Find { .. });
-        if asks && !self.requests.allows(from.ip(), DISCOVERIES_PER_SECOND, now) {
+        let is_request = matches!(datagram, Datagram::Discovery { .. } | Datagram::Find { .. });
+        if is_request && !self.requests.allows(from.ip(), DISCOVERIES_PER_SECOND, now) {
             log::debug!(target: crate::LOG, "discovery: {from} sends too many requests; ignoring this one");
             return None;
         }
         Some(datagram)
     }
 
-    /// Sends a datagram, to all who listen for discovery if `to` is `None`. Errors are only logged, because datagrams
-    /// may get lost anyway.
+    /// Sends a datagram to `to`, or to all discovery listeners if it is `None`. Errors are only logged, because UDP is
+    /// unreliable anyway.
     pub(crate) fn send(&mut self, to: Option<SocketAddr>, datagram: &Datagram) {
         let mut encoded = std::mem::take(&mut self.encoded);
         encoded.clear();
@@ -204,40 +205,39 @@ impl Udp {
         self.send_to(encoded, SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
         // The unspecified address stands for the system's default interface, in case interfaces have changed since
         // the start.
-        for place in 0..=self.interfaces.len() {
-            let interface = self.interfaces.get(place).copied().unwrap_or(Ipv4Addr::UNSPECIFIED);
+        for index in 0..=self.interfaces.len() {
+            let interface = self.interfaces.get(index).copied().unwrap_or(Ipv4Addr::UNSPECIFIED);
             match SockRef::from(&self.socket).set_multicast_if_v4(&interface) {
                 Ok(()) => self.send_to(encoded, SocketAddr::from((GROUP, port))),
-                Err(error) => self.cannot_send(&error, GROUP.into()),
+                Err(error) => self.log_send_error(&error, GROUP.into()),
             }
         }
     }
 
     fn send_to(&mut self, encoded: &[u8], to: SocketAddr) {
         if let Err(error) = self.socket.send_to(encoded, to) {
-            self.cannot_send(&error, to.ip());
+            self.log_send_error(&error, to.ip());
         }
     }
 
-    fn cannot_send(&mut self, error: &io::Error, to: IpAddr) {
-        if !self.failed.contains(&error.kind()) {
-            self.failed.push(error.kind());
+    fn log_send_error(&mut self, error: &io::Error, to: IpAddr) {
+        if !self.logged_errors.contains(&error.kind()) {
+            self.logged_errors.push(error.kind());
             log::debug!(target: crate::LOG, "discovery: cannot send to {to}: {error}; not logged again");
         }
     }
 }
 
-/// Counts datagrams of each sender within a second.
+/// Limits the number of datagrams per second from each source address.
 #[derive(Debug, Default)]
-pub(crate) struct Window {
+pub(crate) struct SourceRateLimiter {
     since: Time,
     counts: SortedMap<IpAddr, u32>,
 }
 
-impl Window {
-    /// Counts a datagram. Returns whether the sender stays within `most` per second, and whether there is room to
-    /// count it.
-    pub(crate) fn allows(&mut self, from: IpAddr, most: u32, now: Time) -> bool {
+impl SourceRateLimiter {
+    /// Counts a datagram. Returns `false` if the sender exceeds `limit` per second, or if the table of senders is full.
+    pub(crate) fn allows(&mut self, from: IpAddr, limit: u32, now: Time) -> bool {
         if now.since(self.since) >= Duration::from_secs(1) {
             self.since = now;
             self.counts.clear();
@@ -247,7 +247,7 @@ impl Window {
         }
         let count = self.counts.entry(from).or_default();
         *count = count.saturating_add(1);
-        *count <= most
+        *count <= limit
     }
 }
 
@@ -260,63 +260,63 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
-    fn udp(discovery: Discovery, serves: &str) -> (Poll, Udp) {
+    fn udp(discovery: Discovery, serves: &str) -> (Poll, DiscoverySocket) {
         let poll = Poll::new().unwrap();
-        let udp = Udp::new(discovery, serves.parse().unwrap(), poll.registry()).unwrap();
+        let udp = DiscoverySocket::new(discovery, serves.parse().unwrap(), poll.registry()).unwrap();
         (poll, udp)
     }
 
-    fn question() -> Datagram {
+    fn request() -> Datagram {
         Datagram::Discovery { worker: ServerId::new("W-1").unwrap() }
     }
 
     /// The first datagram that arrives.
-    fn first(udp: &mut Udp) -> (SocketAddr, Datagram) {
-        let give_up = Instant::now() + PATIENCE;
+    fn receive_first(udp: &mut DiscoverySocket) -> (SocketAddr, Datagram) {
+        let deadline = Instant::now() + TIMEOUT;
         let mut got = Vec::new();
         while got.is_empty() {
-            assert!(Instant::now() < give_up, "nothing came");
+            assert!(Instant::now() < deadline, "nothing came");
             udp.receive(Time::ZERO, &mut got);
         }
         got.swap_remove(0)
     }
 
     #[test]
-    fn a_question_to_all_reaches_a_master_and_its_answer_comes_back() {
+    fn a_broadcast_request_reaches_a_master_and_is_answered() {
         let (_one, mut master) = udp(Discovery::listen(0).unwrap(), "0.0.0.0:1");
         let (_two, mut worker) = udp(Discovery::ask(master.port).unwrap(), "127.0.0.1:1");
-        worker.send(None, &question());
-        let (from, asked) = first(&mut master);
-        assert_eq!(asked, question());
+        worker.send(None, &request());
+        let (from, asked) = receive_first(&mut master);
+        assert_eq!(asked, request());
         let address: Address = "127.0.0.1:9101".parse().unwrap();
         let reply = Datagram::Reply(MasterOffer { name: "MASTER_X".into(), address });
         master.send(Some(from), &reply);
-        assert_eq!(first(&mut worker).1, reply);
+        assert_eq!(receive_first(&mut worker).1, reply);
     }
 
     #[test]
-    fn who_serves_this_machine_only_hears_nobody_else() {
+    fn a_loopback_node_ignores_datagrams_from_other_machines() {
         let (_poll, mut udp) = udp(Discovery::listen(0).unwrap(), "127.0.0.1:9101");
         let mut text = Vec::new();
-        encode_datagram(&question(), &mut text);
-        assert_eq!(udp.understand(&text, "192.0.2.7:5000".parse().unwrap(), Time::ZERO), None);
-        assert_eq!(udp.understand(&text, "127.0.0.1:5000".parse().unwrap(), Time::ZERO), Some(question()));
+        encode_datagram(&request(), &mut text);
+        assert_eq!(udp.decode(&text, "192.0.2.7:5000".parse().unwrap(), Time::ZERO), None);
+        assert_eq!(udp.decode(&text, "127.0.0.1:5000".parse().unwrap(), Time::ZERO), Some(request()));
     }
 
     #[test]
-    fn long_datagrams_and_nonsense_are_dropped() {
+    fn oversized_and_malformed_datagrams_are_dropped() {
         let (_poll, mut udp) = udp(Discovery::listen(0).unwrap(), "0.0.0.0:1");
         let from = "127.0.0.1:5000".parse().unwrap();
         let mut text = Vec::new();
-        encode_datagram(&question(), &mut text);
+        encode_datagram(&request(), &mut text);
         text.resize(DATAGRAM_BYTES, b' ');
-        assert_eq!(udp.understand(&text, from, Time::ZERO), Some(question()));
+        assert_eq!(udp.decode(&text, from, Time::ZERO), Some(request()));
         text.push(b' ');
-        assert_eq!(udp.understand(&text, from, Time::ZERO), None);
+        assert_eq!(udp.decode(&text, from, Time::ZERO), None);
         for nonsense in [&b""[..], b"x", b"{}", b"\xff\xfe", b"[1]"] {
-            assert_eq!(udp.understand(nonsense, from, Time::ZERO), None);
+            assert_eq!(udp.decode(nonsense, from, Time::ZERO), None);
         }
     }
 
@@ -325,7 +325,7 @@ mod tests {
         let (_poll, mut master) = udp(Discovery::listen(0).unwrap(), "0.0.0.0:1");
         let sender = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let mut text = Vec::new();
-        encode_datagram(&question(), &mut text);
+        encode_datagram(&request(), &mut text);
         for _ in 0..DATAGRAMS_PER_TURN + 10 {
             sender.send_to(&text, ("127.0.0.1", master.port)).unwrap();
         }
@@ -336,8 +336,8 @@ mod tests {
     }
 
     #[test]
-    fn one_sender_has_its_share_a_second_and_others_have_theirs() {
-        let mut window = Window::default();
+    fn each_sender_has_its_own_rate_limit() {
+        let mut window = SourceRateLimiter::default();
         let one: IpAddr = "10.0.0.1".parse().unwrap();
         let two: IpAddr = "10.0.0.2".parse().unwrap();
         let begun = Time::from_micros(5_000_000);
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_is_not_shared_is_taken() {
+    fn an_exclusively_bound_port_is_reported_as_taken() {
         let held = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();
         let error = Discovery::listen(held.local_addr().unwrap().port()).unwrap_err();
         assert!(matches!(error, BindError::Taken(_)), "{error}");

@@ -1,23 +1,23 @@
-//! Pending output of a connection, and its buffers.
+//! Per-connection send buffers, and the pool that recycles them.
 
 use std::io::{self, ErrorKind, Write};
 
-use crate::limits::{EVENTS_PER_TURN, KEPT_BUFFER, KEPT_BUFFERS, SMALL_BUFFER};
+use crate::limits::{EVENTS_PER_TURN, MAX_POOLED_BUFFERS, MAX_POOLED_BYTES, SMALL_BUFFER};
 
 /// Empty buffers for reuse, so that answers need no allocation and idle connections hold no buffer.
 #[derive(Debug, Default)]
-pub(crate) struct Pool {
+pub(crate) struct BufferPool {
     buffers: Vec<Vec<u8>>,
 }
 
-impl Pool {
+impl BufferPool {
     fn take(&mut self) -> Vec<u8> {
         self.buffers.pop().unwrap_or_default()
     }
 
-    fn give(&mut self, mut buffer: Vec<u8>) {
-        let most = if buffer.capacity() <= SMALL_BUFFER { EVENTS_PER_TURN } else { KEPT_BUFFERS };
-        if buffer.capacity() <= KEPT_BUFFER && self.buffers.len() < most {
+    fn release(&mut self, mut buffer: Vec<u8>) {
+        let max_buffers = if buffer.capacity() <= SMALL_BUFFER { EVENTS_PER_TURN } else { MAX_POOLED_BUFFERS };
+        if buffer.capacity() <= MAX_POOLED_BYTES && self.buffers.len() < max_buffers {
             buffer.clear();
             self.buffers.push(buffer);
         }
@@ -26,7 +26,7 @@ impl Pool {
 
 /// The pending output of one connection. It holds a buffer only while it has output.
 #[derive(Debug, Default)]
-pub(crate) struct Outbox {
+pub(crate) struct SendBuffer {
     bytes: Vec<u8>,
     /// The number of bytes at the front of `bytes` that are already written.
     written: usize,
@@ -38,12 +38,12 @@ pub(crate) struct Flushed {
     /// The number of bytes written.
     pub(crate) bytes: usize,
     /// Whether everything is written.
-    pub(crate) all: bool,
+    pub(crate) is_complete: bool,
 }
 
-impl Outbox {
+impl SendBuffer {
     /// The buffer to which output is appended.
-    pub(crate) fn buffer(&mut self, pool: &mut Pool) -> &mut Vec<u8> {
+    pub(crate) fn buffer(&mut self, pool: &mut BufferPool) -> &mut Vec<u8> {
         if self.bytes.capacity() == 0 {
             self.bytes = pool.take();
         }
@@ -55,8 +55,8 @@ impl Outbox {
         self.bytes.len() - self.written
     }
 
-    /// Writes and flushes until nothing is left or `to` accepts no more. The latter is not an error.
-    pub(crate) fn flush(&mut self, to: &mut dyn Write, pool: &mut Pool) -> io::Result<Flushed> {
+    /// Writes and flushes until the buffer is empty or `to` would block, which is not an error.
+    pub(crate) fn flush(&mut self, to: &mut dyn Write, pool: &mut BufferPool) -> io::Result<Flushed> {
         let before = self.written;
         while self.written < self.bytes.len() {
             match to.write(&self.bytes[self.written..]) {
@@ -64,7 +64,7 @@ impl Outbox {
                 Ok(count) => self.written += count,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    let flushed = Flushed { bytes: self.written - before, all: false };
+                    let flushed = Flushed { bytes: self.written - before, is_complete: false };
                     self.compact();
                     return Ok(flushed);
                 }
@@ -73,19 +73,19 @@ impl Outbox {
         }
         let bytes = self.written - before;
         match to.flush() {
-            Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(Flushed { bytes, all: false }),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(Flushed { bytes, is_complete: false }),
             flushed => flushed?,
         }
         self.written = 0;
         if self.bytes.capacity() > 0 {
-            pool.give(std::mem::take(&mut self.bytes));
+            pool.release(std::mem::take(&mut self.bytes));
         }
-        Ok(Flushed { bytes, all: true })
+        Ok(Flushed { bytes, is_complete: true })
     }
 
-    /// Removes written bytes once they are most of the buffer, so that moving the rest costs less than writing did.
+    /// Drops the written prefix once it makes up most of the buffer, which amortises the cost of moving the rest.
     fn compact(&mut self) {
-        if self.written >= KEPT_BUFFER && self.written >= self.bytes.len() / 2 {
+        if self.written >= MAX_POOLED_BYTES && self.written >= self.bytes.len() / 2 {
             self.bytes.drain(..self.written);
             self.written = 0;
         }
@@ -96,20 +96,20 @@ impl Outbox {
 mod tests {
     use super::*;
 
-    /// Takes `room` bytes and then no more.
-    struct Narrow {
-        room: usize,
-        got: Vec<u8>,
+    /// Accepts `capacity` bytes and then no more.
+    struct BoundedSink {
+        capacity: usize,
+        received: Vec<u8>,
     }
 
-    impl Write for Narrow {
+    impl Write for BoundedSink {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            if self.room == 0 {
+            if self.capacity == 0 {
                 return Err(ErrorKind::WouldBlock.into());
             }
-            let count = bytes.len().min(self.room).min(1000);
-            self.room -= count;
-            self.got.extend_from_slice(&bytes[..count]);
+            let count = bytes.len().min(self.capacity).min(1000);
+            self.capacity -= count;
+            self.received.extend_from_slice(&bytes[..count]);
             Ok(count)
         }
         fn flush(&mut self) -> io::Result<()> {
@@ -118,34 +118,34 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_taken_now_is_written_later_in_order() {
-        let mut pool = Pool::default();
-        let mut out = Outbox::default();
+    fn a_partial_write_resumes_in_order() {
+        let mut pool = BufferPool::default();
+        let mut out = SendBuffer::default();
         let sent: Vec<u8> = (0..300_000u32).map(|n| (n % 251) as u8).collect();
         out.buffer(&mut pool).extend_from_slice(&sent[..200_000]);
-        let mut to = Narrow { room: 150_000, got: Vec::new() };
-        assert_eq!(out.flush(&mut to, &mut pool).unwrap(), Flushed { bytes: 150_000, all: false });
+        let mut to = BoundedSink { capacity: 150_000, received: Vec::new() };
+        assert_eq!(out.flush(&mut to, &mut pool).unwrap(), Flushed { bytes: 150_000, is_complete: false });
         assert_eq!(out.pending(), 50_000);
         out.buffer(&mut pool).extend_from_slice(&sent[200_000..]);
-        to.room = 7;
-        assert_eq!(out.flush(&mut to, &mut pool).unwrap(), Flushed { bytes: 7, all: false });
-        to.room = usize::MAX;
-        assert_eq!(out.flush(&mut to, &mut pool).unwrap(), Flushed { bytes: 149_993, all: true });
+        to.capacity = 7;
+        assert_eq!(out.flush(&mut to, &mut pool).unwrap(), Flushed { bytes: 7, is_complete: false });
+        to.capacity = usize::MAX;
+        assert_eq!(out.flush(&mut to, &mut pool).unwrap(), Flushed { bytes: 149_993, is_complete: true });
         assert_eq!(out.pending(), 0);
-        assert!(to.got == sent);
+        assert!(to.received == sent);
     }
 
     #[test]
-    fn an_empty_outbox_holds_no_memory_and_small_buffers_are_used_again() {
-        let mut pool = Pool::default();
-        let mut out = Outbox::default();
-        let mut to = Narrow { room: usize::MAX, got: Vec::new() };
+    fn an_empty_output_buffer_holds_no_memory_and_small_buffers_are_reused() {
+        let mut pool = BufferPool::default();
+        let mut out = SendBuffer::default();
+        let mut to = BoundedSink { capacity: usize::MAX, received: Vec::new() };
         out.buffer(&mut pool).extend_from_slice(&[1; 100]);
         let place = out.buffer(&mut pool).as_ptr();
         out.flush(&mut to, &mut pool).unwrap();
         assert_eq!(out.bytes.capacity(), 0);
-        assert_eq!(Outbox::default().buffer(&mut pool).as_ptr(), place);
-        out.buffer(&mut pool).resize(KEPT_BUFFER + 1, 0);
+        assert_eq!(SendBuffer::default().buffer(&mut pool).as_ptr(), place);
+        out.buffer(&mut pool).resize(MAX_POOLED_BYTES + 1, 0);
         out.flush(&mut to, &mut pool).unwrap();
         assert!(pool.buffers.is_empty(), "a large buffer is not kept");
     }
@@ -161,8 +161,8 @@ mod tests {
                 Ok(())
             }
         }
-        let mut pool = Pool::default();
-        let mut out = Outbox::default();
+        let mut pool = BufferPool::default();
+        let mut out = SendBuffer::default();
         out.buffer(&mut pool).push(1);
         assert_eq!(out.flush(&mut Broken, &mut pool).unwrap_err().kind(), ErrorKind::BrokenPipe);
     }

@@ -1,8 +1,8 @@
 //! Requests that the event loop itself sends to masters: for the dashboard, and for HTTP clients that name a master
 //! with `at`.
 //!
-//! They use the links of the heartbeats, which are authenticated already. Each gets its answer once, or none if the
-//! link ends or the time is over. The core sees neither requests to peers nor their answers.
+//! The requests use the heartbeat links, which are already authenticated. Each gets its answer once, or none if the
+//! link ends or the request times out. The core sees neither requests to peers nor their answers.
 
 use std::time::Duration;
 
@@ -14,61 +14,61 @@ use mutirao_state_machine::{Effect, LinkId, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, JobOptions, Message, RequestId, ServerId, Submit, literal};
 
-use super::roll_calls::RollCalls;
+use super::peer_polls::PeerPolls;
 use crate::access::hide_results;
-use crate::event_loop::subjects::Relay;
+use crate::event_loop::subjects::QueryRelay;
 
-/// The link on which this node asks its own core. No connection has this id.
+/// The pseudo-link for queries to this node's own core. No connection has this id.
 pub(crate) const OWN_LINK: LinkId = LinkOwner::EventLoop.link(0);
 
-/// The beginning of the `ID` of these requests.
-const MARK: &str = "ask-";
+/// The prefix of the `ID` of every query sent by the event loop.
+const ID_PREFIX: &str = "ask-";
 
-const ANSWER_WITHIN: Duration = MAX_RELAYED_WAIT.saturating_add(Duration::from_secs(5));
+const ANSWER_TIMEOUT: Duration = MAX_RELAYED_WAIT.saturating_add(Duration::from_secs(5));
 
-/// Requests of clients that may be passed on at a time. More could delay the heartbeats on the same link.
+/// The maximum number of client requests relayed at a time. More could delay heartbeats on the same link.
 const MAX_RELAYED: usize = 64;
 
-/// Who gets the answer.
-pub(crate) enum Purpose {
-    /// The dashboard, which asks this master.
+/// The recipient of a query's answer.
+pub(crate) enum QueryPurpose {
+    /// The dashboard, which is polling this master.
     Dashboard(ServerId),
-    /// The same, for its survey of this master.
+    /// The dashboard, for its survey of this master.
     Survey(ServerId),
-    /// The HTTP client on this link. Without `shows_commands`, it gets no commands or their output, whatever its
-    /// rights.
+    /// The HTTP client on this link. Unless `shows_commands` is set, commands and their output are redacted, regardless
+    /// of its permissions.
     Relay { client: LinkId, shows_commands: bool },
-    /// The roll call with this number, which asks the master with this key.
-    RollCall(u64, String),
+    /// The peer poll with this number, and the key of the master being queried.
+    PeerPoll(u64, String),
 }
 
-pub(crate) struct Questions {
-    requests: Requests<Purpose>,
-    pub(super) roll_calls: RollCalls,
-    /// How many were sent.
+pub(crate) struct MasterQueries {
+    requests: Requests<QueryPurpose>,
+    pub(super) peer_polls: PeerPolls,
+    /// The number of requests sent so far.
     count: u64,
 }
 
-impl Default for Questions {
-    fn default() -> Questions {
-        let policy = Policy { owner: LinkOwner::EventLoop, shares: true, patience: Some(ANSWER_WITHIN) };
-        Questions { requests: Requests::new(policy), roll_calls: RollCalls::default(), count: 0 }
+impl Default for MasterQueries {
+    fn default() -> MasterQueries {
+        let policy = Policy { owner: LinkOwner::EventLoop, shares: true, patience: Some(ANSWER_TIMEOUT) };
+        MasterQueries { requests: Requests::new(policy), peer_polls: PeerPolls::default(), count: 0 }
     }
 }
 
-impl Questions {
-    /// Takes the answer to one of these requests, even a late one. Returns `false` for other messages.
+impl MasterQueries {
+    /// Consumes `message` if it responds to a query, even an expired one. Returns `false` for other messages.
     pub(crate) fn take_answer(&mut self, link: LinkId, message: &Message, now: Time) -> bool {
-        let number = message.id.as_ref().and_then(|id| id.as_str().strip_prefix(MARK)?.parse::<u64>().ok());
+        let number = message.id.as_ref().and_then(|id| id.as_str().strip_prefix(ID_PREFIX)?.parse::<u64>().ok());
         if number.is_some() {
             self.requests.answered(link, Message { id: message.id.clone(), body: message.body.bare().clone() }, now);
         }
         number.is_some()
     }
 
-    /// When an answer is to be delivered, or a request to be given up.
+    /// The next time at which a response must be delivered or a query times out.
     pub(crate) fn deadline(&self) -> Time {
-        let late = self.requests.deadline().unwrap_or(Time::FAR).min(self.roll_calls.deadline());
+        let late = self.requests.deadline().unwrap_or(Time::FAR).min(self.peer_polls.deadline());
         if self.requests.has_effects() { Time::ZERO } else { late }
     }
 
@@ -77,26 +77,26 @@ impl Questions {
         self.count == 0
     }
 
-    /// Numbers a request whose answer comes on this link, and returns the message to send.
-    pub(crate) fn expect(&mut self, link: LinkId, body: Body, purpose: Purpose, now: Time) -> Message {
+    /// Assigns an id to a query whose response is expected on `link`, and returns the message to send.
+    pub(crate) fn expect(&mut self, link: LinkId, body: Body, purpose: QueryPurpose, now: Time) -> Message {
         self.count += 1;
-        let message = Message { id: RequestId::new(format!("{MARK}{}", self.count)), body };
+        let message = Message { id: RequestId::new(format!("{ID_PREFIX}{}", self.count)), body };
         self.requests.expect(link, Request::new(message.clone(), purpose), now);
         message
     }
 
-    /// Ends a request for which there is no link.
-    pub(crate) fn fail(&mut self, body: Body, purpose: Purpose) {
+    /// Fails a query because there is no link to its master.
+    pub(crate) fn fail(&mut self, body: Body, purpose: QueryPurpose) {
         self.requests.fail(Request::new(Message::plain(body), purpose), Unanswered::Failed, "there is no link");
     }
 
-    /// Ends the requests that wait on this link.
-    pub(crate) fn link_ended(&mut self, link: LinkId, now: Time) {
+    /// Fails all queries pending on a link that has closed.
+    pub(crate) fn on_link_closed(&mut self, link: LinkId, now: Time) {
         self.requests.ended(link, "the link has ended", now);
     }
 
-    /// Takes the requests that have ended, each with its answer or the reason why it has none.
-    pub(crate) fn take_ended(&mut self, now: Time) -> Vec<(Purpose, Result<Body, String>)> {
+    /// Takes the completed queries, each with its response or failure reason.
+    pub(crate) fn take_completed(&mut self, now: Time) -> Vec<(QueryPurpose, Result<Body, String>)> {
         self.requests.tick(now);
         let mut ended = Vec::new();
         while let Some(effect) = self.requests.poll_effect() {
@@ -108,9 +108,9 @@ impl Questions {
     }
 }
 
-impl Relay<'_> {
-    /// Gives an HTTP client the answer of another master, without what the client must not see.
-    pub(crate) fn answered(&mut self, client: LinkId, shows_commands: bool, mut answer: Option<Body>) {
+impl QueryRelay<'_> {
+    /// Relays another master's response to an HTTP client, redacting what the client may not see.
+    pub(crate) fn on_answer(&mut self, client: LinkId, shows_commands: bool, mut answer: Option<Body>) {
         if let Some(page) = &mut answer {
             if !shows_commands {
                 hide_results(page, &Rights::Open);
@@ -122,15 +122,15 @@ impl Relay<'_> {
         }
     }
 
-    /// Checks whether the request of an HTTP client may go on to another master, and returns the link for it. The
-    /// client has the permission of the request. A refused client gets its response here.
+    /// Checks whether the request of an HTTP client may be forwarded to another master, and returns the link for it.
+    /// The client has the permission for the request. A refused client gets its response here.
     pub(crate) fn admit(
         &mut self,
         slot: usize,
         client: LinkId,
         master: &ServerId,
         request: &Body,
-    ) -> Option<(LinkId, Purpose)> {
+    ) -> Option<(LinkId, QueryPurpose)> {
         let link = match self.relay_link(slot, master, request.bare()) {
             Ok(link) => link,
             Err(error) => {
@@ -138,9 +138,9 @@ impl Relay<'_> {
                 return None;
             }
         };
-        // A master that serves only its own machine must not be read by everybody through an open one.
+        // An open master must not expose the commands of a master that only serves its own machine.
         let shows_commands = matches!(request, Body::Records(_)) && !self.core.view().would_expose(link);
-        Some((link, Purpose::Relay { client, shows_commands }))
+        Some((link, QueryPurpose::Relay { client, shows_commands }))
     }
 
     fn relay_link(&mut self, slot: usize, master: &ServerId, request: &Body) -> Result<LinkId, ErrorAnswer> {
@@ -153,7 +153,8 @@ impl Relay<'_> {
             );
             return Err(ErrorAnswer::new("", ErrorCode::BadField, detail));
         }
-        // The other master trusts this node, which cannot see whether a job there is a command.
+        // Be conservative: the other master trusts this node, and this node cannot tell whether a remote job is a
+        // command.
         let may_be_command = |submit: &Submit| submit.key.is_some() || submit.service.as_str() == "shell";
         let may_touch_commands = match request {
             Body::SubmitWith(with) => {
@@ -171,7 +172,7 @@ impl Relay<'_> {
         {
             return Err(forbidden("only an admin may do this through another node; ask that master directly"));
         }
-        let relayed = self.questions.requests.purposes().filter(|(_, it)| matches!(it, Purpose::Relay { .. }));
+        let relayed = self.queries.requests.purposes().filter(|(_, it)| matches!(it, QueryPurpose::Relay { .. }));
         if relayed.count() >= MAX_RELAYED {
             return Err(ErrorAnswer::new("", ErrorCode::Busy, "too many requests to other masters are waiting"));
         }

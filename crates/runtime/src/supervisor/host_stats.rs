@@ -1,5 +1,5 @@
-//! Measures the computer for a report. Some measurements may block, for example on a network disk, but no other thread
-//! waits for this one.
+//! Collects host statistics for supervisor reports. Some calls may block, for example on a network disk, but no other
+//! thread waits for them.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -7,8 +7,8 @@ use std::time::Duration;
 use mutirao_wire::MachineReport;
 use sysinfo::{CpuRefreshKind, DiskRefreshKind, Disks, MemoryRefreshKind, RefreshKind, System};
 
-/// The computer to be measured, with its constant values.
-pub(super) struct Computer {
+/// Collects host statistics, and caches those that never change.
+pub(super) struct HostStatsCollector {
     system: System,
     hostname: String,
     logical_cores: u64,
@@ -16,17 +16,17 @@ pub(super) struct Computer {
     directory: PathBuf,
 }
 
-impl Computer {
+impl HostStatsCollector {
     /// `directory` selects the disk to measure.
-    pub(super) fn new(directory: PathBuf) -> Computer {
+    pub(super) fn new(directory: PathBuf) -> HostStatsCollector {
         let system = System::new_with_specifics(RefreshKind::nothing().with_cpu(CpuRefreshKind::nothing()));
         let count = |cores: usize| u64::try_from(cores).unwrap_or(u64::MAX);
         let logical_cores = count(system.cpus().len()).max(1);
-        Computer {
+        HostStatsCollector {
             hostname: System::host_name().unwrap_or_default(),
             logical_cores,
             physical_cores: System::physical_core_count().map_or(logical_cores, count),
-            // Mount points are absolute paths without links.
+            // Canonicalise the path so that it can be compared with mount points.
             directory: directory.canonicalize().unwrap_or(directory),
             system,
         }
@@ -35,7 +35,7 @@ impl Computer {
     pub(super) fn measure(&mut self) -> MachineReport {
         self.system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
         let load = System::load_average();
-        let (disk_total, disk_free) = disk(&self.directory).unwrap_or_default();
+        let (disk_total, disk_free) = disk_space(&self.directory).unwrap_or_default();
         MachineReport {
             hostname: self.hostname.clone(),
             uptime: Duration::from_secs(System::uptime()),
@@ -52,12 +52,12 @@ impl Computer {
 }
 
 /// Total and free bytes of the disk that holds this directory.
-fn disk(directory: &Path) -> Option<(u64, u64)> {
+fn disk_space(directory: &Path) -> Option<(u64, u64)> {
     // Select the disk first and measure only that one, because others may not respond, such as network disks.
     let mut disks = Disks::new_with_refreshed_list_specifics(DiskRefreshKind::nothing());
-    let holds = disks.iter_mut().filter(|disk| directory.starts_with(disk.mount_point()));
-    // The most specific mount point holds the directory; of equal ones, the last mounted hides the others.
-    let disk = holds.max_by_key(|disk| disk.mount_point().components().count())?;
+    let candidates = disks.iter_mut().filter(|disk| directory.starts_with(disk.mount_point()));
+    // Choose the longest matching mount point. In a tie, the last mount shadows the others.
+    let disk = candidates.max_by_key(|disk| disk.mount_point().components().count())?;
     disk.refresh_specifics(DiskRefreshKind::nothing().with_storage());
     Some((disk.total_space(), disk.available_space()))
 }
@@ -71,9 +71,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_computer_is_measured() {
+    fn host_stats_are_plausible() {
         let directory = tempfile::tempdir().unwrap();
-        let mut computer = Computer::new(directory.path().to_owned());
+        let mut computer = HostStatsCollector::new(directory.path().to_owned());
         let measured = computer.measure();
         assert!(measured.uptime > Duration::ZERO && !measured.hostname.is_empty(), "{measured:?}");
         assert!(measured.logical_cores >= measured.physical_cores.min(1), "{measured:?}");
@@ -88,8 +88,8 @@ mod tests {
     #[test]
     #[ignore = "needs a root directory on a disk, which some containers lack"]
     fn the_disk_is_that_of_the_directory() {
-        let (total, free) = disk(Path::new("/")).expect("the root directory is on a listed disk");
+        let (total, free) = disk_space(Path::new("/")).expect("the root directory is on a listed disk");
         assert!(total > 0 && free <= total, "{free} of {total}");
-        assert_eq!(disk(Path::new("relative")), None);
+        assert_eq!(disk_space(Path::new("relative")), None);
     }
 }

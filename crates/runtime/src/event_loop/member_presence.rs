@@ -1,0 +1,60 @@
+//! Reads the members of a lab from their files and passes them to the dashboard, which answers `GET /lab`.
+
+use std::time::Duration;
+use std::{io, thread};
+
+use crossbeam_channel::{RecvTimeoutError, bounded};
+use mutirao_dashboard::Attendance;
+use mutirao_http::Response;
+use mutirao_state_machine::LinkId;
+use mutirao_wire::{ErrorCode, ServerId};
+
+use super::controls::NodeControls;
+use super::reactor::Reactor;
+
+const READ_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The interval grows by [`READ_INTERVAL`] per this many circle members, because their files take time to read.
+const MEMBERS_PER_INTERVAL: usize = 5;
+
+const MAX_WAITING: usize = 256;
+
+impl NodeControls {
+    /// The node's id, or `None` if it has stopped. Blocks until the next loop iteration.
+    pub fn server_id(&self) -> Option<ServerId> {
+        self.0.inspect(|node, _| node.identity().server_id.clone())
+    }
+
+    /// Calls `read` on a new thread, every few seconds and for each request. Fails if the thread cannot be started.
+    pub fn serve_presence(&self, mut read: impl FnMut() -> Attendance + Send + 'static) -> io::Result<()> {
+        let (sender, requests) = bounded(MAX_WAITING);
+        let mailbox = self.0.clone();
+        mailbox.run_on_loop(|reactor| reactor.web.presence_requests = Some(sender));
+        let serve = move || {
+            let mut request = Err(RecvTimeoutError::Timeout);
+            while request != Err(RecvTimeoutError::Disconnected) {
+                let presence = read();
+                let in_circles = presence.members.iter().filter(|member| member.circle.is_some()).count();
+                mailbox.run_on_loop(move |reactor| {
+                    reactor.web.presence = presence;
+                    if let Ok(link) = request {
+                        reactor.publisher().request_presence(link);
+                    }
+                });
+                request = requests.recv_timeout(READ_INTERVAL * (1 + in_circles / MEMBERS_PER_INTERVAL) as u32);
+            }
+        };
+        thread::Builder::new().name("attendance".into()).spawn(serve).map(drop)
+    }
+}
+
+impl Reactor {
+    pub(super) fn request_presence(&mut self, link: LinkId) {
+        let refusal = match self.web.presence_requests.as_ref().map(|requests| requests.try_send(link)) {
+            Some(Ok(())) => return,
+            Some(Err(_)) => Response::error(ErrorCode::Busy, "too many requests wait; try again"),
+            None => Response::error(ErrorCode::WrongState, "only a master that `node up` has started has a lab"),
+        };
+        self.http().respond(link, refusal);
+    }
+}

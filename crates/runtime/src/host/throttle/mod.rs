@@ -1,0 +1,107 @@
+//! Limits sandboxed guests to the CPU time that the machine's owner does not need. This file measures and acts, and
+//! `rules` decides.
+
+mod rules;
+
+use std::sync::Weak;
+use std::thread;
+use std::time::Duration;
+
+use mutirao_core::CoreInput;
+use mutirao_process::tree::Tree;
+use mutirao_service::Report;
+use mutirao_sorted::SortedMap;
+use mutirao_state_machine::RunId;
+use mutirao_wire::Attempt;
+use mutirao_wire::guests::starvation;
+
+use self::rules::{CpuDemand, CpuSample, ThrottleRules};
+use super::activity::{own_process_tree, runnable_threads, total_cpu_time};
+use super::cores::{CpuReading, has_cgroup_weight};
+use crate::event_loop::mailbox::MailboxSender;
+
+/// How long guests pause for a trial: two typical periods of a cgroup CPU quota.
+const TRIAL_TIME: Duration = Duration::from_millis(200);
+
+/// Below this total load, in cores, it is not worth attributing the load to processes.
+const QUIET_CORES: f32 = 0.2;
+
+/// The sandboxed guests whose commands have started.
+pub(super) type SandboxedGuests = SortedMap<RunId, (Attempt, Weak<Tree>)>;
+
+#[derive(Default)]
+pub(super) struct GuestThrottle {
+    rules: ThrottleRules,
+    /// The counters at the last sample: of the cores, of this worker with its jobs, and of each guest.
+    reading: Option<CpuReading>,
+    own_cpu: Duration,
+    guest_cpu: SortedMap<RunId, Duration>,
+    suspended: SortedMap<RunId, Weak<Tree>>,
+}
+
+impl GuestThrottle {
+    /// Samples the load and throttles the guests. Call it once a second. It may block for a [`TRIAL_TIME`].
+    pub(super) fn update(&mut self, guests: &SandboxedGuests, mailbox: &MailboxSender) {
+        let mut rules = std::mem::take(&mut self.rules);
+        let free_before = rules.free_cores;
+        match self.measure(guests) {
+            Some(sample) => rules.update(&sample, || self.trial(guests)),
+            None => rules = ThrottleRules::default(),
+        }
+        self.suspend(guests, |run| rules.is_paused(run));
+        // The master must learn the number of free cores first, or it would offer the slot of a starved guest again.
+        let free = rules.free_cores;
+        if free != free_before {
+            mailbox.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::FreeCores(free)));
+        }
+        rules.starved().for_each(|run| mailbox.progress(starvation(guests[&run].0.clone())));
+        self.rules = rules;
+    }
+
+    fn measure(&mut self, guests: &SandboxedGuests) -> Option<CpuSample> {
+        let before = std::mem::replace(&mut self.reading, CpuReading::take())?;
+        let reading = self.reading.as_ref()?;
+        let rate = |now: Duration, then| now.saturating_sub(then).div_duration_f32(reading.at - before.at);
+        let cores = reading.cores();
+        let idle = reading.idle_since(&before);
+        let mut others = 0.0;
+        if cores - idle > QUIET_CORES || !guests.is_empty() {
+            // After a quiet period, the first sample may attribute too much to this worker.
+            let own = total_cpu_time(&own_process_tree());
+            others = cores - idle - rate(own, std::mem::replace(&mut self.own_cpu, own));
+        }
+        let cpu_before = std::mem::take(&mut self.guest_cpu);
+        let demands = guests.iter().map(|(run, (_, tree))| {
+            let members = tree.upgrade().map(|tree| tree.members());
+            let Some(members) = members else { return (*run, CpuDemand::default()) };
+            let cpu = total_cpu_time(&members);
+            self.guest_cpu.insert(*run, cpu);
+            let used = cpu_before.get(run).map_or(0.0, |then| rate(cpu, *then));
+            // A guest without processes counts as runnable, because even its startup runs at the lowest priority.
+            (*run, CpuDemand { used, runnable: if members.is_empty() { 1 } else { runnable_threads(&members) } })
+        });
+        Some(CpuSample { cores, idle, others, guests: demands.collect() })
+    }
+
+    fn trial(&mut self, guests: &SandboxedGuests) -> Option<f32> {
+        if !has_cgroup_weight() {
+            return None;
+        }
+        self.suspend(guests, |_| true);
+        self.reading = CpuReading::take();
+        thread::sleep(TRIAL_TIME);
+        // Measuring now also keeps the idle time of the trial out of the next sample.
+        Some(self.measure(guests)?.idle)
+    }
+
+    /// Suspends the chosen guests, and resumes all others. A guest that is being stopped may have a checkpoint to
+    /// finish.
+    fn suspend(&mut self, guests: &SandboxedGuests, is_chosen: impl Fn(RunId) -> bool) {
+        let chosen = guests.iter().filter(|(run, _)| is_chosen(**run)).map(|(run, (_, tree))| (*run, tree.clone()));
+        let mut released = std::mem::replace(&mut self.suspended, chosen.collect());
+        released.retain(|run, _| !self.suspended.contains_key(run));
+        released.values().filter_map(Weak::upgrade).for_each(|tree| tree.suspend(false));
+        // Suspend again at each sample, because a process that was just starting may have missed the signal.
+        self.suspended.values().filter_map(Weak::upgrade).for_each(|tree| tree.suspend(true));
+    }
+}
